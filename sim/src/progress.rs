@@ -59,7 +59,8 @@ impl World {
             let node_count = self.rng.pick(&[1, 1, 1, 2]);
             group.nodes_min = node_count;
             group.nodes_max = node_count;
-            // Odd seeds lack the feature level. The seeds with managed checkpoints keep their runs.
+            // Odd seeds and seeds with managed checkpoints are excluded, so that they still
+            // reproduce the same runs.
             if self.scenario.seed.is_multiple_of(2) && self.scenario.seed < FIRST_CHECKPOINT_SEED {
                 self.maybe_rank_by_best_or_retry(compiled);
             }

@@ -103,13 +103,15 @@ impl Scenario {
             fault_kinds.extend([FaultKind::MachinePartition; 4]);
         }
         if seed >= FIRST_OVERLOAD_SEED {
-            // Other faults could explain a node's loss, so some seeds have none.
+            // An overload must not get a node marked `Lost`, but any other fault could explain such
+            // a loss. So some seeds have only overloads.
             if seed.is_multiple_of(16) {
                 fault_kinds.clear();
             }
             fault_kinds.push(FaultKind::Overload);
         }
-        // Random seeds must still include clusters that are one feature level behind.
+        // Every eighth seed omits the newer features below, so that high seeds too include
+        // clusters that are one feature level behind.
         let may_need_latest_level = seed % 8 != 7;
         Scenario {
             seed,
@@ -130,7 +132,8 @@ impl Scenario {
             has_managed_checkpoints: seed >= FIRST_CHECKPOINT_SEED && may_need_latest_level,
             has_preemption: seed >= FIRST_PREEMPTION_SEED && may_need_latest_level,
             has_watchdog: seed >= FIRST_WATCHDOG_SEED && may_need_latest_level,
-            // An overload explains an expired lease, but not a dead shim.
+            // With overloads, shims must stay alive until their release: the invariants accept an
+            // overload as the cause of an expired lease, but not of a dead shim.
             do_shims_await_release: seed >= FIRST_OVERLOAD_SEED,
         }
     }

@@ -1,5 +1,5 @@
 //! A model of the shims. A shim outlives its agent, runs the tasks of a chain in turn, records each
-//! step on disk before taking it, and kills its ranks at the lease deadline.
+//! action on disk before taking it, and kills its ranks at the lease deadline.
 
 use crate::clock::{Micros, US_PER_MS};
 use crate::ground_truth::Execution;
@@ -31,7 +31,7 @@ pub struct Shim {
     pub chain: Chain,
     /// Selects which of the lease's deadlines applies.
     pub isolation: Isolation,
-    /// How much longer the job's lease is than the node's. It extends that deadline.
+    /// How much longer the job's lease is than the node's. The kill deadline is later by this much.
     lease_excess_ms: u64,
     /// Whether the shim's process has exited. Its record remains.
     pub is_dead: bool,
@@ -190,7 +190,7 @@ impl World {
         let now_us = self.now_us;
         let machine = &mut self.machines[machine_index];
         let now_ms = machine.clock.boot_ms(now_us);
-        // The deadline of `strict` isolation is the expiry of the lease itself.
+        // Whatever its isolation, a task starts only before the node's lease expires.
         let has_valid_lease = machine
             .lease_deadlines
             .is_some_and(|lease_deadlines| now_ms < lease_deadlines.expires_at_ms);
@@ -289,7 +289,8 @@ impl World {
         let is_first_signal = !shim.is_stop_requested;
         shim.is_stop_requested = true;
         let is_running = shim.is_running && !shim.is_dead;
-        self.truncate_chain(machine_index, id, 0);
+        let requested_count = 0;
+        self.truncate_chain(machine_index, id, requested_count);
         if is_first_signal && is_running {
             let exit_delay_us = self.rng.log_uniform(5, 6_000) * US_PER_MS;
             self.schedule_shim_work(machine_index, id, exit_delay_us, ShimWork::RanksStopped);
@@ -383,7 +384,7 @@ impl World {
         self.send_shim_event(machine_index, boot_count, id, ShimEvent::Died { started_count });
     }
 
-    /// Handles a shim's scheduled step. A step that no longer applies is ignored.
+    /// Handles a shim's scheduled work. Work that no longer applies is ignored.
     pub fn on_shim_work(
         &mut self,
         machine_index: usize,
@@ -423,11 +424,11 @@ impl World {
             }
             ShimWork::Killed if shim.is_kill_requested && !shim.is_reaped => {
                 if shim.is_running && !shim.is_dead {
-                    let status = ExitCause::Signaled(SIGKILL);
+                    let cause = ExitCause::Signaled(SIGKILL);
                     self.end_ranks_and_report(
                         machine_index,
                         id,
-                        ObservedExit { cause: status, was_stopped: true, rank: None },
+                        ObservedExit { cause, was_stopped: true, rank: None },
                     );
                 }
                 self.end_ranks(machine_index, id, None);
@@ -466,7 +467,7 @@ impl World {
         let was_stopped = shim.is_stop_requested;
         let task = shim.last_started_task();
         let job = shim.job;
-        let status = match work {
+        let cause = match work {
             ShimWork::RanksStopped if shim.is_timed_out => ExitCause::TimedOut,
             ShimWork::RanksStopped => ExitCause::Signaled(SIGTERM),
             ShimWork::RanksExitedAfterPeer => {
@@ -483,7 +484,7 @@ impl World {
         self.end_ranks_and_report(
             machine_index,
             id,
-            ObservedExit { cause: status, was_stopped, rank: None },
+            ObservedExit { cause, was_stopped, rank: None },
         );
         self.start_next_task(machine_index, id);
     }

@@ -1,5 +1,6 @@
-//! Jobs with `auto_resume`, and the commands of the leader's watchdog. Its conclusions are random,
-//! since the state machine must be safe under any: they also come late, twice, or not at all.
+//! Jobs with `auto_resume`, and the commands of the leader's watchdog. The state machine must be
+//! safe whatever the watchdog concludes, so the conclusions are random. They may also arrive late,
+//! twice, or not at all.
 //!
 //! Only seeds from [`FIRST_WATCHDOG_SEED`] on have these, so that lower seeds still reproduce the
 //! same runs.
@@ -36,7 +37,7 @@ impl World {
     /// Gives `auto_resume` to about half of the jobs.
     pub(crate) fn maybe_auto_resume(&mut self, compiled: &mut CompiledJob) {
         // Simulated tasks stall at random even after the last fault, and their checkpoints preserve
-        // no work. So a long one would be stopped by `stall.kill` and resumed forever.
+        // no work. So a long task would be stopped by `stall.kill` and resumed forever.
         let might_never_finish =
             compiled.stall_timeout_ms.is_some() && compiled.checkpoint.is_some();
         if self.scenario.has_watchdog && !might_never_finish && self.rng.chance_permille(500) {
@@ -83,13 +84,14 @@ impl World {
         }
     }
 
-    /// Sometimes picks an earlier command, whose attempt has probably moved on.
+    /// Sometimes picks an earlier command to send again. By now, that command is probably stale.
     fn draw_repeated_command(&mut self) -> Option<WatchdogCommand> {
         let index = self.rng.below(2 * REPEATABLE_COMMANDS_MAX as u64);
         self.watchdog_commands.get(index as usize).cloned()
     }
 
-    /// Diagnoses some of the attempts that wait for it. Others never get a diagnosis.
+    /// Draws diagnoses for about half of the failed attempts that wait for one. A tenth of all
+    /// attempts never get a diagnosis.
     fn draw_diagnoses(&mut self, state: &State) -> Vec<WatchdogCommand> {
         let mut commands = Vec::new();
         for (job, record) in state.jobs.iter() {
@@ -102,8 +104,9 @@ impl World {
                 }
                 let node = NodeId(self.rng.below(self.machines.len() as u64) as u32);
                 let mut diagnosis = draw_diagnosis(&mut self.rng, node);
-                // A simulated job may save a checkpoint and then fail in every attempt, which would
-                // be resumed forever.
+                // A simulated job may save a checkpoint and then fail in every attempt. With
+                // transient errors it would be resumed forever, so after the last fault every error
+                // is the program's own.
                 if self.phase != Phase::InjectingFaults {
                     diagnosis.kind = ErrorKind::Program;
                 }
@@ -139,7 +142,8 @@ fn coverage_point(state: &State, command: &Command, event: &Event) -> Option<&'s
         Event::TaskStateChanged { job, tasks, .. } => {
             let failure =
                 state.jobs.get(*job)?.resume_record(tasks.first)?.last_failure.as_ref()?;
-            // No drawn diagnosis has the signature of this one.
+            // `draw_diagnosis` never returns `Diagnosis::UNKNOWN`, whose signature is 0, so that
+            // value can only come from a timeout.
             if failure.diagnosis == Diagnosis::UNKNOWN {
                 return Some("diagnosis timed out");
             }
@@ -163,7 +167,9 @@ fn draw_placed_attempt_command(
 ) -> Option<WatchdogCommand> {
     let (task, attempt) = allocation.remaining_chain().tasks().next()?;
     let node = allocation.assignments[0].node;
-    let conclusion = match (allocation.hang.is_some(), rng.below(100)) {
+    let is_hung = allocation.hang.is_some();
+    // The width of each range is the probability of its conclusion, in percent.
+    let conclusion = match (is_hung, rng.below(100)) {
         (false, 0..40) | (true, 0..10) => {
             let culprit = draw_culprit(rng, node);
             let step = draw_step(rng);
@@ -192,8 +198,8 @@ fn draw_step(rng: &mut Rng) -> Option<u64> {
     rng.pick(&[None, None, Some(1), Some(1), Some(2)])
 }
 
-/// Often blames a rank on the cluster's first node, and rarely one on `other_node`. If many nodes
-/// were blamed often, none would be cordoned.
+/// Draws a culprit, or none. The culprit is usually on the cluster's first node, and rarely on
+/// `other_node`: if many nodes were blamed often, none would be cordoned.
 fn draw_culprit(rng: &mut Rng, other_node: NodeId) -> Option<Culprit> {
     let node = match rng.below(10) {
         0..6 => NodeId(0),

@@ -181,9 +181,13 @@ impl Workload {
             reset_runtime_ms: None,
         };
         let cpus = self.rng.between(1, 3);
+        let node_count = 1;
         CompiledJob {
             name: "job".into(),
-            shape: TaskShape { groups: vec![node_group("main", 1, cpus)], ..TaskShape::default() },
+            shape: TaskShape {
+                groups: vec![node_group("main", node_count, cpus)],
+                ..TaskShape::default()
+            },
             retry,
             grace_ms: self.rng.pick(&[0, 1_000, 3_000]),
             prepare_timeout_ms: 30_000,
@@ -200,7 +204,10 @@ impl Workload {
         let node_count = self.rng.between(2, 4) as u32;
         compiled.shape.groups = vec![node_group("main", node_count, cpus_per_node)];
         if self.rng.chance_permille(300) {
-            compiled.shape.groups.push(node_group("side", 1, 1));
+            compiled
+                .shape
+                .groups
+                .push(node_group("side", /* node_count */ 1, /* cpus_per_node */ 1));
             compiled.success_rule =
                 self.rng.pick(&[SuccessRule::EveryRank, SuccessRule::FirstRank]);
         }

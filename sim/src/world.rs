@@ -33,6 +33,9 @@ const FINISH_TIMEOUT_US: Micros = 2_400 * US_PER_SECOND;
 /// scenario's target. At least `FAULTS_MIN` faults are injected in any case.
 const FAULT_PHASE_MAX_US: Micros = 150 * US_PER_SECOND;
 
+/// How long the cluster must stay settled before a run finishes.
+const SETTLED_DURATION_US: Micros = 3 * US_PER_SECOND;
+
 /// The phase of a run.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Phase {
@@ -132,7 +135,7 @@ pub struct World {
     /// An upper limit on the run time of the unfinished tasks. It is computed once per phase, as
     /// soon as a coordinator is up to date.
     remaining_work_us: Option<Micros>,
-    /// How long a cordon still lasted when the phase's timeout first passed.
+    /// The remaining time of the longest cordon, measured when the phase's timeout first passed.
     cordon_wait_us: Option<Micros>,
     /// The value of `highest_applied_index` at the last audit of the state.
     last_audit_index: u64,
@@ -362,13 +365,14 @@ impl World {
             Message::LivenessQuery { leader, promise_requests } => {
                 self.on_liveness_query(member_index, from, leader, &promise_requests)
             }
-            Message::LivenessResponse {
-                leader,
-                member,
-                heartbeat_ages_ms,
-                promise_responses: votes,
-            } => {
-                self.on_liveness_response(member_index, leader, member, heartbeat_ages_ms, &votes);
+            Message::LivenessResponse { leader, member, heartbeat_ages_ms, promise_responses } => {
+                self.on_liveness_response(
+                    member_index,
+                    leader,
+                    member,
+                    heartbeat_ages_ms,
+                    &promise_responses,
+                );
             }
             Message::ClientRequest { request, actor, command } => {
                 self.on_client_request(member_index, sender_index, request, actor, &command);
@@ -500,7 +504,8 @@ impl World {
             .map(|(member_index, _)| member_index)
     }
 
-    /// Audits the state and advances the run's phase. Runs once or twice per simulated second.
+    /// Does the periodic work for faults and managed checkpoints, audits the state, and advances
+    /// the run's phase. Runs once or twice per simulated second.
     fn supervise_run(&mut self) {
         self.maybe_cut_power_of_all_holders();
         self.update_machine_faults();
@@ -540,7 +545,7 @@ impl World {
                 if let Some(unfinished_work) = self.describe_unsettled_state() {
                     self.settled_at_us = None;
                     self.check_finish_timeout(unfinished_work);
-                } else if *self.settled_at_us.get_or_insert(self.now_us) + 3 * US_PER_SECOND
+                } else if *self.settled_at_us.get_or_insert(self.now_us) + SETTLED_DURATION_US
                     <= self.now_us
                 {
                     self.observe_end_of_run();
@@ -639,7 +644,8 @@ fn index_of(party: Party) -> usize {
 fn draw_clock(rng: &mut Rng, has_max_drift: bool) -> Clock {
     let drift_ppm =
         if has_max_drift { rng.pick(&[-1_000, 1_000]) } else { rng.below(2_001) as i64 - 1_000 };
-    Clock::new(0, drift_ppm)
+    let booted_at_us = 0;
+    Clock::new(booted_at_us, drift_ppm)
 }
 
 /// The initial voters, followed by the coordinators that can be added later.

@@ -86,7 +86,8 @@ impl World {
         self.schedule_election_timer(member_index);
     }
 
-    /// Stops a member. After a power loss or a failed flush, it may lose unflushed writes.
+    /// Stops a member, without scheduling its restart. After a power loss or a failed flush, the
+    /// member may lose unflushed writes.
     pub fn stop_member(&mut self, member_index: usize, cause: StopCause) {
         let member = &self.members[member_index];
         if !member.is_up {
@@ -179,8 +180,8 @@ impl World {
         );
     }
 
-    /// Continues the work that waited for a flush, or stops the member if the flush failed.
-    /// Unlike `stop_member`, `take_member_down` also schedules the member's restart.
+    /// Continues the work that waited for a flush. If the flush failed, stops the member and
+    /// schedules its restart.
     pub fn on_disk_flushed(&mut self, member_index: usize, write: PendingWrite) {
         if self.members[member_index].should_fail_flush {
             self.record_coverage("coordinator flush failed");

@@ -7,8 +7,9 @@ use crate::log::LOG_START;
 /// the entries after it, and the follower would refuse them forever.
 #[test]
 fn follower_acknowledges_only_durable_entries() {
+    let seed = 1;
     let should_trace = false;
-    let mut world = World::new(1, should_trace);
+    let mut world = World::new(seed, should_trace);
     let follower_index = 0;
     let leader = LeaderId { term: 1, member: world.members[1].id };
     world.start_member(follower_index);
@@ -38,5 +39,6 @@ fn follower_acknowledges_only_durable_entries() {
         Message::AppendResponse { is_success: true, index, .. } => Some(index),
         _ => None,
     });
+    // Both entries are applied, but their flush has not finished, so neither is acknowledged.
     assert_eq!(acknowledged_indexes.collect::<Vec<_>>(), [0]);
 }

@@ -9,7 +9,7 @@ use crate::invariants::Violation;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use yard_common::id::{AllocationId, JobId};
-use yard_core::sharing::{AccountKey, Promise, PromiseRank};
+use yard_core::sharing::{AccountKey, Promise, PromiseTier};
 use yard_core::state::{Allocation, Job, State};
 
 /// The interval at which a waiting job's hold extends to one more node, according to the user
@@ -84,11 +84,12 @@ impl OrderChecker {
             round.result.plan.policy_decisions.iter().flat_map(|decisions| &decisions.promoted_jobs)
         {
             let job = &round.state.jobs[*id];
-            let was_promoted =
-                |promise: &Promise| promise.job == *id && promise.rank == PromiseRank::Promoted;
-            let has_promise = round.state.sharing.promises().iter().any(was_promoted);
+            let is_earlier_promotion =
+                |promise: &Promise| promise.job == *id && promise.tier == PromiseTier::Promoted;
+            let was_promoted_earlier =
+                round.state.sharing.promises().iter().any(is_earlier_promotion);
             require(
-                has_promise || self.is_promotion_due(round, job),
+                was_promoted_earlier || self.is_promotion_due(round, job),
                 "priority_respected",
                 || format!("job {id} was promoted early"),
             )?;
@@ -126,9 +127,9 @@ impl OrderChecker {
         let promises = state.sharing.promises().iter();
         let promises: Vec<&Promise> =
             promises.filter(|promise| jobs.iter().any(|(id, _)| *id == promise.job)).collect();
-        let is_first =
-            |promise: &&&Promise| uses_fair_share || promise.rank == PromiseRank::Promoted;
-        if let Some(promise) = promises.iter().find(is_first) {
+        let precedes_all_jobs =
+            |promise: &&&Promise| uses_fair_share || promise.tier == PromiseTier::Promoted;
+        if let Some(promise) = promises.iter().find(precedes_all_jobs) {
             return Some((promise.job, "start_not_delayed"));
         }
         if let Some((id, _)) = jobs.iter().find(|(_, job)| self.is_promotion_due(round, job)) {
@@ -140,10 +141,11 @@ impl OrderChecker {
             (has_reached_guarantee, Reverse(job.compiled.priority))
         };
         let best_key = jobs.iter().map(|(_, job)| sort_key(job)).min()?;
-        // A promise keeps its tier, and is first among the jobs of that tier and its priority.
+        // A job with a promised hold stays in the tier (within its guarantee or not) in which it
+        // got that hold. It is first among the jobs with the same tier and priority.
         let promise_key = |promise: &Promise| {
             let priority = state.jobs[promise.job].compiled.priority;
-            (promise.rank != PromiseRank::Guaranteed, Reverse(priority))
+            (promise.tier != PromiseTier::Guaranteed, Reverse(priority))
         };
         let best_promise = promises.into_iter().min_by_key(|promise| promise_key(promise));
         if let Some(promise) = best_promise.filter(|promise| promise_key(promise) <= best_key) {
@@ -239,7 +241,8 @@ fn time_to_hold_all_nodes_ms(state: &State, job: &Job) -> u64 {
     let node_count = state.nodes.len() as u32;
     let mut interval_count = node_count;
     if queues.any(|queue| queue.priority == priority && queue.policy().uses_fair_share) {
-        // The hold has a node, its extension another, and each doubling of the wait adds one.
+        // With fair share, the extension is slower. After one interval, the hold and its extension
+        // cover at least two nodes. Each doubling of the wait then adds one more.
         interval_count = interval_count.max(2u32.pow(node_count.saturating_sub(2)));
     }
     HOLD_EXTENSION_INTERVAL_MS * u64::from(interval_count)

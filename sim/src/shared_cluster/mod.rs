@@ -41,9 +41,9 @@ pub const INVARIANTS: &[&str] = &[
     "guarantee_kept",
     // During a reservation, only its workspace runs jobs on its nodes.
     "reservation_exclusive",
-    // A reservation with enough notice finds its nodes empty.
+    // A reservation that was made early enough begins with no other workspace on its nodes.
     "reservation_on_time",
-    // A task within its workspace's guarantee starts within a bound.
+    // A task that fits its workspace's guarantee waits only for a limited time.
     "guaranteed_start_bounded",
     // No task starts later than a firm estimate.
     "firm_estimate_kept",
@@ -89,8 +89,8 @@ impl Recorder {
     }
 }
 
-/// Checks invariants of the main simulation: a plan equals one without the cache and passes the
-/// linter, and the state passes its own check.
+/// Checks the invariants that hold under any policy: the round's result equals one computed without
+/// the cache, the plan passes the linter, and the state passes its own check.
 fn check_plan_and_state(round: &Round<'_>, inputs: &SchedulerInputs) -> Result<(), Violation> {
     let Round { state, now_ms, result } = *round;
     let uncached_result = plan(&mut Cache::default(), state, now_ms, inputs, WorkBudget::UNLIMITED);

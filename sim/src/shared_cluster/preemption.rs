@@ -141,10 +141,10 @@ fn check_first_hold(round: &Round<'_>) -> Result<(), Violation> {
     let preemption = round.result.plan.preemptions().first().filter(is_for_hold);
     let victims = preemption.map_or(&[][..], |preemption| &preemption.victims);
     victims.iter().try_for_each(|spared_victim| {
-        let fits_without_victim = round.fits(job, |id, allocation| {
+        let fits_despite_sparing = round.fits(job, |id, allocation| {
             allocation.stop_cause.is_some() || id != *spared_victim && victims.contains(&id)
         });
-        require(!fits_without_victim, "victims_needed", || {
+        require(!fits_despite_sparing, "victims_needed", || {
             format!("job {} does not need allocation {spared_victim}", hold.job)
         })
     })

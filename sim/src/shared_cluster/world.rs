@@ -26,7 +26,7 @@ use yard_scheduler::{Cache, SchedulerInputs, WorkBudget, plan};
 const MINUTE_MS: u64 = 60_000;
 /// The number of actions in a run, such as submissions and faults. The last one ends all drains.
 const ACTION_COUNT: u32 = 70;
-/// A run needs far fewer steps than this, unless it is in a livelock.
+/// A run's event loop needs far fewer iterations than this, unless it is in a livelock.
 const STEPS_MAX: u32 = 5_000;
 
 pub(super) struct World<'r> {
@@ -207,11 +207,12 @@ impl World<'_> {
                 self.recorder.count("failover", 1);
             }
             // Half of the running attempts report a checkpoint.
-            7..=10 => self
-                .exits_at_ms
-                .keys()
-                .step_by(2)
-                .for_each(|id| self.cluster.report_checkpoint(*id, self.cluster.now_ms)),
+            7..=10 => {
+                let training_step = now_ms;
+                for id in self.exits_at_ms.keys().step_by(2) {
+                    self.cluster.report_checkpoint(*id, training_step);
+                }
+            }
             _ => self.submit_random_job(),
         }
     }
@@ -276,6 +277,7 @@ impl World<'_> {
         let (_, user) = self.rng.pick(&self.tenants[..2]);
         let tenant = (workspace, user);
         let is_urgent = self.rng.chance_permille(80);
+        // Queue 0 is the default queue, and queue 1 the urgent one.
         let queue = QueueId(is_urgent.into());
         let id = self.cluster.state.jobs.next_id();
         self.recorder.trace(self.cluster.now_ms, || {
@@ -285,7 +287,7 @@ impl World<'_> {
     }
 
     /// Plans, checks and commits one scheduling round, and draws the exit times of its attempts.
-    /// Returns when the next round is due.
+    /// Returns the time at which the next round is due, if any.
     fn run_round(&mut self) -> Result<Option<u64>, Violation> {
         let now_ms = self.cluster.now_ms;
         let scheduler_inputs = SchedulerInputs::default();

@@ -14,7 +14,7 @@ const JOBS_PER_SAMPLE: u64 = 10;
 pub(super) struct EstimateErrors {
     /// The estimates of the sampled jobs that still wait.
     pending: BTreeMap<JobId, StartEstimate>,
-    /// The sampled jobs that had to wait.
+    /// The number of sampled jobs that had to wait.
     waiting_count: usize,
     /// For each job with a hold at submission, the actual start minus the estimate, in seconds.
     errors_s: Vec<f64>,
@@ -26,12 +26,13 @@ pub(super) struct EstimateErrors {
 
 impl EstimateErrors {
     /// Records the estimate of a job that has just been submitted, if it is sampled and waits.
-    pub(super) fn estimate(&mut self, state: &State, now_ms: u64, job: JobId) {
+    pub(super) fn record_estimate(&mut self, state: &State, now_ms: u64, job: JobId) {
         if !job.0.is_multiple_of(JOBS_PER_SAMPLE) || state.jobs[job].allocation_count > 0 {
             return;
         }
         self.waiting_count += 1;
-        let explanation = explain(state, now_ms, &SchedulerInputs::default(), job, 0);
+        let task_index = 0;
+        let explanation = explain(state, now_ms, &SchedulerInputs::default(), job, task_index);
         let estimate = explanation.and_then(|explanation| explanation.start_estimate);
         self.pending.extend(estimate.map(|estimate| (job, estimate)));
     }

@@ -57,10 +57,11 @@ pub(super) fn cluster_nodes(options: &Options) -> Result<Vec<MachineResources>, 
     }
     let node_count = options.nodes.ok_or("describe the cluster with --nodes or --node-file")?;
     let cpus = options.cpus_per_node.unwrap_or(u32::from(12 * options.gpus_per_node).max(1));
-    Ok(vec![
-        new_node(u64::from(cpus) * 1_000, 1 << 40, options.gpus_per_node, "");
-        node_count as usize
-    ])
+    let memory_bytes = 1 << 40;
+    let unspecified_model = "";
+    let node =
+        new_node(u64::from(cpus) * 1_000, memory_bytes, options.gpus_per_node, unspecified_model);
+    Ok(vec![node; node_count as usize])
 }
 
 /// Parses a job. It gets the fewest nodes that can hold it, and its resources are divided equally

@@ -34,6 +34,7 @@ struct SubmittedJob {
 
 struct Replay {
     cluster: InstantCluster,
+    /// The cluster time at the start of the trace.
     started_at_ms: u64,
     total_gpu_parts: u64,
     total_cpu_milli: u64,
@@ -194,7 +195,7 @@ impl Replay {
             if let Some(errors) = &mut self.estimate_errors {
                 let state = &self.cluster.state;
                 for job in (first_new_job.0..state.jobs.next_id().0).map(JobId) {
-                    errors.estimate(state, now_ms, job);
+                    errors.record_estimate(state, now_ms, job);
                 }
             }
         }
@@ -202,6 +203,7 @@ impl Replay {
 
     /// Reports an attempt's checkpoint, or its exit if its work is done. Returns whether it exited.
     fn checkpoint_or_exit(&mut self, id: AllocationId) -> bool {
+        // The event of a preempted attempt remains after its allocation is gone.
         let Some(allocation) = self.cluster.state.allocations.get(id) else { return false };
         let submitted_job = &mut self.submitted_jobs[allocation.job.0 as usize];
         submitted_job.remaining_ms -= self.cluster.now_ms - allocation.unsaved_since_ms();
@@ -210,7 +212,8 @@ impl Replay {
             self.cluster.report_exit(id);
             return true;
         }
-        self.cluster.report_checkpoint(id, self.cluster.now_ms);
+        let training_step = self.cluster.now_ms;
+        self.cluster.report_checkpoint(id, training_step);
         self.schedule_next_event(id);
         false
     }
@@ -370,6 +373,7 @@ impl Replay {
     }
 }
 
+/// Sorts `values`, and returns a percentile below 100; 0 if there are no values.
 pub(super) fn percentile(values: &mut [f64], percent: usize) -> f64 {
     values.sort_by(f64::total_cmp);
     values.get(values.len() * percent / 100).copied().unwrap_or(0.0)

@@ -1,8 +1,9 @@
 //! The invariant `guaranteed_start_bounded`, as docs/reference/scheduling-rules.md states it.
 //!
 //! A task is *entitled* while its workspace's running and waiting tasks together fit the guarantee,
-//! and it fits next to the attempts that guarantees and reservations protect. An entitled task
-//! starts within one *reclaim time* for itself, and one for each task that is ahead of it.
+//! and the task fits next to the attempts that guarantees and reservations protect. An entitled
+//! task waits for at most one *reclaim time*, plus one for each task that is ahead of it. The
+//! reclaim time is the longest time that it takes to preempt an attempt.
 
 use crate::invariants::Violation;
 use crate::shared_cluster::oracle::{GPUS_PER_NODE, PARTS_PER_GPU, Round};
@@ -12,16 +13,25 @@ use yard_common::id::{AllocationId, JobId, NodeId, WorkspaceId};
 use yard_common::state::TaskState;
 use yard_core::command::{Command, JobCommand};
 use yard_core::job::{RequestedAmount, TaskShape};
-use yard_core::sharing::{ForcedPreemption, PromiseRank};
+use yard_core::sharing::{ForcedPreemption, PromiseTier};
 use yard_core::state::{Job, State};
 
 #[derive(Default)]
 pub(super) struct GuaranteeChecker {
-    /// For each job whose next task is entitled: since when, and by when that task must start.
-    entitled_jobs: BTreeMap<JobId, (u64, u64)>,
+    /// The jobs whose next task is entitled.
+    entitled_jobs: BTreeMap<JobId, EntitledWait>,
+}
+
+/// The wait of an entitled task.
+struct EntitledWait {
+    /// When the task became entitled.
+    since_ms: u64,
+    /// The time by which the task must start.
+    deadline_ms: u64,
 }
 
 impl GuaranteeChecker {
+    /// Discards the deadline of a replaced job, since its request may have changed.
     pub(super) fn observe_command(&mut self, command: &Command) {
         if let Command::Job(JobCommand::Replace { job, .. }) = command {
             self.entitled_jobs.remove(job);
@@ -36,36 +46,39 @@ impl GuaranteeChecker {
         let now_ms = round.now_ms;
         let mut previous_jobs = std::mem::take(&mut self.entitled_jobs);
         for (id, job) in round.pending_jobs().filter(|(_, job)| is_entitled(round, job)) {
-            let (since_ms, deadline_ms) = previous_jobs.remove(&id).unwrap_or_else(|| {
-                (now_ms, now_ms + (1 + tasks_ahead(round, job)) * reclaim_time_ms(round.state, job))
+            let wait = previous_jobs.remove(&id).unwrap_or_else(|| {
+                let wait_ms_max =
+                    (1 + count_tasks_ahead(round, job)) * reclaim_time_ms(round.state, job);
+                EntitledWait { since_ms: now_ms, deadline_ms: now_ms + wait_ms_max }
             });
+            let EntitledWait { since_ms, deadline_ms } = wait;
             require(now_ms <= deadline_ms, "guaranteed_start_bounded", || {
                 format!("job {id}, entitled since {since_ms}, had to start by {deadline_ms}")
             })?;
             if round.is_placed(id) {
                 recorder.count("guaranteed task waited", usize::from(since_ms < now_ms));
             } else {
-                self.entitled_jobs.insert(id, (since_ms, deadline_ms));
+                self.entitled_jobs.insert(id, wait);
             }
         }
         Ok(())
     }
 }
 
-/// The time in which any attempt can be preempted and stop. The minimum run time counts twice,
-/// since it begins again when an attempt's preparation ends.
+/// The longest time until an attempt can be preempted and has stopped. The minimum run time counts
+/// twice, since it begins again when an attempt's preparation ends.
 fn reclaim_time_ms(state: &State, job: &Job) -> u64 {
     let queue = &state.queues[job.queue].settings;
     2 * queue.policy().min_run_ms + queue.rules().stop_ms_max.expect("every queue has the limit")
 }
 
-/// The other tasks that wait in the job's workspace, reclaim a guarantee, or are preempting.
-fn tasks_ahead(round: &Round<'_>, job: &Job) -> u64 {
+/// Counts the other tasks that wait in the job's workspace, reclaim a guarantee, or are preempting.
+fn count_tasks_ahead(round: &Round<'_>, job: &Job) -> u64 {
     let sharing = &round.state.sharing;
     let own_jobs = round.pending_jobs().filter(|(_, other)| other.workspace == job.workspace);
     let own_task_count: u64 = own_jobs.map(|(_, other)| waiting_task_count(other)).sum();
     let promises = sharing.promises().iter();
-    let reclaiming_count = promises.filter(|promise| promise.rank == PromiseRank::Reclaim).count();
+    let reclaiming_count = promises.filter(|promise| promise.tier == PromiseTier::Reclaim).count();
     own_task_count - 1 + (reclaiming_count + sharing.preemptions.len()) as u64
 }
 
@@ -86,12 +99,15 @@ fn is_entitled(round: &Round<'_>, job: &Job) -> bool {
         && fits_next_to_protected_attempts(round, job)
 }
 
+/// Whether a job counts toward its workspace's guarantee. Jobs in a queue that makes all of them
+/// preemptible do not.
 fn uses_guarantee(state: &State, job: &Job) -> bool {
     state.queues[job.queue].settings.rules().forced_preemption != ForcedPreemption::Always
 }
 
-/// The GPU parts that a task is charged on each node, rounded up: a whole node if it takes most of
-/// one.
+/// An upper limit on the GPU parts that a task is charged on each node. A task counts as a whole
+/// node if it is exclusive, or requests an explicit amount of CPUs or memory. In this run, such
+/// amounts are most of a node.
 fn charge_per_node(shape: &TaskShape) -> u64 {
     let group = &shape.groups[0];
     let is_proportional = [group.cpus, group.memory] == [RequestedAmount::Auto; 2];
@@ -116,8 +132,8 @@ fn demand_of(state: &State, workspace: WorkspaceId) -> u64 {
     jobs.map(demand_of_job).sum()
 }
 
-/// Whether enough unreserved nodes could be emptied for the job, apart from a node on which it
-/// keeps failing.
+/// Whether preemption could empty enough nodes for the job. Reserved nodes, spares, nodes that
+/// accept no work, and a node on which the job keeps failing do not count.
 fn fits_next_to_protected_attempts(round: &Round<'_>, job: &Job) -> bool {
     let state = round.state;
     let nodes = state.nodes.iter().filter(|(id, node)| {
@@ -137,8 +153,9 @@ fn fits_next_to_protected_attempts(round: &Round<'_>, job: &Job) -> bool {
     })
 }
 
-/// Whether a workspace may preempt these attempts for its guarantee: none is its own, and all
-/// others keep their guarantees afterwards.
+/// Whether a workspace may preempt these attempts for its guarantee. Each victim that counts toward
+/// a guarantee must belong to another workspace, which must still have its guaranteed GPUs
+/// afterwards.
 fn may_preempt_all(
     round: &Round<'_>,
     workspace: WorkspaceId,

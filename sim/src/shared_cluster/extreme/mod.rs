@@ -1,5 +1,5 @@
-//! A run in which users look after their own interests: they choose job settings and commands from
-//! the extremes. Fair share, preemption, reservations and the recommended queue rules are on.
+//! A run in which users try to defeat the scheduling policies, with extreme job settings and
+//! commands. Fair share, preemption, reservations and the recommended queue rules are on.
 //!
 //! `users` and `operator` draw the commands, and `nodes` runs the attempts. `guarantees`,
 //! `promises` and `reservations` check that the policies hold nevertheless.
@@ -12,7 +12,7 @@ mod reservations;
 mod users;
 
 use super::oracle::Round;
-use super::{Recorder, check_plan_and_state, require};
+use super::{Recorder, check_plan_and_state};
 use crate::instant_cluster::{ADMIN, InstantCluster};
 use crate::invariants::Violation;
 use crate::rng::Rng;
@@ -30,9 +30,10 @@ const SECOND_MS: u64 = 1_000;
 const MINUTE_MS: u64 = 60_000;
 const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
-/// The commands of users and the operator in a run.
+/// The number of commands that the users and the operator send in a run.
 const ACTION_COUNT: u32 = 90;
-/// Jobs that restart immediately need many steps, so a run may end before its last action.
+/// The most iterations of the event loop. Jobs that restart immediately need many, so a run may end
+/// before its last action.
 const STEPS_MAX: u32 = 400;
 /// More rounds than this at one instant are a livelock.
 const ROUNDS_PER_STEP_MAX: u32 = 50;
@@ -118,7 +119,8 @@ impl World<'_> {
         }
     }
 
-    /// A reservation that takes a node is the operator's intervention, which may delay any job.
+    /// Discards the expected start times if a reservation is new, or its nodes or times have
+    /// changed. That counts as an intervention of the operator, which may delay any job.
     fn restart_checks_if_nodes_were_reserved(&mut self) {
         let reservations = self.cluster.state.sharing.reservations.iter();
         let reserved_nodes: Vec<_> = reservations
@@ -133,7 +135,7 @@ impl World<'_> {
     }
 
     /// Lets the nodes report and the scheduler plan, until neither has anything to do now. Returns
-    /// when the scheduler wants its next round.
+    /// the time at which the next round is due, if any.
     fn run_rounds(&mut self) -> Result<Option<u64>, Violation> {
         let now_ms = self.cluster.now_ms;
         for _ in 0..ROUNDS_PER_STEP_MAX {
@@ -155,7 +157,7 @@ impl World<'_> {
             }
             self.cluster.place(result.plan);
         }
-        require(false, "no_starvation", || "the scheduler plans without end".into())?;
-        Ok(None)
+        let description = "the scheduler plans without end".into();
+        Err(Violation { rule: "no_starvation", description })
     }
 }

@@ -1,6 +1,6 @@
-//! Runs the attempts. The nodes obey the cluster, but the users' programs are as slow as their
-//! settings allow: they prepare until the timeout, fail just before the time limit, keep reporting
-//! that they are saving a checkpoint, and ignore the stop signal.
+//! Runs the attempts. The nodes obey the cluster, but many of the users' programs are as slow as
+//! their settings allow. They prepare until the timeout, exit just before the time limit, keep
+//! reporting that they are saving a checkpoint, or ignore the stop signal.
 
 use super::{MINUTE_MS, SECOND_MS};
 use crate::instant_cluster::InstantCluster;
@@ -18,7 +18,7 @@ pub(super) struct Nodes {
     attempts: BTreeMap<AllocationId, Attempt>,
 }
 
-/// What an attempt is going to do.
+/// The behavior that was drawn for an attempt.
 #[derive(Debug)]
 struct Attempt {
     /// When its preparation ends; `None` once it has.
@@ -46,8 +46,8 @@ impl Attempt {
         }
     }
 
-    /// Ends the attempt no later than its node would kill it, given the stop that the node has
-    /// received by now.
+    /// Moves the exit of an attempt that is being stopped. The attempt exits now, unless it is
+    /// running and ignores the stop signal. Then it exits at the latest when its node kills it.
     fn observe_stop(&mut self, now_ms: u64, allocation: &Allocation, compiled: &CompiledJob) {
         let mut stops_at_ms = now_ms;
         if self.ignores_stop && self.starts_at_ms.is_none() {
@@ -61,7 +61,8 @@ impl Attempt {
     }
 }
 
-/// When an attempt must report progress to extend the wait for its checkpoint.
+/// When an attempt must report progress to extend the wait for its checkpoint; `None` if there is
+/// no such wait, or it cannot be extended further.
 fn progress_due_at_ms(allocation: &Allocation) -> Option<u64> {
     let wait = allocation.checkpoint_wait()?;
     (wait.expires_at_ms < wait.latest_expiry_at_ms).then(|| wait.expires_at_ms - 1)

@@ -27,7 +27,7 @@ pub(super) fn set_up_cluster(
     let settings = SchedulerSettings { half_life_ms, ..SchedulerSettings::default() };
     let mut commands = vec![Command::Sharing(SharingCommand::Configure(settings))];
     commands.extend(draw_queues(rng).into_iter().map(Command::Config));
-    // Without guarantees, more estimates are firm.
+    // A quarter of the runs have no guarantees, since more start estimates are firm without them.
     if rng.chance_permille(750) {
         let mut unguaranteed_gpus = node_count * GPUS_PER_NODE;
         for workspace in users.workspaces() {
@@ -45,7 +45,8 @@ pub(super) fn set_up_cluster(
     commands
 }
 
-/// The default queue, a queue for spare capacity, and sometimes one with a higher priority.
+/// The default queue, a low-priority queue whose jobs are always preemptible, and sometimes a queue
+/// with a higher priority.
 fn draw_queues(rng: &mut Rng) -> Vec<ConfigCommand> {
     let policy = QueuePolicy {
         backfill: rng.pick(&[
@@ -75,13 +76,16 @@ fn draw_queues(rng: &mut Rng) -> Vec<ConfigCommand> {
         time_limit_max_ms,
         ..QueueConfig::default()
     };
-    let spare_rules = QueueRules { forced_preemption: ForcedPreemption::Always, ..rules };
-    let spare_queue =
-        QueueConfig { priority: -10, rules: Some(spare_rules.into()), ..default_queue.clone() };
+    let low_priority_rules = QueueRules { forced_preemption: ForcedPreemption::Always, ..rules };
+    let low_priority_queue = QueueConfig {
+        priority: -10,
+        rules: Some(low_priority_rules.into()),
+        ..default_queue.clone()
+    };
     let urgent_queue = QueueConfig { priority: 5, ..default_queue.clone() };
     let mut commands = vec![
         ConfigCommand::SetQueue(QueueId(0), default_queue),
-        ConfigCommand::AddQueue("spare".into(), spare_queue),
+        ConfigCommand::AddQueue("spare".into(), low_priority_queue),
     ];
     if rng.chance_permille(300) {
         commands.push(ConfigCommand::AddQueue("urgent".into(), urgent_queue));
@@ -89,7 +93,7 @@ fn draw_queues(rng: &mut Rng) -> Vec<ConfigCommand> {
     commands
 }
 
-/// A reservation that starts now or within an hour, and sometimes repeats.
+/// A reservation that starts now or within half an hour, and sometimes repeats.
 pub(super) fn draw_reservation(state: &State, rng: &mut Rng, users: &Users) -> Command {
     let now_ms = state.now_ms();
     let start_wall_ms = CLUSTER_START_WALL_MS + now_ms + rng.pick(&[0, MINUTE_MS, HOUR_MS / 2]);

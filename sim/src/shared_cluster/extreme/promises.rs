@@ -4,8 +4,9 @@
 //! - `idling_hold_kept`: once a hold keeps a GPU idle, it remains until its task starts. Its start
 //!   moves later only for a job that the documented order puts first.
 //!
-//! Neither applies to a job after its owner has changed it, after the operator has made a
-//! reservation, or while failures keep the job off a node.
+//! The checks of a job start again when its owner changes it, and when the operator makes a
+//! reservation. They are suspended while failures keep the job off a node, or while any node
+//! accepts no work.
 
 use crate::invariants::Violation;
 use crate::shared_cluster::oracle::Round;
@@ -27,8 +28,8 @@ struct IdlingHold {
     job: JobId,
     /// The expected start; `u64::MAX` if it is unknown.
     starts_at_ms: u64,
-    /// Whether another hold was ahead when `starts_at_ms` was recorded, or a job that may go first
-    /// has got resources since.
+    /// Whether the start may move later. It may if the job did not have the round's first hold when
+    /// `starts_at_ms` was recorded, or if `mark_delayable_holds` has found a reason since.
     may_be_delayed: bool,
 }
 
@@ -79,6 +80,8 @@ impl PromiseChecker {
             state.jobs.iter().filter(|(_, job)| job.failing_node(round.now_ms).is_some());
         failing_jobs.for_each(|(id, _)| self.forget(id));
         for (job, starts_at_ms) in &self.firm_starts_ms {
+            // At the estimated time, the task may still wait if more rounds follow at that instant.
+            // They follow until a plan is empty.
             let is_on_time =
                 round.now_ms < *starts_at_ms || round.now_ms == *starts_at_ms && !plan.is_empty();
             require(is_on_time, "firm_estimate_kept", || {
@@ -92,7 +95,7 @@ impl PromiseChecker {
             recorder.count("idling hold kept", has_idled.into());
             self.forget(job);
         }
-        self.note_jobs_that_go_first(round);
+        self.mark_delayable_holds(round);
         // Users see the state between rounds, when the scheduler has nothing left to do.
         if plan.is_empty() {
             self.record_firm_estimates(round);
@@ -104,7 +107,7 @@ impl PromiseChecker {
 
     fn record_firm_estimates(&mut self, round: &Round<'_>) {
         let state = round.state;
-        // An explanation is costly, so only the promised jobs get one.
+        // An explanation is costly, so only the jobs with a firm promised hold get one.
         for promise in state.sharing.promises().iter().filter(|promise| promise.is_firm) {
             let Some((tasks, _)) = state.jobs[promise.job].tasks.queued().next() else { continue };
             if self.firm_starts_ms.get(&promise.job).copied() == promise.starts_at_ms {
@@ -121,9 +124,10 @@ impl PromiseChecker {
         }
     }
 
-    /// Marks the holds that a job in this round may delay: one that is in a higher queue, has a
-    /// guarantee, is being repaired or preempts.
-    fn note_jobs_that_go_first(&mut self, round: &Round<'_>) {
+    /// Marks the holds that this round may delay. Repairs and reservations may delay any hold. So
+    /// may another job that gets a placement or a hold, if that job is in a queue with a higher
+    /// priority, has an unused guarantee, or is preempting.
+    fn mark_delayable_holds(&mut self, round: &Round<'_>) {
         let state = round.state;
         let queue_priority = |job: JobId| state.queues[state.jobs[job].queue].settings.priority;
         let placed_jobs = round.result.plan.placements.iter().map(|placement| placement.job);
@@ -146,9 +150,9 @@ impl PromiseChecker {
         for idling in &mut self.idling_holds {
             let job = idling.job;
             let hold = first_hold_of(round, job);
-            let keeps_place = state.sharing.promises().iter().any(|promise| promise.job == job);
+            let has_promise = state.sharing.promises().iter().any(|promise| promise.job == job);
             require(
-                hold.is_some() || idling.may_be_delayed && keeps_place,
+                hold.is_some() || idling.may_be_delayed && has_promise,
                 "idling_hold_kept",
                 || format!("job {job} has lost its hold"),
             )?;
@@ -176,7 +180,7 @@ impl PromiseChecker {
                 self.idling_holds.push(IdlingHold::observe(round, job));
             }
         }
-        self.note_jobs_that_go_first(round);
+        self.mark_delayable_holds(round);
     }
 }
 

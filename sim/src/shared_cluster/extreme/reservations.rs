@@ -1,6 +1,7 @@
-//! The invariant `reservation_on_time`: if a reservation is known for longer than any stop takes,
-//! no other workspace's attempt is on its nodes when it begins. The notice begins again if one of
-//! its nodes is cordoned after failures, since the replacement must be emptied first.
+//! The invariant `reservation_on_time`: when a reservation begins, no other workspace's attempt is
+//! on its nodes. This requires a *lead time*: the reservation must have had all its nodes for
+//! longer than it takes to stop any attempt. The lead time starts again if one of those nodes is
+//! cordoned after failures, since the node that replaces it must be emptied first.
 
 use super::MINUTE_MS;
 use crate::invariants::Violation;
@@ -16,8 +17,8 @@ pub(super) struct ReservationChecker {
 }
 
 struct Occurrence {
-    /// Since when it has had all its nodes.
-    known_since_ms: u64,
+    /// Since when it has had all its nodes: the start of its lead time.
+    has_nodes_since_ms: u64,
     /// Its nodes at the last check.
     nodes: Vec<NodeId>,
 }
@@ -30,7 +31,7 @@ impl ReservationChecker {
     ) -> Result<(), Violation> {
         let now_ms = state.now_ms();
         let stop_ms_max = state.queues[QueueId(0)].settings.rules().stop_ms_max;
-        let notice_ms = stop_ms_max.expect("every queue has the limit") + MINUTE_MS;
+        let lead_time_ms = stop_ms_max.expect("every queue has the limit") + MINUTE_MS;
         for (name, reservation) in state.sharing.reservations.iter() {
             let window = reservation.window;
             if reservation.nodes.len() < reservation.request.node_count as usize {
@@ -39,14 +40,16 @@ impl ReservationChecker {
             let occurrence = self
                 .occurrences
                 .entry((name.clone(), window.starts_at_ms))
-                .or_insert(Occurrence { known_since_ms: now_ms, nodes: Vec::new() });
+                .or_insert(Occurrence { has_nodes_since_ms: now_ms, nodes: Vec::new() });
             let previous_nodes =
                 std::mem::replace(&mut occurrence.nodes, reservation.nodes.clone());
             if previous_nodes.iter().any(|node| state.nodes[*node].is_cordoned) {
-                occurrence.known_since_ms = now_ms;
+                occurrence.has_nodes_since_ms = now_ms;
             }
-            let known_since_ms = occurrence.known_since_ms;
-            if window.starts_at_ms > now_ms || known_since_ms + notice_ms > window.starts_at_ms {
+            let has_nodes_since_ms = occurrence.has_nodes_since_ms;
+            if window.starts_at_ms > now_ms
+                || has_nodes_since_ms + lead_time_ms > window.starts_at_ms
+            {
                 continue;
             }
             let intruder = state.allocations.iter().find(|(_, allocation)| {

@@ -43,6 +43,16 @@ pub(super) fn new_execution(machine_index: usize, allocation_id: u64, attempt: u
     }
 }
 
+/// The execution of the first attempt, on machine 0.
+pub(super) fn first_execution() -> Execution {
+    new_execution(/* machine_index */ 0, /* allocation_id */ 1, /* attempt */ 1)
+}
+
+/// The execution of the second attempt, on machine 1.
+fn second_execution() -> Execution {
+    new_execution(/* machine_index */ 1, /* allocation_id */ 2, /* attempt */ 2)
+}
+
 /// Records the start of an execution in the ground truth, and lets the checkers observe it.
 pub(super) fn observe_start(checkers: &mut Checkers, execution: Execution) -> DetectedViolation {
     let execution_index = checkers.truth.record_start(execution);
@@ -100,16 +110,17 @@ fn observe_successful_exit(mut checkers: Checkers) -> DetectedViolation {
     if let Some(job_truth) = checkers.truth.jobs.get_mut(&JobId(1)) {
         job_truth.compiled.success_rule = yard_core::job::SuccessRule::FirstRank;
     }
-    assert_eq!(observe_start(&mut checkers, new_execution(0, 1, 1)), None);
+    assert_eq!(observe_start(&mut checkers, first_execution()), None);
     let exit = ObservedExit { cause: ExitCause::Exited(0), was_stopped: false, rank: None };
-    checkers.truth.record_end(0, new_execution(0, 1, 1).assignment, Some(exit));
+    let Execution { machine_index, assignment, .. } = first_execution();
+    checkers.truth.record_end(machine_index, assignment, Some(exit));
     let events = vec![granted_event(1), attempt_ended_event(1, ExitCause::Exited(0))];
     checkers.observe_events(events, &State::default())
 }
 
 fn detects_gang_blamed_for_a_lost_node() -> DetectedViolation {
     let mut cluster = TestCluster::new();
-    let job = cluster.submit(/* node_count */ 2, |_| {});
+    let job = cluster.submit(TWO_NODES, |_| {});
     let mut events = cluster.commit_plan();
     let allocation = cluster.first_allocation();
     let tasks = TaskRange::one(0);
@@ -125,8 +136,7 @@ fn detects_gang_blamed_for_a_lost_node() -> DetectedViolation {
 /// observe a state in which the job allows `observed_retries`.
 fn observe_failure_with_retries(applied_retries: u16, observed_retries: u16) -> DetectedViolation {
     let mut cluster = TestCluster::new();
-    let job =
-        cluster.submit(/* node_count */ 1, |compiled| compiled.retry.user = applied_retries);
+    let job = cluster.submit(ONE_NODE, |compiled| compiled.retry.user = applied_retries);
     let mut events = cluster.commit_plan();
     let allocation_id = cluster.first_allocation();
     let node = cluster.state.allocations[cluster.first_allocation()].assignments[0].node;
@@ -167,7 +177,7 @@ fn accepts_outcomes_that_match_the_retry_budget() {
 /// in that order, and is queued again. That is a *free* retry: one that uses up no retry budget.
 fn observe_retry_after_growth(failing_nodes: [u32; 2]) -> DetectedViolation {
     let mut cluster = TestCluster::new();
-    let job = cluster.submit(/* node_count */ 1, |compiled| compiled.retry.user = 0);
+    let job = cluster.submit(ONE_NODE, |compiled| compiled.retry.user = 0);
     let mut checkers = Checkers::with_leader();
     let tasks = TaskRange::one(0);
     let attempt_events = |number: u32, cause| {
@@ -215,10 +225,11 @@ fn accepts_free_retry_after_growth_when_the_new_node_fails_first() {
     assert_eq!(observe_retry_after_growth([1, 0]), None);
 }
 
-/// The watchdog reports a hang, and perhaps its end. Its restart then stops the attempt.
+/// The watchdog reports that an attempt hangs, and with `has_recovered` that it has recovered. The
+/// watchdog then requests a restart, which stops the attempt.
 fn observe_watchdog_stop(auto_resumes: bool, has_recovered: bool) -> DetectedViolation {
     let mut cluster = TestCluster::new();
-    let job = cluster.submit(/* node_count */ 1, |compiled| compiled.stall_timeout_ms = None);
+    let job = cluster.submit(ONE_NODE, |compiled| compiled.stall_timeout_ms = None);
     cluster.commit_plan();
     let allocation = cluster.first_allocation();
     cluster.state.allocations[allocation].stop_cause = Some(ExitCause::Stalled);
@@ -275,16 +286,16 @@ fn observe_reboots_and_losses(reboot_count: u64, loss_count: u32) -> DetectedVio
 }
 
 fn detects_lost_attempt_without_a_fault() -> DetectedViolation {
-    observe_reboots_and_losses(0, 1)
+    observe_reboots_and_losses(/* reboot_count */ 0, /* loss_count */ 1)
 }
 
 fn detects_two_lost_attempts_for_one_fault() -> DetectedViolation {
-    observe_reboots_and_losses(1, 2)
+    observe_reboots_and_losses(/* reboot_count */ 1, /* loss_count */ 2)
 }
 
 #[test]
 fn accepts_one_lost_attempt_per_fault() {
-    assert_eq!(observe_reboots_and_losses(2, 2), None);
+    assert_eq!(observe_reboots_and_losses(/* reboot_count */ 2, /* loss_count */ 2), None);
 }
 
 /// Starts a job that needs a capability on the given machine. Only machine 2 has an old agent,
@@ -294,7 +305,7 @@ fn observe_start_needing_capability(machine_index: usize) -> DetectedViolation {
     let job = checkers.truth.jobs.get_mut(&JobId(1)).expect("the ground truth has job 1");
     job.compiled.shape.selector.required_capabilities = Some(vec![capability::LAUNCH.into()]);
     checkers.truth.old_agent_machines.insert(2);
-    observe_start(&mut checkers, new_execution(machine_index, 1, 1))
+    observe_start(&mut checkers, Execution { machine_index, ..first_execution() })
 }
 
 fn detects_start_on_agent_without_the_capability() -> DetectedViolation {
@@ -308,14 +319,14 @@ fn accepts_start_on_agent_with_the_capability() {
 
 fn detects_assignment_started_twice() -> DetectedViolation {
     let mut checkers = Checkers::with_leader();
-    assert_eq!(observe_start(&mut checkers, new_execution(0, 1, 1)), None);
-    observe_start(&mut checkers, new_execution(0, 1, 1))
+    assert_eq!(observe_start(&mut checkers, first_execution()), None);
+    observe_start(&mut checkers, first_execution())
 }
 
 fn observe_overlapping_attempts(class: IsolationClass) -> DetectedViolation {
     let mut checkers = Checkers::with_truth(ground_truth_with_job(class));
-    assert_eq!(observe_start(&mut checkers, new_execution(0, 1, 1)), None);
-    observe_start(&mut checkers, new_execution(1, 2, 2))
+    assert_eq!(observe_start(&mut checkers, first_execution()), None);
+    observe_start(&mut checkers, second_execution())
 }
 
 fn detects_overlapping_attempts_of_a_strict_job() -> DetectedViolation {
@@ -332,14 +343,15 @@ fn accepts_overlapping_attempts_of_a_fenced_job() {
 /// `multi_voter_renewal_at_s`, when a cluster with several voters first renews the lease.
 fn observe_fenced_overlap(overlap_s: u64, multi_voter_renewal_at_s: u64) -> DetectedViolation {
     let mut checkers = Checkers::with_truth(ground_truth_with_job(IsolationClass::Fenced));
+    let Execution { machine_index, assignment, .. } = first_execution();
     checkers
         .truth
         .first_multi_voter_renewal_at_us
-        .insert(0, multi_voter_renewal_at_s * US_PER_SECOND);
-    checkers.truth.record_start(new_execution(0, 1, 1));
-    checkers.truth.record_start(new_execution(1, 2, 2));
+        .insert(machine_index, multi_voter_renewal_at_s * US_PER_SECOND);
+    checkers.truth.record_start(first_execution());
+    checkers.truth.record_start(second_execution());
     checkers.truth.now_us = overlap_s * US_PER_SECOND;
-    let older_index = checkers.truth.record_end(0, new_execution(0, 1, 1).assignment, None);
+    let older_index = checkers.truth.record_end(machine_index, assignment, None);
     let violation = checkers.invariants.observe(
         &Observation::RanksEnded(&checkers.truth.executions[older_index]),
         &checkers.truth,
@@ -348,12 +360,12 @@ fn observe_fenced_overlap(overlap_s: u64, multi_voter_renewal_at_s: u64) -> Dete
 }
 
 fn detects_overlap_beyond_the_fence_time() -> DetectedViolation {
-    observe_fenced_overlap(61, 0)
+    observe_fenced_overlap(61, /* multi_voter_renewal_at_s */ 0)
 }
 
 #[test]
 fn accepts_overlap_up_to_the_fence_time() {
-    assert_eq!(observe_fenced_overlap(60, 0), None);
+    assert_eq!(observe_fenced_overlap(60, /* multi_voter_renewal_at_s */ 0), None);
 }
 
 #[test]

@@ -66,6 +66,7 @@ fn detects_safe_checkpoint_with_one_copy() -> DetectedViolation {
 
 fn detects_deletion_of_the_last_copy() -> DetectedViolation {
     let (state, mut checkers) = safe_checkpoint(2);
+    // A fault destroys one copy, which is allowed. The cluster then deletes the other.
     checkers.truth.checkpoint_copies.destroy(Place::Machine(0), ARCHIVE);
     assert_eq!(checkers.observe_events(vec![], &state), None);
     checkers.truth.checkpoint_copies.delete_unless(Place::Machine(1), |_| false);
@@ -80,6 +81,7 @@ fn detects_forgotten_checkpoint_with_a_surviving_copy() -> DetectedViolation {
             checkers.truth.checkpoint_copies.destroy(Place::Machine(machine_index), ARCHIVE);
         }
         state.checkpoints = CheckpointCatalog::default();
+        // Without a new generation, the change would violate `checkpoint_work_announced` too.
         state.nodes[NodeId(0)].generation.0 += 1;
         checkers.observe_events(vec![], &state)
     };

@@ -1,7 +1,7 @@
 //! Planted violations about the cluster itself: leaders, nodes, time, fences and replicated state.
 //! A planted violation is a fabricated history that an invariant must detect.
 
-use super::attempts::{new_execution, observe_start};
+use super::attempts::{first_execution, new_execution, observe_start};
 use super::*;
 use yard_core::agent::{Fence, ObservedExit};
 use yard_sim::ground_truth::Execution;
@@ -53,7 +53,7 @@ fn observe_cordon(had_fault: bool, failed_job_count: u64) -> DetectedViolation {
     let mut checkers = Checkers::with_leader();
     if had_fault {
         // Only a recent fault justifies a cordon, so record it at the checkers' current time.
-        checkers.truth.record_local_fault(1, FAR_FUTURE_AT_US);
+        checkers.truth.record_local_fault(/* machine_index */ 1, FAR_FUTURE_AT_US);
     }
     for job in 2..2 + failed_job_count {
         for (machine_index, attempt, exit_code) in [(1, 1, 7), (0, 2, 0)] {
@@ -95,7 +95,7 @@ fn accepts_cordon_after_a_fault_or_two_failed_jobs() {
 fn detects_job_still_on_a_node_whose_notice_is_due() -> DetectedViolation {
     let mut checkers = Checkers::with_leader();
     let mut cluster = TestCluster::new();
-    cluster.submit(/* node_count */ 1, |_| {});
+    cluster.submit(ONE_NODE, |_| {});
     cluster.commit_plan();
     let node_id = cluster.state.allocations[cluster.first_allocation()].assignments[0].node;
     let kind = yard_core::notice::NoticeKind::Down;
@@ -207,10 +207,8 @@ fn accepts_cluster_time_lost_while_no_majority_ran() {
 fn submit_deferred_job() -> (TestCluster, JobId, Checkers) {
     let mut cluster = TestCluster::new();
     let not_before_wall_ms = cluster.state.clock.wall_ms + 3_600_000;
-    let job = cluster.submit(
-        /* node_count */ 1,
-        |compiled| compiled.not_before_wall_ms = Some(not_before_wall_ms),
-    );
+    let job =
+        cluster.submit(ONE_NODE, |compiled| compiled.not_before_wall_ms = Some(not_before_wall_ms));
     let mut checkers = Checkers::with_leader();
     let submit_events = vec![Event::ObjectChanged(Object::Job(job))];
     assert_eq!(
@@ -238,8 +236,7 @@ fn detects_job_still_deferred_after_its_not_before_time() -> DetectedViolation {
 
 fn detects_task_running_far_beyond_its_time_limit() -> DetectedViolation {
     let mut cluster = TestCluster::new();
-    let job =
-        cluster.submit(/* node_count */ 1, |compiled| compiled.time_limit_ms = Some(60_000));
+    let job = cluster.submit(ONE_NODE, |compiled| compiled.time_limit_ms = Some(60_000));
     let mut checkers = Checkers::with_leader();
     assert_eq!(
         checkers.observe_command(tick_command(), Ok(Reply::Job(job)), vec![], &cluster.state),
@@ -248,7 +245,7 @@ fn detects_task_running_far_beyond_its_time_limit() -> DetectedViolation {
     let execution_lasting = |seconds: u64| Execution {
         job,
         ended_at_us: Some(seconds * 1_000_000),
-        ..new_execution(0, 1, 1)
+        ..first_execution()
     };
     assert_eq!(checkers.observe(&Observation::RanksEnded(&execution_lasting(62))), None);
     checkers.observe(&Observation::RanksEnded(&execution_lasting(90)))
@@ -267,7 +264,7 @@ fn detects_decreasing_fence_on_one_machine() -> DetectedViolation {
 fn detects_return_to_an_earlier_boot() -> DetectedViolation {
     let mut checkers = Checkers::with_leader();
     let cpu_count = 8;
-    let mut machine = Machine::new(1, Clock::new(0, 0), cpu_count, Vec::new());
+    let mut machine = Machine::new(1, exact_clock(), cpu_count, Vec::new());
     let mut commit_boot = |boot_count| {
         machine.boot_count = boot_count;
         let update =
@@ -296,7 +293,7 @@ fn detects_diverging_replicas() -> DetectedViolation {
 
 fn detects_wrong_allocation_count() -> DetectedViolation {
     let mut cluster = TestCluster::new();
-    let job = cluster.submit(/* node_count */ 1, |_| ());
+    let job = cluster.submit(ONE_NODE, |_| ());
     let mut checkers = Checkers::with_leader();
     assert_eq!(checkers.observe_periodic_check(&cluster.state), None);
     cluster.state.jobs.get_mut(job).expect("the job was submitted").allocation_count = 1;

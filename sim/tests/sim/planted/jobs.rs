@@ -23,9 +23,6 @@ planted! {
     "trial_decisions_final": detects_trial_started_without_parameters,
 }
 
-const ONE_NODE: u32 = 1;
-const TWO_NODES: u32 = 2;
-
 fn detects_lost_acknowledged_job() -> DetectedViolation {
     let mut checkers = Checkers::with_leader();
     let state = State::default();
@@ -149,12 +146,12 @@ fn drain_command(delay_ms: u64) -> impl Fn(JobId) -> Command {
 }
 
 fn detects_grant_on_a_draining_node() -> DetectedViolation {
-    observe_grant_after(drain_command(0), Ok(Reply::Done))
+    observe_grant_after(drain_command(/* delay_ms */ 0), Ok(Reply::Done))
 }
 
 #[test]
 fn accepts_grant_before_a_scheduled_drain() {
-    assert_eq!(observe_grant_after(drain_command(10), Ok(Reply::Done)), None);
+    assert_eq!(observe_grant_after(drain_command(/* delay_ms */ 10), Ok(Reply::Done)), None);
 }
 
 fn detects_pending_reason_that_wrongly_claims_full_nodes() -> DetectedViolation {
@@ -211,7 +208,7 @@ fn accepts_correct_pending_reasons() {
 /// could end.
 fn describe_unsettled_state(state: &State) -> Option<String> {
     let should_trace = false;
-    let mut world = World::new(1, should_trace);
+    let mut world = World::new(SEED, should_trace);
     // Do not require a minimum number of commands before the run can end.
     world.scenario.commands_target = 0;
     world.members[0].is_up = true;

@@ -47,6 +47,8 @@ const LEADER: LeaderId = LeaderId { term: 1, member: MemberId(1) };
 const FAR_FUTURE_AT_US: u64 = 1 << 40;
 const ADMIN: Actor = Actor::User(PrincipalId(0));
 const SEED: u64 = 1;
+const ONE_NODE: u32 = 1;
+const TWO_NODES: u32 = 2;
 
 #[test]
 fn every_invariant_has_a_planted_violation() {
@@ -174,6 +176,13 @@ impl Checkers {
     }
 }
 
+/// The clock of a machine that booted at time 0, without drift.
+fn exact_clock() -> Clock {
+    let booted_at_us = 0;
+    let drift_ppm = 0;
+    Clock::new(booted_at_us, drift_ppm)
+}
+
 fn tick_command() -> (LeaderId, Command) {
     (LEADER, Command::Cluster(ClusterCommand::Tick))
 }
@@ -229,7 +238,7 @@ impl TestCluster {
             AccessCommand::AddToken { token, secret_sha256, scope, lifetime_ms: 60_000 };
         self.apply(ADMIN, Command::Access(add_token));
         let cpu_count = 8;
-        let machine = Machine::new(index, Clock::new(0, 0), cpu_count, gpu_models);
+        let machine = Machine::new(index, exact_clock(), cpu_count, gpu_models);
         let inventory = machine.inventory().restricted_to_level(self.state.feature_level);
         let name = machine.name.clone();
         let join = NodeCommand::Join { token, secret_sha256, name, inventory };

@@ -1,8 +1,7 @@
 //! Planted violations about resources: allocations, GPUs, quotas, queue order and usage accounting.
 //! A planted violation is a fabricated history that an invariant must detect.
 //!
-//! A *grant* is the creation of an allocation. The first argument of `cluster.submit` is the job's
-//! number of nodes, each with one GPU.
+//! A *grant* is the creation of an allocation. Jobs request one GPU on each of their nodes.
 
 use super::attempts::{new_execution, observe_start};
 use super::*;
@@ -35,8 +34,8 @@ planted! {
 fn observe_quota_set_after_grants(keeps_recall: bool) -> DetectedViolation {
     let mut cluster = TestCluster::new();
     cluster.state.feature_level = FEATURE_LEVEL_MAX;
-    cluster.submit(1, |_| ());
-    cluster.submit(1, |_| ());
+    cluster.submit(ONE_NODE, |_| ());
+    cluster.submit(ONE_NODE, |_| ());
     cluster.commit_plan();
     let quota = QuotaLimits { tasks: Some(1), ..QuotaLimits::default() };
     let set_quota =
@@ -108,9 +107,9 @@ fn observe_overtaken_gang(
     let mut cluster = TestCluster::new();
     cluster.join_node(2, Vec::new());
     let make_exclusive = |compiled: &mut CompiledJob| compiled.shape.is_exclusive = true;
-    cluster.submit(1, |_| ());
+    cluster.submit(ONE_NODE, |_| ());
     cluster.commit_plan();
-    cluster.submit(2, make_exclusive);
+    cluster.submit(TWO_NODES, make_exclusive);
     let mut checkers = Checkers::with_leader();
     let scheduler_inputs = SchedulerInputs::default();
     let mut observe_round = |state: &State| {
@@ -128,7 +127,7 @@ fn observe_overtaken_gang(
     let mut earlier_state = cluster.state.clone();
     set_earlier_state(earlier_state.nodes.get_mut(changed_node).expect("the node has joined"));
     assert_eq!(observe_round(&earlier_state), None);
-    let job = cluster.submit(1, |_| ());
+    let job = cluster.submit(ONE_NODE, |_| ());
     let free_gpus = cluster.state.nodes[node].free_devices().positions().take(1).collect();
     let assignments =
         vec![AssignmentChoice { node, group_index: 0, gpus: GpuGrant::whole(free_gpus) }];
@@ -140,7 +139,7 @@ fn observe_overtaken_gang(
 
 fn detects_gang_with_a_missing_assignment() -> DetectedViolation {
     let mut cluster = TestCluster::new();
-    cluster.submit(2, |_| ());
+    cluster.submit(TWO_NODES, |_| ());
     cluster.commit_plan();
     let mut checkers = Checkers::with_leader();
     assert_eq!(checkers.observe_periodic_check(&cluster.state), None);
@@ -155,7 +154,7 @@ fn detects_gang_with_a_missing_assignment() -> DetectedViolation {
 
 fn detects_node_holding_a_released_allocation() -> DetectedViolation {
     let mut cluster = TestCluster::new();
-    cluster.submit(1, |_| ());
+    cluster.submit(ONE_NODE, |_| ());
     cluster.commit_plan();
     let release_events = vec![Event::AllocationReleased(cluster.first_allocation())];
     cluster.state.allocations.remove(cluster.first_allocation());
@@ -199,7 +198,7 @@ fn inventory_update(state: &State, modify: impl FnOnce(&mut Inventory)) -> NodeC
 /// Observes the grant of a job with `disk_bytes` of disk, on a node that has only half of that.
 fn observe_grant_with_disk(disk_bytes: u64) -> DetectedViolation {
     let mut cluster = TestCluster::new();
-    cluster.submit(1, |compiled| compiled.shape.groups[0].disk = Bytes(disk_bytes));
+    cluster.submit(ONE_NODE, |compiled| compiled.shape.groups[0].disk = Bytes(disk_bytes));
     let grants = cluster.commit_plan();
     assert_eq!(Checkers::with_leader().observe_events(grants.clone(), &cluster.state), None);
     let update =
@@ -252,8 +251,8 @@ fn accepts_assignment_lost_in_a_reboot() {
 /// so that it cannot prevent them.
 fn observe_two_grants_under_quota(tasks_max: u64) -> DetectedViolation {
     let mut cluster = TestCluster::new();
-    cluster.submit(1, |_| ());
-    cluster.submit(1, |_| ());
+    cluster.submit(ONE_NODE, |_| ());
+    cluster.submit(ONE_NODE, |_| ());
     let grants = cluster.commit_plan();
     let quota = QuotaLimits { tasks: Some(tasks_max), ..QuotaLimits::default() };
     let set_quota = ConfigCommand::SetQuota(QuotaScope::Queue(QueueId(0)), Some(quota));
@@ -279,7 +278,7 @@ fn detects_array_exceeding_its_running_limit() -> DetectedViolation {
         failures_max: None,
         user_indices: Vec::new(),
     };
-    let job = cluster.submit(1, |compiled| compiled.array = Some(array));
+    let job = cluster.submit(ONE_NODE, |compiled| compiled.array = Some(array));
     let grants = cluster.commit_plan();
     assert_eq!(Checkers::with_leader().observe_events(grants.clone(), &cluster.state), None);
     let compiled =
@@ -290,8 +289,8 @@ fn detects_array_exceeding_its_running_limit() -> DetectedViolation {
 
 fn detects_plan_that_skips_the_first_job() -> DetectedViolation {
     let mut cluster = TestCluster::new();
-    cluster.submit(1, |_| ());
-    cluster.submit(1, |_| ());
+    cluster.submit(ONE_NODE, |_| ());
+    cluster.submit(ONE_NODE, |_| ());
     let mut checkers = Checkers::with_leader();
     let scheduler_inputs = SchedulerInputs::default();
     let mut observe_plan = |plan: Plan| {
@@ -319,7 +318,7 @@ fn detects_plan_that_skips_the_first_job() -> DetectedViolation {
 /// `held_gpu_index`.
 fn observe_grant_next_to_unreaped_processes(held_gpu_index: usize) -> DetectedViolation {
     let mut cluster = TestCluster::new();
-    cluster.submit(1, |_| ());
+    cluster.submit(ONE_NODE, |_| ());
     let grants = cluster.commit_plan();
     let assignment = cluster
         .state
@@ -332,8 +331,9 @@ fn observe_grant_next_to_unreaped_processes(held_gpu_index: usize) -> DetectedVi
     let machine_index = assignment.node.0 as usize;
     let allocation = AllocationId(99);
     let held_gpu = GpuGrant::whole(DeviceSet::single(held_gpu_index));
-    checkers.truth.gpu_grants.insert((allocation, 0, machine_index), held_gpu);
-    checkers.truth.processes.insert((machine_index, AssignmentId { allocation, group_index: 0 }));
+    let group_index = 0;
+    checkers.truth.gpu_grants.insert((allocation, group_index, machine_index), held_gpu);
+    checkers.truth.processes.insert((machine_index, AssignmentId { allocation, group_index }));
     checkers.observe_events(grants, &cluster.state)
 }
 
@@ -348,7 +348,7 @@ fn accepts_grant_of_a_gpu_that_no_unreaped_process_holds() {
 
 fn detects_released_allocation_without_recorded_usage() -> DetectedViolation {
     let mut cluster = TestCluster::new();
-    cluster.submit(1, |_| ());
+    cluster.submit(ONE_NODE, |_| ());
     let grants = cluster.commit_plan();
     let mut checkers = Checkers::with_leader();
     assert_eq!(checkers.observe_events(grants, &cluster.state), None);
@@ -369,7 +369,7 @@ fn detects_released_allocation_without_recorded_usage() -> DetectedViolation {
 #[test]
 fn accepts_allocation_that_is_still_held_at_the_end() {
     let mut cluster = TestCluster::new();
-    cluster.submit(1, |_| ());
+    cluster.submit(ONE_NODE, |_| ());
     let grants = cluster.commit_plan();
     let mut checkers = Checkers::with_leader();
     assert_eq!(checkers.observe_events(grants, &cluster.state), None);
