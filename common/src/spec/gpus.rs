@@ -394,7 +394,7 @@ fn normalize_model(model: Model) -> Option<(Model, Option<Bytes>)> {
         let size_gb = word.strip_suffix("gb").or_else(|| word.strip_suffix('g'));
         match size_gb.and_then(|size_gb| size_gb.parse::<u64>().ok()) {
             Some(size_gb) => {
-                memory = (size_gb <= GPU_MEMORY_GB_MAX).then_some(Bytes(size_gb * 1_000_000_000))
+                memory = (size_gb <= GPU_MEMORY_GB_MAX).then(|| Bytes(size_gb * 1_000_000_000))
             }
             None => words.push(word),
         }
@@ -527,6 +527,7 @@ mod tests {
             ("a100-80gb:8", "{count:8,model:[a100],memory:80GB}".into()),
             ("A100-SXM4-80GB:8", "{count:8,model:[a100],memory:80GB}".into()),
             ("a100:80gb:8", "{count:8,model:[a100],memory:80GB}".into()),
+            ("a100-99999999999gb:2", a100(2)),
             ("{ count: 8, memory: 80G }", "{count:8,memory:80GB}".into()),
             ("{ count: 8, memory: 80GiB }", "{count:8,memory:80GiB}".into()),
             ("RTX_4090:1", "{count:1,model:[rtx4090]}".into()),
