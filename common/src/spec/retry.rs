@@ -185,8 +185,8 @@ pub struct RetryRule {
     pub retries: u16,
 }
 
-/// Retry rules by cause: `{out_of_memory: 1, exited: {75: 5}}`. Rules for one exit code, signal or
-/// XID are sorted before the general rule of the same cause.
+/// Retry rules by cause: `{out_of_memory: 1, exited: {75: 5}}`. A cause has either one general
+/// rule, or one rule for each of several exit codes, signals or XIDs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct RetryRules(Vec<RetryRule>);
 
@@ -264,6 +264,19 @@ impl SpecValue for RetryRules {
         }
         // Sort by cause, and within a cause put the rules with a number before the general rule.
         rules.0.sort_by_key(|rule| (rule.cause.name(), rule.cause.number().is_none(), *rule));
+        // Keys that are spelled differently, such as `75` and `75.0`, can be equal in the canonical
+        // form, which would then be unreadable.
+        for (earlier, later) in rules.0.iter().zip(rules.0.iter().skip(1)) {
+            let name = later.cause.name();
+            let message = match later.cause.number() {
+                None if earlier.cause.name() == name => format!("duplicate key {name}"),
+                Some(number) if earlier.cause == later.cause => {
+                    format!("duplicate key {number} in {name}")
+                }
+                None | Some(_) => continue,
+            };
+            walk.reject(node, Issue::new(ErrorCode::DuplicateKey, message, "keep one of the two"));
+        }
         Some(rules)
     }
 
@@ -379,6 +392,21 @@ mod tests {
         assert_eq!(retries_for(ExitCause::Signaled(9)), Some(2));
         assert_eq!(retries_for(ExitCause::StoppedWithGang), None);
         assert!(!RetryCause::Exited(None).matches(ExitCause::Exited(0)));
+    }
+
+    #[test]
+    fn rules_that_would_be_stored_under_one_key_are_rejected() {
+        let read = |rules| JobSpec::from_yaml(&format!("{{command: a, retry: {{on: {rules}}}}}"));
+        for rules in [
+            "{exited: {75: 5}, Exited: 1}",
+            "{exited: {75: 5, '75.0': 1}}",
+            "{lost: 1, exited: 1, LOST: 2}",
+        ] {
+            let problems = read(rules).unwrap_err();
+            assert_eq!(problems.list()[0].code, ErrorCode::DuplicateKey, "{rules}");
+        }
+        let spec = read("{exited: {75: 5}, Exited: {76: 1}, signaled: 2}").unwrap();
+        assert_eq!(JobSpec::from_json(&spec.to_json()).unwrap(), spec);
     }
 
     #[test]
