@@ -529,7 +529,14 @@ fn find_script_or_program<'a>(words: &mut dyn Iterator<Item = &'a str>) -> Optio
     let program = words.next()?;
     let program_name = program.rsplit('/').next().unwrap_or(program);
     let interpreters = ["python", "bash", "sh", "perl", "ruby", "julia", "Rscript", "torchrun"];
-    if interpreters.iter().any(|name| program_name.starts_with(name)) {
+    let is_version_or_empty = |suffix: &str| {
+        suffix.trim_start_matches('-').chars().next().is_none_or(|c| c.is_ascii_digit())
+    };
+    if interpreters
+        .iter()
+        .filter_map(|name| program_name.strip_prefix(*name))
+        .any(is_version_or_empty)
+    {
         let is_script = |word: &&str| !word.starts_with('-') && !sets_variable(word);
         return words.find(is_script).or(Some(program));
     }
