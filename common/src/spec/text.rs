@@ -374,6 +374,11 @@ fn expand_node_list(text: &str) -> Result<Vec<String>, String> {
             let parse_number = |text: &str| text.parse::<usize>().map_err(|_| syntax_fix());
             let first_number = parse_number(first_text)?;
             let last_number = parse_number(last_text)?;
+            if first_number > last_number {
+                return Err(format!(
+                    "write the range in ascending order: {last_number}-{first_number}"
+                ));
+            }
             let width = first_text.len();
             if width > NAME_BYTES_MAX {
                 return Err(syntax_fix());
@@ -545,7 +550,7 @@ mod tests {
         assert_eq!(expand("n1, n2"), Ok("n1 n2".into()));
         assert_eq!(expand("n[1-3,07].x,m"), Ok("n1.x n2.x n3.x n07.x m".into()));
         assert_eq!(expand("n[08-11]"), Ok("n08 n09 n10 n11".into()));
-        for invalid in ["n[1-", "n[a]", "n[1-999999999]"] {
+        for invalid in ["n[1-", "n[a]", "n[1-999999999]", "n[5-1]", "n[1,3-2]"] {
             assert!(expand(invalid).is_err(), "{invalid}");
         }
     }
