@@ -18,6 +18,7 @@ use super::declare::{keyword_enum, record};
 use super::feature::Features;
 use super::json::Json;
 use super::problem::{Issue, Problems};
+use super::scalar::parse_integer;
 use super::text::{Ident, Name};
 use super::tree::{Node, Origin, parse_yaml};
 use super::walk::{JsonDetail, MapView, ReadMode, Scalar, SpecValue, Walk};
@@ -129,6 +130,24 @@ impl Volume {
     pub fn read(text: &str) -> Result<Volume, Problems> {
         let (volume, problems) = Volume::parse(text);
         volume.filter(|_| problems.list().is_empty()).ok_or(problems)
+    }
+
+    /// Like [`Volume::read`], for a definition that is about to be stored. Rewrites integer
+    /// options such as `port: 2049.0` as plain digits, which mount programs require.
+    ///
+    /// # Errors
+    /// Returns all problems of an invalid definition.
+    pub fn read_new(text: &str) -> Result<Volume, Problems> {
+        let mut volume = Volume::read(text)?;
+        for (name, VolumeText(value)) in &mut volume.options {
+            if volume.kind != VolumeKind::Custom
+                && matches!(name.as_str(), "nconnect" | "port")
+                && let Ok(number) = parse_integer(value, 1, u16::MAX.into())
+            {
+                *value = number.to_string();
+            }
+        }
+        Ok(volume)
     }
 
     /// Parses a stored definition, and ignores validation problems. The definition was validated

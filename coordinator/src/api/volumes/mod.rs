@@ -155,7 +155,7 @@ impl Api {
 }
 
 fn parse_definition(text: &str) -> Result<Volume, Refusal> {
-    Volume::read(text).map_err(|problems| Refusal::from(&problems))
+    Volume::read_new(text).map_err(|problems| Refusal::from(&problems))
 }
 
 /// Refuses a job in these cases: a volume that it mounts does not exist; the node that served such
