@@ -18,11 +18,14 @@ const BATCH_AI_SHARED_TEMP_VARIABLE: &str = "AZ_BATCHAI_SHARED_JOB_TEMP";
 /// Whether the job can run only on nodes that have a shared directory.
 pub(crate) fn needs_shared_directory(spec: &JobSpec) -> bool {
     let placeholder = format!("${{{SHARED_TEMP_VARIABLE}}}");
-    let mut arguments = all_commands(spec).flat_map(|command| match command {
+    // `args` extend the commands of the ranks. After a shell line, they are not expanded.
+    let expands_args = rank_commands(spec).any(|command| matches!(command, Command::Exec(_)));
+    let expanded_args = spec.args.iter().filter(|_| expands_args);
+    let arguments = all_commands(spec).flat_map(|command| match command {
         Command::Exec(arguments) => arguments.as_slice(),
         Command::Shell(_) => &[],
     });
-    arguments.any(|argument| argument.as_str().contains(&placeholder))
+    arguments.chain(expanded_args).any(|argument| argument.as_str().contains(&placeholder))
 }
 
 /// The variables that hold the temporary directory's path. Empty unless the job mentions one of
@@ -31,10 +34,11 @@ pub(super) fn variables(spec: &JobSpec, gang: &Gang<'_>) -> Vec<Variable> {
     let has_mention = |text: &str| {
         text.contains(SHARED_TEMP_VARIABLE) || text.contains(BATCH_AI_SHARED_TEMP_VARIABLE)
     };
-    let is_mentioned = all_commands(spec).any(|command| match command {
+    let is_in_commands = all_commands(spec).any(|command| match command {
         Command::Exec(arguments) => arguments.iter().any(|argument| has_mention(argument.as_str())),
         Command::Shell(line) => has_mention(line.as_str()),
     });
+    let is_mentioned = is_in_commands || spec.args.iter().any(|arg| has_mention(arg.as_str()));
     let Some(directory) = gang.shared_directory.filter(|_| is_mentioned) else {
         return Vec::new();
     };
@@ -46,8 +50,11 @@ pub(super) fn variables(spec: &JobSpec, gang: &Gang<'_>) -> Vec<Variable> {
 }
 
 fn all_commands(spec: &JobSpec) -> impl Iterator<Item = &Command> {
-    let role_commands = spec.roles.iter().map(|role| &role.command);
-    spec.command.iter().chain(&spec.prepare).chain(role_commands)
+    rank_commands(spec).chain(&spec.prepare)
+}
+
+fn rank_commands(spec: &JobSpec) -> impl Iterator<Item = &Command> {
+    spec.command.iter().chain(spec.roles.iter().map(|role| &role.command))
 }
 
 #[cfg(test)]
@@ -65,6 +72,8 @@ mod tests {
             ("command: a ${YARD_SHARED_TEMP:-/x}", true, false),
             ("command: a\nprepare: b $AZ_BATCHAI_SHARED_JOB_TEMP", true, false),
             ("command: [a, '${YARD_SHARED_TEMP}/b']", true, true),
+            ("command: [a]\nargs: ['--out=${YARD_SHARED_TEMP}/b']", true, true),
+            ("command: a\nprepare: [b]\nargs: ['${YARD_SHARED_TEMP}']", true, false),
         ] {
             let spec = JobSpec::from_yaml(yaml).unwrap();
             let actual = variables(&spec, &gang);
