@@ -29,8 +29,29 @@ fn build_settings(spec: &JobSpec, gang: &Gang<'_>) -> LauncherSettings {
         .with_variable("AZ_BATCHAI_TASK_INDEX", "${YARD_RANK}")
         .with_variable(
             "AZ_BATCHAI_PYTORCH_INIT_METHOD",
-            "tcp://${YARD_MASTER_ADDR}:${YARD_MASTER_PORT}",
+            &format!("tcp://{}", gang.first_rank_address()),
         )
         .with_optional_variable("AZ_BATCHAI_PYTORCH_BACKEND", backend.as_deref())
         .with_network_variables(spec, gang)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::launch::{GangNode, Variable};
+    use yard_common::Amounts;
+
+    #[test]
+    fn init_method_has_brackets_only_around_an_ipv6_address() {
+        let spec = JobSpec::from_yaml("launch: torch\ncommand: a").unwrap();
+        for (address, url) in [
+            ("10.0.0.1", "tcp://${YARD_MASTER_ADDR}:${YARD_MASTER_PORT}"),
+            ("fd00::1", "tcp://[${YARD_MASTER_ADDR}]:${YARD_MASTER_PORT}"),
+        ] {
+            let nodes = [GangNode { group_index: 0, address, rank_count: 1 }];
+            let variables = build_settings(&spec, &Gang::new(&nodes, 0, Amounts::ZERO)).variables;
+            let expected = Variable::new("AZ_BATCHAI_PYTORCH_INIT_METHOD", url);
+            assert!(variables.contains(&expected), "{address}: {variables:?}");
+        }
+    }
 }
