@@ -274,7 +274,7 @@ catalog! {
         message "{workspace} has no secret {name}; create it with `yard secret set`";
     no_such_volume(workspace, volume)
         key "{workspace} has no volume {volume}"
-        message "{workspace} has no volume {volume}; create it with `yard mount set`";
+        message "{workspace} has no volume {volume}; create it with `yard mount create`";
     mounts_overlap(path, other)
         key "{path} lies in {other}; mount beside it"
         message "{path} overlaps {other}; use mount paths that do not contain each other";

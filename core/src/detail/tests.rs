@@ -155,6 +155,13 @@ fn durations_have_units_in_messages_and_stay_milliseconds_in_keys() {
 }
 
 #[test]
+fn missing_volume_suggests_the_command_that_creates_one() {
+    let detail = no_such_volume("team", "sets");
+    assert_eq!(detail.key(), "team has no volume sets");
+    assert!(detail.to_string().ends_with("`yard mount create`"), "{detail}");
+}
+
+#[test]
 fn released_keys_are_unchanged() {
     let released_entries = include_str!("released_keys.txt").lines();
     let released_entries: Vec<_> =
