@@ -163,12 +163,13 @@ async fn with_steps(session: &Session, query: &Query, rows: Vec<Record>) -> Vec<
     for (record, steps) in rows.into_iter().zip(steps) {
         let steps = steps.into_iter().flatten().filter_map(|step| Entry::of_step(&record, step));
         let steps: Vec<Entry> = Entry::of_batch_script(&record).into_iter().chain(steps).collect();
+        let selected_steps = query.selected_steps(&record);
         let is_selected = |entry: &Entry| {
-            let step_id = entry.step.as_ref().map(|step| &step.id);
-            let mut references = query.references_to(entry.record.job().id);
-            query.jobs.is_empty()
-                || references
-                    .any(|reference| reference.step.is_none() || reference.step.as_ref() == step_id)
+            selected_steps.is_empty()
+                || entry
+                    .step
+                    .as_ref()
+                    .is_some_and(|step| selected_steps.contains(&step.id.as_str()))
         };
         entries.extend([Entry { record, step: None }].into_iter().chain(steps).filter(is_selected));
     }

@@ -109,6 +109,8 @@ fn build_query(line: &CommandLine) -> Result<Query, Failure> {
     if query.jobs.is_empty() && query.users.is_empty() {
         query.users.push(crate::program::unix_login());
     }
+    // A folded row could combine a task to cancel with one of which only a step is named.
+    query.row_choice.unfolds_pending = query.jobs.iter().any(|reference| reference.step.is_some());
     Ok(query)
 }
 
@@ -120,33 +122,35 @@ async fn apply_to_job(
     request: Request,
 ) -> Vec<Failure> {
     let job_id = rows[0].job().id;
-    // The list is empty unless every reference to the job names a step.
-    let steps: Option<Vec<&str>> =
-        query.references_to(job_id).map(|reference| reference.step.as_deref()).collect();
-    let steps = steps.unwrap_or_default();
-    if request.signal.is_none() && steps.is_empty() {
+    let is_canceled =
+        |row: &&Record| request.signal.is_none() && query.selected_steps(row).is_empty();
+    let (canceled_rows, signaled_rows): (Vec<&Record>, Vec<&Record>) =
+        rows.iter().partition(is_canceled);
+    let mut failures = Vec::new();
+    if !canceled_rows.is_empty() {
+        let names_whole_job =
+            |reference: &JobRef| reference.tasks.is_none() && reference.step.is_none();
         let is_whole_job = query.states.as_deref() == Some(&State::ACTIVE)
             && query.nodes.is_empty()
-            && (query.jobs.is_empty()
-                || query.references_to(job_id).any(|reference| reference.tasks.is_none()));
-        let result = cancel(session, rows, is_whole_job).await;
-        return Vec::from_iter(
-            result.err().map(|error| kill_failure(&job_id.to_string(), &error.message)),
-        );
+            && (query.jobs.is_empty() || query.references_to(job_id).any(names_whole_job));
+        if let Err(error) = cancel(session, &canceled_rows, is_whole_job).await {
+            failures.push(kill_failure(&job_id.to_string(), &error.message));
+        }
     }
     let running_rows: Vec<&Record> =
-        rows.iter().filter(|row| row.state != State::Pending).collect();
-    if running_rows.is_empty() {
-        return vec![kill_failure(&rows[0].id(), "Job is pending execution")];
+        signaled_rows.iter().copied().filter(|row| row.state != State::Pending).collect();
+    if running_rows.is_empty() && !signaled_rows.is_empty() {
+        failures.push(kill_failure(&signaled_rows[0].id(), "Job is pending execution"));
     }
     let results = stream::iter(running_rows).map(async |row| {
-        let result = signal_task(session, row, request, &steps).await;
+        let result = signal_task(session, row, request, &query.selected_steps(row)).await;
         Vec::from_iter(result.err().map(|error| kill_failure(&row.id(), &error.message)))
     });
-    results.buffered(CONCURRENT_CALLS_MAX).concat().await
+    failures.extend(results.buffered(CONCURRENT_CALLS_MAX).concat().await);
+    failures
 }
 
-async fn cancel(session: &Session, rows: &[Record], is_whole_job: bool) -> Result<(), Error> {
+async fn cancel(session: &Session, rows: &[&Record], is_whole_job: bool) -> Result<(), Error> {
     let mut task_indices: Vec<u32> =
         rows.iter().flat_map(|row| row.indices.iter().copied()).collect();
     task_indices.sort_unstable();

@@ -102,6 +102,17 @@ impl Query {
     pub(crate) fn references_to(&self, job_id: u64) -> impl Iterator<Item = &JobRef> {
         self.jobs.iter().filter(move |reference| reference.job == job_id)
     }
+
+    /// The steps that `jobs` selects in a row; empty if it selects the whole row.
+    pub(crate) fn selected_steps(&self, row: &Record) -> Vec<&str> {
+        let references = self.references_to(row.job().id).filter(|reference| {
+            row.indices.is_empty()
+                || row.indices.iter().any(|index| reference.includes_task(*index))
+        });
+        let steps: Option<Vec<&str>> =
+            references.map(|reference| reference.step.as_deref()).collect();
+        steps.unwrap_or_default()
+    }
 }
 
 /// Reads the rows, ordered by job id. A job that does not exist has none.
@@ -243,5 +254,37 @@ fn unless_removed<T>(job: &v1::Job, rows: Result<Vec<T>, Error>) -> Result<Vec<T
             Ok(Vec::new())
         }
         rows => rows,
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_step_is_selected_only_in_the_tasks_that_its_reference_names() {
+        let data = JobData {
+            job: v1::Job { id: 7, ..v1::Job::default() },
+            task_ranges: vec![v1::TaskRun {
+                tasks: Some(v1::TaskRange { first: 1, len: 2 }),
+                state: v1::TaskState::Running.into(),
+                attempt: 1,
+                ..v1::TaskRun::default()
+            }],
+            ..JobData::default()
+        };
+        let rows = record::records(data, RowChoice::default(), |_| true);
+        for (ids, expected) in [
+            ("7.0", ["0", "0"]),
+            ("7 7_2.0", ["", ""]),
+            ("7_1 7_2.0", ["", "0"]),
+            ("7_1.0 7_2.1", ["0", "1"]),
+            ("7.0 7_2.1 8.2", ["0", "0,1"]),
+        ] {
+            let jobs = ids.split(' ').map(|id| JobRef::parse(id).unwrap()).collect();
+            let query = Query { jobs, ..Query::default() };
+            let steps = Vec::from_iter(rows.iter().map(|row| query.selected_steps(row).join(",")));
+            assert_eq!(steps, expected, "{ids}");
+        }
     }
 }
