@@ -64,13 +64,8 @@ pub(super) fn plan(
     let required_nodes = required_nodes(request, &resources)?;
     let excluded_nodes = excluded_nodes(request, &resources)?;
     let usable_count = (job.nodes.len() - excluded_nodes.len()) as u32;
-    let task_counts = task_counts(&resources, &explicit, usable_count, warnings);
+    let task_counts = task_counts(&resources, &explicit, usable_count, warnings)?;
     let node_count = task_counts.len() as u32;
-    if node_count > usable_count {
-        return Err(Failure::error(format!(
-            "Only allocated {usable_count} nodes asked for {node_count}"
-        )));
-    }
     let overlaps = options.has("overlap") || options.has("external-launcher");
     let mut nodes = Vec::new();
     for task_count in task_counts {
@@ -177,13 +172,13 @@ fn excluded_nodes(request: &StepRequest<'_>, resources: &Resources) -> Result<Ve
     Ok(excluded.map(|(index, _)| index).collect())
 }
 
-/// The number of tasks on each node of the step.
+/// The number of tasks on each node of the step. Fails if it needs more than `usable_count` nodes.
 fn task_counts(
     resources: &Resources,
     explicit: &Resources,
     usable_count: u32,
     warnings: &mut Vec<String>,
-) -> Vec<u32> {
+) -> Result<Vec<u32>, Failure> {
     let listed_node_count = Some(resources.required_nodes.len() as u32).filter(|count| *count > 0);
     let implied_node_count = explicit
         .tasks
@@ -216,7 +211,12 @@ fn task_counts(
              Ignoring --ntasks-per-node."
         ));
     }
-    distribute(task_count, node_count)
+    if node_count > usable_count {
+        return Err(Failure::error(format!(
+            "Only allocated {usable_count} nodes asked for {node_count}"
+        )));
+    }
+    Ok(distribute(task_count, node_count))
 }
 
 /// The resources for the tasks on one node.
@@ -359,6 +359,17 @@ mod tests {
         ] {
             assert_eq!(place(text), expected, "{text}");
         }
+    }
+
+    /// The list has an entry per node, so billions of requested nodes would exhaust the memory.
+    #[test]
+    fn task_counts_are_not_listed_for_more_nodes_than_the_job_has() {
+        let options = Options::from_text(Program::Srun, "-n4 --ntasks-per-node=1");
+        let resources = Resources::parse(&options).unwrap();
+        let counts =
+            |usable_count| task_counts(&resources, &resources, usable_count, &mut Vec::new());
+        assert_eq!(counts(4), Ok(vec![1; 4]));
+        assert_eq!(counts(3), Err(Failure::error("Only allocated 3 nodes asked for 4")));
     }
 
     #[test]
