@@ -50,17 +50,20 @@ pub enum KillAllError {
 
 /// Kills every shim and rank of an agent's data directory, and its file server, and waits until the
 /// shims and ranks have exited. Then removes mounts, secrets and the lease file. The agent must not
-/// be running. `cgroups` are the hierarchies that it used. Returns the number of assignments that
-/// had processes to kill.
+/// be running. `cgroups` are the hierarchies that it used. Returns the assignments that had
+/// processes to kill.
 ///
 /// # Errors
 /// If the directory cannot be read, or processes do not exit.
-pub fn kill_all(data_dir: &Path, cgroups: &CgroupSupport) -> Result<usize, KillAllError> {
+pub fn kill_all(
+    data_dir: &Path,
+    cgroups: &CgroupSupport,
+) -> Result<Vec<AssignmentId>, KillAllError> {
     let mut remaining_assignments: Vec<RemainingAssignment> = list_assignments(data_dir)?
         .into_iter()
         .map(|(id, shim_dir)| RemainingAssignment::new(id, shim_dir))
         .collect();
-    let mut killed_count = kill_and_remove_finished(&mut remaining_assignments);
+    let mut killed_assignments = kill_and_remove_finished(&mut remaining_assignments);
     let deadline = Instant::now() + EXIT_TIMEOUT;
     while !remaining_assignments.is_empty() {
         if Instant::now() > deadline {
@@ -70,7 +73,7 @@ pub fn kill_all(data_dir: &Path, cgroups: &CgroupSupport) -> Result<usize, KillA
             ));
         }
         std::thread::sleep(POLL_INTERVAL);
-        killed_count += kill_and_remove_finished(&mut remaining_assignments);
+        killed_assignments.extend(kill_and_remove_finished(&mut remaining_assignments));
     }
     let paths = Paths::new(data_dir);
     file_server::kill_server(&paths);
@@ -79,7 +82,7 @@ pub fn kill_all(data_dir: &Path, cgroups: &CgroupSupport) -> Result<usize, KillA
     let keep_no_secrets = |_| false;
     secret_files::remove_all_except(paths.root(), keep_no_secrets);
     remove_lease_file(data_dir)?;
-    Ok(killed_count)
+    Ok(killed_assignments)
 }
 
 /// Kills the file server of an agent's data directory, which outlives the agent.
@@ -175,9 +178,11 @@ struct RemainingAssignment {
 }
 
 /// Sends one round of kills to the processes of these assignments, and removes from the list each
-/// assignment that has no process left. Returns how many of the removed assignments ever had a
-/// process to kill.
-fn kill_and_remove_finished(remaining_assignments: &mut Vec<RemainingAssignment>) -> usize {
+/// assignment that has no process left. Returns the removed assignments that ever had a process to
+/// kill.
+fn kill_and_remove_finished(
+    remaining_assignments: &mut Vec<RemainingAssignment>,
+) -> Vec<AssignmentId> {
     let had_processes = |assignment: &RemainingAssignment| {
         assignment.had_live_shim
             || assignment.orphans.as_ref().is_some_and(Orphans::has_found_processes)
@@ -185,7 +190,8 @@ fn kill_and_remove_finished(remaining_assignments: &mut Vec<RemainingAssignment>
     remaining_assignments
         .extract_if(.., RemainingAssignment::kill_and_check_finished)
         .filter(had_processes)
-        .count()
+        .map(|assignment| assignment.id)
+        .collect()
 }
 
 impl RemainingAssignment {

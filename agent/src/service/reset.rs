@@ -31,7 +31,7 @@ pub(super) async fn run(options: &Options, last_received: Sequence) -> Result<()
             return Err(ServiceError::NotJoined(data_dir));
         };
         let killed_count =
-            kill_all(&data_dir, &options.detect_all_cgroups(Some(&node_identity.name)))?;
+            kill_all(&data_dir, &options.detect_all_cgroups(Some(&node_identity.name)))?.len();
         let boot_id = process::boot_id().map_err(ServiceError::BootId)?;
         // The kernel has not rebooted, so report a new, random id for the same boot.
         node_files.save_replacement_boot(&ReplacementBootFile {

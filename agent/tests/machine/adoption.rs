@@ -344,11 +344,11 @@ fn kill_all_finds_unrecorded_processes_as_root() {
         let mut impostor = Command::new("sleep");
         let mut impostor =
             impostor.arg("1000").env("YARD_ASSIGNMENT", assignment_marker).spawn().unwrap();
-        let killed_assignment_count = yard_agent::kill_all(data_dir.path(), &cgroups);
+        let killed_assignments = yard_agent::kill_all(data_dir.path(), &cgroups);
         let is_impostor_spared = is_alive(impostor.id() as i32);
         impostor.kill().unwrap();
         impostor.wait().unwrap();
-        assert_eq!(killed_assignment_count.unwrap(), 0, "the directory records no assignment");
+        assert!(killed_assignments.unwrap().is_empty(), "the directory records no assignment");
         // A killed process leaves its cgroup shortly before it exits, so it may outlive `kill_all`.
         eventually("both are gone", || !is_alive(rank_pid) && !is_alive(shim_pid));
         assert_eq!(is_impostor_spared, has_cgroups);

@@ -3,6 +3,7 @@
 use super::layout::Layout;
 use super::{CONTEXT_NAME, process, providers};
 use futures_util::future::try_join_all;
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::time::Duration;
 use yard_agent_base::cgroup::CgroupSupport;
@@ -22,7 +23,8 @@ pub(super) async fn stop(layout: &Layout) -> Result<(), Failure> {
         let noun = if machine_count == 1 { "machine" } else { "machines" };
         print_message(&format!("stopped {machine_count} {noun} of managed pools"));
     }
-    let mut killed_assignment_count = 0;
+    // The assignments of an attempt share its allocation.
+    let mut killed_allocations = BTreeSet::new();
     let nodes = layout.nodes();
     // Stop the agents while the coordinators still run, because an agent contacts them on shutdown.
     let agents = nodes.iter().filter_map(|node| process::find_running(&layout.pid_file(node)));
@@ -35,7 +37,8 @@ pub(super) async fn stop(layout: &Layout) -> Result<(), Failure> {
         let join_result = tokio::task::spawn_blocking(kill_jobs).await;
         let no_fix = "";
         let kill_result = join_result.map_err(|error| Failure::local(&error, no_fix))?;
-        killed_assignment_count += kill_result.map_err(|error| Failure::local(&error, no_fix))?;
+        let assignments = kill_result.map_err(|error| Failure::local(&error, no_fix))?;
+        killed_allocations.extend(assignments.iter().map(|assignment| assignment.allocation));
     }
     // Stop the coordinators concurrently. Since all of them stop, no leadership transfer is needed.
     let coordinator_names = layout.coordinators();
@@ -45,8 +48,9 @@ pub(super) async fn stop(layout: &Layout) -> Result<(), Failure> {
         coordinators.map(|daemon| async move { daemon.stop(EXIT_TIMEOUT_PER_SIGNAL).await }),
     )
     .await?;
-    if killed_assignment_count > 0 {
-        let attempts = yard_present::text::count(killed_assignment_count as u64, "running attempt");
+    if !killed_allocations.is_empty() {
+        let attempts =
+            yard_present::text::count(killed_allocations.len() as u64, "running attempt");
         print_message(&format!("stopped {attempts}; interrupted jobs remain queued"));
     }
     print_message("the development cluster is stopped");

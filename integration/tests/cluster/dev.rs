@@ -59,15 +59,16 @@ fn first_start_creates_a_cluster_and_reset_removes_it() {
 #[test]
 fn stop_leaves_no_process_and_the_next_start_retries_the_job() {
     let cluster = Cluster::start_with_short_lease(2);
+    let finished_job = cluster.submit(&["--", "bash", "-c", "exit 9"]);
+    assert_eq!(cluster.wait(finished_job), 9);
     // The job's ranks wait at the gate until the test opens it with an exit code.
     let gate = Gate::new(&cluster, "long");
     let job = gate.submit(&cluster, &["--nodes", "2"]);
     let ranks = [0, 1].map(|rank| gate.await_process_of_rank(rank));
-    let finished_job = cluster.submit(&["--", "bash", "-c", "exit 9"]);
-    assert_eq!(cluster.wait(finished_job), 9);
 
     let stop_result = cluster.yard(&["dev", "stop"]).run_ok();
-    stop_result.assert_stderr_has(&["the development cluster is stopped"]);
+    stop_result
+        .assert_stderr_has(&["stopped 1 running attempt;", "the development cluster is stopped"]);
     assert!(ranks.iter().all(|rank| !rank.is_alive()), "`yard dev stop` must kill the ranks");
     // The gates and all of the cluster's files are under the home directory.
     let home = cluster.home.path("");
