@@ -83,8 +83,9 @@ fn classify_arguments(root: &Command, arguments: &[String]) -> (Vec<ArgumentKind
                 None => flag.chars().count() == 1 && candidate.get_short() == flag.chars().next(),
             };
             let definition = current_command.get_arguments().find(matches_flag);
-            expects_value =
-                definition.is_some_and(|candidate| candidate.get_action().takes_values());
+            expects_value = definition.is_some_and(|candidate| {
+                candidate.get_action().takes_values() && !candidate.is_require_equals_set()
+            });
             ArgumentKind::Flag
         } else if let Some(subcommand) = current_command.find_subcommand(argument) {
             current_command = subcommand;
@@ -427,6 +428,7 @@ mod tests {
             ("yard run python3 -c print(1)", "yard run -- python3 -c 'print(1)'"),
             ("yard run --gpus 2 torchrun -N 1 a.py", "yard run --gpus 2 -- torchrun -N 1 a.py"),
             ("yard run ls -la", "yard run -- ls -la"),
+            ("yard run --fetch python3 train.py", "yard run --fetch -- python3 train.py"),
             ("yard submit bash --login", "yard submit -- bash --login"),
             ("yard submit job.yaml --lr 3", "yard submit job.yaml -- --lr 3"),
             ("yard submit job.yaml -N 2", "yard submit job.yaml --nodes 2"),
