@@ -30,6 +30,7 @@ pub(crate) async fn ls(session: &Session, args: &LsArgs) -> Result<u8, Failure> 
             now = response.now.unwrap_or_default();
             jobs.extend(response.job);
         }
+        filter_named_jobs(&mut jobs, args, now.wall_ms);
         Rows { rows: jobs, now }
     };
     // The coordinator does not reveal whether a user exists, so this note also covers a typo.
@@ -55,6 +56,33 @@ pub(crate) async fn ls(session: &Session, args: &LsArgs) -> Result<u8, Failure> 
     }
     print_to_stdout(&listing.render_with_numbers(format))?;
     Ok(0)
+}
+
+/// Applies the filter flags that can be combined with job selectors. `now_wall_ms` is the time on
+/// the cluster's clock.
+fn filter_named_jobs(jobs: &mut Vec<v1::Job>, args: &LsArgs, now_wall_ms: u64) {
+    let mut states = Vec::new();
+    for name in &args.state {
+        match inspect::parse_job_state(name) {
+            Ok(state) => states.push(state),
+            // Not an error, because released versions accept any state together with selectors.
+            Err(error) => print_message(&format!("warning: {}; {}", error.message, error.fix)),
+        }
+    }
+    let since_wall_ms = match args.since {
+        Some(PastTime::Ago(age_ms)) => now_wall_ms.saturating_sub(age_ms),
+        Some(PastTime::At(wall_ms)) => {
+            history::warn_if_in_future(wall_ms);
+            wall_ms
+        }
+        None => 0,
+    };
+    let queue = args.queue.as_deref().unwrap_or_default();
+    jobs.retain(|job| {
+        (args.state.is_empty() || states.contains(&job.state))
+            && (queue.is_empty() || job.queue == queue)
+            && job.ended.is_none_or(|ended| ended.wall_ms >= since_wall_ms)
+    });
 }
 
 /// Returns the jobs that match the filter flags of `yard ls`.

@@ -92,6 +92,18 @@ fn archived_job_is_listed_shown_and_removed_only_by_authorized_users() {
         let listed_ids = yard_from_line(&cluster, &format!("ls -o name {flags}")).run_ok().stdout;
         assert_eq!(listed_ids.lines().collect::<Vec<_>>(), expected, "{flags}");
     }
+    // Filters also apply to jobs that are named.
+    for (flags, expected) in [
+        ("--since 1d", vec![&archived_job, &held_job]),
+        ("--since 2999-01-01", vec![&held_job]),
+        ("--state running,succeeded", vec![&archived_job]),
+        ("--state nonsense", vec![]),
+        ("--queue nonsense", vec![]),
+    ] {
+        let line = format!("ls {archived_job} {held_job} -o name {flags}");
+        let listed_ids = yard_from_line(&cluster, &line).run_ok().stdout;
+        assert_eq!(listed_ids.lines().collect::<Vec<_>>(), expected, "{flags}");
+    }
     let job_details = cluster.json(&["show", "old"]);
     assert_eq!(
         (&job_details["archived"], &job_details["spec"]["env"]["API_TOKEN"]),
