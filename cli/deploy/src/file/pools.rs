@@ -39,6 +39,7 @@ pub(super) fn read(reader: &mut Reader<'_>, root: &Field<'_>, cluster: &mut Clus
 fn read_flags(reader: &mut Reader<'_>, pool: &Field<'_>) -> Vec<String> {
     let mut flags = Vec::new();
     let mut seen_flags = BTreeSet::new();
+    let mut is_dedicated_explicit = false;
     for (key, field) in reader.mapping(pool, "`{ FLAG: VALUE }`, as in `{ max: 4 }`") {
         let flag = key.replace('_', "-");
         if !is_word(&flag, "-") || GLOBAL_FLAGS.contains(&flag.as_str()) {
@@ -47,15 +48,16 @@ fn read_flags(reader: &mut Reader<'_>, pool: &Field<'_>) -> Vec<String> {
         } else if !seen_flags.insert(flag.clone()) {
             reader.error(&field, Mistake::new("duplicate key", "keep one of the two"));
         } else if !field.node.is_null() {
-            flags.extend(read_flag(reader, &flag, &field));
+            let key_flags = read_flag(reader, &flag, &field);
+            is_dedicated_explicit |= flag == "dedicated" && !key_flags.is_empty();
+            flags.extend(key_flags);
         }
     }
     // `spot: false` and `reserved: false` each add `--dedicated`. Keep at most one, and none if
-    // `--spot` or `--reserved` is set. The exception is a pool that also has the key `dedicated`:
+    // `--spot` or `--reserved` is set. The exception is a pool that also has `dedicated: true`:
     // its conflicting flags are kept, so that the command's parser reports them.
-    let is_dedicated_implied = !seen_flags.contains("dedicated");
     let mut has_capacity_flag = flags.iter().any(|flag| flag == "--spot" || flag == "--reserved");
-    if is_dedicated_implied || !has_capacity_flag {
+    if !is_dedicated_explicit || !has_capacity_flag {
         flags.retain(|flag| {
             flag != "--dedicated" || !std::mem::replace(&mut has_capacity_flag, true)
         });
