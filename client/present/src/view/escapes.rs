@@ -38,12 +38,7 @@ impl EscapeFilter {
     pub fn filter(&mut self, bytes: &[u8]) -> Vec<u8> {
         // Fast path: nearly all logs are plain text, and this scan is many times faster than the
         // parser.
-        let is_plain = |byte: &u8| match *byte {
-            b'\t' | b'\n' | b'\r' => true,
-            0..=0x1f | DELETE | C1_LEAD_BYTE => false,
-            _ => true,
-        };
-        if self.state == ParserState::Text && bytes.iter().all(is_plain) {
+        if self.state == ParserState::Text && bytes.iter().copied().all(is_plain) {
             return bytes.to_vec();
         }
         let mut output = Vec::with_capacity(bytes.len());
@@ -71,7 +66,11 @@ impl EscapeFilter {
                 _ => ParserState::Text,
             },
             (ParserState::AfterC1LeadByte, _) => {
-                output.push(C1_LEAD_BYTE);
+                // Write the lead byte only together with its successor. Otherwise it could form a
+                // C1 control character with a later byte.
+                if is_plain(byte) {
+                    output.push(C1_LEAD_BYTE);
+                }
                 parse_text_byte(byte, output)
             }
             // After ESC, `[` starts a control sequence, and each of `]`, `P`, `X`, `^` and `_`
@@ -98,6 +97,15 @@ impl EscapeFilter {
             (ParserState::ControlString, BELL) => ParserState::Text,
             (ParserState::ControlString, _) => ParserState::ControlString,
         }
+    }
+}
+
+/// Whether a byte outside of any sequence is always written unchanged.
+fn is_plain(byte: u8) -> bool {
+    match byte {
+        b'\t' | b'\n' | b'\r' => true,
+        0..=0x1f | DELETE | C1_LEAD_BYTE => false,
+        _ => true,
     }
 }
 
@@ -158,6 +166,19 @@ mod tests {
             ("\x1b]0;open\nnext \x1b[12\nlast", "\nnext \nlast"),
         ] {
             assert_eq!(filter_text(text), expected, "{text:?}");
+        }
+    }
+
+    #[test]
+    fn stripping_does_not_join_two_bytes_into_a_control_character() {
+        let separators: [&[u8]; 4] = [b"\x00", b"\x7f", b"\x1b[0m", b"\xc2\x85"];
+        for separator in separators {
+            let mut filter = EscapeFilter::default();
+            let mut output = filter.filter(b"a\xc2");
+            output.extend(filter.filter(separator));
+            output.extend(filter.filter(b"\x9b2J"));
+            let text = String::from_utf8_lossy(&output);
+            assert!(!text.contains(char::is_control), "{separator:?}: {text:?}");
         }
     }
 }
