@@ -382,12 +382,28 @@ fn stale_incarnation_status(incarnation: u32) -> Status {
 }
 
 fn retries_exhausted_error(retry_state: RetryState) -> ClientError {
-    let did_any_respond = retry_state.has_any_response();
-    let last_errors = retry_state.into_last_errors();
-    match last_errors.last() {
-        Some((address, reason)) if did_any_respond => {
-            ClientError::TimedOut(format!("{address}: {reason}"))
+    match retry_state.last_responder_error() {
+        Some((address, reason)) => ClientError::TimedOut(format!("{address}: {reason}")),
+        None => ClientError::Unreachable(retry_state.into_last_errors()),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_timeout_names_the_coordinator_that_responded_last() {
+        let mut retry_state = RetryState::default();
+        let coordinator_count = 3;
+        for (address, reason, did_respond) in
+            [("b:1", "overloaded", true), ("a:1", "no leader", true), ("c:1", "refused", false)]
+        {
+            retry_state.record_failure(address, reason.into(), did_respond, coordinator_count);
         }
-        Some(_) | None => ClientError::Unreachable(last_errors),
+        assert_eq!(
+            retries_exhausted_error(retry_state).to_string(),
+            "the request timed out; last error: a:1: no leader"
+        );
     }
 }

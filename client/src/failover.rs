@@ -82,8 +82,8 @@ pub(crate) struct RetryState {
     hints_since_backoff: usize,
     /// The number of failed tries since the last backoff.
     failures_since_backoff: usize,
-    /// Whether any coordinator has responded, even with an error.
-    has_any_response: bool,
+    /// The address of the coordinator that responded last, even if with an error.
+    last_responder: Option<String>,
     /// The last error of each address that was tried.
     last_errors: BTreeMap<String, String>,
 }
@@ -100,7 +100,7 @@ pub(crate) enum NextTry {
 impl RetryState {
     /// Records that the coordinator at `address` responded with a leader hint.
     pub(crate) fn record_hint(&mut self, address: &str) -> NextTry {
-        self.has_any_response = true;
+        self.last_responder = Some(address.to_string());
         self.last_errors.insert(address.to_string(), "not the leader".into());
         self.hints_since_backoff += 1;
         self.schedule_next_try(self.hints_since_backoff > VOTERS_MAX)
@@ -114,7 +114,9 @@ impl RetryState {
         did_respond: bool,
         coordinator_count: usize,
     ) -> NextTry {
-        self.has_any_response |= did_respond;
+        if did_respond {
+            self.last_responder = Some(address.to_string());
+        }
         self.last_errors.insert(address.to_string(), reason);
         self.failures_since_backoff += 1;
         self.schedule_next_try(self.failures_since_backoff >= coordinator_count)
@@ -135,9 +137,11 @@ impl RetryState {
         self.last_errors.len()
     }
 
-    /// Whether any coordinator has responded, even with an error.
-    pub(crate) fn has_any_response(&self) -> bool {
-        self.has_any_response
+    /// The address and the last error of the coordinator that responded last. `None` if no
+    /// coordinator has responded.
+    pub(crate) fn last_responder_error(&self) -> Option<(&str, &str)> {
+        let address = self.last_responder.as_deref()?;
+        Some((address, self.last_errors.get(address)?.as_str()))
     }
 
     /// Each address that was tried with its last error, sorted by address.
@@ -223,10 +227,11 @@ mod tests {
             [record_failure(&mut retry_state), record_failure(&mut retry_state)],
             [NextTry::AfterBackoff, NextTry::Now]
         );
-        assert!(!retry_state.has_any_response() && retry_state.tried_address_count() == 1);
+        assert_eq!(retry_state.last_responder_error(), None);
+        assert_eq!(retry_state.tried_address_count(), 1);
         let backoff_count =
             (0..100).filter(|_| retry_state.record_hint("a:1") == NextTry::AfterBackoff).count();
         assert_eq!(backoff_count, 100 / (VOTERS_MAX + 1));
-        assert!(retry_state.has_any_response());
+        assert_eq!(retry_state.last_responder_error(), Some(("a:1", "not the leader")));
     }
 }
