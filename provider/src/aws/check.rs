@@ -65,7 +65,7 @@ impl AwsDriver {
                 reservation,
             );
             if let Some(form) = report.value_or_add_failure("settings", form) {
-                let disks = volumes::describe_disks(&form, instance_type);
+                let disks = volumes::describe_disks(&form, image, instance_type);
                 report.add_pass("disk", format!("{shape}: {disks}"));
                 report.add_result("permissions", self.dry_run_launch(form).await);
             }

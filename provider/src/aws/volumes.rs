@@ -90,19 +90,48 @@ fn root_performance(
 }
 
 /// Describes the root volume in the parameters of `RunInstances`, and the instance store.
-pub(super) fn describe_disks(form: &Form, instance_type: &InstanceType) -> String {
-    let find = |suffix: &str| {
-        let parameter = form.0.iter().find(|(key, _)| key.ends_with(suffix));
-        parameter.map(|(_, value)| value.as_str())
+pub(super) fn describe_disks(form: &Form, image: &Image, instance_type: &InstanceType) -> String {
+    let instance_store = format!("local NVMe: {} GB", instance_type.nvme_bytes() / 1_000_000_000);
+    let root_key_prefix = form.0.iter().find_map(|(key, value)| {
+        key.strip_suffix(".DeviceName").filter(|_| *value == image.root_device_name)
+    });
+    // The operator's parameters may have replaced the mapping of the root device.
+    let Some(root_key_prefix) = root_key_prefix else {
+        return format!("the image's default root volume; {instance_store}");
     };
-    let size_gib = find(".Ebs.VolumeSize").unwrap_or_default();
-    let volume_type = find(".Ebs.VolumeType").unwrap_or_default();
-    let throughput = find(".Ebs.Throughput").map(|mib| format!(", {mib} MiB/s"));
-    let iops = find(".Ebs.Iops").map(|count| format!(", {count} IOPS"));
+    let find = |field: &str| form.0.get(&format!("{root_key_prefix}.Ebs.{field}"));
+    let size_gib = find("VolumeSize").map_or("", String::as_str);
+    let volume_type = find("VolumeType").map_or("", String::as_str);
+    let throughput = find("Throughput").map(|mib| format!(", {mib} MiB/s"));
+    let iops = find("Iops").map(|count| format!(", {count} IOPS"));
     format!(
-        "{size_gib} GiB {volume_type}{}{}; local NVMe: {} GB",
+        "{size_gib} GiB {volume_type}{}{}; {instance_store}",
         throughput.unwrap_or_default(),
-        iops.unwrap_or_default(),
-        instance_type.nvme_bytes() / 1_000_000_000
+        iops.unwrap_or_default()
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_root_volume_is_described() {
+        let form = Form::from_pairs(&[
+            ("BlockDeviceMapping.1.DeviceName", "/dev/sdf"),
+            ("BlockDeviceMapping.1.Ebs.VolumeSize", "1000"),
+            ("BlockDeviceMapping.2.DeviceName", "/dev/sda1"),
+            ("BlockDeviceMapping.2.Ebs.VolumeSize", "256"),
+            ("BlockDeviceMapping.2.Ebs.VolumeType", "gp3"),
+            ("BlockDeviceMapping.2.Ebs.Throughput", "125"),
+            ("BlockDeviceMapping.3.DeviceName", "/dev/sdg"),
+            ("BlockDeviceMapping.3.Ebs.Iops", "16000"),
+        ]);
+        let describe = |root_device_name: &str| {
+            let image = Image { root_device_name: root_device_name.into(), ..Image::default() };
+            describe_disks(&form, &image, &InstanceType::default())
+        };
+        assert_eq!(describe("/dev/sda1"), "256 GiB gp3, 125 MiB/s; local NVMe: 0 GB");
+        assert_eq!(describe("/dev/xvda"), "the image's default root volume; local NVMe: 0 GB");
+    }
 }
