@@ -302,10 +302,20 @@ async fn fetch_resumable<R: RemoteDirectory>(
     Ok((stored_len, resume_offset))
 }
 
-/// Appends `PARTIAL_SUFFIX` to a path. A file name that would become too long is replaced by its
-/// hash.
+/// The path of a file until its download is complete: `local_path` with `PARTIAL_SUFFIX`. The
+/// suffix is repeated while a directory exists at that path.
 #[must_use]
 pub fn partial_file_path(local_path: &Path) -> PathBuf {
+    let mut partial_path = append_partial_suffix(local_path);
+    while partial_path.symlink_metadata().is_ok_and(|metadata| metadata.is_dir()) {
+        partial_path = append_partial_suffix(&partial_path);
+    }
+    partial_path
+}
+
+/// Appends `PARTIAL_SUFFIX` to a path. A file name that would become too long is replaced by its
+/// hash.
+fn append_partial_suffix(local_path: &Path) -> PathBuf {
     let name = local_path.file_name().unwrap_or_default();
     if name.len() + PARTIAL_SUFFIX.len() > FILE_NAME_BYTES_MAX {
         let mut hasher = Sha256::default();

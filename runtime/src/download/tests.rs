@@ -231,6 +231,14 @@ async fn a_file_named_like_a_partial_download_survives() {
 }
 
 #[tokio::test]
+async fn a_directory_named_like_a_partial_download_is_no_obstacle() {
+    let destination = tempfile::tempdir().unwrap();
+    let remote = fake_nodes(&["w=1 w.yard-part/ w.yard-part/a=2 w.yard-part.yard-part=3"]);
+    locate_and_download(&remote, "", destination.path()).await;
+    assert_eq!(describe_tree(destination.path()), "w.yard-part.yard-part=3 w.yard-part/a=2 w=1");
+}
+
+#[tokio::test]
 async fn local_part_files_of_other_programs_are_kept() {
     let destination = tempfile::tempdir().unwrap();
     for name in ["a.part", "b.part"] {
