@@ -22,7 +22,7 @@ impl Rejection {
         };
         match self {
             Rejection::NotFound(Object::ConfigEntry) => {
-                "the secret, registry login or setting does not exist".into()
+                "the secret, registry login, setting or budget does not exist".into()
             }
             Rejection::NotFound(object) => format!("{} does not exist", display_name(object)),
             Rejection::AlreadyExists(Object::ConfigEntry) => {

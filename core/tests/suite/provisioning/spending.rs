@@ -278,6 +278,15 @@ fn only_a_managed_pool_has_a_budget_and_it_is_removed_with_the_pool() {
 }
 
 #[test]
+fn the_rejection_for_removing_a_missing_budget_mentions_the_budget() {
+    let mut cloud = CloudFixture::new();
+    let key = BudgetKey { scope: BudgetScope::Pool(cloud.pool), period: BudgetPeriod::Day };
+    let removal = Command::Provision(ProvisionCommand::SetBudget(key, None));
+    let message = cloud.apply_refused_with_message(removal);
+    assert!(message.contains("budget does not exist"), "{message}");
+}
+
+#[test]
 fn a_refused_deletion_counts_as_stuck_immediately_and_a_throttled_one_after_a_timeout() {
     for (kind, is_stuck_immediately) in
         [(ProviderFailureKind::Invalid, true), (ProviderFailureKind::Throttled, false)]
