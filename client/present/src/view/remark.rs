@@ -42,10 +42,20 @@ pub fn from_labeled_text(text: &str) -> v1::Remark {
     }
 }
 
+/// The node's message about a volume in a line of a rank's stderr, with its label. A node appends
+/// such messages while the rank runs, so one may follow an unfinished line, such as a progress bar.
+pub fn find_volume_message(line: &str) -> Option<&str> {
+    line.match_indices(NODE_LINE_PREFIX)
+        .map(|(start, prefix)| &line[start + prefix.len()..])
+        .find(|message| message.starts_with(VOLUME_NOTE_PREFIX))
+}
+
 /// The node's own messages in the `stderr_tail` of a failure report, as remarks.
 pub fn from_failure_report(failure: &v1::FailureReport) -> Vec<v1::Remark> {
     let stderr_tail = String::from_utf8_lossy(&failure.stderr_tail);
-    let messages = stderr_tail.lines().filter_map(|line| line.strip_prefix(NODE_LINE_PREFIX));
+    let messages = stderr_tail.lines().filter_map(|line| {
+        line.strip_prefix(NODE_LINE_PREFIX).or_else(|| find_volume_message(line))
+    });
     messages.map(from_labeled_text).collect()
 }
 
@@ -124,5 +134,12 @@ mod tests {
         let mut explanation = v1::Explanation::default();
         append(&mut explanation, note("warning: is part of this note"));
         assert_eq!(classified(&explanation).task[0].kind(), RemarkKind::Note);
+    }
+
+    #[test]
+    fn a_failure_report_yields_a_volume_note_that_follows_a_partial_line() {
+        let stderr_tail = b"backyard: 3\n50%yard: mounts: /a: writes may be lost\n".to_vec();
+        let failure = v1::FailureReport { stderr_tail: stderr_tail.into(), ..Default::default() };
+        assert_eq!(from_failure_report(&failure), [volume_note("/a: writes may be lost")]);
     }
 }

@@ -12,8 +12,6 @@ use yard_proto::v1;
 
 /// An explanation reads the logs of at most this many nodes, and a remark names at most this many.
 const NODES_MAX: usize = 8;
-/// The prefix of a node's messages about volumes, in the stderr of its first rank.
-const VOLUME_MESSAGE_PREFIX: &str = "yard: mounts: ";
 /// Substrings that identify the messages about failing or lost writes.
 const WRITE_LOSS_PATTERNS: [&str; 2] = ["may be lost", "not uploaded"];
 
@@ -58,7 +56,7 @@ impl Api {
         } else {
             // The attempt has finished. Scan its logs only if it succeeded: if it failed, its
             // failure report already quotes them. Skip the first node: the explanation already
-            // has its final messages, from `Api::final_stderr_messages` in `stderr_tail.rs`.
+            // has its lost writes, from `Api::final_stderr_messages` in `stderr_tail.rs`.
             let journal_entry = self.attempts.find_attempt(id, task, status.attempt);
             let journal_entry = journal_entry.filter(|_| status.phase == TaskPhase::Succeeded);
             let Some((ended_allocation_id, record)) = journal_entry else { return remarks };
@@ -114,13 +112,14 @@ fn still_saving_remark(nodes: &[String]) -> Option<String> {
 
 /// A remark for each message about failing or lost writes in `log`, the tail of a node's log.
 fn write_loss_remarks(log: &str, node: &str) -> Vec<v1::Remark> {
-    let messages = log
-        .lines()
-        .filter_map(|line| line.split_once(VOLUME_MESSAGE_PREFIX))
-        .map(|(_, message)| message);
-    let loss_messages = messages
-        .filter(|message| WRITE_LOSS_PATTERNS.iter().any(|pattern| message.contains(pattern)));
-    loss_messages.map(|message| remark::volume_note(&format!("{message} (on {node})"))).collect()
+    let messages = log.lines().filter_map(find_write_loss_message);
+    messages.map(|message| remark::from_labeled_text(&format!("{message} (on {node})"))).collect()
+}
+
+/// The node's message about failing or lost writes in a line of a log, with its label.
+pub(super) fn find_write_loss_message(line: &str) -> Option<&str> {
+    remark::find_volume_message(line)
+        .filter(|message| WRITE_LOSS_PATTERNS.iter().any(|pattern| message.contains(pattern)))
 }
 
 #[cfg(test)]

@@ -1,6 +1,7 @@
 //! Reads the last lines of a rank's stderr for an explanation, from its node or from the
 //! coordinators' copies.
 
+use super::saving::find_write_loss_message;
 use crate::api::Api;
 use crate::api::shared::evacuated_logs::EvacuatedLogs;
 use crate::api::shared::log_replicas::{ReplicaReader, last_lines_offset};
@@ -54,7 +55,8 @@ impl Api {
     }
 
     /// The `yard: ` messages at the end of the stderr of a successful attempt's first rank, for
-    /// example that orphaned processes were killed.
+    /// example that orphaned processes were killed. Also includes the earlier messages about
+    /// failing or lost writes among its last lines.
     pub(crate) async fn final_stderr_messages(
         &self,
         job: JobId,
@@ -71,11 +73,7 @@ impl Api {
         let tail = self
             .read_log_tail(attempt_key, allocation, node_and_group, local_rank, is_prepare_log)
             .await;
-        let text = String::from_utf8_lossy(&tail);
-        let messages = text.lines().rev().map_while(|line| line.strip_prefix("yard: "));
-        let mut messages: Vec<String> = messages.map(str::to_string).collect();
-        messages.reverse();
-        messages
+        final_messages(&String::from_utf8_lossy(&tail))
     }
 
     /// The last lines of a rank's stderr. With `is_prepare_log`, reads the prepare log instead,
@@ -178,6 +176,20 @@ impl Api {
     }
 }
 
+/// Selects the messages of [`Api::final_stderr_messages`] from the last lines of stderr.
+fn final_messages(tail: &str) -> Vec<String> {
+    let mut messages = Vec::new();
+    let mut is_at_end = true;
+    for line in tail.lines().rev() {
+        let final_message = line.strip_prefix("yard: ").filter(|_| is_at_end);
+        is_at_end = final_message.is_some();
+        let message = final_message.or_else(|| find_write_loss_message(line));
+        messages.extend(message.map(str::to_string));
+    }
+    messages.reverse();
+    messages
+}
+
 /// Appends `data` to `tail`, and keeps only the last [`FAILURE_TAIL_BYTES_MAX`] bytes.
 fn append_to_tail(tail: &mut Vec<u8>, data: &[u8]) {
     tail.extend_from_slice(&data[data.len().saturating_sub(FAILURE_TAIL_BYTES_MAX)..]);
@@ -197,5 +209,23 @@ mod tests {
         assert_eq!((tail.len(), tail[0]), (FAILURE_TAIL_BYTES_MAX, b'c'));
         append_to_tail(&mut tail, &vec![b'y'; 2 * FAILURE_TAIL_BYTES_MAX]);
         assert_eq!((tail.len(), tail[0]), (FAILURE_TAIL_BYTES_MAX, b'y'));
+    }
+
+    #[test]
+    fn lost_writes_are_reported_from_anywhere_in_the_tail() {
+        let tail = "yard: mounts: /a: writes may be lost\n\
+                    yard: mounts: /a: the volume's secret has changed\n\
+                    yard: an earlier message\n\
+                    step 7 may be lost\n\
+                    50%yard: mounts: /b: writes may be lost\n\
+                    yard: mounts: /c: writes may be lost\n\
+                    yard: the last message\n";
+        let expected = [
+            "mounts: /a: writes may be lost",
+            "mounts: /b: writes may be lost",
+            "mounts: /c: writes may be lost",
+            "the last message",
+        ];
+        assert_eq!(final_messages(tail), expected);
     }
 }
