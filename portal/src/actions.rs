@@ -292,7 +292,7 @@ pub(crate) async fn resize_pool(
 impl Outcome {
     /// Stores the message and the warnings as the session's flash messages, which its next page
     /// shows. Returns the relative URL of the first submitted job, or else `next_page_url`.
-    pub(crate) fn flash_and_get_job_url(self, session: &Session) -> Option<String> {
+    pub(crate) fn flash_and_get_next_page_url(self, session: &Session) -> Option<String> {
         let warnings = self.warnings.into_iter().map(|text| (Tone::Plain, text));
         *lock(&session.flash_messages) =
             [(Tone::Good, self.message)].into_iter().chain(warnings).collect();

@@ -81,7 +81,7 @@ pub enum FaultKind {
 }
 
 /// The kinds of faults that any seed may draw. The order affects which kinds a seed draws.
-pub const ALL_FAULT_KINDS: [FaultKind; 27] = [
+pub const GENERAL_FAULT_KINDS: [FaultKind; 27] = [
     FaultKind::MemberCrash,
     FaultKind::MemberPowerLoss,
     FaultKind::MemberPartition,

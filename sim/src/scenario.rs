@@ -1,6 +1,6 @@
 //! The random parameters that a seed fixes before its run starts: sizes, timings and fault kinds.
 
-use crate::faults::{ALL_FAULT_KINDS, FaultKind};
+use crate::faults::{FaultKind, GENERAL_FAULT_KINDS};
 use crate::managed_checkpoints::FIRST_CHECKPOINT_SEED;
 use crate::overload::FIRST_OVERLOAD_SEED;
 use crate::preemption::FIRST_PREEMPTION_SEED;
@@ -82,9 +82,9 @@ impl Scenario {
         let rng_stream = 1;
         let mut rng = Rng::new(seed, rng_stream);
         let mut fault_kinds: Vec<FaultKind> =
-            ALL_FAULT_KINDS.into_iter().filter(|_| rng.chance_permille(450)).collect();
+            GENERAL_FAULT_KINDS.into_iter().filter(|_| rng.chance_permille(450)).collect();
         while fault_kinds.len() < 3 {
-            fault_kinds.push(rng.pick(&ALL_FAULT_KINDS));
+            fault_kinds.push(rng.pick(&GENERAL_FAULT_KINDS));
         }
         let stresses_leases = rng.chance_permille(200);
         if stresses_leases {

@@ -35,7 +35,7 @@ const ERROR_KINDS: [ErrorKind; 7] = [
 
 impl World {
     /// Gives `auto_resume` to about half of the jobs.
-    pub(crate) fn maybe_auto_resume(&mut self, compiled: &mut CompiledJob) {
+    pub(crate) fn maybe_enable_auto_resume(&mut self, compiled: &mut CompiledJob) {
         // Simulated tasks stall at random even after the last fault, and their checkpoints preserve
         // no work. So a long task would be stopped by `stall.kill` and resumed forever.
         let might_never_finish =

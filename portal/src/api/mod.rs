@@ -176,7 +176,7 @@ impl ApiBuilder {
             let result = async { operation(user, id, input::parse_form(&body)?).await }.await;
             match result {
                 Ok(outcome) => {
-                    let next_page_url = outcome.flash_and_get_job_url(&session);
+                    let next_page_url = outcome.flash_and_get_next_page_url(&session);
                     app.site.redirect(&next_page_url.unwrap_or(object_url))
                 }
                 Err(error) => {

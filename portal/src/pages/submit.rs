@@ -111,7 +111,7 @@ pub(super) async fn handle_post(
     };
     Ok(match result {
         Ok(outcome) if !outcome.job_ids.is_empty() => {
-            let job_url = outcome.flash_and_get_job_url(&user.session).unwrap_or_default();
+            let job_url = outcome.flash_and_get_next_page_url(&user.session).unwrap_or_default();
             user.app.site.redirect(&job_url)
         }
         result => {

@@ -33,7 +33,7 @@ pub(super) fn redirect_with_outcome(
     outcome: Outcome,
     url: &str,
 ) -> Response {
-    outcome.flash_and_get_job_url(&user.session);
+    outcome.flash_and_get_next_page_url(&user.session);
     user.app.site.redirect(url)
 }
 
