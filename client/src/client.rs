@@ -252,8 +252,9 @@ impl Client {
                 RetryDecision::Redirect(_) | RetryDecision::Retry => {
                     self.lock_coordinators().rotation.advance_from(&address);
                     // A status has a source only if it was created locally, from a connection
-                    // error. The status for this loop's own timeout has none, so that timeout
-                    // counts as a response.
+                    // error. `did_respond` is therefore also true if the try timed out above. If
+                    // the retries are exhausted, the call then fails with `TimedOut` rather than
+                    // `Unreachable`.
                     let did_respond = std::error::Error::source(&status).is_none();
                     retry_state.record_failure(
                         &address,

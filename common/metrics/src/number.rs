@@ -1,5 +1,5 @@
-//! Reads numbers as programs print them, and finds the whole number of which a pattern has captured
-//! a part.
+//! Reads numbers as programs print them, and finds the complete number when a pattern has captured
+//! only a part of it.
 //!
 //! **Invariant:** a text that could mean two different numbers is not read as either.
 
@@ -43,8 +43,9 @@ impl NumberFinder {
         }
     }
 
-    /// The range of the whole number of which `capture` is a part. If the capture is not a number,
-    /// returns the range of the capture without trailing punctuation.
+    /// Extends `capture` to the complete number, which need not be an integer: a capture of `1.5`
+    /// in `1.5e-3` yields the range of `1.5e-3`. If the capture is not a number, returns its range
+    /// without trailing punctuation.
     pub(crate) fn whole_number(
         &self,
         line: &str,

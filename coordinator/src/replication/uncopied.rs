@@ -92,7 +92,8 @@ pub(super) async fn find_candidates(
 ) -> Result<BTreeMap<NodeId, Vec<UncopiedData>>, ReplicationError> {
     let mut copies = CopyInventory::default();
     for row in survey.rows.iter().chain(&survey.excess_logs) {
-        // An output has a row only if it has a copy. So without holders, that copy is damaged.
+        // A survey lists an output only if some coordinator has a copy. These two lists name only
+        // coordinators with an intact copy, so if both are empty, every copy is damaged.
         let is_damaged = row.holders.is_empty() && row.unreachable_holders.is_empty();
         match &row.item {
             Item::Output(label) if is_damaged => copies.damaged.insert(label.clone()),

@@ -1,4 +1,4 @@
-//! `yard stacks`, and hangs in `yard why`, `yard ls` and `yard events`.
+//! `yard stacks`, and how `yard why`, `yard ls` and `yard events` report a hung job.
 
 use crate::exit_code;
 use crate::user::{User, invite};

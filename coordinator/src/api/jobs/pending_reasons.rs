@@ -85,7 +85,8 @@ impl<'a> PendingReasonFinder<'a> {
         is_unsatisfiable
     }
 
-    /// The reason for a quota that even the smallest of a job's task shapes would exceed now.
+    /// If each of a job's alternative task shapes would exceed a quota now, returns the pending
+    /// reason for the quota that its current shape would exceed.
     fn exceeded_quota_reason(&mut self, id: JobId, job: &Job) -> Option<PendingReason> {
         let state = self.state;
         // A repair, or a retry of a job with spares, requests less than the task shape. Comparing
@@ -104,7 +105,8 @@ impl<'a> PendingReasonFinder<'a> {
         other_shapes.iter().all(|shape| excess_of(shape).is_some()).then_some(excess.reason)
     }
 
-    /// The nodes of an exclusive job. Once the cache is full, returns `None` for a new task shape.
+    /// The smallest sets of nodes that a job could use, if it is exclusive (takes whole nodes).
+    /// Once the cache is full, returns `None` for a new task shape.
     fn exclusive_nodes(&mut self, job: &Job) -> Option<&ExclusiveNodes<'a>> {
         let state = self.state;
         let key = (job.task_shape_id, job.queue);

@@ -139,13 +139,13 @@ impl Round<'_> {
         option: &PoolOption<'_>,
         domain: Option<&str>,
     ) -> bool {
-        // Sort by id: the scheduler's cache orders the node kinds by its own history, which must
-        // not affect the plan.
         let capable_nodes = (0..option.demands.len())
             .flat_map(|group_index| self.capable_nodes(request, option, group_index));
         let domain_nodes = capable_nodes
             .filter(|(_, node)| request.domain_of(node) == domain)
             .map(|(node_id, _)| node_id);
+        // Sort by id: the scheduler's cache orders the node kinds by its own history, which must
+        // not affect the plan.
         let nodes: Vec<NodeId> = domain_nodes.collect::<BTreeSet<_>>().into_iter().collect();
         self.smallest_gang_on(request, option, &nodes).is_some()
     }
