@@ -1,6 +1,7 @@
 //! Checks a history of client calls for linearizability. Each job and each GPU is a separate
 //! *object*, whose calls must match its sequential specification. Also checks that each request
-//! takes effect once.
+//! takes effect once. A *step* here is one call or event of an object, and is unrelated to the
+//! steps that a job runs with `launch: steps`.
 //!
 //! A job also changes without any call, when it starts or finishes. So its state here is the set of
 //! all statuses that it could have, and each answer narrows that set.
@@ -106,7 +107,7 @@ pub fn check_linearizability(
     Ok(counts)
 }
 
-/// A call on a job.
+/// A call on a job, with its answer: one step of [`JobModel`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct JobStep {
     /// The request id. A read has none.

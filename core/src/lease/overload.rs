@@ -15,23 +15,23 @@ use std::collections::BTreeSet;
 use yard_common::id::NodeId;
 
 /// The shortest delay of a coordinator's own work that counts as overload, in milliseconds. It is a
-/// quarter of the time after which a node is suspect.
+/// quarter of `SUSPECT_AFTER_MS`, the time without a heartbeat after which a node is suspect.
 const DELAY_MS_MIN: u64 = 250;
 /// Longer delays count as this long. They are pauses of the process, and not queueing.
 const DELAY_MS_MAX: u64 = 30_000;
-/// The peak delay falls by one millisecond in this many milliseconds.
+/// The peak delay decays linearly: it falls by the elapsed time divided by this number.
 const PEAK_DECAY_DIVISOR: u64 = 8;
 /// A node may need this many passes through a coordinator's queue for one heartbeat: for the TLS
 /// handshake, the stream and the renewal.
 const DELAYS_PER_HEARTBEAT: u64 = 4;
 /// The longest time for which one sign of overload is remembered, in milliseconds.
 const SIGN_VALIDITY_MS_MAX: u64 = 5_000;
-/// The most time that is excused for one node, in milliseconds, before the additions for the size
-/// of the fleet and for the coordinator's delay.
-const EXCUSED_MS_MAX: u64 = 25_000;
-/// The addition for each node of the fleet, in milliseconds. It lets all nodes reconnect to a
-/// coordinator that has only a fraction of a core for their handshakes.
-const EXCUSED_MS_PER_NODE: u64 = 10;
+/// The fixed part of the limit on one node's excused time, in milliseconds. The limit also grows
+/// with the size of the fleet and with the coordinator's delay.
+const EXCUSED_LIMIT_BASE_MS: u64 = 25_000;
+/// How much that limit grows per node of the fleet, in milliseconds. It lets all nodes reconnect to
+/// a coordinator that has only a fraction of a core for their handshakes.
+const EXCUSED_LIMIT_MS_PER_NODE: u64 = 10;
 /// Late heartbeats are a sign of overload if they come from this percentage of all nodes.
 const LATE_NODES_PERCENT: usize = 1;
 /// Late heartbeats from fewer nodes than this are more likely a problem of those nodes.
@@ -78,8 +78,8 @@ impl OverloadTracker {
         self.add_period(now_ms.saturating_sub(delay_ms), now_ms.saturating_add(validity_ms));
     }
 
-    /// Records the heartbeat of a node that had already become suspect, in a fleet of `node_count`
-    /// nodes.
+    /// Records a heartbeat that was overdue by more than `SUSPECT_AFTER_MS`, in a fleet of
+    /// `node_count` nodes.
     pub fn record_late_heartbeat(&mut self, node: NodeId, node_count: usize, now_ms: u64) {
         if now_ms.saturating_sub(self.late_since_ms) > SIGN_VALIDITY_MS_MAX {
             self.late_nodes.clear();
@@ -120,8 +120,8 @@ impl OverloadTracker {
             return 0;
         }
         let overloaded_ms = self.mark(now_ms).total_ms.saturating_sub(since.total_ms);
-        let limit_ms = EXCUSED_MS_MAX
-            + EXCUSED_MS_PER_NODE * node_count as u64
+        let limit_ms = EXCUSED_LIMIT_BASE_MS
+            + EXCUSED_LIMIT_MS_PER_NODE * node_count as u64
             + DELAYS_PER_HEARTBEAT * self.decayed_peak_ms(now_ms);
         overloaded_ms.min(limit_ms)
     }

@@ -326,8 +326,8 @@ fn save_backup_as_old_client(cluster: &Cluster) -> Result<Vec<u8>, ClientError> 
     })
 }
 
-/// Checks that a backup in format 2 restores its code, and names the finished job whose attempt
-/// history it lacks.
+/// Checks that a restore from a backup in format 2 recovers the jobs' code, and names the finished
+/// job whose attempt history is missing.
 fn check_format_2_backup(cluster: &Cluster) {
     let bytes = save_backup_as_old_client(cluster).expect("the backup is complete");
     assert!(bytes.starts_with(b"YARDBAK\x02"));

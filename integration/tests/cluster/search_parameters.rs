@@ -13,15 +13,17 @@ fn typed_values_reach_the_program_and_the_results() {
                   h: ['x, \"y\"']";
     let script =
         r#"yard report mAP=-$YARD_TASK_INDEX; echo "$YARD_PARAMS"; printf '<%s>' "$YARD_PARAM_E""#;
-    for (pass, expected_arguments) in [
+    for (pass_mode, expected_arguments) in [
         ("flags", r#"<--a=true><--b=false><--d=[64,8]><--e=10><--f.G=3.10><--h=x, "y">"#),
         ("argparse", r#"<--a><--d><64><8><--e=10><--f.G=3.10><--h=x, "y">"#),
         ("hydra", r#"<a=true><b=false><c=null><d=[64,8]><e='10'><f.G=3.10><h='x, "y"'>"#),
     ] {
-        let fields = format!("search: {{{params}, metric: mAP, goal: maximize, pass: {pass}}}");
+        let fields =
+            format!("search: {{{params}, metric: mAP, goal: maximize, pass: {pass_mode}}}");
         let job = run_script_job(&cluster, &fields, script);
         let logs = cluster.yard(&["logs", &format!("{job}[0]")]).run_ok().stdout;
         let (params_json, arguments) = logs.split_once('\n').unwrap();
+        // The arguments are appended to the script's `printf`, after `$YARD_PARAM_E`, which is 10.
         assert_eq!(arguments.trim_end(), format!("<10>{expected_arguments}"));
         let expected = json!({
             "a": true, "b": false, "c": null, "d": [64, 8], "e": "10", "f.G": 3.1, "h": "x, \"y\"",
@@ -83,7 +85,7 @@ fn parameters_that_would_not_reach_the_program_get_a_warning() {
         fs::write(cluster.home.work_dir().join(name), text).unwrap();
     }
     // An empty `expected_warning` means that there must be no warning.
-    for (pass, flags, command, expected_warning) in [
+    for (pass_mode, flags, command, expected_warning) in [
         ("flags", "--code .", &["bash", "drops.sh"][..], "in drops.sh, write \"$@\""),
         ("hydra", "", &["cd . && sh outer.sh"], "in drops.sh, write \"$@\""),
         ("flags", "--code .", &["bash -c \"python3 train.py\""], "after -c"),
@@ -96,7 +98,8 @@ fn parameters_that_would_not_reach_the_program_get_a_warning() {
         ("env", "", &["python3", "importer.py"], ""),
         ("env", "--code . --image ubuntu", &["/opt/bin/fit"], ""),
     ] {
-        let search = format!("search={{lr: [1, 2], wd: [1], pass: {pass}, metric: m, goal: min}}");
+        let search =
+            format!("search={{lr: [1, 2], wd: [1], pass: {pass_mode}, metric: m, goal: min}}");
         let flags: Vec<&str> = flags.split_whitespace().collect();
         let arguments = [&["submit", "--dry-run", "--set", &search][..], &flags, &["--"], command];
         let stderr = cluster.yard(&arguments.concat()).run_ok().stderr;

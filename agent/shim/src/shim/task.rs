@@ -216,6 +216,8 @@ impl Shim {
         Ok(())
     }
 
+    /// Whether the chain has a next task that may start now. The agent sets how many may start in
+    /// total. Starts also wait while `SHIM_STARTS_AHEAD_MAX` earlier exits are not yet durable.
     pub(super) fn may_start_task(&self) -> bool {
         let recorded_state = &self.journal.recorded_state;
         recorded_state.is_prepared
@@ -254,7 +256,8 @@ impl Shim {
 
     /// Starts the next task, if the lease allows it. Returns `false` if the task failed without
     /// starting, so that the caller may try the one after it. Returns `true` if the task runs or
-    /// has to wait.
+    /// has to wait, for the lease or for its PMIx server to start. If that server fails, the task
+    /// fails as with any other prepare error.
     fn start_next_task_or_wait(&mut self) -> Result<bool, ShimError> {
         let lease = self.lease_file.as_ref().and_then(LeaseFile::read);
         let lease_expires_at_ms = lease.map_or(0, |lease| lease.expires_at_ms);
@@ -264,7 +267,7 @@ impl Shim {
         }
         let position = self.journal.exit_count();
         let pmix_ready_result = self.ensure_pmix_server(position, lease_expires_at_ms);
-        if matches!(pmix_ready_result, Ok(false)) {
+        if pmix_ready_result.as_ref().is_ok_and(|is_ready| !is_ready) {
             return Ok(true);
         }
         if self.journal.recorded_state.started_or_starting_count <= position {
@@ -667,8 +670,8 @@ pub(super) fn start_with_log_files(
 }
 
 /// Starts a process with this stdin, stdout and stderr, unless the lease expires first. Returns its
-/// process id. The process also inherits `extra_fd`, unless it is privileged or gets the root
-/// directory of the job's image in that place.
+/// process id. The process also inherits `extra_fd`. Instead of that descriptor, a privileged
+/// process gets the job's mount namespace, and one with `gets_image_root` the image's root.
 pub(super) fn start_with_stdio(
     sandbox: &Sandbox,
     process: &Process,

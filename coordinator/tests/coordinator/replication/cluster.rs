@@ -148,7 +148,7 @@ async fn deposed_leader_answers_all_pending_requests() {
             Err(ProposeError::NotLeader { .. }) => {
                 assert!(
                     !has_user(&state, &format!("user-{number}")),
-                    "user-{number} has no effect"
+                    "the rejected proposal has added user-{number}"
                 );
             }
             Err(error) => panic!("{error}"),

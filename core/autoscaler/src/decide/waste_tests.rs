@@ -1,6 +1,9 @@
 //! Tests that cloud failures cannot make a pool spend without limit. Each test simulates the leader
 //! and the cloud. A pool's *waste* is its failures and spending since one of its new machines last
 //! did work.
+//!
+//! Too much waste *opens* the pool's circuit breaker, which pauses its orders. The breaker counts
+//! as *tripped* until it closes again, even after the pause has expired.
 
 use crate::support::machines::{configure_pool_command, default_provisioning_settings};
 use crate::support::{TestCluster, gang_of};

@@ -4,6 +4,9 @@
 //! `world`. A latent node is *opened* while a placement on it is tried out, and is *admitted* to
 //! the round once it is chosen. An *option* is a pool, zone and GPU model that the task may use. A
 //! `shape` variable is a machine type, while `request.shape` is the task shape.
+//!
+//! An *existing machine* here is one that accepts no jobs now, because it is starting or is
+//! draining after being idle. Machines that accept jobs have ordinary nodes, not latent ones.
 
 use super::supply::{self, SuitableShape};
 use super::turns::Forecaster;
@@ -17,7 +20,7 @@ use yard_core::feature;
 use yard_core::limits::ORDER_MACHINES_MAX;
 use yard_core::provision::{Machine, ManagedPool, Offering};
 
-/// A job's preference among existing machines, best first. Machines that were ordered for another
+/// A job's preference among starting and draining machines, best first. Those ordered for another
 /// gang come late, so that each forecast assigns them to the job that they were ordered for.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum MachineTier {
@@ -519,6 +522,7 @@ impl Forecaster<'_> {
             }
         }
         if let Some(offering) = offering.filter(|_| !new_nodes.is_empty()) {
+            // Use the whole gang's size: during a repair, `request.shape` may have fewer nodes.
             let is_gang = task.request.full_shape.nodes_min() > 1;
             self.add_order(task, pool, offering, &new_nodes, is_gang.then_some(task.job));
         }

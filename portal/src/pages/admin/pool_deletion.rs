@@ -38,9 +38,11 @@ pub(super) async fn page(user: AuthenticatedUser, Path(name): Path<String>) -> R
     let can_delete = machines.is_empty() && blockers.is_empty();
     let body = html! {
         @for blocker in &blockers { (banner(Tone::Bad, blocker)) }
-        @if !machines.is_empty() { (card("First stop the pool", render_stop(&pool, &machines))) }
-        @if pool.managed.is_none() && pool.nodes > 0 { (render_nodes(&pool)) }
-        (card("Delete the pool", render_delete(&pool, can_delete)))
+        @if !machines.is_empty() {
+            (card("First stop the pool", render_stop_step(&pool, &machines)))
+        }
+        @if pool.managed.is_none() && pool.nodes > 0 { (render_node_removal_instructions(&pool)) }
+        (card("Delete the pool", render_delete_step(&pool, can_delete)))
     };
     Ok(Page::new(format!("Delete pool {name}"), body).respond(&user))
 }
@@ -100,7 +102,7 @@ fn blockers(
     nodes.into_iter().chain(queues).chain(reservations).collect()
 }
 
-fn render_stop(pool: &v1::Pool, machines: &[v1::Machine]) -> Markup {
+fn render_stop_step(pool: &v1::Pool, machines: &[v1::Machine]) -> Markup {
     let is_stopped = pools::provisioning(pool).is_some_and(|settings| settings.max == 0);
     let job_ids: BTreeSet<u64> =
         machines.iter().flat_map(|machine| &machine.job_ids).copied().collect();
@@ -145,7 +147,7 @@ fn render_stop(pool: &v1::Pool, machines: &[v1::Machine]) -> Markup {
     }
 }
 
-fn render_nodes(pool: &v1::Pool) -> Markup {
+fn render_node_removal_instructions(pool: &v1::Pool) -> Markup {
     let body = html! {
         p {
             "Drain " (html::link(&with_query("nodes", &[("q", &pool.name)]), "each node"))
@@ -156,7 +158,7 @@ fn render_nodes(pool: &v1::Pool) -> Markup {
     card("First remove its nodes", body)
 }
 
-fn render_delete(pool: &v1::Pool, can_delete: bool) -> Markup {
+fn render_delete_step(pool: &v1::Pool, can_delete: bool) -> Markup {
     let budget_keys = pool.managed.iter().flat_map(|managed| &managed.budgets);
     html! {
         ul.notes {

@@ -115,10 +115,11 @@ pub async fn run(
 struct Step<'a> {
     connection: Connection,
     job: &'a JobInfo,
-    /// The node ranks of the step's nodes, in ascending order.
+    /// The step's nodes, in ascending order. Each is a *node rank*: an index into `job.nodes`.
     nodes: Vec<u32>,
     describe: &'a dyn Fn(Notice<'_>) -> Option<String>,
     signals: Signals,
+    /// The queue of the output thread, which writes the ranks' stdout and stderr.
     output: std::sync::mpsc::Sender<OutputWork>,
     output_errors: mpsc::UnboundedReceiver<io::Error>,
     mpi: MpiRouter,
@@ -162,7 +163,7 @@ impl Step<'_> {
         Ok(self.first_failure.or(worst_exit).unwrap_or(Exit::Code(0)))
     }
 
-    /// Waits until all nodes can start their ranks. Returns a free port of the first one.
+    /// Waits until all nodes can start their ranks. Returns a free port on the first node.
     async fn prepare(&mut self, grant: &Grant, launch: &Launch) -> Result<Option<u16>, StepError> {
         for (node, node_launch) in self.nodes.iter().zip(launch.node_launches(self.job, grant)) {
             self.connection.send(*node, Request::Prepare(Box::new(node_launch)));
@@ -201,7 +202,7 @@ impl Step<'_> {
         let _raw_mode = launch.terminal.and_then(|_| RawMode::enable());
         let readers = (0..).zip(&launch.ranks).filter(|(rank, _)| launch.input.is_read_by(*rank));
         let mut input_nodes: BTreeSet<u32> =
-            readers.map(|(_, plan)| self.nodes[plan.position]).collect();
+            readers.map(|(_, rank_plan)| self.nodes[rank_plan.position]).collect();
         let mut input = std::mem::take(&mut launch.input).into_chunks();
         self.set_deadline(launch.time_limit, Deadline::TimeLimit);
         while self.exits.contains(&None) {
@@ -220,7 +221,7 @@ impl Step<'_> {
                 }
             }
         }
-        self.synchronize_output().await;
+        self.wait_for_queued_output().await;
         Ok(())
     }
 
@@ -247,10 +248,12 @@ impl Step<'_> {
                 }
             }
             Event::Note(text) => self.notify_note(node, &text),
+            // A rank has called `MPI_Abort` with this code.
             Event::Aborted(reason, Some(code)) => {
                 self.notify_note(node, &reason);
                 self.fail(Exit::Code(code));
             }
+            // A rank has exited without `MPI_Finalize`.
             Event::Aborted(reason, None) => {
                 self.set_deadline(Some(UNFINALIZED_GRACE), Deadline::Unfinalized(node, reason));
             }
@@ -323,8 +326,8 @@ impl Step<'_> {
         for node in &nodes {
             self.notify_note(*node, "the node does not respond; not waiting for its ranks");
         }
-        for (plan, exit) in launch.ranks.iter().zip(&mut self.exits) {
-            if nodes.contains(&self.nodes[plan.position]) {
+        for (rank_plan, exit) in launch.ranks.iter().zip(&mut self.exits) {
+            if nodes.contains(&self.nodes[rank_plan.position]) {
                 // The node kills them when it learns that this client has disconnected.
                 exit.get_or_insert(Exit::Signal(SignalNumber::KILL.as_raw()));
             }
@@ -374,10 +377,11 @@ impl Step<'_> {
     async fn finish(&mut self, outcome: Outcome) {
         self.connection.send(FIRST_NODE, Request::Finish(outcome));
         while self.connection.receive().await.is_ok_and(|reply| reply.event != Event::Finished) {}
-        self.synchronize_output().await;
+        self.wait_for_queued_output().await;
     }
 
-    async fn synchronize_output(&mut self) {
+    /// Waits until the output thread has done all queued work, and records any write error.
+    async fn wait_for_queued_output(&mut self) {
         let (done_tx, done_rx) = oneshot::channel();
         self.queue_output(OutputWork::Synchronize(done_tx));
         let _ = done_rx.await;
@@ -396,7 +400,7 @@ impl Step<'_> {
     }
 
     fn queue_output(&self, work: OutputWork) {
-        // The thread runs for as long as this sender exists.
+        // The send cannot fail: the output thread runs for as long as this sender exists.
         let _ = self.output.send(work);
     }
 
