@@ -29,8 +29,8 @@ fn main() -> Result<(), Box<dyn Error>> {
     if !compiler_errors.contains("linking with") {
         return Err(compiler_errors.into());
     }
-    // Only the link failed, because some distributions ship the static C library in a separate
-    // package. Embed an empty helper, so that the rest of `yard` still builds.
+    // Only linking failed. That happens without the static C library, which some distributions ship
+    // in a separate package. Embed an empty helper, so that the rest of `yard` still builds.
     println!("cargo::warning=no static C library (glibc-static): this yard runs no images");
     std::fs::write(helper_path, "")?;
     Ok(())

@@ -11,7 +11,8 @@ use std::path::{Path, PathBuf};
 /// The length limit of a library or section name, including its final NUL. A longer name is
 /// ignored.
 const NAME_BYTES_MAX: usize = 256;
-/// The same limit for a search path. Spack and Nix list a directory for each dependency.
+/// The length limit of a search path, including its final NUL. It is high, because Spack and Nix
+/// list a directory for each dependency.
 const RUN_PATH_BYTES_MAX: usize = 64 << 10;
 /// The limit on the entries that are read from a table. Only a damaged file has more.
 const TABLE_ENTRIES_MAX: u64 = 4_096;
@@ -26,8 +27,10 @@ const PT_DYNAMIC: u64 = 2;
 const DT_NULL: u64 = 0;
 const DT_NEEDED: u64 = 1;
 const DT_STRTAB: u64 = 5;
-/// `DT_RPATH` and `DT_RUNPATH`.
-const RUN_PATH_TAGS: [u64; 2] = [15, 29];
+const DT_RPATH: u64 = 15;
+const DT_RUNPATH: u64 = 29;
+/// The tags of the entries that hold a library search path.
+const RUN_PATH_TAGS: [u64; 2] = [DT_RPATH, DT_RUNPATH];
 
 /// The names of the libraries that a file depends on directly; empty if it is not a supported ELF
 /// file.
@@ -137,7 +140,7 @@ impl ElfFile {
     }
 
     fn read_header_field(&self, field: Field) -> Option<u64> {
-        self.read_field(0, field)
+        self.read_field(/* start */ 0, field)
     }
 
     /// Whether the header has the ELF magic number, and declares 64 bits and little-endian.

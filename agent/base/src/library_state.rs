@@ -6,7 +6,7 @@
 //! directory, from which users download them.
 //!
 //! **Invariants:** a dump is only copied and never loaded, since it is a Python pickle, which can
-//! run code. Entries of the job's directory are opened as its owner, and never through a symlink.
+//! run code. The pipes and dumps are opened as the job's user, and never through a symlink.
 
 use crate::limits::{FLIGHT_RECORDER_BYTES_MAX, FLIGHT_RECORDER_ENTRIES_MAX};
 use crate::shim_dir::FLIGHT_RECORDER_DIR;
@@ -39,7 +39,8 @@ pub fn is_kept_file(name: &str) -> bool {
     name.starts_with(KEPT_DUMP_PREFIX) || name.starts_with(KEPT_RAS_PREFIX)
 }
 
-/// Stores a file in a log directory, for the user with this UID and GID. Replaces an earlier one.
+/// Stores a file in a log directory, replacing any file of that name. `owner` is the UID and GID of
+/// the new file.
 pub fn keep_file(
     log_directory: &Path,
     name: &str,
@@ -131,7 +132,7 @@ impl FlightRecorders {
         kept
     }
 
-    /// The numbers between `prefix` and `suffix` in the names of the entries.
+    /// The ranks for which the directory has an entry named `{prefix}{rank}{suffix}`.
     fn ranks_with_entry(&self, prefix: &str, suffix: &str) -> Vec<u32> {
         let _identity_guard = FsIdentityGuard::switch_to(self.owner);
         let entries = Dir::read_from(&self.directory).into_iter().flatten().map_while(Result::ok);

@@ -11,8 +11,8 @@ pub(crate) const SHIM_SEND_QUEUE_BYTES_MAX: usize = 4 * 1024 * 1024;
 pub(crate) const RECORD_BYTES_MAX: usize = 1024 * 1024;
 /// How much the agent's state log may grow before it is compacted.
 pub(crate) const STATE_LOG_GROWTH_BYTES_MAX: u64 = 8 * 1024 * 1024;
-/// Added to the size of the last snapshot, this gives the disk space that is reserved for growth of
-/// the agent's state log. It is enough for the changes of a few hundred assignments between
+/// Disk space is reserved for growth of the agent's state log: the size of the last snapshot plus
+/// this margin. The margin is enough for the changes of a few hundred assignments between
 /// compactions. Space is also reserved in the file `store.spare`, which replaces the log on a full
 /// disk.
 pub(crate) const STATE_LOG_RESERVE_MARGIN_BYTES: u64 = 256 * 1024;
@@ -48,8 +48,8 @@ pub(crate) const LOG_STREAM_SWITCHES_MAX: usize = 16_384;
 /// `result_paths`).
 pub(crate) const RESULT_PATHS_MAX: usize = 256;
 
-/// The size of the flight recorder dumps that are kept for one attempt on a node. Further dumps are
-/// reported as not kept.
+/// The limit on the total size of the PyTorch flight recorder dumps that are kept for one attempt
+/// on a node. A dump that does not fit is reported as not kept.
 pub(crate) const FLIGHT_RECORDER_BYTES_MAX: u64 = 64 << 20;
 /// How many entries of an assignment's flight recorder directory are examined.
 pub(crate) const FLIGHT_RECORDER_ENTRIES_MAX: usize = 1_024;

@@ -220,8 +220,8 @@ impl PrepareError {
             PrepareError::PortInUse { .. }
             | PrepareError::PeerUnreachable(_)
             | PrepareError::OpenMpiServer { .. } => PrepareStep::Barrier,
-            // A retry would fail in the same way on any node, except for `MissingInput`, which
-            // `exit_cause` therefore reports separately.
+            // These errors would recur on any node. `MissingInput` is the exception, so
+            // `exit_cause` gives it a cause of its own.
             PrepareError::Mpi(_)
             | PrepareError::UnusableInterface { .. }
             | PrepareError::PeerNotListening { .. }

@@ -18,8 +18,8 @@ use yard_common::id::BootId;
 
 /// The size limit for reading a process's command line.
 const COMMAND_LINE_BYTES_MAX: u64 = 8 * 1024;
-/// The size limit for reading a process's environment. `exec` allows 6 MiB, but the process can
-/// extend it afterwards.
+/// The size limit for reading a process's environment. It equals the most that `exec` allows. A
+/// limit is still needed, because a process can extend its environment afterwards.
 const ENVIRONMENT_BYTES_MAX: u64 = 6 << 20;
 
 /// How long to wait for a process to finish an `exec`.

@@ -1,5 +1,5 @@
-//! The durable state of the agent's automaton: an append-only log of changes, compacted when it has
-//! grown.
+//! The durable state of the agent's automaton: an append-only log of changes. When the log has
+//! grown, it is *compacted*: replaced by a new log that has only a snapshot of the state.
 //!
 //! The file format is that of [`crate::frames`], in version 1, with the magic `yardkept`. The first
 //! frame, a `BASE_FRAME`, is the base state without assignment records and reports. A batch of
@@ -40,8 +40,8 @@ const CONTINUED_FRAME: u16 = 2;
 const FINAL_FRAME: u16 = 3;
 /// The size above which a batch is split into several frames. A single change is far smaller.
 const FRAME_SPLIT_BYTES: usize = RECORD_BYTES_MAX / 4;
-/// The growth after which a log without reserved space is compacted. Compaction tries to reserve
-/// space again.
+/// The growth after which the log is compacted if the last compaction could not reserve all of its
+/// space. Each compaction tries again to reserve it.
 const LOW_SPACE_GROWTH_BYTES: u64 = STATE_LOG_RESERVE_MARGIN_BYTES / 16;
 
 /// Why the store cannot be used. Every such error is fatal for the agent.
@@ -157,7 +157,7 @@ impl Store {
     /// Replaces the log at `path`, even a damaged one, with a snapshot of `state`.
     ///
     /// # Errors
-    /// If an I/O operation fails. The old file then remains.
+    /// If an I/O operation fails. The file at `path` is then either the old or the new log.
     pub fn replace(path: &Path, state: &PersistentState) -> Result<(), StoreError> {
         Store::compact(path, state).map(drop)
     }

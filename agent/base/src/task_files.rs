@@ -84,8 +84,8 @@ pub fn open_for_appending(path: &Path) -> io::Result<File> {
     sys::open_as_root_or_owner(path, &options)
 }
 
-/// Like [`open_for_appending`], but makes this UID and GID the owner, so that the job can read the
-/// file.
+/// Like [`open_for_appending`], but if this process is root, also makes `uid` and `gid` the file's
+/// owner, so that the job can read the file.
 pub fn open_for_appending_with_owner(path: &Path, (uid, gid): (u32, u32)) -> io::Result<File> {
     let file = open_for_appending(path)?;
     if nix::unistd::geteuid().is_root() {

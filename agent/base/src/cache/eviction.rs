@@ -143,7 +143,7 @@ impl CacheManager {
         }
         scan_state.last_scan_at = Some(Instant::now());
         // Read the locality keys before scanning the entries. In the other order, a new key could
-        // refer to an entry that the scan missed, and would be deleted as stale.
+        // refer to an entry that the scan missed, and that key would be deleted as stale.
         let locality_keys = locality::read_recorded_keys(&self.paths);
         let entries = scan_state.scan_entries(&cache_dir);
         self.publish_locality(locality_keys, &entries);
@@ -451,7 +451,8 @@ mod tests {
         drop(LockedEntry::lock(&account_dir, &key, || {}).unwrap());
         let path = account_dir.join(&key);
         let manager = CacheManager::new(&paths, None);
-        // A directory can be opened, but reading it as a file fails.
+        // The response to an assignment's cache request lists the entries that it uses. Put a
+        // directory in place of that file, so that opening succeeds but reading fails.
         fs::create_dir_all(paths.shim_dir(assignment_id(57)).join(CacheKind::Packages.name()))
             .unwrap();
         assert!(manager.evict_if_unused(&path, ALWAYS_CONTINUE).is_err() && path.exists());

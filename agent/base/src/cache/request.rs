@@ -52,7 +52,7 @@ pub struct ResponseWriter {
 
 impl ResponseWriter {
     /// Appends a line. If the line is an entry's key, that entry is protected from eviction from
-    /// now on. The caller must hold the entry's lock during this call.
+    /// now on. For a key, the caller must hold the entry's lock during this call.
     pub fn write_line(&mut self, line: &str) -> io::Result<()> {
         if std::mem::take(&mut self.still_holds_request) {
             self.file.set_len(0)?;

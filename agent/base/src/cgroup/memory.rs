@@ -1,4 +1,5 @@
-//! Cgroup memory limits, and whether an OOM kill was due to the cgroup's limit or to the node.
+//! Cgroup memory limits, and the cause of an OOM kill: either the cgroup reached its limit, or the
+//! node ran out of memory.
 
 use super::{Cgroup, CgroupSupport, parse_field};
 use std::fs;

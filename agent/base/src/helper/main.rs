@@ -1,5 +1,5 @@
-//! A small, standalone substitute for `yard`, which jobs run inside an image. `build.rs` compiles
-//! this file; it is not a module of the crate.
+//! The *helper*: a small, standalone program that jobs run instead of `yard` inside an image.
+//! `build.rs` compiles this file; it is not a module of the crate.
 
 // The helper cannot link `yard-common`, so it includes the modules that it needs under that name.
 extern crate self as yard_common;

@@ -386,7 +386,7 @@ fn scan_attempt(path: PathBuf) -> FinishedAttempt {
         }
     };
     if let Ok(directory) = WalkRoot::open(&path).and_then(|root| root.entry().open_directory()) {
-        // The totals are the result even if the walk stops early.
+        // If the walk stops early, the partial totals are used.
         let _ = walk(directory, SCAN_DEPTH_MAX, &mut count_entry);
     }
     FinishedAttempt { last_write_at, path, bytes, inode_count }

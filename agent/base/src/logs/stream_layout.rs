@@ -1,9 +1,9 @@
 //! The layout of a stream's file: which bytes are missing, and how file offsets map to stream
-//! offsets.
+//! offsets. A *stream* is the stdout or stderr of one writer, such as a rank.
 //!
 //! A log file may hold only part of its stream: a hole may have been punched in the middle to limit
 //! disk use, and the job may have truncated the file. A sidecar file, `*.cut`, describes both in a
-//! single record. It is locked during changes, and jobs cannot write it.
+//! single record. The sidecar is locked during changes, and jobs cannot write it.
 //!
 //! **Invariant:** a hole is recorded before it is punched. So if the sidecar did not change during
 //! a read, the bytes that were read are those that the rank wrote.
@@ -33,8 +33,8 @@ pub(crate) struct StreamLayout {
 }
 
 impl StreamLayout {
-    /// Reads the sidecar of a stream. If a power loss has damaged it, the hole is recovered from
-    /// the log file itself, and only `base_offset` is lost.
+    /// Reads the sidecar of a stream. If a power loss has damaged the sidecar, the hole is
+    /// recovered from the log file itself, and only `base_offset` is lost.
     ///
     /// # Errors
     /// If the sidecar cannot be read. A missing sidecar is not an error.

@@ -50,7 +50,7 @@ pub enum WalkEvent {
     NonDirectory,
     /// A directory whose contents have all been visited.
     DirectoryEnd,
-    /// A directory that is too deep to be entered.
+    /// A directory that is too deep to be entered. This event follows its `Directory` event.
     TooDeep,
     /// A directory that cannot be opened or read completely. `XDEV` means that it is a mount point.
     /// If a read fails, the entry is named `.`, and the directory's `DirectoryEnd` still follows.

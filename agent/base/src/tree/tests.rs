@@ -285,6 +285,7 @@ fn a_walk_stops_at_its_depth_limit() {
 #[test]
 fn an_unreadable_directory_is_reported() {
     let fixture = Fixture::new();
+    // A descriptor that was opened with `O_PATH` cannot be used to list the directory.
     let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let unreadable_fd = openat(CWD, fixture.path("tree"), flags, Mode::empty()).unwrap();
     let mut events = Vec::new();

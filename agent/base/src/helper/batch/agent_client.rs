@@ -7,11 +7,12 @@
 //! | `put NAME BYTES` | store the files of the worker's outbox directory as the copy `NAME` |
 //! | `get NAME FILE` | send a file of a copy, as lines `data BYTES`, each followed by its bytes |
 //!
-//! The copy `results` is an exception: `put` stores the job's output of that name, not the outbox.
+//! The copy `results` is an exception: its files come from the job's output `results` instead.
 //!
-//! A job with `batch.from` can also get `.from-JOB-COPY`, where `JOB` is an earlier job or the job
-//! itself. If such a copy is missing, the agent sends an empty file. That is much faster than the
-//! reply `missing`, which makes the agent reconnect to the coordinators.
+//! A job with `batch.from` can also get `.from-JOB-COPY`. `JOB` is the id of an earlier job or of
+//! the job itself, and `COPY` is `items`, a batch number or `results`. If such a copy is missing,
+//! the agent sends an empty file. That is much faster than the reply `missing`, which makes the
+//! agent reconnect to the coordinators.
 //!
 //! The last line of a reply is `ok`, or else `full`, `missing` or `error`, followed by the cause.
 
@@ -79,8 +80,8 @@ impl AgentClient {
         file: &str,
         path: &Path,
     ) -> io::Result<bool> {
-        let is_complete = self.get_batch_file(&format!(".from-{job_id}-{copy}"), file, path)?;
-        Ok(is_complete && path.metadata()?.len() > 0)
+        let is_downloaded = self.get_batch_file(&format!(".from-{job_id}-{copy}"), file, path)?;
+        Ok(is_downloaded && path.metadata()?.len() > 0)
     }
 
     fn download(&self, name: &str, file: &str, path: &Path) -> Result<(), Failure> {

@@ -1,8 +1,9 @@
-//! The results of the jobs that a job continues, `batch.from` (docs/adr/0094).
+//! Reads the results of the earlier jobs that a batch scoring job continues, which its `batch.from`
+//! names (docs/adr/0094).
 //!
-//! **Invariant:** an earlier result is kept only if its line has the same position and the same
-//! item. Any other item is scored, so missing or changed data costs time, but gives no wrong
-//! result.
+//! **Invariant:** an earlier result is reused only if the earlier job had the same item at the same
+//! position. This job scores all other items, so missing or changed data costs time, but gives no
+//! wrong result.
 
 use super::agent_client::AgentClient;
 use super::managed::{BATCH_FILE, RESULTS_OUTPUT, stored_batch_size};
@@ -34,7 +35,7 @@ pub(super) struct ScoredBatch {
     pub(super) has_new_outcomes: bool,
 }
 
-/// Scores items with the program.
+/// Scores items with the job's program.
 type ScoreItemsFn<'a> = dyn FnMut(&[String]) -> io::Result<Vec<ItemOutcome>> + 'a;
 
 pub(super) struct EarlierResults<'a> {
@@ -49,16 +50,14 @@ pub(super) struct EarlierResults<'a> {
 
 /// The results of one earlier job.
 enum Source {
+    /// `results.jsonl`, into which the job has merged all of its batches.
     Merged(ResultsFile),
     /// A directory in `batch.output` with an *item list* (the job's snapshot of `batch.items`), and
     /// a result file for each batch.
     ItemListDirectory(PathBuf),
     /// Copies on the coordinators. Each is a *stored batch*: the results of one or more consecutive
     /// batches. `downloaded` has the number and the file of the one that was downloaded last.
-    StoredBatches {
-        job_id: u64,
-        downloaded: Option<(u32, ResultsFile)>,
-    },
+    StoredBatches { job_id: u64, downloaded: Option<(u32, ResultsFile)> },
 }
 
 /// A file with the result lines of consecutive batches.
@@ -199,6 +198,7 @@ impl Source {
             (Source::ItemListDirectory(directory), _) => {
                 match ResultsFile::open(&batch_path(directory, batch)) {
                     Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+                    // The file contains only this batch, so its position there is 0.
                     file => file?.read_batch(0, batch_size),
                 }
             }

@@ -40,6 +40,7 @@ pub(super) fn read_items(
             )));
         }
     };
+    // `**` matches only directories, so add a component that matches the files in them.
     if pattern.last() == Some(&"**") {
         pattern.push("*");
     }

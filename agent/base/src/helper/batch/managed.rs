@@ -4,7 +4,7 @@
 //! *stored batch*: one batch, or several consecutive ones if the job has very many.
 //!
 //! **Invariant:** a unit of work is reported as complete only after its data is stored, by this job
-//! or by one that it continues.
+//! or by an *earlier job*: one that this job continues, as a retry does.
 
 use super::agent_client::AgentClient;
 use super::earlier_results::ScoredBatch;
@@ -24,7 +24,7 @@ pub(super) const BATCH_FILE: &str = "results";
 /// The name of the job's output that holds the merged results.
 pub(super) const RESULTS_OUTPUT: &str = "results";
 
-/// Scores the batch with this number.
+/// A function that scores the batch with the given number.
 pub(super) type ScoreFn<'a> = dyn FnMut(u32) -> io::Result<ScoredBatch> + 'a;
 
 /// The paths through which the worker exchanges data with the agent.
@@ -40,6 +40,7 @@ pub(super) struct ManagedStore<'a> {
     pub(super) agent: AgentClient,
     pub(super) paths: &'a ManagedPaths,
     pub(super) local_store: &'a BatchStore,
+    /// The id of the allocation that writes the item list. It is part of the names of the copies.
     pub(super) list_id: &'a str,
 }
 
@@ -133,8 +134,8 @@ impl ManagedStore<'_> {
         if self.local_store.earlier_jobs.is_empty() {
             self.agent.get_batch_file(&self.copy_name(stored_batch), BATCH_FILE, path)
         } else {
-            // Many batches may be missing: one whose results are all from earlier jobs is not
-            // stored again.
+            // A batch whose results all come from earlier jobs is not stored again, so many batches
+            // may be missing. This request returns quickly for those.
             self.agent.get_optional_file(self.local_store.job_id, stored_batch, BATCH_FILE, path)
         }
     }

@@ -35,7 +35,8 @@ use yard_common::item_manifest::{excerpt, json};
 
 /// The first argument if the cluster stores the results. The fields of `ManagedPaths` follow it.
 pub const MANAGED_FLAG: &str = "--managed";
-/// The next argument if the job continues earlier jobs. The fields of `Continuation` follow it.
+/// Present if the job continues earlier jobs. It comes after any `MANAGED_FLAG` and its fields, and
+/// the fields of `Continuation` follow it.
 pub const FROM_FLAG: &str = "--from";
 
 /// The arguments that the shim passes, in this order. The command follows them.
@@ -106,7 +107,8 @@ struct Totals {
 /// The worker's main loop. In each iteration, the worker and the shim exchange one line each:
 ///
 /// - The worker sends the number of listed items, and the number of failed items. If the cluster
-///   stores the results, it adds the number of items per stored batch, or 0 if it has listed none.
+///   stores the results, the worker adds the number of items per *stored batch*, which is a group
+///   of consecutive batches that are stored together. That number is 0 if it has listed no items.
 /// - The shim replies with the id of the item list, and the next unit of work: `list` (list the
 ///   items), the number of a batch to score, `merge` (merge the results of all batches), or `exit`,
 ///   which ends the loop.

@@ -1,6 +1,6 @@
-//! Runs the command of a batch scoring job, called the *program* here. The program receives each
-//! request, the items to score, as one line on stdin, and replies with one line on stdout. It is
-//! restarted after a crash or a timeout, and when it has stopped working.
+//! Runs the command of a batch scoring job, called the *program* here. A *request* lists the items
+//! to score. The program receives each request as one line on stdin, and replies with one line on
+//! stdout. It is restarted after a crash or a timeout, and when it fails on every item.
 
 use super::scorer::ScoringProgram;
 use super::variables::PathVariables;

@@ -34,7 +34,7 @@ pub(super) struct ItemOutcome {
     pub(super) result: Result<String, String>,
 }
 
-/// Returns sample items from across the whole list.
+/// Returns a few items from across all batches of the job. They are sent to test the program.
 type SampleItemsFn<'a> = dyn Fn() -> io::Result<Vec<String>> + 'a;
 
 pub(super) struct Scorer<P> {
@@ -140,6 +140,7 @@ impl<P: ScoringProgram> Scorer<P> {
         let mut samples = sample_items()?;
         let mut new_process_count = 0;
         for round in 0..=restarts_max {
+            // The known good item has just failed, so it is tried again only after a restart.
             let known_good_item = self.known_good_item.clone().filter(|_| round > 0);
             for item in known_good_item.iter().chain(&samples) {
                 new_process_count += usize::from(self.program.is_process_new());

@@ -23,9 +23,10 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
-/// The most items of one job.
+/// The maximum number of items in one job.
 const ITEMS_MAX: u32 = 10_000_000;
-/// Limits the cost of a job: each batch takes a file, and an entry in the cluster's Raft log.
+/// The maximum number of batches in one job. Each batch costs a file, and an entry in the cluster's
+/// Raft log.
 const BATCHES_MAX: u32 = 1_000_000;
 /// The size limit of one batch's items, as JSON text.
 const BATCH_BYTES_MAX: u64 = 256 << 20;
@@ -164,7 +165,8 @@ impl BatchStore {
         let index_path = self.list_dir.join("index");
         // An earlier attempt may have finished the merge, and lost its node before it could report
         // that. In that case the marker exists, or the index is already deleted.
-        // A job that replaces earlier results cannot rely on the marker, so it repeats the merge.
+        // The marker is written just before `results.jsonl` is renamed into place. So a job that
+        // replaces an earlier job's file cannot rely on the marker, and repeats the merge.
         let is_marked = marker_path.exists() && self.earlier_jobs.is_empty();
         let is_merged = self.may_have_own_results() && (is_marked || !index_path.exists());
         if !is_merged {

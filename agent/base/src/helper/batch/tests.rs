@@ -73,7 +73,8 @@ fn directories_and_patterns_list_each_file_once() {
     assert!(!glob::matches_component(&"*a".repeat(50), &("a".repeat(200) + "b")));
 }
 
-/// A program whose `reply` also receives the number of earlier requests to the same process.
+/// A fake scoring program. `reply` answers a request, given its items and the number of requests
+/// since the last restart.
 struct FakeProgram<F> {
     reply: F,
     request_count: u32,
@@ -106,7 +107,8 @@ fn fake_scorer<F: FnMut(&[String], u32) -> Reply>(
 #[test]
 fn a_program_that_stops_working_is_restarted_and_fails_no_healthy_item() {
     // The program stops working, without exiting, after `lifetime` requests or when it receives the
-    // bad item. That item may be the first of the list or the first sample; `""` means none.
+    // bad item. The cases include a bad item that is first in the list (0), and one that is the
+    // first of `sample_items` (11). `""` means that no item is bad.
     for (lifetime, bad_item) in [(1, ""), (2, "5"), (3, ""), (100, "0"), (100, "11"), (100, "6")] {
         for (retries, batch_size) in [(0, 1), (0, 4), (2, 1), (2, 4)] {
             let mut is_dead = false;
@@ -233,8 +235,9 @@ fn a_merge_scores_lost_batches_again_and_can_be_repeated() {
     assert!(merge_error.to_string().contains("already exists"));
 }
 
+/// A *stored batch* is one or more consecutive batches that the coordinators store together.
 #[test]
-fn stored_batches_cover_each_batch_once_and_are_limited() {
+fn stored_batches_cover_each_batch_once_and_are_limited_in_number() {
     for (item_count, batch_size, expected_count) in
         [(1_u32, 100, 1), (1_000_000, 100, 10_000), (1_000_001, 100, 5_001), (9_999_999, 11, 9_991)]
     {
@@ -249,7 +252,7 @@ fn stored_batches_cover_each_batch_once_and_are_limited() {
 }
 
 #[test]
-fn items_below_an_input_get_the_path_of_each_node() {
+fn each_node_expands_items_with_its_own_path_of_the_input() {
     let variables_with_input = |path: &str| {
         let environment = [("YARD_INPUT_DATA", path), ("YARD_INPUT_ABSENT", ""), ("HOME", "/h")];
         PathVariables::new(environment.into_iter().map(|(name, value)| (name.into(), value.into())))

@@ -1,6 +1,7 @@
 //! Paths that begin with the variable of an input or of the job's code, as in
 //! `${YARD_INPUT_DATA}/a.jpg`. The paths of those directories differ between nodes. So the item
-//! list and the results keep the variable, and only the program receives the path on its node.
+//! list and the results keep the variable, and it is expanded only in the items that the job's
+//! program receives.
 
 use super::{io_error, json};
 use std::io;
@@ -49,7 +50,7 @@ impl PathVariables {
         PathVariables(variables.collect())
     }
 
-    /// The path of `batch.items` on this node.
+    /// Expands `source`, the value of `batch.items`, to its path on this node.
     pub(super) fn expand_source(&self, source: &str) -> io::Result<String> {
         let Some((name, rest)) = split_variable(source) else { return Ok(source.into()) };
         let variable = self.find(name).ok_or_else(|| {
@@ -58,7 +59,8 @@ impl PathVariables {
         Ok(format!("{}{rest}", variable.value))
     }
 
-    /// The item for a file that was found by scanning `source`, as JSON.
+    /// The item, as JSON, for the file at `path`, which was found by scanning `source`. If `source`
+    /// begins with a variable, so does the item.
     pub(super) fn item_for_file(&self, source: &str, path: &str) -> String {
         let variable = split_variable(source).and_then(|(name, _)| self.find(name));
         let portable_path = variable.and_then(|PathVariable { name, value, .. }| {
