@@ -3,8 +3,8 @@
 //!
 //! - `yard unpack DIRECTORY` runs as the job's user, and reads the bundle from standard input.
 //! - `yard pack LOGIN DIRECTORY` switches to the user `LOGIN`, and writes the bundle to standard
-//!   output. `LOGIN` may be followed by groups of that user that the process must not have, as in
-//!   `ann:docker`. With a third argument `evacuate`, the directory may have any size.
+//!   output. `LOGIN` may also name groups to drop: `ann:docker` is the user `ann` without the group
+//!   `docker`. With a third argument `evacuate`, only the number of files is limited.
 
 use std::error::Error;
 use std::ffi::OsStr;

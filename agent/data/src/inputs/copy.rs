@@ -23,7 +23,7 @@ use yard_runtime::digest::Sha256;
 
 /// The time between two progress reports.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(10);
-/// How many bytes of a file are copied between two progress updates.
+/// How many bytes of a file are copied before they are added to the [`CopyProgress`].
 const CHUNK_BYTES: u64 = 64 << 20;
 /// How long to wait for the lock of a *public* copy, one that the jobs of all users share. Other
 /// jobs hold the lock of a complete copy only until they have recorded that they use it.
@@ -104,7 +104,8 @@ fn copy_and_respond(
     if !input.spec.should_cache {
         return response.write_line(RESPONSE_READ_AT_SOURCE);
     }
-    // The entry stays locked until its key is in the response, which protects it from eviction.
+    // The lock protects the entry from eviction until its key is in the response. From then on, the
+    // response protects it.
     let mut locked_entry = None;
     match find_or_create_copy(request, input, deadline, &mut locked_entry) {
         Ok(key) => response.write_line(&key),

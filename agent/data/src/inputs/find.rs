@@ -38,9 +38,12 @@ pub fn main() -> ExitCode {
     }
 }
 
-/// Checks the inputs in order, and passes a response line for each to `respond`. Stops early in two
-/// cases: at an error that is the job's fault, whose message it returns instead of responding; and
-/// after responding that a required input is missing on this node, though it may exist on others.
+/// Checks the inputs in order, and passes a response line for each to `respond`. Two cases end the
+/// check early:
+///
+/// - An error is the job's fault. Its message is returned, and the input gets no response line.
+/// - A required input is missing on this node, but may exist on others. The input's response line
+///   reports that, and `None` is returned.
 fn check_inputs(
     request: &InputsRequest,
     respond: &mut dyn FnMut(&str) -> io::Result<()>,

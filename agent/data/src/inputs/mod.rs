@@ -32,8 +32,8 @@ pub struct Input {
     /// Where the input is stored.
     #[n(2)]
     pub location: Location,
-    /// A second path that the input's path in the job file could mean. If both paths exist, the
-    /// input is rejected as ambiguous.
+    /// Set if the path in the job file has two interpretations: `path`, and this one. If both
+    /// exist, the input is rejected as ambiguous.
     #[n(3)]
     pub alternative_path: Option<String>,
     /// Identifies the input's source in the cache key, since different sources may appear at the

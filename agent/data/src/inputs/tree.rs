@@ -114,7 +114,8 @@ fn process_item(root: &Path, item: WorkItem, visit: &VisitFn<'_>) -> io::Result<
     Ok(new_items)
 }
 
-/// Whether a directory is a symlink to one of its ancestors, which would make the walk endless.
+/// Whether a directory is a symlink to one of its ancestors, which would make the walk endless. A
+/// symlink that cannot be resolved also counts as a loop.
 fn is_symlink_loop(root: &Path, relative_path: &Path) -> bool {
     let path = root.join(relative_path);
     let is_link = path.symlink_metadata().is_ok_and(|metadata| metadata.is_symlink());

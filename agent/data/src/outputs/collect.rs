@@ -161,8 +161,8 @@ impl Collector {
         warnings
     }
 
-    /// Changes into a base directory through its descriptor, since the user may have no access to
-    /// its path.
+    /// Makes a base directory the working directory, and returns its descriptor. Uses that
+    /// descriptor for the change, since the user may have no access to the directory's path.
     fn change_directory(&self, base: BaseDirectory) -> io::Result<&OwnedFd> {
         let directory = match base {
             BaseDirectory::Scratch => self.scratch_directory.as_ref(),
@@ -215,7 +215,7 @@ impl Collector {
     }
 
     /// Transfers one output: the contents of a directory, or a single file. The error is a warning
-    /// for the user.
+    /// for the user, and does not always mean that the transfer has failed.
     fn collect_output(
         &self,
         resolved_path: &ResolvedPath<'_>,

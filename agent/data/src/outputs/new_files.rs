@@ -58,10 +58,10 @@ impl Baseline {
         })
     }
 
-    /// Calls `on_new_file` with each new file or symlink below an open directory, until it returns
-    /// `Break`. The reported paths start with `prefix`, the directory's path relative to the root
-    /// of the uploaded code. Ignores generated directories, and the top-level entries for whose
-    /// names `is_skipped` returns true.
+    /// Calls `on_new_file` with each new file or symlink below an open directory, until a call
+    /// returns `Break`. The reported paths start with `prefix`, the directory's path relative to
+    /// the root of the uploaded code. Ignores generated directories, such as caches. Also ignores a
+    /// top-level entry if `is_skipped` returns true for its name.
     pub(super) fn for_each_new_file(
         &self,
         directory: OwnedFd,
@@ -89,6 +89,7 @@ impl Baseline {
         })
     }
 
+    /// The part of `for_each_new_file` that walks one top-level subdirectory.
     fn for_each_new_file_below(
         &self,
         directory: OwnedFd,
@@ -227,7 +228,8 @@ mod tests {
             &[("train.py", "a"), ("src/same.py", "b"), ("src/edited.py", "c")],
         );
         std::os::unix::fs::symlink("train.py", code_directory.join("main.py")).unwrap();
-        let manifest = build_manifest(code_directory, 100, hash_file).unwrap();
+        let entries_max = 100;
+        let manifest = build_manifest(code_directory, entries_max, hash_file).unwrap();
         fs::write(shim_dir.join(CODE_BUNDLE_FILE), Manifest::stream_prefix(&manifest.to_bytes()))
             .unwrap();
         fs::write(shim_dir.join(COLLECTION_PLAN_FILE), "").unwrap();

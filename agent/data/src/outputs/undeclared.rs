@@ -24,25 +24,26 @@ pub(super) struct ScannedDirectory {
     pub(super) location: PathInBase,
     /// How far the directory is above the working directory; 0 for that directory itself.
     levels_up: usize,
-    /// The entry that leads to the working directory; `None` in that directory itself.
+    /// The name of the subdirectory that leads to the working directory; `None` if `levels_up`
+    /// is 0.
     child_name: Option<OsString>,
 }
 
-/// The working directory `root`, followed by the directories above it that a job may write results
-/// to, the nearest first.
-pub(super) fn scanned_directories(root: &PathInBase) -> Vec<ScannedDirectory> {
-    let path = Path::new(&root.path);
-    let may_hold_results = |parent: &Path| match root.base {
+/// The working directory, followed by the directories above it that a job may write results to, the
+/// nearest first.
+pub(super) fn scanned_directories(workdir: &PathInBase) -> Vec<ScannedDirectory> {
+    let path = Path::new(&workdir.path);
+    let may_hold_results = |parent: &Path| match workdir.base {
         // The scratch directory itself is `YARD_JOB_TEMP`, whose files are temporary.
         BaseDirectory::Scratch => path == Path::new(NESTED_CODE_DIR) && parent != Path::new(""),
         BaseDirectory::WritableLayer => !is_system_directory(parent.as_os_str()),
     };
     let mut directories =
-        vec![ScannedDirectory { location: root.clone(), levels_up: 0, child_name: None }];
+        vec![ScannedDirectory { location: workdir.clone(), levels_up: 0, child_name: None }];
     for (index, child) in path.ancestors().enumerate() {
         if let Some(parent) = child.parent().filter(|parent| may_hold_results(parent)) {
             directories.push(ScannedDirectory {
-                location: PathInBase { base: root.base, path: parent.to_string_lossy().into() },
+                location: PathInBase { base: workdir.base, path: parent.to_string_lossy().into() },
                 levels_up: index + 1,
                 child_name: child.file_name().map(OsString::from),
             });
@@ -64,8 +65,9 @@ impl ScannedDirectory {
         baseline: &Baseline,
         on_new_file: &mut dyn FnMut(&Path) -> ControlFlow<()>,
     ) -> ControlFlow<()> {
-        // The baseline looks up each path among the uploaded files. No uploaded path begins with
-        // `./`, so that prefix keeps a file above the code from matching one.
+        // The baseline looks up each path among the uploaded files. A file above the code
+        // directory must not match any of them, so it gets the prefix `./`, which no uploaded path
+        // has.
         let prefix = Path::new(if self.is_above_workdir() { "." } else { "" });
         baseline.for_each_new_file(directory, prefix, &|name| self.skips(name), on_new_file)
     }

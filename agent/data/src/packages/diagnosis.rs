@@ -266,7 +266,7 @@ fn failed_build_output<'a, 'b>(lines: &'b [&'a str]) -> Option<&'b [&'a str]> {
         let start = lines[..end].iter().rposition(ends_with("lines of output]"));
         return Some(&lines[start.map_or(0, |index| index + 1)..end]);
     }
-    // uv prints the output of a failed git command below the same headings, but that is no build.
+    // uv also uses these headings for the output of a failed git command, which is not a build.
     let is_git_failure = lines.iter().any(|line| line.contains("Git operation failed"));
     let is_heading = |line: &&str| ends_with("[stderr]")(line) || ends_with("[stdout]")(line);
     let heading_index = lines.iter().position(is_heading).filter(|_| !is_git_failure)?;

@@ -5,8 +5,8 @@
 //!
 //! The requirements of a local project are known only after it was built, since `setup.py` may
 //! compute them. So the first cache key ignores the job's code, and each environment records the
-//! requirements of its projects. If the job's projects now have other requirements, these are
-//! hashed into the next key to try.
+//! requirements of its projects. If the job's projects have different requirements, those
+//! requirements are hashed into a new key, which is tried next.
 
 use super::installer::{InstallDirs, Installer};
 use super::overlay::{self, LocalProject, Overlay};
@@ -65,8 +65,8 @@ struct BuildState<'a> {
 }
 
 impl EnvironmentBuilder<'_> {
-    /// Finds or creates the environment. Reports the key of each environment that it tries to the
-    /// shim, through `response`; the job uses the last one.
+    /// Finds or creates the environment. Sends each cache key that it tries to the shim, through
+    /// `response`. The job uses the environment of the last key.
     pub(super) fn prepare(
         &self,
         response: &mut ResponseWriter,
@@ -130,9 +130,9 @@ impl EnvironmentBuilder<'_> {
         compute_key(key_parts.iter().map(String::as_bytes).chain([options.as_bytes(), code_hash]))
     }
 
-    /// Creates an environment in `entry`. Installs everything as the installer normally would, so
-    /// that extras, sources and conflicts behave as usual. Then moves the local projects to the
-    /// overlay.
+    /// Creates an environment in `entry`. First installs all packages, including the local
+    /// projects, as the installer normally would, so that extras, sources and conflicts behave as
+    /// usual. Then moves the local projects to the overlay.
     fn create_in_entry(
         &self,
         state: &mut BuildState<'_>,
@@ -230,7 +230,10 @@ impl EnvironmentBuilder<'_> {
             .overlay
             .write_pth_files_for_egg_links()
             .map_err(PackageFailure::write_error_at(state.overlay.path()))?;
-        if snapshot.save_build(state.overlay.path(), entry.path()).map_err(&to_write_failure)? {
+        // A build that would not work in another directory is not saved.
+        let is_saved =
+            snapshot.save_build(state.overlay.path(), entry.path()).map_err(&to_write_failure)?;
+        if is_saved {
             entry.mark_complete().map_err(&to_write_failure)?;
         }
         Ok(state.overlay.installed_projects_fingerprint(projects))
@@ -259,8 +262,8 @@ fn lock_downloads(cache: &Path) -> Result<LockedEntry, PackageFailure> {
     Ok(downloads)
 }
 
-/// Returns a warning if the main installation replaced a preinstalled package, because other
-/// packages were built against the replaced version.
+/// Returns a warning if the main installation replaced a preinstalled package. That is a problem
+/// because other packages were built against the replaced version.
 fn replacement_warning(preinstalled: &[String], installed: &[String]) -> Option<String> {
     let replaced_names =
         preinstalled.iter().filter(|name| !installed.contains(name)).map(String::as_str);

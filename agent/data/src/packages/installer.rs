@@ -168,12 +168,13 @@ impl<'a> Installer<'a> {
     pub(super) fn create_environment(&self, dirs: InstallDirs<'_>) -> Result<(), PackageFailure> {
         let mut command = match self.program {
             InstallerProgram::Uv(uv, python) => {
-                let mut command = self.base_command(uv, dirs, &[]);
+                let mut command = self.base_command(uv, dirs, /* installed_packages */ &[]);
                 command.args(["venv", "--quiet", "--no-project", "--python"]).arg(&python.path);
                 command
             }
             InstallerProgram::Pip(python) => {
-                let mut command = self.base_command(&python.path, dirs, &[]);
+                let mut command =
+                    self.base_command(&python.path, dirs, /* installed_packages */ &[]);
                 command.args(["-I", "-m", "venv"]);
                 command
             }
@@ -186,7 +187,7 @@ impl<'a> Installer<'a> {
                     .map(|conda_file| conda_file.to_yaml_without_pip_list());
                 fs::write(&file, text.unwrap_or_default())
                     .map_err(PackageFailure::write_error_at(&file))?;
-                let mut command = self.base_command(conda, dirs, &[]);
+                let mut command = self.base_command(conda, dirs, /* installed_packages */ &[]);
                 command.args(["env", "create", "--file"]).arg(file).arg("--prefix");
                 command
             }
@@ -263,7 +264,7 @@ impl<'a> Installer<'a> {
         if names.is_empty() {
             return Ok(());
         }
-        let mut command = self.pip_command("uninstall", dirs, &[]);
+        let mut command = self.pip_command("uninstall", dirs, /* installed_packages */ &[]);
         command.args((!self.is_uv()).then_some("--yes")).args(names);
         self.run(command, dirs).map(drop)
     }
@@ -345,8 +346,9 @@ impl<'a> Installer<'a> {
     ) -> Command {
         let mut command = Command::new(program);
         command.current_dir(&self.packages.working_directory).envs(&self.variables);
-        // Installers reuse cached wheels regardless of how those were built, so each combination of
-        // build variables and of packages that builds can import gets its own cache directory.
+        // Installers reuse cached wheels regardless of how those were built. So the name of the
+        // cache directory depends on the build inputs: the build variables, and the packages that
+        // builds can import.
         let build_inputs = self.variables.iter().filter(|(name, _)| is_build_variable(name));
         let build_inputs = build_inputs.map(|(name, value)| format!("{name}={value}"));
         let importable_packages =
@@ -390,8 +392,9 @@ impl<'a> Installer<'a> {
         command
     }
 
-    /// Writes `lines` and the pinned versions to temporary files, and runs an install command that
-    /// may read them. Returns the tail of the command's output, and an optional warning.
+    /// Writes `lines` to `REQUIREMENTS_FILE` and the version constraints to `CONSTRAINTS_FILE`, and
+    /// runs an install command that may read them. Returns the tail of the command's output, and an
+    /// optional warning.
     fn run_install(
         &self,
         lines: &[String],
@@ -452,7 +455,8 @@ impl<'a> Installer<'a> {
         }
         let diagnose = |output: &str| diagnosis::diagnose(self.packages, output);
         let mut failure = diagnose(&output);
-        // pip also finds no versions of a package if the index fails, which is not the job's fault.
+        // If pip finds no versions of a package, the real cause may be a failing index, which is
+        // not the job's fault.
         if let Some(requirement) =
             diagnosis::requirement_without_versions(&output).filter(|_| failure.is_job_error())
         {
@@ -479,7 +483,7 @@ impl<'a> Installer<'a> {
         let lines = self.packages.index_lines.iter().map(String::as_str).chain([requirement]);
         fs::create_dir_all(&directory).ok()?;
         fs::write(&requirements_path, lines.collect::<Vec<_>>().join("\n") + "\n").ok()?;
-        let mut download = self.pip_command("download", dirs, &[]);
+        let mut download = self.pip_command("download", dirs, /* installed_packages */ &[]);
         download.args(["-vv", "--no-deps", "--only-binary=:all:", "-r"]).arg(requirements_path);
         let output = download.arg("--dest").arg(directory).stdin(Stdio::null()).output().ok()?;
         Some(String::from_utf8_lossy(&output.stdout).into_owned())

@@ -15,8 +15,9 @@
 //! - `activation` describes how the job's processes enter the prepared environment.
 //! - `diagnosis` summarizes an installer's failure in one line, and blames the job or the node.
 //!
-//! **Invariant:** the key of an environment covers all that it depends on: the requirements, the
-//! interpreter, the installer and its settings. No cached environment refers to a job's directory.
+//! **Invariant:** the cache key of an environment covers all that the environment depends on: the
+//! requirements, the interpreter, the installer and its settings. No cached environment refers to a
+//! job's directory.
 
 mod activation;
 mod conda;
@@ -162,7 +163,8 @@ fn prepare_environment(
     request: &EnvironmentRequest,
     response: &mut ResponseWriter,
 ) -> Result<(), PackageFailure> {
-    // Installers record paths without symlinks, and `snapshot` must recognize them.
+    // Resolve symlinks, as installers do in the paths that they record. Otherwise `snapshot` would
+    // not recognize the recorded paths.
     let code_directory = Path::new(&request.code_directory);
     let code_directory =
         code_directory.canonicalize().map_err(PackageFailure::write_error_at(code_directory))?;

@@ -2,7 +2,8 @@
 //! from the job's code.
 //!
 //! The overlay is an installation prefix next to the code directory. A `.pth` file in the cached
-//! environment adds it to `sys.path`, so it also applies to that environment's console scripts.
+//! environment adds the overlay to `sys.path`, so that environment's console scripts use the
+//! overlay too.
 
 use super::{Activation, PackageFailure, local, pyproject, requirements};
 use minicbor::{Decode, Encode};
@@ -80,7 +81,7 @@ impl Overlay {
         symlink("lib", self.prefix.join("lib64"))
     }
 
-    /// Makes projects importable that pip installed with `setup.py develop`. With `--prefix`,
+    /// Lets Python import the projects that pip installed with `setup.py develop`. With `--prefix`,
     /// setuptools writes an `.egg-link` file for each, but no `.pth` file.
     pub(super) fn write_pth_files_for_egg_links(&self) -> io::Result<()> {
         for link in site_packages_entries(&self.prefix, "egg-link") {

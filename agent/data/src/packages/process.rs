@@ -42,8 +42,8 @@ pub(super) fn run(
     let (reader, writer) = io::pipe().map_err(io_failure)?;
     command.stdin(Stdio::null()).stderr(writer.try_clone().map_err(io_failure)?).stdout(writer);
     let mut child = command.spawn().map_err(io_failure)?;
-    // Dropping the command closes this process's write ends of the pipe. The pipe then reaches its
-    // end when the child and its descendants have exited.
+    // Dropping the command closes this process's write ends of the pipe. The reader then gets EOF
+    // when the child and its descendants have exited.
     drop(command);
     let line_rx = spawn_line_reader(reader);
     let mut output_tail = Vec::new();

@@ -1,5 +1,11 @@
-//! Selects the interpreter: the version that the job asks for if the node has it, else the first
-//! `python3` on the job's `PATH`, with a warning.
+//! Selects a job's Python interpreter. The first of these that the node has is used:
+//!
+//! 1. the version that the job pins;
+//! 2. the first `python3` on the job's `PATH`, if the project's `requires-python` allows it;
+//! 3. the newest version that `requires-python` allows;
+//! 4. the first `python3` on the job's `PATH`.
+//!
+//! The job gets a warning if the selected version is not one that it asks for.
 
 use super::index::Variables;
 use super::request::{RequestedPackages, read_and_convert_to_utf8};
@@ -211,7 +217,7 @@ pub(super) fn lacks_ensurepip(python: &Path) -> bool {
     else {
         return false;
     };
-    // Some distributions have both directories, and only one holds the standard library.
+    // Some distributions have both `lib64` and `lib`, and only one holds the standard library.
     let mut libraries = ["lib64", "lib"].map(|lib| root.join(lib).join(name)).into_iter();
     let standard_library = libraries.find(|library| library.join("os.py").is_file());
     standard_library.is_some_and(|library| !library.join("ensurepip").is_dir())

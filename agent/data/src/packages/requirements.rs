@@ -23,7 +23,8 @@ const EXTRA_INDEX_OPTIONS: [&str; 1] = ["--extra-index-url"];
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Requirements {
     /// Inputs of the cache key: each line without its comment, the hash of each wheel or archive
-    /// that is installed from the job's code, and a fingerprint of each `--find-links` path there.
+    /// that is installed from the job's code, and a fingerprint of each `--find-links` path in the
+    /// job's code.
     pub(super) cache_key_parts: Vec<String>,
     /// The requirements that restrict a version, in the form of pip constraints.
     pub(super) version_constraints: Vec<String>,
@@ -31,7 +32,8 @@ pub(super) struct Requirements {
     pub(super) projects: Vec<LocalProject>,
     /// The lines that configure package sources.
     pub(super) index_lines: Vec<String>,
-    /// The files and directories to install that are on the node, outside the job's code.
+    /// The files and directories to install that are on the node, outside the job's code. For an
+    /// editable package, only its metadata files are listed.
     pub(super) external_files: Vec<PathBuf>,
 }
 
@@ -207,7 +209,8 @@ impl RequirementsReader<'_> {
             }
             None if path_as_written.is_absolute() && path_as_written.exists() => {
                 if is_editable {
-                    // Its code is imported in place, so only its metadata affects the environment.
+                    // An editable package's code is imported in place, so only its metadata affects
+                    // the environment.
                     requirements
                         .external_files
                         .extend(local::editable_metadata_files(path_as_written));
@@ -225,8 +228,8 @@ impl RequirementsReader<'_> {
         Ok(())
     }
 
-    /// Resolves `path` against `base`. Returns it relative to the code directory, if it exists
-    /// there.
+    /// Resolves `path` against `base`, and returns the result relative to the code directory.
+    /// `None` if the job's code has no such file or directory.
     fn path_in_code(&self, base: &Path, path: &str) -> Option<String> {
         let joined = base.join(path);
         let relative = normalize_path(joined.strip_prefix(self.code_directory).unwrap_or(&joined))?;

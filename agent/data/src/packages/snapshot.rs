@@ -52,9 +52,9 @@ impl CodeSnapshot {
             self.original_stamps.get(path) != Some(&file_stamp(metadata))
         });
         built_files.extend(list_files(overlay));
-        // A binary whose `RUNPATH` names the build root cannot be relocated. Entries that start
-        // with `$ORIGIN` are relative to the binary, and so are harmless. To keep those from
-        // matching, pretend that the binary is stored outside the build root.
+        // A binary whose `RUNPATH` names the build root cannot be relocated. A directory that
+        // starts with `$ORIGIN` is harmless, because it is relative to the binary. To ignore such
+        // directories, expand `$ORIGIN` as if the binary were stored outside the build root.
         let pretended_binary_path = Path::new("/program");
         let has_run_path_in_build_root = |(path, metadata): &(PathBuf, Metadata)| {
             let is_in_build_root =

@@ -37,7 +37,7 @@ fn options_with_extra_and_group(extra: &str, group: &str) -> PythonOptions {
 }
 
 #[test]
-fn a_project_is_installed_editable_and_only_if_it_is_a_package() {
+fn only_a_project_that_is_a_package_gets_an_editable_install() {
     let packages = read_pyproject(PROJECT_SECTION);
     assert_eq!(
         (packages.format, packages.requirement_lines),
