@@ -220,9 +220,9 @@ fn parse_credentials(output: &[u8]) -> Option<RegistryCredentials> {
     Some(RegistryCredentials { user: user.into(), password: password.into() })
 }
 
-/// The error message that a failed helper has printed, with everything but plain words masked. The
-/// message reaches the job's logs, and a helper may print a token or the value of one of its
-/// variables.
+/// The error message that a failed helper has printed, with everything but plain words masked. A
+/// helper may print a token or the value of one of its variables, and these must not reach the
+/// job's logs.
 fn masked_error_message(output: &[u8], env: &[Variable]) -> Option<String> {
     let text = std::str::from_utf8(output).ok()?;
     let line = text.lines().find(|line| !line.trim().is_empty())?;

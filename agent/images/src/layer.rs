@@ -121,7 +121,8 @@ impl ImageManager {
     pub fn open_blob(&self, key: &str) -> Option<SharedDownload> {
         let fetch_state = lock(&self.fetch_states.states_by_key).get(key).and_then(Weak::upgrade);
         let download = fetch_state.and_then(|fetch_state| lock(&fetch_state.download).clone());
-        // Use the store if the download has finished or was aborted: its progress sender is gone.
+        // A download that has finished or was aborted has dropped its progress sender, so
+        // `has_changed` fails. Use the store in that case.
         download.filter(|download| download.progress.has_changed().is_ok()).or_else(|| {
             let file = self.store.open_blob(key)?;
             let size = file.metadata().ok()?.len();
@@ -392,8 +393,8 @@ fn unpack_and_verify(
     if let Err(failure @ ImageFailure { blame: Blame::Node, .. }) = unpack_result {
         return Err(failure);
     }
-    // Hash the rest of the blob, even past the end of the archive or an unpacking error. Only the
-    // digest distinguishes a corrupt image from a corrupt transfer.
+    // Hash the rest of the blob, even if the archive has ended or the unpacking has failed. Only
+    // the digest distinguishes a corrupt image from a corrupt transfer.
     io::copy(
         &mut FnReader(|buffer: &mut [u8]| blob_reader.read(&runtime, buffer)),
         &mut io::sink(),

@@ -22,8 +22,8 @@
 //! **Invariants:** a layer is unpacked while it downloads, but no job uses any data before its
 //! digest is verified. A cached layer is reused only for images from the same registry, or for
 //! image files that the same account reads: knowing a digest grants no access. A job gets an image
-//! from a registry only after that registry has granted the job's credentials access to all of the
-//! image.
+//! from a registry only after that registry has confirmed that the job's credentials may read the
+//! whole image.
 #![forbid(unsafe_code)]
 
 mod compression;

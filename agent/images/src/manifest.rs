@@ -345,8 +345,9 @@ impl ArchiveImage {
         Ok(Blob { digest, size: None, archive_member: Some(self.config.clone()) })
     }
 
-    /// The image's layers. A layer that is not named after its digest is uncompressed, so its
-    /// digest is its entry in `rootfs.diff_ids` of `config`, the image's configuration.
+    /// The image's layers. A layer that is not named after its digest is uncompressed. Its digest
+    /// is then taken from `rootfs.diff_ids` in `config`, the image's configuration, which lists the
+    /// digests of the uncompressed layers.
     pub(crate) fn layer_blobs(&self, config: &[u8]) -> Result<Vec<Blob>, ImageFailure> {
         let file: ConfigFile = parse_json("configuration", config)?;
         let diff_ids = file.rootfs.map_or(Vec::new(), |rootfs| rootfs.diff_ids);

@@ -37,8 +37,8 @@ pub struct ImagePull<'a> {
     /// The file that lists the cache entries in use, which protects them from eviction. Only the
     /// pull of an assignment has one.
     claims_file: Option<PathBuf>,
-    /// The cache entries in use, in memory. This list protects them for a pull without an
-    /// assignment.
+    /// The keys of the cache entries in use. A pull without an assignment has no claims file, so
+    /// this list protects its entries from eviction instead.
     claimed_keys: Arc<Mutex<Vec<String>>>,
     pub(crate) progress: Arc<PullProgress>,
     /// For an image file: its size, inode and timestamps, by which changes are detected.
@@ -131,8 +131,8 @@ impl<'a> ImagePull<'a> {
         self
     }
 
-    /// Pins the reference to `digest`, an earlier resolution of its tag, if the node's record for
-    /// the tag has another digest. The pull then does not overwrite that newer record.
+    /// `digest` is what the reference's tag resolved to earlier. If the node's record for the tag
+    /// has another digest, pins the reference to `digest`, so that the newer record is preserved.
     pub fn pin_digest_if_tag_moved(&mut self, digest: Digest) {
         let has_tag_moved = self.read_record().is_some_and(|record| record.image.digest != digest);
         if has_tag_moved && let Reference::Registry(registry_image) = &mut self.source.reference {

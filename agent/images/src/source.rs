@@ -189,8 +189,9 @@ impl<'a> Source<'a> {
     }
 
     /// The cache key of a blob. Manifests and configurations have a scope of their own: that of the
-    /// layers, with a newline appended. Otherwise an image that names a layer as its configuration
-    /// would mark that layer complete, without its files.
+    /// layers, with a newline appended. With a common scope, an image could give a layer's digest
+    /// as that of its configuration. The layer's cache entry would then be marked complete,
+    /// although its files were never unpacked.
     pub(crate) fn cache_key(&self, role: BlobRole, digest: Digest) -> String {
         match role {
             BlobRole::Layer => store::cache_key(self.cache_scope(), digest),

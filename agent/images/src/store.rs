@@ -1,5 +1,5 @@
-//! The on-disk store of layers and documents (indexes, manifests and configurations). Each is an
-//! entry of `yard_agent_base::cache`, which evicts the least recently used ones.
+//! The on-disk store of layers and documents (indexes, manifests and configurations). Each layer or
+//! document is an entry of `yard_agent_base::cache`, which evicts the least recently used entries.
 //!
 //! ```text
 //! cache/images/0/<key>/   accessible only to root, since layers contain setuid programs
@@ -88,8 +88,8 @@ impl Store {
     /// eviction.
     pub(crate) fn touch_if_complete(&self, key: &str) -> bool {
         let path = self.entry_path(key);
-        // Eviction locks the entry exclusively and then checks the claims. So with a shared lock,
-        // either the entry is already gone, or a later eviction sees the claim.
+        // Eviction locks the entry exclusively and then checks the claims. So once this call holds
+        // a shared lock, either the entry is already gone, or a later eviction sees the claim.
         let Ok(entry_directory) = File::open(&path) else { return false };
         let marker = entry_directory
             .try_lock_shared()

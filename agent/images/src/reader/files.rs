@@ -22,8 +22,8 @@ use yard_runtime::digest::Sha256;
 
 /// The search path for `unsquashfs`.
 const UNSQUASHFS_SEARCH_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
-/// How many times an archive is searched for one request: once for the member, and once more for
-/// each link that is followed. `docker save` stores a repeated layer as a link.
+/// The most searches of an archive for one request. Finding a file takes one, and each link that is
+/// followed takes another. `docker save` stores a repeated layer as a link.
 const ARCHIVE_SEARCHES_MAX: usize = 4;
 /// The interval between keepalive messages.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_millis(200);
@@ -221,6 +221,7 @@ fn send_archive_member(
         let Some(target) = link_target else { return Ok(()) };
         name = confine_path(&target);
     }
+    // A longer chain of links counts as a corrupt archive.
     Err(read_error_converter(path)(io::ErrorKind::InvalidData.into()))
 }
 
@@ -288,7 +289,8 @@ fn unsquash(path: &str, writer: &mut ResponseWriter) -> Result<(), ImageFailure>
     let last_line = loop {
         match receiver.recv_timeout(KEEPALIVE_INTERVAL) {
             Ok(last_line) => break last_line,
-            // If the agent has exited, kill `unsquashfs`: only the agent monitors free disk space.
+            // A keepalive fails if the agent has exited. `unsquashfs` is then killed, because only
+            // the agent monitors free disk space.
             Err(_) => writer.send_keepalive().inspect_err(|_| drop(child.kill()))?,
         }
     };

@@ -33,8 +33,8 @@ const MANIFEST_MEDIA_TYPES: [&str; 4] = [
 ];
 /// How many blobs are checked concurrently.
 const CONCURRENT_BLOB_CHECKS_MAX: usize = 8;
-/// A blob's buffered bytes are sent to the agent when they reach `PIECE_BYTES_MAX`, or when more
-/// arrive at least this long after the previous message.
+/// A blob's bytes are buffered, and sent to the agent in messages of about `PIECE_BYTES_MAX`. If a
+/// chunk arrives at least this long after the previous message, a smaller message is sent.
 const BATCH_INTERVAL_MS: u128 = 100;
 /// The length limit of an error's cause when it is quoted to the user.
 const CAUSE_CHARS_MAX: usize = 160;
@@ -272,8 +272,8 @@ fn root_cause(mut error: &dyn std::error::Error) -> String {
     error.to_string().chars().filter(|c| !c.is_control()).take(CAUSE_CHARS_MAX).collect()
 }
 
-/// Whether a token service's response is a refusal rather than an outage. The text decides, because
-/// `oci-client` does not keep the HTTP status.
+/// Whether a token service's response is a refusal rather than an outage. This is guessed from the
+/// response's text, because `oci-client` does not keep the HTTP status.
 fn is_refusal(text: &str) -> bool {
     let text = text.to_ascii_lowercase();
     let mentions = |phrases: &[&str]| phrases.iter().any(|phrase| text.contains(phrase));

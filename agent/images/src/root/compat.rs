@@ -50,6 +50,8 @@ struct Note {
 impl CompatLibrary {
     /// Finds the newest compatibility library in an image.
     pub(super) fn find(tree: &ImageTree) -> Option<CompatLibrary> {
+        // Reverse the directories so that the first one wins a tie: `max_by_key` returns the last
+        // of several equal elements.
         let files = COMPAT_DIRECTORIES.into_iter().rev().flat_map(|directory| {
             tree.list_directory(directory).into_iter().map(move |name| (directory, name))
         });

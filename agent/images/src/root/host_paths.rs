@@ -1,8 +1,8 @@
 //! Opens the host paths (the paths of the node that a job sees in its container), and chooses the
 //! directory in which the job's ranks start.
 //!
-//! A path that cannot be opened is the job's fault only if it would fail on every node. Otherwise
-//! one node with a broken network share would fail each job that is placed on it, without a retry.
+//! A path that cannot be opened is the job's fault only if it would fail on every node. Without
+//! this rule, one node with a broken network share would fail each of its jobs without a retry.
 
 use super::tree::{Bind, ImageTree};
 use super::{ImageFailure, ImageWorkdir, MappedPath, RootFsRequest, SetupError, accounts};
@@ -205,8 +205,8 @@ fn open_mapped_paths(request: &RootFsRequest) -> Result<Vec<Bind>, SetupError> {
     Ok(binds)
 }
 
-/// Why a path cannot be mounted at its target; `None` if it can. A mount below another one would be
-/// hidden, which is harmless only if the outer mount shows the same files there.
+/// Why a path cannot be mounted at its target; `None` if it can. A target below another mount is
+/// hidden by that mount, so it is allowed only if the outer mount shows the same files there.
 fn mapping_problem(path: &MappedPath, request: &RootFsRequest) -> Option<String> {
     let target = Path::new(&path.target);
     if !target.is_absolute() || target.components().any(|part| part == Component::ParentDir) {

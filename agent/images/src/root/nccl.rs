@@ -1,5 +1,5 @@
-//! The node's NCCL configuration. VM images for GPUs describe the machine's topology there, and
-//! without it NCCL silently uses slower paths between the GPUs and the network.
+//! The node's NCCL configuration. VM images for GPUs use it to describe the machine's topology.
+//! Without that description, NCCL silently uses slower paths between the GPUs and the network.
 
 use super::tree::TEXT_BYTES_MAX;
 use std::fs::{self, File};
@@ -14,8 +14,8 @@ const FILE_VARIABLES: [&str; 2] = ["NCCL_TOPO_FILE", "NCCL_GRAPH_FILE"];
 /// The mode bit that lets every user read a file.
 const OTHER_READ: u32 = 0o004;
 
-/// The configuration file and the files that it names. Files that are missing, or that not every
-/// user may read, are omitted.
+/// The paths of the configuration file and of the files that it names. Files that are missing, or
+/// that not every user may read, are omitted.
 pub(super) fn node_files() -> Vec<String> {
     if !is_public_file(CONFIG_PATH) {
         return Vec::new();

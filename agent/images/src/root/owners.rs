@@ -2,7 +2,7 @@
 //! `image.root`, those of root (docs/adr/0070).
 //!
 //! Ranks always run as the job's account. Within the image's layers, an ID-mapped mount swaps two
-//! owners: that account and the image's account.
+//! owners: the job's account, and the account whose files the job should own.
 
 use super::accounts::{ID_COLUMN, NAME_COLUMN};
 use super::tree::{ImageTree, TEXT_BYTES_MAX};
@@ -67,7 +67,7 @@ pub(super) fn mount_image(
 ) -> Result<ImageTree, ImageFailure> {
     let job_ids = request.user.uid_and_gid;
     let (job_uid, _) = job_ids;
-    let mount_unmapped = || ImageTree::mount(request, None, is_rootless);
+    let mount_unmapped = || ImageTree::mount(request, /* idmap_namespace */ None, is_rootless);
     let mount_swapped = |image_ids: (u32, u32)| -> Result<ImageTree, ImageFailure> {
         let idmap_namespace = namespaces::create_swapping_namespace(image_ids, job_ids)
             .map_err(to_node_error("create a user namespace"))?;
@@ -86,7 +86,8 @@ pub(super) fn mount_image(
         // job's user.
         _ if is_rootless || request.is_squashfs => (mount_unmapped()?, ""),
         _ if request.runs_as_root => {
-            let tree = if job_uid == 0 { mount_unmapped()? } else { mount_swapped((0, 0))? };
+            let root_ids = (0, 0);
+            let tree = if job_uid == 0 { mount_unmapped()? } else { mount_swapped(root_ids)? };
             if let Some(image_user) = image_user {
                 let (image_uid, _) = image_user.uid_and_gid;
                 // The swap above exchanges root with the job's uid, which may also be the uid of
@@ -126,12 +127,12 @@ pub(super) fn mount_image(
     Ok(tree)
 }
 
-/// Gives the job's user the home and working directories, and their ancestors, where they appear to
-/// belong to `owner_uid`.
+/// Makes the job's user the owner of the home and working directories, and of their ancestors. Only
+/// directories that appear to belong to `owner_uid` are changed.
 ///
 /// A job with uid 0 expects to access the files of both root and `USER`, but an ID map can give it
-/// the files of only one of these accounts. This function adds the most important directories of
-/// the other account.
+/// the files of only one of these accounts. This function also gives the job the most important
+/// directories of the other account.
 fn chown_home_and_work_directories(
     tree: &ImageTree,
     request: &RootFsRequest,

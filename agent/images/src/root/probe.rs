@@ -137,8 +137,8 @@ fn run_probe(
     let mut command = Command::new(agent_executable);
     let output =
         command.args(["image-root", &request_path]).stdin(OwnedFd::from(child_socket)).output()?;
-    // The child has sent the namespace's descriptor over the socket, so closing the sockets
-    // destroys the namespace.
+    // The child has sent the descriptor of the root's mount namespace over the socket. Closing both
+    // sockets destroys that namespace; `command` still owns `child_socket`.
     drop((receiving_socket, command));
     let _ = remove(&directory, &mut should_continue);
     let stderr = String::from_utf8_lossy(&output.stderr);

@@ -19,7 +19,8 @@ const GAPS_FILE: &str = "gaps";
 pub(super) struct LayerGaps {
     /// Directories that have no entry in the archive, and exist only as parents of other entries.
     pub(super) implicit_directories: BTreeSet<PathBuf>,
-    /// Directories that contain whiteouts.
+    /// Directories that contain *whiteouts*: entries that delete files of lower layers. overlayfs
+    /// lists the whiteouts as files unless another layer has the same directory.
     pub(super) whiteout_directories: BTreeSet<PathBuf>,
     /// Hard links whose target is not in the layer: a map from the link's path to its target.
     pub(super) hard_links: BTreeMap<PathBuf, PathBuf>,
@@ -44,8 +45,9 @@ impl LayerGaps {
                 bytes.push(0);
             }
         };
-        self.implicit_directories.iter().for_each(|path| append_gap(b"i", path, Path::new("")));
-        self.whiteout_directories.iter().for_each(|path| append_gap(b"w", path, Path::new("")));
+        let no_target = Path::new("");
+        self.implicit_directories.iter().for_each(|path| append_gap(b"i", path, no_target));
+        self.whiteout_directories.iter().for_each(|path| append_gap(b"w", path, no_target));
         self.hard_links.iter().for_each(|(path, target)| append_gap(b"l", path, target));
         fs::write(layer.with_file_name(GAPS_FILE), bytes)
     }

@@ -138,12 +138,14 @@ impl<R: Read> Read for LimitedReader<'_, R> {
 pub(crate) fn unpack(archive: impl Read, destination: &Path) -> Result<(), ImageFailure> {
     let corrupt_layer =
         |error| ImageFailure::job_error(format!("a layer is corrupt ({error}); rebuild the image"));
+    let root_mode = 0o755;
+    let root_mtime_s = 0;
     let mut unpacker = LayerUnpacker {
         destination,
         root_fd: open(destination, DIRECTORY_FLAGS, Mode::empty()).map_err(io::Error::from)?,
         is_agent_root: rustix::process::geteuid().is_root(),
         last_parent: None,
-        deferred_attributes: BTreeMap::from([(PathBuf::new(), (0o755, 0))]),
+        deferred_attributes: BTreeMap::from([(PathBuf::new(), (root_mode, root_mtime_s))]),
         gaps: LayerGaps::default(),
         path_memory_bytes: 0,
         bytes_since_disk_check: 0,
@@ -173,7 +175,8 @@ pub(crate) fn unpack(archive: impl Read, destination: &Path) -> Result<(), Image
     Ok(unpacker.finish()?)
 }
 
-/// Converts an error in extracting `path` into a failure of the image or of the node.
+/// Converts an error in extracting `path` into a failure. The error number decides whether the
+/// image or the node is at fault.
 fn extraction_failure(path: &Path, error: io::Error) -> ImageFailure {
     let structure_errors = [Errno::NOENT, Errno::NOTDIR, Errno::ISDIR, Errno::LOOP, Errno::EXIST];
     let name_errors = [Errno::NAMETOOLONG, Errno::INVAL, Errno::NOTEMPTY, Errno::PERM];

@@ -252,6 +252,7 @@ impl Patch<'_> {
     /// Hard-links a file of a layer into the patch.
     fn hard_link(&mut self, source: &Path, path: &Path) -> io::Result<()> {
         self.ensure_directory(path.parent().unwrap_or(path))?;
+        // If the link replaces a directory of the patch, forget that directory and those below it.
         if self.attribute_sources.contains_key(path) {
             self.attribute_sources.retain(|directory, _| !directory.starts_with(path));
         }
