@@ -9,9 +9,9 @@ use std::time::Duration;
 /// tick is 10 ms.
 const POLLS_MAX: u32 = 12;
 
-/// Sleeps until the clock has advanced, and returns whether it did. If so, every later change has a
-/// newer ctime than every earlier one. The clock is read by touching `file`, which then has the new
-/// time.
+/// Sleeps until the clock has advanced, and returns whether it did. If so, every change after the
+/// call has a newer ctime than every change before it. The clock is read by touching `file`, which
+/// then has the new time.
 pub(crate) fn wait_for_tick(file: BorrowedFd<'_>) -> bool {
     let touch = || {
         let now = Timespec { tv_sec: 0, tv_nsec: UTIME_NOW };

@@ -17,10 +17,11 @@ pub(crate) const SHIM_BATCH_DELAY_MS: u64 = 20;
 pub(crate) const SHIM_FLUSH_DELAY_MS: u64 = 25;
 const _: () = assert!(SHIM_BATCH_DELAY_MS < SHIM_FLUSH_DELAY_MS);
 /// How long the ranks of a node may keep running after one of them has failed, in milliseconds. A
-/// shorter grace period of the job takes precedence.
+/// shorter grace period of the job takes precedence. If the ranks' stacks are sampled first,
+/// `FAILURE_SAMPLING_MS_MAX` is added.
 pub(crate) const SIBLING_RANK_GRACE_MS: u64 = 5_000;
-/// How long the stop signal after a gang's failure waits while the ranks' stacks are sampled, in
-/// milliseconds. Later samples are dropped.
+/// How long the stop signal may be delayed after a gang's failure in order to sample the ranks'
+/// stacks, in milliseconds. Samples that take longer are dropped.
 pub(crate) const FAILURE_SAMPLING_MS_MAX: u64 = 2_000;
 /// How many concurrent remote commands a job's launcher may request from one shim. A launcher such
 /// as `mpirun` uses them, in place of `ssh`, to start processes on other nodes.
@@ -67,9 +68,10 @@ pub(crate) const SAMPLED_SOCKETS_MAX: usize = 262_144;
 
 // --- Checkpoints -----------------------------------------------------------------------------
 
-/// The minimum interval between two checkpoint reports of a node that enter the Raft log, in
-/// milliseconds. Of the reports in between, only the last is sent. This is also the minimum
-/// interval between periodic checkpoint requests, and between scans for new checkpoints.
+/// The minimum interval at which a shim forwards checkpoint reports to the Raft log, in
+/// milliseconds. If several reports arrive within one interval, only the last is forwarded. This is
+/// also the minimum interval between periodic checkpoint requests, and between scans for new
+/// checkpoints.
 pub(crate) const CHECKPOINT_INTERVAL_MS_MIN: u64 = 1_000;
 /// How many processes of a job on one node may wait for the reply to a checkpoint report. Further
 /// ones are rejected.
@@ -82,14 +84,14 @@ pub(crate) const JOB_DIRECTORY_TIMEOUT_MS: u64 = 60_000;
 pub(crate) const CHECKPOINT_DEPTH_MAX: usize = 4;
 /// The number of directory entries after which a scan for checkpoints lists no more subdirectories.
 pub(crate) const CHECKPOINT_ENTRIES_MAX: usize = 100_000;
-/// How many messages about the choice of the checkpoint to resume from, such as about incomplete
-/// ones, the user gets at the start of an attempt. Further ones are dropped.
+/// How many notes the user gets at the start of an attempt about the choice of the checkpoint to
+/// resume from, for example that a checkpoint is incomplete. Further notes are dropped.
 pub(crate) const CHECKPOINT_NOTES_MAX: usize = 8;
 
 // --- Chains ----------------------------------------------------------------------------------
 
-/// How many files and directories of a sandbox are compared between two tasks of a chain. If a
-/// sandbox has more, it is not reused, and so runs only one task.
+/// How many files and directories of a sandbox are checked for changes before the next task of a
+/// chain reuses it. If a sandbox has more, it is not reused, and so runs only one task.
 pub(crate) const REUSED_SANDBOX_ENTRIES_MAX: usize = 1_000_000;
 
 // --- Metrics ---------------------------------------------------------------------------------

@@ -21,7 +21,7 @@ use std::time::{Duration, Instant};
 const CONCURRENT_CONNECTS_MAX: usize = 32;
 /// The timeout of a connect, read or write. It detects dropped packets.
 const IO_TIMEOUT: Duration = Duration::from_secs(3);
-/// How much later than on this node the check may start on another node.
+/// The longest time by which another node's check may start later than this node's.
 const START_SKEW_MAX: Duration = Duration::from_secs(5);
 /// The pause before a refused connection is retried.
 const RETRY_INTERVAL: Duration = Duration::from_millis(20);
@@ -29,8 +29,9 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 const BANDWIDTH_TEST_DURATION: Duration = Duration::from_millis(300);
 /// The size of each write of test data.
 const CHUNK_BYTES: usize = 256 * 1024;
-/// The tag of a connection that carries test data. Every connection starts with a `u32`: this tag,
-/// `TAG_BANDWIDTH`, or the sender's node rank as a *hello*, which proves that it can connect.
+/// The tag of a connection that carries test data. Every connection starts with a `u32`, which is
+/// either one of the two tags or the sender's node rank. A node rank is a *hello*: it proves that
+/// the sender can connect.
 const TAG_TEST_DATA: u32 = u32::MAX;
 /// The tag of a connection that carries a measured bandwidth and the sender's node rank.
 const TAG_BANDWIDTH: u32 = u32::MAX - 1;

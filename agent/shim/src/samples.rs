@@ -120,7 +120,7 @@ struct SampleHistory {
 #[derive(Clone, Debug)]
 struct AssignmentInfo {
     job: JobId,
-    /// The tasks of the assignment's chain, by position.
+    /// The tasks of the assignment's chain with their attempts, by position.
     tasks: Vec<(TaskIndex, AttemptNumber)>,
     cgroup: Cgroup,
     /// The `NAME=value` environment entry that identifies the assignment's processes if it has no
@@ -255,7 +255,7 @@ impl UsageSampler {
                 was_queried_recently,
             );
             // The progress of an array's task is tracked only from its second sample on, since most
-            // such tasks have exited by then.
+            // such tasks are too short to be sampled twice.
             if history.previous_sample.is_some() || !history.info.is_array {
                 progress.observe(paths, &history.info, *assignment);
             }
@@ -351,8 +351,8 @@ impl AssignmentInfo {
 }
 
 impl SampleHistory {
-    /// Makes the timers that are idle ignore the next sample's CPU time, I/O and traffic, which a
-    /// probe has caused. New logs and a busy GPU still count as activity.
+    /// Keeps a probe from counting as activity: each timer that currently shows idle time ignores
+    /// the next sample's CPU time, I/O and traffic. New logs and a busy GPU still count.
     fn ignore_next_usage(&mut self) {
         self.idle_timer.ignore_next_usage();
         self.rank_idle_timers.values_mut().for_each(IdleTimer::ignore_next_usage);

@@ -1,5 +1,5 @@
 //! Recognizes the files of programs whose ranks read what other nodes wrote. Such a program needs
-//! a shared directory, and managed checkpoints give each node its own.
+//! a shared directory, but with managed checkpoints each node has its own directory.
 
 use super::layout::{self, file_name};
 use super::{CheckpointFilesInput, integrity};
@@ -12,7 +12,7 @@ pub(super) const SCAN_INTERVAL: Duration = Duration::from_secs(2);
 /// Parts of the names that Orbax and its storage library, TensorStore, create.
 const ORBAX_NAME_PARTS: [&str; 4] =
     [".orbax-checkpoint-tmp", "_CHECKPOINT_METADATA", "ocdbt.process_", "manifest.ocdbt"];
-/// How many bytes are read of the Trainer's arguments, and of its state.
+/// How many bytes are read from each file of a Hugging Face Trainer: its arguments and its state.
 const TRAINER_FILE_BYTES_MAX: u64 = 64 << 10;
 
 /// Scans a checkpoint directory periodically, until it finds the files of a program that needs a
@@ -24,7 +24,8 @@ pub(super) struct CrossNodeReadDetector<'a> {
 }
 
 impl<'a> CrossNodeReadDetector<'a> {
-    /// A detector that is active only on the first of several nodes, with managed checkpoints.
+    /// Creates a detector. It is active only if the job has managed checkpoints and several nodes,
+    /// and only on the first node.
     pub(super) fn new(input: &'a CheckpointFilesInput) -> Self {
         let is_active = input.is_managed && input.node_names.len() > 1 && input.node_index == 0;
         Self { directory: input.directory(), next_scan_at: is_active.then(Instant::now) }

@@ -55,9 +55,9 @@ pub(super) struct ScanResult {
 
 impl CompleteCheckpoint {
     /// The key by which checkpoints are ranked: the best checkpoint has the greatest key. The
-    /// highest step wins. Within one step, `last.ckpt` wins, and then other `last*.ckpt` files: a
-    /// run that resumes from one of these keeps writing to it, while a run that resumes from
-    /// another file may start a new one.
+    /// highest step wins. Within one step, `last.ckpt` wins, and then other `last*.ckpt` files. A
+    /// run that resumes from such a file keeps writing to it, while a run that resumes from any
+    /// other file may create an additional `last*.ckpt`.
     pub(super) fn preference_key(&self) -> (u64, bool, bool) {
         (self.step, file_name(&self.path) == LAST_CKPT, file_name(&self.path).starts_with("last"))
     }
@@ -124,8 +124,8 @@ pub(super) fn list_candidates(
 }
 
 /// Visits the entries of a directory breadth first, and enters the subdirectories for which `visit`
-/// returns true. The top level is always listed in full, even beyond `CHECKPOINT_ENTRIES_MAX`
-/// entries.
+/// returns true. The walk stops after `CHECKPOINT_ENTRIES_MAX` entries, but always lists the top
+/// level in full.
 pub(super) fn walk(directory: &Path, mut visit: impl FnMut(&Path) -> bool) -> io::Result<()> {
     let mut queue = VecDeque::from([(directory.to_path_buf(), 0)]);
     let mut entry_count = 0;
@@ -239,7 +239,8 @@ pub(super) fn is_rank_file(name: &str) -> bool {
 
 /// How many rank files (see [`is_rank_file`]) a checkpoint of the Trainer needs: one per rank of
 /// the run that saved it. This attempt's world size may differ from that run's: the job may have
-/// been resized, and a launcher may start any number of workers.
+/// been resized, and a launcher may start any number of workers. The count is 0 if that run had a
+/// single rank, or saved no training state.
 ///
 /// If the checkpoint does not record its world size, each of `node_count` nodes is assumed to have
 /// as many rank files as this directory. Pass 1 if the directory has the files of all nodes.
@@ -259,6 +260,7 @@ pub(super) fn required_rank_file_count(checkpoint: &Path, node_count: usize) -> 
     let training_arguments = PicklePrefix::read(&checkpoint.join("training_args.bin")).ok();
     let world_size = training_arguments.and_then(|pickle| pickle.find_integer("num_processes"));
     let local_count = names.iter().filter(|name| is_rank_file(name)).count();
+    // There is no `rng_state.pth`, so the run had at least two ranks.
     world_size.unwrap_or((local_count * node_count) as u64).max(2)
 }
 
@@ -293,11 +295,11 @@ fn check_trainer_files(checkpoint: &Path, visibility: Visibility) -> Result<(), 
         return Err("the Trainer marked it as incomplete".into());
     }
     let is_deepspeed = has_name_containing("global_step");
-    if !(is_deepspeed
+    let has_weights = is_deepspeed
         || has_name_containing(".safetensors")
         || has_name_containing("_model")
-        || has_name_containing("adapter"))
-    {
+        || has_name_containing("adapter");
+    if !has_weights {
         // Some trainers keep each adapter or module in a subdirectory.
         names
             .iter()
@@ -309,12 +311,12 @@ fn check_trainer_files(checkpoint: &Path, visibility: Visibility) -> Result<(), 
             .iter()
             .try_for_each(|shard| require_file(checkpoint, shard))?;
     }
-    // With the Trainer's `save_only_model`, there is no training state, so the weights suffice.
-    if !(has_name_containing("rng_state")
+    let has_training_state = has_name_containing("rng_state")
         || has_name_containing("optimizer")
         || has_name_containing("scheduler")
-        || is_deepspeed)
-    {
+        || is_deepspeed;
+    // With the Trainer's `save_only_model`, there is no training state, so the weights suffice.
+    if !has_training_state {
         return Ok(());
     }
     if !is_deepspeed {

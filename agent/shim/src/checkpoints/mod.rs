@@ -11,10 +11,11 @@
 //!
 //! - `restore` finds the checkpoints that a restored cluster has no record of.
 //! - `sharing` checks that all nodes see the same directory, with a marker file for each node.
-//! - `cross_node_reads` recognizes programs that need a shared directory, but have none.
+//! - `cross_node_reads` recognizes training programs that read files that other nodes wrote.
 //! - `layout` checks the files that make up a checkpoint, and `integrity` checks each file.
 //!
-//! `managed` is a second program, for checkpoints that the cluster copies.
+//! `managed` is a second program, `yard checkpoint-archive`, for the checkpoints that the cluster
+//! copies.
 //!
 //! **Invariants:** `yard checkpoint-files` runs as the job's user, so neither root nor the shim
 //! touches storage that the job controls, or that may hang. It deletes only its own marker files.

@@ -1,6 +1,6 @@
-//! Finds a task's newest checkpoints after the cluster was restored from a backup, which lacks
-//! those that were reported later (docs/adr/0068). To make this possible, each checkpoint report
-//! also writes a checkpoint record, a small file next to the checkpoints.
+//! Finds a task's newest checkpoints after the cluster was restored from a backup (docs/adr/0068).
+//! The restored state lacks the checkpoints that were reported after the backup. So that they can
+//! be found, each report also writes a *checkpoint record*, a small file next to the checkpoints.
 
 use super::{CheckpointFilesInput, CheckpointLocation, ResumeChoice, checkpoint_may_exist};
 use std::fs;
@@ -107,8 +107,8 @@ fn infer_successors(
 }
 
 /// Makes all nodes of a gang resume from the same checkpoint: each tries to write its choice to a
-/// shared file, and all use the choice that was written first. Ranks from before the restore may
-/// still be reporting, so each node could find a different checkpoint.
+/// shared file, and all use the choice that was written first. Their own choices may differ,
+/// because ranks from before the restore may still be reporting new checkpoints.
 fn agree_with_gang(
     input: &CheckpointFilesInput,
     records_directory: &Path,

@@ -14,13 +14,13 @@ use crate::limits::CHECKPOINT_NOTES_MAX;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
-// Like a failed mount, a failure to resume has a reason, and may be the job's fault.
+// A failure to resume reuses the type of a failed mount, since it has the same fields.
 use yard_agent_volumes::mounts::MountFailure as ResumeFailure;
 use yard_common::spec::policy::CheckpointFormat;
 
 /// The subdirectory for checkpoints that must not be loaded. No framework searches it.
 const SET_ASIDE_DIRECTORY: &str = ".set-aside";
-/// How long a FUSE client may show a file that another node has moved.
+/// How long a FUSE client may still list a file after another node has moved it.
 const STALE_LISTING_TIMEOUT: Duration = Duration::from_secs(15);
 /// How often the other nodes check whether the first node has moved the files.
 const CLEANUP_POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -42,7 +42,8 @@ pub(super) fn choose_and_prepare(
     };
     choice.notes.splice(0..0, notes);
     choice.notes.truncate(CHECKPOINT_NOTES_MAX);
-    // The first node later looks for every node's marker, to check that all share the directory.
+    // Each node writes a marker file. The first node later checks that it can see all markers,
+    // which shows that the nodes share the directory.
     sharing::write_node_marker(input, &choice.resume_from);
     Ok(choice)
 }
@@ -229,9 +230,9 @@ fn start_note(
     Some(format!("attempt {attempt} resumes from {path} (step {step}){remark}"))
 }
 
-/// The path of the `last.ckpt` next to the newest complete checkpoint, if that file is incomplete
-/// or older than that checkpoint. Training scripts load `last.ckpt` by name, so it has to become a
-/// copy of the newest checkpoint.
+/// The path of Lightning's `last.ckpt` next to the newest complete checkpoint, if `last.ckpt` is
+/// incomplete or older than that checkpoint. Training scripts load `last.ckpt` by name, so it has
+/// to become a copy of the newest checkpoint.
 fn stale_last_ckpt(format: &CheckpointFormat, scan: &ScanResult) -> Option<PathBuf> {
     let newest =
         scan.complete_checkpoints.first().filter(|_| *format == CheckpointFormat::Lightning)?;

@@ -59,9 +59,9 @@ pub(super) fn run(input: &CheckpointFilesInput) -> ExitCode {
     };
     let mut watcher =
         Watcher { input, format, last_reported_step: None, intact_candidates: BTreeSet::new() };
-    // Report the checkpoint that the attempt resumes from, unless it is managed. The cluster
-    // already has a managed one, and its step must not become the minimum for new checkpoints: a
-    // job that fine-tunes another job's model counts its steps from 0.
+    // Report the checkpoint that the attempt resumes from, unless it is managed. A managed
+    // checkpoint is already known to the cluster. Also, its step must not become the minimum for
+    // new checkpoints: a job that fine-tunes another job's model counts its steps from 0.
     if let Some((path, step)) = input.last_checkpoint.as_ref().filter(|_| !input.is_managed) {
         watcher.flush_and_report(&CompleteCheckpoint { path: PathBuf::from(&**path), step: *step });
     }
@@ -81,7 +81,7 @@ pub(super) fn run(input: &CheckpointFilesInput) -> ExitCode {
         let pause = pause.max(Duration::from_millis(CHECKPOINT_INTERVAL_MS_MIN));
         is_final_scan = wait_for_signal(&finish_signal_fd, pause);
     }
-    // A node that sees only its own files cannot know whether another one has found a checkpoint.
+    // A node that sees only its own files cannot know whether other nodes have found a checkpoint.
     let sees_all_files = input.visibility() == layout::Visibility::AllNodes;
     let has_checkpoint = watcher.last_reported_step.is_some() || input.last_checkpoint.is_some();
     if is_final_scan && !has_checkpoint && sees_all_files {
@@ -92,8 +92,8 @@ pub(super) fn run(input: &CheckpointFilesInput) -> ExitCode {
     ExitCode::SUCCESS
 }
 
-/// Checks the marker file that each node has written to the directory. Returns an exit code if the
-/// attempt must fail.
+/// Checks that the nodes share the directory and chose the same checkpoint, by reading the marker
+/// file that each node has written there. Returns an exit code if the attempt must fail.
 fn check_directory_is_shared(input: &CheckpointFilesInput) -> Option<u8> {
     let root = &input.configured_directory;
     let node = input.node_name();

@@ -28,8 +28,8 @@ pub struct AssignmentDetails {
     /// The name of the job's owner.
     #[n(4)]
     pub owner: String,
-    /// The owner's Unix account. `None` selects the agent's own account, which is allowed only if
-    /// the agent is not root.
+    /// The owner's Unix account. `None` selects the agent's own account. An agent that runs as root
+    /// allows that only with the setting `jobs_as_agent`.
     #[n(5)]
     pub login: Option<String>,
     /// The job file in canonical form, for agents that predate launch specs.

@@ -22,9 +22,9 @@ use yard_core::launch::CheckpointSettings;
 
 /// The checkpoint request file, in the assignment's scratch directory.
 const REQUEST_FILE: &str = "checkpoint-request";
-/// The subcommand of `yard checkpoint-files` that chooses a checkpoint. Its name equals that of the
-/// result file, because each subcommand's input file is named after the subcommand, and `resume`
-/// overwrites its input file with the result.
+/// The subcommand of `yard checkpoint-files` that chooses a checkpoint. Each subcommand's input
+/// file is named after the subcommand, and `resume` overwrites its input file with the result. So
+/// this subcommand and its result file must have the same name.
 const RESUME_SUBCOMMAND: &str = RESUME_CHOICE_FILE;
 /// How many bytes of the result in `RESUME_CHOICE_FILE` are read.
 const RESUME_RESULT_BYTES_MAX: u64 = 64 * 1024;
@@ -87,13 +87,13 @@ impl Sandbox {
         (uri, step): (&str, u64),
     ) -> Result<Box<str>, String> {
         let (task, attempt) = self.first_task().map_err(|error| error.to_string())?;
-        // In `simple` mode, also compare the steps: the job may have overwritten the file that it
-        // resumed from.
-        let is_inherited =
+        // Unless the mode is `published`, also compare the steps: the job may have overwritten the
+        // file that it resumed from.
+        let is_resumed_checkpoint =
             settings.last_checkpoint.as_ref().is_some_and(|(last_uri, last_step)| {
                 **last_uri == *uri && (settings.is_published_mode || *last_step == step)
             });
-        if is_inherited {
+        if is_resumed_checkpoint {
             return Ok("".into());
         }
         let directory = self.checkpoint_directory(settings, task, attempt);
@@ -120,8 +120,9 @@ impl Sandbox {
                 || settings.should_check_dir_is_shared
                 || settings.are_reports_accepted && (attempt > 1 || settings.is_after_restore)
         };
-        // The agent has already restored a managed checkpoint, and written the result.
         let checkpoint = self.launch.checkpoint.as_ref().filter(is_needed);
+        // Managed checkpoints need no such program: the agent has already restored the checkpoint,
+        // and written the choice to `RESUME_CHOICE_FILE`.
         checkpoint
             .filter(|settings| settings.managed.is_none())
             .map(|settings| self.checkpoint_files_process(settings, RESUME_SUBCOMMAND))
@@ -163,7 +164,8 @@ impl Sandbox {
             // on any node may write the file that completes a checkpoint.
             let scans_for_checkpoints =
                 settings.format.is_some() && (is_first_node || settings.managed.is_some());
-            // The watcher warns such a gang if its program needs a shared directory.
+            // With managed checkpoints on several nodes, the first node's watcher warns if the job
+            // appears to need a directory that all nodes share.
             let is_managed_gang =
                 settings.managed.is_some() && self.shim_input.assignment.nodes.len() > 1;
             scans_for_checkpoints

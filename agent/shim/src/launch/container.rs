@@ -52,7 +52,8 @@ impl Container {
     }
 
     /// Adds the image's CUDA forward-compatibility libraries to `LD_LIBRARY_PATH`, if the node's
-    /// older GPU driver needs them. They come first, unless the job sets that variable itself.
+    /// older GPU driver needs them. They are prepended, or appended if the job has set that
+    /// variable itself.
     pub(super) fn add_cuda_compat_library_path(
         &self,
         is_set_by_job: bool,

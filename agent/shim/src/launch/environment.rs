@@ -258,7 +258,8 @@ impl Sandbox {
 fn gpus_of_rank<T>(gpus: &[T], local_rank: u32, rank_count: usize) -> &[T] {
     let first_gpu_of = |rank: u32| gpus.len() * rank as usize / rank_count;
     let first_gpu = first_gpu_of(local_rank);
-    // The job's `metrics.rank` may name any rank, even one that the gang lacks.
+    // `local_rank` may be out of range: the job's `metrics.rank` may name any rank, even one that
+    // the gang lacks.
     let next_rank = local_rank.saturating_add(1);
     gpus.get(first_gpu..first_gpu_of(next_rank).max(first_gpu + 1)).unwrap_or_default()
 }

@@ -48,8 +48,9 @@ impl Sandbox {
             &["TORCH_FR_DUMP_TEMP_FILE", "TORCH_NCCL_DEBUG_INFO_TEMP_FILE"],
             &dump_path,
         );
-        // PyTorch aborts if it cannot create the pipe, as in a container that the job starts
-        // itself. So only jobs with `auto_resume` get a pipe.
+        // The agent requests a dump of the flight recorder through a named pipe. PyTorch aborts if
+        // it cannot create that pipe, as in a container that the job starts itself. To limit this
+        // risk, only jobs with `auto_resume` get a pipe.
         if self.launch.auto_resume_marker.is_some() {
             set_default(env, &["TORCH_NCCL_DEBUG_INFO_PIPE_FILE"], &path_of(PIPE_PREFIX));
         }
@@ -65,7 +66,7 @@ impl Sandbox {
     }
 }
 
-/// Sets all names of a setting, unless one of them is set.
+/// Sets each variable in `names` to `value`, unless any of these variables is already set.
 fn set_default(env: &mut Variables, names: &[&str], value: &str) {
     if !names.iter().any(|name| env.contains_key(*name)) {
         env.extend(names.iter().map(|name| (name.to_string(), value.to_string())));

@@ -18,9 +18,9 @@ use yard_core::launch::MetricSources;
 const READER_CONFIG_FILE: &str = "metric-sources";
 
 impl Sandbox {
-    /// The job's metric sources, if the rank that they are read from runs on this node. If the job
-    /// names a rank that the gang lacks, returns the sources on the last node, so that the reader
-    /// there reports the problem.
+    /// The job's metric sources, if they belong to a rank that runs on this node. If the job names
+    /// a rank that the gang lacks, the node of the last rank runs the reader, which then reports
+    /// the problem.
     fn local_metric_sources(&self) -> Option<&MetricSources> {
         let assignment = &self.shim_input.assignment;
         let sources = self.launch.metrics.as_deref()?;

@@ -192,8 +192,8 @@ impl Sandbox {
         Ok((Process { stdin: Some(socket), workdir, ..server }, namespace))
     }
 
-    /// If a multi-node job may use MPI, sets variables that keep it off this node's container and
-    /// VM bridges.
+    /// If a multi-node job may use MPI, sets variables that stop MPI from using the network bridges
+    /// of containers and VMs on this node.
     pub(super) fn exclude_bridge_interfaces(&self, env: &mut Variables) {
         let assignment = &self.shim_input.assignment;
         let may_use_mpi = self.launch.start_mode != StartMode::Ranks && assignment.nodes.len() > 1;

@@ -1,5 +1,6 @@
-//! Detects a job's kind of MPI, Open MPI or MPICH with its derivatives, without running anything.
-//! The launcher must match the kind, or each rank would run as a separate job of size 1.
+//! Detects a job's kind of MPI, without running anything. There are two kinds: Open MPI, and MPICH
+//! with its derivatives. The launcher must match the kind, or each rank would run as a separate MPI
+//! job of size 1.
 //!
 //! The kind comes from the job's setting, or from the library that its program is linked against;
 //! if both exist, they must agree. The fallback is the `mpirun` on the job's `PATH`, which usually

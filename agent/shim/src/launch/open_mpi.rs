@@ -1,7 +1,7 @@
 //! Finds the PMIx library for a job's Open MPI, without running anything. With that library the
 //! shims start the ranks themselves ([`crate::pmix`]), and need no `mpirun`.
 //!
-//! Open MPI 5 works with any PMIx library. Version 4.1 does so only if it was built against the
+//! Every build of Open MPI 5 can start this way. Version 4.1 can only if it was built against the
 //! system's PMIx, as in Linux distributions. Such a build is recognized by two of its plugins (MCA
 //! components). Other builds must use `mpirun`: without it, each rank would assume a world size of
 //! 1 and train alone.
@@ -31,8 +31,8 @@ pub(crate) struct PmixCompatibleOpenMpi {
     pub(crate) pmix_library: PathBuf,
 }
 
-/// Finds the job's Open MPI and PMIx libraries. `program` is the job's executable, if that links
-/// Open MPI; its run path is then searched too.
+/// Finds the job's Open MPI and PMIx libraries. `program` is `Some` if the job's executable links
+/// Open MPI. The executable's run path is then searched too.
 ///
 /// Returns `None` if the installation needs `mpirun`, a library is missing, or the PMIx version is
 /// not supported. Also returns `None` if the lookup reaches a directory on a volume, which only the

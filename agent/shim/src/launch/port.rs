@@ -1,9 +1,9 @@
 //! The ports of an assignment.
 //!
 //! The rendezvous port is derived from the allocation, so all nodes agree on it without
-//! communicating. The first node checks whether another program uses it. If so, a single-node gang
-//! reserves any other free port (a `ReservedPort`), and a multi-node gang is retried with another
-//! allocation.
+//! communicating. The first node checks whether another program uses that port. If so, a
+//! single-node gang reserves any other free port (a `ReservedPort`), and a multi-node gang is
+//! retried with another allocation.
 //!
 //! **Invariant:** a `ReservedPort` is never in [`RENDEZVOUS_PORTS`], where it would be the
 //! rendezvous port of another allocation.
@@ -29,8 +29,9 @@ impl ReservedPort {
     /// Reserves a port; `None` if the node has no free port.
     pub(crate) fn reserve() -> Option<ReservedPort> {
         let try_reserve = |_| {
+            let any_port = 0;
             let socket =
-                wildcard_addresses(0).into_iter().find_map(|address| bind(address).ok())?;
+                wildcard_addresses(any_port).into_iter().find_map(|address| bind(address).ok())?;
             Some(ReservedPort { number: socket.local_addr().ok()?.port(), _socket: socket })
         };
         (0..RESERVE_TRIES_MAX)
@@ -71,7 +72,7 @@ mod tests {
     use yard_core::launch::default_port;
 
     #[test]
-    fn listeners_occupy_ports_and_the_default_port_follows_the_allocation() {
+    fn listeners_occupy_ports_and_the_default_port_derives_from_the_allocation() {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
         let port = listener.local_addr().unwrap().port();
         assert!(!is_free(port));

@@ -114,8 +114,8 @@ impl Sandbox {
     /// Creates an empty sandbox.
     ///
     /// # Errors
-    /// If the assignment is invalid, a node that others must connect to does not listen for other
-    /// agents, or the account is unusable.
+    /// If the assignment is invalid, or the account is unusable. Also if the gang's shims must
+    /// connect to a node whose agent does not listen for other agents.
     pub(crate) fn new(input: ShimInput, shim_dir: &Path) -> Result<Sandbox, PrepareError> {
         let ShimInput { id, assignment, settings, .. } = &input;
         assignment.this_node().ok_or_else(|| assignment.inconsistency_error())?;
@@ -207,7 +207,7 @@ impl Sandbox {
     }
 
     /// Translates a path of the job into the shim's path for it, and resolves symlinks. Returns
-    /// `None` for a path on a volume, which only the job sees and which may hang.
+    /// `None` for a path on a volume: only the job sees its volumes, and accessing one may hang.
     pub(super) fn to_shim_path(&self, path: &Path) -> Option<PathBuf> {
         resolve_and_translate(path, |path| self.translate_resolved_path(path))
     }
@@ -229,9 +229,10 @@ impl Sandbox {
 
     /// Kills every process that is in the cgroup now.
     ///
-    /// Once `cgroup.kill` has been used, Linux 6.14 and later, and kernels with that backport,
-    /// immediately kill any process that is cloned into the cgroup. So this also drops the
-    /// descriptor for cloning into the cgroup, and new processes then join it themselves.
+    /// After `cgroup.kill` has been used, some kernels immediately kill any process that is cloned
+    /// into the cgroup: Linux 6.14 and later, and older kernels with a backport. So this function
+    /// also drops the descriptor for cloning into the cgroup. New processes then join the cgroup
+    /// themselves.
     pub(crate) fn kill_processes(&mut self) {
         self.cgroup.kill();
         if let Some(cgroup_handle) = &mut self.cgroup_handle {
@@ -334,8 +335,9 @@ impl Sandbox {
         }
     }
 
-    /// The working directory if the job has a Python script, to be added to `PYTHONPATH`. The
-    /// script is copied elsewhere, but must still find the modules that were next to it.
+    /// The directory to add to `PYTHONPATH`: the working directory, or `None` if the job has no
+    /// Python script. The script is copied elsewhere, but must still find the modules that were
+    /// next to it.
     pub(super) fn script_module_directory(&self) -> Option<&str> {
         let is_python =
             self.scripts().any(|(script, _)| script.interpreter_kind == InterpreterKind::Python);
@@ -353,8 +355,8 @@ impl Sandbox {
         })
     }
 
-    /// The attempt's own directory below `checkpoint.dir`, which exists with
-    /// `checkpoint.mode: published`; `None` in `simple` mode, or with managed checkpoints.
+    /// The attempt's own directory below `checkpoint.dir`. Returns `None` unless `checkpoint.mode`
+    /// is `published`, and also for managed checkpoints.
     pub(crate) fn attempt_checkpoint_directory(
         &self,
         task: TaskIndex,
@@ -405,7 +407,7 @@ impl Sandbox {
         Some(node_rank)
     }
 
-    /// The directory of those outputs of an attempt that the cluster stores.
+    /// The directory on this node in which the cluster stores an attempt's outputs.
     pub(crate) fn stored_outputs_directory(
         &self,
         task: TaskIndex,

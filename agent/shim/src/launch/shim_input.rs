@@ -84,7 +84,7 @@ pub struct NodeSettings {
     #[n(13)]
     #[cbor(default)]
     pub gpu_device_files: GpuDeviceFiles,
-    /// Whether the file system lacks support for punching holes in files.
+    /// Whether the data directory's file system lacks support for punching holes in files.
     #[n(14)]
     #[cbor(default)]
     pub lacks_hole_punching: bool,

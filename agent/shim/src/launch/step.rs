@@ -146,26 +146,29 @@ impl TaskLaunch {
             variables
                 .extend(server_variables.get(local_rank as usize).cloned().unwrap_or_default());
             variables.insert(yard_steps::NUMBER_VARIABLE.into(), launch.number.to_string());
+            let no_local_rank = None;
+            let no_log_files = Default::default();
             Ok(Process {
                 cpu_binding: cpu_binding.clone(),
                 workdir: Some(c_string(directory)?),
                 step_container: container.cloned(),
                 umask: launch.umask.map(|umask| umask & 0o777),
                 stack_limit: launch.stack_bytes.and_then(|bytes| sandbox.raised_stack_limit(bytes)),
-                ..new_process(None, &arguments, &variables, Default::default())?
+                ..new_process(no_local_rank, &arguments, &variables, no_log_files)?
             })
         };
         (0..).zip(&launch.ranks).map(build_process).collect()
     }
 
-    /// The PMIx library for a step: that of its Open MPI, or else the node's. Ranks in an image
-    /// reach the node's server through their own library.
+    /// The library for a step's PMIx server: that of the step's Open MPI, or else the node's. The
+    /// step's image is not searched: the server runs on the node, and ranks in an image connect to
+    /// it through their own library.
     pub(crate) fn step_pmix_library(
         &self,
         sandbox: &Sandbox,
         launch: &NodeLaunch,
     ) -> Option<PathBuf> {
-        let variables = self.step_variables(sandbox, launch, None);
+        let variables = self.step_variables(sandbox, launch, /* container */ None);
         let value_of = |name: &str| variables.get(name).map_or("", String::as_str);
         // Search as the job's user, who may have more access to a network share than root.
         let _fs_identity = FsIdentityGuard::switch_to(sandbox.owner_ids());

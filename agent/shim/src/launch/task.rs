@@ -64,7 +64,7 @@ pub(crate) struct Process {
     pub(crate) runs_outside_image: bool,
     /// Whether it gets the root directory of the job's image as the file descriptor `EXTRA_FD`.
     pub(crate) gets_image_root: bool,
-    /// The image of its job step, if that has one.
+    /// The container of the job step that it belongs to, if that step has its own image.
     pub(crate) step_container: Option<Rc<Container>>,
     /// Its umask; `None` for the job's.
     pub(crate) umask: Option<u32>,
@@ -228,7 +228,9 @@ impl Sandbox {
             log_pipes = self.prepare_log_pipes(&context.log_files)?;
             exit_pipes = self.exit_pipes();
             if role == NodeRole::StartsLauncher {
-                let mut argv = expand_arguments(&launcher_program.arguments, "", variables);
+                let no_script_path = "";
+                let mut argv =
+                    expand_arguments(&launcher_program.arguments, no_script_path, variables);
                 argv.extend(self.rank_command_line(variables));
                 processes.push(new_process(
                     None,
@@ -622,7 +624,8 @@ impl TaskLaunch {
         if argv.is_empty() || replaces_bash {
             argv = [sandbox.exec_shell()].into_iter().chain(argv.into_iter().skip(1)).collect();
         }
-        new_process(Some(local_rank), &argv, &variables, Default::default())
+        let no_log_files = Default::default();
+        new_process(Some(local_rank), &argv, &variables, no_log_files)
     }
 }
 

@@ -10,10 +10,10 @@ use yard_core::launch::Variable;
 /// The variables that name a virtual environment, in order of precedence on `PATH`.
 const VIRTUAL_ENV_VARIABLE_NAMES: [&str; 2] = ["VIRTUAL_ENV", "CONDA_PREFIX"];
 
-/// Activates the virtual environments that were active at submission: prepends their `bin`
-/// directories to `PATH`, unless the job sets `PATH` itself. `to_shim_path` translates a path as
-/// the job sees it into one that the shim can access, or into `None` if the shim cannot see that
-/// file.
+/// Activates the virtual environments that were active at submission and are usable on this node:
+/// prepends their `bin` directories to `PATH`, unless the job sets `PATH` itself. `to_shim_path`
+/// translates a path as the job sees it into one that the shim can access, or into `None` if the
+/// shim cannot see that file.
 pub(super) fn activate_from_submission(
     job_env: &[Variable],
     to_shim_path: impl Fn(&Path) -> Option<PathBuf>,

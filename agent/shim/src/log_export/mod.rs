@@ -7,8 +7,8 @@
 //! controls.
 //!
 //! The export's subcommand, `yard deliver`, has two modes. With the arguments `DIR SUBDIR NODE`, it
-//! creates the attempt's subdirectory; the shim runs that as the job's user before the first task.
-//! Without arguments, it is the writer, whose first input message names the user.
+//! creates the attempt's subdirectory. The shim runs this mode as the job's user, before the first
+//! task. Without arguments, the subcommand is the writer, whose first input message names the user.
 
 mod directory;
 mod message;
@@ -143,7 +143,8 @@ mod tests {
 
     #[test]
     fn log_paths_are_unique_per_node_and_cannot_escape() {
-        let target = ExportTarget::new("/share".into(), None, 0);
+        let target =
+            ExportTarget::new("/share".into(), /* identity */ None, /* umask */ 0);
         let subdirectory = "8/attempt-1".into();
         let node = "n1".into();
         let export = LogExport { target, subdirectory, node, local_copy_bytes_max: 1 << 20 };

@@ -1,4 +1,5 @@
-//! Follows a JSON Lines file, and the event files below a TensorBoard directory.
+//! Reads a job's metric files as they grow: a JSON Lines file, and the event files below a
+//! TensorBoard directory.
 
 use super::event_writer::describe_other_writer;
 use super::{MetricReaderConfig, READ_CHUNK_BYTES, ReportSink};
@@ -178,7 +179,8 @@ impl FollowedFile {
             self.position.offset = metadata.len();
             return problem.map(Report::from_problem).map_or(Ok(()), sink);
         }
-        // A job that runs again may rewrite the file with identical bytes.
+        // A job that runs again may rewrite the file with identical bytes. Only the modification
+        // time reveals that.
         let is_rewritten_with_same_length = metadata.len() == previous_position.offset
             && previous_position
                 .baseline_modified_at_ns
@@ -232,7 +234,7 @@ fn record_step_and_detect_overlap(
 }
 
 /// Lists the metric files, sorted by path. That sorts the event files of a directory by age, since
-/// their names start with the creation time.
+/// their names have the creation time right after a common prefix.
 fn list_metric_files(config: &MetricReaderConfig, problems: &mut Vec<String>) -> Vec<MetricFile> {
     let json_lines_file = config
         .sources

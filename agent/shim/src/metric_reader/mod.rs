@@ -73,7 +73,7 @@ pub(crate) struct MetricReaderConfig {
     pub(crate) baseline_positions: BTreeMap<String, ReadPosition>,
 }
 
-/// Runs the program with the arguments after its name.
+/// Runs the helper. The first of `arguments` is the mode, `baseline` or `follow`.
 #[must_use]
 pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     // Block all signals. A stop signal is meant for the ranks, and this process must still read

@@ -70,7 +70,8 @@ struct RankState {
     /// The rank is waiting for the barrier's reply.
     is_awaiting_barrier_reply: bool,
     /// `Some` after [`PmiServer::release_barrier_early`] has released the rank. Contains the rank's
-    /// requests since then, which are handled once the barrier completes.
+    /// requests since then, which are handled once the barrier completes. `finalize` and `abort`
+    /// are never deferred.
     deferred_requests: Option<Vec<String>>,
     has_exited: bool,
     /// The rank is sending a multi-line spawn request.
@@ -255,8 +256,8 @@ impl PmiServer {
         self.ranks.iter().any(|rank_state| rank_state.is_awaiting_barrier_reply)
     }
 
-    /// Releases the waiting ranks from the barrier early. Their next requests are deferred until
-    /// the barrier completes.
+    /// Releases the waiting ranks from the barrier early. Their next requests, other than
+    /// `finalize` and `abort`, are deferred until the barrier completes.
     ///
     /// This resolves a deadlock in MPICH versions before 4.2: a finalizing rank waits in a barrier
     /// without serving its TCP peers, which need its response to reach that barrier. See

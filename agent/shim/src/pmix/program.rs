@@ -31,7 +31,7 @@ const IGNORED_SIGNALS: [Signal; 6] = [
 /// The exit code for invalid arguments (`EX_USAGE`).
 const EXIT_USAGE: u8 = 64;
 
-/// Runs the server with the arguments after its name, until the shim closes the socket.
+/// Runs the server until the shim closes the socket. `arguments` are those after `pmix-server`.
 #[must_use]
 pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     let Some(library_path) = arguments.next() else {

@@ -20,8 +20,8 @@ pub(super) fn code_directory(sandbox: &Sandbox) -> Option<PathBuf> {
     sandbox.launch.code.is_some().then(|| sandbox.scratch_dir.join(NESTED_CODE_DIR))
 }
 
-/// Creates the directories above the job's code, and the symlink to it. Root must still own the
-/// scratch directory.
+/// Creates the directories above the job's code, and the symlink to the code. Call this while root
+/// still owns the scratch directory, before the job's user can put a symlink there.
 pub(super) fn create_parent_directories(sandbox: &Sandbox) -> Result<(), PrepareError> {
     let Some(directory) = code_directory(sandbox) else { return Ok(()) };
     let parents = directory.ancestors().skip(1).take_while(|path| *path != sandbox.scratch_dir);

@@ -43,7 +43,7 @@ impl Step for MountImage {
 
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         let Some(image) = sandbox.launch.image.clone() else { return Ok(()) };
-        install_helper(sandbox, sandbox.yard_program_directory())?;
+        install_standalone_helper(sandbox, sandbox.yard_program_directory())?;
         let request = build_root_fs_request(sandbox, &image, read_staged_image(sandbox)?)?;
         let bytes = minicbor::to_vec(request).expect("writing to memory does not fail");
         let path = sandbox.shim_dir.join(ROOT_FS_REQUEST_FILE);
@@ -109,25 +109,26 @@ impl Step for ReceiveImageNamespace {
     }
 }
 
-/// Installs the small program that substitutes for `yard` inside an image, and its Python package.
-fn install_helper(sandbox: &Sandbox, directory: PathBuf) -> Result<(), PrepareError> {
+/// Installs the *standalone helper*, a small program that substitutes for `yard` inside an image,
+/// and the Python package.
+fn install_standalone_helper(sandbox: &Sandbox, directory: PathBuf) -> Result<(), PrepareError> {
     let program = directory.join("yard");
     scripts::write_executable(&program, STANDALONE_HELPER_EXECUTABLE, 0o500, &sandbox.account)?;
     python_package::install(&directory)
         .map_err(|source| PrepareError::FileAccess { path: directory, source })
 }
 
-/// Builds the input of the helper that mounts the image of a job step. `name` is the subdirectory
-/// for the step's writable layer, and must be unique in the assignment.
+/// Builds the mount helper's input for the image of a job step. `writable_layer_name` names the
+/// subdirectory for the step's writable layer, and must be unique in the assignment.
 pub(crate) fn build_step_root_fs_request(
     sandbox: &Sandbox,
     (image, staged_image): (&protocol::Image, StagedImage),
     workdir: &str,
-    name: &str,
+    writable_layer_name: &str,
 ) -> Result<RootFsRequest, PrepareError> {
     let helper_directory = sandbox.step_helper_directory();
     if !helper_directory.exists() {
-        install_helper(sandbox, helper_directory)?;
+        install_standalone_helper(sandbox, helper_directory)?;
     }
     let to_mapped_path = |mount: &protocol::ImageMount| MappedPath {
         source: mount.source.clone(),
@@ -137,7 +138,10 @@ pub(crate) fn build_step_root_fs_request(
     let request = build_root_fs_request(sandbox, &image_spec(image), staged_image)?;
     let hosts_file = Some(namespaces::hosts_file(sandbox)).filter(|path| path.exists());
     Ok(RootFsRequest {
-        writable_layer_directory: format!("{}/{name}", request.writable_layer_directory),
+        writable_layer_directory: format!(
+            "{}/{writable_layer_name}",
+            request.writable_layer_directory
+        ),
         workdir: workdir.into(),
         mapped_paths: image.mounts.iter().map(to_mapped_path).collect(),
         hosts_file: hosts_file.map(|path| path.to_string_lossy().into()),
@@ -151,7 +155,7 @@ fn read_staged_image(sandbox: &Sandbox) -> Result<StagedImage, PrepareError> {
     minicbor::decode(&bytes).map_err(|error| PrepareError::ImageNotReady(io::Error::other(error)))
 }
 
-/// Builds the input of the helper that mounts the image.
+/// Builds the mount helper's input.
 fn build_root_fs_request(
     sandbox: &Sandbox,
     image: &ImageSpec,

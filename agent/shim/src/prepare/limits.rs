@@ -52,8 +52,8 @@ fn create_assignment_cgroup(sandbox: &Sandbox) -> Result<Cgroup, PrepareError> {
         },
     };
     let cgroup = settings.cgroups().create_cgroup(&sandbox.cgroup_name, &limits)?;
-    // For a worker of a batch scoring job, the OOM killer must kill single processes, not the whole
-    // cgroup.
+    // A worker of a batch scoring job restarts its killed processes itself. So the OOM killer must
+    // kill single processes, not the whole cgroup.
     if sandbox.launch.worker.is_some() {
         cgroup.disable_oom_group()?;
     }

@@ -34,7 +34,8 @@ impl Step for LinkMetricsSocket {
         Ok(())
     }
 
-    /// Removes the link in the node's `/tmp`. The other link is removed with the scratch directory.
+    /// Removes the link in the node's `/tmp`. The link in the job's private `/tmp` is removed with
+    /// the scratch directory.
     fn undo(&self, finished_assignment: &FinishedAssignment<'_>) {
         let shim_dir = finished_assignment.paths.shim_dir(finished_assignment.input.id);
         // Either call fails if there is no link.
@@ -45,14 +46,16 @@ impl Step for LinkMetricsSocket {
 /// Creates a symlink to `socket` in both the node's `/tmp` and the job's private one, since a later
 /// step decides which of them the job gets. Returns the link's path as the job sees it.
 fn create_links(sandbox: &Sandbox, socket: &Path) -> io::Result<PathBuf> {
-    // The name is random, so that other users cannot take it, and hidden from `rm /tmp/*`.
+    // The name is random, so that other users cannot take it. Its leading dot protects the link
+    // from `rm /tmp/*`.
     let name = format!(".yard-metrics-{:016x}", rand::random::<u64>());
     let node_link = Path::new("/tmp").join(&name);
     symlink(&node_link, sandbox.shim_dir.join(UNDO_LINK))?;
     symlink(socket, &node_link)?;
     let private_link = scratch::tmp_directory(&sandbox.scratch_dir).join(&name);
     symlink(socket, &private_link)?;
-    // In a sticky directory, Linux follows only links of the user or of the directory's owner.
+    // In a sticky directory, Linux follows a link only if it belongs to the user who opens it, or
+    // to the directory's owner.
     if sandbox.account.identity.is_some() {
         let (uid, gid) = sandbox.owner_ids();
         lchown(&private_link, Some(uid), Some(gid))?;

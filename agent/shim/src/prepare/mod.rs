@@ -1,5 +1,5 @@
-//! Prepare steps: they set up a node for an assignment before its first task, and clean up after
-//! its last.
+//! Prepare steps: they set up a node for an assignment, and clean up afterwards. If the assignment
+//! runs a chain of tasks, they run once for the whole chain.
 //!
 //! **A step** is a type in this directory with an entry in `PREPARE_STEPS`. The shim completes each
 //! step in order: first the step's `prepare` method, then its program. The first failure fails the

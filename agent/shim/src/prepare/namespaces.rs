@@ -72,7 +72,8 @@ impl Step for CreateNamespaces {
     }
 
     /// Only root can create namespaces, so a job is isolated only if the shim runs as root and
-    /// switches to another user. Isolated or not, the job's user then gets the scratch directory.
+    /// switches to another user. No job is isolated on a node with `runs_jobs_as_agent`. In every
+    /// case, the job's user becomes the owner of the scratch directory.
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         // `identity` holds the ids to switch to, and is `None` if no switch is needed.
         let switches_user = sandbox.account.identity.is_some();
@@ -118,7 +119,7 @@ impl Step for CreateNamespaces {
     }
 }
 
-/// The job's version of `/etc/hosts`.
+/// The path of the job's copy of `/etc/hosts`.
 pub(super) fn hosts_file(sandbox: &Sandbox) -> PathBuf {
     sandbox.shim_dir.join("hosts")
 }

@@ -1,7 +1,7 @@
-//! The steps of the job's `preflight`. They look for PyTorch on this node, wait until all nodes are
-//! prepared, check that the nodes reach each other, and measure an all-reduce. A step that fails
-//! the assignment reports `PrepareStep::Barrier`, which means that the gang did not become ready to
-//! start.
+//! The prepare steps for the job field `preflight`. They check for PyTorch on this node, wait until
+//! all nodes are prepared, check that the nodes reach each other, and measure an all-reduce. If a
+//! step makes the assignment fail, the reported cause is `PrepareStep::Barrier`: the gang did not
+//! become ready to start.
 
 use super::{Step, StepProgram};
 use crate::launch::{GangNode, Sandbox};

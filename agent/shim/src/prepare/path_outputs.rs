@@ -36,7 +36,7 @@ impl Step for SetOutputVariables {
 }
 
 /// Writes the collection plan. This step comes last, because a file is treated as a result of the
-/// job only if it is newer than the plan.
+/// job only if it is at least as new as the plan.
 pub(super) struct WriteCollectionPlan;
 
 impl Step for WriteCollectionPlan {
@@ -52,8 +52,8 @@ impl Step for WriteCollectionPlan {
         let file_error = |source| PrepareError::FileAccess { path: path.clone(), source };
         build_collection_plan(sandbox)?.write(&sandbox.shim_dir).map_err(file_error)?;
         // Files that the prepare steps have created must be older than the plan, or they would
-        // count as results. That does not apply to uploaded code, which is recognized by its
-        // contents.
+        // count as results. So `wait_for_tick` touches the plan until its timestamp advances.
+        // Uploaded code does not need this wait, because it is recognized by its contents.
         let launch = &sandbox.launch;
         if launch.prepare.is_some() || launch.package_file.is_some() || launch.image.is_some() {
             wait_for_tick(std::fs::File::open(&path).map_err(file_error)?.as_fd());

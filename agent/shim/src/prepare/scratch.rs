@@ -1,5 +1,5 @@
-//! The job's scratch directory on the node. Root owns it until `CreateNamespaces` has mounted its
-//! `tmp`, so that the job cannot replace a path that root creates or mounts until then.
+//! The job's scratch directory on the node. Root owns it until the step `CreateNamespaces` has
+//! mounted its `tmp`, so that the job cannot replace a path in it that root creates or mounts.
 
 use super::{FinishedAssignment, Step};
 use crate::launch::Sandbox;

@@ -42,6 +42,7 @@ impl Step for CreateSharedTemp {
         "shared_dir"
     }
 
+    /// Only writes [`UNDO_FILE`]. The program from `build_program` creates the directory.
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         let Some(directory) = shared_temp_path(sandbox) else { return Ok(()) };
         let (uid, gid) = sandbox.owner_ids();

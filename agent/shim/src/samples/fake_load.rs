@@ -1,4 +1,5 @@
-//! The simulated utilization of fake GPUs, with which `yard dev` can reclaim idle GPUs.
+//! The simulated utilization of fake GPUs. It lets users of `yard dev` try out a queue's handling
+//! of idle GPUs.
 
 use super::{GpuSample, GpuSamples, LOG_TARGET};
 use yard_common::id::JobId;

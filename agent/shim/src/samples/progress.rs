@@ -30,7 +30,7 @@ use yard_watchdog::rhythm::{LogId, ReportKind, ReportedSteps, Tracker};
 
 /// The file of the tracker, in the shim's directory.
 const TRACKER_FILE: &str = "rhythm";
-/// The most time that counts between two observations by the same agent process. A longer gap means
+/// The longest expected gap between two observations by the same agent process. A longer gap means
 /// that the node was suspended, so the excess is added to `suspended_ms`.
 const OBSERVATION_GAP_MS_MAX: u64 = 10_000;
 /// How long a probe may keep the ranks busy, for example with writing dumps.
@@ -60,7 +60,8 @@ pub struct ProbeTarget {
 pub(super) struct ProgressTrackers {
     by_assignment: Mutex<BTreeMap<AssignmentId, TaskTracker>>,
     metric_steps: Mutex<MetricSteps>,
-    /// Until when the usage of each assignment may be caused by a probe, by the boot clock.
+    /// For each probed assignment, the boot clock time until which the probe may cause resource
+    /// usage.
     probed_until_ms: Mutex<BTreeMap<AssignmentId, u64>>,
 }
 
@@ -118,7 +119,8 @@ impl UsageSampler {
         })
     }
 
-    /// Observes a running task now. Returns a probe that has only its progress and output ages.
+    /// Observes a running task now. Returns a `Probe` in which only the progress and the output
+    /// ages are set.
     pub fn probe_progress(&self, paths: &Paths, running: RunningAssignment) -> Probe {
         let Some(info) = read_assignment_info(paths, running.id, self.fake_gpu_load) else {
             return Probe::default();
@@ -215,6 +217,8 @@ impl TaskTracker {
         TaskTracker { chain_position, checkpoint_number, ..TaskTracker::default() }
     }
 
+    /// If the gap since the last observation exceeds `OBSERVATION_GAP_MS_MAX`, adds the excess to
+    /// `suspended_ms`.
     fn without_suspended_time(mut self, boot_ms: u64) -> TaskTracker {
         let now_ms = boot_ms.saturating_sub(self.suspended_ms);
         let gap_ms = now_ms.saturating_sub(self.observed_at_ms.unwrap_or(now_ms));
@@ -232,7 +236,7 @@ impl TaskTracker {
         boot_ms: u64,
     ) -> bool {
         let now_ms = boot_ms.saturating_sub(self.suspended_ms);
-        // Anything new is from after the last observation, even if the wall clock has changed.
+        // New events happened after the last observation, even if a changed wall clock disagrees.
         let earliest_ms = self.observed_at_ms.replace(now_ms).unwrap_or(0);
         let time_ms_at_age = |age_ms: u64| now_ms.saturating_sub(age_ms).max(earliest_ms);
         let chunks = logs::read_new_chunks(attempt_logs, &mut self.log_offsets);

@@ -110,7 +110,8 @@ fn parse_reply(mut reply: &[u8], bytes_by_inode: &mut BTreeMap<u64, u64>) -> io:
     Ok(true)
 }
 
-/// The inode and byte count of one connection. A socket that its process has closed has no inode.
+/// The inode and byte count of one connection. Returns `None` for a malformed message, and for a
+/// socket that its process has closed, which has no inode.
 fn parse_connection(message: &[u8]) -> Option<(u64, u64)> {
     let inode = u64::from(u32_at(message, INODE_OFFSET)?);
     let mut attributes = message.get(INET_DIAG_MSG_BYTES..)?;

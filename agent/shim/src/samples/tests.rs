@@ -32,9 +32,10 @@ fn history_of(samples: &[Sample]) -> SampleHistory {
     let info = Arc::new(assignment_info());
     let mut history = None;
     for sample in samples {
+        let empty_ranks_and_traffic = Default::default();
         history = Some(SampleHistory::append_sample(
             info.clone(),
-            Default::default(),
+            empty_ranks_and_traffic,
             sample.clone(),
             history,
         ));
@@ -134,7 +135,7 @@ fn gpu_usage_is_reported_only_for_exclusive_gpus() {
         ("c".into(), gpu(9, 9)),
     ]);
     let combined_usage = GpuUsage { count: 2, busy_percent: Some(50), used_bytes: 12 };
-    // The second value is whether any of the assignment's GPUs is busy.
+    // The second value of the summary is whether any of the assignment's GPUs is busy.
     assert_eq!(summarize_gpus(&assignment_info(), &gpus), (Some(combined_usage), true));
     let info_with_shared_gpus = AssignmentInfo { has_exclusive_gpus: false, ..assignment_info() };
     assert_eq!(
@@ -175,7 +176,9 @@ fn the_usage_that_a_probe_causes_does_not_count_as_activity() {
     for (taken_at_ms, cpu_us, idle_ms) in [(10_000, 9_000_000, 10_000), (15_000, 18_000_000, 0)] {
         let sample = fake_sample(taken_at_ms, 0, cpu_us, 0);
         let info = history.info.clone();
-        history = SampleHistory::append_sample(info, Default::default(), sample, Some(history));
+        let empty_ranks_and_traffic = Default::default();
+        history =
+            SampleHistory::append_sample(info, empty_ranks_and_traffic, sample, Some(history));
         assert_eq!(history.idle_timer.idle_ms(), idle_ms);
     }
 }

@@ -86,8 +86,8 @@ impl Shim {
         }
     }
 
-    /// Limits the chain to `requested_len` tasks, and reports its final length. Tasks that have
-    /// started or are starting are not affected.
+    /// Limits the chain to `requested_len` tasks, and reports its final length to the agent. Tasks
+    /// that have started or are starting always remain in the chain.
     pub(super) fn truncate_chain(&mut self, requested_len: u32) -> Result<(), ShimError> {
         let truncated_len = requested_len
             .max(self.journal.recorded_state.started_count)
@@ -122,7 +122,7 @@ impl Shim {
                 running_task.send_stop_signal(sandbox);
             }
         }
-        self.truncate_chain(0)
+        self.truncate_chain(/* requested_len */ 0)
     }
 
     /// Starts killing all processes of the assignment.

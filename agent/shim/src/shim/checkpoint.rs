@@ -37,8 +37,9 @@ enum Trigger {
 
 impl TimedRequests {
     /// The task's run time at which the next request is due, and its trigger. The request for the
-    /// time limit is due `lead_ms` before that limit. The nodes of a gang start together and count
-    /// from their start, so they request checkpoints simultaneously without communicating.
+    /// time limit is due `lead_ms` before that limit. The nodes of a gang start together and
+    /// measure the run time from that start, so they request checkpoints simultaneously without
+    /// communicating.
     fn next_request(
         &self,
         interval_ms: Option<u64>,
@@ -131,15 +132,16 @@ impl Shim {
 
     /// Requests a checkpoint, and logs a failure, since no client waits for the result.
     fn request_checkpoint_or_log(&mut self, reason: &str) {
-        if let Err(problem) = self.request_checkpoint(None, reason) {
+        let any_task = None;
+        if let Err(problem) = self.request_checkpoint(any_task, reason) {
             log(format_args!("cannot request a checkpoint: {problem}"));
         }
     }
 
     /// Requests a checkpoint from the running task, unless the range `tasks` excludes that task.
-    /// Returns the number of its main processes (ranks or launcher), which can all see the request
-    /// file. The checkpoint signal, if the job has one, stays pending until a process has a handler
-    /// for it.
+    /// Returns the number of the task's main processes (ranks or launcher), which can all see the
+    /// request file; 0 if no task is running, or it is excluded. The checkpoint signal, if the job
+    /// has one, stays pending until a process has a handler for it.
     pub(super) fn request_checkpoint(
         &mut self,
         tasks: Option<TaskRange>,

@@ -1,6 +1,7 @@
 //! Supervises the *checkpoint watcher* ([`crate::checkpoints`]): a process that runs next to the
-//! ranks of the first node, and scans the checkpoint directory. If it dies, the job keeps running:
-//! the next attempt scans the directory itself.
+//! ranks, and scans the checkpoint directory. It runs on the first node, or on every node if
+//! checkpoints are managed and have a format. If the watcher crashes, the job keeps running: the
+//! next attempt scans the directory itself.
 
 use super::run::Shim;
 use super::task::start_with_stdio;

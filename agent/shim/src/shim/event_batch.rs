@@ -1,8 +1,8 @@
 //! Batches the starts and exits of a chain's tasks for the agent.
 //!
-//! Events are delayed briefly while more may follow: however many tasks a batch covers, it costs
-//! one disk flush in the agent and one Raft log entry. If a task exits and no further task starts,
-//! the shim does not wait, and sends the whole batch immediately.
+//! A batch costs one disk flush in the agent and one Raft log entry, regardless of how many tasks
+//! it covers. So the shim delays events briefly while more may follow. If a task exits and no
+//! further task starts, the shim does not wait, and sends the whole batch immediately.
 
 use super::message::{FromShim, TaskExit};
 use crate::limits::SHIM_BATCH_DELAY_MS;

@@ -44,9 +44,12 @@ enum ExecSession {
     AwaitingRequest(FramedConnection, Vec<OwnedFd>),
     /// The program runs with this process id.
     Running(FramedConnection, i32),
-    /// The client has disconnected, and the program with this process id got SIGHUP. The second
-    /// value is the time at which the program is killed, or `None` after the kill.
-    HungUp(i32, Option<u64>),
+    /// The client has disconnected, and the program got SIGHUP.
+    HungUp {
+        pid: i32,
+        /// When the program will get SIGKILL; `None` once that signal has been sent.
+        kill_at_ms: Option<u64>,
+    },
     /// The last reply is queued, and the client has yet to disconnect.
     Done(FramedConnection),
 }
@@ -76,15 +79,15 @@ impl ExecSessions {
                         if has_pending_output { PollFlags::POLLOUT } else { PollFlags::empty() };
                     add_fd(connection.fd(), PollFlags::POLLIN | write_flags);
                 }
-                ExecSession::HungUp(..) => {}
+                ExecSession::HungUp { .. } => {}
             }
         }
     }
 
-    /// When the next program that got SIGHUP must be killed.
+    /// The earliest time at which a program that got SIGHUP is due for SIGKILL.
     pub(super) fn next_kill_at_ms(&self) -> Option<u64> {
         let kill_times_ms = self.sessions.iter().filter_map(|session| match session {
-            ExecSession::HungUp(_, kill_at_ms) => *kill_at_ms,
+            ExecSession::HungUp { kill_at_ms, .. } => *kill_at_ms,
             _ => None,
         });
         kill_times_ms.min()
@@ -98,7 +101,7 @@ impl ExecSessions {
     /// Handles a reaped process. If it is an exec program, its client gets the exit code.
     pub(super) fn on_process_exit(&mut self, pid: i32, status: WaitStatus) {
         let has_pid = |session: &ExecSession| match session {
-            ExecSession::Running(_, session_pid) | ExecSession::HungUp(session_pid, _) => {
+            ExecSession::Running(_, session_pid) | ExecSession::HungUp { pid: session_pid, .. } => {
                 *session_pid == pid
             }
             ExecSession::AwaitingFileDescriptors(_)
@@ -120,8 +123,8 @@ impl ExecSessions {
     fn accept_connections(&mut self) {
         let Some(listener) = &self.listener else { return };
         while let Some(stream) = yard_agent_base::wire::accept(listener) {
-            let is_accepted =
-                is_peer_trusted(&stream, None) && stream.set_nonblocking(true).is_ok();
+            let is_accepted = is_peer_trusted(&stream, /* trusted_uid */ None)
+                && stream.set_nonblocking(true).is_ok();
             if is_accepted && self.sessions.len() < EXEC_SESSIONS_MAX {
                 self.sessions.push(ExecSession::AwaitingFileDescriptors(stream));
             }
@@ -170,16 +173,19 @@ impl Shim {
                 // The program leads a Unix session and thus a process group, so its children get
                 // the signal too.
                 process::send_signal(-pid, libc::SIGHUP);
-                Some(ExecSession::HungUp(pid, Some(sys::boot_clock_ms() + HANG_UP_GRACE_MS)))
+                let kill_at_ms = Some(sys::boot_clock_ms() + HANG_UP_GRACE_MS);
+                Some(ExecSession::HungUp { pid, kill_at_ms })
             }
-            ExecSession::HungUp(pid, Some(kill_at_ms)) if sys::boot_clock_ms() >= kill_at_ms => {
+            ExecSession::HungUp { pid, kill_at_ms: Some(kill_at_ms) }
+                if sys::boot_clock_ms() >= kill_at_ms =>
+            {
                 process::send_signal(-pid, libc::SIGKILL);
-                Some(ExecSession::HungUp(pid, None))
+                Some(ExecSession::HungUp { pid, kill_at_ms: None })
             }
             ExecSession::Done(mut connection) => {
                 flush_and_check_connected(&mut connection).then_some(ExecSession::Done(connection))
             }
-            hung_up @ ExecSession::HungUp(..) => Some(hung_up),
+            hung_up @ ExecSession::HungUp { .. } => Some(hung_up),
         }
     }
 

@@ -1,8 +1,9 @@
 //! Keeps the stacks of the surviving ranks when a gang fails (docs/adr/0098).
 //!
-//! A collective can time out before a hang is detected. The rank that it waited for is then stopped
-//! with the gang, and its stack would be lost. So the stop signal is delayed while a separate
-//! process, `yard keep-stacks`, samples the ranks and writes the result next to their logs.
+//! A collective can time out before a hang is detected. The culprit, which the other ranks waited
+//! for, is then stopped with the gang, and its stack would be lost. So the stop signal is delayed
+//! while a separate process, `yard keep-stacks`, samples the ranks and writes the result next to
+//! their logs.
 //!
 //! **Invariant:** sampling delays only the stop signal after a failure, by at most
 //! `FAILURE_SAMPLING_MS_MAX`. Any other stop, and any kill, terminates the sampling process.
@@ -35,7 +36,8 @@ const RUNTIME_MS_MIN: u64 = 3_000;
 const OVERHEAD_MS: u64 = 200;
 /// How much of the failed rank's stderr is searched for a timeout.
 const STDERR_TAIL_BYTES: usize = 32 * 1_024;
-/// The most processes that are listed in a request, which is passed as an argument.
+/// The most processes that are listed in a request. The request must fit in one command-line
+/// argument.
 const PIDS_MAX: usize = 4_096;
 
 /// The shim's state for supervising the sampling process of one task.
@@ -170,7 +172,8 @@ impl Shim {
             return;
         }
         running_task.send_stop_signal(sandbox);
-        // The grace period after a local failure begins with the signal.
+        // After a local failure, a kill is already scheduled. Reschedule it, so that the grace
+        // period begins with the signal.
         let grace_ms = sandbox.launch.stop.grace_ms.min(SIBLING_RANK_GRACE_MS);
         running_task.kill_at_ms = running_task.kill_at_ms.map(|_| sys::boot_clock_ms() + grace_ms);
     }
@@ -210,8 +213,9 @@ fn start_sampling_process(request: &Request) -> io::Result<i32> {
     i32::try_from(command.spawn()?.id()).map_err(io::Error::other)
 }
 
-/// Whether a rank's stderr ends with a timeout, or with a connection that a peer has closed after
-/// its own timeout. `None` if it has no error, or cannot be read.
+/// Whether the end of a rank's stderr shows a collective timeout or a network error. A network
+/// error counts because a peer closes its connections after its own timeout. `None` if the stderr
+/// shows no error, or cannot be read.
 fn has_timed_out(logs: &AttemptLogs, rank: u32) -> Option<bool> {
     let reader = logs.open(WriterId::Rank(rank), StreamKind::Stderr).ok()?;
     let offset = reader.size().ok()?.saturating_sub(STDERR_TAIL_BYTES as u64);

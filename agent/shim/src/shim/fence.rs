@@ -80,7 +80,8 @@ impl Shim {
             return;
         }
         // Record the failure now: a rank that exits with 0 on the signal has not finished its work.
-        running_task.failure = Some((ExitCause::Lost(LostReason::LeaseExpired), None));
+        let responsible_rank = None;
+        running_task.failure = Some((ExitCause::Lost(LostReason::LeaseExpired), responsible_rank));
         running_task.send_stop_signal(sandbox);
         running_task.is_fenced = true;
         running_task.kill_at_ms = Some(kill_at_ms);

@@ -1,4 +1,4 @@
-//! The shim: one small, single-threaded process per assignment that outlives the agent.
+//! The shim: a small, single-threaded process that runs one assignment and outlives the agent.
 //!
 //! The shim is the `yard` binary with a hidden subcommand, `yard shim CGROUP...`, whose arguments
 //! are the cgroups that it enters. Some shims are started ahead of their assignment, see `standby`.
@@ -14,8 +14,8 @@
 //!
 //! - The shim sends a connected agent the starts and exits of tasks in batches, at most
 //!   `SHIM_BATCH_DELAY_MS` late. It sends an exit immediately if no further task will start.
-//! - The agent flushes them to disk, together with those of other shims, before it reports them to
-//!   the leader.
+//! - The agent flushes these events to disk, together with those of other shims, before it reports
+//!   them to the leader.
 //! - The shim flushes its own record if the agent has not made an exit durable within
 //!   `SHIM_FLUSH_DELAY_MS`, or if no agent is connected.
 //! - At most `SHIM_STARTS_AHEAD_MAX` tasks of a chain start after the last task whose exit is

@@ -26,8 +26,8 @@ use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 use yard_core::launch::MpiKind;
 
-/// The delay before the watcher starts. It does not start if all ranks have connected to the shim's
-/// MPI server ([`RankServer`]) by then.
+/// The delay from the start of the ranks to that of the watcher. No watcher starts if all ranks
+/// have connected to the shim's MPI server ([`RankServer`]) by then.
 const START_DELAY_MS: u64 = 500;
 /// The initial and the maximum interval between two checks.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(25);
@@ -235,6 +235,10 @@ mod tests {
             Some(("/opt/a b/lib/libmpi.so.40.30.4".into(), MpiKind::Openmpi))
         );
         assert_eq!(loaded_library(&format!("{line_prefix}/usr/lib/libopen-rte.so.40\n")), None);
+    }
+
+    #[test]
+    fn a_process_without_ranks_has_no_mismatch() {
         assert_eq!(find_rank_with_other_kind(std::process::id() as i32, MpiKind::Mpich), None);
     }
 }

@@ -101,10 +101,12 @@ struct SingleFile {
 }
 
 impl SingleFile {
-    /// Creates the file immediately if its existence matters: a rank's stdout file shows readers
-    /// that the rank exists, and users expect every file in `logs.dir`. In a chain of single-rank
-    /// tasks, readers need no stdout file to find the rank, and creating one would be a large part
-    /// of a short task's cost.
+    /// Creates the file immediately in two cases:
+    ///
+    /// - The job has `logs.dir`, where users expect every file.
+    /// - The file is a rank's stdout, which shows readers that the rank exists. A chain of
+    ///   single-rank tasks is exempt: readers find its rank without the file, and creating the file
+    ///   would be a large part of a short task's cost.
     fn new(path: &Path, sandbox: &Sandbox) -> io::Result<SingleFile> {
         let is_rank_stdout =
             matches!(parse_stream_path(path), Some((_, (WriterId::Rank(_), StreamKind::Stdout))));

@@ -1,6 +1,6 @@
 //! Supervises the PMIx server process for Open MPI ranks, see [`crate::pmix`]. The server starts
-//! before the ranks, and exits after them. If it exits while they run, the shim only warns: the
-//! ranks detect that themselves.
+//! before the ranks, and exits after them. If the server exits while the ranks run, the shim only
+//! warns, because the ranks detect the failure themselves.
 
 use super::rank_server::{RankServer, ShimAction};
 use super::run::Shim;
@@ -32,8 +32,8 @@ const EXIT_TIMEOUT_MS: u64 = 1_000;
 const QUEUED_FENCES_MAX: usize = 16;
 /// The most pending requests from local ranks to other nodes.
 const OUTGOING_REQUESTS_MAX: usize = 1_024;
-/// This bit of a request id marks a request between nodes as one for PMIx, rather than for a remote
-/// command.
+/// Nodes send each other requests for PMIx data and for remote commands. This bit is set in the id
+/// of a PMIx request.
 pub(super) const PMIX_REQUEST_BIT: u64 = 1 << 63;
 
 /// The shim's state for supervising the server process.
@@ -46,8 +46,8 @@ pub(super) struct PmixServer {
     /// The nodes and ranks of the gang, as PMIx describes them.
     namespace: PmixNamespace,
     state: ServerState,
-    /// When the server is killed for not becoming ready or not exiting. `None` if no timeout
-    /// applies, or if it has been killed.
+    /// The deadline for the server's startup or exit, at which the shim kills it. `None` if the
+    /// shim awaits neither, or has already killed the server.
     kill_at_ms: Option<u64>,
     /// Whether the shim has closed the connection to make the server exit.
     is_exit_requested: bool,
@@ -274,8 +274,9 @@ impl PmixServer {
         }
     }
 
-    /// Handles the exit of the server's process. `is_exit_expected` suppresses the warning, such as
-    /// during a kill.
+    /// Handles the exit of the server's process. Warns the user if the server was still serving
+    /// ranks, unless the shim has requested the exit or `is_exit_expected` is set. The caller sets
+    /// it while the shim is killing processes.
     pub(super) fn on_process_exit(&mut self, status: WaitStatus, is_exit_expected: bool) {
         // The server's last message may give the reason for its exit.
         self.serve();

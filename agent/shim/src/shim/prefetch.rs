@@ -32,7 +32,7 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     match directory.and_then(|directory| run_steps(Path::new(&directory))) {
         Ok(()) => ExitCode::SUCCESS,
         Err(reason) => {
-            // The agent may have exited.
+            // Ignore a failed write: the agent may have exited.
             let _ = writeln!(io::stdout(), "{reason}");
             ExitCode::FAILURE
         }
@@ -40,7 +40,7 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
 }
 
 fn run_steps(directory: &Path) -> Result<(), String> {
-    // Without a controlling terminal, the job's processes cannot reach that of the agent.
+    // Start a new session, so that the job's processes cannot reach the agent's terminal.
     let _ = nix::unistd::setsid();
     nix::sys::prctl::set_child_subreaper(true)
         .map_err(|errno| format!("cannot become a subreaper: {errno}"))?;
@@ -89,7 +89,7 @@ fn run_program(sandbox: &Sandbox, program: &StepProgram) -> Result<(), String> {
 
 /// Starts a step's program as the job's user, and returns its process id.
 fn start_program(sandbox: &Sandbox, program: &StepProgram) -> io::Result<i32> {
-    // A process inherits its v1 cgroups.
+    // Move this process into the v1 cgroups, so that the program inherits them.
     let mut v1_directories = sandbox.cgroup.v1_directories();
     v1_directories.try_for_each(|path| cgroup::enter(path)).map_err(io::Error::other)?;
     let dev_null = File::options().read(true).write(true).open("/dev/null")?;

@@ -108,9 +108,9 @@ impl PrepareStepExecution {
 }
 
 impl Shim {
-    /// Runs the steps from `first_step_index` on. Returns when all are done, at a step that must
-    /// wait for the other nodes of the gang (the *barrier*), or at a step that has a program, which
-    /// the main loop then starts.
+    /// Runs the steps from `first_step_index` on. Returns early at a step that must wait for the
+    /// other nodes of the gang (the *barrier*). Also returns early at a step that has a program,
+    /// which the caller or the main loop then starts.
     pub(super) fn prepare_from(&mut self, first_step_index: usize) -> Result<(), ShimError> {
         for (step_index, step) in PREPARE_STEPS.iter().enumerate().skip(first_step_index) {
             if step.needs_gang_barrier() && self.enter_barrier_if_needed(step_index) {
@@ -222,8 +222,7 @@ impl Shim {
 
     fn start_step_program(&mut self) -> Result<(), ShimError> {
         let lease = self.lease_file.as_ref().and_then(LeaseFile::read);
-        // A process may start only before the lease expires, which is the deadline of `strict`
-        // isolation.
+        // Whatever the job's isolation, a process may start only before the lease expires.
         let lease_expires_at_ms = lease.map_or(0, |lease| lease.expires_at_ms);
         let (Some(sandbox), Some(execution)) = (&mut self.sandbox, &mut self.prepare_step) else {
             return Ok(());
@@ -353,9 +352,9 @@ impl Shim {
     }
 }
 
-/// Returns the kind of failure to report for a step's program: usually `default_kind`. A kind is a
-/// `PrepareStep`, as in `PrepareFailed(Mount)`. `Setup` stands for a failure that is the job's own
-/// fault, so that a retry would not fix it. A failed `prepare` command is an example.
+/// Returns the kind of failure to report for a step's program: usually `default_kind`. The enum
+/// `PrepareStep` names these kinds, as in `PrepareFailed(Mount)`. `Setup` means that the job itself
+/// is at fault, as when its `prepare` command fails. A retry would not fix such a failure.
 fn classify_failure(
     default_kind: PrepareStep,
     has_timed_out: bool,

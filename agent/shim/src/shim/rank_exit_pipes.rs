@@ -2,8 +2,8 @@
 //!
 //! A launcher such as `mpirun` exits with one code for all ranks, and only after it has killed the
 //! others. So each rank runs in a wrapper script, which writes the rank's exit code to a named pipe
-//! if the rank fails. From that, the shim of its node learns immediately which rank failed, and
-//! fails the task.
+//! if the rank fails. The shim on the rank's node reads the pipe, and so detects immediately which
+//! rank failed. It then fails the task.
 
 use super::pipes::create_named_pipe;
 use super::run::Shim;

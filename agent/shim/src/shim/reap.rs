@@ -108,7 +108,9 @@ impl Shim {
             && status != WaitStatus::Exited(0)
             && !is_stopping
         {
-            running_task.failure = running_task.failure.or(Some((exit_cause_of(status), None)));
+            let responsible_rank = None;
+            running_task.failure =
+                running_task.failure.or(Some((exit_cause_of(status), responsible_rank)));
         }
     }
 
@@ -187,7 +189,8 @@ impl Shim {
             return Ok(());
         }
         if running_task.failure_sampling.is_delaying_signal() {
-            // No rank is left to sample, but their children may still need the stop signal.
+            // The stop signal was delayed so that the ranks' stacks could be sampled. No rank is
+            // left to sample, but the ranks' children may still need the signal.
             self.send_delayed_stop_signal();
             return self.finish_task_if_done();
         }

@@ -2,12 +2,12 @@
 //! shim has died.
 //!
 //! The file uses version 1 of the format in `yard_agent_base::frames`. The magic is `yardshim`.
-//! Each frame holds one [`Entry`], and its kind is the CBOR number of that entry's variant. Numbers
-//! are never reused, and older readers skip new ones. Times are by the *boot clock*,
-//! `CLOCK_BOOTTIME`.
+//! Each frame holds one [`Entry`], and the frame's kind is the CBOR number of that entry's variant.
+//! Kinds are never reused, and a reader skips those that it does not know. Times are by the *boot
+//! clock*, `CLOCK_BOOTTIME`.
 //!
 //! **Write order:** `Starting` is written before the fork, and `Started` after it. `RankExited` and
-//! `TaskExited` are written before any of their processes is reaped.
+//! `TaskExited` are written before the processes that they describe are reaped.
 
 use crate::limits::{SHIM_RECORD_FILE_BYTES_MAX, SHIM_STARTS_AHEAD_MAX};
 use minicbor::{Decode, Encode};
@@ -113,7 +113,8 @@ pub enum Entry {
     /// All processes are being killed.
     #[n(12)]
     Killing(#[n(0)] KillReason),
-    /// The fencing deadline has advanced to this time of the boot clock. Only for diagnosis.
+    /// The fencing deadline has advanced to this time of the boot clock. Recorded only for
+    /// debugging.
     #[n(13)]
     FenceDeadline(#[n(0)] u64),
     /// All processes of the assignment have been reaped.

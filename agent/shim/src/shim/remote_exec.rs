@@ -31,7 +31,7 @@ const EXIT_NOT_RUN: i32 = 255;
 /// them for a while, even if the requester has exited.
 const FORWARDED_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// A request from another node is refused if this many requests are already buffered, typically
-/// because the task has not started on this node. A launcher sends one per node.
+/// because the task has not started on this node. A launcher sends only one request to each node.
 const QUEUED_NODE_REQUESTS_MAX: usize = 64;
 
 /// The remote commands that the job's processes, on this or other nodes, have requested.
@@ -375,7 +375,8 @@ impl Shim {
         let is_stopping = self.journal.is_stopping();
         let have_all_tasks_exited =
             self.journal.exit_count() >= self.journal.recorded_state.startable_count;
-        if is_stopping || self.journal.recorded_state.has_received_start && have_all_tasks_exited {
+        let has_finished = self.journal.recorded_state.has_received_start && have_all_tasks_exited;
+        if is_stopping || has_finished {
             client.refuse("the attempt is being stopped on this node".to_string());
             return Ok(());
         }

@@ -2,8 +2,8 @@
 //!
 //! **Invariants.** However often a job reports, only one checkpoint at a time is in flight to the
 //! Raft log. The exception is a checkpoint that answers a stop's checkpoint request, which is sent
-//! immediately. A task's last checkpoint is reported before its exit. The report is also saved in a
-//! file, where the agent finds it if this shim dies.
+//! immediately. A task's last checkpoint is reported before its exit. The latest checkpoint report
+//! is also saved in a file, where the agent finds it if this shim dies.
 //!
 //! The shim numbers the accepted checkpoints 1, 2, 3, ... A checkpoint is *published* once the
 //! coordinators have committed it to the log. A *stop* is a planned stop of the attempt, which
@@ -148,6 +148,7 @@ fn save_checkpoint_report(shim_dir: &Path, report: &CheckpointReport) {
     }
 }
 
+/// Replies to a reporting process. The reply is a success if `error_message` is `None`.
 fn send_reply(mut connection: FramedConnection, error_message: Option<String>) {
     // The client may have disconnected.
     let _ = connection

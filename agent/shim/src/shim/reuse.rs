@@ -1,8 +1,8 @@
 //! Decides whether the next task of a chain may run in the sandbox of the previous ones.
 //!
 //! **Invariant:** every task starts with the files that the prepare steps left. The shim takes a
-//! fingerprint of the sandbox before the first task, and compares it before each further one. After
-//! a change it truncates the chain, so the remaining tasks return to the queue, and get a new
+//! fingerprint of the sandbox before the first task, and another before each later task. If they
+//! differ, the shim truncates the chain, so the remaining tasks return to the queue, and get a new
 //! sandbox. Only the last task of an assignment can therefore leave files.
 
 use crate::file_clock::wait_for_tick;
@@ -44,7 +44,10 @@ impl SandboxSnapshot {
     /// Takes a snapshot of the sandbox. Returns `None` if the sandbox cannot be reused: it may suit
     /// only the first task, or changes to it would not be detectable.
     pub(super) fn take(sandbox: &Sandbox) -> Option<SandboxSnapshot> {
-        if is_prepared_for_first_task(sandbox) || has_writable_tmpfs(sandbox) {
+        if is_prepared_for_first_task(sandbox)
+            || has_shared_temp(sandbox)
+            || has_writable_tmpfs(sandbox)
+        {
             return None;
         }
         let open = |path| WalkRoot::open(path)?.entry().open_directory();
@@ -88,7 +91,8 @@ impl Fingerprint {
         for (index, directory) in directories.iter().enumerate() {
             // A new descriptor lists the directory from its beginning.
             let root = TreeEntry { parent: directory.as_fd(), name: c"." }.open_directory().ok()?;
-            // The hash of the path of each open directory; `None` if its contents are ignored.
+            // For each directory that the walk is in, the hash of its path; `None` if its contents
+            // are ignored.
             let mut ancestors = vec![Some(hash_of(index))];
             let walk_result = walk(root, TRANSFER_DEPTH_MAX, &mut |entry, event| {
                 fingerprint.visit(entry, event, &mut ancestors)?;
@@ -112,7 +116,7 @@ impl Fingerprint {
         let is_directory = match event {
             WalkEvent::Directory => true,
             WalkEvent::NonDirectory => false,
-            // A mount point is a volume, which tasks share on purpose.
+            // `XDEV` marks a mount point. Skip it: it is a volume, which tasks share on purpose.
             WalkEvent::DirectoryEnd | WalkEvent::Unreadable(rustix::io::Errno::XDEV) => {
                 ancestors.pop();
                 return ControlFlow::Continue(());
@@ -160,15 +164,16 @@ fn is_prepared_for_first_task(sandbox: &Sandbox) -> bool {
         sandbox.shim_input.assignment.params.iter().any(|task| !task.params.is_empty());
     // The job's `prepare` command runs with the first task's variables. Any program that it starts
     // may read the task's parameters, even if the command does not mention them.
-    let has_prepare_command_per_task = launch
+    launch
         .prepare
         .as_ref()
-        .is_some_and(|prepare| has_parameters || mentions_task_index(&prepare.program));
-    // The shared temporary directory cannot be checked for changes: it is on network storage, which
-    // the shim must not read.
-    let has_shared_temp =
-        launch.launcher_variables.iter().any(|variable| *variable.name == *SHARED_TEMP_VARIABLE);
-    has_prepare_command_per_task || has_shared_temp
+        .is_some_and(|prepare| has_parameters || mentions_task_index(&prepare.program))
+}
+
+/// Whether the job has a shared temporary directory. That directory cannot be checked for changes:
+/// it is on network storage, which the shim must not read.
+fn has_shared_temp(sandbox: &Sandbox) -> bool {
+    sandbox.launch.launcher_variables.iter().any(|variable| *variable.name == *SHARED_TEMP_VARIABLE)
 }
 
 /// Whether the job mounts a tmpfs volume that it can write. Unlike other volumes, a tmpfs belongs

@@ -274,7 +274,8 @@ impl Shim {
         while self.poll_once(due_at_ms)? {
             self.copy_rank_logs();
             self.serve_metrics();
-            if self.answer_rank_requests() {
+            let has_pending_actions = self.answer_rank_requests();
+            if has_pending_actions {
                 break;
             }
             // A rank may have entered an MPI barrier, whose timeout must wake the loop. The wakeup
@@ -335,7 +336,8 @@ impl Shim {
         let now_ms = sys::boot_clock_ms();
         let fence_check_at_ms = Some(self.fencing_deadlines.check_at_ms)
             .filter(|at_ms| *at_ms > 0 && self.is_fencing_armed());
-        // Until the shim has read a lease, it has no fencing deadline to wait for, so it polls.
+        // Until the shim has read a lease, `check_at_ms` is 0 and there is no fencing deadline to
+        // wait for. So the shim polls the lease.
         let has_begun_work =
             self.journal.recorded_state.has_received_start || self.prepare_step.is_some();
         let is_deadline_unknown =
@@ -380,7 +382,8 @@ impl Shim {
 
     /// Flushes the record when that is due, and reaps the processes whose exits are durable.
     fn flush_record_and_reap(&mut self) -> Result<(), ShimError> {
-        self.journal.flush_if_due(!self.zombies.is_empty())?;
+        let has_zombies = !self.zombies.is_empty();
+        self.journal.flush_if_due(has_zombies)?;
         self.reap_durable_exits()
     }
 
@@ -398,8 +401,8 @@ impl Shim {
             self.time_limit_ms = None;
             self.journal.attach_agent(connection);
             self.shutdown_detector.on_agent_connected();
-            // The state that the new agent receives does not include stuck processes and slow
-            // steps, so report them again.
+            // The state that the new agent receives does not include stuck processes, a slow
+            // prepare step or a slow barrier, so report them again.
             self.kill_timer.reset_stuck_report();
             self.prepare_step.iter_mut().for_each(PrepareStepExecution::reset_slow_report);
             self.barrier.iter_mut().for_each(Barrier::reset_slow_report);

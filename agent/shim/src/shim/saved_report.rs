@@ -39,8 +39,8 @@ impl Shim {
         let is_new = self.journal.last_progress.as_ref() != Some(&progress);
         let Some(sandbox) = self.sandbox.as_ref().filter(|_| is_new) else { return };
         if let Err(error) = write_report(&sandbox.shim_dir.join(PROGRESS_FILE), &progress) {
-            // Remove the outdated file, or an agent that finds the shim dead would use it instead
-            // of the newer report that it received.
+            // Remove the outdated file. Otherwise, an agent that finds the shim dead would prefer
+            // that file to the newer report that is sent below.
             let _ = fs::remove_file(sandbox.shim_dir.join(PROGRESS_FILE));
             log(format_args!("cannot save the job's progress, keeping it in memory: {error}"));
         }

@@ -48,8 +48,8 @@ fn wrap_errno(step: &'static str) -> impl Fn(nix::errno::Errno) -> ShimError {
     move |errno| ShimError::Startup { step, source: errno.into() }
 }
 
-/// Does the setup that all assignments share, and waits for one. Returns `None` if the agent has
-/// exited.
+/// Does the setup that is the same for every assignment, and then waits for an assignment. Returns
+/// `None` if the agent has exited.
 pub(super) fn set_up_and_wait_for_assignment(
     cgroups: Vec<PathBuf>,
 ) -> Result<Option<Startup>, ShimError> {
@@ -157,7 +157,7 @@ pub(super) struct AssignmentResources {
 pub(super) fn read_input(directory: &Path) -> Result<ShimInput, PrepareError> {
     let bytes = std::fs::read(directory.join(SHIM_INPUT_FILE))
         .map_err(|error| PrepareError::UnreadableShimInput(error.to_string()))?;
-    // The file holds the assignment details and more, so it may be twice as large as their limit.
+    // The file holds more than the assignment details, so its size limit is twice theirs.
     if bytes.len() > 2 * ASSIGNMENT_DETAIL_BYTES_MAX {
         return Err(PrepareError::UnreadableShimInput(format!("{} bytes", bytes.len())));
     }
@@ -178,7 +178,8 @@ fn create_resources_or_log_error(
     let cgroup_entry_result = cgroup_entry_result.map_err(PrepareError::from);
     let resources =
         cgroup_entry_result.and_then(|()| create_resources(input, directory, directory_fd));
-    // The agent receives only the failed step, which does not show the user which value was wrong.
+    // The agent receives only which step failed. The user needs the full error to see which value
+    // was wrong.
     if let (Err(error), Some(log_directory)) = (&resources, log_directory) {
         write_prepare_error(&log_directory, &error.to_string());
     }
@@ -254,9 +255,9 @@ fn listen(directory_fd: &File, directory: &Path, name: &str) -> io::Result<UnixL
     Ok(listener)
 }
 
-/// Ignores the signals that stop services, and returns a descriptor for SIGCHLD. The descriptor
-/// also receives SIGTERM, because Linux queues a blocked signal even if it is ignored. The shim
-/// uses SIGTERM to detect that the node is shutting down.
+/// Ignores the signals that normally stop a process, such as SIGTERM, and returns a descriptor for
+/// SIGCHLD. The descriptor also receives SIGTERM, because Linux queues a blocked signal even if it
+/// is ignored. The shim uses SIGTERM to detect that the node is shutting down.
 fn set_up_signals() -> nix::Result<SignalFd> {
     for signal in [Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP, Signal::SIGQUIT] {
         sys::ignore_signal(signal)?;

@@ -255,9 +255,9 @@ impl Shim {
     }
 
     /// Starts the next task, if the lease allows it. Returns `false` if the task failed without
-    /// starting, so that the caller may try the one after it. Returns `true` if the task runs or
-    /// has to wait, for the lease or for its PMIx server to start. If that server fails, the task
-    /// fails as with any other prepare error.
+    /// starting, so that the caller may try the one after it. Returns `true` if the task runs, or
+    /// if it has to wait for the lease or for the start of its PMIx server. If that server fails,
+    /// the task fails as with any other prepare error.
     fn start_next_task_or_wait(&mut self) -> Result<bool, ShimError> {
         let lease = self.lease_file.as_ref().and_then(LeaseFile::read);
         let lease_expires_at_ms = lease.map_or(0, |lease| lease.expires_at_ms);
@@ -538,7 +538,7 @@ fn start_all_processes(
     mut pmi: Option<&mut PmiService>,
 ) -> Option<(StartError, Option<u32>)> {
     for log_pipe in &running_task.task_launch.log_pipes {
-        // A rank without a pipe writes to its launcher's logs.
+        // Continue after a failure: a rank without a pipe writes to its launcher's logs.
         if let Err(error) = pipes.open_named(log_pipe, sandbox) {
             log(format_args!(
                 "cannot create the log pipe {}: {error}",
@@ -670,8 +670,8 @@ pub(super) fn start_with_log_files(
 }
 
 /// Starts a process with this stdin, stdout and stderr, unless the lease expires first. Returns its
-/// process id. The process also inherits `extra_fd`. Instead of that descriptor, a privileged
-/// process gets the job's mount namespace, and one with `gets_image_root` the image's root.
+/// process id. The process also inherits `extra_fd`, with two exceptions. A privileged process gets
+/// the job's mount namespace instead, and a process with `gets_image_root` gets the image's root.
 pub(super) fn start_with_stdio(
     sandbox: &Sandbox,
     process: &Process,

@@ -8,8 +8,8 @@ use super::task::RunningTask;
 use yard_agent_sys as sys;
 use yard_common::ExitCause;
 
-/// The shim adds this margin to the time limit, so that the coordinators stop the task first,
-/// although they learn of its start later than the shim does.
+/// The shim adds this margin to the time limit, so that the coordinators stop the task first. Their
+/// deadline is slightly later, because they learn of the task's start after the shim.
 const TIME_LIMIT_MARGIN_MS: u64 = 2_000;
 
 impl Shim {

@@ -9,11 +9,11 @@ use yard_core::search::{MetricObservation, Score, TrialReport};
 /// How long `yard report` waits at a rung for the coordinators to decide whether the trial
 /// continues. Without a decision by then, the trial continues.
 const DECISION_WAIT_MS: u64 = 10_000;
-/// With `rank_by: best`, a new best value is reported after at least this delay, so that it
-/// survives the loss of the node.
+/// With `rank_by: best`, new best values are reported, so that they survive the loss of the node.
+/// The report is delayed by at least this time, which limits the number of reports.
 const BEST_VALUE_DELAY_MS_MIN: u64 = 1_000;
-/// The delay of a new best value is also at least the time since the trial's first value, divided
-/// by this number. So an attempt adds at most about 200 entries to the Raft log in a week.
+/// That delay grows as the trial runs: it is at least the time since the first value, divided by
+/// this number. So an attempt adds at most about 200 entries to the Raft log in a week.
 const BEST_VALUE_DELAY_DIVISOR: u64 = 20;
 
 /// The results of a trial so far.

@@ -45,14 +45,14 @@ impl WorkSocket {
                 return None;
             }
         };
-        // The line holds the last three fields of the report, in their order below.
+        // The line holds the values of the last three fields below, in that order.
         let mut numbers = line.split(' ').map(|number| number.parse().ok());
         let report = WorkReport {
             completed_unit_count: self.sent_unit_count,
             listed_item_count: numbers.next()??,
             failed_item_count: numbers.next()??,
-            // Only a job with managed results sets this field. Any other job may run on a cluster
-            // below the feature level that introduced the field.
+            // Ignore this number unless the job has managed results. Other jobs may run on a
+            // cluster whose feature level does not allow the field yet.
             stored_batch_size: numbers.next().flatten().filter(|size| is_managed && *size > 0),
         };
         let was_waiting = std::mem::replace(&mut self.is_worker_waiting, true);

@@ -3,6 +3,9 @@
 //! **Invariant.** An archive has the checkpoint's own files as they were at one moment, or the
 //! capture fails. The largest files are opened before the copy starts, so the copy succeeds even if
 //! the job deletes them meanwhile.
+//!
+//! In addition to the checkpoint's *own* files, a part has *companions*: other files in the
+//! checkpoint directory, such as logs.
 
 use super::names;
 use super::select::{self, Selection, changed_at};
@@ -57,7 +60,7 @@ pub(super) fn capture(input: &CaptureInput, archive: &File) -> io::Result<Captur
     if let Some(path) = find_truncated_file(scope, &selection) {
         return Ok(CaptureOutcome::NotReady(format!("{} is truncated", path.display())));
     }
-    // A second listing shows a file that was created or deleted during the first.
+    // List the files again, to detect any that were created or deleted during the first listing.
     if fingerprint_of(&select::select(scope)?) != fingerprint {
         return not_ready();
     }
@@ -82,9 +85,9 @@ pub(super) fn capture(input: &CaptureInput, archive: &File) -> io::Result<Captur
     }))
 }
 
-/// Whether the job has deleted or overwritten files of the checkpoint. A node may never have had
-/// such files, so their absence counts only if this node reported the checkpoint, or has a later
-/// one.
+/// Whether the job has deleted or overwritten files of the checkpoint. Some nodes never have any
+/// of its files. So a node without them concludes that they were deleted only if it reported the
+/// checkpoint, or has files of a later checkpoint.
 fn is_superseded(input: &CaptureInput, selection: &Selection) -> bool {
     let Some((path, step)) = &input.scope.checkpoint else { return false };
     if selection.own_entries().next().is_none() {
@@ -130,8 +133,9 @@ fn fingerprint_of(selection: &Selection) -> Hash {
     hasher.finish()
 }
 
-/// A file of the checkpoint that a rank on this node is still writing. Only a job with a format
-/// needs this check: any other job reports a checkpoint once all ranks have written it.
+/// A file of the checkpoint that a rank on this node is still writing. Only a job that sets
+/// `checkpoint.format` needs this check: any other job reports a checkpoint only after all ranks
+/// have written it.
 fn find_truncated_file<'a>(scope: &Scope, selection: &'a Selection) -> Option<&'a PathBuf> {
     scope.format.as_ref()?;
     let mut files = selection.own_entries().filter(|(_, metadata)| metadata.is_file());
@@ -140,10 +144,14 @@ fn find_truncated_file<'a>(scope: &Scope, selection: &'a Selection) -> Option<&'
     Some(path)
 }
 
+/// How many *rank files* all parts must have together. In Hugging Face's Trainer, these are the
+/// files that each rank writes last. Returns 0 for other formats, and on a node that did not report
+/// the checkpoint.
 fn required_rank_file_count(input: &CaptureInput) -> u32 {
     let scope = &input.scope;
-    let is_trainer = scope.parse_format() == Some(CheckpointFormat::HuggingFace);
-    let Some((path, _)) = scope.checkpoint.as_ref().filter(|_| is_trainer && input.is_reporter)
+    let is_hugging_face = scope.parse_format() == Some(CheckpointFormat::HuggingFace);
+    let Some((path, _)) =
+        scope.checkpoint.as_ref().filter(|_| is_hugging_face && input.is_reporter)
     else {
         return 0;
     };
@@ -170,7 +178,7 @@ fn open_files<'a>(scope: &Scope, selection: &'a Selection) -> Vec<SourceFile<'a>
     files
 }
 
-/// Refuses a capture that would fill the disk, on which the job saves its next checkpoint.
+/// Refuses a capture that would fill the disk, since the job needs space for its next checkpoint.
 fn check_free_space(scope: &Scope, files: &[SourceFile<'_>]) -> io::Result<()> {
     let needed_bytes: u64 = files.iter().map(|file| file.metadata.len()).sum();
     let free_bytes =
@@ -209,7 +217,8 @@ fn write_archive(
     let hashes: io::Result<Vec<Hash>> = hashes;
     let hashes = hashes?;
 
-    // An archive stores identical files once, so the files after the first duplicate must move up.
+    // An archive stores identical files once, so the files after the first duplicate are copied
+    // again, at lower offsets. Empty files take no space, and so do not count as duplicates.
     let mut seen_hashes = HashSet::new();
     let is_distinct: Vec<bool> = files
         .iter()

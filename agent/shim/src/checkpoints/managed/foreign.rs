@@ -1,9 +1,9 @@
-//! Keeps the restored files of other nodes out of this node's later parts.
+//! Prevents this node from capturing the restored files of other nodes in its later checkpoints.
 //!
-//! Every node restores all parts, but usually only one node rewrites a file such as `last.ckpt`.
-//! If the others captured their old copies, the next restore would give them outdated files. So
-//! each restored part has one **owner** among the nodes. On the other nodes its files are
-//! **foreign**, and are captured only once the job changes them there.
+//! Every node restores all parts, but usually only one node rewrites a file such as `last.ckpt`. If
+//! the other nodes captured their old copies of that file, the next restore would bring back an
+//! outdated version. So each restored part has one **owner** among the nodes. On the other nodes
+//! its files are **foreign**, and are captured only once the job changes them there.
 
 use super::select::{self, Selection, changed_at};
 use super::{Scope, error_at};
@@ -57,7 +57,7 @@ fn versioned_path(path: &Path, metadata: &Metadata) -> Vec<u8> {
     [version.as_bytes(), path.as_os_str().as_bytes()].concat()
 }
 
-/// The records of a list. A missing list has none.
+/// Reads the NUL-terminated entries of a list file. A missing file counts as an empty list.
 fn read_list(path: &Path) -> io::Result<HashSet<Vec<u8>>> {
     let file = match open_nonblocking(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(HashSet::new()),

@@ -64,7 +64,8 @@ pub enum Request {
     FinishRestore(Scope),
 }
 
-/// The node whose later parts include the unchanged files of a restored part.
+/// The node that owns a restored part. The part's files are captured again by that node, and by
+/// other nodes only if the job changes them there.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub enum PartOwner {
     /// The node that unpacks the part.
@@ -78,7 +79,7 @@ pub enum PartOwner {
 pub struct Scope {
     /// The directory, at its path on the node.
     pub directory: PathBuf,
-    /// The path at which the job may see the directory.
+    /// The same directory, at the path that the job uses for it.
     pub job_directory: PathBuf,
     /// The job's `checkpoint.format`.
     pub format: Option<Box<str>>,
@@ -96,10 +97,10 @@ pub struct Scope {
 /// A summary of the files in a checkpoint directory, other than the checkpoint's own.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Survey {
-    /// Whether a companion (see `companion`) has changed after the time in the request.
+    /// Whether a *companion* has changed after the time in the request. A companion is a file that
+    /// a capture would include, although it is not one of the checkpoint's own.
     pub has_new_files: bool,
-    /// An example of a *companion*: a file that a capture would include, although it is not one of
-    /// the checkpoint's own.
+    /// An example of a companion.
     pub companion: Option<String>,
     /// An example of an entry that a capture would omit, since it belongs to another checkpoint.
     pub omitted_path: Option<String>,

@@ -9,10 +9,11 @@
 
 use std::collections::BTreeMap;
 
-/// Words before a number that counts checkpoints, although it is not the step.
+/// A number that follows one of these words counts checkpoints, even if it differs from the
+/// reported step.
 const COUNTER_WORDS: [&str; 9] =
     ["checkpoint", "ckpt", "ep", "epoch", "iter", "iteration", "round", "snapshot", "step"];
-/// Words before a number that distinguishes the files of one checkpoint.
+/// A number that follows one of these words distinguishes the files of one checkpoint.
 const SHARD_WORDS: [&str; 9] =
     ["gpu", "node", "of", "part", "proc", "r", "rank", "shard", "worker"];
 
@@ -96,7 +97,7 @@ pub(super) fn relate(names: &[&str], reported_name: &str, step: u64) -> Vec<Rela
         names.iter().map(|name| NumberedName::parse(name)).collect();
     // If the reported name has no counter, the other names of its series may be shards of the same
     // checkpoint.
-    let Some(number) = reported.counter(step) else {
+    let Some(counter) = reported.counter(step) else {
         let relation_of = |name: &NumberedName| {
             if name.series == reported.series { Relation::Same } else { Relation::Unrelated }
         };
@@ -107,17 +108,17 @@ pub(super) fn relate(names: &[&str], reported_name: &str, step: u64) -> Vec<Rela
     // name decides.
     let other_series = parsed_names.iter().filter(|name| name.series != reported.series);
     for name in other_series.chain([&reported]) {
-        positions_by_series.entry(&name.series).or_default().extend(name.positions_of(number));
+        positions_by_series.entry(&name.series).or_default().extend(name.positions_of(counter));
     }
     let relation_of = |name: &NumberedName| {
         let positions = positions_by_series.get(&*name.series).map_or(&[][..], Vec::as_slice);
         let mut numbers = positions.iter().map(|position| name.numbers[*position]);
-        if numbers.clone().any(|other_number| other_number == number) {
+        if numbers.clone().any(|number| number == counter) {
             return Relation::Same;
         }
         match numbers.next() {
             None => Relation::Unrelated,
-            Some(other_number) if other_number < number => Relation::Earlier,
+            Some(number) if number < counter => Relation::Earlier,
             Some(_) => Relation::Later,
         }
     };

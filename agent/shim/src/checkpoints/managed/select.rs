@@ -1,8 +1,10 @@
 //! Selects the files that this node contributes to a checkpoint.
 //!
-//! A part has the checkpoint's **own** files, and its **companions**: all other files of the
-//! directory, except those of other checkpoints. Programs keep files such as `latest`, a final
-//! model or their best checkpoint next to the newest one, and expect them after a restart.
+//! These files are the node's *part*. They come from the job's checkpoint directory, here just "the
+//! directory". A part has the checkpoint's **own** files, and **companions**: all other files of
+//! the directory, except those of other checkpoints. Companions are included because programs keep
+//! files such as `latest`, a final model or their best checkpoint next to the newest checkpoint,
+//! and expect them after a restart.
 
 use super::names::{self, Relation};
 use super::{Scope, Survey, error_at};
@@ -61,7 +63,8 @@ impl Scope {
         Path::new(".").join(path_to_directory).join(relative_target)
     }
 
-    /// Converts a path that the job has written to one that is relative to the directory.
+    /// Makes an absolute path relative to the directory; `None` if it is outside. The path may use
+    /// the job's view of the directory, or the node's.
     fn to_relative(&self, path: &Path) -> Option<PathBuf> {
         let relative =
             path.strip_prefix(&self.job_directory).or(path.strip_prefix(&self.directory));
@@ -93,7 +96,7 @@ impl Selection {
     }
 }
 
-/// Lists the part of this node.
+/// Selects the entries of this node's part.
 pub(super) fn select(scope: &Scope) -> io::Result<Selection> {
     let mut roots = find_roots(scope)?;
     // If a selected symlink points into an excluded checkpoint, include that checkpoint too. It may
@@ -180,7 +183,8 @@ pub(super) fn survey(scope: &Scope, since: SystemTime) -> io::Result<Survey> {
     })
 }
 
-/// When a file was last written, renamed or linked. Unlike its `mtime`, a program cannot set this.
+/// When a file was last written, renamed or linked. This is the file's `ctime`, which a program
+/// cannot set, unlike the `mtime`.
 pub(super) fn changed_at(metadata: &Metadata) -> SystemTime {
     let seconds = u64::try_from(metadata.ctime()).unwrap_or(0);
     let nanoseconds = u32::try_from(metadata.ctime_nsec()).unwrap_or(0);
@@ -192,10 +196,11 @@ fn find_roots(scope: &Scope) -> io::Result<Roots> {
     let format = scope.parse_format();
     if let Some(format) = &format {
         let step = scope.checkpoint.as_ref().map(|(_, step)| *step);
+        // This loop excludes the reported checkpoint too. The `retain` below includes it again.
         for candidate in layout::list_candidates(format, &scope.directory)? {
             if let Some(path) = scope.to_relative(&candidate.path) {
-                let is_later = candidate.step > step;
-                roots.add_other_checkpoint(scope, path, is_later);
+                let has_higher_number = candidate.step > step;
+                roots.add_other_checkpoint(scope, path, has_higher_number);
             }
         }
     }
@@ -211,9 +216,9 @@ fn find_roots(scope: &Scope) -> io::Result<Roots> {
     Ok(roots)
 }
 
-/// Classifies the entries next to the numbered component of `path`, such as `step-5` in
-/// `run/step-5/model.pt`. That is the first component with a step or epoch number, or else the last
-/// with any number.
+/// Classifies the entries next to the numbered component of `path` as own, or as belonging to other
+/// checkpoints. The numbered component, such as `step-5` in `run/step-5/model.pt`, is the first
+/// component with a step or epoch number, or else the last with any number.
 ///
 /// This is needed even with a `checkpoint.format`, which finds the checkpoints but not the shards
 /// that are stored next to them.
@@ -242,8 +247,8 @@ fn add_numbered_entries(
         match relation {
             Relation::Same if !is_temporary(name) => drop(roots.own.insert(parent.join(name))),
             Relation::Earlier | Relation::Later => {
-                let is_later = relation == Relation::Later;
-                roots.add_other_checkpoint(scope, parent.join(name), is_later);
+                let has_higher_number = relation == Relation::Later;
+                roots.add_other_checkpoint(scope, parent.join(name), has_higher_number);
             }
             Relation::Same | Relation::Unrelated => {}
         }

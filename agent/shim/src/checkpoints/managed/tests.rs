@@ -1,4 +1,5 @@
-//! Tests of capture and restore, on real directories.
+//! Tests of capture and restore, on real directories. A *companion* is a file that a part includes
+//! although it belongs to no checkpoint, such as a log.
 
 use super::{
     CaptureInput, CaptureOutcome, CapturedArchive, PartOwner, Scope, UnpackOutcome, capture,
@@ -11,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 use tempfile::TempDir;
 
+/// The checkpoint directory as the job sees it.
 const JOB_DIRECTORY: &str = "/run/yard-checkpoint";
 
 /// The checkpoint directory of one node.
@@ -40,8 +42,8 @@ impl Node {
         fs::write(path, bytes).unwrap();
     }
 
-    /// The input for capturing the checkpoint with this path and step, on the node that reported it
-    /// in a gang of two.
+    /// The input for capturing the checkpoint with this path and step. The gang has two nodes, and
+    /// this one has reported the checkpoint.
     fn input(&self, format: Option<&str>, (path, step): (&str, u64)) -> CaptureInput {
         let scope = Scope {
             directory: self.0.path().into(),
@@ -216,13 +218,15 @@ fn trainer_parts_count_their_rank_files_and_keep_the_best_checkpoint() {
     assert!(copy.path("checkpoint-10").exists() && !copy.path("checkpoint-20").exists());
 
     let other_node = Node::with_files(&["checkpoint-20/rng_state_1.pth"]);
-    other_node.write("checkpoint-30/rng_state_1.pth", b"PK\x03\x04");
+    let truncated_zip = b"PK\x03\x04";
+    other_node.write("checkpoint-30/rng_state_1.pth", truncated_zip);
     let input =
         CaptureInput { is_reporter: false, ..other_node.input(format, ("checkpoint-30", 30)) };
     assert!(matches!(outcome_of(&input), CaptureOutcome::NotReady(_)));
     other_node.write("checkpoint-30/rng_state_1.pth", b"complete");
     let known_fingerprint = Some(capture_part(&input).summary.fingerprint);
     assert_eq!(outcome_of(&CaptureInput { known_fingerprint, ..input }), CaptureOutcome::Unchanged);
+    // The capture has deleted the shard of `checkpoint-20`, which rank 0 cannot reach.
     assert_eq!(other_node.files(), ["checkpoint-30/rng_state_1.pth"], "no rank deletes old shards");
 }
 

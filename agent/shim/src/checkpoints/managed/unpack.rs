@@ -1,7 +1,7 @@
 //! Restores a checkpoint: unpacks its parts, one after another, into one directory.
 //!
-//! A file that exists is kept. So the first part that has a path wins, and unpacking a part again
-//! completes an interrupted restore.
+//! Existing files are never overwritten. So if several parts have the same path, the first part's
+//! file is kept, and unpacking a part again completes an interrupted restore.
 
 use super::{PartOwner, Scope, UnpackOutcome, error_at, foreign};
 use crate::checkpoints::layout::LAST_CKPT;
@@ -41,8 +41,8 @@ pub(super) fn unpack_part(
 }
 
 /// Returns the path to resume from. If a Lightning checkpoint was restored without a `last.ckpt`,
-/// copies it to that name, which training scripts load. The file is missing if the checkpoint was
-/// reported before Lightning wrote it.
+/// copies the checkpoint to that name, which training scripts load. `last.ckpt` is missing if the
+/// job reported the checkpoint before Lightning had written `last.ckpt`.
 pub(super) fn finish_restore(scope: &Scope) -> io::Result<PathBuf> {
     let path = scope.checkpoint.as_ref().map(|(path, _)| path.clone()).unwrap_or_default();
     let checkpoint = scope.directory.join(&path);
@@ -64,8 +64,8 @@ pub(super) fn finish_restore(scope: &Scope) -> io::Result<PathBuf> {
     Ok(path.with_file_name(LAST_CKPT))
 }
 
-/// Creates the entries of a part that do not exist yet. Returns the first conflict, if any: a path
-/// that already exists with another size or type.
+/// Creates the entries of a part that do not exist yet. Returns the path of the first conflict, if
+/// any: a file that already exists with another size, or a directory that exists as another type.
 fn unpack_entries(
     stream: impl Read,
     manifest_hash: Hash,
@@ -87,8 +87,8 @@ fn unpack_entries(
     let mut conflict = None;
     // For each content, the files to create with it: their paths, and whether they are executable.
     let mut missing_files: HashMap<ContentId, Vec<(PathBuf, bool)>> = HashMap::new();
-    // The directories of this part at whose paths an earlier part has a file or a symlink. Writing
-    // below such a symlink could leave the checkpoint directory.
+    // A directory is skipped, with its contents, if an earlier part has created a file or a symlink
+    // at its path. A write through such a symlink could end up outside the checkpoint directory.
     let mut skipped_directories: HashSet<PathBuf> = HashSet::new();
     for entry in manifest.entries() {
         let path = path_of(entry);

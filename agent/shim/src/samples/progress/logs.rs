@@ -46,7 +46,7 @@ pub(super) fn read_new_chunks(
     chunks
 }
 
-/// Reads a stream from `offset` to its listed size.
+/// Reads a stream from `offset` up to `stream.size`, and appends the bytes to `chunks`.
 fn read_stream(
     logs: &AttemptLogs,
     (log, stream): (LogId, StreamInfo),
@@ -60,8 +60,9 @@ fn read_stream(
     while offset < stream.size {
         let mark = timestamps.mark_covering(offset);
         let end_offset = mark.map_or(stream.size, |mark| mark.stream_len.min(stream.size));
-        // A mark is late by up to a second, or by the time for which the agent was down. So use the
-        // file's modification time if that is earlier.
+        // A mark records when the agent saw the stream at some length. That is up to a second after
+        // the write, or later if the agent was down. So use the file's modification time if it is
+        // earlier.
         let written_wall_ms = mark.map_or(u64::MAX, |mark| mark.wall_ms).min(modified_wall_ms);
         match reader.read(offset, (end_offset - offset) as usize) {
             Ok(LogPiece::Bytes(bytes)) if !bytes.is_empty() => {

@@ -18,7 +18,8 @@ const UNUSED_AGE_MS_MAX: u64 = 30_000;
 /// The job, task, attempt and first rank to which metrics belong.
 pub(super) type MetricSource = (JobId, TaskIndex, AttemptNumber, u32);
 
-/// The steps of the running tasks' metrics. Times are those of the boot clock.
+/// The training steps that running tasks have reported with their metrics. All times are on the
+/// boot clock.
 #[derive(Debug, Default)]
 pub(super) struct MetricSteps {
     by_source: BTreeMap<MetricSource, SourceSteps>,
@@ -35,17 +36,18 @@ struct SourceSteps {
 impl MetricSteps {
     pub(super) fn record(&mut self, file: &SpoolFile, recording: &[u8], now_ms: u64) {
         let key = (file.job, file.task, file.attempt, file.first_rank);
-        let is_full =
+        let has_too_many_sources =
             self.by_source.len() >= SAMPLED_ASSIGNMENTS_MAX && !self.by_source.contains_key(&key);
-        // The last file is written after the ranks have exited, so its steps are not needed.
-        // Skipping it also avoids an entry for each short task, which has no other file.
-        if file.is_last || is_full {
+        // An attempt's last spool file is written after the ranks have exited, so its steps are not
+        // needed. Skipping it also avoids an entry for each short task, which has no other file.
+        if file.is_last || has_too_many_sources {
             return;
         }
         let Some(recording) = Recording::from_bytes(recording) else { return };
         let source = self.by_source.entry(key).or_default();
         source.used_at_ms = now_ms;
         let Some(steps) = source.new_steps(recording, now_ms) else { return };
+        // At the limit, the new steps replace the most recent pending ones.
         if source.pending.len() >= PENDING_METRIC_STEPS_MAX {
             source.pending.pop();
         }
@@ -75,15 +77,15 @@ impl SourceSteps {
             if key.name.starts_with(SYSTEM_PREFIX) || is_beyond_limit {
                 continue;
             }
-            let mut series_count = 0;
+            let mut new_step_count = 0;
             for point in &series.points {
                 if last_point.is_none_or(|last| point.index > last.index && point.step != last.step)
                 {
-                    series_count += 1;
+                    new_step_count += 1;
                     last_point = Some(*point);
                 }
             }
-            count = count.max(series_count);
+            count = count.max(new_step_count);
             self.last_points.extend(last_point.map(|point| (key, point)));
         }
         // Report the step of the series with the most points, which is probably a training metric

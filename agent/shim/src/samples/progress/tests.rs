@@ -44,10 +44,11 @@ fn a_restarted_agent_still_detects_a_hang_but_the_next_task_of_a_chain_gets_a_ne
     node.print_steps(0, 0..20);
     assert!(!node.observe(&mut TaskTracker::default(), START_MS).unwrap().is_overdue());
     let restarted_at_ms = START_MS + 20_000;
-    let mut task = TaskTracker::load(node.directory.path(), 0, restarted_at_ms);
+    let chain_position = 0;
+    let mut task = TaskTracker::load(node.directory.path(), chain_position, restarted_at_ms);
     let progress = node.observe(&mut task, restarted_at_ms).unwrap();
     assert!(progress.is_overdue() && progress.step == Some(19), "{progress:?}");
-    let next_task = TaskTracker::load(node.directory.path(), 1, restarted_at_ms);
+    let next_task = TaskTracker::load(node.directory.path(), chain_position + 1, restarted_at_ms);
     assert_eq!(next_task.tracker, Tracker::default());
 }
 
@@ -80,17 +81,23 @@ fn only_the_end_of_a_large_log_is_read_and_a_small_log_is_read_whole() {
 #[test]
 fn only_new_steps_of_the_jobs_own_metrics_are_progress() {
     let file = SpoolFile::parse("1.0.1.0.1.more").unwrap();
+    let source = (file.job, file.task, file.attempt, file.first_rank);
+    let now_ms = 7;
     let mut metric_steps = MetricSteps::default();
     let mut new_steps = |name: &str, indexes_and_steps: &[(u64, u64)]| {
         let to_point = |&(index, step): &(u64, u64)| Point { index, step, wall_ms: 0, value: 0.5 };
         let points = indexes_and_steps.iter().map(to_point).collect();
         let key = SeriesKey { name: name.into(), rank: 0 };
         let series = [(key, Series { points, is_downsampled: false })].into();
-        metric_steps.record(&file, &Recording { series, ..Recording::default() }.to_bytes(), 7);
-        metric_steps.take((JobId(1), 0, AttemptNumber(1), 0), 7)
+        metric_steps.record(
+            &file,
+            &Recording { series, ..Recording::default() }.to_bytes(),
+            now_ms,
+        );
+        metric_steps.take(source, now_ms)
     };
     let points = [(0, 10), (1, 20), (2, 30)];
-    let expected = ReportedSteps { step: 30, count: 3, at_ms: 7 };
+    let expected = ReportedSteps { step: 30, count: 3, at_ms: now_ms };
     assert_eq!(new_steps("loss", &points), [expected]);
     assert_eq!(new_steps("loss", &points), [], "the upload is retried");
     assert_eq!(new_steps("loss", &[(3, 30)]), [], "the step is repeated");

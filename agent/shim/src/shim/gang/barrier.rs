@@ -52,8 +52,8 @@ impl Shim {
         let (Some(gang), Some(sandbox)) = (&mut self.gang, &mut self.sandbox) else {
             return false;
         };
-        // With `StartMode::FirstRank`, the job's program starts the other ranks itself, and may not
-        // use the other nodes at all. The barrier is then needed only for a preflight check, in
+        // With `StartMode::FirstRank`, the job's program starts the other ranks itself, and might
+        // not use the other nodes at all. The barrier is then needed only for a preflight check, in
         // which the nodes test their connections to each other.
         let is_needed =
             sandbox.launch.has_preflight_check || sandbox.launch.start_mode != StartMode::FirstRank;

@@ -78,7 +78,8 @@ pub enum GangEvent {
         /// The message.
         body: Vec<u8>,
     },
-    /// The parts of a round total this many bytes, which exceeds the limit. No node receives them.
+    /// An outgoing frame of this many bytes exceeded `FRAME_BYTES_MAX`, and was dropped. The parts
+    /// of a round are sent in one frame, so this limits their total size.
     RoundTooLarge(usize),
 }
 
@@ -97,9 +98,16 @@ pub struct GangNetwork {
     local_gang: Option<LocalGang>,
     next_dial_at_ms: u64,
     dial_backoff_ms: u64,
-    /// The time since which the parent's agent has been unreachable, by the boot clock, and the
-    /// reason.
-    parent_unreachable: Option<(u64, String)>,
+    /// Present while the parent's agent is unreachable.
+    parent_unreachable: Option<Unreachable>,
+}
+
+/// Since when and why the parent's agent is unreachable.
+#[derive(Debug)]
+struct Unreachable {
+    /// By the boot clock.
+    first_failed_at_ms: u64,
+    reason: String,
 }
 
 impl GangNetwork {
@@ -167,7 +175,7 @@ impl GangNetwork {
 
     /// Why the parent's agent is unreachable, if it has been for at least `duration_ms`.
     pub(crate) fn parent_unreachable_reason(&self, duration_ms: u64) -> Option<&str> {
-        let (first_failed_at_ms, reason) = self.parent_unreachable.as_ref()?;
+        let Unreachable { first_failed_at_ms, reason } = self.parent_unreachable.as_ref()?;
         (first_failed_at_ms + duration_ms <= sys::boot_clock_ms()).then_some(reason)
     }
 
@@ -184,8 +192,8 @@ impl GangNetwork {
         }
     }
 
-    /// When the parent must be dialled again; `None` unless it runs on this host and is not
-    /// connected.
+    /// When the parent must be dialled again; `None` if the parent is connected, or does not run on
+    /// this host.
     pub fn dial_due_at_ms(&self) -> Option<u64> {
         self.parent_to_dial().map(|_| self.next_dial_at_ms)
     }
@@ -279,8 +287,9 @@ impl GangNetwork {
                     let first_failed_at_ms = self
                         .parent_unreachable
                         .take()
-                        .map_or(sys::boot_clock_ms(), |(failed_at_ms, _)| failed_at_ms);
-                    self.parent_unreachable = reason.map(|reason| (first_failed_at_ms, reason));
+                        .map_or(sys::boot_clock_ms(), |earlier| earlier.first_failed_at_ms);
+                    self.parent_unreachable =
+                        reason.map(|reason| Unreachable { first_failed_at_ms, reason });
                 }
                 Some(_) => {
                     log(format_args!("gang: an incoming connection did not identify its node"))

@@ -102,6 +102,8 @@ mod tests {
     use std::collections::VecDeque;
 
     const ROUND_COUNT: u32 = 3;
+    /// The id of the one request that each node sends.
+    const REQUEST_ID: u64 = 9;
 
     /// A deterministic random number generator.
     struct Rng {
@@ -233,7 +235,7 @@ mod tests {
                 gang.nodes[node_rank]
                     .update_tree(|tree| tree.contribute(0, b"said again".to_vec()));
                 gang.nodes[node_rank].update_tree(|tree| {
-                    tree.send_request(target_of(node_rank) as u32, 9, b"who: ".to_vec())
+                    tree.send_request(target_of(node_rank) as u32, REQUEST_ID, b"who: ".to_vec())
                 });
                 gang.run_node(node_rank);
             }
@@ -253,7 +255,10 @@ mod tests {
                     );
                 }
                 let body = Ok(format!("who: {}", target_of(node_rank)).into_bytes());
-                assert_eq!(gang.replies[node_rank], [GangEvent::Reply { request_id: 9, body }]);
+                assert_eq!(
+                    gang.replies[node_rank],
+                    [GangEvent::Reply { request_id: REQUEST_ID, body }]
+                );
             }
         }
     }

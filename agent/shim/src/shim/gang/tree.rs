@@ -217,7 +217,7 @@ impl Tree {
     /// Completes the round with the parts of all nodes.
     fn finish_round(&mut self, parts: Vec<Part>) {
         // Ignore a list that does not have one part per node, in order, since it could cause
-        // out-of-range indexing later. Ignoring it stalls only this gang.
+        // out-of-range indexing later. The round then never completes, which stalls only this gang.
         if !parts.iter().map(|part| part.node_rank).eq(0..self.node_count) {
             return;
         }

@@ -150,7 +150,7 @@ impl TaskMetrics {
 
     /// Records a warning, and writes it to the stderr of the node's first rank.
     fn warn(&mut self, sandbox: &Sandbox, text: &str) {
-        // The log is not written in two cases: if secrets must be masked in it, and if the file
+        // The warning is not written to the log if secrets must be masked there, or if the file
         // system cannot punch holes in files. In the second case, logs are split into segment
         // files, which allow only one writer.
         let may_write =

@@ -24,7 +24,7 @@ pub(super) struct MetricsSocket {
     /// It is kept after that client has disconnected, to compare successive clients.
     pub(super) previous_client_rankless_metric: Option<String>,
     /// The connections of clients that have finished sending. Such a client may be waiting for the
-    /// shim to close its connection.
+    /// shim to close its connection, so the caller of `serve` decides when to close it.
     pub(super) finished_clients: Vec<UnixStream>,
 }
 

@@ -39,7 +39,7 @@ pub(in crate::shim) struct CheckpointSignal {
     has_warned: bool,
 }
 
-/// A request whose signal has not reached all its targets, the processes that handle the signal.
+/// A request whose signal has not yet reached all *targets*: the processes that handle the signal.
 #[derive(Debug)]
 struct PendingRequest {
     /// When the signal was requested. If this request has replaced one that had reached no process,

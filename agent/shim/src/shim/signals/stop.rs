@@ -167,7 +167,8 @@ impl GracefulStop {
             {
                 self.awaited_processes
                     .extend(Some(launcher.process).filter(|_| launcher.is_deferred));
-                // If the launcher is not deferred, an ancestor may forward the signal to it now.
+                // If the launcher is not deferred, an ancestor may forward the signal to it now,
+                // which starts its countdown to kill the workers.
                 let countdown_started_at_ms = (!launcher.is_deferred).then_some(now_ms);
                 let timer = LauncherTimer { countdown_started_at_ms, ..LauncherTimer::default() };
                 self.launchers.push(SupervisedLauncher { launcher, timer });

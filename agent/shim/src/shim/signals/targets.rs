@@ -41,8 +41,8 @@ pub(super) struct StopTargets {
 pub(super) struct Launcher {
     pub(super) process: Target,
     pub(super) workers: Vec<Target>,
-    /// Whether the shim signals the launcher after its workers have exited. Otherwise an ancestor
-    /// handles the signal, and decides whether to forward it.
+    /// Whether the shim signals the launcher after its workers have exited. If false, the shim
+    /// leaves the signal to an ancestor of the launcher, which may forward it.
     pub(super) is_deferred: bool,
 }
 
@@ -54,7 +54,8 @@ enum TreePosition {
     /// The process's parent exits on the signal.
     BelowExitingParent,
     /// A shell with a trap is waiting for the process, and may need the process to run to
-    /// completion. So a process that would exit on the signal gets none, unless it is a launcher.
+    /// completion. So if the process would exit on the signal, it is signaled only if it is a
+    /// launcher.
     BelowShellWithTrap,
 }
 
@@ -166,8 +167,8 @@ impl StopTargets {
         tree.children.iter().for_each(|child| self.add_tree(child, position));
     }
 
-    /// Adds a process that survives the signal, because it handles or ignores it. Such a process is
-    /// left to stop its own children, except that a shell's foreground children are examined too.
+    /// Adds a process that handles or ignores the signal, and so survives it. Such a process must
+    /// stop its own children. The exception is a shell, whose foreground children may be targets.
     fn add_survivor(&mut self, tree: &ProcessTree, position: TreePosition) {
         let has_handler = tree.disposition == Disposition::Handles;
         self.is_handled |= has_handler;

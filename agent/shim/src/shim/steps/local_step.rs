@@ -43,7 +43,7 @@ pub(super) struct LocalStep {
     /// The bytes of stdout and stderr that were sent to the client, and that it has not confirmed
     /// with `OutputWritten` yet.
     unwritten_output_bytes: u64,
-    /// When the client last wrote output, or the stop began.
+    /// When the client last sent `OutputWritten`, or when the stop began if that was later.
     output_written_at_ms: u64,
     discards_output: bool,
     /// The client's latest input, until it is passed to the ranks.
@@ -130,6 +130,7 @@ impl LocalStep {
         }
     }
 
+    /// When the step's earliest timer is due, by the boot clock.
     pub(super) fn due_at_ms(&self) -> Option<u64> {
         let needs_lease = match &self.phase {
             Phase::Preparing => self.launch.mpi.is_some() && self.mpi_server.is_none(),
@@ -397,7 +398,8 @@ impl LocalStep {
         }
     }
 
-    /// When output starts to be discarded, unless the client writes some.
+    /// When the step starts to discard output, unless the client sends `OutputWritten` first.
+    /// `None` unless the step is stopping and waits for that confirmation.
     fn discard_output_at_ms(&self) -> Option<u64> {
         let is_blocked = self.stop.is_some() && !self.may_read_output();
         is_blocked.then_some(self.output_written_at_ms + STOP_OUTPUT_TIMEOUT_MS)
@@ -494,8 +496,9 @@ impl LocalStep {
         self.processes().into_iter().for_each(|pid| process::send_signal(pid, signal));
     }
 
-    /// All processes of the step. The shim inherits those whose parent has exited, and recognizes
-    /// them by their Unix session or, if they have left that, by their environment.
+    /// All processes of the step. A process whose parent has exited becomes a child of the shim.
+    /// Such a process is recognized by its Unix session or, if it has left the session, by its
+    /// environment.
     fn processes(&self) -> BTreeSet<i32> {
         let session_ids: BTreeSet<i32> = self.ranks.iter().filter_map(|rank| rank.pid).collect();
         let step_number = Some(self.launch.number.to_string());

@@ -69,7 +69,7 @@ struct Context<'a> {
 pub(super) struct Steps {
     own_node: u32,
     clients: Clients,
-    /// The requests for this node. They wait here until its task has started.
+    /// The requests for this node. They wait here until the task has started on this node.
     requests: VecDeque<(ClientId, Request)>,
     /// This node's events that have not been sent.
     events: Vec<(ClientId, Event)>,
@@ -185,7 +185,8 @@ impl Steps {
 
     fn advance_local_steps(&mut self, context: Option<Context<'_>>) {
         self.local_steps.retain(|client, step| {
-            step.advance(context, !self.is_congested);
+            let may_send = !self.is_congested;
+            step.advance(context, may_send);
             self.events.extend(step.take_events().into_iter().map(|event| (*client, event)));
             !step.is_over()
         });

@@ -1,5 +1,5 @@
-//! The MPI server of a step on this node. It is the server that a job's own ranks use, except that
-//! the step's client carries its messages to the other nodes.
+//! The MPI server of a step on this node. It is the same kind of server that a job's own ranks use,
+//! but the step's client forwards the messages between the servers of different nodes.
 
 use super::Context;
 use crate::pmix::RankVariables;
@@ -10,7 +10,8 @@ use std::io;
 use yard_common::limits::{GANG_NODES_MAX, RANKS_PER_NODE_MAX};
 use yard_steps::protocol::{Event, MpiLaunch, MpiMessage, MpiProtocol, NodeLaunch};
 
-/// Whether a layout describes this node's ranks, and is within the limits of a gang.
+/// Whether the layout `mpi` gives this node `local_rank_count` ranks, and is within the limits of a
+/// gang.
 pub(super) fn is_valid_layout(mpi: &MpiLaunch, local_rank_count: usize) -> bool {
     let rank_counts = || mpi.nodes.iter().map(|(_, rank_count)| *rank_count);
     mpi.nodes.len() <= GANG_NODES_MAX as usize
@@ -46,7 +47,8 @@ pub(super) fn start_server(
     }
 }
 
-/// Takes the variables with which each local rank finds a PMIx server. A PMI server has none.
+/// Takes the environment variables with which each local rank finds a PMIx server, and marks that
+/// server as serving. A PMI server has no such variables.
 pub(super) fn take_rank_variables(server: &mut RankServer) -> Vec<RankVariables> {
     server.as_pmix_mut().map(|pmix| pmix.take_variables_and_start_serving()).unwrap_or_default()
 }

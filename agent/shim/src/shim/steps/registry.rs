@@ -1,5 +1,6 @@
 //! The registry of an attempt's steps, on its first node: grants their resources, numbers them, and
-//! records them in the attempt's log directory.
+//! records them in the attempt's log directory. A *client* is a connection to one of the attempt's
+//! shims, and has at most one step.
 
 use super::ClientId;
 use crate::launch::Sandbox;
@@ -16,6 +17,7 @@ use yard_steps::record::{RECORDS_FILE, StepRecord};
 /// The outcome of a step whose client has not reported one.
 const CANCELED: Outcome = Outcome { exit: None, is_canceled: true };
 
+/// The events to send, each with its recipient.
 type Events = Vec<(ClientId, Event)>;
 
 pub(super) struct Registry {
@@ -24,9 +26,12 @@ pub(super) struct Registry {
     /// The steps that wait for resources, oldest first. A later one may start first if it fits.
     waiting: Vec<WaitingStep>,
     running: BTreeMap<ClientId, RunningStep>,
+    /// The number of steps that were requested, which is also the id of the next record.
     requested_count: u32,
+    /// The number of steps that have started, which is also the number of the next step to start.
     started_count: u32,
     records: RecordsFile,
+    /// Whether any step was granted resources on a node other than the first.
     pub(super) has_used_other_nodes: bool,
 }
 
@@ -43,7 +48,8 @@ struct RunningStep {
 
 struct RecordsFile {
     path: Option<PathBuf>,
-    written_bytes: usize,
+    /// The size of all records so far, including those beyond the limit, which are not written.
+    total_bytes: usize,
 }
 
 impl Registry {
@@ -59,7 +65,7 @@ impl Registry {
             running: BTreeMap::new(),
             requested_count: 0,
             started_count: 0,
-            records: RecordsFile { path, written_bytes: 0 },
+            records: RecordsFile { path, total_bytes: 0 },
             has_used_other_nodes: false,
         }
     }
@@ -159,6 +165,8 @@ impl Registry {
         None
     }
 
+    /// Records the outcome of a client's step. If the step was running, releases its resources, and
+    /// grants those waiting steps that now fit.
     fn finish(&mut self, client: ClientId, outcome: Outcome, events: &mut Events) {
         for step in self.waiting.extract_if(.., |step| step.client == client) {
             self.records.write_finished(step.record, outcome);
@@ -194,8 +202,8 @@ impl RecordsFile {
 
     fn write(&mut self, record: &StepRecord) {
         let line = record.to_line();
-        self.written_bytes += line.len();
-        if let Some(path) = self.path.as_ref().filter(|_| self.written_bytes <= RECORDS_BYTES_MAX) {
+        self.total_bytes += line.len();
+        if let Some(path) = self.path.as_ref().filter(|_| self.total_bytes <= RECORDS_BYTES_MAX) {
             // A full disk must not fail the step.
             let _ = open_for_appending(path).and_then(|mut file| file.write_all(line.as_bytes()));
         }
