@@ -8,8 +8,8 @@ use yard_agent_base::cgroup::{CgroupLimits, CgroupSupport};
 use yard_agent_base::paths::Paths;
 use yard_core::launch::MountSpec;
 
-/// The exclusive consumer that all temporary mounts of a write-back volume pass to `mount_key`. The
-/// value must not change, because it is hashed into directory names.
+/// The consumer name that all temporary mounts of a write-back volume pass to `mount_key`, so that
+/// they share one mount. The value must not change, because it is hashed into directory names.
 const TEMPORARY_MOUNTS_CONSUMER: &str = "visits";
 
 /// Where the files of a volume are on this node.
@@ -21,9 +21,11 @@ pub enum VolumeSource {
     NeedsMount(HelperRequest),
 }
 
-/// Determines how the user with the uid and gid `owner` can access a volume on this node. If the
-/// volume must be mounted, also creates the cgroup of the *mount clients*, the processes that serve
-/// mounts. `custom_programs` has the name and path of each program that may mount custom volumes.
+/// Determines how a user can access a volume on this node. If the volume must be mounted, also
+/// creates the cgroup of the *mount clients*, the processes that serve mounts.
+///
+/// `owner` is the user's uid and gid. `custom_programs` has the name and path of each program that
+/// may mount custom volumes.
 ///
 /// # Errors
 /// Why this node cannot provide the volume.

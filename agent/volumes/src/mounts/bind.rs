@@ -110,8 +110,8 @@ impl MountFailure {
 /// The entry point of `yard bind-volumes`.
 #[must_use]
 pub fn main() -> ExitCode {
-    // This process inherits the job's umask, which must not make the directories that it creates
-    // for mount points inaccessible.
+    // Replace the umask that is inherited from the job. It could make the directories that are
+    // created for mount points inaccessible.
     umask(Mode::from_bits_truncate(0o022));
     let bind_list = read_bind_list().map_err(MountFailure::from);
     match bind_list.and_then(|bind_list| bind_list.mount_in_job_namespace()) {
@@ -363,8 +363,8 @@ mod tests {
             for parent in ["private", "open", "source"] {
                 assert!(!Path::new("/mnt").join(parent).join("new").exists(), "{parent}");
             }
-            // A missing parent is created as the job's user where that user may write, and as root
-            // directly in `/mnt`.
+            // A missing parent is created as the job's user if that user may write there. Below
+            // `/mnt`, in directories that only root can write to, it is created as root.
             for (parent, owner) in [("/mnt/shared/new", JOB_UID), ("/mnt/sets/new", ROOT_UID)] {
                 mount_at(&format!("{parent}/deep")).unwrap();
                 assert_eq!(fs::metadata(parent).unwrap().uid(), owner, "{parent}");

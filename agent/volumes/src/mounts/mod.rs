@@ -65,7 +65,8 @@ const LOG_TARGET: &str = "yard_agent::mounts";
 
 /// The file in a shim's directory that lists the job's mounts.
 pub const BIND_LIST_FILE: &str = "volumes";
-/// The directory, below the job's scratch directory, for volumes without an absolute path.
+/// The directory in which a job sees its volumes whose mount path is relative. It is below the
+/// job's scratch directory.
 pub const JOB_MOUNT_ROOT_DIR: &str = "mounts";
 
 /// The consumer name that stands in for a volume without consumers, so that such a volume can be
@@ -101,8 +102,8 @@ pub async fn mount(
 }
 
 /// Waits until the server has received all data that jobs have written to the volume in
-/// `directory`. If a probe of the volume fails, so does the flush; with pending uploads, the probe
-/// is first retried for `RECOVERY_TIMEOUT`. Cancel-safe.
+/// `directory`. The volume is probed first, and the flush fails if the probe does. While uploads
+/// are pending, a failed probe is retried for up to `RECOVERY_TIMEOUT`. Cancel-safe.
 ///
 /// # Errors
 /// Why some writes may be missing on the server.

@@ -72,8 +72,8 @@ pub(super) fn is_mounted_in_other_namespace(entry: &MountEntry, mount_point: &Pa
     })
 }
 
-/// Whether a mount table has the file system of `entry` at a path other than `mount_point`. Network
-/// and FUSE file systems have the major device number 0.
+/// Whether a mount table has the file system of `entry` at a path other than `mount_point`. The
+/// major device number is assumed to be 0, as it is for network and FUSE file systems.
 fn has_other_mount(table: &str, entry: &MountEntry, mount_point: &Path) -> bool {
     let device = format!("0:{}", entry.device_minor);
     table.lines().any(|line| {

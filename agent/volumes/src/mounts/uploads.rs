@@ -1,4 +1,4 @@
-//! Files that a job has written to a write-back volume, and that its server does not have yet.
+//! Files that a job has written to a write-back volume, and that are not uploaded yet.
 //!
 //! rclone keeps a JSON *state file* for each cached file, on the agent's own disk. It records
 //! whether the file is *dirty*: not uploaded yet. Only state files are read here: nothing touches
@@ -25,9 +25,9 @@ pub struct PendingUploads {
 #[derive(Debug)]
 struct DirtyFile {
     state_path: PathBuf,
-    /// The modification time in the state file; a different time later means that the job has
-    /// rewritten the file. JSON `null` if the time is unknown, or if the file is still open. Such a
-    /// file is awaited even if it is rewritten.
+    /// The modification time in the state file. If that time changes, the job has rewritten the
+    /// file. The value is JSON `null` if the time is unknown, or if the file is still open. A file
+    /// with `null` is awaited even if it is rewritten.
     modified_at: Value,
 }
 

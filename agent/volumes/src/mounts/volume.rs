@@ -2,8 +2,8 @@
 //! reloads its secret. It reads its request from stdin, and writes errors to stderr. A volume's
 //! *client* is the program that mounts it, such as `s3fs`.
 //!
-//! A *consumer* is an assignment or temporary mount that uses the volume. Each has a file in
-//! `uses/`.
+//! A *consumer* is an assignment or temporary mount that uses the volume. Each consumer has a file
+//! in [`CONSUMERS_DIR`].
 //!
 //! A helper holds the volume's lock while it mounts or unmounts the volume, or reloads its secret.
 //! The kernel releases the lock if the helper is killed. A mounting helper records its consumer
@@ -123,7 +123,8 @@ pub struct MountRequest {
     /// that the client outlives the agent.
     #[n(3)]
     pub cgroup_dirs: Vec<String>,
-    /// The path prefix of the client's write-back cache, on the agent's disk.
+    /// The path of the client's write-back cache on the agent's disk, without the timestamp that
+    /// the helper appends. Empty in a request from an older agent.
     #[n(4)]
     #[cbor(default)]
     pub cache_prefix: String,
@@ -304,8 +305,8 @@ impl<'a> VolumeDirectory<'a> {
         }
     }
 
-    /// Records the current length of the client's log, since earlier errors do not concern
-    /// `consumer`.
+    /// Records the current length of the client's log as the offset at which to start reading it
+    /// for `consumer`. Earlier errors do not concern that consumer.
     fn record_log_start_offset(self, consumer: &str) -> Result<(), String> {
         let log_len =
             fs::metadata(self.file_path(CLIENT_LOG_FILE)).map_or(0, |metadata| metadata.len());

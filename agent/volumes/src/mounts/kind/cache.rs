@@ -109,9 +109,9 @@ pub(in crate::mounts) fn upload_states_dir(volume_dir: &Path) -> PathBuf {
     volume_dir.join(CACHE_LINK).join(UPLOAD_STATES_DIR)
 }
 
-/// Waits until rclone has uploaded all files that are dirty now. That suffices, since the job or
-/// transfer that requests the flush has finished writing. The wait has no timeout of its own: it
-/// runs in `yard mount-volume`, which is killed after `FLUSH_TIMEOUT`.
+/// Flushes the cache: waits until rclone has uploaded all files that are dirty now. That suffices,
+/// since the job or transfer that requests the flush has finished writing. The wait has no timeout
+/// of its own: it runs in `yard mount-volume`, which is killed after `FLUSH_TIMEOUT`.
 pub(in crate::mounts) fn wait_for_uploads(volume: VolumeDirectory<'_>) {
     let Ok(cache_dir) = fs::read_link(volume.file_path(CACHE_LINK)) else { return };
     let mut dirty_state_paths = loop {
@@ -134,7 +134,7 @@ pub(in crate::mounts) fn list_state_files(states_dir: &Path) -> io::Result<Vec<P
     while let Some(directory) = directories.pop() {
         let entries = match fs::read_dir(directory) {
             Ok(entries) => entries,
-            // A directory disappears only together with its cached files.
+            // A directory disappears only together with its cached files, so none of them is dirty.
             Err(error)
                 if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) =>
             {
@@ -174,7 +174,7 @@ fn is_unfinished_put_file(name: &str) -> bool {
 fn is_dirty(state_path: &Path) -> bool {
     let text = match fs::read_to_string(state_path).map_err(|error| error.kind()) {
         Ok(text) => text,
-        // A state file disappears only together with its cached file.
+        // A state file disappears only together with its cached file, so no upload is pending.
         Err(ErrorKind::NotFound | ErrorKind::NotADirectory | ErrorKind::IsADirectory) => {
             return false;
         }

@@ -64,9 +64,9 @@ fn sanitize_service_account(secret: &str) -> Result<String, MountFailure> {
     Ok(Value::Object(sanitized).to_string())
 }
 
-/// Builds the invocation of gcsfuse, which uploads a file when it is closed. The credentials and
-/// the machine type are passed explicitly, since gcsfuse would otherwise query the node's metadata
-/// service.
+/// Builds the invocation of gcsfuse. With this client, a file is uploaded when the job closes it.
+/// The credentials and the machine type are passed explicitly, since gcsfuse would otherwise query
+/// the node's metadata service.
 fn gcsfuse_invocation(
     request: &MountRequest,
     volume: VolumeDirectory<'_>,

@@ -106,7 +106,7 @@ pub(super) struct Invocation {
     /// mount, since some clients mount even a missing bucket.
     server_check_args: Option<Vec<String>>,
     pub(super) args: Vec<String>,
-    /// Environment variables in addition to `PATH` and `LANG`.
+    /// Environment variables in addition to those that [`client_command`] always sets.
     pub(super) variables: Vec<(String, String)>,
     /// Whether the invocation passes an Azure account key with a custom endpoint to rclone, which
     /// old versions of rclone do not support.

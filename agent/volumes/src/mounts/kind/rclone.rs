@@ -228,8 +228,8 @@ pub(super) fn describe_check_failure(output: &str) -> &'static str {
     }
 }
 
-/// The arguments with which rclone checks the credentials, and that the bucket exists. Without this
-/// check, a missing bucket would be mounted as an empty one.
+/// The arguments with which rclone checks that the credentials work and that the bucket exists.
+/// Without this check, a missing bucket would be mounted as an empty one.
 fn build_server_check_args(config_path: &str, remote_path: &str) -> Vec<String> {
     let fixed_args = ["--retries=1", "--low-level-retries=2", "--contimeout=15s", "--timeout=20s"];
     let mut args = vec!["lsf".into(), format!("{REMOTE}:{remote_path}/{PROBE_DIRECTORY}")];

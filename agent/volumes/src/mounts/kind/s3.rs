@@ -75,8 +75,8 @@ const KEY_FILE: &str = "key";
 /// The environment variable that holds the path of [`KEY_FILE`].
 const KEY_FILE_VARIABLE: &str = "VOLUME_KEY_FILE";
 /// The script that the AWS setting `credential_process` makes rclone run. It prints credentials as
-/// a JSON object. They expire in 5 seconds, so rclone soon runs the script again and gets any new
-/// key. The script prints the start of that object, and [`KEY_FILE`] has the rest.
+/// a JSON object: it generates the start of the object, and copies the rest from [`KEY_FILE`]. The
+/// credentials expire in 5 seconds, so rclone soon runs the script again and gets any new key.
 const CREDENTIAL_PROCESS_SCRIPT: &str = r#"printf '{"Version": 1, "Expiration": "%s", ' \
     "$(date -u -d '+5 seconds' +%Y-%m-%dT%H:%M:%SZ)"
 cat "$VOLUME_KEY_FILE"

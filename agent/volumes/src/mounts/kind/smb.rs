@@ -53,8 +53,10 @@ fn smb_invocation(
 }
 
 /// Writes the credentials file for `login` (user and password), and returns the mount options that
-/// all SMB mounts have in common. With these, the job's user owns all files, can execute them and
-/// can create symlinks. With `hard`, I/O waits for an unreachable server.
+/// all SMB mounts have in common. Without a login, the share is mounted as a guest.
+///
+/// The options make the job's user the owner of all files, make the files executable, and enable
+/// symlinks. The option `hard` makes I/O wait for an unreachable server instead of failing.
 pub(super) fn write_credentials_and_build_options(
     volume: VolumeDirectory<'_>,
     login: Option<(&str, &str)>,
