@@ -119,8 +119,8 @@ impl LeaderCandidates {
         self.preferred_route.is_some()
     }
 
-    /// Records that a leader accepted the stream. That leader is tried first on reconnection,
-    /// unless `should_try_last` is set.
+    /// Records that a leader accepted the stream. On reconnection, that leader is tried first, or
+    /// last if `should_try_last` is set.
     fn on_welcome(&mut self, route: &Route, addresses: &[String], should_try_last: bool) {
         self.followed_hint_count = 0;
         self.unanswered_try_count = 0;
@@ -190,8 +190,9 @@ impl StreamHandler for AgentStreamHandler<'_> {
     }
 }
 
-/// Returns the unreachable addresses. If reconnections to the leader are paused, first ends the
-/// pause and waits for the next try, so that the result shows whether the leader is reachable.
+/// Returns the unreachable addresses. In a large fleet, the agent pauses before it reconnects to a
+/// coordinator. If the leader's address is in such a pause, first ends the pause and waits for the
+/// connection attempt, so that the result shows whether the leader is reachable.
 async fn unreachable_after_probing(
     cluster: &Cluster,
     leader_address: &str,

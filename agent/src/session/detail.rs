@@ -212,6 +212,7 @@ fn parse_gang_nodes(message: &AssignmentDetailsMessage) -> Result<Vec<GangNode>>
             address: check_text_length("gang.address", node.address.clone())?,
             rank_count,
             node_id: Some(NodeId(node.node_id)),
+            // Port 0 means that the agent does not listen for other agents.
             agent_port: u16::try_from(node.peer_port).unwrap_or(0),
             agent_address: check_text_length("gang.agent_address", node.agent_address.clone())?,
         });

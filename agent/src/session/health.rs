@@ -129,6 +129,7 @@ impl HealthMonitor {
     pub(crate) async fn run(mut self, stop: CancellationToken) -> Result<(), FatalError> {
         let mut rescans = interval(RESCAN_INTERVAL);
         rescans.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        // The first tick is immediate, so skip it.
         rescans.tick().await;
         let mut health_problems_rx = self.health_problems.subscribe();
         let mut cleanup_failure_rx = self.agent_driver.watch_cleanup_failure();
@@ -211,7 +212,8 @@ impl HealthMonitor {
     /// Rescans the inventory other than GPUs, and retries the custom health check if it failed.
     async fn rescan(&mut self) {
         let gpu_numa_nodes = self.probe.latest_result().scan.gpu_numa_nodes();
-        match scan_node(&self.inventory_options, &self.cgroups, Vec::new(), gpu_numa_nodes).await {
+        let no_gpus = Vec::new();
+        match scan_node(&self.inventory_options, &self.cgroups, no_gpus, gpu_numa_nodes).await {
             Ok(node_scan) => {
                 let completed_check_number = self.base_inventory.completed_health_check_number;
                 let previous_disk_bytes = self.base_inventory.amounts.disk_bytes;
@@ -398,12 +400,12 @@ impl HealthMonitor {
     /// Handles an Xid, an error event from the GPU driver. Fails if the agent's driver has exited.
     async fn on_xid(&mut self, xid: &XidEvent) -> Result<(), DriverError> {
         let probe_result = self.probe.latest_result();
-        let mig_uuids = probe_result
+        let mig_instances = probe_result
             .scan
             .details
             .iter()
             .filter(|gpu_detail| gpu_detail.parent_uuid == xid.gpu_uuid);
-        let mig_uuids: Vec<&str> = mig_uuids.map(|detail| detail.uuid.as_str()).collect();
+        let mig_uuids: Vec<&str> = mig_instances.map(|detail| detail.uuid.as_str()).collect();
         let devices = self.published_inventory.borrow().devices.clone();
         let is_affected = |device: &GpuDevice| {
             device.uuid == xid.gpu_uuid || mig_uuids.contains(&device.uuid.as_str())
@@ -421,7 +423,7 @@ impl HealthMonitor {
         }
         // Publish first: stopping jobs frees the GPU, and no new job may be placed on it.
         self.publish();
-        // The GPU driver may now recommend another recovery action.
+        // Probe again, since the GPU driver may now recommend another recovery action.
         self.probe.request_round();
         if blamed_uuids.is_empty() {
             return Ok(());
@@ -542,7 +544,8 @@ impl HealthMonitor {
 }
 
 /// Completes an inventory from [`evaluate_health`] with the conditions of the network links and of
-/// the burn-in test, which are tracked separately. They are appended, since their kinds sort last.
+/// the burn-in test, which are tracked separately. Appending these conditions keeps the list
+/// sorted, since their kinds sort last.
 pub(crate) fn add_links_and_burn_in(
     inventory: &mut Inventory,
     link_conditions: &watch::Receiver<Vec<Condition>>,

@@ -1,14 +1,14 @@
 //! Renews the node's lease with every coordinator.
 //!
-//! One Tokio task owns the [`LeaseHolder`], the node's lease state, and creates the renewals. For
+//! One Tokio task owns the [`LeaseHolder`] (the node's lease state) and creates the renewals. For
 //! each coordinator, a further Tokio task with its own connection sends the newest renewal once the
 //! previous call has finished. So an unresponsive coordinator delays no other, and misses renewals
 //! instead of queuing them. While no majority responds, the node polls its arbiters. A poll is
-//! **won** if enough of them vouch that they have no lease either.
+//! **won** if enough arbiters reply that they have no lease either.
 //!
-//! **Invariants:** a response counts only for the coordinator that the connection belongs to, and
-//! is ignored if it names another one. Deadlines are published to the driver as soon as they
-//! change.
+//! **Invariants:** a response counts only for the coordinator to which its connection leads. A
+//! response that names another coordinator is ignored. Deadlines are published to the driver as
+//! soon as they change.
 
 use super::lease_connection::{LeaseConnection, MemberAddresses};
 use crate::cluster::{Cluster, link};
@@ -102,7 +102,8 @@ impl RenewalTask {
 /// Polls of the node's arbiters.
 #[derive(Debug, Default)]
 struct ArbiterPolls {
-    /// The polls in progress. A slow one does not delay the next.
+    /// The polls in progress. A slow poll does not delay the next. A poll that is not won yields
+    /// `None`.
     in_progress: JoinSet<Option<ArbiterPoll>>,
     /// The earliest start of the next poll, on the boot clock.
     next_poll_at_ms: u64,

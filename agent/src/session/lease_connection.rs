@@ -187,7 +187,7 @@ impl LeaseConnection {
         stop.run_until_cancelled(self.renew_continually()).await;
     }
 
-    /// Returns when the lease renewer has stopped.
+    /// Sends each renewal and forwards its response, until the lease renewer stops.
     async fn renew_continually(&mut self) {
         let mut late_call: Option<LateCall> = None;
         let mut last_error: Option<RenewError> = None;
@@ -221,8 +221,8 @@ impl LeaseConnection {
         }
     }
 
-    /// Waits for the next renewal, and sends it. `last_error` is that of the previous renewal, if
-    /// it has failed. Returns `None` if the lease renewer has stopped.
+    /// Waits for the next renewal, and sends it. `last_error` is the error of the previous renewal,
+    /// if that failed. Returns `None` if the lease renewer has stopped.
     async fn renew_when_due(
         &mut self,
         last_error: Option<RenewError>,
@@ -257,7 +257,8 @@ impl LeaseConnection {
         Some(LateCall { call: call?, connection, relay_address, failure_count })
     }
 
-    /// Undoes [`Self::abandon_connection`], and the retries since.
+    /// Switches back to the connection of a late call that has been answered. This undoes
+    /// [`Self::abandon_connection`], and the effects of all later retries.
     fn return_to_connection_of(&mut self, late_call: LateCall) {
         if let Some(connection) = late_call.connection {
             self.connections.restore_client(self.member, connection);
@@ -294,7 +295,7 @@ impl LeaseConnection {
         self.overload_backoff.reset();
         let response_time = sent_at.elapsed().max(response.overload_delay);
         self.connections.response_times.record(self.member, response_time);
-        self.record_outcome(None);
+        self.record_outcome(/* error */ None);
         let is_lease_too_long = matches!(response.result, Err(RenewalRefusal::TooLong { .. }));
         if is_lease_too_long && !self.was_lease_too_long {
             tracing::error!(

@@ -68,7 +68,7 @@ use yard_proto::v1;
 /// The assignments that this node, as a spare, would run if it replaced a lost node.
 pub(crate) type SpareAssignmentMap = BTreeMap<AssignmentId, AssignmentDetails>;
 
-/// The reasons for which assignments are delayed.
+/// The reasons why assignments are slow to start, to make progress or to finish.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct AssignmentDelays {
     /// Processes that were killed but have not exited.
@@ -90,7 +90,7 @@ pub(crate) struct SessionState {
     pub(crate) agent_executable: PathBuf,
     /// Samples the resource usage of assignments.
     pub(crate) usage_sampler: UsageSampler,
-    /// Limits the probes that sample stacks concurrently.
+    /// Limits the number of probes that sample stacks concurrently.
     pub(crate) stack_collections: Arc<Semaphore>,
     /// The node's store of container images.
     pub(crate) images: Arc<ImageManager>,
@@ -120,7 +120,7 @@ pub(crate) struct SessionState {
     pub(crate) fence: watch::Sender<Fence>,
     /// The health problems that parts of the agent have found.
     pub(crate) health_problems: watch::Sender<health::HealthProblems>,
-    /// Why assignments are slow to start or to finish.
+    /// Why assignments are slow to start, to make progress or to finish.
     pub(crate) assignment_delays: watch::Sender<AssignmentDelays>,
     /// The logs that cannot be written to their jobs' `logs.dir` now (`LateOutput` in the API).
     pub(crate) log_export_problems: watch::Sender<Vec<v1::LateOutput>>,

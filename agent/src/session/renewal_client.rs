@@ -21,8 +21,8 @@ impl RenewalClient {
         RenewalClient { client, stream: None, uses_unary_calls: false }
     }
 
-    /// Sends one renewal. With `should_reopen`, a closed stream is reopened immediately, in case
-    /// the coordinator has restarted.
+    /// Sends one renewal. If the stream has closed, the call fails unless `should_reopen` is set.
+    /// With that flag, the stream is reopened immediately, in case the coordinator has restarted.
     pub(super) async fn renew(
         &mut self,
         request: RenewRequest,

@@ -96,7 +96,7 @@ pub(crate) enum StreamError {
         /// The incarnation that the node follows.
         node_incarnation: Incarnation,
     },
-    /// A message is empty, or arrived out of order.
+    /// A message is empty, arrived before the `Welcome`, or names a new setup without its script.
     #[error("protocol violation by the leader: {0}")]
     Protocol(&'static str),
     /// A message cannot be decoded.
@@ -208,7 +208,8 @@ pub(super) async fn serve(
         Err(error) => error,
     };
     shared.cluster.control_client.send_replace(None);
-    // The relay itself may have failed, so the lease renewals must choose their own route again.
+    // Lease renewals at the leader use the stream's relay. That relay may have failed, so let them
+    // choose their own route again.
     shared.leader_relay.send_replace(None);
     error
 }
@@ -289,7 +290,7 @@ impl ControlStream<'_> {
                 {
                     pending_apply = None;
                     result?;
-                    // No messages were read while the set was applied.
+                    // Restart the timeout, since no messages were read meanwhile.
                     leader_timeout = LeaderTimeout::start();
                 }
                 message = inbound.message(), if pending_apply.is_none() => {
@@ -297,8 +298,8 @@ impl ControlStream<'_> {
                     let payload = message.ok_or(StreamError::Closed)?.payload;
                     let payload = payload.ok_or(StreamError::Protocol("empty message"))?;
                     pending_apply = self.on_message(payload, welcomed_at).await?;
-                    // Take the time after the message is handled, so that a slow local disk is not
-                    // mistaken for an unreachable leader.
+                    // Restart the timeout only after the message is handled, so that a slow local
+                    // disk is not mistaken for an unreachable leader.
                     leader_timeout = LeaderTimeout::start();
                 }
                 () = sleep_until(leader_deadline),
@@ -656,7 +657,7 @@ pub(crate) async fn open(
                 link::relayed_client(
                     &route.address,
                     relay_client,
-                    None,
+                    /* destination */ None,
                     &connections.tls,
                     expected_server,
                 )?,
@@ -735,7 +736,8 @@ async fn apply_desired_set(
         save_result.expect("writing a file does not panic").map_err(FatalError::from)?;
     }
     // Find the assignments that need a gang link, a connection between the shims of different
-    // nodes. Agents provide links only between hosts, so decide as if the gang spanned several.
+    // nodes. Shims on a single host link without their agents, so only the case of several hosts
+    // matters here.
     let is_single_host = false;
     let ids_needing_gang_link: Vec<AssignmentId> = details
         .iter()

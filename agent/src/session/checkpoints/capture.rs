@@ -98,8 +98,9 @@ async fn capture_once(
     let started_at = SystemTime::now();
     let report = request.report.as_ref();
     let checkpoint = report.map(|report| (&*report.path, report.step));
-    let reported_wall_ms = report.map_or(0, |report| report.wall_ms);
-    let committed_at = SystemTime::UNIX_EPOCH + Duration::from_millis(reported_wall_ms + 1);
+    let committed_wall_ms = report.map_or(0, |report| report.wall_ms);
+    // Round up to the end of that millisecond, since the times of files are more precise.
+    let committed_at = SystemTime::UNIX_EPOCH + Duration::from_millis(committed_wall_ms + 1);
     let own_report = report.filter(|_| request.is_reporter);
     let accepted_at = own_report.and_then(|report| directory.report_accepted_at(report.step));
     let input = CaptureInput {

@@ -1,5 +1,8 @@
 //! Copies the archives of checkpoints: from other nodes to this one, and from here to durable
 //! storage.
+//!
+//! The leader sends each node its *work*, a list that gives the node a *duty* for each archive:
+//! to keep, prefetch, replicate or upload it.
 
 use crate::checkpoints::{
     CheckpointDirectory, PartReader, SourceError, report_part_event, to_cause,
@@ -45,9 +48,10 @@ pub(super) async fn run(session: Arc<SessionState>, work: ArchiveWork) {
             ArchiveDuty::Upload => upload(&session, &location).await,
             ArchiveDuty::Replicate => replicate(&session, &location).await,
         }
-        // The reported result normally ends the duty, which aborts this Tokio task. But while this
-        // node receives no work, the state may withdraw the duty, ignore the result, and assign the
-        // duty again. So repeat the duty, or the checkpoint would wait for a result forever.
+        // The reported result normally ends the duty, which aborts this Tokio task. But the state
+        // may withdraw the duty, ignore the result, and assign the duty again, all between two
+        // updates of this node's work. So repeat the duty, or the checkpoint would wait for a
+        // result forever.
         sleep(backoff.next_delay(rand::random())).await;
         next_location = session.checkpoints.location_of(location.id);
     }
@@ -70,6 +74,7 @@ async fn replicate(session: &SessionState, location: &PartLocation) {
 async fn report_if_missing(session: &SessionState, location: &PartLocation) {
     let result = session.checkpoints.store.open(&location.hash.0);
     if result.is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
+        // Skipping the reader's first source, this node, reports its copy as lost.
         let mut reader = PartReader::new(&session.cluster, &session.checkpoints, location);
         reader.skip_source(SourceError::Lost("it has no copy".into())).await;
     }
@@ -163,8 +168,8 @@ async fn upload(session: &SessionState, location: &PartLocation) {
             let event = PartEvent::UploadFailed { is_full, cause: to_cause(&cause) };
             report_part_event(&session.cluster, location.id, event).await;
         }
-        // Do not warn the user earlier, even about a full quota: the first reports may make the
-        // cluster drop older checkpoints, which frees space.
+        // Warn the user only after several failures, even if the quota is full: the first reports
+        // may make the cluster drop older checkpoints, which frees space.
         if failure_count >= FAILED_UPLOADS_BEFORE_REPORT
             && !std::mem::replace(&mut has_warned, true)
         {
@@ -174,7 +179,8 @@ async fn upload(session: &SessionState, location: &PartLocation) {
     }
 }
 
-/// Verifies this node's copy, and reports it if it is damaged.
+/// Verifies this node's copy, and reports it as lost if it is missing or damaged. A copy that is
+/// only temporarily unreadable counts as intact.
 async fn is_own_copy_intact(session: &SessionState, location: &PartLocation) -> bool {
     let mut reader = PartReader::new(&session.cluster, &session.checkpoints, location);
     let Ok(Err(error @ SourceError::Lost(_))) =

@@ -80,20 +80,28 @@ fn update_tasks(
     }
 }
 
-/// For each task, when the work last listed archives to prefetch, and the hashes of those archives.
+/// The archives that the node has prefetched as a spare, by the task that they belong to.
 #[derive(Default)]
-struct PrefetchedArchives(BTreeMap<TaskId, (Instant, BTreeSet<Hash>)>);
+struct PrefetchedArchives(BTreeMap<TaskId, PrefetchList>);
+
+/// The archives of one task that the work most recently listed for prefetching.
+struct PrefetchList {
+    listed_at: Instant,
+    hashes: BTreeSet<Hash>,
+}
 
 impl PrefetchedArchives {
-    /// Returns the hashes of the prefetched archives that must be kept.
+    /// Records the current work, and returns the hashes of the prefetched archives to keep.
     fn update(&mut self, work: &NodeWork) -> BTreeSet<Hash> {
         let mut listed: BTreeMap<TaskId, BTreeSet<Hash>> = BTreeMap::new();
         for archive in work.archives.iter().filter(|archive| archive.duty == ArchiveDuty::Prefetch)
         {
             listed.entry(archive.location.id.task).or_default().insert(archive.location.hash.0);
         }
-        self.0.retain(|_, (listed_at, _)| listed_at.elapsed() < PREFETCH_RETENTION);
-        self.0.extend(listed.into_iter().map(|(task, hashes)| (task, (Instant::now(), hashes))));
-        self.0.values().flat_map(|(_, hashes)| hashes).copied().collect()
+        self.0.retain(|_, list| list.listed_at.elapsed() < PREFETCH_RETENTION);
+        for (task, hashes) in listed {
+            self.0.insert(task, PrefetchList { listed_at: Instant::now(), hashes });
+        }
+        self.0.values().flat_map(|list| &list.hashes).copied().collect()
     }
 }

@@ -43,12 +43,13 @@ async fn request_checkpoint(
     let attempt_ref =
         AttemptRef::new(session, Some(assignment_ref)).map_err(|error| error.message)?;
     let shim_dir = session.paths.shim_dir(attempt_ref.assignment_id);
-    let send_future =
-        run_blocking(move || match exec_client::send_request(&shim_dir, &request, &[]) {
+    let send_future = run_blocking(move || {
+        match exec_client::send_request(&shim_dir, &request, /* descriptors */ &[]) {
             Ok(stream) => Ok(Some(stream)),
             Err(ExecError::NoShim) => Ok(None),
             Err(error) => Err(error.into()),
-        });
+        }
+    });
     let Some(stream) = send_future.await.map_err(|error| error.message)? else { return Ok(0) };
     let reply = async { ExecReplyReader::new(stream)?.receive().await }.await;
     match reply.map_err(|error| DataError::from(error).message)? {

@@ -147,9 +147,9 @@ async fn relay_stdio(
     }
 }
 
-/// Sends the program's stdout or stderr, until the program has exited, which cancels `exit_token`,
-/// and its remaining data has been read. Does not wait for background processes, which may keep the
-/// stream open forever.
+/// Sends the program's stdout or stderr. The program's exit cancels `exit_token`; this function
+/// then sends the remaining data, and returns. It does not wait for background processes, which may
+/// keep the stream open forever.
 async fn send_output(
     stream: &AsyncFd<File>,
     exit_token: &CancellationToken,

@@ -43,7 +43,8 @@ pub(super) struct Tree {
     root: SafeRoot,
     /// Relative to `root`.
     path: String,
-    /// For an attempt, the absolute path of `root`, which the job's symlinks may contain.
+    /// The absolute path of `root`; `None` for a volume. The targets of a job's symlinks may start
+    /// with this path.
     root_path: Option<PathBuf>,
     is_log_directory: bool,
 }
@@ -61,7 +62,8 @@ pub(super) async fn handle_request(
     if let Some(volume) = volume {
         let files = files.into_iter().map(|file| (file.path, file.known_sha256.to_vec())).collect();
         let operation = Operation::Batch { path, files };
-        return run_on_volume(session, volume, operation, replies, None).await;
+        return run_on_volume(session, volume, operation, replies, /* client_messages */ None)
+            .await;
     }
     let attempt_ref = AttemptRef::new(session, assignment)?;
     if root_kind == FileRoot::Output && path.trim_matches('/').is_empty() {
@@ -191,7 +193,8 @@ impl TreeLister {
         Some(Step::Continued)
     }
 
-    /// Returns `None` if the directory cannot be listed, or has too many entries for a download.
+    /// Opens a directory, and returns the pages of its listing. Returns `None` if the directory
+    /// cannot be listed, or has too many entries for a download.
     fn open_directory(
         &self,
         path: String,
@@ -231,7 +234,8 @@ struct BatchReader {
     tree: Tree,
     /// The files that are not yet opened, with their positions in the request.
     files: std::iter::Zip<std::ops::RangeFrom<u32>, std::vec::IntoIter<RequestedFile>>,
-    /// One byte longer than the largest file that can be sent, so a full buffer means a larger one.
+    /// One byte longer than the largest file that can be sent, so a file that fills the buffer is
+    /// too large.
     buffer: Vec<u8>,
     large_file: Option<LargeFile>,
 }
@@ -274,7 +278,8 @@ impl BatchReader {
         }))
     }
 
-    /// Opens a file, and reads its beginning into the buffer. Returns the number of bytes read.
+    /// Opens a file, and reads its beginning into the buffer. Returns the file and the number of
+    /// bytes read.
     fn open_and_read(&mut self, path: &str) -> Option<(File, usize)> {
         let mut file = self.tree.root.open_file(&self.tree.path_below_root(path)?).ok()?;
         let len = fill_buffer(&mut file, &mut self.buffer).ok()?;

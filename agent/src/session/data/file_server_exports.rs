@@ -17,8 +17,8 @@ pub(super) async fn handle_request(
 ) -> Result<(), ServeError> {
     if !request.directory.is_empty() {
         let agent_dir = session.paths.root().to_path_buf();
-        // A directory that is already exported is only checked. Its disk may be unmounted, and
-        // preparing it again would create an empty directory instead.
+        // A directory that is already exported is only checked. If its disk is unmounted, preparing
+        // the directory again would create an empty directory that lacks the disk's data.
         let is_exported = session.file_server.serves(&request.directory);
         let check_or_prepare_directory = move || {
             let check_or_prepare = if is_exported { check_prepared } else { prepare_for_serving };

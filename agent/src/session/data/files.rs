@@ -113,7 +113,8 @@ pub(super) async fn handle_list(
         let after_name = request.after_name;
         let count_max = request.entries_max;
         let operation = Operation::List { path, after_name, count_max };
-        return run_on_volume(session, volume, operation, replies, None).await;
+        return run_on_volume(session, volume, operation, replies, /* client_messages */ None)
+            .await;
     }
     let attempt_ref = AttemptRef::new(session, request.assignment)?;
     let (base_path, creator, path) = resolve_root(&attempt_ref, request.root(), &request.path)?;
@@ -158,6 +159,7 @@ pub(super) fn list_entries(
         let name = escaped_name(&raw_name);
         if name.as_str() > after_name {
             raw_names.insert(name, raw_name);
+            // Keep one name more than fits on the page, to detect that more names follow.
             if raw_names.len() > count_max + 1 {
                 raw_names.pop_last();
             }
@@ -262,7 +264,8 @@ impl FileReader {
     }
 }
 
-/// Sends the bytes of a file. With `follow`, also sends appended data until the attempt finishes.
+/// Sends `len` bytes of a file from `offset` on, or the rest of the file if `len` is 0. With
+/// `follow`, also sends appended data until the attempt finishes.
 pub(super) async fn handle_read(
     session: &Arc<SessionState>,
     request: FileContentsRequest,
@@ -271,7 +274,8 @@ pub(super) async fn handle_read(
     let FileContentsRequest { offset, len, follow: should_follow, .. } = request;
     if let Some(volume) = request.volume {
         let operation = Operation::Read { path: request.path, offset, len, should_follow };
-        return run_on_volume(session, volume, operation, replies, None).await;
+        return run_on_volume(session, volume, operation, replies, /* client_messages */ None)
+            .await;
     }
     let mut attempt_ref = AttemptRef::new(session, request.assignment)?;
     let (base_path, creator, path) = resolve_root(&attempt_ref, request.root(), &request.path)?;
@@ -363,7 +367,9 @@ pub(super) async fn handle_write(
         .map(|identity| (identity.uid, identity.gid, identity.groups));
     let base = BaseDir::Attempt(base_path.to_string_lossy().into_owned());
     let file_request = FileRequest { base, identity, operation: Operation::Write(path) };
-    run_helper(&session.agent_executable, &file_request, None, replies, Some(upload_stream)).await
+    let flush_dir = None;
+    run_helper(&session.agent_executable, &file_request, flush_dir, replies, Some(upload_stream))
+        .await
 }
 
 #[cfg(test)]

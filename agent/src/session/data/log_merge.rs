@@ -24,7 +24,8 @@ pub(super) struct LogCursor {
     pub(super) local_rank: u32,
     pub(super) kind: StreamKind,
     pub(super) offset: u64,
-    /// Whether the client has already received the stream up to the requested offset.
+    /// Whether the request resumes an interrupted read: the client has already received the stream
+    /// up to the requested offset.
     pub(super) is_resumed: bool,
     /// `None` until the file exists.
     pub(super) reader: Option<Arc<LogStreamReader>>,

@@ -206,12 +206,13 @@ impl LogFiles {
         // All of such a file is new to the client, so the start filter does not apply.
         let is_new_file = self.has_opened_existing_files && fallback.is_none();
         let Some(reader) = fallback.or(requested_log) else { return Ok(()) };
+        // In a resumed stream, `tail_lines` would skip lines that were written in the meantime.
         let tail_lines = if is_resumed { 0 } else { self.start_filter.tail_lines };
         let start_filter = StartFilter { tail_lines, ..self.start_filter };
         let start_offset = if is_new_file { 0 } else { start_filter.start_offset(&reader)? };
-        // The reader takes an offset beyond the end as proof that the job has truncated its log,
-        // and records that for all readers. A client's offset proves nothing, so limit it to the
-        // size.
+        // `LogStreamReader` takes an offset beyond the end as proof that the job has truncated its
+        // log, and records that for all readers. A client's offset proves nothing, so limit it to
+        // the file's size.
         let size = reader.size().map_err(log_error_to_data_error)?;
         let cursor = &mut self.cursors[cursor_index];
         cursor.offset = offset.min(size).max(start_offset);
@@ -231,7 +232,8 @@ impl LogFiles {
             let rank = AttemptRef::global_rank(first_rank, local_rank)?;
             return open_if_exists(logs, WriterId::Rank(rank), kind);
         }
-        // In a request for the prepare log, special ranks select the attempt's other files.
+        // In a request for the prepare log, reserved values of `local_rank` select the attempt's
+        // other files.
         Ok(match local_rank {
             Finding::FINDINGS_FILE_LOCAL_RANK => logs.open_findings(),
             yard_steps::record::RECORDS_LOCAL_RANK => logs.open_step_records(),

@@ -55,8 +55,8 @@ use yard_proto::internal::{
 /// How long a coordinator may take to accept the stream, and then to send its request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The delay before a "limit reached" error is sent. It slows down a client that follows a job,
-/// which retries immediately.
+/// The delay before a "limit reached" error is sent. A client that follows a job retries
+/// immediately, so the delay slows its retries down.
 const LIMIT_ERROR_DELAY: Duration = Duration::from_secs(1);
 
 /// The error that the coordinator receives for a failed request.
@@ -183,7 +183,7 @@ impl DataRequests {
             Err(reached_limit) => match self.refusal_limiter.try_acquire(call.user_id) {
                 Ok(permit) => (permit, Some(reached_limit)),
                 Err(_) => {
-                    // The request times out on the coordinator.
+                    // No reply is sent, so the request will time out on the coordinator.
                     tracing::warn!(
                         user = call.user_id,
                         "dropped a data request: too many are in progress"

@@ -20,7 +20,7 @@ use yard_core::agent::AssignmentId;
 use yard_proto::internal::{ProbeAssignmentReply, ProbeAssignmentRequest};
 use yard_watchdog::probe::{Probe, ProbeRequest};
 
-/// How long a probe waits for one of the other collections of stacks to finish.
+/// How long a probe waits while `STACK_COLLECTIONS_MAX` other probes are collecting stacks.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long the collection of stacks may take, in addition to the intervals between its samples.
 const STACKS_TIMEOUT_MS: u64 = 15_000;
@@ -92,8 +92,8 @@ fn collect_probe(
         })
     });
     let stacks = stacks.unwrap_or_default();
-    // Collect the state of the libraries after the stacks. It makes the ranks write dumps, and the
-    // stacks would otherwise show the threads that do so.
+    // Collect the state of the libraries after the stacks. Collecting that state makes the ranks
+    // write dumps, and the stacks should not show the threads that write them.
     let libraries = request.collects_library_state.then(|| {
         sampler.expect_probe_activity(running.id);
         library_state::collect(&session.paths, running.id, &target)

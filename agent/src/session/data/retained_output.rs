@@ -17,7 +17,8 @@ use yard_proto::internal::{OutputSizesRequest, RemoveOutputsRequest, RemoveOutpu
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 /// How often to check whether the assignments have been released.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The time limit for deleting the files. Any that remain are deleted at the agent's next start.
+/// The time limit for deleting the files. Any that remain in the trash are deleted by its next
+/// sweep.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(120);
 
 /// Removes a job's logs and outputs. They are moved to the trash before the reply, and deleted in

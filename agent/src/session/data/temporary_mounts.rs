@@ -205,7 +205,7 @@ pub(super) async fn run_on_volume(
 }
 
 /// Waits until a volume's server has stored all writes, since unflushed data is lost on unmount.
-/// Fails as soon as the volume reports another failed upload.
+/// Fails as soon as the volume reports a new upload failure.
 async fn flush_to_server(agent_executable: &Path, directory: &str) -> Result<(), DataError> {
     let earlier_failure_count = failed_upload_messages(directory).len();
     let next_upload_failure = async {
@@ -277,8 +277,9 @@ pub(super) async fn run_helper(
     }
 }
 
-/// Forwards the replies of the helper process until it exits. `flush_target` is the agent's
-/// executable and the directory of a volume to flush before a file is reported as stored.
+/// Forwards the replies of the helper process until it exits. With `flush_target`, flushes a volume
+/// before it reports a file as stored. The pair is the agent's executable and the volume's
+/// directory.
 async fn forward_replies(
     mut stdout: ChildStdout,
     replies: &ReplySender,
@@ -352,8 +353,8 @@ async fn read_frame(stdout: &mut ChildStdout) -> io::Result<Option<Vec<u8>>> {
     Ok(Some(bytes))
 }
 
-/// Forwards the client's messages to the helper process, which exits when its stdin closes. Returns
-/// only if a write times out.
+/// Forwards the client's messages to the helper process. After the last one, closes the process's
+/// stdin, so that it exits. This function returns only if a write times out.
 async fn forward_input(
     mut stdin: ChildStdin,
     client_messages: &mut Streaming<CoordinatorDataMessage>,

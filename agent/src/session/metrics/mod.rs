@@ -1,8 +1,8 @@
 //! Uploads the metrics that shims leave in the spool directory, and the `system/` series, which
 //! come from the agent's samples of the jobs' resource usage (docs/adr/0072).
 //!
-//! **Invariant:** a spool file is deleted only after a coordinator has stored it, or if the
-//! coordinators still refuse it after `REFUSED_FILE_AGE_MAX`, which means that its job was removed.
+//! **Invariant:** a spool file is deleted only after a coordinator has stored it. The exception is
+//! a file that the coordinators still refuse after `REFUSED_FILE_AGE_MAX`: its job was removed.
 
 pub(crate) mod system;
 pub(crate) mod upload;
@@ -30,7 +30,7 @@ use yard_agent_shim::samples::{UsageReport, UsageSampler};
 use yard_proto::internal::{MetricBatch, PutMetricsRequest};
 use yard_runtime::shutdown::CancellationToken;
 
-/// How long files are collected for one upload. The last file of an attempt is uploaded
+/// How long an upload waits for further spool files. The last file of an attempt is uploaded
 /// immediately, since the attempt's completion waits for that upload.
 const BATCH_DELAY: Duration = Duration::from_millis(200);
 /// The longest delay that a large fleet adds to the upload of resource samples.
@@ -111,7 +111,8 @@ fn watch_spool(spool: &Path) -> io::Result<AsyncFd<fs::File>> {
     yard_agent_sys::register_async(inotify_fd)
 }
 
-/// Waits for a new file, and returns how long its upload may be delayed. Without inotify, it polls.
+/// Waits for a new file, and returns how long its upload may be delayed. Without inotify, sleeps
+/// for `BATCH_DELAY` instead, so that the caller polls the spool.
 async fn wait_for_spool_file(spool_watch: Option<&AsyncFd<fs::File>>) -> Duration {
     if let Some(spool_watch) = spool_watch
         && let Ok(mut ready) = spool_watch.readable().await
@@ -186,7 +187,8 @@ struct Upload {
     has_more: bool,
 }
 
-/// Reads the next upload, and passes its metrics to the sampler as signs of progress.
+/// Reads the spool files for the next upload. Also passes their metrics to `sampler`, which treats
+/// them as signs of a job's progress.
 fn read_spool(spool: &Path, sampler: &UsageSampler) -> io::Result<Upload> {
     let mut upload = Upload::default();
     let mut total_bytes = 0;

@@ -1,5 +1,5 @@
-//! Turns the agent's resource usage samples into the `system/` metric series, the times of each
-//! attempt's first and last training step, and idle GPU time.
+//! Turns samples of each attempt's resource usage into the `system/` metric series, the times of
+//! the attempt's first and last training step, and idle GPU time.
 
 use crate::limits::{USAGE_POINTS_UNSENT_MAX, USAGE_RECORDINGS_UNSENT_MAX};
 use std::collections::BTreeMap;
@@ -143,6 +143,7 @@ impl SystemSeries {
         request.gpu_idle_times.extend(self.unsent_idle_times.values().cloned());
     }
 
+    /// Drops the unsent samples and idle times. Call it once a coordinator has received them.
     pub(crate) fn mark_sent(&mut self) {
         self.unsent_recordings.clear();
         self.unsent_idle_times.clear();

@@ -33,7 +33,7 @@ use yard_common::limits::{
 
 /// How long a round continues while there is more data.
 const ROUND_DURATION_MAX: Duration = Duration::from_secs(2);
-/// The number of consecutive pieces of one stream before the next stream's turn.
+/// How many pieces of one stream are exported before the next stream gets its turn.
 const PIECES_PER_TURN: usize = 4;
 /// The size of the length that precedes each message from the writer process.
 const FRAME_PREFIX_BYTES: usize = 4;
@@ -70,7 +70,8 @@ struct StreamPosition {
     mapping: OffsetMapping,
     /// The size of the destination file.
     file_len: u64,
-    /// Set after an error: the file may end with a partial write beyond `file_len`.
+    /// Whether the file must be opened again. This is the case with a new writer process, and after
+    /// a failed write, which may have left partial data beyond `file_len`.
     needs_reopen: bool,
 }
 

@@ -1,5 +1,5 @@
 //! Background work on logs: enforces their size limits, records timestamps, sends replicas to the
-//! coordinators, exports them to users' directories, and removes old ones. Before a machine is
+//! coordinators, exports logs to users' directories, and removes old logs. Before a machine is
 //! deleted, all logs and outputs are copied to the coordinators.
 //!
 //! Ranks do not wait for this work. Any of it may be delayed, and no I/O error in it stops the
@@ -112,7 +112,7 @@ async fn maintain_logs(
                 warn_users(session, problems, tokio_tasks);
                 publish_export_problems(session, &exporter);
                 if !is_removal_running && exporter.take_rescan_request() {
-                    // The removal also finds the pending exports on disk.
+                    // Start the removal of old logs now, since it also finds pending exports.
                     removal_ticks.reset_immediately();
                 }
             }
@@ -234,7 +234,7 @@ fn warn_users(
     }
 }
 
-/// Publishes the stalled and failing exports, which are shown with the node and with the job.
+/// Publishes the delayed and failing exports, which are shown with the node and with the job.
 fn publish_export_problems(session: &SessionState, exporter: &LogExporter) {
     // In the API, `LateOutput` is a delayed log export.
     let to_proto = |(attempt, reason): (&TaskAttempt, &String)| v1::LateOutput {

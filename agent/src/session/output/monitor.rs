@@ -472,8 +472,14 @@ mod tests {
     fn unexported_logs_stay_on_the_node() {
         use std::os::unix::fs::MetadataExt;
         let mut node = node_with_chain();
+        let identity = None;
+        let umask = 0;
         let export = LogExport {
-            target: yard_agent_shim::log_export::ExportTarget::new("/share".into(), None, 0),
+            target: yard_agent_shim::log_export::ExportTarget::new(
+                "/share".into(),
+                identity,
+                umask,
+            ),
             subdirectory: "8/attempt-1".into(),
             node: "n1".into(),
             local_copy_bytes_max: LOG_BYTES_MAX,
@@ -508,6 +514,7 @@ mod tests {
         node.scan(1, 0, 2_000);
         node.append_log(0, "0.out", b"new");
         node.scan(1, 0, 3_000);
+        // The size includes the 10 bytes that were truncated.
         assert_eq!(node.logs(0).streams().unwrap()[0].size, 13);
     }
 }

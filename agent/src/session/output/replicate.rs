@@ -137,8 +137,8 @@ impl LogReplicator {
         });
         let retry_deadlines = &self.retry_deadlines;
         for progress in self.progress_by_coordinator.values_mut() {
-            // A finished attempt has just left `retry_deadlines` if it is replicated or has timed
-            // out.
+            // Forget the offsets of the finished attempts that were just removed from
+            // `retry_deadlines`, because they are replicated or have timed out.
             let has_left_backlog = |attempt: &TaskAttempt| {
                 missing_replica_counts.contains_key(attempt)
                     && !retry_deadlines.contains_key(attempt)
@@ -150,8 +150,8 @@ impl LogReplicator {
         self
     }
 
-    /// Assigns attempts to coordinators. Each round starts with a different attempt, so that none
-    /// is starved.
+    /// Assigns attempts to coordinators. Each round starts with a different attempt, so that the
+    /// same attempts do not always use up the round's byte budget.
     fn build_transfers(
         &mut self,
         attempts: &[TaskAttempt],
@@ -318,7 +318,7 @@ fn read_unsent(
             // The stream may have been removed meanwhile.
             let Ok(reader) = logs.open(stream.writer, stream.kind) else { continue };
             let ranges = ranges_to_send(sent_offset, stream.size, budget_bytes);
-            // The head may use up the budget, which leaves the end for the next round.
+            // The stream's head may use up the budget, which leaves its tail for the next round.
             is_up_to_date &= ranges.last().is_some_and(|(_, end)| *end == stream.size);
             for (start, end) in ranges {
                 budget_bytes = budget_bytes.saturating_sub(end - start);

@@ -24,7 +24,7 @@ const DUMP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// node is not enough, since its process may be stopped and unable to answer.
 const RAS_NODE_COUNT: u32 = 2;
 
-/// The state of the libraries of one assignment.
+/// The results of querying NCCL and PyTorch in one assignment.
 #[derive(Debug, Default)]
 pub(super) struct LibraryState {
     pub(super) lagging_nccl_ranks: Vec<u32>,
@@ -82,7 +82,8 @@ fn ras_address(shim_dir: &Path, target: &ProbeTarget) -> Option<SocketAddr> {
         .then_some(address)
 }
 
-/// Waits until each rank has a new dump that has stopped growing. Returns the ranks that have none.
+/// Waits until each rank has a new dump that has stopped growing. Returns the ranks that still have
+/// no such dump at `deadline`.
 fn wait_for_dumps(
     mut ranks: Vec<u32>,
     old_dumps: &BTreeMap<u32, DumpVersion>,

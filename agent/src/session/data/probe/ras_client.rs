@@ -1,6 +1,6 @@
-//! A client of the RAS server of NCCL 2.24 and later. The protocol is that of NCCL's
-//! `src/ras/client_support.cc`: each command is one line, and the server closes the connection at
-//! the end of the status.
+//! A client of the RAS (reliability, availability and serviceability) server of NCCL 2.24 and
+//! later. The protocol is that of NCCL's `src/ras/client_support.cc`: each command is one line, and
+//! the server closes the connection at the end of the status.
 
 use crate::limits::NCCL_RAS_STATUS_BYTES_MAX;
 use std::io::{self, BufRead, BufReader, Read, Write};
@@ -39,7 +39,7 @@ pub(super) fn query(address: SocketAddr, deadline: Instant) -> io::Result<RasSta
         return Err(io::Error::other("the server does not speak NCCL's protocol"));
     }
     exchange(&format!("TIMEOUT {COLLECTION_TIMEOUT_S}"))?;
-    // An older version answers with an error, and keeps the connection open.
+    // A version of NCCL without JSON support answers with an error, and keeps the connection open.
     let is_json = exchange("SET FORMAT json")?.trim_end() == "OK";
     (&stream).write_all(b"VERBOSE STATUS\n")?;
     let mut bytes = Vec::new();
@@ -75,7 +75,7 @@ fn timeout_error() -> io::Error {
     io::Error::new(io::ErrorKind::TimedOut, "NCCL did not answer in time")
 }
 
-/// NCCL needs a GPU, so these tests use a fake server that follows its source.
+/// NCCL needs a GPU, so these tests use a fake server that is modeled on NCCL's source code.
 #[cfg(test)]
 mod tests {
     use super::*;

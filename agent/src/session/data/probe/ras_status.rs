@@ -1,5 +1,6 @@
-//! Finds the ranks that NCCL's RAS status reports as missing, or as having launched fewer
-//! collectives of one type than most ranks of their communicator.
+//! Finds the *lagging* ranks in the status report of NCCL's RAS (reliability, availability and
+//! serviceability) subsystem. A rank lags if it is missing, or has launched fewer collectives of
+//! one type than most ranks of its communicator.
 //!
 //! NCCL numbers ranks per communicator. The job's rank numbers are taken from the *world*
 //! communicator, which includes all processes. If there is none, no rank is reported.
@@ -37,8 +38,15 @@ struct Member {
 struct CountGroup {
     collective_count: u64,
     rank_count: u64,
-    /// NCCL lists only the ranks of small groups.
+    /// Empty for a large group, whose ranks NCCL does not list.
     ranks: Vec<u32>,
+}
+
+/// A row of the summary table in the text format. It describes a group of similar communicators.
+struct SummaryRow {
+    group_number: u32,
+    ranks_per_communicator: u32,
+    ranks_in_group: u32,
 }
 
 /// The lagging ranks in ascending order; none if the status cannot be understood.
@@ -91,6 +99,7 @@ fn from_json(text: &str) -> Option<BTreeSet<u32>> {
     let world = communicators.iter().max_by_key(|communicator| communicator.members().count())?;
     let job_ranks: BTreeMap<_, u32> =
         world.members().map(|member| (member.device(), member.rank)).collect();
+    // If the largest communicator lacks a responding member, there is no world communicator.
     let mut responding_members = communicators.iter().flat_map(|communicator| &communicator.ranks);
     if !responding_members.all(|member| job_ranks.contains_key(&member.device())) {
         return None;
@@ -154,22 +163,28 @@ fn read_count_line(words: &[&str], groups: &mut Vec<CountGroup>) -> Option<()> {
     Some(())
 }
 
-/// The number of the group of world communicators in the status's summary table. That is the group
-/// with the largest communicators; `None` if any group has more ranks than one of them. The columns
-/// of the table are: group, communicators, nodes per communicator, ranks per node, ranks per
-/// communicator, ranks in the group, status and errors.
+/// The number that the summary table gives to the group of world communicators, which are the
+/// largest ones. `None` if there is no world communicator, because some group has more ranks than
+/// the largest communicator.
 fn world_group(text: &str) -> Option<u32> {
+    // The columns are: group, communicators, nodes per communicator, ranks per node, ranks per
+    // communicator, ranks in the group, status and errors.
     let parse_row = |line: &str| {
         let [group, _, _, _, size, total, ..] = line.split_whitespace().collect::<Vec<_>>()[..]
         else {
             return None;
         };
-        Some((group.parse::<u32>().ok()?, size.parse::<u32>().ok()?, total.parse::<u32>().ok()?))
+        Some(SummaryRow {
+            group_number: group.parse().ok()?,
+            ranks_per_communicator: size.parse().ok()?,
+            ranks_in_group: total.parse().ok()?,
+        })
     };
     let table = text.lines().skip_while(|line| !line.starts_with("Group "));
     let rows: Vec<_> = table.take_while(|line| !line.is_empty()).filter_map(parse_row).collect();
-    let (group, size, _) = *rows.iter().max_by_key(|(_, size, _)| *size)?;
-    rows.iter().all(|(_, _, total)| *total <= size).then_some(group)
+    let largest = rows.iter().max_by_key(|row| row.ranks_per_communicator)?;
+    let has_all_ranks = rows.iter().all(|row| row.ranks_in_group <= largest.ranks_per_communicator);
+    has_all_ranks.then_some(largest.group_number)
 }
 
 #[cfg(test)]

@@ -113,7 +113,8 @@ pub(super) async fn copy_attempt(
         };
     let mut problems = Vec::new();
     for copy in outputs {
-        let Err(cause) = uploader.store(attempt, &copy, None).await else { continue };
+        let no_listing = None;
+        let Err(cause) = uploader.store(attempt, &copy, no_listing).await else { continue };
         // If the machine is lost or deleted by force, `copy_problem` shows users which output is
         // missing.
         let rows = listing.outputs.iter_mut().chain(&mut listing.undeclared);
@@ -158,7 +159,8 @@ fn required_copies(
         return Ok(None);
     }
     // The stored listing must not depend on the node's current state. So clear the fields that
-    // describe it: whether the job still has an assignment here, and the errors of earlier copies.
+    // describe that state: whether the job still has an assignment here, and the errors of earlier
+    // copies.
     listing.has_assignment = false;
     listing.outputs.iter_mut().for_each(|row| row.copy_problem.clear());
     let record = OutputRecord::read(&directory);
@@ -197,8 +199,8 @@ fn required_copies(
     let streams = logs.streams().map_err(io::Error::other)?;
     let stream_sizes: Vec<u8> =
         streams.iter().flat_map(|stream| stream.size.to_le_bytes()).collect();
-    // Measure the files instead of adding the streams' sizes. Those include the ranges that were
-    // dropped at the size limit, which take no disk space.
+    // Measure the files instead of adding the streams' sizes. A stream's size includes the ranges
+    // that were dropped at the size limit, which take no disk space.
     let log_paths = streams.iter().map(|stream| logs.path(stream.writer, stream.kind));
     let bytes_on_disk =
         |metadata: fs::Metadata| metadata.len().min(metadata.blocks().saturating_mul(512));

@@ -6,7 +6,7 @@ use crate::session::SessionState;
 use std::path::PathBuf;
 use yard_common::id::{AllocationId, AttemptNumber, TaskId};
 
-/// A directory of a worker that is to be stored.
+/// A request to store one of a worker's directories.
 pub(crate) struct BatchUpload {
     pub(crate) task: TaskId,
     pub(crate) attempt: AttemptNumber,
@@ -46,7 +46,10 @@ impl<'a> BatchUploader<'a> {
             is_empty: false,
         };
         let attempt = TaskAttempt { job, task, number: upload.attempt };
-        let Err(problem) = self.uploader.store(attempt, &copy, None).await else { return Ok(()) };
+        let output_listing = None;
+        let Err(problem) = self.uploader.store(attempt, &copy, output_listing).await else {
+            return Ok(());
+        };
         self.uploader = Uploader::new(self.session);
         Err(UploadFailure { is_full: !problem.is_temporary, cause: problem.reason })
     }

@@ -1,5 +1,9 @@
 //! Uploads an archive straight to the cluster's bucket, several chunks at a time (docs/adr/0089).
 //!
+//! The archive arrives in *pieces* of any size, and is uploaded in *chunks* of a fixed size. Each
+//! chunk consists of *blocks*, which have their own checksums. The coordinators store only a
+//! *stub*: the start of the archive up to the end of its manifest, and those checksums.
+//!
 //! **Invariant.** No coordinator sees the data, so the node verifies it against the manifest. An
 //! upload succeeds only if the whole archive was intact.
 
@@ -63,7 +67,7 @@ impl Default for ChunkPermits {
 }
 
 impl UploadedObject {
-    /// Turns the header message of a copy into that of this object's stub.
+    /// Adds this upload's id to the header message of a copy, which makes it the stub's header.
     pub(super) fn stub_header(&self, header_message: PutOutputRequest) -> PutOutputRequest {
         with_upload(header_message, BucketUpload { id: self.upload_id.clone(), chunk_index: 0 })
     }

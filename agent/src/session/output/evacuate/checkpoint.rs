@@ -1,4 +1,4 @@
-//! Uploads the parts of managed checkpoints to durable storage, which stores them like evacuated
+//! Uploads the parts of managed checkpoints to durable storage, in the same way as evacuated
 //! outputs. A machine is not deleted while it holds a part that has no durable copy.
 
 use super::TaskAttempt;
@@ -14,7 +14,8 @@ const UPLOAD_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
 /// Why a checkpoint part, or a directory of a batch worker, was not uploaded.
 pub(crate) struct UploadFailure {
-    /// Whether the storage or the owner's quota is full.
+    /// Whether the storage or the owner's quota is full. Any failure that is not temporary counts
+    /// as such.
     pub(crate) is_full: bool,
     pub(crate) cause: String,
 }
@@ -30,13 +31,14 @@ pub(crate) async fn upload_checkpoint_part(
         name: id.copy_name(),
         source: CopySource::CheckpointArchive(location.hash.0),
         size_bytes: location.size_bytes,
-        // The coordinators keep a part for as long as its checkpoint is needed.
+        // A part has no expiry time: the coordinators keep it while its checkpoint is needed.
         expires_at_wall_ms: 0,
         version: location.hash.0,
         allocation_id: 0,
         is_empty: false,
     };
-    let result = Uploader::new(session).store(attempt, &copy, None).await;
+    let output_listing = None;
+    let result = Uploader::new(session).store(attempt, &copy, output_listing).await;
     result
         .map_err(|problem| UploadFailure { is_full: !problem.is_temporary, cause: problem.reason })
 }

@@ -1,5 +1,5 @@
 //! Early copies: a spot VM may disappear without notice, so it copies each finished attempt that
-//! has data of which the coordinators have no copy.
+//! may have data which the coordinators lack.
 //!
 //! Every node already copies small outputs and short logs in other ways. An attempt that has
 //! nothing else is skipped here, so that an array of tiny tasks is not copied twice.
@@ -24,8 +24,9 @@ use yard_agent_shim::launch::ShimInput;
 use yard_proto::internal::Evacuate;
 
 /// Copies the finished attempts that need an early copy. `retry_times` has the time of the next try
-/// for each attempt that was already checked; `None` means that no retry is needed. A new request
-/// takes effect after the current attempt, so that a drain does not restart a long upload.
+/// for each attempt that was already checked; `None` means that no retry is needed. If the leader
+/// sends a new evacuation request, this function finishes the current attempt's copy before it
+/// returns, so that a drain does not restart a long upload.
 pub(super) async fn copy_finished_attempts(
     session: &SessionState,
     retry_times: &mut BTreeMap<TaskAttempt, Option<Instant>>,
@@ -41,7 +42,7 @@ pub(super) async fn copy_finished_attempts(
     }
     let paths = session.paths.clone();
     let is_spot = requests.borrow().copy_after_each_attempt;
-    let needs_copy = if is_spot { needs_early_copy } else { has_large_output };
+    let needs_copy = if is_spot { may_have_uncopied_data } else { has_large_output };
     let classify_attempts = move || {
         // List the assignments after the attempts. An assignment exists before its attempts have
         // logs, so this order misses no attempt that is still running.
@@ -86,7 +87,7 @@ fn list_unreleased_attempts(paths: &Paths) -> io::Result<BTreeSet<TaskAttempt>> 
     Ok(attempts)
 }
 
-fn needs_early_copy(paths: &Paths, attempt: TaskAttempt) -> bool {
+fn may_have_uncopied_data(paths: &Paths, attempt: TaskAttempt) -> bool {
     may_exceed_log_replicas(paths, attempt)
         || has_undeclared_files(paths, attempt)
         || has_large_output(paths, attempt)

@@ -26,7 +26,7 @@ pub(super) async fn find_problems(
         session.file_server.desired_tx.borrow().as_ref().map(|desired| desired.exports.len());
     let served_volume_problem = served_volume_count.filter(|count| *count > 0).map(|_| {
         let reason = "the node serves a volume to other nodes; see yard fileserver ls";
-        EvacuationProblem::permanent(None, UNKNOWN_SIZE, reason.into())
+        EvacuationProblem::permanent(/* job */ None, UNKNOWN_SIZE, reason.into())
     });
     let mut checkpoints = checkpoints.to_vec();
     let checkpoint_scan = spawn_blocking(move || {
@@ -50,7 +50,8 @@ pub(super) fn has_local_files(path: &Path) -> bool {
     let Some(fd) = open_local(path) else { return false };
     let flags = OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC;
     let entries = rustix::fs::openat(fd, ".", flags, Mode::empty()).and_then(Dir::new);
-    // An empty directory has only the entries `.` and `..`, so check for a third one.
+    // An empty directory has only the entries `.` and `..`, so check for a third one. A path that
+    // cannot be opened as a directory counts as a file.
     entries.ok().is_none_or(|mut entries| entries.nth(2).is_some())
 }
 

@@ -70,7 +70,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How often to check for finished attempts that need an early copy, which is a copy before the
 /// node is drained.
 const SCAN_INTERVAL: Duration = Duration::from_secs(2);
-/// The delay before a failed early copy, or a failed copy of an idle node, is retried.
+/// The delay before a failed early copy is retried. Also applies to the copies that a node makes
+/// while it is idle.
 const EARLY_COPY_RETRY_DELAY: Duration = Duration::from_secs(5 * 60);
 
 /// The leader's request, and the answer that the control stream reports.
@@ -136,7 +137,7 @@ pub(super) async fn run(session: &SessionState) -> Infallible {
 
 /// Copies all data and answers the request. While any data is unsaved, retries the copies and
 /// updates the answer. `evacuation_number` identifies the request that the answer belongs to.
-/// `checkpoints` are those from which unfinished tasks will resume; one on the node's own disks
+/// Unfinished tasks will resume from `checkpoints`, so any of these that is on the node's own disks
 /// counts as unsaved.
 async fn evacuate(
     session: &SessionState,

@@ -1,6 +1,7 @@
 //! Stores one archive on two coordinators. The archive is streamed to both while it is being
-//! created, so it takes no space on the node. If they choose the cluster's bucket, the archive is
-//! streamed there instead, and they receive only its stub.
+//! created, so it takes no space on the node. A coordinator may instead direct the archive to the
+//! cluster's bucket. The archive is then streamed there, and the coordinators receive only its
+//! stub.
 
 use super::bucket_upload::{UploadedObject, upload_to_bucket};
 use super::unsaved::{EvacuationProblem, UNKNOWN_SIZE};
@@ -60,7 +61,7 @@ pub(super) struct CopySpec {
     pub(super) size_bytes: u64,
     /// When the files expire.
     pub(super) expires_at_wall_ms: u64,
-    /// Changes whenever its files change.
+    /// A hash that changes whenever the copy's files change.
     pub(super) version: Hash,
     /// The allocation of the attempt; 0 if unknown.
     pub(super) allocation_id: u64,
@@ -122,7 +123,8 @@ impl ResponseTally {
         if self.is_in_bucket { DurableStorage::Bucket } else { DurableStorage::Coordinators }
     }
 
-    /// Whether no coordinator has a record of the attempt, as after a restore.
+    /// Whether no coordinator has a record of the attempt, which can happen after the cluster was
+    /// restored from a backup.
     fn is_attempt_unknown(&self) -> bool {
         self.not_found_count > 0 && self.not_found_count >= self.coordinator_count
     }
@@ -510,7 +512,8 @@ mod tests {
     use super::*;
 
     /// How many coordinators must still store the copy after these responses, and the first
-    /// problem's reason.
+    /// problem's reason. The response `ready` means that the coordinator lacks the copy, and would
+    /// accept it.
     fn missing_and_reason_after(coordinator_count: usize, responses: &[&str]) -> (usize, String) {
         let mut tally = ResponseTally { coordinator_count, ..ResponseTally::default() };
         for (id, response) in (1..).zip(responses) {
