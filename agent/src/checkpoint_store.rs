@@ -39,7 +39,8 @@ pub(crate) struct ArchiveStore {
     captured_hashes: Mutex<BTreeMap<PartId, Hash>>,
 }
 
-/// An archive that is being written. If it is dropped, its file is deleted.
+/// An archive that is being written under a temporary name. Dropping it removes that name, and so
+/// deletes the file unless the archive was added to the store.
 pub(crate) struct NewArchive {
     pub(crate) file: File,
     path: PathBuf,
@@ -56,7 +57,7 @@ impl ArchiveStore {
         File::open(self.directory.join(hex(hash)))
     }
 
-    /// Streams the archive that a request names. `NotFound` means that this node has none.
+    /// Streams the archive that a request names. Fails with `NotFound` if this node lacks it.
     pub(crate) fn stream(
         &self,
         request: &ReadCheckpointPartRequest,
@@ -174,7 +175,8 @@ fn read_error(error: io::Error) -> Status {
     }
 }
 
-/// Removes a file's name now. Freeing its blocks can take seconds, so another thread does that.
+/// Removes a file's name now. Its blocks are freed when its last descriptor is closed, which can
+/// take seconds, so another thread closes it.
 fn delete_in_background(path: &std::path::Path) {
     let last_reference = File::open(path);
     if let Err(error) = fs::remove_file(path) {

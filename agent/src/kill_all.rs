@@ -50,8 +50,8 @@ pub enum KillAllError {
 
 /// Kills every shim and rank of an agent's data directory, and its file server, and waits until the
 /// shims and ranks have exited. Then removes mounts, secrets and the lease file. The agent must not
-/// be running. `cgroups` are the hierarchies that it used. Returns the assignments that had
-/// processes to kill.
+/// be running. `cgroups` are the hierarchies that the agent used. Returns the assignments that
+/// had processes to kill.
 ///
 /// # Errors
 /// If the directory cannot be read, or processes do not exit.
@@ -101,8 +101,8 @@ fn kill_untracked(
         let untracked_pids = if cgroups.is_available() {
             cgroups.pids()
         } else {
-            // Any process can forge its environment, so ranks are identified by that only if there
-            // are no cgroups.
+            // Identify ranks by their environment only if there are no cgroups, since any process
+            // can forge its environment.
             marked_ranks_and_their_shims(data_dir)
         };
         if untracked_pids.is_empty() {

@@ -10,7 +10,7 @@ pub use yard_common::limits::*;
 pub fn standby_shim_count() -> usize {
     if std::thread::available_parallelism().is_ok_and(|cpus| cpus.get() == 1) { 1 } else { 4 }
 }
-/// The size of the `py-spy` program that a node accepts from a coordinator.
+/// The size of the largest `py-spy` program that a node accepts from a coordinator.
 pub const PY_SPY_BYTES_MAX: usize = 128 * 1024 * 1024;
 /// How long the download of `py-spy` from one coordinator may take, in milliseconds.
 pub const PY_SPY_DOWNLOAD_TIMEOUT_MS: u64 = 5 * 60 * 1_000;

@@ -20,8 +20,10 @@ const RETRY_DELAY_MS_MAX: u64 = 3_600_000;
 const EXECUTABLE_MODE: u32 = 0o755;
 
 /// Downloads `py-spy` if it is missing, with retries. Returns once the node has the program, or
-/// cannot get it. Downloads nothing unless `trusts_coordinators` is set, which means that the
-/// coordinators may already run any program with the agent's rights, as a pool's setup script.
+/// cannot get it.
+///
+/// Downloads nothing unless `trusts_coordinators` is set. The flag means that the node accepts a
+/// pool's setup script, so the coordinators can already run any program with the agent's rights.
 pub(crate) async fn ensure_installed(
     cluster: Arc<Cluster>,
     yard_executable: PathBuf,

@@ -58,10 +58,11 @@ impl CheckpointDirectory {
         })
     }
 
-    /// Creates the directory for the job's user, unless an earlier agent did.
+    /// Creates the directory unless an earlier agent did, and makes the job's user its owner.
     pub(crate) fn create(&self) -> io::Result<()> {
         let settings = &self.shim_input.settings;
-        // The shim checks the account only later, so check it before a process switches to it.
+        // Check here that jobs may run as this account. The shim does so too, but only later, and
+        // `yard checkpoint-archive` may switch to the account before that.
         let policy = AccountPolicyRef {
             node: &settings.node_name,
             allows_agent_account: settings.runs_jobs_as_agent,
@@ -109,14 +110,16 @@ impl CheckpointDirectory {
         Some(if is_latest { accepted_at } else { SystemTime::UNIX_EPOCH })
     }
 
-    /// Finds the files that have changed since the last capture, as if the job had succeeded.
+    /// Finds the files that have changed since the last capture. Treats the attempt as successful,
+    /// so that files which are named like a later checkpoint are included.
     pub(crate) async fn survey(&self) -> io::Result<Survey> {
         let bytes = fs::read(self.shim_dir.join(LAST_CAPTURE_FILE)).unwrap_or_default();
         let record: Option<(SystemTime, Option<(String, u64)>)> =
             serde_json::from_slice(&bytes).ok();
         let (since, checkpoint) = record.unwrap_or((SystemTime::UNIX_EPOCH, None));
         let scope = self.save_scope(checkpoint.as_ref().map(|(path, step)| (&**path, *step)));
-        self.run(&Request::Survey(Scope { has_succeeded: true, ..scope }, since), None).await
+        let archive = None;
+        self.run(&Request::Survey(Scope { has_succeeded: true, ..scope }, since), archive).await
     }
 
     /// Runs `yard checkpoint-archive` for a request, and returns its response. A capture writes to

@@ -1,5 +1,6 @@
-//! Reads the archive of a part straight from the cluster's bucket, several chunks at a time. The
-//! caller verifies the data.
+//! Reads the archive of one part of a checkpoint directly from the cluster's bucket. The bucket
+//! stores the archive in *chunks*, of which several are downloaded concurrently. The caller
+//! verifies the data.
 
 use crate::bucket::BucketClient;
 use crate::cluster::{Cluster, link};
@@ -27,7 +28,7 @@ struct Download {
     size_bytes: u64,
 }
 
-/// Streams an archive of `size_bytes`, from the offset of the request on.
+/// Streams an archive of `size_bytes`, starting at `request.offset`.
 pub(super) fn stream_from_bucket(
     cluster: &Cluster,
     request: ReadCheckpointPartRequest,
@@ -63,6 +64,7 @@ pub(super) fn stream_from_bucket(
         ready(UnboundedReceiverStream::new(piece_rx))
     };
     let chunks = stream::iter(chunk_indexes).map(start_chunk);
+    // `buffered` starts the downloads of later chunks before the receiver reaches them.
     chunks.buffered(BUCKET_CONCURRENT_CHUNKS_MAX).flatten().boxed()
 }
 
@@ -73,12 +75,13 @@ impl Download {
         let end = self.size_bytes.min(chunk_start + BUCKET_CHUNK_BYTES);
         let url = self.presign(position).await?;
         let offset_in_chunk = position - chunk_start;
-        let forward = |data: bytes::Bytes| {
+        // Returns whether the download should continue.
+        let forward_piece = |data: bytes::Bytes| {
             position += data.len() as u64;
             position <= end
                 && piece_tx.send(Ok(ContentPiece { data, ..Default::default() })).is_ok()
         };
-        self.bucket.get(&url, offset_in_chunk, forward).await?;
+        self.bucket.get(&url, offset_in_chunk, forward_piece).await?;
         if position == end { Ok(()) } else { Err("a chunk has the wrong size".into()) }
     }
 

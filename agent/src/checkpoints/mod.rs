@@ -25,10 +25,10 @@ use yard_convert::wire::Payload;
 use yard_core::checkpoints::{CheckpointEvent, NodeWork, PartEvent, PartId, PartLocation};
 use yard_proto::internal::ReportCheckpointEventRequest;
 
-/// The delay before an event that a coordinator has refused is sent again.
+/// The delay before an event is sent again, if no coordinator has accepted it.
 const REPORT_RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// The state that all users of managed checkpoints on a node share.
+/// The node's state of managed checkpoints, which the agent's modules share.
 #[derive(Debug)]
 pub(crate) struct NodeCheckpoints {
     /// The parts that this node must capture, copy or keep; `None` until the leader has sent them.

@@ -1,5 +1,5 @@
-//! Reads the archive of a part from wherever it is: this node, another node, the bucket, or a
-//! coordinator.
+//! Reads the archive of a managed checkpoint's part from any place that has a copy: this node,
+//! another node, the bucket, or a coordinator.
 
 use super::download::stream_from_bucket;
 use super::{NodeCheckpoints, report_part_event, to_cause};
@@ -29,6 +29,7 @@ enum Source {
     Peer(Holder),
     /// The cluster's bucket, in which the archive has this size.
     Bucket(u64),
+    /// A coordinator, with its address.
     Coordinator(MemberId, String),
 }
 
@@ -76,7 +77,8 @@ impl<'a> PartReader<'a> {
         // `holders` lists the node that captured the part before the replicas. Try the replicas
         // first, since their nodes are rarely busy with a capture.
         let peers = location.holders.iter().rev().filter(|holder| !is_this_node(holder));
-        sources.extend(peers.filter(|holder| holder.port != 0).cloned().map(Source::Peer));
+        let is_listening = |holder: &&Holder| holder.port != 0;
+        sources.extend(peers.filter(is_listening).cloned().map(Source::Peer));
         sources.extend(location.is_in_bucket.then_some(Source::Bucket(location.size_bytes)));
         let mut coordinators = cluster.roster_store.subscribe().borrow().members.clone();
         coordinators.retain(|_| location.is_durable);
@@ -129,7 +131,8 @@ impl<'a> PartReader<'a> {
         Ok(None)
     }
 
-    /// Abandons the current source, so that the next piece is the first one of the next source.
+    /// Abandons the current source, so that the next piece is the first one of the next source. If
+    /// `error` is `Lost`, also reports the loss of that source's copy.
     pub(crate) async fn skip_source(&mut self, error: SourceError) {
         self.pieces = None;
         self.offset = 0;

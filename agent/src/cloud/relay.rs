@@ -30,7 +30,8 @@ struct SentNotice {
     notice: Option<NoticeReport>,
     /// When it was sent, on the boot clock.
     sent_at_ms: u64,
-    /// Whether the cluster accepted it. A cluster below feature level 8 does not support notices.
+    /// Whether the cluster accepted it. Below the feature level `RECOVERY`, a cluster does not
+    /// support notices.
     is_accepted: bool,
 }
 

@@ -8,8 +8,8 @@ use yard_runtime::config::Section;
 /// All three clouds use this address for their metadata service.
 const DEFAULT_ENDPOINT: ([u8; 4], u16) = ([169, 254, 169, 254], 80);
 /// The default for `cloud_lead_ms`: how long before an event the node is drained. Azure announces a
-/// reboot exactly this long in advance, so jobs are stopped as soon as a reboot, or any event with
-/// less advance warning, is announced.
+/// reboot exactly this long in advance. So by default, the announcement of a reboot stops the jobs
+/// immediately, as does that of any event with less advance warning.
 const DEFAULT_DRAIN_LEAD_MS: u64 = 15 * 60_000;
 /// The valid values of `cloud_lead_ms`. Jobs cannot stop in less time than the minimum. For jobs
 /// that need more time than the maximum, an operator should drain the node.

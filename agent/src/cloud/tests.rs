@@ -1,5 +1,7 @@
 //! Tests each cloud's event source against a fake metadata service on loopback. An *event* here is
 //! a pause, restart or removal that a cloud announces, and that the agent reports as a notice.
+//!
+//! The fake service's time is always 22:00 on 11 April 2022.
 
 #[path = "../../tests/support/metadata_server.rs"]
 mod server;
@@ -88,8 +90,7 @@ async fn ec2_renews_its_token_and_reports_current_events() {
     let reboot = "Down EC2 system-reboot e-1 in 86400";
     let both_events = ["AtRisk EC2 rebalance recommendation in 0", reboot];
     assert_eq!(poll_and_summarize(&mut ec2, &server).await.unwrap(), both_events);
-    // The fake service's time is always 22:00 on 11 April 2022. Notices expire 30 minutes after
-    // their timestamps.
+    // Notices expire 30 minutes after their timestamps, and the next two are 31 minutes old.
     server.set_response(rebalance_path, r#"{"noticeTime": "2022-04-11T21:29:00Z"}"#);
     server
         .set_response(EC2_SPOT_PATH, r#"{"action": "terminate", "time": "2022-04-11T21:29:00Z"}"#);

@@ -3,8 +3,8 @@
 //!
 //! Each lease renewal tests its connection, and removes it from the cache if the renewal fails.
 //! Other users of a removed connection keep their handles to it. The next renewal opens a new
-//! connection, so it is not delayed by a stream that congests the old one. If the old connection
-//! answers first after all, it returns to the cache.
+//! connection, so it is not delayed by a stream that congests the old one. If a renewal that has
+//! timed out is answered before the new one, the old connection returns to the cache.
 
 use super::link::{self, Client};
 use super::pacing::ReconnectPacing;
@@ -22,7 +22,8 @@ use yard_runtime::tls::{ClientTls, ConnectError, ExpectedServer};
 /// The node's persistent connections, one for each coordinator.
 #[derive(Debug)]
 pub(crate) struct Connections {
-    /// Marks these connections as deferrable, so an overloaded coordinator may refuse them.
+    /// The TLS settings. They mark each connection as *deferrable*, which allows an overloaded
+    /// coordinator to refuse it.
     pub(crate) tls: Arc<ClientTls>,
     /// Increases each time that the node's certificate is replaced.
     pub(crate) certificate_generation: watch::Receiver<u64>,

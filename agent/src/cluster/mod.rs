@@ -70,6 +70,8 @@ impl Cluster {
         let address = self.roster_store.effective_address(&call.address);
         let member = MemberId(call.member_id);
         let relay_address = self.relay_address_for(&address);
+        // The persistent connection also carries lease renewals, so only a small response may
+        // share it.
         let client = if call.has_small_response
             && self.connections.reachable_member_at(&address) == Some(member)
         {

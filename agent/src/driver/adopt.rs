@@ -33,7 +33,8 @@ const POLL_TIMEOUT_MS: u8 = 20;
 pub(super) struct AdoptedAssignments {
     /// The shims, live and dead.
     pub(super) shims: BTreeMap<AssignmentId, ShimHandle>,
-    /// Their state, for restoring the automaton.
+    /// The state of each shim, for restoring the automaton. An assignment that must be prepared
+    /// again has a placeholder state here, although it has no shim.
     pub(super) shim_states: Vec<ObservedShim>,
     /// Finished or unknown assignments that never had a shim, but may have staged data to release.
     pub(super) assignments_to_release: Vec<AssignmentId>,
@@ -72,7 +73,7 @@ pub(super) fn scan_shim_directories(
             .filter(|record| record.instruction == ShimInstruction::Start)
             .map(|record| record.unrecalled_task_count);
         let durable_exit_count = agent_record.map_or(0, |record| record.exited_count);
-        // Treat an unreadable shim record as damaged. If the shim is dead, that means that every
+        // Treat an unreadable shim record as damaged. With a damaged record and a dead shim, every
         // task may have started.
         let recorded_state = RecordedState::read(&shim_record_path).unwrap_or(RecordedState {
             is_damaged: true,
@@ -102,8 +103,8 @@ pub(super) fn scan_shim_directories(
     Ok(adopted)
 }
 
-/// A placeholder state, that of a live shim that has done nothing yet. It makes the automaton
-/// prepare the assignment again.
+/// The state of a live shim that has done nothing yet. This placeholder makes the automaton prepare
+/// the assignment again.
 fn unprepared_shim_state(id: AssignmentId, boot_id: BootId) -> ObservedShim {
     let is_alive = true;
     let chain_len = 0;

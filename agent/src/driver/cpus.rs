@@ -1,7 +1,7 @@
 //! Allocation of exclusive CPUs to assignments.
 //!
-//! An assignment's CPU list is written to the shim's directory before the shim starts, so a later
-//! agent can always recover it.
+//! An assignment's CPU list is written to the shim's directory before the shim starts, so the agent
+//! can always recover the list after a restart.
 
 use std::collections::BTreeMap;
 use std::io;

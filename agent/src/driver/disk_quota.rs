@@ -145,8 +145,8 @@ fn run_measurements(shared: &SharedMonitorState, wake_tx: &UnixStream) {
     }
 }
 
-/// The interval after a measurement that took `duration`, with `watched_count` assignments
-/// monitored.
+/// The time until an assignment is measured again, if its last measurement took `duration` and
+/// `watched_count` assignments are monitored.
 fn measurement_interval(duration: Duration, watched_count: usize) -> Duration {
     let factor = IDLE_RATIO.saturating_mul(u32::try_from(watched_count).unwrap_or(u32::MAX));
     duration.saturating_mul(factor).max(Duration::from_millis(DISK_SCAN_INTERVAL_MS))
@@ -196,7 +196,7 @@ fn check_quota_unless_stopping(
     let mut monitor = shared.lock_state();
     monitor.is_measuring = false;
     shared.state_changed.notify_all();
-    // The assignment may have been released during the measurement.
+    // `unwatch` may have removed the assignment during the measurement.
     if is_over_quota
         && monitor.watched_assignments.contains_key(&id)
         && !monitor.over_quota_ids.contains(&id)

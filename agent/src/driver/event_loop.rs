@@ -201,8 +201,8 @@ impl EventLoop {
         self.automaton.persistent_state().fence
     }
 
-    /// The fence and the end of the *maintenance window* that were recovered from disk. During that
-    /// window, missed heartbeats do not mark the node `Lost`.
+    /// The state that was recovered from disk: the fence, and the end of the *maintenance window*.
+    /// During that window, missed heartbeats do not mark the node `Lost`.
     pub(super) fn recovered_state(&self) -> RecoveredState {
         let maintenance_until_ms =
             self.lease_file.read().map_or(0, |lease| lease.maintenance_until_ms);
@@ -290,8 +290,8 @@ impl EventLoop {
         }
     }
 
-    /// Notifies shims of stops that wait for a checkpoint, and of checkpoints that are *published*:
-    /// the cluster has acknowledged their reports.
+    /// Notifies shims of stops that wait for a checkpoint, and of published checkpoints. A
+    /// checkpoint is *published* once the cluster has acknowledged its report.
     fn send_checkpoint_commands(&mut self) {
         let persistent_state = self.automaton.persistent_state();
         for (id, record) in &persistent_state.records {
@@ -430,9 +430,9 @@ impl EventLoop {
         };
         let lease = match self.lease_file.merge_and_write(lease) {
             Ok(lease) => lease,
-            // Some file systems need free space even to overwrite a file. No deadline was
-            // shortened, so the ranks can safely keep their old ones, and the next renewal tries
-            // again.
+            // Some file systems need free space even to overwrite a file. If the new lease shortens
+            // no deadline, the ranks can safely keep the old deadlines, and the next renewal
+            // retries the write.
             Err(error)
                 if is_disk_full(&error)
                     && old_lease.is_none_or(|old_lease| {

@@ -67,7 +67,7 @@ pub struct DriverOptions {
     pub staging: Option<StagingOptions>,
     /// Where Python packages come from.
     pub packages: packages::PackageSettings,
-    /// Disk space for cached packages and inputs; `None`: a fraction of the disk.
+    /// Disk space for cached packages and inputs; `None` for the default, a fraction of the disk.
     pub cache_bytes: Option<u64>,
 }
 
@@ -151,7 +151,8 @@ pub struct ReleasedAssignment {
     pub chain: Chain,
 }
 
-/// A request to the driver's thread. The method of [`DriverHandle`] that sends it has the details.
+/// A request to the driver's thread. Each request is documented at the method of [`DriverHandle`]
+/// that sends it.
 pub(super) enum Request {
     ApplyDesiredSet(DesiredSet, Vec<(AssignmentId, AssignmentDetails)>, oneshot::Sender<()>),
     ApplyLease(LeaseDeadlines),
@@ -191,6 +192,7 @@ pub struct Driver;
 #[derive(Debug)]
 pub struct DriverHandle {
     request_tx: mpsc::Sender<Request>,
+    /// A byte written to this socket wakes the driver's thread, which then reads its requests.
     wake_tx: UnixStream,
     thread: Option<JoinHandle<()>>,
     result_rx: Option<oneshot::Receiver<Result<(), DriverError>>>,

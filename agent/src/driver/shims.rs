@@ -32,7 +32,7 @@ pub(super) struct ShimHandle {
     pub(super) is_dead: bool,
     // The fields from here to `permit` store the commands that the shim was given, so that they can
     // be resent after a reconnect.
-    /// The number of tasks to start.
+    /// How many tasks of the chain the shim may start.
     start_task_count: Option<u32>,
     /// The length to which the chain has been truncated.
     truncated_chain_len: Option<u32>,
@@ -84,8 +84,8 @@ impl ShimHandle {
         }
     }
 
-    /// Hands an assignment to a standby shim or a new one. `directory` must hold the shim input,
-    /// and no record file of an earlier shim.
+    /// Hands an assignment to a standby shim or a new one. `directory` must hold the shim's input
+    /// (`SHIM_INPUT_FILE`), and no `RECORD_FILE` of an earlier shim.
     pub(super) fn launch(
         directory: PathBuf,
         id: AssignmentId,
@@ -209,7 +209,8 @@ impl ShimHandle {
         Ok(())
     }
 
-    /// Returns the pending messages. An error or EOF marks the shim as disconnected.
+    /// Returns the messages that have arrived from the shim. An error or EOF marks the shim as
+    /// disconnected.
     pub(super) fn receive(&mut self) -> Vec<FromShim> {
         let Some(connection) = &mut self.connection else { return Vec::new() };
         let result: Result<Vec<FromShim>, WireError> =

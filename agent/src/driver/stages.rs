@@ -25,7 +25,7 @@ const SAVE_TIMEOUT_MS: u64 = 600_000;
 /// The timeout for saving if the assignment was stopped, in milliseconds.
 const SAVE_TIMEOUT_AFTER_STOP_MS: u64 = 120_000;
 
-/// Which assignments have stages, and where the requests are sent.
+/// Which assignments have stages, and where the driver sends each [`StageRequest`].
 #[derive(Clone, Debug)]
 pub struct StagingOptions {
     /// Whether an assignment has any stage.
@@ -208,8 +208,9 @@ impl EventLoop {
         }
     }
 
-    /// Shortens the timeout of pending saves if the stop was requested by a user, or if the cluster
-    /// takes the resources back, as in a preemption or a drain.
+    /// Shortens the timeout of each pending save whose assignment is being stopped urgently: either
+    /// a user has requested the stop, or the cluster takes the resources back, as in a preemption
+    /// or a drain.
     pub(super) fn shorten_save_timeouts(&mut self) {
         let is_urgent = |id: &AssignmentId| {
             let record = self.persistent_state().records.get(id);

@@ -89,7 +89,7 @@ impl Sweeper {
         self.send_command(SWEEP_COMMAND);
     }
 
-    /// Requests a sweep that also retries quarantined entries, at an operator's request.
+    /// Handles an operator's retry: requests a sweep that also includes the quarantined entries.
     pub(super) fn retry_all(&self) {
         self.send_command(RETRY_ALL_COMMAND);
     }
@@ -277,6 +277,7 @@ impl Supervisor {
     fn read_output(&mut self) {
         let Some(process) = &mut self.sweep_process else { return };
         let mut bytes = [0; 4_096];
+        // The end of the output, or a read error, is handled below as the exit of the process.
         match process.stdout.read(&mut bytes) {
             Ok(0) => {}
             Ok(count) => return process.parse_output(&bytes[..count]),
@@ -301,7 +302,7 @@ impl Supervisor {
         }
     }
 
-    /// Kills a hung sweep process. It may not exit if it is blocked in the kernel.
+    /// Kills a hung sweep process. If the process is blocked in the kernel, it might never exit.
     fn kill_hung_process(&mut self) {
         let Some(mut process) = self.sweep_process.take() else { return };
         let _ = process.child.kill();
@@ -495,9 +496,10 @@ mod tests {
     use std::fs;
     use std::os::unix::fs::PermissionsExt;
 
-    /// A fake sweep program. The name of a file in an entry selects its behavior: see the constants
-    /// below. The script also checks that it has its own process group. The suffixes `.now`,
-    /// `.again` and `.aside` are `IN_PROGRESS_SUFFIX`, `RETRY_SUFFIX` and `QUARANTINE_SUFFIX`.
+    /// A fake sweep program. The name of the file in an entry selects what the script does with
+    /// that entry: see the constants below. The script also checks that it has its own process
+    /// group. The suffixes `.now`, `.again` and `.aside` are `IN_PROGRESS_SUFFIX`, `RETRY_SUFFIX`
+    /// and `QUARANTINE_SUFFIX`.
     const FAKE_SWEEP_SCRIPT: &str = "#!/bin/sh
 read -r _ _ _ _ group _ </proc/$$/stat
 [ $group = $$ ] || exit 1

@@ -1,10 +1,10 @@
 //! Handles shims that do not complete a kill that the agent has requested.
 //!
-//! A shim cannot respond if the job's user has suspended it with SIGSTOP, or if the shim, or a
-//! child that it is spawning, is blocked on a hung network share. So the agent itself kills all
-//! other processes of the assignment, whatever the reason for the kill: a stop request, an expired
-//! lease or an exceeded disk quota. That often unblocks the shim. If not, the shim is killed too,
-//! and cleaned up like any dead shim.
+//! A shim cannot respond if the job's user has suspended it with SIGSTOP. Nor can it respond while
+//! a hung network share blocks the shim or a child that the shim is spawning. So the agent itself
+//! kills all other processes of the assignment, whatever the reason for the kill: a stop request,
+//! an expired lease or an exceeded disk quota. That often unblocks the shim. If not, the shim is
+//! killed too, and cleaned up like any dead shim.
 
 use super::event_loop::EventLoop;
 use yard_agent_base::cgroup::Cgroup;
@@ -84,7 +84,7 @@ impl EventLoop {
         let now_ms = sys::boot_clock_ms();
         let due_kills = self.shims.iter_mut().filter_map(|(id, shim)| {
             let target = shim.poll_kill(now_ms)?;
-            // If the shim's pid is unknown, wait until it is reconnected or found dead.
+            // If the shim's pid is unknown, wait until the shim is reconnected or found dead.
             Some((*id, target, shim.pid()?))
         });
         for (id, target, shim_pid) in due_kills.collect::<Vec<_>>() {

@@ -150,7 +150,8 @@ fn check_not_system_or_data_directory(directory: &Path, data_dir: &Path) -> Resu
     Ok(())
 }
 
-/// Checks that only root can replace `directory` or any of its ancestors, as far as they exist.
+/// Checks that only root can replace `directory` or any of its ancestors. Directories that do not
+/// exist yet are skipped.
 fn check_only_root_can_replace(directory: &Path) -> Result<(), String> {
     let mut ancestors: Vec<&Path> = directory.ancestors().collect();
     ancestors.reverse();

@@ -42,7 +42,7 @@ pub(crate) struct BurnIn {
 }
 
 impl BurnIn {
-    /// Continues from the stored status. A test that a restart has interrupted runs again.
+    /// Loads the stored status. A test that an agent restart has interrupted runs again.
     pub(crate) fn load(
         options: &Options,
         node_files: &NodeFiles,
@@ -77,8 +77,9 @@ impl BurnIn {
         self.is_newly_requested = true;
     }
 
-    /// Updates the status from an inventory that has all other conditions, and starts or cancels
-    /// the test. Then adds the test's condition, capability and check number to the inventory.
+    /// Updates the status from `inventory`, which must already have the conditions of all other
+    /// checks, and starts or cancels the test. Then adds the test's condition, capability and check
+    /// number to the inventory.
     pub(crate) fn update(&mut self, inventory: &mut Inventory) {
         if !self.argv.is_empty() {
             self.update_status(inventory);

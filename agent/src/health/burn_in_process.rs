@@ -1,5 +1,5 @@
-//! Runs the program of the burn-in test: like the custom health check, as the agent's user, with an
-//! empty environment, and in its own process group.
+//! Runs the program of the burn-in test. Like the custom health check, the program runs as the
+//! agent's user, with an empty environment, and in its own process group.
 //!
 //! **Invariant:** the process group does not outlive the run, even if the agent is killed.
 
@@ -14,13 +14,14 @@ use tokio::time::timeout;
 use yard_common::format_duration;
 use yard_common::limits::CONDITION_BYTES_MAX;
 
-/// Kills its own process group once its stdin is closed: when the run ends, or when the agent dies.
+/// The script of the *guard*, a shell that leads the test's process group. The guard kills the
+/// whole group once its stdin is closed, which happens when the run ends or the agent dies.
 const GUARD_SCRIPT: &str = "read -r line; kill -s KILL 0";
 /// How long output is still read after the test has exited. A process that has left the group may
 /// keep the pipe open.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// Runs the test. Dropping the future kills it.
+/// Runs the test. Dropping the future kills the test's processes.
 ///
 /// # Errors
 /// How the test failed, with the end of its stdout and stderr.
@@ -107,7 +108,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_failure_has_the_end_of_both_streams() {
+    async fn a_failure_message_includes_the_end_of_stdout_and_stderr() {
         assert_eq!(run_script("sleep 1000 & echo fine", 30_000).await, Ok(()));
         let script = "seq 50000; echo 'GPU  3'; echo Fail >&2; echo +---+; exit 2";
         let reason = run_script(script, 30_000).await.unwrap_err();

@@ -114,7 +114,7 @@ async fn wait_for_result(child: &mut Child) -> Result<(), String> {
 }
 
 /// Reads until the pipe is closed, so that a full pipe does not block the check, and keeps the
-/// first [`HEALTH_CHECK_STDOUT_BYTES_MAX`]. Cancel-safe.
+/// first [`HEALTH_CHECK_STDOUT_BYTES_MAX`] bytes in `head`. Cancel-safe.
 async fn read_head(pipe: &mut ChildStdout, head: &mut Vec<u8>) {
     let mut buffer = vec![0; HEALTH_CHECK_STDOUT_BYTES_MAX];
     while let Ok(len @ 1..) = pipe.read(&mut buffer).await {

@@ -2,7 +2,8 @@
 //!
 //! The attributes are those of the kernel's `Documentation/ABI/testing/sysfs-class-net` and
 //! `Documentation/ABI/stable/sysfs-class-infiniband`. A RoCE link is read through its Ethernet
-//! interface: its RDMA port reports `Disabled` for a pulled cable too, and has no `link_downed`.
+//! interface, because its RDMA port has no `link_downed` counter, and reports `Disabled` even if
+//! the link is down only because its cable was pulled.
 
 use crate::inventory::hardware::{read_attribute, sorted_file_names};
 use std::path::Path;
@@ -63,7 +64,8 @@ fn read_interface(directory: &Path, name: &str) -> Option<LinkReading> {
     }
     // A representor is the switch port of a virtual function, such as `pf0vf3`.
     let is_representor = read("phys_port_name").is_some_and(|port| port.contains("pf"));
-    if is_representor || directory.join("phy80211").exists() {
+    let is_wireless = || directory.join("phy80211").exists();
+    if is_representor || is_wireless() {
         return None;
     }
     let flags = u32::from_str_radix(read("flags")?.trim_start_matches("0x"), 16).ok()?;
@@ -91,8 +93,8 @@ fn read_interface(directory: &Path, name: &str) -> Option<LinkReading> {
     })
 }
 
-/// Whether a device has hardware of its own. The virtual functions of an adapter only repeat the
-/// state of its port.
+/// Whether a device has hardware of its own. A virtual function of an adapter does not count, since
+/// it only repeats the state of the adapter's port.
 fn is_physical(directory: &Path) -> bool {
     directory.join("device").exists() && !directory.join("device/physfn").exists()
 }

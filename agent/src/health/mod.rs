@@ -7,7 +7,7 @@
 //!   xids          a thread that waits for GPU driver errors (XIDs) --> session::health
 //!   preflight     before a job: checks that its GPUs are usable, and runs the custom check
 //!   custom_check  a program that the operator configures
-//!   burn_in       a long test of a repaired node, which the operator configures
+//!   burn_in       a long test that the operator configures for repaired nodes
 //!   links         a Tokio task that polls the network links --> session::health
 //! ```
 //!
@@ -60,7 +60,7 @@ pub struct Options {
     pub nvml_path: Option<PathBuf>,
     /// The interval between two rounds of the GPU probe.
     pub probe_interval: Duration,
-    /// How long NVML may take for one GPU before it counts as hung.
+    /// A GPU counts as hung if NVML takes this long to query it.
     pub hang_timeout: Duration,
     /// Whether GPUs are checked before each job that uses them.
     pub checks_gpus_before_jobs: bool,

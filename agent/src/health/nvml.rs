@@ -123,7 +123,8 @@ impl ScanCache {
     }
 }
 
-/// Scans all GPUs.
+/// Scans all GPUs. Records in `step_tracker` which GPU is being queried, so that a hang can be
+/// attributed to that GPU.
 pub(super) fn scan_gpus(
     nvml: &Nvml,
     job_processes: &JobProcessMatcher,

@@ -1,9 +1,9 @@
 //! The device file `/dev/nvidia-uvm` (unified virtual memory), without which CUDA fails with
 //! "unknown error".
 //!
-//! NVML does not need the device, so it may not have been created since the boot. CUDA would create
-//! it with the setuid program `nvidia-modprobe`, but ranks run with Linux's `no_new_privs` flag,
-//! which disables setuid. So the agent runs that program.
+//! NVML does not need the device, so the file may still be missing when the first job starts. CUDA
+//! would create the file with the setuid program `nvidia-modprobe`, but ranks run with Linux's
+//! `no_new_privs` flag, which disables setuid. So the agent runs that program.
 
 use super::Options;
 use std::fs::File;

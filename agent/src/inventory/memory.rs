@@ -20,8 +20,8 @@ pub(super) struct NodeMemory {
 }
 
 impl NodeMemory {
-    /// The memory for jobs: the total minus the reserve. If running jobs have already been
-    /// allocated more than that (`allocated_bytes`), returns that amount instead, up to the total.
+    /// The memory for jobs: the total minus the reserve. The result is raised to `allocated_bytes`,
+    /// the memory that running jobs already have, but never exceeds the total.
     pub(super) fn bytes_for_jobs(self, allocated_bytes: u64) -> u64 {
         self.total_bytes
             .saturating_sub(self.reserved_bytes)

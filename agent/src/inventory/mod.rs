@@ -60,7 +60,7 @@ pub struct Options {
     /// The `PATH` of jobs.
     pub job_search_path: String,
     /// The port on which the agent listens for other agents, or the error that prevents listening.
-    /// 0 if the agent needs no such port.
+    /// `Ok(0)` if the agent needs no such port.
     pub peer_port: Result<u16, String>,
     /// A directory that all nodes share.
     pub shared_dir: Option<PathBuf>,

@@ -58,7 +58,7 @@ fn extra_interfaces_capability(
 }
 
 /// A capability that lists the addresses that are not in any of the `subnets` capabilities. A file
-/// server must accept this node from each of them.
+/// server needs the list, because this node may connect from any of its addresses.
 fn extra_addresses_capability(ips: BTreeSet<IpAddr>, subnets: &[Capability]) -> Option<Capability> {
     let is_reported = |address: &String| {
         subnets.iter().any(|subnet| subnet.details.split(' ').next() == Some(address.as_str()))

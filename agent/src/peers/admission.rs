@@ -1,7 +1,8 @@
 //! Authorizes calls from other agents.
 //!
-//! The nodes of a gang form a tree, and are numbered by their *node rank*. Each has a *gang link*,
-//! a connection to its parent. This node accepts a link only from one of its children.
+//! The nodes of a gang form a tree, and are numbered by their *node rank*. Each node except the
+//! root has a *gang link*, a connection to its parent. This node accepts a link only from one of
+//! its children.
 //!
 //! Nodes also fetch code bundles from each other. A bundle is served under a random, unguessable
 //! name, to any node that knows that name.

@@ -168,15 +168,15 @@ struct PeerServer {
     checkpoint_download_permits: Arc<Semaphore>,
     /// Limits the concurrent downloads of code bundles from this node.
     code_download_permits: Arc<Semaphore>,
-    /// Limits the concurrent downloads of image blobs from this node. Each other node downloads
-    /// several blobs at a time.
+    /// Limits the concurrent downloads of image blobs from this node. There are more permits than
+    /// for code bundles, because one peer downloads several blobs at a time.
     blob_download_permits: Arc<Semaphore>,
     stop: CancellationToken,
 }
 
 impl PeerServer {
     /// Authorizes the caller and connects to the shim. Waits briefly for the shim, since the caller
-    /// may have received its assignment before this node.
+    /// may have received its assignment earlier than this node did.
     async fn connect_to_shim(
         &self,
         link_ends: &GangLinkEnds,
@@ -328,7 +328,8 @@ impl PeerService for PeerServer {
         let inbound = request.into_inner().map(|result| result.map(|chunk| chunk.data));
         let mut tunnel = Tunnel::new(inbound, outbound_tx);
         let stop = self.stop.clone();
-        // The link closes when either side does.
+        // When one side closes, `copy_bidirectional` passes the end of the stream on to the other.
+        // It returns once both sides have closed, or on an error.
         tokio::spawn(async move {
             tokio::select! {
                 () = stop.cancelled() => {}

@@ -175,7 +175,7 @@ fn only_children_in_the_same_gang_are_admitted() {
 }
 
 #[test]
-fn a_node_is_linked_to_its_parent_if_the_gang_needs_it() {
+fn a_node_is_linked_to_its_parent_if_it_has_one_that_listens() {
     let assignment = gang_assignment(1, &[7101, 7102]);
     let parent = ParentNode::for_assignment(ASSIGNMENT_ID.allocation, &assignment).unwrap();
     assert_eq!(
@@ -269,7 +269,7 @@ async fn shims_exchange_bytes_through_their_agents() {
     let round = 0;
     for (node, message) in nodes.iter_mut().zip(&messages) {
         node.gang.contribute(round, message.clone());
-        // The startup scan finds the assignment too, but only one link is opened.
+        // `GangLinks` also finds the assignment when it starts, but opens only one link for it.
         node.new_assignments_tx.send(ASSIGNMENT_ID).await.unwrap();
     }
     let deadline = Instant::now() + Duration::from_secs(30);

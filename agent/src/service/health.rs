@@ -1,5 +1,5 @@
-//! Reads the section `[health]` of the configuration file, and creates the channel for requests of
-//! health checks.
+//! Reads the `[health]` section of the configuration file, and creates the channel for health check
+//! requests.
 
 use crate::driver::{HealthCheckOptions, HealthCheckRequest};
 use crate::health;
@@ -88,8 +88,8 @@ pub(super) fn read(section: &mut Section<'_>) -> health::Options {
 }
 
 /// Creates the channel on which the driver, which runs the node's assignments, requests health
-/// checks. The sender is returned inside the options for the driver. There are no such options if
-/// the configuration enables no check before jobs. Fake GPUs are never checked before jobs.
+/// checks. Returns the driver's options (with the sender inside) and the receiver. The options
+/// are `None` if nothing is checked before jobs. Fake GPUs are never checked before jobs.
 pub(super) fn create_check_channel(
     options: &health::Options,
     has_fake_gpus: bool,

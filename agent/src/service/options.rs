@@ -71,7 +71,7 @@ pub struct Options {
     pub resource_overrides: inventory::ResourceOverrides,
     /// The number of fake GPUs to report, which may be zero; `None`: detect the real ones.
     pub fake_gpu_count: Option<u16>,
-    /// The utilization of a job's fake GPUs; `None`: they report none.
+    /// The utilization that fake GPUs report while they run a job; `None`: it is not reported.
     pub fake_gpu_load: Option<FakeGpuLoad>,
     /// `PATH` of jobs.
     pub job_search_path: String,
@@ -82,7 +82,8 @@ pub struct Options {
     /// The name and path of each program that mounts volumes of the kind `custom`, sorted by name.
     pub volume_programs: Vec<(String, String)>,
     /// The name of the agent's cgroup; the string `none` disables cgroups. The default is
-    /// `yard-NODE`, followed by a hash of `data_dir` if that is not the default one.
+    /// `yard-NODE` if `data_dir` is the default directory, and otherwise `yard-NODE-HASH`, with a
+    /// hash of `data_dir`.
     pub cgroup_name_override: Option<String>,
     /// Whether jobs whose owner has no Unix account run under the agent's own account, even if that
     /// is root. For machines that belong to one person, as with `yard dev`.

@@ -137,9 +137,9 @@ fn publish_assignment_delays(session: &SessionState, statuses: &[AssignmentStatu
     });
 }
 
-/// Publishes the assignments whose progress is overdue, if they have changed. An entry does not say
-/// for how long, so it stays the same during a hang, and causes a message only at the hang's start
-/// and end.
+/// Publishes the assignments whose progress is overdue, if they have changed. An entry contains no
+/// duration, so it stays the same during a hang. The agent therefore sends a message only when the
+/// hang starts and when it ends.
 fn publish_suspects(session: &SessionState, statuses: &[AssignmentStatus], ids: &[AssignmentId]) {
     let suspects = statuses.iter().filter(|status| ids.contains(&status.id) && !status.is_stopping);
     let suspects = suspects.map(|status| v1::SuspectAssignment {
@@ -159,7 +159,7 @@ fn update_delays(session: &SessionState, update: impl FnOnce(&mut AssignmentDela
     });
 }
 
-/// The usage of the node's GPUs at the last probe.
+/// The usage of the node's GPUs, from their latest readings.
 fn gpu_usage_by_uuid(node_details: &v1::NodeFacts) -> GpuSamples {
     let uuid_and_usage = |gpu: &v1::GpuFacts| {
         let usage = GpuSample {

@@ -59,7 +59,7 @@ use yard_runtime::tls::ClientTls;
 /// The `tracing` target. It differs from the module path so that existing log filters keep
 /// matching.
 const LOG_TARGET: &str = "yard_agent::service";
-/// Fatal errors that may be queued; the first one stops the agent.
+/// The capacity of the queue of fatal errors. The first error stops the agent.
 const FATAL_QUEUE_LEN_MAX: usize = 8;
 /// The capacity of the queue of staging requests: two for each assignment, such as one to fetch its
 /// data and one to release that data.
@@ -267,7 +267,7 @@ struct LeaseHandles {
     arbiter: Arbiter,
 }
 
-/// The parts of the agent that exist while it starts.
+/// The parts of the agent that are created first, and that the later steps of its start share.
 struct Startup {
     identity_file: NodeIdentityFile,
     node_files: NodeFiles,

@@ -5,10 +5,10 @@
 //!   health         <--status---------             \-> output  the script's log, limited in size
 //! ```
 //!
-//! The script runs once the coordinator has confirmed the desired revision, unless that revision
+//! The script runs after the coordinator has confirmed the desired revision, unless that revision
 //! has already succeeded in this boot. If the agent stops or crashes during a run, the next agent
-//! kills the run's processes and runs the script again. So a script can reboot the node and
-//! continue, a limited number of times.
+//! kills the run's processes and runs the script again. So a script can reboot the node, and then
+//! runs again from its start. The number of such reboots is limited.
 //!
 //! **Invariants:** only one run is active at a time. A run is recorded on disk before it starts,
 //! and its success is recorded before it is reported.
@@ -390,8 +390,8 @@ impl SetupRunner {
     }
 
     /// Starts a reboot if the script has requested one. If a reboot is then under way, whether the
-    /// agent or the script started it, waits until it stops the agent; the run fails if that wait
-    /// times out. Without a reboot, returns `outcome` unchanged.
+    /// agent or the script started it, waits for the reboot to stop the agent. The run fails if
+    /// that wait times out. Without a reboot, returns `outcome` unchanged.
     async fn handle_reboot(
         &mut self,
         outcome: RunOutcome,
@@ -408,6 +408,7 @@ impl SetupRunner {
                 return outcome;
             }
             if self.state.reboot_count >= SETUP_REBOOTS_MAX {
+                // Raise the count above the limit, so that `run` stops retrying the setup.
                 self.state.reboot_count += 1;
                 return RunOutcome::Failed(too_many_reboots_failure());
             }
@@ -432,9 +433,9 @@ impl SetupRunner {
         report.is_some_and(|report| report.id == id && report.stage == SetupStage::Failed)
     }
 
-    /// Reports a failure, unless the previous failure had the same cause. The script's last line is
-    /// not compared: it may contain a timestamp, and thousands of nodes would then report every
-    /// retry.
+    /// Reports a failure, unless the previous failure had the same cause. The last line that the
+    /// script printed is not compared: it may contain a timestamp, and thousands of nodes would
+    /// then report every retry.
     fn report_failure(&self, id: SetupId, failure: &RunFailure) {
         let has_same_cause = self.status_tx.borrow().failure_cause.as_ref() == Some(&failure.cause);
         if self.is_reported_as_failed(id) && has_same_cause {

@@ -91,7 +91,8 @@ fn cgroup_name(run_number: u32) -> String {
 /// Kills all remaining processes of a run, and waits for them to exit.
 pub(super) async fn kill_leftovers(context: &SetupContext, run_number: u32) {
     let cgroup = context.cgroups.cgroup_named(&cgroup_name(run_number));
-    let mut orphans = Orphans::new(cgroup, marker_entry(context, run_number), Vec::new());
+    let main_processes = Vec::new();
+    let mut orphans = Orphans::new(cgroup, marker_entry(context, run_number), main_processes);
     let deadline = Instant::now() + Duration::from_millis(SETUP_KILL_TIMEOUT_MS);
     loop {
         // This blocks: it reads the environment of every process on the node.
@@ -219,7 +220,7 @@ impl SetupRun<'_> {
     }
 
     /// Moves the waiting wrapper into the run's cgroup, where all its descendants can be found.
-    /// Also resets its OOM score, and removes the empty cgroups of earlier runs.
+    /// Also resets the wrapper's OOM score, and removes the empty cgroups of earlier runs.
     fn move_to_cgroup(&self, pid: u32) {
         // Reset the low OOM score that the process inherits from the agent.
         let _ = fs::write(format!("/proc/{pid}/oom_score_adj"), "0");

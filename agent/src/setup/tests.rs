@@ -1,5 +1,6 @@
-//! Tests of the setup runner, with real scripts. They run without cgroups, so the runner finds
-//! leftover processes by the environment variable `YARD_SETUP_RUN`.
+//! Tests of the setup runner, which runs a pool's setup script on a node. The scripts are real.
+//! They run without cgroups, so the runner finds leftover processes by the environment variable
+//! `YARD_SETUP_RUN`.
 
 use super::*;
 use std::fs;
@@ -23,7 +24,7 @@ struct TestNode {
     agent: Option<TestAgent>,
 }
 
-/// A running setup runner, which stands for the agent.
+/// A fake agent, which consists only of a running setup runner.
 struct TestAgent {
     tokio_task: JoinHandle<Result<(), FatalError>>,
     stop: CancellationToken,
@@ -260,7 +261,8 @@ async fn a_success_kills_the_process_group_but_not_a_daemon() {
     let child_pid = fs::read_to_string(child_pid_file).unwrap();
     wait_until("the child has exited", || !is_alive(&child_pid)).await;
     assert!(is_alive(&fs::read_to_string(daemon_pid_file).unwrap()));
-    run::kill_leftovers(&context, 1).await;
+    let run_number = 1;
+    run::kill_leftovers(&context, run_number).await;
 }
 
 #[tokio::test]
@@ -336,6 +338,7 @@ async fn a_script_may_request_a_limited_number_of_reboots() {
 #[tokio::test]
 async fn a_script_that_always_reboots_the_node_fails_at_the_reboot_limit() {
     let mut node = TestNode::new();
+    // The script never finishes. The loop simulates a reboot during each of its runs.
     let script = format!("echo >> {}; exec sleep 1000", node.path("count").display());
     for run_count in 1..=SETUP_REBOOTS_MAX as usize + 1 {
         node.start_agent();

@@ -123,7 +123,8 @@ impl BatchServers {
         else {
             return Ok(());
         };
-        // The shim checks the account only later, so check it before it gets any file.
+        // The shim checks the job's Unix account only later. Check the account here too, before it
+        // becomes the owner of the outbox and the socket.
         let policy = AccountPolicyRef {
             node: &settings.node_name,
             allows_agent_account: settings.runs_jobs_as_agent,
@@ -251,7 +252,7 @@ impl Worker {
             async move { client.read_batch_copy(request).await }
         };
         let timeout_error = |_| other_error("no coordinator responds");
-        // The call is retried after any error, unless the copy is missing.
+        // The call fails only if the copy is missing or damaged. It retries after all other errors.
         let response = link::call_on_control_connection(&self.session.cluster, call);
         let response = timeout(PIECE_TIMEOUT, response).await.map_err(timeout_error)?;
         let mut pieces = response.map_err(RequestError::Missing)?;

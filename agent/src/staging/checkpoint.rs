@@ -29,7 +29,8 @@ const RESTORE_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The delay between two tries.
 const RESTORE_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// How long a node whose ranks have exited waits for the ranks of the other nodes to exit. After
-/// that, the node is assumed to have no files for later checkpoints.
+/// that, the node stops waiting, and is assumed to have no files for any checkpoint that those
+/// ranks still report.
 const GANG_EXIT_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
 pub(super) struct CheckpointStage;
@@ -177,7 +178,7 @@ async fn restore(staged: &StagedAssignment, directory: &CheckpointDirectory) -> 
             return Err(io::Error::other(format!("cannot restore the checkpoint: {last_cause}")));
         }
         let Some(point) = &plan.checkpoint else { break plan };
-        let unpacked_count = progress.unpacked_positions.len();
+        let unpacked_count_before = progress.unpacked_positions.len();
         match unpack_parts(staged, directory, point, &mut progress).await {
             Ok(()) => break plan,
             Err(RestoreError::Unreadable(cause)) => {
@@ -189,7 +190,7 @@ async fn restore(staged: &StagedAssignment, directory: &CheckpointDirectory) -> 
                 return Err(io::Error::other(message));
             }
         }
-        if progress.unpacked_positions.len() > unpacked_count {
+        if progress.unpacked_positions.len() > unpacked_count_before {
             deadline = Instant::now() + RESTORE_RETRY_TIMEOUT;
         }
         sleep(RESTORE_RETRY_DELAY).await;
@@ -198,7 +199,7 @@ async fn restore(staged: &StagedAssignment, directory: &CheckpointDirectory) -> 
     let mut resume_from = None;
     if let Some((path, step)) = checkpoint {
         let request = Request::FinishRestore(directory.restore_scope((path, step)));
-        resume_from = Some((directory.run(&request, None).await?, step));
+        resume_from = Some((directory.run(&request, /* archive */ None).await?, step));
     }
     directory.record_capture(SystemTime::now(), checkpoint);
     let mut notes = Vec::new();
@@ -218,8 +219,9 @@ async fn companion_note(
     checkpoint: Option<(&str, u64)>,
 ) -> Option<String> {
     let checkpoint = checkpoint.filter(|_| directory.on_node.restore != directory.on_node.save)?;
-    let request = Request::Survey(directory.restore_scope(checkpoint), SystemTime::UNIX_EPOCH);
-    let survey: Survey = directory.run(&request, None).await.ok()?;
+    let changed_after = SystemTime::UNIX_EPOCH;
+    let request = Request::Survey(directory.restore_scope(checkpoint), changed_after);
+    let survey: Survey = directory.run(&request, /* archive */ None).await.ok()?;
     Some(format!(
         "other files of the earlier attempt, such as {}, are next to $YARD_RESUME_FROM; later \
          checkpoints include them only if the job copies them to $YARD_CHECKPOINT_DIR",
@@ -278,12 +280,14 @@ async fn unpack_part(
     let request = Request::Unpack(directory.on_node.restore.clone(), part.hash.0, owner);
     loop {
         reader.check_has_source().map_err(RestoreError::Unreadable)?;
-        let mut process = directory.start(&request, None).await.map_err(RestoreError::Local)?;
+        let mut process =
+            directory.start(&request, /* archive */ None).await.map_err(RestoreError::Local)?;
         let mut stdin = process.0.stdin.take().expect("its stdin is piped");
         let source_error = loop {
             match reader.next_piece().await {
                 Ok(Some(piece)) if stdin.write_all(&piece).await.is_ok() => {}
-                // If the program has stopped reading, its response gives the cause.
+                // The part is complete, or the process has stopped reading. In the latter case, its
+                // response gives the cause.
                 Ok(_) => break None,
                 Err(error) => break Some(error),
             }

@@ -22,7 +22,7 @@ use yard_core::launch::LaunchSpec;
 use yard_proto::internal::{ContentPiece, ContentSource, FetchTreeRequest};
 use yard_runtime::digest::Hash;
 
-/// How long a download may receive no new data, from any source.
+/// A download fails if no source has sent new data for this long.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a coordinator may take to send a piece.
 const COORDINATOR_PIECE_TIMEOUT: Duration = Duration::from_secs(20);
@@ -111,8 +111,8 @@ async fn download_to_cache(
     let partial_bundle = PartialBundle::begin(&context.code_cache, bundle_hash)
         .map_err(|error| error.to_string())?;
     let may_use_peers = context.code_cache.may_use_peers();
-    // If this node cannot reach other nodes, they presumably cannot reach it either. It then does
-    // not offer them its download.
+    // If this node cannot reach other nodes, they presumably cannot reach it either, so it does not
+    // offer its download to them.
     let secret_name = if may_use_peers {
         Bytes::copy_from_slice(&partial_bundle.secret_name())
     } else {
@@ -260,7 +260,8 @@ impl Download<'_> {
                 }
             };
             let piece = require_piece(piece.map_err(|_| "the download stalled")?)?;
-            if !piece.data.is_empty() {
+            let is_keepalive = piece.data.is_empty();
+            if !is_keepalive {
                 self.partial_bundle.append(piece).await?;
                 deadline = Instant::now() + STALL_TIMEOUT;
             } else if Instant::now() > deadline {

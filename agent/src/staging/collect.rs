@@ -43,8 +43,8 @@ impl Stage for CollectStage {
         })
     }
 
-    /// Collects the outputs if the collection plan, the file that lists what to collect, still
-    /// exists. That is so if `save` timed out, or was skipped after a reboot.
+    /// Collects the outputs if `save` timed out, or was skipped after a reboot. In those cases the
+    /// collection plan, the file that lists what to collect, still exists.
     fn release<'a>(&'a self, staged: &'a StagedAssignment) -> StageFuture<'a, ()> {
         Box::pin(async move {
             if staged.shim_dir.join(COLLECTION_PLAN_FILE).exists() {
@@ -66,7 +66,8 @@ async fn collect_outputs(staged: &StagedAssignment) {
     })
     .await;
     if let Ok(Some(mut collection_plan)) = collection_plan {
-        // The plan names the first task of a chain, but the files are those of the last.
+        // The plan names the first task of a chain, but the files belong to the last task that
+        // started.
         let destination = staged.context.paths.outputs(attempt.job, attempt.task, attempt.attempt);
         collection_plan.destination = destination.to_string_lossy().into_owned();
         let undeclared_dir =
@@ -158,9 +159,9 @@ pub(super) fn new_record(staged: &StagedAssignment) -> OutputRecord {
 }
 
 /// Adds the collection errors and undeclared files of the stored record to `record`. An earlier
-/// agent process, or another assignment of the gang, wrote the stored record. Its
-/// `coordinators_with_copy` are not carried over, since their copies may lack files that were added
-/// later.
+/// agent process, or another assignment of the gang, wrote the stored record. The stored
+/// `coordinators_with_copy` lists are dropped, since the copies on those coordinators may lack
+/// files that were added later.
 fn merge_with_stored(mut record: OutputRecord, stored: Option<OutputRecord>) -> OutputRecord {
     let Some(stored) = stored else { return record };
     for output in record.outputs.iter_mut().filter(|output| output.collection_error.is_empty()) {

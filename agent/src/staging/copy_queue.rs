@@ -18,8 +18,8 @@ const FIRST_RETRY_DELAY_MS: u64 = 2_000;
 const RETRY_DELAY_MS_MAX: u64 = 300_000;
 
 impl AttemptKey {
-    /// The attempt whose files an assignment leaves. In a chain, that is the last one that has
-    /// started, since no task starts after one that has left files.
+    /// The attempt to which the files of an assignment belong. In a chain, that is the last attempt
+    /// that has started, since a chain ends as soon as a task leaves files behind.
     pub(super) fn for_assignment(staged: &StagedAssignment) -> Option<AttemptKey> {
         let chain = &staged.shim_input.chain;
         let started_count = if chain.len() > 1 {
@@ -33,7 +33,8 @@ impl AttemptKey {
     }
 }
 
-/// Processes the queue, one attempt at a time, until its Tokio task is aborted.
+/// Retries the copies of the attempts in the queue of [`crate::uncopied_outputs`], one attempt at a
+/// time. Runs until its Tokio task is aborted.
 pub(super) async fn run(context: Arc<StageContext>) {
     let mut retry_schedules = std::collections::BTreeMap::<AttemptKey, (Instant, Backoff)>::new();
     loop {

@@ -1,6 +1,6 @@
-//! Another job's output as the source of a download. Any coordinator serves it, from the nodes of
-//! the producing job or from the coordinators' copies. A failed call is retried at the next
-//! coordinator.
+//! Another job's output as the source of a download. Any coordinator can serve the output, from the
+//! nodes of the producing job or from the coordinators' copies. A failed call is retried at the
+//! next coordinator.
 
 use super::StageContext;
 use crate::cluster::link;
@@ -52,14 +52,14 @@ pub(super) struct CallError {
 
 impl<'a> FailoverClient<'a> {
     pub(super) fn new(context: &'a StageContext) -> FailoverClient<'a> {
-        // Nodes that start together spread over the coordinators.
+        // Begin with a random coordinator, so that nodes that start together spread their load.
         let coordinator_index = Cell::new(usize::from(rand::random::<u16>()));
         FailoverClient { context, coordinator_index, client: RefCell::new(None) }
     }
 
     /// Asks where an input is stored. The response lists the nodes that ran the producing task. If
-    /// the producing job is an array and `location` names no task, it lists the array's tasks
-    /// instead.
+    /// the producing job is an array and `location` names no task, the response lists the array's
+    /// tasks instead.
     pub(super) async fn describe_input(
         &self,
         location: &InputLocation,

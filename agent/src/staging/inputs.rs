@@ -233,9 +233,10 @@ impl OutputPath<'_> {
             return Err(InputProblem::Absent("it never ran on a node".into()));
         }
         let output = TaskOutput { client: self.client, location, nodes };
-        // Every node creates the output's root directory, so a missing root means that the output
-        // is lost.
-        let root = locate(&output, "").await?;
+        // Look up the output's root directory first. Every node creates that directory, so if it is
+        // not found, the output is lost (`Unusable`) rather than `Absent`.
+        let root_path = "";
+        let root = locate(&output, root_path).await?;
         let are_all_nodes_readable = root.missing.is_empty();
         let entry = match locate(&output, self.path).await {
             Err(DownloadError::NotFound(reason)) if are_all_nodes_readable => {

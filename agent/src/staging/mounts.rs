@@ -1,5 +1,5 @@
-//! The stage that mounts a job's volumes on the node, where jobs share a mount if its kind allows
-//! that. The prepare step `mounts` then binds the volumes into the job's mount namespace.
+//! The stage that mounts a job's volumes on the node. Jobs share a mount if the volume's kind
+//! allows it. The prepare step `mounts` then binds the volumes into the job's mount namespace.
 //!
 //! A volume's *client* is the program that mounts it, such as `rclone`. A mounted volume is
 //! identified by its *volume directory* on the node, the parent of its mount point.
@@ -146,6 +146,7 @@ impl Stage for MountsStage {
 async fn flush_and_describe_losses(staged: &StagedAssignment, volume_dir: &str) -> Vec<String> {
     let flush_result = flush_volume(&staged.context.agent_executable, volume_dir).await;
     let mut errors = client_errors(volume_dir, &assignment_tag(staged.shim_input.id));
+    // A write that the client retries is not lost if the flush has succeeded.
     errors.retain(|error| !error.is_retried || flush_result.is_err());
     let mut losses: Vec<String> = errors.iter().map(describe_write_error).collect();
     let Err(reason) = flush_result else { return losses };

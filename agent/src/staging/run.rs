@@ -1,5 +1,8 @@
 //! Runs the stages that the driver requests. Different assignments are staged concurrently, and the
 //! stages of one assignment run in sequence.
+//!
+//! A stage *fetches* its data before the shim starts, *saves* what the ranks wrote after they have
+//! exited, and finally *releases* the data.
 
 use super::{StageContext, StageFuture, StagedAssignment, stages_of};
 use crate::driver::{StageRequest, StartFailure};
@@ -68,11 +71,16 @@ pub(crate) async fn run(
 struct StageRunner {
     context: Arc<StageContext>,
     tokio_tasks: JoinSet<()>,
-    /// For each fetch, a token that cancels it, and a channel that closes when its Tokio task has
-    /// exited.
-    fetches: BTreeMap<AssignmentId, (CancellationToken, oneshot::Receiver<()>)>,
+    fetches: BTreeMap<AssignmentId, FetchHandle>,
     /// The deadline of each assignment's save. A later request can only move it earlier.
     save_deadlines: BTreeMap<AssignmentId, watch::Sender<Instant>>,
+}
+
+/// Controls the Tokio task that fetches an assignment's data.
+struct FetchHandle {
+    cancel: CancellationToken,
+    /// Closes when the Tokio task has exited.
+    done_rx: oneshot::Receiver<()>,
 }
 
 impl StageRunner {
@@ -82,7 +90,7 @@ impl StageRunner {
             StageRequest::Fetch(id) => {
                 let cancel = CancellationToken::new();
                 let (done_tx, done_rx) = oneshot::channel();
-                self.fetches.insert(id, (cancel.clone(), done_rx));
+                self.fetches.insert(id, FetchHandle { cancel: cancel.clone(), done_rx });
                 self.tokio_tasks.spawn(async move {
                     let _done_tx = done_tx;
                     tokio::select! {
@@ -111,7 +119,7 @@ impl StageRunner {
                 self.save_deadlines.remove(&id);
                 let active_fetch = self.fetches.remove(&id);
                 self.tokio_tasks.spawn(async move {
-                    if let Some((cancel, done_rx)) = active_fetch {
+                    if let Some(FetchHandle { cancel, done_rx }) = active_fetch {
                         cancel.cancel();
                         // Nothing is ever sent: the channel closes when the Tokio task exits.
                         let _ = done_rx.await;
@@ -143,8 +151,8 @@ async fn fetch(context: &Arc<StageContext>, id: AssignmentId) -> Result<(), Star
     Ok(())
 }
 
-/// Creates the account of the job's user, if this node creates accounts. That must precede the
-/// stages, which make the account the owner of files.
+/// Creates the account of the job's user, if this node creates accounts. The account must exist
+/// before the stages run, because they give it ownership of files.
 pub(super) async fn ensure_account(staged: &StagedAssignment) -> Result<(), StartFailure> {
     let login = staged.shim_input.assignment.login.as_ref();
     if let Some((accounts, login)) = staged.context.accounts.as_ref().zip(login) {

@@ -1,7 +1,7 @@
 //! The stage that fetches a job's secrets, and keeps them on a tmpfs while its assignment exists.
 //!
 //! The job's spec determines which secrets it gets. A coordinator sends them only to a node that
-//! has an assignment of the job, or is its spare.
+//! has an assignment of the job, or is a spare for the job.
 
 use super::{Stage, StageFuture, StagedAssignment};
 use crate::cluster::link;

@@ -1,8 +1,9 @@
-//! The stage for a job with steps. For as long as the assignment exists, the agent pulls the images
-//! of its steps on the shim's request: one `ImageSpec` and one reply per connection.
+//! The stage that pulls the images of a job's steps. For as long as the assignment exists, the
+//! agent runs a server on a Unix socket in the shim's directory. The shim connects once per
+//! request: it sends an `ImageSpec`, and receives the staged image or an error.
 //!
-//! Only the agent's own user can connect. The job chooses the reference, and gets the access that
-//! it would have had by naming that image in its job file.
+//! Only the agent's own user can connect. The job chooses the image reference, but it gets no more
+//! access to images than it would by naming that image in its job file.
 
 use super::image::{PulledFor, look_up_account, pull_image};
 use super::{Stage, StageContext, StageFuture, StagedAssignment};
@@ -74,7 +75,7 @@ impl StepImageServers {
     }
 }
 
-/// Starts a server for each assignment that an earlier agent process has served.
+/// Starts a server for each assignment in whose directory an earlier agent process left a socket.
 pub(super) fn adopt_servers(context: &Arc<StageContext>) {
     let shim_dirs = fs::read_dir(context.paths.shim_dirs_root()).into_iter().flatten().flatten();
     for entry in shim_dirs.filter(|entry| entry.path().join(STEP_IMAGE_SOCKET).exists()) {

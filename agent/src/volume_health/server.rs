@@ -12,8 +12,8 @@ use tokio::time::Instant;
 use yard_agent_volumes::mounts::{Capacity, PROBLEM_UNRESPONSIVE};
 
 /// How long a server must stay unresponsive before it blocks jobs, counted from the first probe
-/// that timed out. The period doubles each time that a server recovers after it has blocked jobs,
-/// so that an occasionally slow server does not keep making nodes unavailable.
+/// that timed out. The period doubles each time that a server stops blocking jobs, so that an
+/// occasionally slow server does not keep making nodes unavailable.
 const INITIAL_GRACE_PERIOD: Duration = Duration::from_secs(20);
 const GRACE_PERIOD_MAX: Duration = Duration::from_secs(120);
 

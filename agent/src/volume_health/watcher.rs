@@ -1,4 +1,5 @@
-//! Periodically probes the mounted volumes.
+//! Periodically probes the mounted volumes. Here, a *probe* checks whether a volume's server
+//! responds.
 //!
 //! Each probe is a separate process, and a volume has at most one at a time. A hung probe is left
 //! running for up to `PROBE_KILL_TIMEOUT`, since its result is the first sign that the server
@@ -56,7 +57,7 @@ const CONCURRENT_PROBES_MAX: usize = 8;
 /// old connection does not notice a new one.
 const PROBE_KILL_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long an NFS server must be unresponsive before a killed job's mount is aborted (forcibly
-/// unmounted). A server that fails over recovers sooner, and still receives the last writes.
+/// unmounted). A failover takes less time, so the new server still receives the job's last writes.
 const NFS_ABORT_DELAY: Duration = Duration::from_secs(300);
 /// The consumer name under which the watcher mounts a volume to probe it. It cannot collide with an
 /// assignment's tag.
@@ -528,8 +529,8 @@ impl WatchedVolume {
             return;
         }
         self.record_probe(ProbeOutcome::NoResponse, now);
-        // The probe is still running. It is killed before this time, and its result then schedules
-        // the next probe.
+        // The probe is still running, so postpone the next action until well after the probe would
+        // be killed. `on_probe_result` schedules the next probe when this one exits.
         self.next_action_at = now + 2 * PROBE_KILL_TIMEOUT;
     }
 
@@ -648,8 +649,8 @@ async fn probe_by_mounting(yard_executable: &Path, request: HelperRequest) -> Pr
             ProbeOutcome::Problem(_) => ProbeOutcome::Responsive(Capacity::default()),
             outcome => outcome,
         },
-        // The failure is the job's fault, so the server responds. The next job gets the same error,
-        // or succeeds with another secret.
+        // An error that the job causes, such as a wrong secret, shows that the server responds. The
+        // next job gets the same error, or succeeds with another secret.
         Some(Err(failure)) if failure.is_job_fault => ProbeOutcome::Responsive(Capacity::default()),
         Some(Err(_)) | None => ProbeOutcome::NoResponse,
     };

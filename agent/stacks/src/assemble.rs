@@ -7,13 +7,13 @@ use crate::observe::ThreadSample;
 use std::collections::BTreeMap;
 use yard_watchdog::stack::{Frame, SampledStack, Thread, ThreadState};
 
-/// The prefix of the name of the Python interpreter's main loop. Native frames further out are
-/// dropped, since the Python frames describe that part of the stack.
+/// The prefix of the name of the Python interpreter's main loop. The native frames that called this
+/// loop are dropped, since the Python frames describe that part of the stack.
 const INTERPRETER_FUNCTION: &str = "_PyEval_EvalFrame";
 /// The functions of the C library that call `main`.
 const STARTUP_FUNCTIONS: [&str; 3] = ["_start", "__libc_start_main", "__libc_start_call_main"];
 
-/// The frames at the sampled addresses of each object.
+/// The frames at the sampled addresses of each object (an executable or a shared library).
 pub(crate) type FrameTable = BTreeMap<MappedFile, BTreeMap<u64, Vec<Frame>>>;
 
 /// The threads of process `pid`, starting with its main thread.
@@ -39,8 +39,8 @@ pub(crate) fn threads(pid: i32, samples: &[ThreadSample], table: &FrameTable) ->
     threads.into_values().collect()
 }
 
-/// Removes the samples whose outermost Python function differs from that of most others. A stack
-/// that changes while it is read can lose its outer frames.
+/// Removes the samples whose outermost Python function differs from that of most others. Such a
+/// stack is probably *torn*: it changed while it was read, and so lost its outer frames.
 fn remove_torn_stacks(stacks: &mut Vec<SampledStack>) {
     let outermost =
         |stack: &SampledStack| stack.python_frames.last().map(|frame| frame.function.clone());
@@ -55,8 +55,8 @@ fn remove_torn_stacks(stacks: &mut Vec<SampledStack>) {
     }
 }
 
-/// Merges stacks with equal frames and the same kind of state, and sorts them by frequency. A sleep
-/// keeps the remaining time of its last sample.
+/// Merges stacks with equal frames and the same kind of state, and sorts them by frequency. If the
+/// merged state is `Sleeping`, its remaining time comes from the last of the merged samples.
 pub(crate) fn merge_equal_stacks(stacks: &mut Vec<SampledStack>) {
     let kind = |state: &ThreadState| std::mem::discriminant(state);
     for stack in std::mem::take(stacks) {
@@ -95,7 +95,7 @@ fn native_frames(stack: &[CodeAddress], table: &FrameTable, has_python_frames: b
         frames.truncate(position);
         frames.pop_if(|frame| frame.function.is_empty() && is_in_libc(frame));
     }
-    // Consecutive frames without a name add nothing.
+    // Merge consecutive unnamed frames of the same object, since they look identical.
     frames.dedup_by(|frame, previous| frame.function.is_empty() && frame == previous);
     frames
 }

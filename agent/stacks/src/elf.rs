@@ -65,13 +65,14 @@ struct Contents {
 }
 
 impl Objects {
-    /// Locates an address that lies in a mapping of process `pid`.
+    /// Converts an address within `mapping` of process `pid` to an address in the mapped object.
     pub(crate) fn locate(&self, pid: i32, mapping: &CodeMapping, address: u64) -> CodeAddress {
         let mut objects = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let new_object =
             || Arc::new(Object { file: mapping.file.clone(), contents: OnceLock::new() });
         let object = Arc::clone(objects.entry(mapping.file.clone()).or_insert_with(new_object));
-        // A file system that hangs must block only the threads that need this file.
+        // Release the lock before the file is loaded: a file system that hangs must block only the
+        // threads that need this file.
         drop(objects);
         let contents = object.contents.get_or_init(|| Contents::parse(load(pid, mapping)?));
         let file_offset = (address - mapping.addresses.start).wrapping_add(mapping.file_offset);
@@ -97,8 +98,8 @@ impl Object {
         Frame { object: shorten(self.file.path.trim_end_matches(" (deleted)")), ..Frame::default() }
     }
 
-    /// The frames at each of the sorted `addresses`: several if functions were inlined, innermost
-    /// first.
+    /// The frames at each of the sorted `addresses`. An address has several if functions were
+    /// inlined, innermost first. The result is empty if the object cannot be read.
     pub(crate) fn frames_at(&self, addresses: &[u64]) -> Vec<Vec<Frame>> {
         let Some(Some(contents)) = self.contents.get() else { return Vec::new() };
         let is_library = LIBRARY_PATH_FRAGMENTS.iter().any(|part| self.file.path.contains(part));
@@ -200,7 +201,7 @@ impl Contents {
     }
 }
 
-/// A section's bytes; none if it is missing or compressed.
+/// A section's bytes; empty if the section is missing or compressed.
 fn section_bytes(elf: &ElfFile, name: &str) -> Bytes {
     let data = elf.section_by_name(name).and_then(|section| section.compressed_data().ok());
     let data = data.filter(|data| data.format == CompressionFormat::None);
@@ -219,7 +220,7 @@ fn load(pid: i32, mapping: &CodeMapping) -> Option<&'static [u8]> {
     let is_main_executable =
         std::fs::read_link(&executable_link).is_ok_and(|target| target == **path);
     let path = if is_main_executable { executable_link } else { format!("/proc/{pid}/root{path}") };
-    // The job may have replaced the file with a FIFO.
+    // Without `O_NONBLOCK`, this call would hang if the job has replaced the file with a FIFO.
     let file = OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK).open(path).ok()?;
     yard_agent_sys::map_file_permanently(&file).ok()
 }
@@ -229,11 +230,12 @@ fn demangle(symbol: &str) -> String {
     if let Some(rust_name) = addr2line::demangle(symbol, gimli::DW_LANG_Rust) {
         return shorten(&rust_name);
     }
-    // Remove a version, or the suffix of a compiler's copy such as `.cold`.
+    // Remove a symbol version such as `@@GLIBC_2.3.2`, or a compiler's suffix such as `.cold`.
     let symbol = symbol.split(['@', '.']).next().unwrap_or(symbol);
     let options = cpp_demangle::DemangleOptions::new().no_params().no_return_type();
     let cpp_symbol = symbol.starts_with("_Z").then(|| cpp_demangle::Symbol::new(symbol).ok());
     match cpp_symbol.flatten().and_then(|symbol| symbol.demangle_with_options(&options).ok()) {
+        // The angle bracket of such an operator would be mistaken for that of a template.
         Some(name) if name.contains("operator<") || name.contains("operator>") => shorten(&name),
         Some(name) => shorten(&without_template_arguments(&name)),
         None => shorten(symbol),

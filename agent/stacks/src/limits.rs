@@ -1,6 +1,6 @@
 //! The limits of this crate.
 
-/// The encoded size of a node's stacks. A larger result loses detail.
+/// The largest encoded size of a node's stacks. A larger result is trimmed to fit.
 pub(crate) const RESULT_BYTES_MAX: usize = 256 * 1024;
 /// The longest time that a request may take, in milliseconds.
 pub(crate) const TIMEOUT_MS_MAX: u64 = 120_000;
@@ -22,7 +22,7 @@ pub(crate) const UNWOUND_THREADS_MAX: usize = 4;
 pub(crate) const NATIVE_FRAMES_MAX: usize = 128;
 /// The most Python frames of one stack. The middle of a deeper stack is omitted.
 pub(crate) const PYTHON_FRAMES_MAX: usize = 128;
-/// The length of a function's name or a path, in characters.
+/// The longest function name or path, in characters.
 pub(crate) const TEXT_CHARS_MAX: usize = 300;
 /// How much of a stack is copied while its thread is paused. The rest is read afterwards.
 pub(crate) const STACK_COPY_BYTES_MAX: usize = 32 * 1024;
@@ -32,14 +32,14 @@ pub(crate) const EXPRESSION_STEPS_MAX: u32 = 256;
 pub(crate) const DEBUG_INFO_BYTES_MAX: usize = 256 * 1024 * 1024;
 /// The most bytes that are read from one file in `/proc`.
 pub(crate) const PROC_FILE_BYTES_MAX: u64 = 16 * 1024 * 1024;
-/// How long reading a process's environment may take, in milliseconds. It blocks while the process
-/// holds the lock of its memory map.
+/// How long reading a process's environment may take, in milliseconds. The read blocks while the
+/// process holds the lock of its memory map.
 pub(crate) const ENVIRONMENT_READ_MS_MAX: u64 = 1_000;
-/// The heap of the sampler, and of each `py-spy`.
+/// The largest heap of the sampler, and of each `py-spy`.
 pub(crate) const HEAP_BYTES_MAX: u64 = 4 * 1024 * 1024 * 1024;
 /// The most `py-spy` processes that run concurrently.
 pub(crate) const PY_SPY_PROCESSES_MAX: usize = 16;
 /// The most runs of `py-spy` for one sample. A run can fail if the stack changes while it is read.
 pub(crate) const PY_SPY_TRIES_MAX: u32 = 3;
-/// The output of one run of `py-spy`.
+/// The most output of one run of `py-spy`.
 pub(crate) const PY_SPY_OUTPUT_BYTES_MAX: usize = 8 * 1024 * 1024;

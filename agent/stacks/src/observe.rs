@@ -38,6 +38,7 @@ pub(crate) struct Observer<'a> {
     /// `py-spy` has failed on the first sample.
     py_spy: Option<&'a PySpy>,
     mappings: Vec<CodeMapping>,
+    /// Whether the sampler may read the memory of the process.
     is_readable: bool,
     pub(crate) is_python: bool,
     /// Why frames are missing.
@@ -52,7 +53,8 @@ pub(crate) struct Observer<'a> {
     last_native: BTreeMap<i32, (Vec<CodeAddress>, u64)>,
 }
 
-/// The main thread's state, without frames. This reads only what cannot block.
+/// A sample with only the main thread's state from `stat`, and no frames. It is the fallback for a
+/// process whose stacks could not be read in time.
 pub(crate) fn kernel_sample(pid: i32, stat: &Stat) -> ThreadSample {
     let state = match stat.state {
         'R' => ThreadState::Running,
@@ -94,8 +96,9 @@ impl<'a> Observer<'a> {
     /// Samples the main thread, and the threads that run Python code or use a CPU. Returns nothing
     /// if this sample failed, or the process has exited.
     pub(crate) fn sample(&mut self) -> Vec<ThreadSample> {
-        // `py-spy` reads the stacks just before it exits, so it runs first, and the main thread's
-        // native stack follows immediately.
+        // The Python and native stacks should show the same moment. `py-spy` reads its stacks just
+        // before it exits, so run it first, and read the main thread's native stack immediately
+        // afterwards.
         let Some(mut python_threads) = self.python_threads() else { return Vec::new() };
         let mut samples = Vec::new();
         let mut unwound_count = 0;
@@ -162,6 +165,8 @@ impl<'a> Observer<'a> {
         }
     }
 
+    /// The native stack of a thread. Reuses the last stack if the thread is blocked in a system
+    /// call, and its context switch count shows that it has not run since that stack was read.
     fn native_stack(
         &mut self,
         tid: i32,

@@ -23,8 +23,9 @@ pub(crate) fn limit_resources() -> io::Result<()> {
     Ok(setrlimit(Resource::RLIMIT_NOFILE, open_files_max, open_files_max)?)
 }
 
-/// Permanently takes the identity of the job that has these processes. Returns false if none of
-/// them is the job's. This process must be single-threaded.
+/// Permanently switches this process, which must be single-threaded, to the identity of a job's
+/// process among `pids`. Returns false if no such process is found. Changes nothing unless this
+/// process runs as root.
 ///
 /// # Errors
 /// If a system call fails. This process must then not read anything that the job controls.
@@ -52,6 +53,7 @@ pub(crate) fn become_job_user(pids: &[i32]) -> io::Result<bool> {
     setresgid(gid, gid, gid)?;
     setresuid(uid, uid, uid)?;
     if let Some(user_namespace) = user_namespace {
+        // The change of user has cleared the effective capabilities, which `setns` requires.
         thread::set_capabilities(None, root_capabilities)?;
         setns(user_namespace, CloneFlags::CLONE_NEWUSER)?;
     }
@@ -97,9 +99,9 @@ fn has_other_user_namespace(pid: i32) -> bool {
     namespace.is_some() && namespace != fs::read_link("/proc/self/ns/user").ok()
 }
 
-/// A process with the job's identity. Helpers may run as root, or outside the job's user namespace.
-/// So this prefers a process that is not root, then the topmost process of a container, and then
-/// the oldest one.
+/// Chooses a process among `pids` that has the job's identity. Not all of them do: helpers may run
+/// as root, or outside the job's user namespace. So the choice prefers a process that is not root,
+/// then the topmost process of a container, and then the oldest one.
 fn find_job_process(pids: &[i32]) -> Option<i32> {
     let is_job_process =
         |pid: i32| pids.contains(&pid) && !is_yard_executable(&procfs::executable_name(pid));

@@ -1,4 +1,4 @@
-//! The facts about processes and threads in `/proc`; see proc(5).
+//! Reads information about processes and threads from `/proc`; see proc(5).
 
 use crate::limits::{PROC_FILE_BYTES_MAX, THREADS_MAX};
 use std::fs::{self, File};
@@ -18,7 +18,7 @@ pub(crate) struct Stat {
     pub(crate) parent_pid: i32,
     pub(crate) page_faults: u64,
     pub(crate) cpu_ticks: u64,
-    /// The start time since boot.
+    /// When the process or thread started, in ticks since boot.
     pub(crate) start_ticks: u64,
 }
 
@@ -38,7 +38,7 @@ impl Stat {
         matches!(self.state, 'Z' | 'X')
     }
 
-    /// The counters without I/O, which is in another file.
+    /// The counters that `stat` has. `io_bytes` is 0, because it comes from the file `io`.
     pub(crate) fn counters(&self) -> ProcessCounters {
         ProcessCounters {
             cpu_us: self.cpu_ticks * TICK_US,
@@ -51,21 +51,23 @@ impl Stat {
         // The name may contain spaces and parentheses.
         let (name, rest) = text.split_once('(')?.1.rsplit_once(") ")?;
         let fields: Vec<&str> = rest.split(' ').collect();
-        // The manual numbers the fields from 1, and the state is the third.
+        // proc(5) numbers the fields from 1. `fields` starts with the third, the state.
         let number = |position: usize| fields.get(position - 3)?.parse::<u64>().ok();
+        let (minor_faults, major_faults) = (number(10)?, number(12)?);
+        let (user_ticks, system_ticks) = (number(14)?, number(15)?);
         Some(Stat {
             name: name.into(),
             state: rest.chars().next()?,
             parent_pid: number(4)? as i32,
-            page_faults: number(10)? + number(12)?,
-            cpu_ticks: number(14)? + number(15)?,
+            page_faults: minor_faults + major_faults,
+            cpu_ticks: user_ticks + system_ticks,
             start_ticks: number(22)?,
         })
     }
 }
 
 impl Fields {
-    /// Has no fields if the file cannot be read.
+    /// Reads a file of a process. The result has no fields if the file cannot be read.
     pub(crate) fn read(pid: i32, file: &str) -> Fields {
         Fields(read(pid, file).unwrap_or_default())
     }

@@ -27,7 +27,7 @@ pub const PY_SPY_NAME: &str = "py-spy";
 /// What to do on a node without the program.
 pub const PY_SPY_INSTALL_HINT: &str =
     "run `pip install py-spy` on the node, and copy the program next to `yard`";
-/// The size of the C library's thread descriptor that is searched for the thread's id.
+/// How many bytes of the C library's thread descriptor are searched for the thread's id.
 const THREAD_DESCRIPTOR_BYTES: usize = 1_024;
 
 /// The `py-spy` program. It is opened in advance and run through its descriptor, since the job's
@@ -36,6 +36,7 @@ pub(crate) struct PySpy {
     program: File,
     /// The time that one run may take.
     timeout: Duration,
+    /// The number of `py-spy` processes that are running, at most `PY_SPY_PROCESSES_MAX`.
     running_count: Mutex<usize>,
     run_finished: Condvar,
 }
@@ -56,8 +57,8 @@ struct DumpedThread {
     /// The `pthread_t`.
     thread_id: u64,
     thread_name: Option<String>,
-    /// The id in the process's pid namespace. It is missing before Python 3.11, and can be the
-    /// parent's after a fork.
+    /// The thread's id in the process's PID namespace. It is missing before Python 3.11. After a
+    /// fork, it can still be the id of the parent's thread.
     os_thread_id: Option<i64>,
     frames: Vec<DumpedFrame>,
 }
@@ -80,8 +81,8 @@ pub fn find_py_spy() -> Option<PathBuf> {
     directories.map(|directory| directory.join(PY_SPY_NAME)).find(|path| is_elf_executable(path))
 }
 
-/// The name and value of the environment variable with which a child process without a `PATH` finds
-/// the same `py-spy` as this one.
+/// The name and value of an environment variable that holds this process's search path. With it, a
+/// child process that has no `PATH` finds the same `py-spy`.
 #[must_use]
 pub fn py_spy_path_env_var() -> Option<(&'static str, OsString)> {
     const NAME: &str = "YARD_PY_SPY_PATH";
@@ -150,7 +151,8 @@ fn by_thread_id(pid: i32, threads: Vec<DumpedThread>) -> PythonThreads {
     };
     let tids_by_namespace_id: BTreeMap<i64, i32> =
         procfs::thread_ids(pid).into_iter().map(|tid| (id_in_namespace(tid), tid)).collect();
-    // A `pthread_t` points to a structure with the thread's id, at an offset that varies.
+    // A `pthread_t` points to the thread's descriptor, which contains the thread's id. The offset
+    // varies, so search the descriptor for any of the process's thread ids.
     let find_in_descriptor = |address| {
         let descriptor = memory::read(pid, address, THREAD_DESCRIPTOR_BYTES).ok()?;
         let mut numbers = descriptor.as_chunks().0.iter().map(|bytes| i32::from_ne_bytes(*bytes));

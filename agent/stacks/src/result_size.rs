@@ -1,5 +1,5 @@
-//! Reduces a result to its size limit. Detail is removed in steps, so that every rank keeps its
-//! main thread for as long as possible.
+//! Reduces a node's collected stacks to a size limit. Detail is removed gradually, so that every
+//! rank keeps its main thread for as long as possible.
 
 use crate::CollectedStacks;
 use crate::assemble::merge_equal_stacks;
@@ -125,7 +125,8 @@ fn reduce_rank(rank: &mut RankStacks, detail: &Detail) {
 fn reduce_thread(thread: &mut Thread, detail: &Detail, stack_count_max: usize) {
     let Detail { native_frames, python_frames, .. } = *detail;
     for stack in &mut thread.stacks {
-        // The outer frames show which library the program called. The inner ones vary the most.
+        // Drop the innermost native frames, which come first and vary the most. The outer ones show
+        // which library the program called.
         stack.native_frames.drain(..stack.native_frames.len().saturating_sub(native_frames));
         remove_middle_frames(&mut stack.python_frames, python_frames);
     }
@@ -140,6 +141,7 @@ fn reduce_thread(thread: &mut Thread, detail: &Detail, stack_count_max: usize) {
         stack.native_frames.clear();
     }
     merge_equal_stacks(&mut thread.stacks);
+    // Move the stacks without frames to the end.
     thread
         .stacks
         .sort_by_key(|stack| stack.python_frames.is_empty() && stack.native_frames.is_empty());

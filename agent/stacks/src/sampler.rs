@@ -65,10 +65,11 @@ pub fn main() -> ExitCode {
     let listed_count = request.pids.len();
     request.pids.truncate(LISTED_PROCESSES_MAX);
     let py_spy = PySpy::open(request.timeout() / 2);
-    let switch_result =
+    let has_become_job_user =
         privileges::limit_resources().and_then(|()| privileges::become_job_user(&request.pids));
-    let mut result = match switch_result {
+    let mut result = match has_become_job_user {
         Ok(true) => sample(&request, py_spy, started),
+        // None of the processes belongs to the job, so there is nothing to sample.
         Ok(false) => CollectedStacks::default(),
         Err(error) => CollectedStacks::failed(&format!("cannot switch to the job's user: {error}")),
     };
@@ -83,13 +84,14 @@ pub fn main() -> ExitCode {
         // The caller has exited, so it cannot kill a `py-spy` that is blocked.
         let _ = killpg(getpid(), Signal::SIGKILL);
     }
-    // A thread that is blocked uninterruptibly would keep these pipes open after the exit.
+    // A thread that is blocked uninterruptibly would keep stdout and stderr open after the exit.
     let _ = nix::unistd::close(nix::libc::STDOUT_FILENO);
     let _ = nix::unistd::close(nix::libc::STDERR_FILENO);
     ExitCode::SUCCESS
 }
 
-/// Samples the processes with this process's rights. The request's timeout counts from `started`.
+/// Samples the processes with this process's privileges. The request's timeout counts from
+/// `started`.
 pub(crate) fn sample(
     request: &StackRequest,
     py_spy: Option<PySpy>,
@@ -128,8 +130,8 @@ pub(crate) fn sample(
     result
 }
 
-/// Gives each rank an equal share of the processes that can be sampled. Returns the problem if any
-/// are omitted.
+/// Gives each rank an equal share of the processes that can be sampled. If any processes are
+/// omitted, returns a message that says so.
 fn limit_processes(ranks: &mut Vec<RankProcesses>) -> Option<String> {
     let count = |ranks: &[RankProcesses]| ranks.iter().map(|rank| rank.pids.len()).sum::<usize>();
     let total_count = count(ranks);
@@ -142,6 +144,8 @@ fn limit_processes(ranks: &mut Vec<RankProcesses>) -> Option<String> {
     Some(format!("only {} of {total_count} processes were sampled", count(ranks)))
 }
 
+/// Samples each rank's program and its descendants, with one thread for each process. Returns the
+/// observations that arrive before the deadline, by process id.
 fn observe_all(
     sampling: &Arc<Sampling>,
     ranks: &[RankProcesses],
@@ -149,12 +153,13 @@ fn observe_all(
 ) -> BTreeMap<i32, Observation> {
     let sample_count = request.sample_count.min(SAMPLES_MAX);
     let interval = Duration::from_millis(request.sample_interval_ms).min(request.timeout());
-    let descendant_count = sample_count.min(DESCENDANT_SAMPLES_MAX);
-    let descendant_interval =
-        interval * sample_count.saturating_sub(1) / descendant_count.saturating_sub(1).max(1);
+    let descendant_sample_count = sample_count.min(DESCENDANT_SAMPLES_MAX);
+    // Descendants get fewer samples, which are spread over the same period.
+    let descendant_interval = interval * sample_count.saturating_sub(1)
+        / descendant_sample_count.saturating_sub(1).max(1);
     let programs = ranks.iter().map(|rank| (rank.pids[0], Schedule { sample_count, interval }));
     let descendants = ranks.iter().flat_map(|rank| &rank.pids[1..]).map(|pid| {
-        (*pid, Schedule { sample_count: descendant_count, interval: descendant_interval })
+        (*pid, Schedule { sample_count: descendant_sample_count, interval: descendant_interval })
     });
     let (sender, receiver) = mpsc::channel();
     for (pid, schedule) in programs.chain(descendants) {
@@ -201,7 +206,8 @@ fn observe(pid: i32, schedule: Schedule, sampling: &Sampling, sender: &Sender<(i
     }
 }
 
-/// Finds the functions and lines of all sampled addresses, with one thread for each object.
+/// Finds the functions and lines of all sampled addresses, with one thread for each executable or
+/// shared library.
 fn name_frames(
     observations: &BTreeMap<i32, Observation>,
     deadline: Instant,

@@ -11,7 +11,8 @@ use std::os::unix::fs::FileExt;
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
-/// How long a killed program is waited for. One in an uninterruptible sleep does not exit.
+/// How long to wait for a killed program to exit. The wait is limited, because a program in an
+/// uninterruptible sleep does not exit.
 const EXIT_WAIT: Duration = Duration::from_millis(200);
 
 /// What a program wrote.
@@ -36,7 +37,7 @@ pub(crate) fn run(
     deadline: Instant,
     output_bytes_max: usize,
 ) -> io::Result<Output> {
-    // Unlike a pipe, a file cannot block this process.
+    // Pass the input in a file, because a write to a full pipe would block this process.
     let input_file = File::from(memfd_create("input", MemfdFlags::CLOEXEC)?);
     input_file.write_all_at(input, 0)?;
     let mut child =
@@ -85,8 +86,8 @@ fn read_output(
 }
 
 fn kill_and_reap(child: &mut Child) {
-    // Errors mean that the child leads no group, or has exited. Its id is not reused until it is
-    // reaped.
+    // Errors mean that the child leads no group, or has exited. The signals cannot reach an
+    // unrelated process, because the child's id is not reused until it is reaped.
     let _ = killpg(Pid::from_raw(child.id() as i32), Signal::SIGKILL);
     let _ = child.kill();
     let deadline = Instant::now() + EXIT_WAIT;
@@ -101,7 +102,8 @@ mod tests {
 
     fn run_shell(script: &str, timeout_ms: u64) -> io::Result<Output> {
         let deadline = Instant::now() + Duration::from_millis(timeout_ms);
-        run(Command::new("sh").args(["-c", script]), b"input", deadline, 100)
+        let output_bytes_max = 100;
+        run(Command::new("sh").args(["-c", script]), b"input", deadline, output_bytes_max)
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! Samples real processes, with this process's own rights.
+//! Samples real processes, with the test process's own privileges.
 
 use crate::procfs::Stat;
 use crate::py_spy::PySpy;
@@ -64,10 +64,11 @@ load_batch()
 const WITH_PY_SPY: bool = true;
 const WITHOUT_PY_SPY: bool = false;
 
-/// A process that is killed when this is dropped.
+/// A process to sample. It is killed when this value is dropped.
 struct Target(Child);
 
 impl Target {
+    /// Starts the process, and waits for the line that it prints when it is ready.
     fn start(command: &mut Command) -> Target {
         let mut child = command.stdout(Stdio::piped()).spawn().unwrap();
         BufReader::new(child.stdout.as_mut().unwrap()).read_line(&mut String::new()).unwrap();
@@ -131,7 +132,7 @@ fn has_function(frames: &[Frame], function: &str) -> bool {
     frames.iter().any(|frame| frame.function == function)
 }
 
-/// Returns the directory of the compiled [`C_PROGRAM`].
+/// Compiles [`C_PROGRAM`], and returns the directory that contains the executable, `waits`.
 fn compile(flags: &[&str]) -> tempfile::TempDir {
     let directory = tempfile::tempdir().unwrap();
     std::fs::write(directory.path().join("waits.c"), C_PROGRAM).unwrap();
@@ -184,7 +185,8 @@ fn each_kind_of_wait_is_recognized_and_not_interrupted() {
 fn frames_that_need_the_frame_pointer_do_not_interrupt_a_wait() {
     let directory = compile(&["-O0"]);
     let sleeper = start_compiled(&directory, "sleep");
-    // The second sample finds the sleep restarted, if the first one paused it.
+    // If the first sample pauses the thread, the kernel restarts its sleep. The second sample must
+    // still recognize that sleep.
     for _ in 0..2 {
         sleeper.wait_for_stack(WITHOUT_PY_SPY, |stack| {
             matches!(stack.state, ThreadState::Sleeping { remaining_ms: Some(500_000..) })

@@ -2,8 +2,9 @@
 //! (DWARF 5, section 6.4).
 //!
 //! A running thread is paused while its registers and the top of its stack are copied. A waiting
-//! thread is unwound from the two registers that the kernel shows. It is paused only if a frame
-//! needs another register, and if its system call continues unaffected.
+//! thread is unwound from the two registers that the kernel shows: its stack pointer and its
+//! program counter. It is paused only if a frame needs another register, and the pause would not
+//! affect its system call.
 
 use crate::elf::{Bytes, CodeAddress, Objects, UnwindEntry};
 use crate::limits::{EXPRESSION_STEPS_MAX, NATIVE_FRAMES_MAX, STACK_COPY_BYTES_MAX};
@@ -74,7 +75,8 @@ impl Unwinder<'_> {
             let registers: Registers = std::array::from_fn(|index| values.get(index).copied());
             (registers, StackCopy::take(self.pid, values[STACK_POINTER]))
         })?;
-        Ok(self.walk(registers, &stack).0)
+        let (addresses, _) = self.walk(registers, &stack);
+        Ok(addresses)
     }
 
     fn walk(&self, mut registers: Registers, stack: &StackCopy) -> (Vec<CodeAddress>, StackEnd) {
@@ -95,6 +97,8 @@ impl Unwinder<'_> {
             addresses.push(code.clone());
             let Some(address) = code.address else { break };
             let Some(entry) = code.object.unwind_entry(address) else { break };
+            // The frame that a signal has interrupted continues at its program counter, which is
+            // therefore not a return address.
             is_return_address = !entry.description.is_signal_trampoline();
             let step = UnwindStep { entry, registers: &registers, stack };
             match step.caller_registers(&mut context, address) {
@@ -115,7 +119,8 @@ impl StackCopy {
         StackCopy { pid, start, bytes }
     }
 
-    /// Reads from the process if the address is beyond the copy: outer frames rarely change.
+    /// The word at `address`. An address outside the copy is read from the process, which may have
+    /// continued. That usually works, because outer frames rarely change.
     fn word_at(&self, address: u64) -> Result<u64, StackEnd> {
         let offset = address.wrapping_sub(self.start) as usize;
         match self.bytes.get(offset..).and_then(|bytes| bytes.first_chunk()) {
@@ -133,11 +138,14 @@ impl UnwindStep<'_> {
     ) -> Result<Registers, StackEnd> {
         let UnwindEntry { section, bases, description } = &self.entry;
         let rules = description.unwind_info_for_address(*section, bases, context, address)?;
+        // The canonical frame address (CFA) is the caller's stack pointer.
         let frame_address = match rules.cfa() {
             CfaRule::RegisterAndOffset { register, offset } => {
                 self.register(*register)?.wrapping_add_signed(*offset)
             }
-            CfaRule::Expression(expression) => self.evaluate(expression.get(*section)?, None)?,
+            CfaRule::Expression(expression) => {
+                self.evaluate(expression.get(*section)?, /* initial_value */ None)?
+            }
         };
         let value_of = |register| match rules.register(register) {
             None | Some(RegisterRule::SameValue) => self.register(register),

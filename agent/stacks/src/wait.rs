@@ -1,5 +1,5 @@
-//! What a thread waits for, from the system call that it is blocked in. Reading that does not
-//! interrupt the call.
+//! Determines what a thread waits for, from the system call in which it is blocked. The call is
+//! read from `/proc`, which does not interrupt it.
 
 use crate::memory;
 use crate::procfs::{self, Fields};
@@ -8,7 +8,8 @@ use rustix::time::{ClockId, clock_gettime};
 use std::fs;
 use yard_watchdog::stack::ThreadState;
 
-/// The name of the threads that pause processes, by which concurrent samplers recognize each other.
+/// The name of the sampler's threads, which pause processes. Concurrent samplers recognize each
+/// other by this name.
 pub(crate) const SAMPLER_THREAD_NAME: &str = "yard-stacks";
 
 /// The system call and two registers of a thread that is not running, from its `syscall` file in
@@ -22,18 +23,19 @@ pub(crate) struct BlockedCall {
     pub(crate) program_counter: u64,
 }
 
-/// The kernel's view of a thread.
+/// What a thread waits for, according to the kernel.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Wait {
     pub(crate) state: ThreadState,
-    /// `None` if the thread runs, or may not be traced.
+    /// `None` if the thread runs, or if the sampler is not allowed to trace it.
     pub(crate) call: Option<BlockedCall>,
     /// Whether the thread would stop promptly, and continue as if it had not been paused.
     pub(crate) can_pause: bool,
 }
 
 impl Wait {
-    /// Reads the wait of a thread whose state letter is `state_letter`.
+    /// Reads what a thread waits for. `state_letter` is the state in the thread's `stat` file, such
+    /// as `R` or `S`.
     pub(crate) fn read(pid: i32, tid: i32, state_letter: char) -> Wait {
         let running = Wait { state: ThreadState::Running, call: None, can_pause: true };
         if state_letter == 'R' {
@@ -115,8 +117,9 @@ impl BlockedCall {
                 ThreadState::Pipe => ThreadState::Pipe,
                 _ => ThreadState::Storage,
             },
-            // A call that continues after a stop has lost its number, but not its arguments. The
-            // first one is a clock id for `clock_nanosleep`, and a pointer for `nanosleep`.
+            // A call that the kernel has resumed after a stop appears as `restart_syscall`, but
+            // keeps its arguments. The first argument is a clock id for `clock_nanosleep`, and a
+            // pointer for `nanosleep`.
             libc::SYS_restart_syscall => match wait_channel_state(pid, tid) {
                 ThreadState::Sleeping { .. } if first <= CLOCK_ID_MAX => {
                     self.clock_sleep_state(pid)
@@ -152,8 +155,8 @@ impl BlockedCall {
         ThreadState::Sleeping { remaining_ms }
     }
 
-    /// Whether the kernel resumes this call after a stop. Others fail with `EINTR` (see signal(7)),
-    /// or return the bytes that they have transferred so far.
+    /// Whether the kernel resumes this call after a stop. A call that is not resumed fails with
+    /// `EINTR` (see signal(7)), or returns the number of bytes that it has transferred so far.
     fn is_restartable(&self, state: ThreadState) -> bool {
         match state {
             ThreadState::Sleeping { .. } | ThreadState::Child => true,
@@ -210,7 +213,8 @@ const STORAGE_CALLS: [libc::c_long; 13] = [
 ];
 
 /// Reads a `timespec` or `timeval` from the process's memory, and rounds it up to milliseconds.
-/// `units_per_ms` gives the unit of its second field.
+/// `units_per_ms` is the number of nanoseconds (`timespec`) or microseconds (`timeval`) in a
+/// millisecond.
 fn read_time_ms(pid: i32, address: u64, units_per_ms: u64) -> Option<u64> {
     let seconds = memory::read_word(pid, address)?;
     let fraction = memory::read_word(pid, address.checked_add(8)?)?;
@@ -223,7 +227,8 @@ fn descriptor_state(pid: i32, fd: i32) -> ThreadState {
     let Ok(target) = fs::read_link(&link) else { return ThreadState::Unknown };
     let target = target.to_string_lossy();
     let has_prefix = |prefixes: &[&str]| prefixes.iter().any(|prefix| target.starts_with(prefix));
-    // Cached attributes suffice, and the file system may be the one that hangs.
+    // Use only cached attributes: a request to the file system would block if that file system
+    // hangs.
     let flags = rustix::fs::AtFlags::STATX_DONT_SYNC;
     let is_fifo = || {
         let attributes =
@@ -242,8 +247,8 @@ fn descriptor_state(pid: i32, fd: i32) -> ThreadState {
     }
 }
 
-/// The state that the name of the kernel function in which a thread sleeps suggests. That name is
-/// readable even where Yama forbids tracing.
+/// Infers a thread's state from its *wait channel*, the name of the kernel function in which it
+/// sleeps. That name is readable even where Yama forbids tracing.
 fn wait_channel_state(pid: i32, tid: i32) -> ThreadState {
     const STATES: [(&str, ThreadState); 14] = [
         ("nanosleep", ThreadState::Sleeping { remaining_ms: None }),

@@ -15,9 +15,9 @@ const DNS_PORT: u16 = 53;
 
 /// The byte offset of the destination's IPv4 address in `struct bpf_sock_addr`.
 pub(crate) const V4_ADDRESS_OFFSET: i16 = 4;
-/// The byte offset of its IPv6 address.
+/// The byte offset of the destination's IPv6 address.
 pub(crate) const V6_ADDRESS_OFFSET: i16 = 8;
-/// The byte offset of its port.
+/// The byte offset of the destination's port.
 const PORT_OFFSET: i16 = 24;
 
 /// Splits an address into 32-bit words, keeping the network byte order.

@@ -11,7 +11,7 @@ pub(crate) type Instruction = [u8; 8];
 
 // Opcodes.
 const LOAD_WORD: u8 = 0x61;
-/// Compares 32 bits, since the 64-bit comparison would sign-extend the instruction's constant.
+/// The 32-bit form of the comparison. The 64-bit form would sign-extend the instruction's constant.
 const SKIP_UNLESS_EQUAL: u8 = 0x56;
 const MOVE_IMMEDIATE: u8 = 0xb7;
 const EXIT: u8 = 0x95;
@@ -186,9 +186,9 @@ pub(crate) fn replace(
 ) -> io::Result<()> {
     const PROG_DETACH: libc::c_int = 9;
     let old_programs = attached_programs(cgroup, hook)?;
-    // Attach the new program first. That fails if the cgroup has a program that was attached
-    // without `ALLOW_MULTI`, as by agents before 0.8.0. In that case, retry after the old programs
-    // are detached.
+    // Attach the new program first. That fails if one of the old programs was attached without the
+    // flag `ALLOW_MULTI`, which agents before 0.8.0 did not set. In that case, retry after the old
+    // programs are detached.
     let program_to_retry = new_program.filter(|program| attach(cgroup, program, hook).is_err());
     for program in old_programs {
         let mut detach_args = AttachArgs {

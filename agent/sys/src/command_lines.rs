@@ -2,7 +2,8 @@
 //!
 //! The kernel copies a command line out of the process's memory, so the read blocks for as long as
 //! that process holds its memory lock, for example on an unresponsive NFS server. A shim has one
-//! thread and must keep its deadlines, so a forked child reads, and is killed if it takes too long.
+//! thread and must keep its deadlines, so a forked child does the reading. The child is killed if
+//! it takes too long.
 
 use crate::boot_clock_ms;
 use nix::fcntl::OFlag;

@@ -8,7 +8,8 @@ use std::{io, ptr};
 /// Maps a whole file, read-only, until this process exits.
 ///
 /// If the file is modified, the bytes change; if it is truncated, this process gets `SIGBUS`. So
-/// call this only in a short-lived process that has no more rights than the file's users.
+/// call this only in a short-lived process that has no more privileges than the users who can
+/// modify the file.
 pub fn map_file_permanently(file: &File) -> io::Result<&'static [u8]> {
     let size_bytes = usize::try_from(file.metadata()?.len()).map_err(io::Error::other)?;
     let fd = file.as_raw_fd();

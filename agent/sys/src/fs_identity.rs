@@ -33,8 +33,8 @@ impl Drop for FsIdentityGuard {
 }
 
 /// Opens a file, which must be in a directory that jobs cannot change. If root is denied access,
-/// retries as the file's owner. That happens to a job's file if the process lacks
-/// `CAP_DAC_OVERRIDE`, or on an NFS export with `root_squash`.
+/// retries as the file's owner. Root can be denied access to a job's file if the process lacks
+/// `CAP_DAC_OVERRIDE`, or if the file is on an NFS export with `root_squash`.
 pub fn open_as_root_or_owner(path: &Path, options: &OpenOptions) -> io::Result<File> {
     match options.open(path) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied && geteuid().is_root() => {

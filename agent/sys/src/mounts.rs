@@ -9,7 +9,8 @@ use std::os::fd::{AsRawFd, BorrowedFd};
 
 /// Makes a mount and its submounts read-only.
 pub fn make_read_only(mount: BorrowedFd<'_>) -> io::Result<()> {
-    mount_setattr(mount, libc::MOUNT_ATTR_RDONLY, 0)
+    let unused_userns_fd = 0;
+    mount_setattr(mount, libc::MOUNT_ATTR_RDONLY, unused_userns_fd)
 }
 
 /// Makes a mount ID-mapped: file ownership is translated through the user namespace.

@@ -11,20 +11,23 @@ use std::ptr;
 /// it. On x86-64 the last register is the program counter. On AArch64 the program counter follows
 /// the stack pointer.
 ///
-/// Blocks while the thread is in an uninterruptible sleep. Like a signal without a handler, a pause
-/// makes a few system calls fail or return early, so do not pause a thread that waits in those.
+/// Blocks while the thread is in an uninterruptible sleep. A pause makes a few system calls fail or
+/// return early, as a signal without a handler does. Do not pause a thread that waits in such a
+/// call.
 ///
 /// # Errors
 /// `EPERM` if the thread may not be traced or already has a tracer, and `ESRCH` if it has exited.
 pub fn with_paused_thread<T>(tid: i32, inspect: impl FnOnce(&[u64]) -> T) -> Result<T, Errno> {
-    request(libc::PTRACE_SEIZE, tid, 0)?;
-    request(libc::PTRACE_INTERRUPT, tid, 0)?;
+    let no_data = 0;
+    request(libc::PTRACE_SEIZE, tid, no_data)?;
+    request(libc::PTRACE_INTERRUPT, tid, no_data)?;
     let status = wait_for_stop(tid)?;
     let is_event_stop = status >> 16 == libc::PTRACE_EVENT_STOP;
     let was_interrupted = is_event_stop && libc::WSTOPSIG(status) == libc::SIGTRAP;
     let result = architecture::read_registers(tid, was_interrupted);
     let result = result.map(|registers| inspect(&registers));
-    // Any other stop has intercepted a signal, which the thread must still receive.
+    // Unless it is an event stop, the stop has intercepted a signal that the thread must still
+    // receive.
     let signal = if is_event_stop { 0 } else { libc::WSTOPSIG(status) };
     request(libc::PTRACE_DETACH, tid, signal as usize)?;
     result

@@ -374,6 +374,8 @@ async fn an_unrecorded_running_job_reveals_a_stale_data_directory_as_root() {
     std::fs::remove_dir_all(shim_directory(data_dir.path(), 1)).unwrap();
     std::fs::remove_file(Paths::new(data_dir.path()).state_log()).unwrap();
 
+    // The job still runs, but the data directory has no record of it. So the driver reports stale
+    // state until `kill_all` has killed the job.
     let start_and_stop_driver = async || {
         let driver =
             Driver::start(driver_options(data_dir.path(), "n1", cgroups.clone())).await.unwrap();

@@ -117,14 +117,16 @@ const SAVE_ON_SIGTERM_JOB_YAML: &str = "command: |\n  #!/bin/bash\n  cd /\n  \
 #[tokio::test]
 async fn the_child_of_a_script_gets_the_grace_period() {
     let mut node = TestNode::start().await;
-    node.start_job(1, SAVE_ON_SIGTERM_JOB_YAML).await;
-    node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;
+    let allocation = 1;
+    node.start_job(allocation, SAVE_ON_SIGTERM_JOB_YAML).await;
+    node.wait_until(|reports| reports.started_count(assignment_id(allocation)) == 1).await;
     let data_dir = node.data_dir.path().to_path_buf();
     let read_stdout = || read_log(&data_dir, FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout);
     eventually("the child runs", || read_stdout() == "ready\n");
     let stop = DesiredPhase::Stop { cause: ExitCause::Preempted, grace_ms: ONE_HOUR_MS };
-    node.send_desired_set(vec![desired_entry(1, single_task_chain(), stop)], Vec::new()).await;
-    node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
+    node.send_desired_set(vec![desired_entry(allocation, single_task_chain(), stop)], Vec::new())
+        .await;
+    node.wait_until(|reports| reports.is_reaped(assignment_id(allocation))).await;
     assert_eq!(read_stdout(), "ready\nsaved\n");
 }
 

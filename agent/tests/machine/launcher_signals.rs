@@ -22,8 +22,8 @@ if "BARRIER" in os.environ:
 sys.exit(code)
 "#;
 
-/// Starts the fake `torchrun`. Like DeepSpeed's runner, it does not handle USR1 or TERM, so either
-/// signal terminates it.
+/// A script that starts the fake `torchrun`. Like DeepSpeed's runner, this script does not handle
+/// USR1 or TERM, so either signal terminates it.
 const FAKE_DEEPSPEED_SCRIPT: &str = r#"
 import subprocess, sys
 sys.exit(subprocess.call([sys.executable, "torchrun"] + sys.argv[1:]))
@@ -87,8 +87,9 @@ impl RunningJob {
         );
         let mut node = TestNode::start().await;
         let mut assignment_details = crate::machine::harness::details_from_yaml(&yaml);
-        // The time limit equals the `notice` of `CHECKPOINT_YAML`, the lead time of the checkpoint
-        // request. So a job with those settings gets the request as soon as it starts.
+        // A checkpoint is requested `notice` before the time limit. This time limit equals the
+        // `notice` in `CHECKPOINT_YAML`, so a job with those settings gets the request as soon as
+        // it starts.
         assignment_details.time_limit_ms = Some(600_000);
         node.start_assignment(1, assignment_details).await;
         node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;

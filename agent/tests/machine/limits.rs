@@ -48,6 +48,7 @@ async fn whole_cpus_are_exclusive_as_root() {
     let cpu_count = std::thread::available_parallelism().unwrap().get();
     assert!(cpu_count >= 2, "this test needs two CPUs");
     let yaml = "command: grep Cpus_allowed_list /proc/self/status; exec sleep 1000";
+    // Each job has the same id as its allocation.
     let details = (1..=2)
         .map(|allocation| (assignment_id(allocation), details_with_cpus(yaml, allocation, 1_000)))
         .collect();
@@ -57,8 +58,8 @@ async fn whole_cpus_are_exclusive_as_root() {
     })
     .await;
     let data_dir = node.data_dir.path().to_path_buf();
-    // The only CPU of a job, from the stdout of its first rank; `None` until the job has printed
-    // it.
+    // The one CPU that a job may use; `None` until the job has printed it. `0.1/0.out` is the
+    // stdout of task 0, attempt 1, rank 0.
     let printed_cpu = |job_id: u64| -> Option<u32> {
         let stdout =
             std::fs::read_to_string(data_dir.join(format!("logs/{job_id}/0.1/0.out"))).ok()?;
@@ -184,8 +185,9 @@ async fn a_job_opens_its_own_gpus_and_no_others_as_root() {
         (3, vec!["GPU-full", "GPU-zero"], "zero\nfull\ndone\n"),
         (4, vec![], "done\n"),
     ] {
+        let job_id = allocation;
         let cpu_milli = 0;
-        let mut details = details_with_cpus(yaml, allocation, cpu_milli);
+        let mut details = details_with_cpus(yaml, job_id, cpu_milli);
         let gpus = granted_uuids.into_iter().zip(0..);
         details.gpus = gpus.map(|(uuid, index)| GrantedGpu { uuid: uuid.into(), index }).collect();
         node.send_desired_set(
@@ -194,7 +196,7 @@ async fn a_job_opens_its_own_gpus_and_no_others_as_root() {
         )
         .await;
         node.wait_until(|reports| reports.is_reaped(assignment_id(allocation))).await;
-        let log_dir = node.data_dir.path().join(format!("logs/{allocation}/0.1"));
+        let log_dir = node.data_dir.path().join(format!("logs/{job_id}/0.1"));
         let stdout = std::fs::read_to_string(log_dir.join("0.out")).unwrap();
         let stderr = std::fs::read_to_string(log_dir.join("0.err")).unwrap_or_default();
         assert_eq!(stdout, expected_stdout, "{stderr}");

@@ -189,7 +189,7 @@ async fn assert_job_of_another_user_fails() {
 }
 
 #[tokio::test]
-async fn a_job_file_that_an_older_coordinator_sends_without_a_launch_spec_runs() {
+async fn a_job_runs_even_if_an_older_coordinator_sends_no_launch_spec() {
     let mut node = TestNode::start().await;
     let mut details = details_from_yaml("command: [echo, '${YARD_RANK}']");
     let entries_for =
@@ -197,8 +197,8 @@ async fn a_job_file_that_an_older_coordinator_sends_without_a_launch_spec_runs()
     node.send_desired_set_verbatim(entries_for(1), vec![(assignment_id(1), details.clone())]).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     assert_eq!(node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout), "0\n");
-    // A job file with an unknown field, as from a newer version, fails as the step `Code`, which
-    // is not the job's fault.
+    // A job file with an unknown field, as from a newer version, fails in the prepare step `Code`.
+    // Such a failure is not the job's fault.
     details.job_file_json = details.job_file_json.replacen('{', "{\"future_field\": 1,", 1);
     node.send_desired_set_verbatim(entries_for(2), vec![(assignment_id(2), details)]).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(2))).await;

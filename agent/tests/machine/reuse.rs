@@ -38,6 +38,7 @@ async fn a_chain_ends_after_the_task_that_leaves_a_file() {
         ("touch $TMPDIR/a", 2),
         ("mkdir $YARD_JOB_TEMP/a", 2),
         ("touch $TMPDIR/a; rm $TMPDIR/a", CHAIN_LEN),
+        // Python's bytecode cache does not count as a change.
         ("mkdir $TMPDIR/__pycache__", CHAIN_LEN),
     ]) {
         let details = job_with_second_task(script);
@@ -49,7 +50,8 @@ async fn a_chain_ends_after_the_task_that_leaves_a_file() {
 async fn a_chain_ends_after_one_task_if_prepare_reads_the_task_index() {
     let mut node = TestNode::start().await;
     let details = details_from_yaml("array: 0-3\ncommand: 'true'\nprepare: echo $YARD_TASK_INDEX");
-    assert_eq!(run_chain(&mut node, 1, details).await, 1);
+    let allocation = 1;
+    assert_eq!(run_chain(&mut node, allocation, details).await, 1);
 }
 
 #[tokio::test]

@@ -143,7 +143,7 @@ fn job_cgroups_are_removed_after_the_shim_exits_as_root() {
     agent.grant_lease(ONE_HOUR_MS);
     let mut reports = ReportLog::default();
     let cgroups = require_cgroups(data_dir.path(), &[]);
-    run_job(&mut agent, &mut reports, data_dir.path(), 1);
+    run_job(&mut agent, &mut reports, data_dir.path(), /* allocation */ 1);
     agent.send_desired_set(&desired_set(Generation(2), Vec::new()), &[]);
     eventually("the job cgroups are removed", || job_cgroups(data_dir.path()).is_empty());
     // The cgroups of a job that an earlier agent started are removed too.

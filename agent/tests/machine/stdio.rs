@@ -9,6 +9,9 @@ use yard_common::ExitCause;
 use yard_common::id::{AttemptNumber, TaskRange};
 use yard_core::agent::{Chain, ChainLink, DesiredPhase};
 
+/// The allocation of the tests that run only one assignment.
+const ALLOCATION: u64 = 1;
+
 /// A shell script that writes to stdout and stderr, also by reopening them through paths.
 const REOPEN_STREAMS_SCRIPT: &str = "echo a; echo b > /dev/stdout; echo c | tee /dev/stderr; \
                      echo d > /proc/self/fd/2; sh -c 'echo e > /dev/stdout'; echo f";
@@ -49,7 +52,7 @@ async fn reopening_stdout_or_stderr_appends_to_the_log_as_root() {
 async fn logs_are_complete_when_the_job_exits() {
     let mut node = TestNode::start().await;
     let yaml = "ranks_per_node: 3\ncommand: seq 1 300000";
-    assert_eq!(node.run_to_exit(1, yaml).await, ExitCause::Exited(0));
+    assert_eq!(node.run_to_exit(ALLOCATION, yaml).await, ExitCause::Exited(0));
     let expected: String = (1..=300_000).map(|number| format!("{number}\n")).collect();
     let log_dir =
         Paths::new(node.data_dir.path()).attempt_logs(JOB_ID, FIRST_TASK, AttemptNumber(1));
@@ -66,9 +69,9 @@ async fn only_the_tasks_of_a_chain_that_print_have_log_files() {
         details_from_yaml("command: '[ $YARD_TASK_INDEX != 1 ] || echo one'\narray: 0-2");
     let tasks = TaskRange { first: 0, len: 3 };
     let chain = Chain(vec![ChainLink { tasks, attempt: AttemptNumber(1) }]);
-    let entry = desired_entry(1, chain, DesiredPhase::Run);
-    node.send_desired_set(vec![entry], vec![(assignment_id(1), assignment)]).await;
-    node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
+    let entry = desired_entry(ALLOCATION, chain, DesiredPhase::Run);
+    node.send_desired_set(vec![entry], vec![(assignment_id(ALLOCATION), assignment)]).await;
+    node.wait_until(|reports| reports.is_reaped(assignment_id(ALLOCATION))).await;
     let paths = Paths::new(node.data_dir.path());
     let stream_counts = [0, 1, 2].map(|task| {
         AttemptLogs::new(&paths, JOB_ID, task, AttemptNumber(1)).streams().unwrap().len()
@@ -77,10 +80,10 @@ async fn only_the_tasks_of_a_chain_that_print_have_log_files() {
     assert_eq!(node.read_log(1, WriterId::Rank(0), StreamKind::Stdout), "one\n");
 }
 
-/// The shim watches log files with `inotify`. Closing an inotify instance is slow, since the kernel
-/// waits for all CPUs, so a shim uses one instance for all its tasks. Watch descriptors keep
-/// increasing within an instance, while a new instance would restart at 1. So distinct watch
-/// descriptors prove that the tasks share the instance.
+/// The shim watches the ranks' stdout and stderr pipes with `inotify`. Closing an inotify instance
+/// is slow, since the kernel waits for all CPUs, so a shim uses one instance for all its tasks.
+/// Watch descriptors keep increasing within an instance, while a new instance would restart at 1.
+/// So distinct watch descriptors prove that the tasks share the instance.
 #[tokio::test]
 async fn a_shim_uses_one_inotify_instance_for_all_its_tasks() {
     const TASK_COUNT: u32 = 5;
@@ -90,11 +93,11 @@ async fn a_shim_uses_one_inotify_instance_for_all_its_tasks() {
     let tasks = TaskRange { first: 0, len: TASK_COUNT };
     let chain = Chain(vec![ChainLink { tasks, attempt: AttemptNumber(1) }]);
     node.send_desired_set(
-        vec![desired_entry(1, chain, DesiredPhase::Run)],
-        vec![(assignment_id(1), assignment)],
+        vec![desired_entry(ALLOCATION, chain, DesiredPhase::Run)],
+        vec![(assignment_id(ALLOCATION), assignment)],
     )
     .await;
-    node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
+    node.wait_until(|reports| reports.is_reaped(assignment_id(ALLOCATION))).await;
     let mut distinct_descriptors = std::collections::BTreeSet::new();
     for task in 0..TASK_COUNT {
         let fdinfo = node.read_log(task, WriterId::Rank(0), StreamKind::Stdout);

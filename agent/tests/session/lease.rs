@@ -317,7 +317,7 @@ async fn renewals_stop_using_a_relay_once_its_control_stream_has_closed() {
         behavior.refuses_control_streams = true;
         behavior.relay_stop.cancel();
     }
-    // The first renewals may still have come through the relay.
+    // Wait for several renewals, because the first ones may still have come through the relay.
     for _ in 0..5 {
         cluster.wait_for_event(extract_renewal).await;
     }

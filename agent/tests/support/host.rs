@@ -38,7 +38,8 @@ fn run_agent(arguments: Vec<String>) -> ExitCode {
             return ExitCode::FAILURE;
         }
     };
-    let Ok(mut report_rx) = runtime.block_on(driver.notify_connected(Sequence(0))) else {
+    let last_received = Sequence(0);
+    let Ok(mut report_rx) = runtime.block_on(driver.notify_connected(last_received)) else {
         return ExitCode::FAILURE;
     };
     let report_printer = runtime.spawn(async move {

@@ -1,7 +1,8 @@
 //! Fetches a job's code, image and Python packages while this node is its spare (docs/adr/0091).
 //!
-//! The leader sends the assignment that the spare would run. Its stages and some of its prepare
-//! steps fill the node's caches, where the real assignment later finds the data.
+//! The leader sends the assignment that the spare would run. The agent runs that assignment's
+//! stages and some of its prepare steps. They fill the node's caches, where the real assignment
+//! later finds the data.
 //!
 //! **Invariants:** the driver and the leader know nothing of a prefetch, so its failure affects
 //! neither the job nor the node. No process, secret or directory of a prefetch remains once the
@@ -142,10 +143,11 @@ impl Prefetch {
     ) -> Result<StagedAssignment, String> {
         let launch =
             without_shared_paths(details.launch_spec().map_err(|error| error.to_string())?);
+        // No task runs, but the prepare steps need one for their environment variables.
+        let task_index = 0;
         let shim_input = ShimInput {
             id: self.id,
-            // No task runs, but the prepare steps need one for their environment variables.
-            chain: Chain::of_one_task(0, AttemptNumber(1)),
+            chain: Chain::of_one_task(task_index, AttemptNumber(1)),
             isolation: Isolation::Strict,
             assignment: AssignmentDetails { launch: Some(launch.clone()), ..details.clone() },
             settings: self.context.driver.node_settings.clone(),

@@ -33,7 +33,7 @@ pub(super) async fn install(prefetch: &Prefetch, staged: &StagedAssignment) -> R
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
     let mut child =
         command.spawn().map_err(|error| format!("cannot start the installation: {error}"))?;
-    // The program runs only while its stdin is open.
+    // `yard prefetch-packages` exits when its stdin is closed, so dropping `stdin` cancels it.
     let stdin = child.stdin.take();
     let stdout = child.stdout.take();
     let stderr = child.stderr.take();
@@ -44,7 +44,8 @@ pub(super) async fn install(prefetch: &Prefetch, staged: &StagedAssignment) -> R
     if status.is_ok_and(|status| status.is_ok_and(|status| status.success())) {
         return Ok(());
     }
-    // The sub-program writes the reason to stdout, and the package installer writes to stderr.
+    // `yard prefetch-packages` writes the reason for its failure to stdout. The package installer
+    // that it runs writes to stderr.
     let (reason, installer_message) = messages.unwrap_or_default();
     let reason = if reason.is_empty() { "the installation was killed".into() } else { reason };
     // The installer's message may quote a secret.
@@ -58,7 +59,7 @@ pub(super) async fn clean_up(context: &StageContext, id: AssignmentId, stop: &Ca
     let settings = &context.driver.node_settings;
     let cgroup = settings.cgroups().cgroup_named(&spare_tag(id));
     let marker = assignment_marker(settings, &assignment_tag(id));
-    let mut orphans = Orphans::new(cgroup, marker, Vec::new());
+    let mut orphans = Orphans::new(cgroup, marker, /* main_processes */ Vec::new());
     let deadline = Instant::now() + EXIT_TIMEOUT;
     while !orphans.kill_remaining() {
         if Instant::now() >= deadline {

@@ -1,4 +1,4 @@
-//! Reads the facts from which the rank and the role of a process follow.
+//! Reads from `/proc` the facts that show which rank a process belongs to, and what its role is.
 
 use super::{EXEC_SESSION_VARIABLE, ProcessFacts, RankVariables};
 use crate::limits::ENVIRONMENT_READ_MS_MAX;
@@ -22,15 +22,19 @@ const PYTHON_LAUNCHERS: [&str; 7] = [
     "torchrun",
 ];
 
+/// How many arguments at the start of a command line are compared with [`PYTHON_LAUNCHERS`]. This
+/// covers a command such as `python -u -m torch.distributed.run`.
+const LAUNCHER_ARGUMENTS_CHECKED: usize = 4;
+
 /// The facts about those of `pids` that have not exited.
 pub(crate) fn read_facts(pids: &[i32]) -> Vec<ProcessFacts> {
     let facts_of = |&pid: &i32| {
         let stat = Stat::of_process(pid).filter(|stat| !stat.has_exited())?;
         let (environment, arguments) = read_environment_and_arguments(pid).unwrap_or_default();
-        let text = |name: &str| {
+        let variable = |name: &str| {
             environment.split('\0').find_map(|entry| entry.strip_prefix(name)?.strip_prefix('='))
         };
-        let number = |name: &str| text(name)?.parse::<u32>().ok();
+        let numeric_variable = |name: &str| variable(name)?.parse::<u32>().ok();
         let is_communication_thread = |tid| {
             let name = procfs::read_thread(pid, tid, "comm").unwrap_or_default();
             COMMUNICATION_THREADS.iter().any(|prefix| name.starts_with(prefix))
@@ -39,23 +43,26 @@ pub(crate) fn read_facts(pids: &[i32]) -> Vec<ProcessFacts> {
             pid,
             stat,
             executable_name: procfs::executable_name(pid),
-            step: number(yard_steps::NUMBER_VARIABLE).map(|step| {
-                let name = text(yard_steps::NAME_VARIABLE).unwrap_or_default();
+            step: numeric_variable(yard_steps::NUMBER_VARIABLE).map(|step| {
+                let name = variable(yard_steps::NAME_VARIABLE).unwrap_or_default();
                 let name: String = name.chars().take(yard_steps::limits::NAME_BYTES_MAX).collect();
                 format!("{step} ({name})")
             }),
             variables: RankVariables {
-                yard_rank: number("YARD_RANK"),
+                yard_rank: numeric_variable("YARD_RANK"),
                 mpi_rank: ["OMPI_COMM_WORLD_RANK", "PMIX_RANK", "PMI_RANK"]
                     .into_iter()
-                    .find_map(number),
-                rank: number("RANK"),
-                local_rank: number("LOCAL_RANK"),
-                world_size: number("WORLD_SIZE"),
-                is_torchrun_worker: text("TORCHELASTIC_RUN_ID").is_some(),
+                    .find_map(numeric_variable),
+                rank: numeric_variable("RANK"),
+                local_rank: numeric_variable("LOCAL_RANK"),
+                world_size: numeric_variable("WORLD_SIZE"),
+                is_torchrun_worker: variable("TORCHELASTIC_RUN_ID").is_some(),
             },
-            is_exec_session: text(EXEC_SESSION_VARIABLE).is_some(),
-            is_python_launcher: arguments.split('\0').take(4).any(is_python_launcher),
+            is_exec_session: variable(EXEC_SESSION_VARIABLE).is_some(),
+            is_python_launcher: arguments
+                .split('\0')
+                .take(LAUNCHER_ARGUMENTS_CHECKED)
+                .any(is_python_launcher),
             command_hash: command_hash(&arguments),
             communicates: procfs::thread_ids(pid).into_iter().any(is_communication_thread),
         })
@@ -75,8 +82,8 @@ fn command_hash(arguments: &str) -> u64 {
     hasher.finish()
 }
 
-/// Reads `environ` and `cmdline` in another thread, since that blocks while the process holds the
-/// lock of its memory map. After a timeout, returns `None` and abandons the thread.
+/// Reads `environ` and `cmdline` in another thread, since these reads block while the process holds
+/// the lock of its memory map. After a timeout, returns `None` and abandons the thread.
 fn read_environment_and_arguments(pid: i32) -> Option<(String, String)> {
     let (sender, receiver) = mpsc::channel();
     let read = move |file| procfs::read(pid, file).unwrap_or_default();

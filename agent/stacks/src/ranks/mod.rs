@@ -6,7 +6,7 @@
 //!
 //! - Lightning's first process starts the other local ranks, and is itself local rank 0.
 //! - The workers of `torch.multiprocessing.spawn` inherit their variables. They are recognized by
-//!   the threads of their process group, and numbered in the order of their start.
+//!   PyTorch's communication threads, and numbered in the order in which they started.
 
 mod facts;
 #[cfg(test)]
@@ -80,9 +80,10 @@ pub(crate) struct ProcessFacts {
     is_exec_session: bool,
     /// Whether it is a launcher that is written in Python, such as `torchrun`.
     is_python_launcher: bool,
-    /// Equal for the workers that `multiprocessing` starts in the same way.
+    /// A hash of its command line without digits, so that it is equal for the workers that
+    /// `multiprocessing` starts in the same way.
     command_hash: u64,
-    /// Whether it has the threads of a PyTorch process group.
+    /// Whether it has the communication threads that `torch.distributed` starts.
     communicates: bool,
 }
 
@@ -127,7 +128,8 @@ pub(crate) fn is_yard_executable(name: &str) -> bool {
     name == "yard" || name == crate::procfs::executable_name(std::process::id() as i32)
 }
 
-/// The ranks that have a process, sorted by job step and rank. `first_rank` is the assignment's.
+/// The ranks that have a process, sorted by job step and rank. `first_rank` is the number of the
+/// assignment's first rank.
 pub(crate) fn find_ranks(processes: &[ProcessFacts], first_rank: u32) -> Vec<RankProcesses> {
     let tree = ProcessTree::new(processes);
     let mut processes_by_step: BTreeMap<Option<&String>, Vec<ProcessFacts>> = BTreeMap::new();
@@ -161,6 +163,7 @@ fn find_ranks_of_step(
         let number = group.rank_number().unwrap_or(first_rank);
         if child_groups.is_empty() && !group.is_lightning_worker() {
             let workers = tree.programs_of(group);
+            // Assume that every group has spawned the same number of workers.
             let first_number = number.saturating_mul(workers.len() as u32);
             programs.extend((first_number..=u32::MAX).zip(workers));
         } else if !child_groups.is_empty()
@@ -185,7 +188,8 @@ fn find_ranks_of_step(
 
 impl ProcessFacts {
     fn is_one_of(&self, names: &[&str]) -> bool {
-        // The name of a script's process is that of the script, and not of its interpreter.
+        // Check both names: for a script, `stat.name` is the script's name, and the executable is
+        // the interpreter.
         names.contains(&self.executable_name.as_str()) || names.contains(&self.stat.name.as_str())
     }
 
@@ -215,13 +219,15 @@ impl Group<'_> {
     fn rank_number(&self) -> Option<u32> {
         let RankVariables { yard_rank, mpi_rank, rank, local_rank, .. } = self.variables;
         let new_mpi_rank = mpi_rank.filter(|_| mpi_rank != self.inherited.mpi_rank);
-        // `RANK` alone may be a constant in the job's `env`.
-        let is_launched = local_rank.is_some()
+        // `RANK` may be a constant in the job's `env`. So it is the last choice, unless a launcher
+        // has evidently set it.
+        let is_rank_from_launcher = local_rank.is_some()
             || rank != self.inherited.rank && self.inherited != RankVariables::default();
-        new_mpi_rank.or(rank.filter(|_| is_launched)).or(mpi_rank).or(yard_rank).or(rank)
+        new_mpi_rank.or(rank.filter(|_| is_rank_from_launcher)).or(mpi_rank).or(yard_rank).or(rank)
     }
 
-    /// Whether the group got a local rank above 0, but no rank of its own.
+    /// Whether Lightning started the group: it has a new `LOCAL_RANK` above 0, but has inherited
+    /// `RANK` and its MPI rank unchanged.
     fn is_lightning_worker(&self) -> bool {
         let RankVariables { rank, local_rank, mpi_rank, is_torchrun_worker, .. } = self.variables;
         local_rank > Some(0)
@@ -252,7 +258,7 @@ impl<'a> ProcessTree<'a> {
     /// A process, its parent, and so on.
     fn lineage(&self, process: &'a ProcessFacts) -> impl Iterator<Item = &'a ProcessFacts> {
         let parent_of = |child: &&'a ProcessFacts| self.by_pid.get(&child.stat.parent_pid).copied();
-        // Reused ids could form a cycle.
+        // Limit the length, since reused process ids could form a cycle.
         std::iter::successors(Some(process), parent_of).take(self.processes.len())
     }
 
@@ -307,7 +313,7 @@ impl<'a> ProcessTree<'a> {
         if !member_pids.contains(&parent_pid) {
             return vec![communicating];
         }
-        // A worker that hangs before it joins the process group is a rank too.
+        // A worker that hangs before it initializes `torch.distributed` is a rank too.
         let is_worker = |sibling: &&ProcessFacts| {
             sibling.communicates || sibling.command_hash == communicating.command_hash
         };
@@ -321,24 +327,24 @@ impl<'a> ProcessTree<'a> {
             process.is_infrastructure()
                 || process.is_launcher() && self.children_of(process.pid).next().is_some()
         };
-        let members_above = |process| {
+        let lineage_in_group = |process| {
             self.lineage(process).take_while(|ancestor| member_pids.contains(&ancestor.pid))
         };
-        let candidates =
-            group.members.iter().copied().filter(|member| {
-                !is_wrapper(member) && members_above(member).skip(1).all(is_wrapper)
-            });
+        let candidates = group.members.iter().copied().filter(|member| {
+            !is_wrapper(member) && lineage_in_group(member).skip(1).all(is_wrapper)
+        });
         let program = candidates.min_by_key(|candidate| {
-            // A daemon that the program started, such as Ray's, has left the tree of the rank.
+            // Prefer the group's oldest process tree. A daemon that the program started, such as
+            // Ray's, has detached itself and forms a newer tree.
             let root_start =
-                members_above(candidate).last().map(|root| (root.stat.start_ticks, root.pid));
+                lineage_in_group(candidate).last().map(|root| (root.stat.start_ticks, root.pid));
             let is_auxiliary = candidate.is_one_of(&UTILITIES) || candidate.is_one_of(&WRAPPERS);
             (root_start, is_auxiliary, Reverse(self.cpu_ticks_of_tree(candidate)))
         })?;
         // A script that runs only utilities is the program itself.
         let is_script =
             |parent: &&ProcessFacts| program.is_one_of(&UTILITIES) && !parent.is_infrastructure();
-        members_above(program).nth(1).filter(is_script).or(Some(program))
+        lineage_in_group(program).nth(1).filter(is_script).or(Some(program))
     }
 
     fn cpu_ticks_of_tree(&self, root: &ProcessFacts) -> u64 {

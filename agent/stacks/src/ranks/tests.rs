@@ -5,9 +5,11 @@ use super::*;
 /// The assignment's first rank, which a program without rank variables gets.
 const FIRST_RANK: u32 = 40;
 
-/// Finds the ranks in a tree with one process per line: its indentation gives its parent, and its
-/// line number its id. A line has a name and then facts, which descendants inherit if they are
-/// variables. Returns each rank with its process ids.
+/// Finds the ranks in a process tree, and returns each rank with its process ids.
+///
+/// Each line of `tree` is a process, and the line number is its id. A child is indented by one more
+/// space than its parent. A line has the process's name, followed by facts such as `RANK=1` or
+/// `communicates`. Descendants inherit the variables, `torchrun_worker` and `exec`.
 fn ranks_of(tree: &str) -> Vec<(u32, Vec<i32>)> {
     let mut ancestors: Vec<ProcessFacts> = Vec::new();
     let mut processes = Vec::new();

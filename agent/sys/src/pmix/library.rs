@@ -38,7 +38,7 @@ pub(super) const TYPE_STRING: u16 = 3;
 pub(super) const TYPE_UINT32: u16 = 14;
 pub(super) const TYPE_REGEX: u16 = 49;
 
-/// The wildcard for all ranks of a namespace.
+/// The wildcard for all ranks of a *namespace*, which is PMIx's term for the ranks of one gang.
 pub(super) const RANK_WILDCARD: u32 = u32::MAX - 1;
 
 /// `pmix_proc_t`: identifies a rank. The namespace is NUL-terminated.
@@ -250,7 +250,7 @@ pub(super) fn load(path: &Path) -> Result<Library, PmixError> {
 }
 
 /// Whether a file is a PMIx library of a supported version, according to its version text. The job
-/// chooses the file, so it may have any size or be a FIFO.
+/// chooses the file, so the file may have any size, or be a FIFO.
 pub fn is_supported_pmix(path: &Path) -> bool {
     let file =
         OpenOptions::new().read(true).custom_flags(libc::O_NONBLOCK | libc::O_NOCTTY).open(path);

@@ -1,7 +1,8 @@
 //! A PMIx server for the ranks of one node, built on the PMIx library, which is loaded at run time.
 //!
 //! The library is third-party code, so it runs in a dedicated, unprivileged process: as the job's
-//! user, and in the job's cgroup (`yard_agent_shim::pmix`). It invokes callbacks on its own thread.
+//! user, and in the job's cgroup (`yard_agent_shim::pmix`). The library invokes callbacks on a
+//! thread of its own.
 
 mod library;
 mod namespace;
@@ -32,7 +33,7 @@ pub enum PmixEvent {
     /// All ranks of this node have entered a PMIx fence (a barrier), with this data for the other
     /// nodes.
     FenceEntered(Vec<u8>, PmixReply),
-    /// A local rank requests the data published by a rank of another node, whose number is given.
+    /// A local rank requests the data that this rank, which runs on another node, has published.
     DataRequested(u32, PmixReply),
     /// The result of [`PmixLibraryServer::request_data`]: the request's id, and the data unless the
     /// request failed.
@@ -100,8 +101,8 @@ impl PmixLibraryServer {
     /// may block.
     ///
     /// # Errors
-    /// If the library cannot be loaded or initialized. Its resources are freed only when the
-    /// process exits.
+    /// If the library cannot be loaded or initialized. After such an error, the library's resources
+    /// are freed only when the process exits.
     pub fn start(
         library_path: &Path,
         namespace: &PmixNamespace,

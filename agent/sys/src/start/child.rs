@@ -48,6 +48,7 @@ unsafe fn set_up_and_exec(args: &ChildArgs) -> (StartOperation, i32) {
         // Kill the ranks if the shim dies, since nothing would supervise them.
         libc::prctl(libc::PR_SET_PDEATHSIG, libc::SIGKILL, 0, 0, 0);
         reset_signals(args.ignored_signals);
+        // Join the cgroup. In `cgroup.procs`, the PID 0 stands for the writing process.
         if let Some(cgroup_procs_fd) = args.cgroup_procs_fd
             && libc::write(cgroup_procs_fd, c"0".as_ptr().cast(), 1) != 1
         {
@@ -245,7 +246,7 @@ unsafe fn verify_identity(uid: u32, gid: u32, group_count: usize) -> bool {
     }
 }
 
-/// Drops all capabilities, and sets `no_new_privs`. Returns whether none remain.
+/// Drops all capabilities, and sets `no_new_privs`. Returns whether both succeeded.
 ///
 /// # Safety
 /// Must be called only in the child, or in a single-threaded process.

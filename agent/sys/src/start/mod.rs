@@ -17,8 +17,8 @@ use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::ptr;
 use std::sync::OnceLock;
 
-/// A resource limit. If the hard limit may not be raised to `value`, the soft limit is set as high
-/// as the hard limit allows.
+/// A resource limit. Both the soft and the hard limit are set to `value`. If the process may not
+/// raise its hard limit that far, the soft limit is set as high as the hard limit allows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ProcessLimit {
     /// `RLIMIT_*`.
