@@ -16,8 +16,8 @@ pub(crate) fn show_download_progress(progress: &DownloadProgress) {
 pub(crate) fn show_progress_line(line: &str) {
     let mut stderr = io::stderr().lock();
     if stderr.is_terminal() {
-        // The cursor returns to the start of the line, so that a message overwrites the line. A
-        // closed terminal must not fail the command.
+        // `\r` returns the cursor to the start of the line, so that a later message overwrites the
+        // line. Errors are ignored, since a closed terminal must not fail the command.
         let _ = write!(stderr, "{ERASE_LINE}{line}\r");
     }
 }
@@ -25,6 +25,7 @@ pub(crate) fn show_progress_line(line: &str) {
 fn progress_line(progress: &DownloadProgress) -> String {
     let files = format!("{} of {}", progress.files, text::count(progress.total_files, "file"));
     let bytes = match progress.total_bytes {
+        // The total is unknown.
         0 => text::bytes(progress.bytes),
         total_bytes => format!("{} of {}", text::bytes(progress.bytes), text::bytes(total_bytes)),
     };

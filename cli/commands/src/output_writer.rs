@@ -15,8 +15,8 @@ use tokio::sync::watch;
 
 /// The number of queued bytes at which [`OutputWriter::wait_for_space`] starts to wait.
 const QUEUE_BYTES_MAX: u64 = 1 << 20;
-/// The pause before a write to a full pipe is retried. Such a write fails only if another program
-/// has made the pipe non-blocking.
+/// How long to wait before retrying a write to a full pipe. Such a write fails only if another
+/// program has made the pipe non-blocking.
 const WOULD_BLOCK_RETRY_DELAY: Duration = Duration::from_millis(10);
 
 /// Standard output or standard error.
@@ -57,7 +57,9 @@ impl OutputWriter {
         let duplicate = |fd: BorrowedFd<'_>| fd.try_clone_to_owned().map(File::from);
         let files = duplicate(io::stdout().as_fd())
             .and_then(|stdout| Ok([stdout, duplicate(io::stderr().as_fd())?]));
-        files.and_then(OutputWriter::with_files).map_err(|error| Failure::local(&error, ""))
+        files
+            .and_then(OutputWriter::with_files)
+            .map_err(|error| Failure::local(&error, /* fix */ ""))
     }
 
     /// Starts a writer for `files`, which are indexed by [`StdStream`].

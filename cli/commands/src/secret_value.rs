@@ -13,9 +13,12 @@ pub(crate) struct CleanedValue {
     pub(crate) notes: Vec<&'static str>,
 }
 
-/// Decodes a text value, and trims white space around it if it has only one line. A line with
-/// control characters loses only its line ending. Binary data is returned unchanged. Text of
-/// several lines keeps its line endings, because SSH keys need the final newline.
+/// Cleans a value. Binary data is returned unchanged. Text is converted to UTF-8 without a
+/// byte-order mark, and then treated as follows:
+///
+/// - A single line loses the white space around it.
+/// - A single line with control characters loses only its line ending.
+/// - Text of several lines keeps its line endings, because SSH keys need the final newline.
 pub(crate) fn clean(bytes: Vec<u8>) -> CleanedValue {
     let mut notes = Vec::new();
     let text = match (std::str::from_utf8(&bytes), decode::to_text(&bytes)) {

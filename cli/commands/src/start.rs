@@ -7,8 +7,11 @@ use std::io::Write;
 use std::path::Path;
 use std::process::ExitCode;
 
+const NO_FIX: &str = "";
+
 /// Parses the command line, and passes it to `run`. Prints the failure, if any, and returns the
-/// exit code. Under the name of a Slurm command, such as `sbatch`, runs that command instead.
+/// exit code. If the program was invoked under the name of a Slurm command, such as `sbatch`, runs
+/// that command instead.
 pub fn start(
     version: &'static str,
     long_version: &'static str,
@@ -35,7 +38,10 @@ pub fn start(
             if is_usage_error && (is_json_error_format() || message_file::is_enabled()) {
                 let text = error.to_string();
                 let message = text.split("\n\nUsage:").next().unwrap_or_default();
-                return report_failure(&Failure::usage(message.trim_start_matches("error: "), ""));
+                return report_failure(&Failure::usage(
+                    message.trim_start_matches("error: "),
+                    NO_FIX,
+                ));
             }
             let _ = error.print();
             return if is_usage_error { exit::USAGE.into() } else { ExitCode::SUCCESS };
@@ -48,7 +54,7 @@ pub fn start(
     };
     let runtime = match builder.enable_all().build() {
         Ok(runtime) => runtime,
-        Err(error) => return report_failure(&Failure::local(&error, "")),
+        Err(error) => return report_failure(&Failure::local(&error, NO_FIX)),
     };
     let is_daemon = cli.command.is_daemon();
     let result = runtime.block_on(run(cli));

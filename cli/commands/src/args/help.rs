@@ -65,7 +65,8 @@ Exit codes: 0 success, 1 rejected, 64 usage error or invalid job file, 66 not fo
 /// contain `--help` or `help`, the top-level help is the overview of all commands. Otherwise it is
 /// the short first page.
 pub(super) fn command_with_help(arguments: &[OsString]) -> Command {
-    let root = super::command().mut_subcommands(|command| with_examples(command, ""));
+    let parent_path = "";
+    let root = super::command().mut_subcommands(|command| with_examples(command, parent_path));
     let heading = "{about-with-newline}\n{usage-heading} {usage}\n";
     if arguments.iter().any(|argument| argument == "--help" || argument == "help") {
         let commands = render_overview(&root);

@@ -1,7 +1,8 @@
 //! The commands and flags of `yard`. This module parses them, and the module `command` runs them.
 //!
-//! Clap derives the names of commands and flags from those of variants and fields, so these keep
-//! their released spelling: `Share` is fair share, and `Mount` manages volumes.
+//! Clap derives the names of commands and flags from the names of variants and fields. Released
+//! names cannot change, even where the glossary has another term: `Share` manages fair share, and
+//! `Mount` manages volumes.
 #![expect(missing_docs, reason = "clap turns doc comments into help text")]
 #![allow(rustdoc::broken_intra_doc_links, rustdoc::invalid_html_tags, reason = "help text")]
 

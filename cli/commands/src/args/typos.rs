@@ -242,7 +242,8 @@ pub fn suggest_correction(
         let program_index = positional_indices.next().unwrap_or(rejected_index);
         (program_index.min(rejected_index), "put the command after --")
     };
-    // If clap suggests a similar flag, the argument is more likely a mistyped flag of `yard`.
+    // If clap suggests a similar flag, the argument is more likely a mistyped flag of `yard` than
+    // the start of the job's arguments.
     if separator_index == rejected_index && has_clap_suggestion {
         return None;
     }
@@ -463,6 +464,7 @@ mod tests {
             // Clap itself suggests similar flags.
             ("yard submit --node 2 -- x", "clap error"),
             ("yard ls --al-users", "clap error"),
+            // A flag's value may begin with a typographic dash.
             ("yard cancel 8 --reason –later", "valid"),
         ] {
             assert_eq!(suggested_fix(command_line), expected_fix, "{command_line}");

@@ -116,7 +116,8 @@ async fn remove_coordinator(
 }
 
 /// Removes a coordinator with `RemoveMember`, for clusters that do not support
-/// `DecommissionMember`. A leader that lacks this call does not move the coordinator's data first.
+/// `DecommissionMember`. A leader without `DecommissionMember` does not move the coordinator's data
+/// first.
 async fn remove_with_legacy_rpc(session: &Session, coordinator_id: u64) -> Result<(), Failure> {
     print_message(
         "warning: a coordinator runs a version that does not move stored data; if it is the \

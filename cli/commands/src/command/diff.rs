@@ -55,7 +55,7 @@ async fn compare_code(
     session: &Session,
     sides: &[ComparisonSide; 2],
 ) -> Result<Vec<Difference>, Failure> {
-    let to_failure = |error: io::Error| Failure::local(&error, "");
+    let to_failure = |error: io::Error| Failure::local(&error, /* fix */ "");
     let owner_only = fs::Permissions::from_mode(0o700);
     let directory =
         tempfile::Builder::new().permissions(owner_only).tempdir().map_err(to_failure)?;

@@ -40,8 +40,8 @@ pub(super) async fn drain(session: &Session, args: &DrainArgs) -> Result<(), Fai
             gpu: args.gpu.clone().unwrap_or_default(),
             ..v1::DrainRequest::default()
         };
-        // Fetch the node before the drain. After an eviction all its jobs are stopping, and those
-        // that were already stopping could not be told apart.
+        // Fetch the node before the drain, to learn which jobs are already stopping. After an
+        // eviction, all of its jobs are.
         let node_before = get_node(session, node).await?.node.unwrap_or_default();
         session.client.drain(request).await?;
         if let Some(gpu) = &args.gpu {
@@ -59,11 +59,11 @@ pub(super) async fn drain(session: &Session, args: &DrainArgs) -> Result<(), Fai
         }
         let response = get_node(session, node).await?;
         let now = response.now.unwrap_or_default();
-        let details = response.node.unwrap_or_default();
+        let node_after = response.node.unwrap_or_default();
         let effect = describe_effect_on_jobs(delay_ms, evict_after_ms);
-        print_effect_on_jobs(&node_before, &details.job_ids, &effect);
+        print_effect_on_jobs(&node_before, &node_after.job_ids, &effect);
         if args.evict && delay_ms == 0 {
-            kill_or_report_stopping_jobs(session, &details, &now, args.force).await?;
+            kill_or_report_stopping_jobs(session, &node_after, &now, args.force).await?;
         }
         let served_volumes = file_servers::volumes_served_by(session, node).await;
         if !served_volumes.is_empty() {

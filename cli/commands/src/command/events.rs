@@ -15,8 +15,8 @@ use yard_sdk::select;
 pub(crate) async fn events(session: &Session, args: &EventsArgs) -> Result<u8, Failure> {
     let (since_wall_ms, until_wall_ms) =
         resolve_period(args.since_wall_ms.map(PastTime::At), args.until_wall_ms.map(PastTime::At))?;
-    // The first event of a cluster has no time, which reads as 0. With `--until`, the period starts
-    // at 1 or later, since that event would otherwise match every `--until`.
+    // The first event of a cluster has no time, which reads as 0. That event would match every
+    // `--until`, so a period with an end starts no earlier than 1 ms.
     let period = until_wall_ms.map_or(since_wall_ms..u64::MAX, |end| since_wall_ms.max(1)..end);
     let jobs = select::resolve(session, &args.jobs).await?;
     let job_ids: Vec<u64> =

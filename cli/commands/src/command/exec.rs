@@ -81,7 +81,8 @@ pub(super) async fn resolve_rank(
     let task_index = task.unwrap_or(0);
     // In the API, attempt 0 stands for the running attempt.
     let attempt = attempt.unwrap_or(0);
-    // The request has both fields, because only `task` can express that the selector names no task.
+    // `task_index` is the older form of `task`. The coordinator uses it only if `task` is absent,
+    // and index 0 then selects the job's first task.
     Ok(v1::RankPlace { job_id: selected.job, task_index, attempt, rank, task })
 }
 

@@ -35,7 +35,7 @@ pub(crate) fn run_in_child_process() -> Result<u8, Failure> {
     let separator_index =
         arguments.iter().position(|argument| argument == "--").unwrap_or(arguments.len());
     arguments.insert(separator_index, format!("--behind={}", std::process::id()).into());
-    let to_failure = |error: io::Error| Failure::local(&error, "");
+    let to_failure = |error: io::Error| Failure::local(&error, /* fix */ "");
     let mut command = Command::new(std::env::current_exe().map_err(to_failure)?);
     command.args(arguments).process_group(0);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());

@@ -61,7 +61,7 @@ pub(super) async fn list_experiment_jobs(
         history: true,
         ..Default::default()
     };
-    Ok(history::list_newest_jobs(session, request, None).await?.rows)
+    Ok(history::list_newest_jobs(session, request, /* limit */ None).await?.rows)
 }
 
 /// Returns the jobs of exactly one experiment. Fails if the name matches none, or is used in

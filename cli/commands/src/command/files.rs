@@ -104,8 +104,8 @@ async fn ls_top_level(session: &Session, job: &str, args: &FilesLsArgs) -> Resul
     Ok(0)
 }
 
-/// Lists a directory on all nodes. Returns the entries, with each name once, and a note for each
-/// part that could not be listed.
+/// Lists a directory on all nodes. Returns the entries, with each name once, and notes about the
+/// files that could not be listed.
 async fn list_merged(
     session: &Session,
     files: &RemoteFiles<'_>,

@@ -33,13 +33,14 @@ pub(super) fn resolve_period(
     Ok((since_wall_ms, until_wall_ms))
 }
 
-/// Warns if `--since` is in the future, because the empty result would be misleading. A user east
-/// of Greenwich makes this mistake by typing a local time.
+/// Warns if `--since` is in the future, because the empty result would be misleading. A time
+/// without an offset is in UTC, so a user east of Greenwich makes this mistake by typing a local
+/// time.
 pub(super) fn warn_if_in_future(since_wall_ms: u64) {
     warn_if_in_future_with_zone(since_wall_ms, "UTC");
 }
 
-/// Like [`warn_if_in_future`], for a command that reads times without an offset in `zone`.
+/// Like [`warn_if_in_future`], for a command in which a time without an offset is in `zone`.
 fn warn_if_in_future_with_zone(since_wall_ms: u64, zone: &str) {
     if since_wall_ms > yard_sdk::now_wall_ms() {
         let since_text = yard_present::text::timestamp(since_wall_ms);

@@ -19,7 +19,8 @@ pub(super) fn import(global: &GlobalArgs, command: &ImportCommand) -> Result<u8,
     let job_json = read_json(job)?;
     let cluster_json = cluster.as_deref().map(read_json).transpose()?;
     let translation = yard_sdk::batchai::import(job_json, cluster_json, provider);
-    let translation = translation.map_err(|problem| Failure::new(exit::USAGE, problem, ""))?;
+    let translation =
+        translation.map_err(|problem| Failure::new(exit::USAGE, problem, /* fix */ ""))?;
     // By default this prints the job file, with the notes as comments; `--output` can select JSON.
     print_to_stdout(&translation.to_output_item().render(global.output.unwrap_or(Format::Table)))?;
     // If stdout is redirected, the user may submit the job file without reading its comments. So
@@ -40,7 +41,9 @@ fn read_json(path: &Path) -> Result<Value, Failure> {
     let invalid_file_failure =
         |problem: String, fix| Failure::usage(format!("{}: {problem}", path.display()), fix);
     let bytes = yard_runtime::files::read(path, FILE_BYTES_MAX);
-    let bytes = bytes.map_err(|error| Failure::new(exit::USAGE, format_error_chain(&error), ""))?;
+    let bytes = bytes.map_err(|error| {
+        Failure::new(exit::USAGE, format_error_chain(&error), /* fix */ "")
+    })?;
     let text = yard_common::decode::to_text(&bytes)
         .map_err(|problem| invalid_file_failure(problem.message, problem.fix))?;
     serde_json::from_str(&text)

@@ -65,7 +65,7 @@ fn filter_named_jobs(jobs: &mut Vec<v1::Job>, args: &LsArgs, now_wall_ms: u64) {
     for name in &args.state {
         match inspect::parse_job_state(name) {
             Ok(state) => states.push(state),
-            // Not an error, because released versions accept any state together with selectors.
+            // Only warn, because released versions accept an unknown state if jobs are named.
             Err(error) => print_message(&format!("warning: {}; {}", error.message, error.fix)),
         }
     }

@@ -1,4 +1,5 @@
-//! `yard items`: prints the items of a manifest. The Python SDK reads manifests with it.
+//! `yard items`: prints the items of a manifest, the file that lists what a batch scoring job
+//! scores. The Python SDK runs this command to read manifests.
 
 use crate::failure::Failure;
 use crate::output::print_warnings;

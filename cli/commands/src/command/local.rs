@@ -32,13 +32,13 @@ const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(10);
 pub(crate) async fn login(args: &LoginArgs) -> Result<u8, Failure> {
     let config_directory = Environment::from_process().config_directory()?;
     let mut contexts = Contexts::load(&config_directory)?;
-    let authority = args
+    let host_and_port = args
         .address
         .split("://")
         .last()
         .and_then(|without_scheme| without_scheme.split('/').next())
         .unwrap_or_default();
-    let host = authority.rsplit_once(':').map_or(authority, |(host, _)| host);
+    let host = host_and_port.rsplit_once(':').map_or(host_and_port, |(host, _)| host);
     let name = match &args.name {
         Some(name) => name.clone(),
         None => context_name_from_host(host),
@@ -63,8 +63,8 @@ pub(crate) async fn login(args: &LoginArgs) -> Result<u8, Failure> {
         ssh_tunnel::save(&context_directory, tunnel)?;
     }
     contexts.save(&config_directory)?;
-    // Skip the caching with a tunnel: it would need a second SSH login, which may prompt the user
-    // again.
+    // With a tunnel, do not cache the coordinators' addresses. Fetching them would need a second
+    // SSH login, which may prompt the user again.
     if tunnel.is_none() {
         cache_coordinators(&name, address_list).await;
     }
@@ -326,7 +326,8 @@ async fn run_doctor_checks(
     Ok(())
 }
 
-/// Checks that the coordinators grant each pool's lease, and that it suits the cluster's size.
+/// Checks that each pool's lease is neither longer than the coordinators allow, nor too short for
+/// the cluster's size.
 fn check_leases(pools: &[v1::Pool], status: &v1::StatusResponse, findings: &mut Vec<Finding>) {
     findings.extend(view::lease::findings(pools, &status.members));
     for coordinator in
@@ -342,7 +343,7 @@ fn check_leases(pools: &[v1::Pool], status: &v1::StatusResponse, findings: &mut 
     }
 }
 
-/// Checks the reservations, the guarantees and the rules of queues.
+/// Checks reservations, guarantees and queue rules.
 async fn check_scheduling(client: &Client, feature_level: u32, findings: &mut Vec<Finding>) {
     let scheduling = match client.scheduling(v1::GetSchedulingRequest {}).await {
         Err(ClientError::Refused(refusal)) if refusal.status == UNIMPLEMENTED => return,

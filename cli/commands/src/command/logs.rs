@@ -133,7 +133,7 @@ async fn print_logs_of_task(
     loop {
         let ranks = match &listed_ranks {
             Some(ranks) => ranks.clone(),
-            // An empty list selects all ranks.
+            // `--prepare` and `--rank all` select all ranks, which is an empty list in the request.
             None if args.prepare || args.rank.is_some() => Vec::new(),
             None => {
                 let selection = choose_default_ranks(session, job_id, task).await?;

@@ -44,9 +44,10 @@ pub(crate) async fn metrics(
 ) -> Result<u8, Failure> {
     let job = resolve_one(session, &args.job).await?;
     let system_pattern = args.system.then(|| format!("{SYSTEM_PREFIX}*"));
+    let all_attempts = 0;
     let filter = v1::ReadMetricsRequest {
         names: args.names.iter().cloned().chain(system_pattern).collect(),
-        attempt: args.attempt.unwrap_or(0),
+        attempt: args.attempt.unwrap_or(all_attempts),
         rank: args.rank,
         first_step: args.from.unwrap_or(0),
         last_step: args.to,
@@ -143,6 +144,7 @@ async fn print_points(
     should_follow: bool,
 ) -> Result<BTreeSet<String>, Failure> {
     let is_document = matches!(format, Format::Json | Format::Yaml);
+    // A document is printed only once it is complete, so `--follow` prints JSON lines instead.
     let format = if is_document && should_follow { Format::Jsonl } else { format };
     let mut writer = OutputWriter::open()?;
     let mut buffered_points = view::metrics::point_listing(&[]);

@@ -119,6 +119,7 @@ async fn submit_notebook_job(
         let set = field_overrides.clone();
         JobSourceArgs { command, set, fields: fields.clone(), ..Default::default() }
     };
+    // The preamble depends on the job's other fields, so first build the job without one.
     let no_preamble = "";
     let preamble = jupyter_fallback_script(&job_source(no_preamble)).unwrap_or_default();
     let prepared = submit::prepare(global, &job_source(&preamble)).await?;

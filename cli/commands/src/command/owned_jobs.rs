@@ -1,5 +1,5 @@
-//! After a change of a user's access, holds their unfinished jobs, as `yard hold` does, and reports
-//! them.
+//! Reports a user's unfinished jobs after a change of that user's access. Jobs that the user may no
+//! longer run are put on hold, as with `yard hold`.
 
 use crate::failure::{Failure, exit};
 use crate::input::JOBS_WITHOUT_CONFIRMATION_MAX;
@@ -21,8 +21,8 @@ pub(super) async fn hold_unauthorized_jobs(
     owner: &str,
     grants: &[v1::Grant],
 ) -> Result<(), Failure> {
-    // The empty workspace name selects the cluster-wide role.
-    if role_in(grants, "") >= v1::Role::User {
+    let whole_cluster = "";
+    if role_in(grants, whole_cluster) >= v1::Role::User {
         return Ok(());
     }
     let mut jobs = match list_unfinished_jobs(session, owner).await {

@@ -51,7 +51,8 @@ fn parse_networks(list_name: &str, values: &[String]) -> Result<Vec<String>, Fai
 }
 
 /// Prints the pool's resulting restrictions. Warns if all of IPv4 is denied while IPv6 is not, or
-/// if some nodes cannot start jobs. Does nothing if neither flag is given.
+/// if some nodes cannot start jobs. Fails if the coordinator has ignored the restrictions. Does
+/// nothing if neither flag is given.
 pub(super) async fn report_restrictions(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
     let no_current_networks = None;
     let Some(requested) = networks_with_flags(no_current_networks, args)? else { return Ok(()) };

@@ -107,8 +107,8 @@ pub(super) async fn set_provisioning(
 async fn show(session: &Session, name: &str) -> Result<(), Failure> {
     let mut pool = get_pool(session, name).await?;
     let row = view::admin::pool_listing(std::slice::from_ref(&pool)).rows.pop().unwrap_or_default();
-    // For a managed pool, the text has detailed lines below the table instead of the provisioning
-    // columns. So take `managed` out of the pool before the table is built.
+    // The text output describes a managed pool in lines below the table. Take `managed` out of the
+    // pool before the table is built, so that the table omits the provisioning columns.
     let managed_lines = pool.managed.take().map(|managed| managed_pool::describe(name, &managed));
     let listing = view::admin::pool_listing(std::slice::from_ref(&pool));
     let text = listing.render(Format::Wide)
@@ -247,8 +247,8 @@ async fn update(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
     let new_provisioning =
         provisioning::apply_provisioning_flags(pool, old_provisioning, &args.provisioning)?;
     let has_setup_flags = setup::has_setup_flags(&args.setup);
-    let has_other_requests = has_setup_flags || new_provisioning.is_some();
-    if settings != current_settings || !has_other_requests {
+    let sets_setup_or_provisioning = has_setup_flags || new_provisioning.is_some();
+    if settings != current_settings || !sets_setup_or_provisioning {
         let name = pool.clone();
         let settings = Some(settings);
         let request = v1::SetPoolRequest { pool: name, settings, ..Default::default() };
@@ -374,15 +374,17 @@ async fn remove_pool(session: &Session, pool: &str) -> Result<(), Failure> {
 /// If `failure` is the refusal to remove a pool that still has machines, replaces its message and
 /// hint by ones that explain how to empty the pool.
 async fn with_hint_to_delete_machines(session: &Session, name: &str, failure: Failure) -> Failure {
-    let pool = match failure.exit_code {
+    let managed = match failure.exit_code {
         exit::FAILED => get_pool(session, name).await.ok().and_then(|pool| pool.managed),
         _ => None,
     };
-    let Some(pool) = pool.filter(|pool| !pool.machines.is_empty()) else { return failure };
+    let Some(managed) = managed.filter(|managed| !managed.machines.is_empty()) else {
+        return failure;
+    };
     Failure {
         message: format!(
             "pool {name} still has machines: {}",
-            managed_pool::describe_machines(&pool)
+            managed_pool::describe_machines(&managed)
         ),
         fix: format!("delete them first: yard pool scale {name} 0 --wait"),
         ..failure

@@ -1,8 +1,8 @@
 //! Prints the logs of ranks: their stdout to stdout, and their stderr to stderr.
 //!
-//! For a single rank, a pipe or a file gets the exact bytes. For several ranks, it gets whole
-//! lines, each prefixed with its rank. On a terminal, control sequences are filtered, and messages
-//! from `yard` itself appear on lines of their own.
+//! If the destination is a pipe or a file, it gets the exact bytes of a single rank. The logs of
+//! several ranks are printed as whole lines, each prefixed with its rank. On a terminal, control
+//! sequences are filtered, and messages from `yard` itself appear on lines of their own.
 
 use crate::failure::Failure;
 use crate::message_file;

@@ -12,7 +12,7 @@ use yard_proto::v1;
 use yard_proto::v1::limit_scope::What as QuotaScope;
 use yard_sdk::pages::Rows;
 
-/// Prints the only row of `listing` as an object. The table formats append `extra_text`.
+/// Prints the only row of `listing` as an object. In table output, `extra_text` follows the row.
 pub(super) fn print_single_row(
     session: &Session,
     listing: Listing,
@@ -148,7 +148,7 @@ fn check_quota_flags(args: &QueueAndQuotaArgs) -> Result<(), Failure> {
     quotas::check_quota_flags(&args.quotas)
 }
 
-/// Rejects the settings of the whole queue, for `yard queue set --each-user`.
+/// For `yard queue set --each-user`, rejects flags that would change the whole queue.
 fn check_per_user_flags(args: &QueueArgs) -> Result<(), Failure> {
     let QueueArgs {
         queue,

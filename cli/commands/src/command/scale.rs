@@ -16,8 +16,8 @@ use yard_sdk::pools::{count_staying_machines, removal_candidates, wait_for_remov
 
 /// The time between two requests while waiting.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
-/// How long a pool may be too large without removing a machine before `--wait` fails. The
-/// autoscaler pauses while a leader is elected.
+/// `--wait` fails if a pool is too large and none of its machines is being removed for this long.
+/// The timeout allows for a leader election, during which the autoscaler pauses.
 const NO_PROGRESS_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Sets both the minimum and the maximum size of a managed pool to the requested count.
@@ -45,7 +45,8 @@ pub(super) async fn scale(session: &Session, args: &ScaleArgs) -> Result<(), Fai
     };
     let machines_to_order_now = 0;
     set_provisioning(session, name, &settings, machines_to_order_now).await?;
-    // A pool that already had a fixed size has no range to return to.
+    // The message suggests restoring the old size range. If the pool already had a fixed size, it
+    // shows a placeholder instead.
     let (min, max) = if old_settings.min < old_settings.max {
         (old_settings.min, old_settings.max.to_string())
     } else {
@@ -86,8 +87,8 @@ pub(super) async fn list_machines(
 }
 
 /// Prints how many machines a lower maximum removes, and what happens to their jobs.
-/// `machines_before` is the result of [`removal_candidates`]. It must be listed before the change,
-/// since a stopped job leaves its machine quickly.
+/// `machines_before` is the result of [`removal_candidates`]. Call that function before lowering
+/// the maximum, since a stopped job leaves its machine quickly.
 pub(super) async fn report_removals(
     session: &Session,
     pool: &str,

@@ -64,8 +64,8 @@ pub(super) async fn set_policy(session: &Session, queue_args: &QueueArgs) -> Res
     Ok(())
 }
 
-/// The rules that the flags of `queue create` or `queue set` specify; `None` if no such flag is
-/// given.
+/// The queue rules that the flags of `queue create` or `queue set` specify; `None` if no such flag
+/// is given.
 pub(super) fn rules_from_flags(queue_args: &QueueArgs) -> Option<v1::QueueRules> {
     let args = &queue_args.rules;
     let forced_preemption = match args.force_preemptible.as_deref() {
@@ -91,7 +91,8 @@ pub(super) fn rules_from_flags(queue_args: &QueueArgs) -> Option<v1::QueueRules>
     Some(rules).filter(|rules| *rules != v1::QueueRules::default())
 }
 
-/// Sets the rules of a queue, if any such flag is given. Older coordinators refuse the call.
+/// Sets the rules of a queue, if any flag for them is given. Coordinators that do not support queue
+/// rules refuse the call.
 pub(super) async fn set_rules(session: &Session, queue_args: &QueueArgs) -> Result<(), Failure> {
     let Some(rules) = rules_from_flags(queue_args) else { return Ok(()) };
     let request = v1::SetQueueRulesRequest {
@@ -110,6 +111,8 @@ pub(super) async fn fair_share(
 ) -> Result<u8, Failure> {
     if let FairShareCommand::Set { workspace, weight, gpus, gpu_model, cpus } = command {
         let mut gpu_parts = gpus.map(|gpus| u64::from(gpus) * u64::from(WHOLE_GPU_PARTS));
+        // With a GPU model, the GPUs are a guarantee for that model only. So they are taken out of
+        // `gpu_parts`, which otherwise sets the guarantee that names no model.
         if let Some(gpu_model) = gpu_model {
             let request = v1::SetModelGuaranteeRequest {
                 workspace: workspace.clone(),
@@ -165,9 +168,11 @@ pub(super) async fn reserve(session: &Session, args: &ReserveArgs) -> Result<u8,
     match args.weekly {
         None | Some(1) => session.client.create_reservation(request).await?,
         Some(week_count) => {
+            // The error message of `weekly_repeats` already includes the fix.
+            let no_fix = "";
             let later_from_wall_ms =
                 yard_sdk::local_time::weekly_repeats(start_wall_ms, week_count - 1)
-                    .map_err(|problem| Failure::usage(format!("--weekly: {problem}"), ""))?;
+                    .map_err(|problem| Failure::usage(format!("--weekly: {problem}"), no_fix))?;
             let request = v1::CreateRecurringReservationRequest {
                 first: Some(request),
                 later_from_wall_ms,

@@ -90,7 +90,8 @@ fn read_raw_secret_from_stdin(description: &str) -> Result<Vec<u8>, Failure> {
         let _echo_guard = EchoGuard::disable_echo();
         let mut line = Vec::new();
         let result = io::stdin().lock().read_until(b'\n', &mut line);
-        result.map_err(|error| Failure::local(&error, ""))?;
+        let no_fix = "";
+        result.map_err(|error| Failure::local(&error, no_fix))?;
         line.pop_if(|last_byte| *last_byte == b'\n');
         line
     } else {

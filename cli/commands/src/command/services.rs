@@ -102,7 +102,7 @@ async fn remove(session: &Session, name: &str, force: bool) -> Result<(), Failur
             && service.kind() == v1::ServiceKind::Provider
             && service.pools.is_empty()
     });
-    // As in `yard doctor`, a finding is a problem with its fix.
+    // Each of the `findings` describes a problem and how to fix it, as in `yard doctor`.
     let LeftoverVms { has_vms, findings } = if is_unused_provider {
         find_leftover_vms(session, name).await?
     } else {

@@ -1,4 +1,4 @@
-//! `yard stacks`, and the straggler check of `yard why`.
+//! `yard stacks`, and the check in `yard why` for a *straggler*: a rank that slows its gang down.
 
 use crate::args::StacksArgs;
 use crate::download_progress::show_progress_line;
@@ -47,6 +47,7 @@ async fn with_progress_line<T>(line: &str, call: impl Future<Output = T>) -> T {
     }
     show_progress_line(line);
     let result = call.await;
+    // An empty line erases the progress line.
     show_progress_line("");
     result
 }

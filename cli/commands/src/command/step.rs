@@ -169,12 +169,13 @@ fn build_launch(args: &StepArgs, job: &JobInfo) -> Result<Launch, Failure> {
     })
 }
 
-fn parse_variables(assignments: &[String]) -> Result<Variables, Failure> {
-    let parse = |assignment: &String| match assignment.split_once('=') {
+/// Parses the values of `--env`.
+fn parse_variables(entries: &[String]) -> Result<Variables, Failure> {
+    let parse = |entry: &String| match entry.split_once('=') {
         Some((name, value)) if !name.is_empty() => Ok((name.to_string(), value.to_string())),
-        _ => Err(Failure::usage(format!("--env {assignment} is invalid"), "write NAME=VALUE")),
+        _ => Err(Failure::usage(format!("--env {entry} is invalid"), "write NAME=VALUE")),
     };
-    assignments.iter().map(parse).collect()
+    entries.iter().map(parse).collect()
 }
 
 /// The step's image, if `--image` is given. The source of a mount may be relative to `directory`.
@@ -187,7 +188,7 @@ fn build_image(
     let Some(reference) = &args.image else { return Ok(None) };
     let mounts = args.mount.iter().map(|text| client::parse_mount(text, directory));
     let mounts = mounts.collect::<Result<Vec<_>, String>>();
-    let mounts = mounts.map_err(|message| Failure::usage(message, ""))?;
+    let mounts = mounts.map_err(|message| Failure::usage(message, /* fix */ ""))?;
     Ok(Some(Image { reference: reference.clone(), mounts, kept_variables, ..Image::default() }))
 }
 

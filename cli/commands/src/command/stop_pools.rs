@@ -22,8 +22,8 @@ use yard_proto::v1::{self, MachineState};
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// The longest time between two polls of the clouds. Polls back off, since clouds throttle them.
 const CLOUD_POLL_INTERVAL_MAX: Duration = Duration::from_secs(5);
-/// How long to keep waiting if the remaining VMs need an operator ([`Outlook::Blocked`]). The
-/// autoscaler may not have seen the pools' new size yet.
+/// How long to keep waiting if the remaining VMs need an operator ([`Outlook::Blocked`]). This
+/// gives the autoscaler time to react to the pools' new size.
 const BLOCKED_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long to keep waiting if the obstacle may be transient ([`Outlook::Doubtful`]): a leader
 /// election, a provider's reconnection or a cloud's failed response.

@@ -40,7 +40,7 @@ struct MetricsExporter<'a> {
 
 /// Runs `yard tensorboard`. With `--export`, only writes the event files.
 pub(crate) async fn tensorboard(session: &Session, args: &TensorboardArgs) -> Result<u8, Failure> {
-    let to_failure = |error: io::Error| Failure::local(&error, "");
+    let to_failure = |error: io::Error| Failure::local(&error, /* fix */ "");
     let owner_only = fs::Permissions::from_mode(0o700);
     let temp_dir =
         tempfile::Builder::new().permissions(owner_only).tempdir().map_err(to_failure)?;
@@ -121,8 +121,8 @@ impl<'a> MetricsExporter<'a> {
         });
     }
 
-    /// Exports new points periodically. An error is printed only if it differs from the previous
-    /// export's.
+    /// Exports new points periodically. An error is printed only if the previous export did not
+    /// fail with the same error.
     async fn export_forever(&mut self) -> Infallible {
         let mut last_problem = None;
         loop {

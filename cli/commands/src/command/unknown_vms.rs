@@ -46,8 +46,8 @@ pub(super) fn print_findings(findings: &[Finding]) {
     }
 }
 
-/// Finds the unknown VM with this name, and waits for its provider's report of it. The providers
-/// query their clouds for the VM; `None` if there is none.
+/// Has the providers search their clouds for an unknown VM with this name. Returns `None` if there
+/// is no such VM.
 ///
 /// The cluster can delete such a VM only after its provider has also reported it to the
 /// coordinators, which is a separate step. This function waits up to [`UNKNOWN_VM_REPORT_TIMEOUT`]

@@ -19,13 +19,16 @@ use yard_sdk::files::{FileLocation, is_directory};
 
 /// The error code for an upload to a job that is not running.
 const WRONG_STATE_CODE: &str = "Y2004";
-/// The most bytes that are read from a file and sent in one chunk, as for logs.
+/// The most bytes that are read from a file and sent in one chunk. Logs have the same limit.
 const CHUNK_BYTES_MAX: usize = LOG_READ_BYTES_MAX;
 
-/// Runs `yard files put`. A file is uploaded into the destination if that is an existing directory,
-/// and otherwise under the destination's name. The contents of a directory are uploaded to the
-/// destination itself even if it exists, so that repeating the command resumes an interrupted
-/// upload. A trailing slash always means "into this directory".
+/// Runs `yard files put`.
+///
+/// - A file is uploaded into the destination if that is an existing directory, and otherwise under
+///   the destination's name.
+/// - A directory is uploaded under the destination's name, even if the destination exists. So
+///   repeating the command resumes an interrupted upload, instead of creating a subdirectory.
+/// - If the destination ends with a slash, a file or a directory is always uploaded into it.
 pub(super) async fn put(session: &Session, args: &FilesPutArgs) -> Result<u8, Failure> {
     let location = FileLocation::parse(std::slice::from_ref(&args.to))?;
     if location.is_whole_job() {
@@ -188,7 +191,11 @@ fn upload_failure(error: WriteError, source: &Path) -> Failure {
 }
 
 fn read_failure(path: &Path, error: &io::Error) -> Failure {
-    Failure::new(exit::FAILED, format!("cannot read {}: {error}", path.display()), "")
+    Failure::new(
+        exit::FAILED,
+        format!("cannot read {}: {error}", path.display()),
+        /* fix */ "",
+    )
 }
 
 #[cfg(test)]

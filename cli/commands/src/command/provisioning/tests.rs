@@ -1,3 +1,5 @@
+//! Tests of the flags that configure a managed pool.
+
 use super::*;
 use crate::args::{Cli, Command, PoolCommand};
 use clap::Parser;
