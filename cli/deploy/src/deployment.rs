@@ -1,4 +1,4 @@
-//! What all steps of a deployment share: the file, the connected hosts, and the console.
+//! What all steps of a deployment share: the cluster file, the connected hosts, and the console.
 
 use crate::cluster::{Admin, ClusterView, poll};
 use crate::error::RERUN_FIX;
@@ -48,8 +48,9 @@ impl Deployment<'_> {
         hosts.flat_map(|index| self.states[index].installation.applied_pool_flags.clone()).collect()
     }
 
-    /// Reads the cluster through a running coordinator, and returns the index of its host too.
-    /// `None` if no coordinator answers, for example because the cluster has no leader.
+    /// Reads the cluster's state through a running coordinator. Returns the index of that
+    /// coordinator's host, and the state. Returns `None` if no coordinator answers, for example
+    /// because the cluster has no leader.
     pub(crate) fn read_cluster(&self) -> Option<(usize, ClusterView)> {
         let mut hosts = self.coordinator_hosts();
         hosts.retain(|index| {
@@ -58,7 +59,7 @@ impl Deployment<'_> {
         self.read_cluster_through(&hosts).ok()
     }
 
-    /// Waits for a leader. Returns the first of `hosts` that has answered, and the cluster.
+    /// Waits for a leader. Returns the first of `hosts` that answers, and the cluster's state.
     pub(crate) fn wait_for_cluster(&self, hosts: &[usize]) -> Result<(usize, ClusterView), Error> {
         poll(ELECTION_TIMEOUT, || self.read_cluster_through(hosts)).map_err(|error| {
             let fix = "see `journalctl -u yard-coordinator` on the coordinators' hosts";
@@ -146,7 +147,8 @@ impl Deployment<'_> {
             match result {
                 Ok(value) => values.push(value),
                 Err(error) => {
-                    problems.push(Problem::error(self.states[host_of(item)].label(), error.0, ""));
+                    let host_label = self.states[host_of(item)].label();
+                    problems.push(Problem::error(host_label, error.0, /* fix */ ""));
                 }
             }
         }

@@ -11,8 +11,8 @@ use crate::plan::membership;
 use crate::{Deployment, Error, login, shell};
 use yard_present::text::count;
 
-/// The order in which daemons are uninstalled. Coordinators come last, so that the run after an
-/// interrupted one still finds the cluster.
+/// The order in which daemons are uninstalled. Coordinators come last, so that the next run still
+/// finds the cluster if this one is interrupted.
 const UNINSTALL_ORDER: [Role; 4] = [Role::Agent, Role::Portal, Role::Provider, Role::Coordinator];
 const FORCE_FIX: &str = "or pass --force, and delete the VMs with your cloud's tools";
 
@@ -36,10 +36,12 @@ pub(crate) fn destroy(deployment: &Deployment<'_>) -> Result<(), Error> {
         return Err(Error::failed("cannot confirm without a terminal", "add --yes"));
     }
     if !options.is_confirmed && !(console.confirm)(&question, &file.name) {
-        return Err(Error::failed("nothing was changed", ""));
+        let no_fix = "";
+        return Err(Error::failed("nothing was changed", no_fix));
     }
     let coordinators = deployment.coordinator_hosts();
-    // An interrupted run has set `is_being_destroyed` only after its attempt to delete the VMs.
+    // `begin_removal` below sets `is_being_destroyed`. If an interrupted run has set it, that run
+    // was already past the deletion of the VMs, so skip that step.
     let is_resumed =
         coordinators.iter().any(|index| states[*index].installation.is_being_destroyed);
     if !coordinators.is_empty() && !is_resumed {
@@ -121,13 +123,13 @@ fn uninstall(deployment: &Deployment<'_>, hosts: &[usize]) -> Result<(), Error> 
             deployment.console.step(&format!("removing {}", count(role_hosts.len() as u64, name)));
         }
         deployment.on_hosts(&format!("remove the {name}"), &role_hosts, |index| {
-            let names = deployment
+            let file_names = deployment
                 .file
                 .daemons
                 .get(&role)
                 .into_iter()
                 .flat_map(|daemon| daemon.files.keys());
-            let paths = shell::join(names.map(|name| file_path(name)));
+            let paths = shell::join(file_names.map(|file_name| file_path(file_name)));
             deployment.change(index, &format!("uninstall_daemon {name} {paths}"))
         })?;
     }

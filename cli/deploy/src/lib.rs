@@ -75,7 +75,7 @@ pub struct Options {
     /// The running `yard`, which logs the user in. It is also the program to install, unless the
     /// cluster file names another.
     pub own_program: PathBuf,
-    /// Whether to stop after the checks.
+    /// Whether to only run the checks and show the plan, without carrying it out.
     pub is_dry_run: bool,
     /// Whether an upgrade saves a backup first.
     pub saves_backup: bool,
@@ -90,7 +90,7 @@ pub struct Options {
 /// Runs a deployment. With [`Mode::Apply`], returns the table of the hosts.
 ///
 /// # Errors
-/// If a check or a step fails. Running it again continues from there.
+/// If a check or a step fails. Another run then continues from the point of failure.
 pub fn run(
     file: &ClusterFile,
     options: &Options,
@@ -98,7 +98,8 @@ pub fn run(
 ) -> Result<Option<Listing>, Error> {
     let create_directory = |parent: PathBuf| {
         tempfile::Builder::new().prefix("yard-deploy-").tempdir_in(parent).map_err(|error| {
-            Error::failed(format!("cannot create a temporary directory: {error}"), "")
+            let no_fix = "";
+            Error::failed(format!("cannot create a temporary directory: {error}"), no_fix)
         })
     };
     let scratch_dir = create_directory(std::env::temp_dir())?;

@@ -38,8 +38,8 @@ pub(crate) fn version(program: &Path) -> Option<Version> {
 }
 
 /// Validates a daemon's configuration with a dry run of its installer. The check is skipped if the
-/// hosts get another program than the running one. That program's installer then validates the file
-/// on the host, before it restarts the daemon.
+/// cluster file names `yard` programs to install in place of the running one. The installer on each
+/// host then validates the configuration, before it restarts the daemon.
 pub(crate) fn check_config(deployment: &Deployment<'_>, role: Role, text: &str) -> Option<Problem> {
     if !deployment.file.programs.is_empty() {
         return None;
@@ -58,5 +58,6 @@ pub(crate) fn check_config(deployment: &Deployment<'_>, role: Role, text: &str) 
         }
         None => &error,
     };
-    Some(Problem::error(&format!("{name}.config"), message, ""))
+    let no_fix = "";
+    Some(Problem::error(&format!("{name}.config"), message, no_fix))
 }

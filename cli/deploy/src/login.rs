@@ -25,7 +25,8 @@ struct Contexts {
     items: Vec<Context>,
 }
 
-/// Makes a working login to the cluster the current context, and returns its name.
+/// Logs in to the cluster, unless a working *context* (a saved login) for it exists. Makes that
+/// context the current one, and returns its name.
 pub(crate) fn log_in(
     deployment: &Deployment<'_>,
     plan: &Plan,
@@ -44,8 +45,8 @@ pub(crate) fn log_in(
     let contexts = list_contexts(deployment).map_err(failed)?;
     let name = choose_name(&deployment.file.name, &status.cluster_id, &contexts);
     let existing = contexts.iter().find(|context| context.name == name);
-    // A context either has no tunnel, or lists the host of every coordinator, so that its tunnel
-    // survives the failure of any of them.
+    // A context with an SSH tunnel is reused only if it lists the host of every coordinator, so
+    // that the tunnel survives the failure of any one host.
     let is_complete = |context: &Context| {
         context.ssh.is_empty() || context.ssh.len() == plan.coordinator_addresses.len()
     };
@@ -102,7 +103,7 @@ fn list_contexts(deployment: &Deployment<'_>) -> Result<Vec<Context>, String> {
     Ok(contexts.items)
 }
 
-/// The first of `NAME`, `NAME-2` and so on that is not the login to another cluster.
+/// The first of `NAME`, `NAME-2` and so on that no context of another cluster uses.
 fn choose_name(wanted: &str, cluster_id: &str, contexts: &[Context]) -> String {
     let is_taken = |name: &String| {
         let is_other = |context: &Context| context.cluster_id.as_deref() != Some(cluster_id);
@@ -121,11 +122,11 @@ fn is_reachable(address: &str) -> bool {
 
 fn tunnel_flags(deployment: &Deployment<'_>, plan: &Plan) -> Vec<String> {
     let mut flags = Vec::new();
-    for index in plan.coordinator_addresses.keys() {
-        flags.push(format!("--ssh={}", deployment.connections[*index].destination()));
-        let arguments = deployment.connections[*index].file_arguments().iter();
-        // `ConnectionAttempts` waits for a new VM to boot. In a tunnel, it would delay the fallback
-        // to the next host.
+    for host_index in plan.coordinator_addresses.keys() {
+        flags.push(format!("--ssh={}", deployment.connections[*host_index].destination()));
+        let arguments = deployment.connections[*host_index].file_arguments().iter();
+        // Cluster files set `ConnectionAttempts` to wait for a new VM to boot. In a tunnel, that
+        // option would delay the fallback to the next host.
         let is_kept =
             |argument: &&String| !argument.to_lowercase().starts_with("-oconnectionattempts");
         flags.extend(arguments.filter(is_kept).map(|argument| format!("--ssh-arg={argument}")));

@@ -1,4 +1,5 @@
-//! Checks the hosts, and makes the plan of an installation or an upgrade. Nothing is changed.
+//! Checks the hosts, and makes the plan of an installation or an upgrade. This module changes
+//! nothing on the hosts or in the cluster.
 
 use crate::cluster::ClusterView;
 use crate::file::{ClusterFile, Role};
@@ -16,6 +17,9 @@ use std::time::{SystemTime, UNIX_EPOCH};
 
 /// The largest local file that is copied to the hosts, apart from the program.
 const FILE_BYTES_MAX: u64 = 1 << 20;
+const DEFAULT_COORDINATOR_PORT: u16 = 7100;
+const DEFAULT_AGENT_PORT: u16 = 7101;
+const DEFAULT_PORTAL_PORT: u16 = 8443;
 
 /// The local files of a deployment.
 #[derive(Default)]
@@ -152,7 +156,7 @@ pub(crate) fn prepare(
     prepared
 }
 
-/// Compares the file and the program with the cluster that the hosts belong to.
+/// Compares the cluster file and the program with the cluster that the hosts belong to.
 fn check_cluster(deployment: &Deployment<'_>, prepared: &Prepared) -> Vec<Problem> {
     let states = &deployment.states;
     let mut problems = Vec::new();
@@ -170,7 +174,8 @@ fn check_cluster(deployment: &Deployment<'_>, prepared: &Prepared) -> Vec<Proble
     if let Some(version) = versions.min() {
         problems.extend(rollout::check_not_older(states, version));
     }
-    // An unreachable host would look like one that the file does not list.
+    // Skip these checks if a host is unreachable, because it would look like a host that the file
+    // does not list.
     if states.len() == deployment.file.hosts.len() {
         problems.extend(membership::check_one_cluster(states));
         problems.extend(prepared.view.iter().flat_map(|view| membership::compare(states, view)));
@@ -186,6 +191,8 @@ fn check_cluster(deployment: &Deployment<'_>, prepared: &Prepared) -> Vec<Proble
     problems
 }
 
+/// Returns an error if the plan is an upgrade, and the cluster file omits one of the cluster's
+/// coordinators.
 fn check_coordinators_are_listed(
     deployment: &Deployment<'_>,
     prepared: &Prepared,
@@ -274,8 +281,8 @@ fn plan_daemons(deployment: &Deployment<'_>, plan: &mut Plan, files: &LocalFiles
             Err(problem) => problems.push(problem),
         }
     }
-    // One configuration per role suffices: the settings that differ between hosts were validated
-    // when the cluster file was read.
+    // It is enough to check one configuration per role: the settings that differ between hosts were
+    // validated when the cluster file was read.
     for role in deployment.file.daemons.keys() {
         let mut changes = plan.daemons.iter().filter(|change| change.role == *role);
         if let Some(config) = changes.find_map(|change| change.config.as_ref()) {
@@ -286,7 +293,7 @@ fn plan_daemons(deployment: &Deployment<'_>, plan: &mut Plan, files: &LocalFiles
 }
 
 /// The address, without a port, that the host's daemons already use. An agent's address is ignored
-/// if the file sets an `address` for the host, because that one replaces it.
+/// if the file sets an `address` for the host, because the file's address replaces the agent's.
 fn known_address(state: &HostState, view: Option<&ClusterView>) -> Option<String> {
     let coordinator = state.membership(Role::Coordinator).zip(view);
     let coordinator = coordinator.and_then(|(member, view)| view.status.coordinator(member.id));
@@ -311,12 +318,13 @@ fn port_of(file: &ClusterFile, state: &HostState, role: Role) -> Option<u16> {
         return listen.parse::<SocketAddr>().ok().map(|address| address.port());
     }
     match role {
-        Role::Coordinator => Some(7100),
-        Role::Agent => Some(7101),
+        Role::Coordinator => Some(DEFAULT_COORDINATOR_PORT),
+        Role::Agent => Some(DEFAULT_AGENT_PORT),
         Role::Portal => {
             let url = setting("url").unwrap_or_default();
             let authority = url.split('/').nth(2).unwrap_or_default();
-            Some(authority.rsplit_once(':').and_then(|(_, port)| port.parse().ok()).unwrap_or(8443))
+            let url_port = authority.rsplit_once(':').and_then(|(_, port)| port.parse().ok());
+            Some(url_port.unwrap_or(DEFAULT_PORTAL_PORT))
         }
         Role::Provider => None,
     }

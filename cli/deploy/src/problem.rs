@@ -36,7 +36,8 @@ impl Problem {
     }
 }
 
-/// Describes each problem once, with all of its subjects. Errors come last, where they are seen.
+/// Describes each problem once, with all of its subjects. Errors come last, so that warnings do not
+/// scroll them out of view.
 pub(crate) fn describe(problems: &[Problem]) -> Vec<String> {
     let mut groups: Vec<(&Problem, Vec<&str>)> = Vec::new();
     for problem in problems {

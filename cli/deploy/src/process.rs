@@ -43,7 +43,8 @@ pub(crate) fn run(
     let mut stdin = child.stdin.take().expect("stdin is piped");
     let deadline = Instant::now() + timeout;
     let status = std::thread::scope(|scope| {
-        // If the program exits without reading its input, its exit code gives the reason.
+        // A failure to copy the input is ignored: if the program exits without reading all of it,
+        // the exit code gives the reason.
         scope.spawn(move || io::copy(&mut input, &mut stdin));
         while Instant::now() < deadline {
             match child.try_wait()? {

@@ -14,7 +14,7 @@ use yard_runtime::digest::{self, Sha256};
 const PROGRAM_NAME: &str = "yard";
 const PY_SPY_NAME: &str = "py-spy";
 const ELF_MAGIC: &[u8] = b"\x7fELF";
-/// The largest file that is unpacked. An unoptimized build is smaller.
+/// The size limit of an unpacked file. Even an unoptimized build of `yard` is below it.
 const UNPACKED_BYTES_MAX: u64 = 2 << 30;
 const FIX: &str = "pass a Linux build with --program, or set `program` in the cluster file: the \
                    `yard` binary, a release archive (.tar.gz), or a manylinux wheel";
@@ -143,6 +143,7 @@ pub(crate) fn parse_glibc_version(text: &str) -> Option<(u32, u32)> {
 /// the program is the running one, on `PATH`. `source` is the program, or the archive that
 /// contained it.
 fn py_spy_candidates(program: &Path, source: &Path) -> Vec<PathBuf> {
+    // Each candidate is one of these paths, with `py-spy` as its file name.
     let mut neighbors = vec![program.to_path_buf(), source.to_path_buf()];
     let resolved = program.canonicalize().ok();
     let running = std::env::current_exe().and_then(|path| path.canonicalize()).ok();

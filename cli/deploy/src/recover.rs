@@ -5,8 +5,9 @@ use crate::Deployment;
 use crate::file::Role;
 use crate::host::{HostState, Installation, file_names};
 
-/// Undoes the updates that an interrupted run has not verified, and starts stopped coordinators.
-/// Failures are only printed, because the rest of the run may fix their cause.
+/// Undoes the updates that an interrupted run of `yard deploy` made but did not verify, and starts
+/// stopped coordinators. Failures are only printed, because the rest of the run may fix their
+/// cause.
 pub(crate) fn recover(deployment: &mut Deployment<'_>) {
     let mut hosts = deployment.all_hosts();
     hosts.retain(|index| !recovery_commands(&deployment.states[*index]).is_empty());
@@ -33,7 +34,7 @@ pub(crate) fn recover(deployment: &mut Deployment<'_>) {
         deployment.states[*index].installation.daemon(Role::Coordinator).running_sha256.is_some()
     };
     if !deployment.options.is_dry_run && hosts.iter().any(is_running) {
-        // Without a leader, a later step fails with the reason.
+        // The error is ignored: if no leader is elected, a later step fails and reports the reason.
         let _ = deployment.wait_for_cluster(&deployment.coordinator_hosts());
     }
 }

@@ -17,7 +17,7 @@ pub(crate) fn host_listing(
         let joined_node = view.and_then(|view| view.node(state.membership(Role::Agent)?.id));
         let node_name = joined_node.map_or(&choices.node_name, |node| &node.name);
         let node_name = state.host.roles.contains(&Role::Agent).then(|| node_name.clone());
-        let node = view.and_then(|view| {
+        let up_node = view.and_then(|view| {
             view.nodes.iter().find(|node| Some(&node.name) == node_name.as_ref() && node.is_up())
         });
         let host = json::DeployedHost {
@@ -25,7 +25,7 @@ pub(crate) fn host_listing(
             address: choices.address.clone(),
             roles: state.host.roles.iter().map(|role| role.name().into()).collect(),
             node: node_name,
-            gpus: node.map(|node| node.gpus.len() as u32),
+            gpus: up_node.map(|node| node.gpus.len() as u32),
         };
         let cells = vec![
             host.name.clone(),
@@ -40,7 +40,7 @@ pub(crate) fn host_listing(
     Listing { kind: "DeployedHost", columns, rows: rows.collect() }
 }
 
-/// What is left for the user to do.
+/// Suggestions and notes for the user after a deployment, one for each line.
 pub(crate) fn next_steps(
     deployment: &Deployment<'_>,
     plan: &Plan,
@@ -61,6 +61,7 @@ pub(crate) fn next_steps(
     if let Some(url) = portal_url.and_then(toml::Value::as_str) {
         steps.push(format!("to sign in to the portal at {url}: yard portal link"));
     }
+    // The first user is the administrator.
     if let Some(user) = plan.users.get(1) {
         steps.push(format!("to let another user log in: yard user invite {}", user.name));
     }

@@ -28,7 +28,8 @@ pub(crate) fn roll_back(deployment: &Deployment<'_>) -> Result<(), Error> {
     }
     let of_role = |role| plan.daemons.iter().filter(move |change| change.role == role);
     let coordinators: Vec<&DaemonChange> = of_role(Role::Coordinator).collect();
-    // A stopped coordinator that fails to start is rolled back immediately.
+    // Start the stopped coordinators first. One that fails to start is rolled back immediately,
+    // and the loop below skips it.
     let rolled_back_hosts = start_coordinators(deployment, &coordinators)?;
     let (admin_host, view) = deployment.wait_for_cluster(&deployment.coordinator_hosts())?;
     let admin = Admin::new(&deployment.connections[admin_host]);
@@ -50,6 +51,8 @@ pub(crate) fn roll_back(deployment: &Deployment<'_>) -> Result<(), Error> {
     Ok(())
 }
 
+/// Plans which daemons return to their host's previous program. Without a `view` of the cluster,
+/// the feature level is not checked.
 fn plan_rollback(states: &[HostState], view: Option<&ClusterView>) -> (Plan, Vec<Problem>) {
     let mut plan = Plan::default();
     let mut problems = Vec::new();
@@ -111,6 +114,7 @@ mod tests {
         let (plan, problems) = plan_rollback(&states, Some(&view));
         assert_eq!((plan.daemons[0].program_sha256.as_str(), problems), ("old", vec![]));
         view.status.feature_level = 18;
-        assert!(plan_rollback(&states, Some(&view)).1[0].message.contains("feature level 18"));
+        let (_, problems) = plan_rollback(&states, Some(&view));
+        assert!(problems[0].message.contains("feature level 18"));
     }
 }

@@ -39,6 +39,8 @@ pub(crate) fn apply(deployment: &Deployment<'_>, prepared: &Prepared) -> Result<
     let mut new_coordinators = plan.changes(Role::Coordinator, Action::Create);
     let mut outdated_coordinators = plan.changes(Role::Coordinator, Action::Update);
     let stopped_coordinators = plan.changes(Role::Coordinator, Action::Start);
+    // Only stopped coordinators are started. An outdated one that fails to start is updated now,
+    // and so is left out of the rollout below.
     let updated_hosts = start_coordinators(
         deployment,
         &[&outdated_coordinators[..], &stopped_coordinators].concat(),
@@ -83,7 +85,8 @@ fn upload(deployment: &Deployment<'_>, prepared: &Prepared) -> Result<Option<Ver
         .map(|change| (change.host_index, &prepared.programs[change.host_index]))
         .collect();
     let versions = host::upload_programs(deployment, &programs)?;
-    // A program for another architecture reports its version only now.
+    // Check the version again: a program for another architecture cannot run on this machine, so
+    // its version is known only after the upload.
     let problems: Vec<_> = (versions.iter().min().into_iter())
         .flat_map(|version| crate::plan::rollout::check_not_older(&deployment.states, *version))
         .collect();

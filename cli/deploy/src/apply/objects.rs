@@ -14,9 +14,9 @@ use crate::{Deployment, Error};
 
 pub(super) fn create_accounts(deployment: &Deployment<'_>, plan: &Plan) -> Result<(), Error> {
     let accounts_of = |index: usize| plan.accounts.get(deployment.states[index].label());
-    let indices: Vec<usize> =
+    let hosts: Vec<usize> =
         (0..deployment.states.len()).filter(|index| accounts_of(*index).is_some()).collect();
-    let results = deployment.on_hosts("create the accounts", &indices, |index| {
+    let results = deployment.on_hosts("create the accounts", &hosts, |index| {
         let script = create_accounts_script(accounts_of(index).map_or(&[], Vec::as_slice));
         deployment.connections[index].run(&script)
     });
@@ -60,7 +60,7 @@ pub(super) fn apply_pool(
                 print_command(script)
             )
         }
-        // The file no longer has any settings for this pool, so only the record changes.
+        // The cluster file no longer has any settings for this pool, so only the record changes.
         None if !change.is_new && change.flags.is_empty() => String::new(),
         None => format!("quietly {command}\ncat messages\n"),
     };
@@ -75,8 +75,8 @@ pub(super) fn apply_pool(
     Ok(())
 }
 
-/// Clears the failures and measurements of the file's managed pools. They date from the provider's
-/// previous settings.
+/// Clears the failures and measurements of the managed pools in the cluster file, since both were
+/// recorded under the provider's previous settings.
 pub(super) fn reset_managed_pools(
     deployment: &Deployment<'_>,
     admin: Admin<'_>,

@@ -16,8 +16,8 @@ pub(super) fn create_with_flags(change: &DaemonChange, install_flags: &str) -> S
     create(change, install_flags, /* enroll_command */ "")
 }
 
-/// The script that changes and restarts a daemon, and prints its pid. If the daemon does not start,
-/// the script undoes the change.
+/// The script that changes and restarts a daemon, and prints the daemon's pid. If the daemon does
+/// not start, the script undoes the change.
 pub(super) fn update(change: &DaemonChange) -> String {
     let role = change.role.name();
     let mut paths: Vec<String> = change.files.keys().map(|name| file_path(name)).collect();

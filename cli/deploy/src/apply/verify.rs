@@ -31,7 +31,8 @@ pub(crate) fn verify(
     let nodes = choose_test_nodes(view, &new_names);
     if !nodes.is_empty() {
         console.step(&format!("running a test job on {}", count(nodes.len() as u64, "node")));
-        match admin.run_test_job(&plan.users[0].name, &nodes) {
+        let admin_name = &plan.users[0].name;
+        match admin.run_test_job(admin_name, &nodes) {
             TestResult::Passed => {}
             TestResult::NotRun(reason) => {
                 console.warn(&format!("the test job has not run: {reason}"))

@@ -6,7 +6,7 @@ use serde::Deserialize;
 /// cluster.
 const LAG_ENTRIES_MAX: u64 = 100;
 
-/// The objects of a running cluster.
+/// The status, nodes, users, pools and services of a running cluster.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct ClusterView {
     pub(crate) status: Status,
@@ -100,7 +100,7 @@ pub(crate) struct Node {
     pub(crate) conditions: Vec<String>,
     pub(crate) job_ids: Vec<u64>,
     pub(crate) gpus: Vec<serde::de::IgnoredAny>,
-    /// The time since its last heartbeat.
+    /// The time since the node's last heartbeat.
     pub(crate) silent_ms: Option<u64>,
 }
 
@@ -133,6 +133,7 @@ impl ClusterUser {
 #[derive(Clone, Debug, Default, Deserialize)]
 pub(crate) struct Grant {
     pub(crate) role: String,
+    /// Empty if the role applies to the whole cluster.
     pub(crate) workspace: String,
 }
 

@@ -20,11 +20,12 @@ pub(super) fn parse(text: &str) -> Result<SshTarget, Mistake> {
         Some((user, address)) => (Some(parse_login(user)?), address),
         None => (None, text),
     };
-    // The colons of an IPv6 address start no port, unless the address is in brackets.
+    // An IPv6 address contains colons itself, so it can have a port only if it is in brackets.
     let (host, port) = match address.rsplit_once(':') {
         Some((host, port)) if !host.contains(':') || host.ends_with(']') => (host, Some(port)),
         _ => (address, None),
     };
+    // YAML reads `hosts:NAME`, without a space, as one string rather than as a key and a value.
     if host == "hosts" && port.is_some() {
         return Err(Mistake::in_value(text, "lacks a space", "write a space after `hosts:`"));
     }
@@ -153,6 +154,7 @@ fn expand_numbers(ranges: &str) -> Result<Vec<String>, Mistake> {
 
 /// Whether the text is an IPv6 address, with an optional zone such as `%eth0`.
 fn is_ipv6(text: &str) -> bool {
-    let (address, zone) = text.split_once('%').unwrap_or((text, "0"));
+    let default_zone = "0";
+    let (address, zone) = text.split_once('%').unwrap_or((text, default_zone));
     address.parse::<Ipv6Addr>().is_ok() && is_word(zone, "._-")
 }

@@ -1,5 +1,6 @@
-//! One line of a list of hosts: destinations, a pasted `ssh` command, or a line of an MPI hostfile,
-//! of `/etc/hosts` or of an Ansible inventory.
+//! Parses one line of a list of hosts. The line may hold SSH destinations such as `user@host`, or a
+//! pasted `ssh` command. It may also come from an MPI hostfile, `/etc/hosts` or an Ansible
+//! inventory.
 
 use super::destination::{self, expand_ranges, is_word, parse_host, parse_login, parse_port};
 use super::limits::HOSTS_MAX;
@@ -160,7 +161,8 @@ fn apply_variable(
 /// A warning if the SSH port may be meant as a process count. In a machine file of MPICH or
 /// Horovod, `n1:8` means eight processes.
 fn process_count_warning(target: &SshTarget) -> Option<Mistake> {
-    let port = target.port.filter(|port| *port < 22 || (*port <= 256 && port % 8 == 0))?;
+    let resembles_process_count = |port: u16| port < 22 || (port <= 256 && port.is_multiple_of(8));
+    let port = target.port.filter(|port| resembles_process_count(*port))?;
     let fix = "if it is the process count of an MPI machine file, remove it";
     Some(Mistake::new(format!("`:{port}` is read as the SSH port"), fix))
 }

@@ -98,7 +98,7 @@ pub fn parse(bytes: &[u8], source: Source<'_>) -> Result<ParsedFile, Vec<Problem
     }
 }
 
-const KEYS: [&str; 14] = [
+const TOP_LEVEL_KEYS: [&str; 14] = [
     "name",
     "hosts",
     "coordinators",
@@ -116,7 +116,7 @@ const KEYS: [&str; 14] = [
 ];
 
 fn read_cluster(reader: &mut Reader<'_>, root: &Field<'_>) -> ClusterFile {
-    reader.check_keys(root, &KEYS);
+    reader.check_keys(root, &TOP_LEVEL_KEYS);
     let name = root.get("name").and_then(|field| reader.name(&field));
     let create_accounts = root.get("create_accounts").and_then(|field| reader.boolean(&field));
     let programs = root.get("program").map(|field| field.items()).unwrap_or_default();
@@ -161,7 +161,8 @@ fn check_readable(path: &Path) -> io::Result<()> {
     if metadata.is_dir() {
         return Err(io::ErrorKind::IsADirectory.into());
     }
-    // Opening a named pipe would block. Other special files are valid: `config_file: /dev/null`.
+    // Open only regular files, since opening a named pipe would block. Special files are still
+    // valid, as in `config_file: /dev/null`.
     if metadata.is_file() {
         std::fs::File::open(path)?;
     }

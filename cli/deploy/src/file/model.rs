@@ -10,8 +10,8 @@ pub struct ClusterFile {
     pub name: String,
     /// At least one host, in the order of the file.
     pub hosts: Vec<Host>,
-    /// How many hosts run a coordinator, if no host has that role: 1, 3 or 5. By default, the
-    /// existing coordinators are kept, or else the first host runs one.
+    /// How many hosts run a coordinator: 1, 3 or 5. It applies if the file gives that role to no
+    /// host. By default, the existing coordinators are kept, or else the first host runs one.
     pub coordinator_count: Option<usize>,
     /// The first administrator. By default, it is named after the SSH login.
     pub admin: Option<User>,
@@ -31,7 +31,8 @@ pub struct ClusterFile {
     pub restrict_metadata: bool,
     /// The pools to create.
     pub pools: Vec<Pool>,
-    /// How many agents are upgraded concurrently after the canary. By default, a tenth of them.
+    /// How many agents are upgraded concurrently after the first one, the *canary*, has been
+    /// upgraded alone. By default, a tenth of the remaining agents.
     pub upgrade_batch_size: Option<usize>,
 }
 

@@ -8,7 +8,8 @@ use super::{ClusterFile, Pool};
 use std::collections::BTreeSet;
 use yard_common::spec::tree::{Style, Value};
 
-/// The flags without a value. Each is paired with the flag to pass if its key is `false`, if any.
+/// The flags without a value, each with its opposite, if it has one. The opposite flag is passed if
+/// the file sets the key to `false`.
 const SWITCHES: [(&str, Option<&str>); 9] = [
     ("spot", Some("dedicated")),
     ("reserved", Some("dedicated")),
@@ -65,6 +66,7 @@ fn read_flags(reader: &mut Reader<'_>, pool: &Field<'_>) -> Vec<String> {
     flags
 }
 
+/// Converts one key of a pool to command-line arguments. A key may yield none, or several.
 fn read_flag(reader: &mut Reader<'_>, flag: &str, field: &Field<'_>) -> Vec<String> {
     if let Some((_, opposite)) = SWITCHES.iter().find(|(switch, _)| *switch == flag) {
         let switch =

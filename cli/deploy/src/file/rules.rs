@@ -1,4 +1,4 @@
-//! The checks and defaults that involve both the hosts and another section.
+//! The checks and defaults of a cluster file that involve both `hosts` and another section.
 
 use super::destination::with_brackets;
 use super::reader::{Field, Mistake, Reader};
@@ -130,8 +130,8 @@ fn find_host(hosts: &[Host], reference: &Host) -> Result<usize, Mistake> {
     }
 }
 
-/// Warns about each pool whose provider is not the one of this file. That is not an error, because
-/// the cluster may have a provider that the file lacks.
+/// Warns about each pool that names a provider which the cluster file does not deploy. That is not
+/// an error, because the cluster may already have that provider.
 fn check_pool_providers(reader: &mut Reader<'_>, root: &Field<'_>, cluster: &ClusterFile) {
     let pools = root.get("pools").map(|section| section.entries()).unwrap_or_default();
     for field in pools.iter().filter_map(|(_, pool)| pool.get("provider")) {
@@ -148,7 +148,7 @@ fn check_pool_providers(reader: &mut Reader<'_>, root: &Field<'_>, cluster: &Clu
     }
 }
 
-/// Sets `portal.config.url`, which the portal requires, if the file does not.
+/// Sets a default for `portal.config.url` if the file omits it, since the portal requires a URL.
 fn set_default_portal_url(
     reader: &mut Reader<'_>,
     hosts_field: &Field<'_>,

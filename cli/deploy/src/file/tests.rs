@@ -23,7 +23,7 @@ fn valid(text: &str) -> ParsedFile {
     parse_bytes(text.as_bytes()).unwrap_or_else(|problems| panic!("{text}\n{problems:#?}"))
 }
 
-/// Each error as `LINE: MESSAGE; FIX`.
+/// Each error as `LINE: MESSAGE; FIX`. `LINE` is 0 for an error without a line number.
 fn errors(text: &str) -> Vec<String> {
     let problems = parse_bytes(text.as_bytes()).expect_err(text);
     let errors = problems.iter().filter(|problem| problem.severity == Severity::Error);
@@ -47,7 +47,7 @@ fn assert_single_errors(cases: &[(&str, &str)]) {
 }
 
 /// The hosts as `[NAME=][USER@]HOST[/PORT]`, separated by spaces.
-fn summary(file: &ParsedFile) -> String {
+fn describe_hosts(file: &ParsedFile) -> String {
     let describe = |host: &Host| {
         let name = host.name.as_ref().map(|name| format!("{name}=")).unwrap_or_default();
         let user = host.ssh.user.as_ref().map(|user| format!("{user}@")).unwrap_or_default();
@@ -89,7 +89,11 @@ fn lists_of_hosts_are_read_in_all_common_forms() {
         ("hosts:\n- ann@a:23\n- gpu[1,3]\n- '[::1]:22'", "ann@a/23 gpu1 gpu3 ::1/22"),
     ] {
         let file = valid(text);
-        assert_eq!((summary(&file).as_str(), file.warnings), (expected, Vec::new()), "{text}");
+        assert_eq!(
+            (describe_hosts(&file).as_str(), file.warnings),
+            (expected, Vec::new()),
+            "{text}"
+        );
     }
 }
 
@@ -118,7 +122,7 @@ fn ignored_and_ambiguous_parts_get_one_warning() {
         ("hosts: [{ host: a, roles: [agent, portal] }]", "a", "https://a:8443"),
     ] {
         let file = valid(text);
-        assert_eq!(summary(&file), expected);
+        assert_eq!(describe_hosts(&file), expected);
         assert_eq!(file.warnings.len(), 1, "{text}: {:?}", file.warnings);
         assert!(file.warnings[0].message.contains(warning), "{text}: {:?}", file.warnings);
     }
@@ -268,7 +272,7 @@ fn a_host_overrides_the_ssh_defaults() {
          hosts: [a, { host: 'ben@a:24', jump: none, identity_file: ~/id, options: [b 3] }]",
     );
     let [first, second] = &file.cluster.hosts[..] else { panic!("{file:?}") };
-    assert_eq!(summary(&file), "ann@a/23 ben@a/24");
+    assert_eq!(describe_hosts(&file), "ann@a/23 ben@a/24");
     assert_eq!([&first.label, &second.label], ["a:23", "a:24"]);
     assert_eq!(first.ssh.jump.as_deref(), Some("j1,b@[::1]:24"));
     assert_eq!(second.ssh.jump.as_deref(), Some("none"));

@@ -1,4 +1,4 @@
-//! The keys `admin` and `users`.
+//! Reads the keys `admin` and `users` of the cluster file.
 
 use super::destination::parse_login;
 use super::limits::USERS_MAX;
@@ -13,6 +13,7 @@ pub(super) fn read(reader: &mut Reader<'_>, root: &Field<'_>, cluster: &mut Clus
     reader.check_count(&section, entries.len(), USERS_MAX);
     for entry in entries.iter().take(USERS_MAX) {
         let Some(user) = read_user(reader, entry) else { continue };
+        // Repeating the admin's entry under `users` is allowed.
         if cluster.admin.as_ref() == Some(&user) {
             continue;
         }
@@ -34,7 +35,7 @@ fn read_user(reader: &mut Reader<'_>, entry: &Field<'_>) -> Option<User> {
         });
     }
     reader.check_keys(entry, &["name", "account", "uid"]);
-    // The largest UID means "none" in system calls.
+    // `u32::MAX` is excluded, because system calls take it to mean "no UID".
     let uid = entry.get("uid").and_then(|field| reader.integer(&field, 1..=u32::MAX - 1));
     let account = entry.get("account").map(|field| reader.parsed(&field, parse_account));
     let Some(name_field) = entry.get("name") else {
@@ -67,6 +68,8 @@ fn parse_account(text: &str) -> Result<String, Mistake> {
     parse_login(text)
 }
 
+/// Two entries conflict if they have the same name, if they give one account different UIDs, or if
+/// they give different accounts the same UID.
 fn find_conflict(earlier: &User, user: &User) -> Option<Mistake> {
     if earlier.name == user.name {
         return Some(Mistake::in_value(&user.name, "is listed twice", "list each user once"));

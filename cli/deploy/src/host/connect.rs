@@ -17,8 +17,9 @@ const CONCURRENT_CONNECTS_MAX: usize = 8;
 #[derive(Default)]
 pub(crate) struct Connected {
     pub(crate) states: Vec<HostState>,
+    /// The connection for each element of `states`.
     pub(crate) connections: Vec<Connection>,
-    /// An error for each of the other hosts.
+    /// An error for each host that could not be reached or inspected.
     pub(crate) problems: Vec<Problem>,
 }
 
@@ -27,7 +28,8 @@ const PASSWORD_TRIES_MAX: usize = 3;
 /// A host's connection, or the problem that has prevented it.
 type ConnectResult = Result<Connection, Problem>;
 
-/// Connects to the hosts. Their sockets are kept in the private directory `socket_dir`.
+/// Connects to the hosts, and reads what is installed on each. The SSH control sockets are kept in
+/// the private directory `socket_dir`.
 pub(crate) fn connect_all(
     file: &ClusterFile,
     socket_dir: &Path,

@@ -8,17 +8,18 @@ use rustls::pki_types::{CertificateDer, pem::PemObject};
 use std::collections::{BTreeMap, BTreeSet};
 use yard_runtime::identity::{CertificateInfo, Principal};
 
-const FUNCTIONS: &str = concat!(include_str!("paths.sh"), include_str!("observe.sh"));
+/// The definitions of the `print_*` shell functions, which read the state of a host.
+const SHELL_FUNCTIONS: &str = concat!(include_str!("paths.sh"), include_str!("observe.sh"));
 
 /// A program on a host.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct InstalledProgram {
     pub(crate) sha256: String,
-    /// `None` if the program does not run.
+    /// `None` if `--version` prints no version, as when the host cannot execute the program.
     pub(crate) version: Option<Version>,
 }
 
-/// The place of a daemon in a cluster, according to its certificate.
+/// A daemon's cluster and its id in that cluster, according to its certificate.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Membership {
     pub(crate) cluster_id: String,
@@ -37,7 +38,7 @@ pub(crate) struct Daemon {
     pub(crate) has_unit: bool,
     /// `None` until it has joined a cluster.
     pub(crate) membership: Option<Membership>,
-    /// The SHA-256 of the program of its process; `None` if it is not running.
+    /// The SHA-256 of the program that the daemon is running; `None` if it is not running.
     pub(crate) running_sha256: Option<String>,
     /// Whether a deployment was interrupted between an update and its verification.
     pub(crate) is_unverified: bool,
@@ -56,7 +57,7 @@ impl Daemon {
     }
 }
 
-/// Everything of Trainyard on a host.
+/// The programs, daemons and files of Trainyard that are installed on a host.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub(crate) struct Installation {
     /// `/usr/local/bin/yard`.
@@ -65,7 +66,7 @@ pub(crate) struct Installation {
     pub(crate) rollback_program: Option<InstalledProgram>,
     /// The SHA-256 of each program that is already stored on the host, and so needs no upload.
     pub(crate) stored_programs: BTreeSet<String>,
-    /// The state of each role, in the order of [`Role::ALL`].
+    /// The daemon of each role, in the order of [`Role::ALL`].
     pub(crate) daemons: [Daemon; 4],
     /// The SHA-256 of the files in `/etc/yard` that the cluster file names.
     pub(crate) file_checksums: BTreeMap<String, String>,
@@ -97,15 +98,17 @@ impl Installation {
         self.daemon(role).running_sha256.as_deref().or(installed)
     }
 
-    /// Reads the state of a host, and changes nothing. `file_names` are files in `/etc/yard`.
+    /// Reads the state of a host, and changes nothing. `file_names` are the files in `/etc/yard`
+    /// whose checksums are needed.
     pub(crate) fn observe(
         connection: &Connection,
         file_names: &[&str],
     ) -> Result<Installation, RemoteError> {
         // Unlike `query`, `run` waits for the scripts of an interrupted deployment to finish.
-        let mut output = connection.run(&format!("{FUNCTIONS}print_configurations"))?;
+        let mut output = connection.run(&format!("{SHELL_FUNCTIONS}print_configurations"))?;
+        // The configurations are read first, because they name the daemons' data directories.
         let configured = Installation::parse(&output)?;
-        let mut script = format!("{FUNCTIONS}print_programs\n");
+        let mut script = format!("{SHELL_FUNCTIONS}print_programs\n");
         for role in Role::ALL {
             let directory = configured.daemon(role).setting(directory_key(role));
             let directory = directory.unwrap_or_else(|| format!("/var/lib/yard/{}", role.name()));

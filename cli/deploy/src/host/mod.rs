@@ -1,7 +1,7 @@
 //! The hosts of a deployment.
 //!
-//! - `connect` opens the connections, and `installation` reads their state.
-//! - `upload` copies the program to them.
+//! - `connect` opens a connection to each host, and `installation` reads what is installed there.
+//! - `upload` copies the `yard` program to the hosts.
 //! - The functions of `change.sh` make all other changes.
 
 mod connect;
@@ -46,7 +46,8 @@ impl HostState {
     }
 }
 
-/// Runs `commands` on a host, after the functions of `change.sh`. They stop at the first failure.
+/// Runs shell commands on a host, and stops at the first one that fails. The commands can call the
+/// functions of `change.sh`.
 pub(crate) fn change(connection: &Connection, commands: &str) -> Result<String, RemoteError> {
     connection.run(&format!("{FUNCTIONS}{commands}"))
 }

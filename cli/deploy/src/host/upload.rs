@@ -18,7 +18,7 @@ use yard_present::text;
 const PROGRAMS_DIR: &str = "/usr/local/lib/yard-deploy";
 
 /// A file that belongs in the directory of a stored program.
-struct Part<'a> {
+struct ProgramFile<'a> {
     name: &'static str,
     path: &'a Path,
     sha256: &'a str,
@@ -35,19 +35,21 @@ pub(crate) fn upload_programs(
         !installation.stored_programs.contains(&programs[&index].sha256)
     };
     let indices: Vec<usize> = programs.keys().copied().collect();
-    let uploads: Vec<usize> =
+    let indices_needing_upload: Vec<usize> =
         indices.iter().copied().filter(|index| needs_upload(*index)).collect();
-    if !uploads.is_empty() {
-        let hosts = text::count(uploads.len() as u64, "host");
+    if !indices_needing_upload.is_empty() {
+        let hosts = text::count(indices_needing_upload.len() as u64, "host");
         deployment.console.step(&format!("uploading the program to {hosts}"));
     }
-    let mut archives: BTreeMap<&str, Archive> = BTreeMap::new();
+    let mut compressed_files: BTreeMap<&str, CompressedFile> = BTreeMap::new();
     let mut total_bytes = 0;
-    for part in uploads.iter().flat_map(|index| parts(programs[index])) {
-        if !archives.contains_key(part.sha256) {
-            archives.insert(part.sha256, compress(&part)?);
+    for program_file in
+        indices_needing_upload.iter().flat_map(|index| program_files(programs[index]))
+    {
+        if !compressed_files.contains_key(program_file.sha256) {
+            compressed_files.insert(program_file.sha256, compress(&program_file)?);
         }
-        total_bytes += archives[part.sha256].size_bytes;
+        total_bytes += compressed_files[program_file.sha256].size_bytes;
     }
     let sent_bytes = AtomicU64::new(0);
     let report_progress = |byte_count: u64| {
@@ -65,14 +67,18 @@ pub(crate) fn upload_programs(
         let mut script = String::new();
         if needs_upload(index) {
             change(connection, "prepare_upload")?;
-            for part in parts(programs[&index]) {
+            for program_file in program_files(programs[&index]) {
                 // The name includes the pid, because an interrupted deployment may still be writing
                 // its own upload.
-                let upload = format!("{PROGRAMS_DIR}/.upload-{}-{}", std::process::id(), part.name);
-                let file = &archives[part.sha256].file;
+                let upload_path =
+                    format!("{PROGRAMS_DIR}/.upload-{}-{}", std::process::id(), program_file.name);
+                let file = &compressed_files[program_file.sha256].file;
                 let reader = CountingReader { file, offset: 0, on_read: &report_progress };
-                connection.upload(reader, &upload)?;
-                script += &format!("unpack {upload} {} {directory}/{}\n", part.sha256, part.name);
+                connection.upload(reader, &upload_path)?;
+                script += &format!(
+                    "unpack {upload_path} {} {directory}/{}\n",
+                    program_file.sha256, program_file.name
+                );
             }
         }
         let output = change(connection, &format!("{script}{directory}/yard --version"))?;
@@ -82,33 +88,36 @@ pub(crate) fn upload_programs(
     })
 }
 
-/// `yard` comes last, because its presence marks a complete directory.
-fn parts(program: &Program) -> Vec<Part<'_>> {
+/// The files to upload for a program. `yard` comes last, because its presence marks a complete
+/// directory.
+fn program_files(program: &Program) -> Vec<ProgramFile<'_>> {
     let py_spy = program.py_spy.as_deref().zip(program.py_spy_sha256.as_deref());
-    let py_spy = py_spy.map(|(path, sha256)| Part { name: "py-spy", path, sha256 });
-    let yard = Part { name: "yard", path: &program.path, sha256: &program.sha256 };
+    let py_spy = py_spy.map(|(path, sha256)| ProgramFile { name: "py-spy", path, sha256 });
+    let yard = ProgramFile { name: "yard", path: &program.path, sha256: &program.sha256 };
     py_spy.into_iter().chain([yard]).collect()
 }
 
-/// A compressed file. It has no name, so an interrupted run leaves no large file behind.
-struct Archive {
+/// A temporary gzip file. It has no name, so an interrupted run leaves no large file behind.
+struct CompressedFile {
     file: File,
     size_bytes: u64,
 }
 
-/// Compresses a part once, rather than in each SSH connection.
-fn compress(part: &Part<'_>) -> Result<Archive, Error> {
+/// Compresses a file once, rather than in each SSH connection.
+fn compress(program_file: &ProgramFile<'_>) -> Result<CompressedFile, Error> {
     let run_gzip = || {
         let file = tempfile::tempfile()?;
         let mut gzip = Command::new("gzip");
-        gzip.arg("-1").stdin(File::open(part.path)?).stdout(file.try_clone()?);
+        gzip.arg("-1").stdin(File::open(program_file.path)?).stdout(file.try_clone()?);
         match gzip.status()? {
-            status if status.success() => Ok(Archive { size_bytes: file.metadata()?.len(), file }),
+            status if status.success() => {
+                Ok(CompressedFile { size_bytes: file.metadata()?.len(), file })
+            }
             status => Err(io::Error::other(status.to_string())),
         }
     };
     run_gzip().map_err(|error| {
-        let message = format!("cannot compress {} with gzip: {error}", part.path.display());
+        let message = format!("cannot compress {} with gzip: {error}", program_file.path.display());
         Error::failed(message, "check that gzip is installed, and that /tmp has free space")
     })
 }

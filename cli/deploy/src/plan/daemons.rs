@@ -45,7 +45,7 @@ pub(crate) struct DaemonChange {
     pub(crate) config: Option<NewConfig>,
     /// The files in `/etc/yard` that change, by name.
     pub(crate) files: BTreeMap<String, Vec<u8>>,
-    /// Whether to pass `--restrict-metadata`.
+    /// Whether to pass `--restrict-metadata` to `yard provider install`.
     pub(crate) restricts_metadata: bool,
 }
 
@@ -86,8 +86,8 @@ pub(crate) struct PlanInputs<'a> {
     pub(crate) coordinator_addresses: &'a [String],
 }
 
-/// The changes of one host. A daemon that the file no longer lists is still upgraded, because all
-/// daemons of a host share one program.
+/// The changes of one host. A daemon that the cluster file no longer lists is still upgraded,
+/// because all daemons of a host share one program.
 pub(crate) fn plan_host(
     inputs: &PlanInputs<'_>,
     host_index: usize,
@@ -117,6 +117,7 @@ pub(crate) fn plan_host(
             || change.changes_settings()
             || !daemon.has_unit
             || is_installed_program_stale;
+        // The first daemon's change replaces a stale program, so the others need no update for it.
         is_installed_program_stale = false;
         change.action = match (&daemon.membership, &daemon.running_sha256) {
             (None, _) => Action::Create,
@@ -214,12 +215,13 @@ fn combine_labels(shared: &[toml::Value], own: &[String]) -> Vec<toml::Value> {
     kept.chain(own.iter().map(|label| label.as_str().into())).collect()
 }
 
-/// Refuses a change that would separate a daemon from its data or from its cluster.
+/// Refuses a change that would separate a daemon from its data or from its cluster. `changed` holds
+/// the daemon's new configuration.
 fn check_fixed_settings(state: &HostState, role: Role, changed: &Daemon) -> Result<(), Problem> {
     let daemon = state.installation.daemon(role);
     let coordinator_keys: &[&str] = &["keys", "user", "listen"];
-    let other_keys = if role == Role::Coordinator { coordinator_keys } else { &[] };
-    let mut keys = other_keys.iter().copied().chain([directory_key(role)]);
+    let role_specific_keys = if role == Role::Coordinator { coordinator_keys } else { &[] };
+    let mut keys = role_specific_keys.iter().copied().chain([directory_key(role)]);
     match keys.find(|key| daemon.setting(key) != changed.setting(key)) {
         Some(key) if daemon.membership.is_some() => Err(Problem::error(
             state.label(),

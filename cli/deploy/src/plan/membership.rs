@@ -5,7 +5,8 @@ use crate::cluster::{ClusterView, Node};
 use crate::file::Role;
 use crate::host::HostState;
 
-/// The cluster that the hosts belong to, preferably that of a coordinator; `None` if there is none.
+/// The id of the cluster that the hosts belong to; `None` if no host has joined one. If the hosts
+/// are in different clusters, a coordinator's cluster takes precedence.
 pub(crate) fn cluster_id(states: &[HostState]) -> Option<&str> {
     let of_role = |role| states.iter().find_map(|state| state.membership(role));
     Role::ALL.into_iter().find_map(of_role).map(|membership| membership.cluster_id.as_str())
@@ -65,8 +66,8 @@ pub(crate) fn unlisted_coordinators<'a>(
 pub(crate) fn compare(states: &[HostState], view: &ClusterView) -> Vec<Problem> {
     let mut problems: Vec<Problem> =
         states.iter().flat_map(|state| compare_host(state, view)).collect();
-    // A node with the name of a listed host belongs to a reinstalled host, which gets an error from
-    // `choose_node_names` instead.
+    // If an unlisted node has the name of a listed host, that host was reinstalled. Such a node
+    // gets no warning here, because `choose_node_names` reports an error for the host.
     let is_listed = |name: &&str| states.iter().any(|state| state.label() == *name);
     for name in unlisted_nodes(states, view).into_iter().filter(|name| !is_listed(name)) {
         let message = "the node is in the cluster but not in the file, so it is left as it is";

@@ -26,7 +26,7 @@ use std::collections::BTreeMap;
 /// Everything that a deployment changes.
 #[derive(Debug, Default)]
 pub(crate) struct Plan {
-    /// The choices for each host.
+    /// The program, address and node name that were chosen for each host.
     pub(crate) choices: Vec<HostChoices>,
     /// The `HOST:PORT` of the coordinators, by the index of their host.
     pub(crate) coordinator_addresses: BTreeMap<usize, String>,
@@ -45,6 +45,7 @@ impl Plan {
             .collect()
     }
 
+    /// Whether any existing daemon gets another version of the program.
     pub(crate) fn is_upgrade(&self) -> bool {
         self.daemons.iter().any(|change| change.changes_program)
     }

@@ -1,7 +1,7 @@
 //! Decides which pools are created or changed.
 //!
-//! A pool is changed only when its entry in the file has changed. So repeating a deployment does
-//! not undo a `yard pool set` or a `yard pool stop`.
+//! A pool is changed only when its entry in the cluster file has changed. So repeating a deployment
+//! does not undo a `yard pool set` or a `yard pool stop`.
 
 use crate::Problem;
 use crate::cluster::ClusterView;
@@ -58,6 +58,7 @@ pub(crate) fn plan(
 ) -> (Vec<PoolChange>, Vec<Problem>) {
     // A cluster that is yet to be created starts with only the pool `default`.
     let exists = |name: &str| view.map_or(name == "default", |view| view.pool(name).is_some());
+    // The flags of each pool in the file. A pool that only a host's entry names has no flags.
     let mut wanted: BTreeMap<&str, &[String]> =
         file.hosts.iter().filter_map(|host| Some((host.pool.as_deref()?, &[][..]))).collect();
     wanted.extend(file.pools.iter().map(|pool| (pool.name.as_str(), pool.flags.as_slice())));

@@ -1,4 +1,4 @@
-//! The defaults that a cluster file leaves open: the coordinators' hosts, and the node names.
+//! Chooses the coordinators' hosts and the node names, where the cluster file does not set them.
 
 use crate::Problem;
 use crate::cluster::ClusterView;
@@ -8,8 +8,8 @@ use std::net::IpAddr;
 use yard_common::limits::NAME_BYTES_MAX;
 use yard_common::name::is_name_without_underscore;
 
-/// Chooses the coordinators' hosts, unless the file gives that role to any host. Existing
-/// coordinators keep the role, so the order of the hosts matters only for new ones.
+/// Chooses the coordinators' hosts, if no host has that role in the file. Existing coordinators
+/// keep the role, so the order of the hosts matters only for new ones.
 pub(crate) fn assign_coordinators(states: &mut [HostState], wanted_count: Option<usize>) {
     if states.iter().any(|state| state.host.roles.contains(&Role::Coordinator)) {
         return;
@@ -24,6 +24,9 @@ pub(crate) fn assign_coordinators(states: &mut [HostState], wanted_count: Option
 
 /// The node name with which each host would join. This is its `name` in the file, or else the first
 /// of these that no other host would get: its SSH host, its host name, and its label.
+///
+/// The name is empty if none of these is usable. Adds to `problems` if a joining host has no name,
+/// or if the cluster already has a node of that name.
 pub(crate) fn choose_node_names(
     states: &[HostState],
     hostnames: &[&str],
@@ -40,6 +43,8 @@ pub(crate) fn choose_node_names(
         .collect();
     let mut names: Vec<String> = Vec::new();
     for (index, state) in states.iter().enumerate() {
+        // A name from the file is always used. Any other candidate is rejected if another host has
+        // the same name at this position of its candidates, or at an earlier one.
         let is_unique = |position: usize, name: &String| {
             let has_name =
                 |other: &[Option<String>; 3]| other[..=position].contains(&Some(name.clone()));
@@ -68,7 +73,10 @@ fn check_name(
         let message = "another host would get the same node name";
         return Some(Problem::error(state.label(), message, "give the host a `name` in the file"));
     };
-    view?.nodes.iter().find(|node| node.name == name && node.state != "Removed")?;
+    let is_taken = view?.nodes.iter().any(|node| node.name == name && node.state != "Removed");
+    if !is_taken {
+        return None;
+    }
     Some(Problem::error(
         state.label(),
         format!("the cluster already has a node {name}, but this host lacks its certificate"),

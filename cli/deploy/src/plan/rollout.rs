@@ -7,7 +7,7 @@ use crate::file::Role;
 use crate::host::HostState;
 use crate::version::Version;
 
-/// By default, at most this many batches follow the canary.
+/// By default, at most this many batches follow the canary, the agent that is restarted first.
 const DEFAULT_BATCH_COUNT: usize = 10;
 /// The condition of a node whose agent has stopped and has not returned yet.
 const MAINTENANCE: &str = "Maintenance";

@@ -6,7 +6,7 @@
 use toml::Table;
 use toml_edit::{DocumentMut, Item, TableLike, TomlError};
 
-/// What the cluster file and the deployment want in a configuration file.
+/// The settings that a daemon's configuration file must have after the deployment.
 #[derive(Debug, Default)]
 pub(super) struct WantedSettings {
     /// Settings that replace those of the host.
@@ -36,22 +36,25 @@ fn parse(valid_text: &str) -> Table {
     valid_text.parse().unwrap_or_default()
 }
 
+/// Removes the settings that were `applied` earlier and are no longer `required`. A subtable stays
+/// as long as it has other settings.
 fn remove_dropped(table: &mut dyn TableLike, applied: &Table, required: &Table) {
     for (key, applied_value) in applied {
         let subtable = table.get_mut(key).and_then(Item::as_table_like_mut);
-        let is_unused = match (applied_value.as_table(), subtable) {
+        let is_removable = match (applied_value.as_table(), subtable) {
             (Some(applied_subtable), Some(subtable)) => {
                 remove_dropped(subtable, applied_subtable, &subtable_of(required, key));
                 subtable.is_empty()
             }
             _ => true,
         };
-        if is_unused && !required.contains_key(key) {
+        if is_removable && !required.contains_key(key) {
             table.remove(key);
         }
     }
 }
 
+/// Writes the `required` settings whose values differ from the `current` ones.
 fn insert_changed(table: &mut dyn TableLike, required: &Table, current: &Table) {
     for (key, value) in required {
         let subtable = table.get_mut(key).and_then(Item::as_table_like_mut);

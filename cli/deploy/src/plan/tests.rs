@@ -1,4 +1,4 @@
-//! Examples of the decisions, on hosts in various states.
+//! Tests of the changes that `yard deploy` plans for hosts in various states.
 
 use super::*;
 use crate::Severity;
@@ -17,7 +17,8 @@ fn fresh_hosts(file: &ClusterFile) -> Vec<HostState> {
     file.hosts.iter().map(|host| HostState { host: host.clone(), ..HostState::default() }).collect()
 }
 
-/// Gives a host a running daemon of the cluster `a`, with the program `old`.
+/// Gives a host a running daemon of the cluster `a`, whose program has the hash `old`. `id` is the
+/// daemon's node id or coordinator id.
 fn install(state: &mut HostState, role: Role, id: u64) -> &mut Daemon {
     state.installation.program = Some(InstalledProgram { sha256: "old".into(), version: None });
     let daemon = &mut state.installation.daemons[role as usize];
@@ -31,10 +32,14 @@ fn node(id: u64, name: &str) -> Node {
     Node { id, name: name.into(), state: "Up".into(), pool: "default".into(), ..Node::default() }
 }
 
-fn plan_for(file: &ClusterFile, states: &[HostState], program: &str) -> Result<Plan, String> {
+fn plan_for(
+    file: &ClusterFile,
+    states: &[HostState],
+    program_sha256: &str,
+) -> Result<Plan, String> {
     let inputs = PlanInputs { file, file_contents: &BTreeMap::new(), coordinator_addresses: &[] };
     let choices = HostChoices {
-        program_sha256: program.into(),
+        program_sha256: program_sha256.into(),
         address: "10.0.0.1".into(),
         node_name: String::new(),
     };
@@ -53,7 +58,8 @@ fn only_differences_are_changed() {
     install(&mut states[0], Role::Agent, 0);
     install(&mut states[1], Role::Agent, 1).running_sha256 = None;
     install(&mut states[3], Role::Agent, 3).has_unit = false;
-    let lines = |program| plan_for(&file, &states, program).unwrap().describe(&states);
+    let lines =
+        |program_sha256| plan_for(&file, &states, program_sha256).unwrap().describe(&states);
     let expected = [
         "install the agent on new",
         "restart the agent on uninstalled",
@@ -165,10 +171,12 @@ fn the_administrator_is_never_root() {
 }
 
 #[test]
-fn a_pool_changes_only_with_its_entry_in_the_file() {
+fn an_existing_pool_changes_only_if_its_flags_in_the_file_have_changed() {
     let file = cluster_file("hosts: [{host: n1, pool: a}]\npools: {b: {image: x}}");
     let pool = |name: &str| ClusterPool { name: name.into(), managed: None };
     let view = ClusterView { pools: vec![pool("b"), pool("c")], ..ClusterView::default() };
+    // Takes the flags that earlier runs applied to each pool. Returns the names of the pools to
+    // create or change, and the number of warnings.
     let plan = |applied: &[(&str, &[&str])]| {
         let to_strings = |flags: &[&str]| flags.iter().map(ToString::to_string).collect();
         let applied = applied.iter().map(|(name, flags)| (name.to_string(), to_strings(flags)));

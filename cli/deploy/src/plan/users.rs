@@ -8,8 +8,9 @@ use yard_common::name::is_user_name;
 /// logins and the local user are all root.
 const FALLBACK_ADMIN: &str = "trainer";
 
-/// The users of the file, with the administrator first. An existing user keeps its Unix account,
-/// unless the file names one. `logins` are the hosts' SSH logins, and then the local user.
+/// The users of the cluster file, with the administrator first. An existing user keeps its Unix
+/// account, unless the file names one. `logins` are the hosts' SSH logins, and then the local user.
+/// `view` is the existing cluster, if there is one and it could be read.
 pub(crate) fn resolve(
     file: &ClusterFile,
     logins: &[&str],
@@ -18,7 +19,8 @@ pub(crate) fn resolve(
     let admin = file.admin.clone().unwrap_or_else(|| default_admin(file, logins, view));
     let others = file.users.iter().filter(|user| user.name != admin.name).cloned();
     let mut users: Vec<User> = [admin.clone()].into_iter().chain(others).collect();
-    // An account that equals the user's name is the default, so it counts as not named.
+    // By default, the account equals the user's name. Such an account is treated as if the file
+    // named none.
     for user in users.iter_mut().filter(|user| user.account == user.name) {
         let existing = view.and_then(|view| view.user(&user.name));
         if let Some(existing) = existing.filter(|existing| !existing.unix.is_empty()) {
@@ -67,8 +69,9 @@ pub(crate) fn commands(users: &[User], view: &ClusterView) -> Vec<Vec<String>> {
             flags.push("--role=admin".into());
         }
         if !flags.is_empty() {
-            let verb = if existing.is_some() { "set" } else { "add" };
-            commands.push([vec!["user".into(), verb.into(), user.name.clone()], flags].concat());
+            let subcommand = if existing.is_some() { "set" } else { "add" };
+            commands
+                .push([vec!["user".into(), subcommand.into(), user.name.clone()], flags].concat());
         }
     }
     commands

@@ -18,7 +18,7 @@ const OTHER_ACCOUNT_FIX: &str = "set another `account` for the user in the clust
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[must_use]
 pub(crate) struct AccountPlan {
-    /// By host label. Hosts that lack no account have no entry.
+    /// The new accounts, by host label. A host has an entry only if it needs a new account.
     pub(crate) to_create: BTreeMap<String, Vec<NewAccount>>,
     pub(crate) problems: Vec<Problem>,
 }
@@ -129,7 +129,7 @@ fn choose_uid(
         );
         return Err(problem(&cause, OTHER_ACCOUNT_FIX));
     }
-    // Such a group may grant privileges, as `admin` and `docker` do.
+    // An existing group with the account's name may grant privileges, as `admin` and `docker` do.
     if facts.groups.contains(name) {
         return Err(problem("a group has that name", OTHER_ACCOUNT_FIX));
     }

@@ -8,8 +8,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use yard_common::format_rounded_duration;
 
 const SYSTEMD_VERSION_MIN: u32 = 247;
-/// Certificates are backdated by an hour, so no two hosts' clocks may differ by that much. Each is
-/// compared with this computer's clock, and so may be off by half of that.
+/// Certificates are backdated by an hour, so no two hosts' clocks may differ by that much. Each
+/// host is compared only with this computer, so its clock may be off by less than half an hour.
 const CLOCK_OFFSET_ERROR_MS: u64 = 30 * 60_000;
 /// The offset above which an agent, too, reports its clock as wrong.
 const CLOCK_OFFSET_WARNING_MS: u64 = 10_000;
@@ -292,9 +292,10 @@ impl HostCheck<'_> {
     }
 }
 
-/// Finds entries that reach the same machine. The machine ID cannot decide this, because clones
-/// share it. Containers share the boot ID, but not the PID namespace. VMs that were resumed from
-/// one memory snapshot share both, but not their addresses.
+/// Finds hosts of the cluster file that are the same machine: they have the same boot ID, PID
+/// namespace and addresses. All three are needed. Containers share the boot ID, but not the PID
+/// namespace. VMs that were resumed from one memory snapshot share both, but not their addresses.
+/// The machine ID is not used, because cloned VMs share it.
 fn duplicate_machines(hosts: &[HostCheck<'_>]) -> Vec<Problem> {
     let mut first_labels = BTreeMap::new();
     let mut problems = Vec::new();

@@ -32,8 +32,8 @@ pub(crate) struct HostFacts {
     /// The version of the C library, if it is glibc.
     pub(crate) glibc: Option<(u32, u32)>,
     pub(crate) has_cgroup_v2: bool,
-    /// The smallest offset from this computer's clock that explains the host's clock reading. It is
-    /// positive if the host's clock is ahead.
+    /// The offset of the host's clock from this computer's; positive if the host's is ahead. A
+    /// difference that the connection's delay can explain is not counted.
     pub(crate) clock_offset_ms: i64,
     /// Whether an NTP service is enabled, if known.
     pub(crate) is_ntp_enabled: Option<bool>,
@@ -195,13 +195,16 @@ impl FileSystem {
     }
 }
 
+/// Parses `UID NAME` into a map entry, with the name as its key.
 fn parse_uid_and_name(value: &str) -> Option<(String, u32)> {
     let (uid, name) = value.split_once(' ')?;
     Some((name.to_string(), uid.parse().ok()?))
 }
 
-/// The smallest offset that explains `WALL_MS ELAPSED_MS`. The script read the clock after it had
-/// run for `ELAPSED_MS`, so neither a slow connection nor the boot wait counts as an offset.
+/// Computes [`HostFacts::clock_offset_ms`] from `WALL_MS ELAPSED_MS`. The script read the host's
+/// clock after it had run for `ELAPSED_MS`. So a correct clock reads between `local_before_ms` plus
+/// that time and `local_after_ms`. The offset is the distance from this range, so that neither a
+/// slow connection nor the boot wait counts as an offset.
 fn clock_offset_ms(value: &str, local_before_ms: u64, local_after_ms: u64) -> Option<i64> {
     let (wall_ms, elapsed_ms) = value.split_once(' ')?;
     let wall_ms: u64 = wall_ms.parse().ok()?;

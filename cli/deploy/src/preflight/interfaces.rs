@@ -9,8 +9,9 @@ const INTERNAL_INTERFACE_PREFIXES: [&str; 13] = [
     "cilium", "kube-", "tunl",
 ];
 
-/// The usable addresses in the output of the facts script. IPv4 comes before IPv6, and within each,
-/// the source of the default route comes first and IP over InfiniBand last.
+/// The usable addresses in the output of `facts.sh`, the script that inspects a host. IPv4 comes
+/// before IPv6. Within each, the source address of the default route comes first, and IP over
+/// InfiniBand comes last.
 pub(super) fn addresses(output: &str) -> Vec<IpAddr> {
     let lines = |wanted_key: &'static str| {
         records(output).filter(move |(key, _)| *key == wanted_key).map(|(_, value)| value)
@@ -25,13 +26,11 @@ pub(super) fn addresses(output: &str) -> Vec<IpAddr> {
         if !is_routable(address) || (is_internal && route_index.is_none()) {
             continue;
         }
-        let source = route_index.and_then(|index| field(&routes[index], "src")?.parse().ok());
-        let sort_key = (
-            address.is_ipv6(),
-            route_index.unwrap_or(usize::MAX),
-            source != Some(address),
-            interface.starts_with("ib"),
-        );
+        let route_source = route_index.and_then(|index| field(&routes[index], "src")?.parse().ok());
+        let is_route_source = route_source == Some(address);
+        let is_infiniband = interface.starts_with("ib");
+        let sort_key =
+            (address.is_ipv6(), route_index.unwrap_or(usize::MAX), !is_route_source, is_infiniband);
         if keyed_addresses.iter().all(|(_, other)| *other != address) {
             keyed_addresses.push((sort_key, address));
         }

@@ -23,7 +23,7 @@ const LISTENER_GRACE_S: usize = 30;
 
 /// A host, and the connection to it.
 pub(crate) struct Endpoint<'a> {
-    /// The host, with its final roles.
+    /// The host, with the roles that it will have after the deployment.
     pub(crate) host: &'a Host,
     pub(crate) facts: &'a HostFacts,
     pub(crate) connection: &'a Connection,
@@ -58,10 +58,11 @@ pub(crate) fn check_network(endpoints: &[Endpoint<'_>], parallel_max: usize) -> 
             [(Role::Coordinator, endpoint.coordinator_port), (Role::Agent, endpoint.agent_port)];
         let mut target =
             Target::new(endpoint.host, endpoint.facts, endpoint.installed_roles, ports);
-        // A shared SSH address belongs to a gateway, which forwards only the SSH ports.
-        let is_gateway = ssh_hostname_counts[endpoint.ssh_hostname] > 1;
+        // An SSH address that several hosts share belongs to a gateway, which forwards only the SSH
+        // ports.
+        let is_behind_gateway = ssh_hostname_counts[endpoint.ssh_hostname] > 1;
         let fixed_address = endpoint.known_address.or(endpoint.host.address.as_deref());
-        let ssh_hostname = (!is_gateway).then_some(endpoint.ssh_hostname);
+        let ssh_hostname = (!is_behind_gateway).then_some(endpoint.ssh_hostname);
         target.set_candidates(endpoint.facts, fixed_address, ssh_hostname);
         target
     };
@@ -72,7 +73,7 @@ pub(crate) fn check_network(endpoints: &[Endpoint<'_>], parallel_max: usize) -> 
     runner.check(endpoints.iter().map(to_target).collect())
 }
 
-/// Runs a script on the host with an index, and returns its output.
+/// Runs a script on a host, which is given by its index. Returns the script's output.
 type Query<'a> = dyn Fn(usize, &str) -> Result<String, String> + Sync + 'a;
 
 struct Runner<'a> {
@@ -113,8 +114,8 @@ impl Runner<'_> {
         NetworkResult { addresses: addresses.collect(), problems }
     }
 
-    /// Returns the hosts on which a listener may be running. A port whose listener does not start
-    /// is not probed.
+    /// Starts the temporary listeners, and returns the indices of the hosts on which one may be
+    /// running. A port whose listener does not start is not probed.
     fn start_listeners(&self, targets: &mut [Target], problems: &mut Vec<Problem>) -> Vec<usize> {
         let run_id = generate(&SystemRandom::new()).expect("the OS provides random numbers");
         let run_id = u64::from_le_bytes(run_id.expose());
@@ -182,8 +183,9 @@ impl Runner<'_> {
     }
 }
 
-/// The probes of a round, ordered by source. The first round tests each host's name and best
-/// candidate address. The second tests the remaining candidates, if the best one has failed.
+/// The probes of a round, ordered by source. The first round resolves each host's name, and
+/// connects to its best candidate address. The second tests the remaining candidates, if the best
+/// one has failed.
 fn plan_round(targets: &[Target], is_first_round: bool) -> Vec<Request> {
     let mut requests = Vec::new();
     for (index, target) in targets.iter().enumerate() {

@@ -5,14 +5,16 @@ use std::net::IpAddr;
 
 /// How long a probe may take. This allows for two lost SYN packets.
 pub(super) const PROBE_TIMEOUT_S: usize = 4;
-/// Stops all listeners. The facts script does the same for those of an interrupted run.
+/// Stops all listeners. If an interrupted run leaves some behind, `facts.sh` stops them in the next
+/// run.
 pub(super) const STOP_LISTENERS_SCRIPT: &str = "systemctl stop 'yard-preflight-*.service'";
 
 /// A test that one host runs.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Probe {
-    /// Connects to a port. A temporary listener must answer with its nonce. Without a nonce, the
-    /// port is a running daemon's, and any accepted connection counts.
+    /// Connects to a port. With a `nonce`, the port belongs to a temporary listener, which must
+    /// answer with that text. Without one, the port belongs to a running daemon, and the probe
+    /// succeeds if the connection is accepted.
     Connect { address: String, port: u16, nonce: Option<String> },
     /// Resolves a host name, and connects to nothing.
     Resolve { name: String },

@@ -18,7 +18,7 @@ fn write_archive(path: &Path, files: &[(&str, &[u8])]) {
 }
 
 #[test]
-fn an_elf_file_is_described() {
+fn an_elf_file_yields_its_architecture_glibc_version_and_hash() {
     let program = Program::read(Path::new(SAMPLE), Path::new("/nonexistent")).unwrap();
     assert_eq!(program.architecture, std::env::consts::ARCH);
     assert!(program.glibc.is_some_and(|version| ((2, 3)..(3, 0)).contains(&version)));
@@ -44,9 +44,10 @@ fn an_archive_yields_the_program_and_a_matching_py_spy() {
     assert_eq!(fs::read(&program.path).unwrap(), sample);
     assert_eq!(program.py_spy_sha256, Some(program.sha256));
 
-    let mut foreign = sample.clone();
-    foreign[MACHINE_OFFSET] ^= (elf::EM_X86_64.0 ^ elf::EM_AARCH64.0) as u8;
-    assert_eq!(read_with(&foreign).py_spy, None);
+    // Change the architecture from x86-64 to AArch64, or the reverse.
+    let mut for_other_architecture = sample.clone();
+    for_other_architecture[MACHINE_OFFSET] ^= (elf::EM_X86_64.0 ^ elf::EM_AARCH64.0) as u8;
+    assert_eq!(read_with(&for_other_architecture).py_spy, None);
 }
 
 #[test]

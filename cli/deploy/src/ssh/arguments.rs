@@ -39,14 +39,15 @@ fn shared_with_jump_host(target: &SshTarget) -> Vec<String> {
     arguments
 }
 
-/// The `ProxyCommand` option that is equivalent to `ProxyJump`. Unlike `ProxyJump`, it also passes
-/// the cluster file's key and options to the connection to the jump host.
+/// The `ProxyCommand` option that is equivalent to `ProxyJump`. Unlike `ProxyJump`, it also uses
+/// the cluster file's identity file and SSH options when it connects to the jump host.
 fn jump_option(target: &SshTarget, jump: &str) -> String {
     let last_hop = for_jump_hosts(target, jump).pop().unwrap_or_default();
     format!("-oProxyCommand=ssh -W '[%h]:%p' {}", shell::join(last_hop).replace('%', "%%"))
 }
 
-/// The arguments of a separate connection to each of the `jump` hosts, in order.
+/// For each host in the comma-separated list `jump`, the arguments that connect to that host
+/// through the hosts before it.
 pub(super) fn for_jump_hosts(target: &SshTarget, jump: &str) -> Vec<Vec<String>> {
     let hops: Vec<&str> = jump.split(',').collect();
     let for_hop = |index: usize| {
@@ -70,7 +71,7 @@ pub(super) fn defaults(config: &EffectiveConfig, control_path: &Path) -> Vec<Str
     if config.get("serveraliveinterval").is_none() {
         options.push("ServerAliveInterval=15");
     }
-    // Every new VM has an unknown key. A changed key is still refused.
+    // Accept unknown host keys, since every new VM has one. A changed host key is still refused.
     if config.get("stricthostkeychecking") == Some("ask") {
         options.push("StrictHostKeyChecking=accept-new");
     }
@@ -100,7 +101,7 @@ mod tests {
     }
 
     #[test]
-    fn a_jump_host_gets_the_key_but_not_the_port() {
+    fn the_identity_file_applies_to_jump_hosts_but_the_port_does_not() {
         let target = SshTarget {
             host: "n1".into(),
             port: Some(2222),

@@ -1,4 +1,4 @@
-//! Explains why a connection has failed.
+//! Explains why an SSH connection, or `sudo` on the host, has failed.
 
 /// A part of an error message of `ssh` or `sudo`, and its fix. The first match applies.
 const FIXES: [(&str, &str); 10] = [
@@ -33,7 +33,8 @@ pub(super) fn fix_for(stderr: &str) -> &'static str {
     FIXES.iter().find(|(text, _)| stderr.contains(text)).map_or(GENERAL_FIX, |(_, fix)| fix)
 }
 
-/// The line of `stderr` that names the cause. Banners precede it, and consequences follow it.
+/// The line of `stderr` that names the cause: a line that matches `FIXES`, or else the last line
+/// that is not a follow-on error. The first lines may be a login banner.
 pub(super) fn cause(stderr: &str) -> &str {
     let lines = || stderr.lines().map(|line| line.trim_matches(['@', ' ', '\r']));
     let is_consequence = |line: &str| line.contains("UNKNOWN") || line.contains("kex_exchange");
@@ -57,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_cause_behind_a_jump_host_is_named() {
+    fn an_unreachable_jump_host_is_named_as_the_cause() {
         let stderr = "Welcome\nssh: connect to host gate port 22: No route to host\r\n\
              kex_exchange_identification: Connection closed by remote host\r\n\
              Connection closed by UNKNOWN port 65535\r\n";

@@ -46,6 +46,7 @@ enum Privilege {
 pub(crate) struct Connection {
     label: String,
     target: SshTarget,
+    /// The arguments of `ssh` that the cluster file asks for.
     file_arguments: Vec<String>,
     default_arguments: Vec<String>,
     config: EffectiveConfig,
@@ -89,7 +90,8 @@ impl Connection {
         let Some(jump) = self.target.jump.as_deref().or(self.config.get("proxyjump")) else {
             return 0;
         };
-        let saves_key = |hop: &Vec<String>| {
+        // Returns `Some(())` if the key of this jump host was unknown, and has been saved.
+        let save_key = |hop: &Vec<String>| {
             let run = |flags: &[&str], command: &[&str]| {
                 let mut ssh = Command::new("ssh");
                 process::run(ssh.args(flags).args(hop).args(command), io::empty(), CONNECT_TIMEOUT)
@@ -97,10 +99,11 @@ impl Connection {
             let config = EffectiveConfig::parse(&run(&["-G"], &[]).ok()?.stdout);
             let flags =
                 ["-oStrictHostKeyChecking=accept-new", "-oBatchMode=yes", "-oConnectTimeout=20"];
+            // Respect the user's configuration: accept a key only if `ssh` would ask about it.
             config.get("stricthostkeychecking").filter(|value| *value == "ask")?;
             run(&flags, &["true"]).ok()?.stderr.contains(KEY_SAVED).then_some(())
         };
-        arguments::for_jump_hosts(&self.target, jump).iter().filter_map(saves_key).count()
+        arguments::for_jump_hosts(&self.target, jump).iter().filter_map(save_key).count()
     }
 
     /// Connects. If `may_prompt`, `ssh` can ask for a password or a second factor on the terminal.
@@ -109,7 +112,7 @@ impl Connection {
         let batch_mode: &[&str] = if may_prompt { &[] } else { &["-oBatchMode=yes"] };
         let mut try_count = 1;
         let output = loop {
-            let mut command = self.ssh(batch_mode);
+            let mut command = self.ssh_command(batch_mode);
             let output = process::run(command.arg("id"), io::empty(), CONNECT_TIMEOUT);
             let output = output.map_err(|error| self.problem("connect", &error.to_string()))?;
             if output.is_success() {
@@ -157,14 +160,14 @@ impl Connection {
         &self.label
     }
 
-    /// Runs a script without waiting for any other, and returns its stdout. The script must not
-    /// change the host's installation.
+    /// Runs a script without taking the host's deployment lock, and returns its stdout. The script
+    /// must not change the host's installation.
     pub(crate) fn query(&self, script: &str) -> Result<String, RemoteError> {
         self.run_script(script, "run_main")
     }
 
-    /// Runs a script under the host's deployment lock, and returns its stdout. So it waits for
-    /// earlier calls of `run`, including those of a killed deployment.
+    /// Runs a script under the host's deployment lock, and returns its stdout. The lock makes the
+    /// script wait for those of earlier calls of `run`, even if their deployment was killed.
     pub(crate) fn run(&self, script: &str) -> Result<String, RemoteError> {
         self.run_script(script, "run_main exclusively")
     }
@@ -201,6 +204,7 @@ impl Connection {
         &self.file_arguments
     }
 
+    /// Runs `script` as root. `call` is the shell command that invokes `run_main` of `run.sh`.
     fn run_script(&self, script: &str, call: &str) -> Result<String, RemoteError> {
         // The call comes last, so that a script that arrives incompletely does nothing.
         let text = format!("main() {{\n:\n{script}\n}}\n{}{{ {call}; }}\n", include_str!("run.sh"));
@@ -224,16 +228,17 @@ impl Connection {
         let (prefix, password, newline): (_, &[u8], &[u8]) = match &self.privilege {
             Privilege::Root => ("", b"", b""),
             Privilege::Sudo => ("env LC_ALL=C sudo -n ", b"", b""),
-            // Without -k, a cached login would leave the password in the command's input.
+            // Without -k, sudo could use cached credentials and not read the password, which would
+            // then become part of the command's input.
             Privilege::SudoWithPassword(password) => ("sudo -k -S -p '' ", password, b"\n"),
         };
-        let mut ssh = self.ssh(&["-oBatchMode=yes"]);
+        let mut ssh = self.ssh_command(&["-oBatchMode=yes"]);
         ssh.arg(format!("{prefix}{command}"));
         process::run(&mut ssh, password.chain(newline).chain(input), COMMAND_TIMEOUT)
             .map_err(|error| RemoteError(format!("ssh has failed: {error}")))
     }
 
-    fn ssh(&self, extra_arguments: &[&str]) -> Command {
+    fn ssh_command(&self, extra_arguments: &[&str]) -> Command {
         let mut command = Command::new("ssh");
         command.args(&self.file_arguments).args(&self.default_arguments).args(extra_arguments);
         command.args(["--", &self.target.host]);
@@ -250,7 +255,11 @@ impl Drop for Connection {
     fn drop(&mut self) {
         if self.control_path.exists() {
             // If this fails, the shared connection closes after its idle time.
-            let _ = process::run(&mut self.ssh(&["-Oexit"]), io::empty(), Duration::from_secs(5));
+            let _ = process::run(
+                &mut self.ssh_command(&["-Oexit"]),
+                io::empty(),
+                Duration::from_secs(5),
+            );
         }
     }
 }

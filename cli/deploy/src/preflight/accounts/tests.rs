@@ -2,14 +2,15 @@ use super::*;
 use crate::Severity::{self, Error, Warning};
 use crate::preflight::fixtures::{facts, host};
 
-/// The agent's tests expect the same value.
+/// The UID that is derived from the name `ann`. The agent's tests expect the same value.
 const ANN_DERIVED_UID: u32 = 2_040_094_221;
 
 fn user(account: &str, uid: Option<u32>) -> User {
     User { name: account.to_string(), account: account.to_string(), uid }
 }
 
-/// Plans for the nodes n0, n1 and so on, each with these lines of facts.
+/// Plans the accounts for the nodes n0, n1 and so on. Each entry of `nodes` has the lines that the
+/// facts script would print about one node's accounts.
 fn plan(users: &[User], create_accounts: bool, nodes: &[&str]) -> AccountPlan {
     let node = |(index, lines): (usize, &&str)| (host(&format!("n{index}"), &[]), facts(lines));
     let nodes: Vec<_> = nodes.iter().enumerate().map(node).collect();
@@ -59,6 +60,8 @@ fn a_used_uid_is_avoided_in_the_same_way_after_an_interruption() {
     let first =
         plan(&users, /* create_accounts */ true, &["used_uid 1000", "account 1000 ann", ""]);
     assert_eq!(new_uids(&first), [ANN_DERIVED_UID, 1000]);
+    // The run is interrupted after it has created the account on n0. The next run must still choose
+    // UID 1000 for n2.
     let created = format!("account {ANN_DERIVED_UID} ann");
     assert_eq!(
         new_uids(&plan(

@@ -7,8 +7,8 @@ fn program() -> Program {
     Program { architecture, glibc: Some((2, 28)), size_bytes: 50 * MIB, ..Program::default() }
 }
 
-/// The check of a host that has a coordinator installed, but no agent. So a running coordinator may
-/// use its port, whereas a used agent port is always a conflict.
+/// The check of a host that has a coordinator installed, but no agent. So the coordinator's port
+/// may be in use if the coordinator is running, whereas any use of the agent's port is a conflict.
 fn host_check<'a>(host: &'a Host, facts: &'a HostFacts, program: &'a Program) -> HostCheck<'a> {
     HostCheck {
         host,
@@ -34,6 +34,7 @@ fn assert_problem(facts: &HostFacts, severity: Severity, text: &str) {
 
 #[test]
 fn each_fault_is_reported_once() {
+    // The values of `clock` are the host's time, and how long the script had run by then.
     let clock = |offset_ms: i64| format!("clock {} 0", NOW_MS.saturating_add_signed(offset_ms));
     // Each case appends lines to the output of `facts.sh` on a healthy host, and expects one
     // problem with this severity and text. A directory's values are its free blocks, the block size

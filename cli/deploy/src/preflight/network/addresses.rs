@@ -37,7 +37,8 @@ pub(super) struct Port {
     pub(super) number: u16,
     /// Whether a temporary listener must answer the probes, because the daemon is not running.
     pub(super) needs_listener: bool,
-    /// The answer of the listener, once it has started.
+    /// The text with which the listener answers, so that a probe can verify that it has reached the
+    /// right host. `None` unless a listener has started.
     pub(super) nonce: Option<String>,
     /// The indexes of the hosts that probe it.
     pub(super) sources: Vec<usize>,
@@ -51,6 +52,7 @@ pub(super) struct Candidate {
 
 /// A connection that has failed.
 pub(super) struct Failure {
+    /// The index of the host that could not connect.
     pub(super) source: usize,
     pub(super) role: Role,
     pub(super) port: u16,
@@ -58,7 +60,8 @@ pub(super) struct Failure {
 }
 
 impl Target {
-    /// A target without candidates, for which [`Target::set_candidates`] must be called.
+    /// A target without candidates, for which [`Target::set_candidates`] must be called. `ports`
+    /// has the port number of each role's daemon, or 0 if that daemon does not listen.
     pub(super) fn new(
         host: &Host,
         facts: &HostFacts,
@@ -94,8 +97,9 @@ impl Target {
         }
     }
 
-    /// Sets the addresses to try: the fixed one, or else the host's private addresses, its public
-    /// ones, and last an SSH address that NAT maps to it.
+    /// Sets the addresses to try. With `fixed_address`, only that address is tried. Otherwise the
+    /// host's private addresses come first, then its public ones, and last its SSH address if that
+    /// reaches the host through NAT.
     pub(super) fn set_candidates(
         &mut self,
         facts: &HostFacts,
@@ -120,8 +124,8 @@ impl Target {
         self.candidates = addresses.iter().map(|address| candidate(&address.to_string())).collect();
         self.name = ssh_hostname.filter(|_| ssh_address.is_none()).map(str::to_string);
         if self.candidates.is_empty() {
-            // Loopback suffices for a single host. With several hosts, the probes fail and report
-            // it.
+            // Loopback suffices for a single host. With several hosts, the probes of this address
+            // fail, so the user sees the problem.
             self.candidates.push(candidate("127.0.0.1"));
         }
     }
@@ -150,7 +154,8 @@ impl Target {
         self.name.as_ref().filter(|_| is_name_correct).unwrap_or(address).clone()
     }
 
-    /// The failures of the chosen address. The subject of each is the host that cannot connect.
+    /// One problem for each failed probe of the chosen address. Each problem is attributed to the
+    /// host that could not connect.
     pub(super) fn problems(&self, targets: &[Target]) -> Vec<Problem> {
         let best = self.best_candidate();
         let others = self.candidates.iter().map(|candidate| candidate.address.as_str());
@@ -190,8 +195,9 @@ impl Target {
     fn best_candidate(&self) -> &Candidate {
         let failure_counts = |candidate: &&Candidate| {
             let failures = candidate.failures.iter();
-            let error_count = failures.filter(|failure| failure.role == Role::Coordinator).count();
-            (error_count, candidate.failures.len())
+            let coordinator_failure_count =
+                failures.filter(|failure| failure.role == Role::Coordinator).count();
+            (coordinator_failure_count, candidate.failures.len())
         };
         self.candidates.iter().min_by_key(failure_counts).expect("a target has a candidate")
     }
@@ -222,16 +228,17 @@ impl Target {
 /// Decides which hosts probe each port: all hosts probe each coordinator, and each agent is probed
 /// by the next agents of a ring. Ports that no host probes are removed.
 pub(super) fn assign_sources(targets: &mut [Target]) {
-    let hosts: Vec<_> = (0..targets.len()).filter(|index| targets[*index].can_probe).collect();
+    let probing_hosts: Vec<_> =
+        (0..targets.len()).filter(|index| targets[*index].can_probe).collect();
     let is_agent = |index: &usize| targets[*index].roles.contains(&Role::Agent);
-    let agents: Vec<_> = hosts.iter().copied().filter(is_agent).collect();
+    let agents: Vec<_> = probing_hosts.iter().copied().filter(is_agent).collect();
     let has_provider = targets.iter().any(|target| target.roles.contains(&Role::Provider));
     for (index, target) in targets.iter_mut().enumerate() {
         let (before, after) = agents.split_at(agents.partition_point(|agent| *agent <= index));
         let ring = after.iter().chain(before).copied().filter(|agent| *agent != index);
         for port in &mut target.ports {
             port.sources = match port.role {
-                Role::Coordinator => hosts.clone(),
+                Role::Coordinator => probing_hosts.clone(),
                 _ => ring.clone().take(AGENT_SOURCES_MAX).collect(),
             };
         }

@@ -1,4 +1,5 @@
-//! Runs the check against a simulated network, which interprets the arguments of the scripts.
+//! Runs the network check against a simulated network. The simulation does not execute the check's
+//! scripts; it only interprets their arguments.
 
 use super::*;
 use crate::Severity::{Error, Warning};
@@ -8,24 +9,29 @@ use std::sync::Mutex;
 const HEAD: &[Role] = &[Role::Coordinator, Role::Agent];
 const NODE: &[Role] = &[Role::Agent];
 
+/// A simulated host.
 #[derive(Default)]
 struct Machine {
     roles: &'static [Role],
     addresses: Vec<String>,
     ssh_hostname: Option<&'static str>,
     fixed_address: Option<&'static str>,
-    /// Further lines in the output of the facts script. Running daemons count as installed.
+    /// Lines that are added to the output of the facts script, which describes a host. The daemons
+    /// that they list as running also count as installed.
     facts: &'static str,
-    /// Incoming `ADDRESS:PORT` pairs that its firewall drops.
+    /// The `ADDRESS:PORT` destinations for which its firewall drops incoming connections.
     blocked: &'static [&'static str],
-    /// The address that any name resolves to on this machine.
+    /// The addresses that any name resolves to on this machine, separated by spaces.
     resolves_to: &'static str,
 }
 
 #[derive(Default)]
 struct Network {
+    /// The nonce with which a machine's running listeners answer, by the machine's index.
     nonces: BTreeMap<usize, String>,
+    /// How many listeners were started in total.
     listener_count: usize,
+    /// The `ADDRESS:PORT` destination of each connection attempt.
     connections: Vec<String>,
 }
 
@@ -35,18 +41,22 @@ fn machine(roles: &'static [Role], addresses: &[&str]) -> Machine {
 }
 
 impl Network {
+    /// Simulates `script` on the machine with the index `source`, and returns its output.
     fn run(&mut self, machines: &[Machine], source: usize, script: &str) -> String {
         if script == probes::STOP_LISTENERS_SCRIPT {
             self.nonces.remove(&source);
             return String::new();
         }
-        let words: Vec<_> = script.lines().next().unwrap().split(' ').skip(3).collect();
+        // The first line is `set -- SECONDS ARGUMENTS...`.
+        let arguments: Vec<_> = script.lines().next().unwrap().split(' ').skip(3).collect();
         if script.contains("systemd-run") {
-            self.nonces.insert(source, words[0].to_string());
-            self.listener_count += words[3..].len();
-            return words[3..].iter().map(|port| format!("listening {port}\n")).collect();
+            // This script starts listeners. Its arguments are `NONCE ADDRESS LOOPBACK PORTS...`.
+            let ports = &arguments[3..];
+            self.nonces.insert(source, arguments[0].to_string());
+            self.listener_count += ports.len();
+            return ports.iter().map(|port| format!("listening {port}\n")).collect();
         }
-        let probes = words.chunk_by(|_, next| !["connect", "resolve"].contains(next));
+        let probes = arguments.chunk_by(|_, next| !["connect", "resolve"].contains(next));
         let run_probe = |(index, probe): (usize, &[&str])| {
             let ["connect", address, port, nonce] = *probe else {
                 return format!("ok {index} {}\n", machines[source].resolves_to);
@@ -120,6 +130,8 @@ fn a_blocked_coordinator_is_an_error_and_a_blocked_agent_a_warning() {
 
 #[test]
 fn a_name_is_chosen_only_if_other_hosts_resolve_it_correctly() {
+    // Returns the address that is chosen for the head. Each entry of `resolutions` adds a node, and
+    // has the addresses to which that node resolves the head's name.
     let chosen = |head_roles, resolutions: &[&'static str]| {
         let head = Machine { ssh_hostname: Some("head"), ..machine(head_roles, &["10.0.0.1"]) };
         let mut machines = vec![Machine { resolves_to: "127.0.1.1", ..head }];
@@ -157,5 +169,7 @@ fn the_number_of_probes_is_linear() {
     let roles = |index| if index == 0 { HEAD } else { NODE };
     let machines: Vec<_> =
         (0..50).map(|index| machine(roles(index), &[&format!("10.0.0.{index}")])).collect();
-    assert_eq!(check(&machines).1.connections.len(), 50 + 3 * 50);
+    let (_, network) = check(&machines);
+    // All hosts probe the coordinator, and each agent is probed by three others.
+    assert_eq!(network.connections.len(), 50 + 3 * 50);
 }
