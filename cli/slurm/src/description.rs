@@ -1,5 +1,5 @@
-//! What a Slurm job records about itself. It is stored as JSON in the job's annotation, so fields
-//! are only added.
+//! The Slurm-specific facts about a job. They are stored as JSON in an annotation of the job, so
+//! fields may be added, but never renamed or removed.
 
 use crate::syntax::file_pattern::PatternValues;
 use crate::syntax::job_id::raw_id;
@@ -33,14 +33,15 @@ pub(crate) struct Description {
     pub(crate) last_index: Option<u32>,
     /// The requested number of Slurm tasks (`--ntasks`). These are ranks, not tasks of an array.
     pub(crate) task_count: Option<u32>,
-    /// The CPUs of one task, which determine the number of tasks if none was requested.
+    /// The CPUs of one Slurm task. They determine the number of tasks if `task_count` is `None`.
     pub(crate) cpus_per_task: u32,
     /// The `SLURM_*` variables whose values are known at submission.
     pub(crate) variables: Variables,
 }
 
 impl Description {
-    /// The description of any job; a job that no Slurm command has submitted gets a derived one.
+    /// A job's stored description. If no Slurm command has submitted the job, derives a description
+    /// from its name and owner.
     pub(crate) fn of(job: &v1::Job) -> Description {
         let annotation = job.annotations.iter().find(|annotation| annotation.key == ANNOTATION);
         let stored = annotation.and_then(|annotation| serde_json::from_str(&annotation.value).ok());
@@ -58,8 +59,8 @@ impl Description {
         index.map_or(job_id, |index| raw_id(job_id, index, self.last_index.unwrap_or(u32::MAX)))
     }
 
-    /// Warnings about a missing working directory, and about output files that are deleted with the
-    /// job.
+    /// Warnings about a missing working directory, and about stdout and stderr files that are
+    /// deleted with the job.
     pub(crate) fn path_warnings(&self, is_directory: impl Fn(&str) -> bool) -> Vec<String> {
         let mut warnings = Vec::new();
         if !is_directory(&self.directory) {
@@ -84,7 +85,8 @@ impl Description {
         warnings
     }
 
-    /// The values of the placeholders, such as `%j`, in the names of the batch script's files.
+    /// The values of the placeholders, such as `%j`, in the file names of the batch script's stdout
+    /// and stderr.
     pub(crate) fn pattern_values<'a>(
         &'a self,
         job_id: u64,

@@ -16,7 +16,7 @@ pub(crate) struct Failure {
 
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Line {
-    /// A line that follows the command's name.
+    /// A line that is printed with the command's name as its prefix.
     Prefixed(String),
     Plain(String),
 }
@@ -34,7 +34,7 @@ impl Failure {
         Failure::error(message).with_invalid_option_code()
     }
 
-    /// A failure of a system call. `action` continues "cannot".
+    /// A failure of a system call. The message is `cannot ACTION: ERROR`.
     pub(crate) fn io(action: &str, error: &dyn std::error::Error) -> Failure {
         Failure::error(format!("cannot {action}: {}", yard_sdk::error::format_error_chain(error)))
     }

@@ -13,7 +13,8 @@
 //! - `submit` turns those options into a job, and `job` runs inside that job.
 //! - `step` turns the options of `srun` into a step.
 //! - `status` turns jobs into the rows of `squeue`, `sacct` and `scontrol`.
-//! - `description` is what a job stores for those commands, and `variables` derives `SLURM_*`.
+//! - `description` has the Slurm-specific facts that are stored with a job.
+//! - `variables` derives the `SLURM_*` environment variables.
 //! - `session` connects to the cluster; `failure` and `program` report to the user.
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::unwrap_used))]
@@ -53,8 +54,8 @@ pub fn is_slurm_command(program_path: &OsStr) -> bool {
     find_program(program_path).is_some()
 }
 
-/// Runs the command that `argv[0]` names, or the sub-program for Slurm jobs that `argv[1]` names.
-/// Returns `None` for any other command line.
+/// Runs the Slurm command that `argv[0]` names. If `argv[1]` is `slurm-job` instead, runs the
+/// sub-program that `yard` provides inside Slurm jobs. Returns `None` for any other command line.
 pub fn run_if_invoked(arguments: impl Iterator<Item = OsString>) -> Option<ExitCode> {
     let mut arguments = arguments.peekable();
     let program = find_program(&arguments.next()?);

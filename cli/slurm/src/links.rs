@@ -47,7 +47,8 @@ pub fn uninstall(directory: &Path) -> Result<u64, Error> {
     Ok(removed_count)
 }
 
-/// A warning unless a shell would find `sbatch` in `directory`.
+/// Returns a warning if a shell would not run the `sbatch` in `directory`, because the directory is
+/// not on `PATH` or another `sbatch` comes first.
 #[must_use]
 pub fn search_path_warning(directory: &Path) -> Option<String> {
     let directory = directory.canonicalize().ok()?;
@@ -66,8 +67,8 @@ pub(crate) fn find_on_search_path(name: &str) -> Option<PathBuf> {
     candidates.find(|path| path.is_file())
 }
 
-/// The path of this program. Its path on `PATH` is preferred, because that may be a link that an
-/// upgrade points to the new version.
+/// The path of this program. If `yard` on `PATH` resolves to this program, that path is preferred:
+/// it may be a symbolic link, which still works after an upgrade.
 fn program_path() -> io::Result<PathBuf> {
     let program = std::env::current_exe()?.canonicalize()?;
     let is_this_program = |path: &PathBuf| {

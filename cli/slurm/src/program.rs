@@ -1,4 +1,4 @@
-//! The commands, and their messages to the user.
+//! The names of Slurm's commands, how they print messages, and the local login and host name.
 
 use std::io::Write;
 use yard_present::text::sanitize;
@@ -44,7 +44,7 @@ impl Program {
         }
     }
 
-    /// Writes a line to stderr, after the command's name.
+    /// Writes a line to stderr, prefixed with the command's name.
     pub(crate) fn report(self, message: &str) {
         print_to_stderr(&format!("{}: {message}\n", self.name()));
     }
@@ -60,7 +60,8 @@ pub(crate) fn print(text: &str) {
     let _ = stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush());
 }
 
-/// Writes to stderr in one piece, since the processes of a job share it.
+/// Writes sanitized text to stderr. A single write keeps the text from mixing with that of the
+/// job's other processes.
 pub(crate) fn print_to_stderr(text: &str) {
     let _ = std::io::stderr().write_all(sanitize(text).as_bytes());
 }

@@ -9,8 +9,8 @@ use yard_sdk::context::{Contexts, Environment};
 use yard_sdk::pages::all_pages;
 use yard_sdk::{Cluster, ConnectOptions};
 
-/// How long a call is retried. Tools treat a failed status command as a failed job, so the commands
-/// outlast a leader change or the restart of a single coordinator.
+/// How long a call is retried. Tools treat a failed status command as a failed job, so the retries
+/// must outlast a leader change or the restart of a single coordinator.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The cluster's name if no context names it.
 const DEFAULT_CLUSTER_NAME: &str = "yard";
@@ -35,21 +35,21 @@ impl Session {
         let has_credential = yard_sdk::credential::is_set();
         let current = environment.context.or(contexts.current).filter(|_| !has_credential);
         let current_name = current.as_deref().unwrap_or(DEFAULT_CLUSTER_NAME);
-        let other = clusters.filter(|name| !["all", current_name].contains(name));
-        if let Some(name) = other.filter(|name| !contexts.contexts.contains_key(*name)) {
+        let other_context = clusters.filter(|name| !["all", current_name].contains(name));
+        if let Some(name) = other_context.filter(|name| !contexts.contexts.contains_key(*name)) {
             let hint = "--clusters takes the name of one context; see `yard config contexts`";
             return Err(
                 Failure::error(format!("No cluster '{name}' known by database.")).hint(hint)
             );
         }
         let options = ConnectOptions {
-            context: other.map(String::from),
+            context: other_context.map(String::from),
             on_notice: Arc::new(move |notice| program.report(&notice.to_string())),
             ..ConnectOptions::default()
         };
         let mut cluster = Cluster::connect_with(options).await?;
         cluster.client = cluster.client.with_retry_timeout(RETRY_TIMEOUT);
-        Ok(Session { program, cluster, context: other.map(String::from).or(current) })
+        Ok(Session { program, cluster, context: other_context.map(String::from).or(current) })
     }
 
     pub(crate) fn cluster_name(&self) -> &str {
@@ -78,6 +78,7 @@ impl Session {
         queues.retain(|queue| queue.name != DEFAULT_QUEUE || accepts_jobs(queue));
         queues.sort_by_key(|queue| (queue.name != DEFAULT_QUEUE, queue.id));
         nodes.retain(|node| node.state() != v1::NodeState::Removed);
+        // Shorter names come first, so that `n2` precedes `n10`.
         nodes.sort_by(|a, b| (a.name.len(), &a.name).cmp(&(b.name.len(), &b.name)));
         Ok(Inventory { queues, pools, nodes })
     }

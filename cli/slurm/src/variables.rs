@@ -44,7 +44,7 @@ pub(crate) fn of_allocation(description: &Description, job_id: u64, job: &JobInf
         description.last_index.and_then(|_| node_variable("YARD_TASK_INDEX").parse().ok());
     let raw_id = description.raw_id(job_id, array_index).to_string();
     let node_count = job.nodes.len();
-    // Lightning and JAX parse only some forms of brackets, but all clients accept a plain list.
+    // List every name, since Lightning and JAX cannot parse all host lists with brackets.
     let node_list = Vec::from_iter(job.nodes.iter().map(|node| node.name.as_str())).join(",");
     let tasks_per_node = match description.task_count {
         Some(task_count) => distribute(task_count, node_count as u32),
@@ -72,7 +72,7 @@ pub(crate) fn of_allocation(description: &Description, job_id: u64, job: &JobInf
     variables
 }
 
-/// The variables that describe a process's node, with its shares of CPUs and GPUs.
+/// The variables that describe a process's node, and the numbers of CPUs and GPUs granted there.
 pub(crate) fn of_node(name: &str, index: usize, cpu_count: u32, gpu_count: u32) -> Variables {
     let mut variables = from_pairs([
         ("SLURMD_NODENAME", name.into()),
@@ -85,7 +85,7 @@ pub(crate) fn of_node(name: &str, index: usize, cpu_count: u32, gpu_count: u32) 
     variables
 }
 
-/// Spreads tasks evenly over nodes. The first nodes get the remainder.
+/// Spreads Slurm tasks (ranks) evenly over nodes. The first nodes get the remainder.
 pub(crate) fn distribute(task_count: u32, node_count: u32) -> Vec<u32> {
     let share = |node| task_count / node_count + u32::from(node < task_count % node_count);
     (0..node_count).map(share).collect()
@@ -130,8 +130,8 @@ pub(crate) fn exports_all(export: Option<&str>) -> bool {
 }
 
 /// A value of `--export` that selects the same variables, but sets none. The result is stored in
-/// the job's description. Unlike the environment, that is never encrypted, so it must have no
-/// values.
+/// the job's description. Unlike the environment, the description is never encrypted, so it must
+/// not contain the variables' values.
 pub(crate) fn export_without_values(export: &str) -> String {
     let names = split_export_list(export).into_iter().filter_map(|item| item.split('=').next());
     Vec::from_iter(names).join(",")

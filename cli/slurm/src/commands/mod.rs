@@ -19,7 +19,7 @@ use crate::syntax::getopt::{self, CommandLine, GetoptError, OptionsEnd};
 use yard_steps::client::current_variables;
 use yard_steps::protocol::Variables;
 
-/// The options of all commands that list or change jobs.
+/// The options of all commands except `sbatch`, `srun` and `salloc`.
 const COMMON_OPTIONS: &str = "clusters|cluster|M= help usage verbose|v version|V";
 /// The page of the manual about these commands.
 const MANUAL_PAGE: &str = "docs/reference/slurm.md";
@@ -40,7 +40,7 @@ pub(crate) async fn run(program: Program, arguments: &[String]) -> Result<u8, Fa
         declarations.split_whitespace().chain(COMMON_OPTIONS.split(' ')).collect();
     let line = getopt::parse(&declarations, arguments, OptionsEnd::Last)
         .map_err(|error| usage_failure(program, &error))?;
-    if print_information(program, |name| line.has(name), &declarations) {
+    if print_help_or_version(program, |name| line.has(name), &declarations) {
         return Ok(0);
     }
     match program {
@@ -63,7 +63,7 @@ pub(crate) fn usage_failure(program: Program, error: &GetoptError) -> Failure {
 }
 
 /// Prints the help or the version if an option asks for it. Returns whether it did.
-fn print_information(
+fn print_help_or_version(
     program: Program,
     has_option: impl Fn(&str) -> bool,
     declarations: &[&'static str],
@@ -103,7 +103,7 @@ fn operands_usage(program: Program) -> &'static str {
 }
 
 /// Parses the command line of `sbatch`, `srun` or `salloc`. Returns its options and its operands,
-/// or `None` if it only asks for information.
+/// or `None` after printing the help or the version that an option asks for.
 fn parse_job_arguments(
     program: Program,
     arguments: &[String],
@@ -114,7 +114,7 @@ fn parse_job_arguments(
         return Err(Failure::invalid_option("hetjob is not supported")
             .hint(crate::options::HETEROGENEOUS_HINT));
     }
-    let is_done = print_information(program, |name| options.has(name), &options.supported());
+    let is_done = print_help_or_version(program, |name| options.has(name), &options.supported());
     Ok((!is_done).then_some((options, operands)))
 }
 
@@ -136,7 +136,7 @@ fn refuse_options(line: &CommandLine, names: &[&str], hint: &str) -> Result<(), 
     }
 }
 
-/// This process's environment.
+/// This process's environment. Variables that are not UTF-8 are left out, each with a warning.
 fn environment(program: Program) -> Variables {
     let (variables, omitted_names) = current_variables();
     for name in omitted_names {

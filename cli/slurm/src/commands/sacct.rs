@@ -35,16 +35,16 @@ pub(super) async fn run(line: &CommandLine) -> Result<u8, Failure> {
         return Ok(0);
     }
     let columns = columns(line)?;
-    let has_steps = !line.has("allocations");
+    let lists_steps = !line.has("allocations");
     let period = Period::parse(line)?;
     let mut query = build_query(line, &period)?;
     query.needs_attempts =
-        has_steps || line.has("duplicates") || columns.iter().any(Column::needs_attempts);
+        lists_steps || line.has("duplicates") || columns.iter().any(Column::needs_attempts);
     let session = Session::open(PROGRAM, line.value("clusters")).await?;
     status::resolve_raw_ids(&session, &mut query.jobs).await?;
     let mut rows = status::read(&session, &query).await?;
-    rows.retain(|row| period.contains(row));
-    let entries = if has_steps {
+    rows.retain(|row| period.overlaps(row));
+    let entries = if lists_steps {
         with_steps(&session, &query, rows).await
     } else {
         rows.into_iter().map(|record| Entry { record, step: None }).collect()
@@ -58,7 +58,7 @@ pub(super) async fn run(line: &CommandLine) -> Result<u8, Failure> {
     };
     print(&accounting_fields::render(&columns, &entries, style, !line.has("noheader")));
     let unsampled_names: Vec<&str> = columns.iter().filter_map(Column::unsampled_name).collect();
-    // Some clients merge stderr into the output that they parse.
+    // Warn only on a terminal, because some tools merge stderr into the output that they parse.
     if !unsampled_names.is_empty() && std::io::stderr().is_terminal() {
         PROGRAM.warn(&format!(
             "{} are not recorded; see `yard top` and `yard usage`",
@@ -136,7 +136,7 @@ impl Period {
         })
     }
 
-    fn contains(&self, row: &Record) -> bool {
+    fn overlaps(&self, row: &Record) -> bool {
         row.submit_wall_ms() <= self.end_wall_ms
             && row.end_wall_ms.is_none_or(|end_ms| end_ms >= self.start_wall_ms)
     }

@@ -11,6 +11,7 @@ use yard_proto::v1;
 pub(super) const OPTIONS: &str =
     "associations|s immediate|i noheader|n parsable|p parsable2|P quiet|Q";
 
+/// The width of the account column, if the query gives none.
 const DEFAULT_WIDTH: i32 = 10;
 
 /// The one supported query: `list user [NAME] format=account[%WIDTH]`.
@@ -31,7 +32,8 @@ pub(super) async fn run(line: &CommandLine) -> Result<u8, Failure> {
     let is_caller = query.user.is_none_or(|name| {
         [unix_login(), user.name.clone(), user.unix_login.clone()].contains(&name)
     });
-    let accounts = if is_caller { workspaces_of(&session, &user).await? } else { BTreeSet::new() };
+    let accounts =
+        if is_caller { workspaces_open_to(&session, &user).await? } else { BTreeSet::new() };
     let style = match (line.has("parsable"), line.has("parsable2")) {
         (false, false) => Style::Aligned,
         (_, omits_final_delimiter) => {
@@ -45,8 +47,8 @@ pub(super) async fn run(line: &CommandLine) -> Result<u8, Failure> {
     Ok(0)
 }
 
-fn parse_query(words: &[String]) -> Option<AccountQuery> {
-    let [command, entity, conditions @ ..] = words else { return None };
+fn parse_query(operands: &[String]) -> Option<AccountQuery> {
+    let [command, entity, conditions @ ..] = operands else { return None };
     let is_one_of =
         |word: &str, names: &[&str]| names.iter().any(|name| word.eq_ignore_ascii_case(name));
     let mut user = None;
@@ -71,7 +73,11 @@ fn parse_query(words: &[String]) -> Option<AccountQuery> {
     is_supported.then_some(AccountQuery { user, width: account_column_width? })
 }
 
-async fn workspaces_of(session: &Session, user: &v1::User) -> Result<BTreeSet<String>, Failure> {
+/// The names of the workspaces to which `user` may submit jobs.
+async fn workspaces_open_to(
+    session: &Session,
+    user: &v1::User,
+) -> Result<BTreeSet<String>, Failure> {
     let grants = user.grants.iter().filter(|grant| grant.role() != v1::Role::Viewer);
     let granted: BTreeSet<String> = grants.map(|grant| grant.workspace.clone()).collect();
     // An empty name stands for all workspaces.

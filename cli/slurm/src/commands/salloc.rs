@@ -51,7 +51,8 @@ async fn start_command(
     command: &[String],
     variables: &Variables,
 ) -> Result<Child, Failure> {
-    let (_, job) = yard_sdk::steps::connect(&session.cluster, allocation.job.id, None).await?;
+    let task = None;
+    let (_, job) = yard_sdk::steps::connect(&session.cluster, allocation.job.id, task).await?;
     let mut kept_variables = variables.clone();
     variables::remove_job_variables(&mut kept_variables);
     let mut process = Command::new(&command[0]);
@@ -69,7 +70,8 @@ async fn start_command(
     process.args(&command[1..]).spawn().map_err(exec_failure)
 }
 
-/// Holds the job until the command exits. Ctrl-C reaches the command through the terminal.
+/// Keeps the job running until the command exits. Forwards `SIGTERM` and `SIGHUP` to the command.
+/// Ctrl-C needs no forwarding, since it reaches the command through the terminal.
 async fn wait_for_command(
     mut child: Child,
     allocation: &mut Allocation<'_>,
@@ -78,15 +80,15 @@ async fn wait_for_command(
     let mut terminations = listen(SignalKind::terminate())?;
     let mut hangups = listen(SignalKind::hangup())?;
     let pid = child.id().and_then(|pid| Pid::from_raw(pid as i32));
-    let mut is_held = true;
+    let mut is_job_running = true;
     loop {
         let signal = tokio::select! {
             status = child.wait() => {
                 let status = status.map_err(|error| Failure::io("wait for the command", &error))?;
                 return Ok(exit_of(status));
             }
-            () = allocation.hold(), if is_held => {
-                is_held = false;
+            () = allocation.hold(), if is_job_running => {
+                is_job_running = false;
                 PROGRAM.report(&format!("Job allocation {} has been revoked.", allocation.job.id));
                 continue;
             }

@@ -59,7 +59,7 @@ pub(super) async fn run(arguments: &[String]) -> Result<u8, Failure> {
         PROGRAM.report("the job is valid, and was not submitted");
         return Ok(0);
     }
-    print(&reply(&options, job.id, session.cluster_name()));
+    print(&submission_message(&options, job.id, session.cluster_name()));
     if options.has("wait") { wait(&session, job.id).await } else { Ok(0) }
 }
 
@@ -132,8 +132,8 @@ fn script_options(content: &[u8], file_name: &str, ignores_pbs: bool) -> Result<
     Ok(options)
 }
 
-/// The variables that the job inherits. If `sbatch` runs inside a job, those that describe that job
-/// and its node are left out.
+/// The variables that the new job inherits. If `sbatch` itself runs inside a job, the variables
+/// that describe the enclosing job and its node are left out.
 async fn exported_variables(
     session: &Session,
     options: &Options,
@@ -156,7 +156,7 @@ async fn exported_variables(
     variables::export(export, &variables)
 }
 
-fn reply(options: &Options, job_id: u64, cluster_name: &str) -> String {
+fn submission_message(options: &Options, job_id: u64, cluster_name: &str) -> String {
     match (options.has("parsable"), options.has("clusters")) {
         (true, false) => format!("{job_id}\n"),
         (true, true) => format!("{job_id};{cluster_name}\n"),
@@ -166,7 +166,7 @@ fn reply(options: &Options, job_id: u64, cluster_name: &str) -> String {
     }
 }
 
-/// Waits for the job. Returns its exit code, or the highest one of an array.
+/// Waits for the job. Returns its exit code or, for an array, the highest exit code of its tasks.
 async fn wait(session: &Session, job_id: u64) -> Result<u8, Failure> {
     let return_on_any = false;
     yard_sdk::wait::until_finished(&session.cluster, &[job_id], return_on_any).await?;

@@ -1,4 +1,6 @@
 //! `scancel`: cancels jobs and steps, or sends them a signal.
+//!
+//! A *row* ([`Record`]) is a line of `squeue`: a job, or one or more tasks of an array.
 
 use super::refuse_options;
 use crate::failure::Failure;
@@ -109,7 +111,8 @@ fn build_query(line: &CommandLine) -> Result<Query, Failure> {
     if query.jobs.is_empty() && query.users.is_empty() {
         query.users.push(crate::program::unix_login());
     }
-    // A folded row could combine a task to cancel with one of which only a step is named.
+    // If a step is named, give each pending task its own row. Otherwise one row could contain both
+    // a task to cancel and a task of which only a step is named.
     query.row_choice.unfolds_pending = query.jobs.iter().any(|reference| reference.step.is_some());
     Ok(query)
 }
@@ -122,10 +125,10 @@ async fn apply_to_job(
     request: Request,
 ) -> Vec<Failure> {
     let job_id = rows[0].job().id;
-    let is_canceled =
+    let cancels_whole_row =
         |row: &&Record| request.signal.is_none() && query.selected_steps(row).is_empty();
     let (canceled_rows, signaled_rows): (Vec<&Record>, Vec<&Record>) =
-        rows.iter().partition(is_canceled);
+        rows.iter().partition(cancels_whole_row);
     let mut failures = Vec::new();
     if !canceled_rows.is_empty() {
         let names_whole_job =
@@ -156,6 +159,7 @@ async fn cancel(session: &Session, rows: &[&Record], is_whole_job: bool) -> Resu
     task_indices.sort_unstable();
     let mut ranges: Vec<Option<v1::TaskRange>> = indices::ranges(&task_indices).map(Some).collect();
     if is_whole_job || ranges.is_empty() {
+        // A request without a task range cancels the whole job.
         ranges = vec![None];
     }
     let job_id = rows[0].job().id;
@@ -189,9 +193,11 @@ async fn signal_task(
     let (mut connection, _) =
         yard_sdk::steps::connect(&session.cluster, job_id, row.index()).await?;
     let command = request.signal.map_or(StepCommand::Cancel, StepCommand::Signal);
+    // `control` returns the number of steps that have received the command.
+    let all_steps = None;
     if steps.is_empty()
         && request.recipients == Recipients::Steps
-        && connection.control(None, command).await? == 0
+        && connection.control(all_steps, command).await? == 0
     {
         session.program.warn(&format!(
             "job {} runs no step that could get the signal; use --batch or --full",

@@ -1,4 +1,4 @@
-//! `scontrol`: requeues, holds and changes jobs. `scontrol_show` has its `show` command.
+//! `scontrol`: requeues, holds and changes jobs. The command `show` is in `scontrol_show`.
 
 use super::{refuse_options, scontrol_show};
 use crate::failure::Failure;
@@ -49,6 +49,7 @@ pub(super) async fn run(line: &CommandLine) -> Result<u8, Failure> {
     Ok(0)
 }
 
+/// Parses arguments that are lists of job ids, each with an optional key such as `JobId=`.
 fn job_references(arguments: &[&str]) -> Result<Vec<JobRef>, Failure> {
     let ids =
         arguments.iter().flat_map(|argument| list(argument.rsplit('=').next().unwrap_or(argument)));
@@ -69,23 +70,21 @@ fn parse_job_id(id: &str) -> Result<JobRef, Failure> {
 async fn change_state(session: &Session, command: &str, reference: JobRef) -> Result<(), Failure> {
     let client = &session.cluster.client;
     let job_id = reference.job;
-    let data = status::get_job(session, job_id).await?;
-    let data = data.ok_or_else(|| job_failure("Invalid job id specified", &job_id.to_string()))?;
+    let job = status::get_job(session, job_id).await?;
+    let job = job.ok_or_else(|| job_failure("Invalid job id specified", &job_id.to_string()))?;
     if command == "requeue" {
-        if !data.description.may_requeue {
+        if !job.description.may_requeue {
             return Err(job_failure(
                 "Requested operation is presently disabled",
                 &job_id.to_string(),
             ));
         }
+        // Each range of tasks needs its own request. A request without a range covers all tasks.
         let ranges = reference.tasks.map(|tasks| Vec::from_iter(indices::ranges(&tasks).map(Some)));
         for tasks in ranges.unwrap_or_else(|| vec![None]) {
-            if client
-                .requeue(v1::RequeueRequest { job_id, tasks, ..Default::default() })
-                .await?
-                .tasks
-                == 0
-            {
+            let request = v1::RequeueRequest { job_id, tasks, ..Default::default() };
+            let requeued_count = client.requeue(request).await?.tasks;
+            if requeued_count == 0 {
                 let hint = format!(
                     "only a running job can be requeued; `yard retry {job_id}` submits it again"
                 );

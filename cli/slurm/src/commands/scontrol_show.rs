@@ -17,11 +17,15 @@ use yard_proto::v1;
 /// The description of one object: lines of `Key=value` pairs.
 type Paragraph = Vec<String>;
 
-pub(super) async fn show(line: &CommandLine, arguments: &[&str]) -> Result<String, Failure> {
+pub(super) async fn show(
+    command_line: &CommandLine,
+    arguments: &[&str],
+) -> Result<String, Failure> {
     let text = arguments.join(" ");
     let (entity, name) = text.split_once([' ', '=']).unwrap_or((&text, ""));
     let entity = entity.to_ascii_lowercase();
-    let open_session = || Session::open(Program::Scontrol, line.value("clusters"));
+    let open_session = || Session::open(Program::Scontrol, command_line.value("clusters"));
+    // Plurals such as `nodes` and `hostnames` are accepted too.
     let paragraphs = match entity.trim_end_matches('s') {
         "hostname" => return Ok(node_names(name)?.into_iter().map(|name| name + "\n").collect()),
         "hostlist" => return Ok(hostlist::compress(&node_names(name)?) + "\n"),
@@ -47,7 +51,8 @@ pub(super) async fn show(line: &CommandLine, arguments: &[&str]) -> Result<Strin
             );
         }
     };
-    let (separator, end) = if line.has("oneliner") { (" ", "\n") } else { ("\n   ", "\n\n") };
+    let (separator, end) =
+        if command_line.has("oneliner") { (" ", "\n") } else { ("\n   ", "\n\n") };
     let render = |lines: &Paragraph| {
         Vec::from_iter(lines.iter().map(|line| single_line(line))).join(separator) + end
     };
@@ -56,10 +61,10 @@ pub(super) async fn show(line: &CommandLine, arguments: &[&str]) -> Result<Strin
 
 /// Expands a list of nodes. An empty list stands for the nodes of the current job.
 fn node_names(list: &str) -> Result<Vec<String>, Failure> {
-    let of_job =
+    let current_job_nodes =
         || std::env::var("SLURM_NODELIST").or_else(|_| std::env::var("SLURM_JOB_NODELIST"));
     let list = if list.is_empty() {
-        of_job().map_err(|_| Failure::error("host list is empty"))?
+        current_job_nodes().map_err(|_| Failure::error("host list is empty"))?
     } else {
         list.into()
     };
@@ -194,7 +199,7 @@ async fn jobs(session: &Session, id: &str) -> Result<Vec<Paragraph>, Failure> {
 
 fn describe_job(row: &Record) -> Paragraph {
     // Each pair is a key to print, and the name of the `squeue` field that has its value.
-    let pairs = |pairs: &[(&str, &str)]| {
+    let format_pairs = |pairs: &[(&str, &str)]| {
         Vec::from_iter(pairs.iter().map(|(key, field)| format!("{key}={}", value(row, field))))
             .join(" ")
     };
@@ -206,36 +211,40 @@ fn describe_job(row: &Record) -> Paragraph {
     let description = row.description();
     let time_limit = row.job().time_limit_ms.map_or_else(|| "UNLIMITED".into(), time::format_long);
     vec![
-        pairs(&[&[("JobId", "JobID")], array_pairs, &[("JobName", "Name")]].concat()),
-        pairs(&[
+        format_pairs(&[&[("JobId", "JobID")], array_pairs, &[("JobName", "Name")]].concat()),
+        format_pairs(&[
             ("UserId", "UserName"),
             ("Priority", "Priority"),
             ("Account", "Account"),
             ("QOS", "QOS"),
         ]),
-        pairs(&[("JobState", "State"), ("Reason", "Reason"), ("Dependency", "Dependency")]),
+        format_pairs(&[("JobState", "State"), ("Reason", "Reason"), ("Dependency", "Dependency")]),
         format!(
             "Requeue={} BatchFlag={} {}",
             u8::from(description.may_requeue),
             u8::from(description.is_batch),
-            pairs(&[("Restarts", "RestartCnt"), ("ExitCode", "exit_code")])
+            format_pairs(&[("Restarts", "RestartCnt"), ("ExitCode", "exit_code")])
         ),
         format!("RunTime={} TimeLimit={time_limit}", time::format_long(row.elapsed_ms())),
-        pairs(&[("SubmitTime", "SubmitTime"), ("StartTime", "StartTime"), ("EndTime", "EndTime")]),
-        pairs(&[("Partition", "Partition")]),
-        pairs(&[("NodeList", "NodeList")]),
-        pairs(&[("BatchHost", "BatchHost")]),
-        pairs(&[("NumNodes", "NumNodes"), ("NumCPUs", "NumCPUs")])
+        format_pairs(&[
+            ("SubmitTime", "SubmitTime"),
+            ("StartTime", "StartTime"),
+            ("EndTime", "EndTime"),
+        ]),
+        format_pairs(&[("Partition", "Partition")]),
+        format_pairs(&[("NodeList", "NodeList")]),
+        format_pairs(&[("BatchHost", "BatchHost")]),
+        format_pairs(&[("NumNodes", "NumNodes"), ("NumCPUs", "NumCPUs")])
             + &format!(
                 " NumTasks={} CPUs/Task={}",
                 description.task_count.unwrap_or(row.node_count()),
                 description.cpus_per_task
             ),
-        pairs(&[("TRES", "tres-alloc")]),
-        pairs(&[("Command", "Command")]),
-        pairs(&[("WorkDir", "WorkDir")]),
-        pairs(&[("Comment", "Comment")]),
-        pairs(&[("StdErr", "STDERR")]),
-        pairs(&[("StdOut", "STDOUT")]),
+        format_pairs(&[("TRES", "tres-alloc")]),
+        format_pairs(&[("Command", "Command")]),
+        format_pairs(&[("WorkDir", "WorkDir")]),
+        format_pairs(&[("Comment", "Comment")]),
+        format_pairs(&[("StdErr", "STDERR")]),
+        format_pairs(&[("StdOut", "STDOUT")]),
     ]
 }

@@ -114,7 +114,7 @@ fn merge_equal_groups(groups: Vec<NodeGroup>, format: &Format<NodeGroup>) -> Vec
         }
     }
     for group in &mut merged {
-        // A node may belong to several partitions.
+        // A merged group may list a node more than once, since a node can be in several partitions.
         group.nodes.sort_by(|a, b| (a.name.len(), &a.name).cmp(&(b.name.len(), &b.name)));
         group.nodes.dedup_by_key(|node| node.id);
     }

@@ -12,10 +12,13 @@ use crate::syntax::job_id::JobRef;
 use crate::syntax::list;
 use std::cmp::Ordering;
 
+/// The accepted options, in the notation of `syntax::getopt`.
 pub(super) const OPTIONS: &str = "account|A= all|a array|r Format|O= format|o= hide iterate|i= \
     jobs|j=? json local long|l me name|n= noconvert nodelist|nodes|w= noheader|h only-job-state \
     partition|p= sort|S= start states|t= steps|s=? user|users|u= yaml";
 
+/// By default, rows are sorted by partition.
+const DEFAULT_SORT_KEYS: &str = "P";
 const DEFAULT_FORMAT: &str = "%.18i %.9P %.8j %.8u %.2t %.10M %.6D %R";
 const LONG_FORMAT: &str = "%.18i %.9P %.8j %.8u %.8T %.10M %.9l %.6D %R";
 const START_FORMAT: &str = "%.18i %.9P %.8j %.8u %.2t %.19S %.6D %20Y %R";
@@ -34,7 +37,8 @@ pub(super) async fn run(line: &CommandLine) -> Result<u8, Failure> {
         } else {
             Finished::Recent
         },
-        // States are filtered below, so that a named job in another state still has a row here.
+        // Filter by state only after the check for an invalid job id below, so that a named job in
+        // another state still has a row during that check.
         states: None,
         needs_attempts: sort_keys.is_some()
             || format.fields().any(|field| ATTEMPT_FIELDS.contains(&field.name)),
@@ -50,12 +54,12 @@ pub(super) async fn run(line: &CommandLine) -> Result<u8, Failure> {
         return Err(Failure::plain("slurm_load_jobs error: Invalid job id specified"));
     }
     rows.retain(|row| states.contains(&row.state));
-    sort(&mut rows, sort_keys.as_deref().unwrap_or("P"))?;
+    sort(&mut rows, sort_keys.as_deref().unwrap_or(DEFAULT_SORT_KEYS))?;
     print(&format.render(&rows, !line.has("noheader")));
     Ok(0)
 }
 
-/// The jobs of `--jobs`, whose list may also be an operand.
+/// The jobs that `--jobs` selects. Their ids may be the option's value, or separate operands.
 fn job_references(line: &CommandLine) -> Result<Vec<JobRef>, Failure> {
     if let (Some(operand), false) = (line.operands.first(), line.has("jobs")) {
         return Err(Failure::error(format!("Unrecognized option: {operand}")));
@@ -94,6 +98,7 @@ fn output_format(line: &CommandLine) -> Result<Format<Record>, Failure> {
 }
 
 fn unknown_field_failure(field: String) -> Failure {
+    // A field without a letter has a space in its place.
     let letters: String =
         FIELDS.iter().map(|field| field.letter).filter(|letter| *letter != ' ').collect();
     Failure::error(format!("Invalid job format specification: {field}"))
@@ -102,6 +107,7 @@ fn unknown_field_failure(field: String) -> Failure {
 
 /// Sorts by keys such as `P,-t`. Rows with equal keys stay in the order of their ids.
 fn sort(rows: &mut [Record], keys: &str) -> Result<(), Failure> {
+    // Each pass is a stable sort, so the most significant key is applied last.
     for key in Vec::from_iter(list(keys)).into_iter().rev() {
         let letter = key.trim_start_matches(['+', '-']);
         let field = FIELDS.iter().find(|field| letter == field.letter.to_string());

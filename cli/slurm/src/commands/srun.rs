@@ -15,7 +15,7 @@ use yard_steps::client::Connection;
 use yard_steps::protocol::{Exit, Variables};
 
 const PROGRAM: Program = Program::Srun;
-/// The options that apply to a new job, and not also to its step.
+/// When `srun` creates a job, these options apply only to the job, and not to its step.
 const JOB_OPTIONS: [&str; 7] =
     ["exclude", "exclusive", "immediate", "mem", "nodelist", "nodes", "time"];
 /// The options that have no effect on a step of an existing job.
@@ -44,8 +44,9 @@ pub(super) async fn run(arguments: &[String]) -> Result<u8, Failure> {
     }
     let is_current_job = variables.get("SLURM_JOB_ID").is_some_and(|current| current == job_id);
     // Use the local shim only if this process runs inside that job. `SLURM_JOB_ID` does not prove
-    // this, because `salloc` sets it too, and may itself run in another job. So the id must be the
-    // raw id of an array task, which `salloc` never sets, or equal `YARD_JOB_ID`.
+    // this, because `salloc` sets it too, and may itself run in another job. So the id must also
+    // equal `YARD_JOB_ID`, or be a raw id (the numeric id of one task of an array), which `salloc`
+    // never sets.
     let runs_in_job = is_current_job
         && (reference.has_raw_id()
             || variables.get("YARD_JOB_ID") == Some(&reference.job.to_string()));
@@ -90,14 +91,14 @@ async fn run_in_new_job(
     let reference = JobRef { job: allocation.job.id, tasks: None, step: None };
     let remote_step = RemoteStep { session: &session, options: &step_options, command };
     let has_job_variables = false;
-    let hold = async {
+    let keep_job_running = async {
         allocation.hold().await;
         // The job has been stopped. Keep waiting for the step, which reports how it has exited.
         std::future::pending().await
     };
     let result = tokio::select! {
         result = remote_step.run(&reference, variables, has_job_variables) => result,
-        result = hold => result,
+        result = keep_job_running => result,
     };
     allocation.release(*result.as_ref().unwrap_or(&Exit::Code(1))).await;
     result.map(exit_code)

@@ -16,7 +16,7 @@ use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
 use yard_steps::protocol::{Exit, JobInfo};
 
-/// How often a stopped job checks whether the children of its script have exited.
+/// How often `stop` checks whether all processes in the script's process group have exited.
 const GROUP_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// A stop at most this long before the time limit is attributed to the limit, because the node and
 /// the coordinator start counting at slightly different times.
@@ -35,14 +35,15 @@ pub(super) async fn supervise(
     let variables = environment::build(&payload, &job, &directory, &mut warnings).await?;
     let settings = &payload.settings;
     let node_name = job.nodes[0].name.as_str();
-    let number = |name: &str| variables.get(name).and_then(|value| value.parse::<u64>().ok());
-    let array_index = number("SLURM_ARRAY_TASK_ID").map(|index| index as u32);
-    let values = settings.description.pattern_values(
-        number("YARD_JOB_ID").unwrap_or(0),
+    let numeric_variable =
+        |name: &str| variables.get(name).and_then(|value| value.parse::<u64>().ok());
+    let array_index = numeric_variable("SLURM_ARRAY_TASK_ID").map(|index| index as u32);
+    let pattern_values = settings.description.pattern_values(
+        numeric_variable("YARD_JOB_ID").unwrap_or(0),
         array_index,
         node_name,
     );
-    let files = StdioFiles::open(settings, &values)?;
+    let files = StdioFiles::open(settings, &pattern_values)?;
     let _tail = Tail::start(&files);
     let log =
         |message: &str| drop(writeln!(&files.stderr, "{}-{node_name}: {message}", super::LOG_NAME));
@@ -50,7 +51,7 @@ pub(super) async fn supervise(
     if !["", "Requeued"].contains(&last_cause) {
         log(&format!(
             "the job has restarted after {last_cause}; see `yard why {}`",
-            values.array_job_id
+            pattern_values.array_job_id
         ));
     }
     warnings.iter().for_each(|warning| log(&format!("warning: {warning}")));
@@ -86,7 +87,7 @@ pub(super) async fn supervise(
     let now = format_local(yard_sdk::now_wall_ms());
     log(&format!(
         "error: *** JOB {} ON {node_name} CANCELLED AT {now}{reason} ***",
-        values.raw_job_id
+        pattern_values.raw_job_id
     ));
     stop(shell, pid).await
 }

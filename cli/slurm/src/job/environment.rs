@@ -1,4 +1,5 @@
-//! The environment of a batch script: that of the node, then the exported one, then `SLURM_*`.
+//! The environment of a batch script. It has three layers, and later ones take precedence: the
+//! variables on the node, those that the submitter has exported, and `SLURM_*`.
 
 use super::{PAYLOAD_VARIABLES, Payload, SUPERVISOR_PID_VARIABLE};
 use crate::failure::Failure;
@@ -16,7 +17,7 @@ use yard_steps::protocol::{JobInfo, Variables};
 
 /// How long a login shell may take to start.
 const LOGIN_TIMEOUT: Duration = Duration::from_secs(60);
-/// Separates the output of a user's profile from the variables.
+/// In a login shell's output, separates the text that the user's profile prints from the variables.
 const LOGIN_MARKER: &str = "yard-login-environment";
 
 pub(super) async fn build(
@@ -46,7 +47,7 @@ pub(super) async fn build(
         .map_err(|error| Failure::io("link Slurm's commands", &error))?;
     let search_path = variables.entry("PATH".into()).or_default();
     *search_path = format!("{}:{search_path}", links.display());
-    if job.nodes.len() > 1 && !resolves_to_its_address(job) {
+    if job.nodes.len() > 1 && !is_first_node_reachable_by_name(job) {
         let first = &job.nodes[0];
         variables.entry("MASTER_ADDR".into()).or_insert(first.address.clone());
         warnings.push(format!(
@@ -116,7 +117,7 @@ fn link_commands(state_directory: &Path) -> io::Result<PathBuf> {
 }
 
 /// Whether the other nodes can probably reach the first one by its name.
-fn resolves_to_its_address(job: &JobInfo) -> bool {
+fn is_first_node_reachable_by_name(job: &JobInfo) -> bool {
     let resolve = |host: &str| -> Vec<IpAddr> {
         (host, 0).to_socket_addrs().into_iter().flatten().map(|address| address.ip()).collect()
     };

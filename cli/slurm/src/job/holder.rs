@@ -2,8 +2,8 @@
 //! allocated. The job's client, `salloc` or `srun`, attaches to it with an exec session.
 //!
 //! The exec session holds a file lock for as long as it runs, which shows that the client is alive.
-//! To release the job, it stores the client's exit status in a file, and wakes the holder with a
-//! signal.
+//! To release the job, the session stores the client's exit status in a file, and wakes the holder
+//! with a signal.
 
 use super::{
     Settings, connect_to_shim, read_pid_file, state_directory, time_limit, write_pid_file,
@@ -18,7 +18,7 @@ use yard_steps::protocol::Exit;
 
 const LOCK_FILE: &str = "client.lock";
 const STATUS_FILE: &str = "status";
-/// How long the job outlives its client.
+/// How long a job with `needs_client` keeps running while no client is attached.
 const CLIENT_TIMEOUT: Duration = Duration::from_secs(60);
 const LOCK_POLL_INTERVAL: Duration = Duration::from_secs(2);
 
@@ -56,17 +56,19 @@ async fn wait_for_release(needs_client: bool) -> Result<Exit, Failure> {
     let mut terminations = listen(SignalKind::terminate())?;
     let directory = state_directory()?;
     write_pid_file(std::process::id())?;
-    let mut last_seen = Instant::now();
+    let mut client_seen_at = Instant::now();
     let mut is_stopping = false;
     loop {
         let status = fs::read(directory.join(STATUS_FILE)).unwrap_or_default();
         if let Ok(exit) = serde_json::from_slice(&status) {
             return Ok(exit);
         }
-        if File::open(directory.join(LOCK_FILE)).is_ok_and(|lock| lock.try_lock().is_err()) {
-            last_seen = Instant::now();
+        let is_client_attached =
+            File::open(directory.join(LOCK_FILE)).is_ok_and(|lock| lock.try_lock().is_err());
+        if is_client_attached {
+            client_seen_at = Instant::now();
         }
-        if needs_client && last_seen.elapsed() > CLIENT_TIMEOUT {
+        if needs_client && client_seen_at.elapsed() > CLIENT_TIMEOUT {
             return Err(Failure::error(
                 "the salloc or srun that requested this job has disconnected",
             ));
@@ -87,5 +89,6 @@ async fn wait_for_release(needs_client: bool) -> Result<Exit, Failure> {
 async fn cancel_running_steps() -> bool {
     let Ok(mut connection) = connect_to_shim() else { return false };
     let command = yard_steps::protocol::StepCommand::Cancel;
-    connection.control(None, command).await.is_ok_and(|step_count| step_count > 0)
+    let all_steps = None;
+    connection.control(all_steps, command).await.is_ok_and(|step_count| step_count > 0)
 }

@@ -1,6 +1,6 @@
 //! The files of a batch script's standard streams. The script writes to them directly, as in Slurm.
-//! A thread copies new output from the files to the stdout and stderr of this process, which
-//! supervises the script, so that `yard logs` shows it too.
+//! This process supervises the script. One of its threads copies new output from the files to the
+//! process's own stdout and stderr, so that `yard logs` shows the output too.
 
 use super::Settings;
 use crate::failure::Failure;
@@ -78,7 +78,8 @@ pub(crate) fn open_output_file(path: &Path, keeps_content: bool) -> Result<File,
     open().map_err(|error: io::Error| Failure::io(&format!("open {}", path.display()), &error))
 }
 
-/// The thread that copies the output. Dropping this copies the rest, and stops the thread.
+/// The thread that copies the output. When a `Tail` is dropped, the thread copies the remaining
+/// output and exits.
 #[derive(Debug)]
 pub(super) struct Tail {
     stop_sender: mpsc::Sender<()>,
@@ -95,7 +96,7 @@ impl Tail {
             while is_running {
                 is_running =
                     stop_receiver.recv_timeout(POLL_INTERVAL) == Err(RecvTimeoutError::Timeout);
-                // The files are complete even if the copy fails.
+                // A failed copy is ignored, since the files still have the complete output.
                 let _ = copy_new_output(&mut stdout_file, &mut io::stdout());
                 let _ = copy_new_output(&mut stderr_file, &mut io::stderr());
             }

@@ -1,4 +1,4 @@
-//! Carries a batch script, its environment and its settings to the job, in variables of the job.
+//! Passes a batch script, its environment and its settings to the job, in environment variables.
 //!
 //! Every member of the workspace can read those variables, and backups contain them. So the parts
 //! of the environment that look like secrets are encrypted, with a key in the user's configuration
@@ -23,7 +23,7 @@ const SCRIPT_VARIABLE: &str = "BATCH_SCRIPT";
 const ENCODED_SCRIPT_VARIABLE: &str = "BATCH_SCRIPT_BASE64";
 const ENVIRONMENT_VARIABLE: &str = "BATCH_ENV";
 const ENCRYPTED_ENVIRONMENT_VARIABLE: &str = "BATCH_ENCRYPTED_ENV";
-/// All of those variables, which neither the script nor its steps get.
+/// The variables that carry the payload. They are not passed on to the script or its steps.
 pub(crate) const PAYLOAD_VARIABLES: [&str; 5] = [
     SETTINGS_VARIABLE,
     SCRIPT_VARIABLE,
@@ -48,7 +48,7 @@ pub(crate) struct Payload {
     pub(crate) variables: Variables,
 }
 
-/// How the job runs. Jobs store it as JSON, so fields are only added.
+/// How the job runs. Jobs store this as JSON, so fields may be added, but not renamed or removed.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Settings {
@@ -69,7 +69,7 @@ pub(crate) struct Settings {
 struct EncryptedVariables {
     names: Vec<String>,
     key_file: PathBuf,
-    /// Their JSON, sealed, in Base64.
+    /// The variables as JSON, encrypted with the key in `key_file` and encoded in Base64.
     sealed: String,
 }
 
@@ -183,7 +183,7 @@ fn read_or_create_key(path: &Path) -> Result<SealingKey, AnyError> {
         let mut file = tempfile::NamedTempFile::new_in(directory)?;
         file.write_all(SealingKey::generate().to_text().as_bytes())?;
         file.as_file().sync_all()?;
-        // If another `sbatch` has just created the key, its jobs need that one.
+        // Do not overwrite a key that another `sbatch` has just created: its jobs need that key.
         let _ = file.persist_noclobber(path);
     }
     read_key(path)

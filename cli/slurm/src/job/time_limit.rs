@@ -10,18 +10,19 @@ use yard_steps::protocol::StepCommand;
 /// How often the time limit is read, since `yard set` can change it.
 const POLL_INTERVAL_MS: u64 = 10_000;
 /// The earliest time after the job's start at which the signal is sent, so that programs can
-/// install their handlers first. Slurm checks time limits at this interval. For a short job, the
-/// delay is at most half of its time limit.
+/// install their handlers first. The value is the interval at which Slurm checks time limits. For a
+/// short job, the delay is at most half of its time limit.
 const START_DELAY_MS: u64 = 30_000;
 
-/// Sends the signal once, to the steps or through `signal_shell`. Never returns.
+/// Sends the signal once: to all running steps or, by calling `signal_shell`, to the batch script's
+/// shell. Never returns.
 pub(super) async fn send_signal_when_due(
     connection: Connection,
     signal: Option<TimeLimitSignal>,
     signal_shell: impl Fn(Signal),
 ) -> Infallible {
     if let Some(signal) = signal {
-        // The connection closes only when the attempt is over.
+        // Ignore an error: the connection closes only when the attempt is over.
         let _ = wait_and_send(connection, signal, signal_shell).await;
     }
     std::future::pending().await
@@ -46,7 +47,8 @@ async fn wait_and_send(
     if signal.is_for_batch_shell {
         Signal::from_named_raw(signal.signal).into_iter().for_each(signal_shell);
     } else {
-        connection.control(None, StepCommand::Signal(signal.signal)).await?;
+        let all_steps = None;
+        connection.control(all_steps, StepCommand::Signal(signal.signal)).await?;
     }
     Ok(())
 }

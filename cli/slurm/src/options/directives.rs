@@ -21,7 +21,8 @@ pub(crate) fn words(script: &str, file_name: &str) -> Result<Vec<String>, Failur
     Ok(words)
 }
 
-/// Warnings about lines that look like directives, but have no effect.
+/// Warnings about lines that look like directives, but have no effect. `ignores_pbs`
+/// (`--ignore-pbs`) suppresses the warning about `#PBS` and `#BSUB` lines.
 pub(crate) fn warnings(script: &str, ignores_pbs: bool) -> Vec<String> {
     let mut warnings = Vec::new();
     let has_directive = |prefix| header(script).any(|line| line.starts_with(prefix));
@@ -39,8 +40,9 @@ fn header(script: &str) -> impl Iterator<Item = &str> {
     script.lines().take_while(|line| line.trim_start().chars().next().is_none_or(|c| c == '#'))
 }
 
-/// Splits a line at white space. Quotes and backslashes protect characters, and any other `#`
-/// starts a comment. The error is a quote that is not closed.
+/// Splits a line at white space. Quotes and backslashes make characters literal. A `#` that is
+/// neither quoted nor escaped starts a comment. If a quote is not closed, the error is that quote
+/// character.
 fn split_words(text: &str) -> Result<Vec<String>, char> {
     let mut words = Vec::new();
     let mut word: Option<String> = None;

@@ -1,8 +1,12 @@
-//! The options of `sbatch`, `srun` and `salloc`, from directives, variables and the command line.
+//! The options of `sbatch`, `srun` and `salloc`. They come from a script's directives (`#SBATCH`
+//! lines), from environment variables, and from the command line.
 //!
 //! - `table` declares them, and says which are ignored or refused.
 //! - `directives` finds those in a script.
 //! - `resources` parses those that request resources.
+//!
+//! A *declaration* gives an option's names, and ends with `=` if the option requires a value. See
+//! [`getopt`] for its syntax.
 
 pub(crate) mod directives;
 mod resources;
@@ -54,16 +58,16 @@ impl Options {
 
     /// Adds the options that environment variables set.
     pub(crate) fn add_environment(&mut self, variables: &Variables) {
-        let (prefix, further_options) = match self.program {
+        let (prefix, program_specific_options) = match self.program {
             Program::Srun => ("SLURM", table::SRUN_ENVIRONMENT_OPTIONS),
             Program::Salloc => ("SALLOC", &[][..]),
             _ => ("SBATCH", &[][..]),
         };
         let options = table::ENVIRONMENT_OPTIONS.iter();
         let options = options.map(|(suffix, option)| (format!("{prefix}_{suffix}"), *option));
-        let further_options =
-            further_options.iter().map(|(name, option)| (name.to_string(), *option));
-        for (variable, name) in options.chain(further_options) {
+        let program_specific_options =
+            program_specific_options.iter().map(|(name, option)| (name.to_string(), *option));
+        for (variable, name) in options.chain(program_specific_options) {
             let Some(text) = variables.get(&variable).filter(|text| !text.is_empty()) else {
                 continue;
             };
@@ -147,14 +151,14 @@ impl Options {
         parse(text).ok_or_else(failure).map(Some)
     }
 
-    /// A positive number.
+    /// Parses an option's value as a positive number.
     pub(crate) fn count(&self, name: &str) -> Result<Option<u32>, Failure> {
         let Some(text) = self.text(name) else { return Ok(None) };
         let failure = || Failure::error(format!("Invalid numeric value \"{text}\" for --{name}."));
         number(text).filter(|count| *count > 0).ok_or_else(failure).map(Some)
     }
 
-    /// The names in a list of nodes; empty if the option is not set.
+    /// Expands an option's host list into sorted, distinct names; empty if the option is not set.
     pub(crate) fn nodes(&self, name: &str) -> Result<Vec<String>, Failure> {
         let mut names = self.parse(name, hostlist::expand)?.unwrap_or_default();
         names.sort_unstable();

@@ -15,6 +15,7 @@ pub(crate) struct Resources {
     pub(crate) cpus_per_task: Option<u32>,
     pub(crate) cpus_per_gpu: Option<u32>,
     pub(crate) cpus_per_node_min: Option<u32>,
+    /// From `--gpus`: the total over all nodes.
     pub(crate) gpus: Option<GpuRequest>,
     /// From `--gpus-per-node` or `--gres`.
     pub(crate) gpus_per_node: Option<GpuRequest>,
@@ -44,7 +45,7 @@ pub(crate) struct GpuRequest {
 /// Requested memory, in mebibytes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Memory {
-    /// `--mem=0`.
+    /// All of a node's memory: a size of 0 in any memory option, such as `--mem=0`.
     WholeNode,
     PerNode(u64),
     PerCpu(u64),
@@ -80,8 +81,8 @@ impl Resources {
         [&self.gpus, &self.gpus_per_node, &self.gpus_per_task].into_iter().flatten()
     }
 
-    /// The GPUs for one of `node_count` nodes, which has `task_count` tasks; `None` if none of the
-    /// options for GPUs is given.
+    /// The number of GPUs for a node that runs `task_count` tasks and is one of `node_count` nodes;
+    /// `None` if no GPU option is given.
     pub(crate) fn gpus_on_node(&self, task_count: u32, node_count: u32) -> Option<u32> {
         let share_of_total = self.gpus.as_ref().map(|gpus| gpus.count.div_ceil(node_count));
         let per_node = self.gpus_per_node.as_ref().map(|gpus| gpus.count);

@@ -6,7 +6,7 @@ use crate::program::Program;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Support {
     Supported,
-    /// The option cannot change a job's result. It gets a warning, with this reason.
+    /// The option cannot change a job's result, so it is ignored. A warning gives this reason.
     Ignored(&'static str),
     /// The option is refused, with this hint.
     Refused(&'static str),
@@ -127,12 +127,12 @@ pub(super) const GROUPS: &[Group] = &[
     group(SRUN, Support::Refused("use sbatch --test-only"), "test-only"),
 ];
 
-/// The alternative to a heterogeneous job.
+/// The hint with which a heterogeneous job is refused.
 pub(crate) const HETEROGENEOUS_HINT: &str =
     "heterogeneous jobs are not supported: use one job and give each srun its own --nodelist";
 
-/// The suffix of each variable, and the option that it sets. The variable's prefix is `SBATCH_`,
-/// `SALLOC_` or, for `srun`, `SLURM_`.
+/// The environment variables that set options, as (name without its prefix, option). The prefix is
+/// `SBATCH_`, `SALLOC_` or, for `srun`, `SLURM_`.
 pub(super) const ENVIRONMENT_OPTIONS: &[(&str, &str)] = &[
     ("ACCOUNT", "account"),
     ("ARRAY_INX", "array"),
@@ -166,7 +166,8 @@ pub(super) const ENVIRONMENT_OPTIONS: &[(&str, &str)] = &[
     ("WAIT", "wait"),
 ];
 
-/// The further variables that `srun` reads. If two set the same option, the later entry wins.
+/// The environment variables that only `srun` reads, as (full name, option). If two set the same
+/// option, the later entry wins.
 pub(super) const SRUN_ENVIRONMENT_OPTIONS: &[(&str, &str)] = &[
     ("SLURM_EXACT", "exact"),
     ("SLURM_EXPORT_ENV", "export"),

@@ -109,7 +109,8 @@ const FIELDS: &[Field] = &[
     unsampled("MaxDiskWrite"),
     unsampled("MaxRSS"),
     unsampled("MaxVMSize"),
-    // Clients parse these as durations.
+    // These are not sampled either. They are zero, not empty, because clients parse them as
+    // durations.
     field("SystemCPU", 10, |_| time::format_long(0)),
     field("TotalCPU", 10, |_| time::format_long(0)),
     field("UserCPU", 10, |_| time::format_long(0)),
@@ -167,7 +168,7 @@ pub(crate) fn render(
     text
 }
 
-/// Lays out values with their signed widths. A value that is cut ends with `+`.
+/// Lays out values with their signed widths. A truncated value ends with `+`.
 pub(crate) fn render_cells(cells: &[(String, i32)], style: Style<'_>) -> String {
     let Style::Delimited { delimiter, has_final_delimiter } = style else {
         let align = |(value, signed_width): &(String, i32)| {
@@ -218,9 +219,10 @@ impl Entry {
             StepState::Failed if cause.kind() != ExitKind::Signaled => State::Failed,
             StepState::Failed | StepState::Cancelled => State::Cancelled,
         };
-        let shared_cpu_count = job.cpus_per_node() * step.nodes.len() as u64;
-        let cpu_count =
-            Some(u64::from(step.cpus)).filter(|count| *count > 0).unwrap_or(shared_cpu_count);
+        let cpu_count_of_step_nodes = job.cpus_per_node() * step.nodes.len() as u64;
+        let cpu_count = Some(u64::from(step.cpus))
+            .filter(|count| *count > 0)
+            .unwrap_or(cpu_count_of_step_nodes);
         let facts = StepFacts {
             id: step.number?.to_string(),
             name: step.name,

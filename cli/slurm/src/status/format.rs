@@ -3,7 +3,7 @@
 use crate::syntax::{list, number};
 use yard_present::text::single_line;
 
-/// The widest column.
+/// The maximum width of a column.
 pub(crate) const WIDTH_MAX: usize = 4_096;
 /// The default width of a column of `--Format`.
 const LONG_FORMAT_WIDTH: usize = 20;
@@ -36,7 +36,7 @@ struct Column<Row: 'static> {
 }
 
 impl<Row> Format<Row> {
-    /// Parses `--format`. The error is an unknown field.
+    /// Parses `--format`. If a field is unknown, the error is its specifier, such as `%y`.
     pub(crate) fn parse(text: &str, fields: &'static [Field<Row>]) -> Result<Format<Row>, String> {
         let mut parts = text.split('%');
         let prefix = parts.next().unwrap_or_default().into();
@@ -53,7 +53,7 @@ impl<Row> Format<Row> {
         Ok(Format { prefix, columns: parts.map(parse_column).collect::<Result<_, _>>()? })
     }
 
-    /// Parses `--Format`, such as `JobID:.10,Name`. The error is an unknown field.
+    /// Parses `--Format`, such as `JobID:.10,Name`. If a field is unknown, the error is its name.
     pub(crate) fn parse_long(
         text: &str,
         fields: &'static [Field<Row>],
@@ -135,9 +135,14 @@ mod tests {
     fn columns_are_padded_and_truncated() {
         let rows = ["a\nbcdef".to_string()];
         let format = Format::parse("<%j|%.3j|%8j>", FIELDS).unwrap();
-        assert_eq!(format.render(&rows, true), "<NAME|NAM|NAME    >\n<a bcdef|a b|a bcdef >\n");
         assert_eq!(
-            Format::parse_long("name:.8|,NAME:", FIELDS).unwrap().render(&rows, false),
+            format.render(&rows, /* has_header */ true),
+            "<NAME|NAM|NAME    >\n<a bcdef|a b|a bcdef >\n"
+        );
+        assert_eq!(
+            Format::parse_long("name:.8|,NAME:", FIELDS)
+                .unwrap()
+                .render(&rows, /* has_header */ false),
             " a bcdef|a bcdef\n"
         );
         assert_eq!(Format::parse("%j %5y", FIELDS).unwrap_err(), "%y");

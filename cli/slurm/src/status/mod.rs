@@ -48,7 +48,7 @@ pub(crate) struct Query {
     pub(crate) states: Option<Vec<State>>,
     /// Which finished jobs are read. It applies only if `jobs` is empty.
     pub(crate) finished: Finished,
-    /// Whether the rows need their nodes and their times.
+    /// Whether to read the jobs' attempts, from which the rows get their nodes and their times.
     pub(crate) needs_attempts: bool,
     pub(crate) row_choice: RowChoice,
 }
@@ -98,12 +98,12 @@ impl Query {
             && (self.nodes.is_empty() || row.nodes.iter().any(|node| self.nodes.contains(node)))
     }
 
-    /// The references to a job in `jobs`.
+    /// The entries of `self.jobs` that refer to the job `job_id`.
     pub(crate) fn references_to(&self, job_id: u64) -> impl Iterator<Item = &JobRef> {
         self.jobs.iter().filter(move |reference| reference.job == job_id)
     }
 
-    /// The steps that `jobs` selects in a row; empty if it selects the whole row.
+    /// The steps that `self.jobs` selects in a row; empty if the whole row is selected.
     pub(crate) fn selected_steps(&self, row: &Record) -> Vec<&str> {
         let references = self.references_to(row.job().id).filter(|reference| {
             row.indices.is_empty()
@@ -141,7 +141,8 @@ pub(crate) async fn read(session: &Session, query: &Query) -> Result<Vec<Record>
     Ok(rows.filter(|row| query.matches_row(row)).collect())
 }
 
-/// Replaces the raw ids of array tasks by their jobs and indices. The newest matching array wins.
+/// Replaces each *raw id*, the `SLURM_JOB_ID` of one array task, by that task's job and index. If
+/// several arrays have a task with that id, the newest array is chosen.
 pub(crate) async fn resolve_raw_ids(
     session: &Session,
     references: &mut [JobRef],
@@ -230,7 +231,7 @@ async fn add_details(
                 .await?;
             Ok((response.runs, response.page))
         };
-        data.task_ranges = unless_removed(job, session.list(list_page).await)?;
+        data.task_ranges = empty_if_removed(job, session.list(list_page).await)?;
     }
     if needs_attempts && job.attempt > 0 {
         let list_page = |page| async move {
@@ -239,13 +240,13 @@ async fn add_details(
                 .await?;
             Ok((response.attempts, response.page))
         };
-        data.attempts = unless_removed(job, session.list(list_page).await)?;
+        data.attempts = empty_if_removed(job, session.list(list_page).await)?;
     }
     Ok(data)
 }
 
 /// No rows instead of an error if the job has been archived, or removed since it was listed.
-fn unless_removed<T>(job: &v1::Job, rows: Result<Vec<T>, Error>) -> Result<Vec<T>, Error> {
+fn empty_if_removed<T>(job: &v1::Job, rows: Result<Vec<T>, Error>) -> Result<Vec<T>, Error> {
     match rows {
         Err(error)
             if error.kind == ErrorKind::NotFound

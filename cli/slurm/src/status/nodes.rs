@@ -1,4 +1,5 @@
-//! Nodes and partitions, as `sinfo` and `scontrol` show them. No I/O.
+//! Nodes and partitions, as `sinfo` and `scontrol` show them. A Slurm *partition* is a queue. This
+//! module does no I/O.
 
 use super::format::Field;
 use crate::session::accepts_jobs;
@@ -8,8 +9,8 @@ use crate::syntax::{hostlist, time};
 use std::collections::{BTreeMap, BTreeSet};
 use yard_proto::v1;
 
-/// A state of a Slurm node, in the order in which `sinfo` lists them. `Mixed` and all later states
-/// accept jobs.
+/// The state of a Slurm node. The variants are in the order in which `sinfo` lists them. Nodes in
+/// `Mixed` and all later states accept jobs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum NodeState {
     Down,
@@ -24,6 +25,7 @@ pub(crate) enum NodeState {
 #[derive(Clone, Debug)]
 pub(crate) struct NodeGroup {
     pub(crate) queue: v1::Queue,
+    /// Whether `queue` is the default partition.
     pub(crate) is_default: bool,
     /// Empty for a partition without nodes, such as a pool that has scaled to zero.
     pub(crate) nodes: Vec<v1::Node>,
@@ -42,16 +44,19 @@ const fn field(
     Field { letter, name, header, value }
 }
 
+/// The columns that `sinfo` can print. The letter `' '` marks a field that only `--Format` selects.
 pub(crate) const FIELDS: &[Field<NodeGroup>] = &[
     field('a', "Available", "AVAIL", |group| availability(&group.queue).into()),
     field('A', "NodeAI", "NODES(A/I)", |group| join_counts(&group.node_counts()[..2])),
-    field('c', "CPUs", "CPUS", |group| group.of_node(|node| cpu_count(node.amounts).to_string())),
+    field('c', "CPUs", "CPUS", |group| {
+        group.shared_value(|node| cpu_count(node.amounts).to_string())
+    }),
     field('C', "CPUsState", "CPUS(A/I/O/T)", |group| join_counts(&group.cpu_counts())),
     field('D', "Nodes", "NODES", |group| group.nodes.len().to_string()),
-    field('E', "Reason", "REASON", |group| group.of_node(reason)),
-    field('f', "Features", "AVAIL_FEATURES", |group| group.of_node(features)),
+    field('E', "Reason", "REASON", |group| group.shared_value(reason)),
+    field('f', "Features", "AVAIL_FEATURES", |group| group.shared_value(features)),
     field('F', "NodeAIOT", "NODES(A/I/O/T)", |group| join_counts(&group.node_counts())),
-    field('G', "Gres", "GRES", |group| group.of_node(|node| gres(node.gpus.iter()))),
+    field('G', "Gres", "GRES", |group| group.shared_value(|node| gres(node.gpus.iter()))),
     field('l', "Time", "TIMELIMIT", |group| {
         limit_text(group.settings().time_limit_max_ms, "infinite")
     }),
@@ -59,26 +64,26 @@ pub(crate) const FIELDS: &[Field<NodeGroup>] = &[
         limit_text(group.settings().time_limit_default_ms, "n/a")
     }),
     field('m', "Memory", "MEMORY", |group| {
-        group.of_node(|node| memory_mib(node.amounts).to_string())
+        group.shared_value(|node| memory_mib(node.amounts).to_string())
     }),
-    field('n', "NodeHost", "HOSTNAMES", |group| group.of_node(|node| node.name.clone())),
+    field('n', "NodeHost", "HOSTNAMES", |group| group.shared_value(|node| node.name.clone())),
     field('N', "NodeList", "NODELIST", NodeGroup::node_list),
-    field('o', "NodeAddr", "NODE_ADDR", |group| group.of_node(|node| node.address.clone())),
+    field('o', "NodeAddr", "NODE_ADDR", |group| group.shared_value(|node| node.address.clone())),
     field('P', "Partition", "PARTITION", |group| {
         group.queue.name.clone() + if group.is_default { "*" } else { "" }
     }),
     field('R', "PartitionName", "PARTITION", |group| group.queue.name.clone()),
     field('t', "StateCompact", "STATE", |group| {
-        group.of_node(|node| NodeState::of(node).code().into())
+        group.shared_value(|node| NodeState::of(node).code().into())
     }),
     field('T', "StateLong", "STATE", |group| {
-        group.of_node(|node| NodeState::of(node).name().into())
+        group.shared_value(|node| NodeState::of(node).name().into())
     }),
     field(' ', "AllocMem", "ALLOCMEM", |group| {
-        group.of_node(|node| memory_mib(node.used).to_string())
+        group.shared_value(|node| memory_mib(node.used).to_string())
     }),
     field(' ', "GresUsed", "GRES_USED", |group| {
-        group.of_node(|node| gres(node.gpus.iter().filter(|gpu| gpu.parts_used > 0)))
+        group.shared_value(|node| gres(node.gpus.iter().filter(|gpu| gpu.parts_used > 0)))
     }),
 ];
 
@@ -125,7 +130,7 @@ impl NodeGroup {
         hostlist::compress(&Vec::from_iter(self.nodes.iter().map(|node| &node.name)))
     }
 
-    /// The allocated, idle, other and all CPUs.
+    /// The numbers of allocated, idle and other CPUs, and their total.
     pub(crate) fn cpu_counts(&self) -> [u64; 4] {
         let all = self.nodes.iter().map(|node| cpu_count(node.amounts)).sum();
         let allocated: u64 = self.nodes.iter().map(|node| cpu_count(node.used)).sum();
@@ -136,7 +141,7 @@ impl NodeGroup {
         [allocated, idle, u64::saturating_sub(all, allocated + idle), all]
     }
 
-    /// The allocated, idle, other and all nodes.
+    /// The numbers of allocated, idle and other nodes, and their total.
     fn node_counts(&self) -> [u64; 4] {
         let count = |states: &[NodeState]| {
             self.nodes.iter().filter(|node| states.contains(&NodeState::of(node))).count() as u64
@@ -151,7 +156,7 @@ impl NodeGroup {
     }
 
     /// A value that all nodes of the group share.
-    fn of_node(&self, value: fn(&v1::Node) -> String) -> String {
+    fn shared_value(&self, value: fn(&v1::Node) -> String) -> String {
         self.nodes.first().map_or_else(|| "n/a".into(), value)
     }
 }

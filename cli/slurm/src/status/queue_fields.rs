@@ -8,6 +8,8 @@ use crate::syntax::{hostlist, memory, time};
 const NULL: &str = "(null)";
 /// The text for a time that is not known.
 const NOT_AVAILABLE: &str = "N/A";
+/// The letter of a field that `--format` cannot select.
+const NO_LETTER: char = ' ';
 /// The names of the fields whose values come from a job's attempts.
 pub(crate) const ATTEMPT_FIELDS: [&str; 8] = [
     "BatchHost",
@@ -65,15 +67,15 @@ pub(crate) const FIELDS: &[Field<Record>] = &[
     field('V', "SubmitTime", "SUBMIT_TIME", |row| time::format_local(row.submit_wall_ms())),
     field('Y', "SchedNodes", "SCHEDNODES", |_| NULL.into()),
     field('Z', "WorkDir", "WORK_DIR", |row| row.description().directory.clone()),
-    field(' ', "exit_code", "EXIT_CODE", |row| format_exit(row.cause)),
-    field(' ', "RestartCnt", "RESTART_COUNT", |row| {
+    field(NO_LETTER, "exit_code", "EXIT_CODE", |row| format_exit(row.cause)),
+    field(NO_LETTER, "RestartCnt", "RESTART_COUNT", |row| {
         row.attempt_number.saturating_sub(1).to_string()
     }),
-    field(' ', "STDERR", "STDERR", |row| {
+    field(NO_LETTER, "STDERR", "STDERR", |row| {
         or_null(row.output_path(row.description().stderr_pattern.as_ref()))
     }),
-    field(' ', "STDOUT", "STDOUT", |row| or_null(row.output_path(None))),
-    field(' ', "tres-alloc", "TRES_ALLOC", Record::resources_text),
+    field(NO_LETTER, "STDOUT", "STDOUT", |row| or_null(row.output_path(None))),
+    field(NO_LETTER, "tres-alloc", "TRES_ALLOC", Record::resources_text),
 ];
 
 /// The value of the field with this name.

@@ -34,7 +34,7 @@ pub(crate) struct Record {
     pub(crate) state: State,
     pub(crate) reason: &'static str,
     pub(crate) cause: v1::ExitCause,
-    /// The number of its attempt; 0 before the first.
+    /// The number of the row's attempt; 0 before the first attempt.
     pub(crate) attempt_number: u32,
     pub(crate) nodes: Vec<String>,
     pub(crate) start_wall_ms: Option<u64>,
@@ -74,7 +74,7 @@ pub(super) fn records(
         nodes: job.nodes_held.clone(),
         ..v1::TaskRun::default()
     }];
-    // The history keeps no tasks, so an archived array has one row.
+    // The history database does not store the tasks of an array, so an archived array has one row.
     let has_array_tasks = !data.task_ranges.is_empty();
     let mut rows = Vec::new();
     let mut folded_row: Option<Record> = None;
@@ -187,6 +187,7 @@ impl Record {
         }
     }
 
+    /// The row's id as a plain number, as in `SLURM_JOB_ID`. Each task of an array has its own.
     pub(crate) fn raw_id(&self) -> u64 {
         self.description().raw_id(self.job().id, self.index())
     }
@@ -261,8 +262,8 @@ impl Record {
         items.reduce(|all, item| format!("{all},{item}")).filter(|_| self.reason == "Dependency")
     }
 
-    /// The absolute path of the batch script's output file with this name pattern. Without a
-    /// `pattern`, it is the file of stdout.
+    /// The absolute path of the batch script's output file with this name pattern. If `pattern` is
+    /// `None`, uses the pattern of the stdout file.
     pub(crate) fn output_path(&self, pattern: Option<&String>) -> Option<String> {
         let description = self.description();
         let node_name = self.nodes.first().map_or("%N", String::as_str);

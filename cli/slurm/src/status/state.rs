@@ -76,7 +76,8 @@ impl State {
         }
     }
 
-    /// The states in a filter, by name or by code. The error is an unknown word.
+    /// Parses the states in a filter, each given by its name or its code. Returns the first unknown
+    /// word as the error.
     pub(crate) fn parse_list<'a>(words: &[&'a str]) -> Result<Vec<State>, &'a str> {
         let mut states = Vec::new();
         for word in words {
@@ -110,7 +111,7 @@ impl State {
     }
 }
 
-/// The state that the only task of a job has.
+/// For a job with a single task: the state of that task, derived from the job's state.
 pub(super) fn task_state_of(job: &v1::Job) -> TaskState {
     match job.state() {
         v1::JobState::Unspecified | v1::JobState::Queued => TaskState::Queued,

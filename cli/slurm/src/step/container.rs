@@ -31,7 +31,8 @@ pub(super) fn image(options: &Options, directory: &Path) -> Result<Option<Image>
     }))
 }
 
-/// Translates `[docker://][USER@][REGISTRY#]IMAGE[:TAG]`, or the path of a file.
+/// Translates an image reference from the syntax of Enroot, the container runtime that Pyxis uses:
+/// `[docker://][USER@][REGISTRY#]IMAGE[:TAG]`, or the path of a file.
 fn translate_reference(reference: &str, directory: &Path) -> String {
     let is_file =
         [".sqsh", ".squashfs", ".sqfs", ".tar"].iter().any(|suffix| reference.ends_with(suffix));

@@ -226,20 +226,20 @@ impl Step<'_> {
         tasks
     }
 
-    /// The values for the file names of each task.
+    /// For each task, the values that replace `%j`, `%t` and other patterns in its file names.
     fn pattern_values(&self, grant: &Grant, tasks: &[RankPlan]) -> Vec<PatternValues<'_>> {
         let text = |name| self.variables.get(name).map(String::as_str);
         let raw_job_id = self.numeric_variable("SLURM_JOB_ID").unwrap_or(0);
-        let values = |(task, plan): (usize, &RankPlan)| PatternValues {
+        let values = |(task_id, task): (usize, &RankPlan)| PatternValues {
             raw_job_id,
             array_job_id: self.numeric_variable("SLURM_ARRAY_JOB_ID").unwrap_or(raw_job_id),
             array_index: self.numeric_variable("SLURM_ARRAY_TASK_ID"),
             job_name: self.options.text("job-name").or(text("SLURM_JOB_NAME")).unwrap_or_default(),
             user: text("SLURM_JOB_USER").or(text("USER")).unwrap_or_default(),
             step: Some(grant.number),
-            node_name: &self.job.nodes[grant.shares[plan.position].node as usize].name,
-            node_index: plan.position,
-            task,
+            node_name: &self.job.nodes[grant.shares[task.position].node as usize].name,
+            node_index: task.position,
+            task: task_id,
         };
         tasks.iter().enumerate().map(values).collect()
     }

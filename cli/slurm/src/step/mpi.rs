@@ -1,4 +1,4 @@
-//! Chooses the protocol by which the tasks of an MPI program find each other.
+//! Chooses the protocol by which the ranks of an MPI program find each other.
 
 use crate::failure::Failure;
 use crate::options::Options;
@@ -23,8 +23,8 @@ const LIBRARIES: [(&str, MpiProtocol); 3] = [
 ];
 
 /// The protocol that `--mpi` names. Without that option, a program that is linked against MPI gets
-/// its library's protocol: many sites set such a default, and without one, every task of an MPICH
-/// program would silently run as a world of its own.
+/// its library's protocol. Many Slurm sites configure such a default. Without one, each rank of an
+/// MPICH program would silently run as a separate MPI job of size 1.
 pub(super) fn protocol(
     options: &Options,
     command: &[String],

@@ -29,7 +29,7 @@ pub(super) struct StepPlan {
     gpu_binding: GpuBinding,
 }
 
-/// The GPUs of its step that a task sees.
+/// Which of the step's GPUs each task sees.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum GpuBinding {
     All,
@@ -37,7 +37,8 @@ pub(crate) enum GpuBinding {
     PerTask(u32),
     /// This many tasks share each GPU.
     Single(u32),
-    /// The position of one GPU for each task on a node. The list repeats.
+    /// Each task sees one GPU. For each task on a node, the list has that GPU's index among the
+    /// step's GPUs. The list repeats if the node has more tasks.
     Map(Vec<u32>),
 }
 
@@ -95,7 +96,7 @@ pub(super) fn plan(
 }
 
 impl StepPlan {
-    /// Places the tasks on the granted nodes, in the order of their numbers.
+    /// Places the tasks on the granted nodes. The result is ordered by task number.
     pub(super) fn ranks(&self, job: &JobInfo, grant: &Grant) -> Vec<RankPlan> {
         let mut ranks = yard_steps::client::consecutive_ranks(grant);
         for rank in &mut ranks {
@@ -122,7 +123,8 @@ impl StepPlan {
         ranks
     }
 
-    /// The positions of the step's GPUs on a node where it has reserved `reserved`.
+    /// The GPUs that the step uses on one node, as positions among the job's GPUs there. `reserved`
+    /// lists the positions that the step has reserved on that node.
     pub(super) fn node_gpus(&self, job: &JobInfo, reserved: &[u32]) -> Vec<u32> {
         if reserved.is_empty() {
             (0..self.shared_gpu_count.unwrap_or(job.capacity.gpus)).collect()
@@ -172,7 +174,8 @@ fn excluded_nodes(request: &StepRequest<'_>, resources: &Resources) -> Result<Ve
     Ok(excluded.map(|(index, _)| index).collect())
 }
 
-/// The number of tasks on each node of the step. Fails if it needs more than `usable_count` nodes.
+/// The number of tasks on each node of the step. Fails if the step needs more than `usable_count`
+/// nodes, the number of the job's nodes that are not excluded.
 fn task_counts(
     resources: &Resources,
     explicit: &Resources,
@@ -240,8 +243,9 @@ fn node_needs(
         && !request.options.has("whole");
     let cpus_per_task = resources.cpus_per_task.or(request.job_cpus_per_task.filter(|_| is_exact));
     let mut cpus = task_count.saturating_mul(cpus_per_task.unwrap_or(1));
-    // If the job's `SLURM_CPUS_PER_TASK` asks for more CPUs than the job has, reduce the request.
-    // Slurm would run such a step with one CPU per task, so it must not fail here.
+    // Reduce the request to the job's CPUs with `--overcommit`, or if the excess comes only from
+    // the job's `SLURM_CPUS_PER_TASK`. In the latter case, Slurm would run the step with one CPU
+    // per task, so the step must not fail here.
     if resources.overcommits || resources.cpus_per_task.is_none() && task_count <= capacity.cpus {
         cpus = cpus.min(capacity.cpus);
     }
@@ -267,7 +271,7 @@ fn node_needs(
 }
 
 /// Whether a value of `--distribution` is cyclic over the nodes; `None` if it is not supported.
-/// Only its first part is read: the others concern the placement within a node.
+/// Only the value's first part is read: the others concern the placement within a node.
 pub(crate) fn parse_distribution(text: &str) -> Option<bool> {
     match text.split([':', ',']).next()? {
         "block" | "*" | "pack" | "Pack" | "nopack" | "NoPack" => Some(false),
@@ -313,8 +317,9 @@ mod tests {
     use yard_steps::ledger::Ledger;
     use yard_steps::protocol::JobNode;
 
-    /// Plans a step in a job with two tasks on each of three nodes. Returns each task's node, the
-    /// CPUs that the step reserves there, and the task's GPUs.
+    /// Plans a step in a job with two tasks on each of three nodes. Returns the failure, or a word
+    /// such as `a4[0, 1]` for each task: its node, the number of CPUs that the step reserves there,
+    /// and the task's GPUs.
     fn place(text: &str) -> String {
         let node = |name: &str| JobNode { name: name.into(), ..JobNode::default() };
         let capacity = NodeCapacity { cpus: 4, gpus: 2, memory_bytes: 1 << 30 };
@@ -361,9 +366,10 @@ mod tests {
         }
     }
 
-    /// The list has an entry per node, so billions of requested nodes would exhaust the memory.
+    /// `task_counts` returns an entry per node, so it must fail before it builds that list. A
+    /// request for billions of nodes would otherwise exhaust the memory.
     #[test]
-    fn task_counts_are_not_listed_for_more_nodes_than_the_job_has() {
+    fn task_counts_fails_for_more_nodes_than_the_job_has() {
         let options = Options::from_text(Program::Srun, "-n4 --ntasks-per-node=1");
         let resources = Resources::parse(&options).unwrap();
         let counts =

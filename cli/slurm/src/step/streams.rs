@@ -1,5 +1,7 @@
 //! Connects the standard streams of a step's tasks, as `--input`, `--output` and `--error` request.
 //! `srun` itself opens the files, so they need not be on storage that the tasks' nodes share.
+//!
+//! *Task* has Slurm's meaning here: one process of a step, which Trainyard calls a rank.
 
 use crate::failure::Failure;
 use crate::job::{SUPERVISOR_PID_VARIABLE, open_output_file};
@@ -13,7 +15,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use yard_steps::client::{Input, Output};
 
-/// The source of stdin, and the tasks that receive it. `values` are those of task 0.
+/// The source of stdin, and the tasks that receive it. A file name pattern is expanded with
+/// `values`, which describe task 0.
 pub(super) fn input(
     options: &Options,
     values: &PatternValues<'_>,
@@ -28,7 +31,7 @@ pub(super) fn input(
         "none" => return Ok(Input::default()),
         _ => expand(pattern, values),
     };
-    // A pattern that gives another name for another task or node asks for a file per task.
+    // If the name depends on the task or the node, the pattern asks for one file per task.
     let other_task = PatternValues { task: 1, node_index: 1, node_name: "", ..*values };
     if name != expand(pattern, &other_task) {
         let hint = "redirect stdin in the task: sh -c 'program <in.$SLURM_PROCID'";
@@ -41,7 +44,8 @@ pub(super) fn input(
     Ok(Input { source: Some(source), only_rank: None })
 }
 
-/// Opens the files of all tasks. `tasks` has the values for each task's file names.
+/// Opens the output files of all tasks. For each task, `tasks` has the values with which the file
+/// name patterns are expanded.
 pub(super) fn output(
     options: &Options,
     tasks: &[PatternValues<'_>],
@@ -80,6 +84,7 @@ struct Files<'a> {
     output: Output,
     /// For each open file, its index among the destinations of `output`.
     destinations: BTreeMap<PathBuf, usize>,
+    /// Whether existing files are appended to instead of truncated.
     keeps_content: bool,
     directory: &'a Path,
 }
@@ -111,9 +116,9 @@ impl Files<'_> {
     }
 }
 
-/// Opens the job's log in Trainyard, which is the stdout or stderr of the batch script's
-/// supervisor, to receive a copy of the output in `file`. Returns `None` if the supervisor has
-/// `file` open, because the supervisor then copies that output itself.
+/// Opens the job's log in Trainyard, so that it can receive a copy of the output in `file`. That
+/// log is the stdout or stderr of the *supervisor*, the process that runs the batch script. Returns
+/// `None` if the supervisor has `file` open, because the supervisor then copies that output itself.
 fn job_log_for(file: &File, standard_stream: usize) -> Option<File> {
     // An `srun` inside a step may run on another node, where the supervisor's pid means nothing.
     let is_in_batch_script = std::env::var_os(yard_steps::NUMBER_VARIABLE).is_none();

@@ -107,7 +107,7 @@ impl<'a> Allocation<'a> {
     /// The open exec session, or else a new one.
     async fn attach(&mut self) -> Option<&mut Exec> {
         if self.exec_session.is_none() {
-            let start = job::exec_start(self.job.id, None, job::Action::Attach);
+            let start = job::exec_start(self.job.id, /* task */ None, job::Action::Attach);
             self.exec_session = self.session.cluster.client.exec(start).await.ok();
         }
         self.exec_session.as_mut()
@@ -166,7 +166,8 @@ impl<'a> Allocation<'a> {
     }
 }
 
-/// How long `--immediate` allows to wait for resources; `None` without that option.
+/// How long the command may wait for resources, according to `--immediate`: one second if the
+/// option has no value, and `None` without the option.
 pub(crate) fn immediate_timeout(options: &Options) -> Result<Option<Duration>, Failure> {
     let seconds =
         options.parse("immediate", |text| if text.is_empty() { Some(1) } else { number(text) })?;

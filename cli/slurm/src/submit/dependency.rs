@@ -33,9 +33,9 @@ pub(super) fn parse(text: &str) -> Result<Dependencies, Rejection> {
     // An id without a kind has the kind of the previous condition. At the start of the list, it is
     // Slurm's old form of `afterany`.
     let mut kind = "afterany";
-    for condition in
-        text.split(',').map(str::trim).filter(|condition| !["", "0"].contains(condition))
-    {
+    let means_no_dependency = |condition: &str| condition.is_empty() || condition == "0";
+    let conditions = text.split(',').map(str::trim);
+    for condition in conditions.filter(|condition| !means_no_dependency(condition)) {
         if condition == "singleton" {
             dependencies.is_singleton = true;
             dependencies.items.push(condition.into());

@@ -1,5 +1,7 @@
-//! Chooses the number of nodes for a job, and its resources on each. All nodes of a Trainyard job
-//! get the same share, whereas Slurm fills nodes unevenly. No I/O.
+//! Chooses the number of nodes for a job, and its *share*: its resources on each node. A Trainyard
+//! job has the same share on all nodes, whereas Slurm fills nodes unevenly. No I/O.
+//!
+//! A *task* here is a Slurm task, which Trainyard calls a rank.
 
 use crate::options::{Memory, NodeRange, Resources};
 use crate::syntax::memory::MIB_BYTES;
@@ -47,8 +49,8 @@ pub(super) enum LayoutError {
     TooLarge(NodeShare),
 }
 
-/// Uses the fewest nodes that the options allow, and whose share fits one of `sizes`. If no size is
-/// known, any share fits.
+/// Chooses the lowest node count that the options allow and for which the share fits one of
+/// `sizes`. If `sizes` is empty, any share fits.
 pub(super) fn plan(resources: &Resources, sizes: &[NodeSize]) -> Result<Layout, LayoutError> {
     let mut warnings = Vec::new();
     let task_count = requested_task_count(resources)?;

@@ -3,7 +3,7 @@
 //! - `placement` finds the nodes that the job may use, and `layout` divides it among them.
 //! - `dependency` translates `--dependency`.
 //! - `spec` writes the job file.
-//! - `allocation` holds a job without a script, for as long as its client runs.
+//! - `allocation` manages a job that has no script and only holds resources while its client runs.
 
 pub(crate) mod allocation;
 mod dependency;
@@ -144,7 +144,7 @@ fn refusal_failure(program: Program, error: yard_sdk::Error) -> Failure {
         let hint = format!("--account names a workspace: {}", problem.message);
         return submission_failure(program, reason).hint(hint).hint(&problem.fix);
     }
-    // Report each problem without its line: the user has never seen the generated job file.
+    // Report each problem without its line number: the user has never seen the generated job file.
     let problems =
         error.problems.iter().map(|problem| format!("{}: {}", problem.field, problem.message));
     let reason = problems.reduce(|all, next| format!("{all}; {next}")).unwrap_or(error.message);
@@ -162,6 +162,7 @@ async fn add_singleton_dependencies(
             page: Some(page),
             mine: true,
             name: native_name(name),
+            // Omit jobs that have finished.
             ended_within_ms: Some(0),
             newest_first: true,
             annotations: true,
@@ -175,8 +176,8 @@ async fn add_singleton_dependencies(
     jobs.retain(|job| {
         !view::state::has_ended(job) && Description::of(job).name == name && !after.contains(job.id)
     });
-    // If the jobs exceed the limit, wait only for the newest. As singletons, those wait for the
-    // older ones in turn.
+    // If there are more jobs than `DEPENDENCIES_MAX` allows, wait only for the newest ones. If
+    // those are singletons too, they already wait for the older ones.
     after.any.extend(
         jobs.iter().take(DEPENDENCIES_MAX.saturating_sub(after.job_count())).map(|job| job.id),
     );

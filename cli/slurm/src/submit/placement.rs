@@ -1,4 +1,5 @@
-//! Translates the options that select nodes, and finds the sizes of those nodes. No I/O.
+//! Translates the options that select nodes, and finds the sizes of those nodes. No I/O. As in
+//! Slurm, a *feature* is a node property that `--constraint` can request.
 
 use super::Rejection;
 use super::layout::NodeSize;
@@ -66,6 +67,7 @@ struct Candidate<'a> {
 }
 
 impl Candidate<'_> {
+    /// The candidate's size. Unless `gpu_models` is empty, only GPUs of those models count.
     fn size(&self, gpu_models: &[String]) -> NodeSize {
         let is_acceptable =
             |model: &&&str| gpu_models.is_empty() || gpu_models.iter().any(|name| name == **model);
@@ -87,13 +89,13 @@ fn candidates<'a>(inventory: &'a Inventory, queue: &'a v1::Queue) -> Vec<Candida
             labels: &node.labels,
         }
     });
-    let future_nodes = shapes(inventory, queue).flatten().map(|shape| Candidate {
+    let future_machines = shapes(inventory, queue).flatten().map(|shape| Candidate {
         name: None,
         amounts: shape.amounts.unwrap_or_default(),
         gpu_models: vec![&shape.gpu_model; shape.gpus as usize],
         labels: &[],
     });
-    nodes.chain(future_nodes).collect()
+    nodes.chain(future_machines).collect()
 }
 
 /// The resources of each machine type of the queue's managed pools; `None` for a type whose
@@ -165,7 +167,7 @@ fn add_feature(
     }
 }
 
-/// The feature for a node label: `KEY=VALUE`, or only the key of a label that is a flag.
+/// The feature for a node label: `KEY=VALUE`, or only `KEY` if the value is empty, `true` or `yes`.
 pub(crate) fn feature_name(label: &v1::Label) -> String {
     match label.value.as_str() {
         "" | "true" | "yes" => label.key.clone(),

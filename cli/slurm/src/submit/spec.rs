@@ -20,13 +20,13 @@ use std::path::{Component, Path, PathBuf};
 use yard_steps::client::current_umask;
 use yard_steps::protocol::Variables;
 
-/// The adjustment of `--nice` without a value.
+/// The value of `--nice` if the option is given without one.
 const DEFAULT_NICE: i32 = 100;
 /// The magnitude of the highest and the lowest priority.
 const PRIORITY_MAX: i32 = 1_000;
 /// The usual limit on the stack size, on Linux and on macOS.
 const DEFAULT_STACK_BYTES: u64 = 8 << 20;
-/// The options whose text the job gets as a variable.
+/// The options whose values are passed to the job, each with the name of its environment variable.
 const EXPORTED_OPTIONS: [(&str, &str); 11] = [
     ("cpus-per-gpu", "SLURM_CPUS_PER_GPU"),
     ("cpus-per-task", "SLURM_CPUS_PER_TASK"),
@@ -51,7 +51,7 @@ pub(crate) struct Script {
     pub(crate) variables: Variables,
 }
 
-/// The decisions about a job.
+/// A job's name, queue, resources and dependencies, as resolved from its options.
 #[derive(Debug)]
 pub(super) struct Plan<'a> {
     pub(super) name: &'a str,
@@ -62,7 +62,8 @@ pub(super) struct Plan<'a> {
     pub(super) dependencies: Dependencies,
 }
 
-/// Returns the job file, and the description that it contains.
+/// Returns the job file, and the job's [`Description`]: the Slurm-specific facts that the job file
+/// stores in an annotation.
 pub(super) fn build(
     session: &Session,
     options: &Options,
@@ -97,7 +98,7 @@ pub(super) fn build(
         "image": "host",
         "command": job::command(job::Action::Run),
         "env": Payload { settings, script: content, variables }.into_job_variables()?,
-        // The client of an allocation may run on a machine that shares no directory with the nodes.
+        // `salloc` and `srun` may run on a machine that shares no directory with the nodes.
         "workdir": if description.is_batch { description.directory.as_str() } else { "/" },
         "umask": format!("{:04o}", current_umask()),
         "nodes": plan.layout.node_count,
@@ -130,7 +131,7 @@ pub(super) fn build(
         }
         Some(_) => {}
     }
-    add_times(options, &mut job_file)?;
+    add_time_limit_and_start_delay(options, &mut job_file)?;
     if let Some(array) = array {
         job_file["array"]["indices"] = json!(indices::format(&array.indices));
         if let Some(running_max) = array.running_max {
@@ -153,7 +154,7 @@ fn priority(options: &Options) -> Result<i32, Failure> {
     Ok(-options.parse("nice", parse_nice)?.unwrap_or(0).clamp(-PRIORITY_MAX, PRIORITY_MAX))
 }
 
-fn add_times(options: &Options, job_file: &mut Value) -> Result<(), Failure> {
+fn add_time_limit_and_start_delay(options: &Options, job_file: &mut Value) -> Result<(), Failure> {
     if let Some(limit_ms) = options.time_limit_ms()? {
         job_file["time_limit"] = json!(format!("{}m", limit_ms / time::MINUTE_MS));
     }

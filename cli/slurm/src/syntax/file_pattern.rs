@@ -10,6 +10,7 @@ const NO_ARRAY_INDEX: u32 = u32::MAX - 1;
 /// The values that a pattern can refer to.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct PatternValues<'a> {
+    /// The value of `SLURM_JOB_ID`, which differs for each task of an array.
     pub(crate) raw_job_id: u64,
     pub(crate) array_job_id: u64,
     pub(crate) array_index: Option<u32>,
@@ -19,6 +20,7 @@ pub(crate) struct PatternValues<'a> {
     pub(crate) step: Option<u32>,
     pub(crate) node_name: &'a str,
     pub(crate) node_index: usize,
+    /// The rank within the step. Slurm calls a rank a task.
     pub(crate) task: usize,
 }
 
@@ -36,7 +38,7 @@ pub(crate) fn expand(pattern: &str, values: &PatternValues<'_>) -> String {
         let mut letters = after_width.chars();
         match letters
             .next()
-            .and_then(|letter| values.get(letter, width.unwrap_or(0).min(WIDTH_MAX)))
+            .and_then(|letter| values.expand_letter(letter, width.unwrap_or(0).min(WIDTH_MAX)))
         {
             Some(value) => {
                 name += &value;
@@ -52,7 +54,8 @@ pub(crate) fn expand(pattern: &str, values: &PatternValues<'_>) -> String {
 }
 
 impl PatternValues<'_> {
-    fn get(&self, letter: char, width: usize) -> Option<String> {
+    /// The text that replaces `%` and this letter; `None` if the letter is unknown.
+    fn expand_letter(&self, letter: char, width: usize) -> Option<String> {
         let padded = |number: u64| format!("{number:0width$}");
         Some(match (letter, self.step) {
             ('%', _) => "%".into(),

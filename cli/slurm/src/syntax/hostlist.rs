@@ -48,6 +48,7 @@ pub(crate) fn format_counts(counts: &[u32]) -> String {
     Vec::from_iter(runs).join(",")
 }
 
+/// The names in one item of a list, such as `r[1-2]-n[1,3]`.
 fn expand_item(mut rest: &str) -> Option<Vec<String>> {
     let mut names = vec![String::new()];
     while let Some((prefix, after_prefix)) = rest.split_once('[') {
@@ -65,6 +66,8 @@ fn expand_item(mut rest: &str) -> Option<Vec<String>> {
     (!rest.contains(']')).then(|| names.into_iter().map(|name| name + rest).collect())
 }
 
+/// The numbers in one pair of brackets, such as `08-11,15`. The numbers of a range are padded with
+/// zeros to the width of its first number.
 fn expand_ranges(ranges: &str) -> Option<Vec<String>> {
     let mut numbers = Vec::new();
     for range in ranges.split(',') {
@@ -81,6 +84,7 @@ fn expand_ranges(ranges: &str) -> Option<Vec<String>> {
     Some(numbers)
 }
 
+/// A name that is split before its final digits. `digits` is empty if it does not end in a number.
 struct NumberedName<'a> {
     prefix: &'a str,
     digits: &'a str,

@@ -12,6 +12,7 @@ pub(crate) const ARRAY_SIZE_MAX: u32 = yard_common::limits::ARRAY_TASKS_MAX;
 pub(crate) struct Array {
     /// Ascending, and never empty.
     pub(crate) indices: Vec<u32>,
+    /// The most tasks that run concurrently: the number after `%`. `None` if that is absent or 0.
     pub(crate) running_max: Option<u32>,
 }
 
@@ -68,7 +69,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn indices_are_sorted_and_folded() {
+    fn indices_are_sorted_and_merged_into_ranges() {
         for (text, expected) in [("9,2,4-5,5", "2,4-5,9"), ("1-8:3", "1-7:3"), ("[0-1]", "0-1")] {
             assert_eq!(format(&parse(text).unwrap()), expected);
         }

@@ -9,9 +9,10 @@ use super::{indices, number};
 
 /// Computed raw ids are at least this number, and below twice this number.
 const RAW_ID_MIN: u64 = 1_000_000_000;
-/// The distance between the raw ids of consecutive jobs, modulo [`RAW_ID_MIN`]. Its ratio to that
-/// number has a continued fraction with small terms, which spreads the ids evenly: two arrays of N
-/// tasks share a raw id only if their job ids differ by more than 200,000,000 / N.
+/// The distance between the raw ids of task 0 in two consecutive jobs, modulo [`RAW_ID_MIN`]. The
+/// ratio of this stride to [`RAW_ID_MIN`] has a continued fraction with small terms, which spreads
+/// the ids evenly: two arrays of N tasks share a raw id only if their job ids differ by more than
+/// 200,000,000 / N.
 const RAW_ID_STRIDE: u64 = 617_902_731;
 
 /// A job, or a part of it.
@@ -47,7 +48,8 @@ impl JobRef {
         (RAW_ID_MIN..2 * RAW_ID_MIN).contains(&self.job) && self.tasks.is_none()
     }
 
-    /// If `job` is the raw id of a task of the job `array`, replaces it by that job and task.
+    /// If `self.job` is the raw id of a task of the job `array`, changes this reference to name
+    /// that job and task. `last_index` is the array's highest index.
     pub(crate) fn resolve_in(&mut self, array: u64, last_index: u32) {
         let index = (self.job % RAW_ID_MIN + RAW_ID_MIN - raw_id_offset(array)) % RAW_ID_MIN;
         if self.has_raw_id() && index < u64::from(last_index) {

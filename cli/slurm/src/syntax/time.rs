@@ -16,7 +16,8 @@ pub(crate) enum TimeLimit {
 }
 
 impl TimeLimit {
-    /// Parses `M`, `M:S`, `H:M:S`, `D-H`, `D-H:M` or `D-H:M:S`. Seconds are rounded up to a minute.
+    /// Parses `M`, `M:S`, `H:M:S`, `D-H`, `D-H:M` or `D-H:M:S`. The total is rounded up to whole
+    /// minutes, and 0 means unlimited.
     pub(crate) fn parse(text: &str) -> Option<TimeLimit> {
         if ["-1", "UNLIMITED", "INFINITE"].contains(&text.to_ascii_uppercase().as_str()) {
             return Some(TimeLimit::Unlimited);
@@ -75,9 +76,9 @@ pub(crate) fn format_local(wall_ms: u64) -> String {
 /// Which day a time without a date belongs to.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Direction {
-    /// Its last occurrence, as in `sacct`.
+    /// The time's most recent occurrence, as in `sacct`.
     Past,
-    /// Its next occurrence, as in `--begin`.
+    /// The time's next occurrence, as in `--begin`.
     Future,
 }
 
@@ -91,6 +92,7 @@ pub(crate) fn parse_point(text: &str, now: &ZonedDateTime, direction: Direction)
     Some(point.timestamp().as_millisecond().max(0) as u64)
 }
 
+/// Parses the text after `now`, such as `+2hours`. An empty text is an offset of 0.
 fn parse_offset(text: &str) -> Option<jiff::SignedDuration> {
     let digits = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
     let count: i64 = if text.is_empty() { 0 } else { digits.trim().parse::<i32>().ok()?.into() };
