@@ -110,7 +110,9 @@ fn build_request(
     };
     let Some(passphrase) = passphrase else { return Ok(request) };
     let kdf_params = KdfParams::generate();
-    let key = kdf_params.derive_key(passphrase).map_err(|error| Failure::local(&error, ""))?;
+    let key = kdf_params
+        .derive_key(passphrase)
+        .map_err(|error| Failure::local(&error, /* fix */ ""))?;
     let wrapping_key = Some(v1::Secret::from(key.to_text().to_string()));
     Ok(v1::SaveBackupRequest {
         seal_keys_with: wrapping_key,

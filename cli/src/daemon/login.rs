@@ -42,7 +42,8 @@ pub(crate) async fn login(args: &CoordinatorLoginArgs) -> Result<u8, Failure> {
             None => (issue_identity(&options.data_dir, PrincipalId(0), VALID_IMMEDIATELY)?, None),
         };
     let context_directory = contexts.add(&config_dir, &args.name, vec![address.clone()]);
-    identity.save(&context_directory).map_err(|error| Failure::local(&error, ""))?;
+    let no_hint = "";
+    identity.save(&context_directory).map_err(|error| Failure::local(&error, no_hint))?;
     contexts.save(&config_dir)?;
     match user {
         Some(user) => print_message(&format!(

@@ -27,10 +27,13 @@ pub(crate) async fn run(args: &PortalArgs, build: BuildInfo) -> Result<u8, Failu
         args.token_file.as_deref().map(absolute_path).transpose()?.or(config.token_file);
     yard_runtime::fd_limit::raise_soft_limit();
     let result = yard_portal::service::run(config, build.version).await;
-    result.map(|()| 0).map_err(|error| Failure::new(error.exit_code(), error.to_string(), ""))
+    result
+        .map(|()| 0)
+        .map_err(|error| Failure::new(error.exit_code(), error.to_string(), /* fix */ ""))
 }
 
 /// Reads the portal's configuration file.
 pub(crate) fn read_config(file: &Path) -> Result<Config, Failure> {
-    Config::read(file).map_err(|error| Failure::usage(format_error_chain(&error), ""))
+    Config::read(file)
+        .map_err(|error| Failure::usage(format_error_chain(&error), /* fix */ ""))
 }

@@ -23,7 +23,7 @@ pub(super) async fn stop(layout: &Layout) -> Result<(), Failure> {
         let noun = if machine_count == 1 { "machine" } else { "machines" };
         print_message(&format!("stopped {machine_count} {noun} of managed pools"));
     }
-    // The assignments of an attempt share its allocation.
+    // Collect allocations rather than assignments, so that an attempt on several nodes counts once.
     let mut killed_allocations = BTreeSet::new();
     let nodes = layout.nodes();
     // Stop the agents while the coordinators still run, because an agent contacts them on shutdown.
@@ -59,7 +59,8 @@ pub(super) async fn stop(layout: &Layout) -> Result<(), Failure> {
 
 /// The cgroups of a node. If its configuration cannot be read, the node counts as having none.
 fn cgroups_of_node(layout: &Layout, node: &str) -> CgroupSupport {
-    let options = yard_agent::service::Options::read(&layout.config_file(node), PathBuf::new());
+    let unused_executable = PathBuf::new();
+    let options = yard_agent::service::Options::read(&layout.config_file(node), unused_executable);
     options.map_or_else(|_| CgroupSupport::none(), |options| options.detect_all_cgroups(Some(node)))
 }
 

@@ -68,8 +68,8 @@ fn lock_cluster(layout: &Layout) -> Result<DirectoryLock, Failure> {
     DirectoryLock::try_acquire(layout.root()).map_err(|error| Failure::local(&error, fix))
 }
 
-/// Starts the cluster. Unless `--detach` is given, this then monitors the cluster until Ctrl-C, and
-/// stops it.
+/// Starts the cluster. Without `--detach`, also monitors the daemons until Ctrl-C, and then stops
+/// the cluster.
 async fn run(layout: &Layout, args: &DevArgs, build: BuildInfo) -> Result<u8, Failure> {
     let startup_lock = lock_cluster(layout)?;
     let start_result = up::start(layout, args, build).await;

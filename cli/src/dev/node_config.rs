@@ -34,7 +34,8 @@ pub(super) fn check_labeled_nodes(args: &DevArgs, nodes: &[String]) -> Result<()
     ))
 }
 
-/// Writes the configuration of a node. An existing one keeps the settings that no flag changes.
+/// Writes the configuration file of a node. An existing file is rewritten only if fake GPUs or
+/// labels are requested. Then only those settings and the coordinators' `addresses` change.
 pub(super) fn write(
     layout: &Layout,
     node: &str,
@@ -77,7 +78,7 @@ fn new_config(layout: &Layout, node: &str) -> Result<Table, Failure> {
         // Do not pin jobs to CPUs: every node offers all CPUs of this machine.
         cpus_bound: false,
     };
-    Table::try_from(config).map_err(|error| Failure::local(&error, ""))
+    Table::try_from(config).map_err(|error| Failure::local(&error, /* fix */ ""))
 }
 
 fn read(path: &Path) -> Result<Table, Failure> {

@@ -27,9 +27,10 @@ pub(super) enum Layout {
 }
 
 impl Layout {
-    /// `Package` if the running program is that of a package that is installed below `root`. Any
-    /// other program is `Standalone`, and installs a copy of itself. The first boot of a pool's
-    /// machine relies on that, even if its image has the package.
+    /// `Package` if the package is installed below `root`, and its program is identical to the
+    /// running one. Any other program is `Standalone`, and installs a copy of itself. A new machine
+    /// of a pool relies on this: it must run the program that it downloaded at its first boot, even
+    /// if its VM image has another version of the package.
     pub(super) fn detect(root: &Path) -> Layout {
         let packaged_program = prefix_with_root(root, Path::new(PACKAGE_EXECUTABLE_PATH));
         match plan::has_same_contents(Path::new("/proc/self/exe"), &packaged_program) {
@@ -51,8 +52,8 @@ impl Layout {
         (self == Layout::Standalone).then(|| Step::CopyRunningProgram(self.program().into()))
     }
 
-    /// The steps that install a unit with this text, and start it at boot. If the package has the
-    /// same unit, that one is used, so that package upgrades update it.
+    /// The steps that install a unit with this text, and start it at boot. In the `Package` layout,
+    /// the package's unit is used if it has the same text, so that package upgrades update it.
     pub(super) fn unit_steps(self, root: &Path, daemon: Daemon, text: String) -> Vec<Step> {
         let local_unit = daemon.unit_file();
         let packaged_unit = packaged_unit_file(daemon);
@@ -97,8 +98,8 @@ mod tests {
     const LOCAL_UNIT: &str = "etc/systemd/system/yard-agent.service";
     const ENABLE_LINK: &str = "etc/systemd/system/multi-user.target.wants/yard-agent.service";
 
-    /// An image with a package whose program is a link to `program`.
-    fn image_with_package(program: &Path) -> tempfile::TempDir {
+    /// A root directory with an installed package, whose program is a link to `program`.
+    fn root_with_package(program: &Path) -> tempfile::TempDir {
         let root = tempfile::tempdir().unwrap();
         let executable = prefix_with_root(root.path(), Path::new(PACKAGE_EXECUTABLE_PATH));
         fs::create_dir_all(executable.parent().unwrap()).unwrap();
@@ -118,7 +119,7 @@ mod tests {
 
     #[test]
     fn the_packaged_unit_is_overridden_only_while_the_settings_need_it() {
-        let root = image_with_package(&std::env::current_exe().unwrap());
+        let root = root_with_package(&std::env::current_exe().unwrap());
         let root = root.path();
         let enabled_unit = || fs::read_link(root.join(ENABLE_LINK)).unwrap();
         install_agent_into(root);
@@ -140,7 +141,7 @@ mod tests {
 
     #[test]
     fn another_program_installs_itself_next_to_the_package_with_a_warning() {
-        let root = image_with_package(Path::new("/bin/sh"));
+        let root = root_with_package(Path::new("/bin/sh"));
         let root = root.path();
         install_agent_into(root);
         let unit = fs::read_to_string(root.join(LOCAL_UNIT)).unwrap();

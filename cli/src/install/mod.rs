@@ -184,9 +184,9 @@ pub(crate) fn install_coordinator(args: &InstallArgs, user: Option<&str>) -> Res
     account::check_name(&user)?;
     let layout = Layout::detect(&args.root);
     let program = layout.program();
-    let directory = &options.data_dir;
+    let data_dir = &options.data_dir;
     let keys_dir = Some(options.keys_dir.as_path());
-    let paths = UnitPaths { program, config_path: &config_path, data_dir: directory, keys_dir };
+    let paths = UnitPaths { program, config_path: &config_path, data_dir, keys_dir };
     let header = "Coordinator configuration. Each setting is shown with its default. To change \
                   one, uncomment it and run: systemctl restart yard-coordinator";
     let overrides = [("user", user.as_str())];
@@ -194,7 +194,7 @@ pub(crate) fn install_coordinator(args: &InstallArgs, user: Option<&str>) -> Res
         render_template(header, &yard_coordinator::Options::describe_settings(), &overrides);
     let parent_dir = options.data_dir.parent().unwrap_or(Path::new("/")).to_path_buf();
     let unit_text = unit::coordinator_unit(paths, &user, options.listen.port());
-    let mut steps = vec![Step::CreateAccount { name: user.clone(), home: directory.clone() }];
+    let mut steps = vec![Step::CreateAccount { name: user.clone(), home: data_dir.clone() }];
     steps.extend(layout.program_step());
     steps.extend([
         Step::WriteFile { path: config_path.clone(), text: config_text, keep_existing: true },
@@ -235,9 +235,9 @@ fn apply_or_print_steps(
     check_privileges(&args.root)?;
     // The package may be installed in a container or a chroot, where systemd is not running. Treat
     // that like an installation into an image.
-    let is_packaged_image =
+    let is_package_without_systemd =
         layout == Layout::Package && !args.start && systemd::check_running().is_err();
-    let is_this_machine = args.root == Path::new("/") && !is_packaged_image;
+    let is_this_machine = args.root == Path::new("/") && !is_package_without_systemd;
     if is_this_machine {
         systemd::check_running()?;
     }
@@ -251,8 +251,9 @@ fn apply_or_print_steps(
     Ok(is_this_machine.then_some(has_changed))
 }
 
-/// Applies the steps. Then starts the daemon if `--start` is given, or prints the next command.
-/// `has_identity` is whether the daemon has the credentials that it needs to start.
+/// Applies the steps, and installs `py-spy` if the daemon needs it. Then starts the daemon if
+/// `--start` is given, or prints the next command. `has_identity` is whether the daemon has the
+/// credentials that it needs to start.
 fn install(
     args: &InstallArgs,
     layout: Layout,

@@ -36,7 +36,7 @@ pub(super) enum Step {
         /// The permission bits. An existing directory keeps its own.
         mode: u32,
     },
-    /// Changes the owner of a directory and its contents, if it exists.
+    /// Changes the owner of a directory and its contents. A missing directory is skipped.
     Chown {
         /// The directory's path.
         path: PathBuf,
@@ -208,8 +208,8 @@ impl InstallPlan {
         Ok(outcome)
     }
 
-    /// Makes the account `name` the owner of a directory. Skipped for an image, whose accounts
-    /// cannot be looked up on this machine.
+    /// Makes the account `name` the owner of a directory. Skipped for a machine image, whose
+    /// accounts cannot be looked up on this machine.
     fn ensure_owner(&self, path: &Path, name: &str) -> Result<StepOutcome, Failure> {
         if self.root != Path::new("/") || !path.exists() {
             return Ok(StepOutcome::Unchanged);
@@ -266,7 +266,7 @@ fn ensure_file(path: &Path, text: &str, keep_existing: bool) -> Result<StepOutco
         Err(error) => return Err(io_failure("read", path, &error)),
     }
     let result = files::write_durably(path, text.as_bytes(), files::PUBLIC_MODE);
-    result.map_err(|error| Failure::local(&error, ""))?;
+    result.map_err(|error| Failure::local(&error, /* fix */ ""))?;
     Ok(StepOutcome::Changed)
 }
 
@@ -275,7 +275,7 @@ fn rewrite_file(path: &Path, text: &str) -> Result<StepOutcome, Failure> {
     let path = &fs::canonicalize(path).map_err(|error| io_failure("inspect", path, &error))?;
     let metadata = fs::metadata(path).map_err(|error| io_failure("inspect", path, &error))?;
     let write_result = files::write_durably(path, text.as_bytes(), metadata.mode() & 0o777);
-    write_result.map_err(|error| Failure::local(&error, ""))?;
+    write_result.map_err(|error| Failure::local(&error, /* fix */ ""))?;
     let chown_result = std::os::unix::fs::chown(path, Some(metadata.uid()), Some(metadata.gid()));
     chown_result.map_err(|error| io_failure("keep the owner of", path, &error))?;
     Ok(StepOutcome::Changed)
@@ -283,7 +283,7 @@ fn rewrite_file(path: &Path, text: &str) -> Result<StepOutcome, Failure> {
 
 fn write_secret(path: &Path, text: &str, owner: &str) -> Result<StepOutcome, Failure> {
     let write_result = files::write_durably(path, text.as_bytes(), files::PRIVATE_MODE);
-    write_result.map_err(|error| Failure::local(&error, ""))?;
+    write_result.map_err(|error| Failure::local(&error, /* fix */ ""))?;
     if let (Some(directory), Some(owner)) = (path.parent(), account::find(owner)?) {
         let chown_result = account::chown_files_in(directory, owner);
         chown_result.map_err(|error| io_failure("change the owner of", path, &error))?;
@@ -322,7 +322,7 @@ fn install_executable(source_path: &Path, path: &Path) -> Result<StepOutcome, Fa
         let _ = fs::remove_file(&temp_path);
         return Err(io_failure("write", path, &error));
     }
-    files::flush_directory(parent).map_err(|error| Failure::local(&error, ""))?;
+    files::flush_directory(parent).map_err(|error| Failure::local(&error, /* fix */ ""))?;
     Ok(StepOutcome::Changed)
 }
 

@@ -37,7 +37,8 @@ pub(crate) fn install_portal(args: &PortalInstallArgs) -> Result<u8, Failure> {
         config_path,
         new_config_text,
         coordinators,
-        // Unlike a provider's, a new configuration leaves no required setting unset.
+        // A new portal configuration has all required settings, unlike a new provider
+        // configuration.
         is_config_complete: true,
         // Only a provider has machines.
         machines_are_local_processes: false,

@@ -13,7 +13,7 @@ use yard_runtime::config::render_template;
 /// Installs a provider service.
 pub(crate) fn install_provider(args: &ProviderInstallArgs) -> Result<u8, Failure> {
     let install_args = &args.service.install;
-    // With `--root`, the provider is installed into a machine image that is mounted there.
+    // With `--root DIR`, the provider is installed into the machine image in that directory.
     let InstallPaths { on_installed_machine: config_path, with_root_prefix: prefixed_config_path } =
         install_paths(&install_args.root, install_args.config.as_ref(), DEFAULT_CONFIG_PATH);
     let (new_config_text, config) = if prefixed_config_path.exists() {
@@ -91,7 +91,7 @@ pub(crate) fn uninstall_provider(args: &UninstallArgs) -> Result<u8, Failure> {
 pub(super) fn check_no_machines(args: &UninstallArgs) -> Result<(), Failure> {
     let data_dir = configured_data_dir(installed_config_path(args))?;
     let machine_count = yard_provider::host::count_machines(&data_dir)
-        .map_err(|error| Failure::new(exit::FAILED, error.message, ""))?;
+        .map_err(|error| Failure::new(exit::FAILED, error.message, /* fix */ ""))?;
     if machine_count > 0 {
         let message =
             format!("cannot uninstall the provider: this host has {machine_count} machines");

@@ -133,8 +133,8 @@ pub(super) fn uninstall_service(
     purge_if_requested_and_report(args, config_path, data_dir)
 }
 
-/// The message that says what will happen to a daemon's unit. A unit of the package is only
-/// disabled, and any other is removed.
+/// The message that says what will happen to a daemon's systemd unit. A unit that the OS package
+/// has installed is only disabled, and any other is removed.
 fn describe_unit_removal(daemon: Daemon) -> String {
     if has_unit(daemon.unit_name()) && !daemon.unit_file().exists() {
         format!("{} will be stopped and disabled", daemon.unit_name())

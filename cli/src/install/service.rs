@@ -47,7 +47,8 @@ pub(super) fn account_name(args: &ServiceInstallArgs, daemon: Daemon) -> Result<
     Ok(user)
 }
 
-/// Installs a service. `extra_steps` run last, so they can use the service's account.
+/// Installs a service, and returns the command's exit code. `extra_steps` run last, so they can use
+/// the service's account.
 pub(super) fn install(
     args: &ServiceInstallArgs,
     service: ServiceDescription,

@@ -33,7 +33,7 @@ pub(super) fn systemctl(arguments: &[&str]) -> Result<(), Failure> {
     let command_line = format!("systemctl {}", arguments.join(" "));
     let result = Command::new("systemctl").args(arguments).stdin(Stdio::null()).output();
     let output = result.map_err(|error| {
-        Failure::new(exit::FAILED, format!("cannot run systemctl: {error}"), "")
+        Failure::new(exit::FAILED, format!("cannot run systemctl: {error}"), /* fix */ "")
     })?;
     if output.status.success() {
         return Ok(());
