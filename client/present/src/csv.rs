@@ -8,8 +8,9 @@ use serde_json::Value;
 const FORMULA_STARTS: [char; 8] =
     ['=', '+', '-', '@', '\u{ff1d}', '\u{ff0b}', '\u{ff0d}', '\u{ff20}'];
 
-/// For each kind of row, the JSON values behind its formatted cells, such as `64GiB` and `1h30m`.
-/// Each becomes a column, whose title is its path with `_` in place of `/`.
+/// For each kind of row, the paths in the row's JSON of the numbers that a table shows as formatted
+/// text, such as `64GiB` or `1h30m`. Each path adds a CSV column, whose title is the path with `_`
+/// in place of `/`.
 pub(crate) const NUMBER_PATHS: [(&str, &[&str]); 14] = [
     ("Attempt", &["started/wall_ms", "ended/wall_ms"]),
     ("Budget", &["warn_percent"]),
@@ -55,8 +56,8 @@ pub(crate) const NUMBER_PATHS: [(&str, &[&str]); 14] = [
 
 impl Listing {
     /// Like [`Listing::render`], but CSV is fit for calculations: a missing number is an empty
-    /// cell, and a bar is replaced by its value. Formatted amounts such as `64GiB` are repeated as
-    /// plain numbers in additional columns.
+    /// cell, and a cell that is drawn as a bar holds the bar's value instead. Formatted amounts
+    /// such as `64GiB` are repeated as plain numbers in additional columns.
     pub fn render_with_numbers(&self, format: Format) -> String {
         if format != Format::Csv {
             return self.render(format);

@@ -1,10 +1,11 @@
-//! The former names of this crate's methods and associated constants.
+//! The former names of this crate's methods and associated functions.
 //!
 //! They forward to the present names, so that code written for earlier releases of the Rust SDK
 //! still compiles. New code uses the present names. `client/sdk/tests/released_names` checks that
 //! no released name disappears.
 //!
-//! The former names of other items are part of a module's path, so they stay in their modules.
+//! Other items, such as types and free functions, have aliases in their own modules instead,
+//! because their paths must not change.
 
 use crate::output::Column;
 use crate::view::failure::Failure;

@@ -1,4 +1,4 @@
-//! What keeps a task pending, and which changes would let it start, for programs.
+//! The JSON of the constraints that keep a task pending, and of changes that would let it start.
 
 use super::Amounts;
 use crate::text;

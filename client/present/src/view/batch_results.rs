@@ -12,7 +12,8 @@ pub enum ResultsLocation {
     Output(u64),
     /// The output `results` has been deleted.
     Expired,
-    /// In `batch.output`. The text ends with a slash, or is empty if the directory is unknown.
+    /// In the directory `batch.output`. The string is its path with a trailing slash, or empty if
+    /// the path is unknown.
     Directory(String),
     /// `batch.output` was on the disks of VMs that have been deleted.
     DeletedWithVms,

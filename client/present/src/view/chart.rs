@@ -45,7 +45,8 @@ pub fn render(all_series: &[MetricSeries], size: ChartSize) -> String {
         let curve = curves.entry(series.task).or_default();
         let has_earlier_attempt = !curve.is_empty();
         curve.extend(&series.points);
-        // A later attempt may begin with a baseline at a step before the earlier attempt's points.
+        // A later attempt may report an early step, such as an evaluation at step 0, before it
+        // resumes. Its points then do not all follow those of the earlier attempt.
         if has_earlier_attempt {
             curve.sort_by_key(|point| point.step);
         }

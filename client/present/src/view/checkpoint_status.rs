@@ -1,5 +1,9 @@
 //! Describes managed checkpoints: which step is safe, where its copies are, and what puts it at
 //! risk.
+//!
+//! A job's *last files* are the other files that it leaves in its checkpoint directory, such as a
+//! final model. They are stored with the last checkpoint or, if the job left no checkpoint, as one
+//! without a step.
 
 use super::output_warnings::LISTED_MAX;
 use crate::text;
@@ -7,7 +11,7 @@ use yard_common::limits::CHECKPOINT_NOTE_PREFIX;
 use yard_proto::v1::{self, CheckpointProblem, CheckpointStorage};
 
 /// The texts of a task's warnings. Each names the step at risk, the step from which the task would
-/// resume, and the fix. In an array, each also names its task.
+/// resume, and the fix. If the job is an array, each also names the task.
 pub fn warnings(status: &v1::CheckpointStatus, is_array: bool) -> Vec<String> {
     let task_prefix =
         if is_array { format!("task {}: ", status.task_index) } else { String::new() };
@@ -77,7 +81,7 @@ pub(crate) fn durable_steps(status: &v1::CheckpointStatus) -> Vec<u64> {
     steps
 }
 
-/// Such as `step 5, 2GiB, on n1, n2 and the coordinators`.
+/// A checkpoint's step, size and locations: `step 5, 2GiB, on n1, n2 and the coordinators`.
 fn describe_copies(checkpoint: &v1::StoredCheckpoint) -> String {
     let name = checkpoint_name(checkpoint.step);
     if checkpoint.size_bytes == 0 {
@@ -171,7 +175,8 @@ fn consequence(status: &v1::CheckpointStatus, warning: &v1::CheckpointWarning) -
         return format!("Attempt {attempt} started from {}", describe_resume_point(step));
     }
     let safe_step = newest_safe(status).and_then(|checkpoint| checkpoint.step);
-    // A safe step that is newer than the resume point cannot be read.
+    // A task resumes from the newest checkpoint that can be read. So if the safe step is newer than
+    // `resume_step`, it is unreadable.
     let readable_safe_step = safe_step.min(status.resume_step);
     if matches!(status.task_state(), Succeeded | Failed | Cancelled) {
         return readable_safe_step.map_or("No checkpoint is safe".into(), |step| {

@@ -77,12 +77,16 @@ pub fn describe(constraint: &Kind, now_cluster_ms: u64) -> String {
             nodes.first().map_or("NODE", String::as_str),
             nodes.join(" ")
         ),
-        Kind::Avoided(avoided_nodes) => describe_avoided_nodes(&avoided_nodes.nodes, None),
+        Kind::Avoided(avoided_nodes) => {
+            describe_avoided_nodes(&avoided_nodes.nodes, /* excluded_node */ None)
+        }
         // `path` is the missing path, or the name of a missing capability.
         Kind::Lacking(lacking_nodes) => describe_missing_paths(
             lacking_nodes.nodes.iter().map(|entry| (&entry.node, &entry.path)),
         ),
-        Kind::Repair(repair_status) => describe_repair(repair_status, None, now_cluster_ms),
+        Kind::Repair(repair_status) => {
+            describe_repair(repair_status, /* nodes_min */ None, now_cluster_ms)
+        }
         Kind::Machines(pool_waits) => super::pool_wait::describe(pool_waits, now_cluster_ms),
     }
 }

@@ -4,7 +4,7 @@ use crate::text;
 use std::fmt;
 use yard_proto::v1;
 
-/// The jobs that one constraint names.
+/// The jobs that one constraint names. A constraint is a reason why a task cannot start.
 #[derive(Clone, Debug, PartialEq)]
 pub struct JobList {
     /// The words before the list.

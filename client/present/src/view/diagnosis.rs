@@ -9,8 +9,8 @@ pub const RETRY_REQUIREMENT: &str =
     "auto_resume also needs retries: remove `retry: none`, or raise `retry.infra` above 0";
 const AUTO_RESUME_ADVICE: &str = "set auto_resume: true";
 
-/// Such as "a collective timed out while it waited for rank 1 on n2 in `load_batch` at data.py:88".
-/// `None` if the kind of the failure is unknown.
+/// Describes a diagnosis, as in "a collective timed out while it waited for rank 1 on n2 in
+/// `load_batch` at data.py:88". `None` if the kind of the failure is unknown.
 pub fn describe(diagnosis: &v1::Diagnosis) -> Option<String> {
     let (error, preposition) = match diagnosis.kind() {
         FailureKind::Program => ("an error of the program", "in"),
@@ -33,7 +33,7 @@ pub fn describe(diagnosis: &v1::Diagnosis) -> Option<String> {
 }
 
 /// Adds the diagnosis and the decision of `auto_resume` to a report's facts, and adapts its hint.
-/// `task` is the task as commands name it.
+/// `task` is the task's name on the command line, such as `8` or `8[6]`.
 pub fn add_facts_and_hint(report: &mut v1::FailureReport, task: &str, has_auto_resume: bool) {
     let diagnosis = report.diagnosis.clone().unwrap_or_default();
     let decision = report.resume.and_then(|resume| describe_decision(resume, &diagnosis));

@@ -12,7 +12,7 @@ use yard_proto::v1;
 
 /// The maximum length of a value in the table. A longer value is shown as a patch.
 const CELL_CHARS_MAX: usize = 50;
-/// The number of groups of fields; see [`field_sections`].
+/// The number of sections into which the fields are grouped; see [`field_sections`].
 const SECTION_COUNT: usize = 6;
 const PARAMETER_PREFIX: &str = "parameters.";
 

@@ -35,7 +35,7 @@ impl From<&v1::ExplainResponse> for Report {
         let headline = if explanation.job_summary.is_empty() {
             format!("job {task} ({}) is {state}", job.name)
         } else {
-            // The task's state is omitted if it has succeeded: that would not explain the job's
+            // Do not mention that the task has succeeded. Its success does not explain the job's
             // state, and would seem to contradict the headline of a failed job.
             if explanation.state() != v1::TaskState::Succeeded {
                 blocks.insert(0, Block::Statement(format!("task {task} is {state}")));
@@ -255,7 +255,8 @@ fn push_attempt_status(blocks: &mut Vec<Block>, progress: &v1::ProgressReport, n
     }
 }
 
-/// When the ranks of a stopping attempt are killed at the latest. `kill_at_ms` is a cluster time.
+/// A line with the latest time at which the ranks of a stopping attempt are killed. `kill_at_ms` is
+/// a cluster time.
 fn kill_time_block(kill_at_ms: u64, now: v1::Stamp) -> Block {
     Block::Detail(match kill_at_ms.saturating_sub(now.cluster_ms) {
         0..1_000 => "its ranks are being killed".into(),

@@ -23,7 +23,7 @@ const SIGSEGV: i32 = 11;
 pub struct Failure {
     /// The exit cause.
     pub cause: ExitCause,
-    /// The task as commands name it: `8`, or `8[6]` in an array.
+    /// The task's name on the command line: `8`, or `8[6]` in an array.
     pub task: String,
     /// The failed attempt's number, so that hints can pass `--attempt`; `None` if it is the latest
     /// attempt.
@@ -109,7 +109,7 @@ pub enum Dependency {
     Hidden,
     /// A job or task that the caller may see.
     Visible {
-        /// The job or task as commands name it.
+        /// The name of the job or task on the command line.
         name: String,
         /// The state in which the dependency finished.
         state: String,

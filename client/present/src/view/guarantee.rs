@@ -3,7 +3,8 @@
 use crate::text;
 use yard_proto::v1;
 
-/// The lines of `yard workspace show`; empty if the coordinator does not report the guarantee.
+/// The lines about the guarantee in `yard workspace show`; empty if the coordinator does not report
+/// the guarantee.
 pub fn lines(workspace: &v1::Workspace) -> String {
     let Some(guarantee) = &workspace.guarantee else { return String::new() };
     match guaranteed_amounts(guarantee).join(", ").as_str() {

@@ -24,8 +24,8 @@ pub(super) fn reason_cell(hang: &v1::Hang, hung_count: u32, now: Option<&v1::Sta
     cell
 }
 
-/// The part of an explanation about a hang or an inactive rank. `task_label` names the task in
-/// commands.
+/// The blocks of an explanation that describe a hang or an inactive rank. `task_label` names the
+/// task in the suggested `yard` command.
 pub(super) fn blocks(status: &v1::ProgressReport, now: v1::Stamp, task_label: &str) -> Vec<Block> {
     let command = format!("yard stacks {}", text::shell_quote(task_label));
     let stacks_hint = Block::Detail(format!("see what every rank is doing: {command}"));

@@ -50,8 +50,8 @@ pub fn sort_largest_first(rows: &[v1::UsageReportRow]) -> Vec<&v1::UsageReportRo
 }
 
 /// The listing of a usage report, sorted by [`sort_largest_first`]. `group_title` is the title of
-/// the first column. Except in CSV, the last column is a bar that compares the rows' hours, and
-/// the goodput precedes it if any row has one.
+/// the first column. Formats other than CSV have up to two more columns at the end: the goodput, if
+/// any row has one, and a bar that compares the rows' hours.
 #[must_use]
 pub fn usage_listing(group_title: &str, rows: &[v1::UsageReportRow], format: Format) -> Listing {
     /// The number of columns that every usage report has, from the group's name to `IDLE`.

@@ -264,7 +264,7 @@ pub fn describe(
         ("tasks", if job.is_array { describe_task_counts(job) } else { String::new() }),
         ("attempt", if job.attempt == 0 { String::new() } else { job.attempt.to_string() }),
         ("resumed", describe_resumes(job)),
-        // Without the placeholder `-`, the value is empty and the field is omitted.
+        // Strip the placeholder `-`, so that the field is omitted if the job has no nodes.
         ("on", nodes_cell(job).trim_matches('-').to_string()),
         ("spares", describe_spares(job)),
         (
@@ -306,7 +306,7 @@ fn describe_timeouts(job: &v1::Job) -> Option<String> {
     Some(format!("preparation {preparation}, grace {}", format_duration(job.grace_ms?)))
 }
 
-/// How often `auto_resume` has restarted the job's tasks; empty if it never has.
+/// How many times `auto_resume` has restarted the job's tasks; empty if it never has.
 pub fn describe_resumes(job: &v1::Job) -> String {
     match job.resume_count {
         0 => String::new(),

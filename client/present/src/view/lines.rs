@@ -55,8 +55,8 @@ impl LineMerger {
     }
 
     /// Consumes bytes that a rank wrote at `wall_ms`, and appends the lines that they complete to
-    /// `out`. Returns `true` if the buffer limit was exceeded, in which case the rank's unfinished
-    /// line was written too.
+    /// `out`. A `wall_ms` of 0 means that the time is unknown. Returns `true` if the buffer limit
+    /// was exceeded, in which case the rank's unfinished line was written too.
     pub fn push(&mut self, rank: u32, wall_ms: u64, bytes: &[u8], out: &mut Vec<u8>) -> bool {
         let mut buffer = self.ranks.remove(&rank).unwrap_or_default();
         self.buffered_bytes -= buffer.unfinished_line.len();
@@ -197,6 +197,7 @@ pub use self::{LineMerger as Lines, LineStyle as Style};
 mod tests {
     use super::*;
 
+    const UNKNOWN_TIME: u64 = 0;
     const TAGGED_PIPE_STYLE: LineStyle = LineStyle { tags: true, times: false, columns: 0 };
     const TERMINAL_STYLE: LineStyle = LineStyle { columns: 80, ..TAGGED_PIPE_STYLE };
 
@@ -205,7 +206,7 @@ mod tests {
         let mut merger = LineMerger::new(style);
         let mut out = Vec::new();
         for (rank, text) in chunks {
-            merger.push(*rank, 0, text.as_bytes(), &mut out);
+            merger.push(*rank, UNKNOWN_TIME, text.as_bytes(), &mut out);
         }
         merger.flush_unfinished_lines(None, &mut out);
         String::from_utf8(out).unwrap()
@@ -267,7 +268,7 @@ mod tests {
         let mut out = Vec::new();
         for step in 0..100_000 {
             out.clear();
-            merger.push(0, 0, format!("\rstep {step}").as_bytes(), &mut out);
+            merger.push(0, UNKNOWN_TIME, format!("\rstep {step}").as_bytes(), &mut out);
         }
         assert!(
             merger.buffered_bytes < 100
@@ -291,7 +292,7 @@ mod tests {
             (0, "\r100%\n", "[r0] start\n[r1] hello\n[r0] 100%\n[r1] 50%"),
             (1, "\rok\n", "[r0] start\n[r1] hello\n[r0] 100%\n[r1] ok\n"),
         ] {
-            merger.push(rank, 0, text.as_bytes(), &mut out);
+            merger.push(rank, UNKNOWN_TIME, text.as_bytes(), &mut out);
             assert_eq!(
                 render_screen(std::str::from_utf8(&out).unwrap()),
                 expected_screen,
@@ -300,7 +301,7 @@ mod tests {
         }
         // A long progress bar is truncated, so that it does not wrap.
         out.clear();
-        merger.push(0, 0, format!("\r{}", "x".repeat(500)).as_bytes(), &mut out);
+        merger.push(0, UNKNOWN_TIME, format!("\r{}", "x".repeat(500)).as_bytes(), &mut out);
         assert_eq!(
             render_screen(std::str::from_utf8(&out).unwrap()).len(),
             TERMINAL_STYLE.columns - 1
@@ -319,7 +320,7 @@ mod tests {
         let mut out = Vec::new();
         merger.push(3, 1_000, b"ab", &mut out);
         merger.push(3, 9_000, b"c\nd\n", &mut out);
-        merger.push(3, 0, b"e\n", &mut out);
+        merger.push(3, UNKNOWN_TIME, b"e\n", &mut out);
         let expected = "1970-01-01T00:00:01Z [r3] abc\n1970-01-01T00:00:09Z [r3] d\n\
                         -                    [r3] e\n";
         assert_eq!(String::from_utf8(out).unwrap(), expected);
@@ -331,11 +332,11 @@ mod tests {
         let mut out = Vec::new();
         let half_of_limit = vec![b'x'; BUFFERED_BYTES_MAX / 2];
         assert!(
-            !merger.push(0, 0, &half_of_limit, &mut out)
-                && !merger.push(1, 0, &half_of_limit, &mut out)
+            !merger.push(0, UNKNOWN_TIME, &half_of_limit, &mut out)
+                && !merger.push(1, UNKNOWN_TIME, &half_of_limit, &mut out)
         );
         assert!(out.is_empty());
-        assert!(merger.push(1, 0, b"y", &mut out), "exceeding the limit is reported");
+        assert!(merger.push(1, UNKNOWN_TIME, b"y", &mut out), "exceeding the limit is reported");
         assert_eq!(out.len(), half_of_limit.len() + "[r1] y\n".len());
         assert_eq!(merger.buffered_bytes, half_of_limit.len());
         merger.flush_unfinished_lines(Some(0), &mut out);

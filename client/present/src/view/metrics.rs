@@ -241,7 +241,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_warnings_about_metrics_get_that_field_as_a_prefix() {
+    fn warnings_get_the_metrics_prefix_unless_they_are_about_batch_scoring() {
         let texts = vec!["batch: slow".into(), "no step".into()];
         let mut task = TaskMetrics { warnings: texts, ..Default::default() };
         assert_eq!(warnings([&task]), ["batch: slow", "metrics: no step"]);

@@ -45,6 +45,7 @@ pub fn listing(nodes: &[v1::Node]) -> Listing {
 }
 
 fn row(node: &v1::Node) -> Row {
+    // The `CPUS` cell shows `FREE/TOTAL`, or only the total if the usage is unknown.
     let (cpus, memory) = match (&node.used, &node.amounts) {
         (Some(used), Some(total)) => (
             format!(

@@ -185,6 +185,8 @@ fn describe_attempt_files(job: &v1::Job, spec: &JobSpec, rows: &[&v1::JobOutput]
     let nodes = abbreviated_list(rows.iter().map(location).collect(), BELOW_ROW_LIMIT);
     let (written_files, largest_name) = summarize_files(rows);
     let mut fix = misplaced_checkpoints_fix(spec, rows).unwrap_or_else(|| {
+        // An entry that the job wrote above its working directory, such as `../results`, is stored
+        // under another name. `parent_entry_path` returns the original path only for such an entry.
         let Some(written_path) = parent_entry_path(&largest_name) else {
             let path = Value::from(largest_name);
             return format!(
@@ -335,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn undeclared_files_are_named_with_their_size_deadline_and_download_command() {
+    fn undeclared_files_are_named_with_their_size_expiry_and_download_command() {
         let kind = v1::FileKind::Directory.into();
         let out_dir =
             v1::FileEntry { name: "out".into(), kind, size_bytes: 5 << 20, ..Default::default() };

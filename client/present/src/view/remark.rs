@@ -3,11 +3,11 @@
 use yard_common::limits::CHECKPOINT_NOTE_PREFIX;
 use yard_proto::v1::{self, RemarkKind};
 
-/// Begins the lines that a node writes to the stderr of a rank.
+/// The prefix of the lines that a node writes to the stderr of a rank.
 const NODE_LINE_PREFIX: &str = "yard: ";
 /// Marks a warning in a node's line, and in `Explanation.remarks`.
 const WARNING_PREFIX: &str = "warning: ";
-/// Marks a note about a volume, in the same places.
+/// Marks a note about a volume in a node's line, and in `Explanation.remarks`.
 const VOLUME_NOTE_PREFIX: &str = "mounts: ";
 
 /// Creates a note.
@@ -28,7 +28,7 @@ pub fn volume_note(text: &str) -> v1::Remark {
 /// Converts a message from a node's log to a remark. A log has only text, so the kind comes from
 /// the message's label: a prefix such as `warning: `.
 pub fn from_labeled_text(text: &str) -> v1::Remark {
-    // In a message about checkpoints, the label follows the topic.
+    // In a message about checkpoints, the label comes second: `checkpoint: warning: ...`.
     if let Some(Remark::Warning(text)) =
         text.strip_prefix(CHECKPOINT_NOTE_PREFIX).map(Remark::decode)
     {

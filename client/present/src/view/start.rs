@@ -32,7 +32,8 @@ pub(super) fn abbreviated_list(items: impl IntoIterator<Item = impl ToString>) -
 /// Describes a start estimate: its time, its nodes, and the jobs that it would preempt.
 pub(super) fn estimate_blocks(start: &v1::StartEstimate) -> Vec<Block> {
     let wait = start.in_ms.map(text::duration);
-    // The jobs ahead are past their deadlines, but have not released their resources yet.
+    // A wait of under a second means that the jobs ahead have reached their deadlines, but have not
+    // released their resources yet.
     let is_due = start.in_ms.is_some_and(|in_ms| in_ms < 1_000);
     let start_time = match (start.basis(), wait) {
         (StartBasis::Free, _) => "now".into(),

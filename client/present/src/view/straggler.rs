@@ -1,11 +1,12 @@
-//! The straggler of a gang: the rank that waits least for the others.
+//! Describes the straggler of a gang: its slowest rank, which spends the least time waiting for the
+//! others.
 
 use super::hang::{describe_culprit, single_line};
 use super::report::Block;
 use crate::text;
 use yard_proto::v1;
 
-/// The maximum number of other jobs on the straggler's node that are named.
+/// At most this many other jobs on the straggler's node are listed.
 const OTHER_JOBS_NAMED_MAX: usize = 5;
 
 /// The part of an explanation that names the straggler.

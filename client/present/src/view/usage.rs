@@ -17,7 +17,8 @@ pub fn key_name(group: v1::UsageGroup) -> String {
     group.as_str_name().trim_start_matches("USAGE_GROUP_").to_lowercase()
 }
 
-/// The JSON of a report's rows, sorted by [`history::sort_largest_first`].
+/// The JSON of a report's rows, sorted by day, and then with the largest usage first: see
+/// [`history::sort_largest_first`].
 #[must_use]
 pub fn items(report: &v1::UsageReportResponse, time_zone: &str) -> Vec<json::Usage> {
     let to_item = |row: &v1::UsageReportRow| json::Usage {
@@ -70,8 +71,8 @@ pub fn goodput_listing(
     listing
 }
 
-/// Inserts right-aligned columns. In a table they precede the last column, which is the bar; in CSV
-/// they come last. `items` has one item per row.
+/// Inserts right-aligned columns. In CSV they come last. In a table they precede the last column, a
+/// bar that compares the rows' hours. `items` has one item per row.
 fn insert_number_columns<const N: usize>(
     listing: &mut Listing,
     items: &[json::Usage],

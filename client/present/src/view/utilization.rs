@@ -30,7 +30,7 @@ pub fn add_to_job_details(item: &mut Item, attempt: &v1::Attempt, series: &[v1::
 }
 
 /// Compares the request of the attempt's first group of nodes with the usage of those nodes. The
-/// usage comes from the system metrics in `series`; `None` if there are no such metrics.
+/// usage comes from the system metrics in `series`. Returns `None` if there are no such metrics.
 pub fn compare_with_request(
     attempt: &v1::Attempt,
     series: &[v1::MetricSeries],

@@ -8,12 +8,15 @@
 
 use super::*;
 
+/// The current time, for constraints whose text does not depend on it.
+const ANY_CLUSTER_MS: u64 = 0;
+
 fn amounts(cpu_milli: u64, memory_bytes: u64) -> v1::ResourceAmounts {
     v1::ResourceAmounts { cpu_milli, memory_bytes, disk_bytes: 0 }
 }
 
 #[test]
-fn group_description_has_request_node_counts_and_free_resources() {
+fn group_description_shows_the_request_the_node_counts_and_the_free_resources() {
     let unfit_count = |reason: v1::Unfit, nodes| v1::UnfitCount { why: reason.into(), nodes };
     let mut group_numbers = v1::GroupNumbers {
         name: "main".into(),
@@ -66,8 +69,9 @@ fn request_above_the_whole_quota_shows_the_command_to_raise_it() {
     assert!(description.ends_with("--gpus-max N --gpu-model h100"), "{description}");
 }
 
-/// Without nodes, a default request is the smallest valid amount: a thousandth of a CPU and no
-/// memory. The user did not request these amounts.
+/// A default request is derived from the nodes. If there are none, it is the smallest valid amount:
+/// a thousandth of a CPU and no memory. The description omits these amounts, because the user did
+/// not request them.
 #[test]
 fn minimal_default_amounts_are_omitted() {
     let group_numbers = v1::GroupNumbers {
@@ -108,11 +112,11 @@ fn hidden_jobs_are_counted() {
         hidden: Some(v1::HiddenJobs { jobs: 2, nodes: 3, gpu_parts: 15_000 }),
     };
     assert_eq!(
-        describe(&Kind::HeldBy(occupants), 0),
+        describe(&Kind::HeldBy(occupants), ANY_CLUSTER_MS),
         "held by job 3 (2 nodes) and 2 other jobs that you may not see (3 nodes, 1.5 GPUs)"
     );
     let dependency = Kind::Dependency(v1::JobIds { job_ids: Vec::new(), hidden: 1 });
-    assert_eq!(describe(&dependency, 0), "waits for 1 job that you may not see");
+    assert_eq!(describe(&dependency, ANY_CLUSTER_MS), "waits for 1 job that you may not see");
 }
 
 #[test]
@@ -150,7 +154,7 @@ fn nodes_that_lack_the_same_capability_share_a_line() {
 #[test]
 fn cordoned_and_avoided_nodes_are_named() {
     let cordon_constraint = Kind::Cordoned(v1::CordonedNodes { nodes: vec!["n1".into()] });
-    assert!(describe(&cordon_constraint, 0).ends_with("yard node undrain n1"));
+    assert!(describe(&cordon_constraint, ANY_CLUSTER_MS).ends_with("yard node undrain n1"));
     let avoided_nodes = [v1::AvoidedNode { node: "n3".into(), attempt: Some(1) }];
     let expected = "avoids n3, where attempt 1 failed, unless no other node is free";
     assert_eq!(describe_avoided_nodes(&avoided_nodes, None), expected);

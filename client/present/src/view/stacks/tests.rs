@@ -18,8 +18,8 @@ fn thread(pid: i32, state: v1::ThreadState, frames: Vec<v1::StackFrame>) -> v1::
     }
 }
 
-fn group(ranges: &[(u32, u32)], node: &str, place: (&str, &str, u32)) -> v1::StackGroup {
-    let (function, file, line) = place;
+fn group(ranges: &[(u32, u32)], node: &str, code_location: (&str, &str, u32)) -> v1::StackGroup {
+    let (function, file, line) = code_location;
     v1::StackGroup {
         ranks: ranges.iter().map(|&(first, len)| v1::RankRange { first, len }).collect(),
         node: node.into(),

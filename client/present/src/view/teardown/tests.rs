@@ -4,6 +4,9 @@
 use super::*;
 use serde_json::Value;
 
+/// The maximum size of a pool that may order no more machines.
+const STOPPED_POOL_MAX: u32 = 0;
+
 fn pool(machines_max: u32, is_provider_connected: bool) -> v1::Pool {
     let managed = v1::ManagedPool {
         settings: Some(v1::Provisioning { max: machines_max, ..Default::default() }),
@@ -36,15 +39,16 @@ fn each_obstacle_has_an_outlook_and_a_fix() {
         (machine(MachineState::Deleting), false, Outlook::Doubtful, "--forget"),
     ];
     for (machine, is_connected, outlook, expected_fix) in cases {
-        let obstacles = TeardownObstacles::from_pools(&[pool(0, is_connected)], &[machine]);
+        let obstacles =
+            TeardownObstacles::from_pools(&[pool(STOPPED_POOL_MAX, is_connected)], &[machine]);
         assert_eq!(obstacles.outlook(), Some(outlook), "{obstacles:?}");
         assert!(obstacles.findings()[0].fix.contains(expected_fix), "{obstacles:?}");
     }
     let is_connected = false;
-    let stopped_pool = pool(0, is_connected);
+    let stopped_pool = pool(STOPPED_POOL_MAX, is_connected);
     assert_eq!(TeardownObstacles::from_pools(&[stopped_pool], &[]).outlook(), None);
     let is_connected = true;
-    let pool_that_can_order = pool(2, is_connected);
+    let pool_that_can_order = pool(/* machines_max */ 2, is_connected);
     assert_eq!(
         TeardownObstacles::from_pools(&[pool_that_can_order], &[]).outlook(),
         Some(Outlook::Blocked)
@@ -54,8 +58,10 @@ fn each_obstacle_has_an_outlook_and_a_fix() {
 #[test]
 fn report_lists_each_vm_once_and_includes_provider_errors() {
     let is_connected = true;
-    let mut obstacles =
-        TeardownObstacles::from_pools(&[pool(0, is_connected)], &[machine(MachineState::Deleting)]);
+    let mut obstacles = TeardownObstacles::from_pools(
+        &[pool(STOPPED_POOL_MAX, is_connected)],
+        &[machine(MachineState::Deleting)],
+    );
     let vm = |name: &str| v1::Vm { name: name.into(), ..Default::default() };
     let list = v1::ProviderVms {
         provider: "cloud".into(),
