@@ -9,7 +9,8 @@ use yard_proto::v1;
 /// or `none`. Returns the new limit in milliseconds; 0 means no limit.
 ///
 /// # Errors
-/// If the limit is not valid. A syntax error names `field`, the source of `argument`.
+/// If the limit is not valid. The message of a syntax error starts with `field`, which is the name
+/// of the flag or form field that `argument` came from.
 pub fn resolve_time_limit_ms(
     field: &str,
     argument: &str,
@@ -20,9 +21,9 @@ pub fn resolve_time_limit_ms(
     }
     let sign = argument.chars().next().filter(|sign| matches!(sign, '+' | '-'));
     let parse_duration = |argument: &str| {
-        argument
-            .parse::<DurationMs>()
-            .map_err(|error| Error::invalid(format!("{field} {argument:?}: {error}"), ""))
+        argument.parse::<DurationMs>().map_err(|error| {
+            Error::invalid(format!("{field} {argument:?}: {error}"), /* fix */ "")
+        })
     };
     let Some(sign) = sign else { return Ok(parse_duration(argument)?.ms()) };
     let change_ms = parse_duration(&argument[1..])?.ms();

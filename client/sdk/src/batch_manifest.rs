@@ -37,7 +37,8 @@ pub(crate) fn check(
         (Some(bytes), _) => read_all(name, &bytes[..]),
         (None, Some(Ok(file))) => read_all(name, file),
         _ if path_on_this_host.is_dir() => Ok(Vec::new()),
-        // Spark writes directories with this extension, so such a path may be valid on the nodes.
+        // Spark writes directories whose names end in `.parquet`. This path may be such a directory
+        // on the nodes, so it causes only a warning.
         _ if !path_on_this_host.exists() && name.ends_with(".parquet") => Ok(vec![format!(
             "{items} must be a directory, whose files are the items; end the path with /, or \
              pass a Parquet file to yard.score in Python"
@@ -72,9 +73,12 @@ fn path_in_upload(spec: &JobSpec, batch: &Batch) -> Option<PathBuf> {
     let (base, rest) = match batch.split_items_variable() {
         None => (spec.workdir.as_ref().map_or("", |path| path.as_str()), batch.items.as_str()),
         Some((variable, rest)) => match variable.strip_prefix(INPUT_PREFIX) {
+            // The variable is `YARD_CODE_DIR`, the root of the upload.
             None => ("", rest.trim_start_matches('/')),
-            Some(id) => {
-                let (_, input) = spec.inputs.iter().find(|(name, _)| name.upper() == id)?;
+            Some(uppercase_name) => {
+                let (_, input) =
+                    spec.inputs.iter().find(|(name, _)| name.upper() == uppercase_name)?;
+                // An input that comes from another job is not part of the upload.
                 (input.job.is_none().then(|| input.path.as_str())?, rest.trim_start_matches('/'))
             }
         },

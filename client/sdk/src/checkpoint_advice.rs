@@ -14,7 +14,8 @@ use yard_common::spec::run::Command;
 const SOURCE_EXTENSIONS: [&str; 7] = ["py", "sh", "bash", "yaml", "yml", "json", "toml"];
 /// A program that saves to the managed checkpoint directory contains at least one of these texts.
 const DIRECTORY_MARKERS: [&str; 3] = ["YARD_CHECKPOINT_DIR", Checkpoint::MANAGED_DIR, "yardwork"];
-/// The most files that are searched. A job with more is not warned about the directory.
+/// The most files that are searched for `DIRECTORY_MARKERS`. A job with more files gets no warning
+/// that it does not mention the managed checkpoint directory.
 const SEARCHED_FILES_MAX: usize = 2_000;
 /// The size of the largest file that is searched. A larger one is assumed to be data.
 const SEARCHED_FILE_BYTES_MAX: u64 = 512 << 10;
@@ -33,9 +34,10 @@ pub(crate) fn warnings(prepared: &PreparedJob, bundle: Option<&CodeBundle>) -> V
     let spec_text = spec.to_json();
     let named_files = named_source_files(spec, &workdir);
     let mut warnings = Vec::new();
+    let has_unmodified_script = checkpoint.format.is_some();
     // Do not warn if the job has an image or generated files: the program may be in those, and
     // they are not searched.
-    if checkpoint.format.is_some()
+    if has_unmodified_script
         && !mentions_managed_directory(&spec_text)
         && spec.container_image().is_none()
         && prepared.generated.is_empty()

@@ -246,7 +246,8 @@ impl CertificateRenewer {
     /// Requests a certificate for a new key, and saves both in `directory` in place of the old
     /// ones.
     async fn request_and_save_certificate(&self, directory: &Path) -> Result<Identity, Error> {
-        let local_error = |error: &dyn std::error::Error| Error::local(error, "");
+        let no_fix = "";
+        let local_error = |error: &dyn std::error::Error| Error::local(error, no_fix);
         let key_with_csr = KeyWithCsr::new().map_err(|error| local_error(&error))?;
         let request = v1::RenewCertificateRequest { csr_der: key_with_csr.der().to_vec().into() };
         let response = self.client.renew_certificate(request).await?;

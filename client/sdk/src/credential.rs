@@ -89,8 +89,8 @@ fn load_credential(
         value.as_encoded_bytes().trim_ascii_start().starts_with(b"yard-credential-");
     let credential = match variable {
         CREDENTIAL_VARIABLE => Credential::parse(&value.to_string_lossy()),
-        // A value with this prefix that is too long for a file name is a credential, not a path. Do
-        // not try to open it: the error would print its private key.
+        // If the value has the prefix and is too long for a file name, it is a credential, not a
+        // path. Do not try to open it: the error would print its private key.
         _ if has_credential_prefix && value.len() > usize::from(u8::MAX) => {
             let message = format!("{FILE_VARIABLE} contains a credential instead of a path");
             return Err(Error::invalid(message, format!("set {CREDENTIAL_VARIABLE} instead")));

@@ -155,8 +155,8 @@ pub fn read_with(
         .apply_submit_context(SubmitContext::of_process())
 }
 
-/// Formats a warning. Its text normally begins with the flag that set the value. But a command from
-/// the command line has the origin `--`, which would confuse the user, so that is omitted.
+/// Formats a warning. The text normally begins with the value's origin, such as a flag. The origin
+/// `--`, which the arguments after `--` have, is omitted because it would confuse the user.
 fn format_warning(warning: &Warning) -> String {
     if matches!(&warning.at.origin, Origin::Flag(flag) if &**flag == "--") {
         let no_location = Location { line: 0, column: 0, origin: Origin::File };
@@ -387,8 +387,8 @@ impl UncheckedJob {
         };
         let mut variables = inherited.variables.clone();
         if has_image {
-            // Paths on the submitter's machine would hide the programs of the image, so drop them
-            // unless the job lists them by name.
+            // Paths on the submitter's machine would hide the programs of the image, so drop the
+            // variables that hold such paths, unless the job's `inherit_env` lists them by name.
             let is_explicit_list = spec.inherit_env != InheritEnv::All;
             variables.retain(|(name, _)| {
                 is_explicit_list || !HOST_PATH_VARIABLES.contains(&name.as_str())
@@ -443,8 +443,8 @@ impl UncheckedJob {
     /// # Errors
     /// If the job is invalid; the error lists every problem.
     pub fn check(&self, features: &Features) -> Result<PreparedJob, Error> {
-        // Inherited variables are sent as ordinary `env` entries, so the cluster does not need this
-        // feature.
+        // Always allow `inherit_env`, even if the cluster lacks that feature: inherited variables
+        // are sent as ordinary `env` entries.
         let features = &features.with(Feature::InheritEnv);
         let mut draft = self.draft.clone();
         let mut spec = match self.validate_draft(&draft, features) {
@@ -469,8 +469,8 @@ impl UncheckedJob {
         }
         let extra_variables =
             |has_image| self.extra_variables(&spec, code_root.as_deref(), &inherited, has_image);
-        // The job may run in its pool's default image, so also find the variables that it would not
-        // get with an image.
+        // Even a job without an image may run in its pool's default image. So also find the
+        // variables that the coordinator must drop in that case.
         let assume_image = true;
         let variables_with_image = extra_variables(assume_image);
         let variables = extra_variables(spec.container_image().is_some());

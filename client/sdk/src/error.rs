@@ -134,7 +134,8 @@ impl From<ClientError> for Error {
             }
             ClientError::Problems { message, problems } => {
                 let problem_list = problems::from_coordinator(&problems);
-                let mut text = problems::render(&problem_list, None, None);
+                let mut text =
+                    problems::render(&problem_list, /* file */ None, /* source */ None);
                 let omitted_count = problems.left_out;
                 if omitted_count > 0 {
                     text.push_str(&format!("\nand {omitted_count} more, not shown\n"));

@@ -158,14 +158,15 @@ impl<'a> FailedJob<'a> {
     /// because launchers print a long summary after a rank's error.
     fn unshared_checkpoint_hint(&self) -> Option<Hint> {
         let checkpoint = self.spec.checkpoint.as_ref()?;
-        let is_gang = self.spec.nodes.max() > 1 || self.spec.roles.len() > 1;
+        let is_multi_node = self.spec.nodes.max() > 1 || self.spec.roles.len() > 1;
         let reports_missing_file = |line: &str| {
             let line = line.to_lowercase();
             line.contains(checkpoint.dir.as_str())
                 && MISSING_FILE_PHRASES.iter().any(|phrase| line.contains(phrase))
         };
-        let applies =
-            is_gang && checkpoint.is_managed() && self.error_text.lines().any(reports_missing_file);
+        let applies = is_multi_node
+            && checkpoint.is_managed()
+            && self.error_text.lines().any(reports_missing_file);
         applies.then(|| Hint {
             cause:
                 "a path in $YARD_CHECKPOINT_DIR is missing. Without checkpoint.dir, a node does \

@@ -139,10 +139,9 @@ async fn read_job(cluster: &Cluster, job_id: u64) -> Result<JobData, Error> {
     };
     // The metrics of an array are omitted here: `yard results` shows them.
     let has_metrics = !job.is_array && job.attempt > 0;
+    let job_with_metrics = has_metrics.then_some(job_id);
     let task_metrics =
-        metrics::latest_values_or_warn(cluster, has_metrics.then_some(job_id).as_slice())
-            .await
-            .pop();
+        metrics::latest_values_or_warn(cluster, job_with_metrics.as_slice()).await.pop();
     warnings.extend(view::metrics::warnings(&task_metrics));
     let mut resource_usage = Vec::new();
     if let Some(attempt) = last_attempt(&latest_attempts) {
@@ -154,7 +153,7 @@ async fn read_job(cluster: &Cluster, job_id: u64) -> Result<JobData, Error> {
             points_max: 200,
             ..Default::default()
         };
-        // Coordinators before 0.6.0 record no metrics.
+        // Ignore a failure, since coordinators before 0.6.0 record no metrics.
         resource_usage = cluster.client.metrics(request).await.unwrap_or_default().series;
     }
     let goodput = goodput(cluster, job_id, &mut warnings).await;
@@ -188,15 +187,16 @@ pub async fn warnings(cluster: &Cluster, job_id: u64, spec: &JobSpec) -> Vec<Str
     let is_gang = spec.nodes.max() > 1 || !spec.roles.is_empty();
     let is_search_or_batch = spec.search.is_some() || spec.batch.is_some();
     let uses_gpus = spec.resources.gpu_request().parts() > 0;
-    if spec.notify.is_empty()
-        && !is_gang
-        && !is_search_or_batch
-        && !uses_gpus
-        && spec
-            .checkpoint
-            .as_ref()
-            .is_none_or(|checkpoint| checkpoint.signal.is_none() && !checkpoint.is_managed())
-    {
+    let has_signaled_or_managed_checkpoints = spec
+        .checkpoint
+        .as_ref()
+        .is_some_and(|checkpoint| checkpoint.signal.is_some() || checkpoint.is_managed());
+    let can_have_warnings = !spec.notify.is_empty()
+        || is_gang
+        || is_search_or_batch
+        || uses_gpus
+        || has_signaled_or_managed_checkpoints;
+    if !can_have_warnings {
         return Vec::new();
     }
     // Ignore a failure: the other details are useful without the warnings.
@@ -205,9 +205,8 @@ pub async fn warnings(cluster: &Cluster, job_id: u64, spec: &JobSpec) -> Vec<Str
     let remarks = view::remark::classified(&explanation).task;
     let warning_remarks = remarks.iter().filter(|remark| remark.kind() == v1::RemarkKind::Warning);
     // The workers of a batch scoring job report skipped files together with their metrics.
-    let worker_metrics =
-        metrics::latest_values_or_warn(cluster, spec.batch.as_ref().map(|_| job_id).as_slice())
-            .await;
+    let batch_job = spec.batch.is_some().then_some(job_id);
+    let worker_metrics = metrics::latest_values_or_warn(cluster, batch_job.as_slice()).await;
     warning_remarks
         .map(|warning| yard_present::text::sanitize(&warning.text))
         .chain(view::metrics::warnings(&worker_metrics))
@@ -302,8 +301,9 @@ pub async fn read_comparison_side_without_metrics(
             tasks: Some(v1::TaskRange { first: index, len: 1 }),
             ..Default::default()
         };
+        let no_fix = "";
         let no_such_task =
-            || Error::new(ErrorKind::NotFound, format!("there is no task {selected_job}"), "");
+            || Error::new(ErrorKind::NotFound, format!("there is no task {selected_job}"), no_fix);
         side.task = Some(cluster.client.tasks(request).await?.runs.pop().ok_or_else(no_such_task)?);
     }
     Ok(side)
@@ -418,7 +418,7 @@ async fn list_outputs(
     if job.is_array && (has_outputs || has_temporary_workdir) {
         return Ok(cluster.client.outputs(warnings_request).await?);
     }
-    if has_outputs || has_temporary_workdir && has_ended(job) {
+    if has_outputs || (has_temporary_workdir && has_ended(job)) {
         response = cluster.client.outputs(full_request).await?;
     }
     if has_temporary_workdir && job.attempt > 1 {

@@ -40,7 +40,8 @@ impl Cluster {
     /// The job that a selector names: an id, a name, `last`, or `@N` for the Nth most recent job.
     ///
     /// # Errors
-    /// If the selector is invalid, or no job has that name. The existence of an id is not checked.
+    /// If the selector is invalid, or no job has that name. An id is accepted without checking that
+    /// the job exists.
     pub async fn job(&self, selector: &str) -> Result<Job, Error> {
         let selected_job = resolve_one(self, selector).await?;
         if !selected_job.tasks.is_empty() {

@@ -16,9 +16,9 @@
 //!   downloads its files. [`inspect`] reads its details, and [`retry`] submits it again.
 //! - [`adjust`] parses and describes changes to the limits of an unfinished job.
 //! - [`remove`] lists the files that the removal of a job deletes, and those that remain.
-//! - [`stacks`] shows what the ranks of a job are doing, and finds the straggler of a gang.
-//! - [`steps`] lists the steps of a job, and connects to it to run one.
-//! - [`usage`] reads usage reports for periods and days in a time zone.
+//! - [`stacks`] reads the stacks of a job's ranks, and finds the straggler of a gang.
+//! - [`steps`] lists the steps of a job, and connects to the job in order to run a new step.
+//! - [`metrics`] reads the training metrics of jobs, and [`usage`] reads usage reports.
 //! - [`local_time`] resolves times such as `mon 09:00` in the user's time zone.
 //! - [`pools`] checks changes to managed pools, and [`money`] parses prices and budgets.
 //! - [`batchai`] translates the files of Azure Batch AI.

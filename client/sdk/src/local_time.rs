@@ -233,6 +233,7 @@ mod tests {
     use yard_common::spec::time::format_rfc3339;
 
     /// Resolves `text` in Berlin at noon on Friday 2027-03-26, two days before summer time begins.
+    /// Returns an instant as `MM-DD HH:MM` in UTC, or a delay such as `+2h`.
     fn resolve(text: &str, direction: Direction) -> Result<String, String> {
         let zone = || Ok(TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap());
         let now = "2027-03-26T11:00Z".parse().unwrap();

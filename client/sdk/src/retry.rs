@@ -90,8 +90,8 @@ pub async fn retry_with_request_id(
     check_no_hidden_values(&response.spec, &job)?;
     let dependency_ids = resolve_dependencies(cluster, options, &job).await?;
     let search = response.search.as_ref();
-    let retried_search = search.filter(|_| options.failed || !selected_job.tasks.is_empty());
-    let tasks = match retried_search {
+    let partly_retried_search = search.filter(|_| options.failed || !selected_job.tasks.is_empty());
+    let tasks = match partly_retried_search {
         Some(search) => {
             trials::select(cluster, &job, search, &response.spec, &selected_job.tasks, options)
                 .await?
@@ -110,7 +110,7 @@ pub async fn retry_with_request_id(
     let spec = with_explicit_isolation(&response.spec, &job);
     let spec = match options.trials {
         Some(count) => trials::spec_with_new_trials(&spec, job_id, count)?,
-        None if retried_search.is_some() => trials::spec_with_retries(&spec, job_id, &tasks),
+        None if partly_retried_search.is_some() => trials::spec_with_retries(&spec, job_id, &tasks),
         None => trials::spec_without_retries(cluster, spec),
     };
     let specs: Result<Vec<String>, Error> = range_chunks
@@ -152,10 +152,11 @@ pub async fn retry_with_request_id(
 /// Warns if repeating only `tasks` of an array lowers `YARD_TASK_COUNT`. A program that divides its
 /// data by that count would process the wrong data without failing.
 fn warn_of_task_count(cluster: &Cluster, original_spec: &JobSpec, tasks: &[TaskRange]) {
-    let has_only_indices = original_spec.parameters(0).is_empty() && original_spec.batch.is_none();
+    let has_parameters = !original_spec.parameters(0).is_empty();
+    let is_plain_array = !has_parameters && original_spec.batch.is_none();
     let selected_count: u32 = tasks.iter().map(|range| range.len).sum();
     let original_count = original_spec.task_count().unwrap_or(0);
-    if has_only_indices && selected_count < original_count {
+    if is_plain_array && selected_count < original_count {
         cluster.emit_warning(format!(
             "YARD_TASK_COUNT counts only the repeated tasks, and is no longer {original_count}; if \
              the program divides its data by it, give it that number in another way"
@@ -362,7 +363,8 @@ async fn submit_retry(
 }
 
 /// Replaces the error about missing code with a clearer one if another user owns the job. The owner
-/// is not checked before the submission, which succeeds if this user has uploaded the same files.
+/// is checked only after a failure, because the submission succeeds if this user has uploaded the
+/// same files.
 async fn explain_private_code(cluster: &Cluster, job: &v1::Job, error: Error) -> Error {
     if error.code.as_deref() != Some(code::BUNDLE_MISSING_ERROR) {
         return error;

@@ -180,8 +180,13 @@ pub fn parse_all(
 pub fn split_selectors(list: &str) -> Vec<&str> {
     let mut is_in_brackets = false;
     let is_separator = |c: char| {
-        is_in_brackets = (is_in_brackets || c == '[') && c != ']' && c != '\n';
-        c.is_whitespace() || c == ',' && !is_in_brackets
+        match c {
+            '[' => is_in_brackets = true,
+            // An unclosed bracket does not affect the next line.
+            ']' | '\n' => is_in_brackets = false,
+            _ => {}
+        }
+        c.is_whitespace() || (c == ',' && !is_in_brackets)
     };
     list.split(is_separator).filter(|selector| !selector.is_empty()).collect()
 }

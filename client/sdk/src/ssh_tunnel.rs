@@ -1,7 +1,7 @@
 //! The SSH tunnel of a context, from `yard login --ssh`.
 //!
 //! The tunnel is stored in the context's directory, and not in `config.toml`. Older versions of
-//! `yard` refuse that file if it has an unknown key, and could then use none of the contexts.
+//! `yard` refuse `config.toml` if it has an unknown key, and could then use none of the contexts.
 
 use crate::error::Error;
 use serde::{Deserialize, Serialize};
@@ -89,7 +89,8 @@ pub(crate) fn load(directory: &Path) -> Result<Option<SshTunnel>, Error> {
 
 /// Deletes the tunnel of a context that is replaced.
 pub(crate) fn delete(directory: &Path) {
-    // Ignore errors: if the directory is not writable, the caller fails to save the new identity.
+    // Ignore errors: if the directory is not writable, saving the new identity fails next, and
+    // reports the problem.
     let _ = std::fs::remove_file(directory.join(FILE_NAME));
 }
 

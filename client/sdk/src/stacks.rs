@@ -1,4 +1,5 @@
-//! What the ranks of a job are doing: their stacks, and the straggler of a gang.
+//! What the ranks of a job are doing: their stacks, and the *straggler*, the rank that slows down
+//! a gang.
 
 use crate::cluster::Cluster;
 use crate::error::{Error, ErrorKind};
@@ -26,8 +27,9 @@ pub async fn fetch(
     }
 }
 
-/// Adds the straggler to the explanation of a running gang, if it has one. This takes a few seconds
-/// and pauses the job's processes briefly, so do not poll it. A failure is reported as a note.
+/// Checks a running gang for a straggler, and adds the result to the explanation. The check takes a
+/// few seconds and pauses the job's processes briefly, so do not call this function in a polling
+/// loop. If the check fails, a note is emitted.
 pub async fn add_straggler(cluster: &Cluster, response: &mut v1::ExplainResponse) {
     let Some(explanation) = &mut response.explanation else { return };
     let Some(status) = explanation.progress.as_mut().filter(|status| status.can_get_straggler)

@@ -1,4 +1,7 @@
 //! The steps of a job with `launch: steps`: groups of ranks that it starts on its own nodes.
+//!
+//! A client outside the job reaches the job's shim through the *relay*, a program that runs in an
+//! exec session.
 
 use crate::cluster::Cluster;
 use crate::error::{Error, ErrorKind};
@@ -12,7 +15,7 @@ use yard_steps::client::{Connection, StepError};
 use yard_steps::limits::CHUNK_BYTES_MAX;
 use yard_steps::protocol::JobInfo;
 
-/// The most bytes of the relay's error message that are reported.
+/// Once this many bytes of the relay's stderr are collected, the rest is dropped.
 const MESSAGE_BYTES_MAX: usize = 4_096;
 
 /// Lists the steps of an attempt. An `attempt` of 0 selects the last attempt, and `task` defaults
@@ -35,7 +38,8 @@ pub async fn list(
 }
 
 /// Connects to a running task from outside, in order to run or to signal a step. The connection
-/// passes through a coordinator, so its step is killed if that coordinator fails.
+/// passes through a coordinator. If that coordinator fails, a step that was started over this
+/// connection is killed.
 ///
 /// # Errors
 /// If the task does not run, or cannot run steps.

@@ -24,8 +24,9 @@ use yard_runtime::archive::{Entry, EntryKind};
 const FEATURES_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Resolves a job's dependencies (the jobs that it waits for) to job ids, and validates the job.
-/// `connect` is called only if a dependency is not an id, or if the job is invalid: the error then
-/// also lists the features that the job needs and the cluster lacks.
+///
+/// `connect` is called only if a dependency is not an id, or if the job is invalid. The error for
+/// an invalid job also lists the features that the job needs and the cluster lacks.
 ///
 /// # Errors
 /// If a dependency is not found, or the job is invalid.
@@ -198,8 +199,9 @@ pub async fn send_request(
             return Ok(response);
         }
     }
-    // The coordinator's line numbers refer to the canonical spec. Check the job locally with the
-    // cluster's features, to report the same problems with the lines of the user's file.
+    // The coordinator's line numbers refer to the canonical spec, which is the JSON that was sent.
+    // Check the job locally with the cluster's features, to report the same problems with the lines
+    // of the user's file.
     if error.kind == ErrorKind::Invalid
         && let Some(features) = fetch_features(cluster).await
     {

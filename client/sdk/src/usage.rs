@@ -21,7 +21,7 @@ pub struct Zone(TimeZone);
 /// Selects and groups usage.
 #[derive(Clone, Debug, Default)]
 pub struct Query {
-    /// The keys of a row, from [`KEYS`].
+    /// The keys by which the rows are grouped, from [`KEYS`].
     pub keys: Vec<String>,
     /// The start of the period.
     pub since_wall_ms: u64,
@@ -44,9 +44,10 @@ pub async fn report(cluster: &Cluster, query: &Query) -> Result<v1::UsageReportR
         let until_wall_ms = query.until_wall_ms.unwrap_or(u64::MAX).min(crate::now_wall_ms());
         days = query.zone.days(query.since_wall_ms, until_wall_ms);
     }
+    let first_group_except_day = groups.iter().copied().find(|group| *group != UsageGroup::Day);
     let request = v1::UsageReportRequest {
         // A coordinator before 0.17.0 reads this field instead of `groups`.
-        group: groups.iter().find(|group| **group != UsageGroup::Day).map_or(0, |key| *key as i32),
+        group: first_group_except_day.unwrap_or(UsageGroup::Unspecified) as i32,
         groups: groups.iter().map(|group| *group as i32).collect(),
         since_wall_ms: query.since_wall_ms,
         until_wall_ms: query.until_wall_ms,
@@ -231,7 +232,7 @@ mod tests {
     }
 
     #[test]
-    fn user_is_an_alias_of_owner_and_mistakes_are_named() {
+    fn user_is_an_alias_of_owner_and_errors_name_the_bad_key_or_zone() {
         let parse = |text: &str| {
             parse_keys(&Vec::from_iter(text.split(',').map(String::from)))
                 .map_err(|error| error.message)

@@ -101,7 +101,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn waiting_ends_with_all_jobs_or_with_any() {
+    fn the_wait_is_over_once_all_jobs_have_finished_or_optionally_any_job() {
         let finished_jobs = BTreeMap::from([1, 3].map(|id| (id, v1::Job::default())));
         let are_all_finished = |job_ids: &[u64]| {
             let return_on_any = false;

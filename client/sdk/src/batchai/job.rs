@@ -198,9 +198,9 @@ fn translate_directories(
     Ok(prelude)
 }
 
-/// Resolves the mount root variable at the start of a path. The result is relative for a volume of
-/// the job, and absolute otherwise. `None` if the path is neither on a known volume nor a plain
-/// absolute path.
+/// Resolves `$AZ_BATCHAI_JOB_MOUNT_ROOT` or `$AZ_BATCHAI_MOUNT_ROOT` at the start of a path. The
+/// result is relative for a volume of the job, and absolute otherwise. `None` if the path is
+/// neither on a known volume nor a plain absolute path.
 fn resolve_path(
     text: &str,
     cluster: &ClusterProperties,
@@ -210,6 +210,7 @@ fn resolve_path(
         text.trim_end_matches('/').split_once('/').filter(|(_, rest)| !rest.contains('$'))?;
     let is_below = |mount_path: &String| Path::new(rest).starts_with(mount_path);
     match root.trim_matches(['$', '{', '}']) {
+        // The path starts with `/`, so it is already absolute.
         "" => Some(text.into()),
         "AZ_BATCHAI_JOB_MOUNT_ROOT" if mounts.iter().any(|mount| is_below(&mount.path)) => {
             Some(rest.into())
@@ -295,8 +296,10 @@ fn translate_docker_size(text: &str) -> Option<String> {
 /// Parses a duration: `P1DT2H` (ISO 8601), `1.02:00:00` (.NET) or `1 day, 2:00:00` (Azure's CLI).
 pub(super) fn parse_duration_s(text: &str) -> Option<u64> {
     // The job file's parser rejects a `.` after the days, and limits each field of `HH:MM:SS`. Its
-    // ISO 8601 syntax has neither restriction, so the .NET and CLI formats are converted to that. A
-    // `.` after the first `:` starts a fraction of a second. Without any `.`, `rfind` returns
+    // ISO 8601 syntax has neither restriction, so the .NET and CLI formats are converted to
+    // ISO 8601.
+    //
+    // A `.` after the first `:` starts a fraction of a second. Without any `.`, `rfind` returns
     // `None`, which compares as less than the position of the `:`.
     let has_whole_seconds = text.rfind('.') < text.find(':');
     let fields: Vec<&str> =

@@ -136,7 +136,8 @@ fn tensorflow_roles(
     // The workers of a node divide its GPUs, but each gets at least one if the node has any.
     let gpus_per_worker =
         gpus_per_node.map_or(1, |gpus| (gpus / workers_per_node_max).max(gpus.min(1)));
-    // The role `worker` has all workers but the master, and its nodes must run equally many.
+    // The role `worker` has all workers except the master. Each of its nodes must run the same
+    // number of ranks.
     let worker_ranks_per_node = largest_divisor(worker_count - 1, workers_per_node_max);
     // Each role's name, node count, ranks per node, GPUs per rank, and the key of its arguments.
     let roles = [

@@ -33,7 +33,8 @@ pub(super) fn translate(
                     let account =
                         entry.get("accountName").read_text().unwrap_or(ACCOUNT_PLACEHOLDER.into());
                     let container = entry.get("containerName").read_required_text()?;
-                    add_storage_volume(&entry, "blob", (&account, &container), "", import)
+                    let no_host_flag = "";
+                    add_storage_volume(&entry, "blob", (&account, &container), no_host_flag, import)
                 }
                 "fileServers" => translate_file_server(&entry, import)?,
                 _ => translate_mount_command(&entry.get("mountCommand"), &path, import)?,

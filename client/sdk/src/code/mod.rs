@@ -115,7 +115,7 @@ async fn try_upload(cluster: &Cluster, bundle: &Arc<CodeBundle>) -> Result<(), E
         )
     };
     let write_result = tokio::task::spawn_blocking(write_archive).await;
-    let write_result = write_result.map_err(|error| Error::local(&error, ""))?;
+    let write_result = write_result.map_err(|error| Error::local(&error, /* fix */ ""))?;
     match write_result {
         // A stream error means that the upload call has ended, and `finish` reports why.
         Ok(()) | Err(ArchiveError::Stream(_)) => {}

@@ -1,5 +1,5 @@
 //! Records the exclusions of recent uploads in the user's cache, so that `yard run` and `yard why`
-//! can explain a job that fails because a file was excluded. The names of those files are never
+//! can explain a job that fails because a file was excluded. The names of excluded files are never
 //! sent to the cluster.
 
 use super::select::Excluded;
@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 use std::path::{Path, PathBuf};
 use yard_proto::v1::CodeRef;
 
-/// The most records that are kept; the oldest are deleted.
+/// The maximum number of records that are kept; the oldest are deleted.
 const RECORDS_MAX: usize = 200;
 const EXCLUSIONS_PER_RECORD_MAX: usize = 2_000;
 

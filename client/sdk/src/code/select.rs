@@ -17,8 +17,8 @@ use std::fs::{DirEntry, Metadata};
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 
-/// The most entries of excluded directories that are examined to find `!` lines that have no
-/// effect. See `Walk::warn_of_ineffective_includes`.
+/// The maximum number of entries that `Walk::warn_of_ineffective_includes` examines in excluded
+/// directories, when it searches for `!` lines that have no effect.
 const EXCLUDED_ENTRIES_EXAMINED_MAX: usize = 2_000;
 
 /// A file, directory or symlink that is uploaded.
@@ -350,11 +350,12 @@ impl Walk<'_> {
             let is_explicitly_included = false;
             self.select_entry(entry, is_explicitly_included)?;
         }
-        let overrides_tracked = has_tracked_files && exclusion.overrides_git();
+        let excludes_tracked_files = has_tracked_files && exclusion.overrides_git();
         // An excluded ancestor is already reported, and that covers this entry. The exception is an
-        // entry whose exclusion overrides git while the ancestor's does not.
+        // entry with tracked files that `.yardignore` excludes, below an ancestor whose own
+        // exclusion would have let those files through.
         let covers_entry = |ancestor_exclusion: &Exclusion| {
-            ancestor_exclusion.overrides_git() || !overrides_tracked
+            ancestor_exclusion.overrides_git() || !excludes_tracked_files
         };
         if rules.inherited_exclusion.as_ref().is_some_and(covers_entry) {
             return Ok(());
@@ -370,7 +371,7 @@ impl Walk<'_> {
             let excluded = Excluded {
                 path,
                 reason: exclusion.reason().into(),
-                tracked: overrides_tracked,
+                tracked: excludes_tracked_files,
                 partial: is_partial,
             };
             self.record_exclusion(excluded, &exclusion);

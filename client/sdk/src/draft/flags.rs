@@ -4,7 +4,7 @@ use super::JobFields;
 use crate::error::Error;
 use yard_common::spec::Draft;
 
-/// Overrides fields of the draft with the values in `flags`, which has one member per flag.
+/// Overrides fields of the draft with the values of the flags that were given.
 pub(super) fn apply_flags(draft: &mut Draft, flags: &JobFields) -> Result<(), Error> {
     let fields: [(&str, &str, &Option<String>); 16] = [
         ("name", "--name", &flags.name),

@@ -76,6 +76,7 @@ pub(super) fn set_script_as_command(
     let is_not_end_of_options = |word: &&str| !matches!(*word, "-" | "--");
     let mut words: Vec<&str> =
         interpreter_line.split_whitespace().filter(is_not_end_of_options).collect();
+    // Search from the end, since the interpreter may follow another program, such as `env`.
     let program = words.iter().rev().find(|word| !word.starts_with('-')).copied();
     let program = program.unwrap_or_default().rsplit('/').next().unwrap_or_default();
     let matches_program = |(interpreter, _): &&(&str, &str)| {

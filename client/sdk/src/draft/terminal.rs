@@ -40,7 +40,10 @@ impl UncheckedJob {
         );
         draft.set_words("args", &[], "--pty");
         draft.set_text("name", spec.name(), "--pty");
+        // With `custom`, the keepalive command runs only once, on the first node.
         draft.set("launch", "custom", "--pty");
+        // The keepalive command is a list, and validation rejects a custom shell that no command
+        // uses. So restore the default shell, unless `prepare` needs the custom one.
         if !matches!(spec.prepare, Some(Command::Shell(_))) {
             draft.set_words("shell", &["/bin/bash", "-c"], "--pty");
         }
@@ -119,7 +122,8 @@ fn script_command(spec: &JobSpec, text: &str) -> Vec<String> {
         interpreter_words.join(" ")
     );
     let file_name = format!("yard-script.{extension}").trim_end_matches('.').to_string();
-    // As in an ordinary job, the arguments are appended to a single line of shell code.
+    // If the script is a single line of shell code, append the arguments to it, as in an ordinary
+    // job.
     let text = if is_shell && !spec.args.is_empty() && !text.trim().contains('\n') {
         format!("{} \"$@\"", text.trim())
     } else {

@@ -126,7 +126,8 @@ fn script_becomes_the_command_and_its_shebang_selects_the_interpreter() {
         "#!/bin/bash\n#YARD nodes=4\n#YARD launch=mpi\nx\n",
     );
     assert!(spec_json(&mpi).contains(r#""launch":"mpi""#));
-    // An explicit `launch=plain` is respected. As the default, it is omitted from the JSON.
+    // An explicit `launch=plain` is respected. The JSON omits the field, because `plain` is the
+    // default.
     let script = "#!/bin/bash\n#YARD nodes=4\n#YARD launch=plain\nx\n";
     let plain = prepare_job(&job_source(Some("a.sh"), &[]), script);
     assert!(!spec_json(&plain).contains(r#""launch":"#), "{}", spec_json(&plain));
@@ -206,7 +207,7 @@ fn parameter_file_creates_one_task_per_row() {
     assert_eq!(prepared.spec.parameters(0), [("lr", "1e-4".into()), ("name", "a, b".into())]);
     let rows = r#""array":{"max_running":2,"each":[{"lr":"1e-4","name":"a, b"},{"lr":"3e-4""#;
     assert!(spec_json(&prepared).contains(rows), "{}", spec_json(&prepared));
-    // A parameter file that the job file names is relative to the job file.
+    // In a job file, the path of a parameter file is relative to the job file's directory.
     let job_file_source = job_source(Some("dir/job.yaml"), &[]);
     let load_rows = |path: &Path| {
         assert_eq!(path, Path::new("dir/p.jsonl"));

@@ -36,6 +36,7 @@ fn explicit_timeouts(spec: &JobSpec, draft: &Draft) -> Vec<(&'static str, Durati
         timeouts.push(("checkpoint.notice", checkpoint.notice));
         timeouts.push(("checkpoint.max_grace", checkpoint.max_grace));
     }
+    // `stop: 30s` is short for `stop: {grace: 30s}`.
     timeouts.retain(|(path, _)| {
         draft.text(path).is_some() || *path == "stop.grace" && draft.text("stop").is_some()
     });

@@ -8,9 +8,9 @@ use yard_common::spec::JobSpec;
 use yard_common::spec::batch::Batch;
 use yard_proto::v1;
 
-/// If `location` is in the `results` output of such a job and no task is selected, selects the
-/// worker that merged the results, or fails if they are not merged. Otherwise returns
-/// `selected_job` unchanged.
+/// Selects the worker that merged the results, or fails if no worker has merged them. Returns
+/// `selected_job` unchanged if it already selects tasks, if `location` is outside the output
+/// `results`, or if the job is not a batch scoring job whose results the cluster stores.
 pub(super) async fn select_results_task(
     cluster: &Cluster,
     selected_job: SelectedJob,

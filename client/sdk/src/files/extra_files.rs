@@ -8,8 +8,8 @@ use yard_runtime::download::{PARTIAL_SUFFIX, join_relative};
 /// The most entries that the warning names. The rest are only counted.
 const LISTED_ENTRIES_MAX: usize = 5;
 
-/// The warning about the entries below `destination` that are not among `downloaded_paths`, which
-/// include directories. A directory that was not downloaded counts as one entry.
+/// The warning about the entries below `destination` that are not among `downloaded_paths`. That
+/// set must list the downloaded directories too. Any other directory counts as one entry.
 pub(super) fn warning(destination: &Path, downloaded_paths: &BTreeSet<String>) -> Option<String> {
     let mut extra_paths = Vec::new();
     let mut pending_directories = vec![String::new()];
@@ -27,8 +27,8 @@ pub(super) fn warning(destination: &Path, downloaded_paths: &BTreeSet<String>) -
 }
 
 /// Like [`warning`], for the top level of a destination that has a directory for each task. Ignores
-/// every entry that is named like a task index, even if that task is not selected: its files stay
-/// apart from the downloaded ones.
+/// every entry that is named like a task index, even if that task is not downloaded, because its
+/// files cannot mix with the downloaded ones.
 pub(super) fn warning_for_tasks(destination: &Path) -> Option<String> {
     let entries = list(destination).filter(|(name, _)| name.parse::<u32>().is_err());
     let names = entries.map(|(name, is_directory)| display_name(name, is_directory));

@@ -1,5 +1,5 @@
-//! Interprets the path in `JOB:PATH`. It begins with the name of an output, or with the path at
-//! which the job wrote one: for `--outputs ./model.txt`, both `model_txt` and `model.txt` work.
+//! Interprets the path in `JOB:PATH`. The user may refer to an output by its name, or by the path
+//! at which the job wrote it: for `--outputs ./model.txt`, both `model_txt` and `model.txt` work.
 
 use super::location::CODE_DIRECTORY_NAME;
 use crate::error::{Error, ErrorKind};
@@ -11,19 +11,22 @@ use yard_common::spec::task_paths::shared_workdir;
 use yard_common::spec::text::Ident;
 use yard_runtime::download::join_relative;
 
-/// The name of a job's undeclared files. Underscores are appended if an output has this name.
+/// The name of the directory with a job's undeclared files. Underscores are appended if an output
+/// has this name.
 const UNDECLARED_FILES_NAME: &str = "workdir";
 
 /// A path that begins with the name of one of a job's directories.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct OutputPath {
     pub(super) path: String,
-    /// If the user named an output by exactly the path that the job wrote, the last component of
-    /// that path. An output that is a file contains one file with this name.
+    /// The last component of the output's declared path; `None` unless the user gave exactly that
+    /// path. If the job wrote a file there, the stored output is a directory that contains one file
+    /// with this name.
     pub(super) file_name: Option<String>,
 }
 
-/// Translates `path` so that it begins with the name of one of the job's directories.
+/// Translates `path` so that it begins with the name of one of the job's directories: an output, a
+/// checkpoint, `workdir`, `code`, `logs` or `scratch`.
 ///
 /// # Errors
 /// If the job has no such directory. The message lists its outputs.

@@ -71,7 +71,8 @@ impl<'a> RemoteFiles<'a> {
     /// Treats the root as a managed checkpoint, which belongs to no node. Without `attempt`, any
     /// attempt may have saved it.
     pub(super) fn into_checkpoint(mut self, attempt: Option<u32>) -> Self {
-        self.root_location.attempt = attempt.unwrap_or(0);
+        let any_attempt = 0;
+        self.root_location.attempt = attempt.unwrap_or(any_attempt);
         self.nodes = vec![self.root_location.node.clone()];
         self.checkpoint_name = Some(Mutex::new(self.root_location.path.clone()));
         self
@@ -85,7 +86,7 @@ impl<'a> RemoteFiles<'a> {
     /// Whether the job has replaced the pinned checkpoint: the pinned name is no longer found, but
     /// the name that the user gave still refers to a checkpoint.
     pub(super) async fn is_checkpoint_replaced(&self) -> bool {
-        let pinned_root = self.location_on_node(0, ROOT_PATH);
+        let pinned_root = self.location_on_node(/* node_index */ 0, ROOT_PATH);
         let pinned = checkpoint::describe(self.cluster, pinned_root).await;
         pinned.is_err_and(|error| error.is_not_found())
             && checkpoint::describe(self.cluster, self.root_location.clone()).await.is_ok()
@@ -178,7 +179,8 @@ impl<'a> RemoteFiles<'a> {
         // On a volume, the node follows symlinks itself, and the parent directory may not be
         // readable. So a path that its parent's listing does not show may still exist, and is
         // assumed to be a file.
-        let kind = if is_directory(self.cluster, &self.location_on_node(0, &self.path)).await? {
+        let location = self.location_on_node(/* node_index */ 0, &self.path);
+        let kind = if is_directory(self.cluster, &location).await? {
             RemoteEntryKind::Directory
         } else {
             let listed_kind = locate(self, &self.path).await.map(|located| located.kind);

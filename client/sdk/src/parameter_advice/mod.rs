@@ -24,9 +24,12 @@ struct Mentions<'a> {
 /// The warning for a job, if any. `bundle` is its uploaded code.
 pub(crate) fn warning(prepared: &PreparedJob, bundle: Option<&CodeBundle>) -> Option<String> {
     let spec = &prepared.spec;
-    // An attached file may hold the program, as for a function that the Python SDK submits.
+    // Skip a job with generated files, since one of them may be the program. That is the case for a
+    // function that the Python SDK submits.
     let search = spec.search.as_ref().filter(|_| prepared.generated.is_empty())?;
     let files = JobFiles::new(prepared, bundle);
+    // The *sink* is a shell script that drops the arguments that carry the parameters. If they are
+    // passed as arguments and there is no sink, they reach the program, and no warning is needed.
     let sink = match search.pass {
         Pass::Env => None,
         Pass::Flags | Pass::Hydra | Pass::Argparse => {

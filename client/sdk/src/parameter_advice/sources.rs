@@ -1,5 +1,6 @@
 //! Collects the texts that a job's program may consist of: its command, the files that the command
-//! names, and the files that those name in turn, as in an `import`.
+//! names, and the files that those name in turn, as in an `import`. The parent module warns if
+//! these texts never read a parameter of the job's search.
 //!
 //! A text names a file if the file's stem or the name of its directory occurs in it as a word. This
 //! rule deliberately matches too many files, since a missed one would cause a false warning.
@@ -19,8 +20,8 @@ use yard_runtime::archive::EntryKind;
 
 /// The extensions of programs that are not shell scripts.
 const PROGRAM_EXTENSIONS: [&str; 8] = ["py", "ipynb", "R", "jl", "js", "rb", "pl", "lua"];
-/// The extensions of the other files that may read a variable. Files without an extension are also
-/// searched.
+/// The extensions of the other files that may read a parameter's environment variable. Files
+/// without an extension are also searched.
 const OTHER_EXTENSIONS: [&str; 14] = [
     "sh", "bash", "yaml", "yml", "toml", "cfg", "gin", "jsonnet", "mk", "c", "cc", "cpp", "rs",
     "go",
@@ -31,7 +32,8 @@ const FILES_MAX: usize = 5_000;
 const FILE_BYTES_MAX: usize = 512 << 10;
 /// The most text that is searched. A job with more gets no warning.
 const TOTAL_BYTES_MAX: usize = 32 << 20;
-/// How many levels of directories around a script are listed, if the job uploads no code.
+/// How many directory levels are listed, starting at the directory of the job's script, if the job
+/// uploads no code.
 const LOCAL_DEPTH_MAX: usize = 3;
 
 /// The files of a job on the submitter's host.
@@ -115,6 +117,7 @@ impl<'a> JobFiles<'a> {
         }
         let words = command_text.split(|c: char| c.is_whitespace() || "\"';".contains(c));
         for path in words.filter_map(|word| self.resolve(word)) {
+            // Without uploaded code, list the directory of the first file that the command names.
             if let Some(directory) = path.parent().filter(|_| paths.is_empty()) {
                 list_files(directory, &mut paths);
             }

@@ -1,4 +1,5 @@
-//! The provider's check of a pool's shapes: it describes the resources of each, or rejects it.
+//! Waits for a provider to check a pool's shapes, and reads the result. For each shape, the
+//! provider reports either a description of its resources or an error.
 
 use crate::cluster::Cluster;
 use crate::error::Error;

@@ -139,6 +139,7 @@ fn removed_by_resize<'a>(
             vm::is_being_removed(current_machine.state())
                 && current_machine.reason() == v1::MachineReason::Resized
         }
+        // The machine has been deleted. That is due to the resize, unless it was already draining.
         None => !vm::is_being_removed(old_machine.state()),
     };
     machines_before.iter().filter(is_removed).collect()

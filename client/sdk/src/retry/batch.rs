@@ -67,8 +67,8 @@ pub(super) async fn continue_job(
     Ok(with_earlier_jobs(spec, earlier_jobs, rescores_failed_items))
 }
 
-/// How many earlier jobs fit among the dependencies of a job. The cluster also adds the jobs that
-/// provide its inputs and its checkpoint.
+/// How many earlier jobs fit among the dependencies of a job. The other dependencies are the jobs
+/// in `after`, and the jobs that provide the inputs and the checkpoint.
 fn earlier_job_count_max(spec: &JobSpec) -> usize {
     let producer_count = spec.inputs.values().filter(|input| input.job.is_some()).count();
     let has_checkpoint_source =
@@ -133,6 +133,7 @@ async fn find_earlier_jobs(
 fn has_results(response: &GetJobResponse, batch: &Batch) -> bool {
     let is_archived = response.job.as_ref().is_some_and(|job| job.archived);
     let is_deleted = response.batch.is_some_and(|status| status.results_deleted);
+    // Results that the cluster stores do not outlive the job's removal from the state.
     !(is_deleted || is_archived && batch.is_managed())
 }
 

@@ -21,7 +21,8 @@ const SINGLE_TRIAL_SETTINGS: [&str; 4] = ["metric", "goal", "rank_by", "pass"];
 pub enum CloneSelection {
     /// All tasks.
     All,
-    /// The task or trial with this index. Selects all workers of a batch scoring job.
+    /// The task or trial with this index. For a batch scoring job, the index is ignored, and all
+    /// workers are cloned.
     Task(u32),
     /// The tasks, trials or batch items that failed.
     Failed,
@@ -164,8 +165,8 @@ fn select_tasks(spec: &JobSpec, tasks: Vec<TaskRange>) -> Result<Selected, Error
     Ok(Selected { spec, scope: CloneScope::Tasks(tasks) })
 }
 
-/// Whether the parameters of all tasks of a sweep exceed the size limit of a spec. The count stops
-/// at that limit, because the parameters could take gigabytes.
+/// Whether the parameters of all tasks of a sweep exceed the size limit of a spec. Stops adding up
+/// their sizes at that limit, because the parameters could take gigabytes.
 fn is_too_large_to_list(spec: &JobSpec) -> bool {
     let task_count = spec.task_count().filter(|_| spec.sweep.is_some()).unwrap_or(0);
     let mut total_bytes = 0;
@@ -213,7 +214,9 @@ async fn select_failed(
     let options = RetryOptions { failed: true, ..RetryOptions::default() };
     let all_tasks = &[];
     if spec.batch.is_some() {
-        let json = batch::continue_job(cluster, original, &original.spec, &options, None).await?;
+        let new_code = None;
+        let json =
+            batch::continue_job(cluster, original, &original.spec, &options, new_code).await?;
         return Ok(Selected { spec: parse_spec(&json)?, scope: CloneScope::UnscoredItems });
     }
     if job.archived {

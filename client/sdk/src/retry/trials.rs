@@ -12,8 +12,8 @@ use yard_common::spec::JobSpec;
 use yard_present::cli_phrases::RETRY_FAILED_TRIALS;
 use yard_proto::v1::{self, TrialState};
 
-/// The trials to run again: those of `selected_tasks`, or all if that list is empty. With
-/// `--failed`, only those without a result remain. Fails if no trial remains.
+/// Selects the trials to run again: those of `selected_tasks`, or all if that list is empty.
+/// `--failed` narrows the selection to the trials without a result. Fails if none is selected.
 pub(super) async fn select(
     cluster: &Cluster,
     job: &v1::Job,
