@@ -284,9 +284,9 @@ impl Client {
         }
     }
 
-    /// Returns the incarnation of a response if it is earlier than the latest known one: the
-    /// coordinator is left over from before a restore, and its response must be ignored. Otherwise
-    /// records it as the latest, and returns `None`.
+    /// Returns the incarnation of a response if it is earlier than the latest known one. The
+    /// coordinator is then left over from before a restore, and its response must be ignored. Any
+    /// other incarnation is recorded as the latest, and the result is `None`.
     fn detect_stale_incarnation(&self, metadata: &MetadataMap) -> Option<u32> {
         // The header is absent if no coordinator responded.
         let incarnation = metadata.get(INCARNATION_HEADER)?.to_str().ok()?.parse::<u32>().ok()?;

@@ -29,6 +29,7 @@ pub struct Logs {
     client: Client,
     request: LogsRequest,
     resume_point: ResumePoint,
+    /// The open gRPC stream, which carries the log streams (stdout and stderr) of all ranks.
     stream: Option<Streaming<LogsResponse>>,
     has_ended: bool,
     reopen_pacer: ReopenPacer,
@@ -47,16 +48,16 @@ impl Logs {
         }
     }
 
-    /// Sets the callback that is called with the reason when the stream keeps failing without data,
-    /// for example because the user has too many requests open on the node. The default is the
-    /// client's `on_wait`.
+    /// Sets the callback that is called when the gRPC stream keeps failing without delivering data.
+    /// Its argument is the reason, for example that the user has too many requests open on the
+    /// node. The default is the client's `on_wait`.
     #[must_use]
     pub fn on_wait(mut self, callback: fn(&str)) -> Logs {
         self.reopen_pacer.on_repeated_failure = callback;
         self
     }
 
-    /// Sets the retry timeout to zero: opening the stream fails once each coordinator has been
+    /// Sets the retry timeout to zero: opening the gRPC stream fails once each coordinator has been
     /// tried.
     #[must_use]
     pub fn without_retries(mut self) -> Logs {
@@ -111,14 +112,15 @@ impl Logs {
 /// The position that each log stream has reached.
 #[derive(Debug, Default)]
 struct ResumePoint {
-    /// Identifies the attempt being read. A reopened stream must not switch to a later attempt.
+    /// Identifies the attempt being read. A reopened gRPC stream must not switch to a later
+    /// attempt.
     head: Option<LogHead>,
     /// The offset of the next byte, by rank and stream (stdout or stderr).
     next_offsets: BTreeMap<(u32, i32), u64>,
 }
 
 impl ResumePoint {
-    /// The request that resumes each stream at its position.
+    /// The request that resumes each log stream at its position.
     fn resume_request(&self, request: &LogsRequest) -> LogsRequest {
         let mut request = request.clone();
         if let Some(head) = &self.head {

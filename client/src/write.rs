@@ -71,7 +71,8 @@ fn to_request(payload: RequestPayload) -> WriteFilesRequest {
 }
 
 impl Client {
-    /// Creates a writer for files below `directory`. Its stream is opened for the first file.
+    /// Creates a writer for files below `directory`. The writer opens its stream when the first
+    /// file or directory is sent.
     #[must_use]
     pub fn write_files(&self, directory: FilePlace) -> FileWriter {
         FileWriter { client: self.clone(), directory, stream: None }

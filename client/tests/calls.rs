@@ -382,7 +382,7 @@ async fn cycle_of_leader_hints_times_out() {
     let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let dead_address = listener.local_addr().unwrap();
     drop(listener);
-    // No hint leads to the third address, which is dead. It must not turn the timeout into
+    // The third address is dead, and no hint leads to it. The error must still be a timeout, not
     // `ClientError::Unreachable`.
     let client = new_client(
         &authority,

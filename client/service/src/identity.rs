@@ -97,7 +97,7 @@ fn remove_token_file(token_file: &Path) {
 /// Redeems a token, retrying until a coordinator accepts or rejects it.
 async fn log_in(token: &str, coordinators: &RefCell<CoordinatorList>) -> Result<Identity, String> {
     let addresses = coordinators.borrow().addresses();
-    let mut backoff = Backoff::new(100, 10_000);
+    let mut backoff = Backoff::new(/* first_step_ms */ 100, /* step_ms_max */ 10_000);
     loop {
         for address in &addresses {
             let reason = match timeout(LOGIN_TIMEOUT, yard_client::login(address, token)).await {
@@ -129,7 +129,7 @@ fn is_temporary(error: &ClientError) -> bool {
 /// Waits until the certificate is due for renewal, renews it, and stores and returns the new one.
 pub(super) async fn renew_when_due(
     identity: &Identity,
-    directory: &Path,
+    identity_directory: &Path,
     coordinators: &RefCell<CoordinatorList>,
 ) -> Result<Identity, ServiceError> {
     let renew_at_wall_ms = identity.certificate_info().renew_at_wall_ms(rand::random());
@@ -137,12 +137,12 @@ pub(super) async fn renew_when_due(
         let remaining_ms = renew_at_wall_ms.saturating_sub(current_wall_ms());
         sleep(Duration::from_millis(remaining_ms.min(CLOCK_CHECK_INTERVAL_MS))).await;
     }
-    let mut backoff = Backoff::new(1_000, 300_000);
+    let mut backoff = Backoff::new(/* first_step_ms */ 1_000, /* step_ms_max */ 300_000);
     loop {
         let options = coordinators.borrow().client_options(identity.clone());
         let reason = match renew(&options).await {
             Ok(renewed) if is_valid_successor(&renewed, identity) => {
-                save_identity(&renewed, directory)?;
+                save_identity(&renewed, identity_directory)?;
                 let expires_wall_ms = renewed.certificate_info().not_after_wall_ms;
                 tracing::info!(until_wall_ms = expires_wall_ms, "certificate renewed");
                 return Ok(renewed);
@@ -167,8 +167,8 @@ async fn renew(options: &yard_client::Options) -> Result<Identity, ClientError> 
     Ok(key.into_identity(leaf, options.identity.trust().clone())?)
 }
 
-/// Whether `renewed` may replace `current`. A certificate that is already due for renewal may not,
-/// since it would be renewed in a tight loop.
+/// Whether `renewed` may replace `current`. A new certificate that is already due for renewal is
+/// rejected, since the service would otherwise renew it in a tight loop.
 fn is_valid_successor(renewed: &Identity, current: &Identity) -> bool {
     let now_wall_ms = current_wall_ms();
     // Without jitter, the renewal time is the earliest possible one.
