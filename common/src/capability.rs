@@ -109,7 +109,7 @@ capabilities! {
     MANAGED_CHECKPOINTS "checkpoint.managed" "0.13.0" Always "checkpoints without checkpoint.dir",
     MANAGED_BATCH "batch.managed" "0.13.0" Always
         "batch scoring without batch.output, or with items from an input",
-    /// No job requires this capability: a spare without it fetches the data when it takes over.
+    /// No job requires this capability: a spare without it fetches the data once it joins the gang.
     SPARE_PREFETCH "spare.prefetch" "0.13.0" Always "prefetching on spare nodes",
 
     /// A job requires this capability if its manifest has a CSV, TSV or JSON extension. A job with

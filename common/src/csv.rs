@@ -4,7 +4,7 @@
 //! This parser reads the parameters of tasks and the items of batch scoring jobs, where that would
 //! silently run the wrong work. So it reports such errors, with their line number.
 //!
-//! The agent's standalone helper includes this file, so it uses only the standard library.
+//! This file may use no other crates, because the agent's standalone helper includes it.
 
 use crate::decode::with_unix_line_breaks;
 

@@ -20,7 +20,7 @@ pub struct Cidr {
 
 impl Cidr {
     /// The network of all addresses that differ from `address` only in their lowest `host_bits`
-    /// bits. With 0 bits, the network is a single host.
+    /// bits.
     fn new(address: impl Into<IpAddr>, host_bits: u8) -> Cidr {
         let address = match address.into() {
             IpAddr::V4(address) => address.to_ipv6_mapped(),
@@ -28,6 +28,12 @@ impl Cidr {
         };
         let mask = u128::MAX.checked_shl(host_bits.into()).unwrap_or(0);
         Cidr { address: (address.to_bits() & mask).into(), prefix: 128 - host_bits }
+    }
+
+    /// The network that contains only `address`.
+    fn single_host(address: IpAddr) -> Cidr {
+        let host_bits = 0;
+        Cidr::new(address, host_bits)
     }
 }
 
@@ -45,7 +51,7 @@ impl FromStr for Cidr {
         let host_bits =
             prefix_len.map_or(Some(0), |digits| address_bits.checked_sub(digits.parse().ok()?));
         let network = Cidr::new(address, host_bits.ok_or(syntax_hint)?);
-        if network.address == Cidr::new(address, 0).address {
+        if network.address == Cidr::single_host(address).address {
             Ok(network)
         } else {
             Err(format!("write {network} for the network, or {address} for the host"))
@@ -95,7 +101,9 @@ impl Policy {
     ) -> Result<BTreeMap<Cidr, bool>, &str> {
         let any_v4 = Ipv4Addr::UNSPECIFIED;
         let any_v6 = Ipv6Addr::UNSPECIFIED;
-        let catch_all_networks = [Cidr::new(any_v4, 32), Cidr::new(any_v6, 128)];
+        let v4_host_bits = 32;
+        let v6_host_bits = 128;
+        let catch_all_networks = [Cidr::new(any_v4, v4_host_bits), Cidr::new(any_v6, v6_host_bits)];
         let mut rules =
             BTreeMap::from(catch_all_networks.map(|network| (network, self.allow.is_empty())));
         for (list, is_allowed) in [(&self.allow, true), (&self.deny, false)] {
@@ -115,7 +123,7 @@ impl Policy {
             always_allowed_hosts
                 .into_iter()
                 .chain(local_addresses)
-                .map(|host| (Cidr::new(host, 0), true)),
+                .map(|host| (Cidr::single_host(host), true)),
         );
         Ok(rules)
     }

@@ -4,7 +4,8 @@
 //! still compiles. New code uses the present names. `client/sdk/tests/released_names` checks that
 //! no released name disappears.
 //!
-//! The former names of other items are part of a module's path, so they stay in their modules.
+//! The former names of other items, such as types and functions, are not here. Each is an alias in
+//! the item's own module, because that module is part of the released path.
 
 use crate::amount::{AmountError, Amounts, Cpus};
 use crate::cause::ExitCause;

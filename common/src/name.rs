@@ -19,8 +19,8 @@ pub fn is_user_name(text: &str) -> bool {
     is_name_with_separators(text, |byte| matches!(byte, b'-' | b'_' | b'.' | b'@'))
 }
 
-/// Whether a text is a valid name without `_`. Machine names must follow this stricter rule, as
-/// must the names that the state checks below the feature level `NODE_FAULTS`.
+/// Whether a text is a valid name without `_`. This stricter rule applies to machine names. Below
+/// the feature level `NODE_FAULTS`, the state machine also applies it to other names.
 #[must_use]
 pub fn is_name_without_underscore(text: &str) -> bool {
     is_name_with_separators(text, |byte| byte == b'-')

@@ -4,7 +4,7 @@
 //! |---|---|
 //! | [`series`] | the points of one metric; downsampling; joining the attempts of a task |
 //! | [`recording`] | all series of one attempt on one node, as they are sent and stored |
-//! | [`steps`] | the times of an attempt's first and last step, and of its saves |
+//! | [`steps`] | the timing of an attempt's training steps, and of its checkpoint saves |
 //! | [`report`] | one line of the socket protocol, or of a JSON Lines file |
 //! | [`logs`] | extracts reports from log lines |
 //! | `number` | reads numbers as programs print them |

@@ -58,8 +58,8 @@ impl PatternParser {
         Some(Report { step: self.step, total_steps: self.total_steps, ..report })
     }
 
-    /// The range of the whole number of which `group` may have captured only a part. If that range
-    /// overlaps another named group, returns only the range of `group`.
+    /// The range of the complete number, of which `group` may have captured only a part. If that
+    /// range overlaps another named group, returns only the range of `group`.
     fn number_range(
         &self,
         pattern: &Regex,
@@ -67,8 +67,8 @@ impl PatternParser {
         line: &str,
         group: Match<'_>,
     ) -> Range<usize> {
-        // These parts of a pattern put a comma before a named group, or between a group and digits
-        // or a character class.
+        // Commas separate values, and are not part of a number, if the pattern has a comma before a
+        // named group, or between a group and a following `\d` or character class.
         let commas_separate_values =
             [",(?P<", ",(?<", r"),\d", "),["].iter().any(|part| pattern.as_str().contains(part));
         // A comma that the pattern requires after the group ends the number.
@@ -95,7 +95,7 @@ fn requires_comma_after(pattern: &Regex, line: &str, group: Match<'_>) -> bool {
 }
 
 /// Returns the text to record for a named group, if any, and a warning, if any. `number_range` is
-/// the range of the whole number in `line`.
+/// the range of the complete number in `line`.
 fn read_group<'a>(
     name: &str,
     line: &'a str,
@@ -109,9 +109,10 @@ fn read_group<'a>(
     };
     // A suffix as in `1.2k` may be a factor or a unit, so it is not applied, and causes a warning.
     let after_suffix = line[number_range.end..].strip_prefix(['k', 'K', 'M']);
-    let has_factor = after_suffix.is_some_and(|rest| !rest.starts_with(char::is_alphanumeric));
+    let has_factor_suffix =
+        after_suffix.is_some_and(|rest| !rest.starts_with(char::is_alphanumeric));
     let factor_warning =
-        has_factor.then(|| partial_warning(&line[number_range.start..=number_range.end]));
+        has_factor_suffix.then(|| partial_warning(&line[number_range.start..=number_range.end]));
     let is_reserved_field = STEP_KEYS.contains(&name)
         || ["total_steps", "_rank", "_time_ms", "_warning"].contains(&name);
     if is_reserved_field {
@@ -297,7 +298,7 @@ mod tests {
     const DIGITS_PATTERN: &str = r"loss\D+(?P<loss>[\d.]+)";
 
     #[test]
-    fn a_number_is_recorded_whole() {
+    fn the_complete_number_is_recorded_even_if_a_part_is_captured() {
         for (text, value) in [
             ("1,234.5", 1234.5),
             ("1,234,567", 1_234_567.0),

@@ -10,8 +10,9 @@ use std::ops::Range;
 const GROUP_SEPARATORS: [char; 5] = [',', '_', '\'', '\u{a0}', '\u{202f}'];
 /// The characters that may follow a number in a sentence or a list.
 const TRAILING_PUNCTUATION: [char; 7] = ['.', ',', ';', ':', ')', ']', '}'];
-/// Parts of the names with which Python prints numbers, as in `tensor(0.25)` or `np.float64(0.25)`.
-const NUMBER_TYPES: [&str; 5] = ["tensor", "float", "array", "np.int", "decimal"];
+/// Substrings of the type names that Python prints around a number, as in `tensor(0.25)` or
+/// `np.float64(0.25)`.
+const NUMBER_TYPE_SUBSTRINGS: [&str; 5] = ["tensor", "float", "array", "np.int", "decimal"];
 /// Matches a number with Fortran's `D` exponent, such as `1.0D-03`, but not `1d12` or `2D-3`.
 const FORTRAN_NUMBER: &str = r"\d+(?:\.\d*[dD][-+]?\d+|D[-+]\d\d+)\b";
 const UNICODE_MINUS: char = '\u{2212}';
@@ -23,7 +24,8 @@ pub(crate) struct NumberFinder {
     with_commas: Regex,
     /// The same, for lines in which commas separate values.
     without_commas: Regex,
-    /// Matches the start of a call with one number, such as `tensor(0.25, device='cuda:0')`.
+    /// Matches a number that is printed like a function call, and captures the number. An example
+    /// is `tensor(0.25, device='cuda:0')`.
     call: Regex,
 }
 
@@ -119,7 +121,7 @@ pub(crate) fn without_group_separators(text: &str) -> Option<String> {
 
 fn names_number_type(text: &str) -> bool {
     let text = text.to_ascii_lowercase();
-    NUMBER_TYPES.iter().any(|name| text.contains(name))
+    NUMBER_TYPE_SUBSTRINGS.iter().any(|name| text.contains(name))
 }
 
 /// Whether a text is an integer whose groups of three digits are divided by `separators`.

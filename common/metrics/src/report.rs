@@ -10,7 +10,7 @@ use serde_json::{Map, Value};
 /// The keys under which programs write the step, in order of precedence.
 pub(crate) const STEP_KEYS: [&str; 5] = ["step", "global_step", "_step", "iteration", "iter"];
 const FORMAT_HINT: &str = r#"write one JSON object per line, such as {"step": 400, "loss": 0.31}"#;
-/// Separates a warning from the text that caused it, which differs from line to line.
+/// Separates the fixed part of a warning from the quoted input, which differs from line to line.
 pub(crate) const EXAMPLE_SEPARATOR: &str = "; the text was ";
 /// The length of the longest value that a warning quotes. A longer string could be a credential.
 const QUOTED_VALUE_BYTES_MAX: usize = 20;

@@ -86,8 +86,8 @@ impl Series {
 pub struct AttemptSeries {
     /// The points.
     pub series: Series,
-    /// The step of the attempt's checkpoint; `None` if it had none, or the cluster does not know
-    /// it.
+    /// The step of the checkpoint from which the attempt resumed; `None` if there was no such
+    /// checkpoint, or the cluster does not know its step.
     pub resume_step: Option<u64>,
 }
 
@@ -104,8 +104,9 @@ pub fn drop_superseded<'a>(attempts: impl DoubleEndedIterator<Item = &'a mut Att
             first_repeated_step.is_none_or(|step| point.step < step)
                 && !baseline_steps.contains(&point.step)
         });
+        let first_step_after_baseline = resume_step.unwrap_or(0).max(1);
         for point in &series.points {
-            if point.step >= resume_step.unwrap_or(0).max(1) {
+            if point.step >= first_step_after_baseline {
                 first_repeated_step = Some(point.step);
                 break;
             }

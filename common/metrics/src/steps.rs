@@ -57,8 +57,9 @@ impl StepTimes {
 
 /// Derives [`StepTimes`] from the steps of an attempt's metrics.
 ///
-/// The duration of a save is the delay of the steps around its checkpoint. So it does not matter
-/// when the checkpoint is reported, and a save in the background counts only while it blocks.
+/// The duration of a save is measured as the extra time that the steps around its checkpoint took,
+/// compared with other steps. So it does not matter when the checkpoint is reported, and a save in
+/// the background counts only while it blocks the training.
 #[derive(Debug, Default)]
 pub(crate) struct StepTimer {
     times: Option<StepTimes>,
@@ -70,7 +71,8 @@ pub(crate) struct StepTimer {
     is_save_pending: bool,
 }
 
-/// When the first and the last value of a step were reported. An evaluation may lie in between.
+/// When the first and the last metric value of a step were reported. The job may evaluate its model
+/// between the two, and that time must not count as a save.
 #[derive(Clone, Copy, Debug)]
 struct ReportedStep {
     step: u64,
@@ -131,8 +133,9 @@ impl StepTimer {
         }
     }
 
-    /// How much longer than usual the intervals next to a checkpoint took. `None` if there are no
-    /// such intervals, or no others to compare them with.
+    /// How much longer than usual the intervals around a checkpoint took. An *interval* is the time
+    /// between two consecutive reported steps. `None` if there are no such intervals, or no others
+    /// to compare them with.
     fn save_ms(&self, checkpoint_step: u64) -> Option<u64> {
         if self.recent_steps.front()?.step > checkpoint_step {
             return None;
@@ -212,11 +215,12 @@ mod tests {
     #[test]
     fn a_save_is_the_delay_of_the_steps_around_its_checkpoint() {
         let saves = |count| SaveTimes { count, total_ms: count * SAVE_MS };
-        assert_eq!(measure(1, false, 0), saves(10));
-        assert_eq!(measure(1, true, 0), saves(10));
-        assert_eq!(measure(1, false, 30), saves(9));
-        assert_eq!(measure(7, false, 0), saves(10));
-        assert_eq!(measure(100, false, 0), saves(0), "every interval contains a save");
+        let (saves_first, reports_first) = (true, false);
+        assert_eq!(measure(1, reports_first, 0), saves(10));
+        assert_eq!(measure(1, saves_first, 0), saves(10));
+        assert_eq!(measure(1, reports_first, 30), saves(9));
+        assert_eq!(measure(7, reports_first, 0), saves(10));
+        assert_eq!(measure(100, reports_first, 0), saves(0), "every interval contains a save");
     }
 
     #[test]

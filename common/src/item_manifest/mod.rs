@@ -1,9 +1,9 @@
 //! Reads a *manifest*: a file that lists the items of a batch scoring job. Each item becomes one
 //! line of JSON. The file is streamed, so it may be larger than the memory.
 //!
-//! Clients check a manifest with the same code with which workers read it. The agent's standalone
-//! helper includes the source of this module. So the module may use only the standard library, and
-//! this crate's modules `csv` and `decode`.
+//! Clients use this module to check a manifest, and workers use it to read one. The workers' code
+//! is a standalone helper program of the agent, which includes this module's source. So the module
+//! may use only the standard library, and this crate's modules `csv` and `decode`.
 
 pub mod json;
 mod table;
@@ -104,6 +104,7 @@ enum Parser {
     Text {
         /// Whether every line so far is a JSON object; `None` before the first item.
         has_only_objects: Option<bool>,
+        /// Whether the file is UTF-16 and its first line has a tab, as in an export from Excel.
         looks_like_table: bool,
     },
     JsonLines,
@@ -169,7 +170,8 @@ impl<R: Read> ManifestReader<R> {
         }
     }
 
-    /// After the last item: warnings if the items are probably not those that the user meant.
+    /// Warnings that the file was probably not interpreted as the user intended. Call this after
+    /// the last item has been read.
     #[must_use]
     pub fn warnings(&self) -> Vec<String> {
         match &self.parser {

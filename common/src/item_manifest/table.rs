@@ -22,6 +22,7 @@ pub(super) enum WarningKind {
     EmptyRow,
 }
 
+/// The reader of a table's rows, which it checks against the header.
 pub(super) struct Table {
     separator: char,
     header_line: u32,
@@ -88,7 +89,8 @@ impl Table {
     ) -> Result<Option<String>, ManifestError> {
         let row = loop {
             let Some(row) = next_record(stream, self.separator)? else { return Ok(None) };
-            if !(row.starts_file && self.equals_header(&row.fields)) {
+            let is_header_of_next_file = row.starts_file && self.equals_header(&row.fields);
+            if !is_header_of_next_file {
                 break row;
             }
         };

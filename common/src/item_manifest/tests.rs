@@ -3,7 +3,7 @@
 use super::text_stream::CHUNK_BYTES;
 use super::*;
 
-/// The items, and the warnings.
+/// Reads a whole manifest, and returns its items and its warnings.
 fn read(path: &str, bytes: &[u8]) -> Result<(Vec<String>, Vec<String>), ManifestError> {
     let mut reader = ManifestReader::new(path, bytes)?;
     let items = std::iter::from_fn(|| reader.next_item().transpose()).collect::<Result<_, _>>()?;
@@ -102,8 +102,9 @@ fn probable_mistakes_get_a_warning() {
 
 #[test]
 fn characters_and_line_breaks_may_span_chunks() {
-    // The text `😀\r\n` starts this many bytes before the end of the first chunk.
+    // The text `😀\r\n` starts `distance` bytes before the end of the first chunk.
     for (is_utf16, distance) in [(false, 2), (false, 5), (false, 6), (true, 2), (true, 6)] {
+        // In UTF-16, each space takes two bytes, and so does the byte order mark.
         let padding_len =
             if is_utf16 { (CHUNK_BYTES - distance) / 2 - 1 } else { CHUNK_BYTES - distance };
         let padding_line = format!("{}\n", " ".repeat(padding_len / 4 - 1));

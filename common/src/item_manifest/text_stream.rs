@@ -1,4 +1,6 @@
-//! Decodes a manifest in chunks, into text with Unix line breaks.
+//! Decodes a *manifest*, the file that lists the items of a batch scoring job, into text with Unix
+//! line breaks. The file is read in chunks. The *lookahead* is the text that has been decoded, but
+//! not consumed yet.
 //!
 //! **Invariant:** the lookahead is longer than the largest valid item, or reaches the end of the
 //! file. So a parser can treat it as the whole remaining text.
@@ -48,7 +50,8 @@ impl<R: Read> TextStream<R> {
         // `advance(0)` consumes nothing, but fills the lookahead.
         match (stream.decode_chunk().and_then(|()| stream.advance(0)), format_error) {
             (Err(decode_error), format_error) => Err(format_error.unwrap_or(decode_error)),
-            // A line of text may start like another format, as with `<html>`.
+            // A `Text` manifest is exempt, since its first item may look like the start of another
+            // format, as `<html>` does.
             (Ok(()), Some(format_error)) if format != ManifestFormat::Text => Err(format_error),
             (Ok(()), _) => Ok(stream),
         }
@@ -101,7 +104,7 @@ impl<R: Read> TextStream<R> {
         }
     }
 
-    /// Consumes whitespace, and then `token` if it comes next. Returns whether it did.
+    /// Consumes whitespace, and then `token` if it comes next. Returns whether `token` came next.
     pub(super) fn consume_token(&mut self, token: char) -> Result<bool, ManifestError> {
         self.skip_whitespace()?;
         let is_next = self.lookahead().starts_with(token);
@@ -132,6 +135,7 @@ impl<R: Read> TextStream<R> {
             ManifestError::at_line(line, problem, ENCODING_FIX)
         };
         let chunk = self.encoding.decode(&bytes).map_err(|error| match error {
+            // Line 0 refers to the whole file.
             TextDecodeError { line: 0, message, fix, .. } => {
                 ManifestError { problem: message, fix }
             }
@@ -166,7 +170,8 @@ fn find_appended_utf8(text: &str, is_end_of_file: bool) -> Option<usize> {
     if line_break_index.is_some() || !is_end_of_file {
         return line_break_index;
     }
-    // UTF-8 text has no zero byte, so it never decodes to one of the first 256 characters.
+    // UTF-8 text has no zero byte, so as UTF-16 it decodes only to characters above U+00FF. The
+    // trailing run of such characters may therefore be UTF-8.
     let start = text.trim_end_matches(|character: char| character > '\u{ff}').len();
     let bytes: Vec<u8> = text[start..].encode_utf16().flat_map(u16::to_le_bytes).collect();
     let lines = std::str::from_utf8(&bytes).ok().filter(|lines| lines.ends_with('\n'))?;

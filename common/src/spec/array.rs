@@ -85,7 +85,8 @@ fn parse_index_part(part: &str, ranges: &mut Vec<TaskRange>) -> Result<(), Issue
         None => (part, 1),
     };
     let bounds = range.split_once("..").or_else(|| range.split_once('-'));
-    if bounds.is_none() && part != range {
+    let has_step = part != range;
+    if bounds.is_none() && has_step {
         // `1:10` is ambiguous: it means ten numbers in some languages and nine in Python, and here
         // it would be a single index with a step. So it is rejected.
         let first = parse_index(range)?;

@@ -102,8 +102,8 @@ pub(super) fn declare_results_output(job: &mut JobFields) {
     }
 }
 
-/// The issue if the cluster cannot add the output `results`, because the job declares a different
-/// output with that name, or already has the maximum number of outputs.
+/// Returns an issue if the cluster cannot add the output `results`, because the job declares a
+/// different output with that name, or already has the maximum number of outputs.
 pub(super) fn results_output_issue(job: &JobFields) -> Option<Issue> {
     let outputs = &job.outputs.0;
     let output_with_same_name =
@@ -119,7 +119,7 @@ pub(super) fn results_output_issue(job: &JobFields) -> Option<Issue> {
     (is_conflict && job.has_managed_batch()).then(|| Issue::new(ErrorCode::Conflict, message, fix))
 }
 
-/// The issue of a variable at the start of `batch.items` that the job does not set.
+/// Returns an issue if `batch.items` begins with a variable that the job does not set.
 pub(super) fn items_variable_issue(job: &JobFields) -> Option<Issue> {
     let (name, _) = job.batch.as_ref()?.split_items_variable()?;
     let (is_set, fix) = match name.strip_prefix(INPUT_PREFIX) {

@@ -63,7 +63,9 @@ fn parse_directive(after_prefix: &str) -> Result<(String, Cow<'_, str>), Issue> 
         Issue::new(ErrorCode::Syntax, "this line is not a valid directive", fix)
     };
     let without_colon = after_prefix.strip_prefix(':').unwrap_or(after_prefix);
-    if without_colon.len() == after_prefix.len() && !after_prefix.starts_with(char::is_whitespace) {
+    let has_separator =
+        after_prefix.starts_with(':') || after_prefix.starts_with(char::is_whitespace);
+    if !has_separator {
         return Err(invalid_directive());
     }
     let text = without_comment(without_colon).trim();

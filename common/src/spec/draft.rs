@@ -91,7 +91,7 @@ impl Draft {
         Draft { is_canonical: true, ..Draft::read(bytes, file) }
     }
 
-    /// Reads the canonical form, which must be strict JSON.
+    /// Reads the stored canonical form of a job, which must be strict JSON.
     pub(crate) fn read_json(text: &str) -> Draft {
         let mut problems = Problems::default();
         let root = decode_text(text.as_bytes(), &mut problems)
@@ -176,7 +176,7 @@ impl Draft {
     /// valid job.
     #[must_use]
     pub fn warnings(&self) -> Vec<Warning> {
-        self.warnings_with(&|_| None)
+        self.warnings_with(&|_script_path| None)
     }
 
     /// Like [`Draft::warnings`], and also checks the shell scripts that the job's commands run.
@@ -196,8 +196,8 @@ impl Draft {
 
     /// Sets a field by its path (`resources.gpus`, `env.LR`, `roles[0].nodes`), replacing any
     /// earlier value. The value is parsed as YAML if it starts with a bracket, a brace or a quote,
-    /// and is a single text otherwise. Variables and labels are always texts. `flag` names the
-    /// source in messages, such as `--nodes`.
+    /// and is a single text otherwise. The values of environment variables and labels are never
+    /// parsed as YAML. `flag` names the source in messages, such as `--nodes`.
     pub fn set(&mut self, path: &str, value: &str, flag: &str) {
         // In `nodes = 2`, the space after the `=` is not part of the value.
         let value = if path.ends_with(char::is_whitespace) { value.trim() } else { value };

@@ -32,8 +32,8 @@ pub struct Row {
     typed_values: Vec<(usize, ParamValue)>,
 }
 
-/// A value of a row. It is untyped text, unless the row was generated to retry a task of a sweep,
-/// and must keep the type that the value had there.
+/// A value of a row, usually untyped text. If the row was generated to retry a task of a sweep, the
+/// value keeps the type that it had in the sweep.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Cell {
     text: Text,
@@ -142,8 +142,8 @@ impl Row {
         self.cells().map(to_param).collect()
     }
 
-    /// Like [`Row::typed_params`], but untyped text such as `False` is a Boolean. `None` if the row
-    /// has no such text.
+    /// Like [`Row::typed_params`], but converts untyped text such as `False` or `TRUE` to a
+    /// Boolean. `None` if the row has no such text.
     pub(super) fn params_with_booleans(&self) -> Option<Vec<(String, ParamValue)>> {
         let mut params = self.typed_params();
         let mut has_boolean = false;

@@ -86,7 +86,7 @@ features! {
     Alternatives = "alternatives" ["any_of"],
         "leave the field out, and ask for the shape that you want most";
     /// Fractions of one GPU. No field is listed, because the parser of GPU quantities checks for
-    /// it.
+    /// this feature.
     GpuShares = "fractional GPUs" [],
         "write a whole GPU: 1";
     /// MIG instances.
@@ -252,6 +252,7 @@ impl Features {
     /// The first feature that the field at `path` needs and that this set lacks. `path` contains no
     /// list indices. `value` returns the field's value, and is called only if the path matches.
     pub(crate) fn missing_for_field(self, path: &str, value: &dyn Fn() -> Json) -> Option<Feature> {
+        // A field inside `roles` or `any_of` needs the same feature as at the top level.
         let path = ["roles.", "any_of."]
             .iter()
             .find_map(|prefix| path.strip_prefix(prefix))

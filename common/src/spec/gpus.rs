@@ -302,7 +302,8 @@ fn parse_short_form_item(text: &str) -> Result<(Option<Model>, Option<GpuQuantit
         _ if is_count(&lowercase) => ("", Some(lowercase.as_str())),
         _ => split_multiplier(&lowercase),
     };
-    // Slurm's GRES start like `gpu:a100`, and Kubernetes resources like `nvidia.com/gpu`.
+    // Drop the prefix of a Kubernetes resource such as `nvidia.com/gpu`. Slurm's `gpu:a100` becomes
+    // `gpu-a100`, from which `normalize_model` later removes the generic word.
     let model = model.rsplit('/').next().unwrap_or(model).replace(':', "-");
     let model = if model.is_empty() { None } else { Some(Model::parse(&model)?) };
     match (&model, count) {

@@ -254,6 +254,7 @@ impl Parser<'_> {
             return Ok(Value::List(items));
         }
         loop {
+            // Lenient JSON allows a trailing comma.
             if self.is_lenient && !items.is_empty() && self.consume(b']') {
                 return Ok(Value::List(items));
             }
@@ -276,6 +277,7 @@ impl Parser<'_> {
             return Ok(Value::Map(entries));
         }
         loop {
+            // Lenient JSON allows a trailing comma.
             if self.is_lenient && !entries.is_empty() && self.consume(b'}') {
                 return Ok(Value::Map(entries));
             }

@@ -77,7 +77,7 @@ impl Schema {
     /// A size or a duration: a string that matches `pattern`, or the number 0, which needs no unit.
     pub(crate) fn quantity(pattern: String) -> Schema {
         let zero = Schema::default().with_keyword("const", Json::Int(0));
-        // A condition gives a clearer message than `anyOf`: validators report that `90` is not a
+        // `if` and `else` give a clearer message than `anyOf`: validators report that `90` is not a
         // string.
         let other_values = Schema::from_types(&["string", "null"]);
         Schema { text_patterns: vec![pattern], ..Schema::from_types(&["string", "number"]) }

@@ -188,9 +188,10 @@ impl JobSpec {
     }
 
     /// The canonical form for old agents, which parse the job's text instead of a launch spec. The
-    /// rows of `array.each` are replaced by a dummy value. The fields that only coordinators use
-    /// are omitted, including all of `retry` except `retry.on`: an old agent would reject the job
-    /// if they contained a key or a name that it does not know.
+    /// rows of `array.each` are replaced by a dummy value.
+    ///
+    /// The fields that only coordinators use are omitted, because an old agent would reject the job
+    /// if those fields contained an unknown key or name. Of `retry`, only `retry.on` is kept.
     #[must_use]
     pub fn to_json_for_agents(&self) -> String {
         const COORDINATOR_ONLY_FIELDS: [&str; 11] = [

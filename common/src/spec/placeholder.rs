@@ -1,8 +1,8 @@
 //! Placeholders: `${NAME}` in the arguments of a job's command, if that is given as a list.
 //!
-//! The agent replaces them in a single pass. The only names allowed are those in a fixed list, and
-//! those of the job's parameters, inputs and outputs. A substituted value is never expanded again,
-//! and no shell parses it.
+//! The agent replaces them in a single pass. The only names allowed are those in [`PLACEHOLDERS`],
+//! and those of the job's parameters, inputs and outputs. A substituted value is never expanded
+//! again, and no shell parses it.
 
 use super::nearest::closest_match;
 use super::problem::Issue;
@@ -174,7 +174,7 @@ mod tests {
     use proptest::prelude::*;
 
     #[test]
-    fn values_are_replaced_once() {
+    fn substituted_values_are_not_expanded_again() {
         let lookup = |name: &str| (name == "YARD_RANK").then_some("${YARD_RANK}");
         assert_eq!(expand("a${YARD_RANK}b$c${", lookup), "a${YARD_RANK}b$c${");
         assert_eq!(expand("${X}", lookup), "");

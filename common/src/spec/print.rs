@@ -96,6 +96,7 @@ impl SchemaWriter<'_> {
             format!("{parent_path}.{}", field.key)
         };
         let mut description = field.description.clone();
+        // Use a value that is not null, since a null value turns a field off and needs no feature.
         let placeholder_value = || Json::Text(String::new());
         let missing_feature = self.features.missing_for_field(&path, &placeholder_value);
         if missing_feature.is_some() {

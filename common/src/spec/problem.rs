@@ -96,6 +96,13 @@ pub struct Problems {
     omitted_count: usize,
 }
 
+/// The state of a [`Problems`] at one moment, to which [`Problems::rewind`] can return.
+#[derive(Clone, Copy)]
+pub(crate) struct Savepoint {
+    list_len: usize,
+    omitted_count: usize,
+}
+
 impl Problems {
     /// The problems that are reported in full: at most [`JOB_FILE_PROBLEMS_MAX`].
     #[must_use]
@@ -124,12 +131,12 @@ impl Problems {
     }
 
     /// The numbers of listed and of omitted problems so far, to pass to [`Problems::rewind`].
-    pub(crate) fn savepoint(&self) -> (usize, usize) {
-        (self.list.len(), self.omitted_count)
+    pub(crate) fn savepoint(&self) -> Savepoint {
+        Savepoint { list_len: self.list.len(), omitted_count: self.omitted_count }
     }
 
     /// Discards the problems that were added since the savepoint.
-    pub(crate) fn rewind(&mut self, (list_len, omitted_count): (usize, usize)) {
+    pub(crate) fn rewind(&mut self, Savepoint { list_len, omitted_count }: Savepoint) {
         self.list.truncate(list_len);
         self.omitted_count = omitted_count;
     }

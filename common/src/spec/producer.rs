@@ -145,8 +145,8 @@ pub fn split_output_and_path(path: &str) -> (&str, &str) {
     path.split_once('/').unwrap_or((path, ""))
 }
 
-/// Checks that the `path` of an input with a `job` starts with an output name. If not, adds a
-/// problem at the position of `input_node` to those that `walk` collects.
+/// Checks that the `path` of an input with a `job` starts with an output name. If not, reports a
+/// problem to `walk`. `input_node` is the input's entry in the job file.
 pub(super) fn check_input(input: &Input, input_node: &MapView<'_>, walk: &mut Walk<'_>) {
     if input.job.is_some() && input.producer().is_none() {
         let message = "with job, the path starts with the name of an output of that job";

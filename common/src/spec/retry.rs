@@ -264,8 +264,8 @@ impl SpecValue for RetryRules {
         }
         // Sort by cause, and within a cause put the rules with a number before the general rule.
         rules.0.sort_by_key(|rule| (rule.cause.name(), rule.cause.number().is_none(), *rule));
-        // Keys that are spelled differently, such as `75` and `75.0`, can be equal in the canonical
-        // form, which would then be unreadable.
+        // Reject keys that differ only in spelling, such as `75` and `75.0`. The canonical form
+        // would contain such a key twice, and could not be parsed again.
         for (earlier, later) in rules.0.iter().zip(rules.0.iter().skip(1)) {
             let name = later.cause.name();
             let message = match later.cause.number() {

@@ -74,7 +74,9 @@ fn string_type_note(row: &Node) -> Option<String> {
 /// fills in the file name.
 pub(super) fn syntax_problem(line: u32, column: u32, message: &str, fix: &str) -> Problem {
     let at = Location { line, column, origin: Origin::File };
-    issue_to_problem(Issue::new(ErrorCode::Syntax, message, fix), at, String::new(), String::new())
+    let no_field = String::new();
+    let no_value = String::new();
+    issue_to_problem(Issue::new(ErrorCode::Syntax, message, fix), at, no_field, no_value)
 }
 
 /// The rows of a parameter file.
@@ -108,7 +110,8 @@ impl Rows {
         let Some(first_line) = skip_leading_comments(text).lines().find(has_content) else {
             return;
         };
-        if first_line.starts_with('[') || !first_line.trim_end().ends_with('}') {
+        let is_single_value = first_line.starts_with('[') || !first_line.trim_end().ends_with('}');
+        if is_single_value {
             let Some(node) = parse_lenient_json(text, problems) else { return };
             let items = match node.value {
                 Value::List(items) => items,

@@ -69,7 +69,8 @@ fn check_mount(mount: &Mount, map: &MapView<'_>, walk: &mut Walk<'_>) {
         _ => None,
     };
     if let Some(issue) = issue {
-        walk.report(map.location, String::new(), issue);
+        let no_value_excerpt = String::new();
+        walk.report(map.location, no_value_excerpt, issue);
     }
     let path = normalize_path(mount.path.as_str());
     let hides_system_directory = path == "/"

@@ -208,8 +208,8 @@ impl FieldLine<'_> {
             }
             '"' | '\'' => match scan_quoted_string(value) {
                 QuoteScanResult::InvalidEscape(c) => {
-                    // The user meant `\$` as a shell escape, so drop its backslash. Keep a
-                    // backslash before a letter or digit, as in `C:\data`.
+                    // A backslash before a symbol, as in `\$`, was meant as a shell escape, so drop
+                    // it. Keep a backslash before a letter or digit, as in `C:\data`.
                     let quoted_text = value.trim_matches('"');
                     let backslash = if c.is_alphanumeric() { "\\" } else { "" };
                     let unescaped =

@@ -25,8 +25,11 @@ pub(super) fn read(text: &str, rows: &mut Rows, problems: &mut Problems) {
 /// A problem that stops the reading of the table.
 type FatalProblem = Box<Problem>;
 
+/// The `column` of a problem that concerns a whole line.
+const WHOLE_LINE: u32 = 0;
+
 /// Builds a fatal problem. `column` is a character position in the line, not a column of the table.
-/// Both `line` and `column` count from 1; a `column` of 0 refers to the whole line.
+/// Both `line` and `column` count from 1.
 fn fatal_problem(line: u32, column: u32, message: &str, fix: &str) -> FatalProblem {
     Box::new(syntax_problem(line, column, message, fix))
 }
@@ -41,7 +44,7 @@ fn try_read(text: &str, rows: &mut Rows, problems: &mut Problems) -> Result<(), 
         all_records.push(record.map_err(|(line, message)| {
             let fix = "put a value with a separator, quote or line break in double quotes, and \
                  double any quote inside it";
-            fatal_problem(line, 0, message, fix)
+            fatal_problem(line, WHOLE_LINE, message, fix)
         })?);
     }
     let Some(((header_line, header), data_records)) = all_records.split_first_mut() else {
@@ -122,7 +125,7 @@ fn validate_columns(
                 format!("the row has {} values, but the header has {required_len}", fields.len());
             let fix = "write a value for each column; quote values that contain a separator, and \
                  use a decimal point in numbers";
-            return Err(fatal_problem(*row_line, 0, &message, fix));
+            return Err(fatal_problem(*row_line, WHOLE_LINE, &message, fix));
         }
         if let Some(index) =
             (0..used_len).find(|index| header[*index].is_blank() && !fields[*index].is_blank())
@@ -141,9 +144,9 @@ fn validate_columns(
         let Field { text, column, .. } = &header[*index];
         let has_same_name =
             |earlier_index: &&usize| header[**earlier_index].text.eq_ignore_ascii_case(text);
-        // A plain list of files has no header, so its first line, such as `a.jpg`, would pass as a
-        // `ParamName`, which allows dots. So if the value below looks like a file name, require an
-        // `Ident`, which allows none.
+        // A plain list of files has no header, and its first line, such as `a.jpg`, would be a
+        // valid `ParamName`. To reject such a list, a column whose first value looks like a file
+        // name must be named by an `Ident`, which cannot contain a dot.
         let stem_and_extension =
             data_records.first().and_then(|(_, fields)| fields[*index].text.rsplit_once('.'));
         let looks_like_file_name = stem_and_extension

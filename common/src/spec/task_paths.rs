@@ -1,9 +1,9 @@
-//! The paths that the tasks of one job share, and the names under which files from above the
-//! working directory are stored.
+//! The working directory that the tasks of one job share, and the stored names of files that a
+//! job writes to a parent of its working directory, such as `../results`.
 
 use super::JobSpec;
 
-/// The beginning of the stored name of an entry from above the working directory.
+/// The start of every [`parent_entry_prefix`].
 const PARENT_ENTRY_PREFIX: &str = "_up";
 
 /// The working directory that all tasks of a job share, if the job has several tasks and an

@@ -87,6 +87,7 @@ checked_text! {
     Text Text: "a string", check_text, split by split_arguments;
     /// Text that is not blank and has no NUL, such as one word of a command line. Like a quoted
     /// shell word, it may contain spaces.
+    // The only list of this type is the field `shell`, hence the split function.
     Text Word: "a string", check_non_blank, split by split_shell_invocation;
     /// The name of an environment variable that the user sets.
     Name EnvName: "a variable name", check_variable;

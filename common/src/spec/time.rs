@@ -151,7 +151,7 @@ impl Scalar for DurationMs {
     /// Parses one of three forms:
     ///
     /// - With units: `90m`, `1h30m`, `1.5h`, `2 days`, `500ms`.
-    /// - Slurm's: `1-12:00:00` and `1-12` (both a day and 12 hours), `12:00:00`.
+    /// - Slurm's: `12:00:00`, or for one day and 12 hours, `1-12:00:00` or `1-12`.
     /// - ISO 8601 without years and months: `P7D`, `PT1H30M`.
     fn parse(text: &str) -> Result<DurationMs, Issue> {
         let is_days_and_hours = |(days, hours): (&str, &str)| {

@@ -182,8 +182,8 @@ pub fn decode_document(bytes: &[u8]) -> Result<String, Problems> {
     Ok(syntax::strip_code_fence(&crate::decode::with_unix_line_breaks(&text)).into_owned())
 }
 
-/// Parses the result of [`decode_document`] as YAML or JSON. Returns the tree, unless an error left
-/// none, and all syntax errors. Their messages refer to a job file.
+/// Parses the result of [`decode_document`] as YAML or JSON. Returns the tree and all syntax
+/// errors; the tree is `None` after a fatal one. The error messages are worded for a job file.
 #[must_use]
 pub fn parse_document(text: &str) -> (Option<Node>, Problems) {
     parse_document_about(JOB_SUBJECT, text)
@@ -519,7 +519,8 @@ impl TreeBuilder<'_> {
 }
 
 /// YAML splits `{lr: uniform(0, 1)}` at the comma, into `lr: uniform(0` and the key `1)` without a
-/// value. If `key` continues the last entry in this way, appends it there and returns true.
+/// value. If `key` continues the last entry in this way, appends `key` to that entry's value and
+/// returns true.
 fn join_split_call(entries: &mut [(Key, Node)], key: &Key, node: &Node) -> bool {
     /// A longer value is not treated as a call, which limits the time that is spent on each key.
     const CALL_BYTES_MAX: usize = 1_024;
@@ -552,7 +553,7 @@ pub(crate) fn duplicate_key_problem(
     issue_to_problem(issue, location, field, second_value.short_description())
 }
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
+// A former name, kept so that code written for earlier releases of the Rust SDK still compiles.
 #[doc(hidden)]
 pub use self::Location as At;
 

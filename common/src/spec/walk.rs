@@ -200,11 +200,12 @@ enum PathSegment {
 pub(crate) struct Walk<'a> {
     pub(crate) problems: Problems,
     pub(crate) warnings: Vec<Warning>,
-    /// Whether the job was already accepted and stored. Rules that were added since then must not
-    /// make it unreadable.
+    /// Whether the job was already accepted and stored. Validation rules that were added since then
+    /// must not reject it.
     pub(crate) is_stored_job: bool,
-    /// Whether the job is in its canonical form, the JSON that `JobSpec::to_json` writes. There, a
-    /// parameter's list of quoted values is untyped text. In a job file, such values are strings.
+    /// Whether the job is in its canonical form, the JSON that `JobSpec::to_json` writes. This
+    /// affects a parameter whose values are all quoted: in the canonical form they are texts of
+    /// unknown type, and in a job file they are strings.
     pub(crate) is_canonical: bool,
     features: &'a Features,
     path: Vec<PathSegment>,

@@ -11,7 +11,7 @@ fn search_yaml(fields: &str) -> String {
 /// Parses a valid job. Also checks that its stored JSON gives the same job, that its resolved YAML
 /// gives the same parameters, and that its JSON for agents is valid.
 fn parse(yaml: &str) -> JobSpec {
-    let draft = Draft::read(yaml.as_bytes(), None);
+    let draft = Draft::read(yaml.as_bytes(), /* file */ None);
     let spec = draft.validate(&Features::all()).unwrap_or_else(|error| panic!("{yaml}{error}"));
     assert_eq!(JobSpec::from_json(&spec.to_json()).unwrap(), spec, "{yaml}");
     let printed_spec = JobSpec::from_yaml(&draft.resolved_yaml(&spec)).unwrap();
@@ -28,7 +28,7 @@ fn choices(spec: &JobSpec) -> Vec<ParamValue> {
 }
 
 fn warnings(fields: &str) -> String {
-    let draft = Draft::read(search_yaml(fields).as_bytes(), None);
+    let draft = Draft::read(search_yaml(fields).as_bytes(), /* file */ None);
     draft.warnings().iter().map(ToString::to_string).collect()
 }
 

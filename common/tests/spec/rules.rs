@@ -144,6 +144,7 @@ fn each_mistake_causes_one_problem_in_its_field() {
         let problems = parse_invalid(text);
         let codes_and_fields: Vec<_> =
             problems.iter().map(|problem| (problem.code, problem.field.as_str())).collect();
+        // For a file that is nested too deeply, only the code is checked, and not the field.
         if *code == FileTooLarge {
             assert_eq!(problems[0].code, FileTooLarge, "{text}");
         } else {

@@ -11,7 +11,7 @@ use crate::spec::walk::{SpecValue, Walk, expand_short_form};
 
 impl Draft {
     /// Adds an output to those of the job file. `output` is `NAME`, `NAME=PATH`, or a path from
-    /// which the name is derived. `flag` names the source in messages.
+    /// which the name is derived. `flag` is the flag's name, for error messages.
     pub fn add_output(&mut self, output: &str, flag: &str) {
         self.add_output_with_location(output, flag_location(flag));
     }

@@ -49,8 +49,8 @@ fn find_yard_references(word: &str) -> impl Iterator<Item = VariableReference<'_
     })
 }
 
-/// Warns about the first variable in a shell script that will be empty, or that is in single
-/// quotes.
+/// Warns about the first variable that will be empty when a shell script runs. If there is none,
+/// warns about the first variable in single quotes.
 pub(super) fn lint_script(job: &JobFields, script: &str) -> Option<LintWarning> {
     let tokens = shell::tokenize(script)?;
     let declared_names = declared_variables(job);

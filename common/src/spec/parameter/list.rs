@@ -1,9 +1,9 @@
 //! Reads and writes the listed values of one parameter.
 //!
 //! In the canonical form of a job, a plain list of strings holds untyped texts, whose types are
-//! inferred. Typed values are stored as `{"typed": ["null", "\"10\"", "3.10"]}`. Each is JSON
-//! inside a string, so that a program that rewrites the job with a JSON library keeps the digits of
-//! the numbers.
+//! inferred. Typed values are stored as `{"typed": ["null", "\"10\"", "3.10"]}`. Each value is
+//! JSON inside a string, so that numbers keep their exact digits even if a program rewrites the job
+//! with a JSON library.
 
 use super::ParamValue;
 use crate::ErrorCode;
@@ -73,8 +73,8 @@ impl ValueList {
     }
 }
 
-/// Writes the values of a parameter. `NonDefaultFields` gives the canonical form, and `AllFields`
-/// the list that users would write. `texts` is used only if `typed_values` is empty.
+/// Writes the values of a parameter. `detail` selects the canonical form (`NonDefaultFields`) or
+/// the list that users would write (`AllFields`). `texts` is used only if `typed_values` is empty.
 pub(in crate::spec) fn write_values(
     texts: &[Text],
     typed_values: &[ParamValue],

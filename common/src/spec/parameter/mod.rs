@@ -2,7 +2,7 @@
 //!
 //! A job stores a value as text, and [`ParamValue::infer`] recovers its type. Where that would be
 //! wrong, as for `null`, a list or the string `'10'`, the job also stores the parameter's *typed
-//! values*. Only those jobs need feature level 20. See ADR 0095.
+//! values*. A job with typed values needs feature level 20. See ADR 0095.
 
 mod hydra;
 mod list;
@@ -100,15 +100,17 @@ impl ParamValue {
         }
     }
 
-    /// Whether the type need not be stored: [`ParamValue::infer`] recovers this value from its
-    /// text, and with `Pass::Hydra` that text is also the value's override.
+    /// Whether [`ParamValue::infer`] recovers this value from its text, so that its type need not
+    /// be stored. With `Pass::Hydra`, the text must also equal the value's spelling in a Hydra
+    /// override.
     pub(super) fn is_inferable(&self, pass: Pass) -> bool {
         let text = self.to_text();
         ParamValue::infer(&text) == *self
             && (pass != Pass::Hydra || hydra::override_value(self) == text)
     }
 
-    /// The Boolean that a string spells as Python or a spreadsheet does, such as `False`.
+    /// The Boolean for a string such as `False` or `TRUE`, the spellings of Python and of
+    /// spreadsheets. `None` for any other value.
     pub(super) fn capitalized_boolean(&self) -> Option<bool> {
         let ParamValue::Text(text) = self else { return None };
         match text.as_str() {
@@ -159,14 +161,14 @@ impl JobSpec {
         row.map(|row| row.typed_params()).unwrap_or_default()
     }
 
-    /// The values for `YARD_PARAMS` of a task whose row has a Boolean such as `False`, which agents
-    /// do not infer from its text. `None` for any other task.
+    /// The values for `YARD_PARAMS` of a task whose row in `array.each` has a capitalized Boolean,
+    /// such as `False`. Agents do not infer the type of such a text. `None` for any other task.
     #[must_use]
     pub fn row_with_booleans(&self, index: TaskIndex) -> Option<Vec<(String, ParamValue)>> {
         self.array.as_ref()?.each.as_ref()?.row(index)?.params_with_booleans()
     }
 
-    /// The parameters of every task as JSON for `array.each`, which keeps their types.
+    /// The parameters of all tasks, as a JSON value for `array.each`. Their types are preserved.
     #[must_use]
     pub fn parameter_rows_json(&self) -> String {
         // If the job has no stored types, add none: its cluster may be too old to accept them.
@@ -192,14 +194,15 @@ impl JobSpec {
             || self.stored_typed_values().next().is_some()
     }
 
-    /// This job as versions before 0.14.0 read it: its strings are passed as untyped text. `None`
-    /// if the job is unchanged, or if it has anything that those versions reject.
+    /// This job without its typed values, for versions before 0.14.0: all parameters are passed as
+    /// untyped text. `None` if the job has no types to remove, or if it has anything else that
+    /// those versions reject, such as a list.
     #[must_use]
     pub fn without_parameter_types(&self) -> Option<JobSpec> {
-        let is_single_value = |value: &ParamValue| {
+        let is_scalar = |value: &ParamValue| {
             matches!(value, ParamValue::Bool(_) | ParamValue::Number(_) | ParamValue::Text(_))
         };
-        if !self.needs_parameter_types() || !self.stored_typed_values().all(is_single_value) {
+        if !self.needs_parameter_types() || !self.stored_typed_values().all(is_scalar) {
             return None;
         }
         let mut fields = self.fields.clone();

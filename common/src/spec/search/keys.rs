@@ -18,7 +18,8 @@ pub(super) fn check_entry(
     let is_setting = setting_keys.contains(&key);
     let is_set_to_scalar =
         matches!(&node.value, Value::Scalar(text, _) if text != "none") && !node.is_null();
-    let issue = match (is_setting, is_domain(node)) {
+    let looks_like_parameter_values = is_domain(node);
+    let issue = match (is_setting, looks_like_parameter_values) {
         // These two settings can look like a parameter's values: `params` if it has a parameter
         // named `max`, and `metric` if it has the form of a call, such as `loss(val)`.
         (true, _) if key == "params" || key == "metric" && is_set_to_scalar => return true,
@@ -51,7 +52,8 @@ pub(super) fn check_entry(
     false
 }
 
-/// The setting that `key` misspells, or that other tools call `key`.
+/// The setting that the user probably meant: `key` is a misspelling of it, or its name in other
+/// tools.
 fn intended_setting(key: &str, setting_keys: &[&'static str]) -> Option<&'static str> {
     match key {
         "trials" | "n_trials" | "num_trials" | "max_trials" | "n_samples" | "num_samples"

@@ -30,7 +30,7 @@ pub(super) fn parse_range(text: &str) -> Result<Domain, Issue> {
         .split_once("..")
         .filter(|_| !text.contains("..."))
         .ok_or_else(not_a_range_issue)?;
-    let are_integers = is_integer(low_text) && is_integer(high_text);
+    let are_integers = parses_as_integer(low_text) && parses_as_integer(high_text);
     let (is_log, is_integer) = match keyword {
         "" | "log" => (keyword == "log", are_integers),
         "uniform" | "loguniform" => (keyword != "uniform", false),
@@ -62,13 +62,14 @@ pub(super) fn parse_range(text: &str) -> Result<Domain, Issue> {
 /// The values of a range with a step. `texts` has the lower end, the upper end and the step. The
 /// values are integers if all three are integers.
 pub(super) fn stepped_range(texts: [&str; 3], upper_end: UpperEnd) -> Result<Domain, Issue> {
-    let are_integers = texts.iter().all(|text| is_integer(text));
+    let are_integers = texts.iter().all(|text| parses_as_integer(text));
     let [low, high, step] = texts.map(|text| Real::parse(text).map(Real::get));
     let [low, high, step] = [low?, high?, step?];
     if step <= 0.0 {
         return Err(out_of_range("the range does not ascend", "write a positive step"));
     }
     let last_integer = if upper_end == UpperEnd::Included { high } else { high - 1.0 };
+    // Consecutive integers become an integer range instead of a list, whose length is limited.
     if are_integers && step == 1.0 && low < last_integer {
         return parse_range(&format!("int {low}..{last_integer}"));
     }
@@ -93,7 +94,7 @@ pub(super) fn stepped_range(texts: [&str; 3], upper_end: UpperEnd) -> Result<Dom
     ValueList::new(numbers.into_iter().map(to_value).collect()).map(Domain::from)
 }
 
-fn is_integer(text: &str) -> bool {
+fn parses_as_integer(text: &str) -> bool {
     text.trim().parse::<i64>().is_ok()
 }
 

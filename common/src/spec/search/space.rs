@@ -174,7 +174,8 @@ impl Parameter {
 }
 
 impl Space {
-    /// Removes the typed values of each parameter for which all of them satisfy `is_removable`.
+    /// Clears a parameter's typed values if every one of them satisfies `is_removable`. Each
+    /// parameter is checked separately.
     pub(in crate::spec) fn remove_typed_values_if(
         &mut self,
         is_removable: impl Fn(&ParamValue) -> bool,

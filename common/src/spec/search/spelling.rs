@@ -1,6 +1,6 @@
 //! Reads the values of a parameter, also in the spellings of Optuna, Ray Tune, Hydra and Weights &
-//! Biases (W&B). Each becomes a list or a range. A spelling whose meaning depends on the tool is
-//! rejected, and the suggested fix shows how to write it unambiguously.
+//! Biases (W&B). Each spelling is converted to a list or a range. One whose meaning depends on the
+//! tool is rejected, and the suggested fix shows how to write it unambiguously.
 
 use super::range::{UpperEnd, parse_range, stepped_range};
 use super::space::{Domain, PARAMETER_FORMS_FIX};
@@ -92,8 +92,9 @@ fn read_call(node: &Node, function: &str, arguments: &str, walk: &mut Walk<'_>) 
             [Node { value: Value::List(choices), .. }] => choices,
             _ => &items,
         };
-        let at_call = |item: &Node| Node { value: item.value.clone(), at: node.at.clone() };
-        let value = Value::List(choices.iter().map(at_call).collect());
+        let with_location_of_call =
+            |item: &Node| Node { value: item.value.clone(), at: node.at.clone() };
+        let value = Value::List(choices.iter().map(with_location_of_call).collect());
         return ValueList::read(&Node { value, at: node.at.clone() }, walk).map(Domain::from);
     }
     let arguments: Vec<&str> = arguments.split(',').map(str::trim).collect();
@@ -103,7 +104,7 @@ fn read_call(node: &Node, function: &str, arguments: &str, walk: &mut Walk<'_>) 
         ("range", &[low, high]) => stepped_range([low, high, "1"], UpperEnd::Excluded),
         ("range", &[low, high, step]) => stepped_range([low, high, step], UpperEnd::Excluded),
         ("quniform", &[low, high, step]) => quantized_range(low, high, step),
-        (kind, &[low, high]) => range_of_kind(kind, low, high, None),
+        (kind, &[low, high]) => range_of_kind(kind, low, high, /* step */ None),
         _ => Err(wrong_type("this is not a known distribution", PARAMETER_FORMS_FIX)),
     };
     walk.ok_or_reject(node, domain)
@@ -183,8 +184,8 @@ fn range_of_kind(kind: &str, low: &str, high: &str, step: Option<&str>) -> Resul
 /// tools disagree about the values otherwise.
 fn quantized_range(low: &str, high: &str, step: &str) -> Result<Domain, Issue> {
     let domain = parse_range(&format!("{low} .. {high} by {step}"))?;
-    let step_count = low.parse().unwrap_or(0.0_f64) / step.parse().unwrap_or(1.0_f64);
-    if (step_count - step_count.round()).abs() > 1e-9 {
+    let low_in_steps = low.parse().unwrap_or(0.0_f64) / step.parse().unwrap_or(1.0_f64);
+    if (low_in_steps - low_in_steps.round()).abs() > 1e-9 {
         let message = "tools disagree about a range that does not start at a multiple of its step";
         return Err(ambiguous(message, format!("write {low}..{high} by {step} to start at {low}")));
     }

@@ -16,7 +16,8 @@ use super::{VolumeKind, bucket};
 pub struct KindRules {
     /// The format of the volume's `source`.
     pub(super) source_format: &'static Format,
-    /// The valid options with their formats, sorted by name.
+    /// The valid options with their formats, sorted by name. Not used for custom volumes, whose
+    /// mount programs define their options.
     pub(super) option_formats: &'static [(&'static str, &'static Format)],
     /// Whether a volume of this kind needs a secret.
     pub(super) secret_requirement: SecretRequirement,
@@ -34,8 +35,7 @@ pub(super) enum SecretRequirement {
     Required(&'static str),
 }
 
-/// The file operations that a volume kind supports, whichever client program mounts it. A flag is
-/// true if the operation has full POSIX semantics across nodes.
+/// The file operations that a volume kind supports, whichever client program mounts it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Abilities {
     /// Whether renames are atomic. If not, a rename still works, but copies the file, or each file
