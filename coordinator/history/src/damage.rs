@@ -201,8 +201,8 @@ impl WriteTransaction<'_> {
         copy: &HistoryRecord,
     ) -> Result<()> {
         self.execute("DELETE FROM records WHERE seq = ?", [seq])?;
-        // The daily sums still include the damaged record. Its amounts cannot be trusted, so derive
-        // the amounts to subtract from the copy.
+        // The daily sums still include the damaged record. Its own amounts cannot be trusted, so
+        // use the intact copy to compute what must be subtracted from the sums.
         match &copy.payload {
             Some(Payload::Usage(record)) if damaged_version == copy.version => {
                 self.update_usage_sums(record, SUBTRACT)

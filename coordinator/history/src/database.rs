@@ -197,7 +197,8 @@ impl ReadTransaction<'_> {
     }
 
     fn is_schema_current(&self) -> Result<bool> {
-        // The files other than `schema.sql` add tables without raising the schema version.
+        // Check the tables too: the SQL files other than `schema.sql` add tables without raising
+        // the schema version.
         Ok(self.schema_version()? > 0
             && self.has_table("gaps")?
             && self.has_table("goodput")?
@@ -216,7 +217,8 @@ impl ReadTransaction<'_> {
         }
     }
 
-    /// The first column of a query's first row. Returns `None` if there is no row, or it is NULL.
+    /// The first column of a query's first row. Returns `None` if there is no row, or if the value
+    /// is NULL.
     pub(crate) fn query_value<T: FromSql>(
         &self,
         sql: &str,

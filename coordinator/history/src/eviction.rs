@@ -111,7 +111,8 @@ impl ReadTransaction<'_> {
         }
     }
 
-    /// Whether `record` is the record of a job that was evicted at or after the record's time.
+    /// Whether `record` is a job record, and that job has a tombstone that is not older than
+    /// `record`.
     pub(crate) fn is_evicted_job_record(&self, record: &HistoryRecord) -> Result<bool> {
         let Some(Payload::Job(job)) = &record.payload else { return Ok(false) };
         let Some(job) = jobs::job_summary(job) else { return Ok(false) };
@@ -175,7 +176,7 @@ impl WriteTransaction<'_> {
     }
 
     /// Evicts the metrics of an owner's oldest finished job or, if that job has none, its record.
-    /// Only if the owner has no finished job, evicts the metrics of the oldest unfinished one.
+    /// If the owner has no finished job, evicts the metrics of the oldest unfinished one instead.
     /// Returns `None` if the owner has no data.
     fn evict_oldest(&self, owner: &str, now_ms: u64) -> Result<Option<EvictionCounts>> {
         let oldest_job_id = match self

@@ -153,9 +153,11 @@ impl ReadTransaction<'_> {
     ) -> Result<Option<AbsenceReason>> {
         let scope: Option<String> =
             self.query_value("SELECT scope FROM jobs WHERE id = ?", [saturating_i64(id.0)])?;
+        // The job is indexed, so its record exists but could not be decoded.
         if let Some(scope) = scope {
             return Ok(scopes.contains(&scope).then_some(AbsenceReason::Damaged));
         }
+        // A record that is not indexed is a removal record.
         if self.record_version(&record_key(id))?.is_some() {
             return Ok(None);
         }

@@ -1,5 +1,8 @@
 //! Stores records, lists changes for replication, and deletes expired records.
 //!
+//! Each stored or replaced record gets the next *sequence number* (`seq`). A *cursor* is a position
+//! in that sequence, together with the id of the database.
+//!
 //! **Invariant:** a record that is not newer than the stored one gets no new sequence number,
 //! unless the stored one is damaged. So coordinators that copy each other's changes converge and
 //! stop sending.
@@ -46,9 +49,9 @@ impl ReadTransaction<'_> {
         Ok(record)
     }
 
-    /// The first `rows_max` intact records of a query for `body, seq, key`. The query should have
-    /// no SQL `LIMIT`: that would count damaged rows too, and the shorter page would then look like
-    /// the last one.
+    /// The first `rows_max` intact records of a query that selects `body, seq, key`. The query
+    /// should have no SQL `LIMIT`, which would count damaged rows too. The caller would then get
+    /// fewer records than it asked for, and conclude that no more exist.
     pub(crate) fn query_records(
         &self,
         sql: &str,
@@ -151,8 +154,9 @@ impl WriteTransaction<'_> {
             {
                 return Ok(());
             }
-            // The stored record is replaced: here an intact one, in the next arm a damaged one.
+            // The new record replaces an intact one.
             Some(_) if self.record(key)?.is_some() => self.delete_record(key)?,
+            // The new record replaces a damaged one.
             Some((seq, stored_version)) => self.delete_damaged(seq, stored_version, record)?,
             None if self.is_evicted_job_record(record)? => return Ok(()),
             None => {}

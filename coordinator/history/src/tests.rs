@@ -50,7 +50,8 @@ fn metric_batches(job_id: u64, task: u32, batch_count: u64) -> Vec<HistoryRecord
     let make_record = |batch_index: u64| {
         for step in 10 * batch_index..10 * batch_index + 10 {
             let values = vec![("loss".into(), if step == 77 { 1e9 } else { step as f64 })];
-            recorder.record(Report { values, ..Report::default() }, 0);
+            let now_wall_ms = 0;
+            recorder.record(Report { values, ..Report::default() }, now_wall_ms);
         }
         let recording = recorder.take_batch().to_bytes().into();
         let owner = "1".into();
@@ -59,6 +60,11 @@ fn metric_batches(job_id: u64, task: u32, batch_count: u64) -> Vec<HistoryRecord
         HistoryRecord { payload: Some(RecordPayload::Metrics(batch)), ..HistoryRecord::default() }
     };
     (0..batch_count).map(make_record).collect()
+}
+
+fn job_removal_record(job_id: u64) -> HistoryRecord {
+    let cluster_ms = 0;
+    jobs::removal_record(JobId(job_id), cluster_ms)
 }
 
 fn usage_record(key: &str, version: i64, gpu_hours: f64) -> HistoryRecord {
@@ -172,8 +178,7 @@ fn databases_with_different_records_converge_and_stop_sending() {
     );
     let second_db = database_with(
         2,
-        &[&all_batches[80..], &[jobs::removal_record(JobId(2), 0), usage_record("u", 2, 3.0)]]
-            .concat(),
+        &[&all_batches[80..], &[job_removal_record(2), usage_record("u", 2, 3.0)]].concat(),
     );
     let sent_per_round =
         [(); 3].map(|()| copy_changes(&first_db, &second_db) + copy_changes(&second_db, &first_db));
@@ -225,7 +230,7 @@ fn quota_downsamples_metrics_before_dropping_them_with_a_warning() {
         (6..40).for_each(|task| add_metrics(1, task));
         let response = read_metrics(&database, 1, "");
         assert!(response.series.len() < 40 && response.warnings[0].contains("quota"));
-        database.write(|db| db.put(&[jobs::removal_record(JobId(1), 0)])).unwrap();
+        database.write(|db| db.put(&[job_removal_record(1)])).unwrap();
         add_metrics(2, 0);
         assert_eq!(read_metrics(&database, 2, "").series[0].points.len(), 90);
     }

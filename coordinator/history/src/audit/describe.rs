@@ -25,7 +25,7 @@ pub fn build_audit_record(
     command: &Command,
     reply: &Result<Reply, Rejection>,
 ) -> Option<AuditRecord> {
-    if is_extra_delivery(state, envelope, reply) {
+    if is_duplicate_or_stale(state, envelope, reply) {
         return None;
     }
     let raises_feature_level =
@@ -66,7 +66,11 @@ pub fn build_audit_record(
 
 /// Whether a command was not executed, because it repeats a request that has succeeded, or because
 /// a former leader proposed it. In the latter case, the client sends its request again.
-fn is_extra_delivery(state: &State, envelope: &Envelope, reply: &Result<Reply, Rejection>) -> bool {
+fn is_duplicate_or_stale(
+    state: &State,
+    envelope: &Envelope,
+    reply: &Result<Reply, Rejection>,
+) -> bool {
     match reply {
         Ok(_) => {
             let first_outcome =

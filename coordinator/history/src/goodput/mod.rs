@@ -65,8 +65,9 @@ impl ReadTransaction<'_> {
     ) -> Result<Option<HistoryRecord>> {
         let tasks = self.measure_tasks(sources, id)?;
         let goodput = summarize(&tasks);
-        // A coordinator that lags may lack the recordings, and so find no progress signal. A record
-        // with that signal gets a higher version, so that it replaces one without.
+        // `has_progress_signal` means that the recordings show advancing training steps. A lagging
+        // coordinator may lack the recordings. So a record with that flag gets a higher version,
+        // and replaces a record without it.
         let has_progress_signal = goodput.is_some_and(|goodput| goodput.has_progress_signal);
         record.version = record.version.saturating_add(i64::from(has_progress_signal));
         if let Some(Payload::Job(job_record)) = &mut record.payload {
@@ -79,7 +80,7 @@ impl ReadTransaction<'_> {
 
     fn measure_tasks(&self, sources: GoodputSources<'_>, id: JobId) -> Result<Vec<MeasuredTask>> {
         let Some(job) = sources.state.jobs.get(id) else { return Ok(Vec::new()) };
-        // The database knows tasks by the indexes that users see, and the state by their positions.
+        // The database identifies a task by the index that users see. The state uses its position.
         let mut indexes_by_position = BTreeMap::new();
         if job.compiled.array.is_some() {
             let indices = TaskIndices::for_job(&job.compiled);

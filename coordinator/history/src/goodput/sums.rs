@@ -2,7 +2,10 @@
 //!
 //! A task's time is weighted by the resources of its running attempt or, while the task waits, of
 //! its next attempt. The weight is the number of GPUs that the attempt holds or, on nodes where it
-//! holds none, the number of CPUs. Tasks without a progress signal are left out.
+//! holds none, the number of CPUs.
+//!
+//! A task has a *progress signal* if its training steps were seen to advance. Tasks without one are
+//! left out.
 
 use super::{GoodputSources, MeasuredTask, phase_fields};
 use crate::DAY_MS;
@@ -30,11 +33,12 @@ pub struct RunningGoodput {
 
 /// The mean number of GPUs or CPUs of an allocation, by pool and GPU model.
 type Weights = BTreeMap<(String, String), f64>;
-/// The weighted times of each *line* of a record: of one pool, one GPU model and one period.
+/// The weighted times of each *line* of a record. A line covers one pool, one GPU model and one
+/// period.
 type LineTimes = BTreeMap<LineKey, v1::PhaseTimes>;
 
 impl ReadTransaction<'_> {
-    /// Measures the unfinished jobs of these workspaces.
+    /// Measures the unfinished jobs of the workspaces in `scopes`.
     pub fn running_goodput(
         &self,
         sources: GoodputSources<'_>,
@@ -55,13 +59,15 @@ impl ReadTransaction<'_> {
             }
             let tasks = self.measure_tasks(sources, id)?;
             attempt_count += tasks.iter().map(|task| task.allocations.len()).sum::<usize>();
-            running.records.extend(self.goodput_record(sources, id, &tasks, &[])?);
+            let unstored_records = &[];
+            running.records.extend(self.goodput_record(sources, id, &tasks, unstored_records)?);
         }
         Ok(running)
     }
 
     /// Builds the record of a job's contribution to the sums. Returns `None` if no task has a
     /// progress signal and a known usage. The record's version and time are left at 0.
+    /// `unstored_records` are not in the database yet, and may include the job's usage records.
     pub(super) fn goodput_record(
         &self,
         sources: GoodputSources<'_>,
@@ -222,7 +228,7 @@ mod tests {
 
     #[test]
     fn each_job_counts_once_on_the_days_of_the_report_weighted_by_its_gpus() {
-        let database = Database::open(None, 1, Quotas::default()).unwrap();
+        let database = Database::open(None, /* database_id */ 1, Quotas::default()).unwrap();
         let hour_ms = HOUR_MS as u64;
         let waiting_gpu_hours = |hours: Range<u64>, running_keys: &[&str]| {
             let running = Vec::from_iter(running_keys.iter().map(|key| waiting_job_record(key, 0)));
@@ -240,7 +246,7 @@ mod tests {
         assert_eq!(waiting_gpu_hours(0..24, &[]), Some(8));
         assert_eq!(waiting_gpu_hours(25..30, &[]), Some(8));
         assert_eq!(waiting_gpu_hours(24..48, &["goodput/1", "goodput/2"]), Some(2 * 16));
-        database.write(|db| db.delete_expired(2, |_| false)).unwrap();
+        database.write(|db| db.delete_expired(/* cutoff_at_ms */ 2, |_| false)).unwrap();
         assert_eq!(waiting_gpu_hours(0..48, &[]), None);
     }
 

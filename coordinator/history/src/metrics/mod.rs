@@ -203,8 +203,8 @@ impl WriteTransaction<'_> {
     }
 
     /// Merges a recording's batches into one, downsampled to the recording's level. The result
-    /// takes the sequence number of the last batch, so that it is sent to any coordinator that
-    /// lacks one of the batches. Damaged batches are kept until they are replaced.
+    /// takes the sequence number of the last intact batch, so that it is sent to any coordinator
+    /// that lacks one of the merged batches. Damaged batches are kept until they are replaced.
     fn compact(&self, recording_id: i64) -> Result<()> {
         let MergedBatches { mut recording, last_batch, intact_seqs, .. } =
             self.merge_batches(recording_id, BEFORE_FIRST_SEQ)?;

@@ -153,13 +153,14 @@ impl ReadTransaction<'_> {
         request: &v1::ReadMetricsRequest,
     ) -> Result<TaskOverview> {
         let mut overview = TaskOverview::default();
-        // Attempt 0 selects all attempts. System metrics are read only if the request selects
-        // metrics by name.
+        // System metrics are read only if the request selects metrics by name.
+        let includes_system_metrics = !request.names.is_empty();
+        // Attempt 0 selects all attempts.
         let sql = "SELECT latest, id, attempt FROM recordings WHERE job = ? AND task = ?
                    AND ? IN (0, attempt) AND is_system <= ? ORDER BY attempt, rank";
         self.query_rows(
             sql,
-            params![key.job, key.task, request.attempt, !request.names.is_empty()],
+            params![key.job, key.task, request.attempt, includes_system_metrics],
             |row| {
                 let recording_summary = self.latest_points(row)?;
                 let recording_id = row.get(1)?;

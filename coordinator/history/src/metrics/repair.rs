@@ -44,9 +44,9 @@ impl ReadTransaction<'_> {
 }
 
 impl WriteTransaction<'_> {
-    /// Replaces the damaged batches of a recording with `copy`, the metric batch that `record`
-    /// contains. Does so only if no data would be missing afterwards: the copy and the intact
-    /// batches together must reach the recording's latest points.
+    /// Replaces the damaged batches of a recording with `record`, whose payload is the metric batch
+    /// `copy`. Does so only if no data would be missing afterwards: the copy and the intact batches
+    /// together must reach the recording's latest points.
     pub(crate) fn replace_damaged_batches(
         &self,
         record: &HistoryRecord,

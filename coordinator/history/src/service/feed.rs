@@ -25,8 +25,9 @@ pub(super) enum FeedStep {
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Source {
     Subscription,
-    /// The subscription has dropped entries. A replay is needed only if the next update is beyond
-    /// `delivered_index`: the recorder may have processed the dropped entries before a restart.
+    /// The subscription has dropped entries, and its next update decides whether to replay them. If
+    /// that update is not beyond `delivered_index`, no replay is needed: the recorder has processed
+    /// the dropped entries before a restart.
     Overflowed,
     /// A replay of the log up to this index, after which the subscription continues.
     Replay(LogIndex),

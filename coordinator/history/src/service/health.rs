@@ -142,7 +142,7 @@ impl Health {
         let mut problems: Vec<String> = self
             .concern_descriptions()
             .chain(self.damage_warning())
-            .chain(self.gap_warning(0))
+            .chain(self.gap_warning(/* since_wall_ms */ 0))
             .collect();
         let limit = text::bytes(self.size_limit());
         let fix = if self.size_limit() < self.configured_bytes_max {

@@ -17,7 +17,7 @@ pub trait HostCoordinator: Send + Sync {
     /// This coordinator's id.
     fn id(&self) -> MemberId;
 
-    /// This coordinator's history.
+    /// This coordinator's history service, which owns its history database.
     fn history(&self) -> &History;
 
     /// This coordinator's attempt history.
@@ -30,7 +30,8 @@ pub trait HostCoordinator: Send + Sync {
     /// Watches the log index up to which the attempt journal is written.
     fn watch_journal_index(&self) -> watch::Receiver<LogIndex>;
 
-    /// The record of a job, or `None` if the job is not in the state or has not finished.
+    /// The history record of a finished job, or `None` if the job is not in the state or has not
+    /// finished.
     fn job_record(&self, state: &State, id: JobId) -> Option<HistoryRecord>;
 
     /// Reads the page of another coordinator's changes that follows `cursor`.

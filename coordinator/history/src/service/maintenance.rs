@@ -10,9 +10,11 @@ use tokio::time::{Instant, sleep};
 
 /// The pause after all expired records have been deleted.
 const EXPIRY_PERIOD: Duration = Duration::from_secs(3_600);
-/// How often the size limit is checked. Also the delay before a failed expiry is retried.
+/// How often the size limit is checked. A failed deletion of expired records is retried after the
+/// same time.
 const SIZE_CHECK_PERIOD: Duration = Duration::from_secs(5);
-/// A full database evicts with every write, so evictions are summed and logged once per period.
+/// Evictions are summed, and logged at most once per period, because a full database evicts records
+/// with every write.
 const EVICTION_LOG_PERIOD: Duration = Duration::from_secs(60);
 /// The pause after each batch of records that a scrub verifies.
 const SCRUB_BATCH_PAUSE: Duration = Duration::from_secs(1);

@@ -1,8 +1,9 @@
 //! Derives the records of finished jobs, usage and audit from the entries that this coordinator
 //! applies.
 //!
-//! Records are written in batches, each with a *checkpoint*: the last log entry whose records are
-//! stored. A *gap* is a range of entries that a snapshot replaced before they were recorded.
+//! The recorder works in *steps*, each of which derives and stores one batch of records. A batch is
+//! stored with a *checkpoint*: the last log entry whose records are stored. A *gap* is a range of
+//! entries that a snapshot replaced before they were recorded.
 //!
 //! **Invariants.** The recorder holds one batch, and derives no further records until that batch is
 //! stored. Compaction of the log beyond the checkpoint is delayed, so a stall or a crash loses
@@ -201,6 +202,7 @@ impl Recorder {
         }
         self.previous_damaged_count = damaged_count;
         history.recorder_status.send_modify(|status| status.recorded_index = batch.last_index);
+        // A retried batch was derived in an earlier step, so its `has_more` may be outdated.
         if batch.has_more || is_retry {
             return Ok(true);
         }
@@ -244,6 +246,7 @@ impl Recorder {
             db.gaps(incarnation)
         });
         let gaps = write.await?;
+        // `add_gap` does not store a gap that only results from an upgrade.
         if let Some(gap) = batch.gap.filter(|gap| gaps.contains(gap)) {
             let entries = gap.log_range;
             tracing::warn!(entries.after, entries.through, "the job history has a gap");

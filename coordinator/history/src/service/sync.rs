@@ -17,8 +17,8 @@ const SYNC_PERIOD: Duration = Duration::from_secs(5);
 /// A coordinator that is this many pages behind warns that its query results are incomplete.
 const BACKLOG_WARNING_PAGES: usize = 64;
 
-/// Pulls changes from every other coordinator into `host`, which is this one, periodically and on
-/// request.
+/// Pulls changes from every other coordinator, periodically and on request. `host` is the local
+/// coordinator.
 pub(super) async fn run(host: &dyn HostCoordinator) {
     let history = host.history();
     // Pull concurrently, so that a coordinator that hangs does not delay the others.
@@ -88,8 +88,8 @@ pub async fn pull(host: &dyn HostCoordinator, peer: MemberId) -> Result<(), Stri
         else {
             return Ok(());
         };
-        // The sequence number is 0 before the first page from this peer.
-        if page.has_more && (cursor.sequence == 0 || pages_copied >= BACKLOG_WARNING_PAGES) {
+        let is_first_page_from_peer = cursor.sequence == 0;
+        if page.has_more && (is_first_page_from_peer || pages_copied >= BACKLOG_WARNING_PAGES) {
             let problem = "the job history is still being copied here";
             lock(&history.store.health).set_concern(Concern::CopyInProgress, Some(problem.into()));
         }
@@ -134,6 +134,7 @@ async fn repair_from_peer(host: &dyn HostCoordinator, peer: MemberId) -> Result<
             .read(|db| db.prune_damaged_and_build_fetch_request())
             .await
             .map_err(describe_copy_error)?;
+        // An unchanged request means that the previous fetch repaired nothing.
         if previous_request.replace(request.clone()).as_ref() == Some(&request) {
             break;
         }

@@ -20,6 +20,7 @@ fn scrub_and_count_damaged(database: &Database) -> usize {
     database.damaged_record_count()
 }
 
+/// Replaces the damaged records of `database` with the copies that `peer` has.
 fn repair(database: &Database, peer: &Database) {
     let request = database.read(|db| db.prune_damaged_and_build_fetch_request()).unwrap();
     let copies = peer.read(|db| db.read_requested_records(&request)).unwrap();
@@ -67,7 +68,7 @@ fn each_kind_of_record_is_skipped_and_then_fetched_from_a_peer() {
     assert_eq!(scrub_and_count_damaged(&local_db), 4);
     repair(&local_db, &database_with(3, &records));
     assert_eq!(scrub_and_count_damaged(&local_db), 0);
-    assert_eq!(audit_numbers(&local_db, 9), [3, 2, 1]);
+    assert_eq!(audit_numbers(&local_db, /* rows_max */ 9), [3, 2, 1]);
     assert!(read_job().is_some());
     assert_eq!(gpu_hours(&local_db, &[]), [2.0]);
     assert_eq!(metric_steps(&local_db), Vec::from_iter(0..30));
@@ -110,11 +111,11 @@ fn damage_with_a_valid_checksum_is_found_by_the_scrub() {
          UPDATE records SET key = 'audit/5' WHERE seq = 4;
          UPDATE records SET version = 8 WHERE seq = 5",
     );
-    assert_eq!(audit_numbers(&local_db, 9), [3]);
+    assert_eq!(audit_numbers(&local_db, /* rows_max */ 9), [3]);
     assert_eq!(scrub_and_count_damaged(&local_db), 4);
     local_db.write(|db| db.reindex()).unwrap();
     assert_eq!(scrub_and_count_damaged(&local_db), 1);
     repair(&local_db, &database_with(2, &records));
-    assert_eq!(audit_numbers(&local_db, 9), [4, 3, 2, 1]);
+    assert_eq!(audit_numbers(&local_db, /* rows_max */ 9), [4, 3, 2, 1]);
     assert_eq!(gpu_hours(&local_db, &[]), [2.0]);
 }

@@ -18,10 +18,10 @@ fn large_job(id: u64) -> HistoryRecord {
     record
 }
 
-/// Metric batches of one job, recorded at `cluster_ms`. Their owner is the one that `job_record`
-/// gives that job: the user `u'0` or `u'1`.
+/// Metric batches of one job, recorded at `cluster_ms`. As in `job_record`, the owner is the user
+/// `u'0` for an even job id, and `u'1` for an odd one.
 fn metric_batches_with_owner(job: u64, batch_count: u64, cluster_ms: u64) -> Vec<HistoryRecord> {
-    let mut records = metric_batches(job, 0, batch_count);
+    let mut records = metric_batches(job, /* task */ 0, batch_count);
     for record in &mut records {
         record.cluster_ms = cluster_ms;
         if let Some(RecordPayload::Metrics(batch)) = &mut record.payload {
@@ -109,7 +109,7 @@ fn evicted_records_do_not_return_from_a_peer_that_keeps_them() {
 #[test]
 fn a_running_job_can_store_new_metrics_after_an_eviction() {
     let database = database_with(1, &metric_batches_with_owner(1, 2, 1));
-    database.write(|db| db.evict(1, NOW_MS)).unwrap();
+    database.write(|db| db.evict(/* bytes_max */ 1, NOW_MS)).unwrap();
     database.write(|db| db.put(&metric_batches_with_owner(1, 3, NOW_MS + 1)[2..])).unwrap();
     let response = read_metrics(&database, 1, NO_CURSOR);
     assert_eq!(response.series[0].points.len(), 10);

@@ -1,4 +1,7 @@
 //! Builds usage records: the resource usage and cost of an allocation, and the idle time of GPUs.
+//!
+//! A record consists of *lines*. Each line has the amounts for one pool, one GPU model, and one
+//! period within a day.
 
 use super::{LineKey, add_waits};
 use crate::DAY_MS;
@@ -125,7 +128,8 @@ pub fn allocation_record(
             let lost_hours = if is_lost { hours * lost_work.lost_fraction } else { 0.0 };
             let key = LineKey::new(period, pool_name(state, node), model);
             let line = lines.entry(key).or_insert_with_key(LineKey::empty_line);
-            // The waits go into the first line only: it starts at the grant, when they ended.
+            // The tasks' wait times go into the first line only. That line starts at the grant,
+            // which is when the waiting ended.
             line.waits = line.waits.or(waits.take());
             let sum = line.amounts.get_or_insert_default();
             sum.gpu_hours += gpu_count * hours;
@@ -179,6 +183,7 @@ pub(crate) fn record_at_version(record: &UsageRecord, version: i64) -> UsageReco
 fn idle_period(idle_time: &GpuIdleTime) -> Range<u64> {
     let since_wall_ms = idle_time.since_wall_ms;
     let midnight_wall_ms = (since_wall_ms / DAY_MS + 1).saturating_mul(DAY_MS);
+    // Add 1 ms, so that the range includes the last idle sample.
     let end_wall_ms = idle_time.until_wall_ms.saturating_add(1);
     since_wall_ms..end_wall_ms.clamp(since_wall_ms, midnight_wall_ms)
 }

@@ -189,7 +189,7 @@ impl ReadTransaction<'_> {
                    AND (key GLOB 'usage/*' OR key GLOB 'idle/*' OR key GLOB 'goodput/*')";
         let mut days = Vec::new();
         self.query_rows(sql, [], |row| {
-            // A damaged record is indexed when it is replaced.
+            // A damaged record yields no days here. It is indexed when an intact copy replaces it.
             days.extend(days_of(row.get(1)?, &decode_record(row).unwrap_or_default()));
             Ok(())
         })?;

@@ -47,6 +47,7 @@ impl UsageQuery {
         let since_wall_ms = request.since_wall_ms;
         let until_wall_ms = request.until_wall_ms.unwrap_or(u64::MAX).max(since_wall_ms);
         let days = if !groups.contains(&UsageGroup::Day) {
+            // A single unnamed "day" covers the whole report.
             vec![UsageDay::default()]
         } else if request.days.is_empty() {
             utc_days(since_wall_ms, now_wall_ms)

@@ -22,7 +22,8 @@ use std::ops::Range;
 use yard_proto::internal::{HistoryRecord, UsageLine, UsageRecord};
 use yard_proto::v1::{UsageGroup, UsageReportRow, WaitTimes};
 
-/// The columns with which a query of daily sums starts: the day, the scope, the name and the model.
+/// The number of key columns that precede the amounts in a query of daily sums: the day, the scope
+/// (the workspace, as `ID/NAME`), the name and the GPU model.
 const KEY_COLUMN_COUNT: usize = 4;
 
 impl ReadTransaction<'_> {
@@ -72,7 +73,8 @@ impl ReadTransaction<'_> {
             let Some(row) = report.row_of_daily_sums(sums)? else { return Ok(()) };
             let totals = amount_columns(row.amounts.get_or_insert_default());
             for (column_index, total) in (KEY_COLUMN_COUNT..).zip(totals) {
-                // Subtracting records may leave a slightly negative rounding error.
+                // After records were subtracted from a sum, rounding may leave it slightly
+                // negative.
                 *total += sums.get::<_, f64>(column_index)?.max(0.0);
             }
             if let Some(count) = sums.get("count")? {
@@ -88,7 +90,7 @@ impl ReadTransaction<'_> {
             let Some(row) = report.row_of_daily_sums(sums)? else { return Ok(()) };
             let totals = phase_fields(row.phase_times.get_or_insert_default());
             for (column_index, total) in (KEY_COLUMN_COUNT..).zip(totals) {
-                // An overflow makes SQLite continue with floating-point numbers.
+                // Read the sum as `f64`, because SQLite switches to floating point on overflow.
                 *total = total.saturating_add(sums.get::<_, f64>(column_index)? as u64);
             }
             Ok(())
@@ -227,7 +229,8 @@ impl Report<'_> {
 }
 
 /// Adds to `row` the share of `line` that falls into `part`. The line is spread evenly over `span`,
-/// which includes `part`. Its waits count in the part that begins the span.
+/// which includes `part`. The line's wait times are not divided: they count in the part that begins
+/// the span.
 fn add_part(row: &mut UsageReportRow, line: &UsageLine, span: &Range<u64>, part: &Range<u64>) {
     let span_ms = span.end - span.start;
     if let Some(mut amounts) = line.amounts {

@@ -9,6 +9,7 @@ use yard_proto::v1::{UsageDay, UsageReportRequest, UsageReportRow};
 
 const MINUTE_MS: u64 = 60_000;
 const NOW_WALL_MS: u64 = 10 * DAY_MS;
+const DATABASE_ID: u64 = 1;
 
 /// The usage of a job that holds one GPU during `period`, after it has waited for `id`
 /// milliseconds.
@@ -44,7 +45,7 @@ fn record_without_times() -> HistoryRecord {
 }
 
 fn database_with(records: &[HistoryRecord]) -> Database {
-    let database = Database::open(None, 1, Quotas::default()).unwrap();
+    let database = Database::open(None, DATABASE_ID, Quotas::default()).unwrap();
     database.write(|db| db.put(records)).unwrap();
     database
 }
@@ -113,7 +114,7 @@ fn a_job_is_split_at_the_days_of_the_caller() {
 }
 
 #[test]
-fn usage_without_times_counts_once_and_is_marked_if_its_day_is_divided() {
+fn usage_without_times_counts_once_and_is_marked_as_rounded_if_its_day_is_split() {
     let database = database_with(&[record_without_times()]);
     let minutes_and_is_rounded = |period| {
         let rows = report(&database, &request(&[Owner], period));
@@ -129,7 +130,8 @@ fn usage_without_times_counts_once_and_is_marked_if_its_day_is_divided() {
 fn records_of_an_earlier_version_are_indexed_after_an_upgrade_or_a_rollback() {
     for sql in ["DROP TABLE usage_days; DROP TABLE waits", "DELETE FROM usage_days WHERE day = 1"] {
         let directory = tempfile::tempdir().unwrap();
-        let open = || Database::open(Some(directory.path()), 1, Quotas::default()).unwrap();
+        let open =
+            || Database::open(Some(directory.path()), DATABASE_ID, Quotas::default()).unwrap();
         let database = open();
         database
             .write(|db| db.put(&[usage_record(6, 0..MINUTE_MS), record_without_times()]))
@@ -144,18 +146,20 @@ fn records_of_an_earlier_version_are_indexed_after_an_upgrade_or_a_rollback() {
 #[test]
 fn expired_records_leave_no_rows() {
     let database = database_with(&[usage_record(1, 0..2 * DAY_MS)]);
-    database.write(|db| db.delete_expired(1, |_| false)).unwrap();
+    let cutoff_at_ms = 1;
+    database.write(|db| db.delete_expired(cutoff_at_ms, |_| false)).unwrap();
     let sql = "SELECT day FROM usage_days UNION SELECT day FROM waits UNION SELECT day FROM usage";
     assert_eq!(database.read(|db| db.query_value::<u32>(sql, [])).unwrap(), None);
 }
 
 #[test]
-fn repeated_keys_and_invalid_days_are_rejected() {
+fn repeated_groups_and_invalid_days_are_rejected() {
     let invalid_field = |groups: &[UsageGroup], starts: &[u64]| {
         let days = starts.iter().map(|&since_wall_ms| UsageDay { date: "a".into(), since_wall_ms });
         let request = UsageReportRequest { days: days.collect(), ..request(groups, 5..9) };
         UsageQuery::new(&request, WorkspaceScopes(None), 0).err().map(|error| error.field)
     };
+    // `Unspecified` means `Owner`, so this list repeats a group.
     assert_eq!(invalid_field(&[Owner, UsageGroup::Unspecified], &[]), Some("groups"));
     let whole_days =
         |count: usize| (0..count as u64).map(|day| day * crate::DAY_MS).collect::<Vec<_>>();

@@ -34,7 +34,11 @@ async fn start_cluster() -> (Service, Feed) {
         round_trip_ms: DEFAULT_ROUND_TRIP_MS,
         build: BuildInfo::CURRENT,
     };
-    let env = Arc::new(TestEnv::new(MemoryDisk::default(), 1, 1));
+    let env = Arc::new(TestEnv::new(
+        MemoryDisk::default(),
+        /* seed */ 1,
+        /* start_wall_ms */ 1,
+    ));
     let (service, updates) =
         Service::start_subscribed(options, env, Arc::new(NoPeers)).await.unwrap();
     let initialize = Command::Cluster(ClusterCommand::Initialize {
