@@ -4,7 +4,7 @@
 //! - [`bucket`]: the cluster's bucket, which holds the data of large copies.
 //! - [`log_replicas`]: the head and tail of each rank's logs, in case its node is lost.
 //! - [`attempts`]: where attempts ran, and how they finished.
-//! - [`backup`]: the state of a cluster and all of the above in one file.
+//! - [`backup`]: the state of a cluster and the files that its coordinators store, in one file.
 //! - [`limits`]: the size and retention limits of these files.
 //!
 //! This crate accesses only the disk and the bucket. `yard-coordinator` replicates the files.

@@ -34,8 +34,8 @@ pub const ATTEMPTS_PAGE_BYTES: usize = 1 << 20;
 /// Size of the watchdog's evidence in all records. Beyond this, the evidence of the oldest records
 /// is dropped; their hangs and diagnoses remain.
 pub const ATTEMPT_EVIDENCE_BYTES_MAX: usize = 8 << 20;
-/// Number of tasks of one allocation whose watchdog findings are kept. Those of the first tasks are
-/// dropped.
+/// Number of tasks of one allocation whose watchdog findings are kept. Beyond this, the findings of
+/// the task with the lowest index are dropped.
 pub const ALLOCATION_FINDINGS_MAX: usize = 8;
 const _: () = assert!(ATTEMPT_EVIDENCE_BYTES_MAX as u64 <= ATTEMPT_JOURNAL_BYTES_MAX / 8);
 /// Free disk space below which the attempt journal is not written.
@@ -54,11 +54,11 @@ pub const CODE_READERS_MAX: usize = 8;
 /// Number of nodes that read the same code directly from a coordinator. Further nodes are
 /// redirected to other nodes where possible.
 pub const CODE_DIRECT_READERS_MAX: usize = 2;
-/// Number of nodes that are redirected to one node for the same code.
+/// Number of nodes that are redirected to fetch the same code from any one other node.
 pub const CODE_READERS_PER_NODE_MAX: usize = 2;
 /// Total size of the code bundles on a coordinator. Output copies have a separate limit of the same
-/// size. Beyond it, unused bundles are evicted, starting with the user who stores the most; then
-/// uploads are refused.
+/// size. Beyond either limit, unused bundles are evicted, starting with those of the user who
+/// stores the most. If that does not free enough space, uploads are refused.
 pub const BUNDLES_BYTES_MAX: u64 = 16 << 30;
 /// Total size of one owner's bundles: a quarter of [`BUNDLES_BYTES_MAX`].
 pub const BUNDLES_PER_OWNER_BYTES_MAX: u64 = BUNDLES_BYTES_MAX / 4;
@@ -120,11 +120,13 @@ pub const CACHED_TREES_MAX: usize = 8;
 
 // --- The cluster's bucket --------------------------------------------------------------------
 
-/// Blocks of objects that a coordinator caches for its readers. Each has 4 MiB.
+/// Number of blocks that a coordinator caches when it reads objects. A block has 4 MiB.
 pub const BUCKET_CACHED_BLOCKS_MAX: usize = 16;
 /// Bytes of the description of a failed request. A longer one is truncated.
 pub const BUCKET_ERROR_BYTES_MAX: usize = 300;
-/// Backups whose objects are protected from deletion. The oldest ones lose their protection first.
+/// Number of backups whose objects are protected from deletion. The oldest backups lose their
+/// protection first.
 pub const BUCKET_PINS_MAX: usize = 1_000;
-/// How long after a restore the objects from before it are kept, even if no stub refers to them.
+/// How long objects that predate a restore are kept after that restore, even if no stub refers to
+/// them, in milliseconds: 30 days.
 pub const BUCKET_RESTORE_GRACE_MS: u64 = 30 * 24 * 3_600 * 1_000;

@@ -1,4 +1,5 @@
-//! The conclusions of the leader's watchdog about the attempts of one allocation.
+//! The conclusions of the leader's watchdog about the attempts of one allocation. Here a *finding*
+//! combines the conclusions about one attempt. It is unrelated to the findings that nodes report.
 
 use super::AllocationRecord;
 use crate::limits::ALLOCATION_FINDINGS_MAX;
@@ -18,7 +19,7 @@ pub struct WatchdogFinding {
     #[n(1)]
     pub diagnosis: Option<Diagnosis>,
     /// An encoded `yard_watchdog::evidence::Evidence`. The history drops the oldest evidence when
-    /// all of it exceeds `ATTEMPT_EVIDENCE_BYTES_MAX`.
+    /// the total size of all evidence exceeds `ATTEMPT_EVIDENCE_BYTES_MAX`.
     #[n(2)]
     pub evidence: Option<ByteVec>,
     /// The cluster time of the latest conclusion. It orders the versions of a finding when the log
@@ -89,7 +90,7 @@ impl AllocationRecord {
             && !has_later_conclusion
     }
 
-    /// Adds another version of a finding, and keeps the later of the two.
+    /// Stores `finding`, unless the task already has a finding with a later conclusion.
     pub(super) fn merge_finding(&mut self, task: TaskIndex, finding: WatchdogFinding) {
         let existing = self.findings.get(&task);
         if existing.is_none_or(|existing| existing.concluded_at_ms <= finding.concluded_at_ms) {
@@ -139,7 +140,7 @@ mod tests {
     #[test]
     fn a_recovered_hang_does_not_return_by_a_merge_a_replay_or_a_late_command() {
         let history = AttemptHistory::default();
-        allocate(&history, 1, 1);
+        allocate(&history, /* id */ 1, ATTEMPT.0);
         conclude(&history, 1, 10, Conclusion::Hung(HANG));
         assert_eq!(finding(&history, 1).unwrap().hang, Some(HANG));
         let outdated_entries = history.all_entries();
@@ -169,7 +170,7 @@ mod tests {
         let fitting_count = (ATTEMPT_EVIDENCE_BYTES_MAX / EVIDENCE_BYTES_MAX) as u64;
         for id in 0..=fitting_count {
             assert!(id == 0 || finding(&history, 0).unwrap().evidence.is_some());
-            allocate(&history, id, 1);
+            allocate(&history, id, ATTEMPT.0);
             conclude(&history, id, 10, Conclusion::Hung(HANG));
         }
         let oldest = finding(&history, 0).unwrap();

@@ -91,8 +91,7 @@ impl AttemptJournal {
         // Records appended after damage could never be read. So a damaged file is not kept open,
         // which makes the next change rewrite it.
         if valid_len == bytes.len() {
-            // The size of the records that are not superseded is unknown here, so assume half of
-            // the file.
+            // It is unknown here how much of the file is superseded, so assume half of it.
             let len = valid_len as u64;
             self.open_file = Some(OpenFile {
                 directory,

@@ -97,7 +97,8 @@ impl AttemptHistory {
         let is_absent = |job: &&JobId| state.jobs.get(**job).is_none();
         let absent_jobs: Vec<JobId> =
             tables.allocations_by_job.keys().filter(is_absent).copied().collect();
-        // The journal can be ahead of the state, with jobs that the log has yet to replay.
+        // The journal can be ahead of the state, with jobs that the log has yet to replay. Their
+        // records are dropped below, so keep their node names for the replay.
         let awaits_replay = |record: &AllocationRecord| {
             record.job >= state.jobs.next_id() && !record.node_names.is_empty()
         };
@@ -190,7 +191,8 @@ impl AttemptHistory {
         }
     }
 
-    /// Records the names of an allocation's nodes. Signals a gap if one has already left the state.
+    /// Records the names of an allocation's nodes. Signals a gap if a name is missing because its
+    /// node has already left the state.
     pub fn record_node_names(&self, id: AllocationId, state: &State) {
         let mut tables = self.lock();
         let Some(record) = tables.records.get_mut(&id) else { return };
@@ -349,7 +351,8 @@ impl AttemptHistory {
         entries_by_task
     }
 
-    /// The latest allocation on which this attempt of a task ran. Attempt 0 matches any attempt.
+    /// The latest allocation on which this attempt of a task was granted. Attempt 0 matches any
+    /// attempt.
     pub fn find_attempt(
         &self,
         job: JobId,
@@ -455,7 +458,7 @@ impl HistoryTables {
     }
 
     /// Accounts for the evidence of a changed record. While the history has too much evidence,
-    /// drops that of the oldest other record, but keeps its conclusions.
+    /// drops the evidence of the oldest other record, and keeps that record's conclusions.
     fn limit_evidence(&mut self, changed_id: AllocationId) {
         self.evidence_bytes_by_id.remove(&changed_id);
         let own_bytes = self.records.get(&changed_id).map_or(0, AllocationRecord::evidence_bytes);

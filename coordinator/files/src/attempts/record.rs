@@ -55,8 +55,8 @@ pub struct AllocationRecord {
     #[n(10)]
     #[cbor(default)]
     pub findings: BTreeMap<TaskIndex, WatchdogFinding>,
-    /// The checkpoints, hangs and first failure of the attempt. `None` if it has had none, and for
-    /// a chain of several tasks.
+    /// The checkpoints, hangs and first failure of the attempt. `None` if the attempt has had none
+    /// of these, or if the allocation is a chain of several tasks.
     #[n(11)]
     pub activity: Option<Box<AttemptActivity>>,
 }
@@ -325,9 +325,9 @@ impl AllocationRecord {
         Some(if was_stopped { ExitCause::StoppedWithGang } else { failure.cause })
     }
 
-    /// The failure that ended the task's attempt: the first one whose cause is the attempt's exit
-    /// cause. This skips ranks that were only stopped as a consequence, such as after a node loss
-    /// or a time limit. If the attempt has not ended, returns its first failure.
+    /// The *root failure*, which ended the task's attempt: the first failure whose cause is the
+    /// attempt's exit cause. This skips ranks that were only stopped as a consequence, such as
+    /// after a node loss or a time limit. If the attempt has not ended, returns its first failure.
     pub fn root_failure_of(&self, task: TaskIndex) -> Option<&AssignmentFailure> {
         let attempt_cause = self.end_of(task).map(|end| end.cause);
         let mut failures = self.failures.iter().filter(|failure| failure.link.tasks.contains(task));

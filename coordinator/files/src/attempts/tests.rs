@@ -67,10 +67,13 @@ fn finished_attempt_records_its_first_failure() {
         overridden_status: None,
         rank,
     };
+    let successful_exit = exit(/* task */ 0, /* code */ 0, /* rank */ None);
+    let first_failed_exit = exit(/* task */ 1, /* code */ 3, /* rank */ Some(2));
+    let later_failed_exit = exit(/* task */ 1, /* code */ 4, /* rank */ None);
     let report = Report {
         sequence: Sequence(1),
         assignment: AssignmentId { allocation: AllocationId(1), group_index: 0 },
-        kind: ReportKind::Exited(vec![exit(0, 0, None), exit(1, 3, Some(2)), exit(1, 4, None)]),
+        kind: ReportKind::Exited(vec![successful_exit, first_failed_exit, later_failed_exit]),
     };
     let ended_event = Event::AttemptEnded {
         job: JOB,

@@ -21,15 +21,23 @@ use yard_runtime::digest::Hash;
 #[derive(Default)]
 pub struct ScannedDirectory {
     code_bundle_paths: Vec<PathBuf>,
-    /// Where each code file is stored, by owner and hash: an index into `code_bundle_paths`, an
-    /// offset and a length.
-    code_locations: BTreeMap<(PrincipalId, Hash), (usize, u64, u64)>,
+    /// Where each code file is stored, by owner and hash.
+    code_locations: BTreeMap<(PrincipalId, Hash), CodeLocation>,
     /// Each output copy, with the path and the summary of its bundle file.
     pub(super) copies: Vec<(CopyLabel, PathBuf, BundleSummary)>,
     /// Each log replica, with the path of its file.
     pub(super) log_replicas: Vec<(StreamId, PathBuf)>,
     /// A description of each file or directory that cannot be read or identified, with the cause.
     pub read_errors: Vec<String>,
+}
+
+/// The range of a bundle file that stores one code file.
+#[derive(Clone, Copy)]
+struct CodeLocation {
+    /// An index into `ScannedDirectory::code_bundle_paths`.
+    path_index: usize,
+    offset: u64,
+    len: u64,
 }
 
 impl ScannedDirectory {
@@ -41,9 +49,8 @@ impl ScannedDirectory {
         for (path, summary) in scanned.scan_bundles(code_dir) {
             let path_index = scanned.code_bundle_paths.len();
             for (content, offset) in &summary.content_offsets {
-                scanned
-                    .code_locations
-                    .insert((summary.owner, content.sha256), (path_index, *offset, content.len));
+                let location = CodeLocation { path_index, offset: *offset, len: content.len };
+                scanned.code_locations.insert((summary.owner, content.sha256), location);
             }
             scanned.code_bundle_paths.push(path);
         }
@@ -138,7 +145,8 @@ impl ScannedDirectory {
         (owner, manifest_hash): TreeId,
     ) -> io::Result<()> {
         let locate = |hash: Hash| {
-            let (path_index, offset, len) = *self.code_locations.get(&(owner, hash))?;
+            let CodeLocation { path_index, offset, len } =
+                *self.code_locations.get(&(owner, hash))?;
             Some((&*self.code_bundle_paths[path_index], offset, len))
         };
         let Some((path, offset, len)) = locate(manifest_hash) else { return Ok(()) };

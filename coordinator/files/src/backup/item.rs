@@ -71,8 +71,8 @@ pub struct BackupSummary {
     /// The keys of the items in `unreadable`, as far as they are known.
     #[n(5)]
     pub unreadable_items: BTreeSet<ItemKey>,
-    /// Whether copies may be absent from the backup, because a coordinator ran a version that
-    /// cannot list all of them.
+    /// Whether the backup may lack some copies, because a coordinator ran a version that cannot
+    /// list all its copies.
     #[n(6)]
     #[cbor(default)]
     pub has_incomplete_inventory: bool,
@@ -114,7 +114,7 @@ pub(super) struct BackedUpLogReplica {
 }
 
 /// Verifies the hashes of files whose data arrives as one concatenated stream. A *content* is the
-/// data of one file.
+/// data of one file, or a bundle's file list.
 pub(super) struct ContentVerifier {
     pending_contents: VecDeque<ContentId>,
     /// How many bytes of the first pending content have arrived.

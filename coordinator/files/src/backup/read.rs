@@ -1,5 +1,6 @@
 //! Reads a backup in one pass: first its header, keys and state, then its items (code, output
-//! copies, logs and history).
+//! copies, logs and history). A *part* here is one checksummed piece of the backup file; see the
+//! module `frame`.
 
 use super::frame::{FORMAT_CURRENT, OpenError, PartKind, ReadOutcome, Reader};
 use super::header::{BackupError, BackupHeader, CaKeys, EncryptedSealingKeys};
@@ -92,8 +93,8 @@ impl RestoreContents {
     }
 }
 
-/// The secrets that no available key decrypts, as `WORKSPACE/NAME`. `has_key` checks whether the
-/// sealing key with an id is available.
+/// The secrets that no available key decrypts, as `WORKSPACE/NAME`. `has_key` takes the id of a
+/// sealing key, and returns whether that key is available.
 pub fn undecryptable_secrets(state: &State, has_key: impl Fn(u64) -> bool) -> Vec<String> {
     let secrets = state.secrets.iter();
     let undecryptable =

@@ -135,13 +135,13 @@ impl ItemReceiver {
 
     pub(super) fn begin_bundle(&mut self, header: BundleHeader) {
         self.abandon_bundle();
-        let Some(list_content) = header.contents.first().copied() else { return };
+        let Some(file_list_id) = header.contents.first().copied() else { return };
         // Only an output copy has a label.
         let key = header
             .label
             .clone()
-            .map_or(ItemKey::Code(header.owner, list_content.sha256), ItemKey::Copy);
-        let file_list_len = usize::try_from(list_content.len).unwrap_or(usize::MAX);
+            .map_or(ItemKey::Code(header.owner, file_list_id.sha256), ItemKey::Copy);
+        let file_list_len = usize::try_from(file_list_id.len).unwrap_or(usize::MAX);
         if file_list_len > BACKUP_MANIFEST_BYTES_MAX {
             self.outcomes.failed_items.insert(key, "the file list is too long".into());
             return;

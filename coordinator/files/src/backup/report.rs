@@ -89,7 +89,7 @@ impl Report {
         self.missing.is_empty() && self.first_damage_offset.is_none()
     }
 
-    /// Whether the report is intact, and no data was left out because of an older version.
+    /// Whether nothing is missing or damaged, and no data was left out because of an older version.
     #[must_use]
     pub fn is_complete(&self) -> bool {
         self.is_intact() && !self.is_limited_by_version
@@ -159,8 +159,8 @@ impl Report {
         report
     }
 
-    /// Clears the losses of copies that could not be read when the backup was made, if an old data
-    /// directory has since supplied them.
+    /// Some copies could not be read when the backup was made. Removes them from `missing` if an
+    /// old data directory has since supplied them.
     fn remove_recovered_copies(&mut self, summary: &BackupSummary, outcomes: &ItemOutcomes) {
         let mut is_fully_recovered: BTreeMap<(DataKind, JobId), bool> = BTreeMap::new();
         for key in &summary.unreadable_items {

@@ -2,7 +2,8 @@
 //! from a coordinator whose copy is intact.
 //!
 //! A bundle is read as an *archive stream*: its file list (an encoded `Manifest`), followed by the
-//! contents of its files.
+//! contents of its files. The backup file consists of checksummed *parts* (see `frame`), which are
+//! unrelated to the parts of a checkpoint.
 
 use super::frame::{FORMAT_CURRENT, PartKind, Writer};
 use super::item::{BackedUpLogReplica, BackupSummary, BundleHeader, ContentVerifier, ItemKey};
@@ -64,12 +65,12 @@ pub struct FetchedChunk {
     pub offset: u64,
     /// The chunk's bytes. Empty at the end of the item.
     pub data: Bytes,
-    /// Set after the last byte of a log, if the end of the stream is known.
+    /// For a log whose bytes have all been read: the end of the stream, if it is known.
     pub end: Option<StreamEnd>,
 }
 
 /// A callback that reads a chunk of an item from a coordinator, at an offset. Code and output
-/// copies are read as archive streams, and log replicas as raw logs. Blocks.
+/// copies are read as archive streams, and log replicas as raw logs. The call blocks.
 pub type FetchFn<'a> = dyn FnMut(&ItemKey, MemberId, u64) -> Result<FetchedChunk, FetchError> + 'a;
 
 /// Writes items, and records the outcome of each.

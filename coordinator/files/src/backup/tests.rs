@@ -118,8 +118,8 @@ impl FakeCluster {
             let jobs = vec![JobId(job)];
             let sources = COORDINATORS.into();
             let key = key.clone();
-            let retention = (job == 2).then(evacuation_retention);
-            let is_required = job < 3;
+            let retention = matches!(key, ItemKey::Copy(..)).then(evacuation_retention);
+            let is_required = !matches!(key, ItemKey::Log(..));
             let item = PlannedItem { key, owner: OWNER, retention, jobs, sources, is_required };
             item_writer.write_item(&mut writer, &item).unwrap();
         }
@@ -195,7 +195,9 @@ async fn damaged_copy_is_read_from_another_coordinator() {
     cluster.damage_copy(0, COORDINATORS[0]);
     cluster.damage_copy(2, COORDINATORS[0]);
     cluster.streams.remove(&(cluster.keys[1].clone(), COORDINATORS[0]));
-    for (format, item_count) in [(FORMAT_CURRENT, ITEM_COUNT), (FORMAT_WITH_CODE, 2)] {
+    let code_item_count = 2;
+    for (format, item_count) in [(FORMAT_CURRENT, ITEM_COUNT), (FORMAT_WITH_CODE, code_item_count)]
+    {
         let (bytes, summary) = cluster.write_backup(format, item_count);
         assert!(summary.unreadable.is_empty() && summary.omitted.is_empty(), "{summary:?}");
         let (outcomes, is_damaged) = read_backup(&bytes, ItemReceiver::default()).await;

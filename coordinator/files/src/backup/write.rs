@@ -51,11 +51,11 @@ pub struct Backup<'a> {
 }
 
 impl Backup<'_> {
-    /// Writes the backup, and calls `on_item_done` after each code bundle, output copy and log
-    /// replica. Blocks.
+    /// Writes the backup to `sink`. Reads each *item* (a code bundle, an output copy or a log
+    /// replica) with `fetch`, and calls `on_item_done` after it. Blocks.
     ///
-    /// If data is missing and `allows_incomplete` is not set, the inner error lists the data, and
-    /// the file has no end marker.
+    /// If data is missing and `allows_incomplete` is not set, the inner error lists the missing
+    /// data, and the file has no end marker.
     ///
     /// # Errors
     /// The errors of `sink`, and `BrokenPipe` if the backup was cancelled.

@@ -24,7 +24,8 @@ use zeroize::Zeroizing;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
-/// A node waits 20 seconds for a coordinator, and should receive the cause of a failure by then.
+/// How long a failed request is retried. A node waits only 20 seconds for a coordinator, and should
+/// receive the cause of a failure within that time.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRIES_MAX: usize = 3;
 
@@ -33,7 +34,7 @@ pub(super) trait Client: ObjectStore + Signer {}
 
 impl<T: ObjectStore + Signer> Client for T {}
 
-/// Reads the credentials file, and creates a client. Blocks.
+/// Reads the credentials file, and creates a client. This function does blocking I/O.
 pub(super) fn build(settings: &BucketSettings) -> io::Result<Arc<dyn Client>> {
     let credentials = files::read_private(&settings.credentials_file, CONFIG_FILE_BYTES_MAX);
     let credentials = Zeroizing::new(credentials.map_err(|error| match error.source() {
@@ -90,8 +91,8 @@ pub(super) fn build(settings: &BucketSettings) -> io::Result<Arc<dyn Client>> {
     }
 }
 
-/// Sends the library's requests. It follows no redirects, since they could lead to a host that the
-/// operator has not configured.
+/// Sends the requests of the `object_store` library. It follows no redirects, since they could lead
+/// to a host that the operator has not configured.
 #[derive(Clone, Debug)]
 struct Transport(reqwest::Client);
 
@@ -129,7 +130,7 @@ impl HttpService for Transport {
     }
 }
 
-/// Classifies an error, from which the library decides whether to retry.
+/// Converts an error for `object_store`, which decides by the error's kind whether to retry.
 fn to_http_error(error: reqwest::Error) -> HttpError {
     let kind = if error.is_builder() {
         HttpErrorKind::InvalidRequest

@@ -1,6 +1,8 @@
-//! Deletes the objects that neither a stub nor a recent backup refers to. A *stub* is the small
-//! bundle in which the coordinators describe an object. A *pin* is an entry in the bucket that
-//! names the objects of one backup.
+//! Deletes the objects that neither a stub nor a recent backup refers to.
+//!
+//! An *object* is the archive of one evacuated copy, which the bucket stores as several *chunks*. A
+//! *stub* is the small bundle in which the coordinators describe an object. A *pin* is an entry in
+//! the bucket that names the objects of one backup.
 //!
 //! A garbage collection lists the objects, then the stubs, then the pins. That order makes it safe:
 //!
@@ -31,6 +33,7 @@ struct ObjectSummary {
     /// When its newest chunk was written.
     modified_wall_ms: u64,
     size_bytes: u64,
+    /// Whether a read has found damage in the object, and has marked it.
     has_damage_mark: bool,
 }
 
@@ -40,6 +43,7 @@ pub(super) struct DeletionRule {
     pub(super) incarnation: Incarnation,
     /// The time since this incarnation's first garbage collection.
     pub(super) incarnation_age_ms: u64,
+    /// The age below which an object is kept, because its upload may be in progress.
     pub(super) delete_after_ms: u64,
 }
 
@@ -47,8 +51,10 @@ impl DeletionRule {
     /// Whether an unreferenced object may be deleted. Its `name` begins with the incarnation that
     /// wrote it, and `age_ms` is the age of its newest chunk.
     pub(super) fn permits(self, name: &str, age_ms: u64) -> bool {
-        let number = name.strip_prefix('i').and_then(|rest| rest.split_once('-')?.0.parse().ok());
-        let is_deletable = match number.map(|number| Incarnation(number).cmp(&self.incarnation)) {
+        let incarnation_number =
+            name.strip_prefix('i').and_then(|rest| rest.split_once('-')?.0.parse().ok());
+        let ordering = incarnation_number.map(|number| Incarnation(number).cmp(&self.incarnation));
+        let is_deletable = match ordering {
             Some(Ordering::Equal) => true,
             // The object predates a restore. It is needed again if the operator restores a newer
             // backup, or recovers the old data directories.
@@ -109,7 +115,8 @@ impl Bucket {
                 garbage.insert(name.as_str());
             }
         }
-        for pin in self.delete_expired_pins().await? {
+        let remaining_pins = self.delete_expired_pins().await?;
+        for pin in remaining_pins {
             if garbage.is_empty() {
                 break;
             }

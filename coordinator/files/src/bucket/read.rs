@@ -11,7 +11,7 @@ use tokio::sync::OnceCell;
 use yard_proto::{BUCKET_BLOCK_BYTES, BUCKET_CHUNK_BYTES};
 
 /// The blocks that were read last, the most recent one first. Readers request much less than a
-/// block at a time.
+/// block at a time, so without this cache each block would be fetched many times.
 #[derive(Default)]
 pub(super) struct BlockCache(Mutex<VecDeque<CachedBlock>>);
 
@@ -82,9 +82,10 @@ impl Bucket {
         if data.len() as u64 == len && checksum == Some(&crc32fast::hash(&data).to_le_bytes()[..]) {
             return Ok(data);
         }
-        // The mark shows all coordinators that the copy must be uploaded again.
-        let mark = self.path(&format!("objects/{}/damaged", object.name));
-        if let Err(error) = self.put(&mark, Vec::new()).await {
+        // Write an empty marker to the bucket, which shows all coordinators that the object must be
+        // uploaded again.
+        let marker_path = self.path(&format!("objects/{}/damaged", object.name));
+        if let Err(error) = self.put(&marker_path, Vec::new()).await {
             tracing::warn!(object = object.name, %error, "cannot mark an object as damaged");
         }
         Err(BucketError::Damaged(object.name.clone()))

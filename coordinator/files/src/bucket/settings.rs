@@ -6,8 +6,9 @@ use std::str::FromStr;
 use yard_runtime::config::Section;
 
 const HOUR_MS: u64 = 3_600 * 1_000;
-/// The default and the largest value of `size_mib`: 16 TiB and 1 EiB.
+/// The default value of `size_mib`: 16 TiB.
 const SIZE_MIB_DEFAULT: u64 = 1 << 24;
+/// The largest value of `size_mib`: 1 EiB.
 const SIZE_MIB_MAX: u64 = 1 << 40;
 
 /// Where the bucket is, and how the cluster uses it.

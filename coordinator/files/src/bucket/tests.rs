@@ -1,4 +1,5 @@
-//! Tests of the decisions and settings. `integration/tests/cluster/bucket.rs` uses real servers.
+//! Tests of the bucket's settings, and of the rules for deleting its objects. The tests with real
+//! servers are in `integration/tests/cluster/bucket.rs`.
 
 use super::garbage::{DeletionRule, longest_gap_ms};
 use super::*;

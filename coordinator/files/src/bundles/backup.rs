@@ -36,7 +36,8 @@ pub(crate) struct BundleSummary {
 }
 
 impl BundleSummary {
-    /// Reads the summary from a bundle file's table of contents. Returns `None` if that is damaged.
+    /// Reads the summary from a bundle file's table of contents. Returns `None` if the table is
+    /// damaged.
     pub(crate) fn read(file: &dyn File) -> io::Result<Option<BundleSummary>> {
         let Some((table, _)) = format::read_table_and_last_use(file)? else { return Ok(None) };
         let content_offsets = table

@@ -50,8 +50,9 @@ pub(super) struct BundleFile {
     /// Whether the file has a checksum for each block of its data. Bundles in an older format have
     /// none, and are verified by the hashes of their contents.
     pub(super) has_block_checksums: bool,
-    /// For a bundle without block checksums: the contents that have not been hashed yet, by their
-    /// end offset. `None` until the table of contents is read.
+    /// For a bundle without block checksums: the contents that a read has yet to hash, by their
+    /// end offset. Empty contents and those above `HASHED_ON_READ_BYTES_MAX` are left out. `None`
+    /// until the table of contents is read.
     unhashed_contents: Mutex<Option<BTreeMap<u64, (Hash, ByteRange)>>>,
     verification_cache: Mutex<VerificationCache>,
 }
@@ -128,8 +129,8 @@ impl BundleFile {
     }
 
     /// Like [`BundleFile::verify`], but for a large bundle, skips the contents that were verified
-    /// recently, unless the file has changed since. Otherwise, when many jobs with the same code
-    /// are submitted in a row, each submission would read all of that code again.
+    /// recently, unless the file has changed since. So when many jobs with the same code are
+    /// submitted in a row, not every submission reads all of that code again.
     pub(super) fn verify_unless_recent(
         &self,
         contents: &[(Hash, ByteRange)],

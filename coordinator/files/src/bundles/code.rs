@@ -1,8 +1,8 @@
 //! Finds and reads job code.
 //!
 //! A *content* is the data of one file, identified by its hash. A *tree* is a file list with the
-//! contents that it names, and is identified by its owner and the hash of that list. It is
-//! *complete* if all its contents are stored. They may be spread over several bundles.
+//! contents that it names, and is identified by its owner and the hash of that list. A tree is
+//! *complete* if all its contents are stored, even if they are spread over several bundles.
 
 use super::bundle_file::{BundleFile, ReadFault};
 use super::format::ByteRange;
@@ -33,9 +33,9 @@ enum VerifyMode {
 }
 
 impl BundleStore {
-    /// Verifies `contents`, and returns the positions in it of those that are damaged or not stored
-    /// for this owner. The stored ones are marked as used, which protects them from eviction for an
-    /// hour.
+    /// Verifies contents, and finds those that are damaged or not stored for this owner. Returns
+    /// their positions in `contents`. The stored contents are marked as used, which protects them
+    /// from eviction for an hour.
     pub async fn verify_and_find_missing(
         &self,
         owner: PrincipalId,
@@ -152,8 +152,10 @@ impl BundleStore {
         owner: PrincipalId,
         contents: Vec<ContentId>,
     ) -> Result<Option<ContentReader>, BundleError> {
-        self.on_blocking_thread(move |store| Ok(store.open_reader(owner, Vec::new(), &contents)?))
-            .await
+        self.on_blocking_thread(move |store| {
+            Ok(store.open_reader(owner, /* prefix */ Vec::new(), &contents)?)
+        })
+        .await
     }
 
     /// Like [`BundleStore::open_contents`], but the stream begins with `prefix`. Blocks.
@@ -245,8 +247,8 @@ impl BundleStore {
         })
     }
 
-    /// Verifies the stored ones among `contents`, and discards any that are damaged. After a
-    /// discard it starts over, since another bundle may have the same content.
+    /// Verifies those of `contents` that are stored, and discards any that are damaged. Starts over
+    /// after a discard, since another bundle may have the same content.
     fn verify_contents(
         &self,
         owner: PrincipalId,

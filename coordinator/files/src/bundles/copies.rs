@@ -90,7 +90,7 @@ impl Index {
 impl BundleStore {
     /// Like [`BundleStore::open_copy`], but always reads the local bundle, as replication and
     /// backups need. If the copy's data is in the bucket, that bundle is only a *stub* that
-    /// describes it.
+    /// describes the data.
     pub async fn open_bundle_of_copy(
         &self,
         label: CopyLabel,

@@ -104,8 +104,8 @@ pub struct CopyLabel {
     /// The node that wrote the files.
     #[n(3)]
     pub node: NodeId,
-    /// The name of the output, `EVACUATED_LOGS_OUTPUT_NAME` for logs, or the name of a part of a
-    /// managed checkpoint or of batch scoring data.
+    /// The name of the output, of the checkpoint part, or of the batch scoring data. For logs, the
+    /// name is `EVACUATED_LOGS_OUTPUT_NAME`.
     #[n(4)]
     pub name: String,
 }
@@ -132,7 +132,8 @@ pub(super) struct ByteRange {
 }
 
 impl CopyLabel {
-    /// The label under which a part of a managed checkpoint is stored. `origin` wrote the part.
+    /// The label under which a part of a managed checkpoint is stored. `origin` is the node that
+    /// wrote the part.
     #[must_use]
     pub fn of_checkpoint_part(id: PartId, origin: NodeId) -> CopyLabel {
         let TaskId { job, index: task } = id.task;

@@ -412,6 +412,7 @@ impl Index {
         }
         for hash in &bundle.content_hashes {
             self.content_entries_by_key.remove(&(bundle.owner, *hash, number));
+            // The content may be a file list, whose hash identifies a tree.
             self.complete_trees.remove(&(bundle.owner, *hash));
         }
         self.cached_layouts.retain(|(_, bundle_numbers, _)| !bundle_numbers.contains(&number));

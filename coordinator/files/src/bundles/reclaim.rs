@@ -29,8 +29,8 @@ struct RewriteSource {
 }
 
 impl BundleStore {
-    /// Protects `needed_trees`, the file trees that unfinished jobs have as their code, from
-    /// eviction. Then removes expired bundles, and evicts others if the disk is nearly full.
+    /// Protects the code of unfinished jobs, `needed_trees`, from eviction. Then removes expired
+    /// bundles, and evicts others if the disk is nearly full.
     pub async fn collect_garbage(&self, needed_trees: BTreeSet<TreeId>) -> Result<(), BundleError> {
         self.on_blocking_thread(move |store| {
             store.refresh_needed_trees(needed_trees)?;
@@ -83,6 +83,7 @@ impl BundleStore {
             // Request no space, for no user: eviction then only restores the disk's free space.
             let no_user = PrincipalId(u32::MAX);
             let request = index.space_request(&**directory, no_user, SpaceUsage::default())?;
+            // If the normal amount of free space is out of reach, aim for a smaller one.
             let fallback_request =
                 SpaceRequest { free_bytes_min: FALLBACK_FREE_BYTES_MIN, ..request };
             let eviction_plan = index
@@ -95,8 +96,8 @@ impl BundleStore {
         self.compact(&to_compact, cutoff_wall_ms)
     }
 
-    /// Evicts and compacts bundles until a new one fits, and begins to write it. Performs blocking
-    /// I/O.
+    /// Evicts and compacts bundles until a new one fits, and begins to write it. Returns the new
+    /// bundle's number and writer. Performs blocking I/O.
     pub(super) fn evict_and_begin_bundle(
         &self,
         table: TableOfContents,
@@ -125,8 +126,8 @@ impl BundleStore {
             }
             self.compact(&to_compact, cutoff_wall_ms)?;
         }
-        // All rounds are used up, so try once more without eviction. The table is always still
-        // pending here, since the loop returns as soon as it takes the table.
+        // All rounds are used up, so try once more without eviction. `pending_table` is always
+        // `Some` here, since the loop returns as soon as it takes the table.
         let table = pending_table.ok_or(BundleError::LengthMismatch)?;
         let now_wall_ms = self.env.wall_ms();
         self.with_index(|index, directory| {
@@ -164,7 +165,7 @@ impl BundleStore {
     }
 
     /// Copies the live contents of `sources`, except damaged ones, to one new bundle. Then removes
-    /// the sources.
+    /// the sources, except any in which further contents have become live in the meantime.
     fn rewrite(
         &self,
         owner: PrincipalId,

@@ -1,9 +1,10 @@
 //! Chooses the source from which each node downloads when many nodes need the same content, such as
-//! a job's code. The first few nodes read *directly* from this coordinator. Each later one is
-//! *redirected* to a node that requested the content earlier, and becomes that node's *child*. The
-//! nodes thus form a tree, and no network link carries the content more than a few times, however
-//! many nodes there are. When the coordinator has capacity again, it *takes over* a redirected
-//! download: it sends the rest of the content itself.
+//! a job's code. The first few nodes read *directly* from this coordinator, and each takes one of
+//! its *direct slots*. Each later node is *redirected* to a node that requested the content
+//! earlier, and becomes that node's *child*. The nodes thus form a tree, and no network link
+//! carries the content more than a few times, however many nodes there are. When a direct slot is
+//! free again, the coordinator *takes over* a redirected download: it sends the rest of the content
+//! itself.
 //!
 //! **Invariants.**
 //! - A node reads only from a node that requested the content earlier, and is redirected at most
@@ -129,10 +130,9 @@ impl DownloadTree {
         source_address
     }
 
-    /// Switches a redirected download to this coordinator if possible, and returns whether it did.
-    /// That requires that no direct download has ended for [`TAKEOVER_DELAY_MS`], that a direct
-    /// slot is free, and that the call is the oldest redirected one that is still open. Thus a slow
-    /// source node does not keep other nodes waiting.
+    /// Switches a redirected download to this coordinator, so that a slow source node does not keep
+    /// other nodes waiting. Returns whether it did; [`DownloadGuard::try_take_over`] lists the
+    /// conditions.
     fn try_take_over(&mut self, call_id: u64, now_ms: u64) -> bool {
         if self.direct_reader_count >= CODE_DIRECT_READERS_MAX
             || now_ms < self.direct_ended_at_ms + TAKEOVER_DELAY_MS

@@ -106,7 +106,7 @@ pub(super) struct SpaceRequest {
     pub(super) free_bytes_min: u64,
 }
 
-/// The number of a bundle that can be evicted, and the totals of its contents that are in use.
+/// A bundle that can be evicted: its bundle number, and the totals of its live contents.
 type EvictionCandidate = (u64, SpaceUsage);
 
 impl SpaceUsage {

@@ -24,7 +24,7 @@ pub(super) const MANIFEST_FILE: &str = "manifest";
 const CHECKSUMS_FILE: &str = "checksums";
 const NOTE_FILE: &str = "IN-THE-BUCKET.txt";
 
-/// The part of a stream that is read from the bucket.
+/// An archive in the bucket, with the block checksums by which reads from it are verified.
 pub(super) struct RemoteData {
     object: BucketObject,
     checksums: Bytes,
@@ -57,6 +57,7 @@ impl BundleStore {
         label: CopyLabel,
     ) -> Result<Option<(Hash, Arc<ContentReader>)>, BundleError> {
         self.on_blocking_thread(move |store| {
+            // This is `None` if there is no copy, or if the copy is not a stub.
             let stub = store.with_index(|index, _| {
                 let (bundle, copy) = index.find_copy(&label)?;
                 let object = copy.bucket_object()?.clone();
@@ -116,8 +117,9 @@ impl BundleStore {
         upload.finish().await
     }
 
-    /// Fails unless an object of `size_bytes` fits into the limit `bytes_max`, and into its owner's
-    /// quota. An earlier object with the same label does not count, since the new one replaces it.
+    /// Fails unless an object of `size_bytes` fits into `bytes_max`, the limit for all objects
+    /// together, and into the share of that limit that `quota` allows its owner. An earlier object
+    /// with the same label does not count, since the new one replaces it.
     pub async fn check_object_fits(
         &self,
         (owner, label): (PrincipalId, CopyLabel),
@@ -212,6 +214,7 @@ pub(super) fn read_stub_file(
     file.read(ByteRange { offset: range.start, len: range.end - range.start })
 }
 
+/// The layout for reading `object`, built from the manifest and the checksums in its stub.
 fn read_layout(
     file: &BundleFile,
     file_list_id: ContentId,

@@ -78,7 +78,8 @@ async fn upload_files(
     Ok(missing_count)
 }
 
-/// Reads the whole stream of a tree in overlapping pieces. Returns `None` if it is incomplete.
+/// Reads the whole stream of a tree in overlapping pieces. Returns `None` if the store does not
+/// have all of the tree.
 async fn read_tree_stream(store: &BundleStore, tree: TreeId) -> Option<Vec<u8>> {
     let reader = Arc::new(store.open_tree(tree).await.unwrap()?);
     let mut bytes = Vec::new();
@@ -207,8 +208,8 @@ async fn unused_code_is_evicted_unless_a_job_needs_it() {
     let needed_trees = BTreeSet::from([tree_id(OWNER, &["a"])]);
     store.collect_garbage(needed_trees.clone()).await.unwrap();
     upload_files(&store, OWNER, &["d"]).await.unwrap();
-    // `a` is needed. `b` and `c` were last used in the same hour, so the newer `c` is evicted,
-    // since a newer bundle may depend on an older one.
+    // `a` is needed. `b` and `c` were last used in the same hour, which counts as a tie. On a tie,
+    // the newer bundle, `c`, is evicted, since a newer bundle may depend on an older one.
     assert!(
         touch_and_is_complete(&store, OWNER, &["a"]).await
             && !touch_and_is_complete(&store, OWNER, &["c"]).await

@@ -473,8 +473,9 @@ impl ReplicaIndex {
     }
 
     /// Evicts replicas until the disk has `free_bytes_min` free. If evicting all replicas would not
-    /// achieve that, aims for `FALLBACK_FREE_BYTES_MIN`; if that is out of reach too, evicts
-    /// nothing. Fails with `StorageFull` unless `free_bytes_min` is reached.
+    /// achieve that, aims for `FALLBACK_FREE_BYTES_MIN`, which still lets the Raft log grow. If
+    /// that is out of reach too, removes only the replicas that are expired or beyond the limits.
+    /// Fails with `StorageFull` unless `free_bytes_min` is reached.
     fn ensure_free_space(
         &mut self,
         directory: &dyn DirectoryHandle,

@@ -4,7 +4,7 @@
 //! ```text
 //!   0      the range record: which ranges of the stream are stored, with a checksum
 //!   44     the format marker: the bitwise inverse of that checksum, if the text has checksums
-//!   64     the end record: the stream's final size, once it is reached, with a checksum
+//!   64     the end record: the final size of a stream that has ended, with a checksum
 //!   1024   the checksums of the text
 //!   4096   the head: the first 256 KiB of the stream
 //!   ...    the ring, 4 MiB: each byte is stored at its stream offset modulo the ring size
@@ -15,7 +15,7 @@
 //!
 //! Files that were written before format 13 of the coordinator's data directory have no checksums
 //! of their text. If an older version of the program writes to a newer file, it updates the range
-//! record's checksum but not the inverse. The file is then treated as having no text checksums.
+//! record's checksum but not the format marker. The file then counts as having no text checksums.
 
 use super::blocks;
 use crate::env::File;
@@ -246,6 +246,7 @@ mod tests {
 
     const HEAD_BYTES: u64 = LOG_REPLICA_HEAD_BYTES;
     const TAIL_BYTES: u64 = LOG_REPLICA_TAIL_BYTES;
+    const WRITTEN_WALL_MS: u64 = 1;
 
     fn empty_file() -> Arc<dyn File> {
         MemoryDisk::default().open_directory().create("a").unwrap()
@@ -276,7 +277,7 @@ mod tests {
     }
 
     fn write_range(stored: StoredRanges, file: &dyn File, start: u64, end: u64) -> StoredRanges {
-        stored.write_piece(file, start, &stream_bytes(start, end), 1).unwrap()
+        stored.write_piece(file, start, &stream_bytes(start, end), WRITTEN_WALL_MS).unwrap()
     }
 
     #[test]
@@ -355,7 +356,8 @@ mod tests {
             let file_end = if end < HEAD_BYTES { HEAD_OFFSET + end } else { RING_OFFSET + end };
             file.write_at(file_end - 1, &[0xff]).unwrap();
             let read_error = stored.read_piece(&*file, end - 1, 1).unwrap_err();
-            let write_error = stored.write_piece(&*file, end, b"more", 1).unwrap_err();
+            let write_error =
+                stored.write_piece(&*file, end, b"more", WRITTEN_WALL_MS).unwrap_err();
             assert_eq!([read_error.kind(), write_error.kind()], [io::ErrorKind::InvalidData; 2]);
         }
     }

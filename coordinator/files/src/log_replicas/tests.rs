@@ -70,8 +70,8 @@ async fn stored_pieces_are_readable_after_a_restart() {
 
 #[tokio::test(start_paused = true)]
 async fn oldest_replica_is_evicted_beyond_the_byte_or_stream_limit() {
-    // Each limit allows exactly two of the replicas below. Each takes 4,099 bytes: a header of
-    // 4,096, and the text.
+    // Each limit allows exactly two of the replicas below. A replica takes 4,099 bytes: 4,096 for
+    // its header, and 3 for its text.
     let limit_setters: [fn(&mut ReplicaLimits); 2] =
         [|limits| limits.streams_max = 2, |limits| limits.bytes_max = 2 * 4_100];
     for set_limit in limit_setters {

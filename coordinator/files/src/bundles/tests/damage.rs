@@ -178,6 +178,7 @@ async fn unidentifiable_copy_stays_on_the_disk_until_it_expires() {
     store_copy(&open_output_store(&disk, NO_EVACUATION_SPACE), JOB, "weights", ORDINARY_COPY)
         .await
         .unwrap();
+    // `model` is the output's name in the table of contents, which identifies the copy.
     corrupt(&disk, "model");
     let store = open_output_store(&disk, NO_EVACUATION_SPACE);
     store.collect_garbage(Default::default()).await.unwrap();
@@ -245,7 +246,7 @@ async fn intact_ordinary_copy_replaces_a_damaged_evacuated_one() {
 }
 
 #[tokio::test]
-async fn submission_verifies_a_large_bundle_again_only_if_its_file_has_changed() {
+async fn submission_verifies_a_large_bundle_again_only_if_its_mtime_has_changed() {
     use std::os::unix::fs::FileExt;
     let text = "x".repeat(crate::limits::ALWAYS_VERIFIED_BYTES_MAX as usize);
     for is_mtime_changed in [false, true] {

@@ -8,7 +8,8 @@ const THIRD_USER: PrincipalId = PrincipalId(3);
 /// Opens an output store in which the copies from node 2 are evictable, because that node still
 /// serves the originals. [`copy_label`] creates labels for node 2.
 async fn open_evictable_store(disk: &MemoryDisk) -> BundleStore {
-    let store = open_output_store(disk, 1 << 20);
+    let evacuated_bytes_max = 1 << 20;
+    let store = open_output_store(disk, evacuated_bytes_max);
     store.set_serving_nodes([NodeId(2)].into()).await.unwrap();
     store
 }
@@ -85,8 +86,9 @@ async fn full_disk_causes_eviction_only_if_that_frees_enough_space() {
         store_small_copy(&store, OWNER, copy_label(job)).await.unwrap();
     }
     let set_free_bytes = |bytes: u64| disk.set_capacity(Some(disk.used_bytes() + bytes));
-    // Eviction aims to leave `BUNDLES_FREE_BYTES_MIN` free, or else the lower fallback target. Far
-    // below a target, evicting the small copies would not reach it, so they stay.
+    // Eviction aims to leave `BUNDLES_FREE_BYTES_MIN` free, or else the lower fallback target. If
+    // the free space is far below a target, evicting the small copies would not reach that target,
+    // so they stay.
     for free_bytes in [BUNDLES_FREE_BYTES_MIN / 2, FALLBACK_FREE_BYTES_MIN / 2] {
         set_free_bytes(free_bytes);
         store.collect_garbage(BTreeSet::new()).await.unwrap();
@@ -94,7 +96,7 @@ async fn full_disk_causes_eviction_only_if_that_frees_enough_space() {
         assert!(matches!(error, BundleError::Full(Shortage::Disk(_))), "{error}");
         assert_eq!(jobs_with_copies(&store).await, [1, 2, 3]);
     }
-    // One byte below a target, evicting the oldest copy reaches it.
+    // If the free space is one byte below a target, evicting the oldest copy is enough.
     for (free_bytes, expected_jobs) in
         [(BUNDLES_FREE_BYTES_MIN, &[2, 3][..]), (FALLBACK_FREE_BYTES_MIN, &[3])]
     {
@@ -204,7 +206,8 @@ async fn replica_keeps_its_age_and_evicts_nothing() {
 
 #[tokio::test]
 async fn one_user_takes_at_most_half_of_the_space_for_evacuated_copies() {
-    let store = open_output_store(&MemoryDisk::default(), 1_200);
+    let evacuated_bytes_max = 1_200;
+    let store = open_output_store(&MemoryDisk::default(), evacuated_bytes_max);
     let version = [0; 32];
     let evacuate = async |owner: PrincipalId, job: u64, quota: EvacuationQuota| {
         let file_list = manifest_of(&["empty"]).to_bytes().into();
