@@ -27,8 +27,8 @@ struct SourceTask {
 }
 
 impl Api {
-    /// Completes the plan of an attempt that has no checkpoint of its own. The plan is unchanged if
-    /// the job has no `checkpoint.from`.
+    /// Adds the source's checkpoint to the resume plan of an attempt that has no checkpoint of its
+    /// own. The plan is unchanged if the job has no `checkpoint.from`.
     pub(super) async fn resume_from_source(
         &self,
         mut state: Arc<State>,
@@ -131,11 +131,12 @@ fn plan_from_source(
     let unreadable = resumable().filter(|checkpoint| !checkpoint.is_available(state));
     let unreadable_step = unreadable.filter_map(|checkpoint| checkpoint.step()).max();
     let source_step = point.as_ref().map(|point| point.step);
-    let newer_step = unreadable_step.max(record.lost_step).filter(|step| Some(*step) > source_step);
+    let newer_unavailable_step =
+        unreadable_step.max(record.lost_step).filter(|step| Some(*step) > source_step);
     ResumePlan {
         is_unavailable: point.is_none(),
         checkpoint: point,
-        unavailable_step: plan.unavailable_step.or(newer_step),
+        unavailable_step: plan.unavailable_step.or(newer_unavailable_step),
         source: Some(name),
         source_problem: None,
     }

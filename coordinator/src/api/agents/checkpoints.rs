@@ -50,7 +50,7 @@ impl Api {
 
     /// Returns a presigned URL for one chunk of a part in the cluster's bucket: the chunk that
     /// contains the request's offset. `NotFound` means that this coordinator has no stub of the
-    /// part.
+    /// part (the local record of a copy whose data is in the bucket).
     pub(crate) async fn checkpoint_chunk_url(
         &self,
         request: &ReadCheckpointPartRequest,

@@ -1,9 +1,12 @@
 //! Serves job inputs to agents, where the input is another job's output. In the public API's types,
 //! a *place* is the location of a file.
 //!
-//! **Invariant.** An agent names only a *consumer*, a job that is assigned to its node, and one of
-//! that job's inputs. It never names the *producer*, the job that wrote the output. The agent reads
-//! with the current permissions of the consumer's owner, and only within that output.
+//! The *consumer* is the job that has the input, and the *producer* is the job that wrote the
+//! output. A *pinned name*, such as `checkpoint@40#7`, always refers to the same checkpoint.
+//!
+//! **Invariant.** An agent names only a consumer that is assigned to its node, and one of that
+//! consumer's inputs. It never names the producer. The agent reads with the current permissions of
+//! the consumer's owner, and only within the producer's output.
 
 use crate::api::Api;
 use crate::api::jobs::files::checkpoint::checkpoint_name_in;
@@ -54,7 +57,8 @@ impl Api {
         // As an argument of `locate_attempt`, attempt 0 selects the latest attempt.
         let latest_attempt = AttemptNumber(0);
         let attempt_location = self.locate_attempt(&view, id, job, position, latest_attempt);
-        // Each coordinator has its own attempt journal, so the agent should retry with another one.
+        // Each coordinator has its own attempt journal, so the agent should try another
+        // coordinator.
         let attempt_location =
             attempt_location.map_err(|refusal| Refusal::unavailable(refusal.message()))?;
         let mut nodes = Vec::new();
@@ -156,9 +160,8 @@ impl Api {
     }
 }
 
-/// Returns `node_name` if it is really the pinned name of a checkpoint, and `output`, which the
-/// input names, can refer to that checkpoint. A *pinned* name, such as `checkpoint@40#7`, always
-/// refers to the same files.
+/// The pinned name that an agent has sent in place of a node's name. Returns `None` if `node_name`
+/// names no checkpoint, or names one that the input's `output` does not select.
 fn pinned_name<'a>(
     state: &State,
     producer: JobId,

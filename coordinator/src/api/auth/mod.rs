@@ -389,7 +389,10 @@ fn check_permission(
         // The handler checks that the request is about the agent's own node.
         (Permission::AgentOrCluster(_), Principal::Node(_)) => true,
         (Permission::Cluster(role) | Permission::AgentOrCluster(role), Principal::User(id)) => {
-            state.principals.get(id).is_some_and(|user| user.has_role(role, None))
+            state
+                .principals
+                .get(id)
+                .is_some_and(|user| user.has_role(role, /* workspace */ None))
         }
         _ => false,
     };

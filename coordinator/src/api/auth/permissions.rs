@@ -253,8 +253,8 @@ pub(crate) fn required_permission(path: &str) -> Option<Permission> {
     Some(required)
 }
 
-/// RPCs that are exempt from the per-user limit on concurrent calls. They either wait for a node or
-/// a provider, and so may hang, or stream their request while the response is sent.
+/// RPCs that are exempt from the per-user limit on concurrent calls. Some may hang, because they
+/// wait for a node or a provider. The others stream their request while the response is sent.
 const USER_LIMIT_EXEMPT_RPCS: &[&str] = &[
     "/grpc.reflection.v1.ServerReflection/ServerReflectionInfo",
     "/yard.internal.v1.InstanceService/Attach",

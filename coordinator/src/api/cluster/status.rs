@@ -117,7 +117,7 @@ impl Api {
     }
 
     /// This coordinator's alarms: a failed consistency check, a log entry that broke an invariant,
-    /// and overload. Messages for users say "rule" for invariant.
+    /// and overload. The messages call an invariant a "rule".
     fn local_alarms(&self) -> Vec<v1::Alarm> {
         let divergence_alarm =
             self.raft.recent_consistency_difference().map(|difference| v1::Alarm {

@@ -96,7 +96,7 @@ impl Api {
         let initial_state = Some((self.clone(), UploadState::ReceivingManifest(requests)));
         Box::pin(stream::unfold(initial_state, move |upload_state| async move {
             let (api, upload_state) = upload_state?;
-            let step = match upload_state {
+            let phase_result = match upload_state {
                 UploadState::ReceivingManifest(mut requests) => {
                     api.receive_manifest(user, &mut requests).await.map(|upload_manifest| {
                         let positions = upload_manifest.missing_indexes.clone();
@@ -111,7 +111,7 @@ impl Api {
                     result.map(|code| (upload_response::What::Stored(code), None))
                 }
             };
-            Some(match step {
+            Some(match phase_result {
                 Ok((response, next_state)) => {
                     (Ok(v1::UploadResponse { what: Some(response) }), next_state)
                 }
@@ -201,9 +201,9 @@ impl Api {
         })
     }
 
-    /// Starts to store an upload. If the store is full, collects its garbage and tries again. The
-    /// collection reports to the store which code unfinished jobs still need. Without that
-    /// list, the store evicts nothing.
+    /// Starts to store an upload. If the store is full, collects its garbage and tries again.
+    /// Garbage collection gives the store the list of trees that unfinished jobs need, without
+    /// which the store evicts nothing.
     async fn begin_upload(
         &self,
         user: PrincipalId,
@@ -219,7 +219,8 @@ impl Api {
             )
         };
         match begin().await {
-            // Until this coordinator has caught up, its state may lack jobs that need their code.
+            // Collect garbage only once this coordinator has caught up. Before that, its state may
+            // lack some unfinished jobs, whose code would then be evicted.
             Err(BundleError::Full(_)) if self.catch_up.is_done() => {}
             result => return result,
         }

@@ -1,4 +1,6 @@
 //! Warnings about fair-share weights and guarantees that cannot take effect.
+//!
+//! GPUs are counted in *parts*, which are ten-thousandths of a GPU.
 
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::gpu::WHOLE_GPU_PARTS;
@@ -119,8 +121,8 @@ fn overcommitted_gpu_warnings(state: &State, model: Option<GpuModelSlot>) -> Vec
     reservations().filter_map(warning_for).collect()
 }
 
-/// A warning for each workspace whose *general* GPU guarantee, which names no model, no job can
-/// use. A job on a model that has its own guarantee counts only toward the model's guarantee.
+/// A warning for each workspace whose jobs cannot use its *general* GPU guarantee, the one that
+/// names no model. If a model has its own guarantee, a job on that model counts only toward it.
 fn unusable_guarantee_warnings(state: &State) -> Vec<String> {
     let mut cluster_models = BTreeSet::new();
     for (_, node) in state.nodes.iter() {
@@ -150,7 +152,7 @@ fn is_general_guarantee_unusable(general_parts: u64, parts_by_model: Vec<u64>) -
     general_parts > 0 && parts_by_model.into_iter().min().is_some_and(|parts| parts > 0)
 }
 
-/// The GPUs of a reservation, in ten-thousandths.
+/// The period, workspace and GPU parts of a reservation.
 struct ReservedGpus {
     window: ReservationWindow,
     parts: u64,

@@ -38,8 +38,8 @@ impl Api {
 }
 
 impl View {
-    /// A queue as the caller may see it. Without a cluster-wide role, its access list names only
-    /// the caller and the caller's workspaces.
+    /// A queue as the caller may see it. If the caller has no cluster-wide role, the queue's
+    /// access list names only the caller and the caller's workspaces.
     pub(super) fn redacted_queue(&self, id: QueueId, queue: &Queue) -> v1::Queue {
         let mut message = yard_convert::queue_to_proto(&self.state, id, queue);
         if let Some(rules) = &mut message.rules
@@ -54,6 +54,7 @@ impl View {
     }
 }
 
+/// Removes the names that are not visible, and records their number in `hidden`.
 fn hide_entries(list: Option<&mut v1::AccessList>, is_visible: impl Fn(&str) -> bool) {
     let Some(list) = list else { return };
     let entry_count = list.names.len();

@@ -303,8 +303,8 @@ fn reservation_message(view: &View, reservation: &Reservation) -> v1::Reservatio
     }
 }
 
-/// The jobs that must stop for a reservation, if the caller may see them, ordered by id. For a job
-/// with several such attempts, reports the earliest stop and the latest release of resources.
+/// The jobs that must stop for a reservation and that the caller may see, ordered by id. If several
+/// attempts of a job must stop, reports the earliest stop and the latest release of resources.
 fn reservation_stops(view: &View, reservation: &Reservation) -> Vec<v1::ReservationStop> {
     let state = &view.state;
     let now_ms = view.now_ms();

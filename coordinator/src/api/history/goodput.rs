@@ -64,11 +64,13 @@ impl Api {
             let measured = db.job_goodput(sources, id)?;
             let has_unknown_time = |times: v1::PhaseTimes| times.unknown_ms > 0;
             let times = measured.and_then(|goodput| goodput.times);
-            if !is_finished || !times.is_none_or(has_unknown_time) {
+            let is_incomplete = times.is_none_or(has_unknown_time);
+            if !is_finished || !is_incomplete {
                 return Ok(measured);
             }
             // The job's attempts or metrics may have been evicted since it finished.
-            let recorded = db.job(id, &WorkspaceScopes(None))?.and_then(|record| record.goodput);
+            let all_workspaces = WorkspaceScopes(None);
+            let recorded = db.job(id, &all_workspaces)?.and_then(|record| record.goodput);
             Ok(recorded.filter(|goodput| goodput.has_progress_signal).or(measured))
         });
         query.await

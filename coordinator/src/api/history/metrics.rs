@@ -111,7 +111,8 @@ impl Api {
         let read_future = self.history.read(move |db| {
             for id in jobs_to_check_in_history {
                 let job = JobId(id);
-                // A job of a visible workspace counts even if its record was evicted or is damaged.
+                // A job of a visible workspace is included even if its record was evicted or is
+                // damaged.
                 if db.job(job, &visible_workspaces)?.is_some()
                     || db.absence_reason(job, &visible_workspaces)?.is_some()
                 {

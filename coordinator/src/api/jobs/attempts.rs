@@ -25,20 +25,22 @@ impl Api {
         let (job_id, job) = view.job(request.job_id)?;
         let user_range = convert::task_range_from_proto(request.tasks.as_ref())?;
         let after_id = page::after_number::<u64>(request.page.as_ref())?;
+        // Users name tasks by their array indices, and the state by their positions in the job.
         let positions = match user_range {
             Some(range) => TaskIndices::for_job(&job.compiled).to_positions(range),
             None => Some(job.tasks.range()),
         };
         let mut allocation_ids =
             positions.map(|tasks| self.allocation_ids(job_id, job, tasks)).unwrap_or_default();
+        // Attempts are listed newest first, so a later page has lower allocation ids.
         allocation_ids.retain(|id| after_id.is_none_or(|after_id| id.0 < after_id));
         let is_requested = |attempt: &v1::Attempt| {
             let v1::TaskRange { first, len } = attempt.tasks.unwrap_or_default();
             user_range
                 .is_none_or(|range| first < range.end() && range.first < first.saturating_add(len))
         };
-        // Newest first. The attempts of one allocation stay on one page, whose key is the
-        // allocation's id.
+        // The attempts of one allocation stay on one page. The key for the next page is the id of
+        // the last listed allocation.
         let rows_max = page::rows_max(request.page.as_ref());
         let mut attempts = Vec::new();
         let mut next_key = None;

@@ -44,8 +44,9 @@ impl Api {
     }
 }
 
-/// Marks the results of an archived job as deleted, if they were on the VM disks of its pool, and
-/// that pool has no node left. The job's own nodes are no longer known.
+/// Marks the results of an archived job as deleted if they were on the VM disks of its pool, and
+/// that pool has no node left. The whole pool is checked because the nodes on which an archived job
+/// ran are no longer known.
 pub(super) fn mark_deleted_results(state: &State, details: &mut v1::GetJobResponse) {
     let Some(status) = &mut details.batch else { return };
     let Ok(spec) = JobSpec::from_json(&details.spec) else { return };
@@ -59,8 +60,8 @@ pub(super) fn mark_deleted_results(state: &State, details: &mut v1::GetJobRespon
     });
 }
 
-/// Keeps the row of the output `results` only for the worker that has merged the results. For the
-/// other workers, that output is meant to be empty.
+/// Removes the output `results` from a job's list of outputs, except for the worker that has merged
+/// the results. That output is expected to be empty for the other workers.
 pub(super) fn drop_rows_of_other_workers(job: &Job, rows: &mut Vec<v1::JobOutput>) {
     if job.work_queue.is_some()
         && JobSpec::from_json(&job.spec).is_ok_and(|spec| spec.has_managed_batch())

@@ -2,7 +2,7 @@
 //! checkpoints in `yard why`.
 //!
 //! In the checkpoint mode `simple`, all attempts write to one directory. In the mode `published`,
-//! each attempt has its own, and reports its complete checkpoints.
+//! each attempt has its own directory, and reports its complete checkpoints.
 
 use crate::api::Api;
 use crate::api::shared::log_replicas::may_have_evacuated_copies;
@@ -131,8 +131,8 @@ fn no_checkpoint_note(
     Some(format!("{CHECKPOINT_NOTE_PREFIX}{text}"))
 }
 
-/// Warnings that attempts or tasks would overwrite or not find checkpoints and outputs, or that
-/// arguments may not reach the training program.
+/// The warnings for a job that is being submitted: its checkpoints or outputs may be overwritten,
+/// its checkpoints may not be found, or its arguments may not reach the training program.
 pub(crate) fn submission_warnings(spec: &JobSpec, compiled: &CompiledJob) -> Vec<Warning> {
     let checkpoint_warnings = spec.checkpoint.iter().flat_map(|checkpoint| {
         let command = command_text(spec);
@@ -151,9 +151,9 @@ pub(crate) fn submission_warnings(spec: &JobSpec, compiled: &CompiledJob) -> Vec
         .collect()
 }
 
-/// The warning for a `checkpoint.dir` in the submission directory, if the ranks do not start there
-/// but in the `WORKDIR` of an image. `has_explicit_workdir` is true if the user chose the working
-/// directory.
+/// The warning for a `checkpoint.dir` below the job's `workdir`, if the ranks start in the
+/// `WORKDIR` of an image instead. `has_explicit_workdir` is true if the job sets `workdir` or
+/// `code`.
 pub(crate) fn image_workdir_warning(
     spec: &JobSpec,
     has_image: bool,
@@ -232,7 +232,7 @@ fn shared_directory_warning(
         return None;
     }
     let mut required_capabilities = compiled.shape.selector.required_capabilities.iter().flatten();
-    // A job whose tasks get their own directories requires a capability for that.
+    // In `simple` mode, the tasks have their own directories if the job requires this capability.
     let has_directory_per_task = checkpoint.mode == CheckpointMode::Published
         || required_capabilities.any(|name| **name == *capability::CHECKPOINT_DIR_PER_TASK);
     let mut words = command.split(|c: char| c.is_whitespace() || "=\"'".contains(c));
@@ -288,8 +288,8 @@ fn unused_parameters_warning(spec: &JobSpec) -> Option<Warning> {
 fn may_drop_arguments(command: &Command) -> bool {
     match command {
         Command::Shell(script) => script_may_drop_arguments(script.as_str().trim()),
-        // `bash -c SCRIPT` uses the next argument as `$0`. The others reach the program only if the
-        // script passes them on.
+        // `bash -c SCRIPT` uses the first argument after the script as `$0`. Further arguments
+        // reach the program only if the script passes them on.
         Command::Exec(words) => {
             match &words.iter().map(|word| word.as_str()).collect::<Vec<_>>()[..] {
                 [shell, option, script, rest @ ..]
@@ -319,6 +319,8 @@ fn script_may_drop_arguments(script: &str) -> bool {
         return false;
     }
     if let Some((first_line, _)) = script.split_once('\n') {
+        // A shell script of several lines gets the arguments only as `$@`, which it does not use. A
+        // Python script is the training program itself.
         return !(first_line.starts_with("#!") && first_line.contains("python"));
     }
     // Arguments are appended to the line, so only its last command gets them.
@@ -356,10 +358,10 @@ fn shared_output_warnings(spec: &JobSpec, compiled: &CompiledJob) -> Vec<Warning
                      another",
                     path.display()
                 );
-                let own_directory =
+                let first_fix =
                     if spec.code.is_some() { "make workdir relative" } else { "add code: ." };
                 let fix = format!(
-                    "{own_directory}, which gives each task its own copy of the code; or declare \
+                    "{first_fix}, which gives each task its own copy of the code; or declare \
                      outputs: [{name}], and write to $YARD_OUTPUT_{}",
                     name.upper()
                 );

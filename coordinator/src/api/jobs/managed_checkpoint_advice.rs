@@ -14,7 +14,7 @@ use yard_proto::v1;
 /// The role of TensorFlow's parameter servers.
 const PARAMETER_SERVER_ROLE: &str = "ps";
 
-/// Refuses managed checkpoints while a coordinator may not support them.
+/// Refuses managed checkpoints unless the feature level shows that all coordinators support them.
 pub(super) fn check_feature_level(spec: &JobSpec, level: FeatureLevel) -> Result<(), Refusal> {
     if !is_managed(spec) || level >= feature::MANAGED_STORAGE {
         return Ok(());
@@ -28,8 +28,9 @@ pub(super) fn check_feature_level(spec: &JobSpec, level: FeatureLevel) -> Result
     Err(Refusal::invalid("checkpoint", &problem))
 }
 
-/// The warning for a multi-node job whose launcher's usual checkpoint library reads the files of
-/// other nodes while it saves.
+/// Warns if a multi-node job has managed checkpoints, but probably needs a shared directory. Some
+/// launchers are typically used with a checkpoint library that reads the files of other nodes while
+/// it saves.
 pub(super) fn launcher_warning(spec: &JobSpec) -> Option<v1::Warning> {
     let role_node_count: u32 = spec.roles.iter().map(|role| role.nodes.max()).sum();
     if !is_managed(spec) || spec.nodes.max().max(role_node_count) < 2 {
@@ -58,9 +59,8 @@ pub(super) fn launcher_warning(spec: &JobSpec) -> Option<v1::Warning> {
     })
 }
 
-/// The warnings about the checkpoints of the task that `explanation` describes. With
-/// `covers_whole_job`, returns the warnings of another task of the array if the described task has
-/// none.
+/// The warnings about the checkpoints of the task that `explanation` describes. If that task has
+/// none and `covers_whole_job` is set, returns the warnings of another task of the array.
 pub(super) fn explanation_warnings(
     state: &State,
     (id, job): (JobId, &Job),

@@ -141,8 +141,9 @@ impl Api {
         let mut next_key = None;
         for (scanned_count, (id, job)) in candidates.enumerate() {
             if jobs.len() >= rows_max || scanned_count >= LIST_SCAN_MAX {
-                let last_scanned_id = if request.newest_first { id.0 + 1 } else { id.0 - 1 };
-                next_key = Some(last_scanned_id.to_string());
+                // The next page starts after its key, and must include this job.
+                let preceding_id = if request.newest_first { id.0 + 1 } else { id.0 - 1 };
+                next_key = Some(preceding_id.to_string());
                 break;
             }
             if !filter.accepts(view, job) {
@@ -482,9 +483,9 @@ fn job_annotations(job: &Job) -> Vec<v1::Parameter> {
     annotations.into_iter().map(|(key, value)| v1::Parameter { key, value }).collect()
 }
 
-/// A job's details as of the state's own time, for no particular caller: nothing in the spec is
-/// hidden, and the computed pending reason, the drains of its nodes and its managed checkpoints are
-/// omitted.
+/// A job's details as of the state's own time, for no particular caller. Nothing in the spec is
+/// hidden. The details omit the computed pending reason, the drains of the job's nodes, and its
+/// managed checkpoints.
 pub(crate) fn job_details(state: &State, id: JobId, job: &Job) -> v1::GetJobResponse {
     v1::GetJobResponse {
         job: Some(v1::Job {

@@ -9,8 +9,8 @@ use yard_core::sharing::ForcedPreemption;
 use yard_core::state::State;
 use yard_proto::v1::Warning;
 
-/// The warnings about the settings of a new job that its queue overrides. They apply regardless of
-/// the nodes on which the job runs.
+/// A warning for each setting that the queue of a new job overrides: a timeout that the queue
+/// shortens, or `preemptible: false`.
 pub(super) fn submission_warnings(
     state: &State,
     submission: &JobSubmission,
@@ -66,6 +66,7 @@ fn shortened_timeout_warnings(
     }
     let mut shortened = requested.clone();
     shortened.shorten_to_limits_of(queue);
+    // `stop: 30s` is short for `stop: {grace: 30s}`.
     let is_set = |field: &str| {
         draft.text(field).is_some() || field == "stop.grace" && draft.text("stop").is_some()
     };

@@ -25,8 +25,8 @@ use yard_proto::v1;
 const NODE_RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// The maximum number of concurrent requests to nodes.
 const CONCURRENT_REQUESTS_MAX: usize = 32;
-/// The problem to report if the attempt journal lacks some of the job's attempts.
-const INCOMPLETE_JOURNAL_MESSAGE: &str = "the nodes of some attempts are no longer on record: \
+/// The problem to report if the attempt history lacks some of the job's attempts.
+const UNRECORDED_ATTEMPTS_MESSAGE: &str = "the nodes of some attempts are no longer on record: \
     their files stay there until they expire (logs.keep)";
 
 impl Api {
@@ -40,17 +40,17 @@ impl Api {
         if let Some(archived_job) = self.find_archived_job(&view, request.job_id).await? {
             return self.remove_archived_job(&view, id, &archived_job).await;
         }
-        // Read the journal first: its entries are deleted with the job.
-        let journal_entries = self.attempts.entries_of_job(id);
+        // Read the attempt history first: its entries are deleted with the job.
+        let attempt_entries = self.attempts.entries_of_job(id);
         // `State::apply` checks permissions and the job's state. If it rejects the command, no
         // files are deleted.
         let command = Command::Job(JobCommand::Remove(id));
         let outcome = self.write_as_user(caller, &request.request_id, command).await?;
-        let mut response = self.remove_files_on_nodes(&view, id, &journal_entries).await;
+        let mut response = self.remove_files_on_nodes(&view, id, &attempt_entries).await;
         response.applied_index = outcome.index.0;
-        if !view.is_journal_complete(id, &journal_entries) {
+        if !view.are_all_attempts_recorded(id, &attempt_entries) {
             let problems =
-                [std::mem::take(&mut response.problem), INCOMPLETE_JOURNAL_MESSAGE.into()];
+                [std::mem::take(&mut response.problem), UNRECORDED_ATTEMPTS_MESSAGE.into()];
             let problems = problems.into_iter().filter(|problem| !problem.is_empty());
             response.problem = problems.collect::<Vec<String>>().join("; ");
         }
@@ -63,17 +63,17 @@ impl Api {
         &self,
         view: &View,
         id: JobId,
-        journal_entries: &[AllocationEntry],
+        attempt_entries: &[AllocationEntry],
     ) -> v1::RemoveJobResponse {
-        let nodes = journal_entries
+        let nodes = attempt_entries
             .iter()
             .flat_map(|(_, record)| record.assignments.iter().map(|(node, _)| *node));
         // Skip removed nodes, which are no longer part of the cluster.
         let is_in_cluster = |node: &NodeId| !is_removed(&view.state, *node);
         let mut nodes: BTreeSet<NodeId> = nodes.filter(is_in_cluster).collect();
-        // If the journal is incomplete, also send the request to all nodes of managed pools:
-        // leftover files would keep their VMs running.
-        if !view.is_journal_complete(id, journal_entries) {
+        // If the attempt history is incomplete, also send the request to all nodes of managed
+        // pools: leftover files would keep their VMs running.
+        if !view.are_all_attempts_recorded(id, attempt_entries) {
             let managed_nodes = view.state.machines.iter().filter_map(|(_, machine)| machine.node);
             nodes.extend(managed_nodes.filter(|node| !is_lost_or_removed(self, *node)));
         }
@@ -107,13 +107,13 @@ impl Api {
 }
 
 impl View {
-    /// Whether `journal_entries` cover all attempts of a job. As a sample, it checks the first task
-    /// of each range of tasks with the same status, up to a limit. False if the job is no longer in
-    /// the state, as when a removal is retried.
-    fn is_journal_complete(&self, id: JobId, journal_entries: &[AllocationEntry]) -> bool {
+    /// Whether `attempt_entries` cover all attempts of a job. Only a sample is checked: the first
+    /// task of each range of tasks with the same status, for a limited number of ranges. False if
+    /// the job is no longer in the state, as when a removal is retried.
+    fn are_all_attempts_recorded(&self, id: JobId, attempt_entries: &[AllocationEntry]) -> bool {
         let Some(job) = self.state.jobs.get(id) else { return false };
         let is_recorded = |task, attempt| {
-            journal_entries.iter().any(|(_, record)| record.has_attempt(task, attempt))
+            attempt_entries.iter().any(|(_, record)| record.has_attempt(task, attempt))
         };
         job.tasks.iter().take(SUMMARY_TASK_RANGES_MAX).all(|(tasks, status)| {
             (1..=status.attempt.0).all(|attempt| is_recorded(tasks.first, AttemptNumber(attempt)))

@@ -40,7 +40,8 @@ pub(super) fn could_ever_fit(
     let check_fit = || -> Result<(), Unfit> {
         state.check_node_allowed(shape, &queue.settings.pools, node)?;
         let pool = state.pools.get(node.pool).ok_or(Unfit::Pool)?;
-        fit::check_fits_when_empty(&Demand::for_group(shape, group, pool), None, node)
+        let any_gpu_model = None;
+        fit::check_fits_when_empty(&Demand::for_group(shape, group, pool), any_gpu_model, node)
     };
     could_ever_pass(check_fit())
 }
@@ -77,6 +78,7 @@ pub(super) fn first_excess_on_model(
     gpu_model: Option<&str>,
     usage: QuotaUsage,
 ) -> Option<QuotaExcess> {
-    let gpu_model = gpu_model.and_then(|model| state.sharing.gpu_model_slot(model));
-    quotas.first_excess(subjects, &Charge { gpu_model, ..Charge::default() }.applied_to(usage))
+    let model_slot = gpu_model.and_then(|model| state.sharing.gpu_model_slot(model));
+    let charge = Charge { gpu_model: model_slot, ..Charge::default() };
+    quotas.first_excess(subjects, &charge.applied_to(usage))
 }

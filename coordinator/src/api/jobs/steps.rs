@@ -71,11 +71,12 @@ impl Api {
             return Ok(Vec::new());
         };
         let location = self.locate_attempt(view, id, job, task, attempt)?;
-        let Some(first) = location.assignments.first() else { return Ok(Vec::new()) };
-        // A request for the prepare log with this special rank asks for the step records instead.
+        let Some(first_assignment) = location.assignments.first() else { return Ok(Vec::new()) };
         let stream = v1::LogStream::Stderr.into();
+        // With the special rank `RECORDS_LOCAL_RANK`, a request for the prepare log returns the
+        // step records instead.
         let request = ReadLogsRequest {
-            assignment: Some(first.assignment),
+            assignment: Some(first_assignment.assignment),
             sources: vec![LogSource {
                 local_rank: RECORDS_LOCAL_RANK,
                 stream,
@@ -84,17 +85,18 @@ impl Api {
             read_prepare_log: true,
             ..ReadLogsRequest::default()
         };
-        let file = timeout(READ_TIMEOUT, self.read_records_file(first.node, request)).await;
+        let file =
+            timeout(READ_TIMEOUT, self.read_records_file(first_assignment.node, request)).await;
         let file = file.ok().flatten().ok_or_else(|| {
-            let node = node_display_name(&view.state, first.node);
+            let node = node_display_name(&view.state, first_assignment.node);
             let message = format!("cannot read the steps of job {id}: node {node} is unavailable");
             Refusal::without_error_code(Code::FailedPrecondition, message)
         })?;
         let file = self.mask_secrets(&view.state, job, &file).await;
         let records =
             run_blocking(&*self.env, move || std::io::Result::Ok(parse_records(&file))).await;
-        let is_attempt_over =
-            status.phase.allocation().is_none() || first.assignment.attempt != status.attempt.0;
+        let is_attempt_over = status.phase.allocation().is_none()
+            || first_assignment.assignment.attempt != status.attempt.0;
         let to_proto = |record| step_to_proto(record, is_attempt_over);
         Ok(records.unwrap_or_default().into_iter().map(to_proto).collect())
     }

@@ -45,7 +45,8 @@ struct Watch {
     user: PrincipalId,
     /// Counts this watch against its user's limit.
     permit: UserPermit,
-    /// The number of queued messages that are not yet charged against the user's watch rate limit.
+    /// The number of messages that were queued since the last charge against the user's watch rate
+    /// limit.
     uncharged_message_count: u32,
     filter: WatchFilter,
     /// The log index from which the next poll reads.
@@ -73,7 +74,7 @@ impl Api {
             return Err(Refusal::invalid("job_ids", &problem));
         }
         let permit = self.acquire_watch_permit(caller)?;
-        let view = self.view(caller, None).await?;
+        let view = self.view(caller, /* page */ None).await?;
         let workspace = match request.workspace.as_str() {
             "" => None,
             name => Some(view.workspace(name)?),
@@ -82,7 +83,7 @@ impl Api {
             request.job_ids.iter().map(|id| view.job(*id).map(|(id, _)| id)).collect();
         let filter = WatchFilter::Jobs { ids: ids?, workspace };
         let responses = self.start_watch(permit, &view, request.from_index, filter);
-        Ok(self.while_authorized(caller, None, responses))
+        Ok(self.while_authorized(caller, /* job */ None, responses))
     }
 
     /// Takes a permit for one more watch. The number of watches is limited, since each scans all
@@ -105,7 +106,7 @@ impl Api {
         request: v1::EventsRequest,
     ) -> Result<ResponseStream<v1::WatchResponse>, Refusal> {
         let permit = self.acquire_watch_permit(caller)?;
-        let view = self.view(caller, None).await?;
+        let view = self.view(caller, /* page */ None).await?;
         // A kind that this version does not know, from a newer client, matches no event. Dropping
         // it could leave an empty list, which selects all events.
         let kinds = request
@@ -115,7 +116,7 @@ impl Api {
             .collect();
         let responses =
             self.start_watch(permit, &view, request.from_index, WatchFilter::Cluster(kinds));
-        Ok(self.while_authorized(caller, None, responses))
+        Ok(self.while_authorized(caller, /* job */ None, responses))
     }
 
     /// Starts a watch at `from_index`. If that is 0, starts after the last log entry that `view`
@@ -245,8 +246,8 @@ impl Watch {
                         );
                         self.push_message(WatchMessage::Event(event));
                     }
-                    // Count filtered events too, so that an event has the same position in every
-                    // watch.
+                    // Count the events that are not selected too, so that an event has the same
+                    // position in every watch.
                     position += 1;
                 }
             }
@@ -313,7 +314,8 @@ fn add_preemptor(view: &View, entry: &EntryEvents, payload: &mut v1::event::What
     let is_preempted = attempt_end.cause.unwrap_or_default().kind() == v1::ExitKind::Preempted;
     let sees_cluster = view.has_cluster_role(Role::Viewer);
     match preemptor {
-        // The same entry can also finish earlier tasks of the allocation's chain.
+        // The same log entry can also finish earlier tasks of the allocation's chain, which were
+        // not preempted.
         _ if !is_preempted => {}
         Preemptor::Job(id) => {
             let is_visible = sees_cluster || view.can_see_job(*id);

@@ -270,8 +270,8 @@ impl From<SecretError> for Refusal {
     fn from(error: SecretError) -> Refusal {
         tracing::warn!(%error, "cannot encrypt or decrypt a secret");
         match error {
-            // `NoKey` and `Seal` would occur on every coordinator, so they get codes for which
-            // agents do not retry on another one.
+            // `NoKey` and `Seal` would occur on every coordinator, so they get status codes that do
+            // not make an agent try another coordinator.
             SecretError::NoKey => Refusal::without_error_code(Code::NotFound, error.to_string()),
             SecretError::Seal(_) => Refusal::without_error_code(Code::DataLoss, error.to_string()),
             SecretError::Store(..) => {

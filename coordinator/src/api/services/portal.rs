@@ -65,7 +65,7 @@ fn missing_workspace_warning(state: &State, workspace: &ConfiguredWorkspace) -> 
 
 /// Encodes the portal's work: the oldest job notification and the oldest budget alert of each
 /// webhook, so that an unreachable webhook delays no other. A notification about a failure is left
-/// out until its report is ready.
+/// out until the failure report for that attempt is ready.
 pub(super) fn encode_work(api: &Api, state: &State, failure_reports: &mut FailureReports) -> Bytes {
     let mut oldest_by_webhook = BTreeMap::new();
     for (id, notification) in state.outbox.pending.iter() {

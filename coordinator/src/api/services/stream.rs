@@ -1,7 +1,7 @@
 //! The stream of one service instance: the leader sends the instance its *work* (machine intents
-//! for a provider, notifications for a portal), and receives its reports. It also sends *queries*
-//! on behalf of API calls, such as for a provider's list of VMs. The protocol calls every message
-//! to the instance a *reply*, even if it answers no request.
+//! for a provider, notifications for a portal), and receives its reports. The leader also sends
+//! *queries* on behalf of API calls, for example to get a provider's list of VMs. Every message to
+//! the instance is called a *reply*, even if it answers no request.
 //!
 //! **Invariants.** Work comes from the applied state, and is sent only after a majority has
 //! confirmed that this coordinator still leads. The caller's certificate is checked again before
@@ -319,7 +319,7 @@ impl Session {
 
     fn check_caller(&self) -> Result<(), CloseReason> {
         if !self.caller.peer().is_ok_and(|peer| peer.is_unexpired(self.api.env.wall_ms())) {
-            // The instance has probably renewed its certificate since it connected.
+            // Let the instance reconnect: it has probably renewed its certificate in the meantime.
             return Err(CloseReason::Reconnect(
                 "the certificate of this stream has expired".into(),
             ));

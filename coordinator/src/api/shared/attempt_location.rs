@@ -43,6 +43,7 @@ impl Api {
         attempt: AttemptNumber,
     ) -> Result<AttemptLocation, Refusal> {
         let status = job.tasks.get(task).ok_or_else(|| Refusal::not_found("task", task))?;
+        // `task` is a position in the array. Messages show the index that the user gave that task.
         let user_index = TaskIndices::for_job(&job.compiled).to_user_index(task);
         let attempt_number = if attempt.0 == 0 { status.attempt } else { attempt };
         if attempt_number.0 == 0 {

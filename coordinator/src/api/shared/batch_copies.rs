@@ -2,8 +2,8 @@
 //! serves that data (docs/adr/0090). The item list and each finished batch are stored like an
 //! evacuated output, each as a separate *copy*.
 //!
-//! **Invariant.** A node has access to a job's copies only while it runs a worker of that job, or a
-//! worker of a job that names that job in `batch.from`.
+//! **Invariant.** A node has access to the copies of job J only while it runs a worker of J, or a
+//! worker of a later job that names J in `batch.from`.
 
 use super::refusal::Refusal;
 use super::stored_files::StoredPath;
@@ -40,8 +40,8 @@ impl Api {
             .await
     }
 
-    /// Streams a file of the copy `name`, which has the form `JOB-PART`. `JOB` is the worker's own
-    /// job, or one in its `batch.from`. A missing copy is normal here, so it yields an empty
+    /// Streams a file of the copy `name`, which has the form `JOB-SUFFIX`. `JOB` is the worker's
+    /// own job, or one in its `batch.from`. A missing copy is normal here, so it yields an empty
     /// stream: an error would make the agent reconnect.
     async fn read_file_of_earlier_job(
         &self,
@@ -51,29 +51,30 @@ impl Api {
         path: String,
     ) -> Result<ResponseStream<v1::ReadFileResponse>, Refusal> {
         let state = self.fresh_state(/* min_index */ LogIndex(0)).await?;
-        let (earlier_id, part) = name.split_once('-').unwrap_or_default();
+        let (earlier_id, suffix) = name.split_once('-').unwrap_or_default();
         let earlier_id = earlier_id.parse().ok().map(JobId);
         let earlier_id = earlier_id.filter(|id| may_read_copies_of(&state, *id, node, worker));
         let earlier_id = earlier_id.ok_or_else(no_worker_refusal)?;
-        let label = state.jobs.get(earlier_id).and_then(|job| self.label_of(earlier_id, job, part));
+        let label =
+            state.jobs.get(earlier_id).and_then(|job| self.label_of(earlier_id, job, suffix));
         let Some(label) = label else { return Ok(Box::pin(stream::empty())) };
         // The only errors at this point mean that no reachable coordinator has the file.
         Ok(self.read_whole_file(&label, path).await.unwrap_or_else(|_| Box::pin(stream::empty())))
     }
 
-    /// The label of the copy that `part` selects: the job's merged results for `results`, a batch
+    /// The label of the copy that `suffix` selects: the job's merged results for `results`, a batch
     /// for a number, and the item list for anything else.
-    fn label_of(&self, id: JobId, job: &Job, part: &str) -> Option<CopyLabel> {
-        if part != Batch::RESULTS_OUTPUT {
+    fn label_of(&self, id: JobId, job: &Job, suffix: &str) -> Option<CopyLabel> {
+        if suffix != Batch::RESULTS_OUTPUT {
             let list_allocation_id = job.work_queue.as_ref()?.list_allocation_id?;
-            let copy = BatchCopy { list_allocation_id, batch: part.parse().ok() };
+            let copy = BatchCopy { list_allocation_id, batch: suffix.parse().ok() };
             return Some(CopyLabel::of_batch_copy(id, copy.name()));
         }
         let task = job.batch_results_task()?;
         let attempt = job.tasks.get(task)?.attempt;
         let (_, record) = self.attempts.find_attempt(id, task, attempt)?;
         let (node, _) = *record.assignments.first()?;
-        Some(CopyLabel { job: id, task, attempt, node, name: part.into() })
+        Some(CopyLabel { job: id, task, attempt, node, name: suffix.into() })
     }
 
     async fn read_whole_file(
@@ -118,8 +119,9 @@ fn owner_if_authorized(
     job.work_queue.as_ref()?.may_use_copy(worker.index, copy).then_some(job.owner)
 }
 
-/// Whether a worker runs on `node`, and its job either is `earlier_id` or lists `earlier_id` in
-/// `batch.from`. Submission has checked that the job's owner may read those results.
+/// Whether `worker` may read the copies of the job `earlier_id`. The worker must run on `node`. Its
+/// job must have no `batch.output`, and must either be `earlier_id` or list it in `batch.from`. The
+/// owner's permission to read the results of the listed jobs was checked at submission.
 fn may_read_copies_of(state: &State, earlier_id: JobId, node: NodeId, worker: TaskId) -> bool {
     let spec =
         job_if_on_node(state, node, worker).and_then(|job| JobSpec::from_json(&job.spec).ok());

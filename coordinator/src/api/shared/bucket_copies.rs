@@ -3,8 +3,9 @@
 //! then requests a URL for each chunk, and finally sends the *stub*: the copy's manifest and
 //! checksums, which the coordinators store in place of the data.
 //!
-//! **Invariant.** The name of an object is derived from the label that the node was admitted for,
-//! so a node can neither write nor claim the object of another copy.
+//! **Invariant.** The name of an object is derived from its copy's *label*, which identifies the
+//! copy. The coordinator has checked that the node may store that copy (see [`Admission`]), so a
+//! node can neither write nor claim the object of another copy.
 
 use super::evacuated::{Admission, parse_evacuated_manifest, storage_refusal};
 use super::refusal::Refusal;
@@ -34,7 +35,7 @@ impl Api {
     ) -> Result<PutOutputResponse, Refusal> {
         let store = &self.output_copies;
         let stored_copy = store.describe_copy(label.clone()).await.map_err(storage_refusal)?;
-        let stored_retention = stored_copy.and_then(|(_, retention, _)| retention);
+        let stored_retention = stored_copy.and_then(|(_owner, retention, _wall_ms)| retention);
         if let Some(stored) = stored_retention.filter(|stored| stored.version == retention.version)
         {
             let is_intact = match &stored.object {

@@ -135,8 +135,8 @@ impl Api {
         };
         self.write_as_user(caller, request_id, Command::Access(command)).await?;
         let text = Secret::from(token.reveal().to_string());
-        // The lifetime counts from the token's creation. On a retry, the token may already be
-        // consumed.
+        // Read the expiry time from the state, since a retry does not restart the token's lifetime.
+        // A token that is no longer in the state, as after its use, is reported as expiring now.
         let (_, state) = self.raft.state();
         let expires_at_ms =
             state.tokens.get(&token.id).map_or(state.now_ms(), |token| token.expires_at_ms);

@@ -121,9 +121,9 @@ impl Api {
         })
     }
 
-    /// Admits an output or the logs of a managed machine, or the merged results of a batch scoring
-    /// job from any node. With a bucket, admits the copies of all nodes. Returns `None` if the job
-    /// was removed.
+    /// Admits the copy of an output or of logs. The node must be in a managed pool, unless the
+    /// cluster has a bucket or the copy holds the merged results of a batch scoring job. Returns
+    /// `None` if the job was removed.
     fn admit_evacuated_copy(
         &self,
         label: CopyLabel,

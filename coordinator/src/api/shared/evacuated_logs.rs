@@ -35,7 +35,8 @@ pub(crate) struct EvacuatedLogs {
 struct Cursor {
     source: LogSource,
     log: IndexedLog,
-    /// The offset of the stream's file in the copy.
+    /// The offset at which the stream's file starts in the copy, which stores all its files in one
+    /// byte sequence.
     file_offset: u64,
     /// Bytes that were read ahead, from `source.offset` on.
     buffer: Bytes,
@@ -70,6 +71,7 @@ impl EvacuatedLogs {
                 .unwrap_or_default();
             let file_offset = files.byte_range(&log.name).map_or(0, |file| file.start);
             let mut cursor = Cursor { source: *source, log, file_offset, buffer: Bytes::new() };
+            // A resumed stream continues at its offset, so the limit on lines does not apply.
             let tail_lines = if source.is_resumed { 0 } else { log_request.tail_lines };
             let tail_start = cursor.tail_offset(&mut reader, tail_lines).await?;
             let since_start = since_offset(&cursor.log, log_request.since_wall_ms);
@@ -188,8 +190,8 @@ fn select_log<'a>(
     let extension = if source.stream() == LogStream::Stderr { "err" } else { "out" };
     let log_of = |writer: &str| log_named(&format!("{writer}.{extension}"));
     match (is_prepare_log, source.local_rank) {
-        // A request for the prepare log with this special rank asks for the node's findings
-        // instead.
+        // In a request for the prepare log, two special ranks select other files: the node's
+        // findings, and the records of the job's steps.
         (true, Finding::FINDINGS_FILE_LOCAL_RANK) => log_named("findings"),
         (true, RECORDS_LOCAL_RANK) => log_named(RECORDS_FILE),
         (true, _) => log_of("prepare"),

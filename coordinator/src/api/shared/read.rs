@@ -93,7 +93,7 @@ impl View {
         self.has_role(required_role, job.workspace)
     }
 
-    /// Whether the user has a cluster-wide role.
+    /// Whether the user has `role` for the whole cluster.
     pub(crate) fn has_cluster_role(&self, role: Role) -> bool {
         self.state.principals.get(self.user).is_some_and(|user| user.has_role(role, None))
     }

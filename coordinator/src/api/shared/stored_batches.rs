@@ -51,6 +51,7 @@ impl Api {
         ranges.sort_unstable_by_key(|(_, range)| (range.start, range.end));
         let reader =
             ForwardReader { reader, offset: 0, buffered: Bytes::new(), is_bucket_unusable: false };
+        // The results without data are sent in the first message.
         let state = (reader, ranges.into_iter(), results_without_data);
         Ok(Box::pin(stream::unfold(state, |(mut reader, mut ranges, mut files)| async move {
             let mut message = MessageItems::default();
@@ -115,8 +116,8 @@ struct ForwardReader {
     reader: StoredTreeReader,
     /// The position of `buffered` in the stream.
     offset: u64,
-    /// The data from the start of the last range on. It is kept because files with equal content
-    /// have the same range, so the next read may repeat it.
+    /// Fetched data, beginning with the range that was read last. That range is kept because files
+    /// with equal content share one range, so the next read may request it again.
     buffered: Bytes,
     /// If set, no more reads are tried, because each would wait for the bucket again.
     is_bucket_unusable: bool,
@@ -150,6 +151,9 @@ impl ForwardReader {
 
 /// Maps `directory` and each directory below it to the positions of its entries in the manifest.
 /// The keys are paths relative to `directory`. Returns `None` if `directory` does not exist.
+///
+/// A subdirectory gets no key if its path is not UTF-8, if it is deeper than `TRANSFER_DEPTH_MAX`,
+/// or if it comes after the first `TRANSFER_FILES_MAX` entries.
 fn entry_indexes_by_directory(
     manifest: &Manifest,
     directory: &str,

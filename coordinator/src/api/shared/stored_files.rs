@@ -1,6 +1,7 @@
 //! Receives and reads the files that coordinators store. Agents upload copies of outputs, which are
 //! read when the node no longer has them. The uploaded code of a job is read in the same way. Each
-//! is stored as a directory tree, whose file list is also called its *manifest*.
+//! copy and each code bundle is stored as a directory tree, whose file list is also called its
+//! *manifest*.
 //!
 //! **Invariant.** A copy is stored under a *label*: its job, task, attempt, node and output name.
 //! An agent can upload outputs and logs only under the labels of attempts that ran on its own node,
@@ -200,8 +201,9 @@ impl Api {
         &self,
         request: &ReadOutputRequest,
     ) -> ReadOutputResponse {
+        // Only a request for the list of evacuated copies has a page cursor.
         if let Ok(page_cursor) = minicbor::decode(&request.evacuated_page_cursor) {
-            // Empty data is not a valid page, so the caller notices a failure.
+            // On a failure the data is empty. That is not a valid page, so the caller notices.
             let page = self.output_copies.list_evacuated(page_cursor).await.ok();
             let data = page.and_then(|page| minicbor::to_vec(page).ok()).unwrap_or_default().into();
             return ReadOutputResponse { data, ..ReadOutputResponse::default() };
@@ -281,7 +283,8 @@ impl Api {
     }
 
     /// The error for a path that has no copy. The node uploads a listing of its outputs when it
-    /// evacuates. That listing may show that the output had no files, so that nothing was lost.
+    /// evacuates. That listing may show that the output had no files, in which case nothing was
+    /// lost.
     pub(super) async fn no_copy_error(&self, stored_path: &StoredPath) -> Refusal {
         let name = stored_path.request.name.as_str();
         if name.is_empty() || name == EVACUATED_LOGS_OUTPUT_NAME {
@@ -459,7 +462,8 @@ impl StoredTreeReader {
     /// Reads the list of the tree's files. Returns `None` if there is no copy.
     pub(super) async fn file_list(&mut self) -> Option<Arc<FileList>> {
         let first_chunk = self.read_chunk(0).await.data;
-        // Any tree may be an evacuated copy, whose file list has the highest size limit.
+        // The tree may be an evacuated copy, so use the size limit for the file list of such a
+        // copy, which is the highest.
         let Range { start, end } =
             manifest_byte_range(&first_chunk, EVACUATED_LIST_BYTES_MAX).ok()??;
         if let Some(list) = self.api.output_copies.file_list_cache.get(&self.manifest_hash) {

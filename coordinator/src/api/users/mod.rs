@@ -37,7 +37,7 @@ serve!(UserService [] {
     revoke: v1::RevokeRequest => v1::Changed = revoke;
     create_session_token: v1::CreateSessionTokenRequest => v1::SessionToken =
         create_own_session_token;
-    // The portal signs users in with single sign-on; `login` above redeems a token.
+    // `sign_in` is the portal's call for single sign-on, whereas `login` above redeems a token.
     sign_in: v1::SignInRequest => v1::SessionToken = sign_in_user;
     set_sso: v1::SetSsoRequest => v1::Changed = set_user_sso;
     link_sso: v1::LinkSsoRequest => v1::LinkSsoResponse = link_user;

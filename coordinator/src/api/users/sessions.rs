@@ -23,8 +23,8 @@ impl Api {
         caller: &ApiCaller,
         request: v1::CreateSessionTokenRequest,
     ) -> Result<v1::SessionToken, Refusal> {
-        // Refuse a non-renewable certificate, since the session would outlive its expiry or
-        // revocation.
+        // Refuse a non-renewable certificate, since the session would stay valid after that
+        // certificate has expired or been revoked.
         if !caller.peer()?.is_renewable() {
             let message = "a credential or a single sign-on login cannot create a session; sign in \
                            on the portal's own page";

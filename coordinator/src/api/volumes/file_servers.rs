@@ -46,8 +46,9 @@ impl Api {
         self.create_and_list_served_directories(node, directory).await.map(drop)
     }
 
-    /// Refuses to remove a file server that nodes still report as mounted for jobs. That can happen
-    /// if a pool mounted it for all of its jobs until recently. Only the leader receives the nodes'
+    /// Refuses to remove a file server that nodes still report as mounted for jobs. Even jobs that
+    /// do not name the file server can have it mounted, if it was among their pool's volumes when
+    /// they started. This check needs the leader, since no other coordinator receives the nodes'
     /// reports.
     pub(crate) fn check_file_server_unmounted(
         &self,
@@ -93,8 +94,8 @@ impl Api {
         });
         match query_node(self, node, request, QUERY_TIMEOUT).await? {
             Payload::Exports(list) => Ok(list.directories),
-            // The problem is with the directory, so do not report it as the caller's lack of
-            // permission.
+            // Do not pass on the agent's error code. It describes the directory, but could read as
+            // if the caller lacked a permission.
             Payload::Error(error) => {
                 Err(Refusal::without_error_code(Code::FailedPrecondition, error.message))
             }
@@ -200,7 +201,8 @@ impl FileServer {
                 Ok(directories) => {
                     let reported_directory =
                         directories.iter().find(|served| served.name == export_name);
-                    // A node that does not list the export yet is about to receive it.
+                    // If the node does not list the export, it has yet to receive its
+                    // configuration.
                     let is_starting = true;
                     let starting_status = || v1::ServedDirectory {
                         problem: "the file server is starting".into(),

@@ -1,5 +1,7 @@
-//! The gRPC service for the volumes of workspaces. Definitions are validated here; `State::apply`
-//! checks the caller's permission.
+//! The gRPC service for the volumes of workspaces, and the checks of the volumes that a job mounts.
+//!
+//! Volume definitions are validated here. The caller's role is checked before a handler runs, by
+//! the table in `api/auth/permissions.rs`.
 
 pub(super) mod file_servers;
 mod usage;
@@ -58,6 +60,7 @@ impl Api {
             }
             .into());
         }
+        // If the name is taken, the command adds no volume, so do not create a directory for it.
         if !is_name_taken {
             self.prepare_volume(&view, &volume, &command).await?;
         }

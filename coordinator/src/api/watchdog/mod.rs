@@ -57,8 +57,8 @@ pub(crate) fn hung_task(state: &State, job: &Job) -> Option<TaskIndex> {
     })
 }
 
-/// The position of the requested task. The default is a hung task, or else a running one, or else a
-/// failed one.
+/// The position in the job of the task that the user knows as `user_index`. Without an index,
+/// selects the first task that is hung, or else running, or else failed, or else the job's first.
 fn select_task(state: &State, job: &Job, user_index: Option<u32>) -> Result<TaskIndex, Refusal> {
     if let Some(index) = user_index {
         return task_position(job, user_index, index);

@@ -1,8 +1,8 @@
 //! `yard stacks`: samples the stacks of a running attempt, or reads those that were kept with an
 //! attempt that hung or failed.
 //!
-//! Both need the permission of an exec session. Sampling pauses the job's processes, so it is also
-//! audited as one.
+//! Both need the same permission as an exec session. Sampling pauses the job's processes, so it is
+//! also audited as an exec session.
 
 use super::{message, select_task};
 use crate::api::Api;
@@ -122,7 +122,8 @@ impl Api {
         Evidence::from_bytes(&evidence.to_bytes(STACKS_RESPONSE_BYTES_MAX)).unwrap_or_default()
     }
 
-    /// The evidence that was kept with an attempt. Attempt 0 selects the newest that has any.
+    /// The evidence that was kept with an attempt. If `attempt` is 0, uses the newest attempt that
+    /// has evidence.
     pub(super) fn kept_evidence(
         &self,
         job: JobId,
@@ -147,7 +148,8 @@ fn evidence_in(record: &AllocationRecord, task: TaskIndex) -> Option<AttemptEvid
     })
 }
 
-/// The error for a task that has no kept stacks for `attempt`, which is 0 for any attempt.
+/// The error for a task without kept stacks. `attempt` is the attempt that the user has selected,
+/// or 0 if there is none.
 fn no_stacks_error(
     (job, user_index): (JobId, Option<u32>),
     status: &TaskStatus,

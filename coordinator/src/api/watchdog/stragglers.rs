@@ -29,7 +29,8 @@ use yard_watchdog::straggler::{self, Straggler};
 // Together, these timeouts are shorter than `FORWARDED_STRAGGLER_READ_TIMEOUT` in `peers`.
 const RHYTHM_TIMEOUT: Duration = Duration::from_secs(1);
 const RANK_COUNT_TIMEOUT: Duration = Duration::from_secs(2);
-/// An overloaded node returns the samples that it has after 17 s.
+/// A node returns its samples after about 17 s at the latest, even if it is too overloaded to take
+/// all of them. This timeout is longer than that.
 const MEASUREMENT_TIMEOUT: Duration = Duration::from_secs(20);
 const CPU_USE_TIMEOUT: Duration = Duration::from_secs(1);
 
@@ -103,8 +104,8 @@ impl Api {
     }
 
     /// Whether the attempt has several ranks. Even if the job requests a single rank, that rank may
-    /// be a launcher that starts several. Only a probe shows those.
-    async fn is_gang(&self, state: &State, job: &Job, id: AllocationId) -> bool {
+    /// be a launcher that starts several. Only a probe shows the ranks that a launcher has started.
+    async fn has_several_ranks(&self, state: &State, job: &Job, id: AllocationId) -> bool {
         let groups = &job.compiled.shape.groups;
         if state.allocations[id].assignments.len() > 1
             || groups.iter().any(|group| group.ranks_per_node > 1)
@@ -121,7 +122,7 @@ impl Api {
     }
 
     async fn measure(&self, state: &State, job: &Job, id: AllocationId) -> Measurement {
-        if !self.is_gang(state, job, id).await {
+        if !self.has_several_ranks(state, job, id).await {
             return Measurement::default();
         }
         let mut observation = Observation::default();

@@ -7,8 +7,8 @@ use yard_present::view::{constraint, remark, unsatisfiable};
 use yard_proto::v1;
 use yard_proto::v1::constraint::What as ConstraintKind;
 
-/// Names the obstacles that the node counts and the quota alone would misrepresent: nodes with
-/// different GPU models, and nodes that are too large for a quota.
+/// Amends the explanation of a waiting exclusive job where it would otherwise mislead: if there are
+/// enough nodes but too few of one GPU model, or if whole nodes are too large for a quota.
 pub(super) fn explain_whole_nodes(state: &State, job: &Job, explanation: &mut v1::Explanation) {
     if explanation.outlook() != v1::Outlook::Waits {
         return;

@@ -43,15 +43,18 @@ impl Api {
         let resume_record = job.resume_record(task);
         report.resume =
             resume_record.and_then(|record| yard_convert::resume_status_to_proto(record, number));
-        let entry = self.attempts.find_attempt(id, task, number).filter(|_| number.0 > 0);
+        // Exclude the attempt number 0, for which `find_attempt` would return any attempt.
+        let history_entry = self.attempts.find_attempt(id, task, number).filter(|_| number.0 > 0);
         let mut tail = Bytes::new();
-        if let Some((allocation, record)) = entry {
+        if let Some((allocation, record)) = history_entry {
             let attempt = FailedAttempt { job: id, task, number, allocation };
-            let is_pending = report
+            let is_resume_decision_pending = report
                 .resume
                 .is_some_and(|resume| resume.decision() == v1::ResumeDecision::Pending);
             let diagnosis = match recorded_diagnosis(job, &record, task) {
-                None if !is_pending => self.diagnose_now(state, attempt, &record).await,
+                None if !is_resume_decision_pending => {
+                    self.diagnose_now(state, attempt, &record).await
+                }
                 recorded => recorded,
             };
             if let Some(diagnosis) = diagnosis {
@@ -153,7 +156,8 @@ impl Api {
             report.is_stderr_of_waiting_rank = rank != culprit.rank;
             return worker_tail.into();
         }
-        // If the tail is empty, the caller shows the stderr of the rank that failed instead.
+        // If the tail is empty, the caller shows the stderr of the rank that failed instead. If
+        // that is another rank, it counts as having waited for the culprit.
         let failure = record.most_relevant_failure_of(attempt.task);
         let failed_rank = failure.and_then(|failure| record.global_rank_of(state, failure));
         report.is_stderr_of_waiting_rank = tail.is_empty() && failed_rank != report.rank;
@@ -197,8 +201,10 @@ fn diagnosis_to_proto(
     diagnosis: &Diagnosis,
 ) -> v1::Diagnosis {
     let mut message = yard_convert::diagnosis_to_proto(state, diagnosis);
-    if let Some((shown, culprit)) = message.culprit.as_mut().zip(diagnosis.culprit.as_ref()) {
-        shown.node = record.node_names.name_of(state, culprit.node);
+    if let Some((culprit_message, culprit)) =
+        message.culprit.as_mut().zip(diagnosis.culprit.as_ref())
+    {
+        culprit_message.node = record.node_names.name_of(state, culprit.node);
     }
     message
 }

@@ -120,8 +120,9 @@ impl FailureContext<'_> {
         }
     }
 
-    /// The program that failed to start. `None` if the job runs a shell command. If a launcher
-    /// starts the ranks, only the launcher's program can fail to start.
+    /// The program that failed to start, if that is the cause. This is the launcher's program if a
+    /// launcher starts the ranks, and otherwise the job's own. `None` if the job's own command is a
+    /// shell command.
     fn unstartable_program(&self) -> Option<Program> {
         if !matches!(self.cause, ExitCause::StartFailed(_)) {
             return None;

@@ -1,4 +1,4 @@
-//! Converts the scheduler's explanation of why a task waits to its protobuf message.
+//! Builds the protobuf message for the scheduler's explanation of why a task waits.
 
 use super::pool_waits::pool_waits_to_proto;
 use std::collections::BTreeSet;
@@ -223,7 +223,7 @@ fn jobs_ahead_constraint(
     let claims = visible_jobs.into_iter().map(to_claim).collect();
     let hidden_jobs = (!hidden_jobs.is_empty()).then(|| v1::HiddenJobs {
         jobs: saturating_count(hidden_jobs.len()),
-        // Each held node is counted for only one job.
+        // Each held node is counted for only one job, so the sum counts no node twice.
         nodes: hidden_jobs.iter().map(|(_, node_count)| node_count).sum(),
         gpu_parts: 0,
     });
@@ -238,7 +238,7 @@ fn occupying_jobs_constraint(
     let (visible_jobs, hidden_jobs): (Vec<&OccupyingJob>, Vec<_>) =
         jobs.iter().partition(|occupant| is_visible(occupant.job));
     let jobs = visible_jobs.into_iter().take(LISTED_JOBS_MAX).map(occupying_job_to_proto).collect();
-    // Several jobs may share a node.
+    // Several jobs may share a node, so count the distinct nodes.
     let hidden_nodes: BTreeSet<&NodeId> =
         hidden_jobs.iter().flat_map(|occupant| &occupant.nodes).collect();
     let hidden_jobs = (!hidden_jobs.is_empty()).then(|| v1::HiddenJobs {
@@ -310,7 +310,7 @@ pub(crate) fn group_node_counts_to_proto(group: &GroupNodeCounts) -> v1::GroupNu
         most_free: group.max_free_amounts.as_ref().map(Into::into),
         most_free_gpus: group.max_free_gpu_count,
         together: group.free_node_count_in_one_domain,
-        // The caller fills this in from the nodes' reports, which only the leader has.
+        // `add_memory_reserves` sets this from the nodes' reports, which only the leader has.
         memory_reserved_bytes: 0,
         lacks_gpus: group.lacks_gpus(),
     }

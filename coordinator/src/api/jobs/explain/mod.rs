@@ -68,7 +68,7 @@ pub(crate) struct TaskFailure {
     pub(crate) report: v1::FailureReport,
 }
 
-/// The scheduler's explanation of a task, and its form for the user.
+/// The scheduler's explanation of a task, and the API message that presents it to the user.
 struct SchedulingExplanation {
     explanation: Explanation,
     message: v1::Explanation,
@@ -167,7 +167,8 @@ impl Api {
     ) -> Result<SchedulingExplanation, Refusal> {
         let state = view.state.clone();
         let now_ms = view.now_ms();
-        // The explanation runs scheduling rounds, which may take a while.
+        // The explanation runs scheduling rounds, which may be slow. So it counts toward the limit
+        // on concurrent dry runs, and runs on a blocking thread.
         let permit = self.dry_runs.acquire().await?;
         let inputs =
             SchedulerInputs { locality: self.sessions.locality(), ..SchedulerInputs::default() };
@@ -304,8 +305,8 @@ impl Api {
     }
 
     /// Explains why a job cannot request a node's whole memory. Each node reserves some memory for
-    /// its system; if only that reserve keeps a group from fitting, its size is added to the
-    /// group's message. Only the leader has the nodes' reports of their reserves.
+    /// its system. If only that reserve keeps a group from fitting, the reserve's size is added to
+    /// the group's message. Only the leader has the nodes' reports of their reserves.
     fn add_memory_reserves(&self, state: &State, explanation: &mut v1::Explanation) {
         let constraints = explanation.constraints.iter_mut();
         let group_lists = constraints.filter_map(|constraint| match &mut constraint.what {

@@ -76,7 +76,7 @@ impl Api {
 }
 
 /// Applies a submission to a copy of the state, and then the command with which the leader starts a
-/// search's first trials. Returns that copy.
+/// search's first trials. Returns that copy, and the job's id in it.
 fn simulate_submission(
     mut state: State,
     envelope: Envelope,

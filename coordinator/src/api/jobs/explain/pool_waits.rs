@@ -108,7 +108,8 @@ fn shape_mismatch_to_proto(
     let advice = missing_capabilities
         .find(|(name, _)| *name == mismatch.missing_requirement)
         .map(|(_, advice)| advice);
-    // Mention GPUs that the shape's VMs lack only if the job would fit with them.
+    // The shape's VMs may have fewer GPUs than expected. Mention this only if the expected number
+    // would be enough for the job.
     let missing_gpus = state.missing_gpus(pool, &mismatch.shape).filter(|missing| {
         let expected_parts = u64::from(missing.expected_count) * u64::from(WHOLE_GPU_PARTS);
         let has_wrong_or_too_few_gpus =

@@ -70,8 +70,8 @@ impl GangVariant {
         GangVariant { usage, resource_kind, is_guaranteed }
     }
 
-    /// Whether the workspace's guarantee would cover the gang on the resources of `victim`. A
-    /// guarantee on one GPU model does not cover another model.
+    /// Whether the workspace's guarantee would cover the gang on the resources of `victim`. If both
+    /// use GPUs, their models must match, since a guarantee on one model does not cover another.
     fn is_guaranteed_on(&self, victim: VictimProfile) -> bool {
         let kinds = [self.resource_kind, victim.resource_kind];
         self.is_guaranteed && (kinds[0] == kinds[1] || kinds.contains(&ResourceKind::Cpus))

@@ -137,11 +137,11 @@ impl Api {
             return Ok(Source::Checkpoint(checkpoint));
         }
         let target = self.resolve_file_target(view, location).await?;
-        let spans_outputs = location.volume.is_empty()
+        let is_root_of_all_outputs = location.volume.is_empty()
             && location.root() == v1::FileRoot::Output
             && location.path.trim_matches('/').is_empty();
         Ok(match self.stored_copy_for(view, &target, location) {
-            _ if spans_outputs => Source::OneByOne,
+            _ if is_root_of_all_outputs => Source::OneByOne,
             Some(StoredCopy { path, is_node_gone: true }) => Source::Stored(path),
             copy if target.all_agents_have(&view.state, capability::FILE_BATCHES) => {
                 Source::Node(Box::new(target), copy.map(|copy| copy.path))
@@ -181,16 +181,17 @@ async fn is_unreachable_or_lacks_directory<T: Send + 'static>(
 ) -> bool {
     let Ok(messages) = from_node else { return true };
     let first_message = messages.next().await;
-    let is_missing = matches!(
+    let is_not_found_or_unavailable = matches!(
         &first_message,
         Some(Err(status)) if matches!(status.code(), Code::NotFound | Code::Unavailable)
     );
-    // A stream must not be polled after its end.
+    // Put the first message back. If there was none, leave an empty stream instead: a stream must
+    // not be polled after its end.
     let rest = std::mem::replace(messages, Box::pin(stream::empty()));
     if first_message.is_some() {
         *messages = Box::pin(stream::iter(first_message).chain(rest));
     }
-    is_missing
+    is_not_found_or_unavailable
 }
 
 fn validate_requested_files(files: &[v1::RequestedFile]) -> Result<(), Refusal> {

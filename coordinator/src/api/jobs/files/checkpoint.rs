@@ -40,7 +40,7 @@ use yard_proto::v1;
 /// How many parts are asked for their file lists concurrently.
 const CONCURRENT_PARTS_MAX: usize = 4;
 
-/// A path in one checkpoint, which the user may read.
+/// A requested path in one checkpoint. The user's permission to read it has been checked.
 pub(crate) struct CheckpointFiles {
     api: Api,
     user: PrincipalId,
@@ -54,7 +54,7 @@ pub(crate) struct CheckpointFiles {
 }
 
 impl Api {
-    /// The checkpoint that `place` is in; `None` if it is anywhere else.
+    /// Resolves `place` to a path in a managed checkpoint; `None` if `place` is not in one.
     pub(crate) async fn checkpoint_files_at(
         &self,
         view: &View,
@@ -66,7 +66,7 @@ impl Api {
             return Ok(None);
         }
         self.check_not_archived(view, place.job_id).await?;
-        let (id, job) = view.job(place.job_id)?;
+        let (job_id, job) = view.job(place.job_id)?;
         let Some(name) = checkpoint_name_in(job, output_name) else { return Ok(None) };
         view.check_may_access_files(job)?;
         if !place.node.is_empty() {
@@ -74,11 +74,11 @@ impl Api {
                            of version 0.13 or later";
             return Err(Refusal::invalid("place.node", problem));
         }
-        let task = TaskId { job: id, index: task_position(job, place.task, place.task_index)? };
+        let task = TaskId { job: job_id, index: task_position(job, place.task, place.task_index)? };
         let checkpoint = select_checkpoint(&view.state, task, name, place.attempt)?;
         let parts: Vec<PartLocation> = checkpoint
             .identified_parts(task)
-            .filter_map(|(id, part)| view.state.part_location(id, part))
+            .filter_map(|(part_id, part)| view.state.part_location(part_id, part))
             .collect();
         Ok(Some(CheckpointFiles {
             api: self.clone(),

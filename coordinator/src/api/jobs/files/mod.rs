@@ -178,7 +178,7 @@ impl Api {
             }),
             _ => None,
         };
-        // A followed file may not grow for days, so following has no timeout.
+        // A followed file may stay unchanged for days, so following has no timeout.
         let chunks = agent_stream_result.map(|agent_stream| {
             response_stream(agent_stream, (!follow).then_some(FILE_MESSAGE_TIMEOUT), extract_chunk)
         });

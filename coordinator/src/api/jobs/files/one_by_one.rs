@@ -1,5 +1,6 @@
-//! Answers the calls of `FileService` with one request per directory page or file, for sources that
-//! cannot send many of them in one response: older agents, and the directory of all outputs.
+//! Answers the batched calls of `FileService` with a separate request for each directory page or
+//! file. This is needed for older agents, which cannot send batches, and for the root directory of
+//! a job's outputs, which no single source can serve.
 
 use crate::api::Api;
 use crate::api::shared::read::View;
@@ -57,6 +58,7 @@ pub(super) async fn list_tree(
                     (Ok(v1::ListTreeResponse { pages: vec![page] }), page_len)
                 }
                 Err(refusal) if refusal.is_unavailable() => (Err(Status::from(refusal)), 0),
+                // After any other error, omit this page and continue with the others.
                 Err(_) => (Ok(v1::ListTreeResponse::default()), 0),
             };
             Some((response, (directory, pending_pages, entry_count + page_len)))
@@ -132,6 +134,7 @@ impl Directory {
     async fn read(&self, index: u32, file: v1::RequestedFile) -> Result<v1::FileResult, Refusal> {
         let request = v1::ReadFileRequest {
             place: Some(self.location_of(&file.path)),
+            // The extra byte reveals a file that is too large.
             len: BATCHED_FILE_BYTES_MAX as u64 + 1,
             ..v1::ReadFileRequest::default()
         };

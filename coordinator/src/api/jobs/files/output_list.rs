@@ -102,9 +102,9 @@ impl Api {
         response
     }
 
-    /// Lists a job's undeclared files, and those outputs of each task's last attempt that are empty
-    /// or have a `note` about a problem in collecting them. Queries each node once, for all
-    /// attempts that ran there.
+    /// Lists a job's undeclared files, and the outputs that deserve a warning. Those are the
+    /// outputs of each task's last attempt that are empty, or whose `note` reports a collection
+    /// error. Queries each node once, for all attempts that ran there.
     async fn list_output_warnings(
         &self,
         view: &View,
@@ -274,6 +274,7 @@ fn evacuated_rows(
             row.files = 0;
             row.note = format!("lost with the node: {}", row.copy_problem);
         } else if row.node_until_wall_ms.is_some_and(|until_wall_ms| until_wall_ms < now_wall_ms) {
+            // The files have expired.
             row.files = 0;
             row.size_bytes = 0;
             row.largest = Vec::new();

@@ -1,4 +1,4 @@
-//! Reads the logs of an attempt from its nodes, and merges those of all ranks into one stream.
+//! Reads the logs of an attempt's ranks from their nodes, and merges them into one stream.
 
 mod merge;
 mod node_logs;
@@ -28,7 +28,7 @@ impl Api {
         caller: &ApiCaller,
         request: v1::LogsRequest,
     ) -> Result<ResponseStream<LogsResponse>, Refusal> {
-        let view = self.view(caller, None).await?;
+        let view = self.view(caller, /* page */ None).await?;
         self.check_not_archived(&view, request.job_id).await?;
         let (id, job) = view.job(request.job_id)?;
         // Convert the array index that the user gave to the task's position in the job.
@@ -112,19 +112,18 @@ fn node_requests<'a>(
         let mut sources = Vec::new();
         let assignment_ranks =
             assignment.first_rank..assignment.first_rank.saturating_add(assignment.rank_count);
-        let is_selected = selected_ranks.is_empty()
+        let has_selected_rank = selected_ranks.is_empty()
             || assignment_ranks.clone().any(|rank| selected_ranks.contains(&rank));
-        let reads_prepare_log = wants_prepare_logs && is_selected;
+        if !has_selected_rank {
+            continue;
+        }
         // An assignment has one *prepare log*, the output of its prepare steps. A request addresses
         // that log as the assignment's first rank.
-        let local_ranks = if wants_prepare_logs {
-            0..u32::from(reads_prepare_log)
-        } else {
-            0..assignment.rank_count
-        };
+        let local_ranks = if wants_prepare_logs { 0..1 } else { 0..assignment.rank_count };
         for local_rank in local_ranks {
             let rank = assignment.first_rank + local_rank;
-            if !reads_prepare_log && !selected_ranks.is_empty() && !selected_ranks.contains(&rank) {
+            let is_rank_selected = selected_ranks.is_empty() || selected_ranks.contains(&rank);
+            if !wants_prepare_logs && !is_rank_selected {
                 continue;
             }
             for stream in selected_streams(request.stream()) {
@@ -145,7 +144,7 @@ fn node_requests<'a>(
                 follow: request.follow,
                 since_wall_ms: request.since_wall_ms,
                 include_times: request.times,
-                read_prepare_log: reads_prepare_log,
+                read_prepare_log: wants_prepare_logs,
             };
             requests.push((assignment, node_request));
         }

@@ -22,18 +22,18 @@ impl Api {
         }
         // Use a fresh view: with stale roles, the job could go to a workspace that the user did not
         // intend.
-        let grants = self.view(caller, None).await?.grants();
+        let grants = self.view(caller, /* page */ None).await?.grants();
         Ok(access::default_workspace(&grants).map(String::from))
     }
 
     /// The workspace of an existing job, or `None` if the caller sees no such job. A submission
-    /// that replaces this job must use the same one.
+    /// that replaces this job must use the same workspace.
     pub(super) async fn workspace_of_job(
         &self,
         caller: &ApiCaller,
         job_id: u64,
     ) -> Result<Option<String>, Refusal> {
-        let view = self.view(caller, None).await?;
+        let view = self.view(caller, /* page */ None).await?;
         let workspace = view.job(job_id).ok().map(|(_, job)| &view.state.workspaces[job.workspace]);
         Ok(workspace.map(|workspace| workspace.name.to_string()))
     }

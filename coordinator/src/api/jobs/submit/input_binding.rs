@@ -1,7 +1,9 @@
-//! Binds inputs such as `train:model`, the output `model` of the job `train`, at submission:
-//! resolves the name of that job, the *producer*, to its id, adds a dependency on it, and rejects
-//! inputs that could never be provided. The jobs that `checkpoint.from` and `batch.from` name are
-//! bound in the same way.
+//! Binds a submitted job's inputs to the jobs that produce them.
+//!
+//! An input such as `train:model` names the output `model` of the job `train`, which is the input's
+//! *producer*. Binding resolves the producer's name to its id, adds a dependency on the producer,
+//! and rejects an input that could never be provided. The jobs that `checkpoint.from` and
+//! `batch.from` name are bound in the same way.
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
@@ -93,7 +95,7 @@ impl Api {
                     submitted_job_id,
                     field: format!("inputs.{input_name}"),
                 };
-                binder.bind(input, &mut fields.after)?;
+                binder.bind_input(input, &mut fields.after)?;
             }
         }
         if let Some(source) = fields.checkpoint.as_mut().and_then(|settings| settings.from.as_mut())
@@ -111,9 +113,9 @@ impl Api {
         JobSpec::from_fields(&fields).map(Some).map_err(|problems| Refusal::from(&problems))
     }
 
-    /// The view of the job's owner, and the job's id if it already has one, as in a replacement or
-    /// a retried submission. Inputs may refer only to jobs with lower ids, so a retry binds the
-    /// same jobs as the first try did, and never its own job.
+    /// Returns the state as the job's owner sees it, and the job's id if it already has one. It has
+    /// one in a replacement or a retried submission. Inputs may refer only to jobs with lower ids,
+    /// so a retry binds the same jobs as the first try did, and never its own job.
     fn owner_view_and_job_id(
         &self,
         view: View,
@@ -154,7 +156,7 @@ struct InputBinder<'a> {
 
 impl InputBinder<'_> {
     /// Replaces the job reference in `input` with an id, and adds that job to the dependencies.
-    fn bind(&self, input: &mut Input, dependencies: &mut After) -> Result<(), Refusal> {
+    fn bind_input(&self, input: &mut Input, dependencies: &mut After) -> Result<(), Refusal> {
         let Some((producer, path)) = input.producer() else {
             if input.optional {
                 return Ok(());
@@ -225,8 +227,9 @@ impl InputBinder<'_> {
             let problem = format!("job {id} has several tasks; name one, as in {id}[0]{best}");
             return Err(self.invalid_input_error(&problem));
         }
-        // Skip the check in two cases. If the submitted job already exists, it may have checkpoints
-        // of its own. And the best trial may have run in an earlier search.
+        // A finished producer must have a checkpoint, with two exceptions. A submitted job that
+        // already exists may have checkpoints of its own. And with `:best`, the best trial may
+        // belong to an earlier search that the producer retried.
         if job.state.is_terminal() && self.submitted_job_id.is_none() && !source.is_best {
             self.check_has_checkpoint(id, job, source.task)?;
         }
@@ -341,8 +344,8 @@ impl InputBinder<'_> {
         }
     }
 
-    /// Checks that the submitted job's owner may read the files of the producer `job`, and that
-    /// this job has the task that `producer` names.
+    /// Checks that the submitted job's owner may read the files of `job`, the producer. Also checks
+    /// that `job` has the task that `producer` names.
     fn check_access_and_task(
         &self,
         id: JobId,

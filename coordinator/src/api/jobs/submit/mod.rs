@@ -68,8 +68,8 @@ struct ParsedJob {
     /// Whether the job file sets `workdir` or `code`. Otherwise the working directory defaults to
     /// the submission directory.
     has_explicit_workdir: bool,
-    /// Variables that refer to the submitting host, and are dropped if the job gets its pool's
-    /// image.
+    /// The environment variables whose values refer to the submitting host. They are dropped if the
+    /// job gets its pool's default image.
     host_env_names: Vec<String>,
 }
 
@@ -170,8 +170,8 @@ impl Api {
         } else {
             let parsed_request_id = convert::request_id_from_bytes(&request_id)?;
             let result = self.commit_new_job(caller, &request_id, &parsed).await;
-            // A submission names no job, so any job with the same request id and spec is its
-            // result.
+            // Unlike a replacement, a new submission refers to no existing job. So the same request
+            // id and spec are enough to identify its result.
             let is_result_of_request = |_: &Job, _: JobId| true;
             self.recover_if_retry(caller, parsed_request_id, &parsed, result, is_result_of_request)
                 .await?
@@ -273,8 +273,8 @@ impl Api {
     /// case, returns the response for the job that the first try produced.
     ///
     /// A retry can compile to a different command, because `not_before: +2h` counts from a later
-    /// time, or a name resolves differently. So the job's spec, which the state keeps,
-    /// distinguishes a retry from another request with the same id. `is_result_of_request` checks
+    /// time, or a name resolves differently. So this function compares specs, not commands, to
+    /// distinguish a retry from another request with the same id. `is_result_of_request` checks
     /// whether this request could have produced the job in the state.
     async fn recover_if_retry(
         &self,
@@ -321,8 +321,8 @@ impl Api {
     }
 
     /// For a large job file, waits for the user's permit to submit one. `None` for a small file.
-    /// The permit is held until the job is committed, so that one user's large entries cannot delay
-    /// others in the log.
+    /// The permit is held until the job is committed, so that one user's large log entries cannot
+    /// delay the commands of other users.
     async fn acquire_large_file_permit(
         &self,
         caller: &ApiCaller,
@@ -530,8 +530,8 @@ fn resolve_workspace_queue_and_pool(
     let mut unknown_names = UnknownNameCollector::default();
     let workspace_name = spec.workspace.as_str();
     let queue_name = spec.queue.as_str();
-    // If the job names no workspace and the user can only view `default`, report that workspace as
-    // unusable, so that the error suggests another one.
+    // A job that names no workspace gets `default`. If the user is only a viewer there, report that
+    // workspace as unusable, so that the error suggests another one.
     let role = if parsed.draft.has("workspace") { Role::Viewer } else { Role::User };
     let is_usable = |id: &WorkspaceId| view.has_role(role, *id);
     let names = state.workspaces.names().filter(|(_, id)| is_usable(id)).map(|(name, _)| name);

@@ -48,7 +48,7 @@ pub(super) fn avoid_old_agents_if_possible(
     compiled
 }
 
-/// A warning if a job with `auto_resume` can run only if it uses agents that cannot be probed.
+/// A warning for a job with `auto_resume` that needs nodes whose agents cannot be probed.
 pub(super) fn hang_restart_warning(state: &State, submission: &JobSubmission) -> Option<Warning> {
     let compiled = &submission.compiled;
     if !compiled.auto_resumes() || !has_old_agent(state, LAUNCH, PROBE) {

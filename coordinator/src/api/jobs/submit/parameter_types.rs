@@ -31,8 +31,8 @@ pub(super) fn check_feature_level(
     Err(super::Refusal::invalid(field, &problem))
 }
 
-/// Whether any of the job's argument lists has `${YARD_PARAMS}`. Shell commands do not count. Older
-/// versions reject an unknown placeholder.
+/// Whether any of the job's argument lists has `${YARD_PARAMS}`, which older versions reject as an
+/// unknown placeholder. In a shell command, the same text is an ordinary variable.
 fn has_params_placeholder(spec: &JobSpec) -> bool {
     let role_commands = spec.roles.iter().map(|role| &role.command);
     let commands = spec.command.iter().chain(&spec.prepare).chain(role_commands);

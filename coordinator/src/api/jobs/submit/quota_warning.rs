@@ -13,8 +13,8 @@ use yard_proto::v1;
 /// The `field` value of the warning.
 pub(super) const QUOTA_FIELD: &str = "quota";
 
-/// A warning if each of the job's alternative task shapes (resource requests) exceeds a quota on
-/// its own, even at its smallest size.
+/// A warning if a single task of the job exceeds a quota, even at the task's smallest size. If the
+/// job has alternative task shapes (resource requests), all of them must exceed a quota.
 pub(super) fn exceeded_quota_warning(
     state: &State,
     owner: PrincipalId,
@@ -45,7 +45,8 @@ pub(super) fn exceeded_quota_warning(
     Some(v1::Warning { field: QUOTA_FIELD.into(), message, fix })
 }
 
-/// The GPU model that a task must have, if it accepts only one. All GPUs of a gang have one model.
+/// The GPU model that a task must have, if it accepts only one. All GPUs of a gang have the same
+/// model, so one group that accepts a single model decides it for the whole task.
 fn only_gpu_model(shape: &TaskShape) -> Option<&str> {
     shape.groups.iter().find_map(|group| match group.gpus.models.as_slice() {
         [model] => Some(model.as_str()),

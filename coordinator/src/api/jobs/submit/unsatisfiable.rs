@@ -253,7 +253,9 @@ fn find_incapable_node(
         let is_incapable = state.check_node_allowed(shape, &queue.settings.pools, node)
             == Err(Unfit::MissingCapability);
         let pool = state.pools.get(node.pool).filter(|_| is_incapable)?;
-        fit::check_fits_when_empty(&Demand::for_group(shape, group, pool), None, node).ok()?;
+        let any_gpu_model = None;
+        let demand = Demand::for_group(shape, group, pool);
+        fit::check_fits_when_empty(&demand, any_gpu_model, node).ok()?;
         let mut required_capabilities = shape.selector.required_capabilities.iter().flatten();
         let (name, reason) = required_capabilities
             .find_map(|name| Some((name, node.inventory.missing_capability_reason(name)?)))?;

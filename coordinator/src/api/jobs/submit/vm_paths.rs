@@ -70,12 +70,12 @@ pub(super) fn ephemeral_path_warnings(
             "{path} is not on a volume, so files written there are deleted with the VMs of pool \
              {pool}"
         );
-        let first_choice = match field.as_str() {
+        let preferred_fix = match field.as_str() {
             "batch.output" => "omit batch.output, so that the cluster stores the results; or ",
             _ => "",
         };
         let fix = format!(
-            "{first_choice}mount a volume there; if the VMs mount shared storage themselves, \
+            "{preferred_fix}mount a volume there; if the VMs mount shared storage themselves, \
              an operator can declare it: yard pool set {pool} --needs PATH"
         );
         Some(Warning { field, message, fix })
@@ -100,8 +100,8 @@ fn ephemeral_checkpoint_warning(
         return None;
     }
     let pool = &pool_with_path_on_vm_disk(state, submission.queue, &submission.compiled, dir)?.name;
-    // With a format or in published mode, the cluster records the job's checkpoints. The next
-    // attempt then fails if the recorded checkpoint is missing.
+    // If `checkpoint.format` is set or `checkpoint.mode` is `published`, the cluster records the
+    // job's checkpoints. The next attempt then fails if the recorded checkpoint is missing.
     let (consequence, required_settings) =
         if checkpoint.format.is_some() || checkpoint.mode == CheckpointMode::Published {
             ("a reclaim fails the job", "")

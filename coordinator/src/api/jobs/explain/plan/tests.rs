@@ -20,6 +20,7 @@ use yard_scheduler::{
 
 const NODE_COUNT: u32 = 4;
 const HOUR_MS: u64 = 3_600_000;
+/// A job that needs more nodes than the cluster has, with an alternative that fits.
 const SECOND_CHOICE_FITS: &str = "nodes: 9\nany_of: [{ nodes: 2, resources: { gpus: 1 } }]";
 
 /// The jobs to test, which request one GPU per node. Each row has the job's extra YAML fields, the
@@ -54,8 +55,11 @@ const JOBS: &[(&str, u64, Option<PendingReason>)] = &[
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Load {
     Idle,
+    /// All nodes run other jobs, and preemption is off.
     Busy,
+    /// All nodes run other jobs, which the tested job may preempt.
     Preemptible,
+    /// All nodes are idle, but another workspace's reservation begins within the job's time limit.
     Reserved,
     PreemptibleAndReserved,
 }
@@ -199,7 +203,7 @@ fn plan_why_and_the_job_list_agree() {
     use Load::{Busy, Idle, Preemptible, PreemptibleAndReserved, Reserved};
     for load in [Idle, Busy, Preemptible, Reserved, PreemptibleAndReserved] {
         let mut base_cluster = cluster_with(load);
-        // The user has never had a job.
+        // Submit as a new user, so that no earlier job counts toward the per-user quotas.
         let user =
             base_cluster.add_user("ann", vec![RoleGrant { workspace: None, role: Role::User }]);
         let Actor::User(owner) = user else { panic!("{user:?}") };

@@ -1,5 +1,5 @@
 //! Answers the calls of `FileService` for a checkpoint. Small files that are neighbors in a part's
-//! archive are read together.
+//! archive are read together, as one *group*.
 
 use super::CheckpointFiles;
 use super::part_reader::PartReader;

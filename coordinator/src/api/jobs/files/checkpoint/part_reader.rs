@@ -2,7 +2,8 @@
 //!
 //! Each source verifies a file's data before sending it: a stored copy by its checksums, and a node
 //! by the hash of the file. So a read can continue with the next source where the previous one
-//! failed. A node does not verify a range that names no file; the caller must do that.
+//! failed. If the caller names no file that contains the range, a node sends the data unverified,
+//! and the caller must verify it.
 
 use crate::api::Api;
 use crate::api::jobs::files::{AGENT_MESSAGE_TIMEOUT, response_stream};
@@ -77,8 +78,8 @@ impl PartReader {
         range: Range<u64>,
         file: Option<ArchivedFile>,
     ) -> PartReader {
-        // The holders start with the node that saved the part. Try that node last, since it may be
-        // training.
+        // The first entry of `holders` is normally the node that saved the part. Try that node
+        // last, since it may be training.
         let mut sources: VecDeque<_> =
             part.holders.iter().rev().cloned().map(Source::Node).collect();
         // Durable storage is the first choice for a durable part. Otherwise it is the last resort:
@@ -106,7 +107,8 @@ impl PartReader {
         }
     }
 
-    /// The next piece; `None` at the end of the range. A piece is empty while a node is verifying.
+    /// The next piece of data; `None` at the end of the range. While a node verifies a large file,
+    /// it sends empty pieces as keepalives.
     pub(super) async fn next_piece(&mut self) -> Result<Option<Bytes>, Refusal> {
         while !self.range.is_empty() {
             let piece = match self.sources.front().cloned() {
