@@ -16,8 +16,8 @@ pub(crate) struct AssignmentLocation {
     pub(crate) first_rank: u32,
 }
 
-/// Computes the ranks of each assignment of an attempt. `assignments` has the node and the group
-/// index of each, in rank order.
+/// Returns the location of each assignment of an attempt. `assignments` lists them as (node, group
+/// index), in rank order.
 pub(crate) fn assignment_locations(
     job: &Job,
     allocation: AllocationId,
@@ -46,8 +46,8 @@ pub(crate) fn assignment_locations(
     assignments.iter().map(locate).collect()
 }
 
-/// The id by which an agent knows an assignment, regardless of which task of its chain is running.
-/// So the task index and the attempt are left at 0.
+/// The id by which an agent knows an assignment. The task index and the attempt are left at 0,
+/// because this id must apply whichever task of the assignment's chain is running.
 pub(crate) fn assignment_ref(
     allocation_id: AllocationId,
     job: JobId,

@@ -14,7 +14,7 @@ use yard_core::state::State;
 
 /// Whether a label is that of an item list or a batch whose job has finished or no longer exists.
 pub(crate) fn is_of_finished_job(state: &State, label: &CopyLabel) -> bool {
-    // A job with a later id may exist, and be unknown only because this state is outdated.
+    // This state may be outdated, so a job at or above `next_id` may exist although it is unknown.
     label.is_batch_copy()
         && label.job < state.jobs.next_id()
         && state.jobs.get(label.job).is_none_or(|job| job.finished_at.is_some())
@@ -50,8 +50,8 @@ pub(crate) async fn delete_obsolete(coordinator: &LocalCoordinator) {
     }
 }
 
-/// Whether the batches of a finished job are kept. They are kept only if the job has not merged
-/// them, and then until they expire. After that, they are kept while an unfinished job, such as a
+/// Whether the batches of a finished job are kept. Merged batches are never kept. Unmerged ones are
+/// kept for the job's `logs.keep`, and beyond that for as long as an unfinished job, such as a
 /// retry, depends on the job.
 fn is_kept_for_retry(state: &State, id: JobId, now_wall_ms: u64) -> bool {
     let Some(job) = state.jobs.get(id).filter(|job| job.batch_results_task().is_none()) else {
@@ -61,5 +61,7 @@ fn is_kept_for_retry(state: &State, id: JobId, now_wall_ms: u64) -> bool {
     let has_expired = job
         .finished_at
         .is_some_and(|finished_at| now_wall_ms >= finished_at.wall_ms.saturating_add(retention_ms));
-    !has_expired || state.dependents.range((id, JobId(0))..=(id, JobId(u64::MAX))).next().is_some()
+    let has_dependents =
+        || state.dependents.range((id, JobId(0))..=(id, JobId(u64::MAX))).next().is_some();
+    !has_expired || has_dependents()
 }

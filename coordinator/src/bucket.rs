@@ -1,5 +1,6 @@
 //! Maintains the cluster's bucket (docs/adr/0089). Every coordinator checks its own access, and the
-//! leader deletes garbage.
+//! leader deletes garbage. A *stub* is the small file that coordinators store in place of an output
+//! copy whose data is an object in the bucket.
 //!
 //! **Invariant.** No object is deleted unless every coordinator has listed its stubs.
 
@@ -128,8 +129,8 @@ async fn collect_garbage(
 ) -> Result<Option<String>, CollectionError> {
     let listing = bucket.list_objects().await?;
     let referenced = list_referenced_objects(coordinator).await?;
-    // `referenced` omits the objects of damaged stubs. Keep those of this coordinator's damaged
-    // stubs too: with a single coordinator, no other stub protects them.
+    // `referenced` omits the objects of damaged stubs, but `local_names` includes them for this
+    // coordinator. In a cluster with a single coordinator, no other stub protects those objects.
     let local_names = coordinator.output_copies.object_names().await?;
     let is_referenced = |name: &str| referenced.contains_key(name) || local_names.contains(name);
     let count = bucket.delete_garbage(&listing, coordinator.incarnation, is_referenced).await?;
@@ -174,7 +175,8 @@ async fn list_referenced_objects(
             }
         }
     }
-    // A stub could have moved to a coordinator that was listed earlier, or not at all.
+    // If the membership has changed, the list may lack a stub. That stub could have moved to a new
+    // coordinator, or to one whose stubs had already been listed.
     if coordinator.raft.membership_index() != membership_index {
         return Err("the set of coordinators has changed".into());
     }

@@ -14,7 +14,7 @@ pub(crate) struct CheckpointTree {
     /// The entries of all parts.
     pub(crate) manifest: Manifest,
     files_by_hash: BTreeMap<Hash, ArchivedFile>,
-    /// The paths of which a later part has another version.
+    /// The paths that several parts have in different versions.
     conflicts: BTreeSet<Vec<u8>>,
 }
 

@@ -36,7 +36,7 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(15);
 const RETRY_DELAY_MS_MIN: u64 = 100;
 /// The longest delay between two rounds of tries.
 const RETRY_DELAY_MS_MAX: u64 = 2_000;
-/// The file with the private key, until the join is complete.
+/// The file that holds the private key until the join is complete.
 const KEY_FILE: &str = "request.key";
 /// The file with the token id and the request id of the join.
 const JOIN_IDS_FILE: &str = "joined-with";
@@ -127,8 +127,9 @@ fn error_code_suffix(code: &str) -> String {
 /// # Errors
 /// If the join did not complete. Another call with the same token then retries it with the same
 /// key. The key is deleted only if the failed call created it and all coordinators refused it. An
-/// error from just one server, even one of another cluster or of an earlier incarnation, is not
-/// enough, because another coordinator may have accepted the request.
+/// error from just one server is not enough, because another coordinator may have accepted the
+/// request. That is true even if the server belongs to another cluster or to an earlier
+/// incarnation.
 pub async fn join(options: JoinOptions) -> Result<JoinOutcome, JoinError> {
     validate_options(&options)?;
     let atomic_dir = AtomicDir::new(&options.data_dir, /* suffix */ "join")?;
@@ -152,8 +153,8 @@ pub async fn join(options: JoinOptions) -> Result<JoinOutcome, JoinError> {
     let outcome =
         save_credentials(atomic_dir.staging_dir(), pending_join.key_with_csr, verified_response)?;
     atomic_dir.commit()?;
-    // Remove the key file only now, since a retry after an earlier crash needs it. The saved
-    // identity contains the key.
+    // Remove the key file only now, since a retry needs it if this process crashes before the
+    // commit. From now on, the saved identity contains the key.
     let key_file = options.data_dir.join(KEY_FILE);
     let remove_error =
         |source| AtomicDirError::Io { path: key_file.clone(), operation: "remove", source };

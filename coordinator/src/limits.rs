@@ -1,4 +1,7 @@
 //! The limits that only this crate enforces. Also re-exports those of the crates that it builds on.
+//!
+//! A comment such as "Jobs that one watch may name" on a `_MAX` constant means that the constant is
+//! the maximum number of those things.
 
 pub use yard_common::limits::*;
 pub use yard_coordinator_consensus::limits::*;
@@ -146,15 +149,15 @@ pub const NEEDED_CHECKPOINTS_MAX: usize = 256;
 
 // --- Replication of stored data --------------------------------------------------------------
 
-/// The number of coordinators that store each output, each log, and each code bundle of a finished
-/// job, if the cluster has that many.
+/// The number of coordinators that store each output, checkpoint part and log, and each code bundle
+/// of a finished job, if the cluster has that many.
 pub const REPLICATION_COPIES: usize = 2;
 /// How long a coordinator may be unreachable before others take over its copies, in milliseconds.
 pub const REPLICATION_GRACE_MS: u64 = 10 * 60 * 1_000;
-/// Consecutive failures on one user's items, after which a replication pass skips that user's
-/// remaining items.
+/// Consecutive failures on one user's items, after which a repair (a replication pass) skips that
+/// user's remaining items.
 pub const REPLICATION_ITEM_FAILURES_MAX: usize = 1_000;
-/// Consecutive failed calls after which a replication pass no longer pulls from a coordinator.
+/// Consecutive failed calls after which a repair no longer pulls from a coordinator.
 pub const REPLICATION_CALL_FAILURES_MAX: usize = 3;
 /// Items in one message of a coordinator's inventory of stored data; the rest follows in the next.
 pub const INVENTORY_PAGE_ITEMS: usize = 4_096;
@@ -168,8 +171,8 @@ pub const AFFECTED_NAMES_MAX: usize = 50;
 
 // --- Drains and cloud notices ----------------------------------------------------------------
 
-/// Nodes that are described for one job because of a drain or a notice. The same limit applies to
-/// nodes with a bad link or without a passed burn-in test. Further ones are only counted.
+/// Nodes whose drains and notices are described for one job; further ones are only counted. The
+/// same limit applies to the list of nodes that have a bad link or have not passed a burn-in test.
 pub const DESCRIBED_DRAINS_MAX: usize = 8;
 
 // --- Volumes ---------------------------------------------------------------------------------
@@ -214,19 +217,20 @@ pub const STACKS_RESPONSE_BYTES_MAX: usize = 1 << 20;
 /// The groups of ranks that the explanation of a hang lists. The smallest ones are omitted.
 pub const HANG_GROUPS_LISTED_MAX: usize = 256;
 /// How long an attempt with `auto_resume` must have run before an explanation warns that it has no
-/// rhythm, in milliseconds.
+/// regular rhythm of progress, in milliseconds.
 pub const RHYTHM_EXPECTED_AFTER_MS: u64 = 60_000;
 /// How long the measurement of an attempt's straggler is reused, in milliseconds.
 pub const STRAGGLER_CACHE_MS: u64 = 60_000;
-/// Attempts that are measured within [`STRAGGLER_CACHE_MS`]. Requests for further ones are asked to
-/// try again.
+/// Attempts whose straggler is measured within [`STRAGGLER_CACHE_MS`]. Requests for further ones
+/// are asked to try again.
 pub const CACHED_STRAGGLERS_MAX: usize = 256;
 
 // --- The cluster's bucket --------------------------------------------------------------------
 
 /// The smallest copy that is stored in the bucket, in bytes. Smaller ones stay on the coordinators.
 pub const BUCKET_COPY_BYTES_MIN: u64 = 1 << 20;
-/// Objects that seem missing or damaged, and that one garbage collection checks again.
+/// Objects that one garbage collection checks individually, because the bucket's listing shows them
+/// as missing or damaged.
 pub const BUCKET_DAMAGE_CHECKS_MAX: usize = 64;
 
 // --- Diagnoses of failed attempts --------------------------------------------------------------
@@ -235,15 +239,16 @@ pub const BUCKET_DAMAGE_CHECKS_MAX: usize = 64;
 pub const CONCURRENT_DIAGNOSES_MAX: usize = 16;
 /// Waiting diagnoses of jobs without `auto_resume`. Further ones are dropped.
 pub const QUEUED_DIAGNOSES_MAX: usize = 256;
-/// Failed tasks of an array without `auto_resume`, after which the leader diagnoses no more.
+/// While an array without `auto_resume` has more tasks than this that have failed or await a retry,
+/// the leader does not diagnose its failures.
 pub const DIAGNOSED_ARRAY_FAILURES_MAX: u32 = 16;
-/// Nodes that one diagnosis reads concurrently. Further ones wait.
+/// Nodes whose logs one diagnosis reads concurrently. Further ones wait.
 pub const DIAGNOSIS_READS_MAX: usize = 32;
-/// Nodes that one diagnosis reads. The logs of further ones are ignored.
+/// Nodes whose logs one diagnosis reads. Further ones are ignored.
 pub const DIAGNOSIS_NODES_MAX: usize = 4_096;
 /// Bytes at the end of a log stream that a diagnosis examines.
 pub const DIAGNOSIS_STREAM_BYTES_MAX: usize = 128 * 1_024;
-/// Bytes of the stacks that one node kept at a failure. Larger ones are ignored.
+/// Bytes of the stacks that one node sampled when a rank failed. Larger ones are ignored.
 pub const FAILURE_STACKS_BYTES_MAX: usize = 1 << 20;
 
 // --- Relations between the limits ------------------------------------------------------------

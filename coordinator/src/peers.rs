@@ -58,8 +58,8 @@ use yard_runtime::tls::{ClientTls, ConnectError, ExpectedServer, channel_over};
 /// How long a coordinator may take to write a code bundle to its disk.
 const PUT_BUNDLE_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
-/// How long the leader may take for a forwarded read. That can be slow: to explain a job, the
-/// leader has to query agents.
+/// How long the leader may take for a forwarded read. Such a read can be slow: to explain a job,
+/// the leader has to query agents.
 const FORWARDED_READ_TIMEOUT: Duration = Duration::from_secs(15);
 /// Replaces `FORWARDED_READ_TIMEOUT` for a read of a gang's straggler (its slowest rank), for which
 /// the leader must first sample the stacks of the ranks.
@@ -122,8 +122,8 @@ impl PeerError {
 pub(crate) struct Peers {
     tls: Arc<ClientTls>,
     env: Arc<dyn Env>,
-    /// The runtime that drives all connections. That includes those that are opened on the agent
-    /// runtime (see `crate::overload`), while an agent's call is served.
+    /// The runtime that drives all connections. It also drives a connection that was opened to
+    /// serve an agent's call, even if that call runs on the agent runtime (see `crate::overload`).
     runtime: Handle,
     connections: Connections,
     incarnation: Incarnation,
@@ -522,7 +522,7 @@ impl Peers {
         self.await_call(to, self.timeouts.leader_request(), call).await
     }
 
-    /// Asks the leader to relay `call`, which makes the node's agent open a data stream to this
+    /// Asks the leader to relay `call` to a node's agent, which then opens a data stream to this
     /// coordinator. The reply says whether the leader has queued `call` on the node's control
     /// stream.
     pub(crate) async fn relay_data_call(
@@ -586,8 +586,8 @@ fn other_incarnation(own_incarnation: Incarnation, metadata: &MetadataMap) -> Op
     (peer_incarnation != own_incarnation).then_some(peer_incarnation)
 }
 
-/// For this long after a follower has forwarded a request, it is assumed to have clients that wait
-/// for commits.
+/// How long a follower is assumed to have clients that wait for commits, after it has forwarded a
+/// request.
 const FORWARDING_WINDOW_MS: u64 = 100;
 
 impl Transport for Peers {

@@ -23,8 +23,8 @@ const PROGRESS_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a node may take to answer a probe with stacks, in addition to the sampling itself.
 const STACKS_TIMEOUT: Duration = Duration::from_secs(40);
 
-/// Probes the nodes of an attempt, and adds each answer to one observation as it arrives. The
-/// observation is empty if the attempt is over.
+/// Probes the nodes of an attempt, and combines their answers into one observation. The observation
+/// is empty if the attempt is over.
 pub(crate) async fn observe_attempt(
     coordinator: &Arc<LocalCoordinator>,
     state: &State,
@@ -131,10 +131,13 @@ async fn probe_node(
     timeout(reply_timeout, exchange).await.map_err(|_| "the node does not answer".to_string())?
 }
 
-/// Adds to `probe` the ranks that the node should run but has not reported. Such a rank gets no
-/// process, which means that it has exited. If the probe has problems and so may be incomplete, the
-/// rank gets one process without stacks instead. Adds nothing if a reported rank is outside the
-/// expected range, because a launcher then numbers the ranks in its own way.
+/// Adds to `probe` the ranks that the node should run but has not reported.
+///
+/// Such a rank is listed without processes, which means that it has exited. But if `probe.problems`
+/// is not empty, the node may have missed the rank, so it is listed with one empty process.
+///
+/// Adds nothing if a reported rank is outside the expected range, because a launcher then numbers
+/// the ranks in its own way.
 fn add_missing_ranks(probe: &mut Probe, first_rank: u32, rank_count: u32) {
     let expected_ranks = first_rank..first_rank.saturating_add(rank_count);
     if probe.ranks.iter().any(|stacks| !expected_ranks.contains(&stacks.rank)) {

@@ -6,8 +6,8 @@ use yard_common::spec::JobSpec;
 use yard_core::launch;
 use yard_core::state::State;
 
-/// The names of the secrets that a job declares, of those of its volumes, and of the one with its
-/// image's registry credentials.
+/// The names of all secrets that a job uses: the declared secrets, the secrets of its volumes, and
+/// the registry credentials for its image.
 pub(crate) fn job_secret_names(
     state: &State,
     workspace: WorkspaceId,
@@ -22,7 +22,7 @@ pub(crate) fn job_secret_names(
         .collect()
 }
 
-/// The secrets of the volumes that a job names.
+/// The names of the secrets of the volumes that a job mounts by name.
 pub(crate) fn volume_secret_names(
     state: &State,
     workspace: WorkspaceId,

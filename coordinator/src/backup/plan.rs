@@ -127,10 +127,11 @@ pub(crate) async fn plan_backup(
     Ok(plan)
 }
 
-/// Copies what this coordinator lacks of another one's attempt history and history database.
+/// Copies the parts of the attempt history and of the history database that the coordinator `id`
+/// has and this coordinator lacks.
 async fn fetch_histories(coordinator: &Arc<LocalCoordinator>, id: MemberId) {
-    // A failure is harmless: this coordinator normally has all of both already, and lacks parts
-    // only just after its start.
+    // A failure is tolerated, because this coordinator's histories are normally complete already.
+    // They lack parts only shortly after it has started.
     if let Err(error) = replication::merge_attempts(coordinator, id).await {
         tracing::debug!(%id, %error, "cannot fetch the attempt history for a backup");
     }
@@ -152,8 +153,8 @@ fn code_items(
     for ((owner, manifest_hash), jobs_using_code) in code_bundles_by_priority(state) {
         let row = rows.get(&Item::Code(owner, manifest_hash));
         let is_required = !jobs_using_code.unfinished.is_empty();
-        // Skip code that only finished jobs use if the backup is in a legacy format, or if the code
-        // has expired. After its expiry, those jobs cannot be retried anyway.
+        // Code that only finished jobs use is skipped in two cases: the backup is in a legacy
+        // format, or the code has expired. Jobs whose code has expired cannot be retried anyway.
         if !is_required && (is_legacy || row.is_none()) {
             continue;
         }
@@ -181,9 +182,11 @@ fn sources_of(row: &SurveyedItem, own_id: MemberId) -> Vec<MemberId> {
     sources
 }
 
-/// The sources whose copy refers to the same bucket object as `retention` does, or to none if
-/// `retention` refers to none. One coordinator may have a stub where another has the data. A backup
-/// that paired one's copy with the other's retention record would restore the wrong files.
+/// The sources whose copy agrees with the retention record `retention`: both refer to the same
+/// bucket object, or neither refers to one.
+///
+/// One coordinator may have a stub where another has the data. A backup that took the copy from one
+/// and the retention record from the other would restore the wrong files.
 async fn sources_matching(
     coordinator: &LocalCoordinator,
     cache: &mut RetentionCache,
@@ -211,7 +214,7 @@ fn attempt_pages(coordinator: &LocalCoordinator, state: &State) -> Vec<AttemptPa
     loop {
         let AttemptPage { entries: mut records, has_more } =
             coordinator.attempts.page_from(next_id);
-        let last_id = records.last().map(|(id, _)| *id).filter(|_| has_more);
+        let continue_after_id = records.last().map(|(id, _)| *id).filter(|_| has_more);
         records.retain(|(id, record)| {
             *id < state.allocations.next_id() && state.jobs.contains(record.job)
         });
@@ -221,7 +224,7 @@ fn attempt_pages(coordinator: &LocalCoordinator, state: &State) -> Vec<AttemptPa
         if !records.is_empty() {
             pages.push(AttemptPage { entries: records, has_more });
         }
-        let Some(last_id) = last_id else { return pages };
+        let Some(last_id) = continue_after_id else { return pages };
         next_id = AllocationId(last_id.0 + 1);
     }
 }
@@ -285,7 +288,8 @@ async fn add_copies(
             }
         }
         let owner = job.owner;
-        // An unfinished job may replace a checkpoint during the backup.
+        // An unfinished job may replace a checkpoint during the backup, so the absence of that
+        // checkpoint is not a failure.
         let is_replaceable = key.data_kind() == DataKind::Checkpoints && !job.state.is_terminal();
         let is_required = is_only_on_coordinators(row, state) && !is_replaceable;
         plan.outputs_and_logs.push(PlannedItem {

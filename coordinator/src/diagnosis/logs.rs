@@ -66,8 +66,8 @@ impl AssignmentLogs {
         Some(String::from_utf8_lossy(&self.0.get(&(0, LogStream::Stderr))?.bytes))
     }
 
-    /// Adds each rank's logs to `postmortem`. `failure` is the local rank that failed without being
-    /// stopped, and its exit.
+    /// Adds each rank's logs to `postmortem`. If a rank failed without being stopped, `failure`
+    /// holds its local rank and its exit.
     pub(super) fn add_to(
         &self,
         postmortem: &mut Postmortem,

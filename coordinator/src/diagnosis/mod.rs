@@ -2,11 +2,12 @@
 //!
 //! Usually the logs of the node that failed first show the error. The logs of all nodes are read
 //! only if that node shows no error, or one that another rank's failure may have caused. Stacks are
-//! read only if a collective timed out. Each answer is reduced to a few facts as it arrives, so a
-//! large gang needs little memory.
+//! read only if a collective timed out. Each node's answer is reduced to a few facts as it arrives,
+//! so a large gang needs little memory.
 //!
 //! A *log rank* is a process that the cluster started, and so has its own logs. If it is a launcher
-//! such as `torchrun`, it runs several of the program's ranks, its *workers*.
+//! such as `torchrun`, it runs several of the program's ranks, its *workers*. A *step* here is a
+//! training step, not a job step.
 
 mod logs;
 mod step;
@@ -153,8 +154,8 @@ pub(crate) async fn diagnose(
             location: cause.location.clone(),
         }),
     };
-    // Prefer the step in the culprit's logs. Do not prefer that of `cause.rank`: which rank reports
-    // a timeout first is a matter of chance.
+    // Prefer the training step in the culprit's logs. After a timeout, `cause.rank` is merely the
+    // rank that happened to report it first, so its step has no special meaning.
     let step_log_rank = culprit.as_ref().map(|culprit| postmortem.log_rank_of(culprit.rank));
     let step = match postmortem.step(step_log_rank) {
         Some(step) => Some(step),
@@ -255,8 +256,8 @@ impl DiagnosisContext<'_> {
         Some((failure.local_rank.filter(|_| is_own)?, exit))
     }
 
-    /// The grouped stacks of the ranks that reported no timeout or lost connection. The ranks that
-    /// did were already exiting when they were sampled.
+    /// Reads and groups the ranks' stacks. Omits the ranks that reported a timeout or a lost
+    /// connection, because those were already exiting when they were sampled.
     async fn read_stacks(&self, postmortem: &Postmortem) -> Evidence {
         let waiting_ranks: BTreeSet<u32> = postmortem.waiting_ranks().collect();
         let reads = stream::iter(0..self.locations.len().min(DIAGNOSIS_NODES_MAX)).map(
@@ -286,9 +287,10 @@ impl DiagnosisContext<'_> {
             let node = self.node_of(postmortem.log_rank_of(rank))?;
             Some(LocatedRank { rank, node, location: Location::default() })
         };
-        let last = self.locations.last()?;
-        let quiet_rank =
-            postmortem.only_quiet_rank(last.first_rank.saturating_add(last.rank_count));
+        let last_location = self.locations.last()?;
+        let log_rank_count = last_location.first_rank.saturating_add(last_location.rank_count);
+        // The only rank that has reported neither a timeout nor a lost connection.
+        let quiet_rank = postmortem.only_quiet_rank(log_rank_count);
         // If only one rank was sampled, it may have been waiting too, for a rank that was not
         // sampled. So accept the culprit in `stacks` only if the logs agree, if other ranks were
         // sampled, or if no sampled rank is communicating.
@@ -315,7 +317,8 @@ impl DiagnosisContext<'_> {
     fn culprit_of_hang(&self, postmortem: &Postmortem) -> Option<LocatedRank> {
         let hang = self.record.finding_of(self.attempt.task)?.hang.as_ref()?;
         let steps = hang.step.zip(postmortem.step(None));
-        let has_recovered = steps.is_some_and(|(hung, last)| last > hung.saturating_add(1));
+        let has_recovered =
+            steps.is_some_and(|(hang_step, last_step)| last_step > hang_step.saturating_add(1));
         let Culprit { rank, node, function, file, line } = hang.culprit.clone()?;
         let location = Location { function: function.into(), file: file.into(), line };
         (!has_recovered).then_some(LocatedRank { rank, node, location })
@@ -334,7 +337,7 @@ impl DiagnosisContext<'_> {
 }
 
 impl LocatedRank {
-    /// The culprit as the state stores it, with names of a limited length.
+    /// The culprit as the state stores it, with its function and file names truncated.
     pub(crate) fn into_culprit(self) -> Culprit {
         let truncated =
             |text: &str| text[..text.floor_char_boundary(CULPRIT_TEXT_BYTES_MAX)].into();

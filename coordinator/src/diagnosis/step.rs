@@ -21,7 +21,7 @@ async fn last_metric_step(coordinator: &LocalCoordinator, attempt: FailedAttempt
     let read = coordinator
         .history
         .read(move |database| database.read_latest(&BTreeSet::from([key.job]), key, tasks_max));
-    let (latest, _) = read.await.ok()?;
+    let (latest, _next_page_start) = read.await.ok()?;
     let task_metrics = latest.tasks.iter().filter(|metrics| metrics.task == attempt.task);
     let values = task_metrics.flat_map(|metrics| &metrics.values);
     // Metrics without step numbers have step 0.
@@ -29,12 +29,12 @@ async fn last_metric_step(coordinator: &LocalCoordinator, attempt: FailedAttempt
     own_values.map(|value| value.step).max()
 }
 
-/// The step of the task's previous failure, if this attempt resumed from a checkpoint within one
-/// step of it, and saved no checkpoint itself. Such an attempt can fail again before it shows any
-/// step.
+/// The step of the task's previous failure, if this attempt probably failed there too: it resumed
+/// from a checkpoint at most one step from that failure, and saved no checkpoint itself. Such an
+/// attempt can fail again before it shows any step.
 ///
-/// In other cases, the checkpoint's step is not used as the step of the failure: two different
-/// failures after one checkpoint would look equal.
+/// Otherwise returns `None`. Using the checkpoint's step instead would make two different failures
+/// after the same checkpoint look like one repeated failure.
 fn resumed_step(job: &Job, attempt: FailedAttempt) -> Option<u64> {
     let record = job.resume_record(attempt.task)?;
     let has_saved_checkpoint = record.undiagnosed?.checkpoint_step.is_some();

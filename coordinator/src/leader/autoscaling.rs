@@ -39,8 +39,8 @@ enum Decision {
     Request(OrderRequest),
 }
 
-/// Decisions that must not be repeated yet. Each has its own delay, so one that is always rejected
-/// neither fills the log nor delays other pools.
+/// Decisions that must not be proposed again yet. Each has its own delay, so a decision that is
+/// always rejected neither fills the log nor delays other pools.
 #[derive(Default)]
 struct Delays {
     entries: Vec<Delay>,
@@ -166,7 +166,8 @@ async fn propose_due_decisions(
 
 /// Proposes a command, and returns whether it was accepted.
 async fn propose(coordinator: &LocalCoordinator, command: ProvisionCommand) -> bool {
-    match coordinator.raft.propose(Actor::Leader, None, &Command::Provision(command)).await {
+    let request_id = None;
+    match coordinator.raft.propose(Actor::Leader, request_id, &Command::Provision(command)).await {
         Ok(Ok(_)) => return true,
         // Usually the state has changed since the decision.
         Ok(Err(rejection)) => {

@@ -1,7 +1,8 @@
 //! Diagnoses failed attempts, and commits the results (docs/adr/0098).
 //!
-//! A task with `auto_resume` *awaits* its diagnosis. Other gangs are diagnosed only so that the
-//! attempt history names the right rank; that work has lower priority, and may be dropped.
+//! A task with `auto_resume` *awaits* its diagnosis. The attempts of other tasks are diagnosed only
+//! so that the attempt history names the rank that caused the failure. These *optional* diagnoses
+//! have lower priority, and may be dropped.
 
 use crate::diagnosis::{FailedAttempt, Unavailable, diagnose};
 use crate::limits::{CONCURRENT_DIAGNOSES_MAX, DIAGNOSED_ARRAY_FAILURES_MAX, QUEUED_DIAGNOSES_MAX};

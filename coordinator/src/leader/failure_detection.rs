@@ -90,8 +90,8 @@ impl Sweeper {
         }
         let coordinator = &self.coordinator;
         let sessions = &self.coordinator.sessions;
-        // The leader sends each arbiter its settings (`ArbiterTerms`): the arbiter set, and the
-        // promises that it requests. An ack says that the arbiter has persisted them.
+        // Each arbiter receives `ArbiterTerms`: the arbiter set, and the promises that the leader
+        // requests from that arbiter. An ack says that the arbiter has persisted these terms.
         for (arbiter_id, ack) in sessions.arbiters.take_acks() {
             self.detector.on_arbiter_terms_ack(arbiter_id, ack);
         }
@@ -137,7 +137,7 @@ impl Sweeper {
             .chain(next_arbiter_set_command.map(Command::Cluster));
         let state = &state;
         let proposals = commands.map(|command| async move {
-            match coordinator.raft.propose(Actor::Leader, None, &command).await {
+            match coordinator.raft.propose(Actor::Leader, /* request_id */ None, &command).await {
                 Ok(Ok(_)) => log_committed(state, &command),
                 Ok(Err(rejection)) => {
                     tracing::debug!(%rejection, ?command, "node liveness change is outdated")
@@ -151,8 +151,8 @@ impl Sweeper {
     }
 
     /// Collects the replies of a majority of the coordinators, and of the others if they are not
-    /// much slower. They get less time while a loss is imminent, since a coordinator may have
-    /// failed together with the node.
+    /// much slower. The wait for the others is shorter while the loss of a node is imminent, since
+    /// a coordinator may have failed together with that node.
     async fn collect_replies(&self, state: &State) -> Vec<LeaseSweepReply> {
         let coordinator = &self.coordinator;
         let peers = self.coordinator.raft.peers();

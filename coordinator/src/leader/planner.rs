@@ -39,8 +39,8 @@ enum RoundOutcome {
     Idle(Option<Duration>),
     /// A plan has started or stopped attempts, and another round may place more.
     RunAgainNow,
-    /// The round could not run, did not finish, or its plan may have had no effect. The next one
-    /// follows after a delay.
+    /// The round could not run or did not finish, or its plan may have had no effect. The next
+    /// round follows after a delay.
     RetryLater,
     /// The scheduler panicked.
     Panicked,
@@ -157,7 +157,7 @@ async fn run_round(
             } else if changes_attempts {
                 RoundOutcome::RunAgainNow
             } else if has_parts_without_result {
-                // They may have been rejected, so plan again after a delay.
+                // Apply may have rejected those parts, so plan again after a delay.
                 RoundOutcome::RetryLater
             } else {
                 RoundOutcome::Idle(Some(idle_timeout))

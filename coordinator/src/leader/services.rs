@@ -56,7 +56,7 @@ async fn reconcile_active_instance(
     let Some(OldestInstance { serial: instance_serial, instance, activation_signal }) =
         coordinator.service_instances.oldest(id)
     else {
-        // `is_ok` is false for a rejection, which occurs only if the service was removed meanwhile.
+        // A rejection is ignored: it occurs only if the service was removed meanwhile.
         if service.active_instance.is_some()
             && commit_active_instance(coordinator, id, None).await?.is_ok()
         {
@@ -86,6 +86,8 @@ async fn reconcile_active_instance(
     Ok(())
 }
 
+/// Commits the active instance of a service. After the outer error, the caller may retry. The inner
+/// error means that the state machine has rejected the change.
 async fn commit_active_instance(
     coordinator: &LocalCoordinator,
     service: PrincipalId,
@@ -93,8 +95,8 @@ async fn commit_active_instance(
 ) -> Result<Result<(), Rejection>, ProposeError> {
     let command = Command::Provision(ProvisionCommand::SetInstance(service, instance));
     match coordinator.raft.propose(Actor::Leader, None, &command).await? {
-        // The instance is not at fault, so report a retryable error instead of a rejection, which
-        // would refuse the instance. The next leader will accept it.
+        // Return a retryable error, because a rejection would make the caller refuse the instance.
+        // The instance is not at fault, and the next leader will accept it.
         Err(rejection) if rejection.code() == ErrorCode::StaleLeader => {
             Err(ProposeError::OutcomeUnknown)
         }

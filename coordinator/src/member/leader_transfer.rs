@@ -29,6 +29,7 @@ impl LocalCoordinator {
                 let status = timeout(STATUS_TIMEOUT, status_call).await.ok()?.ok()?;
                 Some((status.applied_index, std::cmp::Reverse(list_position), id))
             });
+        // The highest applied index wins. Among equal ones, the first candidate in the list wins.
         let best_candidate = join_all(status_calls).await.into_iter().flatten().max();
         // If no candidate responds, fall back to the one with the longest log.
         best_candidate

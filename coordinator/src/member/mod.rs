@@ -103,7 +103,7 @@ pub(crate) struct LocalCoordinator {
     /// Requests that wait for an agent to open a data stream, keyed by the one-time ticket that the
     /// agent will present.
     pub(crate) tickets: Tickets,
-    /// Counts the control streams that this coordinator relays between agents and the leader.
+    /// Limits the control streams that this coordinator relays between agents and the leader.
     pub(crate) relays: RelayLimiter,
     /// Replicas of the logs of ranks.
     pub(crate) log_replicas: LogReplicas,
@@ -121,8 +121,8 @@ pub(crate) struct LocalCoordinator {
     pub(crate) checkpoint_trees: CheckpointTreeCache,
     /// The slow ranks of the gangs that were measured recently.
     pub(crate) stragglers: StragglerCache,
-    /// Wakes the deletion of obsolete copies in `removed_jobs`. Notified when a job is removed from
-    /// the state, a node reports a checkpoint event, or a batch scoring job finishes.
+    /// Wakes the module `removed_jobs`, which deletes obsolete copies. Notified when a job is
+    /// removed from the state, a node reports a checkpoint event, or a batch scoring job finishes.
     pub(crate) copy_cleanup_wakeup: Notify,
     /// Connections to the other coordinators.
     pub(crate) peers: Arc<Peers>,

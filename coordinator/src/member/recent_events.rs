@@ -21,7 +21,8 @@ pub(crate) struct EntryEvents {
     pub(crate) stamp: Stamp,
     /// Its events, in order.
     pub(crate) events: Vec<Event>,
-    /// The job or reservation for which each attempt that finished in this entry was preempted.
+    /// For each preempted attempt that finished in this entry, the job or reservation that it was
+    /// preempted for.
     pub(crate) preemptors: BTreeMap<AllocationId, Preemptor>,
 }
 

@@ -1,9 +1,10 @@
 //! Deletes the output copies and log replicas of jobs that were removed, and the copies of
 //! checkpoints and batches that are no longer needed.
 //!
-//! **Invariant.** Jobs that were submitted after a backup are *lost* when it is restored. Like
-//! removed jobs they are absent from the state, but they do not count as removed. The coordinators
-//! may have the only copies of their outputs and logs, so those stay until they expire.
+//! **Invariant.** When a backup is restored, the jobs that were submitted after that backup are
+//! *lost*. Like removed jobs they are absent from the state, but they do not count as removed. The
+//! coordinators may have the only copies of their outputs and logs, so those copies are kept until
+//! they expire.
 
 use super::LocalCoordinator;
 use crate::{batch_copies, checkpoint_copies};

@@ -109,7 +109,7 @@ fn zeroed_gauges(
 
 fn register_incident_gauges(state: &State, registry: &mut Registry) {
     let incidents = zeroed_gauges("kind", ["lost", "hardware", "hang", "error", "failed_test"]);
-    let worst_count: Gauge = Gauge::default();
+    let per_node_count_max: Gauge = Gauge::default();
     for (_, node) in state.nodes.iter() {
         let mut count = 0;
         for incident in node.recent_incidents(state.now_ms()) {
@@ -123,11 +123,11 @@ fn register_incident_gauges(state: &State, registry: &mut Registry) {
             incidents.get_or_create(&[("kind", label)]).inc();
             count += 1;
         }
-        worst_count.set(worst_count.get().max(count));
+        per_node_count_max.set(per_node_count_max.get().max(count));
     }
     registry.register("node_incidents", "Incidents of all nodes in the last 28 days", incidents);
     let help = "The most incidents of one node in the last 28 days";
-    registry.register("node_incidents_max", help, worst_count);
+    registry.register("node_incidents_max", help, per_node_count_max);
 }
 
 /// Registers the health gauges. Series are per kind, never per node: there may be thousands of

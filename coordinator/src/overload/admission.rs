@@ -12,13 +12,13 @@ const NORMAL_PER_SECOND: usize = 2_000;
 /// The lowest rate of each kind of work.
 const OVERLOADED_PER_SECOND_MIN: usize = 50;
 /// The time in which an overloaded coordinator admits a connection, or a control stream, from every
-/// node. It must be well below the time that the lease grantor excuses during an overload
-/// (`yard_core::lease::overload`), or nodes would be marked `Lost` while they wait.
+/// node. During an overload, `yard_core::lease::overload` extends the heartbeat timeout, up to a
+/// limit. This time must be well below that limit, or waiting nodes would be marked `Lost`.
 const RECONNECT_SECONDS: usize = 10;
 /// The time in which an overloaded coordinator admits a metric upload from every node.
 const UPLOAD_SECONDS: usize = 60;
 /// The time in which an overloaded coordinator admits as many joins as the fleet has nodes.
-const DOUBLING_SECONDS: usize = 120;
+const FLEET_DOUBLING_SECONDS: usize = 120;
 
 /// The rate limits of a coordinator.
 #[derive(Default)]
@@ -36,7 +36,7 @@ impl Admission {
         let limits = [
             (&self.connections, RECONNECT_SECONDS),
             (&self.control_streams, RECONNECT_SECONDS),
-            (&self.joins, DOUBLING_SECONDS),
+            (&self.joins, FLEET_DOUBLING_SECONDS),
             (&self.metric_uploads, UPLOAD_SECONDS),
         ];
         for (limit, seconds_for_all_nodes) in limits {
@@ -119,7 +119,7 @@ mod tests {
         }
         let [cancelled, mut second, mut third] = waiters;
         drop(cancelled);
-        limit.refill(1);
+        limit.refill(/* per_second */ 1);
         assert!(poll!(&mut third).is_pending());
         assert!(poll!(&mut second).is_ready());
     }

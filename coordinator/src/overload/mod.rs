@@ -5,7 +5,7 @@
 //! - `admission` limits the rate of the work that thousands of agents can cause at the same time.
 //!
 //! In a large fleet, the persistent connections of agents are served by a Tokio runtime of their
-//! own, the *agent runtime*. Raft's messages and the calls of users then never wait in its queue.
+//! own, the *agent runtime*. Raft's messages and users' calls then never queue behind agents.
 
 mod admission;
 mod monitor;

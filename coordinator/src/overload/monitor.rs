@@ -1,4 +1,5 @@
-//! Measures how long a coordinator's work waits for a CPU, and adjusts the coordinator to that.
+//! Measures how long a coordinator's work waits for a CPU. While that delay shows an overload, the
+//! coordinator admits less work from agents, and postpones elections.
 
 use super::admission::REFILL_INTERVAL;
 use crate::member::LocalCoordinator;
@@ -19,8 +20,8 @@ const ELECTION_WAIT_FACTOR: u32 = 4;
 /// The longest time that overload postpones an election.
 const ELECTION_WAIT_MAX: Duration = Duration::from_secs(5);
 
-// Each measurement also shows the lease grantor that this process is running. So measurements must
-// be much more frequent than the gap from which the grantor assumes a pause of the process.
+// Each measurement also shows the lease grantor that this process is running. The grantor treats a
+// gap above `STALL_THRESHOLD_MS` as a pause of the process, so the interval must be much shorter.
 const _: () = assert!(4 * REFILL_INTERVAL.as_millis() <= STALL_THRESHOLD_MS as u128);
 
 /// Measures periodically, until `stop` is cancelled.

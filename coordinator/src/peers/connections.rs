@@ -111,8 +111,8 @@ impl Connections {
 }
 
 /// A call in progress. If it is dropped without [`PendingCall::finish_in_time`], it counts as
-/// unanswered. A connection whose calls stay unanswered for `unresponsive_timeout` is then
-/// replaced.
+/// unanswered. The drop also removes the connection from the cache if its calls have been
+/// unanswered for `unresponsive_timeout`, so that the next call opens a new connection.
 #[must_use]
 pub(super) struct PendingCall {
     connections: Connections,

@@ -1,4 +1,5 @@
-//! Reuses bidirectional gRPC streams for frequent calls, which saves their headers and routing.
+//! Reuses bidirectional gRPC streams for frequent calls, so that a call needs no headers and no
+//! routing of its own.
 //!
 //! **Invariant.** A stream carries one call at a time, and returns to the pool only after its
 //! response was read. So a cancelled call resets its stream, and no caller gets another caller's
@@ -13,8 +14,8 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 use tonic::{Code, Response, Status};
 
-/// If a peer lacks the streaming method, how long to wait before trying it again, in case the peer
-/// was upgraded.
+/// How long a peer is assumed to lack the streaming method after it has rejected that method. The
+/// method is then tried again, since the peer may have been upgraded.
 const UPGRADE_RECHECK_DELAY: Duration = Duration::from_secs(60);
 
 /// The idle streams of one gRPC method on one connection.

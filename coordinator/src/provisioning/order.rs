@@ -25,12 +25,13 @@ pub(crate) enum OrderError {
 /// coordinators and backups have. So every leader derives the same token, and the log holds no
 /// secret.
 pub(crate) fn join_token(authority: &Authority, machine_name: &str) -> Token {
-    // This HMAC input cannot equal that of a token that a user requests, which begins with a digit.
+    // The prefix prevents a collision with the tokens that users request: their HMAC inputs begin
+    // with a digit.
     authority.derive_token(TokenKind::Join, format!("machine.{machine_name}").as_bytes())
 }
 
-/// Builds the order for a request. `last_machine_id` is the id of the last machine of all earlier
-/// orders.
+/// Builds the order for a request. `last_machine_id` is the highest machine id that earlier orders
+/// have used. With it, apply rejects an order that is outdated or repeated.
 pub(crate) async fn build_order(
     this_coordinator: &LocalCoordinator,
     state: &State,
@@ -48,7 +49,7 @@ pub(crate) async fn build_order(
         NewMachine { name, token_id: token.id, token_secret_sha256: token.secret.sha256() }
     };
     // List this coordinator, the leader, first. A new machine downloads the `yard` program from a
-    // coordinator, and during an upgrade only this one may have the version with `program_sha256`.
+    // coordinator, and during an upgrade the others may lack the version with `program_sha256`.
     let mut coordinators = this_coordinator.member_addresses().members;
     coordinators.sort_by_key(|coordinator| coordinator.member_id != this_coordinator.id.0);
     let first_boot_inputs = FirstBootInputs {

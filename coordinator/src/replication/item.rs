@@ -101,7 +101,7 @@ impl Item {
     }
 }
 
-/// What the state needs an item for: who owns it, and whether jobs depend on it.
+/// How the state uses an item: the item's owner, and whether jobs depend on it.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct ItemUsage {
     /// The user whose quota the item counts toward. Keys and attempt records have none.

@@ -3,9 +3,9 @@
 //! An *item* is a sealing key, an attempt record, a code bundle, an output copy or a log replica.
 //! The parts of managed checkpoints are stored as output copies. A coordinator's *inventory* lists
 //! its items. A *survey* compares the items that the state needs with the inventories of all
-//! coordinators. The *replication plan* assigns each missing copy to a coordinator, which *pulls*
-//! it in a *repair*, one pass over its assigned items. These terms are unrelated to the scheduler's
-//! plans and to the repair of a gang.
+//! coordinators. The *replication plan* assigns each missing copy to a coordinator. In a *repair*,
+//! a coordinator makes one pass over its assigned items, and *pulls* each from another coordinator.
+//! These terms are unrelated to the scheduler's plans and to the repair of a gang.
 //!
 //! | module | purpose |
 //! |---|---|

@@ -21,16 +21,15 @@ pub(super) enum ReplicationHealth {
     Lost,
 }
 
-/// The coordinators that must add a copy of an item. `leaving` is a coordinator that is about to be
-/// removed, if any.
+/// The *targets* of an item: the coordinators that must add a copy of it. `leaving` is a
+/// coordinator that is about to be removed, if any.
 ///
 /// Candidates are considered in the order in which agents choose coordinators for log replicas. Two
 /// kinds are special:
 ///
 /// - A candidate that has been unreachable only briefly, as during a restart, or whose software is
-///   too old to list the item (`Legacy`), probably has a copy, so it counts as having one. That
-///   does not apply while a coordinator is being removed. A `Legacy` candidate becomes a target
-///   only for a required item.
+///   too old to list the item (`Legacy`), probably has a copy. So it counts as having one, unless
+///   `leaving` is set. A `Legacy` candidate becomes a target only for a required item.
 /// - A candidate whose last repair failed for this kind of item becomes a target, but may fail
 ///   again. So the next candidate becomes a target too.
 pub(super) fn pull_targets(

@@ -228,8 +228,10 @@ async fn pull_log(
 }
 
 /// Pulls an attempt record by merging all records of the source, including those that are too old
-/// for the survey. Each source is merged only once per repair. A merge skips the records of removed
-/// jobs, so without that limit, each such record would stay missing and cause another merge.
+/// for the survey.
+///
+/// Each source is merged only once per repair. Otherwise every record of a removed job would cause
+/// another merge: a merge skips these records, so they remain missing.
 async fn pull_attempt(
     local: &LocalCoordinator,
     from: MemberId,

@@ -27,8 +27,8 @@ use yard_proto::internal::RepairRequest;
 /// The maximum number of rounds in one drain. In each round, all staying coordinators pull their
 /// missing items. In later rounds, other coordinators take over from those that failed.
 const ROUNDS_MAX: usize = 3;
-/// How long a poll waits for the drain to finish before it reports the remaining copies. Also the
-/// shortest pause between two counts of those copies.
+/// How long [`DrainSlot::advance_drain`] waits for the drain to finish before it reports the
+/// remaining copies. This is also the shortest pause between two counts of those copies.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a drain's outcome stays valid, and how long a drain that no client polls still blocks
 /// other removals.
@@ -186,8 +186,8 @@ async fn run_drain(
             || (lost_rows.is_empty() && remaining_copies(&current_survey, leaving).copy_count == 0)
         {
             // An item that appeared or grew during this round does not count as lost: its node is
-            // still sending it to a second coordinator. Growth is proved only if the previous
-            // survey reached all of the item's holders.
+            // still sending it to a second coordinator. A higher version proves that the item grew
+            // only if the previous survey reached all of the item's holders.
             lost_rows.retain(|row| {
                 let previous_row = previous_survey.row(&row.item);
                 previous_row.is_some_and(|previous_row| {

@@ -1,9 +1,9 @@
 //! Runs *repairs*, in the background and on request. In a repair, this coordinator pulls the stored
 //! items that the replication plan assigns to it. This is unrelated to the repair of a gang.
 //!
-//! A repair starts with a *survey* of all coordinators. It has their status, and a *row* for each
-//! stored item, which lists the coordinators that have a copy. An item is *required* if jobs cannot
-//! start without it.
+//! A repair starts with a *survey*, which has the status of each coordinator and a *row* for each
+//! stored item. A row lists the coordinators that have a copy of the item. An item is *required* if
+//! jobs cannot start without it. A *leaving* coordinator is one that is being removed.
 
 use super::inventory::wait_for_applied_index;
 use super::item::{Item, ItemKind, code_of_unfinished_jobs, scan_referenced_items, serving_nodes};
@@ -32,7 +32,8 @@ pub(super) const REPAIR_INTERVAL_MS: u64 = 5 * 60 * 1_000;
 pub(super) const RETRY_BACKOFF: Backoff = Backoff::new(1_000, REPAIR_INTERVAL_MS);
 /// How often to check whether the membership has changed since the last repair.
 const MEMBERSHIP_POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The pause after a survey, as a multiple of the time that the survey took.
+/// The pause after a survey, as a multiple of the time that the survey took. It limits the share of
+/// time that is spent on surveys.
 pub(super) const SURVEY_PAUSE_FACTOR: u32 = 4;
 
 /// Runs three background loops until the coordinator stops. They delete expired code and output
@@ -116,8 +117,8 @@ async fn repair_loop(local: &Arc<LocalCoordinator>) {
     }
 }
 
-/// Runs one survey and repair. Returns false if the repair failed or a coordinator was unreachable,
-/// so that it should soon be repeated.
+/// Runs one survey and repair. Returns false if the repair failed or a coordinator was unreachable.
+/// In both cases the repair should be repeated soon.
 async fn run_background_repair(local: &Arc<LocalCoordinator>, should_wake_others: bool) -> bool {
     let is_only_coordinator = local.raft.peers().len() < 2;
     if is_only_coordinator {
@@ -320,9 +321,10 @@ async fn run_requested_repair(
     }
 }
 
-/// Verifies the local copies of the items that a leaving coordinator also has, because they may
-/// become the only ones. If the leaving coordinator is unreachable, verifies all local copies. A
-/// copy that is found damaged counts as missing from then on. Returns whether all were intact.
+/// Verifies the local copies of the items that a leaving coordinator also has, because the local
+/// copy may become the only one. If the leaving coordinator is unreachable, verifies all local
+/// copies. A copy that is found damaged counts as missing from then on. Returns whether all were
+/// intact.
 async fn verify_shared_copies(
     local: &LocalCoordinator,
     survey: &Survey,

@@ -248,9 +248,10 @@ fn join_adjacent(ranges: Vec<Range<u64>>) -> Vec<Range<u64>> {
 }
 
 /// Fetches and caches the retention records of evacuated copies, which protect those copies from
-/// eviction. Inventories omit these records, because one can be large. A copy is identified by its
-/// *label*, a [`CopyLabel`]. If lookups are made in ascending order of labels, each page is fetched
-/// only once.
+/// eviction. Inventories omit these records, because they can be large.
+///
+/// A copy is identified by its *label*, a [`CopyLabel`]. A coordinator lists its records in pages,
+/// sorted by label. If lookups are made in that order, each page is fetched only once.
 #[derive(Default)]
 pub(crate) struct RetentionCache {
     /// The last page that was fetched from each coordinator.

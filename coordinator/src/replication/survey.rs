@@ -217,9 +217,9 @@ pub(super) async fn survey_with_timeout(
             now_wall_ms,
         );
         // Stores evict old attempt records and logs. Replicating more than a store can hold would
-        // never finish, so leave out the excess. For attempt records, use half of the limit: if the
-        // records of jobs that save no files take more than half of a full journal, the journal
-        // evicts them first.
+        // never finish, so leave out the excess. For attempt records, only half of the limit is
+        // certain to be kept: a full attempt history first evicts the records of jobs that save no
+        // files, until those take only half of it.
         let no_byte_limit = u64::MAX;
         remove_excess_rows(&mut rows, ItemKind::Attempt, ATTEMPT_RECORDS_MAX / 2, no_byte_limit);
         let excess_logs = remove_excess_rows(
@@ -336,8 +336,9 @@ fn remove_excess_rows(
         let (count, bytes) = totals_by_owner.entry(rows[index].usage.owner).or_default();
         *count += 1;
         *bytes += u128::from(rows[index].size_bytes);
-        // The owner's load with this row and its newer ones: the larger of `count / count_max` and
-        // `bytes / bytes_max`, multiplied by both limits to avoid division.
+        // The *load* is the part of the store that this row and its owner's newer rows fill: the
+        // larger of `count / count_max` and `bytes / bytes_max`. It is multiplied by both limits to
+        // avoid division.
         let load = (*count * u128::from(bytes_max)).max(*bytes * count_max as u128);
         indices_by_load.push((load, index));
     }
@@ -392,10 +393,11 @@ mod tests {
                 Some(vec![entry(attempt(1), 4)]),
             ]),
             Scope::All,
-            0,
+            /* now_ms */ 0,
         );
         let derive_usage = |item: &Item| (*item != attempt(9)).then(ItemUsage::default);
-        let rows = build_rows(referenced_items, derive_usage, &statuses, &entries, 100);
+        let now_wall_ms = 100;
+        let rows = build_rows(referenced_items, derive_usage, &statuses, &entries, now_wall_ms);
         let items: Vec<Item> = rows.iter().map(|row| row.item.clone()).collect();
         assert_eq!(items, [Item::Key(1), attempt(1)]);
         assert!(rows[0].holders.is_empty());

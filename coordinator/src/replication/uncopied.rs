@@ -32,7 +32,7 @@ pub(crate) struct UncopiedJobs {
     pub(crate) is_confirmed: bool,
 }
 
-/// The jobs whose files would be lost with a node.
+/// The jobs whose outputs or logs exist only on this node, and would be lost with it.
 pub(crate) async fn uncopied_on_node(
     coordinator: &Arc<LocalCoordinator>,
     node: NodeId,

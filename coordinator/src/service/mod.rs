@@ -118,8 +118,9 @@ impl Options {
     /// Replaces the data directory. If `keys_dir` was the default for the old data directory, it is
     /// replaced by the default for the new one.
     ///
-    /// Clusters from before feature level 6 have their keys in the old `keys_dir`. So it is kept if
-    /// it exists, and the new data directory exists without its default key directory.
+    /// There is one exception, for clusters from before feature level 6, whose keys are in the old
+    /// `keys_dir`. The old `keys_dir` is kept if both it and the new data directory exist, but the
+    /// new default key directory does not.
     #[must_use]
     pub fn with_data_dir(self, data_dir: PathBuf) -> Options {
         let is_default = self.keys_dir == sealing_keys::default_keys_dir(&self.data_dir);

@@ -1,5 +1,6 @@
-//! The gRPC servers of a coordinator. One serves all connections, except the persistent ones of a
-//! large fleet's agents. Those have a second server, on the agent runtime (see `crate::overload`).
+//! The two gRPC servers of a coordinator. In a large fleet, one server handles the persistent
+//! connections of agents. It runs on the *agent runtime*, a separate Tokio runtime (see
+//! `crate::overload`). The other server handles all remaining connections.
 
 use super::ServeError;
 use crate::api::{self, AuthLayer};
@@ -103,6 +104,7 @@ fn agent_runtime(coordinator: &LocalCoordinator) -> Option<Handle> {
     coordinator.overload.agent_runtime_for(state.nodes.len()).cloned()
 }
 
+/// Agents declare their persistent connections *deferrable*: able to wait during an overload.
 fn is_persistent_agent_connection(connection: &Connection) -> bool {
     let info = connection.info();
     let principal = info.authenticated_peer.as_ref().map(|peer| peer.principal);

@@ -13,8 +13,8 @@ use yard_common::id::NodeId;
 use yard_proto::internal::CoordinatorMessage;
 
 /// Calls `serve` once the rate limit admits the control stream, and continues with the messages of
-/// the stream that it returns. Until then, the agent receives one `Pong` per heartbeat interval, so
-/// that it does not time out and lose its place in the queue.
+/// the stream that `serve` returns. Until then, the agent receives one `Pong` per heartbeat
+/// interval, so that it does not time out and lose its place in the queue.
 pub(crate) fn serve_when_admitted(
     coordinator: Arc<LocalCoordinator>,
     node: NodeId,

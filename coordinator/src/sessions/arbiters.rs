@@ -3,8 +3,8 @@
 //! An arbiter *vouches* for a node without a lease by answering that it has no lease either, so
 //! that the node's ranks may keep running. The detector asks arbiters to promise never to vouch for
 //! certain leases again. The streams send these requests in each node's [`ArbiterTerms`] (*terms*
-//! as in a contract, not Raft terms), and collect an [`ArbiterTermsAck`] once the node has
-//! persisted them.
+//! as in a contract, not Raft terms). A node returns an [`ArbiterTermsAck`] once it has persisted
+//! its terms.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};

@@ -476,14 +476,16 @@ impl ControlStream {
     /// already has it.
     fn sync_inventory(&mut self, state: &State, node: &Node) {
         self.inventory_level = state.feature_level;
-        // A first hello may be a delayed message from an earlier boot, even if the state still has
-        // that boot's id. Committing its inventory would end the attempts of the current boot.
+        // A first hello may be a delayed message from an earlier boot, and committing its inventory
+        // would end the attempts of the current boot. A boot id that matches the state does not
+        // rule this out: the state keeps the earlier id until the reboot is committed.
         if !self.is_confirmed {
             return;
         }
         let Some(inventory) = self.reported_inventory.clone() else { return };
         let inventory = inventory.restricted_to_level(self.inventory_level);
-        // A proposal in progress is about to replace the inventory that the state has now.
+        // While a proposal is in progress, queue even an inventory that the state has now, because
+        // that proposal is about to replace it.
         if *node.inventory != inventory || self.inventory_proposal.is_some() {
             self.queued_inventory = Some(inventory);
             self.propose_inventory();
@@ -545,8 +547,9 @@ impl ControlStream {
     }
 
     /// Sends the pool's setup, path checks and images, if they have changed. With `is_new_stream`,
-    /// also sends unchanged ones, because the agent runs no setup until it has received one on the
-    /// current stream. The setup's text is included only if the agent has a different setup.
+    /// sends them even if they are unchanged, because the agent runs no setup until it has received
+    /// a setup message on the current stream. The setup's text is included only if the agent has a
+    /// different setup.
     fn send_setup(
         &mut self,
         state: &State,
@@ -649,9 +652,9 @@ impl ControlStream {
         Ok(())
     }
 
-    /// Whether the agent's latest hello has this capability. After a downgrade, the state lists the
-    /// newer agent's capabilities until the stream is confirmed, and an agent closes its stream on
-    /// a message that it does not know.
+    /// Whether the agent's latest hello has this capability. Checking the state is not enough:
+    /// after a downgrade, the state lists the newer agent's capabilities until the stream is
+    /// confirmed. The older agent would close its stream on a message that it does not know.
     fn agent_has_capability(&self, name: &str) -> bool {
         self.reported_inventory.as_ref().is_some_and(|inventory| inventory.has_capability(name))
     }
@@ -679,6 +682,7 @@ impl ControlStream {
     /// Sends the node's evacuation request, if it has changed. For a node that is not a managed
     /// machine, the request only says whether the cluster has a bucket.
     fn send_evacuation(&mut self, state: &State) {
+        // Every agent that supports managed checkpoints can also upload to a bucket.
         let has_bucket = self.coordinator.output_copies.bucket().is_ok()
             && self.agent_has_capability(capability::MANAGED_CHECKPOINTS);
         if let Some(request) = self

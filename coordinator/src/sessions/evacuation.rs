@@ -11,7 +11,7 @@ use yard_core::provision::{CapacityType, Machine, MachinePhase};
 use yard_core::state::{State, TaskPhase};
 use yard_proto::internal::{Evacuate, NeededCheckpoint};
 
-/// How often the list of needed checkpoints is recomputed, while the last request names any.
+/// How often the list of needed checkpoints is recomputed, as long as that list is not empty.
 const RESCAN_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The last request that one control stream has sent, and when it was computed.
@@ -19,8 +19,8 @@ const RESCAN_INTERVAL: Duration = Duration::from_secs(5);
 pub(super) struct SentEvacuation(Option<(Evacuate, Instant)>);
 
 impl SentEvacuation {
-    /// Returns the current request, and records it as sent. `None` if the agent already has it, or
-    /// if the node has nothing to copy: it is not a managed machine, and cannot use a bucket.
+    /// Returns the current request, and records it as sent. `None` if the agent already has it. A
+    /// node that is not a managed machine gets a request only when it gains or loses a bucket.
     pub(super) fn next_request_to_send(
         &mut self,
         state: &State,
@@ -78,8 +78,8 @@ fn must_evacuate(phase: MachinePhase, has_unsaved_data: bool, is_idle: bool) -> 
     }
 }
 
-/// The checkpoints from which waiting tasks would resume, if `node` reported them and their
-/// location is a file path.
+/// The checkpoints from which waiting tasks would resume. Includes only those that `node` has
+/// reported, and whose location is a file path.
 fn needed_checkpoints(state: &State, node: NodeId, machine: &Machine) -> Vec<NeededCheckpoint> {
     // The `local` driver's machines are processes on one host, whose disk outlives them.
     let provider_instance =
@@ -114,7 +114,7 @@ mod tests {
     const ALL_SAVED: bool = false;
 
     #[test]
-    fn only_an_idle_machine_evacuates_when_it_drains_or_has_unsaved_data() {
+    fn a_machine_that_drains_or_has_unsaved_data_evacuates_only_when_idle() {
         let evacuates_when_idle = |phase, has_unsaved_data| {
             let is_idle = true;
             must_evacuate(phase, has_unsaved_data, is_idle)

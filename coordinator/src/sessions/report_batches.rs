@@ -69,9 +69,9 @@ impl ReportBatcher {
         !self.in_flight.is_empty()
     }
 
-    /// Waits for the oldest batch in flight, and returns the sequence number up to which reports
-    /// are committed, if the reply has one. Then proposes queued reports. Never completes while no
-    /// batch is in flight. Cancellation-safe.
+    /// Waits until the oldest batch in flight is committed, and then proposes queued reports.
+    /// Returns the sequence number up to which reports are committed, if the reply has one. Never
+    /// completes while no batch is in flight. Cancellation-safe.
     pub(crate) async fn next_committed(&mut self) -> Result<Option<Sequence>, BatchError> {
         let Some(outcome) = self.in_flight.next().await else {
             return std::future::pending().await;

@@ -13,8 +13,8 @@ use yard_proto::internal::SpareAssignments;
 pub(super) struct SentSpareAssignments(Option<Vec<AllocationId>>);
 
 impl SentSpareAssignments {
-    /// Returns the node's list, and records it as sent. `None` if the agent already has it, or
-    /// cannot prefetch.
+    /// Returns the assignments for which the node is a spare, and records that list as sent.
+    /// Returns `None` if the agent already has the list, or cannot prefetch.
     pub(super) fn next_list_to_send(
         &mut self,
         state: &State,

@@ -84,8 +84,8 @@ impl DiskSpace {
             free_bytes = reserve_file.disk_free_bytes()?;
         }
         self.0.free_bytes.store(free_bytes, Ordering::Release);
-        // Hysteresis: leaving the low state takes a little more free space, so that it does not
-        // flap.
+        // Hysteresis: leaving the low state takes a little more free space than entering it, so
+        // that `is_low` does not flap.
         let was_low = self.is_low();
         let margin_bytes = if was_low { needed_bytes / 8 } else { 0 };
         let is_low = free_bytes < needed_bytes.saturating_add(margin_bytes)

@@ -48,7 +48,8 @@ use yard_core::state::slice_name;
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
 /// How long to wait for a reply. A member that replies too late is queried again in the next round.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(500);
-/// A member stops after this many consecutive rounds with the verdict `Undecided`.
+/// A member stops after this many consecutive rounds with the verdict `Undecided`, which means that
+/// it has lost a tie while some voters did not respond.
 const UNDECIDED_ROUNDS_MAX: u32 = 3;
 
 /// The components that the consistency checker uses.
@@ -72,7 +73,8 @@ struct Inner {
     dependencies: Dependencies,
     recent_scans: RecentScans,
     received_statuses: Mutex<BTreeMap<MemberId, ReceivedStatus>>,
-    /// How often a slice's hash matched another member's. Each round counts the recent scans again.
+    /// The number of times that a slice's hash matched another member's. Every round compares all
+    /// recent scans, so the same slice of a scan is counted in several rounds.
     equal_slice_count: AtomicU64,
     /// The number of comparisons that found a difference, in the state hashes or in a scan.
     difference_count: AtomicU64,
@@ -111,7 +113,8 @@ impl ConsistencyChecker {
         }))
     }
 
-    /// How often a slice's hash matched another member's, and how often a difference was found.
+    /// The number of times that a slice's hash matched another member's, and the number of
+    /// differences that were found.
     pub(crate) fn match_and_difference_counts(&self) -> (u64, u64) {
         (
             self.0.equal_slice_count.load(Ordering::Relaxed),

@@ -372,9 +372,7 @@ impl RaftHandle {
             leadership_rx.wait_for(|leadership| matches!(leadership, Leadership::Leader { .. }));
         becomes_leader.await.map_err(|_| MembershipError::Stopped)?;
         self.propose(Actor::Leader, None, command).await.map_err(|error| match error {
-            ProposeError::NotLeader { leader_hint: hint } => {
-                MembershipError::NotLeader { leader_hint: hint }
-            }
+            ProposeError::NotLeader { leader_hint } => MembershipError::NotLeader { leader_hint },
             ProposeError::OutcomeUnknown => MembershipError::OutcomeUnknown,
             ProposeError::Stopped => MembershipError::Stopped,
             ProposeError::Overloaded | ProposeError::TooLarge { .. } | ProposeError::DiskFull => {
@@ -383,7 +381,8 @@ impl RaftHandle {
         })
     }
 
-    /// Adds a learner, and waits until it has nearly caught up. A member id is never reused.
+    /// Adds a learner, and waits until it has nearly caught up. `id` must not be that of a former
+    /// member, since member ids are never reused.
     ///
     /// # Errors
     /// If this member is not the leader, or the change is not possible now.
@@ -523,8 +522,8 @@ impl RaftHandle {
     }
 
     /// Lets this member start an election only if no leader has contacted it for `wait`, in
-    /// addition to Raft's own timeout. The decision holds until the next call, so call this
-    /// periodically.
+    /// addition to Raft's own timeout. That condition is checked only during the call, so call this
+    /// method periodically.
     pub fn postpone_elections(&self, wait: std::time::Duration) {
         self.0.consensus.postpone_elections(wait);
     }

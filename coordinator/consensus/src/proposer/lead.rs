@@ -199,9 +199,10 @@ impl ProposerLoop {
     /// partitioned leader still considers itself the leader, and a deposed one may never learn the
     /// outcome of its entries.
     ///
-    /// Queued proposals are refused as soon as they are blocked behind uncommitted entries. Callers
-    /// whose commands are in flight are failed only after `FAILED_QUORUM_CHECKS_MAX` failed checks,
-    /// and those commands may still take effect.
+    /// If the queue is blocked behind uncommitted entries (`can_dequeue` is false), the first
+    /// failed check refuses the queued proposals. Callers whose commands are in flight are failed
+    /// only after `FAILED_QUORUM_CHECKS_MAX` failed checks, and those commands may still take
+    /// effect.
     fn fail_callers_if_quorum_lost(&mut self, can_dequeue: bool) {
         let has_recent_quorum = self.proposer.consensus.holds_leader_lease();
         if has_recent_quorum {
@@ -217,6 +218,7 @@ impl ProposerLoop {
                 proposal.refuse(ProposeError::NotLeader { leader_hint: None });
             }
         }
+        // A barrier in flight must not be dropped: its outcome starts the leadership or a retry.
         let awaits_barrier =
             self.own_leadership.as_ref().is_some_and(|leadership| !leadership.is_barrier_applied);
         if is_partitioned && !awaits_barrier {
@@ -299,7 +301,9 @@ impl ProposerLoop {
                 self.in_flight_bytes += size_bytes;
                 self.in_flight_entries.push(completion.boxed());
             }
-            Err(error) => send_error_to_all(result_senders, to_propose_error(error, None)),
+            Err(error) => {
+                send_error_to_all(result_senders, to_propose_error(error, /* leader_hint */ None))
+            }
         }
     }
 

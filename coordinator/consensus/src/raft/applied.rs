@@ -98,8 +98,8 @@ impl LockedState {
     }
 
     /// Like [`LockedState::record_applied`], for an entry that was applied again after a rollback.
-    /// A later rollback starts from the state after that entry. It must not replay the entry,
-    /// because a plain `apply` would not reject the offending commands.
+    /// A later rollback starts from the state after that entry, instead of replaying the entry. A
+    /// replay uses a plain `apply`, which would not reject the commands that violated an invariant.
     pub(super) fn record_reapplied(&mut self) {
         self.rollback.reset_to(&self.state);
         self.record_for_consistency_check();

@@ -67,7 +67,7 @@ pub enum FatalError {
          avoid serving inconsistent state"
     )]
     StateDiverged {
-        /// An entry that both members had applied.
+        /// The log index at which the difference was detected.
         index: LogIndex,
         /// Which part of the state differs, and from which member.
         difference: String,
@@ -111,8 +111,8 @@ pub enum FatalError {
 pub struct UpgradeAdvice {
     /// The running version.
     pub running_version: &'static str,
-    /// The version that raised the cluster to its feature level, or empty if that is unknown. If it
-    /// equals `running_version`, which has just proved too old, the advice does not name it.
+    /// The version that raised the cluster to its feature level, or empty if that is unknown. The
+    /// advice does not name this version if it equals `running_version`, which has proved too old.
     pub required_version: String,
 }
 

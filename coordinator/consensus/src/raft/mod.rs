@@ -182,8 +182,8 @@ fn raft_config(round_trip_ms: u64) -> openraft::Config {
         enable_pre_vote: Some(true),
         // A restarted leader has lost its applied state, so it must be elected again.
         enable_leader_restore: Some(false),
-        // The proposer's watchdog task triggers snapshots by the log's size in bytes, not by its
-        // number of entries.
+        // The disk watchdog (`proposer/watchdog.rs`) triggers snapshots instead, based on the
+        // log's size in bytes rather than its number of entries.
         snapshot_policy: SnapshotPolicy::Never,
         // In milliseconds. Applies to a snapshot's last chunk, whose reply waits until the whole
         // state is decoded.
@@ -427,7 +427,8 @@ impl Consensus {
     /// Like [`Consensus::membership_index`], but counts an entry as soon as its append begins, and
     /// thus before this member acknowledges it to the leader.
     pub(crate) fn appended_membership_index(&self) -> LogIndex {
-        // Only the metrics include the entries from before this process started.
+        // `membership_entries` lacks the entries from before this process started, so
+        // `membership_index` is needed too.
         self.membership_index().max(self.membership_entries.latest().unwrap_or(LogIndex(0)))
     }
 

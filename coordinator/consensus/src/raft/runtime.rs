@@ -12,11 +12,13 @@ use std::future::Future;
 use std::sync::Arc;
 use std::time::Duration;
 
-/// The shortest timeout of a Raft request: the leader lease on a fast network.
+/// The shortest timeout of a Raft request. It equals the duration of Raft's leader lease (the
+/// longest election timeout) on a fast network.
 ///
 /// openraft cancels a heartbeat after one heartbeat interval, and has no setting for that. Between
 /// coordinators that are short of CPU, every heartbeat would then be cancelled, and no leader could
-/// commit. Waiting costs nothing, since the next heartbeat would use the same TCP connection.
+/// commit. A longer timeout costs nothing: the next heartbeat would use the same TCP connection,
+/// and so could not arrive any sooner.
 pub(super) const REQUEST_TIMEOUT_MIN: Duration = Duration::from_millis(400);
 
 tokio::task_local! {

@@ -59,8 +59,8 @@ fn record_fatal_error(slot: &FatalErrorSlot, error: FatalError) -> io::Error {
     io::Error::other(message)
 }
 
-/// The results of an entry: the replies for the callers that proposed its commands, and, for
-/// subscribers, each command with its envelope and outcome.
+/// The results of an entry. The replies are for the callers that proposed its commands. The list is
+/// for subscribers, and has each command with its envelope and outcome.
 type EntryResults = (CommandReplies, Vec<(Envelope, Command, ApplyResult)>);
 
 /// Applies the commands of one entry. Without `should_record_outcomes`, only the replies are
@@ -369,8 +369,8 @@ impl RaftSnapshotBuilder<Config> for SnapshotBuilder {
 
     async fn build_snapshot(&mut self) -> Result<SnapshotOf<Config, Snapshot>, io::Error> {
         let meta = self.meta.clone();
-        // Move the state into the closure, so that it is freed before the wait for the compaction
-        // to be allowed.
+        // Move the state into the closure, so that its memory is freed before this function waits
+        // until the log may be compacted.
         let state = std::mem::take(&mut self.state);
         let snapshots = self.snapshots.clone();
         let write_snapshot = move || {

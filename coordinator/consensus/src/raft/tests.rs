@@ -1,3 +1,5 @@
+//! Tests of the Raft log store, the state machine, and the conversions to openraft's types.
+
 use super::log_store::LogStore;
 use super::state_machine::StateMachine;
 use super::types::{self, Config};
@@ -95,7 +97,7 @@ fn raft_config_is_valid_for_all_round_trip_times() {
 }
 
 #[test]
-fn conversions_to_openraft_types_round_trip() {
+fn conversions_to_openraft_types_round_trip_and_memberships_are_validated() {
     let leader = LeaderId { term: 3, member: MemberId(2) };
     let position = Position { leader, index: LogIndex(1) };
     // `LogIndex` counts entries from 1, and openraft from 0.
@@ -251,8 +253,8 @@ async fn updates_of_batched_entries_are_delivered_without_states() {
     assert_eq!((index, state.applied_index), (LogIndex(2), LogIndex(2)));
     (3..=6).for_each(apply);
 
-    // Each entry's index, with the applied indexes of the states before and after it, if it has
-    // them.
+    // Each pair has an entry's index, and the applied indexes of the states before and after the
+    // entry. `None` stands for an update without states.
     let all_updates =
         [(1, None), (2, None), (3, None), (4, None), (5, Some((4, 5))), (6, Some((5, 6)))];
     for (mut update_rx, expected_updates) in

@@ -21,15 +21,17 @@ pub(crate) fn point_count(space: &Space) -> Option<u32> {
     })
 }
 
-/// The point with an index. The last parameter changes fastest.
+/// The point at `index` in the enumeration of all points, where the last parameter changes fastest.
 pub(super) fn point_at(space: &Space, mut index: u32) -> Point {
     let mut values = Vec::new();
     for Parameter { distribution, .. } in space.iter().rev() {
         let value_count = value_count(distribution).unwrap_or(1);
         let value_index = index % value_count;
+        // `value_at` takes a position from 0 to 1, a range in which each value has an equal slice.
+        let slice_center = (f64::from(value_index) + 0.5) / f64::from(value_count);
         values.push(match log_integer_bounds(distribution) {
             Some((low, _)) => (low + i64::from(value_index)).to_string().into(),
-            None => value_at(distribution, (f64::from(value_index) + 0.5) / f64::from(value_count)),
+            None => value_at(distribution, slice_center),
         });
         index /= value_count;
     }

@@ -53,9 +53,9 @@ async fn advance_searches(coordinator: &LocalCoordinator) {
             continue;
         };
         let pause = started_at.elapsed() * PAUSE_FACTOR;
-        let replies = join_all(
-            commands.iter().map(|command| coordinator.raft.propose(Actor::Leader, None, command)),
-        )
+        let replies = join_all(commands.iter().map(|command| {
+            coordinator.raft.propose(Actor::Leader, /* request_id */ None, command)
+        }))
         .await;
         let are_all_accepted = replies.iter().all(|reply| matches!(reply, Ok(Ok(_))));
         sleep(if are_all_accepted { pause } else { CHECK_INTERVAL }).await;
@@ -105,8 +105,9 @@ pub(crate) fn advance_command(state: &State, id: JobId, now_ms: u64) -> Option<C
     }))
 }
 
-/// The parameters of `tasks`. A task that retries a trial gets that trial's parameters. If the
-/// trial never had any, they are sampled for its index, which in a grid selects the combination.
+/// Chooses the parameters of `tasks`. A task that retries a trial gets that trial's parameters. If
+/// the retried trial never had any, they are sampled with that trial's task index, because in a
+/// grid search the index selects the combination of values.
 fn choose_parameters(
     job: &Job,
     spec: &Search,

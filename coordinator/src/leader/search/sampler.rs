@@ -156,22 +156,22 @@ fn sampling_interval(distribution: &Distribution) -> [f64; 2] {
 /// The parameter value at a position.
 pub(super) fn value_at(distribution: &Distribution, position: f64) -> Box<str> {
     let [start, end] = sampling_interval(distribution);
-    let point = start + position * (end - start);
+    let coordinate = start + position * (end - start);
     match *distribution {
         Distribution::Choice(ref values) => {
-            values[(point as usize).min(values.len() - 1)].as_str().into()
+            values[(coordinate as usize).min(values.len() - 1)].as_str().into()
         }
         Distribution::Range { low, high, is_log, is_integer } => {
-            let point = if is_log { point.exp() } else { point };
+            let value = if is_log { coordinate.exp() } else { coordinate };
             let low = low.get();
             let high = high.get();
             if is_integer {
-                return (point.round().clamp(low, high) as i64).to_string().into();
+                return (value.round().clamp(low, high) as i64).to_string().into();
             }
             // Four significant digits (three decimals in scientific notation) are readable, and
             // hide platform differences in the last bits of `exp`. A narrow range needs more.
             let decimals = 3 + (high.abs().max(low.abs()) / (high - low)).log10() as usize;
-            let rounded: f64 = format!("{point:.decimals$e}").parse().unwrap_or(point);
+            let rounded: f64 = format!("{value:.decimals$e}").parse().unwrap_or(value);
             format!("{:?}", rounded.clamp(low, high)).into()
         }
     }
@@ -179,7 +179,7 @@ pub(super) fn value_at(distribution: &Distribution, position: f64) -> Box<str> {
 
 /// The position of a parameter value: the inverse of `value_at`.
 fn position_of(distribution: &Distribution, value: &str) -> Option<f64> {
-    let point = match distribution {
+    let coordinate = match distribution {
         Distribution::Choice(values) => {
             values.iter().position(|choice| choice.as_str() == value)? as f64 + 0.5
         }
@@ -188,7 +188,7 @@ fn position_of(distribution: &Distribution, value: &str) -> Option<f64> {
     };
     let [start, end] = sampling_interval(distribution);
     // The last factor keeps the position below 1, since the optimizer's range excludes its end.
-    Some((point - start) / (end - start) * (1.0 - f64::EPSILON))
+    Some((coordinate - start) / (end - start) * (1.0 - f64::EPSILON))
 }
 
 #[cfg(test)]

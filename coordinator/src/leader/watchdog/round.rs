@@ -20,7 +20,7 @@ use yard_watchdog::verdict::{self, Attempt, TRIAGE_REQUEST, Triage, Verdict, Wat
 
 /// The shortest time between two updates of a committed hang, unless the attempt is restarted.
 const UPDATE_INTERVAL_MS_MIN: u64 = 30_000;
-/// A change of a restart's time by less than this is not committed.
+/// A hang's restart time counts as changed only if it has moved by more than this.
 const RESTART_TIME_TOLERANCE_MS: u64 = 15_000;
 
 /// How long a gang with `auto_resume` and without a rhythm may write no output before it is probed,
@@ -40,10 +40,11 @@ pub(super) struct WatchedAttempt {
     watch: Option<Watch>,
     /// Whether the nodes report the attempt as inactive.
     is_inactive: bool,
-    /// Whether the nodes' reports have changed since the last round.
-    has_new_signal: bool,
+    /// Whether the nodes' reports have changed since the last round, or that round could not commit
+    /// a command.
+    is_round_due_now: bool,
     /// The cluster time of the last round that proposed a command; 0 if there was none.
-    committed_at_ms: u64,
+    last_proposed_at_ms: u64,
 }
 
 impl WatchedAttempt {
@@ -61,7 +62,7 @@ impl WatchedAttempt {
             previous_hang_step: previous_hang_step(job, task),
             ..Attempt::default()
         };
-        let reported = allocation.hang.as_deref().map(|hang| verdict::Hang {
+        let committed_hang = allocation.hang.as_deref().map(|hang| verdict::Hang {
             since_ms: hang.since_ms,
             step: hang.step,
             restart_at_ms: hang.restart_at_ms,
@@ -73,10 +74,10 @@ impl WatchedAttempt {
             task,
             number,
             attempt,
-            watch: is_enabled.then(|| Watch::new(&attempt, reported)),
+            watch: is_enabled.then(|| Watch::new(&attempt, committed_hang)),
             is_inactive: false,
-            has_new_signal: false,
-            committed_at_ms: 0,
+            is_round_due_now: false,
+            last_proposed_at_ms: 0,
         })
     }
 
@@ -86,9 +87,9 @@ impl WatchedAttempt {
         (running_task(allocation) == Some((self.task, self.number))).then_some(allocation)
     }
 
-    /// Records what the nodes currently report.
+    /// Records whether the nodes currently report the attempt as suspect, and as inactive.
     pub(super) fn record_signals(&mut self, is_suspected: bool, is_inactive: bool) {
-        self.has_new_signal |=
+        self.is_round_due_now |=
             is_suspected != self.attempt.is_suspected || is_inactive != self.is_inactive;
         self.attempt.is_suspected = is_suspected;
         self.is_inactive = is_inactive;
@@ -97,8 +98,7 @@ impl WatchedAttempt {
     /// When the next round is due, in cluster time; `None` if never.
     pub(super) fn due_at_ms(&self) -> Option<u64> {
         let watch = self.watch.as_ref()?;
-        // A new signal makes a round due immediately.
-        Some(if self.has_new_signal { 0 } else { watch.next_round_at_ms() })
+        Some(if self.is_round_due_now { 0 } else { watch.next_round_at_ms() })
     }
 
     /// Updates `attempt` from the latest state, and returns the cluster time. Returns `None` if the
@@ -124,12 +124,13 @@ pub(super) async fn run(
     coordinator: Arc<LocalCoordinator>,
     mut watched: WatchedAttempt,
 ) -> WatchedAttempt {
-    watched.has_new_signal = false;
+    watched.is_round_due_now = false;
     if let Some((verdict, observation, now_ms)) = judge(&coordinator, &mut watched).await {
         for command in commands_for_verdict(&coordinator, &watched, verdict, &observation, now_ms) {
-            watched.committed_at_ms = now_ms;
-            if !commit(&coordinator, command).await {
-                watched.has_new_signal = true;
+            watched.last_proposed_at_ms = now_ms;
+            let is_settled = commit(&coordinator, command).await;
+            if !is_settled {
+                watched.is_round_due_now = true;
                 break;
             }
         }
@@ -190,9 +191,11 @@ fn commands_for_verdict(
         conclusion,
         evidence: evidence.map(|evidence| evidence.to_bytes(EVIDENCE_BYTES_MAX).into()),
     };
-    let reported = allocation.hang.as_deref();
+    let committed_hang = allocation.hang.as_deref();
     let hang = match verdict {
-        Verdict::Alive if reported.is_some() => return vec![command(Conclusion::Recovered, None)],
+        Verdict::Alive if committed_hang.is_some() => {
+            return vec![command(Conclusion::Recovered, None)];
+        }
         Verdict::Alive | Verdict::Undecided => return Vec::new(),
         Verdict::Hung(hang) | Verdict::Restart(hang) => hang,
     };
@@ -204,9 +207,9 @@ fn commands_for_verdict(
         culprit: culprit.and_then(|culprit| stored_culprit(&state, allocation, culprit)),
         restart_at_ms: hang.restart_at_ms,
     };
-    let may_update = watched.committed_at_ms + UPDATE_INTERVAL_MS_MIN <= now_ms;
-    let should_report =
-        reported.is_none_or(|reported| may_update && differs_significantly(reported, &hang));
+    let may_update = watched.last_proposed_at_ms + UPDATE_INTERVAL_MS_MIN <= now_ms;
+    let should_report = committed_hang
+        .is_none_or(|committed_hang| may_update && differs_significantly(committed_hang, &hang));
     let report = || command(Conclusion::Hung(hang), Some(&evidence));
     if matches!(verdict, Verdict::Restart(_)) {
         return vec![report(), command(Conclusion::Restart, None)];
@@ -214,16 +217,18 @@ fn commands_for_verdict(
     should_report.then(report).into_iter().collect()
 }
 
-/// Whether `current` differs enough from `reported` to replace it.
-fn differs_significantly(reported: &Hang, current: &Hang) -> bool {
+/// Whether `current` differs enough from `committed_hang` to replace it.
+fn differs_significantly(committed_hang: &Hang, current: &Hang) -> bool {
     let rank = |hang: &Hang| hang.culprit.as_ref().map(|culprit| culprit.rank);
-    let has_restart_moved = match (reported.restart_at_ms, current.restart_at_ms) {
-        (Some(reported_ms), Some(current_ms)) => {
-            reported_ms.abs_diff(current_ms) > RESTART_TIME_TOLERANCE_MS
+    let has_restart_moved = match (committed_hang.restart_at_ms, current.restart_at_ms) {
+        (Some(committed_ms), Some(current_ms)) => {
+            committed_ms.abs_diff(current_ms) > RESTART_TIME_TOLERANCE_MS
         }
-        (reported_ms, current_ms) => reported_ms != current_ms,
+        (committed_ms, current_ms) => committed_ms != current_ms,
     };
-    has_restart_moved || rank(reported) != rank(current) || reported.step != current.step
+    has_restart_moved
+        || rank(committed_hang) != rank(current)
+        || committed_hang.step != current.step
 }
 
 /// Proposes a command. Returns true if it was applied or rejected, and so must not be proposed

@@ -55,7 +55,7 @@ pub(super) fn replay(
         }
         // The CRC of this segment's first frame covers the CRC of the previous segment's end frame.
         // If a crash left that end frame unwritten or torn, compute the CRC that it would have had.
-        // If the first frame matches that CRC, this still proves that no other frame is missing.
+        // A first frame that matches the computed CRC still proves that no other frame is missing.
         let previous_crc = current_segment.as_ref().map(|segment| {
             if state.is_segment_closed { segment.last_crc } else { end_frame_crc(segment.last_crc) }
         });
@@ -169,8 +169,8 @@ impl ReplayState {
         Ok(())
     }
 
-    /// Initializes the state from the first segment's header, and checks that each later header
-    /// matches the replayed state.
+    /// Initializes the state from the header of the oldest segment. For a later segment, checks
+    /// that its header matches the state that was replayed so far.
     fn apply_segment_header(
         &mut self,
         segment: &Segment,

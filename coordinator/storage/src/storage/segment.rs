@@ -1,7 +1,7 @@
 //! A segment, which is one file of the log, and the encoding of the records in it.
 //!
 //! A segment is a sequence of *frames*, the units that are written and flushed. The CRC of each
-//! frame *chains from* that of the previous frame: it covers that CRC too.
+//! frame also covers the CRC of the previous frame. The frame is said to *chain from* that CRC.
 
 use super::StorageError;
 use super::frame::{self, FrameScan};
@@ -310,8 +310,9 @@ impl Segment {
     }
 }
 
-/// Writes a file's contents back, with zeros in place of a torn last frame, and flushes them. Until
-/// then, contents that were read at startup may not be durable, and must not be relied on.
+/// Writes a file's contents back, with zeros in place of a torn last frame, and flushes them.
+/// Contents that were read at startup might not be durable, so they must not be relied on until
+/// this function has succeeded.
 ///
 /// A flush alone is not enough. After a failed flush, Linux marks the pages as clean: they stay
 /// readable until the machine stops, but no later flush writes them. The bytes are overwritten in

@@ -1,10 +1,10 @@
 //! Snapshots: the complete state in one file, in chunks that can be verified individually.
 //!
 //! The file consists of checksummed *frames*: a header with the snapshot's metadata, the chunks,
-//! and a trailer that marks the file as complete. A snapshot is written under a temporary name, and
-//! *committed* by renaming it, once it is durable and no newer one exists. So an incomplete file
-//! under a final name cannot result from a crash, and counts as damaged. A file that is never
-//! renamed is removed when its last handle is dropped.
+//! and a trailer that marks the file as complete. A snapshot is written and flushed under a
+//! temporary name. It is then *committed* by a rename, unless a newer snapshot was committed first.
+//! So an incomplete file under a final name cannot result from a crash, and counts as damaged. A
+//! file that is never renamed is removed when its last handle is dropped.
 
 use super::StorageError;
 use super::frame::{self, FRAME_OVERHEAD_BYTES};

@@ -28,7 +28,8 @@ pub(super) struct WriteRequest {
 
 /// A change to the log or to the vote.
 pub(super) enum LogOperation {
-    /// Entries to append, each with the append id that [`Index::push`] returned.
+    /// Entries to append, each with the append id that [`Index::push`] returned. That id
+    /// distinguishes an entry from a truncated one with the same log index.
     Append(Vec<(u64, Entry)>),
     Vote(Vote),
     /// Removes the entries after this index.
@@ -215,8 +216,8 @@ impl Writer {
         Ok(())
     }
 
-    /// Removes the oldest segments whose entries have all been purged. The purge record is already
-    /// durable.
+    /// Removes the oldest segments whose entries have all been purged. This is safe after a flush,
+    /// since the record of the purge is then durable.
     fn remove_purged_segments(&mut self) -> Result<(), StorageError> {
         let last_purged_index =
             self.durable_state.last_purged.map_or(0, |position| position.index.0);

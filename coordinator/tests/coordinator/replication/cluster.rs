@@ -246,8 +246,8 @@ async fn leadership_is_not_transferred_to_a_lagging_member() {
     }
     assert_eq!(leader.handle.successor_candidates(), [members[2].id]);
     let transfer_result = leader.handle.transfer_leadership(lagging_member.id).await;
-    // The refusal advises to retry once `yard cluster status` shows the member as "0 behind", that
-    // is, as lacking no log entries.
+    // The refusal advises a retry once `yard cluster status` shows the member as "0 behind", which
+    // means that the member has all log entries.
     let is_refused_for_lag = matches!(
         &transfer_result,
         Err(MembershipError::Refused(reason)) if reason.contains("0 behind")
@@ -362,7 +362,7 @@ async fn idle_minute_counts_toward_cluster_time_after_a_leader_change() {
     let started_at_ms = members[0].handle.leader_cluster_ms().unwrap();
     tokio::time::sleep(Duration::from_secs(60)).await;
     // Restart member 3, so that it loses its in-memory clock. Its log has no record of the idle
-    // minute either.
+    // minute either, so it must get the cluster time from the other members.
     let disk = members.remove(2).kill(Crash::Process).await;
     let restarted_member = Member::start(&net, 3, &disk).await;
     tokio::time::sleep(Duration::from_secs(3)).await;

@@ -10,7 +10,7 @@ use yard_coordinator::env::{Crash, MemoryDisk};
 use yard_coordinator::proposer::ProposeError;
 use yard_core::command::{Command, JobCommand};
 
-/// More than the cluster needs to react to a disk that has filled up or has been freed.
+/// More time than the cluster needs to react to a disk that has filled up or has been freed.
 const REACTION_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// A large `Hold` command. It adds no new work, so a leader with a full disk still appends it to

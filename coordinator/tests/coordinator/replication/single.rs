@@ -10,11 +10,13 @@ use yard_coordinator::raft::FatalError;
 use yard_core::command::{Actor, ClusterCommand, Command, Rejection, Reply};
 use yard_core::state::State;
 
+const MEMBER_ID: u64 = 1;
+
 #[tokio::test(start_paused = true)]
 async fn the_state_is_the_same_after_a_restart() {
     let net = TestNetwork::default();
     let disk = MemoryDisk::default();
-    let member = Member::start(&net, 1, &disk).await;
+    let member = Member::start(&net, MEMBER_ID, &disk).await;
     let (_, state, mut updates) = member.handle.subscribe();
     let mut state_copy = StateCopy { state };
     assert!(matches!(member.init_cluster().await, Ok(Reply::Created(_))));
@@ -42,7 +44,7 @@ async fn the_state_is_the_same_after_a_restart() {
     assert_eq!(state_copy.state.history_hash, state_before_restart.history_hash);
     member.stop().await.unwrap();
 
-    let member = Member::start(&net, 1, &disk).await;
+    let member = Member::start(&net, MEMBER_ID, &disk).await;
     let (_, state, mut updates) = member.handle.subscribe();
     let mut state_copy = StateCopy { state };
     member.wait_until_leader().await;
@@ -57,7 +59,7 @@ async fn the_state_is_the_same_after_a_restart() {
 async fn restart_loads_the_snapshot_and_then_replays_the_log() {
     let net = TestNetwork::default();
     let disk = MemoryDisk::default();
-    let member = Member::start(&net, 1, &disk).await;
+    let member = Member::start(&net, MEMBER_ID, &disk).await;
     member.init_cluster().await.unwrap();
     member.handle.propose(ADMIN, None, &add_user_command("before")).await.unwrap().unwrap();
     let (index, state_at_snapshot) = member.handle.state();
@@ -68,7 +70,7 @@ async fn restart_loads_the_snapshot_and_then_replays_the_log() {
     member.handle.propose(ADMIN, None, &add_user_command("after")).await.unwrap().unwrap();
     let disk = member.kill(Crash::LoseUnflushed).await;
 
-    let member = Member::start(&net, 1, &disk).await;
+    let member = Member::start(&net, MEMBER_ID, &disk).await;
     let (loaded_index, loaded_state) = member.handle.state();
     assert_eq!(loaded_index, index);
     assert!(loaded_state.to_bytes() == state_at_snapshot.to_bytes());
@@ -82,7 +84,7 @@ async fn restart_loads_the_snapshot_and_then_replays_the_log() {
 async fn acknowledged_writes_survive_a_crash_at_any_disk_step() {
     let net = TestNetwork::default();
     let disk = MemoryDisk::default();
-    let member = Member::start(&net, 1, &disk).await;
+    let member = Member::start(&net, MEMBER_ID, &disk).await;
     member.init_cluster().await.unwrap();
     let initial_disk = member.kill(Crash::LoseUnflushed).await;
     // A disk step is one modification or flush.
@@ -91,7 +93,7 @@ async fn acknowledged_writes_survive_a_crash_at_any_disk_step() {
         disk.fail_from_step(failing_step);
         let mut acked_names = Vec::new();
         let mut proposal_count = 0;
-        if let Ok(member) = Member::try_start(&net, 1, &disk).await {
+        if let Ok(member) = Member::try_start(&net, MEMBER_ID, &disk).await {
             let mut leadership = member.handle.watch_leadership();
             // The wait fails if a disk error stops the member first. The proposals below then fail
             // too.
@@ -127,7 +129,7 @@ async fn acknowledged_writes_survive_a_crash_at_any_disk_step() {
             }
         }
         disk.crash(Crash::LoseRandomly(failing_step));
-        let member = Member::start(&net, 1, &disk).await;
+        let member = Member::start(&net, MEMBER_ID, &disk).await;
         member.wait_until_leader().await;
         let state = member.current_state();
         for name in &acked_names {
@@ -148,7 +150,7 @@ async fn acknowledged_writes_survive_a_crash_at_any_disk_step() {
 async fn cluster_can_be_initialized_only_once() {
     let net = TestNetwork::default();
     let disk = MemoryDisk::default();
-    let member = Member::start(&net, 1, &disk).await;
+    let member = Member::start(&net, MEMBER_ID, &disk).await;
     let early_result = member.handle.propose(ADMIN, None, &add_user_command("early")).await;
     assert_eq!(early_result, Err(ProposeError::NotLeader { leader_hint: None }));
     assert!(member.handle.read_barrier().await.is_err());
@@ -168,7 +170,7 @@ async fn cluster_can_be_initialized_only_once() {
 async fn cluster_time_follows_the_leaders_monotonic_clock() {
     let net = TestNetwork::default();
     let disk = MemoryDisk::default();
-    let member = Member::start(&net, 1, &disk).await;
+    let member = Member::start(&net, MEMBER_ID, &disk).await;
     member.init_cluster().await.unwrap();
     let tick = Command::Cluster(ClusterCommand::Tick);
     let started_at_ms = member.handle.leader_cluster_ms().unwrap();
@@ -178,7 +180,7 @@ async fn cluster_time_follows_the_leaders_monotonic_clock() {
     assert_eq!(last_tick_at_ms, started_at_ms + 5_000);
     let disk = member.kill(Crash::Process).await;
     tokio::time::sleep(std::time::Duration::from_secs(3_600)).await;
-    let member = Member::start(&net, 1, &disk).await;
+    let member = Member::start(&net, MEMBER_ID, &disk).await;
     member.wait_until_leader().await;
     let now_ms = member.handle.leader_cluster_ms().unwrap();
     assert!(now_ms < last_tick_at_ms + 1_000, "an hour without a leader does not count: {now_ms}");
@@ -189,7 +191,7 @@ async fn cluster_time_follows_the_leaders_monotonic_clock() {
 async fn failed_flush_stops_the_member_and_nothing_more_is_acknowledged() {
     let net = TestNetwork::default();
     let disk = MemoryDisk::default();
-    let member = Member::start(&net, 1, &disk).await;
+    let member = Member::start(&net, MEMBER_ID, &disk).await;
     member.init_cluster().await.unwrap();
     tokio::time::sleep(std::time::Duration::from_secs(1)).await;
     // Fail only the second disk step from now: the first is the entry's write, the second its
@@ -212,7 +214,7 @@ async fn failed_flush_stops_the_member_and_nothing_more_is_acknowledged() {
 async fn fatal_error_stops_the_member_and_is_reported() {
     let net = TestNetwork::default();
     let disk = MemoryDisk::default();
-    let member = Member::start(&net, 1, &disk).await;
+    let member = Member::start(&net, MEMBER_ID, &disk).await;
     member.init_cluster().await.unwrap();
     member.handle.stop_with_error(FatalError::Consensus("a test".into()));
     let handle = member.handle.clone();

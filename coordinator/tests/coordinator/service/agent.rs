@@ -234,8 +234,9 @@ impl ControlStream {
         self.outbound.send(AgentMessage { payload: Some(message) }).await.unwrap();
     }
 
-    /// Sends a second message, as a real agent does after the `Welcome`. Only then does the
-    /// coordinator store the inventory of the `Hello`.
+    /// Makes the coordinator store the inventory of the `Hello`. The coordinator does that only
+    /// once a second message arrives, which a real agent sends after the `Welcome`. This function
+    /// simply repeats the `Hello`.
     pub(crate) async fn confirm(&mut self, agent: &FakeAgent) {
         self.send(agent.hello(SetupId::default())).await;
     }

@@ -101,8 +101,8 @@ async fn first_release_agent_receives_only_jobs_that_it_can_run() {
 
     let unsupported_job_id = submit_job_needing_launch_capability(&cluster).await;
     // The first release accepts neither `_` in a job's name nor the field `retry.healthy`. So the
-    // coordinator must remove this name and that field from the job file that it sends to this
-    // agent.
+    // job file that the coordinator sends to this agent must contain neither `train_v2` nor
+    // `healthy`.
     let spec = "name: train_v2\nretry: {healthy: 5m}\ncommand: echo hi\n";
     let supported_job = admin.submit(spec).await.unwrap();
     let (desired_set, assignment_details) = stream.wait_for_assignments().await;

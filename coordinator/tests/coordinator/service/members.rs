@@ -432,6 +432,7 @@ async fn removal_is_rejected_if_it_would_lose_the_quorum() {
         async move {
             let status = admin.cluster.status(v1::StatusRequest::default()).await.ok()?;
             let unreachable_reason = &status.get_ref().members[1].unreachable;
+            // Give the leader time to notice the missed Raft heartbeats too.
             sleep(Duration::from_millis(600)).await;
             (!unreachable_reason.is_empty()).then_some(())
         }

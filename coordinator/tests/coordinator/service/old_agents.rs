@@ -57,7 +57,8 @@ async fn job_with_an_image_runs_on_an_old_agent_only_if_no_other_node_could_run_
     );
 
     let (_new_agent, stream) = connect_agent(&cluster, "new", "0.5.0", &[IMAGE, IMAGE_USER]).await;
-    // The second job needs both nodes, the third asks for the old one, and the fourth has no image.
+    // Only the first case avoids the old agent. The second needs both nodes, the third asks for the
+    // old agent's node, and the fourth has no image.
     for (fields, should_avoid_old_agent) in [
         ("image: app", true),
         ("image: app\nnodes: 2", false),
@@ -115,8 +116,9 @@ async fn job_with_auto_resume_avoids_old_agents_or_gets_a_warning() {
     cluster.stop().await;
 }
 
-/// An agent closes its stream on a message that it does not know. It would then never confirm the
-/// stream, and the state would keep the capabilities of the newer agent.
+/// An agent closes its stream when it receives an unknown message. The leader stores an agent's
+/// inventory only after a further message has followed the hello. So if a downgraded agent closed
+/// its stream that early, the state would keep the capabilities of the newer agent.
 #[tokio::test]
 async fn downgraded_agent_receives_no_message_that_only_the_newer_agent_knew() {
     let cluster = TestCluster::start().await;

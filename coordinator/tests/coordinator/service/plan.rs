@@ -6,7 +6,7 @@ use tokio::time::{sleep, timeout};
 use yard_proto::v1;
 
 #[tokio::test]
-async fn a_dry_run_has_the_explanation_of_the_submitted_job() {
+async fn a_dry_run_gives_the_same_explanation_as_a_real_submission() {
     // Without nodes, no job starts, so the explanations do not change.
     let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
