@@ -45,8 +45,8 @@ pub(crate) enum HoldOutcome {
     HeldUpToQuota,
     /// No task has a hold, since the whole nodes that an exclusive job would get exceed a quota.
     NodesOverQuota(OverQuota),
-    /// The job would not start even if all other jobs finished. It got no hold to wait for new
-    /// machines or for the end of a reservation either.
+    /// The job would not start even if all other jobs finished. It also got no hold with which to
+    /// wait for new machines, or for the end of a reservation.
     NeverFits,
 }
 
@@ -199,8 +199,8 @@ impl Round<'_> {
         let job_id = new_hold.hold.job;
         let is_held = self.try_add_waiting_hold(option, new_hold);
         let added_count = if is_held { 1 } else { BACKFILL_DEPTH_MAX };
-        let line = (option.pool, option.gpu_model.clone());
-        *self.hold_counts_by_pool.entry(line).or_default() += added_count;
+        let pool_and_model = (option.pool, option.gpu_model.clone());
+        *self.hold_counts_by_pool.entry(pool_and_model).or_default() += added_count;
         *self.hold_counts_by_queue.entry(request.quota_subjects.queue).or_default() += added_count;
         if is_held {
             self.job_decisions.entry(job_id).or_default().held_task_count += 1;
@@ -269,11 +269,13 @@ impl Round<'_> {
         node_count.min(hold.assignments.len() + doubling_count)
     }
 
-    /// Nodes for the task's group that is hardest to place, which needs at least `nodes_min` of
-    /// them. First come up to `nodes_min` nodes that are free before `start_moment`. Then come
-    /// nodes that are occupied by attempts without a time limit: up to `node_count` or `nodes_min`,
-    /// whichever is larger. Empty unless the exit of those attempts could let the task start before
-    /// `start_moment`.
+    /// Nodes on which a task could start before `start_moment` if attempts without a time limit
+    /// exit early. Empty if there are too few. Only the group that is hardest to place is
+    /// considered; it needs `nodes_min` nodes.
+    ///
+    /// The list begins with up to `nodes_min` nodes that are free before `start_moment`. It
+    /// continues with nodes that such attempts occupy: at least one, and up to `node_count` or
+    /// `nodes_min`, whichever is larger.
     fn nodes_possibly_free_sooner(
         &self,
         request: &PlacementRequest<'_>,
@@ -308,8 +310,8 @@ impl Round<'_> {
         if nodes.len() < nodes_min { Vec::new() } else { nodes }
     }
 
-    /// Chooses the resources to hold on a node where an assignment of the group fits from `moment`
-    /// on, for a hold whose start time is unknown.
+    /// Chooses the resources on one node for a hold whose start time is unknown. An assignment of
+    /// the group fits on that node from `moment` on.
     pub(crate) fn choose_assignment_for_unknown_start(
         &self,
         option: &PoolOption<'_>,

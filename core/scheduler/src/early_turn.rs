@@ -1,6 +1,9 @@
-//! Early turns: a single task is served ahead of its job's regular turn, because it has a promise,
-//! reclaims its workspace's guarantee, or was promoted by aging. A *turn* is a job's chance to be
-//! placed in a round. A task is *served* once it has a placement, a hold or a preemption.
+//! Early turns: a single task is served ahead of its job's regular turn, because it has a promised
+//! hold, reclaims its workspace's guarantee, or was promoted by aging.
+//!
+//! A *turn* is a job's chance to be placed in a round. A task is *served* once it has a placement,
+//! a hold or a preemption. A *promise* here is a promised hold. *Aging* promotes a job that has
+//! waited for a long time; each owner gets one promotion per round.
 
 use crate::job_classes::JobDuration;
 use crate::order::Turn;
@@ -56,8 +59,8 @@ impl Round<'_> {
     /// for longer than a preemption takes. Such a task waits in the regular order of the queues
     /// instead, since its hold would block the tasks that can reclaim their guarantees.
     ///
-    /// Returns `false` if another reclaiming task already has a hold: this task is checked once it
-    /// is the first.
+    /// Returns `false` if the task has a firm start time. Also returns `false` if another
+    /// reclaiming task already has a hold: only the first reclaiming task in line is checked.
     pub(crate) fn is_reclaim_blocked(
         &mut self,
         job_id: JobId,
@@ -65,7 +68,7 @@ impl Round<'_> {
         options: &[PoolOption<'_>],
     ) -> bool {
         let has_firm_start = self.promises.next_of(job_id).is_some_and(|stored| stored.is_firm);
-        // Consider all attempts as victims, whenever they reach their minimum run time.
+        // Consider every attempt as a victim, however late it reaches its minimum run time.
         let horizon_ms = u64::MAX;
         if has_firm_start
             || self.promises.has_reclaiming_hold()
@@ -80,8 +83,8 @@ impl Round<'_> {
         !fits.any(|fit| fit.start_moment.at_ms <= deadline_ms)
     }
 
-    /// The latest time at which a preemption for a job would be complete: the minimum run time and
-    /// the longest stop of the job's queue, counted from now.
+    /// The latest time at which a preemption for a job would be complete: now, plus the minimum run
+    /// time and the longest stop that the job's queue allows.
     pub(crate) fn reclaim_deadline_ms(&self, job_id: JobId) -> u64 {
         let queue = &self.view.queues[self.view.jobs[job_id].queue].settings;
         self.now_ms + queue.policy().min_run_ms + queue.stop_ms_max().unwrap_or(0)
@@ -114,7 +117,8 @@ impl Round<'_> {
         if !self.might_fit_guarantee(job_id) {
             // The other job classes of this job's family (see `job_classes`) have the same task
             // shape, so they cannot fit the guarantee either.
-            return self.turn_order.skip_classes_from(JobDuration::default());
+            let shortest_duration = JobDuration::default();
+            return self.turn_order.skip_classes_from(shortest_duration);
         }
         if self.try_skip(turn) {
             return;

@@ -202,7 +202,7 @@ impl GroupNodeCounts {
 pub struct OccupyingJob {
     /// The job.
     pub job: JobId,
-    /// Those of the nodes on which the job has resources.
+    /// The nodes on which this job has resources, among those that the waiting task could use.
     pub nodes: Vec<NodeId>,
     /// The GPUs that the job has there, in ten-thousandths.
     pub gpu_parts: u64,

@@ -1,4 +1,5 @@
-//! Firm start times: a promise is *firm* if only an operator or a failure can delay its task.
+//! Firm start times. A *promise* here is a promised hold. It is *firm* if only an operator or a
+//! failure can delay its task.
 //!
 //! That requires three things:
 //! - No job, present or future, can go ahead of the task.
@@ -23,8 +24,8 @@ use yard_core::{fit, mutant};
 impl Round<'_> {
     /// Whether a new hold in `pool`, whose resources are free at `starts_at_ms`, is firm.
     pub(crate) fn is_start_firm(&self, pool: PoolId, hold: &Hold, starts_at_ms: u64) -> bool {
-        // Only a stored promise keeps other jobs off the held resources while those are still in
-        // use.
+        // Until the held resources are free, only a stored promise keeps other jobs from claiming
+        // them. So a hold without one is not firm.
         let Some(stored) = self.promises.next_of(hold.job) else { return false };
         let job = &self.view.jobs[hold.job];
         let may_use_pool = |job_id: JobId| {
@@ -61,6 +62,7 @@ impl Round<'_> {
         }
         let queue_priority = view.queues[job.queue].settings.priority;
         let has_guarantees = view.sharing.workspaces_with_guarantee().next().is_some();
+        // With fair share, a promise precedes all jobs in queues of the same priority.
         let are_promises_first = uses_fair_share(view, queue_priority);
         let may_overtake = |queue: &QueueConfig| {
             // Jobs within their guarantee, and jobs that aging has promoted, precede the others.
@@ -90,9 +92,11 @@ impl Round<'_> {
         })
     }
 
-    /// The option and the fit of a job's firm promise, which the task must hold instead of
-    /// `best_fit`. Returns `None` if the job has no such promise, if `best_fit` is as early and as
-    /// firm, or if the promised resources will not be free in time after all.
+    /// If the job's next task must keep the resources of its firm promise instead of taking
+    /// `best_fit`, returns those resources as a fit, with the pool option that contains them.
+    ///
+    /// Returns `None` if the job has no firm promise, if `best_fit` is as early and as firm, or if
+    /// the promised resources will not be free in time after all.
     pub(crate) fn firm_fit_instead_of<'o, 'r>(
         &self,
         job_id: JobId,
@@ -130,8 +134,8 @@ impl Round<'_> {
         Some((option, EarliestFit { start_moment, assignments }))
     }
 
-    /// Holds the resources of the firm promises, to protect them during the part of a round that
-    /// precedes the promises' turns. The caller must remove the returned holds.
+    /// Holds the resources of the firm promises, so that no other task takes them before the round
+    /// reaches the promised tasks. The caller must remove the returned holds.
     pub(crate) fn protect_firm_promises(&mut self) -> Vec<HoldId> {
         let mut hold_ids = Vec::new();
         for promise in self.view.sharing.promises() {
@@ -146,8 +150,9 @@ impl Round<'_> {
         hold_ids
     }
 
-    /// Whether a failure or a drain has taken one of a promise's nodes. The task's turn may then
-    /// release the other nodes, so protecting them would only let later jobs go first.
+    /// Whether a failure or a drain has made one of a promise's nodes unavailable. Such a promise
+    /// is not protected, because its task may release the other nodes later in the round. Holding
+    /// those nodes until then would only deny them to earlier tasks, in favor of later ones.
     fn has_unavailable_node(&self, promise: &Promise) -> bool {
         let starts_at_ms = promise.starts_at_ms.unwrap_or(0).max(self.now_ms);
         let time_limit_ms = self.view.jobs[promise.job].compiled.time_limit_ms;

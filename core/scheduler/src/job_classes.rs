@@ -35,9 +35,9 @@ pub(crate) struct LaneKey {
 pub(crate) struct ClassKey {
     pub(crate) task_shape_id: TaskShapeId,
     pub(crate) lane: LaneKey,
-    /// A hash of the job's alternative task shapes; 0 without any. A job that has run and has
-    /// spares or alternatives gets a unique value, and so a class of its own, since its next task
-    /// shape depends on its history.
+    /// A hash of the job's alternative task shapes; 0 if it has none. Once a job with spares or
+    /// alternatives has run, its next task shape depends on its history. Such a job gets a unique
+    /// value instead, and so a class of its own.
     pub(crate) alternatives_key: u64,
     pub(crate) priority: i32,
     pub(crate) preemptible: Option<bool>,

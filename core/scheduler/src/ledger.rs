@@ -194,7 +194,8 @@ impl<'a> Ledger<'a> {
         self.get(node_id).map_or(&[], |entry| &entry.placement_releases)
     }
 
-    /// When a node's free resources reach `minimum_free`, ignoring its holds.
+    /// When a node's free resources reach `minimum_free`, ignoring its holds. If they never do,
+    /// returns the moment of the node's last release, or [`Moment::NOW`] if it has none.
     pub(crate) fn moment_when_free(&self, node_id: NodeId, minimum_free: MinimumFree) -> Moment {
         let Some((_, mut free_key)) = self.kind_and_free_key(node_id) else { return Moment::LAST };
         let mut running_releases = self.cache.timelines.releases(node_id).iter().peekable();
@@ -257,9 +258,10 @@ impl<'a> Ledger<'a> {
         )
     }
 
-    /// The resources that no hold needs, if the allocations that match `is_stopped` and those that
-    /// are stopping promptly had exited. Even a distant hold applies, since the victims' stop
-    /// delays the start, and so the end, of the task that gets these resources.
+    /// The resources that a preemption would make available on a node. Assumes that the victims,
+    /// which `is_stopped` selects, have exited, and so have the allocations that are stopping
+    /// promptly. All holds are subtracted, even distant ones: the task that gets these resources
+    /// must wait for the victims to stop, and so also finishes later.
     pub(crate) fn available_without(
         &self,
         node_id: NodeId,
@@ -290,7 +292,7 @@ impl<'a> Ledger<'a> {
     }
 
     /// Records a gang that starts now. It counts as `allocation_count` allocations on each of its
-    /// nodes, which exceeds 1 only if a forecast places several tasks in one step.
+    /// nodes. That count exceeds 1 only if a forecast places several tasks in one step.
     pub(crate) fn add_placement(
         &mut self,
         demands: &[Demand<'_>],

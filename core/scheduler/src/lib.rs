@@ -8,8 +8,8 @@
 //!
 //! - **A round** (`round`) is one call of [`plan`]. It gives each job a **turn** (`turn`), a chance
 //!   to be placed, in order of precedence (`precedence`, `order`, `shares`). A task may get an
-//!   **early turn** ahead of its job's (`early_turn`). Node selection (`select`) finds where a task
-//!   fits: now, at the earliest time, or after preemptions.
+//!   **early turn**, ahead of its job's regular turn (`early_turn`). Node selection (`select`)
+//!   finds where a task fits: now, at the earliest time, or after preemptions.
 //! - **The ledger** (`ledger`, `timeline`) records availability over time. A waiting task gets a
 //!   hold there (`hold`, `backfill`), and claims its quota (`quota`).
 //! - **Promises.** A hold that keeps resources idle is stored in the state (`promise`), and its
@@ -167,7 +167,8 @@ pub struct RoundResult {
     /// The cursor for the next round.
     pub cursor: Cursor,
     /// When the plan may next change by time alone, in cluster time: a waiting job is promoted by
-    /// aging, an attempt reaches its minimum run time, or a victim is overdue.
+    /// aging, an attempt reaches its minimum run time, or a preempted attempt becomes overdue
+    /// because it has not stopped in time.
     pub wake_at_ms: Option<u64>,
 }
 

@@ -4,8 +4,8 @@ pub(crate) use yard_common::limits::*;
 
 // --- Holds and preemption --------------------------------------------------------------------
 
-/// If attempts without a time limit block the first waiting job, its hold extends to one more node
-/// each time this interval passes.
+/// If attempts without a time limit block the first waiting job, that job's hold extends to one
+/// more node per interval of this length. With fair share, a large extension grows more slowly.
 pub(crate) const HOLD_EXTENSION_INTERVAL_MS: u64 = 30_000;
 /// The maximum number of nodes by which a hold is extended in total.
 pub(crate) const HOLD_EXTENSION_NODES_MAX: u64 = 256;
@@ -14,7 +14,8 @@ pub(crate) const HOLD_EXTENSION_NODES_MAX: u64 = 256;
 pub(crate) const PACKING_CANDIDATES_MAX: usize = 16;
 /// When victims are chosen for a preemption: how many more nodes are sampled than the task needs.
 pub(crate) const VICTIM_SAMPLE_EXTRA_NODES: usize = 64;
-/// In how many orders the sampled nodes are tried, if taking the cheapest first frees too few.
+/// How many different orderings of the sampled nodes are tried, until one frees enough nodes. The
+/// first ordering starts with the nodes that are cheapest to free.
 pub(crate) const VICTIM_ORDERS_MAX: usize = 4;
 /// How many nodes one round may examine for preemption victims. After that, tasks get holds instead
 /// of preempting.
@@ -22,11 +23,11 @@ pub(crate) const VICTIM_EXAMINED_NODES_MAX: usize = 50_000;
 /// The time that a preempted attempt is assumed to lose to its restart, in addition to its unsaved
 /// work.
 pub(crate) const RESTART_COST_MS: u64 = 60_000;
-/// The time that is added to the loss of an attempt whose job has opted out of preemption, so that
-/// a guarantee is reclaimed from the other jobs first.
+/// The time that is added to the cost of preempting an attempt if its job has opted out of
+/// preemption, so that a guarantee is reclaimed from the other jobs first.
 pub(crate) const OPT_OUT_COST_MS: u64 = 24 * 3_600_000;
-/// A task always waits for an attempt that will have stopped within this time. A longer wait is
-/// compared with preempting another attempt.
+/// A task always waits for an attempt that will have stopped within this time. If the stop takes
+/// longer, the scheduler also considers preempting another attempt.
 pub(crate) const PROMPT_STOP_MS_MAX: u64 = 120_000;
 /// An attempt that still holds its resources this long after its deadline is overdue. Other victims
 /// are then chosen in its place.

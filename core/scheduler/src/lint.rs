@@ -62,7 +62,8 @@ pub enum ViolationKind {
     /// The group at this index has too few or too many nodes, or uses a node twice. `u8::MAX`: the
     /// assignments are not sorted by group, or name an unknown group.
     InvalidGroup(u8),
-    /// The gang spans two pools, zones, topology domains or GPU models.
+    /// The gang spans several pools or GPU models, or several zones or topology domains although it
+    /// must be in one.
     HeterogeneousGang,
     /// A node cannot take its assignment.
     Unfit(NodeId, Unfit),
@@ -136,8 +137,8 @@ pub fn lint(
     for placement in placements.iter().filter(|placement| position_of(placement.job).is_none()) {
         linter.report(placement.job, ViolationKind::NotPending);
     }
-    // If the round stopped early, the last job that it placed and all later jobs may wait for that
-    // reason alone, so they are not checked.
+    // A round that stopped early may have left tasks waiting although they fit. So waiting tasks
+    // are then checked only for the jobs ahead of the last placed one.
     let last_placed_position = placements.last().and_then(|placement| position_of(placement.job));
     let considered_count =
         if result.is_complete { ordered_jobs.len() } else { last_placed_position.unwrap_or(0) };
@@ -436,7 +437,8 @@ impl<'a> Linter<'a> {
         }
     }
 
-    /// Checks that a gang is complete, and in one pool, zone, topology domain and GPU model.
+    /// Checks that a gang is complete, and has one pool and one GPU model. Also checks that it is
+    /// in one zone and one topology domain, where that is required.
     fn check_gang(&mut self, shape: &TaskShape, placement: &Placement) {
         for (group_index, group) in shape.groups.iter().enumerate() {
             let group_assignments = placement
@@ -452,7 +454,7 @@ impl<'a> Linter<'a> {
                 .first()
                 .and_then(|range| self.view.jobs[placement.job].tasks.get(range.first));
             let has_run = status.is_some_and(|status| status.attempt.0 > 0);
-            // Only a first attempt must get its spares.
+            // `group.nodes_min` includes the spares, which only a first attempt must get.
             let nodes_min = group.nodes_min - if has_run { spare_count } else { 0 };
             if distinct_nodes.len() != nodes.len()
                 || !(nodes_min..=group.nodes_max).contains(&node_count)

@@ -5,12 +5,12 @@
 //! instead, with two exceptions. They keep idle nodes and GPU nodes free for gangs, which may wait
 //! hours for such nodes:
 //!
-//! - The job would move to an idle node, from a node that is busy or smaller.
-//! - A job without GPUs would move to a GPU node, from a node without GPUs.
+//! - The node with the saving is idle, and the best-fitting node is busy or smaller.
+//! - The node with the saving has GPUs, the best-fitting node has none, and the job needs none.
 //!
 //! Both exceptions are waived if the copy would take minutes. Even then, an idle node is used only
-//! if another node remains that is at least as free. Locality never makes a job wait, and costs
-//! only a few lookups.
+//! if another node of its kind remains that is at least as free. Locality never makes a job wait,
+//! and costs only a few lookups.
 //!
 //! An *option* is a pool, zone and GPU model that a gang could use. A node *kind* is a set of nodes
 //! with the same pool, zone and GPUs. A [`FreeResourcesKey`] sorts nodes by their free resources,
@@ -31,8 +31,8 @@ use yard_core::state::Job;
 /// The nodes that have cached some of a job's data, and on which the job fits.
 #[derive(Debug, Default)]
 pub(crate) struct LocalitySavings {
-    /// The locality keys of the job's data (inputs, packages, image), each with the size of that
-    /// data in bytes.
+    /// The locality keys of the job's data (inputs, packages, image, code), each with the size of
+    /// that data in bytes.
     keys_and_sizes: Vec<(LocalityKey, u64)>,
     /// The nodes with their savings, largest saving first. Among equal savings, the node with the
     /// least free resources comes first.
@@ -180,7 +180,8 @@ impl Round<'_> {
         let nodes_at_least_as_free = || {
             kinds[kind_index].open_nodes.range(FreeResourcesKey { node: NodeId(0), ..free_key }..)
         };
-        // One such node must remain after this one and the gang's other nodes are taken.
+        // To use an idle node, another node that is at least as free must remain after the gang has
+        // taken `node_id` and the nodes that it has chosen so far.
         saved_bytes >= SLOW_COPY_BYTES_MIN
             && (!wastes_idle_node || nodes_at_least_as_free().nth(chosen_node_count + 1).is_some())
     }

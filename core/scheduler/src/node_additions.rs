@@ -76,7 +76,7 @@ impl Round<'_> {
     }
 
     /// Adds up to `node_count` nodes to an attempt. Nodes on which the job has failed are never
-    /// added, since it can run without them.
+    /// added, since the attempt can continue without them.
     fn add_nodes_to_attempt(&mut self, allocation_id: AllocationId, node_count: usize) {
         let view = self.view;
         let allocation = &self.view.allocations[allocation_id];

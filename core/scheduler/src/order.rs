@@ -1,5 +1,7 @@
 //! The sequence in which jobs get their turns in a round, as defined by [`Precedence`]. See
-//! `job_classes` for the terms class, family, head and lane.
+//! `job_classes` for the terms class, family, head and lane. A *promise* is a promised hold.
+//! *Aging* promotes a job that has waited long: one of its tasks gets a turn ahead of the job's
+//! regular one.
 //!
 //! Each placement adds to the fair-share usage of its workspace and user, which can change the
 //! order. So the next turn is chosen only after the previous one has finished.
@@ -120,7 +122,7 @@ impl Lane<'_> {
 struct FamilyRemainder {
     /// The class that precedes the remaining ones.
     previous_class: ClassKey,
-    /// The first jobs of the remaining classes are all behind this one.
+    /// The first jobs of the remaining classes are all behind this queue position.
     after_job: QueuePosition,
     /// Classes of this duration or longer get no turn.
     skipped_from_duration: Option<JobDuration>,
@@ -188,6 +190,7 @@ impl<'a> TurnOrder<'a> {
             if !queue.starts_tasks {
                 continue;
             }
+            // Fair share applies if any queue with the same priority uses it.
             let uses_fair_share =
                 fair_share_priorities.contains(&queue.priority) && !mutant!("usage_ignored");
             let explained_in_lane = explained_job.iter().filter(|(_, class)| class.lane == *key);
@@ -288,6 +291,7 @@ impl<'a> TurnOrder<'a> {
     fn continue_family(&mut self) -> Option<()> {
         let remainder = self.family_remainder.take()?;
         let Some(lane_index) = self.current_lane else {
+            // Outside the lanes, only a deferred turn has a remainder, which stays deferred.
             return self
                 .defer_family(remainder, Bound::Excluded(remainder.previous_class.duration));
         };
@@ -378,8 +382,9 @@ impl<'a> TurnOrder<'a> {
                 after_job: position,
                 skipped_from_duration: None,
             });
-            let is_for_one_gang = lane.is_reclaim
-                || (lane.uses_fair_share || tier == Tier::Guaranteed) && !self.ranking.is_empty();
+            let can_placement_change_order =
+                (lane.uses_fair_share || tier == Tier::Guaranteed) && !self.ranking.is_empty();
+            let is_for_one_gang = lane.is_reclaim || can_placement_change_order;
             return Some(Turn { position, class, tier, promise_index: None, is_for_one_gang });
         }
     }
@@ -419,7 +424,7 @@ impl<'a> TurnOrder<'a> {
                     .added_turns
                     .insert(turn.class.lane_position(turn.position), head);
             }
-            // The job still has its regular turn ahead.
+            // An early turn is not repeated, since the job's regular turn is still to come.
             None if turn.is_early() => {}
             None => self.push_extra_turn(turn.job(), turn.class, turn.tier, None),
         }

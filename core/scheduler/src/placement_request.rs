@@ -110,8 +110,8 @@ pub(crate) struct PoolOption<'a> {
 pub(crate) struct PoolOptions<'a> {
     /// In order of preference.
     pub(crate) allowed: Vec<PoolOption<'a>>,
-    /// Why a quota excluded an option, if one did. This is the first such excess, or for an
-    /// exclusive gang the one with the fewest GPUs.
+    /// Why a quota excluded an option, if one did. Of several excluded options, this describes
+    /// the first one; for an exclusive gang, the one that needs the fewest GPUs.
     pub(crate) over_quota: Option<OverQuota>,
 }
 
@@ -135,7 +135,8 @@ impl<'a> PlacementRequest<'a> {
         now_ms: u64,
     ) -> PlacementRequest<'a> {
         let mut groups_hardest_first: Vec<usize> = (0..shape.groups.len()).collect();
-        let cpu_milli_of = |group: &yard_core::job::Group| group.auto_amounts(&[]).cpu_milli;
+        let cpu_milli_of =
+            |group: &yard_core::job::Group| group.auto_amounts(/* sizes */ &[]).cpu_milli;
         groups_hardest_first.sort_by_key(|index| {
             let group = &shape.groups[*index];
             (Reverse(group.gpus.parts()), Reverse(cpu_milli_of(group)), *index)
@@ -416,6 +417,7 @@ impl<'a> PlacementRequest<'a> {
             let with_model = |option| self.with_gpu_model(view, option, model.clone());
             options.allowed.extend(options_without_model.iter().map(with_model));
         }
+        // A quota may limit one GPU model, so check again now that each option has its model.
         if !view.sharing.gpu_models.is_empty() {
             options.retain_within_quota(quotas, &self.quota_subjects);
         }

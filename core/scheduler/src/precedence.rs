@@ -1,4 +1,6 @@
 //! The order of precedence among waiting jobs, as docs/reference/scheduling-rules.md lists it.
+//!
+//! A *promise* here is a promised hold, and its *index* is its position among the state's promises.
 
 use std::cmp::Reverse;
 use yard_common::id::JobId;
@@ -47,7 +49,7 @@ pub(crate) enum Tier {
     Deferred(u64),
 }
 
-/// Whether a turn is that of a promise.
+/// Whether a turn serves a promise.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Standing {
     /// The value is the index of the promise.
@@ -122,7 +124,8 @@ impl Precedence {
     }
 }
 
-/// The tier of a promise whose task cannot reclaim its guarantee.
+/// Lowers the tier `Reclaim` to `Guaranteed`, for a promise whose task cannot reclaim its
+/// guarantee. Other tiers are unchanged.
 pub(crate) fn without_reclaim(tier: PromiseTier) -> PromiseTier {
     if tier == PromiseTier::Reclaim { PromiseTier::Guaranteed } else { tier }
 }

@@ -3,9 +3,10 @@
 //!
 //! - A workspace's **guarantee** is the amount of resources that it may reclaim from other
 //!   workspaces.
-//! - A job's **profile** is the properties on which the preemption rules depend: its queue,
-//!   workspace and priority, and whether it uses GPUs.
+//! - A job's **profile** consists of the properties on which the preemption rules depend: its
+//!   queue, workspace and priority, and whether it uses GPUs.
 //! - An **option** is a pool, zone and GPU model that a gang could use.
+//! - The **loss** of a preemption is the work that it discards, plus the time that it takes.
 
 use crate::gpus::NodeAvailability;
 use crate::hold::{HeldAssignment, Hold, HoldKind};
@@ -35,7 +36,7 @@ pub(crate) struct PreemptionRights {
     is_guaranteed: bool,
     /// Whether attempts of the task's own workspace must not be preempted.
     exempts_own_workspace: bool,
-    /// The time at which victims must have reached their minimum run time; normally now.
+    /// The time by which victims must have reached their minimum run time; normally now.
     pub(crate) horizon_ms: u64,
 }
 
@@ -94,9 +95,9 @@ impl Round<'_> {
             self.start_preemption(job_id, request, option, victim_set, replaces);
             return true;
         }
-        // No new victim is needed, so the task only waits for attempts that are already stopping. A
-        // loss means that one of them is stopping slowly. The task then waits for an ordinary hold,
-        // as it would for a running attempt.
+        // No new victim is needed, so the task only waits for attempts that are already stopping.
+        // If there is a loss nevertheless, one of those attempts is stopping slowly. The task then
+        // waits for an ordinary hold, as it would for a running attempt.
         if victim_set.loss > 0 {
             return false;
         }
@@ -111,9 +112,10 @@ impl Round<'_> {
         true
     }
 
-    /// Whether preempting `victim_set` would start a task no later than its promise says, and would
-    /// keep a firm start time firm. Also true if the task has no promised start time, or if that
-    /// time is overdue.
+    /// Whether preempting `victim_set` would start a task no later than its promised hold would. If
+    /// the promised start time is *firm* (only an operator or a failure can delay it), the new time
+    /// must be firm too. Returns true if the task has no promised start time, or if that time is
+    /// overdue.
     fn is_no_worse_than_promise(&self, job_id: JobId, victim_set: &VictimSet) -> bool {
         let Some(promise) = self.promises.next_of(job_id) else { return true };
         let is_reliable = |at_ms: &u64| overdue_at_ms(*at_ms) > Some(self.now_ms);
@@ -183,7 +185,8 @@ impl Round<'_> {
             return;
         }
         // First try the preemption time that an earlier round has planned. Otherwise each round
-        // could choose newer attempts as victims, and so postpone the preemption.
+        // could choose newer attempts as victims, and so postpone the preemption. If that finds no
+        // victims, try `u64::MAX`, by which all attempts have reached their minimum run time.
         let planned_at_ms = self.promises.next_of(job_id).and_then(|stored| stored.preempts_at_ms);
         let mut horizons_ms =
             planned_at_ms.filter(|at_ms| *at_ms > self.now_ms).into_iter().chain([u64::MAX]);
@@ -200,8 +203,9 @@ impl Round<'_> {
         }
     }
 
-    /// The cheapest set of victims among all `options`, of the attempts that have reached their
-    /// minimum run time at `horizon_ms`. A set is skipped if the task would then exceed a quota.
+    /// The set of victims with the lowest loss among all `options`. Only attempts that reach their
+    /// minimum run time by `horizon_ms` can be victims. A set is skipped if the task would then
+    /// exceed a quota.
     pub(crate) fn find_victims<'o, 'r>(
         &mut self,
         job_id: JobId,
@@ -376,7 +380,8 @@ impl Round<'_> {
             && guarantee.has_unused(&usage, gpu_parts_min)
     }
 
-    /// A quick check whether a job could preempt any attempt now, if it were as small as possible.
+    /// A quick check whether the smallest possible job with this profile could preempt any attempt
+    /// now.
     pub(crate) fn might_preempt(&mut self, profile: PreemptionProfile) -> bool {
         self.view.queues[profile.queue].settings.policy().may_preempt
             && self.has_victims(PreemptionRights {
@@ -487,7 +492,7 @@ pub(crate) fn quota_usage_of(
     option.charge.applied_to(uncharged_usage_of(assignments))
 }
 
-/// Like [`quota_usage_of`], without the task's charge.
+/// Like [`quota_usage_of`], but without applying the option's charge.
 pub(crate) fn uncharged_usage_of(assignments: &[HeldAssignment]) -> QuotaUsage {
     let mut usage = QuotaUsage { task_count: 1, ..QuotaUsage::default() };
     for assignment in assignments {

@@ -10,6 +10,8 @@
 //!
 //! A *line* is the waiting tasks of one pool and GPU model. A promise of an earlier round is
 //! *served* once this round has handled its task, usually with a placement, a hold or a preemption.
+//! A promised start time is *firm* if only an operator or a failure can delay it. A task's *tier*
+//! is the reason for its precedence: see [`PromiseTier`].
 
 use crate::hold::{HeldAssignment, Hold};
 use crate::ledger::{HoldId, Ledger};
@@ -23,8 +25,8 @@ use yard_core::sharing::{Promise, PromiseTier};
 use yard_core::state::State;
 use yard_core::{feature, mutant};
 
-/// On a node without free GPUs, a hold keeps CPUs idle only if this many are free, in thousandths,
-/// or as many as the hold needs. A full node usually has a remainder that no job could use.
+/// The fewest free CPUs, in thousandths, that count as idle on a node without free GPUs. A smaller
+/// remainder is usually of no use to any job, and counts only if it covers the hold's own needs.
 const IDLE_CPU_MILLI_MIN: u64 = 1_000;
 
 /// A promised start that is not firm is stored again once it has moved this much later.
@@ -57,10 +59,11 @@ pub(crate) struct Candidate {
 /// A hold for a waiting task, before it is added to the ledger.
 pub(crate) struct NewHold {
     pub(crate) hold: Hold,
-    /// Further holds for the same task.
+    /// Further holds for the same task. The promise does not store their assignments.
     pub(crate) additional_holds: Vec<Hold>,
     /// When the held resources will be free; `None` if unknown. This time may be in the past. The
-    /// hold's start is never before now, and would then change in every round.
+    /// promise stores it instead of the hold's start, which is never before now and so could change
+    /// in every round.
     pub(crate) free_at_ms: Option<u64>,
     /// See [`Promise::preempts_at_ms`].
     pub(crate) preempts_at_ms: Option<u64>,
@@ -106,7 +109,8 @@ impl<'a> RoundPromises<'a> {
         self.candidates.push(candidate);
     }
 
-    /// The tier that the hold of the job's next task gets.
+    /// The tier for the hold of the job's next task: that of the current turn or that of the stored
+    /// promise, whichever has precedence. Only the current turn can give the tier `Reclaim`.
     pub(crate) fn tier_of(&self, job_id: JobId) -> PromiseTier {
         let Some(stored) = self.next_of(job_id) else { return self.turn_tier };
         without_reclaim(stored.tier).min(self.turn_tier)
@@ -140,7 +144,7 @@ impl<'a> RoundPromises<'a> {
         })
     }
 
-    /// Whether a task that does not reclaim a guarantee has a hold in a line.
+    /// Whether `line` has a hold for a task that does not reclaim a guarantee.
     fn has_ordinary_hold(&self, line: &Line) -> bool {
         self.candidates.iter().any(|candidate| {
             candidate.promise.tier != PromiseTier::Reclaim

@@ -1,6 +1,6 @@
 //! Quota claims: each quota can be claimed by one job, the first waiting job to which it applies.
 //! That job claims the amount that it requests, and later jobs cannot use that amount. Otherwise
-//! they could exhaust the quota before the first job's held nodes are free.
+//! they could exhaust the quota before the nodes that the first job waits for are free.
 
 use crate::hold::HeldAssignment;
 use crate::job_classes::ClassKey;
@@ -22,7 +22,7 @@ impl Round<'_> {
         has_quota(&self.quota_used, subjects)
     }
 
-    /// Whether a quota applies to a job, and no job ahead has claimed it.
+    /// Whether any quota that applies to a job is still unclaimed.
     pub(crate) fn has_unclaimed_quota(&self, subjects: &QuotaSubjects) -> bool {
         subjects.keys_scopes_and_reasons().iter().any(|(key, scope, _)| {
             self.quota_used.quota(*scope).is_some() && !self.quota_claims.contains_key(key)
@@ -69,8 +69,8 @@ impl Round<'_> {
         }
     }
 
-    /// If an exclusive task's nodes would exceed a quota in each of `options`, returns the first
-    /// excess.
+    /// Checks an exclusive task, whose nodes count in full toward its quotas. If the nodes that it
+    /// would hold exceed a quota in every one of `options`, returns the excess of the first option.
     pub(crate) fn exclusive_nodes_over_quota(
         &mut self,
         job_id: JobId,
@@ -106,9 +106,9 @@ impl Round<'_> {
         self.claim_quota(job_id, keys_with_quota.map(|(key, ..)| key).collect(), min_usage);
     }
 
-    /// Like [`Round::claim_task_quota`], for a task with a promise or a preemption. Later jobs
-    /// cannot use `min_usage` of any of the task's quotas, even of one that a job ahead has already
-    /// claimed.
+    /// Like [`Round::claim_task_quota`], for a task that has a promised hold, or that waits for
+    /// preempted attempts to stop. Sets `min_usage` aside in all of the task's quotas, including
+    /// those that a job ahead has already claimed.
     pub(crate) fn claim_task_quota_unconditionally(
         &mut self,
         job_id: JobId,
@@ -138,9 +138,9 @@ impl Round<'_> {
         }
     }
 
-    /// Returns why quotas block a job: a quota is exceeded, or an earlier job has claimed it. If no
-    /// earlier job has, this job claims the quota, and so gets it as it is freed. A job that could
-    /// never start anyway claims nothing.
+    /// Returns why quotas block a job: a quota is exceeded, or a job ahead has claimed it. If the
+    /// quota is unclaimed, this job claims it, so that later jobs cannot take the amounts that
+    /// become free. A job that could never start anyway claims nothing.
     pub(crate) fn claim_blocking_quota(
         &mut self,
         job_id: JobId,
@@ -162,8 +162,8 @@ impl Round<'_> {
         reason
     }
 
-    /// Lets a job claim the quota that blocks it, if any, when the round skips the job because it
-    /// can get no hold. So skipping a job does not change which quotas are claimed.
+    /// Claims the quota, if any, that blocks a skipped job. The round skips jobs that can get no
+    /// hold, and skipping them must not change which quotas are claimed.
     pub(crate) fn claim_quota_for_skipped_job(&mut self, job_id: JobId, class: &ClassKey) {
         if !self.has_unclaimed_quota(&class.quota_subjects()) {
             return;

@@ -35,7 +35,8 @@ pub(crate) struct RepairShortage {
     pub(crate) reason: WaitReason,
     /// How many nodes each group needs to start now.
     pub(crate) needed_counts: Vec<u32>,
-    /// The usable surviving nodes, each with its group index.
+    /// The surviving nodes on which the gang fits, now or after the reaping, each with its group
+    /// index.
     pub(crate) usable_survivors: Vec<(NodeId, u8)>,
     /// The surviving nodes that are full, for example because an earlier repair took them.
     full_survivors: Vec<(NodeId, u8)>,
@@ -305,9 +306,9 @@ impl Round<'_> {
         let nodes_min = *job.compiled.running_node_range(resizable_group).start();
         let group = &mut shape.groups[resizable_group];
         group.nodes_max = repair.target_size.max(survivor_count).min(group.nodes_max);
-        // The gang waits for its full size until `may_shrink_at_ms`, unless no pool option could
-        // restore that size. Nodes that are still reaping the last attempt count as survivors, and
-        // so do not shrink the gang.
+        // The gang waits for its full size until `may_shrink_at_ms`, but only if some pool option
+        // could restore that size. Nodes that are still reaping the last attempt count as
+        // survivors, and so do not shrink the gang.
         let could_restore_size = |option: &PoolOption<'_>| {
             self.could_reach_size(request, option, resizable_group, repair.target_size as usize)
         };
@@ -372,9 +373,8 @@ impl Round<'_> {
         };
         let mut best_choice = choose_with_demands(self, request);
         // If the gang is below its maximum size, try again without avoiding any node.
-        if gang_size(&best_choice) < nodes_max
-            && !std::mem::take(&mut request.avoided_nodes).is_empty()
-        {
+        if gang_size(&best_choice) < nodes_max && !request.avoided_nodes.is_empty() {
+            request.avoided_nodes.clear();
             let with_avoided_nodes = choose_with_demands(self, request);
             if gang_size(&with_avoided_nodes) > gang_size(&best_choice) {
                 best_choice = with_avoided_nodes;
@@ -432,8 +432,8 @@ impl Round<'_> {
         }
     }
 
-    /// For a repair that waits, holds resources on the nodes that will replace its lost nodes:
-    /// those on which the missing assignments fit first.
+    /// For a repair that waits, holds resources on the nodes that will replace its lost nodes. It
+    /// chooses the nodes on which the missing assignments fit at the earliest time.
     pub(crate) fn hold_replacements(&mut self, task: TaskId) {
         let Some(shortage @ RepairShortage { survivor_location: Some(location), .. }) =
             self.repair_shortages.get(&task)

@@ -4,7 +4,8 @@
 //!
 //! A *shape* here is a task shape: the groups of a gang, with their node counts and per-node
 //! resources. A *lane* is a set of jobs that fair share treats alike: they have the same queue,
-//! workspace and owner, and either all or none of them use GPUs.
+//! workspace and owner, and either all or none of them use GPUs. A queue's *backfill depth* limits
+//! the number of waiting tasks that get a hold.
 
 use crate::cache::Cache;
 use crate::job_classes::{ClassKey, JobDuration};
@@ -126,7 +127,7 @@ pub(crate) struct Round<'a> {
 }
 
 impl<'a> Round<'a> {
-    /// A round over the view that the cache was refreshed for.
+    /// Starts a round over `view`. The cache must have been refreshed for that view.
     pub(crate) fn new(
         cache: &'a Cache,
         view: &'a State,
@@ -196,7 +197,7 @@ impl<'a> Round<'a> {
                 | TurnEnd::Waiting(WaitReason::ArrayThrottle | WaitReason::NoFreeResources) => {
                     self.turn_order.continue_class(turn)
                 }
-                // The same cause would stop the rest of the class.
+                // The class's other jobs get no turn, since the same cause would stop them.
                 TurnEnd::Waiting(_) => {
                     let is_first_of_class =
                         self.cache.job_classes.is_head(&turn.class, turn.position);
@@ -257,6 +258,8 @@ impl<'a> Round<'a> {
         }
         self.claim_quota_for_skipped_job(turn.job(), class);
         match whole_class_stuck_duration {
+            // Similar classes that are at least as long are stuck too. They can be skipped together
+            // if no quota remains for them to claim.
             Some(duration) if !self.has_unclaimed_quota(&class.quota_subjects()) => {
                 self.turn_order.skip_classes_from(duration)
             }

@@ -1,9 +1,10 @@
 //! The usage that decides the order of lanes during a round: the fair-share usage of workspaces and
 //! users, and whether each workspace is below its guarantee. It includes the round's placements.
 //!
-//! A *lane* is a set of jobs that fair share treats alike; see [`LaneKey`]. The turn order reads
-//! these values several times for each turn, and only a placement changes them. So they are
-//! precomputed, and a lane finds them by index.
+//! A *lane* is a set of jobs that fair share treats alike; see [`LaneKey`]. A *share* here holds
+//! these values for one workspace or one user. A round reads them several times whenever it chooses
+//! the next job, and only a placement changes them. So they are precomputed, and a lane finds them
+//! by index.
 
 use crate::job_classes::LaneKey;
 use std::collections::BTreeMap;
@@ -105,7 +106,8 @@ impl Shares {
         self.user_usage[id.user_index]
     }
 
-    /// Whether any of the workspace's guarantee for jobs with or without GPUs is unused.
+    /// Whether some of the workspace's guarantee is unused. `uses_gpus` selects the guarantee for
+    /// jobs with GPUs, or the one for jobs without.
     pub(crate) fn is_below_guarantee(&self, id: ShareId, uses_gpus: bool) -> bool {
         let share = &self.workspaces[id.workspace_index];
         if uses_gpus { share.is_below_gpu_guarantee } else { share.is_below_cpu_guarantee }

@@ -1,5 +1,5 @@
 //! Continues the preemptions that earlier rounds have decided. A preempting task starts once its
-//! victims have stopped. If they are overdue or slow, it may take other victims.
+//! victims have stopped. If they are slow to stop, the task may preempt other victims.
 
 use crate::hold::{HeldAssignment, Hold, HoldKind};
 use crate::ledger::HoldId;
@@ -63,9 +63,9 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// The stored preemptions, at most one for each task that may start. An array has more than
-    /// that after its throttle was lowered. The holds of those surplus preemptions would block
-    /// other preempting tasks, and jobs of lower priority would later get the resources.
+    /// The stored preemptions, at most one for each task that may start. An array can have surplus
+    /// preemptions after its `max_running` was lowered. Their holds would keep other preempting
+    /// tasks from the resources, which would later go to jobs of lower priority.
     fn needed_preemptions(&self) -> Vec<&'a Preemption> {
         let mut remaining_counts = BTreeMap::new();
         let mut preemptions = Vec::new();
@@ -127,12 +127,12 @@ impl<'a> Round<'a> {
         if self.try_replace_victims(preemption, &request, &options.allowed) {
             return;
         }
-        let includes_hold = |option: &&PoolOption<'_>| {
+        let has_all_held_nodes = |option: &&PoolOption<'_>| {
             assignments.iter().all(|held| {
                 self.is_candidate(held.node, &request, option, usize::from(held.group_index))
             })
         };
-        let usage = match options.allowed.iter().find(includes_hold) {
+        let usage = match options.allowed.iter().find(has_all_held_nodes) {
             Some(option) => quota_usage_of(option, &assignments),
             None => uncharged_usage_of(&assignments),
         };
@@ -162,6 +162,7 @@ impl<'a> Round<'a> {
         for at_ms in overdue_times_ms.filter(|at_ms| *at_ms > now_ms) {
             self.preemptions.wake_at(at_ms);
         }
+        // An overdue attempt may never stop, so any other victims are better.
         let freed_at_ms = if releases_ms.iter().any(|at_ms| is_overdue(*at_ms, now_ms)) {
             u64::MAX
         } else {
@@ -176,6 +177,7 @@ impl<'a> Round<'a> {
                 if !victim_set.victims.is_empty()
                     && victim_set.freed_at_ms < worthwhile_before_ms =>
             {
+                // The preemption that is replaced is identified by its first victim.
                 let replaces = preemption.victims.first().copied();
                 self.start_preemption(preemption.job, request, option, victim_set, replaces);
                 true
@@ -184,7 +186,8 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// The stored assignments of a job's task, without the nodes that no longer accept tasks.
+    /// Converts the stored `choices` of a job's task into the assignments of a hold. Omits the
+    /// nodes that no longer accept tasks.
     pub(crate) fn held_assignments(
         &self,
         job_id: JobId,

@@ -94,7 +94,7 @@ impl Round<'_> {
         slot_count
     }
 
-    /// Approximately how many assignments of the first group fit on a node.
+    /// Approximately how many assignments of the task shape's first node group fit on a node.
     fn free_slots_on(
         &self,
         node_id: NodeId,

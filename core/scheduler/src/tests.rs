@@ -241,7 +241,8 @@ proptest! {
         let kinds = [node_kind(2, with_gpus), node_kind(0, without_gpus)];
         let minimum =
             MinimumFree { gpu_parts: half_gpu_count * 5_000, cpu_milli: cpu_count * 1_000 };
-        let actual: Vec<NodeId> = Candidates::new(&kinds, [0, 1], minimum).collect();
+        let kind_indexes = [0, 1];
+        let actual: Vec<NodeId> = Candidates::new(&kinds, kind_indexes, minimum).collect();
         let mut expected: Vec<(bool, FreeResourcesKey)> = Vec::new();
         for kind in &kinds {
             let wastes_gpus = half_gpu_count == 0 && !kind.gpus.is_empty();

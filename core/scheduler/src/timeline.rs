@@ -91,7 +91,8 @@ impl Release {
     }
 }
 
-/// When a stopping attempt with this expected release is overdue; `None` if it has no deadline.
+/// The time from which a stopping attempt counts as overdue, given its expected release time.
+/// `None` if the attempt has no deadline.
 pub(crate) fn overdue_at_ms(release_at_ms: u64) -> Option<u64> {
     (release_at_ms > Moment::SOON.at_ms)
         .then(|| release_at_ms.saturating_add(STOP_OVERDUE_AFTER_MS))
@@ -139,8 +140,8 @@ pub(crate) fn releases_of(state: &State, node_id: NodeId) -> Vec<Release> {
             .spares_on(node_id)
             .map(|(allocation_id, spare)| to_release(allocation_id, spare.amounts, spare.gpus)),
     );
-    // Leftovers are the assignments of finished attempts that are not reaped yet. One may still run
-    // if its node was marked `Lost`, and its end is then unknown.
+    // Leftovers are the assignments of finished attempts that are not reaped yet. If the node was
+    // marked `Lost`, a leftover may still be running, so its release time is unknown.
     releases.extend(node.leftover_assignments.iter().map(|(assignment_id, leftover)| Release {
         moment: if leftover.may_still_run {
             Moment::LAST

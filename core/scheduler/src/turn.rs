@@ -2,7 +2,8 @@
 //! resources for the others.
 //!
 //! A *shape* here is a task shape: the groups of a gang, with their node counts and per-node
-//! resources. An *option* is a pool, zone and GPU model that a gang could use.
+//! resources. An *option* is a pool, zone and GPU model that a gang could use. An *early turn*
+//! is for a single task, and comes ahead of the job's regular turn.
 
 use crate::backfill::HoldOutcome;
 use crate::job_classes::ClassKey;
@@ -127,6 +128,7 @@ impl<'a> Round<'a> {
         if backlog.queued_count > 0 {
             return TurnEnd::Waiting(WaitReason::ArrayThrottle);
         }
+        // An early turn that has placed its one task may not hold resources for another.
         let hold_count_max = turn.tasks_max() - u32::from(has_task_to_start);
         let hold_count = backlog.waiting_count().min(hold_count_max);
         self.hold_for_tasks(job_id, &request, &options.allowed, hold_count);
@@ -170,8 +172,9 @@ impl<'a> Round<'a> {
             let tasks_awaiting_machines =
                 self.claim_future_machines(request, &options.allowed, startable_count);
             let try_preempt = |_: &u32| self.try_preempt(turn.job(), request, &options.allowed);
-            waiting_count -=
+            let preempting_count =
                 (tasks_awaiting_machines..startable_count).take_while(try_preempt).count() as u32;
+            waiting_count -= preempting_count;
         }
         if turn.tier == Tier::Reclaim
             && waiting_count > 0
@@ -216,8 +219,8 @@ impl<'a> Round<'a> {
         }
     }
 
-    /// Whether a job of a similar class might fit although this one does not, so that the round
-    /// must not skip such jobs.
+    /// Whether a job of a similar class might fit although `request` does not. If so, the round
+    /// must not skip similar jobs.
     fn might_similar_job_fit(&self, class: &ClassKey, request: &PlacementRequest<'_>) -> bool {
         let excludes_nodes = request.failing_node_name.is_some() || request.has_restricted_options;
         let has_alternative_shapes = class.alternatives_key != 0;
@@ -243,10 +246,11 @@ impl<'a> Round<'a> {
             job.allocation_count.saturating_add(excluded_count + repairs.backoff_count);
         let running_max = job.compiled.array.as_ref().and_then(|array| array.running_max);
         let running_max = running_max.filter(|_| !mutant!("throttle_ignored"));
+        // Excluded tasks are subtracted from the queued tasks first, and then the retrying ones.
+        let excluded_retrying_count = excluded_count.saturating_sub(queued_count);
         Backlog {
             queued_count: queued_count.saturating_sub(excluded_count),
-            retrying_count: retrying_count
-                .saturating_sub(excluded_count.saturating_sub(queued_count)),
+            retrying_count: retrying_count.saturating_sub(excluded_retrying_count),
             throttle_headroom: running_max.unwrap_or(u32::MAX).saturating_sub(active_count),
         }
     }

@@ -2,6 +2,9 @@
 //!
 //! Such a gang gets all GPUs of its nodes, however few it requests. The check uses the smallest
 //! suitable nodes, so the nodes that are chosen later may still exceed a quota.
+//!
+//! An *option* is a pool, a zone and a GPU model that the gang could use. A *kind* is a set of
+//! similar nodes, which all have the same GPUs.
 
 use crate::node_index::NodeKind;
 use crate::placement_request::{
@@ -13,9 +16,11 @@ use yard_core::fit::Demand;
 use yard_core::state::{Node, QuotaTable, QuotaUsage, State};
 
 impl PlacementRequest<'_> {
-    /// Removes the options in which even the smallest nodes exceed a quota, and sets
-    /// `options.over_quota` to the excess with the fewest GPUs. That replaces any excess of the
-    /// requested amounts alone, which would understate what the gang needs.
+    /// Removes the options in which even the smallest nodes exceed a quota.
+    ///
+    /// Of all such options, the one that needs the fewest GPUs is reported in `options.over_quota`.
+    /// The earlier value of that field counted only the requested amounts, and so would understate
+    /// what the gang needs.
     pub(crate) fn retain_whole_nodes_within_quota(
         &self,
         options: &mut PoolOptions<'_>,

@@ -38,8 +38,8 @@ pub(crate) fn needs_one_zone(state: &State, pool: PoolId, task_shape: &TaskShape
 }
 
 /// The zones that a gang may use in a pool, in order of preference. `Some(zone)` confines the gang
-/// to that [`Zone`], and `None` lets it span all zones. `node_kinds` are the cluster's sets of
-/// similar nodes.
+/// to that [`Zone`], and `None` lets it span all zones. The pool's configured zones come first,
+/// followed by other zones in which `node_kinds` has schedulable nodes of the pool.
 pub(crate) fn zone_choices(
     state: &State,
     node_kinds: &[NodeKind],

@@ -23,8 +23,9 @@ impl DryRun<'_> {
         let DryRun { view, now_ms, inputs, task } = *self;
         let mut cache = Cache::default();
         cache.refresh(view, now_ms);
+        let explained_job = Some(task.job);
         let mut round =
-            Round::new(&cache, view, now_ms, inputs, WorkBudget::UNLIMITED, Some(task.job));
+            Round::new(&cache, view, now_ms, inputs, WorkBudget::UNLIMITED, explained_job);
         round.resume_preemptions();
         round.run_repairs();
         // A task in repair has already had its turn, in `run_repairs`.
@@ -38,12 +39,13 @@ impl DryRun<'_> {
         let decisions = round.job_decisions.get(&task.job);
         let has_holds = decisions.is_some_and(|decisions| decisions.held_task_count > 0);
         let wait_reason = match turn_end {
-            // Holds count toward the array's throttle, but their tasks wait for nodes.
+            // Tasks with a hold count toward the array's throttle, but they are waiting for nodes,
+            // so report that instead.
             TurnEnd::Waiting(WaitReason::ArrayThrottle) if has_holds => {
                 Some(WaitReason::NoFreeResources)
             }
-            // A task that has a hold also waits for nodes rather than for quota. The same is true
-            // if the task's own job has claimed the quota, since no other job is ahead of it then.
+            // The task waits for nodes rather than for quota if it has a hold, or if its own job
+            // has claimed the quota. In the second case, no other job is ahead of the task.
             TurnEnd::Waiting(WaitReason::QuotaClaimedBy(claimant))
                 if claimant == task.job || self.find_task_hold(&round).is_some() =>
             {
@@ -92,8 +94,9 @@ impl DryRun<'_> {
         }
     }
 
-    /// The quota that keeps a preempting job from using the resources it has freed, because the
-    /// quota was lowered since. The job's turn does not notice that: its task already has a hold.
+    /// The quota that keeps a preempting job from using the resources that it has freed. That
+    /// happens if the quota is lowered after the preemption has begun. The job's turn does not
+    /// detect it, because the task already has a hold.
     fn quota_blocking_preemption(
         &self,
         round: &Round<'_>,
@@ -180,8 +183,8 @@ impl DryRun<'_> {
         let mut turn_order = TurnOrder::new(&classes, self.view, self.now_ms, explained_job);
         while let Some(turn) = turn_order.next_turn() {
             // Skip the turns that may reclaim a guarantee: only a round can determine which tasks
-            // fit their guarantee. Those that do get a promise, and the turn of that promise is
-            // counted.
+            // fit their guarantee. A task that fits gets a promised hold, whose turn is not
+            // skipped.
             if turn.tier == Tier::Reclaim && !turn.is_promised() {
                 continue;
             }

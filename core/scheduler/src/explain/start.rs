@@ -33,8 +33,8 @@ pub struct StartEstimate {
 pub enum Commitment {
     /// Nothing: other jobs may go ahead of the task.
     None,
-    /// The task has a promise: fair share cannot move other jobs ahead of it, but a job of higher
-    /// precedence may still delay it.
+    /// The task has a promised hold: fair share cannot move other jobs ahead of it, but a job of
+    /// higher precedence may still delay it.
     Promised,
     /// Only an operator or a failure can delay the task beyond the estimate.
     Firm,
@@ -78,8 +78,9 @@ impl DryRun<'_> {
             .find(|placement| placement.tasks.iter().any(|range| range.contains(self.task.index)))
     }
 
-    /// Estimates the task's start from a round that has handled all jobs up to the task's own. May
-    /// remove the job's holds from the ledger.
+    /// Estimates the task's start from a round that has handled all jobs up to the task's own.
+    /// Returns `None` if the task waits for something other than resources, is a gang under repair,
+    /// or could never start. May remove the job's holds from the ledger.
     pub(super) fn estimate_start(
         &self,
         round: &mut Round<'_>,
@@ -101,8 +102,8 @@ impl DryRun<'_> {
             let nodes = placement.assignments.iter().map(|assignment| assignment.node).collect();
             return build_estimate(Some(self.now_ms), EstimateBasis::ResourcesFree, nodes);
         }
-        // Check the quotas without the claims of waiting jobs: the task's own claim may have taken
-        // the rest of a quota.
+        // Count only the quota that is in use, not the quota that waiting jobs have claimed: the
+        // task's own claim may have taken the rest of a quota.
         let options =
             request.pool_options(view, &round.ledger.node_kinds, &round.quota_used).allowed;
         let waits_for_resources = matches!(
@@ -153,7 +154,8 @@ impl DryRun<'_> {
         }
     }
 
-    /// When the attempts that a preemption's hold waits for have released their resources.
+    /// The cluster time by which all attempts that a hold of the kind `Preemption` waits for will
+    /// have released their resources.
     fn freed_at_ms(&self, round: &Round<'_>, hold: &Hold) -> u64 {
         let is_awaited = |id: &AllocationId| {
             let mut preemptions = self.view.preemptions_for(hold.job);
@@ -182,7 +184,7 @@ impl DryRun<'_> {
         let job = self.job();
         let shape = &job.compiled.shape;
         let queue_pools = &self.view.queues[job.queue].settings.pools;
-        let is_capable = |node_id: &NodeId| {
+        let could_run_task = |node_id: &NodeId| {
             let node = &self.view.nodes[*node_id];
             let fits = |group| {
                 let demand = Demand::for_group(shape, group, &self.view.pools[node.pool]);
@@ -196,7 +198,7 @@ impl DryRun<'_> {
         let reservations = self.view.sharing.reservations.iter().filter(|(_, reservation)| {
             reservation.window.workspace == job.workspace
                 && earlier_period.contains(&reservation.window.starts_at_ms)
-                && reservation.nodes.iter().filter(|node| is_capable(node)).count()
+                && reservation.nodes.iter().filter(|node| could_run_task(node)).count()
                     >= shape.nodes_min() as usize
         });
         let (name, reservation) =
@@ -236,9 +238,9 @@ impl DryRun<'_> {
         victims.filter(|allocation_id| self.view.allocations.contains(*allocation_id)).collect()
     }
 
-    /// The cluster time at which a task could start that needs nodes of another workspace's
-    /// reservation. `None` if it could not start after any reservation's end. Removes the job's
-    /// holds from the ledger, since they must not delay its own start.
+    /// Estimates the start, in cluster time, of a task that needs nodes that another workspace has
+    /// reserved. Returns `None` if the task could not start even after a reservation ends. Removes
+    /// the job's holds from the ledger, since they must not delay the job's own start.
     fn estimate_start_after_reservations(
         &self,
         round: &mut Round<'_>,

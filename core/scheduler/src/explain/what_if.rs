@@ -40,7 +40,8 @@ pub(super) fn with_nodes_recovered(view: &State) -> State {
     copy
 }
 
-/// The state without the drains that have not begun.
+/// The state without the drains that have not begun, including those that a cloud's notice
+/// announces.
 pub(super) fn without_planned_drains(view: &State, now_ms: u64) -> State {
     let mut copy = view.clone();
     for id in node_ids(view) {
@@ -154,7 +155,7 @@ pub(super) fn with_time_limit(dry_run: &DryRun<'_>, limit_ms: u64) -> State {
     copy
 }
 
-/// The state in which an exceeded quota is `limit`.
+/// The state in which the quota that `excess` describes is changed to `limit`.
 pub(super) fn with_quota(view: &State, excess: &QuotaExcess, limit: u64) -> State {
     let QuotaExcess { scope, resource, gpu_model, .. } = *excess;
     let mut copy = view.clone();

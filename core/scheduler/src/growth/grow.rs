@@ -20,8 +20,8 @@ use yard_core::feature;
 use yard_core::limits::ORDER_MACHINES_MAX;
 use yard_core::provision::{Machine, ManagedPool, Offering};
 
-/// A job's preference among starting and draining machines, best first. Those ordered for another
-/// gang come late, so that each forecast assigns them to the job that they were ordered for.
+/// A job's preference among starting and draining machines, best first. A job avoids the machines
+/// that were ordered for another gang, so that each forecast assigns them to that gang.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum MachineTier {
     OrderedForJob,
@@ -110,8 +110,8 @@ impl Forecaster<'_> {
         Ok(None)
     }
 
-    /// For a task that still waits: adds the latent nodes of suitable starting machines to the
-    /// round, so that the task can hold them.
+    /// Adds the latent nodes of the starting machines that suit a waiting task to the round, so
+    /// that the task can get a hold on them.
     pub(super) fn admit_starting_machines(
         &mut self,
         request: &PlacementRequest<'_>,
@@ -285,8 +285,9 @@ impl Forecaster<'_> {
                 continue;
             }
             let cause = match (assessment, pool_blocker.clone()) {
-                // If the shape is unsuitable, that is the cause. The exception is a shape with
-                // unknown resources: a blocker, such as a missing provider, explains that too.
+                // An unsuitable shape takes precedence over the pool's blocker. The exception is a
+                // shape that the provider has not described yet: the blocker, such as a missing
+                // provider, may be the reason why its resources are unknown.
                 (Err(WaitCause::UnknownResources(_, None)) | Ok(_), Some(cause))
                 | (Err(cause), _) => cause,
                 (Ok(shape), None) => {

@@ -1,13 +1,13 @@
 //! The growth of managed pools: which machines the waiting jobs need (docs/adr/0063).
 //!
-//! A [`forecast()`] gives the jobs their turns as [`plan`](crate::plan) does, with the same code
-//! for quotas, placement and holds. If a task does not fit, the forecast adds the fewest nodes that
-//! let it start: machines that are starting, then draining ones, then new ones.
+//! A [`forecast()`] considers the jobs in the same order as [`plan`](crate::plan), and uses the
+//! same code for quotas, placement and holds. If a task does not fit, the forecast adds the fewest
+//! nodes that let it start: machines that are starting, then draining ones, then new ones.
 //!
 //! - `supply`: whether a pool's machine shapes suit a job, and whether the pool can order now
 //! - `candidates`: the machine shapes that may be ordered for a job, to show their prices
 //! - `world`: a copy of the state with a latent node for each machine that may become available
-//! - `turns`: the turns of repairs, jobs and spares
+//! - `turns`: the loop that gives nodes or holds to repairs, jobs and spares, one after another
 //! - `grow`: the choice of machines for one task
 
 mod candidates;
@@ -44,8 +44,8 @@ pub struct Forecast {
     pub machines_to_undrain: Vec<MachineId>,
     /// The reasons why each job waits, for the jobs that the forecast examined.
     waits: BTreeMap<JobId, Vec<PoolWait>>,
-    /// The first job of each class that could not be placed. The forecast skips the later jobs of
-    /// the class, which wait for the same causes.
+    /// For each job class, the first job that could not be placed. The forecast skips the later
+    /// jobs of the class, which wait for the same causes.
     first_blocked_jobs: BTreeMap<ClassKey, JobId>,
 }
 
@@ -157,7 +157,8 @@ impl Forecast {
             .and_then(|blocked_job_id| self.waits.get(blocked_job_id))
             .into_iter()
             .flatten();
-        // The machines that the job ahead awaits are for that job alone.
+        // Report the causes of the blocked job ahead, except `AwaitingMachines`: those machines are
+        // for that job alone.
         waits
             .filter(|wait| !matches!(wait.cause, WaitCause::AwaitingMachines { .. }))
             .cloned()

@@ -97,8 +97,9 @@ pub fn check_pools_can_provide(
     Err(waits)
 }
 
-/// Checks each machine shape of a pool against a task shape, in order of preference. If the whole
-/// pool is ruled out, returns only one entry, with the cause.
+/// Checks each machine shape of a pool against a task shape, in order of preference. If the job
+/// accepts the pool's fallback capacity type, the suitable shapes are then repeated with that type.
+/// If the whole pool is ruled out, returns only one entry, with the cause.
 pub(crate) fn assess_shapes<'a>(
     state: &State,
     pool: PoolId,
@@ -258,8 +259,9 @@ pub(crate) fn can_order_for(
             .any(is_available)
 }
 
-/// The labels and capabilities that jobs require. A machine shape that is not measured is assumed
-/// to have them.
+/// The labels and capabilities that jobs require. A machine shape is assumed to have the
+/// capabilities while its own are unknown. Until it is measured, it is also assumed to have each
+/// label whose key its estimate lacks.
 #[derive(Debug, Default)]
 pub(crate) struct Requirements {
     labels: BTreeSet<(String, String)>,
@@ -411,7 +413,7 @@ fn find_mismatch(
     let (failed_check, demand) = task_shape.groups.iter().find_map(|group| {
         let demand = Demand::for_group(task_shape, group, &state.pools[node.pool]);
         let any_gpu_model = None;
-        let fit_result = fit::check_selector(task_shape, &[], node)
+        let fit_result = fit::check_selector(task_shape, /* queue_pools */ &[], node)
             .and_then(|()| fit::check_fits_when_empty(&demand, any_gpu_model, node));
         Some((fit_result.err()?, demand))
     })?;

@@ -43,7 +43,8 @@ pub(super) struct Forecaster<'a> {
     pub(super) awaited_nodes: BTreeSet<NodeId>,
     /// Why the pools order no more machines for the current job.
     pub(super) order_blockers: Vec<PoolWait>,
-    /// The pool options of the current task in which whole machines would exceed a quota, by index.
+    /// The options of the current task in which whole machines would exceed a quota. The key is the
+    /// index in `PoolOptions::allowed`.
     pub(super) over_quota_options: BTreeMap<usize, OverQuota>,
     pub(super) forecast: Forecast,
 }
@@ -79,8 +80,9 @@ impl<'a> Forecaster<'a> {
             self.record_waits(task.job);
         }
         while let Some(turn) = self.round.turn_order.next_turn() {
-            // Skip a promise that is already served. Also skip the early turns that reclaim a
-            // guarantee: they change which jobs run, but not how many machines are needed.
+            // Skip the turn of a promised hold if the job's promised holds are all served. Of the
+            // other turns, skip those that reclaim a guarantee: they change which jobs run, but not
+            // how many machines are needed.
             let is_skipped = if turn.is_promised() {
                 self.round.promises.next_of(turn.job()).is_none()
             } else {
@@ -163,12 +165,12 @@ impl<'a> Forecaster<'a> {
         if has_new_hold && job.compiled.is_multi_node() {
             self.block_orders_for_later_jobs(job_id);
         }
-        // Missing paths are specific to a job, so the next job of its class may fit. Otherwise that
-        // job gets a turn only if this one got all its holds, in which case the wait reason is
-        // `NoFreeResources`.
-        let is_job_specific =
+        // The next job of the class gets a turn in two cases. Either missing paths restrict this
+        // job, and may not restrict the next one. Or this job got all its holds, which the wait
+        // reason `NoFreeResources` indicates.
+        let is_restricted_by_paths =
             request.recent_attempt_lacked_path || !request.nodes_lacking_paths.is_empty();
-        Ok(is_job_specific || has_new_hold && wait_reason == WaitReason::NoFreeResources)
+        Ok(is_restricted_by_paths || has_new_hold && wait_reason == WaitReason::NoFreeResources)
     }
 
     /// Places one task, on latent nodes if it does not fit on the nodes that the round already has.
@@ -271,8 +273,8 @@ impl<'a> Forecaster<'a> {
         }
     }
 
-    /// Places the nodes that a repair lacks in the pool and zone of its surviving nodes, or else a
-    /// whole new gang. Returns whether the repair now has all of its nodes.
+    /// Places replacements for a repair's lost nodes, in the pool and zone of its surviving nodes.
+    /// If that fails, places a whole new gang. Returns whether the repair now has all of its nodes.
     fn replace_lost_nodes(&mut self, task: TaskId) -> Result<bool, StockExhausted> {
         let view = self.round.view;
         let now_ms = self.round.now_ms;

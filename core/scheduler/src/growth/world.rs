@@ -168,7 +168,8 @@ impl ForecastWorld {
         let expected_node =
             self.expected_node_of_shape(machine.pool, managed_pool, &machine.offering.shape)?;
         let forecast_node = &mut self.state.nodes[node_id];
-        if node.allocations.is_empty() && node.spare_of.is_none() {
+        let is_unused = node.allocations.is_empty() && node.spare_of.is_none();
+        if is_unused {
             let name = node.name.clone();
             let drain = node.drain.clone();
             let notice = node.notice.clone();
@@ -209,9 +210,9 @@ impl ForecastWorld {
     }
 }
 
-/// Treats a node as up and out of maintenance, and its leftovers (the assignments of finished
-/// attempts) as reaped, since all of that happens faster than a new machine boots. A leftover that
-/// is in doubt, because its node was marked `Lost`, keeps its resources.
+/// Assumes that a node has recovered, which takes less time than booting a new machine. The node is
+/// then up and out of maintenance, and its *leftovers*, the assignments of finished attempts, are
+/// reaped. Only a leftover that is in doubt, after the node was marked `Lost`, keeps its resources.
 fn assume_recovered(node: &mut Node) {
     node.state = NodeState::Up;
     node.maintenance_until_ms = 0;

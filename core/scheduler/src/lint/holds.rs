@@ -181,11 +181,13 @@ impl Linter<'_> {
     }
 }
 
-/// The nodes of the firm promises that the plan changes, if the job has a stored preemption.
+/// If the job has a stored preemption, returns the nodes of the firm promises that the plan
+/// changes. A promise is *firm* if only an operator or a failure can delay its start.
 ///
 /// A preempting task is placed at the start of a round, and must respect the stored firm promises.
-/// If a promised task then moves to other resources, the plan's holds no longer show that obstacle.
-/// The next round offers the released resources to the preempting task, and is checked in full.
+/// Later in the round, a promised task may move to other resources. Its former nodes then look free
+/// in the plan, although the preempting task could not use them. The next round offers those nodes
+/// to the preempting task, and the linter then checks them too.
 fn nodes_withheld_from_preempting_job(
     view: &State,
     job_id: JobId,

@@ -1,6 +1,7 @@
-//! Checks that a task is not placed where it must copy its data, if it also fits on a node that has
-//! more of that data cached and is not idle. Only single-node tasks are checked: for a gang, the
-//! choice depends on its other nodes.
+//! Reports a task that must copy its data to its node, although it fits on another node that has
+//! more of that data cached. An idle node does not count as a better choice, because the scheduler
+//! keeps idle nodes free for gangs. Only single-node tasks are checked: for a gang, the choice
+//! depends on its other nodes.
 
 use super::waiting::PlacementDomain;
 use super::{Linter, ViolationKind};
@@ -32,7 +33,7 @@ impl Linter<'_> {
             let first_node = NodeId(0);
             let nodes_with_entry: Vec<_> = locality.nodes_with(key, first_node).collect();
             if nodes_with_entry.len() > LOCALITY_CANDIDATES_MAX {
-                // The scheduler examines only a sample of these nodes.
+                // The scheduler examines only a sample of these nodes, so it may miss a better one.
                 return;
             }
             entry_sizes

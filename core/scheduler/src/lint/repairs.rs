@@ -78,8 +78,9 @@ impl<'a> Linter<'a> {
         (!domains.is_empty()).then_some(fits_now)
     }
 
-    /// Checks that a repaired gang with one group has no more nodes than its target size or its
-    /// survivors, whichever is more, and takes no new node in place of an equivalent surviving one.
+    /// Checks that a repaired gang with one group takes no new node in place of an equivalent
+    /// surviving one. Also checks its node count, which may exceed its target size only if that
+    /// many nodes survived.
     fn check_keeps_survivors(&mut self, job: &Job, repair: &Repair, placement: &Placement) {
         let task_shape = self.task_shape(job);
         let view = self.view;
@@ -123,7 +124,7 @@ impl<'a> Linter<'a> {
     }
 
     /// Checks that a waiting repair holds its surviving nodes, and that too few nodes are free for
-    /// it to start. Skips jobs to which a quota applies.
+    /// it to start. Skips gangs with several groups, and jobs to which a quota applies.
     fn check_waiting_repair(&mut self, task: TaskId, job: &Job, repair: &Repair) {
         let quota_keys = State::quota_subjects(job).keys_scopes_and_reasons();
         if quota_keys.iter().any(|(_, scope, _)| self.quotas.quota(*scope).is_some()) {

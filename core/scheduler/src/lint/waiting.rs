@@ -5,7 +5,8 @@
 //! the general case is a combinatorial problem.
 //!
 //! A *shape* here is a task shape: the groups of a gang, with their node counts and per-node
-//! resources.
+//! resources. A job that waits for a quota *claims* it: the requested amount counts as used, so
+//! that later jobs cannot take it.
 
 use super::{JobWithHold, Linter, ViolationKind};
 use crate::HoldKind;
@@ -68,7 +69,8 @@ impl<'a> Linter<'a> {
             }
             min_usage_by_domain.push(min_usage);
             let usable_nodes = self.usable_nodes(job, &demands, &domain);
-            // With exclusive nodes, the choice of nodes decides whether a quota is exceeded.
+            // Skip a domain with too few nodes. Also skip it if the job takes exclusive nodes and
+            // might exceed a quota, since that depends on which nodes it gets.
             if usable_nodes.len() < needed_node_count
                 || shape.is_exclusive
                     && exceeds_quota(&self.max_usage(shape, &demands, &usable_nodes))
@@ -207,6 +209,8 @@ impl<'a> Linter<'a> {
         let models = nodes()
             .flat_map(|node| node.grantable_devices().map(|(_, device)| device.model.as_str()));
         let mut models: BTreeSet<Option<&str>> = models.map(Some).collect();
+        // A gang without GPUs has no model. If it is exclusive, the models still matter, since it
+        // gets all GPUs of its nodes.
         if shape.groups.iter().all(|group| group.gpus.count == GpuQuantity::None) {
             if !shape.is_exclusive {
                 models.clear();
@@ -313,8 +317,8 @@ impl<'a> Linter<'a> {
             && has_gpus
     }
 
-    /// The minimum quota usage of the job's smallest gang, in which each group has `nodes_min`
-    /// nodes.
+    /// The minimum quota usage of the gang at its smallest size, at which each group has
+    /// `nodes_min` nodes.
     fn min_usage(&self, shape: &TaskShape, demands: &[Demand<'_>]) -> QuotaUsage {
         let mut usage = QuotaUsage { task_count: 1, ..QuotaUsage::default() };
         for (group, demand) in shape.groups.iter().zip(demands) {
@@ -327,8 +331,8 @@ impl<'a> Linter<'a> {
         usage
     }
 
-    /// An upper limit for the quota usage of the job's smallest gang. An exclusive gang might get
-    /// any of `nodes`, so all of them count.
+    /// An upper limit for the quota usage of the gang at its smallest size. An exclusive gang might
+    /// get any of `nodes`, so all of them count.
     fn max_usage(&self, shape: &TaskShape, demands: &[Demand<'_>], nodes: &[NodeId]) -> QuotaUsage {
         if !shape.is_exclusive {
             return self.min_usage(shape, demands);

@@ -144,8 +144,8 @@ impl Round<'_> {
         let domain_nodes = capable_nodes
             .filter(|(_, node)| request.domain_of(node) == domain)
             .map(|(node_id, _)| node_id);
-        // Sort by id: the scheduler's cache orders the node kinds by its own history, which must
-        // not affect the plan.
+        // Sort by id: the order of the node kinds depends on the history of the scheduler's cache,
+        // and must not affect the plan.
         let nodes: Vec<NodeId> = domain_nodes.collect::<BTreeSet<_>>().into_iter().collect();
         self.smallest_gang_on(request, option, &nodes).is_some()
     }

@@ -67,6 +67,7 @@ impl<'a> Round<'a> {
                 let (placed_gpu_parts, placed_cpu_milli) =
                     self.ledger.placed_by_domain[domain_index];
                 let free_gpu_parts = domain.free_gpu_parts - placed_gpu_parts;
+                // The domain's total wraps on overflow, so this subtraction must wrap too.
                 let free_cpu_milli = domain.free_cpu_milli.wrapping_sub(placed_cpu_milli);
                 let may_fit = domain.kind_mask & node_kind_mask != 0
                     && domain.nodes.len() >= node_count

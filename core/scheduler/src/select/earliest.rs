@@ -3,7 +3,8 @@
 //! An *option* is a pool, zone and GPU model that a gang could use. A node *kind* is a set of nodes
 //! with the same pool, zone and GPUs. A *topology domain* is a set of nodes, such as a rack, within
 //! which a gang must stay. A *reservation*, unlike a hold, sets nodes aside for one workspace
-//! during a fixed time window. A [`Moment`] is an expected time, which may be unknown.
+//! during a fixed time window. A [`Moment`] is an expected time, which may be unknown. A *group* is
+//! a part of a gang whose assignments all request the same resources.
 
 use crate::candidates::MinimumFree;
 use crate::gpus::NodeAvailability;
@@ -18,7 +19,7 @@ use std::collections::{BTreeMap, BinaryHeap};
 use yard_common::id::{JobId, NodeId};
 use yard_core::fit::FreeResources;
 
-/// The assignments of a task's smallest gang, and the moment at which all of them fit.
+/// The assignments of a gang or group at its minimum size, and the moment at which all of them fit.
 pub(crate) struct EarliestFit {
     pub(crate) start_moment: Moment,
     pub(crate) assignments: Vec<HeldAssignment>,
@@ -214,8 +215,8 @@ impl<'a> Round<'a> {
                     let (kind_index, bounds) = &mut bounds_by_kind[index];
                     bounds.next();
                     self.spend_work_budget(1);
-                    // A forecast removes the latent nodes that it does not use yet from the
-                    // ledger's node kinds. Skip those nodes.
+                    // Skip the latent nodes that a forecast does not use yet. The forecast has
+                    // removed them from the ledger's node kinds.
                     if self.ledger.node_kinds[*kind_index].schedulable_nodes.contains(&node_id) {
                         let bound = bound.max(self.ledger.moment_when_free(node_id, minimum_free));
                         let is_exact = false;
@@ -244,8 +245,8 @@ impl<'a> Round<'a> {
     }
 
     /// The first moment from `not_before` on at which an assignment fits on a node; `None` if it
-    /// never does. Returns [`Moment::LAST`] if the node accepts no tasks now, or may be drained
-    /// first.
+    /// never does. Returns [`Moment::LAST`] if the node accepts no tasks now, or if a drain may
+    /// start before the assignment fits.
     pub(crate) fn first_fitting_moment(
         &self,
         request: &PlacementRequest<'_>,

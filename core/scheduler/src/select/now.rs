@@ -1,5 +1,5 @@
-//! Chooses the nodes on which a gang can start now: the best fit in the best pool, whole or not at
-//! all.
+//! Chooses the nodes on which a gang can start now: those that fit best, in the best pool. A gang
+//! gets all the nodes that it requires, or none.
 //!
 //! - An *option* is a pool, zone and GPU model that a gang could use.
 //! - A node *kind* is a set of nodes with the same pool, zone, GPUs, reservations and drain time.
@@ -233,9 +233,9 @@ impl<'a> Round<'a> {
         Some(gang)
     }
 
-    /// Whether `new_gang` loses nothing compared with `old_gang`: it is as large, uses as many
-    /// preferred and reserved nodes, is in one domain of the required topology level, and fits the
-    /// quotas.
+    /// Whether `new_gang` may replace `old_gang`. It must have at least as many nodes, and at least
+    /// as many that are preferred or reserved. It must also be in one domain of the required
+    /// topology level, and fit the quotas.
     fn may_replace(
         &self,
         request: &PlacementRequest<'_>,
@@ -280,7 +280,7 @@ impl<'a> Round<'a> {
                 request.allows_node(node)
                     && !request.avoids_node(node_id)
                     && self
-                        .availability(request, node_id, node, None)
+                        .availability(request, node_id, node, /* remaining */ None)
                         .choose_gpus_for_group(option, hardest_group_index)
                         .is_some()
             };
@@ -458,9 +458,12 @@ impl<'a> Round<'a> {
     }
 
     /// The open nodes (those that accept tasks now) on which an assignment of a group may fit.
-    /// Nodes that are reserved for the job come first. Next are nodes that are free only until a
-    /// hold starts, since longer jobs cannot use them. The others follow by best fit. Nodes that
-    /// another workspace has reserved for a time at which the attempt may still run come last.
+    /// They come in this order:
+    ///
+    /// 1. Nodes that are reserved for the job's workspace.
+    /// 2. Nodes that are free only until a hold starts, since longer jobs cannot use them.
+    /// 3. Ordinary nodes, by best fit.
+    /// 4. Nodes that another workspace has reserved for a time at which the attempt may still run.
     pub(crate) fn candidate_nodes<'r>(
         &'r self,
         request: &PlacementRequest<'_>,
@@ -474,7 +477,7 @@ impl<'a> Round<'a> {
         let (reserved_kinds, other_kinds): (Vec<usize>, Vec<usize>) = self
             .suitable_kinds(request, option, group_index)
             .partition(|kind_index| request.is_reserved_for_job(&ledger.node_kinds[*kind_index]));
-        let (last_kinds, other_kinds): (Vec<usize>, Vec<usize>) = other_kinds
+        let (kinds_reserved_for_others, other_kinds): (Vec<usize>, Vec<usize>) = other_kinds
             .into_iter()
             .partition(|kind_index| request.may_meet_reservation(&ledger.node_kinds[*kind_index]));
         // A node has a *gap* if it is free until a hold starts, and the task would finish before
@@ -482,7 +485,7 @@ impl<'a> Round<'a> {
         let backfill_nodes = reserved_kinds
             .iter()
             .chain(&other_kinds)
-            .chain(&last_kinds)
+            .chain(&kinds_reserved_for_others)
             .flat_map(|kind_index| ledger.nodes_with_gap(*kind_index, release_at_ms));
         let mut backfill_nodes: BinaryHeap<_> = backfill_nodes
             .filter(|free_key| minimum_free.is_met_by(free_key))
@@ -497,7 +500,7 @@ impl<'a> Round<'a> {
         open_nodes_of(reserved_kinds)
             .chain(backfill_nodes)
             .chain(open_nodes_of(other_kinds))
-            .chain(open_nodes_of(last_kinds))
+            .chain(open_nodes_of(kinds_reserved_for_others))
     }
 
     /// Whether a node is open, and of a kind that suits a group.
@@ -525,7 +528,7 @@ impl<'a> Round<'a> {
         accepts_tasks(node, self.now_ms)
             && request.allows_node(node)
             && self
-                .availability(request, node_id, node, None)
+                .availability(request, node_id, node, /* remaining */ None)
                 .choose_gpus_for_group(option, group_index)
                 .is_some()
     }

@@ -78,8 +78,8 @@ impl Round<'_> {
         // A node kind is a set of similar nodes, which all have the same GPUs.
         let total_gpu_parts =
             self.ledger.node_kinds[node_kind_index].gpus.len() as u64 * u64::from(WHOLE_GPU_PARTS);
-        // The GPU parts that a free amount of CPUs or memory can serve: if half of it is free, half
-        // of the node's GPU parts.
+        // The GPU parts that a free amount of CPUs or memory can serve. For example, half of the
+        // node's CPUs serve half of its GPU parts.
         let proportional_gpu_parts = |free_amount: u64, total_amount: u64| {
             free_amount.saturating_mul(total_gpu_parts) / total_amount.max(1)
         };

@@ -7,17 +7,18 @@ use crate::round::Round;
 use yard_core::state::Job;
 
 /// Whether a job prefers nodes without incidents. Multi-node jobs do, and so do jobs with
-/// `auto_resume` that are not arrays. All other jobs are cheap to repeat, and keep the nodes that
-/// have incidents in use.
+/// `auto_resume` that are not arrays. All other jobs are cheap to repeat. They accept nodes with
+/// incidents, so that those nodes do not stay idle.
 pub(crate) fn prefers_reliable_nodes(job: &Job) -> bool {
     let compiled = &job.compiled;
     !compiled.shape.is_single_node() || compiled.auto_resumes() && compiled.array.is_none()
 }
 
 impl Round<'_> {
-    /// Like [`Round::choose_gang`], but leaves out the nodes with the most incidents if the gang is
-    /// as large without them. That never delays the job, and never moves it to another pool. The
-    /// limit on a node's incident score starts at 0, and roughly doubles until the gang fits.
+    /// Like [`Round::choose_gang`], but leaves out the nodes with the most incidents if that does
+    /// not make the gang smaller. That never delays the job, and never moves it to another pool. A
+    /// node's *incident score* rises with the number and recency of its incidents. The highest
+    /// score that is accepted starts at 0, and roughly doubles until the gang fits.
     pub(crate) fn choose_reliable_gang(
         &mut self,
         request: &mut PlacementRequest<'_>,

@@ -6,8 +6,10 @@
 //! for a sample of nodes, and takes the cheapest nodes. It then drops each victim that the task can
 //! do without, most expensive first.
 //!
-//! An *option* is a pool, zone and GPU model that a gang could use. A *group* is those of a gang's
-//! nodes that share one resource request.
+//! An *option* is a pool, zone and GPU model that a gang could use. A *group* is a set of a gang's
+//! nodes that share one resource request. An attempt that is already stopping is *stopping
+//! promptly* if it releases its resources within `PROMPT_STOP_MS_MAX`, and *stopping slowly* if it
+//! takes longer.
 
 use crate::VictimChoice;
 use crate::gpus::NodeAvailability;
@@ -70,9 +72,9 @@ impl WorkspaceVictims {
     /// victim would fit the guarantee again once it is requeued, and could itself preempt.
     fn usage_without_smallest(&self, next_victim: &QuotaUsage) -> QuotaUsage {
         let key = |gpu_parts, cpu_milli| (gpu_parts, cpu_milli, AllocationId(0));
+        let gpu_parts_min = u64::from(next_victim.gpu_parts > 0);
         let mut smaller_victims = self.usage_by_size.range(
-            key(next_victim.gpu_parts.min(1), 0)
-                ..key(next_victim.gpu_parts, next_victim.amounts.cpu_milli),
+            key(gpu_parts_min, 0)..key(next_victim.gpu_parts, next_victim.amounts.cpu_milli),
         );
         smaller_victims.next().map_or(self.total_usage, |(_, smallest)| {
             self.total_usage.plus_resources(next_victim).minus_resources(smallest)
@@ -179,7 +181,7 @@ impl<'t> VictimSelector<'t> {
             let nodes =
                 nodes.chain(round.cache.timelines.nodes_with_stopping_attempts.iter().copied());
             let mut seen_nodes = BTreeSet::new();
-            let mut counts_by_domain = BTreeMap::new();
+            let mut node_counts_by_domain = BTreeMap::new();
             let mut sample_size = 0;
             let mut has_enough_in_domain = false;
             for node_id in nodes.chain(
@@ -207,9 +209,9 @@ impl<'t> VictimSelector<'t> {
                     group_index,
                 });
                 sample_size += 1;
-                let domain_count = counts_by_domain.entry(domain).or_insert(0);
-                *domain_count += 1;
-                has_enough_in_domain |= *domain_count >= needed_node_count;
+                let nodes_in_domain = node_counts_by_domain.entry(domain).or_insert(0);
+                *nodes_in_domain += 1;
+                has_enough_in_domain |= *nodes_in_domain >= needed_node_count;
             }
         }
         costs_by_domain
@@ -270,7 +272,8 @@ impl<'t> VictimSelector<'t> {
         for release in assignments.iter().flat_map(|held| round.ledger.releases(held.node)) {
             let is_awaited = release.is_stopping_promptly(round.now_ms)
                 || round.preemptions.victims.contains(&release.allocation);
-            // A leftover of a finished attempt has no allocation.
+            // The release may be of an unreaped assignment of a finished attempt, which no longer
+            // has an allocation.
             if is_awaited && view.allocations.contains(release.allocation) {
                 awaited.insert(release.allocation);
             }
@@ -312,6 +315,7 @@ impl<'t> VictimSelector<'t> {
             .attempts_on(node_id)
             .into_iter()
             .filter(|allocation_id| self.may_add_victim(*allocation_id));
+        // Each victim costs at least 1, because a loss of 0 marks a node that needs no victims.
         let mut by_loss: Vec<_> = preemptible
             .map(|allocation_id| (loss_on_node(allocation_id).max(1), allocation_id))
             .collect();
@@ -372,10 +376,10 @@ impl<'t> VictimSelector<'t> {
         node.allocations.iter().map(|(id, ())| id).chain(node.spare_of()).copied().collect()
     }
 
-    /// The cost of preempting an attempt: by default, the time since its last checkpoint plus the
-    /// times for its stop and its restart, weighted by its resources. A job that has opted out of
-    /// preemption adds `OPT_OUT_COST_MS` to that time. If the attempt is already stopping, only the
-    /// remaining time of that stop counts.
+    /// The loss of preempting an attempt. With `LeastLostWork`, it is the time since the attempt's
+    /// last checkpoint plus the times for its stop and its restart, weighted by its resources. A
+    /// job that has opted out of preemption adds `OPT_OUT_COST_MS` to that time. If the attempt is
+    /// already stopping, only the remaining time of that stop counts.
     fn loss(&self, allocation_id: AllocationId) -> u128 {
         let allocation = &self.round.view.allocations[allocation_id];
         let now_ms = self.round.now_ms;
@@ -464,7 +468,8 @@ impl<'t> VictimSelector<'t> {
     }
 
     /// Whether an attempt on a node might still be stopping when a firm promise is due there. The
-    /// preemption's hold would then keep the promised task from starting.
+    /// preemption's hold would then keep the promised task from starting. A promise is *firm* if
+    /// only an operator or a failure may delay its task.
     fn may_delay_firm_start(&self, node_id: NodeId) -> bool {
         let round = self.round;
         let mut due_times_ms = round.promises.firm_starts_on(node_id, &round.ledger);
@@ -519,7 +524,8 @@ impl<'t> VictimSelector<'t> {
         }
     }
 
-    /// The assignments of the smallest gang, if it fits once the current victims have stopped.
+    /// The assignments of the gang at its minimum size, if it fits once the current victims have
+    /// stopped.
     fn gang_assignments(&self) -> Option<Vec<HeldAssignment>> {
         if (0..self.fitting_nodes.len()).any(|group_index| {
             self.fitting_nodes[group_index].len() < self.needed_node_count(group_index)

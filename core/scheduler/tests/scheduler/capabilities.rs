@@ -141,7 +141,8 @@ fn nodes_that_lack_a_capability_for_the_same_reason_are_grouped() {
 fn a_job_runs_where_its_volumes_are_reachable() {
     let mut cluster = TestCluster::new();
     let [node_a, node_b] = ["a", "b"].map(|name| cluster.join_node(name, 1, &[]));
-    let volume_capability = capability::for_volume_reachability(7);
+    let definition_hash = 7;
+    let volume_capability = capability::for_volume_reachability(definition_hash);
     let mut compiled = single_task_job();
     compiled.shape.selector.required_capabilities = Some(vec![volume_capability.clone()]);
     // Volume capabilities exist from the feature level `POOL_VOLUMES` on. The level before it,

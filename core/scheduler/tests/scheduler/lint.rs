@@ -103,7 +103,11 @@ fn omitted_job_is_detected() {
         violation_kinds.contains(&ViolationKind::WaitsAlthoughItFits),
         "the job would have fit"
     );
-    assert!(violation_kinds.contains(&ViolationKind::WrongHoldSize(0)), "the job holds no nodes");
+    let held_assignment_count = 0;
+    assert!(
+        violation_kinds.contains(&ViolationKind::WrongHoldSize(held_assignment_count)),
+        "the job holds no nodes"
+    );
 }
 
 #[test]
@@ -162,8 +166,10 @@ fn too_many_running_array_tasks_and_invalid_chains_are_detected() {
         second_placement.tasks = vec![TaskRange::one(9)];
         plan.placements.push(second_placement);
     };
+    let already_running_count = 0;
     assert!(
-        violations_after(&cluster, add_second_task).contains(&ViolationKind::ThrottleExceeded(0))
+        violations_after(&cluster, add_second_task)
+            .contains(&ViolationKind::ThrottleExceeded(already_running_count))
     );
     let clear_tasks = |plan: &mut Plan| plan.placements[0].tasks.clear();
     assert!(violations_after(&cluster, clear_tasks).contains(&ViolationKind::InvalidChain));
@@ -192,7 +198,8 @@ fn chain_of_long_tasks_is_detected() {
         "the task duration is not known yet"
     );
     let first_allocation = cluster.place(JobId(0), TaskRange::one(0), &[NodeId(0)]);
-    cluster.report_started(NodeId(0), first_allocation, 1);
+    let task_count = 1;
+    cluster.report_started(NodeId(0), first_allocation, task_count);
     // The task takes two seconds, which is too long for chaining.
     cluster.advance_time(2_000);
     cluster.report_exited(NodeId(0), first_allocation, ExitCause::Exited(0));

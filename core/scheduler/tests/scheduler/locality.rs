@@ -196,8 +196,8 @@ fn simulate_day(should_report_caches: bool, seed: u64) -> DayTotals {
     simulation.totals
 }
 
-/// Asserts that locality saves a fifth of the copying over `day_count` days, and adds at most a
-/// minute to the mean wait of whole-node jobs.
+/// Asserts that locality saves at least a fifth of the copying over `day_count` days, and adds at
+/// most a minute to the mean wait of whole-node jobs.
 fn assert_locality_saves_copying(day_count: u64) {
     let simulate = |should_report_caches| {
         (0..day_count).map(|seed| simulate_day(should_report_caches, seed)).collect::<Vec<_>>()

@@ -38,7 +38,7 @@ fn task_state(cluster: &TestCluster, job: JobId) -> String {
     cluster.task_states(job).trim_start_matches("0:").to_string()
 }
 
-/// Commits the next plan, and returns the new allocations with their first nodes.
+/// Commits the next plan, and returns each new allocation with its first node.
 fn schedule(cluster: &mut TestCluster) -> Vec<(AllocationId, NodeId)> {
     let mut cache = Cache::default();
     let inputs = SchedulerInputs::default();
@@ -336,8 +336,8 @@ fn missing_path_fails_the_job_below_the_required_paths_feature_level() {
     assert_eq!(task_state(&cluster, job), "Failed");
 }
 
-/// The second attempt runs long enough to reset the count of infrastructure retries. But it
-/// finishes the task, which therefore keeps its previous counts.
+/// The second attempt runs long enough to reset the count of infrastructure retries. The count is
+/// kept nevertheless, because that attempt finishes the task.
 #[test]
 fn finished_task_keeps_its_retry_counts_at_an_older_feature_level() {
     let mut cluster = TestCluster::at_level(LEVEL_BEFORE_REQUIRED_PATHS);

@@ -160,8 +160,8 @@ fn a_requeue_or_an_expired_lease_blames_no_node() {
 }
 
 #[test]
-fn a_full_disk_cordons_a_node_only_at_feature_levels_without_disk_pressure() {
-    // Nodes can report disk pressure from feature level 2 on.
+fn a_full_disk_cordons_a_node_immediately_only_if_it_cannot_report_disk_pressure() {
+    // From feature level 2 on, a node gets time to report disk pressure before it is cordoned.
     for level in [1, 2] {
         let mut cluster = TestCluster::at_level(FeatureLevel(level));
         let node = cluster.join_node("n0", FOUR_CPUS, NO_GPUS);

@@ -432,7 +432,8 @@ impl ReasonOracle<'_> {
             PendingReason::QueueLimit
             | PendingReason::OwnerLimit
             | PendingReason::WorkspaceLimit => {
-                // Exclusive nodes may exceed a quota that the request alone does not.
+                // An exclusive job takes whole nodes, so it may exceed a quota even if its request
+                // fits.
                 self.state.task_shapes.get(job.task_shape_id).is_exclusive
                     || self.is_blocked_by_quota(job_id, &self.quota_usage_after_plan())
             }

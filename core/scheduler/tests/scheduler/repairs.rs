@@ -38,11 +38,18 @@ fn start_on_three_nodes(
     (cluster, nodes, job, allocation_id)
 }
 
+/// A job that needs all CPUs of three nodes from `start_on_three_nodes`.
+fn three_node_gang() -> CompiledJob {
+    let node_count = 3;
+    let cpus_per_node = 4;
+    gang_of(node_count, cpus_per_node)
+}
+
 /// A job with two nodes for ranks, and one spare.
 fn job_with_spare() -> CompiledJob {
     CompiledJob {
         sizing: Some(GangSizing { spare_count: 1, ..GangSizing::default() }),
-        ..gang_of(3, 4)
+        ..three_node_gang()
     }
 }
 
@@ -67,7 +74,7 @@ fn run_round(cluster: &TestCluster) -> RoundResult {
 #[test]
 fn ranks_that_fail_because_a_peer_was_lost_cost_no_user_retry_or_backoff() {
     let (mut cluster, [a, b, c, ..], job, allocation_id) =
-        start_on_three_nodes(TestCluster::new(), gang_of(3, 4));
+        start_on_three_nodes(TestCluster::new(), three_node_gang());
     cluster.report_exited(a, allocation_id, ExitCause::Exited(1));
     assert_eq!(stop_grace_ms(&cluster, b), NORMAL_GRACE_MS, "no loss is known yet");
     let generation_before = cluster.state.nodes[b].generation;
@@ -91,7 +98,7 @@ fn ranks_that_fail_because_a_peer_was_lost_cost_no_user_retry_or_backoff() {
 #[test]
 fn repair_keeps_surviving_nodes_that_report_node_lost() {
     let (mut cluster, [a, b, c, ..], job, allocation_id) =
-        start_on_three_nodes(TestCluster::new(), gang_of(3, 4));
+        start_on_three_nodes(TestCluster::new(), three_node_gang());
     cluster.mark_lost(c);
     // Agents report the cause of the stop as the exit cause.
     cluster.report_exited(a, allocation_id, ExitCause::NodeLost);
@@ -105,7 +112,7 @@ fn repair_keeps_surviving_nodes_that_report_node_lost() {
 fn gangs_are_not_repaired_below_the_feature_level() {
     // `FILE_SERVERS` is a feature level below `RECOVERY`, which introduced repairs.
     let (mut cluster, [a, b, c, ..], job, allocation_id) =
-        start_on_three_nodes(TestCluster::at_level(feature::FILE_SERVERS), gang_of(3, 4));
+        start_on_three_nodes(TestCluster::at_level(feature::FILE_SERVERS), three_node_gang());
     cluster.report_exited(a, allocation_id, ExitCause::Exited(1));
     cluster.mark_lost(c);
     assert_eq!(stop_grace_ms(&cluster, b), NORMAL_GRACE_MS);
@@ -122,7 +129,7 @@ fn gangs_are_not_repaired_below_the_feature_level() {
 #[test]
 fn job_still_fails_if_a_node_is_lost_after_reporting_its_exit() {
     let (mut cluster, [a, b, c, ..], job, allocation_id) =
-        start_on_three_nodes(TestCluster::new(), gang_of(3, 4));
+        start_on_three_nodes(TestCluster::new(), three_node_gang());
     cluster.report_exited(a, allocation_id, ExitCause::Exited(1));
     cluster.report_exited(c, allocation_id, ExitCause::Signaled(15));
     cluster.mark_lost(c);
@@ -155,7 +162,7 @@ fn a_gpu_fault_overrides_an_earlier_peer_exit_and_the_spare_is_kept() {
 fn holding_or_cancelling_a_job_ends_its_repair() {
     for should_cancel in [false, true] {
         let (mut cluster, [a, b, c, ..], job, allocation_id) =
-            start_on_three_nodes(TestCluster::new(), gang_of(3, 4));
+            start_on_three_nodes(TestCluster::new(), three_node_gang());
         cluster.mark_lost(c);
         [a, b].into_iter().for_each(|node| cluster.report_reaped(node, allocation_id));
         assert_eq!(cluster.state.repairs.len(), 1);
@@ -192,7 +199,7 @@ fn concurrent_repairs_are_limited() {
 
 #[test]
 fn a_spare_has_no_assignment_and_is_billed_until_it_is_lost() {
-    let (mut cluster, [.., c, _, _], job, allocation_id) =
+    let (mut cluster, [_, _, c, ..], job, allocation_id) =
         start_on_three_nodes(TestCluster::new(), job_with_spare());
     let used_cpu_milli = |cluster: &TestCluster| {
         cluster.state.quota_table.usage(QuotaUsageKey::Owner(cluster.admin)).amounts.cpu_milli
@@ -271,7 +278,7 @@ fn an_exclusive_gang_gets_no_spare_with_different_gpus() {
 #[test]
 fn linter_detects_a_repair_that_is_passed_over_or_abandons_its_nodes() {
     let (mut cluster, [a, b, c, _, e], _, allocation_id) =
-        start_on_three_nodes(TestCluster::new(), gang_of(3, 4));
+        start_on_three_nodes(TestCluster::new(), three_node_gang());
     cluster.mark_lost(c);
     [a, b].into_iter().for_each(|node| cluster.report_reaped(node, allocation_id));
     cluster.advance_time(5_000);

@@ -142,6 +142,8 @@ fn format_scope(scope: QuotaScope) -> String {
     }
 }
 
+/// A suffix such as ` (2 nodes, 8 GPUs)`. It omits the GPUs if there are none, and is empty if
+/// there are no nodes.
 fn format_nodes_and_gpus(node_count: u32, gpu_parts: u64) -> String {
     match (node_count, gpu_parts) {
         (0, _) => String::new(),

@@ -43,7 +43,7 @@
 //! end ALLOCATION.. [code=1] [tasks=2]    runs its next tasks to completion
 //!
 //! explain JOB [TASK]                     shows why the task waits
-//! reason JOB [TASK]                      shows only the first line of that
+//! reason JOB [TASK]                      shows only the first line of `explain`
 //! promises                               shows the stored promises
 //! estimate JOB                           shows the job's estimated start time
 //! jobs, nodes, events                    shows the jobs, the nodes, or the last events
@@ -347,7 +347,7 @@ impl ScriptRunner {
         let violations = yard_scheduler::lint(state, now_ms, &self.inputs, &result);
         assert!(violations.is_empty(), "{}\n{result:#?}\n{violations:#?}", self.history.join("\n"));
         // Locality may change where a job runs, but must not delay it. Check this only for the
-        // first placement: no other sees the same free nodes with and without locality.
+        // first placement, since later ones see different free nodes with and without locality.
         if budget == WorkBudget::UNLIMITED && !self.inputs.locality.is_empty() {
             let inputs =
                 SchedulerInputs { locality: LocalityIndex::default(), ..self.inputs.clone() };

@@ -38,7 +38,7 @@ impl ScriptRunner {
         );
     }
 
-    /// Gives a queue the recommended rules, except for those in `args`.
+    /// Gives a queue the rules in `args`, and the recommended values for all other rules.
     pub(super) fn set_queue_rules(&mut self, name: &str, args: &Args<'_>) {
         let mut rules = QueueRules { stop_ms_max: args.duration_ms("stop"), ..QueueRules::NONE };
         if args.has_flag("always") {
