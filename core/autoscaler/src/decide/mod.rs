@@ -2,7 +2,8 @@
 //!
 //! Each pool gets one round of decisions, in which a machine receives at most one command:
 //!
-//! 1. `scale_in`: drains are finished or cancelled, and machines with a reclaim notice are drained.
+//! 1. `scale_in`: drains are finished or cancelled, and machines that the cloud is about to reclaim
+//!    (take back) are drained.
 //! 2. `gang_orders`: if a gang cannot get all its machines, its unused ones are removed.
 //! 3. `resize`: machines above the maximum are removed.
 //! 4. `repair`: broken machines are rebooted or replaced.
@@ -105,7 +106,7 @@ impl<'a> PoolMachine<'a> {
         PoolMachine { id, machine, node: machine.node.and_then(|node| state.nodes.get(node)) }
     }
 
-    /// Whether the machine has not been ready yet, and is not being drained or deleted.
+    /// Whether the machine has never been ready, and is not being drained or deleted.
     fn is_starting(self) -> bool {
         self.machine.is_active() && self.machine.ready_at_ms.is_none()
     }

@@ -6,10 +6,11 @@ use yard_core::limits::ORDER_MACHINES_MAX;
 use yard_core::provision::Offering;
 
 impl PoolRound<'_> {
-    /// Adds a request for the machines that this pool lacks for its minimum and initial size. If
-    /// the pool has no connected provider, has exhausted its budget, or has an open circuit
-    /// breaker, removes all of its requests instead. If the breaker is half-open, keeps at most
-    /// one.
+    /// Adds a request for the machines that this pool lacks for its minimum and initial size.
+    ///
+    /// If the pool has no connected provider, has exhausted its budget, or has an open circuit
+    /// breaker, removes all of the pool's requests instead. If the breaker is half-open, keeps at
+    /// most one of those requests.
     pub(super) fn adjust_order_requests(&mut self, requests: &mut Vec<OrderRequest>) {
         let pool_id = self.pool_id;
         let pool = self.pool;
@@ -43,10 +44,10 @@ impl PoolRound<'_> {
             });
         }
         if pool.is_breaker_tripped() {
-            // The circuit breaker has tripped and its open period has passed, so it is half-open:
-            // only one machine, or one gang, is ordered as a probe, and only while no other machine
-            // is starting.
-            let mut may_probe =
+            // The circuit breaker has tripped and its open period has passed, so it is half-open.
+            // Only one machine, or one gang, is then ordered to test whether the pool works again,
+            // and only while no other machine is starting.
+            let mut may_order =
                 !self.machines.iter().any(|pool_machine| pool_machine.is_starting());
             requests.retain_mut(|request| {
                 if request.pool != pool_id {
@@ -55,8 +56,8 @@ impl PoolRound<'_> {
                 if request.gang_job.is_none() {
                     request.count = 1;
                 }
-                // Keep only the pool's first request.
-                std::mem::take(&mut may_probe)
+                // `take` clears the flag, so that at most the pool's first request is kept.
+                std::mem::take(&mut may_order)
             });
         }
     }

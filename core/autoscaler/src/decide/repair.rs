@@ -4,8 +4,8 @@
 //!
 //! A machine that never became ready stores no results (outputs and logs). So its repair is limited
 //! only by its boot timeout, and by the pool's circuit breaker, which pauses orders after repeated
-//! failures. Repairs of the other machines are also rate-limited, so that a common cause such as a
-//! network partition does not destroy the pool.
+//! failures. For machines that have been ready, repairs are rate-limited as well, so that a common
+//! cause such as a network partition does not destroy the pool.
 
 use super::{PoolMachine, PoolRound};
 use crate::limits::{
@@ -18,8 +18,8 @@ use yard_core::mutant;
 use yard_core::provision::{DrainPolicy, MachinePhase, ProvisionCommand, RebootOrRemovalReason};
 use yard_core::state::Node;
 
-/// How long after its join a node may keep retrying its pool's setup, if that fails. Capped at the
-/// pool's boot timeout.
+/// How long a node may keep retrying a failed pool setup, counted from the node's join. Capped at
+/// the pool's boot timeout.
 const SETUP_RETRY_TIMEOUT_MS: u64 = 2 * 60_000;
 /// How long a node may be unreachable before it is repaired. Capped at the pool's boot timeout.
 const UNREACHABLE_TIMEOUT_MS: u64 = 5 * 60_000;

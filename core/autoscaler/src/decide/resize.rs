@@ -42,8 +42,8 @@ impl<'a> PoolRound<'a> {
                 pool_machine.machine.unsaved_data.is_some()
                     || pool_machine.node.is_none_or(|node| node.allocations.is_empty())
             });
-        // Machines with unsaved data come last. Otherwise, remove the least ready ones first, and
-        // among those the newest.
+        // Within this group, machines with unsaved data come last. Apart from that, the least ready
+        // machines come first, and among those the newest.
         first_to_remove.sort_by_key(|pool_machine| {
             let machine = pool_machine.machine;
             let is_healthy = machine.unhealthy_since_ms.is_none();

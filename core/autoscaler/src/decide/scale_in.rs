@@ -1,4 +1,5 @@
-//! Scale-in: idle machines, announced reclaims, and the steps from a drain to a deletion.
+//! Scale-in: drains the machines that are idle or that the cloud will reclaim, and then deletes
+//! them. In this file, *reclaim* means that the cloud takes a machine back.
 //!
 //! A machine's *results* are its outputs and logs. It saves them by an evacuation; what it could
 //! not save is its `unsaved_data`.
@@ -74,9 +75,9 @@ impl PoolRound<'_> {
         }
     }
 
-    /// Drains the machines that the cloud is about to reclaim. The drain starts one boot timeout
-    /// before the drain for the cloud's notice, which leaves time to boot a replacement and to save
-    /// the results. Jobs are stopped by the cloud's notice, not by this drain.
+    /// Drains the machines that the cloud is about to reclaim. The cloud's notice has its own drain
+    /// time. This drain starts one boot timeout earlier, which leaves time to boot a replacement
+    /// and to save the results. Jobs are stopped by the cloud's notice, not by this drain.
     pub(super) fn drain_before_reclaim(&mut self) {
         for pool_machine in self
             .undecided_machines(|pool_machine| pool_machine.machine.phase == MachinePhase::Joined)

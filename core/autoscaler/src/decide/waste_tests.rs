@@ -31,7 +31,7 @@ const GPUS_PER_MACHINE: usize = 2;
 enum VmBehavior {
     Healthy,
     NeverJoins,
-    /// The VM joins, and the cloud warns that it may reclaim it.
+    /// The VM joins, and gets a notice that the cloud may reclaim it.
     AtRisk,
     /// The VM joins, and is powered off three seconds later.
     PoweredOff {
@@ -136,6 +136,7 @@ impl Simulation {
             if !outcome.plan.is_empty() {
                 self.cluster.apply_ok(Actor::Leader, Command::Plan(outcome.plan));
             }
+            // If no command was applied, advance the clock to the next event.
             if self.cluster.state.applied_index == applied_index_before {
                 let shutdown_times_ms = self.shutdowns.iter().map(|shutdown| shutdown.at_ms);
                 let next_timer_at_ms = self.cluster.state.timers.next_due_at_ms();
@@ -360,6 +361,8 @@ fn early_reclaims_try_every_spot_offering_and_then_the_fallback() {
 
 #[test]
 fn a_pool_that_loses_every_vm_opens_its_circuit_breaker_until_reset() {
+    // In the first case, the cloud reclaims the VMs that are ordered for a job. In the second,
+    // the VMs that are ordered for the pool's minimum size stop without being reclaimed.
     for (mut simulation, is_reclaimed) in [
         (Simulation::with_spot_offerings_and_fallback(), true),
         (Simulation::new(|settings| settings.machines_min = 1), false),

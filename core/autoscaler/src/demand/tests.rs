@@ -1,5 +1,6 @@
-//! Tests of the demand, with the real state machine and scheduler. Machines have 4 CPUs and 2 GPUs.
-//! The arguments of `gang_of` are the number of nodes, and the CPUs on each.
+//! Tests of the *demand*, the machines that waiting jobs need. They use the real state machine and
+//! scheduler. Machines have 4 CPUs and 2 GPUs. The arguments of `gang_of` are the number of nodes,
+//! and the CPUs on each.
 
 use super::*;
 use crate::support::machines::{configure_pool_command, default_provisioning_settings};
@@ -628,6 +629,7 @@ fn jobs_preempt_only_if_future_machines_have_no_capacity_for_them() {
         fixture.cluster.submit(CompiledJob { preemptible: Some(true), ..gang_of(1, 4) });
     }
     fixture.schedule();
+    // The pool can order one more machine, which has capacity for four of these jobs.
     for job_count in 1..=5 {
         fixture.cluster.submit(CompiledJob { priority: 5, ..single_task_job() });
         fixture.schedule();

@@ -34,9 +34,9 @@ use yard_core::provision::{
     DesiredAction, IntentList, ListedVm, Observation, ProviderError, ProviderFailureKind, VmState,
 };
 
-/// The cluster may have an unknown VM on record that no `list` result contains, so its zone is not
-/// known. After this many successful `list` calls, such a VM is checked with a `get` that specifies
-/// no zone.
+/// The zone of an unknown VM comes from `list` results. If the cluster has a VM on record that is
+/// still not listed after this many successful `list` calls, it is checked by a `get` without a
+/// zone.
 const LISTS_BEFORE_GET_WITHOUT_ZONE: u32 = 3;
 
 /// The timing properties of a provider's driver.
@@ -57,7 +57,7 @@ pub struct Step {
     /// Calls to start. The service must pass the result of each to [`Reconciler::finish_call`], as
     /// a `Transient` error if the call times out.
     pub calls: Vec<Call>,
-    /// Observations to send, in this order. They may be lost.
+    /// Observations to send to the leader, in this order. Their delivery need not be reliable.
     pub observations: Vec<Observation>,
     /// When to step again if nothing else happens.
     pub wake_at_ms: Option<u64>,
@@ -167,6 +167,7 @@ impl Reconciler {
         self.cluster = Some(cluster);
         self.deleted_names = deleted_machines;
         self.recorded_unknown_vms = unknown_vms;
+        // The remaining VMs have no intent. Keep tracking those whose goal is unchanged.
         for (name, vm) in previous_vms {
             if vm.goal == self.goal_without_intent(&name) {
                 self.vms.insert(name, vm);
@@ -278,8 +279,8 @@ impl Reconciler {
         step
     }
 
-    /// The goal for a VM that has no intent. If its machine was deleted, a create call has taken
-    /// effect late, so the VM must be deleted again.
+    /// The goal for a VM that has no intent. A VM with the name of a deleted machine comes from a
+    /// create call that took effect late, so it must be deleted again.
     fn goal_without_intent(&self, name: &str) -> Goal {
         let is_deleted = self.deleted_names.binary_search_by(|other| (**other).cmp(name)).is_ok();
         if is_deleted { Goal::DeleteAgain } else { Goal::Unknown }
@@ -411,8 +412,8 @@ impl Reconciler {
         }
     }
 
-    /// Starts to track a listed VM that is new, and schedules a `get` for one whose listed state
-    /// differs from the expected one.
+    /// Starts to track a listed VM, if it exists and is not tracked yet. For a tracked VM,
+    /// schedules a `get` if the listed state is not the expected one.
     fn handle_listed_vm(&mut self, listed_vm: &ListedVm, now_ms: u64) {
         let is_gone = matches!(listed_vm.state, VmState::NotFound | VmState::Terminated { .. });
         match self.vms.get_mut(&listed_vm.name) {

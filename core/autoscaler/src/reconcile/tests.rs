@@ -4,7 +4,8 @@ use super::*;
 use crate::limits::CONCURRENT_CALLS_MAX;
 use yard_core::provision::{CapacityType, FirstBootInputs, Intent, MachineResources, Offering};
 
-/// The visibility delay of a driver that is strongly consistent.
+/// The *visibility delay* is how long a cloud may still report a new VM as not found. A strongly
+/// consistent cloud has none.
 const NO_VISIBILITY_DELAY_MS: u64 = 0;
 
 /// A reconciler whose calls finish immediately.
@@ -210,8 +211,8 @@ fn polls_start_quickly_and_stay_within_azures_limit_even_if_the_node_flaps() {
     }
     let poll_times_ms = harness.call_times_ms("get a");
     assert_eq!(poll_times_ms[..3], [100_000, 100_025, 100_075]);
-    // Azure allows a burst of 36 calls, and then one call every 5 seconds. The loop took 600
-    // seconds.
+    // Azure allows a burst of 36 calls, and then one call every 5 seconds. The loop covers 600
+    // simulated seconds.
     assert!((100..=36 + 600 / 5).contains(&poll_times_ms.len()), "{} polls", poll_times_ms.len());
 }
 
@@ -276,9 +277,9 @@ fn nothing_starts_while_disconnected_and_a_reboot_is_not_repeated() {
 }
 
 #[test]
-fn a_vm_without_an_intent_is_deleted_if_its_machine_was_and_otherwise_reported_as_unknown() {
-    // The cloud lists three VMs without an intent. `a` gets one before it would be reported as
-    // unknown, `late` belongs to a machine that was already deleted, and `old` remains unknown.
+fn a_vm_of_a_deleted_machine_is_deleted_and_other_vms_without_an_intent_are_reported() {
+    // The cloud lists three VMs without an intent. `a` gets an intent before it would be reported
+    // as unknown. `late` belongs to a machine that was already deleted. `old` remains unknown.
     let listed_names = ["a", "late", "old"];
     let mut harness = Harness::new(
         NO_VISIBILITY_DELAY_MS,

@@ -23,7 +23,8 @@ const DELETE_RETRY_DELAY_MS: u64 = 15_000;
 const STUCK_DELETE_RETRY_DELAY_MS: u64 = 300_000;
 /// How long a VM from a `list` result may lack an intent before it counts as unknown.
 const UNKNOWN_VM_GRACE_MS: u64 = 5_000;
-/// The number of consecutive failures after which an error is reported.
+/// The number of consecutive failures after which an error is reported. A permanent error is also
+/// reported if it is the first failure.
 pub(super) const FAILURES_BEFORE_REPORT: u32 = 3;
 /// The number of consecutive failures to read a boot log after which it is skipped.
 const FAILURES_BEFORE_SKIPPING_BOOT_LOG: u32 = FAILURES_BEFORE_REPORT;
@@ -146,8 +147,8 @@ impl TrackedVm {
         );
         self.poll_tokens = previous_vm.poll_tokens;
         self.may_have_recorded_error = previous_vm.may_have_recorded_error;
-        // After a create, the visibility delay restarts, since another instance of the provider
-        // service may have created the VM later than this one did.
+        // Keep the previous visibility delay, unless the VM may be new. Then the delay restarts,
+        // since another instance of the provider service may have created the VM only just now.
         if !may_be_new {
             self.visible_at_ms = previous_vm.visible_at_ms;
         } else if self.desired_action() == Some(&DesiredAction::Watch { is_reachable: false }) {
@@ -222,7 +223,8 @@ impl TrackedVm {
         Some(action)
     }
 
-    /// Handles the result of the awaited call. Returns an observation that is sent only once.
+    /// Handles the result of the awaited call. May return an observation, which, unlike the
+    /// `repeated_observations`, is sent only once.
     pub(super) fn finish_call(
         &mut self,
         kind: CallKind,
@@ -308,7 +310,7 @@ impl TrackedVm {
         })
     }
 
-    /// Schedules the next call after a failed one. Returns an observation that is sent only once.
+    /// Schedules the next call after a failed one. May return an observation to send only once.
     fn handle_failure(
         &mut self,
         kind: CallKind,
