@@ -85,6 +85,7 @@ pub(crate) struct Counter {
     has_fractions: bool,
 }
 
+/// A value of a counter, with the epoch in which the log showed that value.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 struct Position {
     #[n(0)]
@@ -156,8 +157,9 @@ impl Counter {
         let is_next_epoch = position.epoch > previous.epoch;
         // A small decrease within an epoch is not a reset. It comes from another rank that is
         // behind, or from a restart from a checkpoint.
-        let has_started_again = position.value < previous.value
-            && (is_next_epoch || position.value <= previous.value / 2 && previous.value > 2);
+        let is_large_decrease = position.value <= previous.value / 2 && previous.value > 2;
+        let has_started_again =
+            position.value < previous.value && (is_next_epoch || is_large_decrease);
         // If a log shows only the last step of each epoch, the reset itself is never visible.
         let repeats_total = is_next_epoch
             && Some(position.value) == self.key.total
@@ -207,9 +209,9 @@ impl Counter {
         }
     }
 
-    /// Whether this counter has advanced often enough, and the job is expected to keep advancing or
-    /// to restart it. That is not expected of a finished counter, unless it clearly belongs to
-    /// training. A counter of preparation qualifies only in a form such as `step 3`.
+    /// Whether this counter has advanced often enough, and is expected to advance further. A
+    /// counter that has reached its total qualifies only if it clearly belongs to training. A
+    /// counter of preparatory work, such as a download, qualifies only in a form such as `step 3`.
     pub(crate) fn shows_rhythm(&self) -> bool {
         // A bar is redrawn only ten times a second, so one advance can stand for many steps.
         let is_fast_bar = self.key.kind == Kind::Bar

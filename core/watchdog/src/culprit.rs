@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 pub(crate) enum Reason {
     /// It is stopped by a signal.
     Stopped,
-    /// Others communicate, and it does not.
+    /// It is absent from the communication: other ranks communicate, and it does not.
     Absent,
     /// It has exited, and all remaining ranks communicate.
     Exited,
@@ -53,7 +53,8 @@ pub(crate) fn find(observation: &Observation) -> Option<(&RankSummary, Reason)> 
     let lagging_ranks = &observation.lagging_nccl_ranks;
     let lagging =
         ranks.iter().copied().find(|summary| Some(&summary.rank) == lagging_ranks.first());
-    if let Some(summary) = lagging.filter(|_| 2 * lagging_ranks.len() <= ranks.len()) {
+    let is_at_most_half_lagging = 2 * lagging_ranks.len() <= ranks.len();
+    if let Some(summary) = lagging.filter(|_| is_at_most_half_lagging) {
         return Some((summary, Reason::Mismatched));
     }
     // The culprit may be one of the ranks whose stacks are missing.
@@ -70,9 +71,9 @@ pub(crate) fn find(observation: &Observation) -> Option<(&RankSummary, Reason)> 
     odd_one_out(&communicating).map(|summary| (summary, Reason::Mismatched))
 }
 
-/// The ranks of the job step in which most ranks wait for each other, or else of the largest one.
-/// The ranks of other steps, such as a server's, run other programs and cannot be compared with
-/// them. Without steps, these are all ranks.
+/// The ranks of the *main* job step: the one with the highest number of communicating ranks, or the
+/// largest one in a tie. Other steps run other programs, such as a server, so their stacks are not
+/// comparable. For a job without steps, returns all ranks.
 fn ranks_of_main_step(observation: &Observation) -> Vec<&RankSummary> {
     let all_ranks: Vec<&RankSummary> = observation.ranks.values().collect();
     let steps = all_ranks.chunk_by(|first, second| first.step == second.step);
@@ -94,7 +95,8 @@ fn absent_rank<'a>(
     if non_communicating.len() > communicating_count {
         return None;
     }
-    // All of them are awaited, but one that waits for a lock or a peer may be a victim itself.
+    // The others wait for all of these ranks. Prefer one that is not itself waiting for a lock or a
+    // peer, since such a rank may be a victim too.
     let may_be_victim = |summary: &&RankSummary| {
         matches!(summary.thread_state, ThreadState::Lock | ThreadState::Pipe | ThreadState::Socket)
     };
@@ -102,8 +104,9 @@ fn absent_rank<'a>(
 }
 
 /// The rank whose call path differs from the others'. With two call paths, this is the first rank
-/// of the minority. With more, one rank must be alone on its call path, and no other rank may be:
-/// in a pipeline, each stage has a call path of its own.
+/// of the minority. With more call paths, a rank stands out only if it is the only one that is
+/// alone on its path. The rule is that strict because the stages of a healthy pipeline also have
+/// different call paths.
 fn odd_one_out<'a>(summaries: &[&'a RankSummary]) -> Option<&'a RankSummary> {
     let mut groups: BTreeMap<u64, Vec<&RankSummary>> = BTreeMap::new();
     for summary in summaries {

@@ -4,7 +4,7 @@
 //! first. So those errors count only if no rank has an error of its own.
 //!
 //! A *log rank* is a process that the cluster started. It differs from the program's ranks if it is
-//! a launcher such as `torchrun`.
+//! a launcher such as `torchrun`. The program's ranks are then the launcher's *workers*.
 
 mod launcher;
 mod patterns;
@@ -18,8 +18,9 @@ use crate::stack::RankStacks;
 use std::collections::BTreeMap;
 use stream::LoggedError;
 
-/// In a request for a node's prepare log, this rank selects the stacks that the node sampled when
-/// the gang failed: an encoded [`crate::probe::Probe`]. Older agents return the prepare log.
+/// A reserved value of `local_rank` in a request for a node's prepare log. The node then returns
+/// the stacks that it sampled when the gang failed, as an encoded [`crate::probe::Probe`]. Older
+/// agents return the prepare log.
 pub const FAILURE_STACKS_LOCAL_RANK: u32 = 2;
 
 const SIGABRT: i32 = 6;
@@ -67,7 +68,7 @@ pub struct LogTail<'a> {
     /// Whether stdout continued for several seconds after the end of stderr. The program has then
     /// survived the errors in stderr, so they are ignored.
     pub has_outlived_stderr: bool,
-    /// How the process failed, if it is known to have done so without being stopped.
+    /// How the process failed. `None` unless it is known to have failed without being stopped.
     pub exit: Option<Exit>,
 }
 
@@ -158,7 +159,8 @@ impl Exit {
 
 impl RootCause {
     /// A hash that is equal for the same error in different attempts. It omits addresses, process
-    /// ids, times, ranks and hosts. `awaited` is where the awaited rank of a timeout was.
+    /// ids, times, ranks and hosts. For a timeout, `awaited` is the source location of the rank
+    /// that the others waited for.
     #[must_use]
     pub fn signature(&self, awaited: Option<&Location>) -> u64 {
         // The rank that reports a timeout first, and its message, are a matter of chance.
@@ -166,7 +168,7 @@ impl RootCause {
             ErrorKind::CollectiveTimeout => ("timeout", awaited),
             _ => (self.identity.as_str(), Some(&self.location)),
         };
-        // The line is omitted, because a GPU reports an error in whichever call comes next.
+        // The line number is omitted, because a GPU reports an error in whichever call comes next.
         let (function, file) =
             location.map_or(("", ""), |location| (&location.function, &location.file));
         // FNV-1a, because signatures are stored, and compared across versions.
@@ -178,7 +180,7 @@ impl RootCause {
 }
 
 impl Postmortem {
-    /// Adds the logs of one log rank. Add those of the first failure first.
+    /// Adds the logs of one log rank. Begin with the log rank that failed first.
     pub fn add(&mut self, tail: &LogTail<'_>) {
         let stdout = stream::read(tail.stdout);
         let stderr = stream::read(tail.stderr);
@@ -192,8 +194,8 @@ impl Postmortem {
         let errors = if uses_stderr { stderr.errors } else { stdout.errors };
         let mut exits = launcher.exits;
         if tail.exit.is_none() {
-            // The launcher may only have been stopped, and then still reports a worker as the root
-            // cause. Ignore the exits that such a stop can explain.
+            // The launcher is not known to have failed, so it may have been stopped. Even then it
+            // reports a worker as the root cause. Ignore the exits that a stop can explain.
             exits.retain(|(_, exit)| *exit != Exit::Code(1) && !exit.may_follow_stop_signal());
         }
         // The exit of a process says less than any error in its logs.

@@ -3,7 +3,7 @@
 use crate::stack::{Frame, ThreadState};
 use minicbor::{Decode, Encode};
 
-/// The stacks of all ranks of an attempt, folded, and the conclusion from them.
+/// The stacks of all ranks of an attempt, with equal stacks grouped, and the culprit if any.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Evidence {
     /// The ranks, grouped by equal stacks; the largest group comes first.
@@ -30,7 +30,7 @@ pub struct StackGroup {
     /// The name of the first rank's node.
     #[n(1)]
     pub node: String,
-    /// Where the ranks are.
+    /// Where the ranks are in the program.
     #[n(2)]
     pub location: Location,
     /// Whether the ranks wait for other ranks, in a collective or another communication call.
@@ -89,13 +89,13 @@ pub struct Culprit {
     /// The name of its node.
     #[n(1)]
     pub node: String,
-    /// Where it is. If it waits for a child process or a thread that runs the job's Python code,
-    /// this is where that process or thread is.
+    /// Where the rank is in the program. If the rank waits for a child process or a thread that
+    /// runs the job's Python code, this is the location of that process or thread.
     #[n(2)]
     pub location: Location,
 }
 
-/// The problem that trimmed evidence reports.
+/// The entry that is added to `Evidence::problems` if the evidence was trimmed.
 const TRIMMED_PROBLEM: &str = "some stacks were shortened or omitted to fit the size limit";
 /// The levels of trimming that are tried in turn, as (frames per thread, threads per group).
 const TRIM_LEVELS: [(usize, usize); 5] = [(64, 16), (32, 8), (16, 4), (12, 1), (0, 0)];
@@ -105,10 +105,10 @@ impl Evidence {
     /// it drops outer frames, then threads, then groups, and says so in `problems`.
     #[must_use]
     pub fn to_bytes(&self, bytes_max: usize) -> Vec<u8> {
-        let fitting = |evidence: &Evidence| {
+        let encode_if_fits = |evidence: &Evidence| {
             minicbor::to_vec(evidence).ok().filter(|bytes| bytes.len() <= bytes_max)
         };
-        if let Some(bytes) = fitting(self) {
+        if let Some(bytes) = encode_if_fits(self) {
             return bytes;
         }
         let mut trimmed = self.clone();
@@ -124,22 +124,22 @@ impl Evidence {
                     group.threads.truncate(threads_max);
                     group.threads.iter_mut().for_each(|thread| thread.frames.truncate(frames_max));
                 }
-                if let Some(bytes) = fitting(&trimmed) {
+                if let Some(bytes) = encode_if_fits(&trimmed) {
                     return bytes;
                 }
             }
         }
         while trimmed.groups.len() > 1 {
             trimmed.groups.truncate(trimmed.groups.len() / 2);
-            if let Some(bytes) = fitting(&trimmed) {
+            if let Some(bytes) = encode_if_fits(&trimmed) {
                 return bytes;
             }
         }
         let problems = vec![TRIMMED_PROBLEM.to_string()];
         let mut minimal = Evidence { problems, ..Evidence::default() };
-        let without_culprit = fitting(&minimal).unwrap_or_default();
+        let without_culprit = encode_if_fits(&minimal).unwrap_or_default();
         minimal.culprit = trimmed.culprit;
-        fitting(&minimal).unwrap_or(without_culprit)
+        encode_if_fits(&minimal).unwrap_or(without_culprit)
     }
 
     /// Decodes the result of [`Evidence::to_bytes`]; `None` if the bytes are something else.

@@ -53,7 +53,8 @@ pub(crate) fn mpi(function: &str, inner_function: &str) -> SampledStack {
     SampledStack { native_frames, ..python(&[], ThreadState::Running) }
 }
 
-/// A process whose only thread had each stack in the given number of samples.
+/// A process with one thread. Each of `stacks` is a number of samples, and the stack that the
+/// thread had in those samples.
 pub(crate) fn sampled(stacks: impl IntoIterator<Item = (u32, SampledStack)>) -> Vec<Process> {
     let stacks = stacks.into_iter().filter(|(sample_count, _)| *sample_count > 0);
     let stacks = stacks.map(|(sample_count, stack)| SampledStack { sample_count, ..stack });
@@ -66,7 +67,8 @@ pub(crate) fn frozen(stack: SampledStack) -> Vec<Process> {
     sampled([(10, stack)])
 }
 
-/// The answers of one node per rank. Rank 2 is on node `n2`.
+/// The nodes' answers to a probe, given the processes of each rank. Each rank has its own node:
+/// rank 0 is on `n0`, rank 1 on `n1`, and so on.
 pub(crate) fn answers(ranks: impl IntoIterator<Item = Vec<Process>>) -> Vec<NodeProbe> {
     let answer = |(processes, rank)| NodeProbe {
         node: format!("n{rank}"),
@@ -78,7 +80,7 @@ pub(crate) fn answers(ranks: impl IntoIterator<Item = Vec<Process>>) -> Vec<Node
     ranks.into_iter().zip(0..).map(answer).collect()
 }
 
-/// Four ranks, of which rank 2 has `processes`, and the others wait in `all_reduce`.
+/// The answers for four ranks: rank 2 has `processes`, and the others wait in `all_reduce`.
 pub(crate) fn waiting_for(processes: Vec<Process>) -> Vec<NodeProbe> {
     let waiting = || frozen(all_reduce(212));
     answers([waiting(), waiting(), processes, waiting()])

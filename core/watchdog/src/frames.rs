@@ -1,4 +1,5 @@
-//! Interprets one sampled stack: which frames are the job's own, and whether it communicates.
+//! Interprets one sampled stack: which frames are the job's own code, and whether the thread is in
+//! a call that communicates with other ranks.
 
 use crate::evidence::Location;
 use crate::stack::{Frame, SampledStack, ThreadState};
@@ -22,7 +23,7 @@ const COMMUNICATION_LIBRARIES: [&str; 7] =
     ["libmpi", "libopen-pal", "mca_", "libnccl", "librccl", "libgloo", "libucp"];
 /// Prefixes of the file names of GPU drivers and runtimes.
 const DEVICE_LIBRARIES: [&str; 4] = ["libcuda", "libamdhip", "libhsa-runtime", "libtpu"];
-/// Prefixes of the functions of communication libraries that involve no other rank.
+/// Name prefixes of the functions that belong to a communication library but involve no other rank.
 const LOCAL_CALLS: [&str; 8] = [
     "get_",
     "_get_",
@@ -54,8 +55,8 @@ pub(crate) enum CallKind {
     Collective,
     /// Ranks make different calls, such as `send` and `recv`.
     PointToPoint,
-    /// The call waits for earlier work, which may include collectives. NCCL's are asynchronous, so
-    /// a rank waits for them in its next `.item()` or `synchronize`.
+    /// The call waits for earlier work, which may include collectives. NCCL's collectives are
+    /// asynchronous, so a rank waits for them in its next `.item()` or `synchronize`.
     Indirect,
 }
 
@@ -64,7 +65,8 @@ pub(crate) fn communication_call(stack: &SampledStack) -> Option<Call> {
     let python_frames = &stack.python_frames;
     let is_communication =
         |frame: &Frame| COMMUNICATION_FILES.iter().any(|file| frame.file.ends_with(file));
-    // A library may call back into the job's code, for example to pickle an object.
+    // Search only up to the innermost frame of the job's own code. A library may call back into
+    // that code, for example to pickle an object, and the thread is then not waiting for a rank.
     let library_frame_count =
         python_frames.iter().take_while(|frame| !is_own_python(frame)).count();
     if let Some(index) = python_frames[..library_frame_count].iter().rposition(is_communication) {
@@ -77,7 +79,8 @@ pub(crate) fn communication_call(stack: &SampledStack) -> Option<Call> {
     }
     let innermost_python = python_frames.first();
     let is_backward = innermost_python.is_some_and(|frame| frame.file.contains("torch/autograd/"));
-    // On GPUs, other threads run the backward pass and its collectives.
+    // On GPUs, other threads run the backward pass and its collectives, while this thread waits for
+    // them on a lock.
     let waits_for_backward = is_backward && stack.state == ThreadState::Lock;
     let library_frame = native_frames.iter().rev().find(|frame| is_waiting_library(frame));
     if library_frame.is_none() && !waits_for_backward {
@@ -91,11 +94,12 @@ pub(crate) fn communication_call(stack: &SampledStack) -> Option<Call> {
     Some(Call { name: name.to_string(), kind: CallKind::Indirect, inner_frame_count: 0 })
 }
 
-/// Where a stack is: its communication call or its innermost function of the job's own code, and
-/// the line of that code.
+/// Where a stack is. The file and the line are those of the innermost frame of the job's own code.
+/// The function is that of `call` if there is one, and otherwise that of the same frame.
 pub(crate) fn locate(stack: &SampledStack, call: Option<&Call>) -> Location {
     let frames = shown_frames(stack);
-    // A program that is installed as a package has no frames outside of libraries.
+    // A program that is installed as a package has no frames that count as the job's own. Then use
+    // the innermost frame of a package other than PyTorch.
     let is_application =
         |frame: &&Frame| is_package(&frame.file) && !frame.file.contains("-packages/torch/");
     let frame = own_frames(stack)
@@ -168,8 +172,9 @@ pub(crate) fn is_inside(stack: &SampledStack, path_parts: &[&str]) -> bool {
     library_frames.any(|frame| path_parts.iter().any(|part| frame.file.contains(part)))
 }
 
-/// How many frames of a native program are inside a communication library. Some of them seem to be
-/// the job's own if that library is linked statically.
+/// How many of a native program's innermost frames are inside a call to a communication library or
+/// a device runtime; 0 for a Python program. Callers skip these frames, because some of them look
+/// like the job's own code if the library is linked statically.
 fn inner_native_frame_count(stack: &SampledStack) -> usize {
     if !stack.python_frames.is_empty() {
         return 0;

@@ -3,11 +3,11 @@
 use crate::stack::RankStacks;
 use minicbor::{Decode, Encode};
 
-/// Progress is never overdue before this time.
+/// Progress is never overdue sooner than this after the last progress.
 const OVERDUE_AFTER_MS_MIN: u64 = 15_000;
 /// Progress is overdue after this many usual intervals.
 const OVERDUE_INTERVAL_COUNT: u64 = 3;
-/// A hang is to be reported within this time of the last progress, or within
+/// A hang must be reported within this time of the last progress, or within
 /// [`REPORT_DEADLINE_INTERVAL_COUNT`] usual intervals if that is longer.
 const REPORT_DEADLINE_MS_MIN: u64 = 60_000;
 const REPORT_DEADLINE_INTERVAL_COUNT: u64 = 10;
@@ -24,8 +24,8 @@ pub struct ProbeRequest {
     /// The time between two samples.
     #[n(1)]
     pub sample_interval_ms: u64,
-    /// Whether to query NCCL's RAS status and to trigger PyTorch's flight recorder. Their results
-    /// are kept as files of the attempt.
+    /// Whether to query NCCL's RAS status and to trigger PyTorch's flight recorder. Their results,
+    /// the *library state*, are kept as files of the attempt.
     #[n(2)]
     pub collects_library_state: bool,
 }
@@ -37,7 +37,7 @@ pub struct Probe {
     #[n(0)]
     pub ranks: Vec<RankStacks>,
     /// The progress that this node has seen; `None` if it has seen none. Often only the node of
-    /// rank 0 does.
+    /// rank 0 sees any.
     #[n(1)]
     pub progress: Option<Progress>,
     /// The time since a rank last wrote a log line that differs from its recent lines; `None` if
@@ -54,7 +54,8 @@ pub struct Probe {
     /// The files in which library state was kept, by the names that `yard files get` accepts.
     #[n(5)]
     pub kept_files: Vec<String>,
-    /// Why the observation is incomplete, such as a missing `py-spy`, each with its fix.
+    /// The reasons why the observation is incomplete, such as a missing `py-spy`. Each includes its
+    /// fix.
     #[n(6)]
     pub problems: Vec<String>,
 }
@@ -89,15 +90,17 @@ impl Progress {
     #[must_use]
     pub fn overdue_after_ms(&self) -> Option<u64> {
         let interval_ms = self.interval_ms?;
-        let usual_ms = interval_ms.saturating_mul(OVERDUE_INTERVAL_COUNT).max(OVERDUE_AFTER_MS_MIN);
+        let threshold_ms =
+            interval_ms.saturating_mul(OVERDUE_INTERVAL_COUNT).max(OVERDUE_AFTER_MS_MIN);
         let report_deadline_ms =
             interval_ms.saturating_mul(REPORT_DEADLINE_INTERVAL_COUNT).max(REPORT_DEADLINE_MS_MIN);
-        let pause_ms = self.longest_pause_ms.saturating_add(self.longest_pause_ms / 2);
-        Some(usual_ms.max(pause_ms.min(report_deadline_ms - JUDGING_DURATION_MS)))
+        let tolerated_pause_ms = self.longest_pause_ms.saturating_add(self.longest_pause_ms / 2);
+        Some(threshold_ms.max(tolerated_pause_ms.min(report_deadline_ms - JUDGING_DURATION_MS)))
     }
 }
 
-/// The first and the last advance of the counter in an attempt's logs, for its goodput.
+/// The first and the last advance of an attempt's *main counter*, for computing goodput. Of the
+/// counters in the attempt's logs, that is the one that most probably counts training steps.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct ProgressHistory {
     /// The training step at the first advance; `None` if the counter does not show it.
@@ -115,6 +118,7 @@ pub struct ProgressHistory {
 pub struct NodeProbe {
     /// The name of the node.
     pub node: String,
-    /// The answer. In it, a rank without processes is one that has exited.
+    /// The answer. The coordinator may add the ranks that the node did not report. A rank that is
+    /// listed without processes has exited.
     pub probe: Result<Probe, String>,
 }

@@ -20,7 +20,8 @@ const NETWORK_WAIT_PATHS: [&str; 3] = ["/socket.py", "/ssl.py", "/http/client.py
 /// does not show the pause.
 const DEBUGGER_PATHS: [&str; 2] = ["/bdb.py", "/pydevd"];
 
-/// A rank's job step and number. Each job step numbers its own ranks.
+/// Identifies a rank by its job step, if any, and its rank number. The number alone is not unique,
+/// because each job step numbers its ranks from 0.
 pub(crate) type RankKey = (Option<String>, u32);
 
 /// What one rank is doing.
@@ -53,8 +54,9 @@ pub(crate) struct RankSummary {
     pub(crate) communicating_sample_count: u32,
     /// Where the main thread is most often when it does not communicate.
     pub(crate) working_location: Location,
-    /// The counters of all processes together.
+    /// The sum over all processes of the rank.
     pub(crate) io_bytes: u64,
+    /// The sum over all processes of the rank.
     pub(crate) page_faults: u64,
 }
 
@@ -149,7 +151,8 @@ impl RankSummary {
         self.is_in_package_or_subprocess = frames::is_in_package(stack);
     }
 
-    /// If the main thread waits for a child process or another thread, summarizes that one instead.
+    /// If the main thread waits for a child process or another thread, updates the summary from the
+    /// stack of that process or thread.
     fn follow_wait(
         &mut self,
         main_stack: &SampledStack,
@@ -187,8 +190,8 @@ impl RankSummary {
                 .max_by_key(|stack| frames::communication_call(stack).is_some());
             if let Some(stack) = awaited_stack {
                 self.update_from_stack(stack);
-                // This may still be a monitoring thread. Forget the length of a long sleep, which
-                // `is_certain_hang` would take as proof of a hang.
+                // The chosen thread may still be a monitoring thread. Forget the length of a long
+                // sleep, which `is_certain_hang` would take as proof of a hang.
                 if remaining_sleep_ms(self)
                     .is_some_and(|sleep_ms| sleep_ms > LONG_RESTART_TIMEOUT_MS)
                 {
@@ -219,9 +222,10 @@ pub(crate) fn typical_stack(thread: &Thread) -> Option<&SampledStack> {
     majority.first().copied().or(thread.stacks.first())
 }
 
-/// Puts first the child that a rank most likely waits for. Stopped children sort first, and those
-/// that wait for their own children last. Sleeping children sort after active ones, and long sleeps
-/// after short ones: such a child may only be a timer for the child that does the work.
+/// Orders a rank's children by how likely the rank is to wait for them. Stopped children sort
+/// first, and those that wait for their own children last. Sleeping children sort after active
+/// ones, and long sleeps after short ones: a sleeping child may only be a timer for the child that
+/// does the work.
 fn awaited_child_sort_key(state: ThreadState) -> (u8, Option<u64>) {
     match state {
         ThreadState::Stopped => (0, None),
@@ -250,7 +254,8 @@ fn is_main_thread_always(process: &Process, state: ThreadState) -> bool {
 /// Whether a thread's samples show work. Any of these signs is enough:
 /// - at least [`WORKING_ACTIVITIES_MIN`] different activities;
 /// - two or more activities, including a layer of a neural network;
-/// - two or more source lines, and at least one sample in a collective or an indirect wait.
+/// - two or more source lines, and at least one sample in a collective, or in a call that may wait
+///   for one ([`CallKind::Indirect`]).
 fn shows_work(thread: &Thread) -> bool {
     let mut activities = BTreeSet::new();
     let mut source_lines = BTreeSet::new();

@@ -1,5 +1,5 @@
 //! How long a hang must last before its attempt is restarted. A needless restart costs more than a
-//! late one, so the wait is longer the more the hang resembles a healthy pause.
+//! late one, so a hang that resembles a healthy pause gets a longer timeout.
 
 use crate::culprit::{self, Reason};
 use crate::fold::Observation;
@@ -8,9 +8,10 @@ use crate::rank::{RankKey, RankSummary, Status};
 use crate::stack::ThreadState;
 use std::collections::BTreeSet;
 
-/// The wait if the ranks wait for one that is evidently idle or spinning.
+/// The timeout if some ranks wait for another rank that is evidently idle or spinning.
 pub(crate) const SHORT_RESTART_TIMEOUT_MS: u64 = 3 * 60_000;
-/// The wait in all other cases. It equals PyTorch's timeout for NCCL collectives.
+/// The timeout for any other hang that leads to a restart. It equals PyTorch's timeout for NCCL
+/// collectives.
 pub(crate) const LONG_RESTART_TIMEOUT_MS: u64 = 10 * 60_000;
 
 /// How long to wait before a restart.
@@ -24,8 +25,8 @@ pub(crate) enum RestartTimeout {
     Unlimited,
 }
 
-/// Whether the attempt cannot continue without help. `working_ranks` have stacks that show work, or
-/// transfer much data.
+/// Whether the attempt cannot continue without help. `working_ranks` are the ranks whose stacks or
+/// I/O rate show that they are working.
 pub(crate) fn is_certain_hang(
     observation: &Observation,
     working_ranks: &BTreeSet<RankKey>,

@@ -1,8 +1,9 @@
 //! The rhythm of an attempt on one node: turns its logs, metrics and checkpoints into [`Progress`].
 //!
-//! Each log counter, the metrics and the checkpoints have their own *cadence*: the times at which
-//! they advanced. An advance of any of them is progress. A cadence becomes a *rhythm* once further
-//! advances can be expected. All times are milliseconds on one clock, which the caller chooses.
+//! A *counter* is a rising number in a log, such as `step 400` or a progress bar. Each counter, the
+//! metrics and the checkpoints have their own *cadence*: the times at which they advanced. An
+//! advance of any of them is progress. A cadence becomes a *rhythm* once further advances can be
+//! expected. All times are milliseconds on one clock, which the caller chooses.
 
 mod cadence;
 mod log;
@@ -46,12 +47,16 @@ pub struct Tracker {
     metrics: Option<Reports>,
     #[n(2)]
     checkpoints: Option<Reports>,
+    /// When the attempt last made progress.
     #[n(3)]
     progress_at_ms: Option<u64>,
+    /// The longest time without progress, not counting the time before the first rhythm.
     #[n(4)]
     longest_pause_ms: u64,
+    /// When a log was last written.
     #[n(5)]
     output_at_ms: Option<u64>,
+    /// When a log last got a new kind of line; see [`Tracker::new_output_age_ms`].
     #[n(6)]
     new_output_at_ms: Option<u64>,
     /// The end of the last period in which the job was not observed.
@@ -119,8 +124,9 @@ impl Tracker {
         })
     }
 
-    /// The first and the last advance of the main counter in the logs; `None` if there was none.
-    /// The coordinators have the exact times of metrics and checkpoints.
+    /// The first and the last advance of the *main counter*, the one that most probably counts
+    /// training steps; `None` if it has not advanced. Metrics and checkpoints are left out, because
+    /// the coordinators already have their exact times.
     #[must_use]
     pub fn history(&self, now_ms: u64) -> Option<ProgressHistory> {
         let (counter, cadence) = self.main_counter()?;
@@ -167,7 +173,7 @@ impl Tracker {
         candidates.max_by_key(|(counter, _)| counter.main_counter_priority())
     }
 
-    /// The cadences that are established.
+    /// The cadences that have become rhythms.
     fn rhythms(&self) -> impl Iterator<Item = &Cadence> {
         let reported = self.reports().map(|reports| &reports.cadence);
         let reported = reported.filter(|cadence| cadence.advance_count >= RHYTHM_ADVANCE_COUNT);

@@ -1,7 +1,7 @@
 //! The processes, threads and stacks of ranks, as a node observed them.
 //!
-//! Jobs control all text in these types. Frames never include the values of variables, and
-//! processes never include their arguments: both may hold secrets.
+//! All text in these types is untrusted, because jobs control it. Frames never include the values
+//! of variables, and processes never include their arguments: both may hold secrets.
 
 use minicbor::{Decode, Encode};
 
@@ -83,8 +83,8 @@ pub struct SampledStack {
     /// Python frames, innermost first; empty for other programs.
     #[n(2)]
     pub python_frames: Vec<Frame>,
-    /// Frames of machine code, innermost first. Python's main threads have them too, because they
-    /// show whether a call such as `backward` waits in a communication library.
+    /// Frames of machine code, innermost first. The main thread of a Python process has them too,
+    /// since these frames show whether a call such as `backward` waits in a communication library.
     #[n(3)]
     pub native_frames: Vec<Frame>,
 }

@@ -6,7 +6,7 @@ use crate::probe::{NodeProbe, ProbeRequest};
 use crate::rank::{RankSummary, Status};
 
 /// The probe whose answers [`find`] needs. The interval is prime, so that the samples do not keep
-/// hitting the same phase of a step.
+/// hitting the same phase of a training step.
 pub const REQUEST: ProbeRequest =
     ProbeRequest { sample_count: 30, sample_interval_ms: 67, collects_library_state: false };
 
@@ -38,7 +38,7 @@ pub fn find(probes: &[NodeProbe]) -> Option<Straggler> {
     find_in(&Observation::of(probes))
 }
 
-/// Like [`find`], for answers that are already folded.
+/// Like [`find`], for answers that are already merged into an [`Observation`].
 #[must_use]
 pub fn find_in(observation: &Observation) -> Option<Straggler> {
     let mut ranks: Vec<&RankSummary> =
@@ -51,11 +51,12 @@ pub fn find_in(observation: &Observation) -> Option<Straggler> {
     let lowest_percent = waiting_percent(slowest);
     let median_percent = waiting_percent(others.get(others.len() / 2)?);
     let gap_percent = median_percent - lowest_percent;
-    // A two-proportion z-test. In a large gang, some rank is far from the median by chance, so the
-    // straggler must also be apart from the next rank.
+    // A two-proportion z-test of the slowest rank against the median.
     let mean_percent = u64::from(lowest_percent + median_percent) / 2;
     let is_significant = u64::from(gap_percent).pow(2) * u64::from(slowest.sample_count)
         >= SIGNIFICANCE_SQUARED * 2 * mean_percent * (100 - mean_percent);
+    // In a large gang, some rank is far from the median by chance. So the straggler must also wait
+    // less than the second-slowest rank, by at least a third of its gap to the median.
     let is_apart_from_next = 3 * (waiting_percent(others[0]) - lowest_percent) >= gap_percent;
     (gap_percent >= GAP_PERCENT_MIN && is_significant && is_apart_from_next).then(|| Straggler {
         rank: slowest.rank,
@@ -96,7 +97,7 @@ mod tests {
     }
 
     #[test]
-    fn chance_and_ties_name_no_straggler() {
+    fn small_gaps_ties_and_a_single_rank_give_no_straggler() {
         for waiting_counts in [&[15, 18, 10, 16][..], &[2, 3, 20, 21, 20], &[0, 1, 2, 1], &[3]] {
             assert_eq!(straggler_of(waiting_counts), None, "{waiting_counts:?}");
         }

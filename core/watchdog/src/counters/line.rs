@@ -3,7 +3,7 @@
 use super::tokens::{Token, tokenize};
 use minicbor::{Decode, Encode};
 
-/// The names of counters, each with its kind.
+/// The stems of the names of counters, each with its kind.
 const NAMES: [(&str, Kind); 13] = [
     ("step", Kind::Step),
     ("iter", Kind::Step),
@@ -102,6 +102,7 @@ pub(crate) struct CounterKey {
     /// Whether the name is a plural, such as `steps`.
     #[n(3)]
     pub(super) is_plural: bool,
+    /// The value that the counter counts up to, such as the 60 of `12/60`.
     #[n(4)]
     pub(super) total: Option<u64>,
     /// Whether tqdm draws the bar below another one.
@@ -114,6 +115,7 @@ pub(crate) struct CounterKey {
 pub(super) struct Reading {
     pub(super) key: CounterKey,
     pub(super) value: u64,
+    /// The fractional part of the value, as in `'epoch': 0.25`.
     pub(super) millionths: u32,
 }
 
@@ -123,7 +125,7 @@ pub(super) struct Line {
     pub(super) readings: Vec<Reading>,
     /// The epoch to which the line's other counters belong.
     pub(super) epoch: Option<u64>,
-    /// The epoch of the following lines.
+    /// The epoch of the following lines, if this line is a heading such as `Epoch 1/10`.
     pub(super) announced_epoch: Option<u64>,
     pub(super) mentions_training: bool,
 }
@@ -181,7 +183,7 @@ fn read_counter(text: &str, tokens: &[Token<'_>], index: usize) -> Option<Readin
     // The words that describe a fraction may follow it, as in `[12/60] compiling`.
     let is_described_after = kind == Kind::Fraction && !has_word(tokens, TRAINING_WORDS);
     let label = if is_described_after { tokens } else { skip_earlier_bar(before) };
-    let purpose = if has_word(label, PREPARATION_WORDS) || is_bar && is_transfer(text, tokens) {
+    let purpose = if has_word(label, PREPARATION_WORDS) || is_bar && counts_bytes(text, tokens) {
         Purpose::Preparation
     } else if has_word(label, EVALUATION_WORDS) && !has_word(label, &["loss"]) {
         Purpose::Evaluation
@@ -213,9 +215,11 @@ fn read_total<'a>(after: &'a [Token<'a>]) -> Option<(Option<u64>, &'a [Token<'a>
     }
 }
 
+/// The parsed name of a counter, such as `global_step`.
 #[derive(Clone, Copy)]
 struct Name {
     kind: Kind,
+    /// The indices of the prefix in `NAME_PREFIXES`, and of the stem in `NAMES`.
     positions: (usize, usize),
     is_plural: bool,
 }
@@ -272,6 +276,8 @@ fn is_measurement(after: &[Token<'_>]) -> bool {
     }
 }
 
+/// Whether a value is the count of a progress bar. `before` and `after` are the tokens around the
+/// value and its total, and `text` is the whole line.
 fn is_bar(text: &str, before: &[Token<'_>], total: Option<u64>, after: &[Token<'_>]) -> bool {
     use Token::{Graphic, Number, Space, Symbol, Word};
     if !matches!(before, [] | [.., Space]) {
@@ -322,8 +328,8 @@ fn skip_earlier_bar<'a>(before: &'a [Token<'a>]) -> &'a [Token<'a>] {
     &before[bar_end.filter(|_| has_bar).unwrap_or(0)..]
 }
 
-/// Whether a bar counts bytes.
-fn is_transfer(text: &str, line: &[Token<'_>]) -> bool {
+/// Whether a bar counts bytes, as that of a download does.
+fn counts_bytes(text: &str, line: &[Token<'_>]) -> bool {
     text.contains("B/s") && !has_word(line, TRAINING_WORDS)
 }
 
@@ -331,8 +337,11 @@ fn skip_space<'a>(tokens: &'a [Token<'a>]) -> &'a [Token<'a>] {
     tokens.strip_prefix(&[Token::Space]).unwrap_or(tokens)
 }
 
-fn trim_end<'a>(tokens: &'a [Token<'a>], drops: impl Fn(&Token<'_>) -> bool) -> &'a [Token<'a>] {
-    &tokens[..tokens.iter().rposition(|token| !drops(token)).map_or(0, |index| index + 1)]
+fn trim_end<'a>(
+    tokens: &'a [Token<'a>],
+    should_drop: impl Fn(&Token<'_>) -> bool,
+) -> &'a [Token<'a>] {
+    &tokens[..tokens.iter().rposition(|token| !should_drop(token)).map_or(0, |index| index + 1)]
 }
 
 fn has_word(tokens: &[Token<'_>], words: &[&str]) -> bool {

@@ -38,6 +38,7 @@ fn common_formats_give_the_step_and_a_rhythm() {
         (r#"{"time": 17987{N}, "loss": 0.5, "train/global_step": {N}}"#, 20),
         ("epoch {N} loss 0.3", 20),
         ("epoch 3 step {N}", 20),
+        // The step is `epoch * epoch length + batch`. The length defaults to `UNKNOWN_EPOCH_LEN`.
         ("epoch 3 batch {N}/50", 170),
         ("epoch 3 batch {N}", 3_000_020),
         ("|    total_timesteps      | {N}00     |", 2_000),

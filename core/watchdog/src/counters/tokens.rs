@@ -13,7 +13,7 @@ pub(super) enum Token<'a> {
     Number { value: u64, millionths: Option<u32> },
     /// A run of white space.
     Space,
-    /// A run of characters outside ASCII, such as the blocks of a bar.
+    /// A run of characters outside ASCII, such as the blocks of a progress bar.
     Graphic,
     /// Any other character.
     Symbol(u8),
@@ -63,11 +63,14 @@ fn escape_sequence_len(bytes: &[u8]) -> usize {
     }
 }
 
+/// Reads the number at the start of `bytes`. Returns its token and its length in bytes.
 fn read_number(bytes: &[u8]) -> (Token<'static>, usize) {
     let digits_len = |start: usize| run_len(&bytes[start..], |byte| byte.is_ascii_digit());
     let mut len = digits_len(0);
-    let may_have_groups = len <= 3;
-    while may_have_groups && matches!(bytes.get(len), Some(b',' | b'_')) && digits_len(len + 1) == 3
+    let may_have_separators = len <= 3;
+    while may_have_separators
+        && matches!(bytes.get(len), Some(b',' | b'_'))
+        && digits_len(len + 1) == 3
     {
         len += 4;
     }

@@ -1,5 +1,6 @@
-//! Reads what `torchrun` reports about its workers. Its "root cause" is only the worker whose exit
-//! it noticed first.
+//! Reads what the launcher `torchrun` reports about its *workers*, the processes that it starts.
+//! After a failure, it prints a *summary* with an entry for each failed worker. The "root cause" in
+//! that summary is only the worker whose exit the launcher noticed first.
 
 use super::Exit;
 use super::patterns::leading_number;
@@ -70,7 +71,8 @@ impl LauncherReport {
             return;
         };
         let exit = if code < 0 { Exit::Signal(code.saturating_neg()) } else { Exit::Code(code) };
-        // The launcher stops the other workers, which then exit on its signal, or with code 1.
+        // Workers that the launcher stops are killed by its signal, or exit with code 1. Such an
+        // exit does not show that the worker itself failed.
         let is_own_exit = matches!(exit, Exit::Code(2..128)) || exit.is_memory_fault();
         if self.is_in_root_cause {
             self.exits.insert(0, (rank, exit));

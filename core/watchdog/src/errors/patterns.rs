@@ -2,8 +2,8 @@
 
 use super::ErrorKind;
 
-/// Lowercase texts, in order of precedence. A line matches an entry if it contains all parts that
-/// `*` separates.
+/// The lowercase patterns of each kind of error, in order of precedence. `*` splits a pattern into
+/// parts, and a line matches if it contains all of them, in any order.
 const PATTERNS: [(ErrorKind, &[&str]); 6] = [
     // These resemble transient errors, but a restart repeats them.
     (
@@ -198,7 +198,7 @@ const STOP_OR_CHILD_FAILURE_TEXTS: [&str; 6] = [
     "killed by signal: Terminated",
 ];
 
-/// Lowercase marks of lines that report no fatal error.
+/// Lowercase substrings that mark a line as a warning or a note, and not a fatal error.
 const WARNING_MARKS: [&str; 6] = ["warn", "retrying", "will retry", " info ", "[info", "info:"];
 
 /// The kind of error that a line reports, and the pattern that it matches.
@@ -208,7 +208,7 @@ pub(super) fn find(line: &str) -> Option<(ErrorKind, &'static str)> {
     PATTERNS.iter().find_map(|(kind, patterns)| Some((*kind, *patterns.iter().find(is_match)?)))
 }
 
-/// The type in a line such as `torch.OutOfMemoryError: CUDA out of memory`.
+/// The exception type in a line such as `torch.OutOfMemoryError: CUDA out of memory`.
 pub(super) fn exception_type(line: &str) -> Option<&str> {
     let (name, _) = line.split_once(": ")?;
     let is_name = name.chars().all(|letter| letter.is_alphanumeric() || "._".contains(letter));

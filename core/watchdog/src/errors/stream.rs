@@ -26,7 +26,7 @@ pub(super) struct LoggedError {
     pub(super) location: Location,
 }
 
-/// What one stream shows.
+/// The errors and other facts that were found in one stream.
 #[derive(Debug, Default)]
 pub(super) struct StreamReport {
     /// The errors, each with its rank if the stream names it.
@@ -82,13 +82,14 @@ pub(super) fn read(text: &str) -> StreamReport {
         }
     }
     for (rank, reader) in readers {
-        // Only a rank's last error counts. But the lines without a rank prefix may come from all
-        // workers of a launcher, so one error per worker is kept of those.
+        // Only a rank's last error counts. But lines without a rank prefix may come from any worker
+        // of a launcher, so keep as many of their errors as there are workers.
         let is_shared = rank.is_none() && report.launcher.worker_count() > 1;
         let kept_count = if is_shared { report.launcher.worker_count() as usize } else { 1 };
         let first_index = reader.errors.len().saturating_sub(kept_count);
         for (mut error, offset) in reader.errors.into_iter().skip(first_index) {
-            // After a failed assertion, any later call to the GPU fails with its own message.
+            // A failed assertion in a CUDA kernel makes all later calls to the GPU fail. Those
+            // errors are the program's fault, not the GPU's.
             if has_device_assertion && matches!(error.kind, ErrorKind::Gpu | ErrorKind::Crash) {
                 error.kind = ErrorKind::Program;
             }
@@ -135,8 +136,8 @@ impl RankReader {
     }
 
     fn add_exception(&mut self, line: &str, location: Location, relation: Relation, offset: usize) {
-        let known = patterns::find(line).filter(|_| !patterns::is_program_exception(line));
-        let error = match known {
+        let known_error = patterns::find(line).filter(|_| !patterns::is_program_exception(line));
+        let error = match known_error {
             Some((kind, pattern)) => LoggedError { kind, identity: pattern.into(), location },
             None => LoggedError {
                 kind: ErrorKind::Program,
@@ -144,7 +145,8 @@ impl RankReader {
                 location,
             },
         };
-        // A wrapper script reports the failure of its child, whose error precedes this one.
+        // A wrapper script only reports that its child has failed. The child's own error was logged
+        // earlier, and is the one that matters.
         let is_wrapper = line.starts_with("subprocess.CalledProcessError");
         let is_chained = relation != Relation::Unrelated;
         match self.errors.last_mut() {
@@ -159,9 +161,11 @@ impl RankReader {
         }
     }
 
-    /// Reads a line of native code, or one that continues the message of an exception.
+    /// Reads a line that native code has printed, or one that continues the message of an
+    /// exception. Returns whether the line is part of an error.
     fn read_message(&mut self, line: &str, offset: usize) -> bool {
-        // The C++ frames of an error can be many, and do not show that the program continued.
+        // An error can have many C++ frames. As ordinary lines, they would suggest that the program
+        // has continued.
         if line.starts_with("frame #") {
             return true;
         }
@@ -172,6 +176,7 @@ impl RankReader {
         let error = LoggedError { kind, identity: pattern.into(), location: Location::default() };
         match self.errors.last_mut() {
             // A process often crashes, or loses its connections, while it exits after an error.
+            // Ignore such an error, or one of the same kind, if it closely follows the earlier one.
             Some((earlier, earlier_offset))
                 if offset - *earlier_offset < LINE_BYTES_MAX
                     && (earlier.kind == kind
@@ -209,14 +214,14 @@ fn announced_relation(line: &str) -> Option<Relation> {
 /// Whether a line begins like `Name: message`, or is a name alone.
 fn may_be_exception(line: &str) -> bool {
     let name = line.split(':').next().unwrap_or_default();
-    name.chars().all(|letter| letter.is_alphanumeric() || "._<>".contains(letter))
+    name.chars().all(|character| character.is_alphanumeric() || "._<>".contains(character))
         && name.chars().any(char::is_uppercase)
         && name.chars().any(char::is_lowercase)
 }
 
 /// Whether the ordinary text after an error shows that the program continued.
 fn has_survived(later_text: &str, worker_count: u32) -> bool {
-    // The other workers of a launcher keep writing until it has noticed the failure.
+    // The other workers of a launcher keep writing until the launcher has noticed the failure.
     if worker_count > 1 {
         return later_text.lines().count() >= SURVIVED_LINES_MIN * worker_count as usize;
     }
@@ -254,7 +259,7 @@ pub(super) fn split_rank_prefix(line: &str) -> (Option<u32>, &str) {
 /// The first word of a message, which is its exception type, and the other words that contain no
 /// digit, `.`, `/` or `@`. This omits numbers, paths and addresses.
 fn without_variable_words(line: &str) -> String {
-    let is_variable = |letter: char| letter.is_ascii_digit() || "./@".contains(letter);
+    let is_variable = |character: char| character.is_ascii_digit() || "./@".contains(character);
     let words = line.split_whitespace().enumerate();
     let fixed = words.filter(|(index, word)| *index == 0 || !word.contains(is_variable));
     fixed.map(|(_, word)| word).collect::<Vec<_>>().join(" ")
@@ -265,7 +270,7 @@ fn without_colors(line: &str) -> String {
     let mut parts = line.split('\x1b');
     let mut text = parts.next().unwrap_or_default().to_string();
     for part in parts {
-        let end = part.split_once(|letter: char| letter.is_ascii_alphabetic());
+        let end = part.split_once(|character: char| character.is_ascii_alphabetic());
         text += end.map_or("", |(_, rest)| rest);
     }
     text

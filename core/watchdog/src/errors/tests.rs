@@ -1,3 +1,5 @@
+//! Tests of how the root cause of a failure is found in the logs of ranks.
+//!
 //! The `torchrun` logs are those of PyTorch 2.13 with Gloo. The messages of CUDA and NCCL follow
 //! the sources of PyTorch and NCCL.
 
@@ -25,7 +27,7 @@ fn traceback(exception: &str) -> String {
     )
 }
 
-/// The logs of a gang in which `failed_rank` exited first.
+/// The postmortem of a gang in which `failed_rank` exited first. `stderrs` has each rank's log.
 fn gang(stderrs: &[&str], failed_rank: u32, exit: Exit) -> Postmortem {
     let mut tails: Vec<LogTail<'_>> = (0..)
         .zip(stderrs)
@@ -83,7 +85,7 @@ fn exceptions_are_classified_with_and_without_a_traceback() {
 }
 
 #[test]
-fn an_exit_decides_only_if_the_logs_have_no_error() {
+fn the_exit_status_decides_the_error_kind_only_if_the_logs_have_no_error() {
     let kind_of = |stderr: &str, exit| kind_and_rank(&gang(&[stderr], 0, exit)).0;
     for exit in
         [Exit::Signal(SIGSEGV), Exit::Signal(SIGBUS), Exit::Signal(SIGABRT), Exit::Code(139)]
@@ -121,7 +123,7 @@ fn warnings_and_survived_errors_are_not_the_cause() {
 }
 
 #[test]
-fn chained_exceptions_are_judged_by_the_one_that_matters() {
+fn the_first_of_two_chained_exceptions_can_decide_the_error_kind() {
     let chain = |first: &str, link: &str, second: &str| {
         cause_of(&format!("{}\n{link}\n\n{}", traceback(first), traceback(second))).kind
     };
@@ -144,7 +146,7 @@ fn gpu_errors_after_a_failed_kernel_assertion_are_program_errors() {
 }
 
 #[test]
-fn the_root_cause_decides_even_if_a_peer_exits_first() {
+fn the_root_cause_is_found_even_if_a_peer_exits_first() {
     let peer = &traceback(PEER_CLOSED);
     let stopped = &traceback("KeyboardInterrupt");
     for (kind, exception) in [(Program, "ValueError: bad batch"), (Gpu, LAUNCH_FAILURE)] {

@@ -1,7 +1,7 @@
 //! Folds the answers of an attempt's nodes into one [`Observation`], and that into [`Evidence`].
 //!
-//! Each answer is reduced when it is added, so that a gang of thousands of ranks needs only a few
-//! hundred bytes per rank.
+//! To *fold* is to merge ranks with the same call path into one *group*. Each answer is reduced
+//! when it is added, so that a gang of thousands of ranks needs only a few hundred bytes per rank.
 
 use crate::culprit;
 use crate::evidence::{Culprit, Evidence, Location, StackGroup, ThreadStack};
@@ -29,13 +29,17 @@ pub struct Observation {
     pub(crate) ranks: BTreeMap<RankKey, RankSummary>,
     /// The progress of all nodes, combined by [`merge_progress`].
     pub(crate) progress: Option<Progress>,
+    /// The time since any rank last wrote a log line that differs from its recent lines.
     pub(crate) new_output_age_ms: Option<u64>,
+    /// The time since any rank last wrote anything to its logs.
     pub(crate) output_age_ms: Option<u64>,
+    /// The ranks that NCCL reports as missing, or as behind the others.
     pub(crate) lagging_nccl_ranks: BTreeSet<u32>,
     /// Whether a node did not answer.
     pub(crate) is_incomplete: bool,
-    /// The lowest rank of each group, and its threads.
+    /// The example of each group: its lowest rank, and the threads of that rank.
     threads_by_group: BTreeMap<GroupKey, (u32, Vec<ThreadStack>)>,
+    /// The files in which the nodes have saved library state, named as for `yard files get`.
     pub(crate) kept_files: BTreeSet<String>,
     /// For each problem, the alphabetically first node that has it, and the number of such nodes.
     problems: BTreeMap<String, (String, usize)>,

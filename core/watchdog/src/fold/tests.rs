@@ -1,4 +1,5 @@
-//! Tests of folding, and of the culprit that the evidence names.
+//! Tests of folding, which merges ranks with the same call path into groups, and of the culprit
+//! that the evidence names. A rank is *absent* if it does not communicate while other ranks do.
 
 use super::*;
 use crate::fixtures::*;
@@ -35,7 +36,8 @@ fn ranks_wait_in_backward_on_gpus_and_in_mpi() {
     for waiting in [backward, gpu_wait(), mpi("PMPI_Allreduce", "opal_progress")] {
         assert_eq!(culprit_rank([waiting, own_code("load_batch", 88, Pipe)]), Some(1));
     }
-    // Reading the clock is no communication, and polling does not separate ranks.
+    // `MPI_Wtime` only reads the clock, so rank 1 is not communicating. Ranks 0 and 2 form one
+    // group, although they poll in different functions inside `MPI_Bcast`.
     let ranks = [mpi("PMPI_Bcast", "poll"), mpi("PMPI_Wtime", "now"), mpi("PMPI_Bcast", "yield")];
     let probes = answers(ranks.map(frozen));
     assert_eq!(evidence(&probes).groups[0].location.function, "MPI_Bcast");
@@ -44,7 +46,7 @@ fn ranks_wait_in_backward_on_gpus_and_in_mpi() {
 }
 
 #[test]
-fn minority_of_mismatched_calls_is_named_and_a_tie_is_not() {
+fn rank_in_a_different_call_is_named_only_if_it_is_in_the_minority() {
     let common = || all_reduce(212);
     assert_eq!(culprit_rank([common(), distributed("barrier", 90), common()]), Some(1));
     assert_eq!(culprit_rank([all_reduce(90), common(), common()]), Some(0));
@@ -77,7 +79,7 @@ fn rank_that_waits_for_a_worker_is_located_in_that_worker() {
 }
 
 #[test]
-fn of_several_absent_ranks_a_victim_is_not_named() {
+fn absent_ranks_that_wait_for_a_lock_are_treated_as_victims() {
     let waiting = || all_reduce(212);
     let victim = || own_code("load", 5, Lock);
     let lock_holder = || own_code("load", 9, Running);

@@ -4,9 +4,9 @@ use super::steps::AttemptSteps;
 use super::{Phase, PhaseTimes, Task, scale};
 
 const MILLION: u64 = 1_000_000;
-/// There is no advice unless saves and repeated steps took this share of the working time.
+/// Advice is given only if saves and repeated steps took at least this share of the working time.
 const WASTE_PPM_MIN: u64 = 50_000;
-/// There is no advice unless the suggested interval is expected to gain this share of that time.
+/// Advice is given only if it is expected to gain at least this share of the working time.
 const GAIN_PPM_MIN: u64 = 20_000;
 /// The save time that is assumed if none was measured.
 const ASSUMED_SAVE_MS: u64 = 30_000;
@@ -32,14 +32,15 @@ pub struct CheckpointAdvice {
     pub working_ms: u64,
 }
 
-/// The working time between saves that wastes the least: the square root of twice the save time
-/// times the mean time between interruptions (Young 1974, Daly 2006).
+/// The working time between saves that wastes the least time:
+/// `sqrt(2 * save_ms * time_between_interruptions_ms)` (Young 1974, Daly 2006).
 #[must_use]
 pub fn best_interval_ms(save_ms: u64, time_between_interruptions_ms: u64) -> u64 {
     let product = u128::from(save_ms) * u128::from(time_between_interruptions_ms);
     u64::try_from(product.saturating_mul(2).isqrt()).unwrap_or(u64::MAX)
 }
 
+/// The advice for a task, if any. `estimates` has one entry for each of the task's attempts.
 pub(super) fn advise(
     task: &Task,
     estimates: &[AttemptSteps],

@@ -110,7 +110,8 @@ pub struct Attempt {
     pub end: Option<AttemptEnd>,
     /// Its first and last step, according to each source that has seen any.
     pub spans: Vec<StepSpan>,
-    /// Its first and its latest checkpoints, in ascending order.
+    /// Its checkpoints, in ascending order of their steps. If it has reported many, only the first
+    /// few and the latest ones are listed.
     pub checkpoints: Vec<Checkpoint>,
     /// The periods in which it hung, ordered by their start. An ongoing hang ends at `u64::MAX`.
     pub hangs: Vec<Range<u64>>,

@@ -1,5 +1,9 @@
 //! Estimates from an attempt's steps and checkpoints: when its training began, and up to when its
 //! work was kept.
+//!
+//! A *step* here is a training step. A *span* is the first and the last step of an attempt that one
+//! source, such as the job's metrics, has seen. A checkpoint is *published* if a later attempt can
+//! resume from it.
 
 use super::{Attempt, Checkpoint, StepSource, StepSpan, StepTime, Task, scale};
 
@@ -11,13 +15,13 @@ const RESUME_REPORT_DELAY_MS: u64 = 3_000;
 /// The estimates for one attempt.
 #[derive(Clone, Debug, Default)]
 pub(super) struct AttemptSteps {
-    /// The attempt's spans, and one for its checkpoints.
+    /// The attempt's spans, and an extra span from the first to the last of `own_checkpoints`.
     pub(super) spans: Vec<StepSpan>,
     /// The checkpoints that the attempt saved itself.
     pub(super) own_checkpoints: Vec<Checkpoint>,
     /// When its first step began; `None` if no step was seen, or it cannot be estimated.
     pub(super) training_since_ms: Option<u64>,
-    /// The last of its checkpoints that later attempts have built on.
+    /// Its last published checkpoint that no later attempt has abandoned.
     pub(super) kept_checkpoint: Option<Checkpoint>,
     /// Up to when its work was kept by a checkpoint that the cluster does not know of.
     pub(super) unreported_checkpoint_at_ms: Option<u64>,
@@ -53,7 +57,7 @@ pub(super) fn estimate(task: &Task) -> Vec<AttemptSteps> {
 }
 
 impl AttemptSteps {
-    /// `inherited_step` is the step of the task's last checkpoint before this attempt.
+    /// `inherited_step` is the step of the last checkpoint that an earlier attempt published.
     fn new(attempt: &Attempt, inherited_step: Option<u64>) -> AttemptSteps {
         let mut own_checkpoints = attempt.checkpoints.clone();
         let mut resume_step_max = None;
@@ -61,6 +65,8 @@ impl AttemptSteps {
             let StepTime { step, at_ms } = first.reported;
             let started_at_ms = attempt.started_at_ms.unwrap_or(attempt.granted_at_ms);
             let is_early = at_ms.saturating_sub(started_at_ms) < RESUME_REPORT_DELAY_MS;
+            // The first report may name the checkpoint from which the attempt resumed, rather than
+            // one that it saved.
             let is_inherited = step == inherited_step || (step < inherited_step && is_early);
             if is_inherited {
                 own_checkpoints.remove(0);
@@ -99,6 +105,7 @@ fn find_unreported_checkpoints(task: &Task, estimates: &mut [AttemptSteps]) {
         let span_pairs = attempt.spans.iter().filter_map(|span| {
             Some((span, later_spans.iter().find(|later| later.source == span.source)?))
         });
+        // Use the most precise source that both attempts have, which sorts first.
         estimate.unreported_checkpoint_at_ms =
             span_pairs.min_by_key(|(span, _)| span.source).and_then(|(span, later_span)| {
                 let kept_step_count = later_span.first.step.checked_sub(span.first.step)?;
@@ -119,8 +126,8 @@ fn training_since_ms(attempt: &Attempt, span: &StepSpan, resume_step: Option<u64
     let started_at_ms = attempt.started_at_ms.unwrap_or(attempt.granted_at_ms);
     let elapsed_ms = span.first.at_ms.saturating_sub(started_at_ms);
     let unseen_step_count = resume_step.and_then(|step| span.first.step.checked_sub(step));
-    // If these steps cannot have fit into the elapsed time, the counter did not start at
-    // `resume_step`, so the estimate is discarded.
+    // If the unseen steps would have taken more than 1.5 times the elapsed time, the step counter
+    // did not start at `resume_step`, so the estimate is discarded.
     let unseen_ms = unseen_step_count
         .and_then(|step_count| duration_of_steps_ms(attempt, span, step_count))
         .filter(|unseen_ms| *unseen_ms <= elapsed_ms.saturating_add(elapsed_ms / 2));
@@ -133,7 +140,8 @@ fn training_since_ms(attempt: &Attempt, span: &StepSpan, resume_step: Option<u64
     Some(span.first.at_ms.saturating_sub(unseen_ms))
 }
 
-/// How long this many steps take at the span's mean speed; `None` if the span has only one step.
+/// How long `step_count` steps take at the span's mean speed, not counting hangs. `None` if the
+/// span has only one step.
 fn duration_of_steps_ms(attempt: &Attempt, span: &StepSpan, step_count: u64) -> Option<u64> {
     let span_step_count = span.last.step.checked_sub(span.first.step).filter(|count| *count > 0)?;
     let span_ms = span.last.at_ms.saturating_sub(span.first.at_ms);

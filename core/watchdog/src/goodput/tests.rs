@@ -14,6 +14,7 @@ fn checkpoint(step: u64, at_s: u64) -> Checkpoint {
     Checkpoint { reported: step_at(step, at_s), is_published: true, is_for_planned_stop: false }
 }
 
+/// The end of an attempt that is stopped on purpose, as in a preemption.
 fn stop_at(at_s: u64) -> AttemptEnd {
     let at_ms = at_s * SECOND_MS;
     AttemptEnd { at_ms, failed_at_ms: None, loses_work: true, is_caused_by_hang: false }
@@ -115,7 +116,7 @@ fn hangs_are_neither_training_nor_repeated() {
 }
 
 #[test]
-fn a_checkpoint_that_the_next_attempt_did_not_use_keeps_nothing() {
+fn steps_count_as_repeated_if_the_next_attempt_does_not_resume_from_their_checkpoint() {
     let mut unpublished = task_that_fails_once(100);
     unpublished.attempts[0].checkpoints[1].is_published = false;
     let mut fallen_back = task_that_fails_once(100);
@@ -129,7 +130,7 @@ fn a_checkpoint_that_the_next_attempt_did_not_use_keeps_nothing() {
 }
 
 #[test]
-fn the_next_first_step_reveals_a_checkpoint_that_was_not_reported() {
+fn an_unreported_checkpoint_is_inferred_from_the_first_step_of_the_next_attempt() {
     let mut task = task_that_fails_once(200);
     task.attempts[0].checkpoints.clear();
     // The estimate is off by the ten steps between two reports.
@@ -142,7 +143,7 @@ fn without_a_progress_signal_the_running_time_is_unknown() {
     let mut task = task_that_fails_once(200);
     task.attempts[0].checkpoints.clear();
     task.attempts[0].spans.clear();
-    // A single report, such as a final result, is no signal.
+    // A single report, such as a final result, does not count as a progress signal.
     task.attempts[1].spans[0].first = task.attempts[1].spans[0].last;
     assert!(!Timeline::of(&task).has_progress_signal);
     assert_eq!(seconds(&task), [(Waiting, 10), (Preparing, 5), (Recovering, 15), (Unknown, 405)]);
@@ -176,15 +177,15 @@ fn an_attempt_that_is_too_short_to_be_sampled_is_unknown() {
 }
 
 #[test]
-fn the_time_of_forgotten_attempts_is_unknown() {
+fn the_time_of_attempts_that_are_missing_from_the_input_is_unknown() {
     let mut task = task_that_fails_once(200);
     task.attempts.remove(0);
     assert_eq!([Waiting, Unknown].map(|phase| seconds_in(&task, phase)), [0, 310]);
 }
 
 #[test]
-fn the_best_interval_matches_the_values_for_metas_failure_rate() {
-    // 6.5 failures per 1,000 node-days.
+fn the_best_interval_matches_reference_values_for_large_clusters() {
+    // The failure rate is Meta's: 6.5 failures per 1,000 node-days.
     let uptime_ms = |node_count: u64| 86_400 * SECOND_MS * 10_000 / (65 * node_count);
     for (node_count, save_s, interval_s) in
         [(128, 60, 3_530), (512, 300, 3_947), (2_048, 60, 883), (2_048, 2, 161)]
@@ -195,7 +196,8 @@ fn the_best_interval_matches_the_values_for_metas_failure_rate() {
 }
 
 #[test]
-fn advice_is_given_only_if_the_interval_wastes_much() {
+fn advice_is_given_only_if_the_checkpoint_interval_wastes_much_time() {
+    // Returns the observed and the suggested interval, in seconds, if there is advice.
     let advice_for = |save_ms: u64, interval_s: u64, has_failure: bool| {
         let mut task = task_that_fails_once(264 / interval_s * interval_s);
         let first = &mut task.attempts[0];
@@ -211,12 +213,19 @@ fn advice_is_given_only_if_the_interval_wastes_much() {
         let observed_s = advice.interval_ms.map(|interval_ms| interval_ms / SECOND_MS);
         Some((observed_s, advice.suggested_interval_ms / SECOND_MS))
     };
-    assert_eq!(advice_for(1_000, 200, true), Some((None, 27)), "one checkpoint is no interval");
-    assert_eq!(advice_for(1_000, 100, true), Some((Some(99), 27)));
-    assert_eq!(advice_for(1_000, 30, true), None);
-    assert_eq!(advice_for(1_000, 4, true), Some((Some(3), 27)));
-    assert_eq!(advice_for(1_000, 4, false), Some((Some(3), 23)));
-    assert_eq!(advice_for(1_000, 200, false), None);
+    let save_ms = 1_000;
+    let has_failure = true;
+    assert_eq!(
+        advice_for(save_ms, 200, has_failure),
+        Some((None, 27)),
+        "one checkpoint is no interval"
+    );
+    assert_eq!(advice_for(save_ms, 100, has_failure), Some((Some(99), 27)));
+    assert_eq!(advice_for(save_ms, 30, has_failure), None);
+    assert_eq!(advice_for(save_ms, 4, has_failure), Some((Some(3), 27)));
+    let has_failure = false;
+    assert_eq!(advice_for(save_ms, 4, has_failure), Some((Some(3), 23)));
+    assert_eq!(advice_for(save_ms, 200, has_failure), None);
 }
 
 #[test]
@@ -306,7 +315,8 @@ proptest! {
         }
     }
 
-    /// Plays a run of steady steps, and compares the estimates with what happened.
+    /// Simulates a run whose steps all take the same time, and compares the estimated phases with
+    /// the true ones.
     #[test]
     fn the_phases_of_a_steady_run_are_recovered_from_its_reports(
         step_ms in 10..5_000u64,

@@ -5,7 +5,7 @@ use super::steps::{self, AttemptSteps};
 use super::{Attempt, Phase, PhaseTimes, StepSource, StepSpan, Task, scale};
 use std::ops::Range;
 
-/// Samples of the logs can show the first step of an attempt only if it runs for this long.
+/// The agent's samples of the logs may miss the first step of an attempt that runs for less time.
 const SAMPLED_RUN_MS_MIN: u64 = 2 * steps::SAMPLE_LAG_MS;
 
 /// The phases of a task.
@@ -15,7 +15,7 @@ pub struct Timeline {
     pub segments: Vec<Segment>,
     /// Whether the steps of any attempt were seen to advance. If not, running time is `Unknown`.
     pub has_progress_signal: bool,
-    /// A better checkpoint interval, if the present one wastes much.
+    /// A better checkpoint interval, if the current one wastes much time.
     pub checkpoint_advice: Option<CheckpointAdvice>,
 }
 
@@ -29,7 +29,8 @@ pub struct Segment {
     /// The index in [`Task::attempts`] of the attempt that runs or is waited for. The time after
     /// the last attempt belongs to that attempt.
     pub attempt_index: usize,
-    /// The part of a period of training that went into saves, spread evenly over it.
+    /// In a period of training: the time that was spent saving checkpoints. This time counts as
+    /// spread evenly over the period.
     saving_ms: u64,
 }
 
@@ -52,7 +53,8 @@ impl Timeline {
         let mut expected_number = 1;
         for (index, (attempt, estimate)) in task.attempts.iter().zip(&estimates).enumerate() {
             builder.attempt_index = index;
-            if attempt.number > expected_number {
+            let follows_unrecorded_attempts = attempt.number > expected_number;
+            if follows_unrecorded_attempts {
                 builder.add(Phase::Unknown, attempt.granted_at_ms);
             }
             expected_number = attempt.number.saturating_add(1);
@@ -116,7 +118,7 @@ impl Builder {
         }
     }
 
-    /// Like [`Builder::add`], except for the times at which the attempt hung.
+    /// Like [`Builder::add`], but assigns [`Phase::Hung`] to the periods in `hangs`.
     fn add_around_hangs(&mut self, phase: Phase, until_ms: u64, hangs: &[Range<u64>]) {
         for hang in hangs {
             self.add(phase, hang.start.min(until_ms));
@@ -139,7 +141,8 @@ impl Builder {
         let ended_at_ms = attempt.end.map_or(u64::MAX, |end| end.at_ms);
         let failed_at_ms = attempt.end.and_then(|end| end.failed_at_ms);
         let running_until_ms = failed_at_ms.unwrap_or(u64::MAX).min(ended_at_ms);
-        // A coordinator that joined later may not know of the start.
+        // A coordinator that joined later may have no record of the start. If steps were seen, the
+        // attempt did start, so the time of its grant is used instead.
         let started_at_ms =
             attempt.started_at_ms.or((!estimate.spans.is_empty()).then_some(attempt.granted_at_ms));
         self.add(self.unless_recovering(Phase::Waiting), attempt.granted_at_ms);
@@ -150,10 +153,10 @@ impl Builder {
             let first_segment_index = self.segments.len();
             let hangs = hangs_of(attempt, estimate);
             let run_ms = running_until_ms.min(self.remaining.end).saturating_sub(started_at_ms);
-            let is_too_short =
+            let is_too_short_to_sample =
                 best_source == Some(StepSource::Samples) && run_ms < SAMPLED_RUN_MS_MIN;
             for (phase, until_ms) in running_phases(attempt, estimate, best_source) {
-                let is_unmeasured = is_too_short && phase == Phase::Starting;
+                let is_unmeasured = is_too_short_to_sample && phase == Phase::Starting;
                 let phase = if is_unmeasured { Phase::Unknown } else { phase };
                 self.add_around_hangs(phase, until_ms.min(running_until_ms), &hangs);
             }
@@ -164,7 +167,7 @@ impl Builder {
     }
 }
 
-/// The phases of running ranks, each with its end, regardless of hangs.
+/// The phases of an attempt after its ranks have started, each with its end time. Ignores hangs.
 fn running_phases(
     attempt: &Attempt,
     estimate: &AttemptSteps,
@@ -173,8 +176,8 @@ fn running_phases(
     let Some(best_source) = best_source else { return vec![(Phase::Unknown, u64::MAX)] };
     let Some(first_step_at_ms) = estimate.spans.iter().map(|span| span.first.at_ms).min() else {
         // No step was seen, so the attempt was still starting, with two exceptions. If checkpoints
-        // are the only source, they are too rare to prove that. And an attempt that completed the
-        // task must have worked, even if it was too short to be sampled.
+        // are the only source, they are too rare to prove that no step ran. And an attempt that
+        // completed the task must have run steps, even if it was too short to be sampled.
         let has_completed =
             attempt.end.is_some_and(|end| !end.loses_work && end.failed_at_ms.is_none());
         let is_starting = best_source != StepSource::Checkpoints && !has_completed;

@@ -1,4 +1,5 @@
-//! The times at which one counter, or the reports of one kind, advanced.
+//! A *cadence*: the times at which one sign of a job's progress advanced. That sign is a counter in
+//! a log, such as `step 400`, or the job's reports of metrics, or those of checkpoints.
 
 use minicbor::{Decode, Encode};
 
@@ -11,7 +12,7 @@ const STOPPED_INTERVAL_COUNT: u64 = 3;
 
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub(super) struct Cadence {
-    /// Always `None` for metrics and checkpoints.
+    /// The first advance of a counter. Always `None` for metrics and checkpoints.
     #[n(0)]
     pub(super) first_advance: Option<Advance>,
     /// When the last advance was observed.
@@ -49,9 +50,9 @@ impl Cadence {
         let Some(new_advance_count @ 1..) = advance_count.checked_sub(self.advance_count) else {
             return false;
         };
-        // After a short gap, several advances mean that the job is faster than the observations, so
-        // the gap is divided among them. After a long gap, they are a burst from a buffer, and the
-        // next burst will take as long. Then the whole gap is the interval.
+        // Several advances after a short gap mean that the job advances more often than it is
+        // observed, so the gap is divided among them. Several advances after a long gap are a burst
+        // of buffered output. The next burst will take as long, so the whole gap is the interval.
         let interval_ms = match at_ms.saturating_sub(self.last_at_ms) {
             0 if !self.intervals_ms.is_empty() => None,
             0 => Some(RESOLUTION_MS / new_advance_count),

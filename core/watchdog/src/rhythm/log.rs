@@ -1,4 +1,5 @@
-//! Follows one log: its counters with their cadences, and whether its lines are new or repeated.
+//! Follows one log. It detects whether lines are new or repeated, and tracks the log's *counters*,
+//! such as `step 400`. A counter's *cadence* records the times at which it advanced.
 
 use super::cadence::{Advance, Cadence};
 use crate::counters::{Counter, CounterKey, Counters, is_line_end};
@@ -20,19 +21,21 @@ pub(super) struct Log {
     /// The beginning of the line that has not ended yet.
     #[n(2)]
     unfinished_line: String,
-    /// The newest comes last.
+    /// The fingerprints of recent, distinct lines. The newest comes last.
     #[n(3)]
     recent_fingerprints: Vec<u32>,
 }
 
-/// What new bytes of a log have shown.
+/// The signs of progress in newly appended bytes of a log.
 pub(super) struct LogChange {
+    /// Whether a counter has advanced.
     pub(super) has_advanced: bool,
     /// Whether a line was not a repeat of a recent one.
     pub(super) has_unseen_line: bool,
 }
 
 impl Log {
+    /// Reads new bytes of the log. `follows_gap` is true if the bytes before them were skipped.
     pub(super) fn append(&mut self, bytes: &[u8], follows_gap: bool, at_ms: u64) -> LogChange {
         let text = String::from_utf8_lossy(bytes);
         let mut pieces = text.split(is_line_end);

@@ -2,6 +2,9 @@
 
 use super::*;
 
+/// The attempt's only log.
+const LOG_ID: LogId = 0;
+
 /// An attempt whose clock the test advances.
 #[derive(Default)]
 struct Attempt {
@@ -12,15 +15,16 @@ struct Attempt {
 impl Attempt {
     fn print(&mut self, after_ms: u64, text: &str) {
         self.now_ms += after_ms;
-        self.tracker.record_log(0, text.as_bytes(), false, self.now_ms);
+        let follows_gap = false;
+        self.tracker.record_log(LOG_ID, text.as_bytes(), follows_gap, self.now_ms);
     }
 
     fn train(&mut self, steps: std::ops::Range<u64>, interval_ms: u64) {
         steps.for_each(|step| self.print(interval_ms, &format!("step {step}\n")));
     }
 
-    fn draw_bar(&mut self, label: &str, last: u64, total: u64) {
-        for value in 0..=last {
+    fn draw_bar(&mut self, label: &str, last_value: u64, total: u64) {
+        for value in 0..=last_value {
             self.print(1_000, &format!("\r{label}: 5%|█ | {value}/{total} [00:01<00:02, 1it/s]"));
         }
     }
@@ -60,7 +64,7 @@ fn steps_within_one_observation_are_a_rhythm() {
 }
 
 #[test]
-fn pauses_extend_the_wait_only_so_far_that_a_hang_is_reported_in_time() {
+fn earlier_pauses_raise_the_overdue_threshold_up_to_a_limit() {
     for (pause_ms, overdue_after_ms) in [(14_000, 21_000), (900_000, 28_000)] {
         let mut attempt = Attempt::default();
         attempt.train(0..10, 1_000);
@@ -141,7 +145,8 @@ fn a_number_that_is_split_between_observations_is_read_whole() {
     attempt.print(1_000, "step 1200\nstep 1201\nstep 12");
     attempt.print(1_000, "02\n");
     assert_eq!(attempt.progress().step, Some(1_202));
-    attempt.tracker.record_log(0, b"step 3\nstep 1300\n", true, 3_000);
+    let follows_gap = true;
+    attempt.tracker.record_log(LOG_ID, b"step 3\nstep 1300\n", follows_gap, 3_000);
     assert_eq!(attempt.progress().step, Some(1_300));
 }
 

@@ -1,8 +1,12 @@
 //! Whether an attempt hangs, and when to restart it: a state machine over successive probes.
 //!
-//! Each round begins with a probe that samples no stacks, for [`Watch::triage`]. Only if the
-//! attempt is in a *pause*, a suspicious time without progress, a second probe samples them, for
-//! [`Watch::judge`]. All times are cluster times.
+//! Each round begins with a probe that samples no stacks, for [`Watch::triage`]. A second probe
+//! samples them, for [`Watch::judge`], but only if the attempt is in a *pause*: a suspicious time
+//! without progress. All times are cluster times.
+//!
+//! An attempt has a *rhythm* if its progress so far shows when more is to be expected. The *library
+//! state* is NCCL's RAS status and PyTorch's flight recorder. The module `pause` defines *signs of
+//! life* and *certain* hangs.
 
 mod pause;
 
@@ -71,7 +75,7 @@ pub struct Hang {
 #[must_use]
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Verdict {
-    /// The attempt makes progress, or works on something else.
+    /// The attempt makes progress, or is in a pause that does not count as a hang.
     Alive,
     /// More observations are needed. An earlier verdict stands.
     Undecided,
@@ -87,7 +91,7 @@ pub enum Verdict {
 pub enum Triage {
     /// The round is over.
     Decided(Verdict),
-    /// The answers to this request are to be passed to [`Watch::judge`].
+    /// Stacks are needed: probe with this request, and pass the answers to [`Watch::judge`].
     Sample(ProbeRequest),
 }
 
@@ -140,7 +144,7 @@ impl Watch {
         let Some(pause) = self.update_pause(observation, attempt, now_ms) else {
             return Triage::Decided(self.verdict_without_pause(observation, attempt, now_ms));
         };
-        // The node that would have seen new progress may be the one that does not answer.
+        // A node did not answer, and it may be the only one that sees the attempt's progress.
         if pause.has_rhythm() && observation.progress.is_none() && observation.is_incomplete {
             let length_ms = now_ms.saturating_sub(pause.since_ms);
             self.next_round_at_ms = now_ms + round_interval_ms(length_ms);
@@ -250,9 +254,10 @@ impl Watch {
     ) -> Verdict {
         let silence_ms = silence_ms(observation, attempt, now_ms);
         let remaining_ms = match observation.progress {
-            // Normally a node signals the next pause by suspecting the attempt. A node whose own
-            // rhythm has ended, while that of others continues, suspects it permanently. In that
-            // case, schedule a round for the time at which progress would be overdue.
+            // Normally the next round is triggered when a node begins to suspect the attempt. But a
+            // node whose own rhythm has ended, while other nodes still see progress, suspects the
+            // attempt permanently. In that case, schedule a round for the time at which progress
+            // would be overdue.
             Some(progress @ Progress { interval_ms: Some(_), .. }) => progress
                 .overdue_after_ms()
                 .filter(|_| attempt.is_suspected)

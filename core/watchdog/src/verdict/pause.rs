@@ -18,11 +18,13 @@ use std::collections::{BTreeMap, BTreeSet};
 /// intervals of progress if that is longer.
 const QUIET_MS_MIN: u64 = 30_000;
 const QUIET_INTERVALS: u64 = 3;
-/// Times that are computed from the ages in different answers may differ by this much.
+/// Nodes answer a probe with the age of an event, not with its time. The times that are computed
+/// for one event from different probes may differ by this much.
 const AGE_TOLERANCE_MS: u64 = 10_000;
-/// A rank that reads and writes this much is loading or saving.
+/// A rank whose reads and writes together reach this rate is loading or saving, and so working.
 const WORKING_IO_BYTES_PER_S: u64 = 256 << 10;
-/// The same for a rank that communicates, because polling for messages counts as I/O too.
+/// Replaces [`WORKING_IO_BYTES_PER_S`] for a rank that communicates. This rate is higher, because
+/// polling for messages counts as I/O too.
 const COMMUNICATING_IO_BYTES_PER_S: u64 = 8 << 20;
 /// A rank that does not communicate, and exceeds one of these rates, may be working.
 const WEAK_IO_BYTES_PER_S: u64 = 4 << 10;
@@ -49,16 +51,18 @@ pub(super) struct Pause {
     /// Whether the latest request asked for the state of libraries: NCCL's RAS status and PyTorch's
     /// flight recorder.
     pub(super) has_fresh_library_state: bool,
-    /// Whether any request has done so since the last clear sign of life.
+    /// Whether any request has asked for the state of libraries since the last clear sign of life.
     has_library_state: bool,
+    /// The ranks that NCCL reported as missing or behind in the latest library state.
     lagging_nccl_ranks: BTreeSet<u32>,
+    /// The files in which the nodes saved the latest library state.
     kept_files: BTreeSet<String>,
     /// The last progress, if the attempt had a rhythm.
     rhythm: Option<Progress>,
     new_output_at_ms: u64,
     /// When a probe last showed work in the stacks, substantial I/O or a debugger.
     worked_at_ms: u64,
-    /// When a probe last showed a rank in a new place.
+    /// When a probe last showed a rank in a place that was not yet in `places`.
     moved_at_ms: u64,
     has_weak_sign_of_life: bool,
     /// The number of consecutive probes without a clear sign of life.
@@ -67,16 +71,30 @@ pub(super) struct Pause {
     certain_probe_count: u32,
     /// The number of consecutive probes that a node did not answer.
     incomplete_probe_count: u32,
-    /// When stacks were sampled first and last.
-    sampled_at_ms: Option<(u64, u64)>,
-    /// The I/O bytes and page faults of each rank in the last probe.
-    counters: BTreeMap<RankKey, (u64, u64)>,
-    /// Where the ranks that do not communicate have been: the function and the call path.
+    /// `None` until a probe has sampled stacks.
+    sample_times: Option<SampleTimes>,
+    /// The counters of each rank in the last probe.
+    counters: BTreeMap<RankKey, RankCounters>,
+    /// The *places* in the code at which ranks were seen while they did not communicate. A place is
+    /// the name of a function, and the hash of the call path to it.
     places: BTreeSet<(String, u64)>,
     /// Unless the hang is certain, no restart comes before this time: the end of a rank's sleep, or
     /// an earlier leader's deadline.
     restart_not_before_ms: u64,
     restart_at_ms: Option<u64>,
+}
+
+/// When stacks were first and last sampled during a pause.
+#[derive(Clone, Copy, Debug)]
+struct SampleTimes {
+    first_at_ms: u64,
+    last_at_ms: u64,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct RankCounters {
+    io_bytes: u64,
+    page_faults: u64,
 }
 
 impl Pause {
@@ -145,7 +163,7 @@ impl Pause {
         self.has_fresh_library_state
     }
 
-    /// Records the part of an answer that needs no stacks.
+    /// Records the progress and the log output that a probe has found. This needs no stacks.
     pub(super) fn record_progress(&mut self, observation: &Observation, now_ms: u64) {
         let rhythm = observation.progress.filter(|progress| progress.interval_ms.is_some());
         self.rhythm = rhythm.or(self.rhythm);
@@ -178,8 +196,9 @@ impl Pause {
         }
         observation.lagging_nccl_ranks.clone_from(&self.lagging_nccl_ranks);
         observation.kept_files.clone_from(&self.kept_files);
-        let (first_at_ms, previous_at_ms) = self.sampled_at_ms.unwrap_or((now_ms, now_ms));
-        self.sampled_at_ms = Some((first_at_ms, now_ms));
+        let first_at_ms = self.sample_times.map_or(now_ms, |times| times.first_at_ms);
+        let previous_at_ms = self.sample_times.map_or(now_ms, |times| times.last_at_ms);
+        self.sample_times = Some(SampleTimes { first_at_ms, last_at_ms: now_ms });
         let mut working_ranks = BTreeSet::new();
         // Skip a rank that has neither stacks nor counters. Any real process has page faults.
         let is_observed =
@@ -197,8 +216,9 @@ impl Pause {
         let is_certain =
             !is_debugged && restart_timeout::is_certain_hang(observation, &working_ranks);
         let is_working = is_debugged || !working_ranks.is_empty();
-        let has_new_output = self.new_output_at_ms > self.since_ms + AGE_TOLERANCE_MS
-            && self.new_output_at_ms > previous_at_ms.min(now_ms.saturating_sub(AGE_TOLERANCE_MS));
+        let has_output_in_pause = self.new_output_at_ms > self.since_ms + AGE_TOLERANCE_MS;
+        let recent_since_ms = previous_at_ms.min(now_ms.saturating_sub(AGE_TOLERANCE_MS));
+        let has_new_output = has_output_in_pause && self.new_output_at_ms > recent_since_ms;
         self.certain_probe_count = if is_certain { self.certain_probe_count + 1 } else { 0 };
         self.quiet_probe_count += 1;
         if is_working {
@@ -246,7 +266,7 @@ impl Pause {
             RestartTimeout::Unlimited => return None,
         };
         let longest_pause_ms = self.rhythm.map_or(0, |progress| progress.longest_pause_ms);
-        let (first_sampled_at_ms, _) = self.sampled_at_ms?;
+        let first_sampled_at_ms = self.sample_times?.first_at_ms;
         let deadlines_ms = [
             self.alive_at_ms().max(self.moved_at_ms) + timeout_ms,
             self.since_ms.saturating_add(longest_pause_ms.saturating_mul(RESTART_PAUSES_MIN)),
@@ -260,24 +280,24 @@ impl Pause {
     /// Records the rank's I/O and page faults. Returns whether its I/O rate or its stacks clearly
     /// show work.
     fn record_counters(&mut self, summary: &RankSummary, elapsed_ms: u64) -> bool {
-        let counters = (summary.io_bytes, summary.page_faults);
-        let (previous_io_bytes, previous_page_faults) =
-            self.counters.insert(summary.key(), counters).unwrap_or(counters);
+        let counters =
+            RankCounters { io_bytes: summary.io_bytes, page_faults: summary.page_faults };
+        let previous = self.counters.insert(summary.key(), counters).unwrap_or(counters);
         let per_s = |count: u64, previous_count: u64| {
             count.saturating_sub(previous_count).saturating_mul(1_000) / elapsed_ms.max(1)
         };
-        let io_bytes_per_s = per_s(summary.io_bytes, previous_io_bytes);
+        let io_bytes_per_s = per_s(summary.io_bytes, previous.io_bytes);
         if summary.is_communicating() {
             return summary.stacks_show_work || io_bytes_per_s >= COMMUNICATING_IO_BYTES_PER_S;
         }
         self.has_weak_sign_of_life |= io_bytes_per_s >= WEAK_IO_BYTES_PER_S
-            || per_s(summary.page_faults, previous_page_faults) >= WEAK_PAGE_FAULTS_PER_S;
+            || per_s(summary.page_faults, previous.page_faults) >= WEAK_PAGE_FAULTS_PER_S;
         summary.stacks_show_work || io_bytes_per_s >= WORKING_IO_BYTES_PER_S
     }
 
-    /// Records where a rank is. A rank in a new place has finished one wait and begun another,
-    /// which defers the restart. A sleep also defers it, but only when the place is new: otherwise
-    /// a polling loop would defer the restart forever.
+    /// Records a rank's place in the code. A rank in a new place has finished one wait and begun
+    /// another, which defers the restart. A sleep also defers the restart, but only in a new place:
+    /// otherwise a polling loop would defer it forever.
     fn record_place(&mut self, summary: &RankSummary, now_ms: u64, is_first_probe: bool) {
         // A spinning rank is on a different line in each probe, so only its function counts.
         let call_path_hash =

@@ -1,4 +1,8 @@
-//! Tests that run the rounds of a watch against a modeled attempt.
+//! Tests that run the rounds of a [`Watch`] against a modeled attempt.
+//!
+//! Most tests use `waiting_for`, which models a gang of four ranks. Rank 2 has the given processes,
+//! and the others wait for it in an `all_reduce` that is called from line 212. The numbers in
+//! `own_code`, `distributed` and `all_reduce` are line numbers.
 
 use super::*;
 use crate::fixtures::*;
@@ -20,16 +24,18 @@ const ATTEMPT: Attempt = Attempt {
     is_reachable: true,
 };
 
-/// The seconds after the last step at which a hang was first reported and at which it was
-/// restarted, and how often stacks were sampled.
 #[derive(Debug, Default)]
 struct Outcome {
+    /// When a hang was first reported, in seconds after the last step.
     reported_s: Option<u64>,
+    /// When the attempt was restarted, in seconds after the last step.
     restarted_s: Option<u64>,
+    /// How often stacks were sampled.
     sampling_count: u32,
 }
 
-/// Watches for an hour. `observe` returns the answers at a number of seconds after the last step.
+/// Runs rounds until the attempt is restarted, or until an hour after its last step. `observe`
+/// takes the seconds since that step, and returns the nodes' answers to a probe.
 fn run(mut watch: Watch, attempt: &Attempt, observe: impl Fn(u64) -> Vec<NodeProbe>) -> Outcome {
     let mut outcome = Outcome::default();
     let mut now_ms = LAST_STEP_AT_MS + 17_000;
@@ -73,16 +79,19 @@ fn watch(attempt: &Attempt, observe: impl Fn(u64) -> Vec<NodeProbe>) -> Outcome 
     run(Watch::new(attempt, None), attempt, |elapsed_s| with_rhythm(observe(elapsed_s), elapsed_s))
 }
 
-/// Watches a gang whose rank 2 has the stack that `stack` returns.
+/// Watches a gang that waits for rank 2. `stack` takes the seconds since the last step, and returns
+/// the stack of that rank.
 fn watch_rank(attempt: &Attempt, stack: impl Fn(u64) -> SampledStack) -> Outcome {
     watch(attempt, |elapsed_s| waiting_for(frozen(stack(elapsed_s))))
 }
 
+/// A stack that sleeps at `line` of the job's own code, and wakes up in `remaining_s`.
 fn sleep(line: u32, remaining_s: u64) -> SampledStack {
     own_code("load", line, Sleeping { remaining_ms: Some(remaining_s * 1_000) })
 }
 
-/// Asserts that the hang was reported within 40 s, and restarted within 15 s after `earliest_s`.
+/// Asserts that the hang was reported within 40 s of the last step, and that the attempt was
+/// restarted between `earliest_s` and `earliest_s + 15` seconds after that step.
 #[track_caller]
 fn assert_restarted(outcome: &Outcome, earliest_s: u64) {
     assert!(outcome.reported_s.is_some_and(|reported_s| reported_s <= 40), "{outcome:?}");
@@ -95,6 +104,7 @@ fn certain_hangs_are_restarted_as_soon_as_they_are_reported() {
     for stack in [own_code("load", 8, Stopped), sleep(8, 3_600), distributed("barrier", 9)] {
         assert_restarted(&watch_rank(&ATTEMPT, |_| stack.clone()), 30);
     }
+    // A rank without processes has exited.
     assert_restarted(&watch(&ATTEMPT, |_| waiting_for(Vec::new())), 30);
 }
 
@@ -125,7 +135,7 @@ fn doubtful_hangs_get_ten_minutes() {
 }
 
 #[test]
-fn work_in_other_threads_and_commands_is_waited_for() {
+fn work_in_other_threads_or_in_subprocesses_delays_the_restart() {
     let native_frames = vec![native("gomp_barrier_wait", &format!("{TORCH}/lib/libgomp.so.1"))];
     let mut solver = frozen(SampledStack { native_frames, ..own_code("solve", 8, Lock) });
     solver[0].threads.append(&mut frozen(python(&[], Running))[0].threads);
@@ -143,7 +153,7 @@ fn work_in_other_threads_and_commands_is_waited_for() {
 }
 
 #[test]
-fn restart_waits_for_a_sleep_for_each_new_place_and_for_stall_kill() {
+fn restart_is_delayed_by_a_sleep_by_each_new_stack_location_and_by_stall_kill() {
     assert_restarted(&watch_rank(&ATTEMPT, |elapsed_s| sleep(8, 400 - elapsed_s.min(400))), 460);
     let outcome =
         watch_rank(&ATTEMPT, |elapsed_s| own_code("load", elapsed_s.min(450) as u32 / 150, Lock));
@@ -201,7 +211,7 @@ fn work_during_a_pause_is_not_a_hang() {
 }
 
 #[test]
-fn noise_does_not_hide_a_hang() {
+fn polling_loops_and_output_while_a_rank_is_stopped_do_not_hide_a_hang() {
     let polls = ["poll", "exists", "backoff"].map(|name| (3, own_code(name, 8, Running)));
     assert_restarted(&watch(&ATTEMPT, |_| waiting_for(sampled(polls.clone()))), 180);
     let prints_while_stopped = |_| {
@@ -289,7 +299,7 @@ fn recurring_pause_is_reported_only_a_few_times() {
     let mut reported_pauses = std::collections::BTreeSet::new();
     for elapsed_s in (0..2_000).step_by(5) {
         let now_ms = LAST_STEP_AT_MS + elapsed_s * 1_000;
-        // Steps for 100 s, and then none for 100 s.
+        // The attempt makes steps for 100 s, and then pauses for 100 s.
         let age_s = (elapsed_s % 200).saturating_sub(100);
         let probes = with_rhythm(waiting_for(frozen(own_code("load", 8, Lock))), age_s);
         let mut observation = Observation::of(&probes);
