@@ -74,7 +74,7 @@ pub struct WorkReport {
     #[n(2)]
     pub failed_item_count: u32,
     /// Set with `listed_item_count` if the cluster stores the results: the number of items per
-    /// stored batch. It is a multiple of `batch.size` that limits the number of copies.
+    /// stored batch. It is a multiple of `batch.size`, large enough to limit the number of copies.
     #[n(3)]
     pub stored_batch_size: Option<u32>,
 }
@@ -100,6 +100,8 @@ pub struct WorkGrant {
 /// The state of a batch scoring job.
 #[derive(Clone, Debug, Default, Encode, Decode)]
 pub struct WorkQueue {
+    /// The number of items per `WorkUnit::Score`: the job's `batch.size`, or the
+    /// `stored_batch_size` once a worker has reported one.
     #[n(0)]
     batch_size: u32,
     /// The number of items; 0 until they are listed.
@@ -120,8 +122,8 @@ pub struct WorkQueue {
     /// The first batch that was never granted.
     #[n(6)]
     next_batch: u32,
-    /// The units that are granted ahead of any new batch: listing, merging, and the unfinished
-    /// units of workers that have exited.
+    /// The units that wait for a worker, and take precedence over new batches: listing, merging,
+    /// and the unfinished units of workers that have exited.
     #[n(7)]
     waiting_units: Vec<WorkUnit>,
     #[n(8)]
@@ -228,6 +230,7 @@ impl WorkQueue {
             report.completed_unit_count.saturating_sub(worker.last_report.completed_unit_count)
                 as usize;
         let old_milestones = (self.list_allocation_id, self.is_scoring_complete());
+        // Ignore a report that has no new units, or more of them than were granted.
         if (1..=worker.units.len()).contains(&newly_completed_count) {
             let newly_failed_count =
                 report.failed_item_count.saturating_sub(worker.last_report.failed_item_count);

@@ -119,7 +119,7 @@ pub fn compile(spec: &JobSpec, context: &CompileContext<'_>) -> CompiledJob {
     }
 }
 
-/// Whether a job's nodes must run, download or mount something of its choice before it starts.
+/// Whether the job makes its nodes run, download or mount something before its ranks start.
 fn may_prepare_slowly(spec: &JobSpec) -> bool {
     spec.prepare.is_some()
         || spec.python.is_some()
@@ -352,7 +352,7 @@ fn compile_retry_policy(retry: &spec_retry::Retry) -> RetryPolicy {
         },
         backoff_min_ms: retry.backoff.min.ms(),
         backoff_max_ms: retry.backoff.max.ms(),
-        // The job file calls this runtime `retry.healthy`. Its default value is stored as `None`,
+        // The job file calls this setting `retry.healthy`. Its default value is stored as `None`,
         // which every feature level accepts.
         reset_runtime_ms: Some(retry.healthy.ms())
             .filter(|healthy_ms| *healthy_ms != RETRY_RESET_RUNTIME_MS),

@@ -54,8 +54,8 @@ pub enum Unfit {
     Unhealthy,
     /// The node has not completed the setup of its pool.
     Setup,
-    /// The node lacks a directory or program that the job needs and other nodes have, or it cannot
-    /// reach a volume of the job.
+    /// The node cannot reach one of the job's volumes, or lacks a directory or program that the job
+    /// needs. The latter counts only if other nodes have that directory or program.
     MissingPathOrVolume,
     /// The node's agent is down for maintenance.
     Maintenance,
@@ -110,7 +110,8 @@ impl<'a> Demand<'a> {
         Demand { amounts, gpus: &group.gpus, is_exclusive: shape.is_exclusive }
     }
 
-    /// The amounts that the assignment takes on this node: all of them if it is exclusive.
+    /// The amounts that the assignment takes on this node. An exclusive assignment takes all that
+    /// the node has.
     #[must_use]
     pub fn amounts_on(&self, node: &Node) -> Amounts {
         if self.is_exclusive { node.inventory.amounts } else { self.amounts }
@@ -262,8 +263,7 @@ pub fn check_accepts_work(
     if node.is_away_for_maintenance(now_ms) {
         return Err(Unfit::Maintenance);
     }
-    // `leftover_assignments` are assignments of ended attempts whose processes may not be reaped
-    // yet.
+    // `leftover_assignments` are assignments of ended attempts whose processes may still exist.
     if node.allocations.len() + node.leftover_assignments.len() >= NODE_ASSIGNMENTS_MAX {
         return Err(Unfit::AssignmentLimit);
     }
@@ -382,7 +382,7 @@ fn check_grant(demand: &Demand<'_>, node: &Node, grant: &GpuGrant) -> Result<(),
     if demand.is_exclusive {
         // An exclusive assignment gets all GPUs of the node that are healthy and not drained.
         let usable_gpus = node.grantable_devices().map(|(device_index, _)| device_index).collect();
-        let fit_result = check_fits_when_empty(demand, None, node);
+        let fit_result = check_fits_when_empty(demand, /* model */ None, node);
         return if *grant == GpuGrant::whole(usable_gpus) { fit_result } else { Err(Unfit::Gpus) };
     }
     let (count, parts) = match demand.gpus.count {

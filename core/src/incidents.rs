@@ -33,7 +33,7 @@ pub struct Incident {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]
 pub enum IncidentKind {
-    /// The node was lost or restarted under a running job.
+    /// The node was lost or restarted while a job was running on it.
     #[n(0)]
     Lost,
     /// The node reported a fault of its hardware, such as of a GPU or a link.
@@ -86,8 +86,8 @@ impl Node {
 
 impl Incident {
     /// Whether this incident follows `earlier` so closely that both are symptoms of one fault. A
-    /// failed test is always a separate fault. So is a hang or an error that follows another, since
-    /// each comes from a different attempt.
+    /// failed test is always a separate fault. If both incidents are hangs or errors, they are
+    /// separate faults too, since each comes from a different attempt.
     fn is_same_fault(&self, earlier: &Incident) -> bool {
         let is_hang_or_error = |kind| matches!(kind, IncidentKind::Hang | IncidentKind::Error);
         self.at_ms < earlier.at_ms.saturating_add(SAME_FAULT_MS)

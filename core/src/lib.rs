@@ -33,7 +33,7 @@
 //! - `stall`: whether ranks are active, and which differ from the others (docs/adr/0021)
 //! - `watchdog`: the leader's conclusions about hangs and failures (docs/adr/0097)
 //! - `resume`: whether `auto_resume` restarts a task (docs/adr/0098)
-//! - `incidents`: the memory of bad nodes (docs/adr/0098)
+//! - `incidents`: the recent faults of each node (docs/adr/0098)
 //! - `provision`: services, managed pools and their machines (docs/adr/0061)
 //! - `portal`: single sign-on, and the outbox of notifications (docs/adr/0076)
 //! - `sharing`: queue policies, fair share, preemption rules and reservations (docs/adr/0079)
@@ -42,8 +42,8 @@
 //! - `limits`: the limits that this crate enforces
 //!
 //! A module such as `search` or `sharing` has both the stored types of its concept and the
-//! functions that decide on them. `state` and `command` contain those types, and the functions read
-//! `State`, so these modules import each other. This keeps each concept in one place.
+//! functions that decide on them. This keeps each concept in one place, but makes imports circular:
+//! `state` and `command` use the stored types, and the functions read `State`.
 //!
 //! `core/scheduler/`, `core/autoscaler/`, `core/health/`, `core/watchdog/` and `core/table/` are
 //! separate crates.

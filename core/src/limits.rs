@@ -21,7 +21,8 @@ pub const FAIR_SHARE_WEIGHT_MAX: u32 = 10_000;
 pub const TOPOLOGY_LEVELS_MAX: usize = 4;
 /// Reservations that have not expired. More are rejected.
 pub const RESERVATIONS_MAX: usize = 256;
-/// Occurrences of a repeating reservation: two years of weeks. More are rejected.
+/// Occurrences of a repeating reservation: enough for a weekly one to last two years. More are
+/// rejected.
 pub const RESERVATION_OCCURRENCES_MAX: usize = 105;
 /// A job on a reserved node is stopped this much earlier than its own settings require, so that the
 /// stop reaches the node, and the node reports the exit, before the reservation begins.
@@ -29,8 +30,8 @@ pub const RESERVATION_STOP_MARGIN_MS: u64 = 2_000;
 /// The longest delay before jobs are stopped for a new reservation. The delay is half of the time
 /// until the reservation starts, up to this limit. Other nodes may become idle in the meantime.
 pub const RESERVATION_SETTLE_MS_MAX: u64 = 30_000;
-/// The delay before jobs are stopped for a reservation that has just replaced a node. Nodes often
-/// return together, so an idle one may soon be available.
+/// The delay before jobs are stopped for a reservation that has just replaced a node. Unavailable
+/// nodes often recover together, so an idle node may soon be available instead.
 pub const RESERVATION_REPLACEMENT_SETTLE_MS: u64 = 3_000;
 /// Users, and also workspaces, in the access list of a queue. More are rejected.
 pub const QUEUE_ACCESS_LIST_MAX: usize = 1_024;
@@ -146,9 +147,9 @@ pub const READY_TIMEOUT_SLACK_MS: u64 = 60 * 1_000;
 pub const MISSING_PATHS_MAX: usize = 128;
 /// How long a missing path stays on record if no node was found to have it: 10 minutes.
 pub const MISSING_PATH_RETENTION_MS: u64 = 10 * 60 * 1_000;
-/// How long the state remembers that a path exists on only some nodes: a day after the last job
-/// that did not find it. Once the path is forgotten, it takes another failed attempt to record it
-/// again.
+/// How long the state remembers that a path exists on only some nodes: a day, counted from the last
+/// time that a job did not find it. Once the path is forgotten, it takes another failed attempt to
+/// record it again.
 pub const PARTLY_MISSING_PATH_RETENTION_MS: u64 = 24 * 60 * 60 * 1_000;
 /// How many other nodes are asked to check a path that one node lacks.
 pub const MISSING_PATH_CHECK_NODE_COUNT: usize = 2;
@@ -213,19 +214,22 @@ pub const CANCEL_RECORDS_MAX: usize = 8;
 /// While a job has more checkpoint records than this, a task's record is removed when the task
 /// finishes.
 pub const FINISHED_TASK_CHECKPOINTS_MAX: usize = 16;
-/// Managed checkpoints of one task that are kept in durable storage. The oldest is dropped first.
+/// Managed checkpoints of one task that are kept in durable storage. The oldest is dropped first. A
+/// task that has succeeded keeps only the newest.
 pub const DURABLE_CHECKPOINTS_MAX: usize = 3;
-/// Tasks of one job with managed checkpoints. Beyond this, a task loses them when it finishes.
+/// If more than this many tasks of one job have managed checkpoints, a task loses its checkpoints
+/// when it finishes.
 pub const JOB_CHECKPOINTED_TASKS_MAX: usize = 10_000;
-/// How long a node keeps a checkpoint replica that its work no longer lists, if the state has not
-/// recorded the node as a holder. The node's report of the replica may still be committed. If that
-/// happens after this time, the node reports the copy as lost.
+/// How long a node keeps an unconfirmed checkpoint replica after the leader has stopped asking for
+/// it. A replica is unconfirmed until the state records that the node has it. The node waits
+/// because its report of the replica may still be committed. If the report is committed even later,
+/// the node reports the replica as lost.
 pub const UNCONFIRMED_REPLICA_RETENTION_MS: u64 = 10 * 60 * 1_000;
 
 // --- Fencing ---------------------------------------------------------------------------------
 
-/// The nodes that vote on whether one node keeps running while the cluster has no leader: the node
-/// itself and its arbiters. In a larger fleet, the arbiters are spread evenly over all nodes.
+/// The nodes that vote on whether one node keeps running without a lease: the node itself and its
+/// arbiters. If the fleet has more nodes than this, the arbiters are spread evenly over it.
 pub const POLL_PARTICIPANTS_MAX: usize = 15;
 /// Promises that an arbiter keeps; the oldest are dropped first. The limit is generous: an arbiter
 /// serves about fifteen nodes, and a promise matters only until the ranks of its node have exited.
@@ -345,7 +349,8 @@ pub const OFFERING_AVOIDANCE_MS: u64 = 15 * 60_000;
 pub const GANG_WAIT_IN_BOOT_TIMEOUTS: u64 = 4;
 /// Gangs with failed orders on record for one pool; the oldest is dropped first.
 pub const FAILED_GANGS_MAX: usize = 64;
-/// How long a pool that orders nothing keeps its record of failures and wasted spending: an hour.
+/// How long a pool keeps its record of failures and wasted spending: an hour, counted from its last
+/// wasted spending or the end of its last pause, whichever is later.
 pub const WASTE_RETENTION_MS: u64 = 3_600_000;
 /// How long the deletion of a VM may take before an alarm is raised: 20 minutes.
 pub const DELETION_TIMEOUT_MS: u64 = 20 * 60_000;
@@ -391,7 +396,7 @@ pub const USER_SESSION_TOKENS_MAX: usize = 16;
 
 // --- Hangs, `auto_resume` and bad nodes ------------------------------------------------------
 
-/// The largest evidence in a watchdog command. A larger one is rejected.
+/// Bytes of the evidence, such as stacks, in a watchdog command. A command with more is rejected.
 pub const EVIDENCE_BYTES_MAX: usize = 32 * 1_024;
 /// The longest function or file name of a culprit. A command with a longer one is rejected.
 pub const CULPRIT_TEXT_BYTES_MAX: usize = 128;
@@ -409,8 +414,8 @@ pub const DIAGNOSIS_TIMEOUT_MS: u64 = 60_000;
 pub const RESUME_RECORDS_MAX: usize = 1_000;
 /// The record of a finished task is dropped if its job has more records than this.
 pub const FINISHED_RESUME_RECORDS_MAX: usize = 100;
-/// A node is cordoned when it has run the culprit of this many failures within
-/// [`CULPRIT_WINDOW_MS`].
+/// A node is cordoned when the culprits of this many failures have run on it within
+/// [`CULPRIT_WINDOW_MS`]. The last of these failures must be of a job with `auto_resume`.
 pub const CULPRITS_TO_CORDON: usize = 3;
 /// See [`CULPRITS_TO_CORDON`].
 pub const CULPRIT_WINDOW_MS: u64 = 7 * 24 * 60 * 60 * 1_000;

@@ -27,7 +27,7 @@ pub struct LocalityKey(#[n(0)] pub u64);
 impl LocalityKey {
     /// The key of an entry, from all values that determine its content.
     pub(crate) fn from_parts<T: Encode<()>>(parts: &T) -> LocalityKey {
-        LocalityKey(chained_hash(0, parts))
+        LocalityKey(chained_hash(/* seed */ 0, parts))
     }
 
     /// The key of an image. An image that comes from a file, and not from a registry, is cached

@@ -26,8 +26,8 @@ const FREEZE_LEAD_MS: u64 = 30_000;
 const STALE_EVENT_TIMEOUT_MS: u64 = 10 * 60_000;
 /// The interval at which an unchanged notice is reported again.
 const REPORT_INTERVAL_MS: u64 = 10 * 60_000;
-/// How long the cluster keeps a notice whose start time has passed, if the agent does not repeat it
-/// because it has stopped, or no longer polls the cloud.
+/// How long the cluster keeps a notice whose start time has passed, unless the agent reports it
+/// again. An agent that has stopped, or no longer polls the cloud, does not report it again.
 pub const NOTICE_RETENTION_MS: u64 = 3 * REPORT_INTERVAL_MS;
 /// How far an event's start time may shift without counting as a change. Small shifts result from
 /// delays in reading the clocks.
@@ -195,8 +195,8 @@ pub fn needs_report(
     let expected_starts_in_ms = last_report.starts_in_ms.saturating_sub(report_age_ms);
     let has_start_shifted =
         expected_starts_in_ms.abs_diff(current_notice.starts_in_ms) > JITTER_TOLERANCE_MS;
-    // The cluster may fail to detect this change itself: cluster time stops while there is no
-    // leader, but the cloud's time does not.
+    // The cluster may fail to detect that the jobs must stop now: cluster time stands still while
+    // there is no leader, but the cloud's time does not.
     let has_urgency_changed = last_report.stops_jobs_now() != current_notice.stops_jobs_now();
     is_other_event
         || has_start_shifted

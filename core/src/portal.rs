@@ -35,8 +35,8 @@ pub struct SignIn {
     /// a space. Unlike a name, this pair is never reassigned to another person.
     #[n(0)]
     pub subject: String,
-    /// The name for the user, if a new one is created. From the feature level `BUDGETS`, a sign-in
-    /// is never matched to an existing user by this name.
+    /// The name for the user, if a new one is created. At feature level `BUDGETS` and above, a
+    /// sign-in is never matched to an existing user by this name.
     #[n(1)]
     pub name: String,
     /// The Unix login, which is set only if the user has none.

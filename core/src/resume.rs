@@ -3,6 +3,8 @@
 //!
 //! A task restarts for as long as it makes progress between its failures, and spends none of its
 //! retries on that. If `auto_resume` declines, the job's `retry` policy decides as usual.
+//!
+//! A *step* in this module is a training step.
 
 use crate::limits::{RESUMES_MAX, RESUMES_WITHOUT_PROGRESS_MAX};
 use crate::mutant;
@@ -85,15 +87,16 @@ pub enum ResumeDecision {
     NoProgress,
 }
 
-/// Whether the ranks' logs can show that an attempt with this cause had a transient error.
+/// Whether an attempt with this cause may have had a transient error that only the ranks' logs can
+/// reveal.
 #[must_use]
 pub fn needs_diagnosis(cause: ExitCause) -> bool {
     !cause.is_success() && matches!(cause, ExitCause::Exited(_) | ExitCause::Signaled(_))
 }
 
-/// Whether a job gets its queue's default for `auto_resume`. It does unless it sets `auto_resume`
-/// itself, or has disabled infrastructure retries or hang detection, which shows that its owner
-/// wants no restarts.
+/// Whether a job gets its queue's default for `auto_resume`. A job that sets `auto_resume` itself
+/// does not. Nor does a job that has disabled infrastructure retries or hang detection, since its
+/// owner evidently wants no restarts.
 #[must_use]
 pub fn follows_queue_default(spec: &JobSpec) -> bool {
     spec.auto_resume.is_none()
@@ -139,8 +142,9 @@ impl ResumeRecord {
         // A program that does not number its checkpoints reports each as step 0.
         let has_new_checkpoint =
             checkpoint_step > self.checkpoint_step || checkpoint_step == Some(0);
-        // If the checkpoint's step is beyond the failed step, the program evidently counts the
-        // latter from the start of each epoch. An equal step is then no sign of a repeated failure.
+        // If the checkpoint's step is higher than the step of the failure, the program evidently
+        // restarts its step count in each epoch, except for checkpoints. Two failures at the same
+        // step number may then be in different epochs.
         let is_step_ambiguous = has_new_checkpoint && checkpoint_step > diagnosis.step;
         // A program may keep checkpoints that the cluster does not know of, so a failure at a later
         // step than all before it counts as progress too.
@@ -171,8 +175,8 @@ impl ResumeRecord {
         decision
     }
 
-    /// Whether the last failure was the same error at the same step. Without step numbers, that is
-    /// unknown.
+    /// Whether the last failure was the same error at the same step. Returns `false` if the job has
+    /// no step numbers.
     fn is_repeated(&self, diagnosis: &Diagnosis) -> bool {
         self.last_failure.as_ref().is_some_and(|last_failure| {
             let last = &last_failure.diagnosis;

@@ -49,7 +49,8 @@ pub struct RetryPolicy {
     /// The longest backoff.
     #[n(4)]
     pub backoff_max_ms: u64,
-    /// Limits for specific causes, at most `RETRY_RULES_MAX`. Each replaces the class budget.
+    /// Limits for specific causes, at most `RETRY_RULES_MAX`. A cause that matches a rule spends
+    /// that rule's budget instead of `infra`, `user` or `preempted`.
     #[n(5)]
     pub rules: Vec<RetryRule>,
     /// How long an attempt must run to reset the `infra` budget; `None` means
@@ -148,7 +149,8 @@ pub struct RetryCounts {
     /// The retries spent from [`RetryPolicy::user`].
     #[n(1)]
     pub user: u16,
-    /// The retries spent from [`RetryPolicy::preempted`]. The count saturates if that is unlimited.
+    /// The retries spent from [`RetryPolicy::preempted`]. If that budget is unlimited, the count
+    /// saturates.
     #[n(2)]
     pub preempted: u16,
     /// The retries spent from each rule, in the order of [`RetryPolicy::rules`].

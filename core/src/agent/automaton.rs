@@ -318,9 +318,9 @@ impl AgentAutomaton {
         self.queue_reports(id, reports, effects);
     }
 
-    /// Reports any exit that a dead shim could not record, before the assignment's data is saved.
-    /// The report must not wait for `Reaped`, which follows the save: a managed checkpoint is saved
-    /// only after the whole gang has exited.
+    /// Handles an assignment that has no processes left, and whose data is not saved yet: reports
+    /// any exit that a dead shim could not record. Waiting for `Reaped` would deadlock. `Reaped`
+    /// follows the save, and a managed checkpoint is saved only after the whole gang has exited.
     fn on_saving(&mut self, id: AssignmentId, effects: &mut Effects) {
         let record = self.persistent.records.get_mut(&id);
         if let Some(report) = record.and_then(|record| record.record_unaccounted_exits()) {

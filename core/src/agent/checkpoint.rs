@@ -49,12 +49,12 @@ impl AgentAutomaton {
         }
     }
 
-    /// The checkpoints to report again on a new control stream, because the agent cannot know
-    /// whether the cluster accepted them. Only a desired set would show a rejection, and a new
-    /// stream acknowledges the reports up to `last_received` before it delivers one.
+    /// The checkpoints to report again on a new control stream: each assignment's latest
+    /// checkpoint, if its report has a sequence number up to `last_received` and is still in the
+    /// outbox (the agent's queue of unacknowledged reports).
     ///
-    /// Returns each assignment's latest checkpoint, if its report is among those and is still in
-    /// the outbox (the agent's queue of unacknowledged reports).
+    /// The agent cannot know whether the cluster accepted these reports. Only a desired set would
+    /// show a rejection, but the new stream acknowledges them before it delivers a desired set.
     pub(super) fn checkpoints_to_resend(
         &self,
         last_received: Sequence,

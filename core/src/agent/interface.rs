@@ -47,16 +47,16 @@ pub enum Input {
         id: AssignmentId,
         /// The GPU driver's XID error code.
         xid: u32,
-        /// Whether the fault kills the running task. If not, the fault becomes the exit cause if
-        /// the task fails.
+        /// Whether the fault kills the running task. A fault that is not fatal becomes the exit
+        /// cause only if the task fails.
         is_fatal: bool,
     },
     /// The job has reported a checkpoint. This precedes the exit of the task, and may repeat.
     Checkpoint(AssignmentId, CheckpointReport),
     /// The job has reported progress in writing a checkpoint.
     CheckpointProgress(AssignmentId),
-    /// No process of the assignment remains, but [`ShimEvent::Reaped`] follows only after its data
-    /// is saved.
+    /// No process of the assignment remains, but its data is still being saved.
+    /// [`ShimEvent::Reaped`] follows when that has finished.
     Saving(AssignmentId),
     /// The assignment exceeds its disk limit, and must be killed.
     DiskLimitExceeded(AssignmentId),

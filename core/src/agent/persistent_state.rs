@@ -30,12 +30,13 @@ pub struct PersistentState {
     /// The sequence number of the last report created.
     #[n(5)]
     pub last_sequence: Sequence,
-    /// The value of `last_sequence` at the first start of the agent since the state was last
-    /// confirmed, or `None` while the state is confirmed.
+    /// The value that `last_sequence` had when the state became unconfirmed; `None` while the state
+    /// is confirmed. The state becomes unconfirmed when the agent starts. Further starts before the
+    /// confirmation do not change this value.
     ///
-    /// A leader **confirms** the state if no report that the leader has received has a higher
-    /// sequence number than this. Until then the state may be stale, and reports created since that
-    /// start may reuse the sequence numbers of reports that the leader already has.
+    /// A leader **confirms** the state if it has received no report with a sequence number above
+    /// this value. Until then the state may be stale, and new reports may reuse the sequence
+    /// numbers of reports that the leader already has.
     #[n(6)]
     #[cbor(default)]
     pub unconfirmed_since_sequence: Option<Sequence>,
@@ -75,8 +76,8 @@ pub enum StateChange {
 impl PersistentState {
     /// The state of an agent that has just joined.
     ///
-    /// An agent whose state is lost or stale also starts from here, with the last report that the
-    /// leader has received as `last_sequence`; see
+    /// An agent whose state is lost or stale also starts from here, with `last_sequence` set to the
+    /// sequence number of the last report that the leader has received; see
     /// [`Action::ResetState`](super::Action::ResetState).
     #[must_use]
     pub fn new(boot: BootId, fence: Fence, last_sequence: Sequence) -> PersistentState {

@@ -12,8 +12,8 @@ use yard_common::cause::PrepareStep;
 use yard_common::id::{FeatureLevel, Sequence};
 
 /// One event of an assignment. The agent keeps each report until the leader has acknowledged it,
-/// and resends the kept reports in order after each reconnect. Applying a sequence number a second
-/// time has no effect.
+/// and resends the kept reports in order after each reconnect. A report whose sequence number was
+/// already applied has no effect.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Report {
     /// The position in the node's sequence of reports.

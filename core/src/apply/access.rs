@@ -159,9 +159,9 @@ impl State {
         is_disabled: bool,
     ) -> Result<Reply, Rejection> {
         let old_user = self.user(id)?;
-        // Besides quotas, the feature level `USER_QUOTAS` introduced the revocation of a user's
-        // certificates. Enabling a user who is already enabled must not invalidate their
-        // certificates.
+        // Disabling or re-enabling a user revokes their certificates, but enabling a user who is
+        // already enabled does not. The feature level `USER_QUOTAS` introduced this revocation,
+        // together with quotas.
         let valid_from_wall_ms = if self.feature_level >= feature::USER_QUOTAS
             && (is_disabled || old_user.is_disabled)
         {
@@ -216,7 +216,7 @@ impl State {
         if self.services.contains(&id) {
             return Err(Rejection::WrongState(Object::Service(id), detail::not_a_user()));
         }
-        let is_admin = |user: &Principal| user.has_role(Role::Admin, None);
+        let is_admin = |user: &Principal| user.has_role(Role::Admin, /* workspace */ None);
         let keeps_an_admin = is_admin(&new_user)
             || self.principals.iter().any(|(other_id, user)| other_id != id && is_admin(user));
         if !keeps_an_admin {
@@ -237,7 +237,7 @@ impl State {
     fn hold_unauthorized_jobs(&mut self, context: &mut Context, owner: PrincipalId) {
         let user = &self.principals[owner];
         // Skip the scan if the user may submit to every workspace, or has no unfinished jobs.
-        if user.has_role(Role::User, None)
+        if user.has_role(Role::User, /* workspace */ None)
             || self.quota_table.usage(QuotaUsageKey::Owner(owner)).job_count == 0
         {
             return;

@@ -1,5 +1,5 @@
-//! Changes the settings that a job may change even while it runs: its priority, its time limit and
-//! `array.max_running`.
+//! Changes a job's priority, time limit and `array.max_running`. These settings can be changed even
+//! while the job runs.
 
 use super::Context;
 use super::submit::{check_priority, check_time_limit};
@@ -98,6 +98,7 @@ impl State {
         if adjustment.running_max.is_some() && adjusted.array.is_none() {
             return Err(Rejection::invalid("array.max_running", detail::not_an_array()));
         }
+        // A queue that restricts owners forbids a change that delays another job's promised start.
         if !queue.rules().restricts_owners || mutant!("extension_delays_promise") {
             return Ok(());
         }

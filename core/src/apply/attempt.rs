@@ -216,8 +216,9 @@ impl State {
             is_retried |= matches!(verdict, RetryVerdict::Retry { .. });
             self.apply_verdict(context, job_id, subrange, status, cause, verdict);
         }
-        // A job's turn is over once its own failures have used up its time limit. Such a job gets
-        // no repair, which would schedule it ahead of all queues.
+        // Once the attempts that failed through a job's own fault have used up its time limit, the
+        // job's turn is over, and it moves to the back of its queue. Such a job gets no repair,
+        // because a repair would schedule it ahead of all queues.
         let is_turn_over = is_retried && self.count_retried_attempt(job_id, cause, runtime_ms);
         if !is_turn_over {
             self.begin_repair(context.now_ms, allocation_id, tasks.first, cause);
@@ -247,9 +248,9 @@ impl State {
             status.retry_counts,
             runtime_ms,
         );
-        // With `auto_resume`, only infrastructure failures without progress between them add up.
-        // An attempt has made progress if it saved a checkpoint, and either lost a node or ran for
-        // long enough.
+        // With `auto_resume`, an attempt that made progress resets the count of infrastructure
+        // failures. An attempt has made progress if it saved a checkpoint, and either lost a node
+        // or ran for long enough.
         if compiled.auto_resumes()
             && (cause == ExitCause::NodeLost || runtime_ms >= PROGRESS_RUNTIME_MS_MIN)
             && self.checkpoint_step_of(task, attempt).is_some()
@@ -589,7 +590,7 @@ impl State {
     }
 
     /// Ends an allocation if each of its assignments has exited or been lost. With
-    /// `ends_when_reaped`, an exited assignment must also be reaped.
+    /// [`Allocation::ends_when_reaped`], an exited assignment must also be reaped.
     pub(super) fn end_allocation_if_over(&mut self, context: &mut Context, id: AllocationId) {
         self.mark_checkpoints_for_update(context, id);
         if self.allocations[id].is_over() {

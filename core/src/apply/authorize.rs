@@ -91,9 +91,9 @@ impl State {
                     .get(user)
                     .and_then(|principal| principal.sso_subject())
                     .is_some();
-                actor == Actor::User(user) && !self.services.contains(&user)
-                    || is_linked_to_sso
-                        && self.has_permission(actor, RequiredActor::Service(ServiceKind::Portal))
+                let is_same_user = actor == Actor::User(user) && !self.services.contains(&user);
+                let portal = RequiredActor::Service(ServiceKind::Portal);
+                is_same_user || (is_linked_to_sso && self.has_permission(actor, portal))
             }
             RequiredActor::ClusterRole(role) => self.has_role(actor, role, None),
             RequiredActor::WorkspaceRole(role, workspace) => {

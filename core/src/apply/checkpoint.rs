@@ -33,7 +33,7 @@ impl State {
         // Remember that this attempt reports checkpoints, so that a stop can wait for one.
         self.allocations[id].checkpoint_report_marker = Some(true);
         if let Some((task, _)) = self.managed_task_of(id) {
-            // An empty location stands for the checkpoint that the attempt resumed from.
+            // An empty `uri` stands for the checkpoint that the attempt resumed from.
             if !report.uri.is_empty() {
                 self.update_checkpoints(context, task, |record, state| {
                     record.on_report(state, node, &report.uri, report.step);
@@ -66,8 +66,8 @@ impl State {
         if self.feature_level >= feature::SHARING {
             self.allocations[id].checkpoint_at_ms = Some(context.now_ms);
         }
-        // Only a checkpoint that answers the stop's request ends the wait. One that was already in
-        // progress when the stop began may be many steps old.
+        // A stop keeps waiting until the checkpoint that it has requested arrives. A checkpoint
+        // that was already in progress when the stop began may be many steps old.
         if report.is_for_planned_stop {
             self.end_checkpoint_wait(context, id);
         }
@@ -137,8 +137,8 @@ impl State {
     }
 
     /// Drops checkpoints of these finished tasks, until the job has at most
-    /// `FINISHED_TASK_CHECKPOINTS_MAX` checkpoints. No attempt resumes from them, and a large array
-    /// must not keep one per task.
+    /// `FINISHED_TASK_CHECKPOINTS_MAX` checkpoints. A finished task never resumes, and a large
+    /// array must not keep one checkpoint per task.
     pub(super) fn prune_checkpoints(&mut self, job: JobId, tasks: TaskRange) {
         let Some(checkpoints) = &mut self.jobs[job].checkpoints else { return };
         let finished_tasks = checkpoints.range(tasks.first..tasks.end()).map(|(task, _)| *task);

@@ -70,9 +70,9 @@ impl State {
 
     /// Replaces the current arbiter set (the nodes that serve as arbiters), which becomes the
     /// previous one. `persisted_set_number` is the sequence number of the set that all nodes have
-    /// persisted, and must be that of the current set. This keeps a proposal from applying twice:
-    /// after two rotations, nodes that missed the first would rely on a set that the cluster has
-    /// forgotten.
+    /// persisted, and must be that of the current set. This check prevents a repeated proposal from
+    /// rotating twice. After two rotations, nodes that missed the first one would rely on a set
+    /// that the cluster has forgotten.
     fn rotate_arbiters(
         &mut self,
         context: &mut Context,
@@ -107,8 +107,8 @@ impl State {
         }
         let grant = RoleGrant { workspace: None, role: Role::Admin };
         // The state is empty, so only the validation of the names can fail. Validate them at the
-        // highest feature level: a new cluster has no other coordinator, so it is about to be
-        // raised to that level.
+        // highest feature level: a new cluster has no other coordinator, so the cluster is about to
+        // be raised to that level.
         let reply = self.add_user(context, FEATURE_LEVEL_MAX, admin_name, unix_login, &[grant])?;
         self.cluster = Some(cluster);
         context.emit_changed(Object::Cluster);

@@ -185,7 +185,7 @@ impl State {
             let mount_capability = capability::for_mount_kind(&volume.kind);
             let tuning_capability =
                 volume.has_tuning_options().then(|| capability::BUCKET_OPTIONS.into());
-            // Writes to such a volume must be flushed before the job counts as finished.
+            // Writes to a remote volume must be flushed before the job counts as finished.
             let save_capability = is_remote_and_writable.then(|| capability::SAVE.into());
             [
                 volume.reachability_capability,
@@ -588,8 +588,8 @@ fn check_not_default(object: Object, name: &str) -> Result<(), Rejection> {
 }
 
 /// A pool's settings after a change. Optional fields that the change omits keep their values, so an
-/// older client cannot remove fields that it does not know. An empty value, or 0, removes such a
-/// field.
+/// older client cannot remove fields that it does not know. To remove an optional field, a change
+/// sets it to an empty value or to 0.
 fn merge_pool_settings(change: &PoolConfig, old_settings: PoolConfig) -> PoolConfig {
     let required_mounts = change
         .required_mounts

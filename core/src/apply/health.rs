@@ -97,8 +97,8 @@ impl State {
         }
     }
 
-    /// Requests a health check from a cordoned node, if one is due. Only an operator repeats a
-    /// burn-in test that has failed.
+    /// Requests a health check from a cordoned node, if one is due. Skips a node that has failed
+    /// its burn-in test, since only an operator may repeat that test.
     pub(super) fn request_due_health_check(&mut self, context: &mut Context, id: NodeId) {
         let node = self.nodes.get(id);
         let node = node.filter(|node| !node.inventory.has_condition(ConditionKind::BurnInFailed));

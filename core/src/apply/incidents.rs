@@ -33,7 +33,8 @@ impl State {
     }
 
     /// Counts a gang's hang or error against the node of the rank that caused it. A task on one
-    /// node is no evidence against that node, since there is no other to compare it with.
+    /// node is no evidence against that node, since no other node runs the same program for
+    /// comparison.
     pub(super) fn record_culprit(
         &mut self,
         context: &mut Context,
@@ -54,11 +55,12 @@ impl State {
         let now_ms = context.now_ms;
         let culprit_count = |node: &Node| node.culprit_count(now_ms);
         let count = culprit_count(&self.nodes[culprit.node]);
-        // - Cordon only at multiples of `CULPRITS_TO_CORDON`, so that a node that has passed its
-        //   health check needs as many incidents again.
-        // - Cordon only for a job with `auto_resume`: no other job recognizes an error that repeats
-        //   because of a bug in its program.
-        // - If many nodes have repeatedly run a culprit, the cause is a program or the network.
+        // - Cordon only at multiples of `CULPRITS_TO_CORDON`. A node that has passed its health
+        //   check is then cordoned again only after that many further incidents.
+        // - Cordon only for a job with `auto_resume`. Only that feature detects that an error
+        //   repeats because of a bug in the program, and not because of the node.
+        // - Do not cordon if many nodes have repeatedly run a culprit, since the cause is then a
+        //   program or the network.
         if count.is_multiple_of(CULPRITS_TO_CORDON)
             && self.jobs[job].compiled.auto_resumes()
             && !self.nodes[culprit.node].is_cordoned

@@ -87,8 +87,8 @@ impl State {
         Ok(Reply::AffectedTaskCount(affected_count))
     }
 
-    /// Ends a job's turn, which moves it to the back of its queue, if its owner has stopped it.
-    /// Otherwise owners could renew their time limits by restarting their own jobs.
+    /// If a job's owner has stopped the job, ends its turn: the job moves to the back of its queue.
+    /// Without this rule, owners could renew their time limits by restarting their own jobs.
     fn end_turn_if_stopped_by_owner(&mut self, context: &Context, id: JobId) {
         if context.actor == Actor::User(self.jobs[id].owner) {
             self.end_turn_in_queue(id);
@@ -224,8 +224,8 @@ impl State {
         }
     }
 
-    /// Queues the tasks whose back-off has expired, from `first_task` up to the first task that is
-    /// not due.
+    /// Queues the consecutive tasks, starting at `first_task`, whose back-off has expired. A task
+    /// that still waits for the diagnosis of its failure is first diagnosed as unknown.
     pub(super) fn end_backoff(&mut self, context: &mut Context, id: JobId, first_task: u32) {
         let Some(job) = self.jobs.get(id) else { return };
         let tasks_end = job.tasks.range().end();

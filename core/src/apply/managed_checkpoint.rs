@@ -1,5 +1,8 @@
 //! Keeps the catalog of managed checkpoints in step with the rest of the state (docs/adr/0088).
 //!
+//! The catalog has one *record* per task, a [`TaskCheckpoints`]. A node's *work* is the list of the
+//! parts that it must capture, keep, fetch or upload.
+//!
 //! The decisions are in [`crate::checkpoints`]. This file stores their results, maintains the index
 //! by node, and notifies the nodes whose work has changed.
 
@@ -100,12 +103,13 @@ impl State {
                 .collect();
             let allocation = record.attempt.as_ref().map(|attempt| attempt.allocation);
             self.announce_checkpoint_work(context, affected_nodes, allocation);
+            // The closure is empty, because only the transitions that are now due are needed.
             self.update_checkpoints(context, task, |_, _| {});
         }
     }
 
-    /// Marks an allocation's task for [`State::advance_affected_checkpoints`], after one of its
-    /// assignments has exited or was lost, or its stop has become a cancel.
+    /// Marks an allocation's task for [`State::advance_affected_checkpoints`]. Call this after an
+    /// assignment has exited or was lost, or after a stopping attempt was cancelled.
     pub(super) fn mark_checkpoints_for_update(
         &self,
         context: &mut Context,
@@ -241,8 +245,9 @@ impl State {
         }
     }
 
-    /// Raises the generation of nodes whose work may have changed, so that the leader sends it. The
-    /// work of the allocation's spares names every part, and so changes with that of any node.
+    /// Raises the generation of the desired set of each of `nodes`, so that the leader sends their
+    /// work again. Unless `nodes` is empty, does the same for the allocation's spares: their work
+    /// names every part, so it changes whenever the work of another node does.
     fn announce_checkpoint_work(
         &mut self,
         context: &mut Context,
@@ -262,7 +267,7 @@ impl State {
 /// The properties of a task's record on which the work of all its nodes depends.
 #[derive(PartialEq, Eq)]
 struct Summary {
-    /// The number of each checkpoint, with the states that it has reached.
+    /// The number of each checkpoint, with the status flags that `summarize` lists.
     checkpoints: Vec<(u64, [bool; 4])>,
     uploading_number: Option<u64>,
     allocation: Option<AllocationId>,

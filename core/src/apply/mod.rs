@@ -148,8 +148,9 @@ impl State {
         self.clock.cluster_ms
     }
 
-    /// Runs a command, or repeats the original reply if its request was already answered. A request
-    /// id that is reused for a different command is rejected.
+    /// Runs a command, or repeats the original reply if its request has already succeeded. The id
+    /// of such a request is rejected if it is reused for a different command. Rejections are not
+    /// recorded, so a rejected request runs again.
     fn run_deduplicated(
         &mut self,
         context: &mut Context,
@@ -159,7 +160,7 @@ impl State {
         let Some(request_id) = envelope.request_id else {
             return self.run_command(context, command);
         };
-        let command_hash = chained_hash(0, command);
+        let command_hash = chained_hash(/* seed */ 0, command);
         if let Some(request_record) = self.dedup.get(context.actor, request_id) {
             let (first_reply, object) = match &request_record.outcome {
                 RequestOutcome::Job(job) => (Reply::Job(*job), Object::Job(*job)),

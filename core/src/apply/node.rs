@@ -1,5 +1,8 @@
 //! The lifecycle of nodes: joining, loss and return, maintenance, drains, and removal.
 //!
+//! A *maintenance window* is a period during which missed heartbeats do not mark a node `Lost`. The
+//! node is *away for maintenance* from the start of the window until its agent reconnects.
+//!
 //! The field names in rejections, such as `for_ms` and `at`, are hashed, so they keep their
 //! original spelling.
 
@@ -359,8 +362,8 @@ impl State {
     }
 
     /// Cancels the `TolerantIsolationLimit` timers of a node's earlier losses. Such a timer ends
-    /// the `tolerant` jobs on a `Lost` node, and would fire too early: the node's ranks rely on the
-    /// full `TOLERANT_ISOLATION_TIMEOUT_MS` from the latest loss.
+    /// the `tolerant` jobs on a `Lost` node. One from an earlier loss would fire too early: the
+    /// node's ranks rely on the full `TOLERANT_ISOLATION_TIMEOUT_MS` from the latest loss.
     fn cancel_tolerant_isolation_timers(&mut self, id: NodeId) {
         let earlier_timers =
             self.timers.iter().filter(|(_, timer)| *timer == Timer::TolerantIsolationLimit(id));
@@ -436,8 +439,8 @@ impl State {
         if shutdown_window_ms == 0 {
             return Err(Rejection::invalid("for_ms", detail::zero_shutdown_time()));
         }
-        // End the maintenance window no later than the cloud reclaims the machine: from then on,
-        // missing heartbeats mean a loss as usual.
+        // The maintenance window must end by the time the cloud reclaims the machine, so that
+        // missed heartbeats then mark the node `Lost` as usual.
         let reclaim_delay_ms =
             self.node(id)?.reclaim_at_ms().map(|at_ms| at_ms.saturating_sub(context.now_ms));
         let maintenance_ms = reclaim_delay_ms

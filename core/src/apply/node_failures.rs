@@ -206,9 +206,9 @@ impl State {
     }
 
     /// Records a node's previous boot, and cordons the node if it is cloned. A boot id never recurs
-    /// on one machine. So if the previous id returns, a machine was copied together with its
-    /// agent's directory. Each copy's inventory then appears to be a reboot of the node, which ends
-    /// the other copy's attempts.
+    /// on one machine. So if the node reports its previous boot id again, a machine was copied
+    /// together with its agent's directory. Each copy's inventory then appears to be a reboot of
+    /// the node, which ends the other copy's attempts.
     pub(super) fn record_boot(&mut self, context: &mut Context, id: NodeId, inventory: &Inventory) {
         let node = &mut self.nodes[id];
         let old_inventory = &node.inventory;
@@ -309,6 +309,7 @@ impl State {
         node.cordon_details = Some(Cordon {
             reason_key: reason_key.into(),
             since_wall_ms,
+            // `schedule_cordon_health_check` sets this time below.
             check_at_ms: 0,
             duplicate_addresses: None,
         });
@@ -320,8 +321,8 @@ impl State {
 
 impl Node {
     /// Whether the node reports disk pressure, or still has time to report it. If attempts run out
-    /// of space there and neither is true, the node cannot detect the cause, such as a disk quota.
-    /// Without a cordon, it would keep receiving work.
+    /// of space and the node reports nothing in time, the cause is one that the node cannot detect,
+    /// such as a disk quota. Such a node must be cordoned, or it would keep receiving work.
     fn has_reported_or_may_report_disk_pressure(&self, now_ms: u64) -> bool {
         let is_disk_pressure =
             |condition: &Condition| condition.kind == ConditionKind::DiskPressure;

@@ -30,20 +30,21 @@ impl State {
                 (known.kind, known.device_index) == (condition.kind, condition.device_index)
             });
             if !is_known {
-                self.record_incident(context, id, incident_kind, None);
+                let job = None;
+                self.record_incident(context, id, incident_kind, job);
             }
         }
     }
 
-    /// Whether the node has a burn-in test. Such a node gets no work until it has completed a
-    /// requested health check.
+    /// Whether the node has a burn-in test. After a health check is requested from such a node, the
+    /// node gets no work until it has completed that check.
     pub(super) fn has_burn_in_test(&self, id: NodeId) -> bool {
         self.feature_level >= feature::AUTO_RESUME
             && self.nodes[id].inventory.has_capability(capability::BURN_IN)
     }
 
-    /// Requests the burn-in test of a node that was lost or has crashed, if the node has one. Only
-    /// an operator repeats a test that has failed.
+    /// Requests the burn-in test of a node that was lost or has crashed, if the node has one. Does
+    /// nothing if the test has already failed, since only an operator may repeat a failed test.
     pub(super) fn require_burn_in_after_loss(&mut self, context: &mut Context, id: NodeId) {
         let has_failed_burn_in =
             self.nodes[id].inventory.has_condition(ConditionKind::BurnInFailed);

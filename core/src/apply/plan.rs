@@ -127,9 +127,9 @@ impl State {
         let ready_timeout_ms =
             job.compiled.prepare_timeout_ms.saturating_add(READY_TIMEOUT_SLACK_MS);
         let pool = self.nodes[validated_placement.assignments[0].node].pool;
-        // A job's *results* are its outputs and its writes to remote volumes. It may write to its
-        // pool's volumes without requesting them, so results are always saved in a pool that has
-        // writable ones. In other pools, `None` leaves the decision to the job's spec.
+        // A job's *results* are its outputs and its writes to remote volumes. A job may write to
+        // its pool's volumes without requesting them. So if the pool has writable volumes, every
+        // attempt saves results. Otherwise, `None` leaves the decision to the job's spec.
         let saves_results_override = self.pools[pool].has_writable_volumes().then_some(true);
         // Some attempts end only when their nodes report the assignments as reaped. With `strict`
         // isolation, that report proves that the processes are gone. For an attempt that saves
@@ -240,8 +240,8 @@ impl State {
         }
         let task = TaskId { job: placement.job, index: chain.0[0].tasks.first };
         let repair = self.repairs.get(&task);
-        // From this feature level on, any retry may start without its spares, and an attempt
-        // records the outcome of the repair that preceded it.
+        // From the feature level `SHARING` on, any retry may start without its spares, and an
+        // attempt records the outcome of the repair that preceded it.
         let tracks_earlier_attempts = self.feature_level >= feature::SHARING;
         let has_run = tracks_earlier_attempts
             && job.tasks.get(task.index).is_some_and(|status| status.attempt.0 > 0);
@@ -260,7 +260,8 @@ impl State {
         let charge = self.charge_of_gang(job, &assignments);
         let mut quota_usage = self.validated_quota_usage(job, charge, &assignments, task_count)?;
         let spares = split_off_spares(&job.compiled, repair, &mut assignments);
-        // The gang with its spares had to fit the quotas, but the spares are charged separately.
+        // The quota check above included the spares. They are charged separately, so compute the
+        // usage again without them.
         if !spares.is_empty() {
             quota_usage = self.validated_quota_usage(job, charge, &assignments, task_count)?;
         }
@@ -282,8 +283,9 @@ impl State {
         let mut amounts = yard_common::Amounts::ZERO;
         for assignment in assignments {
             let sum = amounts.checked_add(&assignment.amounts);
-            // An overflow has no rejection of its own, so it reuses this one, with "amounts" in
-            // place of a node's name. Rejections are hashed, so that must never change.
+            // An overflow has no rejection of its own. It is reported as a lack of CPUs, with
+            // "amounts" in place of a node's name. This must never change, because rejections are
+            // hashed.
             amounts = sum.ok_or_else(|| unfit_rejection("amounts", Unfit::CpuCapacity))?;
         }
         let quota_usage = charge.applied_to(QuotaUsage {

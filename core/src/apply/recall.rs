@@ -147,8 +147,9 @@ impl State {
         for (id, quota_subjects, quota_usage, has_started) in
             started_allocations.iter().chain(&unstarted_allocations)
         {
-            // Test each allocation against the usage of the others. A started allocation stays in
-            // the table even if it exceeds the quota, since only the rest of its chain can be
+            // Test whether the allocation fits in addition to the others in the table: all started
+            // ones, and the unstarted ones that have passed this test. A started allocation stays
+            // in the table even if it exceeds the quota, since only the rest of its chain can be
             // recalled.
             if *has_started {
                 usage_table.subtract(quota_subjects, quota_usage);
@@ -197,8 +198,8 @@ impl State {
         self.recall_from_allocations(context, allowed_allocations, RecallScope::BehindCurrent);
     }
 
-    /// Cancels a job's pending tasks, and recalls those that are placed but unstarted. The recalled
-    /// ones are pending again once their nodes have returned them, so the next call cancels them.
+    /// Cancels a job's pending tasks, and recalls those that are placed but unstarted. A recalled
+    /// task becomes pending once its node has returned it, and a later call then cancels it.
     pub(super) fn cancel_unstarted_tasks(&mut self, context: &mut Context, id: JobId) {
         let range = self.jobs[id].tasks.range();
         let is_pending = |phase: TaskPhase| phase.state().is_pending();

@@ -25,8 +25,9 @@ impl State {
             && !mutant!("survivors_blamed")
     }
 
-    /// Records that a node's failure is about to end an attempt's assignments there. Returns
-    /// whether that failure, and not an earlier cause, ends the attempt.
+    /// Records that a node has failed with `cause`, before the attempt's assignments on that node
+    /// are ended. Returns whether this failure counts as the cause of the attempt's end: false if
+    /// the attempt was already stopping for an unrelated reason.
     pub(super) fn blame_node(
         &mut self,
         context: &mut Context,
@@ -44,7 +45,8 @@ impl State {
         let explains_stop = self.may_be_caused_by_node(allocation, node);
         let ends_attempt = was_running || explains_stop;
         // A node is recorded as lost only if its failure ends the attempt, or if it is unreachable.
-        // Otherwise it was instructed to stop, and may merely be reporting the cause of that stop.
+        // Any other node was already instructed to stop, and may merely be reporting the cause of
+        // that stop.
         if ends_attempt || cause == ExitCause::NodeLost {
             let lost_nodes = self.allocations[id].lost_nodes.get_or_insert_default();
             if !lost_nodes.contains(&node) {
@@ -81,9 +83,9 @@ impl State {
         }
     }
 
-    /// Reserves the surviving nodes for a task whose attempt lost nodes, to a failure or a planned
-    /// stop, is being resized, or is restarted by `auto_resume`. The task must already be in its
-    /// next phase.
+    /// Reserves the surviving nodes of an attempt for the task's next attempt. This applies if the
+    /// attempt lost nodes to a failure or a planned stop, if the gang is being resized, or if
+    /// `auto_resume` restarts the task. The task must already be in its next phase.
     pub(super) fn begin_repair(
         &mut self,
         now_ms: u64,
@@ -137,7 +139,7 @@ impl State {
         };
         let failures = || job.failures_by_node.iter().flat_map(FailuresByNode::records);
         let attempt = job.tasks.get(task_index).map(|status| status.attempt);
-        let was_prepared = |node: &NodeId| {
+        let has_no_prepare_failure = |node: &NodeId| {
             !has_prepare_failed
                 || !failures().any(|failure| {
                     (failure.node, failure.task, Some(failure.attempt))
@@ -145,7 +147,8 @@ impl State {
                 })
         };
         let group_and_surviving_node = |assignment: &Assignment| {
-            let surviving_node = Some(assignment.node).filter(has_survived).filter(was_prepared);
+            let surviving_node =
+                Some(assignment.node).filter(has_survived).filter(has_no_prepare_failure);
             (assignment.group_index, surviving_node)
         };
         // A gang waits `regrow_after_ms` for replacement nodes before it shrinks.
@@ -165,21 +168,21 @@ impl State {
         self.insert_repair(now_ms, TaskId { job: allocation.job, index: task_index }, repair);
     }
 
-    /// Makes the times of a task's repair earlier, so that the next attempt may start now. Called
-    /// when the task's backoff is cut short.
+    /// Lets the next attempt of a task's repair start now. The time at which the gang may shrink
+    /// moves earlier by the same amount. Called when the task's backoff is cut short.
     pub(super) fn start_repair_now(&mut self, now_ms: u64, task: TaskId) {
         let Some(mut repair) = self.repairs.get(&task).cloned() else { return };
         self.end_repairs(task.job, TaskRange::one(task.index));
-        let saved_ms = repair.earliest_start_at_ms.saturating_sub(now_ms);
-        repair.earliest_start_at_ms -= saved_ms;
-        repair.may_shrink_at_ms -= saved_ms;
+        let skipped_wait_ms = repair.earliest_start_at_ms.saturating_sub(now_ms);
+        repair.earliest_start_at_ms -= skipped_wait_ms;
+        repair.may_shrink_at_ms -= skipped_wait_ms;
         self.insert_repair(now_ms, task, repair);
     }
 
     /// Removes the node that caused a task's failure from the surviving nodes of its repair, so
-    /// that the scheduler searches for a replacement. This takes two recent incidents on the node,
-    /// or one if the gang has a spare. If no replacement is free, the gang may get the same node
-    /// again.
+    /// that the scheduler searches for a replacement. The node is removed only if it has at least
+    /// two recent incidents, or at least one if the gang has a spare. If no replacement is free,
+    /// the gang may get the same node again.
     pub(super) fn replace_culprit_node(&mut self, now_ms: u64, task: TaskId, culprit: NodeId) {
         let Some(mut repair) = self.repairs.get(&task).cloned() else { return };
         let incident_count =
@@ -246,8 +249,8 @@ impl State {
 }
 
 impl Repair {
-    /// What the new attempt keeps of this repair: the nodes that a resize has added.
-    /// `new_assignments` are those of the new attempt.
+    /// The record of this repair that is stored with the new attempt. It lists the nodes that a
+    /// resize has added. `new_assignments` are those of the new attempt.
     pub(super) fn outcome_for_attempt(&self, new_assignments: &[Assignment]) -> RepairOutcome {
         let is_added = |assignment: &&Assignment| {
             self.cause == ExitCause::Resized
@@ -264,8 +267,8 @@ impl Repair {
 }
 
 /// Whether an exit cause means that the reporting node itself failed. `Lost`, an unknown exit
-/// status, does. `NodeLost` does not: a node that reports it only repeats the cause of the stop
-/// that it received.
+/// status, counts as such a failure. `NodeLost` does not: a node that reports `NodeLost` only
+/// repeats the cause of the stop that it received.
 pub(super) fn is_node_failure(cause: ExitCause) -> bool {
     matches!(cause, ExitCause::GpuFault(_) | ExitCause::NodeOutOfMemory | ExitCause::Lost(_))
 }

@@ -1,5 +1,5 @@
-//! Applies the reports of agents. Reports are ordered per node, and may be repeated. Only the
-//! attempt that holds the resources is affected: a late report changes no task.
+//! Applies the reports of agents. Reports are ordered per node, and may be repeated. A report that
+//! arrives after its attempt has ended changes no task.
 //!
 //! A task is **recalled** when it is taken back from its node before it starts. A **link** of a
 //! chain is a range of its tasks, with their attempt number.
@@ -38,8 +38,8 @@ impl State {
         }
         for report in &batch.reports {
             let node = &mut self.nodes[batch.node];
-            // Accept a gap in the sequence only after a restore. A report that was refused while
-            // the node was `Lost` is sent again, so no other gap is legitimate.
+            // Accept a gap in the sequence only after a restore. Even a node that was `Lost` leaves
+            // no gap, because it resends the reports that were refused in the meantime.
             let is_next = report.sequence.0 == node.last_report_sequence.0.saturating_add(1);
             let is_gap_after_restore =
                 node.may_skip_reports && report.sequence > node.last_report_sequence;
@@ -64,7 +64,7 @@ impl State {
             if report.kind == ReportKind::Reaped {
                 self.reap_leftover(context, node, report);
             } else if let ReportKind::Checkpoint(checkpoint) = &report.kind {
-                // This ignores the checkpoint, except under a mutant.
+                // This call does nothing in production. It exists only for a mutant.
                 self.on_late_checkpoint_report(context, node, report.assignment, checkpoint);
             }
             return;
@@ -205,8 +205,8 @@ impl State {
         if allocation.state == AttemptState::Stopping {
             return;
         }
-        // Record the start even without a limit: one that is set later also counts from the start.
-        // The state has this field only from the feature level `NODE_FAULTS` on.
+        // Record the start even if the job has no time limit, since a limit that is set later also
+        // counts from the start. The field exists only from the feature level `NODE_FAULTS` on.
         allocation.task_started_at_ms =
             (self.feature_level >= feature::NODE_FAULTS).then_some(now_ms);
         let limit_ms = self.jobs[allocation.job].compiled.time_limit_ms;
@@ -268,10 +268,10 @@ impl State {
         if decides_outcome || !exit.cause.is_success() {
             self.begin_stop(context, id, exit.cause);
         }
-        // No checkpoint can follow once a rank has failed, or the rank that decides the outcome has
-        // exited. After any other successful exit, keep waiting for the checkpoint: those ranks may
-        // have saved their part of it. During a stop, `exit.cause` is the stop's cause, and the
-        // actual exit status is in `overridden_status`.
+        // A planned stop may be waiting for a checkpoint. None can follow once a rank has failed,
+        // or the rank that decides the outcome has exited. After any other successful exit, keep
+        // waiting: the exited ranks may have saved their part of the checkpoint. During a stop,
+        // `exit.cause` is the stop's cause, and the actual exit status is in `overridden_status`.
         if decides_outcome || !exit.overridden_status.unwrap_or(exit.cause).is_success() {
             self.end_checkpoint_wait(context, id);
         }
@@ -397,7 +397,7 @@ impl State {
             return;
         }
         // An attempt that was stopped before its start ends with the cause of the stop. But if the
-        // cluster took its resources back, as in a preemption, it counts as never placed.
+        // cluster took the resources back, as in a preemption, the task counts as never placed.
         let stop_cause = allocation.stop_cause.filter(|cause| cause.fault() != Fault::Reclaim);
         let job = allocation.job;
         // The stop ends the first of the recalled tasks, but only if that is the chain's current

@@ -161,9 +161,11 @@ impl State {
         let until_ms = context.now_ms.saturating_add(DIAGNOSIS_TIMEOUT_MS);
         let backoff = TaskPhase::Backoff(until_ms);
         let is_blocked = |phase| phase == TaskPhase::Blocked;
+        let new_cause = None;
         let mut moved_count = 0;
         for (index, _) in self.undiagnosed_attempts(job, tasks) {
-            if self.move_tasks(context, job, TaskRange::one(index), is_blocked, backoff, None) > 0 {
+            let task_range = TaskRange::one(index);
+            if self.move_tasks(context, job, task_range, is_blocked, backoff, new_cause) > 0 {
                 self.timers.set(until_ms, Timer::Backoff(job, index));
                 moved_count += 1;
             }

@@ -17,9 +17,9 @@ use yard_common::id::{JobId, TaskIndex, TaskRange, WorkspaceId};
 use yard_common::state::TaskState;
 
 impl State {
-    /// Validates a new search. It may extend an earlier search, its *base*, and inherit that one's
-    /// trials. Its tasks are then numbered after those of the base, and its `trial_state_bytes`
-    /// includes that of the base.
+    /// Validates a new search. A search may extend an earlier one, its *base*, and inherit the
+    /// base's trials. In that case, this function numbers the new tasks after those of the base,
+    /// and adds the base's `trial_state_bytes` to that of the new search.
     pub(super) fn validate_and_link_to_base_search(
         &self,
         workspace: WorkspaceId,
@@ -70,7 +70,8 @@ impl State {
         trial_parameters: &[SampledParameters],
     ) -> Result<Reply, Rejection> {
         let job = self.jobs.get(id).ok_or(Rejection::NotFound(Object::Job(id)))?;
-        // Rejections are hashed, so this one must keep `draws` as its name for `trial_parameters`.
+        // `draws` is the former name of `trial_parameters`. It must stay, since rejections are
+        // hashed.
         check_range("draws", trial_parameters.len() as u64, 0, SEARCH_SAMPLES_MAX as u64)?;
         if job.revision != revision {
             return Err(Rejection::Changed(Object::Job(id)));

@@ -68,9 +68,9 @@ impl State {
         }
     }
 
-    /// Adds spare nodes to an attempt. Rejects them unless it still needs them and they are still
-    /// free. If the attempt then has more spares than its job requested, stops it so that the gang
-    /// can grow.
+    /// Adds spare nodes to an attempt. Rejects the addition unless the attempt can still use the
+    /// nodes and their resources are still free. If the attempt then has more spares than its job
+    /// requested, it is stopped so that the gang can grow.
     pub(super) fn add_spare_nodes(
         &mut self,
         context: &mut Context,
@@ -121,8 +121,8 @@ impl State {
         let size_max = *compiled.running_node_range(sizing.group_index.into()).end();
         let has_run_long_enough =
             allocation.granted_at_ms.saturating_add(sizing.regrow_after_ms) <= now_ms;
-        // A node that accepts no new work would be missing from the next attempt. Its limit on
-        // assignments is only temporary.
+        // A node that accepts no new work would be missing from the next attempt. A node that has
+        // only reached its limit on assignments counts as available, since that is temporary.
         let stays_available = |assignment: &Assignment| {
             let availability = fit::check_accepts_work(
                 &self.nodes[assignment.node],
@@ -164,8 +164,8 @@ impl State {
         context.emit_changed(Object::Job(job_id));
     }
 
-    /// Notifies a node that has become a job's spare, or is no longer one, if that changes the data
-    /// that it must prefetch (docs/adr/0091).
+    /// Gives a node a new desired set after it has become a job's spare, or has ceased to be one.
+    /// This is needed only if the job's spares prefetch data (docs/adr/0091).
     fn notify_spare(&mut self, context: &mut Context, job_id: JobId, node: NodeId) {
         let compiled = &self.jobs[job_id].compiled;
         let prefetches = compiled.has_data_to_prefetch() || compiled.has_managed_checkpoints();

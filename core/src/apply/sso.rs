@@ -2,7 +2,7 @@
 //!
 //! An account is identified by its OpenID Connect issuer and subject. A `subject` in this file
 //! holds both, separated by a space. A *link token* is a single-use token that an admin creates for
-//! a user: it links that user to the account that signs in with it.
+//! a user. The account that presents the token at sign-in is linked to that user.
 //!
 //! **Invariants.** The portal can act only as users that it created or that an admin has linked,
 //! and cannot grant the admin role of the cluster. An existing user is linked only by issuer and
@@ -191,7 +191,8 @@ impl State {
         Err(Rejection::WrongState(Object::User(other_user), problem))
     }
 
-    /// Revokes a user's unused link tokens: only an admin's latest decision counts.
+    /// Revokes a user's unused link tokens, so that an old token cannot override a newer change to
+    /// the user's single sign-on.
     pub(super) fn revoke_link_tokens(&mut self, context: &mut Context, user: PrincipalId) {
         self.drop_tokens(context, |token| token.scope.is_sso_link_of(user));
     }

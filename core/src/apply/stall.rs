@@ -13,8 +13,8 @@ use yard_common::id::AllocationId;
 use yard_common::state::{AssignmentState, AttemptState, NodeState};
 
 impl State {
-    /// Records that an assignment is stalled, and has been inactive for `inactive_for_ms`. `None`
-    /// means that it is active again.
+    /// Records whether an assignment is stalled. `inactive_for_ms` is how long it has been
+    /// inactive, or `None` if it is active again.
     pub(super) fn record_assignment_stall(
         &mut self,
         context: &mut Context,
@@ -56,9 +56,9 @@ impl State {
             .zip(stall_timeout_ms)
             .map(|(since_ms, timeout_ms)| since_ms.saturating_add(timeout_ms));
         self.set_stall_timer(id, stop_at_ms);
-        let has_changed = stalled_since_ms.is_some() != old_stalled_since_ms.is_some();
+        let has_stall_begun_or_ended = stalled_since_ms.is_some() != old_stalled_since_ms.is_some();
         // Users already see a hung attempt as stalled, so it needs no further event.
-        if has_changed && self.allocations[id].hang.is_none() {
+        if has_stall_begun_or_ended && self.allocations[id].hang.is_none() {
             self.emit_stall_changed(context, id);
         }
     }

@@ -44,8 +44,8 @@ impl State {
         }
         let compiled = &self.jobs[self.allocations[id].job].compiled;
         let mut capabilities = compiled.shape.selector.required_capabilities.iter().flatten();
-        // A job without checkpoint reports saves on its stop signal, if at all, so its grace period
-        // may last until the deadline.
+        // A job that reports checkpoints needs most of the time for the checkpoint wait. Any other
+        // job can save only after its stop signal, so its grace period may take all of the time.
         let reports_checkpoints = self.allocations[id].checkpoint_report_marker.is_some()
             || capabilities.any(|name| **name == *capability::CHECKPOINT);
         let grace_max_ms =
@@ -65,8 +65,8 @@ impl State {
         self.bump_gang_generations(context, id);
     }
 
-    /// Makes an attempt that is already stopping end within `within_ms`. Returns whether it is
-    /// stopping.
+    /// Shortens the stop of an attempt, so that it is killed within `within_ms`. Returns false, and
+    /// does nothing, if the attempt is not stopping.
     pub(super) fn shorten_stop(
         &mut self,
         context: &mut Context,
@@ -78,7 +78,7 @@ impl State {
         true
     }
 
-    /// Kills the stopping attempts of a job's tasks now.
+    /// Immediately kills the stopping attempts of `tasks`, or of the whole job if that is `None`.
     pub(super) fn kill_attempts_of_tasks(
         &mut self,
         context: &mut Context,

@@ -46,7 +46,7 @@ impl State {
             job_bytes: quota_bytes.unwrap_or(0),
             ..QuotaUsage::default()
         };
-        self.check_quota(None, &quota_subjects, &quota_usage)?;
+        self.check_quota(/* replaced_job */ None, &quota_subjects, &quota_usage)?;
         let experiment = self.join_experiment(context, submission)?;
         self.quota_table.add(&quota_subjects, &quota_usage);
         self.workspaces[submission.workspace].job_count += 1;

@@ -26,10 +26,12 @@ impl State {
         }
     }
 
-    /// The bytes that a new job counts toward its owner's quota: its job file; for a search, its
-    /// trials and those of the earlier search that it extends; and the jobs that it depends on,
-    /// which cannot be evicted while it is unfinished. `None` below the feature level
-    /// `USER_QUOTAS`.
+    /// The bytes that a new job counts toward its owner's quota; `None` below the feature level
+    /// `USER_QUOTAS`. They are the sum of:
+    ///
+    /// - its job file;
+    /// - for a search, its trials and those of the earlier search that it extends;
+    /// - the jobs that it depends on, which cannot be evicted while it is unfinished.
     pub(super) fn quota_bytes_of(&self, submission: &JobSubmission) -> Option<u64> {
         let dependencies = submission
             .compiled
@@ -49,7 +51,8 @@ impl State {
         (self.feature_level >= feature::USER_QUOTAS).then_some(bytes)
     }
 
-    /// Checks the quotas for a new job. Also called before the job file is written to the log.
+    /// Checks the quotas for a new job. A coordinator also calls this before it proposes the job,
+    /// so that the job file of a rejected job is not written to the log.
     ///
     /// # Errors
     /// If the job would exceed a quota.
@@ -160,8 +163,8 @@ impl State {
         let surplus_count = if self.feature_level < feature::USER_QUOTAS {
             self.finished_jobs.len().saturating_sub(FINISHED_JOBS_MAX)
         } else {
-            // From this feature level on, the number of finished jobs is not limited. The last loop
-            // below limits their bytes instead.
+            // From the feature level `USER_QUOTAS` on, the number of finished jobs is not limited.
+            // The last loop below limits their bytes instead.
             0
         };
         let oldest_jobs =

@@ -74,8 +74,8 @@ pub(super) fn check_name(level: FeatureLevel, field: &str, name: &str) -> Result
     Err(Rejection::invalid(field, problem))
 }
 
-/// Checks a name by the stricter rule that applies below the feature level `NODE_FAULTS`, which
-/// allows no underscore.
+/// Checks that a name is valid and has no underscore. This stricter rule applies below the feature
+/// level `NODE_FAULTS`.
 pub(super) fn check_legacy_name(field: &str, name: &str) -> Result<(), Rejection> {
     if is_name_without_underscore(name) {
         return Ok(());

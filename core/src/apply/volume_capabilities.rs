@@ -21,7 +21,8 @@ impl State {
         context: &mut Context,
         volume_id: VolumeId,
     ) {
-        // Coordinators from before this feature level leave the jobs unchanged.
+        // Older coordinators leave the jobs unchanged, and all coordinators must compute the same
+        // state.
         if self.feature_level < feature::RESTORE_AND_ACCESS {
             return;
         }

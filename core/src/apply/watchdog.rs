@@ -56,18 +56,19 @@ impl State {
     /// hang, and when its culprit is first known.
     fn set_hang(&mut self, context: &mut Context, id: AllocationId, hang: Option<Hang>) {
         let allocation = &mut self.allocations[id];
-        let was_stalled = allocation.hung_or_stalled_since_ms().is_some();
+        let was_hung_or_stalled = allocation.hung_or_stalled_since_ms().is_some();
         let had_culprit = allocation.culprit().is_some();
         allocation.hang = hang.map(Box::new);
-        let is_stalled = allocation.hung_or_stalled_since_ms().is_some();
+        let is_hung_or_stalled = allocation.hung_or_stalled_since_ms().is_some();
         let has_new_culprit = !had_culprit && allocation.culprit().is_some();
         context.emit_changed(Object::Job(allocation.job));
-        if is_stalled != was_stalled || has_new_culprit {
+        if is_hung_or_stalled != was_hung_or_stalled || has_new_culprit {
             self.emit_stall_changed(context, id);
         }
     }
 
-    /// Stops a hung attempt, unless one of its nodes could not have reported new progress.
+    /// Stops a hung attempt, unless one of its nodes is unreachable or in maintenance. Such a node
+    /// cannot report that the attempt makes progress again.
     fn stop_hung_attempt(&mut self, context: &mut Context, id: AllocationId) {
         if self.can_all_nodes_report(id, context.now_ms) {
             self.begin_stop(context, id, ExitCause::Stalled);

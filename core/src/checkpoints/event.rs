@@ -44,7 +44,8 @@ pub enum CheckpointEvent {
     },
 }
 
-/// What happened to a part. The strings describe the cause of a failure to users.
+/// What happened to a part. Its *origin* is the node that wrote its files. The strings describe the
+/// cause of a failure to users.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum PartEvent {
     /// The origin has written the archive. Until the checkpoint is complete, it may write another.

@@ -1,4 +1,8 @@
 //! Moves a task's managed checkpoints from state to state, and chooses the one to resume from.
+//!
+//! A task's checkpoints are listed newest first, and only the newest can be incomplete. A
+//! checkpoint is *bypassed* if an attempt resumed from an older one because no copy was reachable.
+//! A part's *holders* are the nodes that have a copy of it.
 
 use super::{
     Archive, CheckpointProblem, CurrentAttempt, ManagedCheckpoint, Part, ReportedCheckpoint,
@@ -82,7 +86,7 @@ impl TaskCheckpoints {
         attempt.is_capture_due = true;
     }
 
-    /// Makes all transitions that the record and the state of the cluster allow.
+    /// Makes all transitions of the task's checkpoints that the state of the cluster allows.
     pub(crate) fn advance(&mut self, state: &State, task: TaskId) {
         let ended_attempt =
             self.attempt.take_if(|attempt| state.allocations.get(attempt.allocation).is_none());
@@ -109,7 +113,8 @@ impl TaskCheckpoints {
         })
     }
 
-    /// Marks the incomplete checkpoint as complete, or drops it if it can never be.
+    /// Marks the checkpoint that is being captured as complete once it has all its files. Drops it
+    /// if it can never be completed.
     fn finish_capture(&mut self, state: &State) {
         let Some(checkpoint) = self.checkpoints.first_mut().filter(|newest| !newest.is_complete)
         else {
@@ -132,7 +137,8 @@ impl TaskCheckpoints {
         let have_ranks_exited = attempt.have_ranks_exited(allocation);
         if is_captured && have_ranks_exited {
             if checkpoint.is_after_exit {
-                self.warn(0, CheckpointProblem::RankFilesMissing);
+                let newest_index = 0;
+                self.warn(newest_index, CheckpointProblem::RankFilesMissing);
             } else {
                 // A rank may have written its files after its node's capture.
                 attempt.is_capture_due = true;
@@ -280,8 +286,8 @@ impl TaskCheckpoints {
         };
         let current = self.uploading_number.and_then(|number| self.checkpoint(number));
         let current = current.filter(can_upload).filter(|current| !current.has_failed_upload);
-        // Only a resumable checkpoint makes the upload of older ones unnecessary. One without a
-        // report holds only the job's other files.
+        // Only a resumable checkpoint makes the upload of older ones unnecessary. A checkpoint that
+        // the job did not report is not resumable: it holds only the job's other files.
         let mut resumable = self.checkpoints.iter().filter(|checkpoint| checkpoint.is_resumable());
         let newest_durable = resumable.find(|checkpoint| checkpoint.is_durable());
         let newest_durable_number = newest_durable.map(|checkpoint| checkpoint.number);

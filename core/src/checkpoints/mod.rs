@@ -8,10 +8,10 @@
 //! 3. *Safe*: each part has a second copy, so the checkpoint survives the loss of any node.
 //! 4. *Durable*: each part is on the coordinators, or in the cluster's bucket.
 //!
-//! This file has the records. `lifecycle` moves them from state to state, `retention` decides which
-//! are kept, `replica` chooses the node for a copy, and `work` derives what each node must do.
-//! `unconfirmed` runs on the nodes, and decides which replicas they keep although their work no
-//! longer lists them.
+//! This file defines the stored types. `lifecycle` moves checkpoints from state to state,
+//! `retention` decides which are kept, `replica` chooses the node for a copy, and `work` derives
+//! what each node must do. `unconfirmed` runs on the nodes, and decides which replicas a node keeps
+//! although the leader no longer asks it to.
 //!
 //! **Invariant.** A safe checkpoint is forgotten only if a newer one is safe, or if one of its
 //! parts has no copy left.
@@ -47,7 +47,7 @@ pub struct CheckpointCatalog {
     /// The tasks that have managed checkpoints, or an attempt that may save one.
     #[n(0)]
     pub tasks: OrderedMap<TaskId, TaskCheckpoints>,
-    /// An index of `tasks` by each of [`TaskCheckpoints::nodes`].
+    /// An index of `tasks` by node, with one entry for each node in [`TaskCheckpoints::nodes`].
     #[n(1)]
     pub by_node: OrderedMap<(NodeId, TaskId), ()>,
 }
@@ -71,7 +71,8 @@ pub struct TaskCheckpoints {
     /// after [`CheckpointProblem::CopyLost`], only when a newer one is.
     #[n(4)]
     pub warning: Option<CheckpointWarning>,
-    /// The step of a safe checkpoint that lost all copies of a part, until another one is safe.
+    /// The step of a safe checkpoint that lost all copies of a part. It is cleared when another
+    /// checkpoint becomes safe.
     #[n(5)]
     pub lost_step: Option<u64>,
     /// How many checkpoints in a row the job deleted or overwrote before they were captured.
@@ -100,21 +101,22 @@ pub struct CurrentAttempt {
     /// The last checkpoint that the job has reported.
     #[n(5)]
     pub latest_report: Option<ReportedCheckpoint>,
-    /// Whether a capture starts as soon as the previous checkpoint is safe.
+    /// Whether a new capture is needed. It starts as soon as no earlier checkpoint is being copied.
     #[n(6)]
     pub is_capture_due: bool,
     /// The positions whose nodes have reported [`CheckpointEvent::RanksExited`].
     #[n(7)]
     pub exited_positions: BTreeSet<u32>,
-    /// Whether one of those nodes has files that no capture has included, such as a final model.
+    /// Whether a node whose ranks have exited has files that no capture has included, such as a
+    /// final model.
     #[n(8)]
     pub has_new_files: bool,
     /// The value of [`TaskCheckpoints::save_status`] in the nodes' work. It is stored, so that the
     /// nodes are notified only when it changes.
     #[n(9)]
     pub announced_status: SaveStatus,
-    /// If the attempt starts from the task that `checkpoint.from` names: the number of the chosen
-    /// checkpoint of that task.
+    /// The number of the checkpoint that the attempt starts from, if that checkpoint belongs to the
+    /// task that `checkpoint.from` names.
     #[n(10)]
     pub source_number: Option<u64>,
 }
@@ -148,7 +150,8 @@ pub struct ManagedCheckpoint {
     /// The attempt that saved it.
     #[n(1)]
     pub attempt: AttemptNumber,
-    /// The job's report. `None` if the job left only other files, from which nothing can resume.
+    /// The job's report. `None` if the checkpoint holds only unreported files, such as a final
+    /// model. No attempt can resume from those.
     #[n(2)]
     pub report: Option<ReportedCheckpoint>,
     /// The part of each position.
@@ -163,7 +166,7 @@ pub struct ManagedCheckpoint {
     /// Whether the last upload of one of its parts failed.
     #[n(6)]
     pub has_failed_upload: bool,
-    /// Whether an attempt resumed from an older one, because this one had no reachable copy.
+    /// Whether an attempt resumed from an older checkpoint, because this one had no reachable copy.
     #[n(7)]
     pub was_bypassed: bool,
     /// Whether its capture started after all ranks had exited.
@@ -171,7 +174,7 @@ pub struct ManagedCheckpoint {
     pub is_after_exit: bool,
 }
 
-/// The files that one assignment has of a checkpoint.
+/// One assignment's files of a checkpoint.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Part {
     /// The node that wrote the files.
@@ -180,7 +183,7 @@ pub struct Part {
     /// The archive of the files; `None` until the node has captured them.
     #[n(1)]
     pub archive: Option<Archive>,
-    /// The nodes that have the archive, starting with the origin.
+    /// The nodes that have the archive, in the order in which they got it.
     #[n(2)]
     pub holders: Vec<NodeId>,
     /// The node that is fetching a replica.
@@ -207,11 +210,12 @@ pub struct Archive {
     /// The number of its files, directories and links. An empty archive needs no copy.
     #[n(2)]
     pub entry_count: u32,
-    /// For a format in which each rank writes one last file: how many of those this part has.
+    /// The number of *rank files* in this part. In some checkpoint formats, each rank writes one
+    /// such file after all its other files.
     #[n(3)]
     pub rank_file_count: u32,
-    /// How many of those files all parts must have together; 0 if this part's files do not show
-    /// that number.
+    /// How many rank files all parts must have together; 0 if this part's files do not show that
+    /// number.
     #[n(4)]
     pub required_rank_file_count: u32,
 }
@@ -234,7 +238,7 @@ pub struct CheckpointWarning {
     /// The number of the checkpoint.
     #[n(0)]
     pub number: u64,
-    /// Its step; `None` if it has only other files.
+    /// Its step; `None` if it holds only unreported files, such as a final model.
     #[n(1)]
     pub step: Option<u64>,
     /// What happened.

@@ -1,7 +1,8 @@
-//! Chooses the node that holds the replica of a part.
+//! Chooses the node that holds the replica (the second copy) of a managed checkpoint's part.
 //!
-//! A replica stays in its origin's pool, since a firewall may separate pools. The cost of a choice
-//! does not depend on the size of the cluster: only a sample of the nodes is considered.
+//! A replica stays in the pool of the node that wrote the part, since a firewall may separate
+//! pools. The cost of a choice does not depend on the size of the cluster: only a sample of the
+//! nodes is considered.
 
 use super::Part;
 use crate::command::capability;
@@ -26,7 +27,8 @@ pub(super) fn can_hold(state: &State, id: NodeId) -> bool {
 
 /// Chooses a node in another zone if there is one, or else in another rack. Among equals, a spare
 /// is best, since it may need the part anyway; then a node of the gang, so that no other job is
-/// disturbed. Returns `None` if no node can fetch the part.
+/// disturbed. `position` is the part's index in its checkpoint. Returns `None` if no node can fetch
+/// the part.
 pub(super) fn choose_target(
     state: &State,
     allocation: Option<&Allocation>,
@@ -35,10 +37,12 @@ pub(super) fn choose_target(
 ) -> Option<NodeId> {
     let source_id = part.reachable_holders(state).next()?;
     let source = &state.nodes[source_id];
+    // No node can fetch the part unless the source listens for other agents.
     source.inventory.peer_port().filter(|port| *port != 0)?;
     let spare = allocation.and_then(|allocation| allocation.spares().get(position));
     let assignments = allocation.map_or(&[][..], |allocation| &allocation.assignments);
-    // Each part starts at the next position, so that the replicas spread over the gang.
+    // The gang's candidates begin after the part's own position, so that the replicas of different
+    // parts spread over the gang.
     let following_assignments = assignments.iter().cycle().skip(position + 1);
     let gang_nodes =
         following_assignments.take(GANG_CANDIDATE_COUNT).map(|assignment| assignment.node);

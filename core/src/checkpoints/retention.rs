@@ -1,4 +1,6 @@
 //! Decides which of a task's managed checkpoints are kept, and which of them stay on nodes.
+//!
+//! A task's checkpoints are listed newest first.
 
 use super::{ManagedCheckpoint, TaskCheckpoints};
 use crate::limits::DURABLE_CHECKPOINTS_MAX;
@@ -8,8 +10,8 @@ use std::collections::BTreeSet;
 use yard_common::id::TaskId;
 
 impl TaskCheckpoints {
-    /// Drops the checkpoints that are no longer needed, and the nodes' copies of durable ones that
-    /// no attempt will resume from.
+    /// Drops the checkpoints that are no longer needed. Also drops the nodes' copies of each
+    /// durable checkpoint that no attempt will resume from.
     pub(super) fn apply_retention(&mut self, state: &State, task: TaskId) {
         let status = state.jobs.get(task.job).and_then(|job| job.tasks.get(task.index));
         let phase = status.map(|status| status.phase);
@@ -48,7 +50,8 @@ impl TaskCheckpoints {
     fn needed_numbers(&self) -> BTreeSet<u64> {
         let newest_safe = self.newest_safe();
         let safe_step = newest_safe.and_then(ManagedCheckpoint::step);
-        // The nodes of a bypassed checkpoint may return before the job reaches its step again.
+        // A checkpoint was *bypassed* if it had no reachable copy, so that an attempt resumed from
+        // an older one. Its nodes may return before the job reaches its training step again.
         let bypassed = self
             .checkpoints
             .iter()
@@ -58,7 +61,8 @@ impl TaskCheckpoints {
         let newest_safe = newest_safe.filter(|_| !mutant!("safe_checkpoint_dropped_early"));
         let needed = [self.checkpoints.first(), newest_resumable, newest_safe, bypassed];
         // Keep the checkpoint that the current attempt resumes from until the attempt's first
-        // report. By then, all nodes have read it, since they do so before their ranks start.
+        // report. By then, all nodes have read that checkpoint, since they do so before their ranks
+        // start.
         let starting_attempt =
             self.attempt.as_ref().filter(|attempt| attempt.latest_report.is_none());
         let resume_number = starting_attempt.and_then(|attempt| attempt.resume_number);

@@ -1,15 +1,18 @@
-//! Keeps a replica on its node while the report of it may still be committed.
+//! Keeps a replica of a checkpoint's part on its node while the node's `Replicated` event may still
+//! be committed.
 //!
-//! A node's `Replicated` event can be delayed. Meanwhile, the state may move the replica to another
-//! node and back, as when nodes are briefly `Suspect`. It then accepts the old event, and shows the
-//! checkpoint as safe. So the node must not delete the replica as soon as its work omits it.
+//! That event can be delayed. Meanwhile, the state may assign the replica to another node and then
+//! back to this one, as when nodes are briefly `Suspect`. The state then accepts the old event, and
+//! shows the checkpoint as safe. So the node must not delete a replica as soon as the node's *work*
+//! (the [`NodeWork`] that the leader sends) omits that replica.
 
 use super::{ArchiveDuty, NodeWork};
 use crate::limits::UNCONFIRMED_REPLICA_RETENTION_MS;
 use std::collections::BTreeMap;
 use yard_common::image::Digest;
 
-/// The archives that a node was asked to replicate, and of which it has not become a holder.
+/// The archives that a node was asked to replicate, but whose replicas the leader has not yet
+/// confirmed, with the duty `Keep` or `Upload`.
 #[derive(Debug, Default)]
 pub struct UnconfirmedReplicas {
     /// For each archive, since when the work has omitted it; `None` while it is listed.
@@ -51,7 +54,8 @@ mod tests {
     const HASH: Digest = Digest([7; 32]);
     const RETENTION_MS: u64 = UNCONFIRMED_REPLICA_RETENTION_MS;
 
-    /// Passes work with this duty, or no work, and returns whether the archive is then retained.
+    /// Updates `replicas` with work that lists the test's archive with `duty`, or omits the archive
+    /// if `duty` is `None`. Returns whether the archive is then retained.
     fn is_retained_after(
         replicas: &mut UnconfirmedReplicas,
         duty: Option<ArchiveDuty>,

@@ -1,4 +1,5 @@
-//! Derives from the catalog what a node must do, and where an attempt finds its checkpoint.
+//! Derives from the state's catalog of managed checkpoints what a node must do, and where an
+//! attempt finds its checkpoint.
 //!
 //! Like a desired set, a node's work is a complete list that replaces the previous one. A node
 //! deletes the archives that the list does not name, except for [`super::UnconfirmedReplicas`].
@@ -51,7 +52,8 @@ pub struct CaptureRequest {
     /// The job's report; `None` to capture only the job's other files, such as a final model.
     #[n(2)]
     pub report: Option<ReportedCheckpoint>,
-    /// Whether this node has reported the checkpoint, and so must have files of it.
+    /// Whether this assignment has reported the checkpoint, and so must have files of it. False if
+    /// its node has several assignments of the attempt, because a report names only the node.
     #[n(3)]
     pub is_reporter: bool,
     /// Whether all ranks have exited, so that an unfinished file stays unfinished.
@@ -71,10 +73,10 @@ pub struct ArchiveWork {
     /// Why the node needs it.
     #[n(1)]
     pub duty: ArchiveDuty,
-    /// Whether the machine must not be deleted, because the part has no durable copy yet.
+    /// Whether the node's VM must not be deleted, because the part has no durable copy yet.
     #[n(2)]
     pub blocks_deletion: bool,
-    /// Whether the last upload of a part of its checkpoint failed.
+    /// Whether the checkpoint's last upload, of this part or of another one, failed.
     #[n(3)]
     pub has_failed_upload: bool,
 }
@@ -92,7 +94,7 @@ pub enum ArchiveDuty {
     /// Fetch it as a replica.
     #[n(2)]
     Replicate,
-    /// Fetch it as a spare, without becoming a holder.
+    /// Fetch it in advance, because this node is a spare. The node does not become a [`Holder`].
     #[n(3)]
     Prefetch,
 }
@@ -103,7 +105,7 @@ pub struct PartLocation {
     /// The part.
     #[n(0)]
     pub id: PartId,
-    /// The node that wrote it, which is part of the durable copy's label.
+    /// The node that wrote the part. The durable copy is stored among this node's outputs.
     #[n(1)]
     pub origin: NodeId,
     /// The hash of its archive's manifest.
@@ -158,7 +160,7 @@ pub enum SaveStatus {
     Done,
 }
 
-/// Where an attempt starts.
+/// Which checkpoint an attempt resumes from.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct ResumePlan {
     /// The checkpoint to resume from; `None` to start from the beginning.
@@ -190,7 +192,7 @@ pub struct ResumePoint {
     /// Its step.
     #[n(1)]
     pub step: u64,
-    /// Its parts that have files, by position.
+    /// Its parts that have files, in the order of their assignments.
     #[n(2)]
     pub parts: Vec<PartLocation>,
 }
@@ -225,7 +227,8 @@ impl State {
         work
     }
 
-    /// Where an allocation's attempt starts; `None` unless it has managed checkpoints.
+    /// Which checkpoint an allocation's attempt resumes from; `None` unless the attempt has managed
+    /// checkpoints.
     #[must_use]
     pub fn resume_plan(&self, allocation: AllocationId) -> Option<ResumePlan> {
         let (task, record) = self.managed_task_of(allocation)?;
@@ -381,14 +384,16 @@ impl TaskCheckpoints {
     pub fn save_status(&self, state: &State) -> Option<SaveStatus> {
         let attempt = self.attempt.as_ref()?;
         let allocation = state.allocations.get(attempt.allocation)?;
-        let own_newest = self.checkpoints.first().filter(|newest| newest.attempt == attempt.number);
+        let newest_of_attempt =
+            self.checkpoints.first().filter(|newest| newest.attempt == attempt.number);
         // A cancel frees the resources once the files are captured. The copies continue without
         // the attempt.
         let is_cancelled = allocation.stop_cause == Some(ExitCause::Cancelled);
-        let is_awaited = own_newest.is_some_and(|newest| !is_cancelled || !newest.is_complete);
+        let must_wait_for_copy =
+            newest_of_attempt.is_some_and(|newest| !is_cancelled || !newest.is_complete);
         Some(if !attempt.have_ranks_exited(allocation) {
             SaveStatus::Running
-        } else if attempt.is_capture_due || is_awaited && self.is_copy_in_progress(state) {
+        } else if attempt.is_capture_due || must_wait_for_copy && self.is_copy_in_progress(state) {
             SaveStatus::Copying
         } else {
             SaveStatus::Done

@@ -104,8 +104,8 @@ pub enum AccessCommand {
         #[n(2)]
         ciphertext: Vec<u8>,
         /// The version for which the value was encrypted: the current version plus one, or 1 for a
-        /// new secret. If the secret has changed in the meantime, the command is rejected: stored
-        /// under another version, the ciphertext could not be decrypted.
+        /// new secret. If the secret has changed in the meantime, the command is rejected, because
+        /// the ciphertext can be decrypted only under this version.
         #[n(3)]
         version: u32,
     },

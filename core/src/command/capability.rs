@@ -29,13 +29,12 @@ pub fn is_volume_reachability(name: &str) -> bool {
     name.starts_with(VOLUME_PREFIX)
 }
 
-/// The name of the capability whose `details` list a node's additional addresses. A node also
-/// reports one capability per subnet, but each of those holds only one address. So this capability
-/// is reported if the node has several addresses in one subnet.
+/// The name of the capability whose `details` list a node's extra addresses. A node reports one
+/// capability per subnet, which holds a single address. Any other address is an *extra* one.
 pub const EXTRA_ADDRESSES: &str = "network";
 
 /// Like [`EXTRA_ADDRESSES`], for a node with several interfaces in one subnet. Its `details` list
-/// the additional interfaces, such as `eth1=10.0.0.7 eth2=10.0.0.8`.
+/// the extra interfaces, such as `eth1=10.0.0.7 eth2=10.0.0.8`.
 pub const EXTRA_INTERFACES: &str = "interfaces";
 
 /// The name of the capability of a node whose operator has configured a burn-in test. No job
@@ -69,9 +68,9 @@ pub fn is_for_job_data(name: &str) -> bool {
 /// The feature level that a job needs if it requires this capability. Coordinators below that level
 /// cannot read the job fields that use the capability.
 ///
-/// Returns `None` for an unknown capability, and for one that is older than version 0.3.0, which
-/// introduced the level `RESULTS`. The older versions had several levels each, so the version does
-/// not identify a level.
+/// The level is derived from the version that introduced the capability. Returns `None` for an
+/// unknown capability. Also returns `None` if that version is before 0.3.0 (the level `RESULTS`),
+/// because each of those versions introduced several levels.
 pub(super) fn required_level(name: &str) -> Option<FeatureLevel> {
     let first_version = KNOWN_CAPABILITIES
         .iter()

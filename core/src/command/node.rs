@@ -281,8 +281,8 @@ impl Inventory {
         self.conditions.iter().any(|condition| condition.kind == kind)
     }
 
-    /// Whether the node has the named capability. A volume counts as reachable unless the agent
-    /// reports otherwise.
+    /// Whether the node has the named capability. An unreported capability counts as missing,
+    /// unless it is the capability to reach a volume.
     #[must_use]
     pub fn has_capability(&self, name: &str) -> bool {
         let report = self.capability(name);
@@ -339,9 +339,9 @@ impl Inventory {
         self
     }
 
-    /// Removes the conditions that the feature level `AUTO_RESUME` introduced. Those of network
-    /// links are dropped. One about the burn-in test becomes a failed health check, which keeps
-    /// work off the node at every feature level.
+    /// Removes the conditions that the feature level `AUTO_RESUME` introduced. Conditions of
+    /// network links are simply dropped. A condition about the burn-in test is replaced by a failed
+    /// health check, which keeps work off the node at every feature level.
     fn downgrade_conditions(&mut self) {
         let is_new = |condition: &mut Condition| condition.required_level() > feature::INITIAL;
         let new_conditions: Vec<Condition> = self.conditions.extract_if(.., is_new).collect();
@@ -380,6 +380,7 @@ impl Condition {
     /// The lowest feature level whose coordinators can all decode the condition.
     #[must_use]
     pub fn required_level(&self) -> FeatureLevel {
+        // `AUTO_RESUME` introduced `LinkDown` and all kinds that are declared after it.
         if self.kind >= ConditionKind::LinkDown { feature::AUTO_RESUME } else { feature::INITIAL }
     }
 }

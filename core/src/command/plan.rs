@@ -17,8 +17,8 @@ pub struct Plan {
     /// The attempts to stop.
     #[n(1)]
     pub stops: Vec<AttemptStop>,
-    /// Holds for waiting tasks, which replace those of all earlier plans. The scheduler leaves this
-    /// empty, and never reads the stored ones: the holds that outlive a round are in `promises`.
+    /// Holds that replace those of all earlier plans. The scheduler does not use them: it leaves
+    /// this list empty, and puts the holds that must outlive a round in `promises`.
     #[n(2)]
     pub holds: Vec<SchedulerHold>,
     /// Additional nodes for running attempts; `None` if there are none.

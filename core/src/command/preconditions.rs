@@ -264,8 +264,8 @@ fn access_preconditions(command: &AccessCommand) -> Preconditions {
         AccessCommand::DropToken(token) => {
             Preconditions::issued_by(RequiredActor::TokenRevoker(*token))
         }
-        // Not new work: to free disk space, a user may first have to log in, or a coordinator to
-        // join.
+        // Not new work: a login, or the join of a new coordinator, may be needed to free disk
+        // space.
         AccessCommand::RedeemLogin { .. } | AccessCommand::JoinMember { .. } => BY_TOKEN_BEARER,
         AccessCommand::PutSecret { workspace, .. } => {
             Preconditions::issued_by(RequiredActor::WorkspaceRole(Role::Admin, *workspace))
@@ -369,7 +369,7 @@ fn required_level_of_pool(config: &PoolConfig) -> FeatureLevel {
     if config.fence_ms.is_some() || config.isolation.is_some() {
         return feature::RECOVERY;
     }
-    // Clearing these lists needs no level: it changes nothing in a cluster that could not set them.
+    // An empty list needs no level: below the level that introduced a list, it is empty already.
     let has_required_mounts =
         config.required_mounts.as_ref().is_some_and(|paths| !paths.is_empty());
     let has_volumes = config.volumes.as_ref().is_some_and(|volumes| !volumes.is_empty());
@@ -562,8 +562,8 @@ impl CompiledJob {
         self.locality = self.locality.filter(|_| level >= feature::FILE_SERVERS);
         self.slow_preparation_marker =
             self.slow_preparation_marker.filter(|_| level >= feature::GUARANTEES);
-        // A job that requires checkpoint support keeps its checkpoint policy, so that it is
-        // rejected at this level instead of running without checkpoints.
+        // A job that requires the checkpoint capability keeps its checkpoint policy. Below
+        // `RECOVERY`, the job is then rejected, instead of running without checkpoints.
         let mut capabilities = self.shape.selector.required_capabilities.iter().flatten();
         if level < feature::RECOVERY && !capabilities.any(|name| **name == *capability::CHECKPOINT)
         {

@@ -124,8 +124,8 @@ pub enum Object {
     Service(#[n(0)] PrincipalId),
 }
 
-/// A released format: it appears in the metadata of errors, and in the stable keys of rejections
-/// ([`Detail::key`]).
+/// This text must not change: it appears in the metadata of errors, and in the stable keys of
+/// rejections ([`Detail::key`]).
 impl fmt::Display for Object {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -191,7 +191,7 @@ pub enum Rejection {
     /// An edit conflict: the object was changed after the caller had read it.
     #[n(6)]
     Changed(#[n(0)] Object),
-    /// Another leader has started.
+    /// The leader that proposed the command has been replaced.
     #[n(7)]
     StaleLeader,
     /// A node's report or the leader's decision arrived too late: it refers to an outdated version

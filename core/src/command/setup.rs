@@ -37,11 +37,12 @@ pub struct SetupId {
     pub hash: u64,
 }
 
-/// How far a setup has come on one node.
+/// The status of a setup on one node.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 #[cbor(index_only)]
 pub enum SetupStage {
-    /// The first run is in progress.
+    /// The script is running, or is rebooting the node. A retry after a failure is reported as
+    /// `Failed` while its script runs.
     #[n(0)]
     Running,
     /// The setup failed, and will be retried.
@@ -61,7 +62,7 @@ pub struct SetupReport {
     /// The setup that the report is about.
     #[n(0)]
     pub id: SetupId,
-    /// How far that setup has come on the agent's node.
+    /// The status of that setup on the agent's node.
     #[n(1)]
     pub stage: SetupStage,
     /// When the setup entered `stage`, by the node's clock, in milliseconds since 1970. For display

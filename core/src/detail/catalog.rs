@@ -5,8 +5,8 @@
 //!
 //! Keys that read like prose are the messages of version 0.2.0, frozen with their wording and their
 //! parameter names. `released_keys.txt` records the function name and key of every entry, so those
-//! names are frozen too. For a new entry, use the function name as the key, followed by the
-//! parameters.
+//! names are frozen too. The key of a new entry is its function name followed by a placeholder for
+//! each parameter, as in `above_max {value} {max}`. Add the new entry to `released_keys.txt`.
 //!
 //! The variant of `Rejection` that carries a detail puts a prefix before its message (see
 //! `core/src/command/message.rs`). Most prefixes end with a colon. Two begin a sentence that the

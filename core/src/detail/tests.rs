@@ -1,9 +1,10 @@
 //! Tests that the keys of rejections and cordon reasons never change. A *key* is the frozen text
 //! that coordinators hash, as opposed to the message that users see.
 //!
-//! All expected values are those of released coordinators, byte for byte, and come from the source
-//! of commit dfbd0ab. Do not update them: during a rolling upgrade, a difference fails the
-//! consistency check, which stops a coordinator with error Y3005.
+//! The expected keys and encodings are those of released coordinators, byte for byte, and come from
+//! the source of commit dfbd0ab. Do not update them: during a rolling upgrade, a difference fails
+//! the consistency check, which stops a coordinator with error Y3005. The expected messages may be
+//! updated.
 
 use super::catalog::KEYS;
 use super::*;

@@ -105,7 +105,8 @@ impl SmallestNode {
 }
 
 impl Group {
-    /// The CPU request. Without GPUs, `auto` resolves to one CPU per rank, on any node.
+    /// The CPU request. For a group without GPUs, `auto` becomes one CPU per rank, whatever the
+    /// size of the node.
     fn effective_cpu_request(&self) -> RequestedAmount {
         match self.cpus {
             RequestedAmount::Auto if self.gpus.parts() == 0 => {

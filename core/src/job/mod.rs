@@ -231,7 +231,7 @@ impl CompiledJob {
         required_capabilities.any(|name| **name == *capability::SAVE)
     }
 
-    /// Whether the cluster copies its checkpoints from the nodes' own disks.
+    /// Whether the cluster copies the job's checkpoints from the nodes' own disks.
     #[must_use]
     pub fn has_managed_checkpoints(&self) -> bool {
         let mut required_capabilities = self.shape.selector.required_capabilities.iter().flatten();
@@ -246,7 +246,7 @@ impl CompiledJob {
         required_capabilities.any(|name| **name == *capability::STEPS)
     }
 
-    /// Whether its tasks report progress to the leader: they are trials or batch workers.
+    /// Whether the job's tasks report progress to the leader: they are trials or batch workers.
     #[must_use]
     pub fn reports_progress(&self) -> bool {
         self.search.is_some() || self.batch_size.is_some()
@@ -259,7 +259,7 @@ impl CompiledJob {
         self.search.as_ref().map_or(0, |search| search.trial_state_bytes)
     }
 
-    /// Whether its ranks run in an image.
+    /// Whether the job's ranks run in an image.
     #[must_use]
     pub fn has_image(&self) -> bool {
         self.shape
@@ -270,8 +270,8 @@ impl CompiledJob {
             .any(|name| **name == *capability::IMAGE)
     }
 
-    /// Adds a capability that the job's nodes must have. Returns whether the job did not require it
-    /// yet.
+    /// Adds a capability that the job's nodes must have, to all of the job's shapes. Returns true
+    /// if any shape did not require it before.
     pub fn require_capability(&mut self, name: &str) -> bool {
         let mut is_new = false;
         for shape in std::iter::once(&mut self.shape).chain(&mut self.other_shapes) {
@@ -293,7 +293,7 @@ impl CompiledJob {
     /// - the tasks write checkpoints: they run long, and each resumes from its own;
     /// - they run in an image, because each task must get an unmodified image;
     /// - they are trials or batch workers;
-    /// - they start steps, which a shim keeps for one task;
+    /// - they start steps, because a shim manages the steps of only one task;
     /// - the job sets `metrics` or `tracker`, because a metric reader serves only one task.
     #[must_use]
     pub fn can_chain(&self) -> bool {
@@ -472,8 +472,8 @@ pub struct NodeSelector {
     /// Like `required_topology_level`, but only a preference (`place.prefer`).
     #[n(4)]
     pub preferred_topology_level: Option<String>,
-    /// The capabilities that every node must have, sorted; `None` if agents of every version can
-    /// run the job. See [`crate::command::capability`].
+    /// The capabilities that every node must have, sorted. `None` if the job needs none, so that
+    /// agents of every version can run it. See [`crate::command::capability`].
     #[n(5)]
     pub required_capabilities: Option<Vec<Box<str>>>,
     /// `Some(true)` requires spot machines, `Some(false)` excludes them, and `None` allows both.

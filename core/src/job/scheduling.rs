@@ -15,7 +15,7 @@ impl TaskShape {
         self.groups.iter().any(|group| group.gpus.count != GpuQuantity::None)
     }
 
-    /// The GPUs of the smallest gang, in ten-thousandths.
+    /// The GPUs of the smallest gang, in ten-thousandths of a GPU.
     #[must_use]
     pub fn gpu_parts_min(&self) -> u64 {
         self.groups.iter().map(|group| group.gpus.parts() * u64::from(group.nodes_min)).sum()
@@ -23,7 +23,7 @@ impl TaskShape {
 }
 
 impl CompiledJob {
-    /// All shapes of the job, including the current one, in order of preference.
+    /// All shapes of the job, including the one in `shape`, in order of preference.
     pub fn alternatives(&self) -> impl Iterator<Item = &TaskShape> {
         let current_index = usize::from(self.shape_index.unwrap_or(0)).min(self.other_shapes.len());
         let (more_preferred, less_preferred) = self.other_shapes.split_at(current_index);

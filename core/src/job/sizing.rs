@@ -25,13 +25,14 @@ pub struct GangSizing {
 }
 
 impl CompiledJob {
-    /// The job's sizing. The default has no spares.
+    /// The job's sizing. A job without one gets the default, which has no spares.
     #[must_use]
     pub fn sizing(&self) -> GangSizing {
         self.sizing.unwrap_or_default()
     }
 
-    /// Whether its spares fetch code, packages or an image before they are needed.
+    /// Whether the job has code or an image, which its spares fetch in advance. Spares also fetch
+    /// Python packages, but a job with packages always has code, which lists them.
     #[must_use]
     pub fn has_data_to_prefetch(&self) -> bool {
         self.code.is_some() || self.has_image()

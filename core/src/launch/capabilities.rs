@@ -12,8 +12,8 @@ use yard_common::spec::run::Command;
 use yard_common::spec::search::RankBy;
 use yard_common::spec::storage::Output;
 
-/// The capabilities that a job's fields require, in no particular order. An unknown volume requires
-/// none, since submission rejects the job.
+/// The capabilities that a job's fields require, in no particular order. If one of the job's
+/// volumes is unknown, all of its volumes are ignored, since submission rejects such a job.
 pub(crate) fn capabilities_for_fields(spec: &JobSpec, sources: &DataSources<'_>) -> Vec<Box<str>> {
     let volumes = compile_mounts(spec, sources).unwrap_or_default();
     // A writable volume with a server needs the capability `SAVE`: the agent must flush pending
@@ -93,9 +93,9 @@ fn needs_params_variable(spec: &JobSpec) -> bool {
 }
 
 /// Whether each task of an array gets its own directory below `checkpoint.dir`. This applies only
-/// with `checkpoint.mode: simple`. The field `checkpoint.per_task` selects it. That field defaults
-/// to true, except for a command that builds a per-task path itself: such a job must keep finding
-/// its existing checkpoints.
+/// with `checkpoint.mode: simple`. The field `checkpoint.per_task` then decides. Its default is
+/// true, unless the command builds a per-task path itself: such a job must keep finding its
+/// existing checkpoints.
 fn has_task_directories(spec: &JobSpec) -> bool {
     let is_array = spec.is_array();
     let contains_task_path = |text: &str| {

@@ -158,9 +158,9 @@ fn compile_stop_settings(stop: &policy::Stop) -> StopSettings {
     }
 }
 
-/// The causes in the job's retry rules that describe how a process exited, or that it could not
-/// start. Rules for other causes are omitted: agents do not need them, and an older agent might not
-/// be able to decode a newer cause.
+/// The causes in the job's retry rules that are an exit code, a signal or a failure to start the
+/// process. Other causes are omitted: agents do not need them, and an older agent might not be able
+/// to decode a newer cause.
 fn expected_exits(spec: &JobSpec) -> Vec<CausePattern> {
     let causes = spec.retry.on.rules().iter().map(|rule| CausePattern::from(rule.cause));
     let is_process_exit = |cause: &CausePattern| {

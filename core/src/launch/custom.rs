@@ -4,7 +4,8 @@
 //! launcher, environment variables give these commands the hostfile's path, and make them start
 //! processes on other nodes with `$YARD_RSH` instead of `ssh`.
 //!
-//! `steps` is the same, except that the shims also start steps for the program (docs/adr/0101).
+//! The `steps` launcher is the same, except that the program can also ask the shims to start steps
+//! (docs/adr/0101).
 
 use super::mpi::open_mpi_variables;
 use super::{Launcher, LauncherSettings, StartMode, SuccessRule};
@@ -25,7 +26,8 @@ pub(super) const CUSTOM: Launcher = Launcher {
             ..LauncherSettings::new(StartMode::FirstRank)
         };
         if gang.nodes.len() < 2 {
-            // Without a hostfile, the program may start any number of ranks, as outside a job.
+            // On one node, `mpirun` gets no hostfile, so that it can start any number of ranks, as
+            // it can outside a job.
             return settings;
         }
         settings

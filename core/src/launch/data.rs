@@ -35,8 +35,8 @@ pub struct MountSpec {
     #[n(6)]
     pub read_only: bool,
     /// The name of the capability that means "can reach the volume's server". A job with this
-    /// volume requires it, and a node reports it as unavailable while the server is unreachable.
-    /// `None` if the volume has no server.
+    /// volume requires the capability, which a node reports as unavailable while the server is
+    /// unreachable. `None` if the volume has no server.
     #[n(7)]
     pub reachability_capability: Option<Box<str>>,
     /// Whether world-readable files are cached once for all Unix accounts of a node.
@@ -177,6 +177,7 @@ fn inline_volume(mount: &Mount) -> Option<MountSpec> {
         source: format!("{}:{}", export.server, export.path.as_str()).into(),
         options: options.map(|(name, value)| (name.into(), value.into())).collect(),
         secret: None,
+        // `compile_mount` sets the mount point, the subdirectory and the access mode.
         target: "".into(),
         subdirectory: None,
         read_only: false,

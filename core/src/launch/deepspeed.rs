@@ -1,7 +1,7 @@
 //! `deepspeed`: each node starts the program `deepspeed`, which starts a process for each GPU.
 //!
-//! By default, DeepSpeed would reach the other nodes of its hostfile by `ssh`. The wrapper turns
-//! that off, and passes this node's rank instead.
+//! By default, DeepSpeed would reach the other nodes of its hostfile by `ssh`. A wrapper script
+//! turns that off, and passes this node's rank instead.
 
 use super::{Gang, Launcher, LauncherSettings, StartMode, SuccessRule};
 use crate::command::capability;

@@ -19,7 +19,7 @@ use yard_common::spec::volume::Volume;
 pub(super) const EXPORT_OPTION: &str = "export";
 /// The NFS port to use if the server reports none, for example because its agent is down.
 const DEFAULT_NFS_PORT: &str = "7102";
-/// The start of the definition of every volume of the kind `node`.
+/// The start of the definition, which is canonical JSON, of every volume of the kind `node`.
 const DEFINITION_PREFIX: &str = r#"{"kind":"node","#;
 
 /// A directory that a node serves.

@@ -101,8 +101,8 @@ pub const LAUNCHERS: &[Launcher] = &[
     custom::STEPS,
 ];
 
-/// The launcher for a job's `launch` field. `None` if this version lacks it, and so rejects jobs
-/// that use it.
+/// The launcher for a job's `launch` field. `None` if this version lacks that launcher. Jobs that
+/// use it are then rejected.
 #[must_use]
 pub fn find_launcher(launch: Launch) -> Option<&'static Launcher> {
     LAUNCHERS.iter().find(|launcher| launcher.launch == launch)
@@ -188,7 +188,7 @@ impl<'a> Gang<'a> {
 /// One node of a gang.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct GangNode<'a> {
-    /// The index of the node's group: the nodes of one role of the job.
+    /// The index of the node's group. A group consists of the nodes of one role of the job.
     pub group_index: u8,
     /// The address at which the other nodes reach the node.
     pub address: &'a str,

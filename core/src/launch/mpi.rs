@@ -171,7 +171,7 @@ mod tests {
         let node = |address: &&'static str| GangNode { group_index: 0, address, rank_count: 2 };
         let nodes: Vec<GangNode<'_>> = addresses.iter().map(node).collect();
         let amounts = Amounts { cpu_milli, ..Amounts::ZERO };
-        let variables = open_mpi_variables(&spec, &Gang::new(&nodes, 0, amounts));
+        let variables = open_mpi_variables(&spec, &Gang::new(&nodes, /* node_index */ 0, amounts));
         let constant_variable_count = 8;
         let gang_dependent = variables.iter().skip(constant_variable_count);
         gang_dependent
@@ -196,7 +196,7 @@ mod tests {
         let spec = JobSpec::from_yaml(spec).unwrap();
         let nodes = [GangNode { group_index: 0, address: "10.1.0.1", rank_count: 1 }];
         let devices = |gang: &Gang<'_>| fabric_variables(&spec, gang)[0].value.to_string();
-        let gang = Gang::new(&nodes, 0, Amounts::ZERO);
+        let gang = Gang::new(&nodes, /* node_index */ 0, Amounts::ZERO);
         assert_eq!(devices(&gang), "ib0");
         let rdma_device = Some("mlx5_0".into());
         let route =

@@ -1,6 +1,6 @@
 //! Chooses the network of a gang: a subnet in which every node has an address, preferring RDMA and
-//! then speed. If there is none, because the nodes are connected by routers, or if the best subnets
-//! tie, the gang uses the addresses of their agents.
+//! then speed. Nodes that are connected by routers have no such subnet, so the gang uses the
+//! addresses of their agents. It also uses those addresses if the best subnets tie.
 //!
 //! Agents report their interfaces as capabilities, so that no job has to name one. For example, the
 //! capability `network.10.0.0.0/24` has the details `10.0.0.1 eth0 25000 mlx5_0`: the address, the
@@ -413,7 +413,7 @@ mod tests {
                 None,
                 ": a b",
             ),
-            // Both subnets are on the same interface.
+            // Two equally good subnets on the same interface do not count as a tie.
             (
                 &["a: e 10.9.0.1/24, e fd00::1/64", "b: e 10.9.0.2/24, e fd00::2/64"],
                 None,
@@ -468,12 +468,13 @@ mod tests {
                 Some("eth0"),
                 "routed (eth0, eth1): 10.0.0.1 10.0.0.2",
             ),
-            // All nodes on one machine; then a job with a single node.
+            // All nodes on one machine.
             (
                 &["127.0.0.1: eth0 10.0.0.1/24", "localhost: eth0 10.0.0.1/24"],
                 None,
                 ": 127.0.0.1 localhost",
             ),
+            // A job with a single node.
             (&["10.0.0.1: eth0 10.0.0.1/24, eth1 10.1.0.1/24 100000"], None, ": 10.0.0.1"),
         ] {
             assert_eq!(describe_choice(nodes, requested_interface), expected);

@@ -219,7 +219,8 @@ mod tests {
                 "shell: [/usr/bin/env, python3, -c]\ncommand: |\n  import os\n  f()\nargs: [a]",
                 &["/usr/bin/env", "python3", "/s/job.py", "a"],
             ),
-            // A script that is submitted through the API has no `shell` field.
+            // The CLI derives `shell` from a script's `#!` line. If `shell` is not set, as in a job
+            // that is submitted through the API, the `#!` line still selects the interpreter.
             (
                 "command: |\n  #!/usr/bin/env -S tcl x\n  f",
                 &["/usr/bin/env", "-S", "tcl", "x", "/s/job."],

@@ -15,7 +15,7 @@ use yard_common::spec::JobSpec;
 use yard_common::spec::volume::bucket::is_tuning_option;
 
 impl MountSpec {
-    /// Whether the volume is remote, as all are except local directories and tmpfs.
+    /// Whether the volume has a server. Only local directories and tmpfs have none.
     #[must_use]
     pub fn is_remote(&self) -> bool {
         !["local", "tmpfs"].contains(&&*self.kind)
@@ -27,8 +27,9 @@ impl MountSpec {
         self.options.iter().any(|(name, _)| is_tuning_option(&self.kind, name))
     }
 
-    /// Sets the reachability capability. It is the same for all mounts with the same kind, source,
-    /// options and credentials. `workspace` owns the secret that holds those credentials.
+    /// Sets the reachability capability if the volume is remote. All mounts with the same kind,
+    /// source, options and credentials get the same capability. `workspace` owns the secret that
+    /// holds those credentials.
     pub(super) fn with_reachability_capability(self, workspace: Option<WorkspaceId>) -> MountSpec {
         let MountSpec { kind, source, options, secret, .. } = &self;
         let secret = secret.as_ref().map(|name| (workspace, name));

@@ -122,9 +122,9 @@ pub fn with_trial_parameters(
     launch.env.extend(json.map(|json| Variable::new(PARAMS_VARIABLE, json)));
     let templates = parameter_arguments(spec);
     let arguments = &mut launch.program.arguments;
-    // The job's program ends with one template per parameter, which is replaced below if the
-    // value's type matters. The templates are missing if a launcher has replaced that program on
-    // this node.
+    // The arguments of the job's program end with one template per parameter. A template is
+    // replaced below if the type of its value matters. The templates are missing if this node runs
+    // a launcher's program instead of the job's.
     if arguments.ends_with(&templates) {
         arguments.truncate(arguments.len() - templates.len());
         for ((param, (name, value)), template) in

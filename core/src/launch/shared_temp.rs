@@ -18,7 +18,8 @@ const BATCH_AI_SHARED_TEMP_VARIABLE: &str = "AZ_BATCHAI_SHARED_JOB_TEMP";
 /// Whether the job can run only on nodes that have a shared directory.
 pub(crate) fn needs_shared_directory(spec: &JobSpec) -> bool {
     let placeholder = format!("${{{SHARED_TEMP_VARIABLE}}}");
-    // `args` extend the commands of the ranks. After a shell line, they are not expanded.
+    // `args` are appended to the ranks' commands. Variables in `args` are expanded only if such a
+    // command is an argument list.
     let expands_args = rank_commands(spec).any(|command| matches!(command, Command::Exec(_)));
     let expanded_args = spec.args.iter().filter(|_| expands_args);
     let arguments = all_commands(spec).flat_map(|command| match command {
@@ -66,7 +67,11 @@ mod tests {
     #[test]
     fn any_use_sets_the_variable_but_only_argument_lists_require_a_shared_directory() {
         let nodes = [GangNode { group_index: 0, address: "a", rank_count: 1 }];
-        let gang = Gang { shared_directory: Some("/share"), ..Gang::new(&nodes, 0, Amounts::ZERO) };
+        let node_index = 0;
+        let gang = Gang {
+            shared_directory: Some("/share"),
+            ..Gang::new(&nodes, node_index, Amounts::ZERO)
+        };
         for (yaml, is_set, is_required) in [
             ("command: a", false, false),
             ("command: a ${YARD_SHARED_TEMP:-/x}", true, false),

@@ -26,7 +26,7 @@ pub struct LaunchSpec {
     /// The job's `prepare` command, which runs on the node before the ranks start.
     #[n(2)]
     pub prepare: Option<PrepareCommand>,
-    /// The launcher's environment variables, as templates. Those in `env` override them.
+    /// The launcher's environment variables, as templates. The variables in `env` take precedence.
     #[n(3)]
     pub launcher_variables: Vec<Variable>,
     /// The job's own environment variables, which are not expanded.

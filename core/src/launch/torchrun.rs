@@ -13,7 +13,7 @@ pub(super) const TORCHRUN: Launcher = Launcher {
     launch: Launch::Torchrun,
     success_rule: SuccessRule::EveryRank,
     required_capabilities: &[capability::LAUNCH],
-    // Each node runs the job's command directly.
+    // The job's own command calls `torchrun`, so each node runs that command directly.
     starter_program: None,
     build_settings,
 };

@@ -16,9 +16,9 @@ pub fn workspace_volume(state: &State, workspace: WorkspaceId, name: &str) -> Op
     let volume = Volume::read(&state.volumes.get(volume_id)?.definition).ok()?;
     let mut mount_spec = to_mount_spec(workspace, &volume);
     if volume.kind == VolumeKind::Node {
-        // Nodes report whether they can reach a volume through its reachability capability.
+        // A node that can reach a volume reports the volume's *reachability capability*.
         // `to_mount_spec` has derived that capability's name from the options, among other fields.
-        // The export name is added afterwards, so that volumes with the same definition share the
+        // The export name is added only now, so that volumes with the same definition share the
         // capability.
         mount_spec.options.push((EXPORT_OPTION.into(), export_name(name, volume_id)));
     }

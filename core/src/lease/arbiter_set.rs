@@ -151,8 +151,8 @@ impl State {
             && node.is_idle()
     }
 
-    /// Whether a node is expected to become unreachable. It is then no sign of a network failure,
-    /// and does not count toward the eviction limit.
+    /// Whether a node is expected to become unreachable. Losing such a node is no sign of a network
+    /// failure, and does not count toward the eviction limit.
     #[must_use]
     pub fn is_expected_to_disconnect(&self, node: &Node) -> bool {
         self.is_out_of_service(node)

@@ -2,8 +2,8 @@
 //! needs to mark a node `Lost`, and when it may *rotate*, that is, start the next arbiter set. An
 //! arbiter set is the list of nodes from which each node's arbiters are chosen.
 //!
-//! The leader sends each node its *arbiter terms*: its arbiter set, and the promises that are
-//! requested from it. They are unrelated to Raft's terms.
+//! The leader sends each node its *arbiter terms*, which name the arbiter set to use and the
+//! promises that the node is asked to make. Arbiter terms are unrelated to Raft's terms.
 
 use crate::command::ClusterCommand;
 use crate::feature;
@@ -41,7 +41,7 @@ impl ArbiterTracker {
     }
 
     /// Requests from each arbiter of a node the promise not to vouch for that node's `lease`.
-    /// `requests` lists the leases by arbiter.
+    /// `requests` maps each arbiter to the leases for which it is asked to promise.
     pub(crate) fn add_promise_requests(
         state: &State,
         lease: NodeLease,
@@ -65,8 +65,8 @@ impl ArbiterTracker {
         })
     }
 
-    /// The command that starts the next arbiter set, if one is due. Replacing a set completely
-    /// takes two such commands, since after the first it is still in use as the previous set.
+    /// The command that starts the next arbiter set, if one is due. It takes two such commands to
+    /// retire a set: after the first, nodes may still use it as the previous set.
     pub(crate) fn rotation_command_if_due(
         &mut self,
         state: &State,

@@ -7,9 +7,9 @@ use yard_common::heartbeat;
 use yard_common::id::PoolId;
 use yard_common::limits::LEASE_MS_DEFAULT;
 
-/// Coordinators already allow the default lease of a fleet that is this many times larger than the
-/// number of nodes that have joined. So they allow a longer lease well before any node requests it,
-/// and a coordinator that lags does not refuse that request.
+/// The longest lease that coordinators allow is computed for this multiple of the number of nodes
+/// that have joined. So they allow a longer lease well before any node requests it, and a
+/// coordinator that lags does not refuse that request.
 const FLEET_GROWTH_FACTOR: usize = 2;
 
 impl State {
@@ -30,8 +30,8 @@ impl State {
         heartbeat::recommended_lease_ms(self.nodes.len()).unwrap_or(LEASE_MS_DEFAULT)
     }
 
-    /// The lease duration that every coordinator grants, even if its configured limit is lower.
-    /// `None` if the configured limit applies.
+    /// The duration up to which every coordinator grants leases, even if its configured limit is
+    /// lower. `None` if only the configured limit applies.
     ///
     /// The result never falls, since it depends on all nodes that have ever joined. So a restarted
     /// coordinator that has caught up knows the longest lease that it may have granted before.

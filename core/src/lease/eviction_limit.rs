@@ -6,7 +6,8 @@
 /// The settings of the eviction limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct EvictionLimitRule {
-    /// Nodes that became unreachable within this many milliseconds count as having failed together.
+    /// Nodes count as having failed together if they became unreachable within this many
+    /// milliseconds of each other.
     pub window_ms: u64,
     /// The limit applies only if more than this percentage of all nodes failed together.
     pub threshold_percent: u64,

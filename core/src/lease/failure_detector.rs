@@ -125,13 +125,13 @@ impl FailureDetector {
         }
     }
 
-    /// The leases that a coordinator is asked to promise not to renew: those of nodes that are
-    /// suspect to a majority. Without that condition, a coordinator with a broken link to a healthy
-    /// node would make a promise for the node's lease, and another for each lease that replaced it.
+    /// The leases that the coordinator `member` is asked to promise not to renew: those of nodes
+    /// that a majority suspects. Without that condition, a coordinator with a broken link to a
+    /// healthy node would make a promise for the node's lease, and another for each later lease.
     ///
-    /// The result also has the leases of nodes from which this coordinator has a recent heartbeat.
-    /// It makes no new promise for those. But it repeats any promise that it made to an earlier
-    /// leader, which the current leader would otherwise never learn of.
+    /// The result also has the leases of nodes from which `member` has a recent heartbeat. For
+    /// those, `member` makes no new promise, but repeats any promise that it made to an earlier
+    /// leader. The current leader would otherwise never learn of that promise.
     #[must_use]
     pub fn promise_requests(&self, member: MemberId) -> Vec<(NodeId, LeaseId)> {
         let requested_votes = self.votes.iter().filter(|(node, open_vote)| {
@@ -267,8 +267,9 @@ impl FailureDetector {
         verdict
     }
 
-    /// Adds the command that marks a node with an expired lease `Lost`, unless its jobs may outlive
-    /// the lease and must still be waited for, or the eviction limit defers it.
+    /// Adds the `MarkLost` command for a node whose lease has expired. The command is withheld
+    /// while a job lease or the arbiters may keep the node's ranks running, or while the eviction
+    /// limit defers the eviction.
     fn try_mark_lost(
         &mut self,
         state: &State,
@@ -404,8 +405,8 @@ fn lease_report_validity_ms(state: &State) -> u64 {
     LEASE_REPORT_VALIDITY_MS.max(HEARTBEATS_PER_LEASE_REPORT * interval_ms)
 }
 
-/// The time since a node's last heartbeat that counts toward its loss. Coordinators report
-/// `adjusted_age_ms`, from which they have subtracted the allowance for a long heartbeat interval.
+/// Adds back the allowance for a long heartbeat interval, which coordinators subtract from the
+/// heartbeat ages that they report. The result is how long the node counts as unreachable.
 fn unadjusted_age_ms(state: &State, node: &Node, adjusted_age_ms: u64) -> u64 {
     let interval_ms = heartbeat::proposed_interval_ms(state.nodes.len());
     adjusted_age_ms + heartbeat::extra_detection_delay_ms(interval_ms, state.lease_ms(node.pool))

@@ -19,8 +19,8 @@ pub const STALL_THRESHOLD_MS: u64 = 1_000;
 ///
 /// Invariants: from the instant at which a promise for a lease is created, that lease is never
 /// acknowledged again. Only a node's committed lease is acknowledged, and only while the latest
-/// membership in this coordinator's log is applied. So when a coordinator acknowledges under a
-/// membership, it has applied every loss of a node that was committed before that membership.
+/// membership in this coordinator's log is applied. So if an acknowledgment names a membership, its
+/// coordinator has applied every `MarkLost` command that precedes that membership in the log.
 #[derive(Clone, Debug)]
 pub struct LeaseGrantor {
     member: MemberId,
@@ -153,15 +153,16 @@ impl LeaseGrantor {
         self.longest_times.lease_ms()
     }
 
-    /// Grants leases of up to `times` from now on, unless the limit is higher already. The waits
-    /// after this coordinator's start and after a membership change grow accordingly.
+    /// Raises the lease limit to the lease duration of `times`, unless it is higher already. The
+    /// waits after this coordinator's start and after a membership change grow accordingly.
     pub fn raise_lease_limit(&mut self, times: LeaseTimes) {
         if times.lease_ms() > self.lease_limit_ms() {
             self.longest_times = times;
         }
     }
 
-    /// Records that work of this coordinator has waited for `delay_ms`, until now.
+    /// Records a sample for overload detection: some of this coordinator's work has just run after
+    /// a delay of `delay_ms`.
     pub fn record_own_delay(&mut self, delay_ms: u64, now_ms: u64) {
         self.overload.record_delay(delay_ms, now_ms);
     }
@@ -285,7 +286,8 @@ impl LeaseGrantor {
     /// Acknowledges a renewal.
     ///
     /// # Errors
-    /// The reason why this coordinator refuses the renewal. A refusal extends no deadline.
+    /// The reason why this coordinator refuses the renewal. A refused renewal does not extend the
+    /// lease. If the node is known, it still counts as a heartbeat, and delays any new promise.
     pub fn on_renewal(
         &mut self,
         renewal: &Renewal,
@@ -337,8 +339,8 @@ impl LeaseGrantor {
     /// Handles the leader's request to promise that this lease is never renewed again.
     ///
     /// Renewals are refused as soon as this returns [`PromiseResponse::MustPersist`], before
-    /// anything is on disk: a renewal that was acknowledged during the write would outlive the
-    /// promise.
+    /// anything is on disk. Otherwise a renewal could be acknowledged during the write, and the
+    /// lease would still be valid when the promise is sent.
     pub fn on_promise_request(
         &mut self,
         node: NodeId,
@@ -404,7 +406,8 @@ impl LeaseGrantor {
         promise
     }
 
-    /// The time since the node's last renewal arrived, as far as this process knows.
+    /// The time since the node's last renewal arrived. The count starts later if this coordinator
+    /// has started since then, or was unable to receive renewals.
     #[must_use]
     pub fn heartbeat_age_ms(&self, node: NodeId, now_ms: u64) -> u64 {
         let record = self.nodes.get(&node);
@@ -415,7 +418,8 @@ impl LeaseGrantor {
     }
 
     /// [`Self::heartbeat_age_ms`] minus the allowance for a long heartbeat interval, and minus the
-    /// time that this coordinator's overload excuses. Suspicion depends on this value.
+    /// time that this coordinator's overload excuses. The failure detector uses this value to
+    /// decide whether the node is suspect.
     #[must_use]
     pub fn adjusted_heartbeat_age_ms(&self, node: NodeId, now_ms: u64) -> u64 {
         self.overdue_ms(node, now_ms).saturating_sub(self.excused_ms(node, now_ms))

@@ -33,12 +33,16 @@ pub enum LeaseState {
 /// A node's view of its own lease. All times are from the node's boot clock, which also advances
 /// while the machine is suspended.
 ///
-/// Invariants: the expiry of the lease never moves back. Deadlines count from when a renewal was
-/// *sent*, not from when its acknowledgment arrived: the node knows that the coordinator
-/// acknowledged it after the send time, but not how long the reply took. An acknowledgment counts
-/// only for a renewal that was really sent. If it arrives more than a lease duration later, it
-/// yields no valid lease, but still extends the other deadlines: slow coordinators must not kill
-/// `fenced` ranks.
+/// Invariants:
+///
+/// - The expiry of the lease never moves back.
+/// - Deadlines count from when a renewal was *sent*, not from when its acknowledgment arrived. The
+///   node knows that the coordinator acknowledged the renewal after the send time, but not how long
+///   the reply took.
+/// - An acknowledgment counts only for a renewal that was really sent.
+/// - An acknowledgment that arrives more than a lease duration after the send time yields no valid
+///   lease. It still extends the other deadlines, so that `fenced` ranks are not killed merely
+///   because the coordinators are slow.
 #[derive(Clone, Debug)]
 pub struct LeaseHolder {
     node: NodeId,
@@ -145,9 +149,9 @@ impl LeaseHolder {
     /// At that instant, the node kills the ranks that the deadline governs.
     ///
     /// A `fenced` or `tolerant` deadline comes from the latest membership under which a majority
-    /// acknowledged, even if that makes it earlier. For example, a single coordinator grants a
-    /// fence time of an hour by default, and the node loses that once it renews under several
-    /// coordinators. Such a deadline is never before the expiry of the lease.
+    /// acknowledged, even if that moves the deadline back. For example, a single coordinator grants
+    /// a fence time of an hour by default, and the node loses that hour once it renews under
+    /// several coordinators. These two deadlines are never before the expiry of the lease.
     #[must_use]
     pub fn deadline_ms(&self, kind: DeadlineKind) -> Option<u64> {
         let saved_deadline_ms = self.saved_deadlines_ms[kind as usize];
@@ -170,8 +174,8 @@ impl LeaseHolder {
         }
     }
 
-    /// All deadlines, for the agent and its shims. A deadline that does not exist yet is 0. So is
-    /// the end of the maintenance window, which the holder does not track.
+    /// All deadlines, for the agent and its shims. A deadline that does not exist yet is 0.
+    /// `maintenance_until_ms` is always 0, since the holder does not track maintenance.
     #[must_use]
     pub fn deadlines(&self) -> LeaseDeadlines {
         let deadline_ms = |kind| self.deadline_ms(kind).unwrap_or(0);
@@ -311,7 +315,9 @@ mod tests {
         };
         let mut holder = LeaseHolder::new(NodeId(1), LeaseId(1), LeaseTimes::DEFAULT);
         let short_lease_ack = ack_of(holder.create_renewal(0));
-        let longer_times = LeaseTimes::new(30_000, 500, 200).unwrap();
+        let (lease_ms, renew_interval_ms, kill_duration_ms) = (30_000, 500, 200);
+        let longer_times = LeaseTimes::new(lease_ms, renew_interval_ms, kill_duration_ms).unwrap();
+        // This call has no effect, because a renewal was sent in the same millisecond.
         holder.set_times(longer_times, 0);
         assert!(holder.on_ack(&short_lease_ack));
         holder.set_times(longer_times, 1);

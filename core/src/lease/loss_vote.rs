@@ -10,9 +10,10 @@ use yard_common::id::{LeaseId, MemberId, NodeId};
 /// prepare for its loss, but only without side effects, since the node may be healthy.
 pub const SUSPECT_AFTER_MS: u64 = 1_000;
 
-/// The vote on one lease under one membership. The leader polls the coordinators repeatedly while
-/// the node is suspect. It drops the vote when the node is lost, or when the lease or the
-/// membership changes. A new leader starts a new vote, and the coordinators repeat their promises.
+/// The vote on one lease under one membership. The leader keeps a vote open even for a healthy
+/// node, and repeatedly asks the coordinators for promises while the node is suspect. The leader
+/// drops the vote when the node is lost, or when the lease or the membership changes. A new leader
+/// starts a new vote, and the coordinators repeat their promises.
 #[derive(Clone, Debug)]
 pub struct LossVote {
     node: NodeId,

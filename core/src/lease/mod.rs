@@ -43,8 +43,9 @@
 //! could rely on, now or later, includes a coordinator that has waited for the lease to expire.
 //!
 //! *A restart of m* loses the time of its last acknowledgment, so m repeats the wait from its
-//! start, for the longest lease of any node. It must not lose a promise: the promise is synced
-//! before it is sent, and m starts to refuse the affected renewals before it writes the promise.
+//! start, for the longest lease of any node. A restart must not lose a promise: the promise is
+//! synced before it is sent, and m starts to refuse the affected renewals before it writes the
+//! promise.
 //!
 //! *A membership change* means that the two majorities need not overlap, since the one that
 //! acknowledged and the one that promises may belong to different sets of voters. Three rules keep
@@ -65,22 +66,23 @@
 //!
 //! *A promise without `MarkLost`* occurs if the other coordinators still got the node's renewals.
 //! The promise never expires, since a leader may still count it toward a majority. If such promises
-//! accumulate, the node could lose its lease without the leader ever seeing a majority of them. So
-//! the leader commits a new lease ([`LiftPromises`]); nothing else undoes a promise. After the
-//! switch, the holder keeps the deadlines of its old lease. That is safe: before a coordinator
-//! promises, it waits out its acknowledgments of all leases of the node, not only of the current
-//! one.
+//! accumulate, the node could lose its lease although the leader never sees promises from a
+//! majority. So the leader commits a new lease ([`LiftPromises`]); nothing else undoes a promise.
+//! After the switch, the holder keeps the deadlines of its old lease. That is safe: before a
+//! coordinator promises, it waits out its acknowledgments of all leases of the node, not only of
+//! the current one.
 //!
-//! Both sides must agree on L. Each renewal carries it, so a pool can change it at any time.
+//! The node and the coordinators must agree on L. Each renewal carries L, so a pool can change it
+//! at any time.
 //!
 //! An overloaded coordinator waits longer than these rules require: see [`overload`].
 //!
 //! # How long `fenced` ranks outlive a lost lease
 //!
-//! The next attempt does not wait for these ranks, so the *fence time* F, after which their node
-//! kills them, limits how long both attempts may run. F is a minute by default. With a single
-//! coordinator it is an hour, since a restart of that coordinator would otherwise kill all ranks. A
-//! pool may set its own F.
+//! A node without a lease kills these ranks after the *fence time* F. The next attempt does not
+//! wait for that, so F limits how long both attempts may run concurrently. F is a minute by
+//! default. With a single coordinator it is an hour, since a restart of that coordinator would
+//! otherwise kill all ranks. A pool may set its own F.
 //!
 //! F counts from the last renewal that a majority acknowledged, and the membership of that renewal
 //! determines F. This matters when a cluster grows from one coordinator to several, and F falls
@@ -88,8 +90,8 @@
 //! any partition by at most a minute: its last acknowledged renewal was sent at a time s before the
 //! partition, its deadline is s + F, and no acknowledgment under an older membership raises that
 //! deadline again. A node that was partitioned before it could renew under the larger membership
-//! was granted an hour, and no coordinator can reach it to shorten that. Both sides therefore use
-//! the membership of the node's last renewal.
+//! was granted an hour, and no coordinator can reach it to shorten that. The node and the
+//! coordinators therefore both use the membership of the node's last renewal.
 //!
 //! An outage of the coordinators would kill every rank after F. So a node without a lease polls
 //! other nodes, its arbiters. If at least half of them have no lease either, F restarts: see

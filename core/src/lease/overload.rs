@@ -29,8 +29,8 @@ const SIGN_VALIDITY_MS_MAX: u64 = 5_000;
 /// The fixed part of the limit on one node's excused time, in milliseconds. The limit also grows
 /// with the size of the fleet and with the coordinator's delay.
 const EXCUSED_LIMIT_BASE_MS: u64 = 25_000;
-/// How much that limit grows per node of the fleet, in milliseconds. It lets all nodes reconnect to
-/// a coordinator that has only a fraction of a core for their handshakes.
+/// How much that limit grows per node of the fleet, in milliseconds. This extra time lets all nodes
+/// reconnect to a coordinator that has only a fraction of a core for their handshakes.
 const EXCUSED_LIMIT_MS_PER_NODE: u64 = 10;
 /// Late heartbeats are a sign of overload if they come from this percentage of all nodes.
 const LATE_NODES_PERCENT: usize = 1;
@@ -131,7 +131,8 @@ impl OverloadTracker {
         self.peak_delay_ms.saturating_sub(decay_ms)
     }
 
-    /// Adds a period of overload, without the part before the end of the latest one.
+    /// Adds a period of overload. Only its part after `overloaded_until_ms` counts, so that no time
+    /// is counted twice.
     fn add_period(&mut self, start_ms: u64, end_ms: u64) {
         self.total_ms += end_ms.saturating_sub(start_ms.max(self.overloaded_until_ms));
         self.overloaded_until_ms = self.overloaded_until_ms.max(end_ms);

@@ -434,7 +434,8 @@ fn an_ack_after_the_lease_has_expired_extends_the_fenced_deadline_but_not_the_le
 }
 
 /// The first time at which the grantor promises, if the leader asks every 250 ms from `start_ms`
-/// on. `delay_at` gives the coordinator's own delay at each of those times.
+/// on. For each of those times, `delay_at` returns how long the coordinator's work has waited
+/// because of overload.
 fn first_promise_at_ms(
     grantor: &mut LeaseGrantor,
     start_ms: u64,

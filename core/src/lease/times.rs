@@ -43,7 +43,7 @@ pub enum DeadlineKind {
 /// The durations of the lease protocol. Each pool may have its own.
 ///
 /// A *self-kill time* is how long after the last renewal a node kills the ranks of an isolation
-/// class. That of `fenced` ranks is the fence time.
+/// class. The fence time is the self-kill time of `fenced` ranks.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct LeaseTimes {
     lease_ms: u64,
@@ -187,7 +187,7 @@ impl LeaseTimes {
         single_voter_fence_ms: u64,
         tolerant_self_kill_ms: u64,
     ) -> Result<Self, LeaseTimesError> {
-        // Each check has the name that error messages use for a field, its value and its minimum.
+        // Each entry is (the field's name in error messages, its value, its minimum).
         let checks = [
             ("fenced_ms", fence_ms, self.lease_ms),
             ("fenced_alone_ms", single_voter_fence_ms, fence_ms),
@@ -226,7 +226,7 @@ impl LeaseTimes {
     }
 
     /// The time from a poll that the node won to the deadline of this kind. `None` if polls do not
-    /// extend that deadline.
+    /// extend that deadline. A node *wins* a poll if at least half of its arbiters vouch.
     #[must_use]
     pub fn timeout_after_poll_ms(&self, kind: DeadlineKind) -> Option<u64> {
         match kind {
@@ -302,7 +302,8 @@ const _: () = assert!(3 * DRIFT_PPM < MILLION, "the slack formula needs a drift 
 mod tests {
     use super::*;
 
-    /// Whether the wait of these times outlasts the slowest holder, in exact integers.
+    /// Whether the coordinator's wait outlasts the lease and the kill on a node with the slowest
+    /// tolerated clock. This checks the module's invariant in exact integers.
     fn outlasts_slowest_holder(times: &LeaseTimes) -> bool {
         let fast_rate = u128::from(MILLION + DRIFT_PPM);
         let slow_rate = u128::from(MILLION - DRIFT_PPM);

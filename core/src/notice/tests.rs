@@ -25,7 +25,8 @@ fn event(kind: NoticeKind, name: &str, starts_in_ms: u64) -> PlannedEvent {
 }
 
 fn current_response(events: &[PlannedEvent]) -> NoticeResponse {
-    decide_response(events, NOW_MS, DRAIN_LEAD_MS, NOW_MS)
+    let polled_at_ms = NOW_MS;
+    decide_response(events, polled_at_ms, DRAIN_LEAD_MS, NOW_MS)
 }
 
 fn reported_name(events: &[PlannedEvent]) -> String {
@@ -82,7 +83,7 @@ fn a_short_freeze_is_tolerated_and_a_long_one_drains_the_node() {
         (long_response.notice.unwrap().stops_jobs_now(), long_response.freeze_duration_ms),
         (true, None)
     );
-    // A freeze is also handled together with another event, unless that event stops the ranks.
+    // A freeze still counts if another event is announced, unless that event stops the ranks.
     assert!(
         current_response(&[freeze(0, None), event(Down, "far", DAY_MS)])
             .freeze_duration_ms

@@ -93,7 +93,7 @@ pub struct Budget {
     /// The level that the spending had reached at the last review.
     #[n(1)]
     pub level: BudgetLevel,
-    /// Why its last alert was not delivered.
+    /// Why the budget's last alert was not delivered.
     #[n(2)]
     pub delivery_failure: Option<Box<str>>,
 }
@@ -140,7 +140,7 @@ pub struct BudgetAlert {
     /// The name of the webhook.
     #[n(1)]
     pub webhook: Box<str>,
-    /// When it happened, in milliseconds since 1970.
+    /// When the level changed, in milliseconds since 1970.
     #[n(2)]
     pub wall_ms: u64,
 }

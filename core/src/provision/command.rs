@@ -21,8 +21,8 @@ pub enum ProvisionCommand {
         #[n(1)]
         kind: ServiceKind,
     },
-    /// An administrator removes a service. It must not be used by any pool, or by any machine that
-    /// is not deleted.
+    /// An administrator removes a service. The command is rejected while the service is the
+    /// provider of a pool, and so also while it has machines that are not deleted.
     #[n(1)]
     RemoveService(#[n(0)] PrincipalId),
     /// The leader records the active instance of a service; `None` if no instance is connected.
@@ -91,8 +91,8 @@ pub enum ProvisionCommand {
     /// observations change nothing.
     #[n(9)]
     RecordObservations(#[n(0)] Vec<Observation>),
-    /// An operator states that the VM of a `Deleting` machine is gone, because its provider cannot
-    /// confirm that. It is rejected while the machine's node is up.
+    /// An operator confirms that the VM of a `Deleting` machine is gone, in place of a provider
+    /// that cannot confirm it. The command is rejected while the machine's node is up.
     #[n(10)]
     ConfirmDeleted(#[n(0)] MachineId),
     /// An operator sets a budget, or removes it.

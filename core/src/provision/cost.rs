@@ -1,6 +1,6 @@
 //! The cost of machines by day, pool and workspace (docs/adr/0082).
 //!
-//! **Invariant:** the rows add up to exactly the time and cost of all machines.
+//! **Invariant:** the rows of [`CostTable`] add up to exactly the time and cost of all machines.
 
 use super::MachineTime;
 use crate::limits::{COST_DAYS_MAX, COST_ROWS_MAX};
@@ -11,6 +11,7 @@ use yard_common::id::WorkspaceId;
 /// Milliseconds in a day.
 pub const DAY_MS: u64 = 24 * HOUR_MS;
 const HOUR_MS: u64 = 3_600_000;
+const LONGEST_MONTH_DAYS: u32 = 31;
 /// The value of [`CostKey::day`] in rows whose dates are no longer known.
 pub const UNDATED_DAY: u32 = 0;
 
@@ -202,7 +203,9 @@ impl CostTable {
         loop {
             let Some((oldest_key, _)) = self.rows_since(UNDATED_DAY + 1).next() else { return };
             let age_days = today.saturating_sub(oldest_key.day);
-            if age_days <= COST_DAYS_MAX && (self.rows.len() <= COST_ROWS_MAX || age_days <= 31) {
+            let is_needed_for_budgets = age_days <= LONGEST_MONTH_DAYS;
+            let is_within_row_limit = self.rows.len() <= COST_ROWS_MAX;
+            if age_days <= COST_DAYS_MAX && (is_within_row_limit || is_needed_for_budgets) {
                 return;
             }
             let oldest_key = oldest_key.clone();

@@ -29,7 +29,7 @@ pub struct Machine {
     /// Its shape and zone.
     #[n(5)]
     pub offering: Offering,
-    /// How it is bought.
+    /// Whether it is reserved, dedicated or spot capacity.
     #[n(6)]
     pub capacity_type: CapacityType,
     /// The hourly price when it was ordered, in millionths of the operator's currency.
@@ -48,7 +48,7 @@ pub struct Machine {
     /// When it entered that phase.
     #[n(11)]
     pub phase_since_ms: u64,
-    /// Why it is draining, being deleted or was last rebooted.
+    /// The reason for its drain, its deletion or its last reboot.
     #[n(12)]
     pub reason: Option<RebootOrRemovalReason>,
     /// Its node, from the agent's join until the VM is deleted and the gangs that ran there have
@@ -148,8 +148,8 @@ impl Machine {
         self.may_exist() && !(self.phase == MachinePhase::Deleting && is_exempt)
     }
 
-    /// Whether its provider refuses to delete it, or has not done so in time. The pool then shows
-    /// an alarm.
+    /// Whether its provider has refused to delete it, or has not deleted it in time. The pool then
+    /// shows an alarm.
     #[must_use]
     pub fn is_deletion_stuck(&self, now_ms: u64) -> bool {
         // An `Invalid` error, such as a missing permission, persists until an operator acts.
@@ -309,7 +309,8 @@ impl RebootOrRemovalReason {
             )
     }
 
-    /// Whether the machine itself failed. Its boot log is then saved.
+    /// Whether the machine itself failed, or was stopped from outside the cluster. Its boot log is
+    /// then saved.
     #[must_use]
     pub fn is_machine_fault(&self) -> bool {
         match self {

@@ -22,7 +22,8 @@ pub struct ManagedPool {
     /// The number of machines that are still to be ordered for the initial size (`--initial`).
     #[n(2)]
     pub initial_machines_remaining: u32,
-    /// Offerings that failed recently, sorted. A quota error adds one for each zone of the shape.
+    /// The backoffs of the offerings that failed recently, sorted. A quota error adds a backoff for
+    /// each zone of the shape.
     #[n(3)]
     pub backoffs: Vec<OfferingBackoff>,
     /// The number of machines that failed in a row, with no machine becoming ready in between.
@@ -45,8 +46,8 @@ pub struct ManagedPool {
     /// The pool's spending that produced no work; `None` below the feature level `BUDGETS`.
     #[n(9)]
     pub waste: Option<Waste>,
-    /// Set when an operator discards the shapes' measurements: the last machine that was ordered
-    /// until then. Only later machines are measured.
+    /// The last machine that was ordered before an operator discarded the shapes' measurements.
+    /// Only later machines are measured.
     #[n(10)]
     pub measure_only_after_machine_id: Option<MachineId>,
 }
@@ -320,7 +321,7 @@ pub enum CapacityType {
     #[default]
     #[n(1)]
     Dedicated,
-    /// Cheap, and the cloud may reclaim them at any time.
+    /// Cheap, but the cloud may reclaim the machines at any time.
     #[n(2)]
     Spot,
 }

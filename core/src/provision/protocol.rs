@@ -22,7 +22,7 @@ pub struct IntentList {
     /// The cluster's id, with which its VMs are tagged.
     #[n(0)]
     pub cluster: ClusterId,
-    /// The service's machines that are not deleted, sorted by name.
+    /// One intent for each of the service's machines that is not deleted, sorted by name.
     #[n(1)]
     pub intents: Vec<Intent>,
     /// Sorted names of recently deleted machines. If a VM with such a name appears, from a delayed
@@ -107,7 +107,8 @@ pub enum DesiredAction {
     /// Report when the VM no longer runs.
     #[n(1)]
     Watch {
-        /// Whether the VM's agent is reachable. If it is not, the provider polls the VM more often.
+        /// Whether the VM's agent is reachable. If it is not, the provider polls the VM's state.
+        /// Otherwise the provider relies on its periodic listing of all VMs.
         #[n(0)]
         is_reachable: bool,
     },

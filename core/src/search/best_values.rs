@@ -1,8 +1,9 @@
 //! The best value of a trial across its attempts, for `rank_by: best`.
 //!
 //! An attempt that repeats steps replaces their earlier values, as in the curves of `yard metrics`:
-//! the model that had such a value no longer exists. So a trial keeps not only its best value, but
-//! its latest *improvements*: the finite values that were better than all before them.
+//! the model that had such a value no longer exists. The best value may be among those replaced, so
+//! a trial also keeps its latest *improvements*: the finite values that were better than all before
+//! them.
 
 use super::{MetricObservation, Objective, Trial};
 use crate::limits::TRIAL_BEST_VALUES_MAX;
@@ -14,8 +15,9 @@ pub struct BestValues {
     /// The attempt's latest improvements, the best last.
     #[n(0)]
     improvements: Vec<MetricObservation>,
-    /// The step of the attempt's first value. That may be a baseline, which the program measures
-    /// before it resumes, so it replaces only the value of the same step.
+    /// The step of the attempt's first value. That value may be a baseline that the program
+    /// measures before it loads its checkpoint. So it replaces only an earlier attempt's value at
+    /// the same step, and not those at later steps.
     #[n(1)]
     first_step: Option<u64>,
     /// The step of the first value after the attempt has resumed. From that step on, the values of
@@ -43,6 +45,7 @@ impl BestValues {
         push_if_improvement(&mut self.improvements, objective, observation) || has_just_resumed
     }
 
+    /// Whether this attempt replaces the value that an earlier attempt had at `step`.
     fn replaces_step(&self, step: u64) -> bool {
         self.first_step == Some(step)
             || self.first_resumed_step.is_some_and(|first_resumed_step| step >= first_resumed_step)

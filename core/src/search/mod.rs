@@ -106,8 +106,8 @@ pub struct Trial {
     /// Whether the trial had no checkpoint to resume from when it was paused.
     #[n(6)]
     pub lacks_checkpoint: bool,
-    /// With `rank_by: best`, its latest values that were better than all before them, the best
-    /// last.
+    /// With `rank_by: best`, the most recent metric values that were each better than all earlier
+    /// ones. The best value comes last.
     #[n(7)]
     pub improvements: Option<Vec<MetricObservation>>,
 }
@@ -224,8 +224,9 @@ impl Search {
         ranked_trials
     }
 
-    /// Adds a trial that has not run yet. If it retries an earlier trial, it replaces that one,
-    /// unless that one has a result or was stopped early: a retry never loses a result.
+    /// Adds a trial that has not run yet. If the new trial is a retry, the earlier trial of
+    /// `retried_task` is removed. But an earlier trial that has a result or was stopped early is
+    /// kept, so that a retry never loses a result.
     pub fn add_trial(&mut self, task: TaskIndex, trial: Trial, retried_task: Option<TaskIndex>) {
         let is_replaceable = |retried_task: &TaskIndex| {
             self.trials.get(retried_task).is_some_and(|retried_trial| {

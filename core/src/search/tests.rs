@@ -139,6 +139,8 @@ fn a_flat_metric_promotes_a_third_of_the_trials_with_a_factor_of_3() {
 fn a_trial_is_not_stopped_at_a_rung_that_it_has_left_or_after_it_has_finished() {
     let objective = default_objective();
     let mut search = search_with_trials(3);
+    // The rungs are at the steps 1, 3, 9 and so on. Trials 1 and 2 are worse than trial 0 at the
+    // first rung, but trial 1 is already far beyond that rung, and trial 2 has finished.
     search.record_report(&objective, 0, &first_report(&objective, 1, 0.1));
     search.record_report(&objective, 1, &first_report(&objective, 500, 0.2));
     search.record_report(
@@ -228,6 +230,7 @@ proptest! {
     }
 }
 
+/// A *baseline* is a value that the program measures before it loads its checkpoint.
 #[test]
 fn a_baseline_before_resuming_replaces_only_its_own_step() {
     let objective = Objective { halving: None, ranks_by_best: Some(true), ..default_objective() };

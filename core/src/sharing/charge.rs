@@ -1,7 +1,8 @@
 //! How an attempt counts toward guarantees, fair share, and quotas on GPU models.
 //!
 //! GPUs are counted in *parts*, ten-thousandths of a GPU. A *named* GPU model is one that has its
-//! own guarantee or quota. Each has a [`GpuModelSlot`], so that usage remains a small value.
+//! own guarantee or quota. Each named model has a [`GpuModelSlot`], so that the usage by model fits
+//! into a small array.
 
 use crate::command::QueueConfig;
 use crate::fit::granted_gpu_model;
@@ -81,13 +82,13 @@ impl GpusAndCpus {
     }
 }
 
-/// The part of a [`QuotaUsage`] that follows from the [`Charge`]s of its attempts.
+/// The amounts in a [`QuotaUsage`] that follow from the [`Charge`]s of its attempts.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct ChargedUsage {
     /// The sum of [`Charge::extra`].
     #[n(0)]
     pub extra: GpusAndCpus,
-    /// The part of the usage, including `extra`, that does not count toward the guarantee.
+    /// The usage, including `extra`, that does not count toward the guarantee.
     #[n(1)]
     pub outside_guarantee: GpusAndCpus,
     /// The allocated GPUs of each named model, which count toward quotas.
@@ -139,9 +140,9 @@ impl Charge {
         (self != Charge::default()).then(|| self.into())
     }
 
-    /// Returns `usage` with its `charged` field derived from this charge. `usage` is that of a
-    /// whole attempt, or of a part of one. Only a usage with a `task_count` above 0 gets the extra
-    /// amount, so that the parts of an attempt add up to the whole.
+    /// Returns `usage` with its `charged` field derived from this charge. `usage` covers all or
+    /// only some of an attempt's resources. The extra amount is added only if `usage.task_count` is
+    /// above 0, so that it is counted once when an attempt's partial usages are summed.
     #[must_use]
     pub fn applied_to(&self, usage: QuotaUsage) -> QuotaUsage {
         if *self == Charge::default() {
@@ -234,9 +235,10 @@ impl State {
     }
 }
 
-/// The extra charge of a group on one node: the amount by which its largest share of the node
-/// exceeds its GPUs, or its CPUs if it has no GPUs. Like `auto` amounts, the result is the same on
-/// all nodes of a pool: the lowest among the node sizes that can run the group.
+/// The extra charge of a group on one node. The group's largest share of the node is converted to
+/// GPUs, and the GPUs that the group requests are subtracted. For a group without GPUs, the same is
+/// done with CPUs. Like `auto` amounts, the result is the same on all nodes of a pool: the lowest
+/// among the node sizes that can run the group.
 fn extra_per_node(pool: &Pool, group: &Group, gpu_model: Option<&str>) -> GpusAndCpus {
     let is_proportional = group.memory == RequestedAmount::Auto
         && (group.cpus == RequestedAmount::Auto || group.gpus.parts() == 0)

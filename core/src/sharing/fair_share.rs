@@ -41,8 +41,8 @@ pub struct UsageAccount {
     average_fixed_point: u64,
     #[n(2)]
     updated_at_ms: u64,
-    /// For a user's account: when a job of the user last started through aging, which moves a job
-    /// ahead in its queue after a long wait. In cluster time.
+    /// For a user's account: the cluster time at which a job of the user last started through
+    /// aging. Aging promotes a job: it moves the job ahead in its queue after a long wait.
     #[n(3)]
     pub promoted_at_ms: u64,
 }
@@ -100,8 +100,8 @@ impl Sharing {
         self.accounts.get(&key).copied().unwrap_or_default()
     }
 
-    /// The sum of an account's average and running cost. Fair share schedules the lowest first,
-    /// after dividing a workspace's score by its weight.
+    /// The sum of an account's average and running cost. Fair share serves the account with the
+    /// lowest score first. A workspace's score is divided by its weight before the comparison.
     #[must_use]
     pub fn usage_score(&self, key: AccountKey, now_ms: u64) -> u64 {
         let account = self.account(key);

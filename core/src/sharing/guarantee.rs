@@ -40,8 +40,9 @@ impl Guarantee {
         self.unused_amount(total_usage, kind).is_some()
     }
 
-    /// Whether at least `gpu_parts` of the guarantee on some GPU model are unused. If `gpu_parts`
-    /// is 0, or no GPUs are guaranteed, returns whether any guaranteed CPUs are unused instead.
+    /// Whether one of the GPU guarantees, for a specific model or for any model, has at least
+    /// `gpu_parts` unused. If `gpu_parts` is 0, or no GPUs are guaranteed, returns whether any
+    /// guaranteed CPUs are unused instead.
     #[must_use]
     pub fn has_unused(&self, total_usage: &QuotaUsage, gpu_parts: u64) -> bool {
         let has_at_least = |kind, amount: u64| {
@@ -100,7 +101,8 @@ impl Sharing {
         guarantees.map(|(id, _)| *id).chain(self.model_guarantees.iter().map(|(id, _)| *id))
     }
 
-    /// The slot of a GPU model, if a guarantee or a quota has named it.
+    /// The *slot* of a GPU model: its index in `gpu_models`. `None` if no guarantee or quota has
+    /// named the model.
     #[must_use]
     pub fn gpu_model_slot(&self, model: &str) -> Option<GpuModelSlot> {
         self.gpu_models.iter().find(|(_, name)| ***name == *model).map(|(slot, _)| *slot)

@@ -7,7 +7,7 @@
 //! - `fair_share`: decayed usage and weights
 //! - `guarantee`: whether a workspace is within its guaranteed resources
 //! - `waiting`: a job's waiting time, and so its position in the queue
-//! - `promise`: the holds of waiting tasks that outlive a round
+//! - `promise`: promised holds, which are stored so that they outlive a scheduling round
 //! - `preemption`: which attempts may be stopped for a job, and the hold on the freed resources
 //! - `reservation`: nodes that belong to one workspace for a period
 

@@ -2,7 +2,8 @@
 
 use minicbor::{Decode, Encode};
 
-/// The operator locks of a job. Each is the scope of the role that is needed to undo the change.
+/// The operator locks of a job. Each field is the scope in which a user must be an operator to undo
+/// the change, or `None` if the setting is not locked.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct OperatorLocks {
     /// An operator has held the job.

@@ -117,8 +117,8 @@ impl Allocation {
 }
 
 impl State {
-    /// Whether a job may be preempted for a higher priority: its queue forces that, or else its own
-    /// setting or the queue's default allows it.
+    /// Whether a job may be preempted for a job of higher priority. Its queue may force that.
+    /// Otherwise the job's own setting decides, or the queue's default if the job has none.
     #[must_use]
     pub fn is_preemptible(&self, job: &Job) -> bool {
         let queue = &self.queues[job.queue].settings;
@@ -171,8 +171,8 @@ impl State {
             && self.sharing.guarantee(job.workspace).covers(total_usage, resource_kind)
     }
 
-    /// Whether `job` may take the resources of `victim`, which [is
-    /// reclaimable](State::is_reclaimable). `is_within_guarantee` is whether `job` fits within its
+    /// Whether `job` may take the resources of `victim`, which must be
+    /// [reclaimable](State::is_reclaimable). `is_within_guarantee` is whether `job` fits within its
     /// workspace's guarantee. `victim_workspace_usage` is the total of all running jobs of the
     /// victim's workspace.
     #[must_use]

@@ -1,7 +1,7 @@
 //! Promises: holds that outlive a scheduling round (docs/adr/0100).
 //!
-//! Once the hold of a waiting task keeps resources idle, the task keeps its place in the order
-//! until it starts. Otherwise those resources would have been idle for nothing.
+//! Once the hold of a waiting task keeps resources idle, the task keeps its place in the order of
+//! precedence until it starts. Otherwise those resources would have been idle for nothing.
 
 use super::Sharing;
 use crate::command::AssignmentChoice;
@@ -34,7 +34,8 @@ pub struct Promise {
     pub preempts_at_ms: Option<u64>,
 }
 
-/// Why a task was ahead when it got its promise, highest precedence first.
+/// The reason for a task's precedence when it got its promise. The variants are ordered from the
+/// highest precedence to the lowest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]
 pub enum PromiseTier {
@@ -47,7 +48,7 @@ pub enum PromiseTier {
     /// The job's workspace used less than its guarantee.
     #[n(2)]
     Guaranteed,
-    /// The job's turn had come.
+    /// None of the other reasons applied.
     #[n(3)]
     Normal,
 }
@@ -69,8 +70,8 @@ impl Sharing {
 }
 
 impl State {
-    /// Finds a promise to another job that the attempt on allocation `id` would delay, if the
-    /// attempt's job were replaced by `changed`, for example with a longer time limit.
+    /// Finds another job's promise that the attempt on allocation `id` would delay after a change
+    /// to the attempt's job, such as a longer time limit. `changed` is that job after the change.
     #[must_use]
     pub fn promise_delayed_by(&self, id: AllocationId, changed: &CompiledJob) -> Option<&Promise> {
         let allocation = &self.allocations[id];

@@ -56,9 +56,9 @@ pub struct Reservation {
     /// Its nodes, sorted.
     #[n(2)]
     pub nodes: Vec<NodeId>,
-    /// Until this cluster time, newly chosen nodes may still be exchanged for idle ones, so no job
-    /// is stopped for the reservation if that can be avoided. Always `None` below
-    /// `feature::GUARANTEES`.
+    /// Until this cluster time, newly chosen nodes may still be exchanged for idle ones. So jobs on
+    /// those nodes are not stopped before then, unless waiting would shorten their time to save a
+    /// checkpoint. Always `None` below `feature::GUARANTEES`.
     #[n(3)]
     pub settles_at_ms: Option<u64>,
 }
@@ -107,16 +107,17 @@ impl State {
     #[must_use]
     pub fn required_free_time_ms(&self, job: &Job) -> u64 {
         let compiled = &job.compiled;
-        let mut until_preempted_ms = self.queues[job.queue].settings.policy().min_run_ms;
+        let mut duration_if_preempted_ms = self.queues[job.queue].settings.policy().min_run_ms;
         let duration_ms_max = if self.feature_level < feature::GUARANTEES {
             compiled.legacy_occupancy_ms_max()
         } else {
-            until_preempted_ms += compiled.stop_duration_ms() + RESERVATION_STOP_MARGIN_MS + 1;
+            duration_if_preempted_ms +=
+                compiled.stop_duration_ms() + RESERVATION_STOP_MARGIN_MS + 1;
             compiled.occupancy_ms_max()
         };
         let duration_ms_max = duration_ms_max.unwrap_or(ASSUMED_JOB_DURATION_MS);
         if self.is_preemptible(job) {
-            duration_ms_max.min(until_preempted_ms)
+            duration_ms_max.min(duration_if_preempted_ms)
         } else {
             duration_ms_max
         }

@@ -7,9 +7,9 @@ use crate::mutant;
 use minicbor::{Decode, Encode};
 use yard_common::id::{PrincipalId, WorkspaceId};
 
-/// If a job's checkpoint wait and grace period must share a limited time, such as a queue's limit
-/// or the time until a deadline, that time divided by this number is set aside for the grace
-/// period.
+/// A job's checkpoint wait and its grace period sometimes share a limited time, such as a queue's
+/// limit on a stop or the time until a deadline. That time, divided by this number, is set aside
+/// for the grace period.
 pub(crate) const GRACE_FRACTION_DIVISOR: u64 = 4;
 
 /// What the users of a queue may request and do.
@@ -162,7 +162,8 @@ impl CompiledJob {
         let grace_ms_max = after_checkpoint_ms.max(stop_ms_max / GRACE_FRACTION_DIVISOR);
         self.grace_ms = self.grace_ms.min(grace_ms_max);
         let wait_ms_max = stop_ms_max - self.grace_ms;
-        // `total_wait_ms_max` also limits the copy of a managed checkpoint after the stop.
+        // Shorten `total_wait_ms_max` even if the job has no checkpoint wait, because it is also
+        // the timeout for copying a managed checkpoint after the stop.
         if let Some(checkpoint) = &mut self.checkpoint {
             checkpoint.wait_ms = checkpoint.wait_ms.min(wait_ms_max);
             checkpoint.total_wait_ms_max = checkpoint.total_wait_ms_max.min(wait_ms_max);

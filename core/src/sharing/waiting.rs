@@ -16,7 +16,8 @@ pub struct WaitClock {
     #[n(1)]
     pub blocked_at_ms: Option<u64>,
     /// The total run time of the attempts that failed through the user's fault, since the job last
-    /// went to the back of the queue. Counted only for a job with a time limit.
+    /// went to the back of the queue. Once this reaches the job's time limit, the job goes to the
+    /// back of the queue. Not counted for a job without a time limit.
     #[n(2)]
     pub failed_run_ms: u64,
 }

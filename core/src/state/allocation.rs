@@ -56,8 +56,8 @@ pub struct Allocation {
     /// The tasks of the chain that end as cancelled, regardless of how they exit.
     #[n(11)]
     pub cancelled_tasks: Vec<TaskRange>,
-    /// Whether the exit of the first assignment, which runs rank 0, alone decides the outcome of
-    /// the attempt.
+    /// Whether the outcome of the attempt depends only on the exit of the first assignment, which
+    /// runs rank 0.
     #[n(12)]
     pub first_rank_decides_outcome: bool,
     /// Whether the attempt ends only once its processes are reaped, and not when its ranks exit.

@@ -59,8 +59,9 @@ pub struct CheckpointWait {
 
 impl Checkpoint {
     /// Chooses the fallback for a new checkpoint at `uri` and `step`: this checkpoint, or else this
-    /// checkpoint's own fallback. The fallback must have an earlier step than the new checkpoint: a
-    /// job that went back to an earlier step was unable to use the later checkpoints.
+    /// checkpoint's own fallback. The fallback must have a different location than the new
+    /// checkpoint. It must also have an earlier step, because a job that went back to an earlier
+    /// step was unable to use the later checkpoints.
     #[must_use]
     pub fn fallback_for(&self, uri: &str, step: u64) -> Option<(Box<str>, u64)> {
         let candidates = [Some((self.uri.clone(), self.step)), self.fallback.clone()];

@@ -153,7 +153,7 @@ impl Pool {
     }
 }
 
-/// A queue of pending tasks. Its jobs that have a queued task are listed in
+/// A queue's name and settings. The jobs that wait in the queue are listed in
 /// [`super::job::PendingIndex`].
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Queue {

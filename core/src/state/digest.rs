@@ -30,7 +30,7 @@ pub struct RollingDigest {
     /// The id, as an index, at which the scan of that table continues.
     #[n(3)]
     record_index: u64,
-    /// The next task to hash, if that record is a partly hashed job.
+    /// The next task to hash, if the record at `record_index` is a partly hashed job.
     #[n(4)]
     task_index: u32,
 }
@@ -59,8 +59,9 @@ impl RollingDigest {
         let next_id = DenseId::from_index(self.record_index as usize);
         let Some((id, job)) = state.jobs.iter_from(next_id).next() else { return false };
         let all_tasks = job.tasks.range();
-        // Start again at the first task in two cases: this is another job, or the job was replaced
-        // by one with fewer tasks. A job can be replaced until it starts.
+        // Start at the first task in two cases: the job at `record_index` no longer exists, so `id`
+        // is a later one; or the job was replaced by one with fewer tasks, which is possible until
+        // it starts.
         if self.record_index != id.0 || self.task_index >= all_tasks.end() {
             self.record_index = id.0;
             self.task_index = 0;

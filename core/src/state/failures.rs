@@ -4,8 +4,8 @@
 //! node, not per task, and only for a limited number of nodes. So a million failed tasks take no
 //! more memory than one.
 //!
-//! A node is blamed once the job succeeds elsewhere. If the job fails on several nodes at the same
-//! time, the job is blamed.
+//! A node is blamed only once the job succeeds elsewhere. If the job fails repeatedly on several
+//! nodes, the job is considered to be at fault, and `node_to_avoid` selects none of them.
 
 use crate::limits::{
     AVOIDED_NODES_MAX, CONSECUTIVE_FAILURES_TO_AVOID_NODE, NODE_FAILURE_WINDOW_MS,
@@ -103,8 +103,8 @@ impl FailuresByNode {
         });
     }
 
-    /// Removes and returns an attempt's failures on all nodes except `culprit_node`, which caused
-    /// them.
+    /// Removes and returns an attempt's *secondary* failures: those on all nodes other than
+    /// `culprit_node`, whose own failure caused them.
     pub(crate) fn remove_secondary_failures(
         &mut self,
         task: TaskIndex,

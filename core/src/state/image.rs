@@ -112,6 +112,7 @@ impl State {
         let queue_pools = &self.queues.get(queue)?.settings.pools;
         let pools = self.pools.iter().filter(|(id, candidate)| match pool {
             Some(requested_pool) => *id == requested_pool,
+            // The queue allows all pools. Ignore those that have neither nodes nor a default image.
             None if queue_pools.is_empty() => {
                 candidate.node_count > 0 || candidate.settings.image.is_some()
             }
@@ -124,6 +125,7 @@ impl State {
 
     /// The registry credentials that operators have set, by host.
     pub fn registry_credentials(&self) -> impl Iterator<Item = (&str, &Secret)> {
+        // `CLUSTER_WORKSPACE` is the highest workspace id, so this range has only its secrets.
         let credentials = self.secrets.range(SecretName::of_registry("")..);
         credentials.map(|(key, secret)| (&*key.name, secret))
     }

@@ -194,9 +194,9 @@ impl Job {
         self.memory_bytes().max(FINISHED_JOB_BYTES_MIN)
     }
 
-    /// Whether the job mounts the volume with this name in its workspace. Matches the canonical
-    /// text of the spec instead of parsing it, so that every program version gets the same result.
-    /// An entry of the spec's `roles` that has the volume's name gives a false positive.
+    /// Whether the job mounts its workspace's volume called `name`. Searches the canonical text of
+    /// the spec instead of parsing it, so that every program version gets the same result. An entry
+    /// of the spec's `roles` that has the volume's name gives a false positive.
     #[must_use]
     pub fn mounts_volume(&self, name: &str) -> bool {
         let mut required_capabilities =
@@ -235,7 +235,8 @@ impl Job {
         }
     }
 
-    /// The task whose output `results` has the merged results of a batch scoring job.
+    /// The task that has stored the merged results of a batch scoring job, in its output named
+    /// `results`. `None` if there is no such task yet, or the job has a `batch.output`.
     #[must_use]
     pub fn batch_results_task(&self) -> Option<TaskIndex> {
         self.work_queue.as_ref()?.results_task()
@@ -298,7 +299,8 @@ impl Job {
     /// available.
     #[must_use]
     pub fn failing_node(&self, now_ms: u64) -> Option<NodeId> {
-        self.failures_by_node.as_ref()?.node_to_avoid(now_ms, self.allocation_count > 0)
+        let has_running_tasks = self.allocation_count > 0;
+        self.failures_by_node.as_ref()?.node_to_avoid(now_ms, has_running_tasks)
     }
 
     /// The job's key in the [`PendingIndex`].

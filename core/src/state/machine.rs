@@ -79,9 +79,9 @@ impl State {
 
     /// How many more machines a pool may order now.
     ///
-    /// Machines whose VMs are down do not count toward the pool's `machines_max`. But even
-    /// including them, a pool has at most twice `machines_max`, so that they do not accumulate
-    /// while a provider is unable to delete them.
+    /// A machine that is being deleted, and whose VM is already down, does not count toward the
+    /// pool's `machines_max`. Such machines must not accumulate while a provider is unable to
+    /// delete them, so the total that includes them is limited to twice `machines_max`.
     #[must_use]
     pub fn orderable_machine_count(&self, pool: PoolId) -> u32 {
         let machines_max =

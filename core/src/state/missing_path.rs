@@ -1,9 +1,9 @@
 //! Missing paths: paths that a job did not find on some node, and which nodes have them.
 //!
-//! If the job could run on other nodes that have the path, the node that lacks it is at fault, and
-//! gets no job that needs the path until the path appears there. Otherwise the job is at fault. To
-//! decide, the leader requests a path check from a few other nodes; a check needs no free
-//! resources.
+//! If the job could run on other nodes that have the path, the node that lacks it is at fault.
+//! Until the path appears there, that node gets no job that needs it. If the job could not run
+//! elsewhere, the job is at fault. To decide, the leader requests a path check from a few other
+//! nodes; a check needs no free resources.
 
 use super::{Job, State};
 use crate::command::{AbsentPath, PathCheck, PathResult};
@@ -114,7 +114,7 @@ impl MissingPathRecord {
 
     /// Records that a job did not find the path on a node. If the node had reported the path as
     /// present, the check gets a new sequence number, which invalidates that result. Returns
-    /// whether that happened.
+    /// whether the sequence number has changed.
     pub(crate) fn record_not_found_by_job(
         &mut self,
         id: NodeId,
@@ -137,9 +137,9 @@ impl MissingPathRecord {
     }
 
     /// Removes the `Missing` statuses that the node's own check has not confirmed, once
-    /// `MISSING_PATH_RETENTION_MS` has passed since a job last failed to find the path. Such a node
-    /// would never report that the path has appeared. Returns the nodes whose statuses were
-    /// removed.
+    /// `MISSING_PATH_RETENTION_MS` has passed since a job last failed to find the path. A node that
+    /// runs no checks would never report that the path has appeared. Returns the nodes whose
+    /// statuses were removed.
     fn expire_unconfirmed(&mut self, now_ms: u64) -> Vec<NodeId> {
         if self.missed_at_ms.saturating_add(MISSING_PATH_RETENTION_MS) > now_ms {
             return Vec::new();
@@ -258,8 +258,8 @@ impl State {
     /// Each item is the missing part of the path, the wall-clock time when it was first missing,
     /// and the path check.
     ///
-    /// Rarer paths are omitted: a directory that a user created on one node is no fault of the
-    /// others.
+    /// Paths that fewer nodes have are omitted: if a user creates a directory on one node, the
+    /// other nodes are not at fault for lacking it.
     pub fn common_paths_missing_on(
         &self,
         id: NodeId,

@@ -243,7 +243,8 @@ pub struct State {
     #[n(47)]
     #[cbor(default)]
     pub outbox: Outbox,
-    /// How workspaces share the cluster: fair share, reservations, and holds for preempting jobs.
+    /// How workspaces share the cluster: fair share, guarantees, reservations, promised holds, and
+    /// the preemptions in progress.
     #[n(48)]
     #[cbor(default)]
     pub sharing: Sharing,
@@ -322,10 +323,11 @@ impl State {
         self.clock.cluster_ms
     }
 
-    /// The issue time for a user's new certificate, in milliseconds since 1970 (UTC). It is taken
-    /// from the leader's clock, like the times of revocations. If it came from a coordinator whose
-    /// clock is ahead, the certificate would survive the next revocation. It is never before the
-    /// time from which the user's certificates are valid.
+    /// The issue time for a user's new certificate, in milliseconds since 1970 (UTC). It is never
+    /// before the time from which the user's certificates are valid.
+    ///
+    /// The time comes from the leader's clock, like the times of revocations. A certificate that
+    /// was dated by a coordinator whose clock is ahead would survive the next revocation.
     #[must_use]
     pub fn certificate_issue_wall_ms(&self, user: &Principal) -> u64 {
         self.clock.wall_ms.max(user.valid_from_wall_ms.unwrap_or(0))

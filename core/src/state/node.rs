@@ -92,8 +92,8 @@ pub struct Node {
     #[n(20)]
     #[cbor(default)]
     pub requested_health_check_number: u32,
-    /// Whether the node gets no new work, because of a health condition, a requested burn-in test,
-    /// or because it lacks a mount or capability that its pool requires.
+    /// Whether the node gets no new work because it has a health condition, awaits a burn-in test,
+    /// or lacks a mount or capability that its pool requires.
     #[n(21)]
     #[cbor(default)]
     pub is_unhealthy: bool,
@@ -183,8 +183,8 @@ impl Cordon {
 }
 
 /// An assignment of an ended attempt whose processes are not yet known to be reaped. Its resources
-/// are not granted again until they are. The assignment stays in the desired set, so that even an
-/// agent that never received it reports it as reaped.
+/// are not granted again until the agent reports it as reaped. The assignment stays in the desired
+/// set, so that even an agent that never received it sends that report.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Leftover {
     /// The CPU, memory and disk that are still held.

@@ -59,7 +59,8 @@ impl QuotaUsage {
         QuotaUsage { amounts, gpu_parts, charged: self.charged.minus(&removed.charged), ..*self }
     }
 
-    /// Subtracts every field; `None` if any would become negative.
+    /// Subtracts every field; `None` if any would become negative. Only `charged` saturates
+    /// instead.
     fn checked_sub(&self, removed: &QuotaUsage) -> Option<QuotaUsage> {
         Some(QuotaUsage {
             amounts: self.amounts.checked_sub(&removed.amounts)?,
@@ -221,6 +222,7 @@ impl QuotaTable {
         let quota = self.quotas.get(&scope)?;
         let used = self.usage(key);
         let nonzero = |amount: u64| (amount > 0).then_some(amount);
+        // Each check has a resource, its limit if any, the used amount and the requested amount.
         let checks = [
             (
                 "cpus",
@@ -324,7 +326,8 @@ impl QuotaTable {
         Vec::new()
     }
 
-    /// A table with only the quotas of one scope, and no usage; `None` if the scope has none.
+    /// A table without usage that enforces only the quotas of `scope`; `None` if `scope` has no
+    /// quota.
     pub(crate) fn only_quotas_of(&self, scope: QuotaScope) -> Option<QuotaTable> {
         let mut table = QuotaTable { model_quotas: self.model_quotas.clone(), ..Self::default() };
         table.quotas.insert(scope, *self.quota(scope)?);

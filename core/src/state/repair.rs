@@ -3,8 +3,10 @@
 //! A **repair** is the time between an attempt that lost nodes and the next one. The task is
 //! scheduled ahead of the queues, and its surviving nodes are reserved for it. A repair holds no
 //! resources in the state's accounting. A **spare** does hold resources: it is like an assignment
-//! of the allocation, but is not in its node's desired set. An *elastic* gang is one whose number
-//! of nodes may vary.
+//! of the allocation, but is not in its node's desired set.
+//!
+//! An *elastic* gang is one whose number of nodes may vary. Its restart in order to grow is also a
+//! repair, although it has lost no node.
 
 use super::{Allocation, Node, State};
 use crate::fit;
@@ -149,7 +151,7 @@ impl State {
         self.repairs.range(range).map(|(task, repair)| (task.index, repair))
     }
 
-    /// The resources that a node holds as a spare, by allocation.
+    /// The allocations for which a node is a spare, each with the resources that it holds there.
     pub fn spares_on(&self, id: NodeId) -> impl Iterator<Item = (AllocationId, &Spare)> {
         let allocations = self.nodes.get(id).map_or(&[][..], Node::spare_of);
         allocations.iter().filter_map(move |allocation| {
@@ -186,9 +188,9 @@ impl State {
             || self.expandable_allocations.iter().any(|(id, ())| can_use_more_nodes(id))
     }
 
-    /// Whether a node that would contribute `gpus` could join an allocation's gang, and is not yet
-    /// a spare or in the gang's resizable group. A gang stays within one pool and one topology
-    /// domain, and has GPUs of one model.
+    /// Whether a node can join an allocation's gang with these `gpus`. The node must match the
+    /// gang's pool, its GPU model and any required topology domain. It must not already be one of
+    /// the gang's spares, or be in the gang's resizable group.
     #[must_use]
     pub fn can_join_gang(&self, allocation: &Allocation, node_id: NodeId, gpus: &GpuGrant) -> bool {
         let compiled = &self.jobs[allocation.job].compiled;

@@ -69,8 +69,8 @@ pub enum Timer {
     #[n(16)]
     ShapeMeasurementExpiry(#[n(0)] PoolId),
     /// A reservation starts or expires, or an attempt must be stopped to clear a reserved node.
-    /// Also set for the time at which the resources that were freed for a preempting job are no
-    /// longer held for it.
+    /// This timer also fires when a preempting job loses its hold on the resources that were freed
+    /// for it.
     #[n(17)]
     ReservationReview,
     /// The costs of machines are recorded. The budgets of pools and workspaces, and each pool's

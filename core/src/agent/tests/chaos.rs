@@ -1,8 +1,8 @@
 //! Tests with random sequences of operations, faults included. The invariants must hold in every
 //! generated sequence. Once the faults stop, every task must be reported as exited or recalled
-//! (taken back before its start). No record on the agent's disk, no unacknowledged report and no
-//! shim may remain. Each operation selects its target by a number, so that proptest can shrink a
-//! failing sequence.
+//! (taken back before its start). In the end, the agent must have no records on its disk, no
+//! unacknowledged reports and no shims. Each operation selects its target by a number, so that
+//! proptest can shrink a failing sequence.
 
 use super::fake_node::ShimStep;
 use super::world::World;
@@ -12,8 +12,8 @@ use proptest::prelude::*;
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 
-/// One step of a generated sequence. An operation on one assignment has a `u8`, its target, from
-/// which `pick_assignment` selects that assignment.
+/// One step of a generated sequence. An operation on one assignment names its *target* by a `u8`,
+/// which `pick_assignment` maps to an assignment.
 #[derive(Clone, Copy, Debug)]
 enum Operation {
     AddAssignment {
@@ -64,6 +64,7 @@ enum Operation {
     CrashAfter(u8),
     StartAgent,
     RebootNode,
+    /// Destroys the target's shim with its records, ranks and pending events.
     DestroyShim(u8),
 }
 
@@ -200,7 +201,8 @@ fn apply_operation(world: &mut World, operation: Operation) {
         Operation::StartAgent => world.start_agent(),
         Operation::RebootNode => world.reboot(),
         Operation::DestroyShim(target) => {
-            // Only while no agent runs: a running agent would receive the shim's death as an event.
+            // Do this only while no agent runs, because a running agent would receive the shim's
+            // death as an event.
             if let (Some(id), None) = (pick_assignment(&ids_on_node, target), &world.agent) {
                 world.node.destroy_shim(id);
             }

@@ -20,7 +20,7 @@ fn non_fatal_gpu_fault(xid: u32) -> Input {
 
 #[test]
 fn a_fatal_gpu_fault_kills_the_task_and_is_its_exit_cause() {
-    let mut world = world_with_running_task(Isolation::Fenced, 2);
+    let mut world = world_with_running_task(Isolation::Fenced, /* task_count */ 2);
     world.step(fatal_gpu_fault(79));
     assert!(world.node.shims[&FIRST_ASSIGNMENT].has_received_kill, "the kill is immediate");
     // A follow-up error from the GPU driver changes nothing.
@@ -37,7 +37,7 @@ fn a_fatal_gpu_fault_kills_the_task_and_is_its_exit_cause() {
 
 #[test]
 fn a_failure_after_a_gpu_fault_is_blamed_on_it_and_keeps_its_status() {
-    let mut world = world_with_running_task(Isolation::Fenced, 2);
+    let mut world = world_with_running_task(Isolation::Fenced, /* task_count */ 2);
     world.step(non_fatal_gpu_fault(94));
     assert!(!world.node.shims[&FIRST_ASSIGNMENT].has_received_kill);
     // The fault must survive an agent restart.
@@ -54,7 +54,7 @@ fn a_failure_after_a_gpu_fault_is_blamed_on_it_and_keeps_its_status() {
 
 #[test]
 fn a_gpu_fault_does_not_override_a_success() {
-    let mut world = world_with_running_task(Isolation::Fenced, 1);
+    let mut world = world_with_running_task(Isolation::Fenced, /* task_count */ 1);
     world.step(non_fatal_gpu_fault(94));
     step_shim_and_deliver(&mut world, FIRST_ASSIGNMENT, EXIT_SUCCESSFULLY);
     assert!(take_reports(&mut world).contains(&"0: exited 0#1 Exited(0)".to_string()));
@@ -81,7 +81,7 @@ fn exits_in_outbox(agent: &AgentAutomaton) -> Vec<(ExitCause, Option<ExitCause>)
 
 #[test]
 fn ranks_killed_by_the_agent_exit_with_the_stop_cause() {
-    let mut world = world_with_running_task(Isolation::Fenced, 1);
+    let mut world = world_with_running_task(Isolation::Fenced, /* task_count */ 1);
     let stop = DesiredPhase::Stop { cause: ExitCause::Preempted, grace_ms: 0 };
     update_desired(&mut world, FIRST_ASSIGNMENT, |assignment| assignment.phase = stop);
     let expected_exits = [(ExitCause::Preempted, Some(KILLED_EXIT.cause))];
@@ -112,7 +112,7 @@ fn ranks_killed_by_the_agent_exit_with_the_stop_cause() {
 
 #[test]
 fn a_full_disk_overrides_the_exit_status_that_the_shim_reports() {
-    let mut world = world_with_running_task(Isolation::Fenced, 1);
+    let mut world = world_with_running_task(Isolation::Fenced, /* task_count */ 1);
     world.step(Input::DiskLimitExceeded(FIRST_ASSIGNMENT));
     assert!(world.node.shims[&FIRST_ASSIGNMENT].has_received_kill, "the kill is immediate");
     let mut agent = world.agent.clone().unwrap();
@@ -126,8 +126,8 @@ fn a_full_disk_overrides_the_exit_status_that_the_shim_reports() {
 }
 
 #[test]
-fn the_exit_that_a_dead_shim_cannot_record_is_reported_before_the_save() {
-    let mut world = world_with_running_task(Isolation::Fenced, 1);
+fn the_exit_of_a_dead_shims_task_is_reported_before_its_data_is_saved() {
+    let mut world = world_with_running_task(Isolation::Fenced, /* task_count */ 1);
     step_shim_and_deliver(&mut world, FIRST_ASSIGNMENT, ShimStep::Die);
     world.node.step_shim(FIRST_ASSIGNMENT, ShimStep::FinishKill, world.now_ms);
     world.step(Input::Saving(FIRST_ASSIGNMENT));

@@ -1,6 +1,9 @@
 //! Tests of an assignment's lifecycle without crashes: prepare, start, stop, deadlines and recalls.
 //! A *recall* takes a chain's unstarted tasks back from the node.
 //!
+//! The last argument of `world_with_assignment`, `world_with_running_task` and `add_assignment` is
+//! the number of tasks in the chain. A chain of more than two tasks gets an extra one, task 9.
+//!
 //! The expected report `0: started 2-3#1` means that assignment 0 has started attempt 1 of tasks 2
 //! and 3.
 
@@ -63,8 +66,7 @@ fn a_single_node_task_is_prepared_and_started_in_one_step() {
 
 #[test]
 fn consecutive_tasks_with_the_same_exit_are_reported_as_one_range() {
-    // The chain has five tasks: 0 to 3 in attempt 1, and task 9 in attempt 2, which the fixture
-    // adds to every chain of more than two tasks.
+    // The chain has five tasks: 0 to 3 in attempt 1, and the fixture's extra task 9 in attempt 2.
     let mut world = world_with_assignment(DesiredPhase::Run, Isolation::Fenced, 4);
     world.node.step_shim(FIRST_ASSIGNMENT, ShimStep::Prepare, world.now_ms);
     for exit_code in [0, 0, 3, 0, 0] {

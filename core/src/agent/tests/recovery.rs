@@ -3,6 +3,9 @@
 //! A report such as `0: exited 2-3#1` reads: on assignment 0, tasks 2 to 3 exited in attempt 1. A
 //! *recalled* task was taken back from its chain before it started. The agent's *outbox* is its
 //! queue of unacknowledged reports.
+//!
+//! The last argument of `world_with_assignment`, `world_with_running_task` and `add_assignment` is
+//! the number of tasks in the assignment's chain.
 
 use super::fake_node::{FakeShim, ShimStep};
 use super::helpers::*;

@@ -18,7 +18,8 @@ fn reports_after_stall_input(world: &mut World, position: u32, report: StallRepo
 
 #[test]
 fn a_stall_is_reported_once_even_across_a_restart() {
-    let mut world = world_with_running_task(Isolation::Fenced, 2);
+    let task_count = 2;
+    let mut world = world_with_running_task(Isolation::Fenced, task_count);
     take_reports(&mut world);
     assert!(reports_after_stall_input(&mut world, 0, StallReport::Active).is_empty(), "no change");
     assert_eq!(
@@ -35,7 +36,8 @@ fn a_stall_is_reported_once_even_across_a_restart() {
 
 #[test]
 fn stalls_are_reported_only_for_the_running_task() {
-    let mut world = world_with_running_task(Isolation::Fenced, 2);
+    let task_count = 2;
+    let mut world = world_with_running_task(Isolation::Fenced, task_count);
     take_reports(&mut world);
     assert!(
         reports_after_stall_input(&mut world, 1, StallReport::Stalled(1)).is_empty(),
@@ -69,7 +71,8 @@ fn stalls_are_reported_only_for_the_running_task() {
 /// The agent's outbox is its queue of unacknowledged reports.
 #[test]
 fn stall_reports_are_dropped_when_the_outbox_is_half_full() {
-    let mut world = world_with_running_task(Isolation::Fenced, 1);
+    let task_count = 1;
+    let mut world = world_with_running_task(Isolation::Fenced, task_count);
     let mut agent = world.agent.clone().expect("the agent is running");
     let stall_input = |index: usize| {
         let report =

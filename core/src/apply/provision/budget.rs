@@ -116,7 +116,8 @@ impl State {
         }
     }
 
-    /// Sets a budget's new level. If it has risen and the budget has a webhook, queues an alert.
+    /// Sets a budget's new level. If the level has risen and the budget has a webhook, queues an
+    /// alert.
     fn change_budget_level(&mut self, context: &mut Context, change: BudgetChange) {
         context.events.push(Event::BudgetLevelChanged(change));
         let spending = &mut self.spending;
@@ -146,7 +147,8 @@ impl State {
         }
     }
 
-    /// The allocations that are charged to a budget's scope, and are not stopping.
+    /// The allocations whose costs count toward a budget's scope, and that are not stopping. For a
+    /// workspace, only allocations in managed pools with prices count.
     fn allocations_charged_to(&self, scope: BudgetScope) -> Vec<AllocationId> {
         let active_allocations =
             self.allocations.iter().filter(|(_, allocation)| allocation.stop_cause.is_none());

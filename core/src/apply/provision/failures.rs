@@ -86,8 +86,8 @@ impl State {
         let offering = machine.offering.clone();
         let order = machine.order;
         let is_initial = machine.is_initial;
-        // An order's id is that of its first machine, so no existing order has a higher id than
-        // this.
+        // An order's id is that of its first machine, so the last machine id is an upper bound on
+        // the ids of all existing orders.
         let newest_order = OrderId(MachineId(self.last_machine_id));
         let pool = self.pool_of_machine_mut(id);
         // A machine of the pool's initial size (`--initial`) that could not be created must be
@@ -118,8 +118,8 @@ impl State {
         }
     }
 
-    /// Ends the back-off of a machine's offering when the machine has joined, if it was ordered
-    /// after the back-off began.
+    /// Ends the back-off of the offering of a machine that has joined. Does nothing if the machine
+    /// was ordered before the back-off began.
     pub(super) fn end_offering_backoff(&mut self, id: MachineId) {
         let machine = &self.machines[id];
         let is_ended_by_join = |backoff: &OfferingBackoff| {
@@ -196,8 +196,8 @@ impl ManagedPool {
             .filter(|old_backoff| now_ms < old_backoff.until_ms + OFFERING_BACKOFF_MS_MAX);
         let previous_failures =
             recent_backoff.map_or(0, |old_backoff| old_backoff.consecutive_failures);
-        // A primary offering has no `fallback_capacity_type`, so it differs from the pool's setting
-        // exactly if the pool has a fallback.
+        // The two values differ only if the pool has a fallback and this offering is a primary one,
+        // whose `fallback_capacity_type` is `None`.
         let is_primary_with_fallback =
             self.settings.fallback_capacity_type != offering.fallback_capacity_type;
         let extra_doublings = if is_primary_with_fallback { PRIMARY_EXTRA_DOUBLINGS } else { 0 };

@@ -40,9 +40,8 @@ impl State {
         }
     }
 
-    /// Whether the gang that waits for this machine has machines that have become ready. If so,
-    /// this machine's failure to become ready is its own fault, and not that of the pool's
-    /// settings.
+    /// Whether a gang waits for `machine`, and another of that gang's machines has become ready. If
+    /// so, the pool's settings work, and a failure of `machine` to become ready is its own fault.
     pub(super) fn has_ready_peers(&self, machine: &Machine) -> bool {
         let Some(job) = self.waiting_gang_job(machine) else { return false };
         self.machines_of(machine.pool).any(|(_, peer)| {
@@ -108,14 +107,15 @@ impl State {
             });
         let gang = &mut waste.failed_gangs[gang_index];
         gang.reason = reason.clone();
-        if provider_failure_kind(reason).is_none() {
+        let was_vm_created = provider_failure_kind(reason).is_none();
+        if was_vm_created {
             gang.failed_machines = gang.failed_machines.saturating_add(1);
         }
     }
 
     /// Counts one release of a gang's healthy machines, which happens when the rest of their order
-    /// fails. After that, only a machine of a newer order counts again. Pauses the gang's orders
-    /// after too many releases.
+    /// fails. This is called for each released machine, so after the first one, machines of all
+    /// orders that exist by then are ignored. Pauses the gang's orders after too many releases.
     fn count_gang_release(&mut self, context: &mut Context, id: MachineId, job: JobId) {
         let machine = self.machines[id].clone();
         // An order's id is that of its first machine, so no existing order has a higher id.
@@ -160,9 +160,9 @@ fn provider_failure_kind(reason: &RebootOrRemovalReason) -> Option<ProviderFailu
 }
 
 /// How many times a gang's machines are ordered again without a pause. After a provider's error,
-/// the failed offering is in back-off, so these retries try the pool's other offerings. After any
-/// other failure, there are none. The result is capped at the number of early losses that open the
-/// pool's circuit breaker.
+/// the failed offering is in back-off, so these retries try the pool's other offerings. Any other
+/// failure allows no immediate retry. The result is capped at the number of early losses that open
+/// the pool's circuit breaker.
 fn immediate_retries_max(
     settings: &ProvisioningSettings,
     failure_kind: Option<ProviderFailureKind>,

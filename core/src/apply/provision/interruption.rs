@@ -63,7 +63,8 @@ impl State {
         retry_counts: RetryCounts,
     ) -> bool {
         let is_planned = matches!(cause, ExitCause::Drained | ExitCause::PlannedEvent);
-        if self.machines.is_empty() || !is_planned && cause != ExitCause::NodeLost {
+        let may_be_free = is_planned || cause == ExitCause::NodeLost;
+        if self.machines.is_empty() || !may_be_free {
             return false;
         }
         let mut lost_spot_machine = None;

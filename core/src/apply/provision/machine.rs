@@ -32,7 +32,7 @@ impl State {
             return Err(Rejection::InUse(Object::Machine(id), detail::machine_busy()));
         }
         // An operator's drain keeps its reason. Otherwise the autoscaler would mistake the drain
-        // for one of its own, and cancel it when it needs the machine again.
+        // for one of its own, and cancel the drain when the machine is needed again.
         let reason = match machine.reason {
             Some(RebootOrRemovalReason::Operator) if machine.phase == MachinePhase::Draining => {
                 RebootOrRemovalReason::Operator
@@ -268,9 +268,8 @@ impl State {
             self.machine_index.not_deleted.iter().map(|((_, id), ())| *id).collect();
         for id in undeleted_machines {
             let evacuation_number = &mut self.machines[id].evacuation_number;
-            // An incarnation is not a plain counter: it derives from the wall time of its restore.
-            // With it as a lower bound, a later restore of the same backup gets still higher
-            // numbers.
+            // Use the incarnation as a lower bound. It derives from the wall time of the restore,
+            // so a later restore of the same backup gets still higher numbers.
             *evacuation_number = evacuation_number
                 .saturating_add(RESTORE_EVACUATION_NUMBER_GAP_MIN)
                 .max(self.incarnation.0);
@@ -291,9 +290,9 @@ impl State {
         machine
     }
 
-    /// Records a possible early loss, and a possible failure of the gang that waits for the
-    /// machine, when the machine stops counting toward its pool's size. This must happen before a
-    /// replacement is ordered.
+    /// Called when a machine stops counting toward its pool's size. Records whether that is an
+    /// early loss, and whether it is a failure for the gang that waits for the machine. Both must
+    /// be recorded before a replacement is ordered.
     fn record_machine_departure(
         &mut self,
         context: &mut Context,

@@ -33,7 +33,8 @@ impl State {
             let machine_time = self.machine_time(id, context.now_ms);
             let pool_name = self.pools[id].name.clone();
             if machine_time.total_ms > 0 {
-                let key = CostKey { day: UNDATED_DAY, pool: pool_name, workspace: "".into() };
+                let no_workspace = "".into();
+                let key = CostKey { day: UNDATED_DAY, pool: pool_name, workspace: no_workspace };
                 self.spending.costs.add(key, Cost { time: machine_time, outage_ms: 0 });
             }
         }
@@ -55,7 +56,7 @@ impl State {
     }
 
     /// If a machine's activity or payers have changed, or the machine was deleted, reads its meter
-    /// and then records the change there.
+    /// and then records the change in the meter.
     pub(super) fn update_meter(&mut self, context: &Context, id: MachineId) {
         let machine = &self.machines[id];
         let Some(meter) = machine.meter.as_ref().filter(|meter| meter.deleted_wall_ms.is_none())

@@ -1,5 +1,6 @@
 //! Keeps a machine's record in sync with its node. Also **measures** shapes: records the resources
-//! that a real machine of the shape reports, which replace the provider's description.
+//! that a real machine of the shape reports. Measured resources take precedence over those that the
+//! operator or the provider describes.
 
 use crate::apply::Context;
 use crate::command::Object;
@@ -86,7 +87,8 @@ impl State {
     }
 
     /// Whether a machine's node is reachable, has all of its GPUs, and would take jobs if it were
-    /// not drained. A burn-in test is no reason to reboot or replace it.
+    /// not drained. A node that awaits or runs a burn-in test only needs to be reachable and set
+    /// up, since the test is no reason to reboot or replace its machine.
     fn is_machine_healthy(&self, id: MachineId, node: &Node) -> bool {
         let is_being_tested =
             node.awaits_burn_in() || node.inventory.has_condition(ConditionKind::BurnIn);
@@ -178,8 +180,8 @@ impl State {
                 .then(|| (id, context.now_plus_ms(UNCONFIRMED_SHAPE_RETENTION_MS)))
         };
         let is_unchanged = old_info.measured_resources.as_ref() == Some(&new_resources);
-        // Keep the machine that is recorded as measured, unless the resources changed or this
-        // machine is newer.
+        // `measured_machine` names the machine that the measurement came from. Keep the old value,
+        // unless the resources changed or the machine `id` is newer.
         let kept_machine =
             old_info.measured_machine.clone().filter(|measured| is_unchanged && measured.id >= id);
         // The field `measured_machine` was added at the same feature level as budgets.
@@ -201,10 +203,9 @@ impl State {
             self.timers.set(until_ms, Timer::ShapeMeasurementExpiry(pool_id));
         }
         self.managed_pools[pool_id].shape_infos[shape_index] = new_info;
-        // Recomputing the pool's node sizes visits every node of the pool, and this line is reached
-        // for every new machine, since each becomes the measured machine. So recompute only if the
-        // resources changed. Below the feature level `BUDGETS`, always recompute, as older
-        // coordinators do.
+        // Every new machine reaches this line, since each becomes the measured machine. Recomputing
+        // the pool's node sizes visits all of its nodes, so do that only if the resources changed.
+        // Below the feature level `BUDGETS`, always recompute, as older coordinators do.
         if !is_unchanged || self.feature_level < feature::BUDGETS {
             self.recompute_pool_node_sizes(pool_id);
         }

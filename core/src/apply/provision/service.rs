@@ -26,7 +26,8 @@ impl State {
             return Err(Rejection::AlreadyExists(Object::Service(existing_id)));
         }
         check_capacity(detail::too_many_services, self.services.len(), SERVICES_MAX)?;
-        let id = self.add_principal(name, None, Vec::new())?;
+        let id =
+            self.add_principal(name, /* unix_login */ None, /* grants */ Vec::new())?;
         let service = Service {
             kind,
             active_instance: None,

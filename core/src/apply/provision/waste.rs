@@ -4,7 +4,7 @@
 //!
 //! - An attempt on it finishes or saves a checkpoint.
 //! - It runs jobs for [`PROBATION_MS`].
-//! - It stays ready for that long as one of the pool's minimum machines.
+//! - It is kept as part of the pool's minimum, and has been ready for [`PROBATION_MS`].
 //!
 //! The end of a probation clears the pool's waste, unless the pool has early losses. Idle machines
 //! beyond the pool's minimum, and old machines that work, do not clear it: they would hide a loop
@@ -184,9 +184,9 @@ impl State {
         }
     }
 
-    /// Summarizes the activity of a pool's machines. Those that are kept on purpose, or have an
-    /// alarm of their own, count as neither idle nor unusable: for example file servers, machines
-    /// with the only copy of some data, and VMs that the provider is deleting.
+    /// Summarizes the activity of a pool's machines. A machine counts as neither idle nor unusable
+    /// if it is kept on purpose, or if a separate alarm covers it. Examples are file servers,
+    /// machines with the only copy of some data, and VMs that the provider is deleting.
     fn pool_activity(&self, pool: PoolId, file_servers: &[NodeId], now_ms: u64) -> PoolActivity {
         let is_kept_on_purpose = |id: NodeId, machine: &Machine| {
             let node = &self.nodes[id];

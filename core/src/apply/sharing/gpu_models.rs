@@ -55,8 +55,8 @@ impl State {
         Ok(())
     }
 
-    /// Returns the slot of a GPU model. A model without a slot is assigned one that no guarantee or
-    /// quota refers to, which may take the slot from another model.
+    /// Returns the slot of a GPU model. A model without a slot gets the first one that no guarantee
+    /// or quota refers to. If that slot belongs to another model, the other model loses it.
     fn get_or_assign_model_slot(&mut self, model: &str) -> Result<GpuModelSlot, Rejection> {
         check_range("length of the GPU model", model.len(), 1, LABEL_BYTES_MAX)?;
         if let Some(slot) = self.sharing.gpu_model_slot(model) {
@@ -80,13 +80,14 @@ impl State {
     fn recount_usage_by_model(&mut self) {
         for (id, allocation) in self.allocations.clone().iter() {
             let model = self.gpu_model_of(&allocation.assignments);
-            let gpu_model = model.and_then(|model| self.sharing.gpu_model_slot(model));
-            if gpu_model == allocation.charge().gpu_model {
+            let slot = model.and_then(|model| self.sharing.gpu_model_slot(model));
+            if slot == allocation.charge().gpu_model {
                 continue;
             }
             let subjects = State::quota_subjects(&self.jobs[allocation.job]);
             self.stop_charging_resources(&subjects, &allocation.quota_usage());
-            self.allocations[id].charge = Charge { gpu_model, ..allocation.charge() }.stored();
+            self.allocations[id].charge =
+                Charge { gpu_model: slot, ..allocation.charge() }.stored();
             self.charge_resources(&subjects, &self.allocations[id].quota_usage());
         }
     }

@@ -1,6 +1,6 @@
 //! Applies the commands that divide a cluster among workspaces: scheduler settings, entitlements (a
-//! workspace's fair-share weight and guaranteed quota), reservations, and the stop of attempts with
-//! idle GPUs.
+//! workspace's fair-share weight and guarantee) and reservations. Further commands mark and stop
+//! attempts with idle GPUs.
 //!
 //! Also keeps the fair-share accounts, and switches a job among its alternative task shapes
 //! (`any_of` in a job file).
@@ -229,7 +229,7 @@ impl State {
     }
 
     /// Switches a job to its alternative at `shape_index`, if the job may switch. Index 0 is the
-    /// job's first choice, which the entries of `any_of` follow.
+    /// job's first choice, and the entries of `any_of` have the indices from 1 on.
     pub(super) fn switch_shape(&mut self, id: JobId, shape_index: u8) {
         let job = self.jobs.get(id).filter(|_| self.may_switch_shape(id));
         let Some(compiled) = job.and_then(|job| job.compiled.with_alternative(shape_index)) else {

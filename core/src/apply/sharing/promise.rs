@@ -10,7 +10,7 @@ use yard_common::state::TaskState;
 
 impl State {
     /// Replaces the stored promises. Each chain on a promised node ends after its current task,
-    /// since the promised start time allows only for that task's time limit.
+    /// since the promised start time assumes that the chain's later tasks do not run there.
     pub(in crate::apply) fn store_promises(&mut self, context: &mut Context, promises: &[Promise]) {
         self.set_promises(promises.to_vec());
         let assignments = promises.iter().flat_map(|promise| &promise.assignments);
@@ -35,7 +35,7 @@ impl State {
         }
     }
 
-    /// Whether a job has a task that waits for resources, or will after a backoff.
+    /// Whether a job's queue starts tasks, and the job has a task that is queued or in backoff.
     pub(crate) fn may_keep_promise(&self, id: JobId) -> bool {
         self.jobs.get(id).is_some_and(|job| {
             let counts = job.tasks.counts();

@@ -67,8 +67,8 @@ impl State {
         }
     }
 
-    /// Applies a queue's limits on preparations and stops to its unfinished jobs, including the
-    /// stops in progress.
+    /// Shortens the preparation and stop times of a queue's unfinished jobs to the queue's limits.
+    /// Stops that are already in progress are shortened too.
     pub(in crate::apply) fn enforce_queue_limits(&mut self, context: &mut Context, id: QueueId) {
         let queue = self.queues[id].settings.clone();
         if queue.rules.is_none() {

@@ -60,8 +60,8 @@ impl State {
     }
 
     /// Checks that the occurrences of a reservation are in order, and that the pool has enough
-    /// nodes for each. Nodes are chosen only for a reservation's next occurrence, so for later
-    /// ones, this compares the number of reserved nodes with the size of the pool.
+    /// nodes for each. Nodes are chosen only for a reservation's next occurrence. So for later
+    /// occurrences, the check only compares the number of reserved nodes with the size of the pool.
     fn check_occurrences(&self, request: &NewReservation) -> Result<(), Rejection> {
         let starts: Vec<u64> = request.starts_wall_ms().collect();
         check_range("occurrences", starts.len(), 1, RESERVATION_OCCURRENCES_MAX)?;
@@ -161,9 +161,9 @@ impl State {
         }
     }
 
-    /// Removes or repeats expired reservations, and updates the nodes of the others. Stops the
-    /// attempts of other workspaces that must leave those nodes now. Runs again whenever
-    /// `Timer::ReservationReview` fires.
+    /// Removes each expired reservation, or advances it to its next occurrence. Updates the nodes
+    /// of the reservations that remain. Stops the attempts of other workspaces that must leave
+    /// those nodes now. Runs again whenever `Timer::ReservationReview` fires.
     pub(in crate::apply) fn review_reservations(&mut self, context: &mut Context) {
         for (name, stored) in self.sharing.reservations.clone().iter() {
             let mut reservation = stored.clone();
@@ -187,7 +187,8 @@ impl State {
     }
 
     /// Preempts the attempts of other workspaces that must leave a reserved node now, and releases
-    /// their spares there. Returns when the next attempt must be stopped; `u64::MAX` for never.
+    /// their spares there. Returns the earliest time at which one of their remaining attempts must
+    /// be stopped; `u64::MAX` if there is none.
     fn clear_reserved_node(
         &mut self,
         context: &mut Context,
@@ -219,8 +220,8 @@ impl State {
         next_stop_at_ms
     }
 
-    /// Schedules a review for the time at which an attempt that is new, or has a new time limit,
-    /// must be stopped for a reservation.
+    /// Schedules a review for the time at which an attempt must be stopped for a reservation.
+    /// Called when the attempt is new, or has a new time limit.
     pub(in crate::apply) fn schedule_stop_for_reservations(&mut self, id: AllocationId) {
         if self.feature_level < feature::GUARANTEES {
             return;
@@ -238,7 +239,8 @@ impl State {
     }
 }
 
-/// The request for the first later occurrence of a reservation that has not ended yet.
+/// The request for a reservation's next occurrence, skipping occurrences that have already ended.
+/// `None` if no occurrence remains.
 fn next_occurrence(context: &Context, request: &NewReservation) -> Option<NewReservation> {
     let later_starts = request.later_starts_wall_ms.iter().flatten().copied();
     let mut remaining_starts =

@@ -1,7 +1,8 @@
 //! Tracks the waiting time of jobs, which orders them in their queue.
 //!
-//! A job's *turn* ends when its failed attempts have used up one time limit, or when its owner
-//! requeues or suspends it. The job then moves to the back of the queue.
+//! A job's *turn* is the time for which it keeps its position in the queue. The turn ends when the
+//! job's failed attempts have used up one time limit, or when its owner requeues or suspends it.
+//! The job then moves to the back of the queue.
 
 use crate::feature;
 use crate::sharing::WaitClock;
@@ -26,12 +27,12 @@ fn is_blocked(job: &Job, now_ms: u64) -> bool {
         return job.blockers.is_blocking() || awaits_other_arrays;
     }
     // A short backoff counts as waiting, since a gang keeps its holds during it.
-    let near_until_ms = now_ms + RETRY_HOLD_LEAD_TIME_MS;
-    let is_retry_near =
-        |phase| matches!(phase, TaskPhase::Backoff(at_ms) if at_ms <= near_until_ms);
+    let short_backoff_until_ms = now_ms + RETRY_HOLD_LEAD_TIME_MS;
+    let is_short_backoff =
+        |phase| matches!(phase, TaskPhase::Backoff(at_ms) if at_ms <= short_backoff_until_ms);
     job.allocation_count == 0
         && counts.in_state(TaskState::Backoff) > 0
-        && !job.tasks.iter().any(|(_, status)| is_retry_near(status.phase))
+        && !job.tasks.iter().any(|(_, status)| is_short_backoff(status.phase))
 }
 
 impl State {

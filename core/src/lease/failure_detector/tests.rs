@@ -274,9 +274,9 @@ fn a_membership_change_discards_the_promises() {
     );
 }
 
-/// One node and three coordinators, connected by links that can fail. They run the real lease
-/// holder, grantors and failure detector. The node learns its lease from any coordinator that it
-/// can reach.
+/// One node and three coordinators, connected by links that can fail. The simulation runs the real
+/// lease holder, grantors and failure detector. The node learns its lease from any coordinator that
+/// it can reach.
 struct LeaseSimulation {
     cluster: TestCluster,
     detector: FailureDetector,
@@ -294,7 +294,9 @@ impl LeaseSimulation {
         let cluster = TestCluster::new();
         let new_grantor = |id| {
             let membership = cluster.state.membership.clone();
-            let mut grantor = LeaseGrantor::new(MemberId(id), membership, LeaseTimes::DEFAULT, 0);
+            let now_ms = 0;
+            let mut grantor =
+                LeaseGrantor::new(MemberId(id), membership, LeaseTimes::DEFAULT, now_ms);
             grantor.on_lease_applied(NODE, FIRST_LEASE);
             grantor
         };

@@ -8,9 +8,9 @@ use std::collections::BTreeSet;
 use yard_common::id::TaskId;
 
 const RULE: Rule = Rule::Checkpoints;
-/// The checkpoints that a task may keep in addition to the durable ones: the newest, the newest
-/// resumable, the newest safe, one that an attempt bypassed because it was unreachable, the one
-/// being uploaded, and the one being restored.
+/// How many checkpoints a task may keep in addition to the durable ones: the newest, the newest
+/// resumable, the newest safe, one that an attempt bypassed because it had no reachable copy, the
+/// one being uploaded, and the one being restored.
 const NEEDED_COUNT_MAX: usize = 6;
 
 pub(super) fn check(state: &State, checker: &mut Checker) {
@@ -37,7 +37,8 @@ pub(super) fn check(state: &State, checker: &mut Checker) {
     }
 }
 
-/// A record belongs to a task with managed checkpoints, and describes its current attempt.
+/// Checks that a record belongs to a task with managed checkpoints, and describes that task's
+/// current attempt.
 fn check_attempt(state: &State, task: TaskId, record: &TaskCheckpoints, checker: &mut Checker) {
     let job = state.jobs.get(task.job).filter(|job| job.compiled.has_managed_checkpoints());
     let status = job.and_then(|job| job.tasks.get(task.index));
@@ -56,8 +57,11 @@ fn check_attempt(state: &State, task: TaskId, record: &TaskCheckpoints, checker:
     checker.require_eq(RULE, || format!("the attempt of task {task}"), &stored, &recomputed);
 }
 
-/// Whether the checkpoints are ordered and few, only the current attempt is capturing one, and the
-/// one that is being uploaded is safe.
+/// Whether a task's list of checkpoints obeys these rules:
+///
+/// - It is within its length limit, and sorted with the newest checkpoint first.
+/// - Only the newest checkpoint may be incomplete, and only while the current attempt captures it.
+/// - The checkpoint that is being uploaded is safe.
 fn is_list_valid(record: &TaskCheckpoints) -> bool {
     let checkpoints = &record.checkpoints;
     let is_being_captured = |checkpoint: &ManagedCheckpoint| {
@@ -76,8 +80,8 @@ fn is_list_valid(record: &TaskCheckpoints) -> bool {
         })
 }
 
-/// Whether a checkpoint has passed through its states in order, and each part has a copy exactly if
-/// it has files.
+/// Whether a checkpoint has passed through its states in order (complete, safe, durable), and each
+/// part has a copy if and only if it has files.
 fn is_checkpoint_valid(state: &State, checkpoint: &ManagedCheckpoint) -> bool {
     let is_part_valid = |part: &Part| {
         let distinct_nodes: BTreeSet<_> = part.nodes().collect();

@@ -97,8 +97,8 @@ fn check_node(state: &State, id: MachineId, machine: &Machine, checker: &mut Che
 }
 
 /// Services have principals without roles or a Unix login. Each managed pool has a provider, valid
-/// settings and no join token. A measurement that found too few GPUs in a shape has an expiry timer
-/// until a second machine confirms it.
+/// settings and no join token. If one machine had fewer GPUs than its shape should have, that
+/// measurement has an expiry timer until a second machine confirms it.
 fn check_services_and_pools(state: &State, checker: &mut Checker) {
     for (&id, _) in state.services.iter() {
         let principal = state.principals.get(id);

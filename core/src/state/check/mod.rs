@@ -87,7 +87,8 @@ pub enum Rule {
     Admin,
     /// No coordinator has an id above the highest one that was assigned.
     CoordinatorIds,
-    /// Services have principals without roles, and each managed pool has a provider.
+    /// Each service has a principal (an identity) without roles or a Unix login. Each managed pool
+    /// has a provider and valid settings.
     Services,
     /// Machines agree with their index, their pools and their nodes.
     Machines,

@@ -32,8 +32,9 @@ pub(super) fn check(state: &State, checker: &mut Checker) {
         }
         check_stall(state, id, allocation, checker);
         check_stop(state, id, allocation, checker);
-        // An attempt that was recalled from all of its nodes needs no deadline: it only waits for
-        // its processes to be reaped.
+        // An attempt whose assignments are all over needs no deadline: it only waits for its
+        // processes to be reaped. That happens if all nodes return its tasks to the queue
+        // unstarted.
         let is_preparing = allocation.state == AttemptState::Preparing
             && allocation.assignments.iter().any(|assignment| !assignment.is_over());
         checker.require(Rule::Timers, !is_preparing || allocation.deadline_at_ms.is_some(), || {
@@ -112,9 +113,10 @@ fn require_timer(state: &State, at_ms: u64, timer: Timer, checker: &mut Checker)
     checker.require(Rule::Timers, is_set, || format!("{timer:?} is not set for {at_ms}"));
 }
 
-/// Whether some timer ends the backoff of `task_range`. A backoff timer names a first task, and
-/// queues the consecutive tasks from there whose backoff has expired. So it must be set for
-/// `until_ms`, start at or before the range, and reach the end of the range.
+/// Whether some timer ends the backoff of `task_range`. When a backoff timer fires, it queues
+/// consecutive tasks, from the one that it names up to the first whose backoff has not expired. So
+/// the timer must be set for `until_ms`, start at or before the range, and reach the end of the
+/// range.
 fn has_backoff_timer(
     state: &State,
     id: JobId,
