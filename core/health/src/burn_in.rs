@@ -1,14 +1,15 @@
 //! Decides when a node must pass the operator's *burn-in test*, a long test of its hardware.
 //!
 //! ```text
-//!   NotNeeded --fault--> AwaitingRepair --no fault--> Due --passes--> NotNeeded
-//!   NotNeeded or Failed --a requested health check--> Due --fails---> Failed
+//!   NotNeeded or Due    -- a hardware fault appears ----> AwaitingRepair
+//!   AwaitingRepair      -- the fault clears ------------> Due
+//!   NotNeeded or Failed -- a health check is requested -> Due
+//!   Due                 -- the test passes -------------> NotNeeded
+//!   Due                 -- the test fails --------------> Failed
 //! ```
 //!
-//! A new fault returns a `Due` node to `AwaitingRepair`.
-//!
-//! **Invariant:** the first inventory (the agent's report of its node) without the fault already
-//! has the condition `BurnIn`, so the node gets no job between its repair and its test.
+//! **Invariant:** a node gets no job between its repair and its test. The first inventory (the
+//! agent's report of its node) that no longer has the fault already has the condition `BurnIn`.
 
 use crate::condition_tracker::truncated_reason;
 use minicbor::{Decode, Encode};
@@ -90,14 +91,14 @@ impl BurnInStatus {
         matches!(self, BurnInStatus::Due { .. })
     }
 
-    /// The condition that keeps work off the node, if any. `is_running` refers to the test.
+    /// The condition that keeps work off the node, if any.
     #[must_use]
-    pub fn condition(&self, is_running: bool) -> Option<Condition> {
+    pub fn condition(&self, is_test_running: bool) -> Option<Condition> {
         let (kind, reason, since_wall_ms) = match self {
             BurnInStatus::NotNeeded | BurnInStatus::AwaitingRepair(_) => return None,
             BurnInStatus::Due { repaired_fault, since_wall_ms } => {
                 let activity =
-                    if is_running { "is running" } else { "waits for the node to be idle" };
+                    if is_test_running { "is running" } else { "waits for the node to be idle" };
                 let cause = repaired_fault
                     .map_or_else(String::new, |fault| format!(", after {fault} has cleared"));
                 let reason = format!("the burn-in test {activity}{cause}");
@@ -131,8 +132,12 @@ mod tests {
     fn the_test_is_due_when_a_blocking_hardware_fault_has_cleared() {
         let becomes_due = |kind: &ConditionKind| {
             let faulty = BurnInStatus::NotNeeded.with_conditions(&single_condition(*kind), 1);
-            let is_running = false;
-            assert_eq!(faulty.condition(is_running), None, "the node's other GPUs stay in service");
+            let is_test_running = false;
+            assert_eq!(
+                faulty.condition(is_test_running),
+                None,
+                "the node's other GPUs stay in service"
+            );
             faulty.with_conditions(&[], 2).is_due()
         };
         let kinds = ConditionKind::ALL.into_iter().filter(becomes_due);

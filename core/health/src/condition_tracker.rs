@@ -69,7 +69,6 @@ struct PendingChange {
 /// One XID that the driver reported.
 #[derive(Clone, Copy, Debug)]
 struct XidEvent {
-    /// The index of the device.
     device_index: u16,
     xid: u32,
     at_ms: u64,

@@ -16,8 +16,8 @@ use yard_common::limits::XID_RULES_MAX;
 pub enum XidAction {
     /// The XID is logged. No attempt is killed, and the GPU stays in service.
     Note,
-    /// The job is restarted, not the GPU: an attempt that fails because of the XID is retried. If
-    /// the XID recurs on the same GPU within a day, the GPU is taken out of service.
+    /// An attempt that fails because of the XID is retried, and the GPU stays in service. If the
+    /// XID recurs on the same GPU within a day, the GPU is taken out of service.
     Restart,
     /// Running work continues. The GPU is out of service until it has been reset and passes a
     /// health check.
@@ -77,8 +77,8 @@ type TableRow = (&'static [(u32, u32)], XidAction, XidBlame, &'static str);
 ///
 /// If NVIDIA's catalog recommends a reset, but the driver isolates running work from the error, the
 /// action is `Drain`, so that this work may finish. For some XIDs, the catalog names only a
-/// diagnostic procedure. Their rows have the mildest action that the XID always needs, and the
-/// driver's [`RecoveryAction`](super::RecoveryAction) may escalate it.
+/// diagnostic procedure. The row of such an XID has the action that it needs in the mildest case.
+/// The driver's [`RecoveryAction`](super::RecoveryAction) may then call for a more severe action.
 const DEFAULT_RULES: &[TableRow] = {
     use XidAction::{Drain, Note, Reboot, Reset, Restart};
     use XidBlame::{Node, Undetermined, User};
@@ -250,7 +250,8 @@ pub fn xid_rule(xid: u32, overrides: &XidOverrides) -> XidRule {
 pub fn evaluate_xid(xid: u32, earlier_count: usize, overrides: &XidOverrides) -> XidVerdict {
     let rule = xid_rule(xid, overrides);
     let (is_fatal, condition) = match rule.action {
-        // Repaired memory and a contained memory error need a reset eventually, but are no fault.
+        // After a memory repair or a first contained memory error, the GPU is not faulty, but
+        // eventually needs a reset.
         XidAction::Note if xid == XID_MEMORY_REPAIRED => (false, Some(ConditionKind::GpuResetDue)),
         XidAction::Note => (false, None),
         XidAction::Restart if earlier_count > 0 => (false, Some(ConditionKind::GpuFault)),

@@ -185,6 +185,7 @@ fn insert_or_split<T>(items: &mut Vec<T>, index: usize, item: T) -> Option<Vec<T
     let len = items.len();
     if len < FANOUT {
         if len == items.capacity() {
+            // Double the capacity, but not beyond `FANOUT`.
             items.reserve_exact(len.min(FANOUT - len));
         }
         items.insert(index, item);

@@ -38,9 +38,9 @@ impl<K: Ord + Clone, V: Clone> OrderedMap<K, V> {
         self.len == 0
     }
 
-    /// The entries of the leaf for a search position, and the first key of the next leaf; see
-    /// [`Node::find_leaf`]. Most maps have a single leaf, and so need no dynamic call of
-    /// `is_before`.
+    /// The last leaf whose first key satisfies `is_before`, or else the first leaf. Returns its
+    /// entries, and the first key of the next leaf. Most maps have a single leaf, for which this
+    /// skips [`Node::find_leaf`].
     fn find_leaf(&self, is_before: &dyn Fn(&K) -> bool) -> (&[(K, V)], Option<&K>) {
         match self.root.as_deref() {
             None => (&[], None),
@@ -285,7 +285,8 @@ mod tests {
     use std::collections::BTreeMap;
     use std::rc::Rc;
 
-    /// Asserts the invariant of the tree, and returns its height and first key.
+    /// Asserts the invariant that `btree_node` documents. Returns the subtree's height and first
+    /// key.
     fn assert_invariant(node: &Node<u64, u64>) -> (usize, u64) {
         assert!((1..=FANOUT).contains(&node.len()));
         match node {

@@ -248,12 +248,14 @@ fn a_restored_cluster_reuses_no_id_of_an_earlier_incarnation() {
 #[test]
 fn the_incarnation_only_increases() {
     let mut cluster = TestCluster::new();
-    cluster.apply_ok(Actor::Leader, restore_command(5, 0));
+    let backup_age_ms = 0;
+    cluster.apply_ok(Actor::Leader, restore_command(5, backup_age_ms));
     for incarnation in [0, 1, 5] {
-        let rejection = cluster.apply_refused(Actor::Leader, restore_command(incarnation, 0));
+        let rejection =
+            cluster.apply_refused(Actor::Leader, restore_command(incarnation, backup_age_ms));
         assert_eq!(rejection.code(), ErrorCode::InvalidArgument, "{incarnation}");
     }
-    cluster.apply_ok(Actor::Leader, restore_command(6, 0));
+    cluster.apply_ok(Actor::Leader, restore_command(6, backup_age_ms));
 }
 
 #[test]
@@ -373,6 +375,7 @@ fn the_last_admin_cannot_be_demoted_or_disabled() {
     let disable = |user| AccessCommand::DisableUser { user, is_disabled: true };
     assert_eq!(rejection_code(&mut cluster, demote(first_admin)), ErrorCode::WrongState);
     assert_eq!(rejection_code(&mut cluster, disable(first_admin)), ErrorCode::WrongState);
+    // The admin of a single workspace does not count as another admin of the cluster.
     let workspace_admin_grants =
         vec![RoleGrant { workspace: Some(cluster.workspace), role: Role::Admin }];
     cluster.add_user("of-a-workspace", workspace_admin_grants);
@@ -399,8 +402,9 @@ fn a_token_works_once() {
     let mut cluster = TestCluster::new();
     let bob = principal_id(cluster.add_user("bob", Vec::new()));
     apply_as_admin(&mut cluster, add_token_command(1, TokenScope::Login(bob)));
+    let wrong_secret_sha256 = [4; 32];
     let wrong_secret_rejection =
-        cluster.apply_refused(Actor::TokenBearer, redeem_login_command(1, [4; 32]));
+        cluster.apply_refused(Actor::TokenBearer, redeem_login_command(1, wrong_secret_sha256));
     assert_eq!(wrong_secret_rejection, Rejection::BadToken);
     assert_eq!(
         cluster.apply_ok(Actor::TokenBearer, redeem_login_command(1, SECRET_SHA256)),

@@ -249,6 +249,7 @@ fn an_attempt_stopped_before_its_start_gets_the_cause_of_the_stop() {
     let chain = cluster.state.allocations[allocation].chain.clone();
     cluster.report(node, allocation, ReportKind::Recalled(chain));
     let status = *cluster.state.jobs[job].tasks.get(0).unwrap();
+    // A preemption before the start uses no retry.
     assert_eq!((cluster.task_states(job).as_str(), status.retry_counts.preempted), ("0:Queued", 0));
 }
 
@@ -423,7 +424,7 @@ fn the_time_limit_counts_from_the_start() {
 #[test]
 fn a_requeue_overrides_a_stop_at_the_time_limit() {
     use yard_core::feature::{GUARANTEES, STEPS};
-    // The level `STEPS` added this rule, and `GUARANTEES` is the level before it.
+    // The feature level `STEPS` added this rule, and `GUARANTEES` is the level before it.
     for (level, expected_states) in [(GUARANTEES, "0:Failed"), (STEPS, "0:Queued")] {
         let mut cluster = TestCluster::at_level(level);
         let node = cluster.join_node("a", 4, &[]);
@@ -638,7 +639,7 @@ fn cancelling_some_tasks_in_backoff_keeps_the_timer_of_the_others() {
 }
 
 #[test]
-fn a_scheduler_hold_is_released_when_its_task_or_node_is_removed() {
+fn a_scheduler_hold_is_released_when_its_task_is_cancelled_or_its_node_is_removed() {
     let mut cluster = TestCluster::new();
     let node_a = cluster.join_node("a", 4, &[]);
     let node_b = cluster.join_node("b", 4, &[]);

@@ -17,8 +17,8 @@ use yard_core::provision::{
 };
 use yard_core::sharing::SharingCommand;
 
-/// Identifies an actor of the fixture. The letters are arbitrary. A user is named after the letter
-/// in lowercase, with `cluster-` before an uppercase one to keep the names distinct.
+/// Identifies an actor of the fixture. The letters are arbitrary. User names are lowercase, so the
+/// key `a` gives the name `user-a`, and `A` gives `user-cluster-a`.
 type ActorKey = char;
 
 const LEADER: ActorKey = 'L';
@@ -243,11 +243,12 @@ fn provision_commands() -> Vec<Command> {
     let machine = MachineId(1);
     let pool =
         scratch_cluster.add_managed_pool("gpu", machines::default_provisioning_settings(service));
+    let order = scratch_cluster.build_order(pool, /* offering_index */ 0, /* count */ 1);
     let commands = [
         ProvisionCommand::AddService { name: "new".into(), kind: ServiceKind::Provider },
         ProvisionCommand::RemoveService(service),
         ProvisionCommand::SetInstance(service, None),
-        ProvisionCommand::Order(Box::new(scratch_cluster.build_order(pool, 0, 1))),
+        ProvisionCommand::Order(Box::new(order)),
         ProvisionCommand::Drain {
             machine,
             reason: RebootOrRemovalReason::Idle,
@@ -270,7 +271,7 @@ fn provision_commands() -> Vec<Command> {
             "gpu",
             should_create,
             machines::default_provisioning_settings(service),
-            0,
+            /* initial_count */ 0,
         )
     };
     // One command creates the pool, and the other changes it.

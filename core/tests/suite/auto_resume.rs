@@ -69,6 +69,8 @@ impl Training {
         self.cluster.apply_job_command(JobCommand::Release(self.job));
     }
 
+    /// Commits the diagnosis of an error of this `kind` at step 1, with its culprit on the second
+    /// node.
     fn diagnose(&mut self, allocation: AllocationId, kind: ErrorKind) {
         self.cluster.conclude(self.job, allocation, error_at(kind, 1, self.nodes[1]));
     }
@@ -100,7 +102,8 @@ impl Training {
     }
 }
 
-/// Adds a hung attempt, a task that waits for its diagnosis, and a node with an incident.
+/// Adds records to the sample state of `schema.rs`: a hung attempt, a task that waits for its
+/// diagnosis, a node with an incident, and a queue whose jobs have `auto_resume` by default.
 pub(crate) fn add_sample_records(cluster: &mut TestCluster) {
     let nodes = ["w1", "w2"].map(|name| cluster.join_node(name, NODE_CPU_COUNT, NO_GPUS));
     let job = cluster.submit(with_auto_resume(gang_of(2, 1)));
@@ -151,7 +154,8 @@ fn a_hung_gang_restarts_on_its_nodes_until_it_hangs_twice_at_one_step() {
     let Training { job, nodes, .. } = training;
     for step in [20, 35] {
         let allocation = training.start();
-        training.cluster.hang_and_restart(allocation, step, nodes[step as usize % 2]);
+        let culprit_node = nodes[step as usize % 2];
+        training.cluster.hang_and_restart(allocation, step, culprit_node);
         assert_eq!(training.task_states(), "0:Queued");
         assert_eq!(training.cluster.state.repairs_of(job).count(), 1);
     }
@@ -223,7 +227,7 @@ fn restarts_without_progress_are_limited() {
 }
 
 #[test]
-fn unnumbered_checkpoints_of_short_attempts_are_no_progress() {
+fn unnumbered_checkpoints_of_short_attempts_do_not_count_as_progress() {
     let mut training = Training::with_auto_resume();
     // A program that does not number its checkpoints reports each as step 0.
     let unnumbered_checkpoint = Some(0);
@@ -295,7 +299,7 @@ fn a_task_without_a_diagnosis_restarts_a_few_times() {
 }
 
 #[test]
-fn a_program_error_fails_a_held_task_from_the_held_diagnoses_level_on() {
+fn a_program_error_fails_a_held_task_since_the_held_diagnoses_feature_level() {
     for (level, expected_states) in
         [(feature::FLEET_LEASES, "0:Blocked"), (feature::HELD_DIAGNOSES, "0:Failed")]
     {
@@ -368,7 +372,7 @@ fn a_repeated_culprit_is_cordoned_and_remembered_for_weeks() {
 }
 
 #[test]
-fn a_lost_node_has_an_incident_from_the_auto_resume_level_on() {
+fn a_lost_node_has_an_incident_since_the_auto_resume_feature_level() {
     for (level, incident_count) in [(feature::EXPERIMENTS, 0), (feature::AUTO_RESUME, 1)] {
         let mut cluster = TestCluster::at_level(level);
         let node = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
@@ -400,7 +404,7 @@ fn an_array_keeps_a_limited_number_of_resume_records() {
 }
 
 #[test]
-fn evidence_has_a_limit() {
+fn evidence_above_the_size_limit_is_rejected() {
     let mut training = Training::with_auto_resume();
     let allocation = training.start();
     for (size, is_accepted) in [(EVIDENCE_BYTES_MAX, true), (EVIDENCE_BYTES_MAX + 1, false)] {

@@ -20,6 +20,7 @@ const POLICY_WAIT_MS: u64 = 120_000;
 const POLICY_TOTAL_WAIT_MS_MAX: u64 = 600_000;
 /// The grace period of the test jobs, between the stop signal and the kill.
 const GRACE_MS: u64 = 30_000;
+const LARGE_NODE_CPU_COUNT: u64 = 64;
 
 /// The timing of a stop, as a node receives it.
 #[derive(Debug, PartialEq, Eq)]
@@ -62,7 +63,7 @@ fn with_checkpoint_policy(compiled: CompiledJob) -> CompiledJob {
 }
 
 fn join_with_checkpoint_support(cluster: &mut TestCluster, name: &str) -> NodeId {
-    let node = cluster.join_node(name, 64, &[]);
+    let node = cluster.join_node(name, LARGE_NODE_CPU_COUNT, NO_GPUS);
     cluster.set_only_capability(node, capability::CHECKPOINT);
     node
 }
@@ -290,9 +291,9 @@ fn a_stop_is_immediate_if_the_job_or_an_agent_lacks_checkpoint_support() {
     assert_eq!(gang_without_policy.last_checkpoint(), None);
     let mut gang_with_old_agent = RunningGang::new();
     let node = gang_with_old_agent.nodes[1];
-    // Like that of an old agent, this inventory has no capabilities.
     let same_boot_number = 1;
-    let inventory = node_inventory("b", 64, &[], same_boot_number);
+    // Like that of an old agent, this inventory has no capabilities.
+    let inventory = node_inventory("b", LARGE_NODE_CPU_COUNT, NO_GPUS, same_boot_number);
     gang_with_old_agent.cluster.apply_ok(
         Actor::Node(node),
         Command::Node(NodeCommand::UpdateInventory { node, inventory }),
@@ -321,7 +322,7 @@ fn at_the_time_limit_only_an_attempt_with_checkpoint_reports_gets_more_time() {
 }
 
 #[test]
-fn a_deadline_shortens_the_checkpoint_wait_and_the_grace_period() {
+fn an_announced_shutdown_shortens_the_checkpoint_wait_and_the_grace_period() {
     let mut gang_without_reports = RunningGang::new();
     gang_without_reports.announce_shutdown(GRACE_MS + 5_000);
     assert_eq!(
@@ -465,6 +466,7 @@ fn recording_the_fallback_checkpoint_and_the_node_requires_the_results_feature_l
             continue;
         }
         assert_eq!(node_and_fallback_step, (Some(gang.nodes[1]), Some(3)));
+        // A new checkpoint at step 4 means that the job went back to a step before 5.
         assert_eq!(
             step_of(last_checkpoint.fallback_for("/other", 4)),
             Some(3),

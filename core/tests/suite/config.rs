@@ -270,6 +270,7 @@ fn the_default_lease_follows_the_node_count_and_the_lease_limit_never_falls() {
     };
     assert_eq!(lease_and_limit_ms(&TestCluster::new()), (3_000, None));
 
+    // `STEPS` is the last feature level at which the lease does not depend on the node count.
     let mut cluster = TestCluster::at_level(feature::STEPS);
     for number in 0..1_001 {
         cluster.join_node(&format!("n{number}"), 1, &[]);
@@ -520,10 +521,10 @@ fn the_secret_of_a_pool_volume_cannot_be_removed() {
     apply_as_admin(&mut cluster, ConfigCommand::SetVolume(volume, definition_with_missing_secret));
 }
 
-/// A node derives the name of a volume's capability from the definition that a job receives, and
-/// the pool derives it from the stored definition. The two names must match.
-#[test]
-fn jobs_of_all_workspaces_get_the_same_capability_name_for_a_pool_volume() {
+/// A cluster in which the default workspace and the workspace `team` each have an SSH volume with
+/// the same definition. The default pool mounts that of `team` at `/a/b`. Also returns the id of
+/// `team`.
+fn cluster_with_team_pool_volume() -> (TestCluster, WorkspaceId) {
     let mut cluster = TestCluster::new();
     let admin = cluster.admin_actor();
     let pool = cluster.pool;
@@ -551,6 +552,16 @@ fn jobs_of_all_workspaces_get_the_same_capability_name_for_a_pool_volume() {
         &mut cluster,
         ConfigCommand::SetPool(pool, PoolConfig { volumes, ..PoolConfig::default() }),
     );
+    (cluster, team_workspace)
+}
+
+/// A node derives the name of a volume's capability from the definition that a job receives, and
+/// the pool derives it from the stored definition. The two names must match.
+#[test]
+fn jobs_of_all_workspaces_get_the_same_capability_name_for_a_pool_volume() {
+    let (cluster, team_workspace) = cluster_with_team_pool_volume();
+    let pool = cluster.pool;
+    let default_workspace = cluster.workspace;
     let required_capabilities = cluster.state.pools[pool].required_capabilities.clone().unwrap();
     for workspace in [default_workspace, team_workspace] {
         let volumes = pool_volumes(&cluster.state, pool, workspace);
@@ -566,10 +577,13 @@ fn jobs_of_all_workspaces_get_the_same_capability_name_for_a_pool_volume() {
         .reachability_capability
         .unwrap();
     assert!(!required_capabilities.contains(&other_capability));
+}
 
-    // A job's own mount replaces the pool's volume if their paths are equal, or if one contains the
-    // other.
-    let volumes = || pool_volumes(&cluster.state, pool, default_workspace);
+/// Two mounts overlap if their paths are equal, or if one contains the other.
+#[test]
+fn a_job_mount_replaces_a_pool_volume_that_it_overlaps() {
+    let (cluster, _) = cluster_with_team_pool_volume();
+    let volumes = || pool_volumes(&cluster.state, cluster.pool, cluster.workspace);
     let (_, pool_volume) = &volumes()[0];
     let is_mounted_despite_job_mount =
         |path: &str| is_disjoint_from_job_mounts(pool_volume, [path].into_iter());
@@ -581,7 +595,7 @@ fn jobs_of_all_workspaces_get_the_same_capability_name_for_a_pool_volume() {
     let launch_spec = |yaml: &str| {
         let spec = JobSpec::from_yaml(yaml).unwrap();
         let gang_nodes = [GangNode { group_index: 0, address: "a", rank_count: 1 }];
-        let gang = Gang::new(&gang_nodes, 0, Amounts::ZERO);
+        let gang = Gang::new(&gang_nodes, /* node_index */ 0, Amounts::ZERO);
         with_pool_volumes(compile(&spec, &gang, &DataSources::NONE).unwrap(), volumes())
     };
     assert_eq!(launch_spec("command: a").mounts.len(), 1);

@@ -68,7 +68,8 @@ fn an_array_can_shrink_while_the_rolling_digest_scans_its_tasks() {
     }
 }
 
-/// A task is *recalled* if its node reports that it will never start there, so it is queued again.
+/// A task is *recalled* when its node reports that the task will never start there. A recalled task
+/// returns to the queue.
 #[test]
 fn a_node_cannot_start_or_finish_tasks_that_were_recalled_from_it() {
     let mut cluster = TestCluster::new();

@@ -70,7 +70,8 @@ fn a_drained_gpu_is_not_granted_but_the_other_gpu_is() {
     assert!(place_gpu_job(&mut cluster, node, 0).is_err());
     assert_eq!(cluster.state.nodes[node].free_devices().len(), 1);
     place_gpu_job(&mut cluster, node, 1).unwrap();
-    // After a reboot, the GPUs may be listed in a different order.
+    // After a reboot, the GPUs may be listed in a different order. The drain follows the GPU to its
+    // new position.
     let new_boot_id = BootId::from_u128(9);
     update_inventory(&mut cluster, node, |inventory| {
         inventory.boot_id = new_boot_id;
@@ -260,8 +261,8 @@ fn a_passed_health_check_ends_a_cordon_and_each_cordon_lasts_longer() {
     assert_eq!(cluster.state.check(), []);
 }
 
-/// Whether a node is cordoned, at feature level `level`, after at most six consecutive jobs have
-/// exited on it with `cause`.
+/// Runs up to six jobs in a row on one node, each of which exits with `cause`. Returns whether a
+/// cluster at feature level `level` cordons the node.
 fn is_cordoned_by(level: FeatureLevel, cause: ExitCause) -> bool {
     let mut cluster = TestCluster::at_level(level);
     let node = cluster.join_node("a", 4, &[]);
@@ -376,7 +377,9 @@ fn at_an_older_level_link_conditions_are_dropped_and_a_burn_in_is_a_failed_check
     let node = join_node_with_burn_in(&mut cluster);
     let conditions = [ClockSkew, LinkDown, BurnIn].map(|kind| condition(kind, None));
     let report = |inventory: &mut Inventory| inventory.conditions = conditions.to_vec();
+    // This feature level does not know `LinkDown` and `BurnIn`.
     assert!(update_inventory(&mut cluster, node, report).is_err());
+    // At this level, a node is not unhealthy while it waits for its burn-in test.
     cluster.apply_ok(cluster.admin_actor(), Command::Node(NodeCommand::RequestHealthCheck(node)));
     assert!(!cluster.state.nodes[node].is_unhealthy, "older coordinators must decide alike");
     update_inventory(&mut cluster, node, |inventory| {

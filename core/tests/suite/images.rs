@@ -87,6 +87,7 @@ fn each_attempt_has_its_own_pin_and_only_the_latest_digests_are_kept() {
     }
     let job = &cluster.state.jobs[job];
     assert_eq!(job.image_pins.as_ref().unwrap().digests.len(), IMAGE_PINS_MAX);
+    // Attempt 6 has the index 5, and so the digest 2. Its pin is among those that are kept.
     assert_eq!(job.image_digest(AttemptNumber(6)), Some(Digest([2; 32])));
 }
 
@@ -110,6 +111,7 @@ fn a_job_gets_a_default_image_only_if_all_its_pools_agree() {
     );
     assert_eq!(cluster.state.default_image(None, queue), None);
     assert_eq!(cluster.state.default_image(Some(pool), queue), Some("a:1"));
+    // An empty name removes the pool's image.
     cluster.apply_ok(admin, set_pool(config_with_image("")));
     assert_eq!(cluster.state.default_image(Some(pool), queue), None);
 

@@ -112,9 +112,9 @@ impl Fleet {
     }
 
     /// Advances time in steps of 500 ms. Each step runs the failure detector and commits its
-    /// commands. Then each reachable node acknowledges its `ArbiterTerms`. Those include the
-    /// promises that the detector requests from the node, and the id of an *arbiter set*, the list
-    /// of nodes from which arbiters are chosen.
+    /// commands. Then each reachable node acknowledges its `ArbiterTerms`. The terms hold the
+    /// promises that the detector requests from the node, and the id of an arbiter set. An *arbiter
+    /// set* is a list of nodes from which arbiters are chosen.
     fn run_for(&mut self, duration_ms: u64) {
         for _ in 0..duration_ms / 500 {
             self.cluster.advance_time(500);
@@ -341,6 +341,7 @@ fn a_pool_sets_the_fence_time_and_the_default_isolation() {
     let state = &fleet.cluster.state;
     let queue = fleet.cluster.queue;
     assert_eq!(state.default_isolation(None, queue), IsolationClass::Strict);
+    // A fence time of 0 restores the default.
     fleet.set_pool_settings(PoolConfig {
         lease_ms: 30_000,
         fence_ms: Some(0),

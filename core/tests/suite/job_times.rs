@@ -1,4 +1,4 @@
-//! A job's time limit can be changed, and its start time follows the wall clock.
+//! A job's time limit can be changed, and its earliest start time follows the wall clock.
 
 use crate::support::*;
 use yard_common::id::{FeatureLevel, LogIndex, TaskRange};

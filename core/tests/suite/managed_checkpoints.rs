@@ -70,7 +70,8 @@ impl Training {
         self.cluster.state.checkpoints.tasks.get(&self.task).unwrap()
     }
 
-    /// The step and state of each checkpoint, newest first.
+    /// The step and state of each checkpoint, newest first. The label `files` replaces the step of
+    /// a checkpoint that has only *final files*: unreported files, such as the final model.
     fn states(&self) -> String {
         let describe = |checkpoint: &ManagedCheckpoint| {
             let step = checkpoint.step().map_or("files".into(), |step| step.to_string());
@@ -118,8 +119,8 @@ impl Training {
         self.cluster.report(self.nodes[0], self.allocation, report);
     }
 
-    /// Reports an event of the newest checkpoint's part at `position`, which is the position of the
-    /// part's origin in the gang.
+    /// Reports, from `node`, an event of one part of the newest checkpoint. `position` selects the
+    /// part: it is the gang position of the part's *origin*, the node that wrote its files.
     fn report_part_event(&mut self, node: NodeId, position: usize, event: PartEvent) {
         let (id, _) =
             self.record().checkpoints[0].identified_parts(self.task).nth(position).unwrap();
@@ -206,6 +207,7 @@ fn storage_full() -> PartEvent {
     PartEvent::UploadFailed { is_full: true, cause: "full".into() }
 }
 
+/// The loss of the copy on the node `holder`, or of the durable copy if `holder` is `None`.
 fn copy_lost(holder: Option<NodeId>) -> PartEvent {
     PartEvent::CopyLost { holder, cause: "damaged".into() }
 }
@@ -559,7 +561,7 @@ fn the_last_checkpoint_is_uploaded_even_if_the_final_files_are_durable_first() {
 }
 
 #[test]
-fn a_restored_cluster_resumes_from_the_listed_checkpoint_and_makes_replicas() {
+fn a_restored_cluster_resumes_from_its_durable_checkpoint_and_makes_replicas() {
     let mut training = Training::new(2, &[A]);
     training.save_durable(10);
     training.report_step(20);

@@ -24,7 +24,7 @@ fn report_notice(cluster: &mut TestCluster, node: NodeId, notice: Option<NoticeR
     cluster.apply_ok(Actor::Node(node), Command::Node(NodeCommand::SetNotice { node, notice }));
 }
 
-/// A node with a running job that has no retries and `tolerant` isolation.
+/// A node with a running job that has `tolerant` isolation and no retries.
 fn node_with_running_job() -> (TestCluster, NodeId, JobId, AllocationId) {
     let mut cluster = TestCluster::new();
     let node = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);

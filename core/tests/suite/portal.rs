@@ -156,8 +156,8 @@ fn the_subject_identifies_a_user_and_each_sign_in_sets_their_roles() {
         cluster.admin_actor(),
         Command::Access(AccessCommand::SetUser { user, unix_login: None, grants: Vec::new() }),
     );
-    // The subject identifies the user, even under a new name. They lose their role, so their job is
-    // held.
+    // The subject identifies the user, even under a new name. This sign-in has no role, so the user
+    // loses theirs, and their job is held.
     assert_eq!(
         cluster.apply_ok(portal, sign_in_command("1", "renamed", None)),
         Reply::LoggedIn(user)
@@ -269,10 +269,12 @@ fn a_subject_belongs_to_one_issuer_and_one_user() {
         cluster.apply_ok(portal, sign_in_command("https://a/ 1", "other", None)),
         Reply::LoggedIn(user)
     );
+    // The subject cannot be linked to a second user, either directly or with a link token.
     cluster
         .apply_refused(cluster.admin_actor(), link_subject_command(cluster.admin, "https://a 1"));
     cluster.apply_ok(cluster.admin_actor(), add_link_token_command(1, cluster.admin));
     cluster.apply_refused(portal, link_sign_in_command("https://a 1", 1, SECRET_SHA256));
+    // A new link replaces the user's old one.
     cluster.apply_ok(cluster.admin_actor(), link_subject_command(user, "https://b 1"));
     cluster.apply_refused(portal, sign_in_command("https://a 1", "bo", None));
 }

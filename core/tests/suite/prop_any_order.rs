@@ -60,7 +60,8 @@ impl Scenario {
     fn new(level: FeatureLevel) -> Scenario {
         let mut cluster = TestCluster::at_level(level);
         for (index, gpu_models) in [&["h100"; 3][..], &["h100"; 3], &[]].iter().enumerate() {
-            let node = cluster.join_node(&format!("n{index}"), 4, gpu_models);
+            let cpu_count = 4;
+            let node = cluster.join_node(&format!("n{index}"), cpu_count, gpu_models);
             if level >= feature::MANAGED_STORAGE {
                 cluster.support_managed_checkpoints(node);
             } else if level >= feature::RECOVERY {
@@ -155,7 +156,8 @@ impl Scenario {
     }
 
     fn apply_ignoring_rejection(&mut self, actor: Actor, command: Command) {
-        let _ = self.cluster.apply(actor, None, command);
+        let request_id = None;
+        let _ = self.cluster.apply(actor, request_id, command);
     }
 
     fn replace_job_command(&self, [job_seed, kind_seed, size_seed]: [u8; 3]) -> Command {
@@ -198,7 +200,8 @@ impl Scenario {
         let node_count =
             job_record.map_or(1, |job| job.compiled.shape.groups[0].nodes_min as usize);
         let now_ms = self.cluster.state.now_ms();
-        let is_eligible = |node: &Node| variant_seed % 8 == 7 || node.accepts_work(now_ms);
+        let may_use_any_node = variant_seed % 8 == 7;
+        let is_eligible = |node: &Node| may_use_any_node || node.accepts_work(now_ms);
         let nodes = self.cluster.state.nodes.iter().filter(|(_, node)| is_eligible(node));
         let node_ids: Vec<_> = nodes.map(|(id, _)| id).collect();
         let gpu_position = usize::from(gpu_seed);
@@ -414,12 +417,12 @@ impl Scenario {
         let node = self.pick_node(node_seed);
         let Some(record) = self.cluster.state.nodes.get(node) else { return };
         let mut inventory = (*record.inventory).clone();
-        let amount_from = |seed: u8, max: u64| match seed % 8 {
+        let amount_from = |seed: u8, typical_amount: u64| match seed % 8 {
             0 => 0,
             1 => 1,
-            2 => max,
+            2 => typical_amount,
             3 => ordinary_or_extreme(seed),
-            _ => max / 1_000_000 * u64::from(seed),
+            _ => typical_amount / 1_000_000 * u64::from(seed),
         };
         inventory.amounts.cpu_milli =
             amount_from(cpu_seed, 8_000).min(NODE_CPU_MILLI_MAX).max(u64::from(node_seed % 9));
@@ -441,7 +444,10 @@ impl Scenario {
                 .for_each(|device| device.healthy = disk_seed.is_multiple_of(2)),
             4 => inventory.devices.iter_mut().for_each(|device| device.model = "a100".into()),
             _ => {
-                let extra_devices = support::node_inventory("more", 1, &["h100"; 4], 1).devices;
+                let cpu_count = 1;
+                let boot_number = 1;
+                let extra_devices =
+                    support::node_inventory("more", cpu_count, &["h100"; 4], boot_number).devices;
                 let is_new = |device: &GpuDevice| !inventory.devices.contains(device);
                 let new_devices: Vec<_> = extra_devices.into_iter().filter(is_new).collect();
                 inventory.devices.extend(new_devices);

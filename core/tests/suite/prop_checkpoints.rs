@@ -28,11 +28,12 @@ impl Scenario {
     fn new() -> Scenario {
         let mut cluster = TestCluster::new();
         for index in 0..5 {
-            let node = cluster.join_node(&format!("n{index}"), 64, NO_GPUS);
+            let node = cluster.join_node(&format!("n{index}"), /* cpu_count */ 64, NO_GPUS);
             cluster.support_managed_checkpoints(node);
         }
         let sizing = Some(GangSizing { spare_count: 1, ..GangSizing::default() });
-        let mut compiled = with_managed_checkpoints(CompiledJob { sizing, ..gang_of(3, 1) });
+        let gang = gang_of(/* node_count */ 3, /* cpu_count */ 1);
+        let mut compiled = with_managed_checkpoints(CompiledJob { sizing, ..gang });
         compiled.retry.user = 20;
         let task = TaskId { job: cluster.submit(compiled), index: 0 };
         Scenario { cluster, task }
@@ -54,6 +55,7 @@ impl Scenario {
         assignments.filter(can_report).collect()
     }
 
+    /// Applies one random operation. `selector` chooses its kind, and `seeds` choose its arguments.
     fn apply_operation(&mut self, selector: u8, seeds: [u8; 4]) {
         let [first_seed, second_seed, ..] = seeds;
         let assignments = self.live_assignments();
@@ -63,7 +65,9 @@ impl Scenario {
             (3, _) => self.interrupt(first_seed),
             (4..=10, None) => self.start_attempt(first_seed),
             (4..=8, Some((id, assignment))) => {
-                let report = checkpoint_report(second_seed.into(), second_seed > 128);
+                let step = second_seed.into();
+                let is_for_planned_stop = second_seed > 128;
+                let report = checkpoint_report(step, is_for_planned_stop);
                 self.cluster.report(assignment.node, id, report);
             }
             (9, Some((id, assignment))) => {
@@ -82,7 +86,9 @@ impl Scenario {
         let mut assignments: Vec<_> = nodes
             .map(|(node, _)| AssignmentChoice { node, group_index: 0, gpus: whole_gpus([]) })
             .collect();
-        assignments.drain(..usize::from(seed % 3).min(assignments.len().saturating_sub(3)));
+        // Skip up to two nodes, so that attempts run on different nodes.
+        let surplus_node_count = assignments.len().saturating_sub(3);
+        assignments.drain(..usize::from(seed % 3).min(surplus_node_count));
         assignments.truncate(3);
         let placement =
             Placement { job: self.task.job, tasks: vec![TaskRange::one(0)], assignments };

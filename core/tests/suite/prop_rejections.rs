@@ -323,7 +323,8 @@ proptest! {
             random_provisioning::add_pools(&mut cluster);
         }
         for (index, (actor, command, has_request_id, delay_ms)) in steps.into_iter().enumerate() {
-            // Fire due timers first, since they would also fire with a rejected command.
+            // Fire due timers first. Otherwise they would fire with the command, and change the
+            // state even if it is rejected.
             cluster.advance_time(delay_ms);
             let contents_before = encoded_contents(&cluster.state);
             let step_seeds = provisioning_seeds.as_ref().and_then(|seeds| seeds[index]);

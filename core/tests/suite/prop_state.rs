@@ -18,9 +18,11 @@ use yard_core::notice::{NoticeKind, NoticeReport};
 use yard_core::state::State;
 use yard_core::watchdog::{Conclusion, ErrorKind};
 
-/// An operation. Its bytes are *seeds*: random numbers that select among existing objects and
-/// variants. The divisors and thresholds that are applied to seeds have no meaning; they only set
-/// how often each variant occurs.
+const CPUS_PER_NODE: u64 = 4;
+
+/// One operation of a random history. Its `u8` values are *seeds*: random numbers that select among
+/// existing objects and variants. The divisors and thresholds that are applied to seeds have no
+/// meaning; they only set how often each variant occurs.
 #[derive(Clone, Debug)]
 enum Operation {
     Submit { kind_seed: u8, dependency_seed: u8 },
@@ -71,10 +73,10 @@ fn pick<T: Copy>(choices: &[T], seed: u8) -> Option<T> {
 fn job_from_seed(seed: u8) -> CompiledJob {
     let mut compiled = match seed % 6 {
         0 => single_task_job(),
-        1 => gang_of(2, 2),
+        1 => gang_of(/* node_count */ 2, /* cpu_count */ 2),
         2 => array_of(u32::from(seed % 40) + 2),
         3 => job_with_gpus(1),
-        4 => gang_of(3, 1),
+        4 => gang_of(/* node_count */ 3, /* cpu_count */ 1),
         _ => {
             let mut compiled = array_of(12);
             compiled.array.as_mut().unwrap().failures_max = Some(2);
@@ -122,7 +124,7 @@ impl Scenario {
     fn new() -> Scenario {
         let mut cluster = TestCluster::new();
         let nodes: Vec<_> = (0..4)
-            .map(|index| cluster.join_node(&format!("n{index}"), 4, &["h100", "h100"]))
+            .map(|index| cluster.join_node(&format!("n{index}"), CPUS_PER_NODE, &["h100", "h100"]))
             .collect();
         nodes.iter().for_each(|node| cluster.support_managed_checkpoints(*node));
         arbitrary_provisioning::add_pools(&mut cluster);
@@ -400,8 +402,12 @@ impl Scenario {
             13 => NodeCommand::ShuttingDown { node, duration_ms: 1_000 },
             _ => {
                 self.last_boot_number += 1;
-                let inventory =
-                    node_inventory(&format!("n{}", node.0), 4, &["h100"; 2], self.last_boot_number);
+                let inventory = node_inventory(
+                    &format!("n{}", node.0),
+                    CPUS_PER_NODE,
+                    &["h100"; 2],
+                    self.last_boot_number,
+                );
                 NodeCommand::UpdateInventory { node, inventory }
             }
         };

@@ -165,7 +165,7 @@ fn a_recalled_gang_uses_no_retry_when_its_node_is_lost() {
     let node_b = cluster.join_node("b", NODE_CPU_COUNT, NO_GPUS);
     let job = cluster.submit(gang_of(2, 1));
     let allocation = cluster.place(job, TaskRange::one(0), &[node_a, node_b]);
-    drain_node(&mut cluster, node_a, 0);
+    drain_node(&mut cluster, node_a, /* delay_ms */ 0);
     report_recall_from(&mut cluster, node_a, allocation, 0);
     cluster.mark_lost(node_b);
     assert_eq!(cluster.task_states(job), "0:Queued");
@@ -188,6 +188,7 @@ fn a_drain_recalls_tasks_when_it_begins() {
 fn a_cordon_recalls_the_waiting_tasks_of_a_chain() {
     let mut cluster = TestCluster::new();
     let (node, ..) = start_chain_of_six(&mut cluster);
+    // Two failed GPU checks get the node cordoned.
     for _ in 0..2 {
         let job = cluster.submit(single_task_job());
         let allocation = cluster.place(job, TaskRange::one(0), &[node]);
@@ -436,7 +437,7 @@ fn the_initial_feature_level_recalls_nothing() {
     let mut cluster = TestCluster::at_level(feature::INITIAL);
     let (node, job, allocation) = start_chain_of_six(&mut cluster);
     hold_job(&mut cluster, job);
-    drain_node(&mut cluster, node, 0);
+    drain_node(&mut cluster, node, /* delay_ms */ 0);
     cluster.advance_time(2 * CHAIN_DURATION_MS);
     assert_eq!(startable_task_count(&cluster, node), 6);
     cluster.cancel(job, Some(TaskRange::one(3)));

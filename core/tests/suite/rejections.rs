@@ -247,9 +247,10 @@ fn an_arrays_indices_cannot_change_while_another_array_depends_on_them() {
     };
     let detail_key = format!("job {dependent} waits for it index by index; keep its indices");
     let reason = Detail::from_key(&detail_key);
+    let revision = 0;
     assert_eq!(
-        replace_dependency(0, single_task_job()),
+        replace_dependency(revision, single_task_job()),
         Err(Rejection::InUse(Object::Job(dependency), reason))
     );
-    assert_eq!(replace_dependency(0, array_of(3)), Ok(Reply::Job(dependency)));
+    assert_eq!(replace_dependency(revision, array_of(3)), Ok(Reply::Job(dependency)));
 }

@@ -76,8 +76,8 @@ fn a_command_that_breaks_an_invariant_changes_nothing_on_any_coordinator() {
 #[test]
 fn a_timer_that_breaks_an_invariant_is_postponed_and_rejects_no_command() {
     let (mut cluster, node, allocation) = corrupted_cluster();
-    // Corrupt the job's allocation count, mark the node `Lost`, and let the grace period of
-    // `tolerant` isolation expire. The timer then ends the attempt, which breaks an invariant.
+    // Mark the node `Lost`, corrupt the job's allocation count, and let the timeout of `tolerant`
+    // isolation expire. The timer then ends the attempt, which breaks an invariant.
     cluster.state.jobs[JobId(0)].compiled.make_mut().isolation.class =
         yard_core::job::IsolationClass::Tolerant;
     cluster.mark_lost(node);

@@ -183,9 +183,9 @@ fn current_holds(cluster: &TestCluster) -> Vec<SchedulerHold> {
     cluster.state.scheduler_holds.iter().map(|(_, hold)| hold.clone()).collect()
 }
 
-/// Adds two gangs with a spare each on the same three nodes, and marks one node `Lost`. Only the
-/// first gang is then reaped on a surviving node, so the two are in different stages of their
-/// repair.
+/// Places two gangs on the same three nodes, of which one is a spare, and marks another one
+/// `Lost`. The third node then reports only the first gang as reaped, so the two gangs are in
+/// different stages of their repair.
 fn add_repairs(cluster: &mut TestCluster) {
     let nodes = ["r0", "r1", "r2"].map(|name| cluster.join_node(name, NODE_CPU_COUNT, NO_GPUS));
     let sizing = Some(GangSizing { group_index: 0, spare_count: 1, regrow_after_ms: 9 });

@@ -20,7 +20,8 @@ fn objective() -> Objective {
 }
 
 /// Submits a search with `trial_count` trials, and sets their only parameter. A new trial gets its
-/// index as the value, and a retry gets the value of the original trial.
+/// index as the value, and a retry gets the value of the original trial. For a search that retries
+/// failed trials, `base_search` and `retried_trials` name the earlier search and those trials.
 fn start_search(
     cluster: &mut TestCluster,
     trial_count: usize,
@@ -83,7 +84,7 @@ pub(crate) fn add_sample_records(cluster: &mut TestCluster) {
     run_trial(cluster, node, TaskId { job, index: 1 }, &[4], ExitCause::Exited(1));
     let failed_trials = vec![1];
     start_search(cluster, failed_trials.len(), Some(job), Some(failed_trials));
-    // The placements' plans have replaced the holds, so restore them.
+    // Placing the trials has committed plans, which replaced the scheduler's holds. Restore those.
     cluster.apply_ok(Actor::Leader, Command::Plan(Plan { holds, ..Plan::default() }));
 }
 

@@ -38,7 +38,8 @@ fn setup_report(id: SetupId, stage: SetupStage) -> Option<SetupReport> {
 fn try_running_job(cluster: &mut TestCluster, node: NodeId) -> bool {
     let node_state = &cluster.state.nodes[node];
     let now_ms = cluster.state.now_ms();
-    let fit_result = check_accepts_work(node_state, now_ms, None);
+    let time_limit_ms = None;
+    let fit_result = check_accepts_work(node_state, now_ms, time_limit_ms);
     assert_eq!(fit_result.is_ok(), node_state.accepts_work(now_ms));
     assert!(fit_result.is_ok() || fit_result == Err(Unfit::Setup), "{fit_result:?}");
     let job = cluster.submit(single_task_job());

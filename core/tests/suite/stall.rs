@@ -94,14 +94,14 @@ fn a_gang_is_stalled_only_when_all_its_nodes_are_stalled() {
 #[test]
 fn nodes_whose_ranks_have_exited_do_not_prevent_a_stall() {
     let mut cluster = TestCluster::new();
-    let (_, allocation, [node_a, node_b]) =
+    let (job, allocation, [node_a, node_b]) =
         start_gang(&mut cluster, gang_of(GANG_NODE_COUNT, CPUS_PER_NODE));
     cluster.advance_time(700_000);
     cluster.report(node_a, allocation, stall_report(1_000));
     cluster.report_exited(node_b, allocation, ExitCause::Exited(0));
     assert_eq!(stall_event_times_ms(&cluster), [Some(cluster.state.now_ms() - 1_000)]);
     // A stopping attempt is no longer stalled, and no event reports the change.
-    cluster.cancel(JobId(0), None);
+    cluster.cancel(job, /* tasks */ None);
     assert_eq!(
         (stalled_since_ms(&cluster, allocation), stall_event_times_ms(&cluster)),
         (None, vec![])

@@ -23,7 +23,7 @@ fn start_gang(
 ) -> (TestCluster, [NodeId; 2], JobId, AllocationId) {
     let mut cluster = TestCluster::at_level(level);
     let nodes = ["a", "b"].map(|name| cluster.join_node(name, NODE_CPU_COUNT, NO_GPUS));
-    let mut compiled = gang_of(2, 4);
+    let mut compiled = gang_of(/* node_count */ 2, /* cpu_count */ 4);
     compiled.success_rule = success_rule;
     let job = cluster.submit(compiled);
     let allocation = cluster.place(job, TaskRange::one(0), &nodes);

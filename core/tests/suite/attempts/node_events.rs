@@ -220,6 +220,7 @@ fn an_agent_that_returns_early_gets_work_and_keeps_its_maintenance_window() {
     // A second, shorter maintenance does not shorten the window.
     send_as_agent(&mut cluster, NodeCommand::SetMaintenance { node, duration_ms: 1_000 });
     assert_eq!(cluster.state.nodes[node].maintenance_until_ms, maintenance_until_ms);
+    // The agent is away again, so the leader may not change the node's reachability.
     cluster.apply_refused(Actor::Leader, Command::Node(NodeCommand::MarkReachable { node, lease }));
     cluster.advance_time(116_000);
     cluster.apply_ok(Actor::Leader, mark_lost_command);

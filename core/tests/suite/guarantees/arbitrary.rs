@@ -2,6 +2,10 @@
 
 use super::*;
 
+/// Ids that do not exist, for a state without nodes or without jobs.
+const UNKNOWN_NODE: NodeId = NodeId(404);
+const UNKNOWN_JOB: JobId = JobId(404);
+
 /// Adds the workspace for which [`sharing_command`] reserves nodes.
 pub(crate) fn add_reserving_workspace(cluster: &mut TestCluster) {
     add_workspace(cluster, "course");
@@ -15,7 +19,7 @@ pub(crate) fn sharing_command(cluster: &TestCluster, seeds: [u8; 4]) -> (Actor, 
     let gpu_count = u64::from(amount_seed % 5);
     let amount_ms = u64::from(amount_seed) * 1_000;
     let nodes = cluster.state.nodes.iter().map(|(id, _)| id);
-    let node = nodes.take(usize::from(object_seed % 5) + 1).last().unwrap_or(NodeId(404));
+    let node = nodes.take(usize::from(object_seed % 5) + 1).last().unwrap_or(UNKNOWN_NODE);
     let command = match kind_seed % 10 {
         0 => Command::Sharing(SharingCommand::EnableRecommendedRules),
         1 | 2 => queue_change(cluster, |config| {
@@ -25,7 +29,8 @@ pub(crate) fn sharing_command(cluster: &TestCluster, seeds: [u8; 4]) -> (Actor, 
         4 => Command::Sharing(model_quota(workspace, model, gpu_count.checked_sub(1))),
         5 => {
             let course = cluster.state.workspaces.find("course").unwrap();
-            let mut request = weekly_reservation(cluster, course, amount_ms, 0);
+            let mut request =
+                weekly_reservation(cluster, course, amount_ms, /* repeat_count */ 0);
             let gap_ms = u64::from(variant_seed) * 2_000;
             request.duration_ms = MINUTE_MS;
             request.later_starts_wall_ms = Some(vec![request.start_wall_ms + gap_ms]);
@@ -34,7 +39,7 @@ pub(crate) fn sharing_command(cluster: &TestCluster, seeds: [u8; 4]) -> (Actor, 
         6 => Command::Node(NodeCommand::KillStoppingAttempts(node)),
         _ => {
             let jobs = cluster.state.jobs.iter().map(|(id, _)| id);
-            let job = jobs.take(usize::from(variant_seed % 16) + 1).last().unwrap_or(JobId(404));
+            let job = jobs.take(usize::from(variant_seed % 16) + 1).last().unwrap_or(UNKNOWN_JOB);
             let starts_at_ms = (amount_seed < 200).then_some(cluster.now_ms + amount_ms);
             return (Actor::Leader, plan_with_promise(promise_on(job, node, starts_at_ms)));
         }

@@ -17,7 +17,7 @@ fn the_new_commands_are_refused_until_the_level_is_raised() {
     let node = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
     let job = cluster.submit(single_task_job());
     let config = QueueConfig { rules: Some(QueueRules::NONE.into()), ..QueueConfig::default() };
-    let weekly = weekly_reservation(&cluster, workspace, HOUR_MS, 1);
+    let weekly = weekly_reservation(&cluster, workspace, HOUR_MS, /* repeat_count */ 1);
     let preempt = |awaited, replaces| {
         let preemption = Preemption {
             job,
@@ -76,7 +76,8 @@ fn old_commands_store_no_new_fields_below_the_level() {
     cluster.run_to_end(node, timed_out, ExitCause::TimedOut);
     let stopping = try_place_on_gpu(&mut cluster, requeued_job, node, 0).unwrap();
     cluster.apply_ok(ann, Command::Job(JobCommand::Requeue { job: requeued_job, tasks: None }));
-    let request = weekly_reservation(&cluster, cluster.workspace, HOUR_MS, 0);
+    let request =
+        weekly_reservation(&cluster, cluster.workspace, HOUR_MS, /* repeat_count */ 0);
     apply_sharing_command(&mut cluster, SharingCommand::Reserve(request.into()));
     let queue = add_queue(&mut cluster, "new", None);
     let state = &cluster.state;
@@ -137,7 +138,7 @@ fn a_snapshot_keeps_every_new_field() {
     assert_eq!(state.sharing.promises().len(), 1);
     assert_eq!(workspace_usage(&cluster).charged.extra.gpu_parts, 2 * GPU_PARTS);
     assert_survives_snapshot(state);
-    // Each of these empties a field that is then omitted.
+    // Each of these commands empties a field of the state, which the snapshot then omits.
     for command in [model_guarantee(workspace, "L40", 0), model_quota(workspace, "L40", None)] {
         apply_sharing_command(&mut cluster, command);
         assert_survives_snapshot(&cluster.state);

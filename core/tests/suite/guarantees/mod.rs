@@ -1,5 +1,5 @@
-//! The rules that keep job settings and owners' commands from defeating the scheduling policies:
-//! everything that `State::apply` does from the feature level `GUARANTEES` on.
+//! Tests of what the feature level `GUARANTEES` adds to `State::apply`: the rules that keep job
+//! settings and owners' commands from defeating the scheduling policies.
 
 pub(crate) mod arbitrary;
 mod charges;
@@ -40,7 +40,8 @@ pub(crate) fn add_sample_records(cluster: &mut TestCluster) {
     let policy = Some(QueuePolicy { may_preempt: true, min_run_ms: 0, ..QueuePolicy::DEFAULT });
     change_queue(cluster, |config| config.policy = policy);
     let node = cluster.join_node("guaranteed", NODE_CPU_COUNT, &["L40"; 4]);
-    let weekly = weekly_reservation(cluster, workspace, 2 * HOUR_MS, 2);
+    let starts_in_ms = 2 * HOUR_MS;
+    let weekly = weekly_reservation(cluster, workspace, starts_in_ms, /* repeat_count */ 2);
     for command in [
         SharingCommand::EnableRecommendedRules,
         model_guarantee(workspace, "L40", 2),
@@ -52,7 +53,8 @@ pub(crate) fn add_sample_records(cluster: &mut TestCluster) {
     let mut compiled = CompiledJob { slow_preparation_marker: Some(true), ..job_with_gpus(1) };
     compiled.shape.groups[0].cpus = RequestedAmount::Exactly(3_000);
     let charged_job = cluster.submit_as(owner, compiled);
-    let stopping_allocation = try_place_on_gpu(cluster, charged_job, node, 0).unwrap();
+    let stopping_allocation =
+        try_place_on_gpu(cluster, charged_job, node, /* gpu_position */ 0).unwrap();
     cluster.apply_job_command(JobCommand::Suspend { job: charged_job, reason: String::new() });
     let held_job = cluster.submit_as(owner, single_task_job());
     cluster.apply_job_command(JobCommand::Hold { job: held_job, reason: String::new() });

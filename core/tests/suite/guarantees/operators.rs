@@ -2,6 +2,11 @@
 
 use super::*;
 
+/// As the `time_limit_ms` of an adjustment, this value removes the limit.
+const NO_TIME_LIMIT: u64 = 0;
+/// As the `running_max` of an adjustment, this value removes the limit.
+const NO_RUNNING_MAX: u32 = 0;
+
 fn with_long_grace_period(compiled: CompiledJob) -> CompiledJob {
     CompiledJob { grace_ms: 30 * DAY_MS, ..compiled }
 }
@@ -22,8 +27,8 @@ fn restrictions(job: JobId) -> [[Command; 2]; 5] {
         [JobCommand::Suspend { job, reason: String::new() }, JobCommand::Resume(job)]
             .map(Command::Job),
         [adjust(job, priority(-5)), adjust(job, priority(0))],
-        [adjust(job, time_limit(HOUR_MS)), adjust(job, time_limit(0))],
-        [adjust(job, running_max(1)), adjust(job, running_max(0))],
+        [adjust(job, time_limit(HOUR_MS)), adjust(job, time_limit(NO_TIME_LIMIT))],
+        [adjust(job, running_max(1)), adjust(job, running_max(NO_RUNNING_MAX))],
     ]
 }
 
@@ -106,10 +111,10 @@ fn only_a_forced_adjustment_exceeds_the_maximums_of_the_queue() {
     let node = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
     let job = cluster.submit(CompiledJob { time_limit_ms: Some(HOUR_MS), ..single_task_job() });
     let allocation = start(&mut cluster, job, node);
-    for adjustment in [priority(5), time_limit(0), time_limit(3 * HOUR_MS)] {
+    for adjustment in [priority(5), time_limit(NO_TIME_LIMIT), time_limit(3 * HOUR_MS)] {
         cluster.apply_refused(admin, adjust(job, adjustment));
     }
-    for adjustment in [priority(5), time_limit(0), time_limit(3 * HOUR_MS)] {
+    for adjustment in [priority(5), time_limit(NO_TIME_LIMIT), time_limit(3 * HOUR_MS)] {
         cluster.apply_ok(admin, adjust(job, forced(adjustment)));
     }
     cluster.apply_refused(admin, adjust(job, forced(time_limit(u64::MAX))));
@@ -143,7 +148,7 @@ fn an_owner_cannot_undo_what_an_operator_did() {
     let job = cluster.submit_as(ann, array_of(4));
     for [restrict, undo] in restrictions(job) {
         cluster.apply_ok(admin, restrict.clone());
-        // Repeating the restriction does not make it the owner's.
+        // The owner cannot undo the restriction even after repeating it.
         let _ = cluster.apply(ann, None, restrict.clone());
         assert_refused(&mut cluster, ann, undo.clone(), "only an operator");
         let replacement = replace(&cluster, job, array_of(4));

@@ -3,8 +3,8 @@
 
 use super::*;
 
-/// Starts a job with one CPU and a limit of 10 s, and promises `cpu_count` CPUs of its node to
-/// another job in 100 s. Returns the running job and the waiting one.
+/// Starts a job with one CPU and a time limit of 10 s. Promises a waiting job that it can start in
+/// 100 s, with `cpu_count` CPUs of the same node. Returns the running job and the waiting one.
 fn add_backfilled_job(cluster: &mut TestCluster, cpu_count: u64) -> [JobId; 2] {
     let node = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
     let waiting_job = cluster.submit(gang_of(1, cpu_count));
@@ -20,7 +20,8 @@ fn an_extension_that_delays_a_promised_start_must_be_forced() {
     let mut cluster = cluster_with_recommended_rules();
     let admin = cluster.admin_actor();
     let [job, _] = add_backfilled_job(&mut cluster, NODE_CPU_COUNT);
-    // The grace period of 30 s must end in time too.
+    // The time limit plus the grace period of 30 s must not exceed the 100 s until the promised
+    // start.
     cluster.apply_ok(admin, adjust(job, time_limit(70_000)));
     let expected_text = "would delay a job that is waiting";
     // A limit of 0 removes the limit.

@@ -79,7 +79,7 @@ fn new_limits_apply_to_the_unfinished_jobs_of_that_queue() {
     assert_eq!(limits_ms(queued_job), [MINUTE_MS, HOUR_MS]);
     assert_eq!(limits_ms(other_job), [30 * DAY_MS, DAY_MS]);
     assert_eq!(grace_sent_ms(&cluster, allocation), None, "a running job keeps running");
-    cluster.cancel(running_job, None);
+    cluster.cancel(running_job, /* tasks */ None);
     assert_eq!(grace_sent_ms(&cluster, allocation), Some(MINUTE_MS));
 }
 
@@ -89,7 +89,7 @@ fn a_new_limit_shortens_a_stop_in_progress() {
     let node = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
     let job = cluster.submit(slow_job());
     let allocation = start(&mut cluster, job, node);
-    cluster.cancel(job, None);
+    cluster.cancel(job, /* tasks */ None);
     let kill_deadline_at_ms = cluster.state.allocations[allocation].kill_deadline_at_ms;
     assert_eq!(kill_deadline_at_ms, Some(cluster.now_ms + 30 * DAY_MS));
     cluster.advance_time(HOUR_MS);
@@ -125,7 +125,7 @@ fn rules_out_of_range_are_refused() {
         (with_users(QUEUE_ACCESS_LIST_MAX + 1), false),
     ] {
         let command = queue_change(&cluster, |config| config.rules = Some(rules.into()));
-        let reply = cluster.apply(admin, None, command).reply;
+        let reply = cluster.apply(admin, /* request_id */ None, command).reply;
         assert_eq!(reply.is_ok(), is_valid, "{reply:?}");
     }
 }
@@ -171,7 +171,7 @@ fn removing_the_only_allowed_workspace_does_not_open_the_queue() {
 }
 
 #[test]
-fn a_queue_can_refuse_fractions_of_gpus_in_any_alternative() {
+fn a_queue_can_refuse_fractional_gpus_in_the_main_or_an_alternative_task_shape() {
     let mut cluster = TestCluster::new();
     let admin = cluster.admin_actor();
     let mut fraction = job_with_gpus(1);

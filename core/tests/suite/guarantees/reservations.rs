@@ -1,4 +1,4 @@
-//! Reservations choose their nodes again before they stop a job, begin on time, and repeat.
+//! Reservations move to idle nodes rather than stop a job. They also begin on time, and can repeat.
 
 use super::*;
 use yard_core::limits::{
@@ -6,11 +6,16 @@ use yard_core::limits::{
     RESERVATION_STOP_MARGIN_MS,
 };
 
-/// Reserves nodes for a new workspace for an hour.
+/// The `repeat_count` of a reservation that has a single occurrence.
+const NO_REPEATS: u64 = 0;
+
+/// Creates a workspace, and reserves nodes for it. The reservation lasts for an hour.
 fn reserve(cluster: &mut TestCluster, node_count: u32, starts_in_ms: u64) {
     let course = add_workspace(cluster, "course");
-    let request =
-        NewReservation { node_count, ..weekly_reservation(cluster, course, starts_in_ms, 0) };
+    let request = NewReservation {
+        node_count,
+        ..weekly_reservation(cluster, course, starts_in_ms, NO_REPEATS)
+    };
     apply_sharing_command(cluster, SharingCommand::Reserve(request.into()));
 }
 
@@ -91,11 +96,13 @@ fn a_job_is_stopped_early_enough_for_its_checkpoint_and_its_grace_period() {
     let mut cluster = TestCluster::new();
     let node = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
     cluster.set_only_capability(node, capability::CHECKPOINT);
-    let checkpoint = Some(CheckpointPolicy { wait_ms: 15_000, total_wait_ms_max: MINUTE_MS });
-    let compiled = CompiledJob { checkpoint, grace_ms: 30_000, ..single_task_job() };
+    let total_wait_ms_max = MINUTE_MS;
+    let grace_ms = 30_000;
+    let checkpoint = Some(CheckpointPolicy { wait_ms: 15_000, total_wait_ms_max });
+    let compiled = CompiledJob { checkpoint, grace_ms, ..single_task_job() };
     let allocation = start_new_job(&mut cluster, compiled, node);
     reserve(&mut cluster, 1, HOUR_MS);
-    let lead_ms = MINUTE_MS + 30_000 + RESERVATION_STOP_MARGIN_MS;
+    let lead_ms = total_wait_ms_max + grace_ms + RESERVATION_STOP_MARGIN_MS;
     assert_preempted_after(&mut cluster, allocation, HOUR_MS - lead_ms);
     let kill_deadline_at_ms = cluster.state.allocations[allocation].kill_deadline_at_ms.unwrap();
     assert!(kill_deadline_at_ms <= only_reservation(&cluster).window.starts_at_ms);
@@ -117,7 +124,7 @@ fn a_job_that_is_placed_or_extended_after_the_reservation_is_stopped_early_too()
         if is_extended {
             cluster.apply_ok(cluster.admin_actor(), adjust(job, time_limit(DAY_MS)));
         }
-        let lead_ms = 30_000 + RESERVATION_STOP_MARGIN_MS;
+        let lead_ms = single_task_job().grace_ms + RESERVATION_STOP_MARGIN_MS;
         assert_preempted_after(&mut cluster, allocation, HOUR_MS - lead_ms);
     }
 }
@@ -135,7 +142,7 @@ fn a_job_that_ends_in_time_is_not_stopped() {
 }
 
 #[test]
-fn below_the_guarantees_level_a_job_is_stopped_only_when_the_reservation_starts() {
+fn below_the_guarantees_feature_level_a_job_is_stopped_only_when_the_reservation_starts() {
     let mut cluster = TestCluster::at_level(feature::AUTO_RESUME);
     let node = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
     let allocation = start_new_job(&mut cluster, single_task_job(), node);
@@ -156,7 +163,7 @@ fn a_weekly_reservation_repeats_skips_missed_weeks_and_ends() {
     assert_eq!(only_reservation(&cluster).window.starts_at_ms, first_start_ms + WEEK_MS);
     assert_eq!(only_reservation(&cluster).nodes, [node]);
     let allocation = start_new_job(&mut cluster, single_task_job(), node);
-    let lead_ms = 30_000 + RESERVATION_STOP_MARGIN_MS;
+    let lead_ms = single_task_job().grace_ms + RESERVATION_STOP_MARGIN_MS;
     assert_preempted_after(&mut cluster, allocation, WEEK_MS - HOUR_MS - lead_ms);
     finish(&mut cluster, allocation, ExitCause::Preempted);
     cluster.advance_time(WEEK_MS + DAY_MS);
@@ -171,15 +178,16 @@ fn occurrences_must_be_in_order_and_not_too_many() {
     let admin = cluster.admin_actor();
     cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
     let repeat_count_max = RESERVATION_OCCURRENCES_MAX as u64 - 1;
-    let longest = weekly_reservation(&cluster, cluster.workspace, HOUR_MS, repeat_count_max);
-    let start_ms = longest.start_wall_ms;
+    let most_repeats = weekly_reservation(&cluster, cluster.workspace, HOUR_MS, repeat_count_max);
+    let start_ms = most_repeats.start_wall_ms;
     let with_later_start =
-        |at_ms| NewReservation { later_starts_wall_ms: Some(vec![at_ms]), ..longest.clone() };
-    let too_long = weekly_reservation(&cluster, cluster.workspace, HOUR_MS, repeat_count_max + 1);
+        |at_ms| NewReservation { later_starts_wall_ms: Some(vec![at_ms]), ..most_repeats.clone() };
+    let too_many_repeats =
+        weekly_reservation(&cluster, cluster.workspace, HOUR_MS, repeat_count_max + 1);
     let initial_state = cluster.state.clone();
     for (request, is_valid) in [
-        (longest.clone(), true),
-        (too_long, false),
+        (most_repeats.clone(), true),
+        (too_many_repeats, false),
         (with_later_start(start_ms + HOUR_MS), true),
         (with_later_start(start_ms + HOUR_MS - 1), false),
         (with_later_start(start_ms - WEEK_MS), false),
@@ -201,7 +209,7 @@ fn a_later_occurrence_and_another_reservation_cannot_both_have_the_only_node() {
         let weekly = weekly_reservation(&cluster, cluster.workspace, HOUR_MS, 3);
         let exam = NewReservation {
             name: "exam".into(),
-            ..weekly_reservation(&cluster, cluster.workspace, HOUR_MS + 2 * WEEK_MS, 0)
+            ..weekly_reservation(&cluster, cluster.workspace, HOUR_MS + 2 * WEEK_MS, NO_REPEATS)
         };
         let [first, second] = if is_weekly_first { [weekly, exam] } else { [exam, weekly] };
         let expected_text = format!("overlaps reservation {}", first.name);

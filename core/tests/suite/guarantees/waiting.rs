@@ -117,8 +117,9 @@ fn a_job_goes_behind_waiting_jobs_if_its_owner_restarts_it() {
     }
 }
 
-/// Fails two attempts of a job with a limit of 4 s, each after it has held its node for 3 s.
-/// Returns, after each failure, whether the job is still ahead of a job that was submitted later.
+/// Fails two attempts of a job, each after it has held its node for 3 s. Only both together exceed
+/// the job's time limit of 4 s. Returns, for each failure, whether the job is then still ahead of a
+/// job that was submitted later.
 fn is_ahead_after_each_of_two_failures(cause: ExitCause) -> [bool; 2] {
     let mut cluster = TestCluster::new();
     let job = cluster.submit(retrying(single_task_job()));

@@ -1,6 +1,6 @@
 //! A cache of the decisions of the real lease automata: the grantors of the members (coordinators),
-//! and the node's lease holder. Here a lease is given by its id, and an *age* is the number of time
-//! steps since an event.
+//! and the node's lease holder. In this file, `lease` is a lease id, and an *age* is the number of
+//! time steps since an event.
 
 use super::state::ModelState;
 use super::world::{Entry, MEMBER_COUNT, MEMBERSHIPS_MAX, MemberState, World};

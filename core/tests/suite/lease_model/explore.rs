@@ -1,4 +1,5 @@
-//! Breadth-first search over all reachable states of a model.
+//! Breadth-first search over all reachable states of the lease model. The parent module describes
+//! the model and its safety property.
 
 use super::decision_cache::DecisionCache;
 use super::state::{ModelState, Transition};

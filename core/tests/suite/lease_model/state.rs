@@ -1,8 +1,9 @@
 //! A state of the lease model, and its transitions.
 //!
 //! An *age* is the number of time steps since an event. The *holder* is the node that holds the
-//! lease, and a [`World`] has the parameters of one exploration. The leader *lifts* the members'
-//! promises by giving a live node its next lease, which those promises do not cover.
+//! lease, and a [`World`] has the parameters of one exploration. A [`Weakening`] is a deliberately
+//! unsafe variant of a rule. The leader *lifts* the members' promises by giving a live node its
+//! next lease, which those promises do not cover.
 
 use super::decision_cache::{DecisionCache, ModelPromiseReply};
 use super::world::{
@@ -93,7 +94,8 @@ impl ModelState {
         }
     }
 
-    /// Maps states with indistinguishable futures to one representative.
+    /// Replaces the state by a canonical one that behaves the same, so that equivalent states are
+    /// explored only once.
     pub(crate) fn normalize(&mut self, world: &World) {
         for member_state in &mut self.members {
             if member_state.promised_lease == member_state.promised_lease_on_disk {
@@ -125,7 +127,8 @@ impl ModelState {
                 .iter_mut()
                 .for_each(|member_state| member_state.delivered_promise_bits = 0);
         }
-        // These members are interchangeable, so their order does not matter.
+        // The first `symmetric_member_count` members are interchangeable, so their order does not
+        // matter.
         self.members[..world.symmetric_member_count].sort_unstable();
     }
 

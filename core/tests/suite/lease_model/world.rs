@@ -23,6 +23,8 @@ pub(crate) const MEMBERSHIPS_MAX: usize = 3;
 const NODE: NodeId = NodeId(7);
 /// The number of the step that stands for the current time whenever an automaton is built.
 const CURRENT_STEP: u64 = 100;
+/// The age of an event that happens now.
+const AGE_NOW: u8 = 0;
 /// How long after a deadline a kill may take to reach the last process.
 const KILL_DURATION_MS: u64 = 200;
 
@@ -259,8 +261,8 @@ impl World {
             .then_some(LeaseId(member_state.promised_lease.into()));
         let initial_membership_index = match pending_lease {
             Some(_) => member_state.pending_promise_membership_index,
-            // A membership that is younger than the process was applied after the start, so the
-            // process starts with the first membership.
+            // The member applied its current membership after its process had started, so the
+            // grantor starts with the first membership.
             None if member_state.membership_age < member_state.process_age => 0,
             None => applied_membership_index,
         };
@@ -281,7 +283,7 @@ impl World {
             grantor.on_lease_applied(NODE, lease);
             // The member did promise, so its wait before a promise must have elapsed. Replay the
             // request at a time far in the future, when the wait has certainly elapsed.
-            let far_future_at_ms = 2 * self.member_clock_ms(0);
+            let far_future_at_ms = 2 * self.member_clock_ms(AGE_NOW);
             match grantor.on_promise_request(NODE, lease, far_future_at_ms) {
                 PromiseResponse::MustPersist(promise) => promise,
                 other => panic!("no pending promise in {member_state:?}: {other:?}"),
@@ -325,7 +327,7 @@ impl World {
     ) -> Option<u8> {
         let (mut grantor, _) = self.build_grantor(member_state, log);
         let renewal = self.renewal(LeaseId(lease_number), age);
-        let ack = grantor.on_renewal(&renewal, self.member_clock_ms(0)).ok()?;
+        let ack = grantor.on_renewal(&renewal, self.member_clock_ms(AGE_NOW)).ok()?;
         assert_eq!(ack.sent_at_ms, renewal.sent_at_ms);
         let membership_index =
             self.memberships.iter().position(|membership| *membership == ack.membership);
@@ -341,7 +343,7 @@ impl World {
         lease: LeaseId,
     ) -> ModelPromiseReply {
         let (mut grantor, _) = self.build_grantor(member_state, log);
-        match grantor.on_promise_request(NODE, lease, self.member_clock_ms(0)) {
+        match grantor.on_promise_request(NODE, lease, self.member_clock_ms(AGE_NOW)) {
             PromiseResponse::Promised(promise) => {
                 ModelPromiseReply::Promised(self.membership_index_of(&promise))
             }
@@ -450,13 +452,13 @@ impl World {
 
     /// Whether the holder's lease is valid now, so that it may start ranks.
     pub(crate) fn is_lease_held(&self, holder: &LeaseHolder) -> bool {
-        holder.has_valid_lease(self.holder_clock_ms(0))
+        holder.has_valid_lease(self.holder_clock_ms(AGE_NOW))
     }
 
     /// Whether all processes under the lease are dead: the deadline and the kill time have passed.
     pub(crate) fn are_processes_dead(&self, holder: &LeaseHolder) -> bool {
         let deadline_at_ms = holder.deadline_ms(DeadlineKind::Strict);
-        deadline_at_ms.is_none_or(|at_ms| self.holder_clock_ms(0) >= at_ms + KILL_DURATION_MS)
+        deadline_at_ms.is_none_or(|at_ms| self.holder_clock_ms(AGE_NOW) >= at_ms + KILL_DURATION_MS)
     }
 
     /// The age of the renewal from which the holder counts its deadline, capped at

@@ -1,12 +1,12 @@
-//! One random schedule: a node, up to five members (coordinators), a leader, and the links between
-//! them.
+//! One *schedule*: a random sequence of messages and faults. It involves a node, up to five members
+//! (coordinators), a leader, and the links between them.
 //!
 //! The node runs a `LeaseHolder`, and each member a `LeaseGrantor`. Unlike `lease_model`, which
 //! rebuilds these automata at each step, a run keeps each one for the lifetime of its process. The
 //! log and the leader are abstract: there is one log, which each member follows at its own pace.
 //!
-//! A link stays down for a whole `NetworkPhase`, separately in each direction, since independent
-//! short failures rarely cause a violation.
+//! A link that fails stays down for a whole `NetworkPhase`, since independent short failures rarely
+//! cause a violation. The two directions between the node and a member fail separately.
 //!
 //! The leader *lifts* the members' promises by giving a live node its next lease, which those
 //! promises do not cover.
@@ -104,8 +104,8 @@ pub(crate) struct Summary {
     pub(crate) has_violation: bool,
     /// The node's acks came from a single-member cluster, and later from a larger one.
     pub(crate) has_cluster_grown: bool,
-    /// The node's deadline for killing `fenced` ranks was too late: more than the fence time ahead.
-    /// That time depends on whether its acks came from one voter or several.
+    /// The node's deadline for killing `fenced` ranks was more than the fence time in the future.
+    /// The fence time depends on whether the node's acks came from one voter or several.
     pub(crate) has_late_fence_deadline: bool,
 }
 
@@ -265,8 +265,9 @@ impl Run {
         LeaseTimes::new(3_000, RENEW_INTERVAL_MS, KILL_DURATION_MS).unwrap()
     }
 
-    /// Updates the summary. Safety requires that the holder's ranks are dead when its lease is
-    /// lost, and that it never holds that lease again; anything else is a violation.
+    /// Updates the summary. Safety requires that the node's ranks are dead when the loss of its
+    /// lease is committed, and that the node never holds that lease again. Anything else is a
+    /// violation.
     fn update_summary(&mut self) {
         let node_now_ms = self.node_clock.reading_at(self.now_ms);
         let fenced_deadline_at_ms = self.holder.deadline_ms(DeadlineKind::Fenced);
@@ -444,6 +445,7 @@ impl Run {
             apply_log(&self.log[..applicable_len], &self.memberships);
         grantor.on_lease_applied(NODE, lease);
         if !ignores_membership {
+            // With `skips_wait`, backdate the change, so that the wait after it has elapsed.
             let applied_at_ms = if skips_wait { 0 } else { machine.clock.reading_at(self.now_ms) };
             grantor
                 .on_membership_applied(self.memberships[membership_index].clone(), applied_at_ms);

@@ -102,6 +102,7 @@ fn the_breaker_opens_half_opens_and_closes() {
     cloud.force_delete(half_open_machine, RebootOrRemovalReason::Unreachable);
     assert_eq!(remaining_pause_ms(&cloud), 2 * BREAKER_PAUSE_MS);
     cloud.cluster.advance_time(2 * BREAKER_PAUSE_MS);
+    // A machine that becomes ready closes the breaker, and its later stop counts as no failure.
     let (id, _) = cloud.add_ready_machine();
     cloud.report_stopped(id);
     assert_eq!(

@@ -113,7 +113,8 @@ fn outdated_observations_change_nothing() {
     cloud.cluster.report_observation(id, |name| {
         Observation::CreateFailed(name, provider_error(ProviderFailureKind::Quota))
     });
-    cloud.cluster.report_observation(id, |name| Observation::Rebooted(name, 1));
+    let reboot_number = 1;
+    cloud.cluster.report_observation(id, |name| Observation::Rebooted(name, reboot_number));
     cloud.cluster.report_observation(id, Observation::Deleted);
     assert_eq!(*cloud.machine(id), machine_before);
     cloud.force_delete(id, RebootOrRemovalReason::Idle);

@@ -239,8 +239,8 @@ fn an_order_is_accepted_once_and_never_exceeds_the_maximum() {
         0,
         "the deleted machine's VM may still run"
     );
-    // A stopped VM no longer counts toward the pool's maximum, but only a limited number of them
-    // may await deletion.
+    // A reclaimed VM no longer counts toward the pool's maximum, so it can be replaced. But a pool
+    // has at most twice its maximum, including the VMs that await deletion.
     let machine_of_first_order = MachineId(1);
     cloud.report_reclaimed(machine_of_first_order);
     for _ in 0..2 {
