@@ -135,7 +135,8 @@ fn coordinators_find_each_other_after_all_addresses_change() {
     assert!(rank.is_alive());
     gate.open_with_exit_code(0);
     assert_eq!(cluster.wait(job), 0);
-    assert_eq!(gate.await_rank_starts(0, 1).len(), 1, "the rank was never restarted");
+    let rank_starts = gate.await_rank_starts(/* rank */ 0, /* count */ 1);
+    assert_eq!(rank_starts.len(), 1, "the rank was never restarted");
 }
 
 #[test]

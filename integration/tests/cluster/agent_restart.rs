@@ -52,7 +52,8 @@ fn first_job_after_a_graceful_restart_is_not_lost() {
     }
 }
 
-/// Puts a fake `systemctl` first on `PATH`, which reports that the machine is powering off.
+/// Installs a fake `systemctl` that reports that the machine is powering off. It comes first on
+/// `PATH`.
 pub(crate) fn fake_power_off_in_progress(cluster: &Cluster) {
     let directory = cluster.home.override_programs_dir();
     fs::create_dir_all(&directory).expect("a directory can be created");
@@ -67,6 +68,7 @@ pub(crate) fn fake_power_off_in_progress(cluster: &Cluster) {
 fn gang_moves_immediately_when_its_node_powers_off() {
     let cluster = Cluster::start_with_short_lease(3);
     let gate = Gate::new(&cluster, "gang");
+    // The job has no infrastructure retries, to show that a power-off uses none.
     let job = gate.submit(&cluster, &["--nodes", "2", "--set", "retry.infra=0"]);
     let await_starts_of_both_ranks = |start_count| {
         for rank in [0, 1] {

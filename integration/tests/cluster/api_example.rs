@@ -37,9 +37,9 @@ fn python_example_submits_watches_paginates_and_reads_logs() {
         "{result}"
     );
 
-    // The job is still running when the example first reads it, so the failure arrives through the
-    // watch. `echo hello` is the example's argument list, so a flag can be put there too: with one
-    // job per page, the listing needs two pages.
+    // Replace the example's arguments, `echo hello`. The new job sleeps, so it is still running
+    // when the example first reads it, and its failure arrives through the watch. With
+    // `--page-size 1`, listing the two jobs takes two pages.
     let failing_script =
         script.replace("echo hello", "--page-size 1 sh -c 'sleep 1; echo oops; exit 3'");
     let result =

@@ -10,11 +10,12 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-/// The number of items in `in.jsonl`, which are the numbers from 0.
+/// The number of items in `in.jsonl`. The items are consecutive numbers, starting at 0.
 const ITEM_COUNT: u64 = 100;
 
-/// A worker that doubles each number, or the number in each file. It appends `TASK PID FIRST_ITEM`
-/// to `requests` for each batch, and then runs the Python code in place of `HOOK`.
+/// A worker that doubles each number, or the number in each file. For each batch, it appends
+/// `TASK PID FIRST_ITEM` to the file `requests`, and then runs the test's *hook*: the Python code
+/// that replaces `HOOK`.
 const WORKER: &str = "import json, os, sys, time
 control = CONTROL
 task = int(os.environ['YARD_TASK_INDEX'])
@@ -32,7 +33,7 @@ for line in sys.stdin:
     HOOK
     print(json.dumps(reply), flush=True)";
 
-/// Makes each of two workers score at least one batch.
+/// A hook that makes each of two workers score at least one batch.
 pub(crate) const USE_BOTH_WORKERS: &str = "wait_for(lambda: busy_task_count() == 2)";
 
 /// A batch that a worker's program has received.
@@ -41,7 +42,8 @@ struct Request {
     first_item: u64,
 }
 
-/// Submits a job with uploaded code, which has `worker.py` and `in.jsonl`. Returns its id.
+/// Submits a job whose uploaded code has `worker.py` and `in.jsonl`, and returns the job's id.
+/// `fields` are additional lines of the job file.
 pub(crate) fn submit_doubling_job(cluster: &Cluster, fields: &str, hook: &str) -> String {
     fs::create_dir_all(control_dir(cluster)).unwrap();
     fs::write(control_dir(cluster).join("requests"), "").unwrap();
@@ -111,8 +113,8 @@ fn results_of_several_workers_are_one_output_of_the_job() {
     let fields = "exclusive: true\nbatch: {items: in.jsonl, workers: 2, size: 10}";
     let job = submit_doubling_job(&cluster, fields, &hook);
     await_request(&cluster, 50);
-    // Cancel the first task, so that another task stores the results. A request that names no task
-    // must still find them, although for an ordinary array it reads the first task's outputs.
+    // Cancel the first task, so that another task stores the results. A read that names no task
+    // must still find them, although it would get the first task's outputs of an ordinary array.
     cluster.yard(&["cancel", &format!("{job}[0]")]).run_ok();
     fs::write(control_dir(&cluster).join("continue"), "").unwrap();
     let failure_warning = format!("1 item failed; see yard files cat {job}:results/failed.jsonl");
@@ -208,7 +210,7 @@ fn finished_batches_survive_the_loss_of_their_node() {
 
 #[test]
 #[ignore = "slow: waits for the periodic deletion of copies"]
-fn a_worker_outlasts_restarts_and_scores_a_lost_batch_again() {
+fn a_worker_survives_daemon_restarts_and_scores_a_lost_batch_again() {
     let cluster = Cluster::start(1);
     let hook = "if items[0] == 50: wait_for(lambda: exists('continue'))";
     let job = submit_doubling_job(&cluster, "batch: {items: in.jsonl, size: 10}", hook);

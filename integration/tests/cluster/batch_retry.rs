@@ -72,9 +72,12 @@ impl ScoringFixture {
         }
     }
 
-    fn submit(&self, fields: &str, manifest: &str) -> String {
+    /// Submits a job that scores the items in `manifest`, and returns its id. `extra_fields` are
+    /// further lines of the job file.
+    fn submit(&self, extra_fields: &str, manifest: &str) -> String {
         let output = self.output.map(|path| format!(", output: {path}")).unwrap_or_default();
-        let fields = format!("code: .\n{fields}\nbatch: {{items: {manifest}, size: 3{output}}}");
+        let fields =
+            format!("code: .\n{extra_fields}\nbatch: {{items: {manifest}, size: 3{output}}}");
         submit_script_job(&self.cluster, &fields, "python3 -S worker.py")
     }
 
@@ -127,8 +130,8 @@ impl ScoringFixture {
     }
 }
 
-/// Retries a cancelled job twice to finish it, and once more to score its failed item. Returns the
-/// id of the first job.
+/// Cancels a job and its first retry midway, finishes the work with a second retry, and scores the
+/// failed item with a third. Returns the id of the first job.
 fn check_retries_score_only_missing_items(scoring: &ScoringFixture) -> String {
     let cluster = &scoring.cluster;
     scoring.set_control_files(&["fail-1", "block-3"]);
@@ -147,7 +150,7 @@ fn check_retries_score_only_missing_items(scoring: &ScoringFixture) -> String {
 
     scoring.set_control_files(&[]);
     let (third_job, _) = scoring.retry(&[&second_job]);
-    scoring.assert_results(&third_job, ITEMS, Some(1));
+    scoring.assert_results(&third_job, ITEMS, /* failed_item */ Some(1));
     assert_eq!(scoring.scored_items(), [9, 10, 11]);
 
     scoring.set_control_files(&[]);
@@ -240,6 +243,7 @@ fn a_spreadsheet_is_scored_by_a_program_that_is_restarted_when_it_stops_working(
     let logs = scoring.cluster.yard(&["logs", &job]).run_ok();
     assert!((logs.stdout + &logs.stderr).contains("restarting the program"));
 
+    // Manifests that are malformed, or have an unsupported format, are reported at submission.
     scoring.write("ragged.csv", "a,b\n1,2\n3\n");
     scoring.write("table.parquet", b"PAR1\x15\0");
     let arguments = ["submit", "job.yaml", "--dry-run", "--set", "batch.items=/data/parts.parquet"];

@@ -7,8 +7,8 @@ use crate::world::yard::CommandResult;
 use crate::world::{COORDINATOR, Cluster, await_some, await_true};
 use std::fs;
 
-/// Saves a checkpoint of 39 MB as step 7, which the bucket stores in three chunks. An attempt that
-/// resumes from the checkpoint verifies its contents.
+/// Saves a checkpoint at step 7. It has 39 MB, so the bucket stores it in three chunks. An attempt
+/// that resumes from the checkpoint verifies its contents.
 const TRAINING_JOB_YAML: &str = r#"
 resources: {cpus: 0.1, memory: 128MiB}
 checkpoint: {mode: published, notice: 0s}
@@ -28,6 +28,7 @@ const LARGE_OUTPUT_SCRIPT: &str =
 /// Shortens the time until unused objects are deleted. Tests apply this setting only after their
 /// uploads, because an upload could take longer than that on a busy machine.
 const SHORT_DELETE_AFTER_SETTING: &str = "bucket.delete_after = \"10s\"\n";
+const NO_EXTRA_SETTINGS: &str = "";
 
 /// A cluster with one node, and a bucket.
 struct Fixture {
@@ -81,8 +82,8 @@ impl Fixture {
         self.cluster.submit(&["job.yaml"]).to_string()
     }
 
-    /// Suspends a job once its checkpoint is safe, which with one node means durable. Then erases
-    /// the node's own copy.
+    /// Suspends a job once its checkpoint is safe, and then erases the node's own copy. The cluster
+    /// has only one node, so the second copy of a safe checkpoint is the one in the bucket.
     fn suspend_and_erase_node_copy(&self, job: &str) {
         let show = || self.cluster.json(&["show", job]);
         await_true("step 7 is safe", || show()["checkpoint"]["step"] == 7);
@@ -146,7 +147,7 @@ impl Fixture {
 }
 
 fn check_checkpoint_resumes_and_is_deleted(kind: BucketKind) {
-    let fixture = Fixture::start(kind, "");
+    let fixture = Fixture::start(kind, NO_EXTRA_SETTINGS);
     let job = fixture.submit_training_job();
     fixture.suspend_and_erase_node_copy(&job);
     assert_eq!(fixture.chunks_of(&job).len(), 3);
@@ -181,12 +182,12 @@ fn a_checkpoint_resumes_from_azure_and_is_deleted_with_its_job() {
 #[test]
 #[ignore = "slow: needs an S3 server"]
 fn an_unreachable_bucket_is_reported_and_loses_nothing() {
-    let mut fixture = Fixture::start(BucketKind::S3, "");
+    let mut fixture = Fixture::start(BucketKind::S3, NO_EXTRA_SETTINGS);
     fixture.server.stop();
     let job = fixture.submit_training_job();
     fixture.await_stdout(&["show", &job], &["step 7", "cannot reach the bucket at 127.0.0.1"]);
     // A coordinator checks its access when it starts, and then once a minute.
-    fixture.restart_with("");
+    fixture.restart_with(NO_EXTRA_SETTINGS);
     fixture.await_stdout(&["doctor"], &["cannot use the bucket s3://sets/yard"]);
     fixture.server.restart();
     fixture.suspend_and_erase_node_copy(&job);
@@ -209,7 +210,7 @@ fn an_unreachable_bucket_is_reported_and_loses_nothing() {
 #[test]
 #[ignore = "slow: needs an S3 server"]
 fn a_damaged_object_is_reported_and_never_restored() {
-    let fixture = Fixture::start(BucketKind::S3, "");
+    let fixture = Fixture::start(BucketKind::S3, NO_EXTRA_SETTINGS);
     let job = fixture.submit_training_job();
     fixture.suspend_and_erase_node_copy(&job);
     fixture.restart_with(SHORT_DELETE_AFTER_SETTING);
@@ -243,7 +244,7 @@ fn evacuated_results_are_read_from_the_bucket_within_its_limit() {
 
     fixture.server.stop();
     // The restart empties the coordinator's cache of bucket data, which could serve the download.
-    fixture.restart_with("");
+    fixture.restart_with(NO_EXTRA_SETTINGS);
     let download = fixture.cluster.yard(&["files", "get", &format!("{job}:model"), "model"]);
     let result = download.run();
     assert!(result.exit_code != 0 && result.stderr.contains("cannot use the bucket"), "{result}");
@@ -253,7 +254,7 @@ fn evacuated_results_are_read_from_the_bucket_within_its_limit() {
 #[ignore = "slow: needs an S3 server"]
 fn no_object_is_deleted_while_a_coordinator_is_down() {
     let coordinators = &[COORDINATOR, "coordinator-2", "coordinator-3"];
-    let fixture = Fixture::start_with_coordinators(coordinators, BucketKind::S3, "");
+    let fixture = Fixture::start_with_coordinators(coordinators, BucketKind::S3, NO_EXTRA_SETTINGS);
     let kept_job = fixture.run_job_with_large_output();
     let removed_job = fixture.run_job_with_large_output();
     fixture.restart_with(SHORT_DELETE_AFTER_SETTING);
@@ -283,7 +284,7 @@ fn no_object_is_deleted_while_a_coordinator_is_down() {
 #[test]
 #[ignore = "slow: needs an S3 server"]
 fn a_backup_keeps_the_objects_of_a_job_that_is_removed_later() {
-    let fixture = Fixture::start(BucketKind::S3, "");
+    let fixture = Fixture::start(BucketKind::S3, NO_EXTRA_SETTINGS);
     let cluster = &fixture.cluster;
     let saved_job = fixture.run_job_with_large_output();
     let backup = cluster.home.path("backup").display().to_string();

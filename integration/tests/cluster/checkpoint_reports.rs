@@ -175,7 +175,7 @@ fn gang_is_terminated_only_after_a_slow_checkpoint_is_reported() {
 }
 
 #[test]
-fn exit_on_request_requeues_the_job_and_cancel_waits_for_no_checkpoint() {
+fn exit_after_a_checkpoint_request_requeues_the_job_and_cancel_skips_the_wait() {
     let cluster = Cluster::start(1);
     let exiting_job_file =
         published_mode_job_file("until [ -e $YARD_CHECKPOINT_REQUEST ]; do sleep 0.1; done");

@@ -115,11 +115,13 @@ fn unshared_checkpoint_directory_is_detected_in_advance_as_root() {
     refused_run
         .run_expecting(exit_code::JOB_WITHOUT_EXIT_CODE)
         .assert_stderr_has(&[expected_error, "PrepareFailed(Setup)"]);
+    // A job without a `format` only gets a warning.
     hosts
         .yard_run_command(&job_file(dir, "mode: published", "nodes: 2", "true"))
         .run_ok()
         .assert_stderr_has(&[expected_error]);
 
+    // A job on one node passes that check, but fails when it must resume on the other node.
     let script = "cd $YARD_CHECKPOINT_DIR; echo $YARD_NODE_NAME > $YARD_NODE_NAME
         yard report --checkpoint $YARD_NODE_NAME --step 1; sleep 1000";
     let job_yaml = job_file(dir, "mode: published", "", script);

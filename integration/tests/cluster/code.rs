@@ -69,7 +69,7 @@ fn code_outlives_the_coordinator_that_received_it() {
         assert_eq!(cluster.wait(job), 0);
         assert_eq!(cluster.yard(&["logs", &job.to_string()]).run_ok().stdout, text);
     };
-    // Coordinators that join copy the code before they become voters.
+    // New coordinators copy the code before they become voters.
     let first_job = submit_held(&cluster, "1");
     let replicated = ReplicatedCluster::add_coordinators_to(cluster, /* settings */ "");
     let cluster = &replicated.cluster;

@@ -191,7 +191,8 @@ fn yard_run_resumes_after_a_coordinator_restart() {
     let args = ["run", "--cpus", "0.1", "--memory", "32MiB", "--", "bash", "-c", &script];
     let client = cluster.yard(&args).spawn();
     let rank = await_some("the job runs", || {
-        (gate.await_rank_starts(0, 1).len() == 1).then(|| gate.await_process_of_rank(0))
+        (gate.await_rank_starts(/* rank */ 0, /* count */ 1).len() == 1)
+            .then(|| gate.await_process_of_rank(0))
     });
     cluster.kill(COORDINATOR);
     cluster.start_stopped_daemons();

@@ -20,7 +20,8 @@ raise() {
 }
 "#;
 
-/// Runs a script until its job has finished, and returns the job's id.
+/// Submits a script, waits until its job has finished, and returns the job's id. `fields` are
+/// further lines of the job file.
 fn run_script(cluster: &Cluster, fields: &str, script: &str) -> String {
     let file = cluster.home.path("train.sh");
     fs::write(&file, format!("{SHELL_FUNCTIONS}{script}")).expect("a file can be written");
@@ -124,7 +125,8 @@ fn without_auto_resume_a_failure_is_only_explained() {
 #[test]
 fn after_a_timeout_the_awaited_rank_is_named() {
     let cluster = Cluster::start(2);
-    // The ranks must run for three seconds before their stacks are kept.
+    // Rank 0 sleeps before it fails, because the shim samples stacks only for a task that has run
+    // for at least three seconds.
     let script = format!(
         "[ $YARD_RANK = 1 ] && exec sleep 600; steps 19; sleep 3.5; raise '{TIMEOUT_ERROR}'; exit 1"
     );

@@ -38,6 +38,7 @@ fn events_are_filtered_and_name_the_preemptor() {
 fn commands_read_times_in_the_local_zone_and_name_flags_in_range_errors() {
     let cluster = Cluster::start(1);
     let berlin_zone = "CET-1CEST,M3.5.0,M10.5.0/3";
+    let misspelled_zone = "Europe/Berlim";
     // `line` ends with a flag, and `time` is that flag's value, which may contain spaces.
     let yard_in_zone = |zone: &str, line: &str, time: &str| {
         let word_count = line.split(' ').count();
@@ -54,7 +55,7 @@ fn commands_read_times_in_the_local_zone_and_name_flags_in_range_errors() {
         yard_in_zone(berlin_zone, line, "2027-03-28 02:30")
             .run_expecting(exit_code::USAGE)
             .assert_stderr_has(&["does not exist in your time zone"]);
-        yard_in_zone("Europe/Berlim", line, "9am")
+        yard_in_zone(misspelled_zone, line, "9am")
             .run_expecting(exit_code::USAGE)
             .assert_stderr_has(&["TZ=Europe/Berlim is not a known time zone"]);
     }

@@ -11,13 +11,13 @@ use std::io::{Read, Write};
 use std::net::{Shutdown, TcpStream};
 use std::path::PathBuf;
 
-/// Prints a process's credentials, directory, environment, cgroup and limits.
+/// Prints a process's user, groups, directory, umask, job variables, cgroup and open-file limit.
 const DESCRIBE_PROCESS_SCRIPT: &str = "id -u; id -G; pwd; umask; \
     echo $YARD_RANK $YARD_JOB_ID $YARD_JOB_TEMP; \
                    cat /proc/self/cgroup; ulimit -n";
 
-/// Starts a one-rank job that runs until its gate is opened. Returns the gate, the job's id and the
-/// rank.
+/// Starts a one-rank job that runs until the test opens its [`Gate`]. Returns the gate, the job's
+/// id and the rank's process.
 fn start_gated_job(cluster: &Cluster, name: &str) -> (Gate, String, Process) {
     let gate = Gate::new(cluster, name);
     let job = gate.submit(cluster, &[]).to_string();
@@ -99,7 +99,7 @@ fn exec_with_tty_has_a_controlling_terminal() {
 }
 
 #[test]
-fn exec_program_exits_with_its_client_its_agent_or_its_job() {
+fn exec_program_exits_when_its_client_or_agent_is_killed_or_its_job_is_cancelled() {
     let cluster = Cluster::start(1);
     let (_gate, job, rank) = start_gated_job(&cluster, "leaves");
     // The client is killed.

@@ -10,7 +10,7 @@ use tokio::runtime::Runtime;
 use yard_agent::simulated::SimulatedAgent;
 use yard_common::ErrorCode;
 
-/// Starts simulated agents with these names. They run until the result is dropped.
+/// Starts simulated agents with these names. They run until the returned runtime is dropped.
 fn start_agents(cluster: &Cluster, names: impl IntoIterator<Item = String>) -> Runtime {
     let runtime = Runtime::new().expect("a runtime can be created");
     let address = cluster.port.address();

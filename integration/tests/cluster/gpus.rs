@@ -21,6 +21,7 @@ const ONLY_RANK: u32 = 0;
 const SMALL_JOB_FLAGS: [&str; 5] = ["--cpus", "0.1", "--memory", "32MiB", "--"];
 /// Frequent checks keep the tests fast. The timeout is so long that only a hanging call reaches it.
 const HEALTH_CONFIG: &str = "\n[health]\nevery_ms = 200\ntimeout_ms = 5000\n";
+const NO_HEALTH_SETTINGS: &str = "";
 
 /// A one-node cluster with fake GPUs.
 struct GpuCluster {
@@ -40,13 +41,18 @@ fn fake_nvml_path() -> PathBuf {
 }
 
 impl GpuCluster {
-    /// Starts a cluster with `gpu_count` healthy GPUs. `health_settings` are additional lines for
-    /// the `[health]` section of the agent's configuration.
-    fn new(gpu_count: u32, health_settings: &str) -> GpuCluster {
+    /// Starts a cluster with `gpu_count` healthy GPUs.
+    fn new(gpu_count: u32) -> GpuCluster {
+        GpuCluster::with_health_settings(gpu_count, NO_HEALTH_SETTINGS)
+    }
+
+    /// Like `new`, but adds the lines `health_settings` to the `[health]` section of the agent's
+    /// configuration.
+    fn with_health_settings(gpu_count: u32, health_settings: &str) -> GpuCluster {
         GpuCluster::with_modified_gpus(gpu_count, health_settings, |_| {})
     }
 
-    /// Like `new`, but `configure` modifies the GPUs before the agent first probes them.
+    /// Like `with_health_settings`, but `configure` modifies the GPUs before the agent probes them.
     fn with_modified_gpus(
         gpu_count: u32,
         health_settings: &str,
@@ -165,7 +171,7 @@ fn gpu_uuid(gpu_index: u32) -> String {
 
 #[test]
 fn a_job_sees_its_gpus_and_no_others() {
-    let fixture = GpuCluster::new(4, "");
+    let fixture = GpuCluster::new(4);
     let all_uuids: Vec<String> = (0..4).map(gpu_uuid).collect();
     // Like PyTorch, each rank indexes the visible GPUs by its local rank.
     let script = "cut -d, -f$((LOCAL_RANK + 1)) <<<\"$CUDA_VISIBLE_DEVICES\"";
@@ -209,7 +215,7 @@ fn a_job_sees_its_gpus_and_no_others() {
 fn mig_instances_are_listed_and_allocated() {
     let enable_mig =
         |gpus: &mut Vec<Gpu>| gpus[1].mig_profiles = vec!["1g.10gb".into(), "2g.20gb".into()];
-    let fixture = GpuCluster::with_modified_gpus(2, "", enable_mig);
+    let fixture = GpuCluster::with_modified_gpus(2, NO_HEALTH_SETTINGS, enable_mig);
     let profile_and_memory =
         |gpu: &Value| (json_string(&gpu["mig_profile"]), gpu["memory_bytes"].as_u64().unwrap_or(0));
     let listed_gpus: Vec<_> = fixture.gpus().iter().map(profile_and_memory).collect();
@@ -231,7 +237,7 @@ fn mig_instances_are_listed_and_allocated() {
 
 #[test]
 fn ranks_can_be_limited_to_their_own_gpus_by_index() {
-    let fixture = GpuCluster::new(3, "");
+    let fixture = GpuCluster::new(3);
     let visible_gpus_by_rank = |rank_count: &str| {
         let gpus_field = "resources.gpus={count: 3, visible: rank, ids: index}";
         let flags = ["--set", gpus_field, "--ranks-per-node", rank_count];
@@ -246,7 +252,7 @@ fn ranks_can_be_limited_to_their_own_gpus_by_index() {
 
 #[test]
 fn gpu_that_falls_off_the_bus_fails_only_the_attempt_that_uses_it() {
-    let mut fixture = GpuCluster::new(2, "");
+    let mut fixture = GpuCluster::new(2);
     let affected_gate = Gate::new(&fixture.cluster, "hit");
     let neighbor_gate = Gate::new(&fixture.cluster, "other");
     let affected_job =
@@ -287,7 +293,7 @@ fn gpu_that_falls_off_the_bus_fails_only_the_attempt_that_uses_it() {
 
 #[test]
 fn contained_ecc_error_is_blamed_on_the_node_and_undrain_clears_a_fault() {
-    let mut fixture = GpuCluster::new(1, "");
+    let mut fixture = GpuCluster::new(1);
     let gate = Gate::new(&fixture.cluster, "gate");
     let job = gate.submit(&fixture.cluster, &["--gpus", "1", "--set", "retry.infra=0"]);
     gate.await_process_of_rank(ONLY_RANK);
@@ -310,7 +316,7 @@ fn contained_ecc_error_is_blamed_on_the_node_and_undrain_clears_a_fault() {
 
 #[test]
 fn recovery_actions_requested_by_the_driver_are_reported_until_done() {
-    let mut fixture = GpuCluster::new(2, "");
+    let mut fixture = GpuCluster::new(2);
     // GPU 0 has a pending row remapping (state 1), and GPU 1 needs a reset (recovery action 1).
     fixture.update_gpus(|gpus| (gpus[0].row_remap_state, gpus[1].recovery_action) = (1, 1));
     fixture.await_condition("GpuResetDue", Some(0));
@@ -332,7 +338,7 @@ fn recovery_actions_requested_by_the_driver_are_reported_until_done() {
 
 #[test]
 fn gpu_that_needs_a_reset_can_be_reset_while_the_agent_runs() {
-    let mut fixture = GpuCluster::new(2, "");
+    let mut fixture = GpuCluster::new(2);
     let reset_error = fixture.fake_nvml.reset_gpu(0).expect_err("the agent has the GPU open");
     assert!(reset_error.to_string().contains("in use"), "{reset_error}");
     // Recovery action 4 is "drain and reset": the GPU gets no new jobs.
@@ -351,7 +357,7 @@ fn gpu_that_needs_a_reset_can_be_reset_while_the_agent_runs() {
 
 #[test]
 fn xids_are_also_read_from_the_kernel_log_and_counted_once() {
-    let mut fixture = GpuCluster::new(2, "");
+    let mut fixture = GpuCluster::new(2);
     let kmsg = fixture.cluster.home.path("kmsg");
     fs::write(&kmsg, "4,1,1,-;NVRM: Xid (PCI:0000:10:00): 48, before the agent\n").expect("a file");
     append_settings(
@@ -390,7 +396,7 @@ fn xids_are_also_read_from_the_kernel_log_and_counted_once() {
 
 #[test]
 fn drivers_before_510_work_and_an_unusable_driver_is_reported() {
-    let mut fixture = GpuCluster::new(1, "");
+    let mut fixture = GpuCluster::new(1);
     let newer_functions = [
         "nvmlDeviceGetMemoryInfo_v2",
         "nvmlDeviceGetComputeRunningProcesses_v3",
@@ -425,7 +431,7 @@ fn gpu_jobs_wait_until_the_agent_has_created_the_unified_memory_device() {
     let modprobe = fake_dev_dir.path("nvidia-modprobe");
     fs::write(fake_dev_dir.path("nvidiactl"), "").expect("a file can be written");
     let settings = format!("dev_dir = {directory:?}\nnvidia_modprobe = {modprobe:?}\n");
-    let fixture = GpuCluster::new(1, &settings);
+    let fixture = GpuCluster::with_health_settings(1, &settings);
     fixture.await_condition("Driver", None);
     assert!(
         fixture.condition_reason("Driver").contains("nvidia-uvm"),
@@ -450,7 +456,8 @@ fn gpu_jobs_wait_until_the_agent_has_created_the_unified_memory_device() {
 
 #[test]
 fn node_with_nvml_but_no_driver_has_no_gpus() {
-    let fixture = GpuCluster::with_nvml(0, "", |fake_nvml| fake_nvml.has_driver = false);
+    let fixture =
+        GpuCluster::with_nvml(0, NO_HEALTH_SETTINGS, |fake_nvml| fake_nvml.has_driver = false);
     let expected_gpu_source = "NVML without a driver: no GPUs";
     await_true("the agent has probed for GPUs", || {
         fixture.node_json()["facts"]["gpu_source"] == expected_gpu_source
@@ -461,7 +468,7 @@ fn node_with_nvml_but_no_driver_has_no_gpus() {
 
 #[test]
 fn used_memory_is_ignored_on_a_gpu_whose_memory_the_kernel_manages() {
-    let fixture = GpuCluster::with_modified_gpus(2, "", |gpus| {
+    let fixture = GpuCluster::with_modified_gpus(2, NO_HEALTH_SETTINGS, |gpus| {
         // GPU 0's memory is a NUMA node, as on Grace, so it can stay in use after a process exits.
         // GPU 1 is an ordinary GPU.
         (gpus[0].numa_node, gpus[0].used_bytes, gpus[1].used_bytes) =
@@ -477,7 +484,7 @@ fn used_memory_is_ignored_on_a_gpu_whose_memory_the_kernel_manages() {
 
 #[test]
 fn agent_tracks_gpus_that_hang_disappear_return_or_are_added() {
-    let mut fixture = GpuCluster::new(2, "");
+    let mut fixture = GpuCluster::new(2);
     fixture.update_gpus(|gpus| gpus[1].is_hung = true);
     fixture.await_condition("GpuUnresponsive", Some(1));
     // The agent does not hang with the GPU: it still runs jobs and answers requests.
@@ -521,7 +528,7 @@ impl Drop for ForeignProcess {
 
 #[test]
 fn gpu_with_a_foreign_process_is_not_allocated_and_ranks_are_not_foreign() {
-    let mut fixture = GpuCluster::new(1, "");
+    let mut fixture = GpuCluster::new(1);
     let gate = Gate::new(&fixture.cluster, "gate");
     let job = gate.submit(&fixture.cluster, &["--gpus", "1"]);
     let rank_pid = gate.await_rank_starts(ONLY_RANK, 1)[0];
@@ -555,7 +562,7 @@ fn switchable_custom_check(home: &Home) -> (PathBuf, String) {
 
 #[test]
 fn custom_check_keeps_jobs_off_an_unhealthy_node() {
-    let fixture = GpuCluster::new(1, "");
+    let fixture = GpuCluster::new(1);
     let (failure_file, settings) = switchable_custom_check(&fixture.cluster.home);
     append_settings(&fixture.cluster.dev_path("n1.toml"), &settings);
     fixture.restart_agent();
@@ -581,7 +588,7 @@ fn custom_check_keeps_jobs_off_an_unhealthy_node() {
 
 #[test]
 fn custom_check_runs_after_a_job_fails() {
-    let fixture = GpuCluster::new(1, "");
+    let fixture = GpuCluster::new(1);
     let (failure_file, settings) = switchable_custom_check(&fixture.cluster.home);
     append_settings(&fixture.cluster.dev_path("n1.toml"), &settings);
     fixture.restart_agent();
@@ -602,7 +609,7 @@ fn append_settings(file: &Path, settings: &str) {
 
 #[test]
 fn gpu_with_leftover_memory_fails_the_check_before_a_job() {
-    let mut fixture = GpuCluster::new(2, "");
+    let mut fixture = GpuCluster::new(2);
     fixture.update_gpus(|gpus| gpus[0].used_bytes = 40 << 30);
     // The check on GPU 0 times out waiting for its memory to be freed, and the retry gets GPU 1.
     let flags = ["--gpus", "1", "--set", "retry.backoff=1s..2s"];
@@ -613,7 +620,7 @@ fn gpu_with_leftover_memory_fails_the_check_before_a_job() {
 
 #[test]
 fn busy_gpu_prevents_a_stall_warning() {
-    let mut fixture = GpuCluster::new(1, "");
+    let mut fixture = GpuCluster::new(1);
     let job_file = fixture.cluster.home.work_dir().join("job.yaml");
     let pid_file = fixture.cluster.home.path("rank");
     // The rank shows no activity except on its GPU.
@@ -640,8 +647,8 @@ fn busy_gpu_prevents_a_stall_warning() {
     assert_eq!(fixture.cluster.wait(job), exit_code::JOB_WITHOUT_EXIT_CODE);
 }
 
-/// A mock `libcuda` whose GPUs are those of `CUDA_VISIBLE_DEVICES`. There, each UUID takes 41
-/// characters with its comma, and has its last two digits at offset 38.
+/// A mock `libcuda` whose GPUs are those of `CUDA_VISIBLE_DEVICES`. In that variable, each UUID
+/// takes 41 characters including its comma, and has its last two digits at offset 38.
 const MOCK_CUDA: &str = r#"
 #include <stdio.h>
 #include <stdlib.h>
@@ -663,7 +670,7 @@ int cuCtxSynchronize() { return 0; }
 /// device files.
 #[test]
 #[ignore = "slow: jobs hold their GPUs for several seconds; needs cc and python3"]
-fn the_hardware_check_reports_what_passes_fails_and_is_skipped() {
+fn the_gpu_check_script_reports_passed_failed_and_skipped_checks() {
     let home = Home::new();
     std::os::unix::fs::symlink(fake_nvml_path(), home.path("libnvidia-ml.so.1"))
         .expect("a link can be created");
@@ -707,7 +714,7 @@ fn the_hardware_check_reports_what_passes_fails_and_is_skipped() {
 
 #[test]
 fn idle_gpus_appear_in_system_metrics_and_usage() {
-    let GpuCluster { cluster, .. } = &GpuCluster::new(2, "");
+    let GpuCluster { cluster, .. } = &GpuCluster::new(2);
     // A short `stall.warn` threshold makes the agent sample every second.
     let job = cluster.submit(&["--gpus=2", "--set=stall.warn=9s", "--", "sleep", "1000"]);
     let usage_row = await_some("idle time is recorded", || {
@@ -731,7 +738,7 @@ fn idle_gpus_appear_in_system_metrics_and_usage() {
 
 #[test]
 fn a_job_with_idle_gpus_is_warned_and_then_held() {
-    let GpuCluster { cluster, .. } = &GpuCluster::new(1, "");
+    let GpuCluster { cluster, .. } = &GpuCluster::new(1);
     let gate = Gate::new(cluster, "notebook");
     let job = gate.submit(cluster, &["--gpus=1", "--set=stall.warn=9s"]).to_string();
     let await_stdout_has = |subcommand, text| {
@@ -753,7 +760,7 @@ fn a_job_with_idle_gpus_is_warned_and_then_held() {
 
 #[test]
 fn job_uses_the_any_of_alternative_that_fits_an_nvlink_domain() {
-    let fixture = GpuCluster::new(2, "");
+    let fixture = GpuCluster::new(2);
     let job_file = "resources: {gpus: 8}\n\
                     any_of: [{resources: {gpus: 2, cpus: 0.1, memory: 32MiB}}]\n\
                     place: {within: nvlink}\ncommand: echo $CUDA_VISIBLE_DEVICES\n";
@@ -764,7 +771,7 @@ fn job_uses_the_any_of_alternative_that_fits_an_nvlink_domain() {
 
 #[test]
 fn a_gpu_fault_is_an_incident_and_its_repair_starts_the_burn_in_test() {
-    let mut fixture = GpuCluster::new(2, "burn_in = [\"/bin/false\"]\n");
+    let mut fixture = GpuCluster::with_health_settings(2, "burn_in = [\"/bin/false\"]\n");
     // XID 64 takes the GPU out of service until a health check finds it healthy.
     fixture.fake_nvml.raise_xid(0, 64).expect("a file can be written");
     fixture.await_condition("GpuFault", Some(0));

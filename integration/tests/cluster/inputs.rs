@@ -161,6 +161,7 @@ fn accounts_share_one_cached_copy_of_a_public_volume_when_the_agent_runs_as_root
         public_copy.content == "1" && public_copy.path.contains("/cache/public/"),
         "{public_copy:?}"
     );
+    // A copy of a file that not all accounts can read is cached per uid, here root's.
     let (_, private_copy) = read_input("closed");
     assert!(
         private_copy.content == "2" && private_copy.path.contains("/cache/inputs/0/"),
@@ -169,6 +170,7 @@ fn accounts_share_one_cached_copy_of_a_public_volume_when_the_agent_runs_as_root
     let users = hosts.yard(&["user", "ls", "-o", "json"]).run_ok().json();
     let user = users["items"][0]["name"].as_str().expect("a user has a name").to_string();
     hosts.yard(&["user", "set", &user, "--unix", "nobody"]).run_ok();
+    // Let `nobody` traverse the test's home directory and the node's directory.
     for subdirectory in ["", "n1"] {
         set_mode(&hosts.home.path(subdirectory), 0o711);
     }

@@ -65,9 +65,10 @@ fn a_checkpoint_that_exceeds_the_quota_is_reported_by_every_command() {
         "No checkpoint is safe",
     ];
     run_ok(&cluster, &["run", "job.yaml"]).assert_stderr_has(&warning);
-    run_ok(&cluster, &["wait", "0"]).assert_stderr_has(&warning);
-    run_ok(&cluster, &["show", "0"]).assert_stdout_has(&warning);
-    run_ok(&cluster, &["why", "0"]).assert_stdout_has(&warning);
+    let job = "0";
+    run_ok(&cluster, &["wait", job]).assert_stderr_has(&warning);
+    run_ok(&cluster, &["show", job]).assert_stdout_has(&warning);
+    run_ok(&cluster, &["why", job]).assert_stdout_has(&warning);
     run_ok(&cluster, &["node", "drain", "n1"])
         .assert_stderr_has(&["n1 has the only copy of a checkpoint of job 0"]);
 }
@@ -124,7 +125,8 @@ fn a_program_that_needs_a_shared_directory_is_warned_at_its_first_save() {
         cluster.job(job)["warnings"].to_string().contains(warning).then_some(())
     });
     write_file(&cluster, "fail", "");
-    assert_eq!(cluster.wait(job), 2);
+    let ls_failure_exit_code = 2;
+    assert_eq!(cluster.wait(job), ls_failure_exit_code);
     run_ok(&cluster, &["logs", &job_text]).assert_stderr_has(&[warning]);
     run_ok(&cluster, &["why", &job_text])
         .assert_stdout_has(&["a path in $YARD_CHECKPOINT_DIR is missing"]);

@@ -32,7 +32,8 @@ const SHARDED_SCRIPT: &str = r#"
     yard report --checkpoint step-7 --step 7
     exit 3"#;
 
-/// Writes `job.yaml`, with `script` as its command. The script can call [`SAVE_FUNCTION`].
+/// Writes `job.yaml`, with `script` as its command. The script can call the shell function `save`,
+/// which [`SAVE_FUNCTION`] defines.
 fn write_job_file(home: &Home, fields: &str, script: &str) {
     let lines = SAVE_FUNCTION.lines().chain(script.lines()).filter(|line| !line.is_empty());
     let command: String = lines.map(|line| format!("  {}\n", line.trim())).collect();

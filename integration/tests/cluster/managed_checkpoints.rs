@@ -23,7 +23,7 @@ const SHARDED_SCRIPT: &str = r#"
     fi
     exec sleep 1000"#;
 
-/// Submits a job that runs `script`, and returns its id.
+/// Submits a job that runs `script`, and returns its id. `fields` are extra lines of the job file.
 fn submit(home: &Home, fields: &str, script: &str) -> String {
     let lines: String = script.lines().map(|line| format!("  {}\n", line.trim())).collect();
     let job_file =
@@ -40,19 +40,21 @@ fn await_safe_step(home: &Home, job: &str, step: u64) {
     await_true(&format!("step {step} is safe"), || show(home, job)["checkpoint"]["step"] == step);
 }
 
-/// The files in a directory whose names start with `prefix`.
-fn files_in(directory: &Path, prefix: &str) -> Vec<PathBuf> {
-    let entries = fs::read_dir(directory).into_iter().flatten().flatten();
-    let matches = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with(prefix));
-    matches.map(|entry| entry.path()).collect()
+/// The files and subdirectories of a directory.
+fn entries_in(directory: &Path) -> Vec<PathBuf> {
+    fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
+}
+
+fn has_output_prefix(path: &Path) -> bool {
+    path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("output-"))
 }
 
 /// Counts the checkpoint parts that coordinators store anywhere below `directory`. They are stored
 /// like output copies, as `output-*.pack`.
 fn stored_copy_count(directory: &Path) -> usize {
-    let copies = files_in(directory, "output-").into_iter();
+    let copies = entries_in(directory).into_iter().filter(|path| has_output_prefix(path));
     let count = copies.filter(|path| path.extension().is_some_and(|end| end == "pack")).count();
-    let subdirectories = files_in(directory, "").into_iter().filter(|path| path.is_dir());
+    let subdirectories = entries_in(directory).into_iter().filter(|path| path.is_dir());
     count + subdirectories.map(|path| stored_copy_count(&path)).sum::<usize>()
 }
 
@@ -90,7 +92,7 @@ fn damaged_copies_on_nodes_are_replaced_by_the_durable_one_as_root() {
     await_safe_step(&hosts.home, &job, 7);
     await_true("the checkpoint is durable", || stored_copy_count(&hosts.home.path("m1")) == 1);
     for host in hosts.host_numbers() {
-        let archives = files_in(&hosts.home.path(&format!("n{host}/agent/checkpoints")), "");
+        let archives = entries_in(&hosts.home.path(&format!("n{host}/agent/checkpoints")));
         let [archive] = &archives[..] else { panic!("n{host} has {archives:?}") };
         let mut bytes = fs::read(archive).expect("the test can read the archive");
         *bytes.last_mut().expect("the archive has a file") ^= 1;
@@ -125,9 +127,8 @@ fn a_job_without_any_copy_of_its_checkpoint_starts_from_the_beginning_with_a_not
 
 /// Deletes the archives of all nodes and the copies of all coordinators below a directory.
 fn delete_checkpoint_copies(directory: &Path) {
-    for path in files_in(directory, "") {
-        let is_copy = directory.ends_with("checkpoints")
-            || path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("output-"));
+    for path in entries_in(directory) {
+        let is_copy = directory.ends_with("checkpoints") || has_output_prefix(&path);
         if is_copy && path.is_file() {
             fs::remove_file(path).expect("the test can delete the file");
         } else if path.is_dir() && !path.is_symlink() {

@@ -1,4 +1,5 @@
-//! Conditions of network links, burn-in tests and incidents, with a real agent and coordinator.
+//! Burn-in tests, incidents and the health conditions of network links, with a real agent and
+//! coordinator.
 //!
 //! InfiniBand ports are files in a fake sysfs tree. The Ethernet link is a real veth pair.
 
@@ -105,7 +106,7 @@ impl Fixture {
 }
 
 #[test]
-fn a_link_that_is_down_blocks_new_jobs_until_the_operator_accepts_it() {
+fn a_link_that_is_down_blocks_new_jobs_until_the_operator_accepts_its_state() {
     let fixture = Fixture::new(/* has_burn_in_test */ false);
     let cluster = &fixture.cluster;
     fixture.write_port_attribute("rate", "100 Gb/sec (1X NDR)");
@@ -194,7 +195,8 @@ fn the_carrier_of_a_real_interface_is_monitored_as_root() {
     };
     ip_link("add port up type veth peer name peer");
     ip_link("set peer up");
-    // This process has the namespace's sysfs mounted, and exits when its stdin is closed.
+    // Start a child process that has the namespace's sysfs mounted. It exits when its stdin is
+    // closed.
     let mut ip = Command::new("ip");
     let mut sysfs_process =
         ip.args(["netns", "exec", &namespace, "cat"]).stdin(Stdio::piped()).spawn().unwrap();

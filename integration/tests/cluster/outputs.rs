@@ -217,8 +217,8 @@ fn output_is_copied_even_if_the_job_ends_while_the_coordinator_is_down() {
             .is_ok_and(|bytes| String::from_utf8_lossy(&bytes).contains("cannot reach"))
     });
     cluster.start_stopped_daemons();
-    // The cluster's first job has the id 0.
-    assert_eq!((cluster.wait(0), copy_count(&cluster)), (0, 1.into()));
+    let exit_code = cluster.wait(/* job */ 0);
+    assert_eq!((exit_code, copy_count(&cluster)), (0, 1.into()));
 }
 
 #[test]
@@ -265,7 +265,7 @@ fn files_in_the_working_directory_survive_a_reboot_of_the_node_as_root() {
 fn an_input_from_a_retry_of_only_some_array_tasks_is_rejected() {
     let cluster = Cluster::start(1);
     let marker = cluster.home.path("failed");
-    // Task 1 fails only in its first run, in which `mkdir` succeeds.
+    // Task 1 fails if `mkdir` creates the marker, which happens only in its first run.
     let script =
         format!("echo 1 > $YARD_OUTPUT_R/r; test $YARD_TASK_INDEX = 0 || ! mkdir {marker:?}");
     yard_with_job_file(&cluster, "run", "name: sweep\narray: 0-1\noutputs: [r]", &script).run();

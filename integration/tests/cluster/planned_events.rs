@@ -1,5 +1,5 @@
 //! Planned interruptions of jobs: drains, suspension, and cloud notices. The notices come from a
-//! fake metadata service that each test starts.
+//! fake metadata service, whose clock always shows 22:00:00 (`SERVER_DATE`).
 
 #[path = "../../../agent/tests/support/metadata_server.rs"]
 mod server;
@@ -230,8 +230,7 @@ fn requeue_says_that_it_does_not_undo_an_earlier_stop() {
     let gate = Gate::new(&cluster, "ignores-sigterm");
     let script = format!("trap '' TERM; {}", gate.script());
     let job = cluster.submit(&["--set=stop.grace=10m", "--", "bash", "-c", &script]).to_string();
-    let rank = 0;
-    gate.await_rank_starts(rank, 1);
+    gate.await_rank_starts(/* rank */ 0, /* count */ 1);
     await_true("the job runs", || cluster.json(&["show", &job])["state"] == "Running");
     let first_requeue = cluster.yard(&["requeue", &job]).run_ok();
     assert!(!first_requeue.stderr.contains("already stopping"), "{first_requeue}");
@@ -249,8 +248,7 @@ fn requeue_ignores_a_stopping_task_that_is_not_selected() {
     let script = format!("trap '' TERM; {}", gate.script());
     let flags = ["--array=0-1", "--set=stop.grace=10m"];
     let job = cluster.submit(&[&flags[..], &["--", "bash", "-c", &script]].concat()).to_string();
-    let rank = 0;
-    gate.await_rank_starts(rank, 2);
+    gate.await_rank_starts(/* rank */ 0, /* count */ 2);
     await_true("both tasks run", || cluster.json(&["show", &job])["counts"]["running"] == 2);
     cluster.yard(&["cancel", &format!("{job}[0]")]).run_ok();
     let requeue = cluster.yard(&["requeue", &format!("{job}[1]")]).run_ok();

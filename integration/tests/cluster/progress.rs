@@ -61,7 +61,7 @@ fn a_hang_after_reported_metrics_keeps_the_library_state() {
 }
 
 #[test]
-fn a_dump_without_a_probe_is_kept_and_the_jobs_own_variables_are_not_changed() {
+fn a_dump_that_no_probe_requested_is_kept_and_the_jobs_own_variables_are_not_changed() {
     let cluster = Cluster::start(2);
     let script = "echo \"$NCCL_RAS_ADDR [$TORCH_FR_BUFFER_SIZE]\"; \
                   [ -z \"$TORCH_NCCL_DEBUG_INFO_PIPE_FILE\" ] || exit 1; \
@@ -69,6 +69,7 @@ fn a_dump_without_a_probe_is_kept_and_the_jobs_own_variables_are_not_changed() {
     let own_variables = "env={NCCL_RAS_ADDR: own, TORCH_NCCL_TRACE_BUFFER_SIZE: '5'}";
     let job = cluster.submit(&["--nodes", "2", "--set", own_variables, "--", "sh", "-c", script]);
     assert_eq!(cluster.wait(job), 0);
+    // The job sets the buffer size by its old name, so the shim leaves the new name unset.
     assert!(cluster.yard(&["logs", &job.to_string()]).run_ok().stdout.contains("own []"));
     assert_eq!(await_kept_file(&cluster, job, "flight-recorder-1"), "pickle");
     let listing = log_directory_listing(&cluster, job);

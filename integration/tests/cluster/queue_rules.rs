@@ -54,13 +54,14 @@ fn a_borrower_cannot_keep_guaranteed_gpus_and_a_model_quota_blocks_a_job() {
         "2 fake GPUs are guaranteed, but the cluster has 1",
     ]);
     yard("queue set default --preemption true --min-run none --stop-max 1s").run_ok();
-    // The borrower ignores SIGTERM, and the test never opens its gate.
+    // The borrower is a job of another workspace that uses the GPU guaranteed to `vision`. It
+    // ignores SIGTERM, and the test never opens its gate.
     let borrower_gate = Gate::new(&cluster, "borrower");
     let script = format!("trap '' TERM; {}", borrower_gate.script());
     let flags = ["--gpus=1", "--set=preemptible=false", "--set=stop.grace=30d"];
     cluster.submit(&[&flags[..], &["--", "bash", "-c", &script]].concat());
     let rank = 0;
-    borrower_gate.await_rank_starts(rank, 1);
+    borrower_gate.await_rank_starts(rank, /* count */ 1);
 
     let gate = Gate::new(&cluster, "guaranteed");
     let job = gate.submit(&cluster, &["--workspace=vision", "--gpus=1"]);
@@ -69,7 +70,7 @@ fn a_borrower_cannot_keep_guaranteed_gpus_and_a_model_quota_blocks_a_job() {
         why.contains("limit on fake gpus of workspace vision")
     });
     yard("workspace set vision --gpus-max unlimited --gpu-model fake").run_ok();
-    gate.await_rank_starts(rank, 1);
+    gate.await_rank_starts(rank, /* count */ 1);
     yard("workspace show vision")
         .run_ok()
         .assert_stdout_has(&["guarantee: 2 fake GPUs", "guarantee used: 1 fake GPUs"]);
@@ -129,7 +130,7 @@ fn why_explains_the_choice_of_nodes_for_an_exclusive_job() {
     let gate = Gate::new(&cluster, "occupant");
     gate.submit(&cluster, &["--set=place.exclude_nodes=[n1]"]);
     let rank = 0;
-    gate.await_rank_starts(rank, 1);
+    gate.await_rank_starts(rank, /* count */ 1);
     let plan = yard("plan --workspace vision --set exclusive=true -- true").run();
     plan.assert_stdout_has(&["the job waits for smaller ones"]);
     assert!(!plan.stdout.contains("never"), "{plan}");
@@ -150,7 +151,7 @@ fn the_advice_for_an_exceeded_quota_can_be_applied() {
     let gate = Gate::new(&cluster, "occupant");
     gate.submit(&cluster, &["--workspace=vision", "--gpus=1"]);
     let rank = 0;
-    gate.await_rank_starts(rank, 1);
+    gate.await_rank_starts(rank, /* count */ 1);
     let plan_with_gpus =
         |gpus: &str| yard(&format!("plan -o json --workspace vision --gpus {gpus} -- true")).run();
 

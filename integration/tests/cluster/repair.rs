@@ -79,7 +79,7 @@ pub(crate) fn lose_node(cluster: &Cluster, node: &str, rank: Process) {
 }
 
 /// Waits until a job's first attempt has a spare other than `former_spare`. Returns the names of
-/// its first node and of that spare.
+/// the attempt's first node and of that spare.
 pub(crate) fn await_spare(cluster: &Cluster, job: u64, former_spare: &str) -> (String, String) {
     await_some("the attempt has a spare", || {
         let attempt = await_attempt(cluster, &job.to_string(), 1);

@@ -307,8 +307,8 @@ fn run_with_output(cluster: &Cluster, text: &str) -> String {
     job.to_string()
 }
 
-/// Saves a backup with the request of earlier client releases, which read only backup formats 1
-/// to 3. Returns the backup's bytes.
+/// Saves a backup with the request that earlier client releases send. Those releases understand
+/// only the backup formats 1 to 3. Returns the backup's bytes.
 fn save_backup_as_old_client(cluster: &Cluster) -> Result<Vec<u8>, ClientError> {
     let identity = Identity::load(&cluster.home.path("config/yard/contexts/dev"));
     let options =
@@ -472,7 +472,11 @@ fn check_removal_keeps_copies_of_lost_job(cluster: &Cluster, known_job: &str, lo
 /// Two of three data directories are lost. The third contains everything that a restore needs.
 #[test]
 fn cluster_is_restored_from_one_of_three_data_directories() {
-    let replicated = ReplicatedCluster::add_coordinators_to(Cluster::start_with_short_lease(1), "");
+    let no_extra_settings = "";
+    let replicated = ReplicatedCluster::add_coordinators_to(
+        Cluster::start_with_short_lease(1),
+        no_extra_settings,
+    );
     let cluster = &replicated.cluster;
     let finished_job = cluster.submit(&["--", "bash", "-c", "echo kept; exit 7"]);
     assert_eq!(cluster.wait(finished_job), 7);

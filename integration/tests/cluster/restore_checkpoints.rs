@@ -76,7 +76,7 @@ fn tasks_resume_from_checkpoints_that_the_backup_lacks() {
     save_at_step(10);
     let backup = cluster.home.path("backup").display().to_string();
     cluster.yard(&["cluster", "snapshot", "save", &backup]).run_ok();
-    // The backup does not know the gang's second attempt.
+    // Start a second attempt of the gang, of which the backup has no record.
     cluster.yard(&["requeue", &gang_job.to_string()]).run_ok();
     let gang_ranks = [ranks[0], ranks[1]];
     let gang_first_attempt = 1;

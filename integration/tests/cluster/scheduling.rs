@@ -16,8 +16,7 @@ fn a_workspace_reclaims_its_guarantee_after_the_minimum_run_time() {
     // The job runs until the gate is opened, which this test never does.
     let gate = Gate::new(&cluster, "borrower");
     let borrower_job = gate.submit(&cluster, &["--gpus=1", "--priority=high"]);
-    let rank = 0;
-    gate.await_rank_starts(rank, 1);
+    gate.await_rank_starts(/* rank */ 0, /* count */ 1);
 
     let job_args = "--workspace vision --gpus 1 --cpus 0.1 -- true";
     let estimated_start = yard(&format!("plan -o json {job_args}")).json()["start"].take();
@@ -31,7 +30,7 @@ fn a_workspace_reclaims_its_guarantee_after_the_minimum_run_time() {
     yard("queue set default --min-run none");
     yard(&format!("run {job_args}"));
     // The borrower was preempted, and starts for the second time.
-    gate.await_rank_starts(rank, 2);
+    gate.await_rank_starts(/* rank */ 0, /* count */ 2);
 }
 
 #[test]

@@ -106,11 +106,11 @@ fn a_promoted_trial_repeats_no_step() {
     );
     assert_eq!(cluster.json(&["show", &job])["attempt"], 2);
     // With `notice: 0s`, a trial gets no time to save a checkpoint before it is paused.
-    let checkpoint_without_lead_time = "checkpoint: {dir: saved, notice: 0s}";
+    let checkpoint_without_notice = "checkpoint: {dir: saved, notice: 0s}";
     let job = submit_search(
         &cluster,
         &format!("x: 1..2, max_running: 1, {EARLY_STOP_WITH_PAUSE_FIELD}"),
-        checkpoint_without_lead_time,
+        checkpoint_without_notice,
         "yard report loss=$X --step 2",
     );
     cluster
@@ -164,6 +164,7 @@ fn parameters_are_passed_as_arguments_without_shell_expansion() {
              pass: {argument_style}}}"
         );
         let fields = format!("{fields}\nmetrics: {{patterns: ['m=(?P<m>.)']}}");
+        // The parameters are appended to the script, and so become the arguments of `printf`.
         let job = run_script_job(&cluster, &fields, "echo m=$YARD_PARAM_MODEL_LR; printf '<%s>'");
         assert!(cluster.yard(&["logs", &format!("{job}:best")]).run_ok().stdout.contains(expected));
     }

@@ -33,8 +33,8 @@ pub(crate) fn files_containing(directory: &Path, texts: &[String]) -> Vec<String
     matching_files
 }
 
-/// Saves a backup without the sealing keys, checks the warning that it cannot restore secrets, and
-/// returns its path.
+/// Saves a backup without the sealing keys, and returns its path. Checks that `yard` warns that
+/// this backup cannot restore secrets.
 fn save_without_keys(cluster: &Cluster) -> String {
     let backup = cluster.home.path("backup").display().to_string();
     for command in ["save", "show"] {

@@ -17,7 +17,8 @@ fn killed_shim_counts_as_an_infrastructure_failure() {
         rank.await_exit();
     }
     for rank in [0, 1] {
-        assert_eq!(gate.await_rank_starts(rank, 2).len(), 2, "rank {rank} was started once more");
+        let start_pids = gate.await_rank_starts(rank, /* count */ 2);
+        assert_eq!(start_pids.len(), 2, "rank {rank} was started once more");
     }
     gate.open_with_exit_code(0);
     assert_eq!(cluster.wait(job), 0);

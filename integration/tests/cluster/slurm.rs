@@ -121,7 +121,7 @@ fn an_allocation_and_status_commands_outlast_a_coordinator_restart() {
 }
 
 #[test]
-fn the_id_of_a_task_is_a_small_integer_that_commands_accept() {
+fn slurm_job_id_of_an_array_task_fits_in_31_bits_and_commands_accept_it() {
     let user = SlurmUser::new(Cluster::start(1));
     let job =
         user.run_script("sbatch --parsable -a 0-1%1 -o id --wrap 'echo $SLURM_JOB_ID; sleep 600'");

@@ -83,7 +83,7 @@ impl Laptop<'_> {
 #[test]
 fn commands_streams_and_the_sdk_use_the_tunnel_as_root() {
     let cluster = Cluster::start(1);
-    let server = SshServer::start_in(&cluster.home, "head", "");
+    let server = SshServer::start_in(&cluster.home, "head", /* settings */ "");
     let laptop = Laptop::new(&cluster, &server.client_config("head"));
     laptop.login(&invite(&cluster, "ann"), &["--ssh", "head"]).run_ok();
     let cluster_id = cluster.json(&["cluster", "status"])["cluster_id"].clone();
@@ -136,7 +136,7 @@ fn check_exec_and_forward(laptop: &Laptop<'_>) {
     let local_port = Port::reserve();
     let ports = format!("{}:{job_port}", local_port.number);
     // This command runs in the test's network namespace, so that the test can reach the local port.
-    // When it is dropped and so killed, its `ssh` must exit too.
+    // Dropping `_forward` kills the command, and its `ssh` must then exit too.
     let _forward = laptop.configure(laptop.cluster.yard(&["forward", &job, &ports])).spawn();
     let mut stream =
         await_some("the port is open", || TcpStream::connect(local_port.address()).ok());
@@ -173,8 +173,8 @@ fn check_certificate_renewal(laptop: &Laptop<'_>) {
 #[test]
 fn a_fallback_behind_a_jump_host_replaces_a_lost_host_as_root() {
     let cluster = Cluster::start(1);
-    let first = SshServer::start_in(&cluster.home, "first", "");
-    let second = SshServer::start_in(&cluster.home, "second", "");
+    let first = SshServer::start_in(&cluster.home, "first", /* settings */ "");
+    let second = SshServer::start_in(&cluster.home, "second", /* settings */ "");
     let config = first.client_config("first") + &second.client_config("second jump");
     let laptop = Laptop::new(&cluster, &config);
     let flags = ["--ssh", "first", "--ssh", "ssh://root@second", "--ssh-arg=-J", "--ssh-arg=jump"];
@@ -207,7 +207,7 @@ fn a_fallback_behind_a_jump_host_replaces_a_lost_host_as_root() {
 fn a_failed_login_shows_the_error_of_ssh_as_root() {
     let cluster = Cluster::start(1);
     let strict = SshServer::start_in(&cluster.home, "strict", "AllowTcpForwarding no");
-    let head = SshServer::start_in(&cluster.home, "head", "");
+    let head = SshServer::start_in(&cluster.home, "head", /* settings */ "");
     let laptop =
         Laptop::new(&cluster, &(strict.client_config("strict") + &head.client_config("head")));
     let token = invite(&cluster, "ann");
@@ -246,8 +246,8 @@ fn a_failed_login_shows_the_error_of_ssh_as_root() {
 #[ignore = "slow: waits for the timeouts of ssh and of the client"]
 fn a_hung_host_is_skipped_and_a_refused_login_is_not_repeated_as_root() {
     let cluster = Cluster::start(1);
-    let first = SshServer::start_in(&cluster.home, "first", "");
-    let second = SshServer::start_in(&cluster.home, "second", "");
+    let first = SshServer::start_in(&cluster.home, "first", /* settings */ "");
+    let second = SshServer::start_in(&cluster.home, "second", /* settings */ "");
     let laptop =
         Laptop::new(&cluster, &(first.client_config("first") + &second.client_config("second")));
     let flags = ["--ssh-arg=-oBatchMode=yes", "--ssh", "first", "--ssh", "second"];
@@ -279,7 +279,7 @@ fn a_hung_host_is_skipped_and_a_refused_login_is_not_repeated_as_root() {
 #[test]
 fn the_users_own_connection_sharing_is_kept_as_root() {
     let cluster = Cluster::start(1);
-    let server = SshServer::start_in(&cluster.home, "head", "");
+    let server = SshServer::start_in(&cluster.home, "head", /* settings */ "");
     let socket = cluster.home.path("laptop/own");
     let sharing =
         format!("ControlMaster auto\nControlPersist 60\nControlPath {}\n", socket.display());

@@ -60,7 +60,7 @@ fn steps_wait_for_the_gpus_that_others_have_reserved() {
     );
     let job = submit(&cluster, "resources: {gpus: {count: 2, ids: index}}", &script);
     await_explanation(&cluster, &job, "waits for 1 GPU, which other steps of the job hold");
-    assert_eq!(gate.await_rank_starts(0, 2).len(), 2);
+    assert_eq!(gate.await_rank_starts(/* rank */ 0, /* count */ 2).len(), 2);
     gate.open_with_exit_code(0);
     cluster.yard(&["wait", &job]).run_ok();
     cluster.yard(&["logs", &job]).run_ok().assert_stdout_has(&["] 0 0\n", "] 1 1\n", "] 2 "]);
@@ -79,9 +79,9 @@ fn a_step_ends_with_its_client_and_with_its_attempt() {
     let background_rank = await_sleeper(1);
 
     let client = cluster.yard(&["step", "--job", &job, "--on", "n2", "--", &sleeper]).spawn();
-    let outside_rank = await_sleeper(2);
+    let client_step_rank = await_sleeper(2);
     drop(client);
-    await_true("the step of the killed client has exited", || !outside_rank.is_alive());
+    await_true("the step of the killed client has exited", || !client_step_rank.is_alive());
     assert!(background_rank.is_alive());
 
     gate.open_with_exit_code(0);
@@ -146,7 +146,7 @@ fn ranks_find_each_other_through_torch_and_mpi() {
 }
 
 #[test]
-fn each_step_has_its_own_image_as_root() {
+fn each_step_runs_in_its_own_image_as_root() {
     require_root();
     let cluster = Cluster::start(2);
     let [first, second] = ["first", "second"]

@@ -74,10 +74,12 @@ fn job_uses_the_active_virtual_environment() {
         "{result}"
     );
 
-    // If the node lacks the environment, its own Python runs, and exits with 1 on the bad import.
+    // If the node lacks the virtual environment, the node's own Python runs. It exits with 1,
+    // because the import fails.
     let args = [&["run"][..], &SMALL_JOB, &["--", "python3", "-c", "import nothing"]].concat();
     let result = cluster.yard(&args).env("VIRTUAL_ENV", &venv.join("other")).run_expecting(1);
     result.assert_stderr_has(&["is not on node n1: the node's own programs run instead"]);
+    // Job ids start at 0.
     let second_job_id = "1";
     let why = cluster.yard(&["why", second_job_id]).run_ok();
     assert!(why.stdout.contains("is not on node n1"), "{why}");

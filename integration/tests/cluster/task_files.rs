@@ -67,7 +67,7 @@ fn files_above_the_code_directory_are_reported_and_kept() {
         gate.script()
     );
     let run = yard_run(&cluster, "code: .", &script).spawn();
-    gate.await_rank_starts(0, 1);
+    gate.await_rank_starts(/* rank */ 0, /* count */ 1);
     cluster.yard(&["files", "put", "job.yaml", "0:scratch/code/late.yaml"]).run_ok();
     assert!(files_cat(&cluster, "0:scratch/code/late.yaml").contains("code: ."));
     gate.open_with_exit_code(0);

@@ -29,7 +29,7 @@ fn top_shows_the_usage_of_running_jobs() {
     assert!(busy_usage["processes"].as_u64() >= Some(1), "{busy_usage}");
     let gang_usage = await_some("the gang is idle on both nodes", || {
         usage_of(gang_job).filter(|item| {
-            // The nodes take their samples at different times.
+            // The nodes take their samples at different times, so one may not be listed yet.
             let has_both_nodes = item["nodes"] == serde_json::json!(["n1", "n2"]);
             has_both_nodes
                 && item["silent_ms"].as_u64().is_some_and(|inactive_ms| inactive_ms > 1_000)

@@ -241,7 +241,7 @@ fn a_cancellation_between_attempts_is_not_shown_as_the_cause_of_an_attempt() {
 }
 
 #[test]
-fn only_a_retry_of_some_tasks_warns_of_the_task_count() {
+fn retry_warns_about_the_task_count_only_if_it_omits_tasks() {
     let cluster = Cluster::start(1);
     cluster.yard(&["submit", "--cpus", "0.1", "--array", "0-2", "--", "true"]).run_ok();
     cluster.wait(0);

@@ -230,7 +230,7 @@ fn operator_manages_jobs_nodes_and_queues_but_only_an_admin_manages_users() {
     olga.yard(&["user", "add", "eve"]).run_expecting(DENIED);
     cluster.yard(&["user", "set", "olga", "--role", "admin"]).run_ok();
     olga.yard(&["user", "add", "eve"]).run_ok();
-    // The last admin cannot be disabled.
+    // Once olga is disabled, only one admin remains, who cannot be disabled.
     cluster.yard(&["user", "disable", "olga"]).run_ok();
     let admin_name = cluster.json(&["user", "show"])["name"].as_str().expect("a name").to_string();
     cluster.yard(&["user", "disable", &admin_name]).run_expecting(REJECTED);

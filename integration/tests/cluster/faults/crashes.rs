@@ -101,9 +101,9 @@ fn coordinators_are_frozen_under_load() {
     );
 }
 
-/// Opens `gate`, which lets the job exit, and stops the load. Checks that the job kept its original
-/// process, that the history of the clients' calls is consistent, and that no outage in
-/// `fault_periods` was too long. Each period is a start and an end time in milliseconds.
+/// Opens `gate`, which lets the job exit, and stops the load. Checks that the job succeeded in its
+/// first attempt, that the history of the clients' calls is consistent, and that no outage in
+/// `fault_periods` was too long. Each period is a pair of start and end times in milliseconds.
 fn finish_and_verify(
     cluster: &Trio,
     load: ClientLoad,

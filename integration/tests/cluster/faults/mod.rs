@@ -16,8 +16,8 @@ use yard_integration::replay::HistoryRequirements;
 /// The seed of the tests that have a fixed fault schedule.
 const SEED: u64 = 1;
 /// A history is meaningful only with enough answered calls, and few whose outcome is unknown
-/// because the client timed out. Timeouts are rare, but affect all clients at once, so the second
-/// limit allows for such bursts.
+/// because the client timed out. Timeouts are rare, but affect all clients at once, so
+/// `unknown_calls_max` allows for such bursts.
 const CALL_HISTORY_REQUIREMENTS: HistoryRequirements =
     HistoryRequirements { answered_calls_min: 200, unknown_calls_max: 40 };
 /// The time within which the cluster must recover after a fault.
@@ -31,6 +31,7 @@ fn let_load_run_for(duration: Duration) {
 /// Waits until clients get answers again, and returns how long that took.
 fn await_recovery(load: &ClientLoad) -> Duration {
     let started_at = Instant::now();
-    load.await_more_answers(20);
+    let call_count = 20;
+    load.await_more_answers(call_count);
     started_at.elapsed()
 }

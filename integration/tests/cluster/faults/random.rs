@@ -68,6 +68,7 @@ fn fault_schedule(seed: u64, duration_ms: u64) -> Vec<(u64, FaultEvent)> {
             8 => schedule.push((at_ms, FaultEvent::ResetConnections(links))),
             _ => schedule.push((at_ms, FaultEvent::TransferLeader)),
         }
+        // One time in four, the next fault does not wait for the end of this one.
         at_ms = match rng.in_range(0, 4) {
             0 => at_ms + rng.in_range(100, 500),
             _ => end_at_ms + rng.in_range(200, 1_000),
@@ -114,7 +115,8 @@ fn random_faults_lose_no_acknowledged_write() {
     load.await_more_answers(ANSWERS_WITHOUT_FAULTS_MIN);
     let answer_count_before = load.answered_count();
     let mut killed_coordinators = Vec::new();
-    // The schedule is repeated if needed, because a busy machine answers too few calls in one pass.
+    // The schedule is repeated if needed, because on a busy machine the cluster may answer too few
+    // calls in one pass.
     for _ in (0..SCHEDULE_PASSES_MAX)
         .take_while(|_| load.answered_count() - answer_count_before < ANSWERS_DURING_FAULTS_MIN)
     {

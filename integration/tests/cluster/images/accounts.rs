@@ -19,6 +19,7 @@ const ANN_ID: u32 = 4_242;
 /// directory.
 fn start_host_with_account_ann(settings: &str) -> (MultiHostCluster, PathBuf) {
     let hosts = MultiHostCluster::start_with_settings(1, settings);
+    let only_host = 1;
     let ann_home = hosts.home.path("ann");
     for (name, entry_tail) in
         [("passwd", format!("{ANN_ID}::{}:/bin/sh", ann_home.display())), ("group", "".into())]
@@ -28,12 +29,13 @@ fn start_host_with_account_ann(settings: &str) -> (MultiHostCluster, PathBuf) {
         let existing_entries = fs::read_to_string(&system_file).expect("the machine has accounts");
         fs::write(&copy, format!("{existing_entries}ann:x:{ANN_ID}:{entry_tail}\n"))
             .expect("a file can be written");
-        hosts.replace_file(1, &system_file, &copy);
+        hosts.replace_file(only_host, &system_file, &copy);
     }
     fs::create_dir(&ann_home).expect("a directory can be created");
     for directory in [&ann_home, &hosts.home.work_dir()] {
         chown(directory, Some(ANN_ID), Some(ANN_ID)).expect("the tests run as root");
     }
+    // Let `ann` traverse the test's root directory, and the directory of the node `n1`.
     ["", "n1"].iter().for_each(|relative_path| set_mode(&hosts.home.path(relative_path), 0o711));
     JobRunner(&hosts.home).set_unix_account("ann");
     (hosts, ann_home)

@@ -60,11 +60,12 @@ fn killed_agent_loses_no_rank_in_an_image_and_leaks_nothing() {
             cluster.daemon("n1").children().into_iter().filter(is_image_reader).collect();
         cluster.kill("n1");
         image_readers.into_iter().for_each(Process::await_exit);
-        gate.open_with_exit_code(50 + kill_index);
+        let gate_exit_code = 50 + kill_index;
+        gate.open_with_exit_code(gate_exit_code);
         rank.into_iter().for_each(Process::await_exit);
         cluster.start_stopped_daemons();
         let wait_result = jobs.wait(&short_job);
-        assert_eq!(wait_result.exit_code, i32::from(50 + kill_index), "{wait_result}");
+        assert_eq!(wait_result.exit_code, i32::from(gate_exit_code), "{wait_result}");
         assert_eq!(
             gate.await_rank_starts(/* rank */ 0, /* count */ 1).len(),
             1,
@@ -74,6 +75,7 @@ fn killed_agent_loses_no_rank_in_an_image_and_leaks_nothing() {
     }
     let exec_result = cluster.yard(&["exec", &long_jobs[0], "--", "cat", "/copy"]).run_ok();
     assert_eq!(exec_result.stdout, "intact\n");
+    // Each running job has a shim directory and a scratch directory.
     assert!(
         has_attempt_mounts(&cluster) && attempt_directories(&cluster).len() >= 2 * long_jobs.len()
     );

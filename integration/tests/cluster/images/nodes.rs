@@ -1,5 +1,8 @@
 //! Images on special nodes: with GPUs, with a small disk, or with an agent that does not run as
 //! root.
+//!
+//! A Container Device Interface (CDI) file lists the devices, mounts and hooks that give a
+//! container access to GPUs.
 
 use super::environment::{NO_PRIVILEGES_OUTPUT, PRINT_PRIVILEGES_SCRIPT};
 use super::{IMAGE_CLUSTER_FAULT, JobRunner, directory_entries, reconfigure_agent, set_mode};
@@ -19,16 +22,16 @@ const ONE_GPU_FIELD: &str = "resources: {gpus: 1}";
 const NOBODY_ID: u32 = 65_534;
 
 /// Starts a second node, named `other`, with its files in `directory`. The agent runs under the
-/// command `wrapper`. `gpu_settings` is appended to the agent's configuration file.
+/// command `wrapper`. `extra_settings` is appended to the agent's configuration file.
 fn join_other_node(
     cluster: &Cluster,
     directory: &Path,
     wrapper: &[&str],
-    gpu_settings: &str,
+    extra_settings: &str,
 ) -> RunningCommand {
     let text = format!(
         "directory = {:?}\naddress = \"127.0.0.1\"\ncgroup = \"none\"\n\
-         jobs_as_agent = true\nlisten = \"none\"\n{gpu_settings}\n",
+         jobs_as_agent = true\nlisten = \"none\"\n{extra_settings}\n",
         directory.join("agent")
     );
     let config_file = directory.join("agent.toml").display().to_string();
@@ -147,7 +150,7 @@ fn image_larger_than_the_disk_fails_only_its_own_job() {
 
 /// A CDI hook that appends its argument and environment to `/hooked` in the image. Like NVIDIA's
 /// `update-ldcache`, it finds the image through the OCI bundle, creates five namespaces, and mounts
-/// `/proc` there.
+/// `/proc` in the image.
 const HOOK_SCRIPT: &str = r#"#!/bin/sh
 bundle=$(sed 's/.*"bundle": *"\([^"]*\)".*/\1/')
 root=$(sed 's/.*"path": *"\([^"]*\)".*/\1/' "$bundle/config.json")
@@ -155,8 +158,7 @@ unshare --uts --ipc --net --pid --fork --mount-proc="$root/proc" true || exit
 echo "$1" $(tr '\0' ' ' </proc/$$/environ) >>"$root/hooked"
 "#;
 
-/// Writes a Container Device Interface (CDI) file for three GPUs to `directory`, with a fake driver
-/// library and a hook.
+/// Writes a CDI file for three GPUs to `directory`, with a fake driver library and a hook.
 fn write_cdi_files(directory: &Path, node_name: &str) {
     let driver = directory.join("driver");
     let hook = directory.join("hook");

@@ -60,7 +60,7 @@ fn head_and_tail_of_a_log_survive_the_loss_of_its_node() {
     let script = format!("[ $YARD_ATTEMPT = 1 ] && seq 900000; echo ready; {}", gate.script());
     let job = cluster.submit(&["--", "bash", "-c", &script]);
     let rank = 0;
-    gate.await_rank_starts(rank, 1);
+    gate.await_rank_starts(rank, /* count */ 1);
     let allocated_nodes = &cluster.job(job)["nodes_held"];
     let node = allocated_nodes[0].as_str().expect("a node").to_string();
     await_log_file(&cluster, &node, job, "0.out");
@@ -83,7 +83,7 @@ fn head_and_tail_of_a_log_survive_the_loss_of_its_node() {
     }
     std::fs::rename(node_directory.join("logs"), cluster.home.path("gone"))
         .expect("the directory can be renamed");
-    gate.await_rank_starts(rank, 2);
+    gate.await_rank_starts(rank, /* count */ 2);
     let logs = cluster.yard(&["logs", &job.to_string(), "--attempt", "1"]).run_ok();
     logs.assert_stderr_has(&["the node is unreachable", "bytes of rank 0 are missing"]);
     assert_eq!(logs.stderr.matches("may be incomplete").count(), 1, "{}", logs.stderr);

@@ -48,6 +48,7 @@ fn assert_downloads_and_resumes(cluster: &Cluster, remote_path: &str, source: &P
     let inodes_before = ["large", "a/b/3"].map(inode);
     fs::remove_file(destination.join("a/b/0")).expect("the file exists");
     fs::write(destination.join("a/b/1"), "").expect("the file is writable");
+    // This file gets other content of the same length.
     fs::write(destination.join("a/b/2"), "same".repeat(400)).expect("the file is writable");
     download().assert_stderr_has(&[&format!("already downloaded: {}", FILE_COUNT - 3)]);
     assert_same_tree(source, &destination);
@@ -59,7 +60,7 @@ fn assert_downloads_and_resumes(cluster: &Cluster, remote_path: &str, source: &P
 }
 
 #[test]
-fn many_files_are_downloaded_from_a_node_as_an_input_and_from_a_copy() {
+fn many_files_are_downloaded_from_a_node_then_as_an_input_then_from_a_copy() {
     let cluster = Cluster::start_with_short_lease(1);
     let source = create_source(&cluster);
     let copy_command = format!("cp -r {}/. $YARD_OUTPUT_DATA", source.display());

@@ -146,16 +146,16 @@ fn a_running_job_that_restarted_from_scratch_is_advised_to_save() {
     let usage = &json_items(&cluster, &["usage"])[0];
     assert!(usage["goodput"]["repeated_hours"].as_f64() > Some(0.0), "{usage}");
 
-    let assert_only_show_advises = || {
+    let assert_advice_in_show_but_not_in_why = || {
         cluster.yard(&["show", &job]).run_ok().assert_stdout_has(&["save a checkpoint about"]);
         let explanation = cluster.yard(&["why", &job]).run_ok().stdout;
         assert!(!explanation.contains("save a checkpoint about"), "{explanation}");
     };
     cluster.yard(&["suspend", &job]).run_ok();
-    assert_only_show_advises();
+    assert_advice_in_show_but_not_in_why();
     cluster.yard(&["cancel", &job]).run_ok();
     cluster.yard(&["wait", &job]).run();
-    assert_only_show_advises();
+    assert_advice_in_show_but_not_in_why();
 }
 
 #[test]

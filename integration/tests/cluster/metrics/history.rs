@@ -92,7 +92,8 @@ fn archived_job_is_listed_shown_and_removed_only_by_authorized_users() {
         let listed_ids = yard_from_line(&cluster, &format!("ls -o name {flags}")).run_ok().stdout;
         assert_eq!(listed_ids.lines().collect::<Vec<_>>(), expected, "{flags}");
     }
-    // Filters also apply to jobs that are named.
+    // Filters also apply to jobs that are given as arguments. `--since` never excludes an
+    // unfinished job.
     for (flags, expected) in [
         ("--since 1d", vec![&archived_job, &held_job]),
         ("--since 2999-01-01", vec![&held_job]),
@@ -228,7 +229,7 @@ fn usage_splits_a_job_between_adjacent_periods_and_reports_its_wait_times() {
     assert!(hours(&before) > 0.0 && hours(&after) > 0.0, "{before} {after}");
     assert!((hours(&before) + hours(&after) - hours(&whole)).abs() < 1e-12, "{before} {after}");
     assert_eq!([&before["until_wall_ms"], &after["since_wall_ms"]], [boundary_wall_ms; 2]);
-    // Only the first attempt failed.
+    // Only the first attempt failed, so no work was lost after the boundary.
     assert_eq!(after["lost_cpu_hours"], 0.0);
     assert_eq!([&before["wait_count"], &after["wait_count"]], [2, 0]);
     assert!(whole["wait_max_ms"].as_u64() >= Some(300), "{whole}");

@@ -62,7 +62,8 @@ fn prometheus_evaluates_every_rule_and_panel() {
             .iter()
             .for_each(|target| await_query_result(target["expr"].as_str().unwrap()));
     }
-    for rule in prometheus_api(&port, "rules", "")["groups"][0]["rules"].as_array().unwrap() {
+    let rules_data = prometheus_api(&port, "rules", /* query */ "");
+    for rule in rules_data["groups"][0]["rules"].as_array().unwrap() {
         assert!(rule["health"] == "ok" && rule["state"] != "firing", "{rule}");
         // Check that each metric exists: a rule with a misspelled metric would never fire.
         let query = rule["query"].as_str().unwrap();

@@ -11,7 +11,7 @@ use crate::world::registry::Registry;
 use crate::world::{await_true, require_python_modules};
 use std::net::{TcpListener, UdpSocket};
 
-/// Prints whether TCP and UDP can be used to each address in its arguments.
+/// For each address in its arguments, prints whether it may send there by TCP and by UDP.
 const PROBE_SCRIPT: &str = r#"
 import socket, sys
 def reaches(host, kind):

@@ -75,13 +75,13 @@ impl MultiHostCluster {
     /// Starts one coordinator and the hosts, and waits until they are up. The lease is one minute,
     /// so that no host is marked `Lost` when the computer that runs the tests is busy.
     pub(crate) fn start(host_count: u8) -> MultiHostCluster {
-        MultiHostCluster::start_with_settings(host_count, "")
+        MultiHostCluster::start_with_settings(host_count, /* agent_settings */ "")
     }
 
     /// Like [`MultiHostCluster::start`], with extra lines in each agent's configuration.
     pub(crate) fn start_with_settings(host_count: u8, agent_settings: &str) -> MultiHostCluster {
         let cluster = MultiHostCluster::start_cluster(
-            1,
+            /* coordinator_count */ 1,
             "longest_lease_ms = 60000\n",
             host_count,
             agent_settings,
@@ -92,7 +92,9 @@ impl MultiHostCluster {
 
     /// Starts a cluster with the default lease of 3 seconds, for tests in which hosts are lost.
     pub(crate) fn start_with_short_lease(host_count: u8) -> MultiHostCluster {
-        MultiHostCluster::start_with_coordinators(1, host_count, "")
+        let coordinator_count = 1;
+        let agent_settings = "";
+        MultiHostCluster::start_with_coordinators(coordinator_count, host_count, agent_settings)
     }
 
     /// Starts a cluster with the default lease and the given number of coordinators, each on its
@@ -102,18 +104,27 @@ impl MultiHostCluster {
         host_count: u8,
         agent_settings: &str,
     ) -> MultiHostCluster {
-        MultiHostCluster::start_cluster(coordinator_count, "", host_count, agent_settings)
+        let coordinator_settings = "";
+        MultiHostCluster::start_cluster(
+            coordinator_count,
+            coordinator_settings,
+            host_count,
+            agent_settings,
+        )
     }
 
     /// Starts hosts that see neither each other's directories, nor those of the coordinator or the
     /// user. The lease is 8 seconds: long enough if the computer that runs the tests is busy, and
     /// short enough for a test to wait until it expires.
     pub(crate) fn start_with_private_disks(host_count: u8) -> MultiHostCluster {
-        let mut cluster =
-            MultiHostCluster::start_without_hosts(1, "longest_lease_ms = 8000\n", host_count);
+        let mut cluster = MultiHostCluster::start_without_hosts(
+            /* coordinator_count */ 1,
+            "longest_lease_ms = 8000\n",
+            host_count,
+        );
         cluster.yard(&["pool", "set", "default", "--lease", "8s"]).run_ok();
         cluster.has_private_disks = true;
-        cluster.start_hosts("");
+        cluster.start_hosts(/* agent_settings */ "");
         cluster
     }
 
@@ -428,7 +439,7 @@ impl MultiHostCluster {
     /// Switches a host on after [`MultiHostCluster::erase_disk`]. It joins as a new node.
     pub(crate) fn switch_erased_host_on(&mut self, host: u8) {
         self.network.recreate_machine(self.host_machine(host));
-        self.join_host(host, "");
+        self.join_host(host, /* settings */ "");
     }
 
     /// Freezes a machine, as a hypervisor does: its processes stop and its kernel answers no

@@ -34,6 +34,7 @@ fn gang_starts_on_four_hosts_before_and_after_an_agent_restart() {
     let agent = hosts.agent(2);
     agent.kill();
     agent.await_exit();
+    // The host restarts its agent automatically.
     assert_gang_runs_on_all_hosts(&hosts);
 }
 

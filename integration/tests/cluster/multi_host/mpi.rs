@@ -167,8 +167,9 @@ fn drain_queried_names(server: &UdpSocket) -> BTreeSet<String> {
     let mut names = BTreeSet::new();
     let mut query = [0; 512];
     while server.recv(&mut query).is_ok() {
-        // The header has 12 bytes, and a label starts with its length.
-        names.insert(String::from_utf8_lossy(&query[13..][..usize::from(query[12])]).into_owned());
+        // The 12-byte header is followed by the length of the first label, and then by that label.
+        let label_len = usize::from(query[12]);
+        names.insert(String::from_utf8_lossy(&query[13..][..label_len]).into_owned());
     }
     names
 }

@@ -3,8 +3,9 @@
 //! ranks run `yard-witness`, which records when each of them ran.
 //!
 //! These tests assert order and outcome; `scripts/bench resume` measures durations. A trial may
-//! combine a host's fault with an *extra failure*, a second one at the same time. The slow, ignored
-//! tests at the end of this file try many such combinations, for `strict` and `fenced` jobs.
+//! combine a host's fault with an *extra failure*, such as a killed leader, at the same time. The
+//! slow, ignored tests at the end of this file try many such combinations, for `strict` and
+//! `fenced` jobs.
 
 use super::trials::fault::{ExtraFailure, Fault, FaultTrial, OldAttemptFate, TrialOutcome};
 use super::trials::stop::{StopReason, measure_lost_steps};
@@ -52,7 +53,7 @@ fn strict_trial(fault: Fault, extra_failure: ExtraFailure) -> FaultTrial {
 }
 
 #[test]
-fn job_resumes_after_losing_its_host_with_the_leader_and_after_a_reboot() {
+fn job_resumes_after_its_host_and_the_leader_die_together_and_after_a_reboot() {
     let mut fleet = Fleet::start(3);
     let outcome =
         run_and_check(&mut fleet, FaultTrial::new(Fault::PowerOff, ExtraFailure::LeaderKilled))

@@ -93,8 +93,8 @@ fn write_wheels(directory: &Path, packages: &[&str]) -> PathBuf {
     directory.into()
 }
 
-/// Runs `mylib` through its own script, and through the script of a dependency, as `torchrun`
-/// would. Then prints the path of the environment.
+/// Runs `mylib` through its own script, and then through the script of a dependency, as with
+/// `torchrun`. Finally prints the path of the virtual environment.
 const RUN_MYLIB_TWICE: &str = "cd /; mylib; base 'import mylib; mylib.main()'; echo $VIRTUAL_ENV";
 
 #[test]
@@ -142,6 +142,7 @@ fn build_can_import_the_pinned_version_of_a_preinstalled_package() {
     run_job("r.txt")
         .assert_stderr_has(&["No module named 'base'", "list that one in python.preinstall"]);
     let result = run_job("{file: r.txt, preinstall: [base]}");
+    // The last word is the version of `base` that the build imported.
     assert!(result.stdout.ends_with("/site-packages/mylib.py 1\n"), "{result}");
 }
 
@@ -268,6 +269,7 @@ fn pip_uses_an_http_index_and_does_not_need_it_again_after_an_edit_as_root() {
     write_mylib_project(&hosts.home, ".", "base;extra=='train'");
     let job_yaml = "python: pyproject.toml[train]\ncode: .\nresources: {cpus: 1, memory: 1GiB}\n\
                     command: cd /; base 'import mylib; mylib.main()'";
+    // Editing the README changes the job's code between the two runs.
     for readme in ["one", "two"] {
         write_work_file(&hosts.home, "README", readme);
         let result = hosts.yard_run_command(job_yaml).run_ok();

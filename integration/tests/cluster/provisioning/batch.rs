@@ -31,7 +31,8 @@ fn results_outlive_the_vms_unless_the_job_writes_them_to_a_vm_disk() {
     cluster.yard(&["show", &job]).run_ok().assert_stdout_has(&[&results_line]);
     assert!(!submission_warnings().contains("batch.output"));
 
-    let job = run_until_pool_is_empty("output: scores", "");
+    let no_hook = "";
+    let job = run_until_pool_is_empty("output: scores", no_hook);
     let details = cluster.yard(&["show", &job]).run_ok();
     details.assert_stdout_has(&["results: deleted with the job's VMs"]);
     assert!(!details.stdout.contains("results.jsonl"), "{details}");

@@ -188,6 +188,8 @@ impl FakeCloudCluster {
     fn empty_pool_and_check(&self, crash: CrashSpec, pool: &str) {
         self.cluster.yard(&["pool", "scale", pool, "0"]).run_ok();
         await_true("the pool is empty", || machines(&self.cluster, pool).is_empty());
+        // An interrupted call that is still running could create its VM again at any time. So check
+        // immediately only if that call is blocked or has finished.
         if crash.is_effect_delayed || self.cloud_path("fault.done").exists() {
             assert_eq!(self.live_vms(), [] as [String; 0], "reported as deleted, but they exist");
         }

@@ -12,8 +12,18 @@ fn seq_output(count: u32) -> String {
     (1..=count).map(|number| format!("{number}\n")).collect()
 }
 
+/// Runs a script in the pool `p`, asserts that it succeeds, and returns the job id.
+fn run_in_pool(cluster: &Cluster, flags: &[&str], script: &str) -> String {
+    run_in_pool_with_exit_code(cluster, flags, script, /* expected_code */ 0)
+}
+
 /// Runs a script in the pool `p`, asserts its exit code, and returns the job id.
-fn run_in_pool(cluster: &Cluster, flags: &[&str], script: &str, expected_code: i32) -> String {
+fn run_in_pool_with_exit_code(
+    cluster: &Cluster,
+    flags: &[&str],
+    script: &str,
+    expected_code: i32,
+) -> String {
     let job = cluster.submit(&[&["--pool", "p"], flags, &["--", "bash", "-ec", script]].concat());
     assert_eq!(cluster.wait(job), expected_code, "{script}");
     job.to_string()
@@ -69,8 +79,7 @@ fn results_outlive_their_machines() {
             for n in $(seq 60); do ln weights shards/$n; done
             echo notes > $YARD_CODE_DIR/notes.txt
         else echo second; fi";
-    let job =
-        run_in_pool(&cluster, &["--nodes", "2", "--outputs", "model", "--code", "."], script, 0);
+    let job = run_in_pool(&cluster, &["--nodes", "2", "--outputs", "model", "--code", "."], script);
     await_empty_pool(&cluster);
 
     let expected_text = seq_output(700_000);
@@ -100,13 +109,13 @@ fn results_outlive_their_machines() {
         &show_result,
         &["61 files, on 1 coordinator until", "moved from p-", "empty on p-", "notes.txt"],
     );
-    // The job reports no progress, so only its goodput is unknown.
+    // The goodput is unknown, because the job reports no progress. Nothing else may be unknown.
     let shown = show_result.stdout.replace("goodput unknown", "");
     assert!(!shown.contains("unknown") && !shown.contains("unreachable"), "{show_result}");
 
     let input = format!("inputs={{weights: \"{job}:model/weights\"}}");
     let script = "echo last line: $(tail -1 $YARD_INPUT_WEIGHTS) >&2; exit 3";
-    let failed_job = run_in_pool(&cluster, &["--set", &input], script, 3);
+    let failed_job = run_in_pool_with_exit_code(&cluster, &["--set", &input], script, 3);
     await_empty_pool(&cluster);
     // The copies and the names of the deleted nodes survive a coordinator restart.
     cluster.kill(COORDINATOR);
@@ -136,7 +145,7 @@ fn machine_is_not_deleted_while_its_results_exceed_the_evacuation_limit() {
             machine["name"].as_str().map(String::from)
         })
     };
-    let job = run_in_pool(&cluster, &[], "seq 300000", 0);
+    let job = run_in_pool(&cluster, &[], "seq 300000");
     await_machine_with_unsaved_data();
     let expected_reason = format!("cannot copy the logs of job {job}");
     let pool_details = cluster.yard(&["pool", "show", "p"]).run_ok();
@@ -147,7 +156,7 @@ fn machine_is_not_deleted_while_its_results_exceed_the_evacuation_limit() {
 
     // If an operator forces the deletion, the results are reported as lost.
     let script = "truncate -s 300M $YARD_OUTPUT_MODEL/weights; seq 300000";
-    let job = run_in_pool(&cluster, &["--outputs", "model"], script, 0);
+    let job = run_in_pool(&cluster, &["--outputs", "model"], script);
     let machine = await_machine_with_unsaved_data();
     cluster.yard(&["machine", "rm", &machine, "--force", "--yes", "--wait"]).run_ok();
     let download = cluster.yard(&["files", "get", &format!("{job}:model")]).run();
@@ -165,7 +174,7 @@ fn evacuation_restarts_after_the_agent_is_killed() {
     let cluster = Cluster::start(1);
     create_local_pool(&cluster, "p", &["--max", "1", "--idle", "1s"]);
     let script = "cd $YARD_OUTPUT_MODEL; head -c 300M /dev/urandom > weights; sha256sum weights";
-    let job = run_in_pool(&cluster, &["--outputs", "model"], script, 0);
+    let job = run_in_pool(&cluster, &["--outputs", "model"], script);
     await_true("the copy has begun", || !stored_copies(&cluster, COORDINATOR, "new").is_empty());
     // Freeze the provider, which would otherwise find the machine stopped and have it deleted.
     let provider = cluster.daemon("provider-local");
@@ -195,7 +204,7 @@ fn a_spot_machine_copies_a_large_output_right_after_the_job() {
     let cluster = Cluster::start(1);
     create_local_pool(&cluster, "p", &["--max", "1", "--idle", "1h", "--spot"]);
     let script = "cd $YARD_OUTPUT_MODEL; head -c 300M /dev/urandom > weights; sha256sum weights";
-    let job = run_in_pool(&cluster, &["--outputs", "model"], script, 0);
+    let job = run_in_pool(&cluster, &["--outputs", "model"], script);
     await_output_and_log_copies(&cluster);
     local_agent(&cluster, &await_machines(&cluster, "p", 1, "Idle")[0]).kill();
     await_empty_pool(&cluster);
@@ -207,10 +216,10 @@ fn a_spot_machine_copies_long_logs_and_undeclared_files_but_not_a_tiny_attempt()
     let cluster = Cluster::start(1);
     create_local_pool(&cluster, "p", &["--max", "1", "--idle", "1h", "--spot"]);
     fs::write(cluster.home.work_dir().join("README"), "code").expect("a file can be written");
-    let tiny_job = run_in_pool(&cluster, &["--code", "."], "echo tiny", 0);
+    let tiny_job = run_in_pool(&cluster, &["--code", "."], "echo tiny");
     // The log has 4.8 MB, which is more than a log replica holds.
-    let log_job = run_in_pool(&cluster, &[], "seq 700000", 0);
-    let notes_job = run_in_pool(&cluster, &["--code", "."], "echo notes > ../notes.txt", 0);
+    let log_job = run_in_pool(&cluster, &[], "seq 700000");
+    let notes_job = run_in_pool(&cluster, &["--code", "."], "echo notes > ../notes.txt");
     // Three copies are expected: the logs of `log_job`, and the logs and undeclared files of
     // `notes_job`. Copies are made in the order of the jobs. So if `tiny_job` were copied, it would
     // be among the first three, and the checks below would find a copy too many or one missing.
@@ -233,7 +242,7 @@ fn evacuated_copies_outlive_the_coordinator_that_received_them() {
     let cluster = Cluster::start(1);
     create_local_pool(&cluster, "p", &["--max", "1", "--idle", "1s"]);
     let script = "cd $YARD_OUTPUT_MODEL; seq 200000 > weights; sha256sum weights";
-    let job = run_in_pool(&cluster, &["--outputs", "model"], script, 0);
+    let job = run_in_pool(&cluster, &["--outputs", "model"], script);
     await_empty_pool(&cluster);
     cluster.yard(&["dev", "--coordinators", "3", "--detach"]).run_ok();
     await_true("a new coordinator has both copies", || {

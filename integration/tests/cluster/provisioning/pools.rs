@@ -337,8 +337,8 @@ fn a_restore_keeps_known_machines_and_reports_newer_ones() {
     assert_eq!(cluster.wait(submit(&cluster, &["--nodes", "2"], "true")), 0);
     assert!(kept_agent.is_alive() && machine_names(&cluster, "").contains(kept_machine));
 
-    // The restored cluster does not know the later jobs. Their results are on the machine, so it is
-    // not deleted, and `yard pool show` names each of those jobs.
+    // The restored cluster does not know the jobs that ran after the backup. `kept_machine` has
+    // their results, so it is not deleted, and `yard pool show` names each of those jobs.
     yard_line(&cluster, "pool scale vms 0").run_ok();
     let pool_details = await_some("the machine is kept", || {
         Some(yard_line(&cluster, "pool show vms").run_ok().stdout)
@@ -392,7 +392,8 @@ fn check_backup_includes_evacuated_copies(cluster: &Cluster, job: u64) {
     assert!(show_result.stdout.contains("on 1 coordinator until"), "{show_result}");
 }
 
-/// The data directory of a local VM has a longer path than a socket address can hold.
+/// The job must be able to connect even though the socket's real path, in the data directory of a
+/// local VM, is too long for a socket address.
 #[test]
 fn a_job_on_a_local_vm_connects_to_its_metrics_socket_by_path() {
     let cluster = Cluster::start(1);

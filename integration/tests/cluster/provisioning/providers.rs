@@ -1,5 +1,5 @@
 //! Two drivers of the provider service: `local`, which `yard dev` uses, and `command`, which runs
-//! an operator's program, here the example provider.
+//! an operator's program. In these tests, that program is `examples/provider/provider.py`.
 
 use super::{await_machines, create_local_pool, local_agent, local_vms, machines, subdirectories};
 use crate::documents::repository_root;

@@ -1,7 +1,7 @@
 //! Services: their permissions, their failover, and how new machines download the `yard` program.
 //!
-//! The fake cloud fails every create call, so each order stays in flight, and every active instance
-//! repeats the call.
+//! The fake cloud fails every create call. So each order stays in flight, and whichever instance of
+//! the provider is active repeats the call.
 
 use crate::exit_code;
 use crate::world::process::Process;

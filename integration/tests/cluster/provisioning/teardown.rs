@@ -160,7 +160,8 @@ fn stopping_all_pools_keeps_only_the_machine_with_unsaved_results() {
         forced_stop.assert_stderr_has(&[&machine_with_unsaved_logs, "will be lost"]).stdout,
         "no VM is left\n"
     );
-    assert!(local_vms(&cluster).is_empty() && machines(&cluster, "").is_empty());
+    let all_pools = "";
+    assert!(local_vms(&cluster).is_empty() && machines(&cluster, all_pools).is_empty());
     assert_eq!(cluster.job(running_job)["state"], "Queued");
 
     cluster.kill("provider-local");

@@ -239,6 +239,7 @@ fn unsent_metrics_delay_machine_deletion_only_for_a_limited_time() {
     cluster.yard(&["pool", "set", "p", "--min", "0", "--idle", "1s"]).run_ok();
     let unsaved = await_unsaved_data(&cluster, |_| true);
     assert!(unsaved["why"].as_str().is_some_and(|why| why.contains("metrics")), "{unsaved}");
+    // Backdate the entry, so that the metrics are too old to delay the deletion.
     let an_hour_ago = SystemTime::now() - Duration::from_secs(3_600);
     fs::File::open(unsent_entry)
         .and_then(|file| file.set_modified(an_hour_ago))

@@ -1,4 +1,7 @@
 //! Retried trials, sampling without replacement, and the value by which a trial is ranked.
+//!
+//! In a trial's script, `$X` is the parameter `x`. `ranking` lists the trials from best to worst,
+//! each as `X:STATE@STEP`.
 
 use super::{CHECKPOINT_FIELD, ranking, read_work_file, submit_search};
 use crate::exit_code;
@@ -6,6 +9,8 @@ use crate::metrics::json_items;
 use crate::world::{Cluster, await_true};
 use std::collections::BTreeSet;
 use std::fs;
+
+const NO_JOB_FIELDS: &str = "";
 
 /// Runs `yard retry`, and waits until the new job has succeeded.
 fn retry_and_wait(cluster: &Cluster, arguments: &[&str]) {
@@ -27,7 +32,7 @@ fn a_retry_runs_only_the_failed_trials_and_keeps_the_other_results() {
     let cluster = Cluster::start(1);
     let script = "echo job $YARD_JOB_ID; [ $YARD_TASK_INDEX != 1 ] && yard report loss=$X";
     for space in ["x: [3, 1, 2]", "x: 0.0..1, samples: 3", "x: 0.0..1, samples: 3, method: tpe"] {
-        let job = submit_search(&cluster, space, "", script);
+        let job = submit_search(&cluster, space, NO_JOB_FIELDS, script);
         cluster.yard(&["wait", &job]).run_ok();
         retry_and_wait(&cluster, &[&job, "--failed"]);
         assert_eq!(cluster.json(&["show", "last"])["state"], "Succeeded");
@@ -48,7 +53,7 @@ fn a_retry_runs_only_the_failed_trials_and_keeps_the_other_results() {
 fn a_retry_whose_trials_fail_again_keeps_the_search_usable() {
     let cluster = Cluster::start(1);
     let script = "printf $X >> started; [ $X = 1 ] && yard report loss=1";
-    let job = submit_search(&cluster, "x: [1, 2], max_running: 1", "", script);
+    let job = submit_search(&cluster, "x: [1, 2], max_running: 1", NO_JOB_FIELDS, script);
     cluster.yard(&["wait", &job]).run_ok();
     retry_and_wait(&cluster, &[&job, "--failed"]);
     assert_eq!(read_work_file(&cluster, "started"), "122");
@@ -63,7 +68,7 @@ fn a_canceled_grid_is_completed_even_if_its_retry_is_canceled_too() {
     // The trial with `x` = 3 hangs unless the file `go` exists when it starts.
     let script = "printf $X >> started; [ $X != 3 ] || [ -e go ] || sleep 600
                   echo trial $X; yard report loss=$X";
-    submit_search(&cluster, "x: [4, 3, 1, 2], max_running: 1", "", script);
+    submit_search(&cluster, "x: [4, 3, 1, 2], max_running: 1", NO_JOB_FIELDS, script);
     for started_trials in ["43", "433"] {
         await_true("a trial hangs", || read_work_file(&cluster, "started") == started_trials);
         cluster.yard(&["cancel", "last"]).run_ok();
@@ -86,7 +91,7 @@ fn a_canceled_grid_is_completed_even_if_its_retry_is_canceled_too() {
 #[test]
 fn added_trials_repeat_no_combination_until_all_have_run() {
     let cluster = Cluster::start(1);
-    let job = submit_search(&cluster, "x: 1..6, samples: 4", "", "yard report loss=$X");
+    let job = submit_search(&cluster, "x: 1..6, samples: 4", NO_JOB_FIELDS, "yard report loss=$X");
     cluster.yard(&["wait", &job]).run_ok();
     cluster
         .yard(&["retry", &job, "--trials", "3"])
@@ -99,8 +104,9 @@ fn added_trials_repeat_no_combination_until_all_have_run() {
 #[test]
 fn the_best_value_of_a_trial_survives_its_resumption() {
     let cluster = Cluster::start(1);
-    // Each trial has its best value at step 2, and then a checkpoint. The value of step 3 is lost
-    // with the first attempt. By their last values, the trials would rank the other way round.
+    // Each trial reports its best value at step 2, and then saves a checkpoint. The first attempt's
+    // value for step 3 does not count, because the second attempt resumes from step 2. By their
+    // last values, the trials would rank the other way round.
     let script = "if [ $YARD_ATTEMPT = 1 ]; then
                     yard report loss=9 --step 1; yard report loss=$X --step 2
                     touch $YARD_CHECKPOINT_DIR/2; yard report --checkpoint 2 --step 2

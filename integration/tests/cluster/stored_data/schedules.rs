@@ -10,6 +10,7 @@ use crate::seeded_rng::SeededRng;
 use crate::world::{await_some, await_true};
 use std::fs;
 use std::path::PathBuf;
+use yard_runtime::files::{PRIVATE_MODE, write_durably};
 
 /// The number of random disruptions in one schedule.
 const DISRUPTIONS_PER_SCHEDULE: usize = 4;
@@ -226,7 +227,8 @@ impl Schedule {
     /// Removes a coordinator without `--force`, so no data may be lost.
     fn remove_coordinator(&mut self, id: u64) {
         let removal = await_some("the cluster can remove a coordinator", || {
-            // On an overloaded machine, a remaining voter may miss its heartbeats.
+            // On an overloaded machine, a remaining voter may miss its heartbeats. The removal then
+            // fails for lack of a quorum, and is retried.
             let result = self.fixture.remove_coordinator(id, &[]);
             let should_retry = result.exit_code == exit_code::UNREACHABLE
                 || result.stderr.contains("not a quorum");
@@ -315,7 +317,8 @@ impl Schedule {
         println!("    {}", file.display());
         assert!(corrupt_byte(&file, |bytes| Some(random_offset % bytes.len())));
         self.damaged_coordinator = Some(id);
-        if self.rng.in_range(0, 2) == 0 {
+        let should_restart = self.rng.in_range(0, 2) == 0;
+        if should_restart {
             self.fixture.kill_coordinator(id);
             self.fixture.start_coordinator_and_await_lease_renewal(id);
         }
@@ -329,13 +332,14 @@ impl Schedule {
         let passphrase_file = home_path("passphrase");
         let _ = fs::remove_file(&passphrase_file);
         let passphrase = b"correct horse battery staple\n";
-        yard_runtime::files::write_durably(passphrase_file.as_ref(), passphrase, 0o600).unwrap();
+        write_durably(passphrase_file.as_ref(), passphrase, PRIVATE_MODE).unwrap();
         let backup_args = [backup_file.as_str(), "--passphrase-file", &passphrase_file];
         self.fixture
             .yard(&[&["cluster", "snapshot", "save", "--keys"], &backup_args[..]].concat())
             .run_ok();
-        // This checkpoint is newer than the backup, and the trainer deletes the one that the backup
-        // refers to.
+        // Save a checkpoint that is newer than the backup. The trainer then deletes the checkpoint
+        // that the backup refers to, so after the restore it must resume from one that the restored
+        // state does not know.
         self.save_checkpoint();
         let attempt = self.current_trainer_attempt();
         let coordinator_id = self.random_coordinator();

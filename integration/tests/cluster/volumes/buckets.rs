@@ -12,6 +12,7 @@ use std::process::{Child, Command};
 const MOCK_SERVER_SCRIPT: &str = include_str!("mock_s3.py");
 const PROXY_PASSWORD: &str = "sesame";
 const EXIT_SUCCESS: u8 = 0;
+const EMPTY_SCRIPT: &str = "";
 
 /// A mock S3 server, and a one-node cluster whose volume `data` is a bucket on it. Initially, the
 /// server accepts only the access key `OLD`.
@@ -139,7 +140,7 @@ fn rclone_mounts_through_a_proxy_and_switches_to_a_rotated_key() {
     let (reader_job, reader_gate) =
         bucket.submit("reader", Access::ReadOnly, "cat set/one", "cat set/one");
     let (writer_job, writer_gate) =
-        bucket.submit("writer", Access::ReadWrite, "", "echo new > set/after");
+        bucket.submit("writer", Access::ReadWrite, EMPTY_SCRIPT, "echo new > set/after");
     assert_eq!(bucket.count_requests(" 503 "), 8);
     let mount_processes = processes_mentioning_path(Path::new(&super::mounts_dir(hosts, 1)));
     assert!(
@@ -198,7 +199,7 @@ fn rclone_mounts_through_a_proxy_and_switches_to_a_rotated_key() {
 fn why_reports_that_an_attempt_waits_for_an_upload() {
     let bucket = BucketFixture::start("rclone");
     let hosts = &bucket.hosts;
-    let (job, gate) = bucket.submit("job", Access::ReadWrite, "", "echo new > after");
+    let (job, gate) = bucket.submit("job", Access::ReadWrite, EMPTY_SCRIPT, "echo new > after");
     // The server refuses uploads while this file exists.
     bucket.write_state_file("full", "");
     let run_why = || hosts.yard(&["why", &job]).run_ok().stdout;

@@ -27,7 +27,7 @@ fn custom_volumes_are_mounted_and_dry_runs_report_volume_problems() {
     fs::write(&program, MOUNT_PROGRAM).expect("a file can be written");
     fs::set_permissions(&program, Permissions::from_mode(0o755)).expect("the test owns the file");
     let settings = format!("volume_programs = [\"memory={}\"]\n", program.display());
-    let cluster = MultiHostCluster::start_with_settings(1, &settings);
+    let cluster = MultiHostCluster::start_with_settings(/* host_count */ 1, &settings);
     cluster.yard(&["secret", "set", "key"]).input("open sesame").run_ok();
     let create_volume = |name: &str, source: &str, program: &str| {
         let program_option = format!("program={program}");
@@ -53,7 +53,7 @@ fn custom_volumes_are_mounted_and_dry_runs_report_volume_problems() {
         .yard_run_command(&job_yaml(broken_fields))
         .run_expecting(exit_code::JOB_WITHOUT_EXIT_CODE)
         .assert_stderr_has(&["PrepareFailed(Mount)", "no such thing: broken"]);
-    await_volume_cleanup(&cluster, 1, &[]);
+    await_volume_cleanup(&cluster, /* node_count */ 1, /* mount_programs */ &[]);
     // A slow mount is not mistaken for a hung server: the node keeps accepting jobs.
     create_volume("slow", "slow", "memory");
     let mount_point = temp_dir.path().join("slow");

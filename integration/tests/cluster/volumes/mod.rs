@@ -1,6 +1,6 @@
-//! Volumes of each kind that can be mounted on the test machine, against real servers: two nodes
-//! read and write, and nothing stays mounted afterwards. The tests in `tests/vm/` cover NFS and
-//! SMB.
+//! Tests each kind of volume that the test machine can mount, against a real server. Two nodes read
+//! and write the volume, and nothing may stay mounted afterwards. The tests in `tests/vm/` cover
+//! NFS and SMB.
 
 mod buckets;
 mod custom;
@@ -77,8 +77,8 @@ fn run_workload(cluster: &MultiHostCluster) {
 }
 
 /// Runs a job whose volume cannot be mounted, checks that it fails in the prepare step `step`, and
-/// returns the error text. The step `Setup` means that the volume is misconfigured, so the job is
-/// not retried on another node.
+/// returns the error text. A failure in the step `Setup` means that the volume is misconfigured.
+/// Such a job is not retried on another node, so it needs no `retry: none`.
 fn run_job_with_failing_mount(cluster: &MultiHostCluster, volume: &str, step: &str) -> String {
     let retry_field = if step == "Setup" { "" } else { "retry: none\n" };
     let job_yaml = format!(

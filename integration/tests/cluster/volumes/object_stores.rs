@@ -157,7 +157,12 @@ fn two_nodes_read_and_write_s3_through_rclone() {
     if Path::new(S3FS_PATH).exists() {
         hosts.host_numbers().for_each(|number| hosts.hide_program(number, S3FS_PATH));
     }
-    hosts.replace_file(2, "/usr/bin/rclone", &installed_path("stores/conda/bin/rclone"));
+    let upgraded_host = 2;
+    hosts.replace_file(
+        upgraded_host,
+        "/usr/bin/rclone",
+        &installed_path("stores/conda/bin/rclone"),
+    );
     run_workload(&hosts);
     direct_client.assert_has_rank_files();
     // A misconfigured volume is reported as `PrepareFailed(Setup)`: a failure that the job causes,
@@ -174,7 +179,7 @@ fn two_nodes_read_and_write_s3_through_rclone() {
         run_job_with_failing_mount(&hosts, "multiline", "Setup")
             .contains("must hold one line of text")
     );
-    await_volume_cleanup(&hosts, 2, &["s3fs", "rclone"]);
+    await_volume_cleanup(&hosts, /* node_count */ 2, &["s3fs", "rclone"]);
 }
 
 #[test]
@@ -192,7 +197,7 @@ fn two_nodes_read_and_write_s3_through_s3fs() {
         run_job_with_failing_mount(&hosts, "no-bucket", "Setup")
             .contains("there is no such bucket")
     );
-    await_volume_cleanup(&hosts, 2, &["s3fs", "rclone"]);
+    await_volume_cleanup(&hosts, /* node_count */ 2, &["s3fs", "rclone"]);
 }
 
 #[test]
@@ -229,7 +234,7 @@ fn two_nodes_read_and_write_azure_blobs() {
     );
     run_workload(&hosts);
     direct_client.assert_has_rank_files();
-    await_volume_cleanup(&hosts, 2, &["rclone"]);
+    await_volume_cleanup(&hosts, /* node_count */ 2, &["rclone"]);
     let token = "?sv=2021-06-08&ss=b&srt=sco&sp=rwdlac&se=2100-01-01T00%3A00%3A00Z&sig=AAAA";
     hosts.yard(&["secret", "set", "token"]).input(token).run_ok();
     create_volume(
@@ -284,7 +289,7 @@ fn two_nodes_read_and_write_a_google_bucket() {
     create_volume(&hosts, "data", &["gcs", "sets", "-O", &endpoint_option]);
     run_workload(&hosts);
     direct_client.assert_has_rank_files();
-    await_volume_cleanup(&hosts, 2, &["rclone"]);
+    await_volume_cleanup(&hosts, /* node_count */ 2, &["rclone"]);
     create_volume(&hosts, "no-bucket", &["gcs", "missing", "-O", &endpoint_option]);
     assert!(
         run_job_with_failing_mount(&hosts, "no-bucket", "Setup")

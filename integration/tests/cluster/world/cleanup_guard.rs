@@ -2,7 +2,7 @@
 //!
 //! A shell reads from a pipe whose write end only the test has. A test that finishes normally
 //! writes a line, and the shell exits. If the pipe is closed without a line, the shell runs its
-//! cleanup script. It has its own process group, because test runners kill the test's group.
+//! cleanup script. The shell has its own process group, because test runners kill the test's group.
 
 use std::ffi::OsStr;
 use std::io::Write;
@@ -107,11 +107,11 @@ mod tests {
         let config = path_in_home("config");
         let data = path_in_home("data");
         let vars: [(&str, &OsStr); 2] = [("XDG_CONFIG_HOME", &config), ("XDG_DATA_HOME", &data)];
-        let guard = CleanupGuard::for_home(directory.as_os_str(), OsStr::new("true"), &vars);
+        let fake_yard = OsStr::new("true");
+        let guard = CleanupGuard::for_home(directory.as_os_str(), fake_yard, &vars);
         drop(guard);
         assert!(process.is_alive() && directory.exists(), "a dropped guard must not clean up");
-        CleanupGuard::for_home(directory.as_os_str(), OsStr::new("true"), &vars)
-            .simulate_killed_test();
+        CleanupGuard::for_home(directory.as_os_str(), fake_yard, &vars).simulate_killed_test();
         let _ = leftover_child.wait();
         await_true("the process is gone", || !process.is_alive());
         assert!(!directory.exists());

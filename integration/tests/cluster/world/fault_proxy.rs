@@ -307,7 +307,8 @@ async fn read_chunks(
         }
         let len = tokio::select! {
             biased;
-            // Reading may be stopped while this waits for data. Later data must then stay unread.
+            // The mode may change to `StopReading` during the wait for data. Data that arrives
+            // after that must stay unread.
             Ok(_) = link_states.wait_for(is_reading_stopped) => continue,
             result = reader.read(&mut buffer) => result.unwrap_or(0),
         };

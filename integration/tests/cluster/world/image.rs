@@ -166,8 +166,8 @@ pub(crate) struct Image {
 }
 
 impl Image {
-    /// An image for this machine's architecture, without layers. Fails the test unless it runs as
-    /// root, which running an image requires.
+    /// An image for this machine's architecture, without layers. Panics unless the test runs as
+    /// root, because only root can run an image.
     pub(crate) fn empty() -> Image {
         super::require_root();
         let architecture = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };

@@ -105,7 +105,7 @@ pub(crate) struct Port {
 impl Port {
     /// Reserves a port. It stays reserved while a coordinator is down, so a restart can reuse it.
     pub(crate) fn reserve() -> Port {
-        // Tests that start together begin at different numbers.
+        // Test processes that start together begin their search at different port numbers.
         let offset = std::process::id() as usize % PORTS.len();
         let numbers = PORTS.cycle().skip(offset).take(PORTS.len());
         let mut free_ports = numbers.filter_map(|number| {
@@ -172,8 +172,8 @@ impl Home {
     pub(crate) fn next_version_program(&self) -> PathBuf {
         let path = self.path("bin/yard-next");
         if !path.exists() {
-            // Another process writes the file. If this one did, a concurrent fork could inherit the
-            // open file, and executing it would fail with `ETXTBSY`.
+            // Let a child process write the file. If the test process wrote it, a concurrent fork
+            // could inherit the open file, and executing the file would fail with `ETXTBSY`.
             let script = r#"cp "$0" "$1" && printf %s "$2" >>"$1""#;
             let destination = path.display().to_string();
             image::run_tool(
@@ -278,7 +278,8 @@ impl Cluster {
     /// Starts a cluster whose nodes keep `yard`'s default lease of 3 seconds, for tests in which a
     /// lease must be able to expire.
     pub(crate) fn start_with_short_lease(node_count: u16) -> Cluster {
-        Cluster::start_in(Home::new(), node_count, "", &[])
+        let no_settings = "";
+        Cluster::start_in(Home::new(), node_count, no_settings, &[])
     }
 
     /// Starts a cluster with additional flags for `yard dev`.
@@ -390,7 +391,8 @@ impl Drop for Cluster {
             }
         }
         let reset_result = self.yard(&["dev", "reset", "--yes"]).run();
-        // Dropping the home kills any leftover processes. A second panic would hide the first.
+        // Do not panic if the test has already failed, since that would hide the first panic.
+        // Dropping the home kills any leftover processes.
         if reset_result.exit_code != 0 && !std::thread::panicking() {
             panic!("the cluster cannot be removed: {reset_result}");
         }

@@ -44,7 +44,7 @@ impl Process {
         Process::find(stat_fields(self.pid)?.get(PARENT_PID_FIELD)?.parse().ok()?)
     }
 
-    /// The children of all its threads.
+    /// The child processes, whichever thread started them.
     pub(crate) fn children(self) -> Vec<Process> {
         let threads = fs::read_dir(format!("/proc/{}/task", self.pid)).into_iter().flatten();
         let list_files = threads.flatten().map(|thread| thread.path().join("children"));

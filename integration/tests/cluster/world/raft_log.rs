@@ -1,7 +1,8 @@
 //! Reads a coordinator's Raft log from its disk, and converts it to the records that the model in
 //! `yard_integration::model` replays.
 //!
-//! The coordinator may still be running: its files are copied first, as a crash would leave them.
+//! The coordinator may still be running: its files are copied first, and the copy is opened as if
+//! after a crash.
 
 use crate::log_converter::LogConverter;
 use std::collections::BTreeMap;

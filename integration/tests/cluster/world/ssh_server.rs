@@ -19,7 +19,7 @@ impl SshServer {
     /// Starts the server, and stores the user's private key as the secret `ssh-key` of the default
     /// workspace.
     pub(crate) fn start(cluster: &Cluster) -> SshServer {
-        let server = SshServer::start_in(&cluster.home, "sshd", "");
+        let server = SshServer::start_in(&cluster.home, "sshd", /* settings */ "");
         server.set_key_secret(cluster, "default");
         server
     }

@@ -25,8 +25,8 @@ pub(crate) fn program() -> PathBuf {
     PROGRAM.clone()
 }
 
-/// Hard-links [`BUILT_PROGRAM`] under the name `yard`, which scripts and the program itself rely
-/// on.
+/// Hard-links [`BUILT_PROGRAM`] as `yard`, because scripts and the program itself rely on that
+/// name.
 fn link_as_yard() -> PathBuf {
     let directory = Path::new(BUILT_PROGRAM).with_file_name("under-test");
     let link = directory.join("yard");
@@ -149,8 +149,8 @@ impl YardCommand {
         }
     }
 
-    /// Like [`Self::spawn`], but writes the input on another thread, so that this does not block if
-    /// the program never reads it.
+    /// Like [`Self::spawn`], but writes the input on another thread, so that the test does not
+    /// block if the program never reads its stdin.
     pub(crate) fn spawn_with_background_input(mut self) -> RunningCommand {
         let input = std::mem::take(&mut self.input);
         let mut running_command = self.spawn_piped();

@@ -207,12 +207,12 @@ impl FaultTrial {
         } else {
             0
         };
-        let run_on_unused_hosts = |subcommand: &str| {
+        let apply_to_unused_nodes = |subcommand: &str| {
             for host in 1..=unused_host_count {
                 fleet.hosts.yard(&["node", subcommand, &format!("n{host}")]).run_ok();
             }
         };
-        run_on_unused_hosts("drain");
+        apply_to_unused_nodes("drain");
         let job_fields = format!("nodes: {node_count}\nisolation: {}\n", self.isolation);
         // The worst case for a partitioned or frozen rank is that it keeps running.
         let should_ignore_sigterm = !matches!(self.fault, Fault::PowerOff | Fault::Reboot);
@@ -220,7 +220,7 @@ impl FaultTrial {
             .map(|_| fleet.submit_witness_job(&job_fields, should_ignore_sigterm))
             .collect();
         jobs.iter().for_each(|job| drop(fleet.await_running(*job, node_count)));
-        run_on_unused_hosts("undrain");
+        apply_to_unused_nodes("undrain");
         jobs
     }
 

@@ -63,7 +63,8 @@ pub(crate) fn run_packet_loss_and_freezes(
         .chain(coordinator_machines)
         .collect();
     let freeze_spacing = FREEZE_INTERVAL / machines.len() as u32;
-    hosts.network.set_packet_loss(1);
+    let loss_percent = 1;
+    hosts.network.set_packet_loss(loss_percent);
     let started_at = Instant::now();
     let mut freeze_durations_ms = Vec::new();
     for (freeze_count, machine) in (1..).zip((0..minutes).flat_map(|_| &machines)) {
