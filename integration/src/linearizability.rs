@@ -1,5 +1,5 @@
-//! A linearizability checker: whether some sequential order of the calls explains their answers. It
-//! does not use the Raft log.
+//! Checks whether a history of calls is linearizable: whether some sequential order of the calls
+//! explains their answers. The check does not use the Raft log.
 //!
 //! The algorithm is the backtracking search of Wing and Gong (1993), with two optimizations by Lowe
 //! ("Testing for linearizability", 2017). First, calls are linearized just in time, only when the
@@ -135,7 +135,8 @@ impl<Spec: SequentialSpec> Search<'_, Spec> {
         Ok(())
     }
 
-    /// Ends a call. Keeps only the configurations that can be reached with the call applied.
+    /// Ends a call. Applies the open calls in every possible order until this call has taken
+    /// effect, and keeps the resulting configurations.
     fn close_call(&mut self, call_index: usize) -> Result<(), CheckError> {
         let slot = self.slots.iter().position(|occupant| *occupant == Some(call_index));
         let slot = slot.expect("a call starts before it ends");

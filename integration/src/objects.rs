@@ -205,8 +205,8 @@ fn conflicting_answers_failure(
     ObjectFailure { object_name: object, error, calls: vec![operation.to_string()] }
 }
 
-/// Groups the calls by job. A job that no answered submit created may stem from an unanswered
-/// submit, so the earliest unanswered submit is added to that job's calls.
+/// Groups the calls by job. If no submit has returned a job's number, an unanswered submit may have
+/// created that job. So the earliest unanswered submit is added to the job's calls.
 fn group_by_job(
     calls: &[CallInterval<JobStep>],
 ) -> BTreeMap<JobNumber, Vec<CallInterval<JobStep>>> {

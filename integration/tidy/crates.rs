@@ -88,9 +88,10 @@ fn import_cycles(directory: &str, sources: &[&File]) -> Vec<Finding> {
     let to_finding = |(module, imported): (&&str, &BTreeSet<String>)| {
         let imports_in_cycle: Vec<_> =
             imported.iter().filter(|name| imports.contains_key(name.as_str())).collect();
+        let line_number = 1;
         Finding::new(
             &format!("{directory}/src/{module}"),
-            1,
+            line_number,
             format!("imports {imports_in_cycle:?}"),
         )
     };

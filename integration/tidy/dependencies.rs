@@ -15,8 +15,8 @@ const LAYERS: [(&str, &[&str]); 21] = [
     ("core/scheduler", &["common", "core"]),
     ("core/autoscaler", &["common", "core", "core/scheduler"]),
     ("proto", &["common"]),
-    // `core/scheduler` is listed only for the tests of `proto/convert`. The agent links that crate,
-    // and must not depend on the scheduler.
+    // `core/scheduler` is listed only for the tests of `proto/convert`. The agent links
+    // `proto/convert`, and must not depend on the scheduler.
     ("proto/convert", &["common", "core", "core/scheduler", "proto"]),
     ("runtime", &["common"]),
     ("runtime/allocator", &[]),

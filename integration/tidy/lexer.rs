@@ -145,6 +145,7 @@ fn char_literal_len(chars: &[char], position: usize) -> Option<usize> {
         return None;
     }
     match chars.get(position + 1)? {
+        // Skip the opening quote, the backslash and the escaped character, which may be a quote.
         '\\' => chars[position + 3..].iter().position(|c| *c == '\'').map(|end| end + 4),
         _ => (chars.get(position + 2) == Some(&'\'')).then_some(3),
     }

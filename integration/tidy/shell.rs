@@ -7,8 +7,8 @@ const STRICT_MODE: &str = "set -euo pipefail";
 
 /// Whether a file is a shell script to which these rules apply.
 fn is_script(file: &File) -> bool {
-    // `sshd.sh` is exempt, because it runs in job images that may lack bash.
-    // So are the scripts of `yard deploy`, which embeds them and sends them to the `sh` of a host.
+    // Scripts that cannot rely on bash are exempt: `sshd.sh` runs in job images, and `yard deploy`
+    // embeds its scripts and sends them to the `sh` of a host.
     if file.name() == "sshd.sh" || file.path.starts_with("cli/deploy/src/") {
         return false;
     }

@@ -15,6 +15,7 @@ use yard_proto::v1;
 /// Joins are throttled, because a coordinator limits how many connections without a certificate one
 /// address may open.
 const CONCURRENT_JOINS_MAX: usize = 32;
+const CONCURRENT_TOKEN_REQUESTS_MAX: usize = 64;
 
 /// A child process that runs simulated agents. Dropping the value kills the process.
 pub(crate) struct AgentsProcess {
@@ -32,7 +33,8 @@ impl AgentsProcess {
         let request = v1::CreateJoinTokenRequest { pool: "default".into(), ..Default::default() };
         let create_token_calls =
             stream::iter(node_numbers.clone()).map(|_| client.call(request.clone()));
-        let responses: Vec<_> = create_token_calls.buffered(64).collect().await;
+        let responses: Vec<_> =
+            create_token_calls.buffered(CONCURRENT_TOKEN_REQUESTS_MAX).collect().await;
         for (number, response) in node_numbers.clone().zip(responses) {
             let token = response
                 .expect("the administrator may create tokens")

@@ -41,11 +41,14 @@ fn measure(program: &Path) -> [f64; MEASUREMENTS.len()] {
     let runtime = new_runtime();
     let (submit_wait_ms, _p99_ms) =
         p50_and_p99_ms(&latency::time_cli_runs(&cluster, &["submit", "--wait", "--", "true"]));
+    let task_count = 10_000;
     let (tasks_per_second, _cpu_seconds) =
-        runtime.block_on(throughput::measure_array(&cluster, 10_000));
+        runtime.block_on(throughput::measure_array(&cluster, task_count));
     let started_at = Instant::now();
     let command_count = latency::time_cli_runs(&cluster, &["submit", "--", "true"]).len();
     let commands_per_second = rate_since(command_count, started_at);
-    let submits_per_second = runtime.block_on(throughput::measure_submit_rate(&cluster, 64));
+    let client_count = 64;
+    let submits_per_second =
+        runtime.block_on(throughput::measure_submit_rate(&cluster, client_count));
     [tasks_per_second, submit_wait_ms, commands_per_second, submits_per_second]
 }

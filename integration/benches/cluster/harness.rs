@@ -177,7 +177,8 @@ impl BenchCluster {
         self.client_preferring(0)
     }
 
-    /// A client that first tries the coordinator at `coordinator_index`, modulo their number.
+    /// A client that first tries the coordinator at `coordinator_index`, modulo the number of
+    /// initial coordinators.
     pub(crate) fn client_preferring(&self, coordinator_index: usize) -> Client {
         let dev_admin_context = "dev";
         self.client_as(dev_admin_context, coordinator_index)
@@ -189,7 +190,7 @@ impl BenchCluster {
         self.yard(&["user", "add", name, "--role", "admin"]);
         let token = self.yard(&["user", "invite", name]);
         self.yard(&["login", &self.addresses[0], token.trim(), "--name", name]);
-        self.client_as(name, 0)
+        self.client_as(name, /* coordinator_index */ 0)
     }
 
     /// A client with the identity of `context`, which is a login that `yard` has saved.
@@ -297,7 +298,7 @@ pub(crate) fn cpu_seconds(pid: u32) -> f64 {
     let (_, after_name) = text.rsplit_once(") ").expect("the process name is in parentheses");
     let field =
         |index: usize| after_name.split(' ').nth(index).and_then(|text| text.parse::<u64>().ok());
-    // Fields 11 and 12 after the process name are `utime` and `stime`.
+    // Counted from 0, fields 11 and 12 after the process name are `utime` and `stime`.
     let user_ticks = field(11).unwrap_or(0);
     let system_ticks = field(12).unwrap_or(0);
     // `USER_HZ` is 100 on every supported platform.

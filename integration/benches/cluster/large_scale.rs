@@ -68,7 +68,7 @@ async fn measure_many_jobs(job_count: usize) {
         longest_submit_ms.clone(),
     ));
     // Prints an operation's duration. A second later, prints and resets the longest submit latency
-    // that the probe has measured.
+    // that `probe_task` has measured.
     let print_timings = async |name: &str, started_at| {
         print_elapsed(name, started_at);
         tokio::time::sleep(Duration::from_secs(1)).await;
@@ -115,8 +115,8 @@ async fn measure_many_jobs(job_count: usize) {
     probe_task.abort();
 }
 
-/// Submits a job every 20 ms, and records the longest latency of a submit. Its user is not one of
-/// those who fill the queue.
+/// Submits a job every 20 ms, and records the longest latency of a submit. `client` belongs to a
+/// different user than the jobs that fill the queue.
 async fn probe_submit_latency(
     client: Client,
     request: v1::SubmitRequest,

@@ -220,8 +220,8 @@ async fn measure_many_ranks(rank_count: usize) {
     let all_ranks_run = || {
         let attempt_dir = std::fs::read_dir(&job_dir).into_iter().flatten().flatten().next();
         let entries = attempt_dir.and_then(|entry| std::fs::read_dir(entry.path()).ok());
-        // Each rank creates one file. The comparison is strict because there is one more entry, the
-        // directory for temporary files.
+        // Each rank creates one file. The directory has one entry in addition to these, the job's
+        // `$TMPDIR`.
         entries.into_iter().flatten().count() > rank_count
     };
     wait_until("all ranks run", all_ranks_run).await;

@@ -27,6 +27,8 @@ const JOB_COUNT_FOR_SNAPSHOTS: usize = 500_000;
 /// The number of arrays in the state when a new coordinator joins.
 const ARRAY_COUNT: usize = 10;
 const TASKS_PER_ARRAY: usize = 100_000;
+/// A new coordinator has caught up once it lags behind the leader by fewer log entries than this.
+const CAUGHT_UP_LAG_ENTRIES: u64 = 100;
 const CONCURRENT_SUBMITS: usize = 64;
 const START_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
@@ -198,7 +200,9 @@ async fn measure_catch_up() {
             client.status(v1::StatusRequest::default()).await.expect("the coordinator responds");
         let newest_member = status.members.iter().max_by_key(|member| member.id);
         if status.members.len() == usize::from(COORDINATOR_COUNT) + 1
-            && newest_member.and_then(|member| member.lag_entries).is_some_and(|lag| lag < 100)
+            && newest_member
+                .and_then(|member| member.lag_entries)
+                .is_some_and(|lag| lag < CAUGHT_UP_LAG_ENTRIES)
         {
             break;
         }

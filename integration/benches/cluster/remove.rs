@@ -13,7 +13,7 @@ use yard_runtime::archive::{ContentId, Entry, EntryKind, Manifest};
 const FILES_PER_OUTPUT: u32 = 10;
 /// The owner of the copies. A different user runs the jobs that are timed.
 const COPY_OWNER: PrincipalId = PrincipalId(1_000);
-/// A job whose output must be copied to the coordinator before it finishes.
+/// Runs a job that finishes only after its output has been copied to the coordinator.
 const TIMED_JOB_ARGS: [&str; 5] =
     ["run", "--set", "outputs=[m]", "--", "echo w > $YARD_OUTPUT_M/w"];
 
@@ -77,7 +77,8 @@ fn measure(copy_count: u32) {
 
 /// Writes one output copy per task directly to disk, and returns the last one's file name. Running
 /// real tasks would take longer, and could not create 40,000 copies: a user's quota allows only
-/// 10,000. Only the copies from evacuated nodes can exceed that quota.
+/// 10,000. A real cluster can still have that many, since the copies from evacuated nodes may
+/// exceed the quota.
 fn write_output_copies(directory: &Path, job: JobId, copy_count: u32) -> String {
     std::fs::create_dir_all(directory).expect("the directory can be created");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_time().build();

@@ -42,7 +42,8 @@ pub(crate) fn run() {
 }
 
 /// Measures how many processes per second the machine starts and reaps, from 1, 2 and 8 threads.
-/// Prints each rate, and returns the best. Also prints the rate when each process gets a log file.
+/// Prints each rate, and returns the best. Also prints the rate of a variant in which each process
+/// gets a log file.
 pub(crate) fn measure_best_process_rate() -> f64 {
     let mut best_rate = 0.0f64;
     for thread_count in [1, 2, 8] {

@@ -55,10 +55,13 @@ const PARTITION_FAULTS: [Fault; 4] = [
 /// minority of the fleet, and must not trigger the eviction limit: that limit would delay the new
 /// attempts until the old ones have exited, and so hide any overlap.
 const PARTITIONED_HOST_COUNT: usize = 2;
-const FLEET_SIZE: u8 = 5;
+/// The number of hosts in the scenarios with network partitions.
+const PARTITION_FLEET_SIZE: u8 = 5;
 /// The name of the random stream that chooses when a fault or a stop occurs.
 const TIMING_RNG_NAME: &str = "phase";
 const TIMING_RNG_SEED: u64 = 1;
+/// A fault or a stop occurs after a random delay that is shorter than this.
+const RANDOM_DELAY_LIMIT_MS: u64 = 500;
 
 fn main() {
     let args: Vec<String> = std::env::args().collect();
@@ -89,7 +92,7 @@ fn run_trials(
     let mut rng = SeededRng::new(TIMING_RNG_SEED, TIMING_RNG_NAME);
     let mut results = Vec::new();
     for trial in trials {
-        let trial = FaultTrial { fault_delay_ms: rng.in_range(0, 500), ..trial };
+        let trial = FaultTrial { fault_delay_ms: rng.in_range(0, RANDOM_DELAY_LIMIT_MS), ..trial };
         for outcome in trial.run(fleet) {
             let FaultTrial { fault, extra_failure, old_attempt_fate, .. } = trial;
             let TrialOutcome {
@@ -168,7 +171,8 @@ fn measure_planned_stops() {
     for (name, stop_reason) in [("drain", StopReason::Drain), ("time_limit", StopReason::TimeLimit)]
     {
         let run_once = |_| {
-            measure_lost_steps(&fleet, stop_reason, Duration::from_millis(rng.in_range(0, 500)))
+            let delay = Duration::from_millis(rng.in_range(0, RANDOM_DELAY_LIMIT_MS));
+            measure_lost_steps(&fleet, stop_reason, delay)
         };
         let lost_steps: Vec<u64> = (0..20).map(run_once).collect();
         println!("{name}_runs {} runs", lost_steps.len());
@@ -194,7 +198,7 @@ fn measure_strict_isolation() {
         ..FaultTrial::new(fault, extra_failure)
     };
     let results = run_trials(
-        &mut Fleet::start(FLEET_SIZE),
+        &mut Fleet::start(PARTITION_FLEET_SIZE),
         trials.map(to_trial).take(200 / PARTITIONED_HOST_COUNT),
     );
     print_summary("strict", &results);
@@ -222,7 +226,7 @@ fn measure_fenced_isolation() {
         job_count: PARTITIONED_HOST_COUNT,
         ..FaultTrial::new(fault, ExtraFailure::Nothing)
     };
-    let mut fleet = Fleet::start_with_short_fence(FLEET_SIZE);
+    let mut fleet = Fleet::start_with_short_fence(PARTITION_FLEET_SIZE);
     let results = run_trials(&mut fleet, trials.map(to_trial).take(100 / PARTITIONED_HOST_COUNT));
     print_summary("fenced", &results);
     // The outcomes of the runs in which the old attempt kept running until it was fenced.

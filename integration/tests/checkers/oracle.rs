@@ -55,7 +55,10 @@ fn can_complete_order<Spec: SequentialSpec>(
 fn call_intervals<S: std::fmt::Debug>(
     steps: impl Strategy<Value = S> + Clone,
 ) -> impl Strategy<Value = Vec<CallInterval<S>>> {
-    let call = (steps, 0u64..12, 1u64..8, prop::bool::weighted(0.85));
+    let start_times = 0u64..12;
+    let durations = 1u64..8;
+    let has_end = prop::bool::weighted(0.85);
+    let call = (steps, start_times, durations, has_end);
     prop::collection::vec(call, 1..8).prop_map(|calls| {
         // Each event is a time, a call's index, and whether this is the call's end.
         let mut events: Vec<(u64, usize, bool)> = Vec::new();

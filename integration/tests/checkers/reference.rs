@@ -99,6 +99,7 @@ impl ReferenceCluster {
 
     fn execute(&mut self, call: Call) -> Answer {
         let Some(job_number) = call.job() else {
+            // Only a submit refers to no job.
             self.jobs.push((JobStatus { phase: Phase::Waiting, is_held: false }, None));
             return Answer::Job(self.jobs.len() as u64 - 1);
         };

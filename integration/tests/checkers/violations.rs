@@ -30,10 +30,17 @@ const fn status_answer(phase: Phase, is_held: bool) -> Answer {
 const WRONG_STATE: Answer = Answer::Refused(Refusal::WrongState);
 /// The placeholder that a read passes to [`Scenario::record_call`] as its request id.
 const NO_REQUEST_ID: u128 = 0;
+/// The client that makes the calls of [`Scenario::record_call`].
+const CLIENT: u32 = 1;
+/// The client for a call that is never answered, since each client makes one call at a time.
+const OTHER_CLIENT: u32 = 2;
+/// The time of every call. The recorder orders calls by sequence number, not by time.
+const CALL_AT_MS: u64 = 0;
 
 impl Scenario {
-    /// Records a call that is answered before the next call starts. `request_id` is ignored if the
-    /// call is a read, and `log_index` is ignored if the answer is a refusal.
+    /// Records a call that is answered before the next call starts. `log_index` is an index at
+    /// which the state reflects the answer, and is ignored for a refusal. `request_id` is ignored
+    /// for a read.
     fn record_call(
         &self,
         request_id: u128,
@@ -42,11 +49,9 @@ impl Scenario {
         log_index: u64,
     ) -> &Scenario {
         let request_id = (!call.is_read()).then_some(request_id);
-        let client = 1;
-        let at_ms = 0;
-        let pending = self.recorder.begin(client, request_id, call, at_ms);
+        let pending = self.recorder.begin(CLIENT, request_id, call, CALL_AT_MS);
         let log_index = (!matches!(answer, Answer::Refused(_))).then_some(log_index);
-        self.recorder.end(pending, Outcome::Answered { answer, log_index }, at_ms);
+        self.recorder.end(pending, Outcome::Answered { answer, log_index }, CALL_AT_MS);
         self
     }
 
@@ -187,8 +192,8 @@ fn effect_of_an_unsent_or_failed_request_is_detected() {
     let mut scenario = scenario_with_submitted_job();
     scenario.append_to_log(2, 8, Call::Hold(0), Answer::TasksAffected(1));
     assert!(matches!(scenario.check_by_replay(), Err(ReplayError::InvalidLog { index: 2, .. })));
-    let pending = scenario.recorder.begin(1, Some(8), Call::Hold(0), 0);
-    scenario.recorder.end(pending, Outcome::Failed, 0);
+    let pending = scenario.recorder.begin(CLIENT, Some(8), Call::Hold(0), CALL_AT_MS);
+    scenario.recorder.end(pending, Outcome::Failed, CALL_AT_MS);
     assert!(matches!(scenario.check_by_replay(), Err(ReplayError::WrongClientOutcome { .. })));
     scenario.record_call(NO_REQUEST_ID, Call::Show(0), status_answer(Phase::Waiting, true), 2);
     assert!(!scenario.is_linearizable());
@@ -198,7 +203,7 @@ fn effect_of_an_unsent_or_failed_request_is_detected() {
 fn call_with_an_unknown_outcome_may_or_may_not_take_effect() {
     for took_effect in [false, true] {
         let mut scenario = scenario_with_submitted_job();
-        let _ = scenario.recorder.begin(2, Some(8), Call::Hold(0), 0);
+        let _ = scenario.recorder.begin(OTHER_CLIENT, Some(8), Call::Hold(0), CALL_AT_MS);
         if took_effect {
             scenario.append_to_log(2, 8, Call::Hold(0), Answer::TasksAffected(1));
         }
@@ -273,7 +278,7 @@ fn gpu_that_is_allocated_twice_is_detected() {
 #[test]
 fn history_below_the_requirements_is_rejected() {
     let scenario = scenario_with_submitted_job();
-    let _ = scenario.recorder.begin(2, Some(8), Call::Hold(0), 0);
+    let _ = scenario.recorder.begin(OTHER_CLIENT, Some(8), Call::Hold(0), CALL_AT_MS);
     let history = scenario.recorder.history();
     let met_requirements = HistoryRequirements { answered_calls_min: 1, unknown_calls_max: 1 };
     assert!(replay::check(&history, &scenario.log, met_requirements).is_ok());

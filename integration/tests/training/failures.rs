@@ -9,7 +9,9 @@ const FOUR_RANKS: &str = "nodes: 2\nranks_per_node: 2\nlaunch: torch";
 const FOUR_RANKS_ON_ONE_NODE: &str = "ranks_per_node: 4\nlaunch: torch";
 const TORCHRUN: &str = "nodes: 2\nlaunch: torchrun";
 
-/// Runs failing.py until its job has finished, and returns its id and the JSON of `yard show`.
+/// Runs `failing.py` until its job has finished, and returns the job's id and the JSON of
+/// `yard show`. `shape` is one of the constants above. `fault` selects how rank 1 fails: `sleep`,
+/// `cuda` or `value`.
 fn run_gang(cluster: &Cluster, shape: &str, fault: &str, auto_resume: bool) -> (String, Value) {
     let python = python_bin_dir().join("python");
     let program = path_in_crate("tests/training/failing.py");
@@ -45,6 +47,7 @@ fn a_timeout_names_the_awaited_rank_and_its_line() {
         assert!(has_line || shape == TORCHRUN, "{shape}: {why}");
         let culprit = &cluster.json(&["why", &job])["failure"]["diagnosis"]["culprit"];
         assert!(culprit["function"].is_null() || culprit["function"] == "load_batch", "{culprit}");
+        // The culprit is rank 1, which is on the first node unless each node has only one rank.
         let culprit_node_index = usize::from(shape == TWO_RANKS);
         assert_eq!(
             culprit["node"], shown["attempts"][0]["shares"][culprit_node_index]["node"],

@@ -31,8 +31,8 @@ use std::time::{Duration, Instant, SystemTime};
 const TRAINING_TIMEOUT: Duration = Duration::from_secs(600);
 /// Both examples save this many checkpoints.
 const CHECKPOINT_COUNT: u64 = 8;
-/// In a run that blocks no save, a host is powered off at most this long after a save has begun: a
-/// few steps of training.
+/// The longest delay from the start of a save until a host is powered off, in a run without
+/// `stall.so`. This is the time of a few training steps.
 const POWER_OFF_DELAY_MAX_MS: u64 = 200;
 
 /// A training example in `examples/`.
@@ -153,7 +153,7 @@ fn compare_disturbed_runs(example: &Example) {
     assert_same_weights(example.name, &downloads);
 }
 
-/// Switches a host off until it is marked `Lost`, and waits until it accepts jobs again.
+/// Switches a host off, and on again once it is marked `Lost`. Then waits until it accepts jobs.
 fn power_cycle(hosts: &mut MultiHostCluster, host: u8) {
     hosts.switch_host_off(host);
     let poll_interval_ms = 200;
@@ -189,8 +189,8 @@ fn run_with_power_loss(
     let stalled_file =
         run_number.is_multiple_of(2).then(|| stalled_file.replace("{}", &checkpoint));
     let mut settings = Vec::new();
-    // Every third run gets its checkpoint through the resume flag. The others find it in the
-    // checkpoint directory themselves.
+    // Runs 3, 6, 9 and so on get their checkpoint through the resume flag. The others find it in
+    // the checkpoint directory themselves.
     if run_number.is_multiple_of(3) && run_number > 0 {
         settings.push(format!("checkpoint.resume_flag={}", example.resume_flag));
     }

@@ -6,7 +6,8 @@ use crate::world::Cluster;
 use std::fs;
 use std::time::{Duration, Instant};
 
-/// Rank 3 sleeps, and the others wait for it. With an argument, the program spawns two ranks.
+/// Rank 3 creates the file `blocked` and sleeps, and the other ranks wait for it. If the program
+/// gets an argument, it spawns the two ranks of its node itself.
 const PROGRAM: &str = r#"import os, sys, time, torch, torch.distributed as dist
 def load_batch():
     open("blocked", "w").close(); time.sleep(9999)

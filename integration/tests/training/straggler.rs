@@ -4,10 +4,12 @@ use super::{path_in_crate, python_bin_dir};
 use crate::world::{Cluster, await_true};
 use std::fs;
 
-/// The step by which the nodes have recognized the job's rhythm.
+/// The log text of the training step by which the nodes have recognized the rhythm of the job's
+/// progress.
 const SETTLED_STEP: &str = "step 70";
 
-/// Runs straggler.py until it has a rhythm, and returns the job's id.
+/// Submits straggler.py, waits for `SETTLED_STEP`, and returns the job's id. `slow_rank` is the
+/// number of the rank to slow down, or `none`.
 fn start_gang(cluster: &Cluster, slow_rank: &str) -> String {
     let rank_file = cluster.home.path(&format!("slow-{slow_rank}"));
     fs::write(&rank_file, slow_rank).expect("a file can be written");

@@ -157,7 +157,8 @@ impl Client {
         let connect = || {
             let connections = connections.clone();
             let dial = move |host, port| net::dial(host, port, connections.clone());
-            let target = coordinator_address(index as u64 + 1);
+            let member_id = index as u64 + 1;
+            let target = coordinator_address(member_id);
             let expected_server = ExpectedServer::Any(PrincipalKind::Member);
             JobServiceClient::new(channel_over(&target, tls, expected_server, dial).unwrap())
         };

@@ -1,5 +1,5 @@
-//! Creates the cluster with which a run starts: certificates, data directories, and the Raft log of
-//! the first coordinator.
+//! Creates the cluster with which a simulation run starts: certificates, data directories, and the
+//! Raft log of the first coordinator.
 
 use super::agent::inventory;
 use super::env::START_WALL_MS;
@@ -149,7 +149,7 @@ async fn write_initial_log(cluster: ClusterId, disk: MemoryDisk, seed: u64) {
             AccessCommand::AddToken { token, secret_sha256, scope, lifetime_ms: 60_000 };
         let inventory = inventory(node);
         let join = NodeCommand::Join { token, secret_sha256, name: node_host(node), inventory };
-        // These ids count down from the maximum, so they cannot collide with those of the clients.
+        // Request ids count down from the maximum, so they cannot collide with the clients' ids.
         let request_id =
             |index: u32| Some(RequestId::from_u128(u128::MAX - u128::from(2 * node + index)));
         let admin = Actor::User(PrincipalId(0));

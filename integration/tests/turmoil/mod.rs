@@ -26,7 +26,8 @@ fn random_faults_of_seed_1_keep_the_history_consistent() {
     run_seed(1);
 }
 
-/// A schedule in which all coordinators lose power together, and restart.
+/// A schedule in which all coordinators lose power together, and restart. A schedule lists faults
+/// with their times in milliseconds.
 fn power_loss_schedule() -> Vec<(u64, FaultEvent)> {
     let kill_at_ms = 3_000;
     let restart_at_ms = 3_100;

@@ -85,7 +85,7 @@ fn compare_with_bucket(kind: BucketKind, program: &Program) {
 }
 
 fn start_hosts() -> MultiHostCluster {
-    MultiHostCluster::start_with_private_disks(2)
+    MultiHostCluster::start_with_private_disks(/* host_count */ 2)
 }
 
 /// Runs a program twice, and compares the final weights. The first run is undisturbed. The second
@@ -100,6 +100,7 @@ fn compare_with_undisturbed_run(
     super::build_stall_library(hosts);
     let undisturbed_run = Run::submit(hosts, program, save_count, /* stalled_save */ None);
     let expected = undisturbed_run.finish();
+    // The job blocks in this save until the first power-off begins; see `run`.
     let first_stalled_save = Some(2);
     let mut run = Run::submit(hosts, program, save_count, first_stalled_save);
     for moment in shuffled(moments, &mut rng) {

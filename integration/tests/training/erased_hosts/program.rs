@@ -19,7 +19,8 @@ pub(super) struct Program {
     pub(super) steps_per_save: u64,
     /// Maps the number of a save to the file or directory that it creates first.
     pub(super) checkpoint_name: fn(u64) -> String,
-    /// The files in which a save may be interrupted. `{}` stands for the checkpoint's name.
+    /// Files of a checkpoint. A test may interrupt a save while one of them is being written. `{}`
+    /// stands for the checkpoint's name.
     pub(super) files_to_interrupt: &'static [&'static str],
     /// The name under which `yard files get` finds the final weights.
     pub(super) result_name: &'static str,

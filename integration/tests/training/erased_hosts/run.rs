@@ -17,7 +17,7 @@ use yard_common::spec::policy::Checkpoint;
 
 /// One power-off moves the stall forward by at most this many saves.
 pub(super) const SAVES_PER_POWER_OFF_MAX: u64 = 4;
-/// A random moment is at most this long after the job continues. That covers a few saves, and the
+/// The longest random delay before a power-off. It is long enough for a few saves, and for the
 /// scan, capture, copy and upload that follow.
 const RANDOM_DELAY_MS_MAX: u64 = 2_000;
 /// The size of a file that each rank puts next to its checkpoints, so that a copy over a slow link
@@ -46,7 +46,9 @@ pub(super) enum Moment {
     DuringCopy,
     /// While the safe checkpoint is not durable, so that only the other host's copies remain.
     DuringUpload,
+    /// After a random delay, during which the job runs.
     Random,
+    /// Like `Random`, but all hosts are powered off, and only once a checkpoint is durable.
     RandomOnAllHosts,
 }
 
@@ -62,9 +64,10 @@ pub(super) struct Run<'a> {
     hosts: &'a mut MultiHostCluster,
     program: &'a Program,
     job_id: String,
-    /// The save in which the job stalls.
+    /// The number of the save in which the job stalls.
     stalled_save: u64,
-    /// The number of stall rules so far. Each has its own flag file.
+    /// The number of stall rules so far. Each has its own *flag file*, which appears on a host when
+    /// a rank stalls there.
     rule_count: u32,
     /// The last step that was shown as safe.
     safe_step: u64,
@@ -122,7 +125,7 @@ impl<'a> Run<'a> {
         run
     }
 
-    /// Powers off and erases hosts at a moment, and has them join as new nodes.
+    /// Powers hosts off at `moment`, erases their disks, and has them join as new nodes.
     pub(super) fn power_off(&mut self, moment: Moment, rng: &mut SeededRng) {
         self.await_stall();
         let resume_step = self.check_resume_step();
@@ -228,8 +231,8 @@ impl<'a> Run<'a> {
             Checkpoint::MANAGED_DIR,
             self.hosts.own_disk_path().join(self.stall_flag_name()).display()
         );
-        // A released rank cannot reach the new stall before all hosts have the rule, because it
-        // needs the other rank for the next step.
+        // A stalled rank continues as soon as its host has the new rule. But it cannot reach the
+        // new stall before all hosts have the rule, because its next step needs the other rank.
         for disk in self.hosts.host_numbers().map(|host| self.hosts.disk(host)) {
             fs::write(disk.join("new-rule"), &rule).expect("a file can be written");
             fs::rename(disk.join("new-rule"), disk.join(STALL_RULE_FILE))

@@ -1,6 +1,9 @@
-//! Hang detection with real PyTorch and MPI programs: the right rank is named in time,
+//! Hang detection with real PyTorch and MPI programs: the watchdog names the culprit in time,
 //! `auto_resume` finishes each run, and no healthy run is restarted. docs/benchmarks/hangs.md has
 //! the results.
+//!
+//! Here a *trial* is one test job, and is unrelated to searches. Its *event* is the hang or the
+//! pause that its program performs.
 //!
 //! With `YARD_ONLY=TEXT`, the slow tests run only the trials whose names contain that text.
 
@@ -14,8 +17,9 @@ use trial::{ALL_RANKS, Bench, Program, Trial};
 /// The culprit of a hang must be named within this time after the last step.
 const NAMING_S_MAX: u64 = 60;
 
-/// The hang trials. Each row has the program, its event, the rank that has the event, an optional
-/// environment variable that changes the program, and the function that must be named.
+/// The hang trials. Each row has the program, its event, the rank that has the event, an
+/// environment variable that changes the program (empty for none), and the function in which the
+/// watchdog must find that rank.
 const HANGS: [(Program, &str, i32, &str, &str); 30] = [
     (Torch, "poll_file", 1, "", "poll_file"),
     (Torch, "spin", 3, "DDP", "spin"),

@@ -12,7 +12,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant, SystemTime};
 
-/// In place of a rank: all ranks have the event.
+/// The value of `Trial::rank` if all ranks have the event.
 pub(super) const ALL_RANKS: i32 = -1;
 /// The step at which the programs have their event.
 const EVENT_STEP: u64 = 20;
@@ -42,7 +42,9 @@ pub(super) enum Program {
 #[derive(Clone, Copy)]
 pub(super) struct Trial {
     pub(super) program: Program,
+    /// The program's name for the kind of hang or pause, such as `poll_file`.
     pub(super) event: &'static str,
+    /// The rank that has the event, or [`ALL_RANKS`].
     pub(super) rank: i32,
     /// The length of a pause; 0 for a hang.
     pub(super) length_s: u64,
@@ -52,7 +54,7 @@ pub(super) struct Trial {
     pub(super) expected_function: &'static str,
 }
 
-/// What happened to a trial. Times count from the last step of the first attempt.
+/// What happened to a trial.
 #[derive(Debug)]
 pub(super) struct Outcome {
     pub(super) has_succeeded: bool,
@@ -61,7 +63,7 @@ pub(super) struct Outcome {
     pub(super) culprit: Option<(i64, String)>,
     /// The text of the first entry of `yard events` that reports a hang; empty if there is none.
     pub(super) first_report: String,
-    /// The time of that report.
+    /// The time from the last step of the first attempt until that report.
     pub(super) named_after_s: Option<u64>,
 }
 
@@ -70,6 +72,7 @@ pub(super) struct Bench {
     pub(super) cluster: Cluster,
 }
 
+/// A trial whose job has been submitted.
 struct Run<'a> {
     trial: &'a Trial,
     submitted_at: Instant,
@@ -88,7 +91,7 @@ impl Trial {
     }
 
     pub(super) fn pause(program: Program, event: &'static str, rank: i32, length_s: u64) -> Trial {
-        Trial { length_s, ..Trial::hang(program, event, rank, "") }
+        Trial { length_s, ..Trial::hang(program, event, rank, /* env_variable */ "") }
     }
 
     pub(super) fn name(&self) -> String {
@@ -97,7 +100,7 @@ impl Trial {
         format!("{program:?}{env_variable}-{event}-{ranks}-{length_s}s").to_lowercase()
     }
 
-    /// Healthy Python runs have only two ranks, to save memory.
+    /// A Python trial with a pause has only one rank per node, to save memory.
     fn ranks_per_node(&self) -> u32 {
         if self.program == Program::Mpi || self.length_s == 0 { 2 } else { 1 }
     }
@@ -117,7 +120,7 @@ impl Bench {
         Bench { cluster }
     }
 
-    /// The directory in which the trial's program keeps its step.
+    /// The directory in which the trial's program records its last step, in the file `step`.
     pub(super) fn directory(&self, trial: &Trial) -> PathBuf {
         self.cluster.home.path(&trial.name())
     }
