@@ -120,8 +120,9 @@ impl MultiUserPortal {
         let certificate = identity.certificate_info().clone();
         let is_same_cluster =
             identity.trust().fingerprint() == service_options.identity.trust().fingerprint();
-        // The service sets `members_index` to the maximum, so that its client never fetches the
-        // coordinator list. A user is permitted to fetch that list, so reset the index.
+        // A service may not fetch the coordinator list, so `service_options` has the maximum
+        // `members_index`, with which no list appears newer. A user may fetch the list, so reset
+        // the index.
         let client = Client::connect(&Options { identity, members_index: 0, ..service_options })
             .ok()
             .filter(|_| is_same_cluster);
@@ -191,7 +192,8 @@ impl FromRequestParts<Arc<App>> for AuthenticatedUser {
     type Rejection = WebError;
 
     async fn from_request_parts(parts: &mut Parts, app: &Arc<App>) -> Result<AuthenticatedUser> {
-        let not_signed_in_error = || WebError::unauthenticated("you are not signed in", "");
+        let not_signed_in_error =
+            || WebError::unauthenticated("you are not signed in", /* fix */ "");
         let bearer = site::bearer_token(&parts.headers).map(SessionSecret::Bearer);
         let secret =
             bearer.or(app.session_cookie(&parts.headers)).ok_or_else(not_signed_in_error)?;
@@ -234,10 +236,12 @@ impl FromRequestParts<Arc<App>> for AuthenticatedUser {
 /// user or changing a role takes effect immediately.
 async fn authenticate(session: &Session) -> Result<v1::User> {
     if session.expires_wall_ms <= yard_sdk::now_wall_ms() {
-        return Err(WebError::unauthenticated("your sign-in has expired", ""));
+        return Err(WebError::unauthenticated("your sign-in has expired", /* fix */ ""));
     }
     match session.client.who_am_i(v1::WhoAmIRequest {}).await {
-        Err(ClientError::Denied(refusal)) => Err(WebError::unauthenticated(refusal.message, "")),
+        Err(ClientError::Denied(refusal)) => {
+            Err(WebError::unauthenticated(refusal.message, /* fix */ ""))
+        }
         result => Ok(result?.user.unwrap_or_default()),
     }
 }

@@ -1,4 +1,5 @@
-//! Editable copies of jobs, with notes on the parts that a copy keeps and those that it cannot.
+//! Clones: editable copies of jobs, with notes on the parts that a clone keeps, and warnings about
+//! those that it cannot keep.
 //!
 //! The text of a clone never contains a confidential value. When the clone is submitted, the module
 //! `submit` takes those values and the uploaded code from the original job, whose id is in
@@ -123,6 +124,7 @@ pub(crate) async fn submit(
         job_file::merge(&mut clone.job_file, job_file::parse(&changes.into_text())?);
     }
     let spec = JobFile::Text(job_file::to_yaml(&clone.job_file));
+    // An empty workspace does not override the one in the job file.
     let workspace = String::new();
     submit::submit(&user, Submission { spec, workspace, dry_run, request_id, clone: Some(job_id) })
         .await
@@ -143,7 +145,7 @@ async fn warn_of_expired_inputs(user: &AuthenticatedUser, spec: &JobSpec) {
     user.add_warnings(futures_util::future::join_all(checks).await.into_iter().flatten());
 }
 
-/// A clone, its original, and the user who will own it.
+/// A clone, its original, and the user who will own the clone.
 struct Comparison<'a> {
     cloned: &'a ClonedJob,
     original: &'a v1::Job,

@@ -38,7 +38,7 @@ fn deserialize_with_field_path<'a, T: DeserializeOwned>(
     deserializer: impl Deserializer<'a>,
 ) -> Result<T> {
     serde_path_to_error::deserialize(deserializer)
-        .map_err(|error| WebError::invalid(format!("invalid request: {error}"), ""))
+        .map_err(|error| WebError::invalid(format!("invalid request: {error}"), /* fix */ ""))
 }
 
 /// Returns `url` with the query parameters in `changes` added or replaced. An empty value removes a

@@ -30,10 +30,11 @@ const SECRET_SEGMENT_PREFIX: &str = "ui-";
 const DEFAULT_PORT: u16 = 7180;
 
 /// Binds the port. Returns the sign-in URL, which includes the token, and the future that serves
-/// requests. `url` is the URL that users open, if it is not the loopback address.
+/// requests. `url` is the URL that users open; `None` means the loopback address.
 ///
 /// # Errors
-/// If the port is in use, unless neither `port` nor `url` is given: then any free port is used.
+/// If the port cannot be bound. Without `port` and `url`, any free port is used if the default one
+/// is taken.
 pub async fn listen(
     cluster: &Cluster,
     port: Option<u16>,
@@ -65,7 +66,8 @@ pub async fn listen(
     let session = Session::new(cluster.client.clone(), user_id, expires_wall_ms);
     let router =
         router(Site { url, extra_hosts: Vec::new() }, &token, &session, dev_providers.as_ref());
-    Ok((sign_in_url, server::serve(listener, None, ConnectionLimits::behind_local_proxy(), router)))
+    let limits = ConnectionLimits::behind_local_proxy();
+    Ok((sign_in_url, server::serve(listener, /* tls */ None, limits, router)))
 }
 
 /// Serves the public site and the signed-in site, each with its own `App`.

@@ -1,5 +1,5 @@
-//! Rewords messages of the coordinators and the SDK that name a CLI flag or a gRPC field, which
-//! users of the pages and the REST API do not have.
+//! Rewords those messages of the coordinators and the SDK that name a CLI flag or a gRPC field,
+//! since neither exists in the portal's pages or its REST API.
 //!
 //! No error code identifies these messages, so whole phrases are replaced. Only the display depends
 //! on this: a phrase that another version words differently is shown unchanged. Single flags are

@@ -12,8 +12,7 @@ use yard_client::Client;
 use yard_present::output::Tone;
 use yard_runtime::digest::{Hash, Sha256};
 
-/// The limit on sessions, over all users. Each session has its own connection, so this must stay
-/// below the 1,000 connections that a coordinator accepts from one address.
+/// The limit on sessions, over all users. Each session has its own connection to a coordinator.
 const SESSIONS_MAX: usize = 800;
 const SESSIONS_PER_USER_MAX: usize = 16;
 

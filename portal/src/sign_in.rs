@@ -72,13 +72,14 @@ pub(crate) fn destination<'a>(method: &Method, relative_url: &'a str) -> &'a str
     }
 }
 
-/// The sign-in page for a browser that has no session.
+/// The sign-in page for a browser that has no session. `problem` is shown in a banner.
 pub(crate) fn page(app: &App, next_url: &str, problem: &str) -> Response {
     page_with_notice(app, next_url, html::banner(Tone::Plain, problem))
 }
 
-/// Like [`page`]. `portal.js` polls the URL in `data-resume`, and so the page continues to
-/// `next_url` once another tab has signed in.
+/// The sign-in page for a browser that has no session, with `notice` above the form. `portal.js`
+/// polls the URL in `data-resume`, so the page continues to `next_url` once another tab has signed
+/// in.
 pub(crate) fn page_with_notice(app: &App, next_url: &str, notice: Markup) -> Response {
     render_page(app, next_url, html! { (notice) div hidden data-resume=(resume_url(next_url)) {} })
 }
@@ -160,7 +161,8 @@ async fn handle_sign_in_form(
     let result = match Token::parse_for(TokenKind::Sso, token) {
         Ok(_) => show_account_link_confirmation(&app, &headers, Flow::new(&next_url, token)).await,
         Err(error @ (TokenError::Parts(_) | TokenError::Damaged(_))) => {
-            Err(WebError::unauthenticated(error.to_string(), ""))
+            let no_fix = "";
+            Err(WebError::unauthenticated(error.to_string(), no_fix))
         }
         Err(_) => sign_in_with_token(&app, token, &next_url, Vec::new()).await,
     };
@@ -225,7 +227,8 @@ async fn sign_out(State(app): State<Arc<App>>, headers: HeaderMap) -> Response {
     if let Some(secret) = app.session_cookie(&headers) {
         app.sessions.remove(secret);
     }
-    let expired_cookie = app.site.set_cookie_header(SESSION_COOKIE, "", 0);
+    let lifetime_ms = 0;
+    let expired_cookie = app.site.set_cookie_header(SESSION_COOKIE, "", lifetime_ms);
     ([(SET_COOKIE, expired_cookie)], app.site.redirect("login")).into_response()
 }
 
@@ -310,7 +313,8 @@ async fn poll_device_flow(State(app): State<Arc<App>>, device_code: String) -> R
         }
         ProviderResponse::Refused { error, .. } if error == "slow_down" => PollResponse::SlowDown,
         response => {
-            let request = oidc.identify_user(response.into_result()?, None).await?;
+            let nonce = None;
+            let request = oidc.identify_user(response.into_result()?, nonce).await?;
             PollResponse::Approved(
                 issue_token(portal, request, oidc.config.login_lifetime_ms).await?,
             )

@@ -28,8 +28,8 @@ const RESERVED_SEGMENTS: [&str; 12] = [
     "usage",
 ];
 
-/// The first path segments of the other pages. A path prefix may be one of them, so
-/// [`Site::relative_url`] must distinguish the page from the prefix.
+/// The first path segments of the pages that are not in [`RESERVED_SEGMENTS`]. The path prefix may
+/// share one of these names, so [`Site::relative_url`] must distinguish the page from the prefix.
 const SHARED_SEGMENTS: [&str; 10] = [
     "audit",
     "cluster",
@@ -104,9 +104,13 @@ fn is_loopback(host: &str) -> bool {
             .is_ok_and(|address| address.is_loopback())
 }
 
-/// Whether a request that begins with the path prefix is for a page of the same name, because a
-/// proxy has already removed the prefix. With the prefix `/cluster`, the start page is `/cluster/`,
-/// so `/cluster` is the page of that name. `rest` is the path and query after the prefix.
+/// Whether a request only seems to begin with the path prefix: a proxy has already removed the
+/// prefix, and the requested page has the same name. `rest` is the path and query after the
+/// apparent prefix. There are two cases:
+///
+/// - With the prefix `/cluster`, the start page is `/cluster/`, so `/cluster` is the cluster page.
+///   The exception is `/cluster?token=...`, which is a sign-in URL of `yard ui`.
+/// - With the prefix `/queues`, `/queues/gpu` is the page of a queue, since no page is named `gpu`.
 fn is_page_named_like_prefix(prefix: &str, rest: &str) -> bool {
     let segment = prefix.trim_start_matches('/');
     let path = rest.split('?').next().unwrap_or_default();

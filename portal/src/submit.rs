@@ -1,5 +1,6 @@
 //! Submits a job from the text of a job file. Unlike the CLI, the portal never reads a local file
-//! or an environment variable for a job.
+//! or an environment variable for a job. A *clone* is a job that is submitted as a copy of an
+//! earlier one, possibly with changes.
 
 use crate::actions::{Outcome, success_outcome};
 use crate::app::AuthenticatedUser;
@@ -75,7 +76,7 @@ pub(crate) async fn submit(user: &AuthenticatedUser, submission: Submission) -> 
     }
     let response = user.client.call_detailed(request).await;
     let response = response.map_err(|DetailedError { error, field, .. }| {
-        add_line_numbers(with_field(error.into(), field.as_deref()), &text)
+        add_line_numbers(with_field_problem(error.into(), field.as_deref()), &text)
     })?;
     user.add_warnings(view::price::notes(&response.prices));
     user.add_warnings(response.warnings.iter().map(view::submission::format_warning));
@@ -180,8 +181,9 @@ fn unavailable_code_problem() -> Problem {
     Problem::new(ErrorCode::CodeMissing, "code", message, fix)
 }
 
-/// If a coordinator has refused one `field` of a job, adds that field as the error's problem.
-fn with_field(error: WebError, field: Option<&str>) -> WebError {
+/// If a coordinator has refused one `field` of a job, adds a problem for that field to the error.
+/// An error about missing code is replaced by a problem for the field `code`.
+fn with_field_problem(error: WebError, field: Option<&str>) -> WebError {
     if error.code == Some(ErrorCode::CodeMissing.to_string()) {
         return WebError {
             status: error.status,
@@ -210,7 +212,7 @@ fn field_in_message(error: &WebError) -> Option<&str> {
     error.message.split_once(": ").map(|(field, _)| field)
 }
 
-/// Adds the line in the job file to each problem that has only a field.
+/// Gives each problem that has no line number the line of its field in the job file.
 fn add_line_numbers(mut error: WebError, text: &str) -> WebError {
     if let Ok(root) = job_file::parse(text) {
         for problem in error.problems.iter_mut().filter(|problem| problem.line == 0) {
@@ -232,13 +234,14 @@ mod tests {
             ..Default::default()
         };
         let mut request = v1::SubmitRequest { spec: text.into(), ..Default::default() };
-        add_inherited_parts(&mut request, &validate(text, true)?, original).map(|()| request)
+        let is_clone = true;
+        add_inherited_parts(&mut request, &validate(text, is_clone)?, original).map(|()| request)
     }
 
     #[test]
     fn a_refused_field_of_the_job_becomes_a_problem() {
         let problems = |status, message: &str, field| -> Vec<String> {
-            let problems = with_field(WebError::new(status, message, ""), field).problems;
+            let problems = with_field_problem(WebError::new(status, message, ""), field).problems;
             problems
                 .iter()
                 .map(|problem| format!("{}|{}", problem.field, problem.message))
@@ -255,12 +258,13 @@ mod tests {
     fn a_clone_gets_the_code_and_the_hidden_values_that_it_has_not_changed() {
         let original = "command: a\ncode: .\nenv: {A_TOKEN: one, B_TOKEN: two}";
         let text = "command: b\ncode: .\nenv: {A_TOKEN: '***', B_TOKEN: new, STARS: '***'}";
-        let request = clone_request(original, true, text).unwrap();
+        let has_code = true;
+        let request = clone_request(original, has_code, text).unwrap();
         let spec = JobSpec::from_yaml(&request.spec).unwrap();
         let values = ["A_TOKEN", "B_TOKEN", "STARS"].map(|name| variable(&spec, name).unwrap());
         assert_eq!(values, ["one", "new", "***"]);
         assert!(request.code.is_some());
-        assert!(clone_request(original, true, "command: b").unwrap().code.is_none());
+        assert!(clone_request(original, has_code, "command: b").unwrap().code.is_none());
     }
 
     #[test]

@@ -10,12 +10,13 @@ use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout};
 use yard_client::Client;
 use yard_present::view;
-use yard_proto::v1::{self, constraint::What as Kind};
+use yard_proto::v1::{self, constraint::What as ConstraintKind};
 
 /// How many lines of a constraint a reason's `detail` includes. In a constraint that counts nodes,
 /// the third line says why the nodes are not free.
 const DETAIL_LINES_MAX: usize = 3;
-/// The same limit for a quota constraint, whose further lines have a command for administrators.
+/// How many lines of a quota constraint are included. The later lines are omitted because they
+/// suggest a command for administrators.
 const QUOTA_LINES_MAX: usize = 2;
 /// A cached reason that is older than this is fetched again, but is still shown in the meantime.
 const REFRESH_AGE: Duration = Duration::from_secs(3);
@@ -145,8 +146,8 @@ fn one_line_detail(
 ) -> String {
     let lines_max = match &constraint.what {
         // The label already says that the job is held or suspended.
-        Some(Kind::Held(text) | Kind::Suspended(text)) => return text.clone(),
-        Some(Kind::Limit(_)) => QUOTA_LINES_MAX,
+        Some(ConstraintKind::Held(text) | ConstraintKind::Suspended(text)) => return text.clone(),
+        Some(ConstraintKind::Limit(_)) => QUOTA_LINES_MAX,
         // If a job can never start, the cause may be in any line, so keep them all.
         _ if reason == v1::PendingReason::Unsatisfiable => usize::MAX,
         _ => DETAIL_LINES_MAX,

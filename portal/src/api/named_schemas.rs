@@ -8,11 +8,12 @@ type Schemas = Map<String, Value>;
 
 const SCALAR_TYPES: [&str; 3] = ["string", "number", "boolean"];
 
-/// Replaces each map in a field by a reference to a schema such as `StringMap`.
+/// Replaces the inline schema of each map in an object's fields by a reference to a named schema,
+/// such as `StringMap`.
 pub(super) fn replace_maps_with_refs(schemas: &mut Schemas) {
     let mut maps = Schemas::new();
-    let objects = schemas.values_mut().filter_map(|schema| schema.get_mut("properties"));
-    for field in objects.filter_map(Value::as_object_mut).flat_map(Map::values_mut) {
+    let properties = schemas.values_mut().filter_map(|schema| schema.get_mut("properties"));
+    for field in properties.filter_map(Value::as_object_mut).flat_map(Map::values_mut) {
         replace_map_with_ref(field, &mut maps);
     }
     for (name, map) in maps {

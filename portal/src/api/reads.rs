@@ -117,6 +117,7 @@ async fn stacks(
     job_id: u64,
     StacksQuery { task, attempt, rank }: StacksQuery,
 ) -> Result<Object<json::Stacks>> {
+    // Attempt 0 selects the running attempt, or else the newest stacks that were kept.
     let attempt = attempt.unwrap_or(0);
     let request = v1::GetStacksRequest { job_id, task, attempt, rank, kept_only: false };
     let response = yard_sdk::stacks::fetch(&caller, request).await?;

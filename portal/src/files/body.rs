@@ -1,4 +1,5 @@
-//! Streamed responses with the content of users' files, which browsers never run as pages.
+//! Streamed responses with the content of users' files. The headers of an attachment prevent
+//! browsers from running that content as a page.
 
 use crate::input::encode_segment;
 use axum::body::Body;
@@ -60,8 +61,8 @@ pub(crate) async fn send_bytes(sender: &BodySender, bytes: impl Into<Bytes>) -> 
     sender.send(Ok(bytes.into())).await.map_err(|_| io::ErrorKind::BrokenPipe.into())
 }
 
-/// Sends a file from `offset` up to `end`, even if the file has grown since. The next chunk of
-/// `file` must start at `offset`.
+/// Sends a file from `offset` up to `end`, and stops there even if the file has grown. The next
+/// chunk of `file` must start at `offset`.
 pub(super) async fn send_file(
     mut file: FileStream,
     mut offset: u64,

@@ -55,7 +55,7 @@ async fn download_file(
         Selection::Part(range) => {
             let content_range = format!("bytes {}-{}/{size_bytes}", range.start, range.end - 1);
             let part = range_response(client, location, name, range).await?;
-            // The job may have replaced the file between the comparison and the opening.
+            // Check the `ETag` again: the job may have replaced the file just before it was opened.
             let is_conditional =
                 headers.contains_key("if-range") || headers.contains_key("if-match");
             if is_conditional && fetch_etag(client, location).await != etag {
@@ -104,8 +104,9 @@ async fn fetch_etag(client: &Client, location: &v1::FilePlace) -> Option<String>
     Some(etag(&v1::FilePlace { attempt: attempt?, ..location.clone() }, &entry?))
 }
 
-/// The number of the attempt whose files `location` refers to. For a checkpoint, the attempt 0 (the
-/// latest) is not resolved, because the pinned name already identifies the content.
+/// The number of the attempt whose files `location` refers to. In `location`, 0 means the latest
+/// attempt. That 0 is returned unchanged for a *pinned* checkpoint name, such as `checkpoint@40#7`,
+/// which already identifies the content.
 async fn attempt_of(client: &Client, location: &v1::FilePlace) -> Option<u32> {
     let (output_name, _) = split_output_and_path(&location.path);
     let is_pinned = CheckpointName::parse(output_name).is_some_and(|name| name.number.is_some());

@@ -64,7 +64,8 @@ impl FileQuery {
         crate::queries::require_task_if_array(user, job_id, task).await?;
         let (output_name, path_in_output) = split_output_and_path(&path);
         if checkpoint::is_checkpoint(user, job_id, output_name).await? {
-            // All calls of a download must read the same checkpoint.
+            // Use the checkpoint's pinned name, so that all calls of a download read the same
+            // checkpoint even if the job saves a newer one.
             let root = self.output_place(job_id, &node, output_name);
             let pinned_name = checkpoint::describe(user, root).await?.pinned_name;
             let pinned_path = join_relative(&pinned_name, path_in_output);
@@ -152,8 +153,8 @@ pub(crate) async fn list(
     Ok(user.client.list_files(list_request(location, query.after.clone(), PAGE_SIZE)).await?)
 }
 
-/// Lists up to `size` entries of a directory. Returns `None` if `location` is no directory: it is
-/// then a file, or does not exist.
+/// Lists up to `size` entries of a directory. Returns `None` if `location` is a file, or does not
+/// exist.
 pub(crate) async fn list_if_directory(
     client: &Client,
     location: &v1::FilePlace,
@@ -181,7 +182,7 @@ pub(crate) struct FileHead {
     pub(crate) size_bytes: u64,
 }
 
-/// Reads up to `len` bytes, which must not be 0, from the start of a file.
+/// Reads up to `len` bytes from the start of a file. `len` must not be 0.
 pub(crate) async fn read_head(
     client: &Client,
     location: &v1::FilePlace,

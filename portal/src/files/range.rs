@@ -11,7 +11,7 @@ pub(super) enum Selection {
     Whole,
     /// Never empty.
     Part(Range<u64>),
-    /// The range begins beyond the end of the file.
+    /// The range contains no byte of the file.
     Unsatisfiable,
     /// The client has this version of the file.
     NotModified,

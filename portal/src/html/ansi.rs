@@ -58,6 +58,8 @@ fn render_with_marks(text: &str, mut bytes: Range<usize>, marks: &[Range<usize>]
     }
 }
 
+/// The CSS classes of a style. A color has one class per channel: `fr8` sets the foreground's red
+/// to level 8, and `bbf` sets the background's blue to level 15.
 fn style_classes(Style { foreground, background, effects }: Style) -> String {
     let mut foreground = foreground.map(to_levels);
     let mut background = background.map(to_levels);
@@ -125,7 +127,8 @@ mod tests {
 
     fn render(log: &str, search_text: &str) -> String {
         let matcher = scan::matcher(search_text).unwrap();
-        render_line(&terminal::lines_of(log.as_bytes(), 0)[0], Some(&matcher)).into_string()
+        render_line(&terminal::lines_of(log.as_bytes(), /* offset */ 0)[0], Some(&matcher))
+            .into_string()
     }
 
     #[test]

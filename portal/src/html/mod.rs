@@ -128,7 +128,8 @@ pub(crate) fn experiment_link(name: &str, workspace: &str) -> Markup {
     html! { @if !name.is_empty() { (link(&url, name)) } }
 }
 
-/// A table that scrolls sideways on a narrow screen. Start a title with `>` to right-align it.
+/// A table that scrolls sideways on a narrow screen. `label` names the table for screen readers.
+/// Start a column title with `>` to right-align it.
 pub(crate) fn table(label: &str, titles: &[impl AsRef<str>], rows: Markup) -> Markup {
     table_with_header(label, header_cells(titles), rows)
 }
@@ -198,7 +199,7 @@ pub(crate) fn pager(url: &str, next_key: &str) -> Markup {
     }
 }
 
-/// The page of `rows` that follows the first `offset`, and the key of the next page for [`pager`].
+/// Returns up to `size` rows from index `offset` on, and the key of the next page for [`pager`].
 pub(crate) fn page_at<T>(rows: &[T], offset: usize, size: usize) -> (&[T], String) {
     let end = offset.saturating_add(size).min(rows.len());
     let next_key = if end < rows.len() { end.to_string() } else { String::new() };

@@ -10,7 +10,8 @@ const TICKS_MAX: usize = 8;
 const LABEL_CHARS_MAX: usize = 16;
 /// The height in the plot's `viewBox` attribute.
 const VIEW_BOX_HEIGHT: f64 = 300.0;
-/// The most SVG elements that the gray runs share. All runs are gray but the best few.
+/// All runs but the best few are gray. Their lines are combined into at most this many SVG
+/// elements.
 const GRAY_ELEMENTS_MAX: usize = 50;
 /// A plot with more runs than this gets the CSS class `dense`.
 const SPARSE_RUNS_MAX: usize = 200;

@@ -134,9 +134,10 @@ mod tests {
 
     #[test]
     fn names_are_sorted_naturally_and_equal_rows_keep_their_order() {
-        assert_eq!(sorted("name", false).unwrap(), "a n2 N9 n10");
-        assert_eq!(sorted("length", false).unwrap(), "n10 N9 n2 a");
-        assert_eq!(sorted("length", true).unwrap(), "a N9 n2 n10");
-        assert_eq!(sorted("size", false).unwrap_err().fix, "sort by one of: name, length");
+        let (unreversed, reversed) = (false, true);
+        assert_eq!(sorted("name", unreversed).unwrap(), "a n2 N9 n10");
+        assert_eq!(sorted("length", unreversed).unwrap(), "n10 N9 n2 a");
+        assert_eq!(sorted("length", reversed).unwrap(), "a N9 n2 n10");
+        assert_eq!(sorted("size", unreversed).unwrap_err().fix, "sort by one of: name, length");
     }
 }

@@ -1,4 +1,5 @@
-//! The form's inputs that have one entry of a mapping or a list per line.
+//! The multi-line inputs of the job form. Each line is one entry of a mapping or a list in the job
+//! file.
 
 use super::{mapping, node, scalar_text, text};
 use yard_common::limits::SPEC_ENTRIES_MAX;
@@ -9,7 +10,7 @@ pub(crate) struct LineFormat {
     /// The syntax of a line, for hints and errors.
     pub(crate) syntax: &'static str,
     is_list: bool,
-    /// Returns the key, which is empty in a list, and the value.
+    /// Parses a line into its key and its value. The entries of a list have an empty key.
     parse_line: fn(&str) -> Option<(&str, Node)>,
     /// Formats a key and its value as a line. The line may omit parts of the value: the form
     /// detects that by parsing the line again.
@@ -85,8 +86,8 @@ pub(super) const NOTIFICATIONS: LineFormat = LineFormat {
 };
 
 impl LineFormat {
-    /// Parses an input's text. The error is the number, counted from 1, of the first line that
-    /// exceeds the limit on entries, or else of the first malformed line.
+    /// Parses an input's text. The error is a line number, counted from 1. It identifies the first
+    /// entry beyond [`SPEC_ENTRIES_MAX`] if there is one, or else the first malformed line.
     pub(super) fn parse(&self, lines: &str) -> Result<Node, usize> {
         let filled_lines = lines.lines().zip(1..).filter(|(line, _)| !line.trim().is_empty());
         if let Some((_, number)) = filled_lines.clone().nth(SPEC_ENTRIES_MAX) {

@@ -1,5 +1,6 @@
-//! Edits job files as syntax trees. Unlike a `JobSpec`, a tree may be an invalid job, and unlike
-//! JSON values it keeps the order of keys and the spelling of numbers, on which sweeps depend.
+//! Edits job files as syntax trees. Unlike a `JobSpec`, a tree may hold an invalid job. Unlike a
+//! JSON value, a tree keeps the order of keys and the spelling of numbers, and sweeps depend on
+//! both.
 //!
 //! - `yaml` prints a tree, and `form` converts between a tree and the inputs of the form.
 //! - `line_formats` has the inputs with one entry per line; `schema` serves the JSON Schema.
@@ -19,8 +20,9 @@ use yard_common::ErrorCode;
 use yard_common::spec::tree::{self, Key, Node, Style, Value};
 use yard_common::spec::{Draft, JobSpec};
 
-/// The fields that hold parameters. The canonical form has its own encoding of their types, so
-/// [`from_canonical`] takes these fields from the job's resolved YAML instead.
+/// The paths of the fields that hold parameters. A job's canonical JSON encodes the types of
+/// parameters differently from a job file, so [`from_canonical`] takes these fields from the job's
+/// resolved YAML instead.
 const PARAMETER_FIELDS: [&[&str]; 3] = [&["sweep"], &["search", "params"], &["array", "each"]];
 
 /// Parses YAML or JSON, whose root must be a mapping.
@@ -57,7 +59,7 @@ pub(crate) fn from_canonical(json: &str) -> Result<Node> {
     Ok(root)
 }
 
-/// A scalar that is read as this text, whatever it looks like.
+/// A scalar that is always read as a string. It is quoted if `text` is a keyword, such as `null`.
 pub(crate) fn text(text: &str) -> Node {
     let style = if is_keyword(text) { Style::Quoted } else { Style::Bare };
     node(Value::Scalar(text.into(), style))
@@ -103,7 +105,7 @@ pub(crate) fn merge(root: &mut Node, changes: Node) -> Vec<String> {
     replaced_paths
 }
 
-/// Removes a field, and the mappings that only contained it.
+/// Removes a field and returns its value. Also removes the parent mappings that this leaves empty.
 pub(crate) fn take(root: &mut Node, path: &[&str]) -> Option<Node> {
     let (name, rest) = path.split_first()?;
     let Value::Map(entries) = &mut root.value else { return None };
@@ -142,7 +144,8 @@ fn node(value: Value) -> Node {
     Node { value, ..Node::empty_map() }
 }
 
-/// A scalar that may also be a keyword, like the value of a command-line flag.
+/// An unquoted scalar, which is read like the value of a command-line flag. Unlike with [`text`], a
+/// word such as `null` keeps its meaning as a keyword.
 fn bare(text: &str) -> Node {
     node(Value::Scalar(text.into(), Style::Bare))
 }

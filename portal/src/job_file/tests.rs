@@ -19,6 +19,7 @@ const JOB_FILES: [&str; 12] = [
         mounts: [{name: d, path: /d, read_only: true}], notify: [{on: [failed], webhook: w}]}"#,
 ];
 
+/// Fills the form from a job file, and converts the form back to a job file.
 fn through_form(root: Node) -> Node {
     FormValues::from_job_file(root).to_job_file().unwrap()
 }
@@ -58,7 +59,7 @@ fn any_text_is_printed_so_that_the_job_file_parser_reads_it_back() {
 }
 
 #[test]
-fn only_fields_without_an_input_stay_yaml() {
+fn only_fields_without_their_own_form_input_are_shown_as_yaml() {
     let values = FormValues::from_job_file(parse(JOB_FILES[11]).unwrap());
     let names = ["outputs", "mounts", "notify", "image.ref", OTHER_FIELDS];
     let expected = ["m\np=out", "d:/d:ro", "w: failed", "debian", ""];
@@ -68,7 +69,7 @@ fn only_fields_without_an_input_stay_yaml() {
 }
 
 #[test]
-fn only_a_variable_with_several_lines_stays_yaml() {
+fn only_a_variable_with_several_lines_is_shown_as_yaml() {
     let values = FormValues::from_job_file(parse(r#"env: {A: a, B: "b\nX=x", C: c}"#).unwrap());
     assert_eq!(values.get("env"), "A=a\nC=c");
     assert_eq!(values.get(OTHER_FIELDS), "env:\n  B: |-\n    b\n    X=x\n");

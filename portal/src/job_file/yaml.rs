@@ -37,15 +37,15 @@ pub(super) fn to_flow_style(node: &Node) -> String {
     }
 }
 
-/// Whether a character would not survive in a text input, or unescaped in YAML.
+/// Whether a character must be escaped, because YAML or a text field of a form would alter it.
 pub(super) fn needs_escape(character: char) -> bool {
     character.is_control() || matches!(character, '\u{2028}' | '\u{2029}' | '\u{feff}')
 }
 
-// Writing to a `String` cannot fail.
 fn write_entries(out: &mut String, entries: &[(Key, Node)], indent: usize) {
     let inner_indent = indent + INDENT;
     for (key, node) in entries {
+        // Writing to a `String` cannot fail.
         let _ = write!(out, "{:indent$}{}:", "", format_key(key));
         match &node.value {
             Value::Map(entries) if !entries.is_empty() => {
@@ -106,13 +106,14 @@ fn has_plain_syntax(text: &str) -> bool {
 fn is_ambiguous(text: &str) -> bool {
     let lowercase = text.to_ascii_lowercase();
     let unsigned = lowercase.trim_start_matches(['+', '-']);
-    let is_word = matches!(unsigned, "y" | "n" | "yes" | "no" | "on" | "off" | ".inf" | ".nan")
-        || matches!(unsigned, "true" | "false" | "null") && lowercase != text;
-    let has_base_prefix = (unsigned.strip_prefix('0'))
+    let is_ambiguous_word =
+        matches!(unsigned, "y" | "n" | "yes" | "no" | "on" | "off" | ".inf" | ".nan")
+            || matches!(unsigned, "true" | "false" | "null") && lowercase != text;
+    let has_radix_prefix = (unsigned.strip_prefix('0'))
         .is_some_and(|rest| rest.starts_with(|next: char| next.is_ascii_alphanumeric()));
     let has_separators = unsigned.starts_with(|first: char| first.is_ascii_digit() || first == '.')
         && unsigned.contains([':', '_']);
-    is_word || has_base_prefix || has_separators
+    is_ambiguous_word || has_radix_prefix || has_separators
 }
 
 fn quote(text: &str) -> String {

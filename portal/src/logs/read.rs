@@ -1,4 +1,7 @@
 //! The calls that read a window of a log, or search a log. Each has a time limit.
+//!
+//! A *window* is the range of lines that one page shows. A *lookback* is the number of bytes before
+//! an offset at which a read starts.
 
 use super::scan::Scan;
 use super::window::{Fill, Window, WindowBuilder};
@@ -92,7 +95,7 @@ impl<'a> LogReader<'a> {
         let mut scan =
             Scan::new(matcher.clone(), starts.as_deref().unwrap_or_default(), matches_max);
         let search = async {
-            // An unreachable node may have run thousands of tasks, so do not wait for it.
+            // Do not wait for an unreachable node: it may have thousands of the logs to search.
             let logs = self.user.client.logs(starting_at(&request, &starts?)).without_retries();
             self.read(logs, |item| scan.add(item)).await
         };
@@ -170,10 +173,10 @@ impl<'a> LogReader<'a> {
             return Ok(Vec::new());
         }
         let sizes = self.stream_ends(request, u64::MAX).await?;
-        let limit = |&Position { source, offset }: &Position| {
+        let clamp = |&Position { source, offset }: &Position| {
             Some(source.at(offset.min(*sizes.get(&source)?)))
         };
-        Ok(positions.iter().filter_map(limit).collect())
+        Ok(positions.iter().filter_map(clamp).collect())
     }
 
     /// The size of each stream, or `offset_max` if that is less.
@@ -182,8 +185,8 @@ impl<'a> LogReader<'a> {
         request: &v1::LogsRequest,
         offset_max: u64,
     ) -> Result<BTreeMap<Source, u64>> {
-        // No byte was written after `u64::MAX`, so a node sends only each stream's end offset. A
-        // log replica has no write times, so `tail_lines` limits it to its last line.
+        // No byte was written after the time `u64::MAX`, so a node sends only each stream's end
+        // offset. A log replica has no write times, so `tail_lines` limits it to its last line.
         let request = v1::LogsRequest { since_wall_ms: u64::MAX, tail_lines: 1, ..request.clone() };
         let mut sizes = BTreeMap::new();
         let record_size = |item| {

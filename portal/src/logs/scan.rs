@@ -1,7 +1,8 @@
 //! Finds the lines of a log that contain a text, ignoring escape sequences and ASCII case.
 //!
-//! The search examines each *segment*, which is a line or one state of a progress bar, instead of
-//! running a terminal. That is many times faster, and also finds text that was overwritten.
+//! A *segment* is a line, or one state of a progress bar. The search examines each segment
+//! separately. That is many times faster than emulating a terminal, and also finds text that was
+//! overwritten.
 
 use super::terminal::{self, StyledLine};
 use super::{
@@ -17,7 +18,8 @@ use yard_present::text;
 use yard_present::view::escapes::EscapeFilter;
 
 pub(crate) const SEARCH_TEXT_BYTES_MAX: usize = 256;
-/// The parts of an overlong line overlap by this much, so that no cut hides a match.
+/// An overlong line is searched in parts. They overlap by this much, so that a match at the
+/// boundary of two parts is found.
 const OVERLAP_BYTES: usize = 1 << 10;
 const ESCAPE: u8 = 0x1b;
 
@@ -34,7 +36,7 @@ pub(crate) struct Scan {
     pub(crate) matches: Vec<Match>,
     /// A message for each part of the log that is missing.
     pub(crate) gaps: Vec<String>,
-    /// Whether the log has a further match, which exceeded the limit.
+    /// Whether the log has more than `matches_max` matches.
     pub(crate) has_more_matches: bool,
     matcher: AhoCorasick,
     matches_max: usize,
@@ -67,14 +69,15 @@ impl Match {
         })
     }
 
-    /// Whether the segment ends by moving the cursor to where the next one can overwrite it.
+    /// Whether the segment ends by moving the cursor back, so that the next segment can overwrite
+    /// it.
     fn is_transient(&self) -> bool {
         self.bytes.ends_with(b"\r") || self.bytes.trim_ascii_end().ends_with(b"\x1b[A")
     }
 }
 
 impl Scan {
-    /// A search whose streams start at `starts`, or else at 0.
+    /// A search that starts each stream at its position in `starts`, or at offset 0 if it has none.
     pub(super) fn new(matcher: AhoCorasick, starts: &[Position], matches_max: usize) -> Scan {
         let buffer = |start: &Position| Buffer { offset: start.offset, ..Buffer::default() };
         Scan {
@@ -92,7 +95,7 @@ impl Scan {
         self.buffers.iter().map(|(source, buffer)| source.at(buffer.offset)).collect()
     }
 
-    /// Searches the next item. Breaks at the first match that exceeds the limit.
+    /// Searches the next item. Returns `Break` once there are more than `matches_max` matches.
     pub(super) fn add(&mut self, item: LogItem) -> ControlFlow<()> {
         match item {
             LogItem::Head(_) => {}
@@ -148,13 +151,15 @@ impl Scan {
                 let previous_byte = bytes[..start].last().unwrap_or(&buffer.previous_byte);
                 let position = source.at(buffer.offset + start as u64);
                 let found = Match { position, overwritten_count: 0, bytes: segment.to_vec() };
-                self.push(found, *previous_byte == b'\r');
+                let follows_carriage_return = *previous_byte == b'\r';
+                self.push(found, follows_carriage_return);
             }
             if self.has_more_matches {
                 break;
             }
             start += match complete_len {
                 Some(len) => len,
+                // Do not overlap with a part that has matched, or its match could be found twice.
                 None if is_match => char_start(rest, SEGMENT_BYTES_MAX - 1),
                 None => char_start(rest, SEGMENT_BYTES_MAX - OVERLAP_BYTES),
             };
@@ -215,7 +220,8 @@ mod tests {
         let mut lines = Vec::new();
         let mut start = 0;
         loop {
-            let mut scan = Scan::new(matcher.clone(), &[], 7);
+            let matches_max = 7;
+            let mut scan = Scan::new(matcher.clone(), &[], matches_max);
             let _ = items(log, start, chunk_bytes).try_for_each(|item| scan.add(item));
             let describe = |found: &Match| (found.line(&matcher).text, found.overwritten_count);
             lines.extend(scan.matches.iter().map(describe));

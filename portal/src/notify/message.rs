@@ -17,8 +17,8 @@ pub(super) fn build(notification: &Notification, portal_url: &PublicUrl, is_slac
     let event = notification.event.as_str();
     let url = format!("{portal_url}jobs/{}", job.id);
     let title = format!("Job {} ({})", job.id, job.name);
-    // If a retried job has finished since, its cause is that of its last attempt and not that of
-    // the retry, so no failure is described.
+    // A `retried` event describes a failure only while the job is unfinished. Afterwards, the job's
+    // cause comes from its last attempt, and not from the attempt that was retried.
     let is_failure = event == "failed" || event == "retried" && job.ended.is_none();
     // An array's own cause may come from a task other than the retried one.
     let cause = if event == "retried" && job.is_array {
@@ -160,8 +160,8 @@ mod tests {
         assert_eq!(data["text"], "Job 16 (train) of ann failed: OutOfMemory");
         assert_eq!(data["failure"]["hint"], "ask for more memory: resources.memory");
         for event in ["started", "retried"] {
-            let late_event = Notification { event: event.into(), ..notification.clone() };
-            assert_eq!(json_body(&late_event)["data"].get("failure"), None);
+            let other_notification = Notification { event: event.into(), ..notification.clone() };
+            assert_eq!(json_body(&other_notification)["data"].get("failure"), None);
         }
     }
 
@@ -209,7 +209,7 @@ mod tests {
     }
 
     #[test]
-    fn a_cause_of_a_later_version_is_still_delivered() {
+    fn a_failure_with_an_unknown_kind_of_cause_is_still_described() {
         let mut notification = failed(ExitCause::Exited(1));
         notification.job.as_mut().unwrap().cause.as_mut().unwrap().kind = 9_999;
         assert!(slack_body(&notification)["text"].as_str().unwrap().contains("of ann failed"));

@@ -16,8 +16,8 @@ pub(super) struct ExpectedClaims<'a> {
     pub(super) now_wall_s: u64,
 }
 
-/// Verifies a token, and returns its claims. An error is a phrase that follows "the ID token", such
-/// as "has expired". `keys` is the identity provider's JSON Web Key Set.
+/// Verifies a token, and returns its claims. `keys` is the identity provider's JSON Web Key Set. An
+/// error completes a sentence that starts with "the ID token", as "has expired" does.
 pub(super) fn verify(
     token: &str,
     keys: &Value,

@@ -21,10 +21,11 @@ pub(super) async fn render(
     if !spec.is_ok_and(|spec| checkpoint::names_checkpoint(&spec, name)) {
         return html! {};
     }
-    let body = match checkpoint::describe(viewer, query.output_place(job.id, "", name)).await {
+    let no_node = "";
+    let body = match checkpoint::describe(viewer, query.output_place(job.id, no_node, name)).await {
         Ok(listing) => {
             let step = CheckpointName::parse(&listing.pinned_name).and_then(|pinned| pinned.step);
-            let urls = output_urls(job.id, query, "", name);
+            let urls = output_urls(job.id, query, no_node, name);
             html! {
                 p {
                     @if let Some(step) = step { "The newest checkpoint is step " (step) "." }

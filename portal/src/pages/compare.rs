@@ -1,7 +1,7 @@
 //! `/compare`: the curves and the differences of 2 to 8 runs. A run is a job or a task.
 //!
-//! Each `run` parameter holds one or more selectors of the CLI, such as `812` or `812[3-5]`. `a`
-//! and `b` are older names of the parameter.
+//! Each query parameter `run` holds one or more job selectors as in the CLI, such as `812` or
+//! `812[3-5]`. The parameter also has the older names `a` and `b`.
 
 use super::compare_table;
 use super::metric_browser::MetricBrowser;
@@ -73,6 +73,7 @@ async fn resolve_runs(viewer: &AuthenticatedUser, selector_list: &str) -> Result
     for selector in selectors.iter().take(RUNS_MAX) {
         requests.push(select::resolve_one(viewer, selector));
     }
+    // One run above the limit is enough to show that there are too many.
     let mut runs = distinct_runs(&try_join_all(requests).await?, RUNS_MAX + 1);
     if selectors.len().max(runs.len()) > RUNS_MAX {
         viewer.add_warnings([format!("only the first {RUNS_MAX} jobs or tasks are compared")]);
@@ -87,7 +88,9 @@ fn distinct_runs(jobs: &[SelectedJob], count_max: usize) -> Vec<SelectedJob> {
     for SelectedJob { job, tasks } in jobs {
         let indexes = tasks.iter().flat_map(|range| range.first..range.end()).take(count_max);
         let single_tasks = indexes.map(|index| vec![TaskRange::one(index)]);
-        for tasks in single_tasks.chain(tasks.is_empty().then(Vec::new)) {
+        // An empty list of tasks selects the whole job, which is one run.
+        let whole_job = tasks.is_empty().then(Vec::new);
+        for tasks in single_tasks.chain(whole_job) {
             let run = SelectedJob { job: *job, tasks };
             if runs.len() < count_max && !runs.contains(&run) {
                 runs.push(run);

@@ -1,4 +1,5 @@
-//! The table of the fields and the metric values in which compared runs differ.
+//! The table of the fields and the metric values in which compared runs differ. A *run* is a job,
+//! or one task of an array.
 
 use super::job_frame::job_url;
 use super::metric_curves::LatestValues;
@@ -10,7 +11,7 @@ use yard_present::view::diff::{self, ComparisonSide};
 use yard_present::view::metrics::format_number;
 
 const METRIC_ROWS_MAX: usize = 50;
-/// The most significant digits that are shown to distinguish close numbers.
+/// The maximum number of significant digits that are shown to distinguish close numbers.
 const DIGITS_MAX: usize = 8;
 
 /// Renders a column for each run. `sides` and `values_by_run` both have one entry per run.
@@ -69,11 +70,11 @@ fn run_heading(index: usize, side: &ComparisonSide) -> Markup {
 fn field_cells(field: &diff::DifferingField) -> Markup {
     // Only parameters with many decimals, such as sampled ones, are rounded. Other text, such as a
     // version, may only look like a number.
-    let parse_fraction = |value: &Option<String>| {
+    let number_to_round = |value: &Option<String>| {
         let text = value.as_ref().filter(|text| text.contains('.') && text.len() > DIGITS_MAX)?;
         text.parse::<f64>().ok().filter(|_| field.is_parameter())
     };
-    let numbers: Vec<_> = field.values.iter().map(parse_fraction).collect();
+    let numbers: Vec<_> = field.values.iter().map(number_to_round).collect();
     html! {
         @if let Some(patch) = field.patch() {
             td colspan="2" { pre { (patch) } }

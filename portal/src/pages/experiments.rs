@@ -18,6 +18,8 @@ use yard_proto::v1;
 
 /// The maximum number of jobs that the page of an experiment shows.
 const JOBS_SHOWN_MAX: u32 = 1_000;
+/// The state filter of a job list that shows jobs in any state.
+const ALL_STATES: &str = "";
 
 pub(super) async fn list_page(
     viewer: AuthenticatedUser,
@@ -64,10 +66,11 @@ pub(super) async fn detail_page(
     // A page of the filtered job list can be empty even if later pages have matching jobs.
     let job_page = queries::first_nonempty_job_page(&viewer, filter.into_request()?).await?;
     if job_page.jobs.is_empty() {
+        let no_fix = "";
         return Err(WebError::new(
             StatusCode::NOT_FOUND,
             format!("there is no experiment {name:?}"),
-            "",
+            no_fix,
         ));
     }
     if !job_page.next_key.is_empty() {
@@ -75,16 +78,15 @@ pub(super) async fn detail_page(
     }
     let body = runs::render_jobs(&viewer, &job_page.jobs, &query).await?;
     let subtitle = html! { span.muted { "Experiment" } };
-    let all_states = "";
     let actions =
-        html! { a.button href=(jobs_url(&name, &query.workspace, all_states)) { "Jobs" } };
+        html! { a.button href=(jobs_url(&name, &query.workspace, ALL_STATES)) { "Jobs" } };
     Ok(Page { subtitle, actions, ..Page::new(name, body) }.respond(&viewer))
 }
 
 fn experiment_row(experiment: &v1::ExperimentSummary, latest_job_name: &str) -> Markup {
     let v1::ExperimentSummary { name, workspace, .. } = experiment;
     let counts_by_states = [
-        (experiment.jobs, ""),
+        (experiment.jobs, ALL_STATES),
         (experiment.unfinished_jobs, jobs::UNFINISHED_STATES),
         (experiment.failed_jobs, "failed"),
     ];

@@ -29,18 +29,18 @@ pub(super) fn render(job: &v1::Job, measured: &v1::Goodput) -> Markup {
     let mut shares = goodput::shares(&measured.times.unwrap_or_default());
     shares.retain(|share| share.duration_ms > 0);
     let percent = |permille: u64| html::format_percent(permille as f64 / 1e3);
-    let offsets = shares.iter().scan(0, |next_offset, share| {
+    let offsets_permille = shares.iter().scan(0, |next_offset, share| {
         *next_offset += share.permille;
         Some(*next_offset - share.permille)
     });
     let is_stopped = job.suspended.is_some()
         || matches!(job.state(), v1::JobState::Failed | v1::JobState::Cancelled);
-    // For other jobs, the Status card has the advice.
+    // Show the advice only if the Status card does not: that card omits it for these jobs.
     let advice = measured.checkpoint_advice.filter(|_| job.archived || job.is_array || is_stopped);
     let body = html! {
         p.lead { (goodput::headline(measured, job)) }
         svg.timeline.goodput aria-hidden="true" {
-            @for (share, offset) in shares.iter().zip(offsets) {
+            @for (share, offset) in shares.iter().zip(offsets_permille) {
                 rect.(share.name) x=(percent(offset)) width=(percent(share.permille))
                     height="100%" {}
             }

@@ -1,7 +1,9 @@
 //! `/jobs/ID`: a job's progress, its health, and what went wrong. `/jobs/ID/spec`: its job file.
 //!
-//! - `stats`: the numbers at the top, from `progress` and `usage`
-//! - `status`: the explanation of `yard why`, with `failure` and `waiting` for those two topics
+//! - `stats`: the numbers at the top of the page
+//! - `progress`, `usage`: the training steps, and the time and cost, that `stats` shows
+//! - `status`: the explanation that `yard why` prints
+//! - `failure`, `waiting`: the parts of that explanation about a failed attempt and a waiting task
 //! - `prose`, `commands`: turn the names and the commands in an explanation into links
 //! - `details`: the job's properties; `connect`: the commands that connect to it
 
@@ -93,10 +95,10 @@ pub(super) async fn spec_page(
     let frame = JobFrame::load(&viewer, job_id, query.task).await?;
     let mut spec = serde_json::from_str(&frame.details.spec).unwrap_or_default();
     view::job::hide_confidential(&mut spec);
-    let may_clone_all = frame.job.is_array && Permissions::of(&viewer, &frame).may_submit;
+    let may_clone_all_tasks = frame.job.is_array && Permissions::of(&viewer, &frame).may_submit;
     let content = html! {
         pre { (output::render_yaml(&spec)) }
-        @if may_clone_all {
+        @if may_clone_all_tasks {
             div.row { a.button href={ "submit?clone=" (job_id) } { "Clone all tasks" } }
         }
     };

@@ -13,7 +13,8 @@ use yard_proto::v1::{self, Role};
 pub(super) struct Permissions {
     /// Submit jobs to the job's workspace.
     pub(super) may_submit: bool,
-    /// Submit the finished job again. Uploaded code is private to its owner.
+    /// Submit the finished job again. Only the owner may rerun a job with uploaded code, because
+    /// that code is private.
     pub(super) may_rerun: bool,
     /// Hold, suspend, change, cancel or delete the job.
     pub(super) may_control: bool,
@@ -28,7 +29,7 @@ impl Permissions {
         let is_owner = may_submit && job.owner == viewer.user.name;
         Permissions {
             may_submit,
-            may_rerun: job.ended.is_some() && (is_owner || may_submit && details.code.is_none()),
+            may_rerun: job.ended.is_some() && (is_owner || (may_submit && details.code.is_none())),
             may_control: may_control(viewer, job),
             may_exec: is_owner || viewer.has_role(Role::Admin, &job.workspace),
         }
@@ -181,7 +182,8 @@ fn change_button(job: &v1::Job, is_operator: bool) -> Markup {
     })
 }
 
-/// A button with a dialog whose labels differ from the name of its action.
+/// A button that opens a confirmation dialog. Unlike with `action_button`, the label, the title and
+/// the URL are chosen separately.
 struct Dialog {
     /// The relative URL to which the dialog posts; also its id.
     url: String,

@@ -72,15 +72,16 @@ impl JobFrame {
         }
         let page = Some(v1::Page { size: 1, ..Default::default() });
         let request = v1::ListTasksRequest { job_id: self.job.id, page, ..Default::default() };
-        // The call fails for an archived job. The page's own request fails too, and reports it.
+        // Ignore the error for an archived job: the page's own request reports the same error.
         let ranges = viewer.client.tasks(request).await.unwrap_or_default().runs;
         let task = ranges.first().and_then(|range| range.tasks).map(|tasks| tasks.first);
         Focus { task, ..Focus::default() }
     }
 }
 
-/// The rank whose log has the output of `culprit`. A launcher such as `torchrun` is one rank per
-/// node for Trainyard, while the program numbers its processes itself.
+/// The rank whose log has the output of `culprit`. That is not always `culprit.rank`, which is the
+/// program's own number for the process: Trainyard counts a launcher such as `torchrun`, with all
+/// of its processes on a node, as one rank.
 pub(super) fn log_rank(culprit: &v1::Culprit, attempt: &v1::Attempt) -> Option<u32> {
     let on_node = || attempt.shares.iter().filter(|assignment| assignment.node == culprit.node);
     let has_rank = |assignment: &v1::AttemptShare| {
@@ -93,8 +94,8 @@ pub(super) fn log_rank(culprit: &v1::Culprit, attempt: &v1::Attempt) -> Option<u
     on_node().next().map(|assignment| assignment.first_rank)
 }
 
-/// Whether an explanation could name a failure or a hang. This check avoids the expensive request
-/// for one.
+/// Whether the job's explanation could name a failure or a hang. If not, the expensive `Explain`
+/// request is skipped.
 fn may_have_problem(job: &v1::Job) -> bool {
     let counts = job.counts.unwrap_or_default();
     let has_failed_task = counts.failed > 0 || counts.backoff > 0;
@@ -125,6 +126,7 @@ fn result_focus(details: &v1::GetJobResponse) -> Option<Focus> {
     (best.job_id == job_id).then(|| focus(best.task, "is the best trial"))
 }
 
+/// The subject of the sentence in `Focus::reason`.
 fn subject(task: Option<u32>, rank: Option<u32>) -> String {
     match (task, rank) {
         (Some(task), None | Some(0)) => format!("Task {task}"),

@@ -34,7 +34,8 @@ const STATE_OPTIONS: [(&str, &str); 7] = [
     ("failed", "Failed"),
     ("cancelled", "Cancelled"),
 ];
-/// The API lists jobs only by age, so other orders cover only this many of the newest matches.
+/// The API lists jobs only by age. For any other sort order, the portal sorts at most this many of
+/// the newest matching jobs.
 const SORTED_JOBS_MAX: u32 = 1_000;
 
 /// The rows of one page of the list.
@@ -52,8 +53,8 @@ pub(super) async fn page(
     // Remove the sorting parameters before parsing: `JobFilter` rejects them, because it is shared
     // with the REST API, which cannot sort.
     let unsorted_url = with_query(&viewer.relative_url, &[("sort", ""), ("reverse", "")]);
-    let filter: JobFilter =
-        parse_form(unsorted_url.split_once('?').unwrap_or_default().1.as_bytes())?;
+    let (_, filter_query) = unsorted_url.split_once('?').unwrap_or_default();
+    let filter: JobFilter = parse_form(filter_query.as_bytes())?;
     let read_list = async {
         if sorting.is_default() {
             read_newest_first(&viewer, &filter).await
@@ -129,8 +130,8 @@ async fn read_newest_first(viewer: &AuthenticatedUser, filter: &JobFilter) -> Re
     Ok(ListPage { rows, now, next_key })
 }
 
-/// Sorts the newest matches. The pagination cursor (`after`, `next_key`) is the number of jobs on
-/// earlier pages.
+/// Sorts the newest matching jobs, and returns one page of them. The pagination cursor (`after`,
+/// `next_key`) is the number of jobs on earlier pages.
 async fn read_sorted(
     viewer: &AuthenticatedUser,
     filter: &JobFilter,

@@ -1,5 +1,5 @@
-//! The Metrics section of a task's page and of a comparison: a page of charts, a filter, and a list
-//! of all names.
+//! The Metrics section of a task's page and of a comparison: paginated charts, a filter, and a list
+//! of all metric names. A *run* is a task whose metrics are shown.
 
 use super::metric_curves::{self, LatestValues, PlottedRun};
 use super::{metric_csv, metric_names};
@@ -30,8 +30,8 @@ pub(super) struct MetricBrowser<'a> {
 }
 
 impl<'a> MetricBrowser<'a> {
-    /// `objective` is the metric of a search, or empty. A page that does not exist is replaced by
-    /// the nearest one.
+    /// `objective` is the metric that a hyperparameter search optimizes, or empty. If the URL
+    /// selects a page that does not exist, the nearest page is used.
     pub(super) fn new(url: &'a str, values_by_run: &'a [LatestValues], objective: &str) -> Self {
         let filter = query_values(url, FILTER_PARAMETER).pop().unwrap_or_default();
         let all_names: BTreeSet<&str> =
@@ -57,6 +57,7 @@ impl<'a> MetricBrowser<'a> {
             return Ok(Markup::default());
         }
         let charts = metric_curves::read_charts(viewer, runs, self.names_on_page()).await?;
+        // A chart without a curve is rendered as numbers.
         let (curves, numbers): (Vec<_>, Vec<_>) =
             charts.iter().partition(|chart| chart.has_curve());
         let has_hidden_metrics = self.total_count > CHARTS_PER_PAGE || !self.filter.is_empty();

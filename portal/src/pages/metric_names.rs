@@ -4,7 +4,7 @@ use crate::html::sorting::natural_sort_key;
 use std::collections::BTreeMap;
 use yard_present::view::metrics::display_sort_key;
 
-/// Whether `name` contains every word of `filter`, in any case.
+/// Whether `name` contains every word of `filter`, ignoring case.
 pub(super) fn matches_filter(name: &str, filter: &str) -> bool {
     let name = name.to_lowercase();
     filter.to_lowercase().split_whitespace().all(|word| name.contains(word))
@@ -12,7 +12,7 @@ pub(super) fn matches_filter(name: &str, filter: &str) -> bool {
 
 /// Sorts the main metrics first: those in `preferred_names`, then losses and other quality metrics.
 /// Numbered names, such as `accuracy/class_17`, come in large families, so they follow the
-/// unnumbered names of their kind.
+/// unnumbered names, both among the quality metrics and among the rest.
 pub(super) fn sort_main_first(names: &mut [&str], preferred_names: &[&str]) {
     names.sort_by_cached_key(|name| {
         let preference = preferred_names.iter().position(|preferred| preferred == name);
@@ -23,8 +23,8 @@ pub(super) fn sort_main_first(names: &mut [&str], preferred_names: &[&str]) {
     });
 }
 
-/// Groups names by their prefix, up to and including the first `/`. The prefix of the other names
-/// is empty. Each group keeps the order of `names`.
+/// Groups names by their prefix, up to and including the first `/`. A name without a `/` has the
+/// empty prefix. Each group keeps the order of `names`.
 pub(super) fn group_by_prefix<'a>(names: &[&'a str]) -> Vec<(&'a str, Vec<&'a str>)> {
     let mut groups = BTreeMap::<&str, Vec<&str>>::new();
     for name in names {
@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_objective_and_losses_come_before_numbered_families() {
+    fn preferred_names_and_losses_come_before_numbered_families() {
         let expected = [
             "perplexity",
             "loss",
@@ -61,7 +61,7 @@ mod tests {
     }
 
     #[test]
-    fn a_filter_matches_any_part_of_a_name_in_any_case() {
+    fn a_filter_matches_any_part_of_a_name_ignoring_case() {
         let matches = |filter| matches_filter("val/Loss_total", filter);
         assert_eq!(["", "loss", "TOTAL val", "train loss"].map(matches), [true, true, true, false]);
     }

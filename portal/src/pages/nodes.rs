@@ -25,8 +25,8 @@ pub(super) fn state_label(node: &v1::Node) -> String {
         }
         Some(v1::NodeCondition::DrainPlanned) => "Drain planned".into(),
         Some(condition) => text::node_condition(condition.into()),
-        // `gpus_bad` is the number of unhealthy GPUs, and `health` lists the node's health
-        // problems.
+        // `gpus_bad` counts the GPUs that are unhealthy or drained, and `health` lists the node's
+        // health problems.
         None if node.gpus_bad > 0 || !node.health.is_empty() => "Degraded".into(),
         None => text::node_state(node.state),
     }

@@ -27,7 +27,8 @@ use std::collections::BTreeSet;
 use yard_proto::v1;
 
 const PARAMETER_AXES_MAX: usize = 8;
-/// An array has a leaderboard if one of this many of its first tasks has reported a metric.
+/// How many of an array's first tasks are checked for metrics. If any of them has reported a
+/// metric, the array has a leaderboard.
 const PROBED_TASKS_MAX: u32 = 200;
 
 /// The URL query parameters of a job's page or an experiment's page.
@@ -50,7 +51,7 @@ pub(super) struct RunQuery {
 #[derive(Clone, Copy, Default, PartialEq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum View {
-    /// An array without metrics shows its tasks instead.
+    /// The runs, ranked by a metric. An array without metrics gets the `Tasks` view instead.
     #[default]
     Leaderboard,
     Tasks,
@@ -89,7 +90,8 @@ pub(super) async fn render_jobs(
     query: &RunQuery,
 ) -> Result<Markup> {
     let ranking = Ranking::of_jobs(viewer, jobs, query).await?;
-    let content = render_ranking(viewer, &ranking, query, None, Markup::default()).await?;
+    let no_view_switch = Markup::default();
+    let content = render_ranking(viewer, &ranking, query, /* array */ None, no_view_switch).await?;
     Ok(html! { (content) (selection::toolbar(Markup::default())) })
 }
 

@@ -13,7 +13,8 @@ use yard_proto::v1;
 const GROUPS_SHOWN_MAX: usize = 16;
 
 /// Renders the card; empty if no stacks were kept, or if the viewer may not run commands in the
-/// job. It never samples the running ranks, since the page refreshes itself.
+/// job. The card shows only kept stacks: otherwise, each automatic refresh of the page would sample
+/// the running ranks.
 pub(super) async fn render(viewer: &AuthenticatedUser, frame: &JobFrame) -> Markup {
     let JobFrame { job, task, .. } = frame;
     let has_hung_or_failed = job.hang.is_some() || job.cause.is_some() || job.attempt > 1;

@@ -23,7 +23,8 @@ use view::EditorPage;
 use yard_common::spec::Draft;
 use yard_common::spec::tree::Node;
 
-/// If a user without a session posts a larger form, the sign-in page does not show the job as YAML.
+/// If a user without a session posts a job, the sign-in page shows it as YAML, so that the user can
+/// copy it. The page omits the job if the posted form is larger than this.
 const ANONYMOUS_FORM_BYTES_MAX: usize = 64 << 10;
 const EXAMPLE_JOB_FILE: &str =
     "name: hello\nnodes: 1\ncommand: echo \"hello from $YARD_NODE_NAME\"\n";
@@ -39,7 +40,7 @@ pub(super) struct EditorQuery {
     clone: Option<u64>,
     /// Clones only this task.
     task: Option<u32>,
-    /// Clones only the failures.
+    /// Clones only the tasks, trials or batch items that failed.
     failed: bool,
 }
 
@@ -115,7 +116,8 @@ pub(super) async fn handle_post(
             user.app.site.redirect(&job_url)
         }
         result => {
-            // An error is ignored: without the notes, the page still keeps the user's input.
+            // Ignore an error in loading the clone. The page then lacks the notes about the
+            // original job, but still keeps the user's input.
             let clone = query.load_clone(&user).await.ok().flatten();
             EditorPage { query, clone, content, result: Some(result) }.respond(&user).await
         }
@@ -123,7 +125,7 @@ pub(super) async fn handle_post(
 }
 
 impl EditorQuery {
-    /// The relative URL of the page, without its tab.
+    /// The relative URL of the page, without the parameter `mode`.
     fn url(&self) -> String {
         let clone = self.clone.map(|job_id| job_id.to_string()).unwrap_or_default();
         let task = self.task.map(|task| task.to_string()).unwrap_or_default();
@@ -210,8 +212,8 @@ async fn select_tasks(
     let text = content.to_yaml()?;
     let mut root = job_file::parse(&text)?;
     let clones = tokio::try_join!(query.load_clone(user), new_query.load_clone(user));
-    // Drop the warnings of both loads. The page loads the clone that it shows again, and so gets
-    // only the warnings about that clone.
+    // Drop the warnings of both loads. The caller loads the selected clone once more to render the
+    // page, so the user sees only the warnings about that clone.
     user.clear_warnings();
     let (Some(old), Some(new)) = clones? else { return Ok(Outcome::default()) };
     if has_comments(&text, &root) {

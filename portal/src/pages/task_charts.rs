@@ -22,7 +22,8 @@ const RESOURCE_METRICS: [(&str, &str); 4] = [
 ];
 /// The number of points to which each curve of resource use is downsampled.
 const RESOURCE_POINTS_MAX: u32 = 500;
-/// Each node needs its own request, and its own color in the charts.
+/// The number of nodes whose resource use is shown together. It is limited because each node needs
+/// its own request, and its own color in the charts.
 const NODES_PER_PAGE: usize = COLOR_COUNT;
 /// The query parameter that selects a page of nodes. Pages are numbered from 1.
 const NODE_PAGE_PARAMETER: &str = "node_page";
@@ -107,7 +108,8 @@ async fn read_assignments(
     Ok(assignments)
 }
 
-/// Reads the resource use of one node, which the node reports as metrics of its first rank.
+/// Reads the resource use of one node. A node reports its resource use as metrics of its first
+/// rank.
 async fn read_resource_use(
     viewer: &AuthenticatedUser,
     run: &PlottedRun,

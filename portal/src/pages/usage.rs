@@ -84,7 +84,8 @@ fn merge_gpu_models(rows: Vec<v1::UsageReportRow>) -> Vec<v1::UsageReportRow> {
     rows_by_group.values().map(|rows| merge_rows(rows)).collect()
 }
 
-/// Sums the rows of one group. With several GPU models, the row names each with its GPU-hours.
+/// Sums the rows of one group. If the group used several GPU models, the merged row lists each
+/// model with its GPU-hours.
 fn merge_rows(rows: &[v1::UsageReportRow]) -> v1::UsageReportRow {
     let sum = |amount_of: fn(UsageAmounts) -> f64| {
         rows.iter().filter_map(|row| row.amounts).map(amount_of).sum()

@@ -1,4 +1,4 @@
-//! The requested changes to a pool's budgets, and the requests that make them.
+//! Validates a user's changes to a pool's budgets, and converts them to API requests.
 
 use super::changes::{PoolChanges, invalid_field, parse_micros};
 use crate::error::Result;
@@ -8,7 +8,7 @@ use yard_common::name::is_name;
 use yard_proto::v1::{self, BudgetPeriod};
 use yard_sdk::money;
 
-/// Each period, with the field of its budget.
+/// Each budget period, with the name of the field of `PoolChanges` that changes its budget.
 pub(crate) const PERIODS: [(BudgetPeriod, &str); 2] =
     [(BudgetPeriod::Day, "daily_budget"), (BudgetPeriod::Month, "monthly_budget")];
 
@@ -62,13 +62,15 @@ pub(super) fn requests(
     let sets_budget = requests.iter().any(|request| request.settings.is_some());
     if sets_budget && !provisioning.is_some_and(has_any_price) {
         let reason = "without a price, the pool would never reach its budget";
-        return Err(invalid_field("price", "", reason, "give the price of one VM-hour"));
+        let fix = "give the price of one VM-hour";
+        return Err(invalid_field("price", /* value */ "", reason, fix));
     }
     Ok(requests)
 }
 
 impl BudgetChanges {
-    /// The budget's new settings; `None` removes it.
+    /// The budget's new settings; `None` if the budget is to be removed. `field` is the name of the
+    /// budget's field, for errors.
     fn apply(
         &self,
         field: &str,
@@ -81,7 +83,8 @@ impl BudgetChanges {
             (None, Some(current)) => current.limit_micros,
             (None, None) => {
                 let reason = "a new budget needs a limit";
-                return Err(invalid_field(&limit_field, "", reason, "write one, such as 200"));
+                let fix = "write one, such as 200";
+                return Err(invalid_field(&limit_field, /* value */ "", reason, fix));
             }
         };
         if let Some(percent) = self.warn_percent.filter(|percent| !(1..=100).contains(percent)) {
@@ -105,7 +108,7 @@ impl BudgetChanges {
 }
 
 fn parse_limit_micros(field: &str, text: &str) -> Result<u64> {
-    let micros = parse_micros(field, text, text)?;
+    let micros = parse_micros(field, text, /* amount */ text)?;
     if money::may_separate_thousands(text, micros) {
         let fix = "omit the dot if it separates thousands, or write two decimal places";
         return Err(invalid_field(field, text, "the amount is ambiguous", fix));

@@ -154,6 +154,7 @@ impl PoolChanges {
         Ok(Some(settings))
     }
 
+    /// Whether the request sets any field other than `description` and `image`.
     fn needs_provider(&self) -> bool {
         let general_changes = PoolChanges {
             description: self.description.clone(),
@@ -191,7 +192,8 @@ impl PoolChanges {
         Ok(shapes)
     }
 
-    /// Rejects settings that contradict each other, at the field that the request has changed.
+    /// Rejects settings that contradict each other or are out of range. The error names a field
+    /// that the request has set.
     fn check(&self, settings: &v1::Provisioning) -> Result<()> {
         let v1::Provisioning { min, max, .. } = settings;
         if min > max {

@@ -44,7 +44,7 @@ pub(crate) async fn create(
         }
         return Err(error);
     }
-    report(caller, name, "created").await
+    saved_outcome(caller, name, "created").await
 }
 
 pub(crate) async fn edit(
@@ -76,16 +76,17 @@ pub(crate) async fn edit(
                 set_first_prices(caller, name, managed, settings).await?;
                 set_budgets(caller, budget_requests).await?;
             }
-            // Configuring a pool closes its circuit breaker, which a new budget must not do.
+            // Configuring a pool resets its circuit breaker, so skip that if only the budgets have
+            // changed.
             if changes.reset_backoff || managed.settings.as_ref() != Some(settings) {
                 reconfigure(caller, name, managed, settings, &changes).await?;
             }
         }
     }
-    report(caller, name, "updated").await
+    saved_outcome(caller, name, "updated").await
 }
 
-/// The highest cost per hour that a pool's settings allow; `None` if a price is missing.
+/// A note on the highest cost per hour that a pool's settings allow; `None` if a price is missing.
 pub(crate) fn cost_note(settings: &v1::Provisioning) -> Option<String> {
     let prices = settings.shapes.iter().flat_map(|shape| {
         [shape.price_micros, shape.fallback_price_micros.filter(|_| settings.on_demand_fallback)]
@@ -107,7 +108,8 @@ pub(crate) fn missing_price_warning(settings: &v1::Provisioning) -> Option<Strin
     ))
 }
 
-/// Starts the pool's new provider, if a `yard dev` cluster runs it on demand.
+/// Starts the provider that `changes` names, if it is one that a `yard dev` cluster starts on
+/// demand.
 async fn start_dev_provider(caller: &AuthenticatedUser, changes: &PoolChanges) -> Result<()> {
     let Some(providers) = caller.app.dev_providers() else { return Ok(()) };
     let name =
@@ -218,7 +220,11 @@ async fn check_shapes(caller: &AuthenticatedUser, name: &str, fix: &str) -> Resu
 }
 
 /// The outcome of a saved pool: its size, its highest cost, and the problems that it has now.
-async fn report(caller: &AuthenticatedUser, name: &str, past_participle: &str) -> Result<Outcome> {
+async fn saved_outcome(
+    caller: &AuthenticatedUser,
+    name: &str,
+    past_participle: &str,
+) -> Result<Outcome> {
     let pool = get(caller, name).await?;
     let mut parts = vec![format!("pool {name} {past_participle}")];
     if let Some(managed) = &pool.managed

@@ -22,7 +22,8 @@ pub(crate) struct StopBody {
     running: ShrinkAction,
 }
 
-/// Sets a pool's minimum and maximum to 0, and does not wait for its VMs to be deleted.
+/// Sets a pool's minimum and maximum to 0. Waits briefly for the autoscaler to choose the VMs to
+/// remove, but not for their deletion.
 pub(crate) async fn stop(
     caller: &AuthenticatedUser,
     name: &str,

@@ -16,7 +16,7 @@ pub(super) fn to_text(bytes: &[u8], is_truncated: bool) -> Option<String> {
     };
     let mut source = decoded.trim_start_matches('\u{feff}');
     if is_truncated {
-        // The limit may have split the last character.
+        // The truncation may have split the last character.
         source = source.trim_end_matches(char::REPLACEMENT_CHARACTER);
     }
     if is_binary(source) {

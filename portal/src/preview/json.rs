@@ -13,7 +13,8 @@ const INDENT_LEVELS_MAX: usize = 32;
 /// The title of the column for lines that are not objects.
 const VALUE_TITLE: &str = "value";
 
-/// The lines of the indented document, up to one more than are shown.
+/// The lines of the indented document. Returns up to one line beyond `LINES_MAX`, so that the
+/// caller can detect that lines are left out.
 pub(super) fn indent(source: &str, is_truncated: bool) -> Result<Vec<String>, String> {
     // The last token of a truncated document may be incomplete, such as `1e`.
     let last_token = tokens(source).last().filter(|_| is_truncated);
@@ -30,8 +31,10 @@ pub(super) fn indent(source: &str, is_truncated: bool) -> Result<Vec<String>, St
         let follows_opening = matches!(previous, "{" | "[");
         let is_closing = matches!(token, "}" | "]");
         depth = (depth + usize::from(follows_opening)).saturating_sub(is_closing.into());
-        // An empty object or array stays on its line.
-        if previous == "," || follows_opening != is_closing {
+        // A line starts after a comma, after an opening bracket, and before a closing bracket. An
+        // empty object or array stays on its line.
+        let starts_line = previous == "," || follows_opening != is_closing;
+        if starts_line {
             if lines.len() > LINES_MAX {
                 break;
             }

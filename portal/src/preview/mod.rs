@@ -85,7 +85,8 @@ pub(crate) fn build(format: Format, head: &[u8], size_bytes: u64) -> Preview {
     Preview { content, notes }
 }
 
-/// The error completes the sentence "The file is shown as text, because ...".
+/// Parses `source` in its format. An error is a clause that completes the sentence "The file is
+/// shown as text, because ...".
 fn parse(format: Format, source: &str, is_truncated: bool) -> Result<Content, String> {
     let json_lines = || json::parse_lines(source, is_truncated).map(Content::Table);
     match format {
@@ -101,7 +102,8 @@ fn parse(format: Format, source: &str, is_truncated: bool) -> Result<Content, St
     }
 }
 
-/// Keeps one line more than are shown, so that the caller notices the limit.
+/// Splits `source` into lines. Keeps up to one line beyond `LINES_MAX`, so that the caller can
+/// detect that lines are left out.
 fn lines_of(source: &str) -> Content {
     Content::Lines(source.lines().take(LINES_MAX + 1).map(String::from).collect())
 }

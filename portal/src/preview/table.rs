@@ -15,7 +15,8 @@ pub(crate) struct Table {
 }
 
 impl Table {
-    /// Whether all cells of a column are numbers or empty, so that it is aligned to the right.
+    /// Whether a column has at least one number, and all its other cells are numbers or empty. Such
+    /// a column is aligned to the right.
     pub(crate) fn is_numeric(&self, column: usize) -> bool {
         let cells = || self.rows.iter().filter_map(|row| row.get(column));
         let is_number = |cell: &String| cell.trim().parse::<f64>().is_ok();

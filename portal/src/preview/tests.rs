@@ -6,7 +6,7 @@ fn preview(name: &str, bytes: impl AsRef<[u8]>) -> Preview {
     build(Format::of(name), head, bytes.len() as u64)
 }
 
-/// The lines, or the titles and rows with `|` between their cells.
+/// The lines of a text preview. For a table, its titles and rows, with `|` between the cells.
 fn shown(preview: &Preview) -> Vec<String> {
     match &preview.content {
         Content::Binary => vec!["(binary)".into()],
@@ -36,7 +36,7 @@ fn binary_data_is_recognized_whatever_its_name() {
 }
 
 #[test]
-fn csv_has_quotes_other_separators_and_ragged_rows() {
+fn csv_may_have_quotes_other_separators_and_ragged_rows() {
     for (name, source, expected) in [
         ("a.csv", "\u{feff}a,b\r\n\"x,\r\n\"\"y\"\"\",2\r\n\r\n", vec!["a|b", "x,\n\"y\"|2"]),
         ("a.CSV", "\"a,a,a\";b\n1,5;\"\"", vec!["a,a,a|b", "1,5|"]),
@@ -88,7 +88,7 @@ fn an_invalid_file_is_shown_as_text_with_the_reason() {
 }
 
 #[test]
-fn each_limit_is_stated() {
+fn each_exceeded_limit_is_named_in_a_note() {
     for (name, source, line_count, note) in [
         ("a.txt", "a\n".repeat(5_001), 5_000, "first 5000 lines"),
         ("a.json", "[".repeat(1 << 20), 5_000, "first 5000 lines"),

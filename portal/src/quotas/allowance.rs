@@ -16,15 +16,18 @@ pub(crate) struct Resources {
     own_usage: OwnUsage,
 }
 
+/// The queues, quotas and GPUs that one workspace may use, as shown to one viewer.
 pub(crate) struct Allowance {
     /// The queues that accept and start the workspace's jobs.
     pub(crate) queues: Vec<v1::Queue>,
-    /// The quotas that all members share: those of the workspace and of the queues.
+    /// The quotas that all users of the workspace share: those of the workspace and of the queues.
     pub(crate) team_quotas: Vec<Quota>,
     /// `team_quotas` plus the viewer's own quotas; `None` if the viewer cannot submit to the
     /// workspace.
     pub(crate) own_quotas: Option<Vec<Quota>>,
+    /// The ways to get GPUs: each is a queue, and a GPU model that its pools have.
     pub(crate) routes: Vec<Route>,
+    /// The GPUs in the pools that `queues` use, by pool and model.
     pub(crate) supplies: Vec<GpuSupply>,
 }
 
@@ -32,8 +35,10 @@ impl Resources {
     pub(crate) async fn fetch(viewer: &AuthenticatedUser) -> Result<Resources> {
         let queues = queries::queues(viewer).await?;
         // Summing the viewer's usage is expensive, and only a queue's per-user quota needs it.
+        let has_per_user_quota =
+            |queue: &v1::Queue| !super::of_user_in_queue(queue, /* usage */ None).is_empty();
         let needs_usage = viewer.user.held.is_some_and(|held| held.tasks > 0)
-            && queues.iter().any(|queue| !super::of_user_in_queue(queue, None).is_empty());
+            && queues.iter().any(has_per_user_quota);
         let (pools, nodes, own_jobs) =
             tokio::try_join!(queries::pools(viewer), fetch_nodes(viewer, needs_usage), async {
                 if needs_usage { fetch_own_active_jobs(viewer).await } else { Ok(Vec::new()) }

@@ -2,13 +2,15 @@
 //!
 //! A job must fit all quotas of its workspace, owner, queue and GPU model, but a team can use
 //! several queues and models. So the total is a maximum flow from the models to the queues, which
-//! equals the smallest cut. A cluster has quotas on at most eight models, so all cuts are tried.
+//! equals the minimum cut. A cluster has quotas on at most eight models, so all cuts are tried.
+//!
+//! Amounts are in *GPU parts*: ten-thousandths of a GPU.
 
 use super::{Quota, Resource, Scope};
 use std::collections::{BTreeMap, BTreeSet};
 
 /// The most models whose quotas are combined. Each model doubles the number of cuts, so this limits
-/// the work if a later coordinator allows quotas on more than eight models.
+/// the work if a newer version of the coordinator allows quotas on more than eight models.
 const LIMITED_MODELS_MAX: usize = 10;
 const UNLIMITED: u64 = u64::MAX;
 
@@ -36,7 +38,7 @@ pub(crate) fn gpus_left(quotas: &[Quota], routes: &[Route]) -> Option<u64> {
         .collect();
     // The capacity of one cut. The bits of `mask` select the models that count with their own
     // quota. The routes of all other models count with the quotas of their queues.
-    let cut = |mask: u32| {
+    let cut_capacity = |mask: u32| {
         let masked = limited_models.iter().enumerate().filter(|(bit, _)| (mask >> bit) & 1 == 1);
         let cut_models: Vec<&str> = masked.map(|(_, model)| *model).collect();
         let mut flow_by_queue: BTreeMap<&str, u64> = BTreeMap::new();
@@ -49,7 +51,8 @@ pub(crate) fn gpus_left(quotas: &[Quota], routes: &[Route]) -> Option<u64> {
         let model_cuts = cut_models.iter().map(|model| left(None, Some(*model)));
         queue_cuts.chain(model_cuts).fold(0, u64::saturating_add)
     };
-    let smallest_cut = (0..1 << limited_models.len()).map(cut).fold(left(None, None), u64::min);
+    let smallest_cut =
+        (0..1 << limited_models.len()).map(cut_capacity).fold(left(None, None), u64::min);
     (smallest_cut != UNLIMITED).then_some(smallest_cut)
 }
 
@@ -107,7 +110,8 @@ fn gpus_allowed_by(quota: &Quota) -> u64 {
 mod tests {
     use super::*;
 
-    /// A GPU quota of the workspace, or of a queue, on all models or on one.
+    /// A GPU quota. An empty `queue` stands for the whole workspace, and an empty `model` for all
+    /// models.
     fn quota(queue: &str, model: &str, limit: u64) -> Quota {
         let scope = if queue.is_empty() { Scope::Workspace } else { Scope::Queue(queue.into()) };
         let resource =
@@ -123,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn quotas_on_queues_and_models_add_up_and_others_do_not() {
+    fn quotas_on_different_queues_or_models_add_up_within_the_workspace_quota() {
         let routes = routes(&[["p", "a100"], ["p", "h100"], ["q", "h100"]]);
         for (quotas, expected) in [
             (vec![], None),
@@ -149,6 +153,7 @@ mod tests {
         let scopes = [["", ""], ["", "a"], ["", "b"], ["p", ""], ["q", ""], ["p", "a"], ["q", "b"]];
         // One base-3 number encodes a limit for each scope, and another an amount for each route.
         let digit = |number: u64, position: usize| number / 3_u64.pow(position as u32) % 3;
+        // The first scope is the whole workspace. Its limit is doubled, and its usage is the total.
         for limits in 0..3_u64.pow(7) {
             let to_quota = |(index, [queue, model]): (usize, [&str; 2])| {
                 quota(queue, model, digit(limits, index) * if index == 0 { 2 } else { 1 })
@@ -161,7 +166,8 @@ mod tests {
             let fits = |allocation: &u64| {
                 quotas.iter().all(|quota| used(*allocation, quota) <= quota.limit)
             };
-            let best = (0..81).filter(fits).map(|allocation| used(allocation, &quotas[0])).max();
+            let best =
+                (0..3_u64.pow(4)).filter(fits).map(|allocation| used(allocation, &quotas[0])).max();
             assert_eq!(gpus_left(&quotas, &routes), best, "{quotas:?}");
         }
     }

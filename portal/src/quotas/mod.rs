@@ -1,7 +1,7 @@
 //! The quotas that apply to a workspace's jobs, and the number of GPUs that they still allow.
 //! GPU amounts are in *parts*: ten-thousandths of a GPU.
 //!
-//! - `allowance`: fetches and selects the quotas and the GPUs that are open to a workspace
+//! - `allowance`: the quotas that apply to a workspace, and the queues and GPUs that it may use
 //! - `supply`: the GPUs that the pools have or can create, and the GPUs that a user holds
 //! - `headroom`: combines all quotas into one number
 
@@ -21,9 +21,9 @@ use yard_proto::v1;
 pub(crate) enum Scope {
     Workspace,
     Queue(String),
-    /// The viewer's jobs in all workspaces.
+    /// The signed-in user's jobs in all workspaces.
     User,
-    /// The viewer's jobs in one queue.
+    /// The signed-in user's jobs in one queue.
     UserInQueue(String),
 }
 
@@ -51,7 +51,7 @@ pub(crate) fn url(workspace: &str) -> String {
 }
 
 impl Quota {
-    /// The unused part of the quota. A quota can be lowered below its usage, and then has none.
+    /// The unused amount of the quota; 0 if the limit was lowered below the current usage.
     pub(crate) fn remaining(&self) -> u64 {
         self.limit.saturating_sub(self.used.unwrap_or(0))
     }

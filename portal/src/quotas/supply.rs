@@ -58,8 +58,9 @@ impl GpuSupply {
     }
 }
 
-/// Each of `queues` with each GPU model of its pools. While the cluster has no GPUs, each queue has
-/// one route without a model. Without any route, the quotas would appear to allow no GPUs.
+/// The *routes* by which a job can get GPUs: one for each queue and each GPU model of that queue's
+/// pools. If `supplies` is empty, each queue gets one route without a model, since the quotas would
+/// otherwise appear to allow no GPUs.
 pub(crate) fn routes(queues: &[v1::Queue], supplies: &[GpuSupply]) -> Vec<Route> {
     let mut routes = Vec::new();
     for queue in queues {
@@ -103,6 +104,8 @@ impl OwnUsage {
         usage
     }
 
+    /// How much of `resource` the user holds in `queue`; `None` for a resource that is not summed
+    /// here.
     pub(super) fn amount(&self, queue: &str, resource: &Resource) -> Option<u64> {
         let gpu_parts = |wanted_model: Option<&String>| {
             let entries = self.gpu_parts_by_queue_and_model.iter().filter(|([name, model], _)| {
@@ -123,7 +126,8 @@ fn orderable_vm_count(name: &str, managed: &v1::ManagedPool) -> u64 {
     let can_order =
         managed.instance.is_some() && managed_pool::pause_problem(name, managed).is_none();
     let max = managed.settings.as_ref().filter(|_| can_order).map_or(0, |settings| settings.max);
-    max.saturating_sub(managed_pool::count_machines(managed, |_| true)).into()
+    let existing_count = managed_pool::count_machines(managed, |_state| true);
+    max.saturating_sub(existing_count).into()
 }
 
 /// The resources of each shape: those measured on a VM, or else those declared in the pool's

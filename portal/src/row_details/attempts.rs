@@ -1,4 +1,4 @@
-//! The duration and the nodes of the last attempt of tasks.
+//! Fetches and caches the duration and the nodes of each task's last attempt.
 
 use super::RowDetails;
 use std::collections::HashMap;
@@ -10,11 +10,13 @@ use yard_proto::v1;
 
 /// One call reads the attempts of at most this many consecutive tasks.
 const TASKS_PER_CALL_MAX: u32 = 500;
-/// The most pages that are read for one range of tasks.
+/// The most pages of API results that are read for one range of tasks.
 const PAGES_MAX: usize = 4;
+/// The most node names in a summary.
 const NODE_NAMES_MAX: usize = 2;
 /// How soon an attempt that was not found is requested again. Its record may arrive late.
 const MISSING_LIFETIME: Duration = Duration::from_secs(10);
+/// How soon an attempt that has not finished is requested again.
 const UNFINISHED_LIFETIME: Duration = Duration::from_secs(30);
 
 /// The last attempt of a task. The key includes the task's state, so that a change of the state
@@ -38,7 +40,8 @@ pub(crate) struct AttemptSummary {
     is_shared_with_other_tasks: bool,
 }
 
-/// The summaries that have arrived, by task index. All `keys` must belong to one job.
+/// The summaries for `keys`, by task index. Missing and stale ones are fetched, but the wait for
+/// them is limited, so the result may be incomplete. All `keys` must belong to one job.
 pub(crate) async fn summaries(
     caches: &RowDetails,
     client: &Client,
@@ -55,7 +58,7 @@ pub(crate) async fn summaries(
         let shared_cache = Arc::clone(cache);
         let fetch_all = async move {
             for nearby_keys in group_nearby_tasks(stale_keys) {
-                // After a failure, the next request for the page tries again.
+                // After a failure, the next load of the web page tries again.
                 let Ok(attempts) = fetch_attempts(&client, &nearby_keys).await else { break };
                 for key in nearby_keys {
                     let attempt = attempts.iter().find(|attempt| key.matches(attempt));
@@ -106,7 +109,8 @@ fn group_nearby_tasks(mut keys: Vec<AttemptKey>) -> Vec<Vec<AttemptKey>> {
     keys.chunk_by(|key, next_key| block_of(key) == block_of(next_key)).map(Vec::from).collect()
 }
 
-/// Reads attempts, newest first, until those of all `keys` are among them.
+/// Reads attempts, newest first, until each key's attempt is found or `PAGES_MAX` pages are read.
+/// `keys` must be one group from [`group_nearby_tasks`].
 async fn fetch_attempts(
     client: &Client,
     keys: &[AttemptKey],

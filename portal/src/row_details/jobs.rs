@@ -28,7 +28,8 @@ pub(crate) struct JobSummary {
     has_finished: bool,
 }
 
-/// The summaries that have arrived, by job id.
+/// The cached summaries of these jobs, by job id. Missing and expired summaries are fetched in the
+/// background, and this function waits only briefly for them.
 pub(crate) async fn summaries(
     caches: &RowDetails,
     client: &Client,

@@ -1,7 +1,7 @@
 //! Details of table rows that the API's lists lack, such as the duration of a task.
 //!
-//! They take a call per row, or a call that is slow for a large job. So they are fetched in the
-//! background and cached per session, and a page shows those that have arrived.
+//! Fetching such details takes one call per row, or a call that is slow for a large job. So they
+//! are fetched in the background and cached per session, and a page shows those that have arrived.
 //!
 //! - `attempts`: the duration and the nodes of tasks
 //! - `jobs`: the names of jobs, and the progress of searches and batch scoring jobs
@@ -67,8 +67,8 @@ impl<K: Copy + Eq + Hash, V: Clone> Cache<K, V> {
         keys.iter().copied().filter(|key| entries.get(key).is_none_or(is_expired)).collect()
     }
 
-    /// Runs `fetch` in the background, and waits briefly for it. Does nothing if another refresh
-    /// does not finish within that time.
+    /// Runs `fetch` in the background, and waits up to `REFRESH_WAIT_TIMEOUT` for it. If an earlier
+    /// refresh is still running at the end of that time, `fetch` is never started.
     async fn refresh(&self, fetch: impl Future<Output = ()> + Send + 'static) {
         let refresh = async {
             let refresh_guard = Arc::clone(&self.refresh_lock).lock_owned().await;

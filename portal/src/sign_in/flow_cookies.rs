@@ -13,7 +13,7 @@ use data_encoding::BASE64URL_NOPAD;
 use std::cmp::Reverse;
 
 const FLOW_LIFETIME_MS: u64 = 900_000;
-/// A cookie outlives its flow, so that an expired sign-in still has its destination.
+/// A cookie outlives its flow, so that the portal still knows the `next_url` of an expired flow.
 const COOKIE_LIFETIME_MS: u64 = 86_400_000;
 /// Much more than [`FLOWS_MAX`], so that tabs that start concurrently rarely choose the same slot.
 const SLOT_COUNT: usize = 128;
@@ -40,6 +40,8 @@ pub(super) struct StoredFlow {
 }
 
 impl Flow {
+    /// Starts a flow. If `next_url` is too long, its query is dropped. If its path alone is too
+    /// long, the flow's `next_url` is empty.
     pub(super) fn new(next_url: &str, link_token: &str) -> Flow {
         let path = next_url.split('?').next().unwrap_or_default();
         let next_url = [next_url, path].into_iter().find(|url| url.len() <= NEXT_URL_BYTES_MAX);
@@ -86,7 +88,7 @@ impl Flow {
             total_bytes <= SEEDS_BYTES_MAX
         });
         let evicted_flows = &stored_flows[kept_flows.count()..];
-        // A link token is a credential, so it does not outlive its flow.
+        // A link token is a credential, so a cookie that contains one expires with its flow.
         let lifetime_ms =
             if self.link_token.is_empty() { COOKIE_LIFETIME_MS } else { FLOW_LIFETIME_MS };
         let new_cookie = site.set_cookie_header(&cookie_name(slot), &self.seed, lifetime_ms);
@@ -101,7 +103,11 @@ impl Flow {
 impl StoredFlow {
     /// The `Set-Cookie` value that deletes the flow.
     pub(super) fn deletion_header(&self, site: &Site) -> String {
-        site.set_cookie_header(&cookie_name(self.slot), "", 0)
+        site.set_cookie_header(
+            &cookie_name(self.slot),
+            /* value */ "",
+            /* lifetime_ms */ 0,
+        )
     }
 }
 

@@ -14,7 +14,7 @@ pub(crate) struct Series {
     pub(super) y: Vec<f64>,
     /// For a metric, the time of its earliest point.
     start_wall_ms: u64,
-    /// For a metric, the time of each point after `start_wall_ms`.
+    /// For a metric, the time of each point, relative to `start_wall_ms`.
     elapsed_ms: Vec<u64>,
     pub(super) restarts: Vec<Restart>,
     #[serde(skip)]
@@ -25,7 +25,7 @@ pub(crate) struct Series {
 #[derive(Debug, PartialEq, Serialize)]
 pub(super) struct Restart {
     pub(super) attempt: u32,
-    /// The index of the attempt's first point.
+    /// The index of the attempt's first point in the series' `x` and `y`.
     index: usize,
     /// The step at which the attempt continues the curve. The attempt may have reported earlier
     /// steps, such as a baseline at step 0.

@@ -22,13 +22,15 @@ use screen::{COLUMNS_MAX, Erase, Screen};
 /// the parser receives only this many bytes of any sequence, and after them only the control
 /// characters that can end the sequence.
 const SEQUENCE_BYTES_MAX: u64 = 1 << 10;
+/// A UTF-8 character has at most this many bytes after its first one.
 const CONTINUATION_BYTES_MAX: usize = 3;
 
 /// Turns the bytes of a stream into lines.
 pub(crate) struct Terminal {
     parser: Parser,
     screen: Screen,
-    /// Whether the next bytes may be the rest of a character that began before them.
+    /// Whether the terminal starts in the middle of the stream and has not been fed yet. Its first
+    /// bytes may then be the end of a character, and are skipped if so.
     may_start_inside_char: bool,
     /// The offset in the stream of the next character.
     offset: u64,
@@ -51,8 +53,8 @@ impl Terminal {
         }
     }
 
-    /// Interprets the next bytes. The lines that they change get `write_order`, which must be
-    /// positive.
+    /// Interprets the next bytes. The lines that they change are stamped with `write_order`, which
+    /// orders the lines of several streams by their last change. It must be positive.
     pub(crate) fn feed(&mut self, mut data: &[u8], write_order: u64) {
         if std::mem::take(&mut self.may_start_inside_char) {
             let first_bytes = data.iter().take(CONTINUATION_BYTES_MAX);
@@ -65,7 +67,7 @@ impl Terminal {
         let mut bytes = std::mem::take(&mut self.partial_char);
         bytes.extend_from_slice(data);
         let end_offset = self.offset + bytes.len() as u64;
-        // The parser's own decoder would drop the byte that follows an invalid sequence.
+        // Decode UTF-8 here, since the parser would drop the byte that follows invalid UTF-8.
         for chunk in bytes.utf8_chunks() {
             self.advance_text(chunk.valid());
             let invalid = chunk.invalid();
@@ -79,7 +81,8 @@ impl Terminal {
         }
     }
 
-    /// Handles the final end of the stream, after which a partial character is invalid.
+    /// Handles the end of a stream that can no longer grow. A partial character at that end is
+    /// shown as the replacement character.
     pub(crate) fn close(&mut self) {
         let len = std::mem::take(&mut self.partial_char).len();
         if len > 0 {
@@ -113,8 +116,8 @@ impl Terminal {
         self.sequence_offset.unwrap_or(self.offset)
     }
 
-    /// A progress bar writes megabytes of *frames*, each of which ends with a carriage return. A
-    /// frame is skipped if the next one overwrites all of it.
+    /// Interprets valid UTF-8. A progress bar writes megabytes of *frames*, each of which ends with
+    /// a carriage return. To save time, a frame is skipped if the next one overwrites all of it.
     fn advance_text(&mut self, text: &str) {
         let mut frames = text.split_inclusive('\r').map(|frame| (frame, plain_width(frame)));
         let mut next = frames.next();
@@ -131,7 +134,8 @@ impl Terminal {
         }
     }
 
-    /// Most of a log is printable ASCII, so runs of it are printed in one step.
+    /// Interprets one frame. Most of a log is printable ASCII, so consecutive characters of that
+    /// kind are printed in one step.
     fn advance_frame(&mut self, mut text: &str) {
         while let Some(character) = text.chars().next() {
             let run_len = self.ascii_run_len(text);
@@ -181,8 +185,8 @@ impl Terminal {
     }
 }
 
-/// The columns that a frame fills, if it fits in a row and has no other control character than the
-/// carriage return at its end.
+/// The number of columns that a frame fills. `None` unless the frame fits in a row, ends with a
+/// carriage return, and has no other control character.
 fn plain_width(frame: &str) -> Option<usize> {
     let add =
         |width, character: char| (!character.is_control()).then(|| width + char_width(character));
@@ -206,7 +210,8 @@ impl Perform for Controls<'_> {
 
     fn execute(&mut self, byte: u8) {
         match byte {
-            // A terminal's driver adds a carriage return to each newline.
+            // A newline also moves the cursor to the first column, as it does in a real terminal,
+            // whose driver adds a carriage return.
             b'\n' => self.screen.new_line(),
             b'\r' => self.screen.move_to_column(0),
             b'\t' => self.screen.tab(),

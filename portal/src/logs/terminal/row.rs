@@ -27,6 +27,7 @@ pub(crate) struct Span {
 }
 
 pub(super) struct Row {
+    /// The offset in the stream at which the row began.
     pub(super) offset: u64,
     /// As in [`StyledLine`]. It is 0 for a placeholder: a row that was written before the first
     /// byte that was read, and whose text is therefore unknown.
@@ -97,7 +98,8 @@ impl Row {
         line
     }
 
-    /// Extends the row to `columns`, and erases the wide characters that are only partly in them.
+    /// Returns the cells of `columns`. First extends the row if it is too short, and erases any
+    /// wide character that is only partly within `columns`.
     fn cells_to_overwrite(&mut self, columns: Range<usize>) -> &mut [Cell] {
         if self.cells.len() < columns.end {
             self.cells.resize(columns.end, Cell::BLANK);

@@ -13,6 +13,9 @@ pub(super) const COLUMNS_MAX: usize = 4_096;
 /// could fill a whole row.
 const BLANK_COLUMNS_MAX: usize = 512;
 const TAB_COLUMNS: usize = 8;
+/// The write order of a *placeholder*: a row that precedes the first byte that was read, and whose
+/// text is therefore unknown.
+const PLACEHOLDER_WRITE_ORDER: u64 = 0;
 
 /// The part of a row or a screen to erase, relative to the cursor.
 #[derive(Clone, Copy)]
@@ -31,7 +34,7 @@ struct Cursor {
 pub(super) struct Screen {
     /// The style of the next character.
     pub(super) style: Style,
-    /// The offset in the stream that a new row gets.
+    /// The current offset in the log stream. A new row records it as the offset at which it begins.
     pub(super) offset: u64,
     /// The write order that a row gets when it is created or printed to; see [`StyledLine`].
     pub(super) write_order: u64,
@@ -46,12 +49,13 @@ pub(super) struct Screen {
 
 impl Screen {
     pub(super) fn new(offset: u64) -> Screen {
+        let write_order = 1;
         Screen {
             style: Style::PLAIN,
             offset,
-            write_order: 1,
+            write_order,
             scrollback: Vec::new(),
-            rows: VecDeque::from([Row::new(offset, 1)]),
+            rows: VecDeque::from([Row::new(offset, write_order)]),
             cursor: Cursor::default(),
             saved_cursor: Cursor::default(),
             is_at_home: false,
@@ -119,7 +123,7 @@ impl Screen {
         // If reading began in the middle of the stream, the real screen has rows above the first.
         let first_offset = self.rows[0].offset;
         while self.cursor.row < count && first_offset > 0 && self.rows.len() < ROWS_MAX {
-            self.rows.push_front(Row::new(first_offset, 0));
+            self.rows.push_front(Row::new(first_offset, PLACEHOLDER_WRITE_ORDER));
             self.cursor.row += 1;
             self.saved_cursor.row += 1;
         }
@@ -201,8 +205,10 @@ impl Screen {
         }
     }
 
+    /// Moves the top `count` rows to the scrollback, and drops the placeholders among them.
     fn scroll_out(&mut self, count: usize) {
-        let known_rows = self.rows.drain(..count).filter(|row| row.write_order > 0);
+        let known_rows =
+            self.rows.drain(..count).filter(|row| row.write_order != PLACEHOLDER_WRITE_ORDER);
         self.scrollback.extend(known_rows.map(Row::into_line));
     }
 }

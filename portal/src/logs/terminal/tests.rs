@@ -5,8 +5,10 @@ use anstyle::{Effects, RgbColor};
 /// The lines of a complete log. They must not depend on how its bytes are split into chunks.
 fn shown(log: impl AsRef<[u8]>) -> Vec<String> {
     let [whole, bytewise] = [usize::MAX, 1].map(|chunk_bytes| {
-        let mut terminal = Terminal::new(0);
-        log.as_ref().chunks(chunk_bytes).for_each(|chunk| terminal.feed(chunk, 1));
+        let start_offset = 0;
+        let write_order = 1;
+        let mut terminal = Terminal::new(start_offset);
+        log.as_ref().chunks(chunk_bytes).for_each(|chunk| terminal.feed(chunk, write_order));
         terminal.close();
         terminal.flush();
         terminal.take_scrollback().into_iter().map(|line| line.text).collect::<Vec<_>>()
@@ -58,7 +60,9 @@ fn progress_bars_leave_their_last_state() {
 #[test]
 fn invalid_utf8_is_replaced_without_losing_the_next_byte() {
     assert_eq!(shown(b"a\xe2\x96\nb\xffc\xe2"), ["a\u{fffd}", "b\u{fffd}c\u{fffd}"]);
-    assert_eq!(lines_of(&"██".as_bytes()[1..5], 1).len(), 0);
+    // A slice from the middle of a stream may begin and end inside a character.
+    let offset = 1;
+    assert_eq!(lines_of(&"██".as_bytes()[1..5], offset).len(), 0);
 }
 
 #[test]
@@ -74,16 +78,17 @@ fn random_sequences_never_panic() {
     let pieces = "\x1b[,\x1b,\x1b],;,:,0,1,2,38,5,999,A,B,C,D,H,J,K,X,m,s,u,7,8,\n,\r,\t,\x08,训,x";
     let pieces: Vec<_> = pieces.split(',').chain(["\x1b[", "\rab"].repeat(4)).collect();
     let mut state = 1_u64;
-    for offset in 0..100 {
+    for iteration in 0..100 {
         let next_piece = || {
             state = state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1);
             pieces[(state >> 33) as usize % pieces.len()]
         };
         let log: String = std::iter::repeat_with(next_piece).take(500).collect();
-        // Chunks of one byte have no frames to skip and no runs of text, so this also checks those
-        // shortcuts.
+        // The terminal has fast paths for overwritten progress bars and for runs of ASCII text.
+        // `shown` also checks those, because it compares the result with that of one-byte chunks.
         shown(&log);
-        let lines = lines_of(log.as_bytes(), offset % 2);
+        let offset = iteration % 2;
+        let lines = lines_of(log.as_bytes(), offset);
         assert!(lines.iter().all(|line| !line.text.contains(char::is_control)));
     }
 }

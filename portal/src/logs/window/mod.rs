@@ -1,4 +1,7 @@
-//! Collects the lines of one window from the items of a log, with a terminal for each stream.
+//! Collects the lines of one *window*, the part of a log that a page shows. The bytes of each
+//! stream pass through a terminal emulator, which turns them into lines.
+//!
+//! A *segment* is a line or one state of a progress bar, with its line break.
 
 #[cfg(test)]
 mod tests;
@@ -12,7 +15,7 @@ use yard_proto::v1;
 
 const LINES_MAX: usize = 500;
 const TEXT_BYTES_MAX: usize = 256 << 10;
-/// The number of lines that [`Fill::Around`] keeps before its line.
+/// The number of lines that [`Fill::Around`] keeps before its offset.
 const CONTEXT_LINES_MAX: usize = 40;
 
 /// The lines of a log that one page shows.
@@ -36,14 +39,14 @@ pub(crate) struct Line {
     pub(crate) is_gap: bool,
 }
 
-/// Which of the lines that are read a window keeps.
+/// Selects the lines that a window keeps, out of all that are read.
 pub(super) enum Fill {
     /// The first lines. The positions are where reading starts.
     From(Vec<Position>),
     /// The last lines before each stream's offset.
     Until(BTreeMap<Source, u64>),
     /// A few lines before the segment at this offset, that segment as a line of its own, and the
-    /// following lines. So a state of a progress bar is shown even if it was overwritten.
+    /// following lines. That segment is thus shown even if a progress bar later overwrote it.
     Around(u64),
 }
 
@@ -60,13 +63,15 @@ pub(super) struct WindowBuilder {
 struct StreamLines {
     source: Source,
     terminal: Terminal,
-    /// The offsets of the first byte that arrived, and of the next one.
+    /// The offset at which reading began.
     start_offset: u64,
+    /// The offset of the next byte that is expected.
     offset: u64,
     /// Whether reading began at an arbitrary offset, so that the first segment is incomplete.
     skips_first_segment: bool,
-    /// The lines that have left the terminal, and the total size of their text.
+    /// The lines that have left the terminal.
     lines: VecDeque<Line>,
+    /// The total size of the text in `lines`.
     text_bytes: usize,
 }
 
@@ -135,8 +140,9 @@ impl WindowBuilder {
             window.lines.drain(..excess_count);
             window.has_dropped_lines = excess_count > 0;
         }
-        // A stream may have no line in the window. If other lines displaced its own, it starts at
-        // its end. If it erased all of its lines, it starts where reading began.
+        // A stream without a line in the window needs a default start. That is the stream's end if
+        // lines were dropped to fit the window. Otherwise the stream has erased all of its lines,
+        // and the default is where reading began.
         let default_starts = if window.has_dropped_lines { &window.ends } else { &read_starts };
         let start_of = |default: &Position| {
             let first_line = window.lines.iter().find(|line| line.source == default.source);
@@ -155,7 +161,7 @@ impl WindowBuilder {
                 self.has_more = true;
                 return;
             }
-            // Before this offset, older lines make way for newer ones.
+            // Up to the offset `boundary`, only the newest lines are kept.
             let boundary = end.or(anchor).filter(|boundary| offset < *boundary);
             let stream = self.streams.entry(source).or_insert_with(|| StreamLines {
                 skips_first_segment: boundary.is_some() && offset > 0,

@@ -11,6 +11,7 @@ fn texts(window: &Window) -> Vec<&str> {
     window.lines.iter().map(|line| line.content.text.as_str()).collect()
 }
 
+/// Reads `log` window by window from its start, and returns all lines.
 fn page_forward(log: &str, chunk_bytes: usize) -> Vec<String> {
     let mut lines = Vec::new();
     let mut start = STDOUT.at(0);
@@ -25,11 +26,14 @@ fn page_forward(log: &str, chunk_bytes: usize) -> Vec<String> {
     }
 }
 
+/// Reads `log` window by window from its end, and returns all lines in their original order. The
+/// reading for each window starts `lookback_bytes` before the window's end.
 fn page_backward(log: &str, lookback_bytes: u64) -> Vec<String> {
     let mut lines = Vec::new();
     let mut starts = vec![STDOUT.at(log.len() as u64)];
     while let Some(end) = starts.first() {
-        let items = items(log, end.offset.saturating_sub(lookback_bytes), 5_000);
+        let chunk_bytes = 5_000;
+        let items = items(log, end.offset.saturating_sub(lookback_bytes), chunk_bytes);
         let window = build(Fill::Until([(STDOUT, end.offset)].into()), items);
         assert!(window.lines.len() <= LINES_MAX);
         lines.splice(..0, texts(&window).into_iter().map(String::from));
@@ -59,12 +63,12 @@ fn no_window_splits_a_character_of_an_overlong_line() {
 }
 
 #[test]
-fn paging_backward_passes_a_part_that_erased_itself() {
+fn paging_backward_continues_past_erased_progress_bars() {
     assert_eq!(page_backward(&format!("a\n{}", "1%\r\x1b[K".repeat(100)), 60).concat(), "a");
 }
 
 #[test]
-fn a_window_that_starts_within_nested_bars_has_one_line_for_each() {
+fn a_window_that_starts_within_nested_progress_bars_has_one_line_per_bar() {
     let update = |step| format!("\n\rbatch {step}\x1b[A\repoch {step}");
     let log: String = (0..2_000).map(update).collect();
     assert_eq!(page_forward(&log, 4_000), ["epoch 1999", "batch 1999"]);
@@ -82,7 +86,7 @@ fn a_progress_bar_is_placed_at_its_last_update() {
 }
 
 #[test]
-fn a_stream_without_a_line_in_the_window_has_earlier_lines() {
+fn a_window_has_a_start_even_in_a_stream_whose_lines_are_all_earlier() {
     let stdout = "line\n".repeat(600);
     let ends = [(STDERR, 4), (STDOUT, stdout.len() as u64)];
     let items = [chunk(STDERR.at(0), b"old\n"), chunk(STDOUT.at(0), stdout.as_bytes())];
@@ -90,7 +94,7 @@ fn a_stream_without_a_line_in_the_window_has_earlier_lines() {
 }
 
 #[test]
-fn an_overwritten_state_is_shown_after_its_context() {
+fn a_window_around_an_overwritten_progress_update_shows_that_update() {
     let log = format!("{}1%\rnan\r3%\nend\n", "x\n".repeat(1_000));
     let anchor = log.find("nan").unwrap() as u64;
     let window = build(Fill::Around(anchor), items(&log, 0, 1_000));

@@ -25,6 +25,7 @@ pub(super) struct AuditFilter {
     object: String,
     since: String,
     until: String,
+    /// The key after which this page of records begins; empty for the first page.
     after: String,
 }
 

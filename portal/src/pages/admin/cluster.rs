@@ -165,6 +165,7 @@ fn render_coordinators(status: &v1::StatusResponse) -> Markup {
             td { (member.version) }
         } }
     };
+    // A leading `>` right-aligns a title.
     let titles = [
         "Coordinator",
         "State",

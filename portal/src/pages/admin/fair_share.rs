@@ -7,7 +7,7 @@ use yard_present::output::Tone;
 use yard_present::text;
 use yard_proto::v1;
 
-/// Lists all visible workspaces, and the users of `workspace`, which comes first.
+/// Lists `workspace` and its users first, and then the other visible workspaces.
 pub(super) fn render(
     scheduling: &v1::GetSchedulingResponse,
     workspace: &str,
@@ -36,6 +36,7 @@ pub(super) fn render(
     let uses_fair_share = |queue: &&v1::Queue| queue.policy.unwrap_or_default().fair_share();
     let queue_names: Vec<String> =
         queues.iter().filter(uses_fair_share).map(|queue| queue.name.clone()).collect();
+    // A title that starts with `>` is right-aligned.
     let titles =
         ["Workspace or user", ">Weight", ">Usage now", ">Recent usage", "Guarantee in use"];
     let body = html! {
@@ -61,7 +62,7 @@ fn format_usage(milli: u64) -> String {
     format!("{:.2}", milli as f64 / 1e3)
 }
 
-/// Such as `2 of 8 GPUs, 0 of 4 h100 GPUs`.
+/// How much of a guarantee is in use, such as `2 of 8 GPUs, 0 of 4 h100 GPUs`.
 fn describe_guarantee(guarantee: &v1::Guarantee) -> String {
     let describe = |used, guaranteed, format: fn(u64) -> String, noun: &str| {
         (guaranteed > 0).then(|| format!("{} of {} {noun}", format(used), format(guaranteed)))

@@ -13,7 +13,7 @@ use yard_present::text;
 use yard_present::view::{access, budget};
 use yard_proto::v1;
 
-/// The most rows of a table that has no pages.
+/// The most rows that a table without pagination shows.
 pub(super) const ROWS_SHOWN_MAX: usize = 200;
 
 /// A shell command, which one click selects. `parts` alternate between literal text, which comes
@@ -70,7 +70,8 @@ pub(super) fn link_list(names: &[String], to_link: fn(&str) -> Markup) -> Markup
     }
 }
 
-/// The budgets that the user may see, with their spending. Old coordinators have none.
+/// The budgets that the user may see, with their spending. Empty if the coordinator is too old to
+/// support budgets.
 pub(super) async fn budgets(user: &AuthenticatedUser) -> Result<Vec<v1::Budget>> {
     match user.client.budgets(v1::ListBudgetsRequest {}).await {
         Err(ClientError::Refused(refusal)) if refusal.status == UNIMPLEMENTED => Ok(Vec::new()),
@@ -111,8 +112,8 @@ pub(super) fn choose_workspace<'a>(
     name: &str,
 ) -> Result<&'a v1::Workspace> {
     let find = |name: &str| workspaces.iter().find(|workspace| workspace.name == name);
-    // A cluster-wide role makes `default` the default workspace, but a user's own team is more
-    // useful.
+    // For a user with a cluster-wide role, the default workspace is `default`. The workspace of the
+    // user's own team is more useful.
     let own_workspace = || grants.iter().find_map(|grant| find(&grant.workspace));
     let workspace = match (name, access::default_workspace(grants)) {
         ("", Some(access::DEFAULT_WORKSPACE) | None) => {

@@ -81,7 +81,8 @@ fn redirect(
     }
 }
 
-/// The objects that prevent a pool's deletion, other than its VMs and jobs.
+/// Messages about the nodes, queues and reservations that prevent a pool's deletion. The pool's VMs
+/// and jobs prevent it too, but get no message here.
 fn blockers(
     pool: &v1::Pool,
     queues: &[v1::Queue],
@@ -140,7 +141,8 @@ fn render_stop_step(pool: &v1::Pool, machines: &[v1::Machine]) -> Markup {
             div.filters {
                 (html::select("Running jobs", "running", "requeue", &RUNNING_JOBS_OPTIONS))
                 button.danger { "Stop pool" }
-                // Leaving the page does not undo a stop.
+                // A stopped pool gets no Cancel button, because leaving the page does not undo the
+                // stop.
                 @if !is_stopped { a.button href=(pools::url(&pool.name)) { "Cancel" } }
             }
         }
@@ -159,11 +161,11 @@ fn render_node_removal_instructions(pool: &v1::Pool) -> Markup {
 }
 
 fn render_delete_step(pool: &v1::Pool, can_delete: bool) -> Markup {
-    let budget_keys = pool.managed.iter().flat_map(|managed| &managed.budgets);
+    let budgets = pool.managed.iter().flat_map(|managed| &managed.budgets);
     html! {
         ul.notes {
             li { "The pool's settings and unused join tokens are removed. This cannot be undone." }
-            @for key in budget_keys.filter_map(|entry| entry.key.as_ref()) {
+            @for key in budgets.filter_map(|entry| entry.key.as_ref()) {
                 li { "This also removes " (budget::describe_budget(key)) "." }
             }
             li { "Unfinished jobs that request this pool prevent its deletion: cancel them first." }

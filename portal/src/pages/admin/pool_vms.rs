@@ -18,7 +18,8 @@ const HOUR_MS: f64 = 3.6e6;
 /// A size chart starts this long before the first VM, so that its curve rises from zero.
 const CHART_START_MARGIN_MS: u64 = 10_000;
 
-/// `machines` are those of this pool, including deleted ones.
+/// Renders all these parts for the pool `name`. `machines` are the pool's machines, including
+/// deleted ones.
 pub(super) fn render(
     name: &str,
     managed: &v1::ManagedPool,

@@ -20,7 +20,9 @@ use yard_proto::v1;
 pub(super) async fn list_page(viewer: AuthenticatedUser) -> Result<Response> {
     Access::VIEWER.require(&viewer, "show queues")?;
     let mut queues = queries::queues(&viewer).await?;
-    queues.sort_by_key(|queue| std::cmp::Reverse(queue.settings.as_ref().map(|set| set.priority)));
+    queues.sort_by_key(|queue| {
+        std::cmp::Reverse(queue.settings.as_ref().map(|settings| settings.priority))
+    });
     let rows = html! {
         @for queue in queues.iter().take(ROWS_SHOWN_MAX) {
             @let settings = queue.settings.clone().unwrap_or_default();
@@ -66,9 +68,11 @@ pub(super) async fn detail_page(
     let queue = response.queue.unwrap_or_default();
     let settings = queue.settings.clone().unwrap_or_default();
     let usage = queue.held.unwrap_or_default();
-    let quotas = [quotas::of_queue(&queue), quotas::of_user_in_queue(&queue, None)].concat();
+    let no_user_usage = None;
+    let quotas =
+        [quotas::of_queue(&queue), quotas::of_user_in_queue(&queue, no_user_usage)].concat();
     let amounts = usage.amounts.unwrap_or_default();
-    let other_usage = format!(
+    let cpus_and_memory = format!(
         "{} CPUs, {} memory",
         text::cpus(amounts.cpu_milli),
         text::bytes(amounts.memory_bytes)
@@ -80,7 +84,7 @@ pub(super) async fn detail_page(
             @let jobs_link = html::link(&queued_jobs_url(&name), "Show them");
             (stat_card("Queued jobs", queue.jobs_pending, jobs_link))
             (stat_card("Running tasks", usage.tasks, unfinished_jobs))
-            (stat_card("GPUs in use", text::gpus(usage.gpu_parts), other_usage))
+            (stat_card("GPUs in use", text::gpus(usage.gpu_parts), cpus_and_memory))
         }
         (card("Quotas", quota_table(&quotas)))
         (card("Limits", render_limits(&queue, &settings)))

@@ -1,4 +1,7 @@
 //! `/quotas`: how many GPUs a workspace and the viewer may still use, and which quota limits them.
+//!
+//! *Team quotas* are those that all members of the workspace share. *Own quotas* are the team
+//! quotas plus the viewer's per-user quotas. A *route* is a pair of a queue and a GPU model.
 
 use super::parts::{self, ROWS_SHOWN_MAX, budget_meter, queue_link, truncation_note};
 use super::{fair_share, pool_link};
@@ -89,6 +92,7 @@ pub(super) fn quota_table(quotas: &[Quota]) -> Markup {
 fn render_summary(workspace: &v1::Workspace, allowance: &Allowance) -> Markup {
     let Allowance { team_quotas, own_quotas, routes, supplies, .. } = allowance;
     let team_left = quotas::gpus_left(team_quotas, routes);
+    // `None` if the viewer cannot submit to the workspace, and `Some(None)` if there is no limit.
     let own_left = own_quotas.as_ref().map(|own_quotas| quotas::gpus_left(own_quotas, routes));
     let free_count: u64 = supplies.iter().map(|supply| supply.free).sum();
     let in_use = text::gpus(workspace.held.unwrap_or_default().gpu_parts);
@@ -130,7 +134,7 @@ fn render_summary(workspace: &v1::Workspace, allowance: &Allowance) -> Markup {
 fn explain_limit(quotas: &[Quota], routes: &[Route]) -> Markup {
     let has_limit = routes.iter().any(|route| quotas::tightest_quota(quotas, route).is_some());
     let total = quotas::gpus_left(quotas, routes);
-    // One quota explains the total if it leads to the same total alone.
+    // A quota explains the total if the total would be the same without the other quotas.
     let explains_total =
         |quota: &&Quota| quotas::gpus_left(std::slice::from_ref(quota), routes) == total;
     html! {
@@ -149,7 +153,7 @@ fn explain_limit(quotas: &[Quota], routes: &[Route]) -> Markup {
     }
 }
 
-/// The GPUs that are left on each *route*, which is a pair of a queue and a GPU model.
+/// The GPUs that are left on each route.
 fn render_routes(allowance: &Allowance) -> Markup {
     let Allowance { team_quotas, own_quotas, routes, .. } = allowance;
     let all_quotas = allowance.all_quotas();

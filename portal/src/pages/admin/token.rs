@@ -38,7 +38,7 @@ pub(super) async fn handle_post(viewer: AuthenticatedUser) -> Response {
 }
 
 fn render(viewer: &AuthenticatedUser, form_or_token: Markup) -> Response {
-    let session_token = html! {
+    let session_token_section = html! {
         p {
             "Anyone with this token can use the " (html::link("api/v1/openapi.json", "REST API"))
             " as " (viewer.user.name) ". "
@@ -55,15 +55,15 @@ fn render(viewer: &AuthenticatedUser, form_or_token: Markup) -> Response {
         }
         (form_or_token)
     };
-    let lasting_token = html! {
+    let lasting_token_section = html! {
         p { "A token for the shared portal that lasts up to 30 days needs your CLI login:" }
         (command(&["yard portal token --life 7d"]))
         p { "For CI, an admin creates the credential of a service account:" }
         (command(&["yard user credential NAME"]))
     };
     let body = html! {
-        (card("For this sign-in", session_token))
-        (card("For scripts that run longer", lasting_token))
+        (card("For this sign-in", session_token_section))
+        (card("For scripts that run longer", lasting_token_section))
     };
     let refresh_interval = RefreshInterval::Never;
     Page { refresh_interval, ..Page::new("API token", body) }.respond(viewer)

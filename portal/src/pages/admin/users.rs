@@ -30,7 +30,8 @@ pub(super) struct NameFilter {
 }
 
 impl NameFilter {
-    /// Reduces `rows` to the requested page, sorted by name. Returns the key of the next page.
+    /// Reduces `rows` to the requested page, sorted by name. Returns the value of `after` for the
+    /// next page, or an empty string if this page is the last.
     fn select_page<T>(&self, rows: &mut Vec<T>, name_of: fn(&T) -> &str) -> String {
         let search_text = self.search_text.trim().to_lowercase();
         rows.retain(|row| {

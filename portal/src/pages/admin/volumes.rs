@@ -24,14 +24,17 @@ pub(super) async fn page(
     Access::USER.require(&viewer, "show volumes and secrets")?;
     let mut workspaces = queries::workspaces(&viewer).await?;
     workspaces.retain(|workspace| viewer.has_role(Role::User, &workspace.name));
-    let name = &parts::choose_workspace(&workspaces, &viewer.user.grants, &query.workspace)?.name;
+    let workspace_name =
+        &parts::choose_workspace(&workspaces, &viewer.user.grants, &query.workspace)?.name;
     let client = &viewer.client;
     let fetch_volumes = |page| async move {
-        let request = v1::ListVolumesRequest { page: Some(page), workspace: name.clone() };
+        let request =
+            v1::ListVolumesRequest { page: Some(page), workspace: workspace_name.clone() };
         client.volumes(request).await.map(|response| (response.volumes, response.page))
     };
     let fetch_secrets = |page| async move {
-        let request = v1::ListSecretsRequest { page: Some(page), workspace: name.clone() };
+        let request =
+            v1::ListSecretsRequest { page: Some(page), workspace: workspace_name.clone() };
         client.secrets(request).await.map(|response| (response.secrets, response.page))
     };
     let (volumes, secrets) = tokio::try_join!(
@@ -39,29 +42,29 @@ pub(super) async fn page(
         all_pages(queries::warning_callback(&viewer), fetch_secrets),
     )?;
     let volume_table =
-        render(admin::volume_listing(&volumes.rows), "This workspace has no volumes.");
+        truncated_table(admin::volume_listing(&volumes.rows), "This workspace has no volumes.");
     let secret_table =
-        render(admin::secret_listing(&secrets.rows), "This workspace has no secrets.");
-    let volume_command = ["yard mount create NAME KIND SOURCE --workspace", name];
-    let secret_command = ["yard secret set NAME --workspace", name];
+        truncated_table(admin::secret_listing(&secrets.rows), "This workspace has no secrets.");
+    let volume_command = ["yard mount create NAME KIND SOURCE --workspace", workspace_name];
+    let secret_command = ["yard secret set NAME --workspace", workspace_name];
     let mut commands: Vec<&[&str]> = Vec::new();
     commands.extend(viewer.is_operator().then_some(&volume_command[..]));
-    commands.extend(viewer.has_role(Role::Admin, name).then_some(&secret_command[..]));
+    commands.extend(viewer.has_role(Role::Admin, workspace_name).then_some(&secret_command[..]));
     let body = html! {
         (card("Volumes", volume_table))
         (card("Secrets", html! { (secret_table) p.muted { "Only jobs receive the values." } }))
         @if !commands.is_empty() { (parts::operator_commands(&commands)) }
     };
     let page = Page {
-        subtitle: html! { span.muted { "Workspace " (name) } },
-        actions: parts::workspace_selector("volumes", &workspaces, name),
+        subtitle: html! { span.muted { "Workspace " (workspace_name) } },
+        actions: parts::workspace_selector("volumes", &workspaces, workspace_name),
         refresh_interval: RefreshInterval::Slow,
         ..Page::new("Volumes and secrets", body)
     };
     Ok(page.respond(&viewer))
 }
 
-fn render(mut listing: Listing, empty_text: &str) -> Markup {
+fn truncated_table(mut listing: Listing, empty_text: &str) -> Markup {
     let total = listing.rows.len();
     listing.rows.truncate(ROWS_SHOWN_MAX);
     html! {

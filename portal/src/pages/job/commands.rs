@@ -2,7 +2,8 @@
 //! the portal does the same.
 //!
 //! Coordinators send their advice as text, so a command is recognized by its syntax: it is in
-//! backticks, or it extends to the next punctuation mark. A mistake changes only the text's style.
+//! backticks, or it extends to the next punctuation mark. If a command is recognized wrongly, only
+//! the presentation of the text is affected.
 
 use crate::input::{encode_segment, with_query};
 use crate::pages::job_frame::job_url;
@@ -10,7 +11,7 @@ use maud::{Markup, html};
 
 const PROGRAM: &str = "yard ";
 
-/// A page that replaces a command.
+/// A link to a page that shows the same as a command.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct PageLink {
     pub(super) url: String,
@@ -27,8 +28,8 @@ pub(in crate::pages) fn copyable_command(command: &str) -> Markup {
     }
 }
 
-/// The command with which `text` begins, if any. It has no characters with which a shell would run
-/// further commands.
+/// The command with which `text` begins, if any. The result never contains a character such as `;`
+/// or `$`, with which a shell could run further commands.
 pub(super) fn leading_command(text: &str) -> Option<&str> {
     let is_safe = |c: char| c.is_ascii_alphanumeric() || " -_./:=+@%[]'".contains(c);
     let safe_text = text.split(|c| !is_safe(c)).next()?;

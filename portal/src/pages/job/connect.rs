@@ -27,7 +27,7 @@ pub(super) fn render(frame: &JobFrame, permissions: Permissions) -> Markup {
             (html::description_list(&[
                 ("Notebook", &command("notebook", "", may_connect && is_notebook)),
                 ("Shell", &command("exec", "", may_connect)),
-                ("Metrics in TensorBoard", &command("tensorboard", "", true)),
+                ("Metrics in TensorBoard", &command("tensorboard", "", /* is_offered */ true)),
                 ("A port of the job", &command("forward", " 6006", may_connect)),
             ]))
         }

@@ -4,10 +4,10 @@ use crate::app::AuthenticatedUser;
 use crate::pages::job_frame::JobFrame;
 use yard_proto::v1;
 
-/// The most tasks whose latest metrics are read. The API has no filter by task, and only its first
-/// page is read, so no steps are shown for a later task.
+/// The page size of the request for the latest metrics. That request has no filter by task, and
+/// only the first page is read. So no steps are shown for a task beyond that page.
 const TASKS_MAX: u32 = 1_000;
-/// The number of points from which the speed is measured.
+/// The number of points to which a metric is downsampled, to measure the time per step.
 const POINTS_MAX: u32 = 16;
 
 /// The progress of a task that reports metrics.

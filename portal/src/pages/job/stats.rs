@@ -16,6 +16,7 @@ pub(super) struct Measurements<'a> {
     pub(super) history: &'a AttemptHistory,
     pub(super) steps: Option<Steps>,
     pub(super) goodput: Option<&'a v1::Goodput>,
+    /// The estimated time until a waiting task starts.
     pub(super) start_in_ms: Option<u64>,
 }
 
@@ -132,7 +133,8 @@ fn relative_time(delay_ms: u64) -> Markup {
     html! { small { "in " } (text::duration(delay_ms)) }
 }
 
-/// For an array, assumes that its tasks continue to finish at their average rate so far.
+/// The estimated time until the job or task finishes. For an array, assumes that its tasks continue
+/// to finish at their average rate so far.
 fn remaining_ms(frame: &JobFrame, steps: Option<Steps>, usage: &Usage) -> Option<u64> {
     if !frame.is_whole_array() {
         return steps?.remaining_ms();
@@ -140,13 +142,14 @@ fn remaining_ms(frame: &JobFrame, steps: Option<Steps>, usage: &Usage) -> Option
     if frame.details.batch.is_some() {
         return view::progress::remaining_ms(&frame.details);
     }
-    let Progress { done, total, .. } = progress(frame, None).filter(|tasks| tasks.done > 0)?;
+    let Progress { done, total, .. } =
+        progress(frame, /* steps */ None).filter(|tasks| tasks.done > 0)?;
     let elapsed_ms = job_duration_ms(frame, usage);
     Some((elapsed_ms as f64 * total.saturating_sub(done) as f64 / done as f64) as u64)
 }
 
-/// The time from the first attempt or, if that is not known, from the submission, until the job's
-/// end or now.
+/// The time from the job's first attempt until its end, or until now if it has not finished. If no
+/// attempt is known, the time counts from the submission.
 fn job_duration_ms(frame: &JobFrame, usage: &Usage) -> u64 {
     let submitted_at_ms = frame.job.submitted.unwrap_or_default().cluster_ms;
     let end_at_ms = frame.job.ended.unwrap_or(frame.now()).cluster_ms;
@@ -190,8 +193,8 @@ fn usage_card(frame: &JobFrame, history: &AttemptHistory, usage: &Usage) -> Mark
     if usage.has_unknown_cpus && !has_gpus {
         return stat_card(label, UNKNOWN, "a node that it ran on has been removed");
     }
-    let own_hours = if has_gpus { usage.gpu_hours } else { usage.cpu_hours };
-    let hours = match search.map_or(own_hours, |search| search.gpu_hours) {
+    let attempt_hours = if has_gpus { usage.gpu_hours } else { usage.cpu_hours };
+    let hours = match search.map_or(attempt_hours, |search| search.gpu_hours) {
         0.0 => "0".into(),
         ..0.01 => "< 0.01".into(),
         hours @ ..100.0 => format!("{hours:.2}"),

@@ -93,6 +93,8 @@ fn render_warnings(prose: &Prose, sections: &[Section]) -> Markup {
     }
 }
 
+/// A `Prose` that turns the commands `yard retry`, `yard release` and `yard resume` into buttons
+/// that open a dialog. A command gets a button only if the viewer can use it on this job.
 fn prose_with_dialogs(
     job: &v1::Job,
     explanation: &v1::Explanation,
@@ -124,7 +126,7 @@ fn render_array(explained: &Explained<'_>, task_body: Markup) -> Markup {
         || view::job::is_stalled(job)
         || explanation.start.is_some();
     let task_name = format!("Task {}", explanation.task_index);
-    let task_link = html::link(&job_url(job.id, "", explained.task()), &task_name);
+    let task_link = html::link(&job_url(job.id, /* tab_suffix */ "", explained.task()), &task_name);
     html! {
         p.lead { (summary) }
         @if let Some(line) = view::progress::result_line(details) { p { (prose.sentence(&line)) } }
@@ -148,7 +150,7 @@ fn render_array(explained: &Explained<'_>, task_body: Markup) -> Markup {
 
 /// The task's state and its cause, in plain words.
 fn headline(explanation: &v1::Explanation) -> String {
-    let status = explanation.progress.clone().unwrap_or_default();
+    let attempt_status = explanation.progress.clone().unwrap_or_default();
     let cause = explanation.failure.as_ref().and_then(|failure| failure.cause.as_ref());
     match (explanation.state(), cause.map(failure::describe_cause)) {
         _ if explanation.outlook() == v1::Outlook::Starts => "About to start".into(),
@@ -156,9 +158,11 @@ fn headline(explanation: &v1::Explanation) -> String {
             format!("Waiting {}", waiting::describe_reason(explanation.reason()))
         }
         (TaskState::Failed, Some(cause)) => format!("Failed: {cause}"),
-        (TaskState::Running, _) if status.hang.is_some() => "Hung: no progress".into(),
-        (TaskState::Running, _) if status.silent_ms.is_some() => "Stalled: no activity".into(),
-        (TaskState::Running, _) if status.unheard.is_some() => {
+        (TaskState::Running, _) if attempt_status.hang.is_some() => "Hung: no progress".into(),
+        (TaskState::Running, _) if attempt_status.silent_ms.is_some() => {
+            "Stalled: no activity".into()
+        }
+        (TaskState::Running, _) if attempt_status.unheard.is_some() => {
             "Running, but nodes are unreachable".into()
         }
         _ => text::task_state(explanation.state),
@@ -187,6 +191,7 @@ fn render_section(
     html! { @if !html::is_empty(&content) { div.topic.attention[is_problem] { (content) } } }
 }
 
+/// A link to the array's failed tasks, if any task other than the explained one has failed.
 fn other_failures(explained: &Explained<'_>) -> Markup {
     let job = &explained.frame.job;
     let count = view::explain::other_failed_count(job, explained.explanation);
@@ -199,7 +204,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_headline_names_the_cause_only_while_it_is_current() {
+    fn the_headline_names_the_failure_cause_of_a_failed_task_but_not_of_a_running_one() {
         let kind = v1::ExitKind::OutOfMemory.into();
         let cause = Some(v1::ExitCause { kind, ..Default::default() });
         let headline_in = |state: TaskState| {

@@ -15,10 +15,11 @@ use yard_common::gpu::WHOLE_GPU_PARTS;
 use yard_proto::v1;
 
 const HOUR_MS: f64 = 3_600_000.0;
-/// The most attempts that are added up. If an array has more tasks than this, none of its attempts
-/// are read.
+/// The maximum number of attempts that are added up. The page of a whole array reads no attempts if
+/// the array has more tasks than this.
 pub(super) const ATTEMPTS_MAX: u32 = 1_000;
-/// The most nodes whose price is read. Further nodes are assumed to cost as much as the first.
+/// The maximum number of nodes whose price is read. Further nodes are assumed to cost as much as
+/// the first.
 const PRICED_NODES_MAX: usize = 8;
 
 /// The attempts of the job or the task that a page shows.
@@ -80,7 +81,7 @@ impl AttemptHistory {
 
     pub(super) fn usage(&self, frame: &JobFrame) -> Usage {
         let end_at_ms = frame.job.ended.unwrap_or(frame.now()).cluster_ms;
-        // Short tasks run one after the other in the same allocation, which counts once.
+        // The tasks of a chain run one after the other in the same allocation, which counts once.
         let mut allocations: BTreeMap<u64, Vec<&v1::Attempt>> = BTreeMap::new();
         for attempt in &self.attempts {
             allocations.entry(attempt.allocation_id).or_default().push(attempt);

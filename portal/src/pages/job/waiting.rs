@@ -72,7 +72,10 @@ pub(super) fn render(explained: &Explained<'_>, workspace: Option<&v1::Workspace
 
 fn render_job_list(list: &JobList) -> Markup {
     // Apart from the links, the text has only numbers and fixed words, so it needs no escaping.
-    let link = |id: u64| html::link(&job_url(id, "", None), id.to_string()).into_string();
+    let no_tab_suffix = "";
+    let link = |id: u64| {
+        html::link(&job_url(id, no_tab_suffix, /* task */ None), id.to_string()).into_string()
+    };
     html! { div.point { p.capitalized { (PreEscaped(list.format_with(link))) } } }
 }
 
@@ -93,7 +96,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn listed_jobs_are_linked_but_equal_counts_are_not() {
+    fn job_ids_are_linked_but_node_counts_with_the_same_value_are_not() {
         let holders = vec![
             v1::Holder { job_id: 3, nodes: 16, gpu_parts: 0 },
             v1::Holder { job_id: 16, nodes: 3, gpu_parts: 0 },

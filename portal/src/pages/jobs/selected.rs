@@ -1,5 +1,5 @@
 //! Cancels, holds, releases or deletes the jobs that are selected in the list. The REST API has no
-//! such operation: a program calls the action of each job.
+//! such operation: its clients send one request per job.
 
 use crate::actions;
 use crate::app::AuthenticatedUser;
@@ -20,13 +20,16 @@ use yard_present::output::Tone;
 use yard_present::{text, view};
 use yard_proto::v1;
 
+/// The most jobs that can be selected for one operation.
 const JOBS_MAX: usize = 1_000;
 const CONCURRENT_CALLS_MAX: usize = 16;
 /// No further job is tried after this time, so that the results arrive before the request's
 /// timeout.
 const START_TIMEOUT: Duration = Duration::from_secs(30);
-/// The most failures that get a message of their own, and likewise the most warnings.
+/// The most failures that get a message of their own. The same limit applies to warnings.
 const MESSAGES_MAX: usize = 20;
+/// Passed to `WebError::invalid` if there is no fix to suggest.
+const NO_FIX: &str = "";
 
 #[derive(Clone, Copy, Deserialize)]
 #[serde(rename_all = "lowercase")]
@@ -52,7 +55,8 @@ struct JobResult {
     result: Result<()>,
 }
 
-/// Handles the form of a dialog, and returns to the list with a message for each job that failed.
+/// Applies the operation that the user has confirmed in a dialog. Redirects to the job list, which
+/// then names each job that could not be changed.
 pub(in crate::pages) async fn change_selected_jobs(
     caller: AuthenticatedUser,
     body: Bytes,
@@ -180,7 +184,7 @@ impl Operation {
             Operation::Cancel => {
                 let request = v1::CancelRequest { job_id, reason, ..Default::default() };
                 if client.cancel(request).await?.tasks == 0 {
-                    return Err(WebError::invalid("the job has no tasks left to cancel", ""));
+                    return Err(WebError::invalid("the job has no tasks left to cancel", NO_FIX));
                 }
             }
             Operation::Delete => actions::delete_finished_job(caller, job_id).await?,
@@ -191,7 +195,7 @@ impl Operation {
 
 fn parse_job_ids(list: &str) -> Result<BTreeSet<u64>> {
     let parse_id = |text: &str| {
-        let invalid_id = |_| WebError::invalid(format!("invalid job id {text:?} in jobs"), "");
+        let invalid_id = |_| WebError::invalid(format!("invalid job id {text:?} in jobs"), NO_FIX);
         text.parse().map_err(invalid_id)
     };
     let job_ids: BTreeSet<u64> = list.split(',').map(parse_id).collect::<Result<_>>()?;
@@ -241,10 +245,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn every_job_that_failed_is_named() {
+    fn every_job_that_could_not_be_changed_is_named() {
         let results = Vec::from_iter((0..23).map(|job_id| JobResult {
             job_id,
-            result: if job_id == 0 { Ok(()) } else { Err(WebError::invalid("no", "")) },
+            result: if job_id == 0 { Ok(()) } else { Err(WebError::invalid("no", NO_FIX)) },
         }));
         let messages = messages(Operation::Hold, &results, Vec::new());
         assert_eq!(messages[0], (Tone::Good, "1 job held".into()));

@@ -24,6 +24,7 @@ const STATE_ORDER: [JobState; 7] = [
     JobState::Cancelled,
 ];
 
+/// A title that starts with `>` is right-aligned.
 pub(super) const COLUMNS: [Column<JobRow>; 7] = [
     Column { title: "Job", order: Order::Text(|row| &row.job.name) },
     Column { title: "State", order: Order::SmallestFirst(JobRow::state_position) },
@@ -173,7 +174,8 @@ fn status_cell(job: &v1::Job, details: &StatusDetails<'_>, now: &v1::Stamp) -> M
     }
 }
 
-/// Why a job is queued. Until its explanation arrives, this is the reason from the list of jobs.
+/// Shows why a job is queued. `explained` is the reason from the job's explanation. Until that
+/// arrives, the reason from the list of jobs is shown.
 fn wait_status(job: &v1::Job, explained: Option<&WaitReason>) -> Markup {
     let reason = explained.and_then(|explained| explained.kind).unwrap_or(job.reason());
     let page_with_details = match reason {
@@ -200,7 +202,8 @@ fn array_status(job: &v1::Job, summary: Option<&JobSummary>) -> String {
     match summary {
         Some(JobSummary { progress: Some(progress), .. }) => progress.clone(),
         Some(_) => view::job::describe_task_counts(job),
-        // The counts by state would be misleading for a search or a batch scoring job.
+        // Without a summary, the array may be a search or a batch scoring job, for which the counts
+        // by state would be misleading. So show only the total.
         None => text::count(job.task_count.into(), "task"),
     }
 }
@@ -222,26 +225,26 @@ mod tests {
     #[test]
     fn a_job_that_has_never_run_has_no_duration() {
         let stamp = |wall_ms| v1::Stamp { wall_ms, cluster_ms: 0 };
-        let times = |attempt, ended| {
+        let duration_and_age = |attempt, ended| {
             let job = v1::Job { attempt, submitted: Some(stamp(10)), ended, ..Default::default() };
             let row = JobRow::new(job, &stamp(100));
             (row.duration_ms, row.age_ms)
         };
-        assert_eq!(times(0, None), (None, 90));
-        assert_eq!(times(1, None), (Some(90), 90));
-        assert_eq!(times(1, Some(stamp(30))), (Some(20), 70));
+        assert_eq!(duration_and_age(0, None), (None, 90));
+        assert_eq!(duration_and_age(1, None), (Some(90), 90));
+        assert_eq!(duration_and_age(1, Some(stamp(30))), (Some(20), 70));
     }
 
     #[test]
     fn a_running_job_that_is_held_has_a_badge() {
-        let is_marked = |held, ended| {
+        let has_badge = |held, ended| {
             let job =
                 v1::Job { state: JobState::Running.into(), held, ended, ..Default::default() };
             state_cell(&job).into_string().contains("Held")
         };
-        assert!(is_marked(Some(String::new()), None));
-        assert!(!is_marked(None, None));
-        assert!(!is_marked(Some(String::new()), Some(v1::Stamp::default())));
+        assert!(has_badge(Some(String::new()), None));
+        assert!(!has_badge(None, None));
+        assert!(!has_badge(Some(String::new()), Some(v1::Stamp::default())));
     }
 
     #[test]

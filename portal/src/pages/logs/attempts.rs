@@ -16,7 +16,7 @@ pub(super) struct AttemptSummary {
     pub(super) first_ranks: Vec<u32>,
     /// `None` while the attempt runs, or if its record is missing.
     pub(super) cause: Option<v1::ExitCause>,
-    /// The ranks that failed or hang, most certain first.
+    /// The ranks that failed or hung, with the most likely culprit first.
     pub(super) failed_ranks: Vec<u32>,
 }
 

@@ -1,5 +1,6 @@
-//! The form of the Logs tab: the search text, and lists of tasks, attempts and ranks that mark
-//! failures. A long list is shortened, and gets a field in which the user can type any number.
+//! The form of the Logs tab: the search text, and drop-down lists of tasks, attempts and ranks.
+//! Failed entries are marked. A long list of tasks or ranks is shortened, and gets a field in which
+//! the user can type any number.
 
 use super::attempts::{AttemptSummary, rank_count_max};
 use super::query::{LogAddress, LogQuery, Ranks};
@@ -10,7 +11,7 @@ use std::collections::BTreeSet;
 use yard_present::text;
 use yard_proto::v1;
 
-/// A list has at most this many failures, and this many entries around the selected one.
+/// A list has at most this many failed entries, plus at most this many around the selected one.
 const OPTIONS_MAX: u32 = 100;
 const STREAM_OPTIONS: [(&str, &str); 4] = [
     ("", "stdout and stderr"),
@@ -98,12 +99,13 @@ impl Filters<'_> {
         };
         let choices: Vec<_> = if self.attempts.is_empty() {
             let numbers = (1..=self.job.attempt).rev().take(OPTIONS_MAX as usize);
-            numbers.map(|number| Choice::new(number, false, "")).collect()
+            numbers.map(|number| Choice::new(number, /* has_failed */ false, "")).collect()
         } else {
             self.attempts.iter().map(choice).collect()
         };
         let all_option = self.query.is_search().then_some(("", "All attempts"));
         match self.query.attempt {
+            // The user has selected no attempt.
             0 => {
                 let default = self.shown_log.map(|log| log.attempt);
                 select("Attempt", "attempt", "", all_option, &choices, default)
@@ -113,8 +115,8 @@ impl Filters<'_> {
     }
 
     fn rank_fields(&self) -> Markup {
-        let number = self.shown_log.map_or(self.query.attempt, |log| log.attempt);
-        let attempt = self.attempts.iter().find(|attempt| attempt.is_selected_by(number));
+        let attempt_number = self.shown_log.map_or(self.query.attempt, |log| log.attempt);
+        let attempt = self.attempts.iter().find(|attempt| attempt.is_selected_by(attempt_number));
         let rank_count = attempt.map_or(rank_count_max(self.job), |attempt| attempt.rank_count);
         let failed_ranks = attempt.map_or(&[][..], |attempt| &attempt.failed_ranks);
         let requested = self.query.ranks().unwrap_or_default();
@@ -147,8 +149,10 @@ impl Choice {
     }
 }
 
-/// A drop-down list of `choices`. `default` is the entry that the page chose, rather than the user.
-/// It is submitted as an empty value, so that the page chooses again for another task or attempt.
+/// A drop-down list of `choices`. `all_option` is the value and the label of an extra first entry.
+///
+/// `default` is the entry that the page has chosen because the user selected none. That entry is
+/// submitted as an empty value, so that the page chooses again for another task or attempt.
 fn select(
     label: &str,
     name: &str,

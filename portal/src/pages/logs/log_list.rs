@@ -1,5 +1,5 @@
-//! Lists the logs that a search covers, failures first. It fetches tasks and attempts only as they
-//! are needed, since an array can have 100,000 tasks.
+//! Lists the logs that a text search covers, failures first. Tasks and attempts are fetched only
+//! when needed, since an array can have 100,000 tasks.
 
 use super::super::job_focus::Focus;
 use super::attempts::{self, AttemptSummary};
@@ -31,7 +31,7 @@ pub(super) struct Cursor {
 pub(super) struct ListedLog<'a> {
     pub(super) address: LogAddress<'a>,
     pub(super) cursor: Cursor,
-    /// Why the attempt failed.
+    /// Why the attempt failed; `None` if it is not known to have failed.
     pub(super) failure: Option<v1::ExitCause>,
     /// Whether this is a rank that failed or hangs, in an attempt with several ranks.
     pub(super) is_failed_rank: bool,
@@ -130,7 +130,9 @@ impl<'a> LogList<'a> {
         let response = self.viewer.client.tasks(request.clone()).await?;
         let needs_listing = |range: &v1::TaskRun| {
             let was_listed = self.pass == Pass::NotFailed && range.state() == v1::TaskState::Failed;
-            !was_listed && range.attempt >= self.query.attempt.max(1)
+            // `query.attempt` is 0 if the search covers all attempts.
+            let has_requested_attempt = range.attempt >= self.query.attempt.max(1);
+            !was_listed && has_requested_attempt
         };
         self.task_ranges = response.runs.into_iter().filter(needs_listing).collect();
         let next_key = response.page.unwrap_or_default().next_key;
@@ -145,8 +147,9 @@ impl<'a> LogList<'a> {
     async fn list_first_task(&mut self, range: v1::TaskRun) -> Result<()> {
         let v1::TaskRange { first: task, len } = range.tasks.unwrap_or_default();
         let array_task = self.job.is_array.then_some(task);
-        let recorded = if range.attempt == 1 && attempts::rank_count_max(self.job) == 1 {
-            vec![AttemptSummary::with_one_rank(1, range.cause)]
+        let has_single_log = range.attempt == 1 && attempts::rank_count_max(self.job) == 1;
+        let recorded = if has_single_log {
+            vec![AttemptSummary::with_one_rank(range.attempt, range.cause)]
         } else {
             attempts::fetch(self.viewer, self.job.id, array_task, self.focus).await?
         };

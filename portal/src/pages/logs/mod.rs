@@ -86,7 +86,8 @@ async fn render_log(
         fetch_task_choices(viewer, job, *task),
         attempts::fetch(viewer, job.id, *task, focus)
     );
-    // Without the records, the log may still be readable. If not, reading it reports why.
+    // The log may be readable even if the list of attempts cannot be fetched. If the log is
+    // unreadable too, the page shows the error from reading the log.
     let attempts = attempts.unwrap_or_default();
     let address_of = |number: u32| {
         let attempt = attempts.iter().find(|attempt| attempt.is_selected_by(number));
@@ -114,8 +115,8 @@ async fn render_log(
         content_or_error(window::render(viewer, query, log, rank_count).await)
     };
     Ok(html! {
-        @if let Some(notice) = choose_notice(job, focus, &attempts) {
-            (notice.render(address_of(notice.attempt), log))
+        @if let Some(hint) = choose_hint(job, focus, &attempts) {
+            (hint.render(address_of(hint.attempt), log))
         }
         (Filters { job, query, tasks: &tasks, attempts: &attempts, shown_log: Some(log) }.render())
         (content)
@@ -127,37 +128,39 @@ fn content_or_error(content: Result<Markup>) -> Markup {
 }
 
 /// A banner that points the user to the most relevant log, such as that of a failed rank.
-struct Notice {
+struct LogHint {
     text: String,
-    /// The attempt that the sentence is about; 0 means the latest.
+    /// The attempt that `text` is about; 0 means the latest.
     attempt: u32,
     /// The CSS class of the banner.
     tone: &'static str,
 }
 
-/// The reason why `focus` was chosen, or else the latest failure among `attempts`.
-fn choose_notice(job: &v1::Job, focus: &Focus, attempts: &[AttemptSummary]) -> Option<Notice> {
+/// Chooses the banner. It explains `focus` (the task, attempt and rank that matter most) if that
+/// has a reason, and otherwise reports the latest failure among `attempts`.
+fn choose_hint(job: &v1::Job, focus: &Focus, attempts: &[AttemptSummary]) -> Option<LogHint> {
     if let Some(text) = focus.reason.clone() {
         // `focus.attempt` is nonzero only if the focus is on a failure.
         let is_problem = focus.attempt > 0 || job.hang.is_some();
         let tone = if is_problem { "bad" } else { "busy" };
-        return Some(Notice { text, attempt: focus.attempt, tone });
+        return Some(LogHint { text, attempt: focus.attempt, tone });
     }
     attempts.iter().find_map(|attempt| {
         let text =
             format!("Attempt {} failed: {}.", attempt.number, text::cause(&attempt.failure()?));
-        Some(Notice { text, attempt: attempt.number, tone: "warn" })
+        Some(LogHint { text, attempt: attempt.number, tone: "warn" })
     })
 }
 
-impl Notice {
-    fn render(&self, subject: LogAddress<'_>, shown_log: LogAddress<'_>) -> Markup {
-        let is_shown = subject.attempt == shown_log.attempt && subject.ranks == shown_log.ranks;
+impl LogHint {
+    fn render(&self, hinted_log: LogAddress<'_>, shown_log: LogAddress<'_>) -> Markup {
+        let is_shown =
+            hinted_log.attempt == shown_log.attempt && hinted_log.ranks == shown_log.ranks;
         html! {
             p #log-notice .banner.(self.tone) {
                 (self.text) " "
                 @if is_shown { "This is its log." }
-                @else { a href=(subject.url(&[])) { "Open its log" } }
+                @else { a href=(hinted_log.url(&[])) { "Open its log" } }
             }
         }
     }

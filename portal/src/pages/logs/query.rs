@@ -1,4 +1,5 @@
-//! The parameters of the Logs tab, and the URLs of logs.
+//! The parameters of the Logs tab, and the URLs of logs. A *window* is the part of a log that one
+//! page shows.
 
 use super::super::job_frame::job_url;
 use crate::error::{Result, WebError};
@@ -8,7 +9,8 @@ use crate::logs::{Position, Source};
 use serde::Deserialize;
 
 /// The query parameters of the Logs tab. If no task, attempt or rank is selected, a search covers
-/// all of them. Without a search, the page shows the most relevant one, such as the failed rank.
+/// all of them. Without a search, the page then chooses the most relevant log, such as that of the
+/// failed rank.
 #[derive(Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct LogQuery {
@@ -17,7 +19,8 @@ pub(crate) struct LogQuery {
     pub(super) attempt: u32,
     /// A rank, or `all`.
     rank: String,
-    /// Numbers that the user typed because the lists lack them. They override `task` and `rank`.
+    /// The fields "Other task" and "Other rank", for a number that the page does not list. They
+    /// override `task` and `rank`.
     other_task: Option<u32>,
     other_rank: Option<u32>,
     /// `stdout`, `stderr` or `prepare`. If empty, both stdout and stderr.

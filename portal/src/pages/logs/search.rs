@@ -23,7 +23,7 @@ const CONCURRENT_LOGS_MAX: usize = 8;
 const START_TIMEOUT: Duration = Duration::from_secs(5);
 /// With this many matches and problems, a page does not start to search another log.
 const PAGE_LINES_MAX: usize = 500;
-/// The most matches per log if a search covers several logs, so that one cannot fill the page.
+/// The most matches per log if a search covers several logs, so that no log fills the page alone.
 const MATCHES_PER_LOG_MAX: usize = 50;
 
 #[derive(Default)]
@@ -161,7 +161,7 @@ fn render_log(
     searched: &SearchedLog,
     matcher: &AhoCorasick,
 ) -> Markup {
-    let ends = searched.scan.ends();
+    let resume_positions = searched.scan.ends();
     html! {
         h2 {
             a href=(log.address.url(&[])) { (log.address.title()) }
@@ -189,11 +189,11 @@ fn render_log(
             }
         }
         @if is_partial(searched) {
-            @let from = Position::format_list(&ends);
+            @let from = Position::format_list(&resume_positions);
             p.gap {
                 @if searched.has_timed_out {
                     "The time limit was reached after "
-                    (text::bytes(Position::total_bytes(&ends))) ". "
+                    (text::bytes(Position::total_bytes(&resume_positions))) ". "
                 } @else { "This log has more matches. " }
                 a href=(log.address.url(&[("q", &query.search_text), ("from", &from)])) {
                     "Continue in this log"

@@ -47,7 +47,7 @@ pub(super) async fn render(
     let mut extent = query.extent()?;
     let mut read_log = log;
     if let (Some(matcher), Extent::Tail) = (&matcher, &extent) {
-        match LogReader::new(viewer).find_last(&request(log, rank_count)?, matcher).await? {
+        match LogReader::new(viewer).find_last(&logs_request(log, rank_count)?, matcher).await? {
             Some(Position { source, offset }) => {
                 extent = Extent::Around(offset);
                 read_log = log.only(source);
@@ -57,12 +57,13 @@ pub(super) async fn render(
             }
         }
     }
-    let window = LogReader::new(viewer).window(&request(read_log, rank_count)?, &extent).await?;
+    let window =
+        LogReader::new(viewer).window(&logs_request(read_log, rank_count)?, &extent).await?;
     let view = WindowView { query, log, read_log, extent, window, matcher };
     Ok(html! { (view.render_bar()) (view.render_lines()) })
 }
 
-fn request(log: LogAddress<'_>, rank_count: u32) -> Result<v1::LogsRequest> {
+fn logs_request(log: LogAddress<'_>, rank_count: u32) -> Result<v1::LogsRequest> {
     let ranks = match log.ranks {
         Ranks::All => (0..rank_count.clamp(1, MERGED_RANKS_MAX)).collect(),
         Ranks::One(rank) => vec![rank],
@@ -71,7 +72,8 @@ fn request(log: LogAddress<'_>, rank_count: u32) -> Result<v1::LogsRequest> {
     Ok(v1::LogsRequest { task: log.task, attempt: log.attempt, ranks, ..request })
 }
 
-/// As much of `text` as can be searched for. A link may quote a whole line of any length.
+/// The first line of `text`, shortened to the maximum length of a search text. Shortening is needed
+/// because a link may quote a log line of any length.
 fn search_prefix(text: &str) -> &str {
     let line = text.trim().lines().next().unwrap_or_default();
     let mut lengths = (0..=line.len().min(SEARCH_TEXT_BYTES_MAX)).rev();
@@ -129,15 +131,16 @@ impl WindowView<'_> {
             Extent::Around(offset) => lines.iter().position(|line| line.content.offset == offset),
             Extent::Tail | Extent::Before(_) | Extent::From(_) => None,
         };
-        let mut positions = BTreeSet::new();
+        let mut seen_positions = BTreeSet::new();
         html! {
             // The class `end` makes `portal.js` scroll to the last line.
             div #log .log.end[matches!(self.extent, Extent::Tail | Extent::Before(_))]
                 tabindex="0" role="group" aria-label="Log" {
                 @for (index, line) in lines.iter().enumerate() {
                     // One escape sequence can create several lines, which then share a position.
+                    // Only the first of them gets an id, since ids must be unique.
                     @let position = line.position();
-                    @let id = positions.insert(position).then(|| format!("at-{position}"));
+                    @let id = seen_positions.insert(position).then(|| format!("at-{position}"));
                     @let is_target = target_index == Some(index);
                     // The browser scrolls to the element that has the focus.
                     div.(line.source.stream_name()).gap[line.is_gap].target[is_target] id=[id]

@@ -74,7 +74,7 @@ fn drain_buttons(node: &v1::Node) -> Markup {
     }
 }
 
-/// The node's drain and notice, and problems that are not health conditions.
+/// The page's warnings: the node's drain and notice, and its problems other than health conditions.
 fn warnings(details: &v1::GetNodeResponse, node: &v1::Node) -> Vec<String> {
     let mut warnings = [&details.warnings[..], &details.leaving].concat();
     warnings.extend(view::node::describe_shortage(node).map(|text| format!("the node {text}")));
@@ -167,7 +167,8 @@ fn gpu_table(node: &v1::Node, node_facts: Option<&v1::NodeFacts>, jobs: &[v1::Jo
 }
 
 fn job_links(job_ids: impl Iterator<Item = u64>) -> Markup {
-    html! { @for job_id in job_ids { (jobs::link_with_name(job_id, "")) " " } }
+    let unknown_name = "";
+    html! { @for job_id in job_ids { (jobs::link_with_name(job_id, unknown_name)) " " } }
 }
 
 fn health_table(node: &v1::Node) -> Markup {

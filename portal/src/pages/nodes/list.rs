@@ -18,10 +18,12 @@ use std::collections::{BTreeSet, HashMap};
 use yard_present::text;
 use yard_proto::v1;
 
+/// The most jobs that a node's row names. Further jobs are only counted.
 const JOBS_PER_NODE_MAX: usize = 3;
 /// With more nodes than this, the page updates less often.
 const FAST_REFRESH_NODES_MAX: usize = 200;
 
+/// A title that starts with `>` is right-aligned.
 const COLUMNS: [Column<v1::Node>; 8] = [
     Column { title: "Node", order: Order::Text(|node| &node.name) },
     Column { title: "State", order: Order::SmallestFirst(|node| Status::of(node) as u64) },
@@ -117,6 +119,7 @@ impl NodeFilter {
 
 /// The legend of the grid, whose entries filter by status.
 fn status_links(url: &str, nodes: &[v1::Node], chosen_status: Option<Status>) -> Markup {
+    // An empty value removes a query parameter, so each link leads to the first page.
     let url_for = |name| with_query(url, &[("status", name), ("after", "")]);
     let aria_current = |status: Option<Status>| (status == chosen_status).then_some("true");
     html! {

@@ -1,4 +1,5 @@
-//! The preview of a file. Its content is escaped text or an `<img>` element, and never markup.
+//! The preview of a file. The file is shown as escaped text or through an `<img>` element. Its
+//! content is never inserted into the page as markup.
 
 use super::{OutputUrls, output_urls, path_card};
 use crate::error::Result;

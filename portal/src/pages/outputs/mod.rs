@@ -127,7 +127,9 @@ pub(super) async fn add_output_warnings(
         return;
     }
     let Ok(spec) = JobSpec::from_json(&details.spec) else { return };
-    let list_outputs = yard_sdk::inspect::outputs(viewer, job, &details.spec, Duration::ZERO);
+    // Do not wait for nodes that are still collecting the job's files.
+    let collection_timeout = Duration::ZERO;
+    let list_outputs = yard_sdk::inspect::outputs(viewer, job, &details.spec, collection_timeout);
     let warning = match tokio::time::timeout(OUTPUT_CHECK_TIMEOUT, list_outputs).await {
         Ok(response) => view::output_warnings::render(job, &spec, &response),
         Err(_) => "cannot check the job's outputs: a node does not respond".into(),

@@ -1,4 +1,4 @@
-//! The start of the Outputs tab: where each of a job's outputs is.
+//! The overview page of the Outputs tab, which shows where each of a job's outputs is stored.
 
 use super::{add_output_warnings, output_urls};
 use crate::app::AuthenticatedUser;
@@ -134,8 +134,8 @@ impl Overview<'_> {
         Some(format!("No files ({reason})."))
     }
 
-    /// The card that lists the outputs whose job field has `under` or an absolute `path`. The
-    /// cluster does not store those. Empty if there are none.
+    /// The card that lists the outputs that the job file declares with `under` or an absolute
+    /// `path`. The cluster does not store those. Empty if there are none.
     fn paths_card(&self) -> Markup {
         let job = &self.frame.job;
         let outputs = self.spec.iter().flat_map(|spec| &spec.outputs.0);
@@ -195,7 +195,8 @@ impl Overview<'_> {
         let query = FileQuery { task: status.results_task, ..FileQuery::default() };
         let row = |name: &str, description: &str| {
             let path = format!("{}/{name}", Batch::RESULTS_OUTPUT);
-            let urls = output_urls(self.frame.job.id, &query, "", &path);
+            let no_node = "";
+            let urls = output_urls(self.frame.job.id, &query, no_node, &path);
             html! {
                 tr {
                     td { a href=(urls.preview) { (name) } }

@@ -98,7 +98,8 @@ pub(super) fn table(
     }
 }
 
-/// The links and buttons of a row. `best_run` is `None` if no run is the best, or if `run` is.
+/// The links and buttons of a row. `best_run` is the run to compare with; `None` if there is no
+/// best run, or if `run` itself is the best.
 fn actions(run: &Run, best_run: Option<&Run>, cancelable_job_id: Option<u64>) -> Markup {
     let is_cancelable =
         cancelable_job_id == Some(run.job_id) && !FINISHED_STATES.contains(&run.state.as_str());

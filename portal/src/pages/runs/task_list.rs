@@ -31,6 +31,7 @@ pub(super) struct TaskPage {
     pub(super) tasks: Vec<Task>,
     /// The name of each state that has tasks, with their number, in the order of the list.
     pub(super) counts: Vec<(String, u32)>,
+    /// The key of the next page; empty on the last page.
     pub(super) next_key: String,
 }
 
@@ -127,7 +128,7 @@ async fn read_trial_page(
 impl Position {
     /// Parses the key of a page. An empty key is the start of the list.
     fn parse(key: &str) -> Result<Position> {
-        // Earlier versions had a plain number as the key. It leads to the first page.
+        // Earlier versions had a plain number as the key. Such a key now selects the first page.
         let Some((name, index)) = key.split_once('-') else { return Ok(Position::default()) };
         let states = counts_in_list_order(&v1::Job::default());
         let state_position = states.iter().position(|(state, _)| state_name(*state) == name);

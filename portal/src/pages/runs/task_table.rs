@@ -54,8 +54,15 @@ pub(super) async fn first_failures(viewer: &AuthenticatedUser, frame: &JobFrame)
     if failed_count == 0 {
         return Ok(Markup::default());
     }
-    let tasks =
-        task_list::read_in_state(viewer, job_id, TaskState::Failed, 0, FIRST_FAILURES_MAX).await?;
+    let first_index = 0;
+    let tasks = task_list::read_in_state(
+        viewer,
+        job_id,
+        TaskState::Failed,
+        first_index,
+        FIRST_FAILURES_MAX,
+    )
+    .await?;
     let is_selectable = false;
     let table = table(viewer, frame, &tasks, is_selectable).await;
     Ok(html! {

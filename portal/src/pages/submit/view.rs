@@ -1,4 +1,5 @@
-//! Renders the editor, with each problem at its input or line.
+//! Renders the job editor. Each problem is shown next to its input in the form, or with its line
+//! of the YAML.
 
 use super::{Content, EditorQuery, author_key};
 use crate::actions::Outcome;
@@ -98,8 +99,9 @@ impl EditorPage {
     }
 }
 
-/// The sign-in page for a job that was posted without a session. Without JavaScript there is no
-/// draft, so the page shows the job file to copy.
+/// The sign-in page for a job that was posted without a session. The editor's script keeps a draft
+/// of the job in the browser. For browsers without JavaScript, this page shows the job file, so
+/// that the user can copy it.
 pub(super) fn sign_in_page(
     app: &App,
     editor_url: &str,
@@ -247,7 +249,8 @@ impl FormTab<'_> {
                 summary { "Other fields" }
                 div.completing {
                     @let label = "Any other job fields, as YAML";
-                    (self.render_control(OTHER_FIELDS, label, "", /* is_multiline */ true))
+                    @let placeholder = "";
+                    (self.render_control(OTHER_FIELDS, label, placeholder, /* is_multiline */ true))
                 }
             }
         }
@@ -283,7 +286,13 @@ impl FormTab<'_> {
 
     /// A labeled input with its problems. Each invalid input gets `autofocus`, and the browser
     /// focuses the first of them.
-    fn render_control(&self, name: &str, label: &str, hint: &str, is_multiline: bool) -> Markup {
+    fn render_control(
+        &self,
+        name: &str,
+        label: &str,
+        placeholder: &str,
+        is_multiline: bool,
+    ) -> Markup {
         let id = format!("input-{name}");
         let value = self.values.get(name);
         let is_invalid = self.problems_at(name).next().is_some();
@@ -292,12 +301,12 @@ impl FormTab<'_> {
             label for=(id) { span { (label) } }
             @if is_multiline {
                 textarea id=(id) name=(name) rows=((value.lines().count() + 1).clamp(3, ROWS_MAX))
-                    wrap=[(name == OTHER_FIELDS).then_some("off")] placeholder=(hint)
+                    wrap=[(name == OTHER_FIELDS).then_some("off")] placeholder=(placeholder)
                     spellcheck="false" autocapitalize="off" aria-invalid=(is_invalid)
                     aria-describedby=(description_ids) autofocus[is_invalid] { "\n" (value) }
             } @else {
-                input id=(id) name=(name) value=(value) placeholder=(hint) list={ "list-" (name) }
-                    autocapitalize="off" aria-invalid=(is_invalid)
+                input id=(id) name=(name) value=(value) placeholder=(placeholder)
+                    list={ "list-" (name) } autocapitalize="off" aria-invalid=(is_invalid)
                     aria-describedby=(description_ids) autofocus[is_invalid];
             }
             div id={ "problems-" (name) } {

@@ -1,4 +1,4 @@
-//! The inputs of the pool form, each with its hint and its problem.
+//! The inputs of the pool form. Each shows a hint, or the reason why its value was refused.
 
 use super::values::Values;
 use crate::error::Problem;
@@ -21,9 +21,11 @@ const NO_PROVIDER_NOTE: &str = "the cluster has no provider, so this pool cannot
 
 pub(super) struct Inputs<'a> {
     pub(super) values: &'a Values,
+    /// Why the submitted form was refused. It is shown at the input of the field that it names.
     pub(super) problem: Option<&'a Problem>,
-    /// The providers to choose from, as values and labels.
+    /// The providers to choose from, as values and labels. The empty value means no provider.
     pub(super) providers: &'a [(&'a str, &'a str)],
+    /// Whether the form creates a pool, instead of editing one.
     pub(super) is_new: bool,
 }
 
@@ -50,9 +52,10 @@ impl Inputs<'_> {
         };
         let budget_note = "At a limit, the pool orders no VM and starts no job on a paid one until \
                            the day or month ends in UTC. Only VMs with a price are counted.";
+        let offers_provider = self.providers.iter().any(|(name, _)| !name.is_empty());
         html! {
             (group("Pool", "", general))
-            @if self.providers.iter().any(|(name, _)| !name.is_empty()) {
+            @if offers_provider {
                 (group("VMs", "Without a provider, you add the nodes yourself.", self.vms()))
                 (group("Size", "The pool scales with demand between these limits.", size))
                 (group("Budgets", budget_note, budgets))

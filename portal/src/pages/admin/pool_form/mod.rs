@@ -27,14 +27,14 @@ use yard_proto::v1;
 pub(super) const NEW_POOL_URL: &str = "pools/_new";
 
 pub(super) async fn new_page(user: AuthenticatedUser) -> Result<Response> {
-    render(&user, None, None).await
+    render(&user, /* name */ None, /* refusal */ None).await
 }
 
 pub(super) async fn edit_page(
     user: AuthenticatedUser,
     Path(name): Path<String>,
 ) -> Result<Response> {
-    render(&user, Some(&name), None).await
+    render(&user, Some(&name), /* refusal */ None).await
 }
 
 pub(super) async fn handle_create(user: AuthenticatedUser, body: Bytes) -> Result<Response> {
@@ -43,7 +43,7 @@ pub(super) async fn handle_create(user: AuthenticatedUser, body: Bytes) -> Resul
     let create = async { pools::create(&user, &name, values::to_changes(&edited)?).await };
     match create.await {
         Ok(outcome) => Ok(super::pools::redirect_with_outcome(&user, outcome, &pools::url(&name))),
-        Err(error) => render(&user, None, Some(Refusal { edited, error })).await,
+        Err(error) => render(&user, None, Some(RefusedForm { edited, error })).await,
     }
 }
 
@@ -56,12 +56,12 @@ pub(super) async fn handle_edit(
     let edit = async { pools::edit(&user, &name, values::to_changes(&edited)?).await };
     match edit.await {
         Ok(outcome) => Ok(super::pools::redirect_with_outcome(&user, outcome, &pools::url(&name))),
-        Err(error) => render(&user, Some(&name), Some(Refusal { edited, error })).await,
+        Err(error) => render(&user, Some(&name), Some(RefusedForm { edited, error })).await,
     }
 }
 
 /// A posted form that was refused.
-struct Refusal {
+struct RefusedForm {
     edited: Values,
     error: WebError,
 }
@@ -70,7 +70,7 @@ struct Refusal {
 async fn render(
     user: &AuthenticatedUser,
     name: Option<&str>,
-    refusal: Option<Refusal>,
+    refusal: Option<RefusedForm>,
 ) -> Result<Response> {
     Access::OPERATOR.require(user, "create or edit pools")?;
     let pool = match name {

@@ -24,6 +24,7 @@ pub(super) fn of_pool(pool: &v1::Pool) -> Values {
         // Browsers remove the line breaks from the value of an input.
         ("description", general.description.replace(['\r', '\n'], " ")),
         ("image", general.image.unwrap_or_default()),
+        // The default choices of two drop-down lists.
         ("capacity", "dedicated".into()),
         ("running", "requeue".into()),
     ];
@@ -34,9 +35,12 @@ pub(super) fn of_pool(pool: &v1::Pool) -> Values {
             ("shapes", names.join(", ")),
             ("zones", settings.zones.join(", ")),
             ("capacity", text::capacity(settings.capacity).to_lowercase()),
-            ("on_demand_fallback", flag(settings.on_demand_fallback)),
-            ("price", prices(&settings.shapes, |shape| shape.price_micros)),
-            ("fallback_price", prices(&settings.shapes, |shape| shape.fallback_price_micros)),
+            ("on_demand_fallback", format_flag(settings.on_demand_fallback)),
+            ("price", format_prices(&settings.shapes, |shape| shape.price_micros)),
+            (
+                "fallback_price",
+                format_prices(&settings.shapes, |shape| shape.fallback_price_micros),
+            ),
             ("min", settings.min.to_string()),
             ("max", settings.max.to_string()),
             ("idle", format_duration(settings.idle_ms)),
@@ -51,7 +55,7 @@ pub(super) fn of_pool(pool: &v1::Pool) -> Values {
         values.extend([
             (format!("{field}.limit"), text::price(settings.limit_micros)),
             (format!("{field}.warn_percent"), settings.warn_percent.to_string()),
-            (format!("{field}.stops_jobs"), flag(settings.stops_jobs)),
+            (format!("{field}.stops_jobs"), format_flag(settings.stops_jobs)),
             (format!("{field}.webhook"), settings.webhook.clone()),
         ]);
     }
@@ -103,7 +107,8 @@ pub(super) fn to_changes(edited: &Values) -> Result<PoolChanges> {
 
 fn budget_changes(edited: &Values, field: &str) -> Result<Option<BudgetChanges>> {
     let limit = edited.get(&format!("{field}.limit")).cloned();
-    if limit.as_deref() == Some("") {
+    let should_remove_budget = limit.as_deref() == Some("");
+    if should_remove_budget {
         return Ok(Some(BudgetChanges { limit, ..Default::default() }));
     }
     let changes = BudgetChanges {
@@ -119,7 +124,7 @@ fn has_fallback(posted: &Values) -> bool {
     parse_flag(posted, "on_demand_fallback") == Some(true)
 }
 
-fn flag(is_set: bool) -> String {
+fn format_flag(is_set: bool) -> String {
     if is_set { "true" } else { "" }.into()
 }
 
@@ -147,7 +152,10 @@ fn parse_choice<T: DeserializeOwned>(values: &Values, name: &str) -> Result<Opti
 }
 
 /// One price if all shapes have the same, and otherwise `SHAPE=PRICE` for each priced shape.
-fn prices(shapes: &[v1::ShapeChoice], price_of: fn(&v1::ShapeChoice) -> Option<u64>) -> String {
+fn format_prices(
+    shapes: &[v1::ShapeChoice],
+    price_of: fn(&v1::ShapeChoice) -> Option<u64>,
+) -> String {
     let first_price = shapes.first().and_then(price_of);
     if shapes.iter().all(|shape| price_of(shape) == first_price) {
         return first_price.map(text::price).unwrap_or_default();
