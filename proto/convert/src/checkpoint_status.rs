@@ -13,7 +13,8 @@ use yard_core::checkpoints::{
 use yard_core::state::{Job, State};
 use yard_proto::v1;
 
-/// The managed checkpoints of the task at a position. `None` if the job does not use them.
+/// The managed checkpoints of a task; `None` if the job does not use them. `task` is the task's
+/// position in the job, not the index that users see.
 #[must_use]
 pub fn task_checkpoint_status(
     state: &State,
@@ -58,7 +59,7 @@ pub fn job_checkpoint_status(
 }
 
 /// The jobs that would lose a needed checkpoint if `node` were lost. A task needs its newest safe
-/// checkpoint, any newer one, and any that an attempt had to bypass.
+/// checkpoint, any newer one, and any that an attempt skipped because no copy was reachable.
 #[must_use]
 pub fn jobs_with_checkpoint_only_on(state: &State, node: NodeId) -> BTreeSet<JobId> {
     let is_only_on_node = |part: &Part| {

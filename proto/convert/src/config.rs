@@ -227,6 +227,7 @@ impl FromProto<&v1::PoolSettings> for PoolConfig {
             description,
             lease_ms,
             required_mounts,
+            // Mounts need workspace ids from the state, so `pool_config_from_proto` fills them in.
             volumes: None,
             fence_ms,
             isolation,

@@ -28,12 +28,13 @@ pub fn diagnosis_to_proto(state: &State, diagnosis: &Diagnosis) -> v1::Diagnosis
     }
 }
 
-/// The diagnosis of the last failure of a job that is not an array, if `auto_resume` decided on it.
+/// The diagnosis of a job's last attempt that has finished. `None` for an array, and unless that
+/// attempt failed and `auto_resume` has recorded a decision about the failure.
 pub fn last_diagnosis_to_proto(state: &State, job: &Job) -> Option<v1::Diagnosis> {
     let task = job.tasks.range().first;
     let status = job.tasks.get(task).filter(|_| job.compiled.array.is_none())?;
     let failure = job.resume_record(task)?.last_failure.as_ref()?;
-    // While a new attempt is running, the cause belongs to the previous one.
+    // While a new attempt is running, `status.cause` is that of the previous attempt.
     let has_current_attempt = status.phase.allocation().is_some();
     let ended_attempt = status.attempt.0.checked_sub(u32::from(has_current_attempt))?;
     let cause = status.cause?;
@@ -42,7 +43,8 @@ pub fn last_diagnosis_to_proto(state: &State, job: &Job) -> Option<v1::Diagnosis
         .then(|| diagnosis_to_proto(state, &failure.diagnosis))
 }
 
-/// What `auto_resume` did about the failure of an attempt; `None` if it did not decide about it.
+/// What `auto_resume` did about the failure of an attempt; `None` if `record` has no decision for
+/// that attempt, and none is pending.
 pub fn resume_status_to_proto(
     record: &ResumeRecord,
     attempt: AttemptNumber,

@@ -1,4 +1,5 @@
-//! Core enums that have the same variants as their protobuf enums.
+//! Conversions for the enums of `core` whose variants correspond one to one to those of a protobuf
+//! enum.
 //!
 //! Both directions are exhaustive matches, so a new variant does not compile until both sides have
 //! it.
@@ -13,7 +14,8 @@ use yard_core::sharing::ForcedPreemption;
 use yard_proto::convert::ConvertError;
 use yard_proto::v1;
 
-/// The protobuf variant for `Variant`, or for `Variant = ProtobufVariant` if the names differ.
+/// Expands to the path of a protobuf variant. The second argument is `Variant` if both enums use
+/// that name, and `Variant = ProtobufVariant` if the names differ.
 macro_rules! proto_variant {
     ($proto:ident, $variant:ident) => {
         v1::$proto::$variant

@@ -21,7 +21,7 @@ impl Payload for ProviderHello {
     const BYTES_MAX: usize = SMALL_PAYLOAD_BYTES_MAX;
 
     fn validate(&self) -> Result<(), String> {
-        // The portal uses `ServiceInstance` too, for its OIDC issuer and its URL.
+        // The fields named `..._or_...` have one meaning for a provider, and another for a portal.
         let ServiceInstance { host, version, driver_or_issuer: driver, account_or_url: account } =
             &self.instance;
         let fields =

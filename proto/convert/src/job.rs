@@ -140,7 +140,7 @@ struct TaskSummary {
     highest_attempt: u32,
     /// When the oldest current allocation was granted, in cluster time.
     granted_at_ms: Option<u64>,
-    /// When the first running attempt reaches its time limit, in cluster time.
+    /// The earliest cluster time at which a running attempt reaches its time limit.
     deadline_at_ms: Option<u64>,
     nodes: BTreeSet<NodeId>,
     spare_nodes: BTreeSet<NodeId>,
@@ -170,7 +170,7 @@ impl TaskSummary {
             granted_at_ms: allocations.iter().map(|allocation| allocation.granted_at_ms).min(),
             deadline_at_ms: allocations
                 .iter()
-                // Before the start, the deadline is that of the preparation.
+                // Until an attempt starts, its deadline is the timeout of its preparation.
                 .filter(|allocation| allocation.started_task_count > 0)
                 .filter_map(|allocation| allocation.deadline_at_ms)
                 .min(),

@@ -49,9 +49,9 @@ pub fn machine_to_proto(
     let (reason, error) = machine.reason.as_ref().map(reason_to_proto).unwrap_or_default();
     let display_state = machine_state(state, machine);
     let idle_since_ms = machine.idle_since_ms.filter(|_| display_state == MachineState::Idle);
-    // A machine's meter (its cost record) has its wall-clock times. If it has no meter, those times
-    // are derived from cluster time, and so are wrong by the duration of any outage of all
-    // coordinators.
+    // The wall-clock times come from the machine's meter (its cost record). For a machine without a
+    // meter, they are estimated from cluster time. Such an estimate is off by the duration of any
+    // outage of all coordinators.
     let meter = machine.meter.clone().unwrap_or_else(|| Meter {
         ordered_wall_ms: estimate_wall_ms(machine.ordered_at_ms, now),
         created_wall_ms: machine.created_at_ms.map(|cluster_ms| estimate_wall_ms(cluster_ms, now)),

@@ -59,7 +59,7 @@ pub fn search_status(state: &State, job: &Job, now_ms: u64) -> Option<v1::Search
     })
 }
 
-/// The parameters of a search if its job stores their types, and otherwise none.
+/// The parameters of a search, with their types. The result is empty if the job stores no types.
 fn typed_space(job: &Job) -> Space {
     let spec = JobSpec::from_json(&job.spec).ok().filter(JobSpec::needs_parameter_types);
     spec.and_then(|spec| Some(spec.search.as_ref()?.params.clone())).unwrap_or_default()
@@ -80,7 +80,7 @@ pub fn batch_status(job: &Job, now_ms: u64) -> Option<v1::BatchStatus> {
         failed: work_queue.failed_item_count,
         items_per_second: f64::from(recent_item_count) * 1_000.0 / elapsed_ms.max(1) as f64,
         merged: work_queue.is_merged,
-        // No conversion is needed: a worker's user index equals its position.
+        // The task index needs no conversion: users see a worker under its internal index.
         results_task: work_queue.results_task(),
         // The state alone does not show whether the results were deleted, so the caller sets this.
         results_deleted: false,

@@ -139,8 +139,9 @@ pub fn setup_message_for_agent(pool: &Pool, agent_setup_id: SetupId) -> internal
     }
 }
 
-/// The default image whose availability a pool's nodes check. Empty if the pool has none, or if it
-/// is a file on one of the pool's volumes, since those are mounted only for jobs.
+/// The default image whose availability a pool's nodes check. Empty if the pool has no default
+/// image. Also empty if the image is a file on one of the pool's volumes, since those are mounted
+/// only for jobs.
 #[must_use]
 pub fn image_to_check(pool: &Pool) -> &str {
     let image = pool.settings.image.as_deref().unwrap_or_default();

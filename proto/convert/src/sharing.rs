@@ -1,4 +1,4 @@
-//! Converts the rules of queues, guarantees, and quotas on GPU models.
+//! Converts queue rules, guarantees, and per-model GPU quotas.
 
 use crate::names::{user_id, workspace_id};
 use crate::{FromProtoEnum, ToProto};
@@ -29,6 +29,7 @@ pub fn updated_queue_rules(
         stop_ms_max: update.stop_max.map_or(current.stop_ms_max, |limit| limit.limit_ms),
         prepare_ms_max: update.prepare_max.map_or(current.prepare_ms_max, |limit| limit.limit_ms),
         forced_preemption: match update.force_preemptible {
+            // The enum's value 0 means that the field is not set.
             0 => current.forced_preemption,
             number => ForcedPreemption::from_number("force_preemptible", number)?,
         },
@@ -71,7 +72,7 @@ pub fn guarantee_to_proto(state: &State, workspace: WorkspaceId) -> v1::Guarante
     }
 }
 
-/// Converts the quotas of a scope on GPU models, with their current usage.
+/// Converts a scope's per-model GPU quotas, with their current usage.
 #[must_use]
 pub fn model_quotas_to_proto(state: &State, scope: QuotaScope) -> Vec<v1::ModelLimit> {
     let usage_key = match scope {

@@ -181,7 +181,7 @@ fn task_run_to_proto(state: &State, user_range: TaskRange, status: &TaskStatus) 
     row
 }
 
-/// The API calls the retry counts `Tries`, and the count of preemptions `reclaimed`.
+/// In the API, the retry counts are named `Tries`, and the count of preemptions `reclaimed`.
 impl ToProto for RetryCounts {
     type Proto = v1::Tries;
 
@@ -227,7 +227,7 @@ pub fn current_attempts(
     let network = network.unwrap_or_default();
     let spares = allocation.spares().iter().map(|spare| crate::node_name(state, spare.node));
     let spares: Vec<String> = spares.collect();
-    // In a chain, a stall concerns only the running task, so waiting tasks do not report it.
+    // A stall concerns only the running task, so the waiting tasks of a running chain omit it.
     let stalled_since_ms = allocation.stalled_since_ms();
     let chain_to_proto = |chain: &Chain, attempt_state: AttemptState| {
         let mut messages = Vec::new();
@@ -240,7 +240,7 @@ pub fn current_attempts(
                     cause: allocation.stop_cause.map(Into::into),
                     granted_cluster_ms: Some(allocation.granted_at_ms),
                     deadline_cluster_ms: allocation.deadline_at_ms,
-                    // The API calls assignments `shares`.
+                    // In the API, assignments are named `shares`.
                     shares: assignments.clone(),
                     silent_cluster_ms: stalled_since_ms
                         .filter(|_| attempt_state == allocation.state),

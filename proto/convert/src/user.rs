@@ -25,7 +25,7 @@ pub fn user_to_proto(state: &State, id: PrincipalId, user: &Principal) -> v1::Us
         .into(),
         sso_subject: user.sso_subject().unwrap_or_default().into(),
         // Whether an administrator must link the user to a single sign-on account, because the user
-        // has no account yet, or has one from another issuer.
+        // is not linked to one yet, or is linked to an account of another issuer.
         sso_needs_link: (user.sso.is_some() && user.sso_subject().is_none())
             || state.has_other_issuer(user),
         held: Some(state.quota_table.usage(QuotaUsageKey::Owner(id)).to_proto()),

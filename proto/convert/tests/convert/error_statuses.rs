@@ -147,7 +147,8 @@ fn no_error_status_is_too_long_for_a_client() {
     for error_message in ["short", &"Überlänge ".repeat(2_000)] {
         let error_status =
             ErrorStatus::new(Code::InvalidArgument, ErrorCode::InvalidArgument, error_message);
-        let list = v1::ProblemList { problems: problems.clone(), left_out: 3 };
+        let already_omitted_count: u32 = 3;
+        let list = v1::ProblemList { problems: problems.clone(), left_out: already_omitted_count };
         let status =
             Status::from(ErrorStatus { problems: Some(list), ..error_status.retry_after(5) });
         assert!(header_bytes(&status) <= CLIENT_HEADER_BYTES_MAX, "{}", header_bytes(&status));
@@ -161,7 +162,7 @@ fn no_error_status_is_too_long_for_a_client() {
         let received_list = received.problems.unwrap();
         assert_eq!(
             received_list.problems.len() + received_list.left_out as usize,
-            problems.len() + 3
+            problems.len() + already_omitted_count as usize
         );
         let codes: Vec<&str> =
             received_list.problems.iter().map(|problem| &*problem.code).collect();

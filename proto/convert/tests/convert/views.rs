@@ -3,7 +3,8 @@
 //!
 //! - A *detail* is the message that describes an assignment to its agent.
 //! - A task's *user index* is the one in the job file, where an array may have gaps. In such an
-//!   array, its *position* counts from 0 without gaps. Otherwise the two are equal.
+//!   array, the task also has a *position*, which counts from 0 without gaps. In any other array,
+//!   the position equals the user index.
 //! - If only one task of an array fits at a time, the scheduler places half of the queued tasks as
 //!   one chain.
 
@@ -125,7 +126,7 @@ impl TestCluster {
             workspace: WorkspaceId(0),
             queue: QueueId(0),
             experiment: Some("digits".into()),
-            // The cluster is at the first feature level, which has no required paths.
+            // Most tests run at the initial feature level, which has no required paths.
             compiled: CompiledJob { required_paths: None, ..compile(&spec, &context) },
             spec: spec.to_json().into(),
         };
