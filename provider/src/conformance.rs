@@ -27,7 +27,8 @@ use zeroize::Zeroizing;
 
 /// The first delay between two tries of a step. It doubles after each try.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(50);
-/// The longest delay between two tries. Azure allows one request per VM in this time.
+/// The longest delay between two tries. Azure's rate limit allows one request per VM at this
+/// interval.
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(5);
 /// The pool of the VM, unless the options name one.
 const DEFAULT_POOL: &str = "yard-test";
@@ -65,6 +66,7 @@ pub struct Options {
 /// # Errors
 /// If the configuration has no TOML table for the pool; the message names the fix.
 pub fn validate_pool_name(config: &Config, pool: &str) -> Result<(), String> {
+    // A driver without a list passes pool names to an external program, so any name may be valid.
     let Some(pool_names) = config.driver_settings.configured_pool_names() else { return Ok(()) };
     if pool == DEFAULT_POOL || pool_names.contains(&pool) {
         return Ok(());
@@ -84,7 +86,7 @@ pub fn validate_pool_name(config: &Config, pool: &str) -> Result<(), String> {
 /// Checks the values of `--outbound`.
 ///
 /// # Errors
-/// If one is not `HOST:PORT`, or there are too many; the message names the fix.
+/// If a value is not `HOST:PORT`, or there are too many; the message names the fix.
 pub fn validate_outbound_targets(targets: &[String]) -> Result<(), String> {
     if targets.len() > OUTBOUND_TARGETS_MAX {
         return Err(format!("too many --outbound addresses; pass at most {OUTBOUND_TARGETS_MAX}"));
@@ -371,7 +373,8 @@ impl ConformanceTest {
         Ok(())
     }
 
-    /// Checks that exactly the `expected_names` are listed. A duplicate VM fails immediately.
+    /// Checks that exactly the `expected_names` are listed. If more than one VM is listed, the step
+    /// fails without a retry.
     async fn expect_listed(&self, expected_names: &[&str]) -> Result<(), ProviderError> {
         let listed_vms = self.driver.list(self.vm.key.cluster).await?;
         let names: Vec<&str> =

@@ -44,7 +44,7 @@ impl AwsDriver {
             let Some(ShapeDetails { instance_type, image }) = &shapes[shape] else { continue };
             let is_reserved = settings.common.reservation(vm).is_some();
             let reservation = reservation.as_ref().filter(|_| is_reserved);
-            // A reservation already counts against the quota, so its VMs need no more.
+            // A reservation already counts against the quota, so its VMs need no further quota.
             if !is_reserved {
                 check_usage_class(vm, instance_type, report);
                 self.check_quota(pool, vm, instance_type, report).await;

@@ -23,7 +23,7 @@ const CACHE_LIFETIME: Duration = Duration::from_secs(60);
 pub(super) enum CredentialSource {
     /// The role of the instance on which the provider runs, from the metadata service.
     InstanceRole(MetadataEndpoint),
-    /// A profile of a file in the format of `~/.aws/credentials`.
+    /// A profile in a file that has the format of `~/.aws/credentials`.
     KeyFile { file: PathBuf, profile: String },
 }
 

@@ -149,7 +149,8 @@ impl AwsDriver {
         form: Form,
     ) -> Result<ResponseBody, ProviderError> {
         let fixed_parameters = format!("Action={action}&Version=2016-11-15");
-        let body = url::form_urlencoded::Serializer::for_suffix(fixed_parameters, 0)
+        let form_start_index = 0;
+        let body = url::form_urlencoded::Serializer::for_suffix(fixed_parameters, form_start_index)
             .extend_pairs(form.0)
             .finish();
         let headers = &[("content-type", "application/x-www-form-urlencoded; charset=utf-8")];

@@ -22,6 +22,9 @@ const PROTECTED_POINTERS: &[&str] = &[
     "/properties/storageProfile/osDisk/deleteOption",
 ];
 
+/// The JSON pointer to a value as a whole.
+const ROOT_POINTER: &str = "";
+
 /// The common prefix of the names of a VM's *parts*: its disk, NIC and public address.
 pub(super) fn part_name_prefix(key: &VmKey) -> String {
     // A name can have at most 80 characters, including a suffix that Azure adds.
@@ -137,8 +140,7 @@ fn name_data_disks(body: &mut Value, key: &VmKey) {
     let prefix = part_name_prefix(key);
     let disks = objects_at(body, "/properties/storageProfile/dataDisks");
     for (index, disk) in disks.filter(|disk| is_new_disk(disk)).enumerate() {
-        let pointer_to_disk_itself = "";
-        set_default(disk, pointer_to_disk_itself, "name", format!("{prefix}-data{index}"));
+        set_default(disk, ROOT_POINTER, "name", format!("{prefix}-data{index}"));
     }
 }
 
@@ -203,8 +205,7 @@ fn set_delete_options(body: &mut Value) {
     for disk in objects_at(body, "/properties/storageProfile/dataDisks") {
         // A disk that existed before the VM is kept.
         if is_new_disk(disk) {
-            // The empty JSON pointer is the disk object itself.
-            mark_for_deletion(disk, "");
+            mark_for_deletion(disk, ROOT_POINTER);
         }
     }
     for nic in objects_at(body, "/properties/networkProfile/networkInterfaceConfigurations") {

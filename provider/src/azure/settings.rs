@@ -156,10 +156,11 @@ impl VmSettings {
             "\"ssh-rsa AAAA...\"",
         );
         if self.ssh_public_key.take_if(|key| !key.starts_with("ssh-")).is_some() {
-            // The value is not quoted in the error, because it may be a private key.
+            // The error omits the value, because the value may be a private key.
+            let omitted_value = "";
             section.report_invalid(
                 "ssh_public_key",
-                "",
+                omitted_value,
                 "this is not a public key",
                 "paste the content of the .pub file",
             );

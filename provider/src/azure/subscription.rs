@@ -1,5 +1,5 @@
-//! Detects that an Azure subscription may not use a VM size, or spot VMs. Azure refuses such a
-//! request with `SkuNotAvailable`, which is also its code for a temporary shortage.
+//! Detects that an Azure subscription is not allowed to use a VM size or spot VMs. Azure refuses
+//! such a request with `SkuNotAvailable`, which is also its code for a temporary shortage.
 
 use super::AzureDriver;
 use crate::check::CheckReport;
@@ -43,7 +43,8 @@ impl AzureDriver {
     }
 
     /// Corrects the error of a create call if its cause is the subscription, not a shortage. The
-    /// kind `Quota` makes the pool skip the shape in all zones, and still try its fallback.
+    /// kind `Quota` makes the pool skip the shape in all zones, and still try its fallback. `size`
+    /// is Azure's description of the VM's size.
     pub(super) async fn explain_create_error(
         &self,
         error: ProviderError,

@@ -56,8 +56,8 @@ impl DiskPerformance {
         self.iops = (iops > 0).then_some(iops);
     }
 
-    /// Checks the values against a disk type's limits. Unless the IOPS are set, raises them as far
-    /// as the throughput requires.
+    /// Checks the values against a disk type's limits. If `iops` is not set, and the default is too
+    /// low for the throughput, sets `iops` to the value that the throughput requires.
     pub(crate) fn fit_to(self, limits: &DiskLimits) -> Result<DiskPerformance, ProviderError> {
         let check_range = |key, value: Option<u64>, range: &RangeInclusive<u64>, unit| match value {
             Some(value) if !range.contains(&value) => Err(invalid_request_error(format!(

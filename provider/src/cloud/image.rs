@@ -12,7 +12,8 @@ const IMAGES_MAX: usize = 64;
 const PRE_TURING_MODELS: &[&str] = &["k80", "m60", "p4", "p40", "p100", "v100"];
 /// NVIDIA GPUs that only the open kernel modules support.
 const OPEN_MODULE_MODELS: &[&str] = &["gh200", "b200", "b300", "gb200", "gb300", "rtxpro"];
-/// Azure offers the A10 only as a virtual GPU. AWS's A10G is a whole device.
+/// NVIDIA GPUs that need the GRID driver for virtual GPUs. Azure offers the A10 only as a virtual
+/// GPU. AWS's A10G is a whole device.
 const VIRTUAL_GPU_MODELS: &[&str] = &["a10"];
 const AMD_MODELS: &[&str] = &["mi25", "mi300x", "radeon", "v620", "v710"];
 /// The name prefixes of the distributions' own images on AWS, Azure and Google Cloud.
@@ -75,7 +76,8 @@ impl Images {
         }
     }
 
-    /// The VM's image: the pool's `--vm-image`, or else the most specific configured one.
+    /// The VM's image. In order of precedence: the pool's `--vm-image`, the entry of `images` for
+    /// the shape, for the GPU model or for the architecture, and finally `image`.
     pub(crate) fn select<'a>(
         &'a self,
         vm: &'a NewVm,

@@ -6,7 +6,7 @@
 //! - `settings`: endpoints, tags, and per-pool settings
 //! - `image`: choosing an image by shape, GPU model or architecture
 //! - `disk`: the throughput and IOPS of boot disks, and the capacity of local disks
-//! - `patch`: the operator's changes to a request
+//! - `patch`: the operator's changes to the request that creates a VM
 
 pub(crate) mod cache;
 pub(crate) mod disk;
@@ -96,8 +96,9 @@ pub(crate) fn no_such_vm_error(key: &VmKey) -> ProviderError {
     invalid_request_error(format!("this cluster has no VM named {}", key.name))
 }
 
-/// Converts an `Invalid` error from fetching a reservation, such as a missing read permission, into
-/// `None`. The create call then proceeds: it either succeeds, or reports the exact problem.
+/// Converts an `Invalid` error from fetching a cloud's capacity reservation, such as a missing read
+/// permission, into `None`. The create call then proceeds: it either succeeds, or reports the exact
+/// problem.
 pub(crate) fn reservation_if_readable<T>(
     result: Result<Option<T>, ProviderError>,
 ) -> Result<Option<T>, ProviderError> {

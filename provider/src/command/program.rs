@@ -1,4 +1,4 @@
-//! Runs the program that the operator has configured for the `command` driver, once. The program
+//! One run of the program that the operator has configured for the `command` driver. The program
 //! gets a request on stdin, and writes its response to stdout. Only a limited amount of its stdout
 //! and stderr is kept.
 
@@ -61,7 +61,8 @@ impl Program {
     pub(super) async fn run(&self, input: &str) -> Result<Output, ProviderError> {
         let program_path = self.path.display();
         let mut command = Command::new(&self.path);
-        command.args(&self.arguments).current_dir(&self.directory).process_group(0);
+        let new_process_group = 0;
+        command.args(&self.arguments).current_dir(&self.directory).process_group(new_process_group);
         // These variables belong to the service's own systemd unit.
         command.env_remove("NOTIFY_SOCKET").env_remove("WATCHDOG_USEC").env_remove("WATCHDOG_PID");
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());

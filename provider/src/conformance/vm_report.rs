@@ -1,5 +1,5 @@
-//! The report that `first_boot/report.py` prints on the console of the test's VM, and the decision
-//! whether a node could run on that VM.
+//! The report that `first_boot/report.py` prints on the console of the conformance test's VM, and
+//! the decision whether a node could run on that VM.
 
 use crate::first_boot;
 use serde::Deserialize;
@@ -13,9 +13,10 @@ const REPORT_PREFIX: &str = "yard: report ";
 /// How much of a program is searched for glibc versions. Linkers put them near its start.
 const PROGRAM_HEAD_BYTES_MAX: u64 = 1 << 20;
 
-/// The facts that the VM has found.
+/// The VM's description of its software, hardware and network access.
 #[derive(Debug, Deserialize)]
 pub(super) struct VmReport {
+    /// The version of Python.
     python: String,
     /// The version of glibc; empty if the VM has another C library.
     glibc: String,
@@ -64,6 +65,7 @@ pub(super) struct Requirements {
     glibc_min: Option<GlibcVersion>,
     /// The architectures for which the configuration names another build.
     other_build_architectures: Vec<String>,
+    /// Whether missing or unusable GPUs fail the test. Otherwise they only cause a warning.
     should_check_gpus: bool,
 }
 

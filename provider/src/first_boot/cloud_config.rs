@@ -24,8 +24,8 @@ const UNPACK_COMMAND: &str = "base64 -d | gzip -d | \
 
 /// Shell commands that turn off automatic upgrades. An upgrade could hold the package manager's
 /// lock while the pool's setup script needs it, or replace NVIDIA's libraries with ones that do not
-/// match the loaded kernel module. apt reads its setting whenever one of its timers fires, so its
-/// timers can keep running.
+/// match the loaded kernel module. The timers of apt need not be stopped, because apt reads the
+/// new setting whenever one of them fires.
 const DISABLE_UPGRADES_COMMANDS: &str = r#"
 [ ! -d /etc/apt/apt.conf.d ] ||
 printf 'APT::Periodic::%s "0";\n' Enable Unattended-Upgrade >/etc/apt/apt.conf.d/zz-yard
@@ -122,8 +122,8 @@ impl CloudConfig<'_> {
 ///
 /// - The service waits for cloud-init, so that the image's own provisioning finishes before the
 ///   pool's setup script runs.
-/// - The script has two arguments: the root directory (`/`), and the length of its pauses in
-///   seconds (10). Its exit code 78 means that a retry cannot help.
+/// - The script has two arguments: the root directory (`/`), and the pause in seconds (10) that it
+///   uses when it waits for something. Its exit code 78 means that a retry cannot help.
 fn start_service_commands(file_name: &str) -> String {
     format!(
         "\

@@ -16,8 +16,8 @@ pub(crate) const HYPERVISOR_ADDRESS: &str = "127.0.0.2";
 pub(crate) struct FakeVm(TempDir);
 
 impl FakeVm {
-    /// A VM on which cloud-init has run the `bootcmd` of `user_data`. The commands' calls of
-    /// `systemctl` are in the file `bootcmd-calls`.
+    /// A VM on which cloud-init has run the `bootcmd` of `user_data`. The file `bootcmd-calls`
+    /// records how those commands called `systemctl`.
     pub(crate) fn from_user_data(user_data: &str) -> FakeVm {
         let vm = FakeVm(tempfile::tempdir().unwrap());
         let meta_data =
@@ -83,7 +83,9 @@ impl FakeVm {
     pub(super) fn service_command(&self) -> String {
         let unit = self.read("run/systemd/system/yard-first-boot.service");
         let line = unit.lines().find_map(|line| line.strip_prefix("ExecStart=")).unwrap();
-        format!("timeout 30 {} {} 0", line.strip_suffix(" / 10").unwrap(), self.0.path().display())
+        // Replace the script's two arguments: the root directory, and the pause in seconds.
+        let script_command = line.strip_suffix(" / 10").unwrap();
+        format!("timeout 30 {script_command} {} 0", self.0.path().display())
     }
 
     /// A command whose working directory is the VM's root, and whose `PATH` begins with the VM's

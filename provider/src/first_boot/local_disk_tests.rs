@@ -58,6 +58,11 @@ impl Fixture {
         self.shell(&format!("{before}\n{}\n{after}", self.vm.service_command()))
     }
 
+    /// Like `boot`, without commands before or after the service.
+    fn plain_boot(&self) -> String {
+        self.boot(/* before */ "", /* after */ "")
+    }
+
     fn checksums(&self, names: &str) -> String {
         self.shell(&format!("cd dev; cksum {names}"))
     }
@@ -84,7 +89,7 @@ fn data_survives_a_reboot_and_the_identity_survives_the_loss_of_the_disk_as_root
     let entries_on_boot_disk = fs::read_dir(fixture.vm.path("var/lib/yard/agent")).unwrap();
     assert_eq!(entries_on_boot_disk.count(), 0, "the agent must not start before the mount");
 
-    // Reboot, and then restart the service.
+    // Run the service twice in one boot: the second run is a restart of the service.
     let output = fixture.boot(&fixture.vm.service_command(), READ_FILES);
     assert_has(&output, &[DISKS_USED_MESSAGE, "already set up", "my-key\nmy-model\n"]);
     assert!(!output.contains("warning"), "{output}");
@@ -120,10 +125,10 @@ fn only_blank_ephemeral_disks_are_formatted_as_root() {
     let checksums = fixture.checksums("*");
     for model in persistent_models {
         fixture.vm.write("sys/block/nvme0n1/device/model", model);
-        assert_has(&fixture.boot("", ""), &["not used: nvme1n1, nvme2n1: found data"]);
+        assert_has(&fixture.plain_boot(), &["not used: nvme1n1, nvme2n1: found data"]);
     }
     fixture.add_disk("nvme3n1", "nvme_card0");
-    assert_has(&fixture.boot("", ""), &["formatting nvme3n1", DISKS_USED_MESSAGE]);
+    assert_has(&fixture.plain_boot(), &["formatting nvme3n1", DISKS_USED_MESSAGE]);
     assert_eq!(fixture.checksums("nvme[012]n1"), checksums);
 }
 

@@ -139,13 +139,15 @@ fn vm_rejects_a_wrong_digest_and_joins_only_once() {
     let forged_program = b"#!/bin/sh\necho forged >>\"$CALLS\"\n";
     let vm =
         FakeVm::new(RECORDING_PROGRAM.as_bytes(), &[forged_program, RECORDING_PROGRAM.as_bytes()]);
-    // cloud-init may write this file again after the `bootcmd`, which makes it world-readable. The
-    // script must make it private again.
+    // After the `bootcmd`, cloud-init may rewrite this file and leave it world-readable. The script
+    // must make it private again.
     let instance_data_path = "run/cloud-init/instance-data.json";
     vm.write(instance_data_path, &vm.read(instance_data_path));
     let (code, console) = vm.boot();
     assert_eq!(code, Some(0), "{console}");
     assert!(console.contains("wrong digest") && console.contains("agent: 2 WARN"), "{console}");
+    // The console must not show the token's secret, the URL's signature, or the `INFO` line of the
+    // fake agent log.
     assert!(!["secret", "hidden", "noise"].iter().any(|word| console.contains(word)), "{console}");
     let start_call = "systemctl start --no-block yard-agent <\n";
     let join_call =

@@ -82,7 +82,8 @@ impl GcpDriver {
             let resource = report.value_or_add_failure("quota", resource).unwrap_or_default();
             quotas.extend(resource["quotas"].array_items().cloned());
         }
-        // A reservation already counts against the quotas, except those of the boot disks.
+        // The reservation itself already counts against the quotas. So a VM in a reservation needs
+        // further quota only for its disks, other than local SSDs.
         let is_reserved = vm_settings.common.reservation(vm).is_some();
         if !is_reserved {
             check_compute_quotas(pool_check, vm, &machine_type, &quotas, report);
@@ -202,7 +203,8 @@ fn check_boot_image(
         return report.add_failure("image", format!("{path} has no cloud-init; use Ubuntu"));
     }
     let mut hardware = response::hardware(&vm.offering.shape, machine_type);
-    // N1 machine types get their GPUs from the operator's patch.
+    // N1 machine types have no built-in GPUs. An operator adds them to the create request with the
+    // setting `patch`.
     if let Some(accelerator_type) = body["guestAccelerators"][0]["acceleratorType"].as_str() {
         hardware.gpu_model = Some(gpu::model_name(last_path_segment(accelerator_type)).into());
     }

@@ -16,6 +16,8 @@ use yard_core::provision::ProviderError;
 use yard_runtime::config::Section;
 
 pub(super) const OAUTH_SCOPE: &str = "https://www.googleapis.com/auth/cloud-platform";
+/// How long the JWT that is exchanged for an access token is valid.
+const JWT_LIFETIME_SECONDS: u64 = 3_600;
 
 /// Where the provider gets its Google Cloud access tokens.
 #[derive(Clone, Debug)]
@@ -81,7 +83,7 @@ fn jwt_exchange_request(http: &HttpClient, key_json: &str) -> Option<RequestBuil
         "aud": key_file["token_uri"],
         "scope": OAUTH_SCOPE,
         "iat": now_unix_seconds,
-        "exp": now_unix_seconds + 3_600,
+        "exp": now_unix_seconds + JWT_LIFETIME_SECONDS,
     });
     let signing_input =
         [header, claims].map(|part| BASE64URL_NOPAD.encode(part.to_string().as_bytes())).join(".");

@@ -69,9 +69,9 @@ pub(super) fn bundled_ssd_bytes(shape: &str, machine_type: &Value) -> u64 {
     if has_standard_ssds { (bundled_ssd_count(machine_type) * LOCAL_SSD_GIB) << 30 } else { 0 }
 }
 
-/// Adds local SSDs to a create request, unless the machine type or the operator's patch has some.
-/// A VM matches its reservation only if it has the same local SSDs, so the reservation's SSDs take
-/// precedence over `configured_count`.
+/// Adds local SSDs to a create request, unless the machine type has its own, or the operator's
+/// `patch` setting has already added some to the request. A VM matches its reservation only if both
+/// have the same local SSDs, so the reservation's SSDs take precedence over `configured_count`.
 pub(super) fn add_local_ssds(
     body: &mut Value,
     zone_path: &str,

@@ -2,7 +2,8 @@
 //!
 //! - `settings`, `credentials`: the configuration, and access tokens
 //! - `request`, `response`: building requests, and parsing responses
-//! - `disks`, `reservation`: boot disks and local SSDs; reservations
+//! - `disks`: boot disks and local SSDs
+//! - `reservation`: reservations
 //! - `check`: `yard pool check`
 //!
 //! A VM's name and a request ID make its creation idempotent. A VM counts as deleted when Google
@@ -32,6 +33,9 @@ use yard_common::id::ClusterId;
 use yard_core::limits::BOOT_LOG_BYTES_MAX;
 use yard_core::provision::{MachineResources, PoolCheck, ProviderError};
 use yard_runtime::config::Section;
+
+/// The `action` with which `vm_url` returns the URL of the VM itself.
+const NO_ACTION: &str = "";
 
 /// Reads the table `[gcp]` of the provider's configuration.
 pub(crate) fn read_settings(section: &mut Section<'_>) -> Option<Box<dyn DriverSettings>> {
@@ -151,7 +155,7 @@ impl GcpDriver {
 
     /// The VM with this name, even if it does not belong to the cluster.
     async fn find_vm_by_name(&self, key: &VmKey) -> Result<Option<Value>, ProviderError> {
-        match self.api.get_optional("getting an instance", self.vm_url(key, "", &[])).await {
+        match self.api.get_optional("getting an instance", self.vm_url(key, NO_ACTION, &[])).await {
             Err(error) if is_unknown_zone(&error) => Ok(None),
             result => result,
         }
@@ -184,8 +188,9 @@ impl Driver for GcpDriver {
     async fn describe_shape(&self, shape: &str) -> Result<MachineResources, ProviderError> {
         let machine_type = self.fetch_machine_type_in_any_zone(shape).await?;
         let local_bytes = disks::bundled_ssd_bytes(shape, &machine_type);
-        let pools = self.settings.vm_settings.all().map(|settings| &settings.common);
-        Ok(cloud::disk::with_local_disks(response::resources(&machine_type), local_bytes, pools))
+        let pool_settings = self.settings.vm_settings.all().map(|settings| &settings.common);
+        let resources = response::resources(&machine_type);
+        Ok(cloud::disk::with_local_disks(resources, local_bytes, pool_settings))
     }
 
     async fn shape_architecture(&self, shape: &str) -> Option<Architecture> {
@@ -254,7 +259,7 @@ impl Driver for GcpDriver {
         // Send no request ID: Google would treat a retry with the same ID as a duplicate, so a
         // failed deletion could not be repeated.
         if self.find_cluster_vm(key).await?.is_some() {
-            self.api.delete("deleting an instance", self.vm_url(key, "", &[])).await?;
+            self.api.delete("deleting an instance", self.vm_url(key, NO_ACTION, &[])).await?;
         }
         Ok(())
     }

@@ -23,7 +23,8 @@ pub(super) fn request_id(key: &VmKey) -> String {
 }
 
 /// Builds the body of the request that creates `vm`. `machine_type` and `reservation` are Google's
-/// descriptions of the VM's shape and, if it has one that could be read, of its reservation.
+/// descriptions of the VM's shape and reservation. `reservation` is `None` if the VM has none, or
+/// if its description could not be read.
 pub(super) fn create_vm_body(
     vm: &NewVm,
     settings: &Settings,
@@ -78,8 +79,9 @@ pub(super) fn create_vm_body(
         let pointer_to_disk_itself = "";
         set_default(disk, pointer_to_disk_itself, "autoDelete", true);
     }
-    // Only standard VMs without accelerators or a placement policy can be live-migrated. They keep
-    // Google's default, since some machine types require migration.
+    // Only standard VMs without accelerators or a placement policy can be live-migrated. All others
+    // must be terminated for host maintenance. A VM that can be migrated keeps Google's default,
+    // since some machine types require migration.
     let accelerator_count = machine_type["accelerators"].array_items().len()
         + body["guestAccelerators"].array_items().len();
     if !is_standard || accelerator_count > 0 || vm_settings.placement_policy.is_some() {

@@ -40,8 +40,9 @@ fn first_segment(path: &str) -> &str {
     path.split('/').next().unwrap_or(path)
 }
 
-/// Whether a reserved VM needs the provisioning model `RESERVATION_BOUND`, as those of dense and
-/// calendar-mode reservations do. If the reservation could not be read, the shape decides.
+/// Whether a reserved VM needs the provisioning model `RESERVATION_BOUND`. The VMs of dense and
+/// calendar-mode reservations need it. `reservation` is `None` if it could not be read; the answer
+/// then follows from the shape.
 pub(super) fn is_reservation_bound(shape: &str, reservation: Option<&Value>) -> bool {
     match reservation {
         Some(reservation) => reservation["deploymentType"] == "DENSE",

@@ -46,7 +46,8 @@ pub(super) fn vm_state(instance: &Value) -> VmState {
         "TERMINATED" | "STOPPED" => VmState::Stopped {
             was_reclaimed: instance["scheduling"]["provisioningModel"] == "SPOT",
         },
-        // Google has no status for a deletion: an instance reports the same as while it stops.
+        // Google has no status for a deletion: an instance that is being deleted has the same
+        // status as one that is being stopped.
         "STOPPING" | "DEPROVISIONING" => VmState::Deleting,
         // A suspended instance counts as running too, because its processes could resume.
         _ => VmState::Running,

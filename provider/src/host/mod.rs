@@ -198,9 +198,9 @@ impl LockedVm {
             return Ok(false);
         }
         create_directory(&self.directory)?;
-        // An interrupted call may have left a process. It cannot be reused, because it may never
-        // run its program: a new process waits for a go-ahead from its parent, and exits if the
-        // parent dies first.
+        // An interrupted call may have left a process. That process cannot be reused, because it
+        // might never run its program: each process first waits for a go-ahead from its parent, and
+        // exits if the parent dies before sending one.
         self.kill().await?;
         Ok(true)
     }
@@ -277,7 +277,8 @@ impl LockedVm {
         self.run_blocking(remove_directory).await.map(drop)
     }
 
-    /// Runs blocking work on another thread, which keeps the lock even if the call is cancelled.
+    /// Runs blocking work on another thread. That thread holds the lock until the work is done,
+    /// even if the call is cancelled.
     pub async fn run_blocking(
         self,
         work: impl FnOnce(&LockedVm) -> Result<(), ProviderError> + Send + 'static,

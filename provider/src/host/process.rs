@@ -50,7 +50,7 @@ impl Process {
             .args(command)
             .current_dir(directory)
             .process_group(0);
-        // These variables belong to the service's own systemd unit.
+        // The program must not inherit these variables: they belong to the provider's systemd unit.
         gate_command
             .env_remove("NOTIFY_SOCKET")
             .env_remove("WATCHDOG_USEC")

@@ -66,6 +66,7 @@ async fn interrupted_calls_leave_no_second_process() {
     let second_process = create_vm(&store, &key).await.unwrap();
     assert!(!first_process.is_running().unwrap() && second_process.is_running().unwrap());
 
+    // Imitate a delete call that was interrupted after its first step.
     assert!(store.lock(&key).await.unwrap().begin_delete().await.unwrap());
     assert_eq!(state_of(&store, &key).await, VmState::Deleting);
     assert_eq!(create_vm(&store, &key).await, None);

@@ -2,7 +2,7 @@
 //!
 //! - `settings`: the table `[qemu]` of the provider's configuration
 //! - `disk`: a VM's copy-on-write disk
-//! - `network`: its interfaces and addresses
+//! - `network`: a VM's interfaces and addresses
 //!
 //! A VM's directory has these files in addition to those of [`crate::host`]:
 //!
@@ -207,8 +207,8 @@ impl QemuDriver {
         let _lock = self.vms.lock(&lock_key).await?;
         let mut taken_addresses = BTreeSet::new();
         for other_vm in self.vms.list(*cluster)?.iter().filter(|other_vm| other_vm.name != *name) {
-            // The directories of the other VMs are next to that of this one. An address file is so
-            // short that its tail is all of it.
+            // All VMs' directories have the same parent, so `..` leads to them. An address file is
+            // so short that its tail is all of it.
             let address_text = vm.read_tail(&format!("../{}/{ADDRESS_FILE}", other_vm.name))?;
             taken_addresses.extend(address_text.parse::<Ipv4Addr>());
         }

@@ -36,6 +36,12 @@ fn new_vm_request(name: &str, shape: &str, image: Option<&str>) -> NewVm {
     }
 }
 
+/// A request for tests in which the VM's shape and image do not matter.
+fn request_with_name(name: &str) -> NewVm {
+    let (shape, image) = ("", None);
+    new_vm_request(name, shape, image)
+}
+
 #[test]
 fn invalid_settings_are_refused() {
     assert_eq!(parse_settings("accelerator = \"tcg\"").unwrap().accelerator, Accelerator::Tcg);
@@ -73,8 +79,8 @@ async fn invalid_create_call_explains_the_problem_and_leaves_a_deletable_vm() {
 async fn vm_address_is_stable_and_unique() {
     let directory = tempfile::tempdir().unwrap();
     let qemu = qemu_driver(directory.path(), "");
-    let first_vm = new_vm_request("gpu-a", "", None);
-    let second_vm = new_vm_request("gpu-b", "", None);
+    let first_vm = request_with_name("gpu-a");
+    let second_vm = request_with_name("gpu-b");
     // Give the first VM the address that the second would prefer.
     let preferred_address = network::find_free_address("gpu-b", &BTreeSet::new()).unwrap();
     let locked_first_vm = qemu.vms.lock(&first_vm.key).await.unwrap();
@@ -91,7 +97,7 @@ async fn vm_address_is_stable_and_unique() {
 async fn a_long_console_log_keeps_its_end() {
     let directory = tempfile::tempdir().unwrap();
     let qemu = qemu_driver(directory.path(), "");
-    let key = new_vm_request("gpu-a", "", None).key;
+    let key = request_with_name("gpu-a").key;
     let vm = qemu.vms.lock(&key).await.unwrap();
     vm.begin_create().await.unwrap();
     let path = vm.directory().join(CONSOLE_FILE);

@@ -41,7 +41,7 @@ pub async fn run(
     let service = Service::open(service::Options { directory, coordinators, token_file })?;
     let driver = driver_settings.create_driver(context);
     let driver = driver.map_err(|error| ServiceError::Refused(error.message.into()))?;
-    // The portal uses this type too, for its OIDC issuer and its URL.
+    // The portal uses this type too: `issuer` and `url` in the field names refer to its values.
     let instance = ServiceInstance {
         host: rustix::system::uname().nodename().to_string_lossy().into(),
         version: version.into(),
@@ -156,6 +156,7 @@ async fn reconcile(
             step.wake_at_ms.map(|wake_at_ms| started_at + Duration::from_millis(wake_at_ms));
         tokio::select! {
             change_result = work_rx.changed() => match change_result {
+                // `changed` marks the work as seen. Undo that, so that the next iteration reads it.
                 Ok(()) => work_rx.mark_changed(),
                 Err(_) => return Ok(()),
             },
@@ -180,7 +181,7 @@ struct CallExecutor {
 }
 
 impl CallExecutor {
-    /// Makes and logs a call, within the timeout. Tokens are redacted from the result.
+    /// Makes and logs a call, within the timeout. Join tokens are redacted from the result.
     async fn call(&self, call: &Call) -> Result<Reply, ProviderError> {
         let started_at = Instant::now();
         let action = call.action.to_string();
