@@ -171,8 +171,9 @@ pub fn list_settings<T>(build: impl FnOnce(&mut Section<'_>) -> T) -> Vec<Settin
     settings
 }
 
-/// Rewords the problem of an unknown key that is a setting of another table. This mistake is
-/// common, since a line that is appended to a file belongs to the last table.
+/// If `problem` is about an unknown key that is valid in another table, rewords it to name that
+/// table. This mistake is common, since a line that is appended to a file belongs to the last
+/// table.
 fn reword_if_misplaced(problem: &mut Problem, settings: &[Setting]) {
     if problem.code != ErrorCode::UnknownField {
         return;
@@ -301,11 +302,12 @@ impl<'a> Section<'a> {
             self.requested_keys.push(key);
             let location = location_of(self.file_text, self.start_offset);
             let fix = format!("add {key} = {expected}");
+            let no_value = "";
             self.report_problem(
                 ErrorCode::FieldMissing,
                 location,
                 key,
-                "",
+                no_value,
                 "this setting is required",
                 &fix,
             );

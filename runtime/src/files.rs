@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_is_too_large_is_not_read() {
+    fn a_file_that_is_too_large_or_not_utf8_is_refused() {
         let directory = tempfile::tempdir().unwrap();
         let path = directory.path().join("a");
         write_durably(&path, &[b'x'; 10], PUBLIC_MODE).unwrap();

@@ -9,8 +9,9 @@ pub(crate) use yard_common::limits::*;
 pub(crate) const HANDSHAKES_MAX: usize = 1_024;
 /// How long a TLS handshake may take, in milliseconds.
 pub(crate) const HANDSHAKE_TIMEOUT_MS: u64 = 5_000;
-/// How long the handshake of an admitted deferrable connection may take, in milliseconds. This
-/// timeout is longer, because a handshake that timed out under overload would only be repeated.
+/// How long the handshake of a *deferrable* connection may take once the server has admitted it, in
+/// milliseconds. A client marks its connection as deferrable if it can wait for an overloaded
+/// server. This timeout is longer, because a handshake that timed out would only be repeated.
 pub(crate) const DEFERRABLE_HANDSHAKE_TIMEOUT_MS: u64 = 20_000;
 /// The most connections without a client certificate at one listener; further ones are closed.
 pub(crate) const UNAUTHENTICATED_CONNECTIONS_MAX: usize = 256;

@@ -1,4 +1,5 @@
-//! Reads an archive stream, and verifies the hash of each *content*: the data of one file.
+//! Reads an archive stream, and verifies the hash of each *content*: the data of a file. Identical
+//! files share one content.
 
 use super::build::copy_hashed;
 use super::manifest::{ContentId, Manifest};

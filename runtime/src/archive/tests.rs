@@ -73,7 +73,7 @@ fn a_truncated_or_corrupt_stream_is_rejected() {
         assert!(verify(&bytes[..offset]).is_err(), "truncated at {offset}");
         let mut corrupt_bytes = bytes.clone();
         corrupt_bytes[offset] ^= 1;
-        // A corrupt manifest may still be valid, but then its hash differs.
+        // A corrupt manifest may still pass verification, but then its hash differs.
         let corrupt_hash = StreamReader::open(&corrupt_bytes[..], MANIFEST_BYTES_MAX)
             .map(|stream| stream.manifest_hash());
         let original_hash =

@@ -1,5 +1,5 @@
-//! Tests of downloads in batches. The results must equal those with one call per file. The notation
-//! for a node's entries is that of [`FakeNodes`].
+//! Tests of downloads in batches. Each must give the same result as a download with one call per
+//! file. [`FakeNodes`] describes the notation for a node's entries.
 
 use super::tests::{FakeError, FakeNodes, describe_tree, fake_nodes};
 use super::*;
@@ -36,7 +36,8 @@ impl BatchingNodes {
     }
 
     async fn content_of(&self, node: usize, file: &FileRequest) -> FileContent {
-        let Ok(Some(data)) = self.nodes.read(node, &file.path, 0).try_next().await else {
+        let offset = 0;
+        let Ok(Some(data)) = self.nodes.read(node, &file.path, offset).try_next().await else {
             return FileContent::Omitted;
         };
         let mut hasher = Sha256::default();
@@ -85,9 +86,10 @@ impl RemoteDirectory for BatchingNodes {
         // For each page to list: its directory, and the name to start after.
         let mut pending_pages = vec![(String::new(), String::new())];
         while let Some((directory, start_after)) = pending_pages.pop() {
-            let page = self
-                .list(node, &join_relative(path, &directory), &start_after, /* count_max */ 0)
-                .await?;
+            // `FakeNodes` ignores this limit, and uses its own page size.
+            let count_max = 0;
+            let page =
+                self.list(node, &join_relative(path, &directory), &start_after, count_max).await?;
             for (name, kind) in &page.entries {
                 if *kind == RemoteEntryKind::Directory && name != ".." {
                     pending_pages.push((join_relative(&directory, name), String::new()));
@@ -161,7 +163,7 @@ async fn an_interrupted_batch_resumes_without_a_call_per_file() {
 }
 
 #[tokio::test]
-async fn only_files_with_the_right_content_type_and_mode_are_kept() {
+async fn an_existing_file_is_reused_only_if_its_type_content_and_mode_match() {
     let parent = tempfile::tempdir().unwrap();
     let directory = parent.path().join("download");
     download_all(&fake_nodes(&["same=1 changed=1 mode=1 shared=1"]), &directory).await;

@@ -19,7 +19,7 @@ use yard_common::limits::{BATCHED_FILE_BYTES_MAX, FILE_BATCH_LEN_MAX};
 const CONCURRENT_BATCHES_MAX: usize = 4;
 /// The limit on the total length of the paths in one batch, so that the request fits in a message.
 const BATCH_PATH_BYTES_MAX: usize = 256 * 1024;
-/// A blocking task stops hashing after the file with which it reaches this many bytes.
+/// A blocking task starts no further file once it has hashed this many bytes.
 const HASHED_BYTES_PER_BLOCKING_TASK: u64 = 64 << 20;
 
 /// A remote file, and its path in the local tree.
@@ -64,7 +64,7 @@ pub(super) async fn download_in_batches<R: RemoteDirectory>(
     Ok(results)
 }
 
-/// Compares remote files with their local files. The result omits those that it cannot compare.
+/// Compares remote files with their local files. The result omits files that were not compared.
 pub(super) async fn compare_in_batches<R: RemoteDirectory>(
     remote: &R,
     local_tree: &LocalTree,

@@ -18,8 +18,8 @@ use std::io::{self, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
-/// The suffix of a file's name until the file is complete. A file with this suffix may be
-/// overwritten, so it differs from the `.part` that users and other programs use.
+/// The suffix of a file's name until the file is complete. The suffix is not the common `.part`,
+/// because a download would then overwrite the `.part` files of users and other programs.
 pub const PARTIAL_SUFFIX: &str = ".yard-part";
 /// The longest file name on common file systems.
 const FILE_NAME_BYTES_MAX: usize = 255;
@@ -131,11 +131,11 @@ impl LocalTree {
             .map(|(len, _)| len)
     }
 
-    /// Writes a file whose data has arrived, without flushing it.
+    /// Writes a file whose data has arrived completely, without flushing it.
     ///
-    /// In a directory that was empty, the file is created under its final name, which saves a
-    /// rename. If the process is killed before the write, the file stays empty until the download
-    /// is repeated.
+    /// If `root` was empty before the download, the file is created under its final name, which
+    /// saves a rename. If the process is killed between creating and writing the file, the file
+    /// stays empty until the download is repeated.
     pub(super) fn write_file(
         &self,
         path: &str,

@@ -257,8 +257,8 @@ impl<R: RemoteDirectory> TreeWriter<'_, R> {
             };
             for (node, item) in later_versions {
                 // Large files are left to `has_same_content`, which stops at the first difference,
-                // whereas a hash needs the whole file. A file is on another node than its entry if
-                // it replaces a symlink whose target only that other node has.
+                // whereas a hash needs the whole file. `file.node` differs from `node` if the entry
+                // is a symlink whose target exists only on another node.
                 if let DownloadItem::File(file) = item
                     && file.node == *node
                     && file.len == first_file.len

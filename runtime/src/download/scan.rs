@@ -160,14 +160,14 @@ async fn list_recursively<R: RemoteDirectory>(
     base_directory: &str,
     report: &mut DownloadReport,
 ) -> Result<BTreeMap<String, RemoteEntryKind>, DownloadError<R::Error>> {
-    let mut listings = list_in_one_call(remote, node, base_directory).await?;
+    let mut prefetched_listings = list_in_one_call(remote, node, base_directory).await?;
     let mut entries = BTreeMap::new();
     // For each page to request: its directory, the name to start after, and the directory's depth.
     let mut pending_pages = vec![(String::new(), String::new(), 0)];
     let node_suffix = node_suffix(remote, node);
     while let Some((directory, start_after, depth)) = pending_pages.pop() {
         let full_path = join_relative(base_directory, &directory);
-        let page = match listings.remove(&directory) {
+        let page = match prefetched_listings.remove(&directory) {
             Some(listing) => Ok(listing),
             None => remote.list(node, &full_path, &start_after, PAGE_ENTRIES_MAX).await,
         };
@@ -209,8 +209,8 @@ async fn list_recursively<R: RemoteDirectory>(
     Ok(entries)
 }
 
-/// Returns the listings that one recursive call yields, by their relative paths. Directories may be
-/// missing, and a listing may have only the first entries.
+/// Returns the directory listings that one call of `list_tree` yields, by their relative paths. The
+/// result may be incomplete: it may omit a directory, or have only the directory's first entries.
 async fn list_in_one_call<R: RemoteDirectory>(
     remote: &R,
     node: usize,

@@ -106,6 +106,7 @@ impl RemoteDirectory for FakeNodes {
     }
 }
 
+/// Downloads `path` from the fake nodes. An empty `path` selects their whole tree.
 async fn locate_and_download(remote: &FakeNodes, path: &str, destination: &Path) -> DownloadReport {
     download(remote, &locate(remote, path).await.unwrap(), destination, DownloadOptions::default())
         .await
@@ -231,7 +232,7 @@ async fn a_file_named_like_a_partial_download_survives() {
 }
 
 #[tokio::test]
-async fn a_directory_named_like_a_partial_download_is_no_obstacle() {
+async fn a_directory_named_like_a_partial_download_does_not_block_the_download() {
     let destination = tempfile::tempdir().unwrap();
     let remote = fake_nodes(&["w=1 w.yard-part/ w.yard-part/a=2 w.yard-part.yard-part=3"]);
     locate_and_download(&remote, "", destination.path()).await;

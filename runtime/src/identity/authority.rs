@@ -27,8 +27,8 @@ const DAY_MS: u64 = 24 * 3_600 * 1_000;
 pub const CERTIFICATE_LIFETIME_MS: u64 = 30 * DAY_MS;
 /// The lifetime of the CAs, in milliseconds: 20 years.
 const AUTHORITY_LIFETIME_MS: u64 = 20 * 365 * DAY_MS;
-/// Certificates are backdated by an hour, for machines whose clocks are behind. Coordinators
-/// compute a certificate's issue time from this value, so it must not change.
+/// Certificates are backdated by an hour, for machines whose clocks are behind. A certificate's
+/// issue time is computed by adding this value to its start, so the value must not change.
 pub(super) const BACKDATING_MS: u64 = 3_600 * 1_000;
 /// The CAs are backdated by a year, so that a cluster that was created while a clock was ahead is
 /// usable once the clock is corrected.
@@ -326,7 +326,8 @@ fn authority_params(
     params.distinguished_name.push(DnType::OrganizationName, cluster.to_string());
     let uri = authority_uri(cluster, kind);
     params.subject_alt_names = vec![SanType::URI(uri.try_into().expect("the URI is ASCII"))];
-    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+    let intermediate_cas_max = 0;
+    params.is_ca = IsCa::Ca(BasicConstraints::Constrained(intermediate_cas_max));
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
     params.serial_number = Some(random_serial::<SERIAL_BYTES>());
     set_validity(

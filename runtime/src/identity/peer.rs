@@ -112,9 +112,9 @@ impl fmt::Display for Principal {
     }
 }
 
-/// The identity in the certificate of either end of a connection, including this process's own. It
-/// can be trusted only if the certificate was verified, as it is for all connections of
-/// `crate::tls`.
+/// The identity in a certificate, which may be a peer's or this process's own. The identity can be
+/// trusted only if the certificate was verified. `crate::tls` verifies the certificates of all its
+/// connections.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CertificateInfo {
     /// The subject of the certificate.
@@ -158,7 +158,8 @@ impl CertificateInfo {
     /// Parses a certificate without verifying it. The TLS handshake does the verification.
     ///
     /// # Errors
-    /// If the certificate is malformed, or does not name exactly one principal.
+    /// If the certificate is malformed, does not name exactly one principal, or has a serial number
+    /// that is too long.
     pub fn from_der(der: &[u8]) -> Result<CertificateInfo, PeerError> {
         let (trailing_bytes, certificate) =
             X509Certificate::from_der(der).map_err(|_| PeerError::Unreadable)?;

@@ -103,8 +103,9 @@ pub struct Identity {
     certificate_info: CertificateInfo,
     certificate: CertificateDer<'static>,
     key: Arc<PrivateKeyDer<'static>>,
-    /// Kept here, because every client has an identity, and the released options of a client cannot
-    /// gain a field. It is not part of the identity's files.
+    /// The tunnel through which clients reach the cluster. It is not saved in the identity's files.
+    /// It is a field of the identity because every client has one, and the released struct of
+    /// client options cannot gain a field.
     ssh_tunnel: Option<SshTunnel>,
 }
 

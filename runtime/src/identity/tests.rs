@@ -6,6 +6,7 @@ use std::time::Duration;
 use yard_common::id::{ClusterId, MemberId, NodeId, PrincipalId};
 
 const NOW_WALL_MS: u64 = 1_800_000_000_000;
+const SHORT_LIFETIME_MS: u64 = 60_000;
 const NODE: Principal = Principal::Node(NodeId(7));
 const COORDINATOR: Principal = Principal::Member(MemberId(1));
 const USER: Principal = Principal::User(PrincipalId(3));
@@ -34,12 +35,13 @@ fn the_issuer_chooses_the_contents_of_a_certificate() {
     let authority = new_authority();
     let key_with_csr = KeyWithCsr::new().unwrap();
     let server_names = ["node7.example.org".to_string(), "10.0.0.7".into(), "::1".into()];
-    let issued =
-        authority.issue(key_with_csr.der(), NODE, &server_names, NOW_WALL_MS, 60_000).unwrap();
+    let issued = authority
+        .issue(key_with_csr.der(), NODE, &server_names, NOW_WALL_MS, SHORT_LIFETIME_MS)
+        .unwrap();
     let issued_info = &issued.peer;
     assert_eq!(issued_info.principal, NODE);
     assert_eq!(issued_info.cluster, cluster_id(1));
-    assert_eq!(issued_info.not_after_wall_ms, NOW_WALL_MS + 60_000);
+    assert_eq!(issued_info.not_after_wall_ms, NOW_WALL_MS + SHORT_LIFETIME_MS);
     assert!(issued_info.not_before_wall_ms < NOW_WALL_MS, "the certificate is backdated");
     assert_eq!(issued_info.serial.len(), 16, "the serial number has 16 bytes");
     let identity =
@@ -57,7 +59,7 @@ fn a_csr_cannot_choose_its_names() {
     csr_params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     let csr = csr_params.serialize_request(&key).unwrap();
     let authority = new_authority();
-    let issued = authority.issue(csr.der(), USER, &[], NOW_WALL_MS, 60_000).unwrap();
+    let issued = authority.issue(csr.der(), USER, &[], NOW_WALL_MS, SHORT_LIFETIME_MS).unwrap();
     let issued_info = &issued.peer;
     assert_eq!(issued_info.principal, USER);
     let certificate_text = String::from_utf8_lossy(&issued.certificate).into_owned();
@@ -77,7 +79,7 @@ fn a_csr_cannot_choose_its_names() {
 fn an_invalid_csr_is_refused() {
     let authority = new_authority();
     let issue_error =
-        |csr: &[u8]| authority.issue(csr, USER, &[], NOW_WALL_MS, 60_000).unwrap_err();
+        |csr: &[u8]| authority.issue(csr, USER, &[], NOW_WALL_MS, SHORT_LIFETIME_MS).unwrap_err();
     // `ReadRequest` means that the CSR is malformed, or is not signed by its key.
     assert!(matches!(issue_error(b"not a CSR"), IdentityError::ReadRequest(_)));
     // One byte more than the limit of 8 KiB.
@@ -95,7 +97,7 @@ fn an_invalid_csr_is_refused() {
     let valid_key_with_csr = KeyWithCsr::new().unwrap();
     let non_ascii_names = ["näme".to_string()];
     let error = authority
-        .issue(valid_key_with_csr.der(), NODE, &non_ascii_names, NOW_WALL_MS, 60_000)
+        .issue(valid_key_with_csr.der(), NODE, &non_ascii_names, NOW_WALL_MS, SHORT_LIFETIME_MS)
         .unwrap_err();
     assert!(matches!(error, IdentityError::BadName(..)), "{error}");
 }
@@ -214,7 +216,8 @@ fn an_identity_round_trips_and_rejects_mismatched_parts() {
     let authority = new_authority();
     let issue_for_new_key = || {
         let key_with_csr = KeyWithCsr::new().unwrap();
-        let issued = authority.issue(key_with_csr.der(), NODE, &[], NOW_WALL_MS, 60_000).unwrap();
+        let issued =
+            authority.issue(key_with_csr.der(), NODE, &[], NOW_WALL_MS, SHORT_LIFETIME_MS).unwrap();
         (key_with_csr, issued)
     };
     let (key_with_csr, issued) = issue_for_new_key();
@@ -239,9 +242,10 @@ fn an_identity_round_trips_and_rejects_mismatched_parts() {
 fn debug_output_shows_no_keys() {
     let authority = new_authority();
     let key_with_csr = KeyWithCsr::new().unwrap();
-    // The output uses the name of the type's alias, `KeyRequest`.
+    // The output keeps the type's former name, `KeyRequest`.
     assert_eq!(format!("{key_with_csr:?}"), "KeyRequest(...)");
-    let issued = authority.issue(key_with_csr.der(), NODE, &[], NOW_WALL_MS, 60_000).unwrap();
+    let issued =
+        authority.issue(key_with_csr.der(), NODE, &[], NOW_WALL_MS, SHORT_LIFETIME_MS).unwrap();
     let identity =
         key_with_csr.into_identity(&issued.certificate, authority.trust().clone()).unwrap();
     let debug_text = format!("{identity:?} {authority:?}");

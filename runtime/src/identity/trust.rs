@@ -1,5 +1,6 @@
-//! The trust anchors of a cluster: the certificates of its three CAs, and their fingerprint. The
-//! three certificates together are the "CA bundle", which is unrelated to code bundles.
+//! The trust anchors of a cluster: the certificates of its three CAs, and their fingerprint. There
+//! is one CA for each kind of principal: coordinators, nodes and users. The three certificates
+//! together are the "CA bundle", which is unrelated to code bundles.
 
 use super::IdentityError;
 use super::peer::{self, CertificateInfo, PeerError, PrincipalKind, URI_PREFIX};

@@ -167,7 +167,8 @@ pub struct Incoming<S, IO> {
     /// The source address and abort handle of each handshake, oldest first. Some may have finished.
     handshakes_by_age: VecDeque<(IpAddr, AbortHandle)>,
     limiter: ConnectionLimiter,
-    /// Without a gate, deferrable connections are treated like all others.
+    /// Set by [`Incoming::with_deferral_policy`]. Without a gate, deferrable connections are
+    /// treated like all others.
     deferral_gate: Option<DeferralGate>,
     /// Set after a failed accept. No connection is accepted until it expires.
     accept_retry_timer: Option<Pin<Box<Sleep>>>,
@@ -211,7 +212,8 @@ where
         }
     }
 
-    /// Lets `policy` decide about the connections that their clients mark as deferrable.
+    /// Lets `policy` admit or refuse each *deferrable* connection: one whose client has declared
+    /// that it can wait if the server is overloaded.
     #[must_use]
     pub fn with_deferral_policy(self, policy: DeferralPolicy) -> Self {
         let handshakes_per_address_max = self.limits.handshakes_max / 2;
@@ -283,8 +285,8 @@ async fn perform_handshake<IO: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
         timeout_at(deadline, deferral::refuse(started_handshake.io)).await??;
         return Err(io::Error::other("deferrable connections are at their limit"));
     };
-    // Call `into_stream` inside the task: it computes a signature before it returns its future, and
-    // that work belongs on the permit's runtime too.
+    // The policy has chosen a Tokio runtime for the rest of the handshake. Call `into_stream` on
+    // that runtime too, because it computes a signature even before it returns its future.
     let task = permit.runtime.spawn(async move { started_handshake.into_stream(config).await });
     let extended_timeout = Duration::from_millis(DEFERRABLE_HANDSHAKE_TIMEOUT_MS);
     let task_result = timeout(extended_timeout, AbortOnDropHandle::new(task)).await?;

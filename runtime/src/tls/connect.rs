@@ -1,4 +1,7 @@
 //! Outgoing connections. The peer's identity is checked before any application data is sent.
+//!
+//! A connection is *deferrable* if its client can wait, so that an overloaded server may refuse it:
+//! see `deferral.rs`.
 
 use super::accept::set_socket_options;
 use super::deferral::explain_refusal;
@@ -69,7 +72,7 @@ impl fmt::Display for ExpectedServer {
 }
 
 /// Why a connection could not be established.
-// The variant names are part of the released SDK, and a variant cannot have an alias.
+// Do not rename the variants: the released SDK exposes them, and a variant cannot have an alias.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
     /// The address has no host or port.

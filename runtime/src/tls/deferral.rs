@@ -30,9 +30,9 @@ pub type DeferralPolicy = Arc<dyn Fn() -> Option<Handle> + Send + Sync>;
 #[derive(Clone)]
 pub(super) struct DeferralGate {
     policy: DeferralPolicy,
-    /// The most handshakes in progress from one address, such as that of a NAT gateway. Otherwise
-    /// one address could reach the listener's overall limit, and the listener would then abort
-    /// handshakes on which it has already spent time.
+    /// The most handshakes in progress from one address, such as that of a NAT gateway. Without
+    /// this limit, one address could reach the listener's overall limit, and the listener would
+    /// then abort handshakes on which it has already spent time.
     handshakes_per_address_max: usize,
     handshake_counts: Arc<Mutex<BTreeMap<IpAddr, usize>>>,
 }
@@ -113,7 +113,9 @@ mod tests {
 
     #[tokio::test]
     async fn an_address_at_its_limit_does_not_affect_other_addresses() {
-        let gate = DeferralGate::new(Arc::new(|| Some(Handle::current())), 2);
+        let handshakes_per_address_max = 2;
+        let gate =
+            DeferralGate::new(Arc::new(|| Some(Handle::current())), handshakes_per_address_max);
         let busy_address = IpAddr::from([10, 0, 0, 1]);
         let permits = [gate.try_admit(busy_address), gate.try_admit(busy_address)];
         assert!(gate.try_admit(busy_address).is_none());

@@ -53,7 +53,8 @@ const ALPN_HTTP2: &[u8] = b"h2";
 /// because it has only the tools of a stock VM image.
 const ALPN_HTTP1: &[u8] = b"http/1.1";
 
-/// The cryptography provider for all TLS. It is passed explicitly: no global default is installed.
+/// The cryptography provider for this crate's TLS. It is passed explicitly, so this crate does not
+/// need the process-wide default provider of rustls.
 pub(crate) fn crypto_provider() -> Arc<CryptoProvider> {
     static PROVIDER: OnceLock<Arc<CryptoProvider>> = OnceLock::new();
     PROVIDER.get_or_init(|| Arc::new(rustls::crypto::ring::default_provider())).clone()

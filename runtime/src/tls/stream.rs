@@ -21,7 +21,8 @@ pub struct ConnectionInfo {
     pub authenticated_peer: Option<Arc<CertificateInfo>>,
     /// The client's address, for audit records.
     pub address: SocketAddr,
-    /// Whether the client has marked the connection as deferrable.
+    /// Whether the client has marked the connection as deferrable: an overloaded server may refuse
+    /// it before the handshake.
     is_deferrable: bool,
     /// The deadline that [`ConnectionInfo::extend_deadline`] set for the connection.
     extended_deadline: Arc<Mutex<Option<Instant>>>,

@@ -39,8 +39,10 @@ fn identity_issued_at(
 ) -> Identity {
     let key_with_csr = KeyWithCsr::new().unwrap();
     let lifetime_ms = CERTIFICATE_LIFETIME_MS;
-    let issued =
-        authority.issue(key_with_csr.der(), principal, &[], issued_wall_ms, lifetime_ms).unwrap();
+    let no_server_names = &[];
+    let issued = authority
+        .issue(key_with_csr.der(), principal, no_server_names, issued_wall_ms, lifetime_ms)
+        .unwrap();
     key_with_csr.into_identity(&issued.certificate, authority.trust().clone()).unwrap()
 }
 
@@ -116,6 +118,8 @@ async fn both_sides_authenticate() {
     }
 }
 
+/// A connection is *deferrable* if its client has declared that it can wait while the server is
+/// overloaded.
 #[tokio::test]
 async fn a_deferral_policy_refuses_only_deferrable_connections() {
     let authority = new_authority();

@@ -112,9 +112,9 @@ impl ServerCertVerifier for ClusterServerVerifier {
     signature_methods!();
 }
 
-/// Verifies a server when only one fingerprint, which covers all CAs of the cluster, is known. The
-/// server sends the CA certificates after its own, and they are trusted if their fingerprint
-/// matches.
+/// Verifies a server for a client that does not have the cluster's CAs, but only their combined
+/// fingerprint. The server sends the CA certificates after its own certificate. The client trusts
+/// them if they have that fingerprint.
 #[derive(Debug)]
 pub(super) struct PinnedServerVerifier {
     pub(super) fingerprint: Fingerprint,

@@ -53,10 +53,10 @@ pub struct Share {
     /// The number of ranks.
     #[n(1)]
     pub rank_count: u32,
-    /// The positions of the reserved CPUs among the job's.
+    /// The positions of the reserved CPUs among the job's CPUs on the node.
     #[n(2)]
     pub cpus: Vec<u32>,
-    /// The positions of the reserved GPUs among the job's.
+    /// The positions of the reserved GPUs among the job's GPUs on the node.
     #[n(3)]
     pub gpus: Vec<u32>,
     /// The reserved memory.
@@ -75,7 +75,8 @@ pub enum Unsatisfiable {
         /// The job's nodes that are not excluded.
         usable: usize,
     },
-    /// The step requires more nodes than it uses, or one that is excluded or not in the job.
+    /// `Demand::required_nodes` lists more nodes than the step uses, or a node that is excluded or
+    /// not in the job.
     #[error("the step's nodes contradict each other, or do not belong to the job")]
     NodeSelection,
     /// The number of ranks on a node is out of range.
@@ -155,8 +156,9 @@ impl Ledger {
         Ok(())
     }
 
-    /// Reserves the resources of a checked demand, on the nodes with the fewest steps. Returns
-    /// `None`, and reserves nothing, while other steps hold them.
+    /// Reserves the resources of a demand that has passed [`Ledger::check`]. Chooses the required
+    /// nodes first, and then those with the fewest steps. Returns `None`, and reserves nothing,
+    /// while other steps hold the needed resources.
     pub fn reserve(&mut self, demand: &Demand) -> Option<Vec<Share>> {
         let required_nodes: BTreeSet<u32> = demand.required_nodes.iter().copied().collect();
         let mut candidates = Vec::from_iter(self.usable_nodes(demand));

@@ -1,9 +1,9 @@
-//! The limits of steps.
+//! The limits of steps: ranks that a running attempt starts on its own nodes.
 
 /// Steps of one attempt; a further one is refused.
 pub const STEPS_MAX: u32 = 100_000;
-/// Clients that are connected to one shim, which includes the steps that wait. A further client
-/// waits until its connection is accepted.
+/// Clients that are connected to one shim, including those whose steps wait for resources. A
+/// further client waits until its connection is accepted.
 pub const CLIENTS_MAX: usize = 1_024;
 /// Length of a step's name; a longer name is truncated.
 pub const NAME_BYTES_MAX: usize = 128;
@@ -11,16 +11,19 @@ pub const NAME_BYTES_MAX: usize = 128;
 pub const MESSAGE_BYTES_MAX: usize = 32 << 20;
 /// Bytes of a rank's stream in one message.
 pub const CHUNK_BYTES_MAX: usize = 64 * 1024;
-/// Output that all nodes of a step together may send before the client has written it. A rank
-/// blocks at that limit, as it would on a full pipe.
+/// Bytes of stdout and stderr that a step's nodes have sent in total, and that the client has not
+/// written yet. A rank blocks at this limit, as it would on a full pipe.
 pub const OUTPUT_WINDOW_BYTES: usize = 2 << 20;
-/// Messages that a shim queues for all its clients. Above it, the slowest client is disconnected.
+/// Total size of the messages that a shim buffers for its clients. Above this limit, the client
+/// with the most buffered bytes is disconnected.
 pub const CLIENT_BACKLOG_BYTES_MAX: usize = 128 << 20;
-/// Messages that a shim queues for other nodes. Above it, the shim stops reading clients and ranks.
+/// Total size of the messages that a shim queues for other nodes. Above this limit, the shim stops
+/// reading from clients and ranks.
 pub const GANG_BACKLOG_BYTES_MAX: usize = 32 << 20;
 /// Length of a line that is held back until it is complete; a longer line is written in parts.
 pub const LINE_BYTES_MAX: usize = 64 * 1024;
 /// Size of the file of step records. Later records are not written.
 pub const RECORDS_BYTES_MAX: usize = 64 << 20;
-/// Names under which the steps of an attempt find `yard`; a step with a further one fails.
+/// Aliases of the `yard` program, which are symlinks on a step's `PATH`, that the steps of an
+/// attempt may request. A step that requests a further alias fails.
 pub const PROGRAM_ALIASES_MAX: usize = 32;

@@ -117,7 +117,7 @@ pub enum Event {
     /// The node's ranks have received all input so far.
     #[n(9)]
     InputWritten,
-    /// A rank has exited. The output that it wrote before has been sent.
+    /// The rank with this number has exited. The output that it wrote until then has been sent.
     #[n(10)]
     Exited(#[n(0)] u32, #[n(1)] Exit),
     /// A message of the node's MPI server.
@@ -158,7 +158,8 @@ pub struct JobInfo {
     /// The resources of the job on each node.
     #[n(1)]
     pub capacity: NodeCapacity,
-    /// The variables that this node sets for the job. A rank gets those of its own node instead.
+    /// The variables that this node sets for the job. The client does not pass them on to a step,
+    /// since each rank gets the variables of its own node.
     #[n(2)]
     pub node_variables: Variables,
     /// The time limit of the attempt, in milliseconds.
@@ -206,10 +207,11 @@ pub struct NodeLaunch {
     /// The program and its arguments.
     #[n(1)]
     pub arguments: Vec<String>,
-    /// The working directory. A relative path starts at the job's, which may differ between nodes.
+    /// The working directory. A relative path starts at the job's working directory, which may
+    /// differ between nodes.
     #[n(2)]
     pub directory: String,
-    /// Variables that are added to the node's. Those of an image override them.
+    /// Variables that are added to the node's variables. An image's variables override both.
     #[n(3)]
     pub variables: Variables,
     /// The node's ranks.
@@ -237,7 +239,8 @@ pub struct NodeLaunch {
     /// Variables of the node that the ranks do not get.
     #[n(11)]
     pub unset_variables: Vec<String>,
-    /// Further names under which ranks without an image find `yard`, first on their `PATH`.
+    /// The names of symlinks to `yard`, whose directory is put first on the ranks' `PATH`. Ranks in
+    /// an image do not get them.
     #[n(12)]
     pub program_aliases: Vec<String>,
 }
@@ -350,7 +353,7 @@ pub struct Image {
     /// Whether the ranks start in the image's `WORKDIR`, if it has one.
     #[n(5)]
     pub uses_image_workdir: bool,
-    /// The variables that the image does not override.
+    /// The names of the variables that the image does not override.
     #[n(6)]
     pub kept_variables: Vec<String>,
 }

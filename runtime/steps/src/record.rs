@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 
 /// The name of the file.
 pub const RECORDS_FILE: &str = "steps";
-/// A request for a node's prepare log returns [`RECORDS_FILE`] instead if it has this local rank.
+/// A special value for the local rank in a request for a node's prepare log. With this value, the
+/// node returns [`RECORDS_FILE`] instead of the log.
 pub const RECORDS_LOCAL_RANK: u32 = 3;
 
 /// The state of one step.

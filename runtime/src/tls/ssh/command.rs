@@ -1,8 +1,9 @@
 //! The command line of `ssh`.
 //!
 //! A login takes several round trips, and may ask for a password. So the first `ssh` leaves a
-//! master process, whose login later commands share through a socket (OpenSSH's `ControlMaster`).
-//! The master holds none of the caller's pipes, and exits when it has been idle for five minutes.
+//! *master* process running (OpenSSH's `ControlMaster`), and later commands share that login
+//! through a socket. The master holds none of the caller's pipes, and exits when it has been idle
+//! for five minutes.
 
 use super::SshRoute;
 use crate::digest::{self, Sha256};
@@ -21,9 +22,9 @@ pub(super) const LOCAL_TIMEOUT: Duration = Duration::from_secs(10);
 const DIRECTORY_BYTES_MAX: usize = 68;
 
 /// Starts `ssh` with the terminal's signals ignored. The process that connects a master to its jump
-/// host stays in the process group of the first `yard` command. If it handled those signals, a
-/// Ctrl-C for that command would disconnect all others. A separate process group is no alternative,
-/// because `ssh` could not ask for a password there.
+/// host stays in the process group of the first `yard` command. If that process handled the
+/// signals, a Ctrl-C for the first command would disconnect all commands that share the login. A
+/// separate process group would not work, because `ssh` could not ask for a password there.
 const START_SCRIPT: &str = "trap '' HUP INT QUIT TSTP; exec ssh \"$@\"";
 
 /// Options that a tunnel needs, whatever the user's configuration sets for interactive sessions.
@@ -45,7 +46,8 @@ pub(super) struct ForwardCommand {
     pub(super) control_path: Option<PathBuf>,
 }
 
-/// Builds the command that connects its stdin and stdout to `address`.
+/// Builds the command that connects its stdin and stdout to `address`. With `shares_login`, the
+/// command creates or uses a master, unless the user's configuration sets its own `ControlPath`.
 pub(super) async fn forward(
     route: &SshRoute,
     address: &str,

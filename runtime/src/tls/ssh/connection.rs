@@ -1,8 +1,9 @@
 //! One `ssh` process, and the TLS handshake through it.
 //!
 //! `ssh` does not report when it has connected, so only the handshake shows success. Until then,
-//! dropping the future kills `ssh`. Afterwards, `ssh` exits when its stdin is closed: killing it
-//! would disconnect other sessions, if the user's configuration has made it their master.
+//! dropping the future kills `ssh`. Afterwards, `ssh` exits when its stdin is closed. It is not
+//! killed then, because the user's configuration may have made it the *master*: the process whose
+//! login other sessions share (OpenSSH's `ControlMaster`). Killing it would disconnect them.
 
 use super::command::{self, ForwardCommand, LOCAL_TIMEOUT};
 use super::{ClientTls, Failure, FailureKind, SshRoute};
@@ -122,8 +123,9 @@ fn collect_stderr(mut stderr: ChildStderr) -> watch::Receiver<Vec<u8>> {
     text_rx
 }
 
-/// Completes when connecting has taken too long. A shared login reveals when `ssh` has logged in,
-/// so that a coordinator that is down is skipped almost as quickly as without a tunnel.
+/// Completes when connecting has taken too long. With a shared login, a socket appears at
+/// `control_path` once `ssh` has logged in, and the shorter `ANSWER_TIMEOUT` then applies. So a
+/// coordinator that is down is skipped almost as quickly as without a tunnel.
 async fn wait_for_timeout(control_path: Option<&Path>) -> Failure {
     let login_deadline = Instant::now() + LOGIN_TIMEOUT;
     loop {
@@ -140,7 +142,8 @@ async fn wait_for_timeout(control_path: Option<&Path>) -> Failure {
         if Instant::now() >= login_deadline {
             let message =
                 format!("no answer within {}", format_duration(LOGIN_TIMEOUT.as_millis()));
-            // Without a shared login, the delay may be that of the address, and not of the route.
+            // Without a shared login, it is unknown whether `ssh` has logged in. So the server may
+            // be at fault, and not the route.
             let is_route_at_fault = control_path.is_some();
             let kind =
                 if is_route_at_fault { FailureKind::SshTimeout } else { FailureKind::NoAnswer };

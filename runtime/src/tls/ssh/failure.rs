@@ -1,8 +1,11 @@
 //! Classifies and explains a failed connection through `ssh`. This module does no I/O.
+//!
+//! A *route* is an SSH host that forwards connections to the cluster. The *address* is the one to
+//! which a connection is forwarded.
 
 use std::time::Duration;
 
-/// How long a route is skipped after `ssh` has failed quickly, as when the server restarts.
+/// How long a route is skipped after `ssh` has failed quickly, as when the SSH server restarts.
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 /// How long a route is skipped after a timeout or a refused login. Retries would delay the error,
 /// and a server may ban a client that keeps failing to log in.
@@ -27,7 +30,7 @@ const FIXES: [(&str, &str); 4] = [
 /// The step at which a connection has failed.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum FailureKind {
-    /// `ssh` has failed quickly.
+    /// `ssh` has failed quickly, for a reason that no other variant covers.
     Ssh,
     /// `ssh` has not reached its host in time.
     SshTimeout,
@@ -37,7 +40,7 @@ pub(super) enum FailureKind {
     ForwardingRefused,
     /// The SSH host works, but the address does not answer.
     NoAnswer,
-    /// The server has answered, but the TLS handshake has failed.
+    /// The address has answered, but the TLS handshake has failed.
     Tls(rustls::Error),
 }
 
@@ -88,7 +91,8 @@ impl Failure {
         }
     }
 
-    /// Whether the connection to the SSH host has failed.
+    /// Whether the connection to the SSH host has broken or timed out. A refused login does not
+    /// count.
     pub(super) fn is_disconnection(&self) -> bool {
         matches!(self.kind, FailureKind::Ssh | FailureKind::SshTimeout)
     }

@@ -40,6 +40,7 @@ pub struct SshRoute {
 #[derive(Clone, Debug)]
 pub struct SshTunnel {
     routes: Arc<[SshRoute]>,
+    /// Whether the connections of a route reuse one SSH login (OpenSSH's `ControlMaster`).
     shares_logins: bool,
     /// The last failure of `ssh` on each route, by the route's index.
     failures: Arc<Mutex<BTreeMap<usize, RouteFailure>>>,
@@ -100,8 +101,9 @@ impl SshTunnel {
         }
     }
 
-    /// The indices of the routes: first those that are logged in, and last those that have failed.
-    /// Otherwise each run of `yard` would first wait for an SSH host that is down.
+    /// The indices of the routes, in the order in which to try them: routes with an open shared
+    /// login first, and failed routes last. In the configured order, each run of `yard` could first
+    /// wait for an SSH host that is down.
     fn route_order(&self) -> Vec<usize> {
         let failures = self.lock_failures();
         let mut indices: Vec<usize> = (0..self.routes.len()).collect();

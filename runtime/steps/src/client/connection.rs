@@ -62,7 +62,7 @@ impl Connection {
     /// # Errors
     /// If the shim refuses the request, or the connection closes.
     pub async fn describe(&mut self) -> Result<JobInfo, StepError> {
-        // A failure shows as a closed connection below.
+        // If sending fails, `receive` reports that the connection has closed.
         let _ = self.requests.send(ToNode { node: None, request: Request::Describe });
         loop {
             match self.receive().await?.event {
@@ -121,7 +121,7 @@ impl Connection {
         }
     }
 
-    /// Queues a request. A failure shows as a closed connection in [`Connection::receive`].
+    /// Queues a request. If sending fails, [`Connection::receive`] reports a closed connection.
     pub(super) fn send(&self, node: u32, request: Request) {
         let _ = self.requests.send(ToNode { node: Some(node), request });
     }
@@ -199,7 +199,7 @@ async fn read_events(
         }
         let mut body = vec![0; len];
         reader.read_exact(&mut body).await?;
-        // Events of a later version are skipped.
+        // Skip an event that cannot be decoded, since a newer shim may send new kinds of events.
         if let Ok(event) = minicbor::decode(&body) {
             events.send(event).map_err(io::Error::other)?;
         }

@@ -10,7 +10,7 @@ use std::io::{self, IsTerminal, Read};
 use std::time::Duration;
 use tokio::sync::mpsc;
 
-/// How often a client in the background checks whether it has become the foreground job.
+/// How often a client in the background checks whether it has moved to the foreground.
 const BACKGROUND_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// The source of the ranks' stdin. The default is none.
@@ -73,7 +73,7 @@ fn wait_for_foreground_input(terminal: &File) {
     }
 }
 
-/// The size of the terminal on stdin; `None` if stdin is no terminal.
+/// The size of the terminal on stdin; `None` if stdin is not a terminal.
 #[must_use]
 pub fn terminal_size() -> Option<TerminalSize> {
     let size = tcgetwinsize(io::stdin()).ok()?;
@@ -87,7 +87,7 @@ pub(super) struct RawMode {
 }
 
 impl RawMode {
-    /// `None` if stdin is no terminal.
+    /// Enables raw mode until the result is dropped. `None` if stdin is not a terminal.
     pub(super) fn enable() -> Option<RawMode> {
         let original_modes = tcgetattr(io::stdin()).ok()?;
         let mut raw_modes = original_modes.clone();

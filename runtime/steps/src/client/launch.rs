@@ -1,4 +1,7 @@
 //! The description of a step, and each node's part of it.
+//!
+//! A step's [`Grant`] has one *share* for each of its nodes: the resources that the step has
+//! reserved there.
 
 use super::Input;
 use crate::limits::{CHUNK_BYTES_MAX, OUTPUT_WINDOW_BYTES};
@@ -11,7 +14,8 @@ use rustix::process::{Resource, getrlimit, umask};
 use std::path::Path;
 use std::time::Duration;
 
-/// The smallest output window of a node, however many nodes the step has.
+/// The smallest output window of a node, however many nodes the step has. The *output window* is
+/// how much stdout and stderr a node may send that the client has not written yet.
 const NODE_WINDOW_BYTES_MIN: usize = CHUNK_BYTES_MAX / 4;
 
 /// What a step runs, and how.
@@ -23,12 +27,13 @@ pub struct Launch {
     pub arguments: Vec<String>,
     /// The working directory.
     pub directory: String,
-    /// The environment. A variable that this node has set for the job, and that the job has not
-    /// changed, gets the value of each rank's own node.
+    /// The environment. Each node also sets variables for the job. If such a variable is unchanged
+    /// here, each rank gets the value that its own node sets.
     pub variables: Variables,
     /// Variables that the nodes set for the job, and that the ranks do not get.
     pub unset_variables: Vec<String>,
-    /// Further names under which ranks without an image find `yard`, first on their `PATH`.
+    /// The names of symlinks to `yard`. Their directory comes first on the ranks' `PATH`, unless
+    /// the step has an image.
     pub program_aliases: Vec<String>,
     /// The ranks, by their number.
     pub ranks: Vec<RankPlan>,
@@ -66,7 +71,8 @@ pub struct RankPlan {
     pub gpus: Option<Vec<u32>>,
 }
 
-/// Numbers the ranks node by node. Each sees the GPUs that its step has reserved, or else all.
+/// Numbers the ranks node by node. Each rank sees the GPUs that the step has reserved on its node.
+/// If there are none, it sees all of the job's GPUs on that node.
 #[must_use]
 pub fn consecutive_ranks(grant: &Grant) -> Vec<RankPlan> {
     let mut ranks = Vec::new();
@@ -204,8 +210,8 @@ impl Launch {
     }
 }
 
-/// A path relative to the job's working directory if it is inside that directory, since each node
-/// has its own copy of a job's code.
+/// Makes a path inside the job's working directory relative to that directory, since each node has
+/// its own copy of a job's code. Returns any other path unchanged.
 fn portable_path(path: &str, job_directory: &str) -> String {
     let strip = |directory: &Path| {
         Some(Path::new(path).strip_prefix(directory).ok()?.to_str()?.to_string())
@@ -219,7 +225,7 @@ fn portable_path(path: &str, job_directory: &str) -> String {
 /// The variables without those that describe the client's own node or rank.
 #[must_use]
 pub fn portable_variables(variables: &Variables, node_variables: &Variables) -> Variables {
-    let is_local = |name: &str, value: &String| match node_variables.get(name) {
+    let describes_client = |name: &str, value: &String| match node_variables.get(name) {
         Some(node_value) => node_value == value || name.starts_with("YARD_"),
         // A step that an MPI rank starts must not use that rank's server.
         None => {
@@ -228,7 +234,7 @@ pub fn portable_variables(variables: &Variables, node_variables: &Variables) -> 
                 || name == "YARD_EXEC_SESSION"
         }
     };
-    let portable = variables.iter().filter(|(name, value)| !is_local(name, value));
+    let portable = variables.iter().filter(|(name, value)| !describes_client(name, value));
     portable.map(|(name, value)| (name.clone(), value.clone())).collect()
 }
 
@@ -241,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_variables_that_the_job_has_changed_are_sent() {
+    fn variables_that_describe_the_clients_node_or_rank_are_not_sent() {
         let node = variables(&[("TMPDIR", "/a"), ("PATH", "/bin"), ("YARD_NODE_NAME", "n1")]);
         let client = variables(&[
             ("TMPDIR", "/a"),

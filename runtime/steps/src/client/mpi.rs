@@ -3,9 +3,11 @@
 use crate::protocol::MpiMessage;
 use minicbor::bytes::ByteVec;
 
-/// The parts of the current all-gather round, by the position of their node.
+/// Completes all-gather rounds, and forwards requests and replies. A node is identified by its
+/// position among the step's nodes.
 #[derive(Debug)]
 pub(super) struct MpiRouter {
+    /// Each node's contribution to the current all-gather round; `None` until it arrives.
     parts: Vec<Option<ByteVec>>,
 }
 
@@ -14,8 +16,8 @@ impl MpiRouter {
         MpiRouter { parts: vec![None; node_count] }
     }
 
-    /// Handles a message from the node at `sender`. Returns the messages to send, each with the
-    /// position of its recipient.
+    /// Handles a message from the node at position `sender`. Returns the messages to send, each
+    /// with the position of its recipient.
     pub(super) fn route(&mut self, sender: usize, message: MpiMessage) -> Vec<(usize, MpiMessage)> {
         match message {
             MpiMessage::Part(part) => {

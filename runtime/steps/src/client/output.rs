@@ -1,4 +1,4 @@
-//! Writes the ranks' output. It runs in a thread, since a write can block for long, and the client
+//! Writes the ranks' output in a separate thread. A write can block for a long time, and the client
 //! must forward signals meanwhile.
 
 use crate::limits::LINE_BYTES_MAX;
@@ -71,8 +71,8 @@ impl Output {
         self.destinations.len() - 1
     }
 
-    /// Starts the thread. It acknowledges output through `requests`, and reports each destination's
-    /// first error through `errors`.
+    /// Starts the thread, which acknowledges output through `requests`. If a write to a file fails,
+    /// the thread reports the error through `errors`, and writes no more to that file.
     pub(super) fn spawn(
         self,
         requests: mpsc::UnboundedSender<ToNode>,

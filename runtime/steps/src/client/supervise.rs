@@ -22,7 +22,8 @@ use tokio::time::{Instant, sleep_until};
 /// Some programs never call it, and succeed anyway.
 const UNFINALIZED_GRACE: Duration = Duration::from_secs(2);
 /// How long a node may take to confirm a termination. After that, the step does not wait for the
-/// node's ranks, so that a lost node does not delay the job's restart by the whole grace period.
+/// node's ranks. Otherwise a lost node would delay the job's restart by the job's whole grace
+/// period.
 const TERMINATION_REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An occurrence that the user may want to see.
@@ -276,7 +277,7 @@ impl Step<'_> {
         *slot = Some(exit);
         self.queue_output(OutputWork::Flush { rank });
         self.notify(Notice::Exited { rank, node: self.node_name(node), exit });
-        // The other ranks of an MPI program would wait forever.
+        // An MPI step always stops on a failure, because its other ranks would wait forever.
         if !exit.is_success() && (launch.stops_on_failure || launch.mpi.is_some()) {
             self.fail(exit);
         }
@@ -285,7 +286,7 @@ impl Step<'_> {
     fn on_signal(&mut self, signal: SignalNumber) {
         match signal {
             SignalNumber::TERM | SignalNumber::HUP => self.cancel(),
-            // A second Ctrl-C does not wait for ranks that handle the first.
+            // Ranks may catch the first Ctrl-C and keep running, so a second one kills them.
             SignalNumber::INT if self.is_canceled => self.kill(),
             SignalNumber::WINCH => {
                 if let Some(size) = terminal_size() {
@@ -334,7 +335,7 @@ impl Step<'_> {
         }
     }
 
-    /// Sends a chunk of stdin, or closes stdin if there is none.
+    /// Sends a chunk of stdin, or closes stdin if `chunk` is `None`.
     fn send_input(&mut self, chunk: Option<Vec<u8>>, input_nodes: &mut BTreeSet<u32>) {
         let Some(chunk) = chunk else {
             for node in std::mem::take(input_nodes) {
@@ -348,7 +349,8 @@ impl Step<'_> {
         self.nodes_writing_input.clone_from(input_nodes);
     }
 
-    /// Terminates the ranks because of a failure, unless they are being terminated already.
+    /// Records a failure and terminates the ranks, unless the step has already failed or been
+    /// canceled.
     fn fail(&mut self, exit: Exit) {
         if self.first_failure.is_none() && !self.is_canceled {
             self.first_failure = Some(exit);
