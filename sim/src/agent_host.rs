@@ -247,7 +247,7 @@ impl World {
             // leader quickly.
             agent.timeout_started_at_us = now_us - STREAM_TIMEOUT_US + HELLO_INTERVAL_US;
         }
-        self.send_hello(machine_index, None);
+        self.send_hello(machine_index, /* confirmed_session_id */ None);
         self.report_return_from_maintenance(machine_index);
         self.run_health_check(machine_index);
         self.report_random_stall(machine_index);
@@ -287,9 +287,9 @@ impl World {
 
     /// Handles `SessionOpened`: the leader has created a *session*, its state for this stream.
     /// Confirms the session with a second hello, which proves that the first one was not a delayed
-    /// message from an earlier boot. Real agents send a second message on every stream. The
-    /// simulated leader requests one only if the inventory has changed, the only case in which it
-    /// needs that proof.
+    /// message from an earlier boot. A real agent sends a second message on every stream. The
+    /// simulated leader needs the proof only if the inventory has changed, and requests it only
+    /// then.
     pub fn on_session_opened(&mut self, machine_index: usize, stream_id: u64, session_id: u64) {
         let Some(agent) = self.machines[machine_index]
             .agent

@@ -1,8 +1,8 @@
 //! The simulated arbiter protocol. A node without a lease polls its arbiters. An arbiter *vouches*
-//! for that node if it has no lease either, which indicates that the cluster has no leader.
+//! for that node if the arbiter has no lease either, which indicates an outage of the coordinators.
 //!
-//! The leader sends each node its *terms*: the arbiter set, and the leases for which the node must
-//! promise not to vouch.
+//! The leader sends each node its *terms*: its arbiters, its fence times, and the leases of other
+//! nodes for which it must promise not to vouch.
 //!
 //! A *machine* is the simulated host of a node. Its index equals the node's id.
 

@@ -45,8 +45,9 @@ impl World {
         }
     }
 
-    /// The step that an assignment has reached: one per millisecond. With managed checkpoints, it
-    /// counts from the restored step, so that an attempt can be behind an earlier one.
+    /// The step that an assignment has reached: one per millisecond. With managed checkpoints, the
+    /// count starts at the restored step, so an attempt can be at a lower step than an earlier
+    /// attempt had reached.
     fn checkpoint_step(&self, machine_index: usize, id: AssignmentId) -> u64 {
         let machine = &self.machines[machine_index];
         match machine.shims.get(&id) {

@@ -88,6 +88,7 @@ impl World {
             client.pending_request =
                 Some(PendingRequest { request_id, command, behavior, first_result: None });
         } else if self.clients[client_index].is_awaiting_response {
+            // The request has timed out, so try the next coordinator.
             let client = &mut self.clients[client_index];
             client.target_member_index = (client.target_member_index + 1) % self.members.len();
         }
@@ -223,7 +224,8 @@ impl World {
         recent_jobs[self.workload.draw_below(recent_jobs.len() as u64) as usize]
     }
 
-    /// Whether the jobs submitted so far will probably produce the scenario's number of commands.
+    /// Whether the run will probably reach the scenario's target number of commands without further
+    /// submissions.
     fn has_submitted_enough(&self) -> bool {
         let Some(member_index) = self.most_advanced_member_index() else { return true };
         let jobs = self.members[member_index].state.jobs.iter();
@@ -297,10 +299,11 @@ impl World {
         }
     }
 
-    /// The next command that releases the jobs that were held because their user was disabled. It
-    /// first enables the user, and then releases each job. Held jobs count as unfinished work, so
-    /// without this the clients would stop submitting, and the cluster would be idle during the
-    /// faults.
+    /// The next command toward releasing a job that was held because its user was disabled. One
+    /// call enables the user, and later calls release each job.
+    ///
+    /// Held jobs count as unfinished work. If they stayed held, the clients would stop submitting,
+    /// and the cluster would be idle during the faults.
     fn next_job_release_command(&self) -> Option<Command> {
         let state = &self.members[self.most_advanced_member_index()?].state;
         let (id, job) = state.jobs.iter().find(|(_, job)| {

@@ -15,6 +15,10 @@ pub const US_PER_SECOND: Micros = 1_000_000;
 /// The correct wall-clock time at the start of a run: 2027-01-15 08:00 UTC.
 pub(crate) const RUN_START_WALL_MS: u64 = 1_800_000_000_000;
 
+/// The reading of the boot clock when its host boots. It is positive, so that 0 is always in the
+/// past.
+const BOOT_CLOCK_START_MS: u64 = 1_000;
+
 /// The clocks of one machine or coordinator.
 #[derive(Clone, Debug)]
 pub struct Clock {
@@ -49,17 +53,17 @@ impl Clock {
         (1_000_000 + self.drift_ppm) as u128
     }
 
-    /// The boot clock in milliseconds. It starts at 1,000, so that 0 is always in the past.
+    /// The boot clock in milliseconds. It starts at `BOOT_CLOCK_START_MS`.
     #[must_use]
     pub fn boot_ms(&self, now_us: Micros) -> u64 {
         let uptime_us = u128::from(now_us.saturating_sub(self.booted_at_us));
-        1_000 + (uptime_us * self.rate_us_per_second() / 1_000_000_000) as u64
+        BOOT_CLOCK_START_MS + (uptime_us * self.rate_us_per_second() / 1_000_000_000) as u64
     }
 
     /// The earliest true time at which the boot clock reads `reading_ms`.
     #[must_use]
     pub fn true_time_us(&self, reading_ms: u64) -> Micros {
-        let elapsed_boot_ms = u128::from(reading_ms.saturating_sub(1_000));
+        let elapsed_boot_ms = u128::from(reading_ms.saturating_sub(BOOT_CLOCK_START_MS));
         let uptime_us = (elapsed_boot_ms * 1_000_000_000).div_ceil(self.rate_us_per_second());
         self.booted_at_us.saturating_add(uptime_us as u64)
     }

@@ -1,5 +1,5 @@
-//! Coverage points: risky situations that the seeds must reach. Passing seeds prove nothing about a
-//! situation that never occurred in them.
+//! Coverage points: risky situations that the seeds must reach. A seed that passes proves nothing
+//! about a situation that never occurred in its run.
 
 use crate::managed_checkpoints::FIRST_CHECKPOINT_SEED;
 use crate::preemption::FIRST_PREEMPTION_SEED;
@@ -103,8 +103,8 @@ pub const PREEMPTION_POINTS: &[&str] =
 /// CI runs this many seeds from [`FIRST_PREEMPTION_SEED`] on.
 pub const CI_PREEMPTION_SEED_COUNT: u64 = 20;
 
-/// The points that more than a third of the seeds must reach. They record common operator and user
-/// commands that affect tasks that are already placed.
+/// The points that more than a third of the seeds must reach. Each is reached when a common command
+/// of an operator or a user affects tasks that are already placed.
 pub const COMMON_POINTS: &[&str] = &[
     "job held with placed, unstarted tasks",
     "node drained with placed, unstarted tasks",

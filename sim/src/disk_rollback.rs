@@ -26,8 +26,8 @@ impl World {
     ///
     /// - The agent has unreported information. A rollback would destroy it, and no code could
     ///   detect that.
-    /// - The agent has created no report since the copy. It has then done nothing, and would only
-    ///   obey the same desired sets again.
+    /// - The agent has created no report since the copy, and so has done nothing. After a rollback,
+    ///   it would only obey the same desired sets again.
     pub fn roll_back_disk(&mut self, machine_index: usize) {
         let machine = &self.machines[machine_index];
         let unacknowledged_reports = &machine.flushed_state.outbox;

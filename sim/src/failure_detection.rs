@@ -43,6 +43,7 @@ impl World {
     ) {
         let now_us = self.now_us;
         let member = &mut self.members[member_index];
+        // Ignore a deposed leader: this coordinator has already voted for a later one.
         if querying_leader < member.disk.vote {
             return;
         }

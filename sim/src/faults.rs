@@ -2,9 +2,11 @@
 //! subset of the fault kinds, so that rare combinations occur (swarm testing: Groce et al. 2012).
 //!
 //! Most faults that affect a machine are recorded in `ground_truth`, for the invariants to check
-//! against. A *local* fault is specific to one machine, unlike a wider network fault. This file
-//! also grows the cluster, and delivers messages to the *parties* (coordinators, machines and
-//! clients) that are up.
+//! against. A fault is recorded as *local* if it is specific to one machine, unlike a wider network
+//! fault.
+//!
+//! This file also grows the cluster, and delivers messages to the *parties* (coordinators, machines
+//! and clients) that are up.
 
 use crate::clock::{Micros, US_PER_MS};
 use crate::inventory_changes::InventoryChange;
@@ -316,7 +318,7 @@ impl World {
                 self.ground_truth.record_local_fault(machine_index, self.now_us);
                 if self.scenario.should_grow {
                     // In a cluster that grows from one coordinator, make the partition long: it
-                    // must outlast the fence time that applies once there are several.
+                    // must outlast the fence time of a cluster with several coordinators.
                     let partition_id = self.net.add_partition(links);
                     let wait_us =
                         self.fault_rng.between(outage_max_ms / 2, outage_max_ms) * US_PER_MS;

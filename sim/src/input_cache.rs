@@ -8,7 +8,7 @@ use yard_core::locality::{CacheEntry, LocalityKey, LocalityKeys};
 
 /// The number of inputs that a machine caches. The least recently used one is evicted first.
 const CACHED_INPUTS_MAX: usize = 3;
-/// The size of each input that jobs share, by its locality key.
+/// The sizes of the inputs that jobs share. An input's locality key is its index in this array.
 const INPUT_SIZES_GIB: [u64; 6] = [1, 2, 4, 20, 80, 300];
 
 /// The locality keys of a job's inputs. `request_number` is the number of the request that submits

@@ -1,4 +1,5 @@
-//! A cluster without a network, Raft or agents: commands commit and nodes report immediately.
+//! A cluster without a network, Raft or agents. Each command is applied immediately, and the caller
+//! sends the nodes' reports.
 
 use yard_common::ExitCause;
 use yard_common::id::{

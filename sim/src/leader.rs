@@ -116,7 +116,8 @@ pub enum Waiter {
 /// The leader's side of an agent's control stream.
 #[derive(Clone, Debug)]
 pub struct Session {
-    /// Unique in a run. A duplicated hello can open a second session for the same stream.
+    /// Identifies the session within a run. `stream_id` is not enough for that, because a
+    /// duplicated hello can open a second session for the same stream.
     id: u64,
     /// Whether the agent has answered this session's `SessionOpened`, which proves that it was
     /// still running after the session began.
@@ -287,8 +288,8 @@ impl World {
                 self.build_envelope(member_index, leader, proposal.actor, proposal.request_id);
             commands.push((envelope, proposal.command));
         }
-        // Register the waiters first: a sole coordinator may apply the entry before it returns from
-        // appending.
+        // Register the waiters first: if there is only one coordinator, the entry may be applied
+        // before `append_entry` returns.
         let log_index = self.members[member_index].disk.last_position().index + 1;
         if let Some(leadership) = self.members[member_index].leadership_mut() {
             leadership.batches_in_flight.push_back((log_index, waiters));
@@ -457,8 +458,8 @@ impl World {
     }
 
     /// Proposes a tick if one of the state's timers is due, unless a tick is queued or a batch is
-    /// in flight. If no timer is due yet, schedules another call of this function for when the next
-    /// one is.
+    /// in flight. If no timer is due yet, schedules another call of this function for the time of
+    /// the next timer.
     fn tick_if_due(&mut self, member_index: usize) {
         let now_us = self.now_us;
         let member = &mut self.members[member_index];
@@ -560,9 +561,10 @@ impl World {
 
     /// Whether a coordinator may answer an agent's hello as the leader.
     ///
-    /// A real leader first confirms its leadership, since a deposed one may know too few reports
-    /// for the agent to detect a rolled-back disk. The simulated leader does so only after such a
-    /// rollback, so that all other cases are also tested against deposed leaders.
+    /// An agent detects that its disk was rolled back when the answer names a committed report that
+    /// the disk lacks. A deposed leader may not know of that report, so a real leader confirms its
+    /// leadership before it answers. The simulated leader does so only after a rollback, so that
+    /// all other cases are also tested against deposed leaders.
     fn may_answer_hello(&self, member_index: usize, machine_index: usize) -> bool {
         let needs_confirmation = self.machines[machine_index].has_rolled_back_disk;
         self.members[member_index].is_active_leader()

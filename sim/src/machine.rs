@@ -148,8 +148,8 @@ impl Machine {
         self.inventory_change.apply_to(self.original_inventory())
     }
 
-    /// The inventory with which the machine joins. It has no defect, because the simulator relies
-    /// on each node's id being its machine's index, and a rejected join would shift the later ids.
+    /// The inventory with which the machine joins. It is always valid, because a rejected join
+    /// would shift the ids of later nodes, and each node's id must equal its machine's index.
     #[must_use]
     pub fn inventory_for_join(&self) -> Inventory {
         self.inventory_change.without_defect().apply_to(self.original_inventory())

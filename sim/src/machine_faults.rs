@@ -1,5 +1,5 @@
 //! Tracks the faults that affect each machine, and their durations. These faults are the only valid
-//! reasons for losing an attempt that did nothing wrong.
+//! reasons for the cluster to lose an attempt whose job has not failed.
 
 use crate::clock::{Micros, US_PER_SECOND};
 use crate::ground_truth::GroundTruth;
@@ -23,8 +23,8 @@ pub enum MachineFaultKind {
     Maintenance,
     /// Every preparation on the machine fails.
     PrepareFailure,
-    /// The agent reports an invalid inventory. The cluster rejects all of it, including the report
-    /// of a reboot.
+    /// The agent reports an invalid inventory. The cluster rejects the whole inventory, and so does
+    /// not learn of a reboot either.
     InvalidInventory,
     /// Coordinators are overloaded. The lease may then expire, but the node must not be marked
     /// `Lost`.
@@ -60,7 +60,8 @@ const RENEWAL_REFUSAL_US_MAX: Micros = 5 * US_PER_SECOND;
 const REROUTE_TIMEOUT_US: Micros = 10 * US_PER_SECOND;
 
 impl GroundTruth {
-    /// Records whether a machine has a fault of this kind now, which may start or end its period.
+    /// Records whether a machine has a fault of this kind now. A change starts or ends a
+    /// `MachineFault`.
     fn set_fault_active(&mut self, machine_index: usize, kind: MachineFaultKind, is_active: bool) {
         let now_us = self.now_us;
         let faults = self.machine_faults.entry(machine_index).or_default();
@@ -204,10 +205,10 @@ impl World {
     }
 
     /// Whether a machine counts as able to reach a coordinator. Its agent must count as running,
-    /// the coordinator must know its node, and the network must not endanger leases. Then either
-    /// the agent's current route works, or another route has been available for
-    /// `REROUTE_TIMEOUT_US`, so that the agent is to blame for not using it. As a side effect,
-    /// records when the current route failed.
+    /// the coordinator must know its node, and the network must not endanger leases. In addition,
+    /// either the agent's current route must work, or another route must have been available for
+    /// `REROUTE_TIMEOUT_US`. In the second case, the agent is to blame for not using that route. As
+    /// a side effect, records when the current route failed.
     fn probe_reachability(&mut self, machine_index: usize, member_index: usize) -> bool {
         let machine = &self.machines[machine_index];
         // During its maintenance window, a stopped agent counts as running.

@@ -1,5 +1,6 @@
 //! Agent maintenance: an agent requests a *maintenance window*, during which its node is not marked
-//! `Lost`. It then stops, and later reports its return.
+//! `Lost`. The agent then stops, and later reports its return. That report is a request with a
+//! duration of 0.
 
 use crate::agent_host::{AgentHost, PendingMaintenance};
 use crate::clock::US_PER_MS;
@@ -21,7 +22,7 @@ impl World {
         let Some(agent) = machine.agent.as_mut().filter(|agent| agent.is_connected()) else {
             return;
         };
-        // Set before the request is sent: the leader may grant it even if the response is lost.
+        // Set the flag now: the leader may grant the window even if its response is lost.
         machine.is_in_maintenance = true;
         agent.pending_maintenance = Some(PendingMaintenance { requested_at_ms, duration_ms });
         let (stream_id, recipient) = agent.connection();

@@ -457,7 +457,8 @@ pub fn try_mutant(program: &Path, mutant: &Mutant, threads: usize) -> std::io::R
     let last_catching_seed = recorded_seed(mutant.name);
     let replay_arguments = last_catching_seed.map(|seed| vec![subcommand, "--seed", seed]);
     // Some mutants need searches, batch scoring jobs, managed checkpoints, the watchdog, preemption
-    // or overload, which only high seeds generate. Assume so if such a seed last caught the mutant.
+    // or overload, which only high seeds generate. So scan from the start of the seed range that
+    // last caught the mutant.
     let last_seed_number = last_catching_seed.and_then(|seed| seed.parse().ok());
     let mut first_seeds = [
         FIRST_OVERLOAD_SEED,

@@ -1,5 +1,5 @@
 //! The network between all *parties*: coordinators, machines and clients. It delays, drops and
-//! duplicates messages, and partitions block directed links.
+//! duplicates messages. A *partition* blocks a set of directed links.
 
 use crate::clock::{Micros, US_PER_MS};
 use crate::message::{Event, Message, Party};
@@ -119,6 +119,7 @@ impl World {
         if is_blocked || self.rng.chance_permille(self.net.loss_permille) {
             return;
         }
+        // An overloaded coordinator delays lease renewals in its queue, or drops them (`None`).
         let queue_wait_us = match (&message, to) {
             (Message::LeaseRenewal(_), Party::Member(index)) => self.draw_renewal_wait_us(index),
             _ => Some(0),

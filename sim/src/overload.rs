@@ -11,10 +11,10 @@ use crate::world::World;
 /// The first seed whose coordinators get overloaded.
 pub const FIRST_OVERLOAD_SEED: u64 = 5_000_000;
 
-/// The longest overload. A coordinator does not count its own overload toward a node's heartbeat
-/// age, but only up to a limit. A much longer overload could rightly get a node marked `Lost`.
+/// The longest overload. A coordinator excludes its own overload from a node's heartbeat age only
+/// up to a limit, so a much longer overload could rightly get a node marked `Lost`.
 const DURATION_MS_MAX: u64 = 18_000;
-/// The shortest time between two overloads, in which every reachable node renews its lease.
+/// The shortest time between two overloads. It lets every reachable node renew its lease.
 const RECOVERY_US: Micros = 10 * US_PER_SECOND;
 
 /// The latest overload of a run.
@@ -45,7 +45,8 @@ impl Overload {
 }
 
 impl World {
-    /// Overloads most coordinators for a random time, unless the previous overload is too recent.
+    /// Starts an overload of random length, unless the previous one is too recent. Each coordinator
+    /// is affected with a probability of 80%.
     pub fn start_overload(&mut self) {
         if self.now_us < self.overload.next_start_at_us {
             return;
@@ -75,8 +76,8 @@ impl World {
         (!is_lost).then_some(self.overload.delay_us)
     }
 
-    /// Lets an overloaded coordinator measure its delay. As in a real one, the measurement grows
-    /// until the first work has passed through the queue.
+    /// Lets an overloaded coordinator measure its delay. As in a real coordinator, the measured
+    /// delay is at most the time since the overload began.
     pub fn measure_overload(&mut self, member_index: usize) {
         if self.overload.member_indexes.contains(&member_index) {
             let delay_us = self.overload.delay_us.min(self.now_us - self.overload.started_at_us);

@@ -1,6 +1,6 @@
-//! Preemption and fair share in the main simulation, under leader changes and node faults. Only
-//! seeds from [`FIRST_PREEMPTION_SEED`] on have them, so that lower seeds still reproduce their
-//! runs. `shared_cluster` checks that the right jobs are preempted.
+//! Preemption and fair share in the main simulation, under leader changes and node faults. Both
+//! are enabled only from [`FIRST_PREEMPTION_SEED`] on, so that lower seeds still reproduce their
+//! runs. The separate simulation `shared_cluster` checks that the right jobs are preempted.
 
 use crate::world::World;
 use yard_core::command::{ClusterCommand, Command, QueueConfig};
@@ -11,7 +11,8 @@ use yard_core::state::State;
 pub const FIRST_PREEMPTION_SEED: u64 = 4_000_000;
 
 impl World {
-    /// The settings that each queue starts with, and to which the operator returns.
+    /// The settings that each queue starts with. The simulated operator restores them to restart a
+    /// stopped queue.
     pub(crate) fn base_queue_config(&self) -> QueueConfig {
         if !self.scenario.has_preemption {
             return QueueConfig::default();

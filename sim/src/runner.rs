@@ -29,7 +29,8 @@ pub struct Outcome {
     pub coverage: Coverage,
     /// The event trace, if tracing was requested.
     pub trace: Option<String>,
-    /// The observation that violated an invariant, if tracing was requested.
+    /// The simulated event that violated an invariant, with the state that it refers to. Present
+    /// only if tracing was requested.
     pub dump: Option<String>,
 }
 

@@ -348,7 +348,7 @@ impl World {
         }
     }
 
-    /// Lets the live shims that reaped their processes earlier report that to a new agent.
+    /// Sends a new agent the `Reaped` event of each live shim whose processes are already reaped.
     pub fn report_reaped_shims(&mut self, machine_index: usize) {
         let machine = &self.machines[machine_index];
         let boot_count = machine.boot_count;

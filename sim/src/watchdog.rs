@@ -2,8 +2,8 @@
 //! safe whatever the watchdog concludes, so the conclusions are random. They may also arrive late,
 //! twice, or not at all.
 //!
-//! Only seeds from [`FIRST_WATCHDOG_SEED`] on have these, so that lower seeds still reproduce the
-//! same runs.
+//! Only seeds from [`FIRST_WATCHDOG_SEED`] on have such jobs and commands, so that lower seeds
+//! still reproduce the same runs.
 
 use crate::rng::{Rng, hash_words};
 use crate::world::{Phase, World};
@@ -199,7 +199,8 @@ fn draw_step(rng: &mut Rng) -> Option<u64> {
 }
 
 /// Draws a culprit, or none. The culprit is usually on the cluster's first node, and rarely on
-/// `other_node`: if many nodes were blamed often, none would be cordoned.
+/// `other_node`. If many nodes were blamed often, the state machine would treat the problem as
+/// widespread, and cordon none of them.
 fn draw_culprit(rng: &mut Rng, other_node: NodeId) -> Option<Culprit> {
     let node = match rng.below(10) {
         0..6 => NodeId(0),

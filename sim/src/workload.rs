@@ -193,6 +193,7 @@ impl Workload {
             prepare_timeout_ms: 30_000,
             isolation: IsolationPolicy {
                 class: isolation_class,
+                // About one job in 12 sets its own lease.
                 lease_ms: isolation_draw.is_multiple_of(12).then_some(6_000),
             },
             ..CompiledJob::default()

@@ -33,7 +33,8 @@ const FINISH_TIMEOUT_US: Micros = 2_400 * US_PER_SECOND;
 /// scenario's target. At least `FAULTS_MIN` faults are injected in any case.
 const FAULT_PHASE_MAX_US: Micros = 150 * US_PER_SECOND;
 
-/// How long the cluster must stay settled before a run finishes.
+/// How long the cluster must stay *settled* before a run finishes. It is settled while
+/// [`World::describe_unsettled_state`] finds no unfinished work.
 const SETTLED_DURATION_US: Micros = 3 * US_PER_SECOND;
 
 /// The phase of a run.
@@ -60,7 +61,7 @@ pub struct Stats {
     pub faults_injected: u64,
     /// Times that a coordinator became the leader.
     pub elections_won: u64,
-    /// Snapshots of all coordinators.
+    /// Snapshots that were taken, summed over all coordinators.
     pub snapshots_taken: u64,
     /// Events taken from the event queue.
     pub events_handled: u64,
@@ -249,7 +250,7 @@ impl World {
     }
 
     fn handle_event(&mut self, event: Event) {
-        // A coordinator's events are dropped if it has stopped or restarted since.
+        // An event is dropped if its coordinator has stopped or restarted since it was scheduled.
         let is_same_process = |member_index: usize, start_count: u32| {
             let member = &self.members[member_index];
             member.is_up && member.start_count == start_count
@@ -599,7 +600,7 @@ impl World {
         wait_ms.min(CORDON_DURATION_MS << CORDON_DOUBLINGS_MAX) * US_PER_MS
     }
 
-    /// Records a violation if the phase's timeout has passed. `unfinished_work` is its message.
+    /// If the phase's timeout has passed, records a violation with the message `unfinished_work`.
     fn check_finish_timeout(&mut self, unfinished_work: String) {
         self.remaining_work_us =
             self.remaining_work_us.or_else(|| self.estimate_remaining_work_us());
@@ -608,8 +609,8 @@ impl World {
         if elapsed_us <= timeout_us {
             return;
         }
-        // A job may need a node whose repeated cordon lasts for hours. The timeout then restarts
-        // when that cordon is due to end, but only once.
+        // A job may need a node that was cordoned repeatedly, and whose cordon therefore lasts for
+        // hours. The timeout then restarts when that cordon is due to end, but only once.
         let cordon_wait_us = self.cordon_wait_us.unwrap_or_else(|| self.longest_cordon_wait_us());
         self.cordon_wait_us = Some(cordon_wait_us);
         let restarted_after_us = timeout_us + cordon_wait_us;

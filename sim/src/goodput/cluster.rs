@@ -18,7 +18,8 @@ use yard_health::{ConditionTracker, GpuReading, HealthObservation};
 use yard_scheduler::{Cache, SchedulerInputs, WorkBudget, plan};
 
 const GPUS_PER_NODE: u16 = 8;
-/// The XID of a double-bit ECC error, the most frequent GPU fault in InfiniteHBD-Trace.
+/// The XID of a double-bit ECC error, the most frequent GPU fault in the public data set
+/// InfiniteHBD-Trace.
 const GPU_ERROR_XID: u32 = 48;
 
 /// A cluster of identical nodes, some of which are broken.
@@ -181,6 +182,7 @@ impl FaultyCluster {
         self.report_exit_on(id, &nodes, cause);
     }
 
+    /// Commits the watchdog's conclusion about an attempt, as the leader would.
     pub(super) fn commit_conclusion(&mut self, command: WatchdogCommand) {
         self.instant.apply(Actor::Leader, &Command::Watchdog(Box::new(command)));
     }
@@ -225,8 +227,9 @@ impl FaultyCluster {
         started_allocations
     }
 
-    /// Whether any node is up and idle, with all GPUs healthy. Otherwise a slow scheduling round
-    /// can be skipped: it would place nothing, since all jobs use whole nodes and none preempts.
+    /// Whether any node is up and idle, with all GPUs healthy. Without such a node, a scheduling
+    /// round would place nothing, since all jobs use whole nodes and none preempts. Rounds are
+    /// slow, so they are skipped then.
     fn has_free_node(&self) -> bool {
         self.instant.state.nodes.iter().any(|(_, node)| {
             node.is_idle()

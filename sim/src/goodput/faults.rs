@@ -4,7 +4,8 @@ use super::MS_PER_DAY;
 use crate::rng::Rng;
 use yard_common::id::NodeId;
 
-/// The time to repair a node under Poisson failures: the median of InfiniteHBD-Trace.
+/// The time to repair a node under Poisson failures. It is the median repair time in
+/// InfiniteHBD-Trace, a public data set of the faults of GPU servers.
 const REPAIR_MS: u64 = 20 * 3_600_000;
 
 /// All faults of one run. Times count from the submission of the job.
@@ -27,7 +28,7 @@ pub(super) struct Fault {
 pub(super) enum Target {
     /// This node, whatever it runs.
     Node(NodeId),
-    /// A working node of the job's latest attempt, chosen by this random number.
+    /// A node of the job's latest attempt that is not broken, chosen by this random number.
     NodeOfJob(u64),
 }
 

@@ -9,9 +9,9 @@ pub(super) struct ReferenceCase {
     pub(super) node_count: u32,
     /// The time from a fault to the first step after it.
     pub(super) restart_ms: u64,
-    /// The time for which a save blocks.
+    /// The time for which saving a checkpoint blocks the training.
     pub(super) save_ms: u64,
-    /// The work between two saves.
+    /// The training time between two saves.
     pub(super) interval_ms: u64,
 }
 
@@ -45,7 +45,8 @@ impl ReferenceCase {
 }
 
 /// The expected goodput if failures also hit saves and restarts (Daly 2006, "A higher order
-/// estimate of the optimum checkpoint interval for restart dumps").
+/// estimate of the optimum checkpoint interval for restart dumps"). `mean_gap_ms` is the mean time
+/// between two failures of the job.
 pub(super) fn exact_goodput(case: &ReferenceCase, mean_gap_ms: f64) -> f64 {
     let expected_failures = |duration_ms: u64| duration_ms as f64 / mean_gap_ms;
     let restart_factor = expected_failures(case.restart_ms).exp();

@@ -55,8 +55,9 @@ struct Runner<'a> {
 }
 
 impl Runner<'_> {
-    /// Simulates a reference case, and adds its exact goodput. Every fault is a lost node, because
-    /// the formula assumes that all restarts take equally long.
+    /// Simulates a reference case: a job whose exact goodput follows from a formula. The row has
+    /// both results. Every fault is a lost node, because the formula assumes that all restarts take
+    /// equally long.
     fn reference_row(&mut self, case: &ReferenceCase) -> Row {
         let faults = faults::PoissonFaults {
             hang_percent: 0,
@@ -72,7 +73,10 @@ impl Runner<'_> {
         let name = case.describe();
         let outcomes = self.run_each_seed(&name, &scenario, &|seed| faults.draw(seed));
         let formula = formula::exact_goodput(case, faults.mean_gap_ms());
-        Row { formula: Some(formula), ..Row::summarize(name, &outcomes, None) }
+        Row {
+            formula: Some(formula),
+            ..Row::summarize(name, &outcomes, /* previous_outcomes */ None)
+        }
     }
 
     fn poisson_rows(&mut self) -> Vec<Row> {
@@ -86,7 +90,7 @@ impl Runner<'_> {
         }
         let name = format!("{node_count} nodes");
         let outcomes = self.run_each_seed(&name, &scenario, &draw_faults);
-        vec![Row::summarize(name, &outcomes, None)]
+        vec![Row::summarize(name, &outcomes, /* previous_outcomes */ None)]
     }
 
     fn trace_rows(&mut self, trace: &FaultTrace) -> Result<Vec<Row>, String> {
@@ -107,7 +111,8 @@ impl Runner<'_> {
         Ok(self.compare_mechanisms(&scenario, &draw_faults))
     }
 
-    /// Adds the mechanisms one by one, with a row for each. All rows have the same faults, so the
+    /// Enables the recovery mechanisms one after another, and returns a row for each. A row also
+    /// includes the mechanisms of the earlier rows. All rows have the same faults, so the
     /// difference between two rows has a much smaller error than the goodput of either.
     fn compare_mechanisms(
         &mut self,

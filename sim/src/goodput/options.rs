@@ -105,7 +105,7 @@ impl Options {
         ProgramTiming { start_ms: self.start.ms(), save_ms, interval_ms }
     }
 
-    /// The scenario with all mechanisms.
+    /// The scenario in which every recovery [`Mechanism`] is enabled.
     pub(super) fn scenario(
         &self,
         node_count: u32,

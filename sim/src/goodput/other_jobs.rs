@@ -1,5 +1,5 @@
-//! The other users of a shared cluster. During their working hours, they have as many unfinished
-//! one-node jobs as the cluster has nodes beyond those of the training job.
+//! The other users of a shared cluster. During their working hours, they keep one unfinished
+//! single-node job for each node that the training job's ranks do not need.
 
 use super::MS_PER_DAY;
 use crate::instant_cluster::{InstantCluster, Tenant};

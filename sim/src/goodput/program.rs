@@ -1,5 +1,5 @@
-//! The modelled training program, and the account of its time. Its *step* is the amount of work
-//! that it has done, in milliseconds.
+//! The modelled training program, and how much time it spends on each activity. The program's
+//! *step* is the amount of work that it has done, in milliseconds.
 
 use serde::Serialize;
 use std::collections::BTreeMap;

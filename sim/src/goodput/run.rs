@@ -24,14 +24,15 @@ const DIAGNOSIS_MS: u64 = 5_000;
 /// The training job's only task.
 const TRAINING_TASK: TaskIndex = 0;
 
-/// The mechanisms that a comparison adds, in that order.
+/// A mechanism against failures. The report compares runs that enable one more mechanism each, in
+/// the order of these variants.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Mechanism {
     /// Retries and gang repair, which every job has.
     Repair,
     /// The job field `spares`.
     Spares,
-    /// The feature level `AUTO_RESUME`, from which nodes remember their incidents.
+    /// The cluster remembers the incidents of nodes. This needs the feature level `AUTO_RESUME`.
     NodeIncidents,
     /// The job field `auto_resume`, and the diagnosis of failed attempts.
     AutoResume,
@@ -71,7 +72,7 @@ pub(super) struct Scenario {
     pub(super) hang_restart_ms: u64,
     pub(super) collective_timeout_ms: u64,
     pub(super) resubmit_delay_ms: u64,
-    /// The run has this mechanism, and all earlier ones.
+    /// The run has this mechanism, and all that precede it in `Mechanism::ALL`.
     pub(super) last_mechanism: Mechanism,
 }
 
@@ -118,6 +119,7 @@ pub(super) fn run(scenario: &Scenario, schedule: &FaultSchedule, seed: u64) -> O
     assert!(violations.is_empty(), "the state is inconsistent after seed {seed}: {violations:?}");
     Outcome {
         duration_ms: schedule.duration_ms,
+        // The program's step is the work that it has done, in milliseconds.
         saved_work_ms: run.saved_step(),
         activity_durations_ms: run.program.finish(ends_at_ms),
         interruption_count: run.interruption_count,
@@ -130,7 +132,7 @@ enum Event {
     Fault(Target, FaultKind),
     OutageDetected(NodeId),
     Repaired(NodeId),
-    /// An attempt's ranks finish their work, or their grace period.
+    /// An attempt's ranks exit, because their work is done or their grace period has expired.
     RanksExit(AllocationId),
     HangRestartDue(HungAttempt),
     CollectiveTimedOut(HungAttempt),
@@ -255,8 +257,9 @@ impl Run<'_> {
         self.events.insert((self.now_ms() + delay_ms, event));
     }
 
-    /// Advances the clock to the next milestone, event, timer or morning, and handles that. Returns
-    /// `false` if none is due by `ends_at_ms`.
+    /// Advances the clock to the earliest of the following, and handles it: a milestone of the
+    /// program (the end of its startup or of a save), an event, a timer of the cluster, or the
+    /// start of the other users' working hours. Returns `false` if none is due by `ends_at_ms`.
     fn advance(&mut self, ends_at_ms: u64) -> bool {
         let milestone_at_ms = self.program.next_milestone_at_ms();
         let event_at_ms = self.events.first().map(|(at_ms, _)| *at_ms);
@@ -293,7 +296,7 @@ impl Run<'_> {
             Event::RanksExit(id) => self.cluster.report_exit(id),
             Event::Diagnosed(hang) => self.cluster.commit_conclusion(hang.timeout_diagnosis()),
             Event::HangRestartDue(hang) => {
-                // The state machine ignores these if the attempt has ended meanwhile.
+                // The state machine ignores both commands if the attempt has ended meanwhile.
                 self.cluster.commit_conclusion(hang.hung_conclusion(self.now_ms()));
                 self.cluster.commit_conclusion(hang.command(Conclusion::Restart));
                 self.start_grace_periods();
@@ -330,7 +333,8 @@ impl Run<'_> {
         }
     }
 
-    /// The node that a fault hits; `None` if the job has no working node.
+    /// The node that a fault hits; `None` if the target is a node of the job, and the job has no
+    /// working node.
     fn resolve_target(&self, target: Target) -> Option<NodeId> {
         match target {
             Target::Node(node) => Some(node),

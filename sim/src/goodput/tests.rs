@@ -21,6 +21,7 @@ fn simulate_with(arguments: &str) -> Report {
 }
 
 /// Runs a job on 4 of 6 nodes for ten hours. Every two hours, the next fault in `kinds` hits it.
+/// The mechanisms up to and including `last_mechanism` are enabled.
 fn run_with_faults(arguments: &str, last_mechanism: Mechanism, kinds: &[FaultKind]) -> Outcome {
     let options = parse_options(&format!("--spares 1 {arguments}"));
     let scenario = Scenario { last_mechanism, ..options.scenario(4, 6, TIMING) };
@@ -30,7 +31,9 @@ fn run_with_faults(arguments: &str, last_mechanism: Mechanism, kinds: &[FaultKin
         kind: *kind,
     };
     let faults = (1..).zip(kinds).map(to_fault).collect();
-    let outcome = run::run(&scenario, &FaultSchedule { faults, duration_ms: 10 * MS_PER_HOUR }, 1);
+    let schedule = FaultSchedule { faults, duration_ms: 10 * MS_PER_HOUR };
+    let seed = 1;
+    let outcome = run::run(&scenario, &schedule, seed);
     assert_eq!(outcome.activity_durations_ms.values().sum::<u64>(), outcome.duration_ms);
     assert_eq!(outcome.activity_durations_ms[&Activity::Training], outcome.saved_work_ms);
     assert_eq!(outcome.interruption_count, kinds.len() as u64);
@@ -136,9 +139,10 @@ fn a_trace_is_replayed_with_each_mechanism() {
     let mut runner = Runner { options: &options, on_progress: &mut |_| {} };
     let report = Report::new(runner.trace_rows(&generated_trace()).unwrap());
     let json: serde_json::Value = serde_json::from_str(&report.to_json()).unwrap();
-    let gain_of = |index: usize| json["rows"][index]["gain"]["mean"].as_f64();
-    assert_eq!([gain_of(0), gain_of(1)], [None, Some(0.0)]);
-    assert!(gain_of(3) > Some(0.0) && gain_of(4) > Some(0.0), "{json:#}");
+    let gain_of = |mechanism: Mechanism| json["rows"][mechanism as usize]["gain"]["mean"].as_f64();
+    assert_eq!([gain_of(Mechanism::Repair), gain_of(Mechanism::Spares)], [None, Some(0.0)]);
+    assert!(gain_of(Mechanism::AutoResume) > Some(0.0), "{json:#}");
+    assert!(gain_of(Mechanism::HangDetection) > Some(0.0), "{json:#}");
     let table = report.to_table();
     assert!(table.contains("\n+ hang detection ") && !table.contains("FORMULA"), "{table}");
 }

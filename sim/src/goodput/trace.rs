@@ -11,9 +11,10 @@ use yard_common::id::NodeId;
 
 /// The size limit of a trace file.
 const FILE_BYTES_MAX: u64 = 256 << 20;
-/// The latest time of an event, in days.
+/// The upper limit on an event's time, in days since the start of the trace.
 const EVENT_DAY_MAX: f64 = 3_650.0;
-/// The shortest outage: the time of a reboot. Traces also have faults that end when they start.
+/// The shortest outage: the time of a reboot. Shorter outages are extended to it, since traces also
+/// have faults with a duration of zero.
 const REPAIR_MS_MIN: u64 = 60_000;
 
 /// The outages of a real cluster.
@@ -71,6 +72,7 @@ impl FaultTrace {
             serde_json::from_str(text).map_err(|error| error.to_string())?;
         events.sort_by(|left, right| left.event_time.total_cmp(&right.event_time));
         let mut node_indexes = BTreeMap::new();
+        // The indexes into `outages` of those that have not ended, by node id and fault class.
         let mut open_outages: BTreeMap<_, VecDeque<usize>> = BTreeMap::new();
         let mut outages = Vec::new();
         let mut duration_ms = 0;

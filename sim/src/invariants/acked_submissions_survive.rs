@@ -32,8 +32,8 @@ impl Invariant for AckedSubmissionsSurvive {
                     ));
                 }
             }
-            Observation::CommandApplied(step) => {
-                for event in &step.result.events {
+            Observation::CommandApplied(applied_command) => {
+                for event in &applied_command.result.events {
                     if let Event::JobArchived(job) = event {
                         self.archived_jobs.push(*job);
                     }

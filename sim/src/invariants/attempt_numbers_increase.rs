@@ -1,6 +1,6 @@
 //! Each attempt of a task has its own number, one above the previous one, and ends once. A number
-//! may be reused only if its attempt never started, and never will. This is part of the property
-//! that only one attempt of a task has any effect (P2 in the parent module's list).
+//! may be reused only if its attempt never started, and never will. This invariant is part of the
+//! property that only one attempt of a task has any effect (P2 in the parent module's list).
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;

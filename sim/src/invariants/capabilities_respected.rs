@@ -1,5 +1,6 @@
-//! A job that needs a capability never starts on a machine whose agent is too old to have it. This
-//! is part of the property that upgrades of agents harm no job (P7 in the parent module's list).
+//! A job that needs a capability never starts on a machine whose agent is too old to have that
+//! capability. This invariant is part of the property that upgrades of agents harm no job (P7 in
+//! the parent module's list).
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;

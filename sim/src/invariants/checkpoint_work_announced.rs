@@ -1,6 +1,6 @@
 //! A node's work for managed checkpoints changes only together with its generation. The leader
-//! sends the work only then, so any other change would never reach the node. Part of property P10
-//! (see the parent module).
+//! sends the work only when the generation changes, so any other change would never reach the node.
+//! Part of property P10 (see the parent module).
 //!
 //! There is one exception: the `has_succeeded` flag of a pending capture may become false, for
 //! example if another node of the attempt is lost. That is harmless. A node that does not learn of
@@ -51,9 +51,9 @@ fn is_equivalent(sent: &NodeWork, current: &NodeWork) -> bool {
     if sent == current {
         return true;
     }
-    let mut sent_without_success = sent.clone();
-    for (capture, current) in sent_without_success.captures.iter_mut().zip(&current.captures) {
+    let mut sent_with_cleared_flags = sent.clone();
+    for (capture, current) in sent_with_cleared_flags.captures.iter_mut().zip(&current.captures) {
         capture.has_succeeded &= current.has_succeeded;
     }
-    sent_without_success == *current
+    sent_with_cleared_flags == *current
 }

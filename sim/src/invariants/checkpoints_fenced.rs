@@ -1,6 +1,6 @@
 //! Only the current attempt of a task can *publish* a checkpoint, that is, have it recorded in the
 //! state. So a superseded attempt never determines the checkpoint from which a later one resumes.
-//! Part of the property that only one attempt of a task has any effect (P2 in the parent module).
+//! This is part of property P2 of the parent module: only one attempt of a task has any effect.
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;

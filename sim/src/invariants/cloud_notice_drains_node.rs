@@ -1,6 +1,6 @@
-//! If a cloud's notice is of a kind that stops jobs, it sets a time at which its node is drained.
-//! From that time on, every attempt on the node must be stopping, until the notice is withdrawn or
-//! expires. [`crate::invariants`] lists this rule under the property P7.
+//! Some kinds of cloud notice stop jobs. Such a notice sets a time at which the affected node is
+//! drained. From that time on, every attempt on the node must be stopping, until the notice is
+//! withdrawn or expires. [`crate::invariants`] lists this rule under the property P7.
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;

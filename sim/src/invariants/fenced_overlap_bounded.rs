@@ -1,9 +1,10 @@
 //! A partitioned attempt of a `fenced` job runs concurrently with its successor for at most the
-//! fence time, which is 60 s from its node's last lease renewal, plus the duration of the kill. In
-//! a cluster with a single coordinator, the fence time is one hour. After more coordinators join, a
-//! machine keeps that longer limit until a majority of them has renewed its lease. Ranks whose
-//! machine was frozen are exempt, since it could not enforce their deadline. Part of property P2
-//! (see the parent module).
+//! fence time plus the duration of the kill. Part of property P2 (see the parent module).
+//!
+//! The fence time is 60 s from the node's last lease renewal, or one hour in a cluster with a
+//! single coordinator. After more coordinators join, a machine keeps that longer limit until a
+//! majority of them has renewed its lease. Ranks on a machine that was frozen are exempt, since
+//! the machine could not enforce their deadline.
 
 use super::{Invariant, Observation};
 use crate::clock::{US_PER_MS, US_PER_SECOND};

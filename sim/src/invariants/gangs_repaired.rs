@@ -181,8 +181,9 @@ fn check_survivors_are_reserved(
         state.nodes.get(*id).is_some_and(|node| {
             let group = &shape.groups[usize::from(*group_index)];
             let demand = Demand::for_group(shape, group, &state.pools[node.pool]);
+            let any_gpu_model = None;
             let fit_result = fit::check_selector(shape, &queue.pools, node)
-                .and(fit::check_fits_when_empty(&demand, None, node));
+                .and(fit::check_fits_when_empty(&demand, any_gpu_model, node));
             fit_result.is_ok() && node.drain_at_ms().is_none() && !is_contested(state, task, *id)
         })
     };
@@ -237,8 +238,8 @@ fn check_survivors_are_reserved(
 }
 
 /// Whether another repair or a preempting task also needs a surviving node of `task`, and the
-/// node's free resources do not suffice for all of them. The first of these tasks then holds its
-/// resources there. The others cannot use the node, so they do not keep the rest of it idle.
+/// node's free resources do not suffice for all of them. Only the first of these tasks then gets a
+/// hold there. The others cannot use the node, so its remaining resources are not reserved.
 fn is_contested(state: &State, task: TaskId, id: NodeId) -> bool {
     // The job and the group of each assignment that waits for the node.
     let mut claims: Vec<(JobId, u8)> = Vec::new();

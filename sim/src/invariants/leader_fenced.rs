@@ -1,5 +1,6 @@
-//! Once a leader has started, no command that an earlier leader proposed ("stamped" with its id)
-//! takes effect, even if both lead in the same term. Part of property P6 (see the parent module).
+//! A leader *stamps* each command that it proposes with its id. Once a leader has started, no
+//! command that an earlier leader stamped takes effect, even if both lead in the same term.
+//! Membership changes are exempt. Part of property P6 (see the parent module).
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;

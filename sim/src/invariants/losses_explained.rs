@@ -30,7 +30,7 @@ const RECENT_FAULT_US: Micros = 40 * US_PER_SECOND;
 /// The cause of ranks that were killed because their node's lease expired.
 const LEASE_EXPIRED: ExitCause = ExitCause::Lost(LostReason::LeaseExpired);
 
-/// Tracks when attempts got their nodes, and the faults to which their losses were attributed.
+/// Tracks when each attempt got its nodes, and to which fault each lost attempt was attributed.
 #[derive(Debug, Default)]
 pub struct LossesExplained {
     granted_at_us: BTreeMap<AllocationId, Micros>,
@@ -84,7 +84,8 @@ fn is_only_fault_an_overload(machine_index: usize, truth: &GroundTruth) -> bool 
         let faults = truth.machine_faults.get(&machine_index).into_iter().flatten();
         faults
             .filter(|fault| fault.ended_at_us.saturating_add(RECENT_FAULT_US) >= truth.now_us)
-            // Such a node still sends heartbeats, so this is no reason to mark it `Lost`.
+            // A node with this fault still sends heartbeats, so the fault cannot explain why the
+            // node is marked `Lost`.
             .filter(|fault| fault.kind != MachineFaultKind::LeaseReplacedWhileDisconnected)
     };
     let is_overload = |fault: &MachineFault| fault.kind == MachineFaultKind::Overload;

@@ -19,14 +19,28 @@ const VISIBLE_WINDOW_US_MIN: Micros = 2_500 * US_PER_MS;
 /// Tracks the maintenance windows, and the agents' returns from them.
 #[derive(Debug, Default)]
 pub struct MaintenanceNotPenalized {
-    /// Each node's maintenance window: its end in cluster time, and its start by the simulator's
-    /// own, exact clock.
-    maintenance_windows: BTreeMap<NodeId, (u64, Micros)>,
+    maintenance_windows: BTreeMap<NodeId, Window>,
     /// The current leader, and when its first command was applied.
     leader: Option<(LeaderId, Micros)>,
-    /// For each node whose maintenance window was long enough for the leader to observe: when its
-    /// agent returned, and the leader at that time.
-    returns_from_maintenance: BTreeMap<NodeId, (Micros, LeaderId)>,
+    /// The returns from those maintenance windows that were long enough for the leader to observe.
+    returns_from_maintenance: BTreeMap<NodeId, AgentReturn>,
+}
+
+/// A node's maintenance window.
+#[derive(Debug)]
+struct Window {
+    /// The start, by the simulator's own, exact clock.
+    started_at_us: Micros,
+    /// The end, in cluster time.
+    ends_at_ms: u64,
+}
+
+/// An agent's return from a maintenance window.
+#[derive(Debug)]
+struct AgentReturn {
+    returned_at_us: Micros,
+    /// The leader at that time.
+    leader: LeaderId,
 }
 
 impl Invariant for MaintenanceNotPenalized {
@@ -60,19 +74,20 @@ impl Invariant for MaintenanceNotPenalized {
                 let open_window = self
                     .maintenance_windows
                     .remove(node)
-                    .filter(|(ends_at_ms, _)| *ends_at_ms > now_ms);
-                let was_visible = open_window.is_some_and(|(_, started_at_us)| {
+                    .filter(|window| window.ends_at_ms > now_ms);
+                let was_visible = open_window.is_some_and(|Window { started_at_us, .. }| {
                     truth.now_us >= started_at_us.max(leader_since_us) + VISIBLE_WINDOW_US_MIN
                 });
                 if was_visible {
-                    self.returns_from_maintenance
-                        .insert(*node, (truth.now_us, applied_command.envelope.leader));
+                    let leader = applied_command.envelope.leader;
+                    let agent_return = AgentReturn { returned_at_us: truth.now_us, leader };
+                    self.returns_from_maintenance.insert(*node, agent_return);
                 }
             }
             NodeCommand::SetMaintenance { node, duration_ms }
             | NodeCommand::ShuttingDown { node, duration_ms } => {
-                let empty_window = (now_ms, truth.now_us);
-                let (ends_at_ms, started_at_us) =
+                let empty_window = Window { started_at_us: truth.now_us, ends_at_ms: now_ms };
+                let Window { started_at_us, ends_at_ms } =
                     self.maintenance_windows.entry(*node).or_insert(empty_window);
                 if *ends_at_ms <= now_ms {
                     *started_at_us = truth.now_us;
@@ -80,7 +95,7 @@ impl Invariant for MaintenanceNotPenalized {
                 *ends_at_ms = (*ends_at_ms).max(now_ms + duration_ms);
             }
             NodeCommand::MarkLost(mark_lost) => {
-                let Some((returned_at_us, leader)) =
+                let Some(AgentReturn { returned_at_us, leader }) =
                     self.returns_from_maintenance.get(&mark_lost.node)
                 else {
                     return Ok(());

@@ -107,8 +107,8 @@ pub struct ApplyStep<'a> {
     pub command: &'a Command,
     /// The command's reply and events.
     pub result: &'a ApplyResult,
-    /// Whether the request has succeeded before, so that the command was only answered. There may
-    /// still be events, since every command advances the clock.
+    /// Whether the request has succeeded before, so that the command got a reply without being
+    /// executed again. There may still be events, since every command advances the clock.
     pub is_repeated_request: bool,
     /// The state after the command.
     pub state: &'a State,
@@ -154,6 +154,7 @@ pub enum Observation<'a> {
     /// The cluster has settled, and the run is over.
     RunFinished {
         state: &'a State,
+        /// Every request that clients have made.
         requests: &'a BTreeMap<(Actor, RequestId), Command>,
         members: &'a [Member],
     },

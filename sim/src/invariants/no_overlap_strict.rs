@@ -1,7 +1,7 @@
 //! Two attempts of a `strict` job's task never run at the same time, provided that clocks drift by
-//! at most a thousandth. Ranks whose machine was frozen are exempt, since it could not enforce
-//! their deadline. Part of the property that only one attempt of a task has any effect (P2 in the
-//! parent module).
+//! at most a thousandth. Ranks whose machine was frozen are exempt, since a frozen machine cannot
+//! enforce their deadline. Part of the property that only one attempt of a task has any effect (P2
+//! in the parent module).
 
 use super::{Invariant, Observation};
 use crate::ground_truth::{Execution, GroundTruth};

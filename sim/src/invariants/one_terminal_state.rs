@@ -25,8 +25,8 @@ impl Invariant for OneTerminalState {
 
     fn observe(&mut self, observation: &Observation<'_>, _: &GroundTruth) -> Result<(), String> {
         match observation {
-            Observation::CommandApplied(step) => {
-                for event in &step.result.events {
+            Observation::CommandApplied(applied_command) => {
+                for event in &applied_command.result.events {
                     self.observe_event(event)?;
                 }
             }

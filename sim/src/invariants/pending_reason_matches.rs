@@ -283,17 +283,18 @@ impl Oracle<'_> {
             return Err("the state shows no such cause".into());
         }
         if is_repair {
-            // The number of nodes that a repair waits for changes over time. The plan linter checks
-            // it.
+            // The number of nodes that a repair waits for changes over time. Checking that number
+            // is left to the plan linter.
             return Ok(());
         }
         let preemption_count = self.state.preemptions_for(id).count();
         let promises = self.state.sharing.promises();
         let has_firm_promise = promises.iter().any(|promise| promise.job == id && promise.is_firm);
         if preemption_count + usize::from(has_firm_promise) > 1 {
-            // Several tasks of the job have a preemption or a firm promise. Each keeps the nodes
-            // that were freed for it or promised to it. So all of them wait for resources, even if
-            // the nodes of two tasks together would be enough for one.
+            // Several tasks of the job have a preemption or a firm promise (a promised hold whose
+            // start only an operator or a failure can delay). Each task keeps the nodes that were
+            // freed for it or promised to it. So all of them wait for resources, even if the nodes
+            // of two tasks together would be enough for one.
             return Ok(());
         }
         // Free resources may be under a hold for a job ahead. The oracle cannot tell without trying

@@ -1,6 +1,6 @@
-//! The *queue head*, which is the waiting job with the highest precedence in any queue, does not
-//! starve. Once a job is the head, new attempts without a time limit must leave capacity for it on
-//! enough of its eligible nodes. Part of property P3 (see the parent module).
+//! The *queue head*, which is the waiting job with the highest precedence across all queues, does
+//! not starve. Once a job is the head, new attempts without a time limit must leave capacity for it
+//! on enough of its eligible nodes. Part of property P3 (see the parent module).
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
@@ -97,10 +97,10 @@ impl Invariant for QueueHeadNotOvertaken {
         // The check is suspended in these cases, and restarts afterwards:
         // - Fair share, a preemption or another job's promise decides who is first. The simulation
         //   of a shared cluster checks those.
-        // - A gang is being repaired. For some minutes, it takes precedence over the job.
+        // - A gang is being repaired. That gang takes precedence over the job for some minutes.
         // - The job is exempt; see `is_exempt`.
         // - A drain is planned. If the job would finish before the drain, its hold may be on the
-        //   node to be drained, which leaves the other nodes to later jobs.
+        //   node to be drained. Later jobs may then take all other nodes.
         let mut drain_times_ms = state.nodes.iter().filter_map(|(_, node)| node.drain_at_ms());
         let is_order_by_priority = !state.queues[job.queue].settings.policy().uses_fair_share
             && state.sharing.preemptions.is_empty()
@@ -130,7 +130,8 @@ impl Invariant for QueueHeadNotOvertaken {
         };
         self.queue_head = Some((queue_head, first_new_allocation));
         if round_result.plan.placements.iter().any(|placement| placement.job == id) {
-            // The job's next task is now the head, even if the number of queued tasks is unchanged.
+            // A task of the job starts, so restart the check for its next task. The comparison
+            // above may miss this, since the number of queued tasks can stay the same.
             self.queue_head = None;
             return Ok(());
         }
@@ -190,8 +191,10 @@ fn is_in_service(node: &Node) -> bool {
         && !(node.is_cordoned || node.is_unhealthy || node.is_setup_incomplete)
 }
 
-/// Whether a job is exempt from the check, for one of two reasons. An array throttle or a quota may
-/// block it, and it then gets no holds. Or it has several groups, which may use the same nodes.
+/// Whether a job is exempt from the check, for one of two reasons:
+///
+/// - It has an array throttle or a quota. A job that one of these blocks gets no holds.
+/// - It has several groups. They may use the same nodes, and the check counts nodes for one group.
 fn is_exempt(state: &State, job: &Job) -> bool {
     let has_quota = |scope| state.quota_table.quota(scope).is_some();
     let is_throttled = job.compiled.array.as_ref().is_some_and(|array| array.running_max.is_some());

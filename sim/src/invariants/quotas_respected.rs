@@ -109,9 +109,9 @@ impl Invariant for QuotasRespected {
     }
 
     fn observe(&mut self, observation: &Observation<'_>, _: &GroundTruth) -> Result<(), String> {
-        let Observation::CommandApplied(step) = observation else { return Ok(()) };
-        let state = step.state;
-        for event in &step.result.events {
+        let Observation::CommandApplied(applied) = observation else { return Ok(()) };
+        let state = applied.state;
+        for event in &applied.result.events {
             let Event::AllocationGranted { job: id, .. } = event else { continue };
             let Some(job) = state.jobs.get(*id) else { continue };
             let running_count =
@@ -127,6 +127,7 @@ impl Invariant for QuotasRespected {
                 let Some(quota) = state.quota_table.quota(scope) else { continue };
                 let usage = sum_usage(state, key, |_| true);
                 let exceeds_tasks = quota.tasks.is_some_and(|max| usage.task_count > max);
+                // A job that holds no GPUs cannot be the cause of an exceeded GPU quota.
                 let exceeds_gpus = quota.gpu_parts.is_some_and(|max| {
                     let job_allocations =
                         state.allocations.iter().filter(|(_, allocation)| allocation.job == *id);
@@ -140,10 +141,11 @@ impl Invariant for QuotasRespected {
                 }
             }
         }
-        match step.command {
-            // A repeated request is not checked again. In the meantime, a task that the first one
-            // recalled may have started before the recall reached its node.
-            _ if step.result.reply.is_err() || step.is_repeated_request => Ok(()),
+        match applied.command {
+            // A repeated request is not checked again. The original request recalled the tasks
+            // above the new limit, but such a task may have started before the recall reached its
+            // node.
+            _ if applied.result.reply.is_err() || applied.is_repeated_request => Ok(()),
             Command::Config(ConfigCommand::SetQuota(scope, _)) => check_quota(state, *scope),
             Command::Job(JobCommand::Adjust { job, adjustment })
                 if adjustment.running_max.is_some() =>

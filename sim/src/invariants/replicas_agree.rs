@@ -1,14 +1,14 @@
 //! Coordinators that have applied the same entries have the same state. At every entry, two hashes
 //! are compared: one of all replies and events so far, and one of the state's contents. At the end
-//! of the run, the serialized states are compared byte for byte. Part of property P8 (see the
-//! parent module).
+//! of the run, the serialized states are compared byte for byte, and the state must be unchanged by
+//! a round trip through a snapshot. Part of property P8 (see the parent module).
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;
 use std::collections::BTreeMap;
 use yard_core::state::State;
 
-/// Tracks the first replica to reach each log index.
+/// Keeps the hashes of the first coordinator to reach each log index, to compare the others with.
 #[derive(Debug, Default)]
 pub struct ReplicasAgree {
     first_replicas: BTreeMap<u64, ReplicaHashes>,

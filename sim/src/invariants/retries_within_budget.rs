@@ -2,10 +2,11 @@
 //! user or infrastructure, and fails only when it has none. The faults are counted from the ends of
 //! the task's attempts. Part of property P9 (see the parent module).
 //!
-//! A *growth fault* is a user fault in the first attempt after an elastic gang has grown, if the
-//! first node to fail had a new assignment, or had lost its old one while the gang was stopping. It
-//! is excusable: the cluster need not charge it to the budget. With `auto_resume`, more faults are
-//! excusable; the module `resumes` limits their number.
+//! A fault is *excusable* if the cluster need not charge it to the budget. A *growth fault* is
+//! excusable: it is a user fault that begins on a new node, in the first attempt after an elastic
+//! gang has grown. A node counts as new if it has a new assignment, or lost its old one while the
+//! gang was stopping. With `auto_resume`, more faults are excusable; the module `resumes` limits
+//! their number.
 
 mod resumes;
 
@@ -42,10 +43,10 @@ pub struct RetriesWithinBudget {
     /// For each allocation, the simulated machine that first reported a failure of it. A machine's
     /// index equals the id of its node.
     first_failed_machines: BTreeMap<AllocationId, usize>,
-    /// The allocations that have lost their assignments on a machine, with that machine.
-    lost_machines: BTreeSet<(AllocationId, usize)>,
+    /// The allocation and the machine of each assignment that was lost.
+    lost_assignments: BTreeSet<(AllocationId, usize)>,
     /// The allocations from which a checkpoint was reported.
-    saving_allocations: BTreeSet<AllocationId>,
+    checkpointed_allocations: BTreeSet<AllocationId>,
 }
 
 impl Invariant for RetriesWithinBudget {
@@ -83,7 +84,7 @@ impl Invariant for RetriesWithinBudget {
                     }
                 }
                 Event::AssignmentsLost { allocation, node } => {
-                    self.lost_machines.insert((*allocation, node.0 as usize));
+                    self.lost_assignments.insert((*allocation, node.0 as usize));
                 }
                 _ => {}
             }
@@ -97,7 +98,7 @@ impl RetriesWithinBudget {
         let (Command::Report(batch), Ok(_)) = (step.command, &step.result.reply) else { return };
         for report in &batch.reports {
             if matches!(report.kind, ReportKind::Checkpoint(_)) {
-                self.saving_allocations.insert(report.assignment.allocation);
+                self.checkpointed_allocations.insert(report.assignment.allocation);
             }
             if let ReportKind::Exited(exits) = &report.kind
                 && exits.iter().any(|exit| !exit.cause.is_success())
@@ -119,7 +120,7 @@ impl RetriesWithinBudget {
         cause: ExitCause,
     ) {
         let history = self.histories.entry(task).or_default();
-        if self.saving_allocations.contains(&allocation) {
+        if self.checkpointed_allocations.contains(&allocation) {
             history.resumes.record_saving_attempt(history.infra_fault_count);
         }
         if cause.fault() == Fault::User {
@@ -140,7 +141,7 @@ impl RetriesWithinBudget {
                 let machine_index = self.first_failed_machines.get(&allocation);
                 machine_index.is_some_and(|machine_index| {
                     has_new_assignment(truth, *machine_index, old_allocation, allocation)
-                        || self.lost_machines.contains(&(old_allocation, *machine_index))
+                        || self.lost_assignments.contains(&(old_allocation, *machine_index))
                 })
             });
         match cause.fault() {

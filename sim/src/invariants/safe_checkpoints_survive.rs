@@ -1,6 +1,8 @@
-//! A managed checkpoint that was shown as safe is never lost while one copy of each of its parts
-//! survives, until a newer one is safe (P10 in the parent module). These rules are checked against
-//! the copies that really exist:
+//! Once a managed checkpoint is shown to users as safe, it is never lost while a copy of each of
+//! its parts survives. This guarantee ends when a newer checkpoint is safe. It is property P10 in
+//! the parent module.
+//!
+//! The following rules are checked against the copies that really exist:
 //!
 //! 1. When the checkpoint becomes safe, each part has had two copies, or a durable one.
 //! 2. The state keeps the checkpoint, and the last copy of a part is not deleted.
@@ -20,8 +22,8 @@ use yard_core::checkpoints::ManagedCheckpoint;
 use yard_core::event::Event;
 use yard_core::state::State;
 
-/// The number of log entries between two checks of all tasks. Otherwise only the active tasks are
-/// checked, since the others are many and rarely change.
+/// The number of log entries between two checks of all tasks. Between these checks, only the active
+/// tasks are checked, since the other tasks are many and rarely change.
 const FULL_CHECK_INTERVAL_ENTRIES: u64 = 64;
 
 /// Tracks the checkpoint that was last shown as safe for each task.
@@ -80,6 +82,7 @@ impl Invariant for SafeCheckpointsSurvive {
 }
 
 impl SafeCheckpointsSurvive {
+    /// Updates the task's entry in `shown` from the state, and checks rules 1 and 2.
     fn track_and_check(
         &mut self,
         state: &State,
@@ -90,6 +93,7 @@ impl SafeCheckpointsSurvive {
         if let Some(safe) = record.and_then(|record| record.newest_safe()) {
             let shown = self.shown.entry(task).or_insert_with(|| ShownCheckpoint::new(safe));
             let is_newer = safe.number > shown.number;
+            // The state may fall back to an older checkpoint if faults destroyed the shown one.
             let replaces_destroyed = safe.number < shown.number && !shown.survives(copies);
             if is_newer || replaces_destroyed {
                 *shown = ShownCheckpoint::new(safe);
@@ -111,8 +115,8 @@ impl ShownCheckpoint {
         }
     }
 
-    /// Records the places that the state now lists for each part. Fails if a part that is new here
-    /// has never had a second copy or a durable one.
+    /// Records the places that the state now lists for each part. Fails if a part is recorded for
+    /// the first time, and has never had a second copy or a durable one.
     fn add_listed_places(
         &mut self,
         task: TaskId,

@@ -10,7 +10,8 @@ use yard_core::command::Reply;
 use yard_core::event::Event;
 use yard_core::state::Timer;
 
-/// The tolerated difference between two wall-clock readings. The state ignores small clock steps.
+/// The tolerated difference between two wall-clock readings. The state does not move its timers
+/// for small jumps of the wall clock.
 const CLOCK_TOLERANCE_MS: u64 = 2_000;
 
 /// Tracks the jobs whose `not_before` date no leader's wall clock has reached yet.
@@ -28,14 +29,14 @@ impl Invariant for StartDatesRespected {
         let Observation::CommandApplied(observed) = observation else { return Ok(()) };
         let state = observed.state;
         let now_wall_ms = observed.state.clock.wall_ms;
-        // A repeated request gets its old reply. It must not be tracked again, because the wall
-        // clock may have jumped back since.
+        // A repeated request gets its old reply. Its job must not be tracked again: the job's date
+        // may have been reached before the wall clock jumped back.
         let is_new_request = !observed.is_repeated_request;
         if let Some(Reply::Job(id)) = observed.result.reply.as_ref().ok().filter(|_| is_new_request)
         {
             let not_before_wall_ms =
                 state.jobs.get(*id).and_then(|job| job.compiled.not_before_wall_ms);
-            // A replaced job takes the date of its replacement, which may have none.
+            // The command may have replaced an existing job's spec, so forget any earlier date.
             self.not_before_wall_ms_by_job.remove(id);
             self.not_before_wall_ms_by_job
                 .extend(not_before_wall_ms.map(|not_before_wall_ms| (*id, not_before_wall_ms)));
@@ -52,6 +53,7 @@ impl Invariant for StartDatesRespected {
                 ));
             }
         }
+        // No job may still be blocked by a date that has passed.
         for (_, timer) in state.timers.iter() {
             let Timer::NotBefore(id) = timer else { continue };
             let job = state.jobs.get(id).filter(|job| job.blockers.earliest_start_at_ms > 0);

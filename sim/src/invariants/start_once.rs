@@ -1,5 +1,5 @@
-//! Each assignment of an attempt starts at most once on its node, despite any crashes. Part of
-//! property P2 (see the parent module).
+//! Each assignment of an attempt starts at most once on its node, despite any crashes. Part of the
+//! property that only one attempt of a task has any effect (P2 in the parent module).
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;

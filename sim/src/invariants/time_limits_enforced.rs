@@ -7,7 +7,8 @@ use std::collections::BTreeMap;
 use yard_common::id::JobId;
 use yard_core::command::{Command, JobCommand, Reply};
 
-/// The time that a shim waits for the coordinators to stop the task, plus the duration of a kill.
+/// The time that a shim waits after the time limit for the coordinators to stop the task, plus the
+/// duration of a kill.
 const ENFORCEMENT_DELAY_MS_MAX: u64 = 3_000;
 
 /// Tracks the longest time limit that each job ever had, or `u64::MAX` if it once had none.
@@ -38,6 +39,7 @@ impl Invariant for TimeLimitsEnforced {
                 let longest_ms = self.longest_limits_ms.entry(id).or_insert(limit_ms);
                 *longest_ms = limit_ms.max(*longest_ms);
             }
+            // A machine that was frozen could not enforce the limit.
             Observation::RanksEnded(execution) if !execution.was_frozen => {
                 let limit_ms =
                     self.longest_limits_ms.get(&execution.job).copied().unwrap_or(u64::MAX);

@@ -95,16 +95,17 @@ fn check_and_update_trials(
         let is_valid_transition = previous_trial.is_none_or(|previous_trial| {
             current_trial.is_some_and(|current_trial| may_follow(previous_trial, current_trial))
         });
+        let has_failed_dependency = || {
+            job.tasks.get(task).and_then(|status| status.cause) == Some(ExitCause::DependencyFailed)
+        };
+        // A finished search has lost a trial if that trial is still unfinished, or if the trial was
+        // cancelled or never sampled although nothing stopped the search.
         let is_lost = job.finished_at.is_some()
             && match current_trial {
                 Some(current_trial) if current_trial.status != TrialStatus::Cancelled => {
                     is_unfinished(current_trial)
                 }
-                _ => {
-                    !was_ended_early
-                        && job.tasks.get(task).and_then(|status| status.cause)
-                            != Some(ExitCause::DependencyFailed)
-                }
+                _ => !was_ended_early && !has_failed_dependency(),
             };
         if !is_valid_transition || is_lost {
             return Err(format!("{id}[{task}] was {previous_trial:?}, and is {current_trial:?}"));

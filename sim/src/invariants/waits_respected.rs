@@ -2,10 +2,10 @@
 //! while it has an unmet dependency, or while its queue is *closed*, that is, set not to start
 //! tasks. No job gets a node that is drained or not up.
 //!
-//! An allocation that was granted before such a change is *recalled*: its tasks that have not
-//! started are withdrawn. A node *obeys* a desired set once its agent has put that set into effect.
-//! No withdrawn task starts after its node obeys the desired set with the recall. Part of property
-//! P3 (see the parent module).
+//! If such a restriction begins after an allocation was granted, the allocation is *recalled*: its
+//! tasks that have not started are withdrawn. A node *obeys* a desired set once its agent has put
+//! that set into effect. No withdrawn task starts after its node obeys the desired set with the
+//! recall. Part of property P3 (see the parent module).
 
 use super::{ApplyStep, Invariant, Observation};
 use crate::clock::Micros;
@@ -68,7 +68,8 @@ impl WaitsRespected {
     }
 
     /// Records the allocations that a command must recall: those of a held or suspended job, of a
-    /// closed queue, on a node that accepts no more work, or above a new limit.
+    /// closed queue, on a node that accepts no more work, or above a new limit (a quota, or an
+    /// array's maximum of running tasks).
     fn record_recalls(&mut self, step: &ApplyStep<'_>) {
         let state = step.state;
         let is_out_of_service = |id: &NodeId| {

@@ -47,8 +47,8 @@ impl Invariant for WatchdogStopsJustified {
             let status = job.tasks.get(task.index);
             let allocation = status.and_then(|status| status.phase.allocation());
             let cause = allocation.and_then(|id| step.state.allocations[id].stop_cause);
-            // Skip the stops that the watchdog may not have caused. Any command also fires the
-            // timers that are due, such as those of `stall.kill`.
+            // Skip a stop that could have another cause than the watchdog. Applying any command
+            // also fires the timers that are due, such as those of `stall.kill`.
             if cause != Some(ExitCause::Stalled) || job.compiled.stall_timeout_ms.is_some() {
                 continue;
             }

@@ -2,6 +2,9 @@
 //! work is an *activity*. As in the real agent, an activity is aborted when the work no longer
 //! lists it. Until then, replications and uploads are repeated, a prefetch is retried until it
 //! succeeds, and the other activities run once. Events are sent again until they are committed.
+//!
+//! `Restore` and `Save` activities are not items of the work. They only send an assignment's
+//! events, and are dropped when new work arrives after the assignment's shim is gone.
 
 use super::{ArchiveKey, Place, StorageCondition};
 use crate::clock::{Micros, US_PER_MS, US_PER_SECOND};
@@ -82,7 +85,7 @@ impl Outcome {
 }
 
 impl World {
-    /// Replaces an agent's work, and deletes the archives that it no longer needs.
+    /// Replaces an agent's work, and deletes the archives that the agent no longer needs.
     pub(crate) fn on_checkpoint_work(
         &mut self,
         machine_index: usize,
@@ -220,16 +223,18 @@ impl World {
 
     fn capture(&mut self, machine_index: usize, request: &CaptureRequest) -> PartEvent {
         let shim = self.machines[machine_index].shims.get(&request.assignment);
-        if shim.is_none_or(|shim| shim.is_reaped) || self.draw_checkpoint_fault(15) {
+        if shim.is_none_or(|shim| shim.is_reaped)
+            || self.draw_checkpoint_fault(/* permille */ 15)
+        {
             return PartEvent::CaptureFailed("cannot read the directory".into());
         }
-        if self.draw_checkpoint_fault(30) {
+        if self.draw_checkpoint_fault(/* permille */ 30) {
             return PartEvent::Superseded;
         }
         let mut hash = Digest([1; 32]);
         hash.0[..8].copy_from_slice(&self.rng.next_u64().to_le_bytes());
         let has_files = request.is_reporter || self.rng.chance_permille(850);
-        let lacks_rank_files = self.draw_checkpoint_fault(50);
+        let lacks_rank_files = self.draw_checkpoint_fault(/* permille */ 50);
         if has_files {
             let key = ArchiveKey { part: request.part, hash };
             self.ground_truth.checkpoint_copies.add(Place::Machine(machine_index), key);
@@ -262,7 +267,8 @@ impl World {
             ArchiveDuty::Upload => self.upload(location),
             ArchiveDuty::Replicate | ArchiveDuty::Prefetch => {
                 let (source, mut events) = self.read_archive(machine_index, location);
-                let is_stored = source.is_some() && !self.draw_checkpoint_fault(40);
+                let is_stored =
+                    source.is_some() && !self.draw_checkpoint_fault(/* permille */ 40);
                 if is_stored {
                     self.ground_truth.checkpoint_copies.add(place, location.into());
                 }
@@ -294,7 +300,7 @@ impl World {
 
     /// Rarely destroys one archive of a machine, as a bad sector does.
     fn maybe_damage_archive(&mut self, machine_index: usize) {
-        if self.draw_checkpoint_fault(8) {
+        if self.draw_checkpoint_fault(/* permille */ 8) {
             let place = Place::Machine(machine_index);
             let archives = self.ground_truth.checkpoint_copies.archives_in(place);
             if !archives.is_empty() {

@@ -50,7 +50,7 @@ impl World {
         compiled: &mut CompiledJob,
         behavior: &mut JobBehavior,
     ) {
-        // Arrays get them rarely, since their many long tasks would prolong the run.
+        // Arrays rarely get managed checkpoints, since their many long tasks would prolong the run.
         let permille = if compiled.array.is_some() { 100 } else { 600 };
         if !self.scenario.has_managed_checkpoints || !self.rng.chance_permille(permille) {
             return;
@@ -135,7 +135,9 @@ impl World {
     /// Occasionally cuts the power of all nodes that hold a part of a safe checkpoint which is not
     /// durable yet, as the outage of a rack can. Independent faults rarely do that.
     pub(crate) fn maybe_cut_power_of_all_holders(&mut self) {
-        if !self.scenario.has_managed_checkpoints || !self.draw_checkpoint_fault(30) {
+        if !self.scenario.has_managed_checkpoints
+            || !self.draw_checkpoint_fault(/* permille */ 30)
+        {
             return;
         }
         let Some(member_index) = self.up_to_date_member_index() else { return };

@@ -1,5 +1,5 @@
 //! A model of an assignment's checkpoint stage: it restores a checkpoint before the ranks start,
-//! and delays the assignment's end until the last one is copied.
+//! and delays the assignment's end until its last checkpoint is copied.
 
 use super::Place;
 use super::activities::{Activity, ActivityState};
@@ -52,6 +52,7 @@ impl World {
         let plan =
             member_index.and_then(|index| self.members[index].state.resume_plan(id.allocation));
         let restored_step = plan.as_ref().filter(|plan| !plan.is_unavailable).and_then(|plan| {
+            // Without a checkpoint, the ranks start at step 0.
             let Some(point) = &plan.checkpoint else { return Some(0) };
             self.read_all_parts(machine_index, id, point).then_some(point.step)
         });
@@ -71,7 +72,7 @@ impl World {
         has_failed
     }
 
-    /// Returns whether each part was read. Reports the copies that are lost.
+    /// Returns whether all parts of the checkpoint could be read. Reports the copies that are lost.
     fn read_all_parts(
         &mut self,
         machine_index: usize,

@@ -108,8 +108,8 @@ pub(super) fn draw_episodes(
         let fault = match (profile, rng.below(20)) {
             (FaultProfile::SingleNodeIsolated, _) => {
                 let node_mask = 1 << rng.below(node_count as u64);
-                // `Inbound` is left out. In this model the node's own messages would then still
-                // arrive, but over TCP they would not.
+                // `Inbound` is left out as unrealistic: the simulation would still deliver the
+                // node's outbound messages, whereas TCP needs both directions.
                 let blocked_directions =
                     if rng.chance_permille(500) { Directions::Both } else { Directions::Outbound };
                 Fault::Partition(Partition {

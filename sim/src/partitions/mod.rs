@@ -3,9 +3,9 @@
 //! never finish. Each seed is one run. The subcommand's output and the rule names call a partition
 //! a "cut", and a run a "trial".
 //!
-//! The full simulator needs a thousand times as long to simulate a partition, and rarely lets an
-//! outage follow one immediately. This simulation has no Raft: there is a single state, which can
-//! change while a majority of the coordinators is up.
+//! The full simulator needs a thousand times as long to simulate a partition, and rarely has an
+//! outage immediately after a partition. This simulation has no Raft: there is a single state,
+//! which can change while a majority of the coordinators is up.
 //!
 //! | rule | what must hold |
 //! |---|---|

@@ -93,8 +93,8 @@ impl Node {
         self.job_ranks.iter().filter(|_| self.deadlines.is_some()).filter(is_alive)
     }
 
-    /// Sets the time of death of ranks whose stop signal is due. They ignore the signal, and die
-    /// only by the kill at their deadline.
+    /// Sets `dead_at_us` of the ranks whose stop signal is due. The ranks ignore that signal, and
+    /// run until they are killed at their kill deadline.
     pub(super) fn enforce_deadlines(&mut self, now_us: Micros) {
         let Some(deadlines) = self.deadlines else { return };
         for ranks in self.job_ranks.iter_mut().filter(|ranks| ranks.dead_at_us.is_none()) {

@@ -164,7 +164,8 @@ impl PartitionRun<'_> {
         for episode in self.episodes.iter().filter(is_active).filter(is_new) {
             match &episode.fault {
                 Fault::Outage(member_mask) => {
-                    self.totals.outage_count += u64::from(member_mask.count_ones() > 1)
+                    let stops_several_members = member_mask.count_ones() > 1;
+                    self.totals.outage_count += u64::from(stops_several_members)
                 }
                 Fault::Join(count) => self.pending_join_count += count,
                 Fault::Partition(partition) if partition.blocks_lease_renewal() => {

@@ -187,9 +187,9 @@ impl World {
         }
     }
 
-    /// Applies the next command for a reachable agent. It records the first of these that is due:
-    /// that the node is reachable again, a changed inventory, a cloud's notice, or the status of
-    /// its assignments.
+    /// Applies at most one command for a reachable agent. In order of priority, the command marks
+    /// the node reachable again, updates its inventory, records a cloud's notice, or reports the
+    /// status of its assignments.
     fn step_agent(&mut self, vm_index: usize, node_id: NodeId) {
         let node = &self.state.nodes[node_id];
         let machine = self.state.machine_of(node);

@@ -32,8 +32,8 @@ pub(super) struct WasteTracker {
 struct PoolWaste {
     /// When the pool last finished a task.
     last_task_finished_at_ms: u64,
-    /// The machine time of *idle* VMs: those above the pool's minimum size, while the pool ran no
-    /// job.
+    /// The machine time of *idle* VMs. While a pool runs no job, all VMs above its minimum size
+    /// count as idle.
     wasted_ms: u64,
     /// The largest number of idle VMs at one time.
     idle_vms_peak: u64,
@@ -148,8 +148,8 @@ impl World {
     /// Counts a pool's billed VMs above its minimum size, or returns 0 if any of its VMs runs a
     /// job. Records a violation if an overdue deletion has raised no alarm.
     ///
-    /// VMs that a restore removed from the state, or that are being deleted, do not count: the
-    /// cluster can only report a VM that it does not know or cannot delete.
+    /// VMs that a restore removed from the state, or that are being deleted, do not count. If the
+    /// cluster does not know a VM or cannot delete it, it can do no more than report that VM.
     fn count_idle_vms_and_check_deletions(&mut self, pool_index: usize) -> u64 {
         let mut idle_count: u64 = 0;
         let mut unreported_stuck_deletion = None;

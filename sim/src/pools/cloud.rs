@@ -64,7 +64,7 @@ pub(super) struct Vm {
     is_deleting: bool,
     /// From this time on, every API call sees the VM.
     visible_at_ms: u64,
-    /// When `state` last changed. It is read only once the VM is terminated.
+    /// When `state` last changed. This time matters only for a terminated VM.
     state_changed_at_ms: u64,
 }
 

@@ -98,8 +98,8 @@ impl World {
         );
     }
 
-    /// Restores a pool's original settings, if they were changed. After the last fault, this also
-    /// removes the budget.
+    /// Restores a pool's original settings, if they were changed. Also removes the budget, if the
+    /// injection of faults stopped more than a minute ago.
     pub(super) fn reset_pool_settings_and_budget(&mut self, pool_index: usize) {
         let budget = self.state.spending.budgets.first().map(|(key, budget)| (*key, budget.level));
         if let Some((key, level)) = budget.filter(|_| self.now_ms > FAULTS_END_AT_MS + MINUTE_MS) {

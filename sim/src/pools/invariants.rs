@@ -1,5 +1,5 @@
 //! The invariants of managed pools. They use the fake cloud, not the replicated state, to tell
-//! which VMs exist and run.
+//! which VMs exist and run. In this file, a *reclaim* means that the cloud takes a VM back.
 //!
 //! The checks also count *coverage points*: named events that show which situations the runs reach.
 
@@ -82,8 +82,8 @@ impl World {
         self.record_jobs_on_faulted_vms();
     }
 
-    /// Records that `backup` is about to replace the state. Outputs that VMs hold from before the
-    /// restore no longer need to be preserved.
+    /// Records that `backup` is about to replace the state. The jobs in the backup may then use
+    /// retries, and the outputs that VMs hold no longer need to be preserved.
     pub(super) fn record_restore(&mut self, backup: &State) {
         let names = self.state.machines.iter().map(|(_, machine)| &machine.name);
         let lost_names = names.filter(|name| backup.machine_named(name).is_none());
@@ -137,6 +137,8 @@ impl World {
         if !decisions.commands.is_empty() || !decisions.order_requests.is_empty() {
             return;
         }
+        // The autoscaler has nothing to do, so no pool may be above its maximum. Machines that are
+        // kept for their unsaved data do not count.
         for pool in self.pool_ids.clone() {
             let remaining_machines = self.state.machines_of(pool).filter(|(_, machine)| {
                 machine.phase <= MachinePhase::Joined && machine.unsaved_data.is_none()
@@ -214,8 +216,8 @@ impl World {
         }
     }
 
-    /// The first invariant that must hold at the end of the run and does not hold yet, with a
-    /// message.
+    /// Checks the invariants that must hold at the end of the run. Returns the name of the first
+    /// one that does not hold yet, and a message.
     pub(super) fn first_unsettled_invariant(&self) -> Option<(&'static str, String)> {
         if let Some((id, job)) = self.state.jobs.iter().find(|(_, job)| job.finished_at.is_none()) {
             return Some(("every_job_finishes", format!("job {id} is {:?}", job.state)));

@@ -164,8 +164,8 @@ impl World {
             NewMachine { name, token_id, token_secret_sha256: secret_sha256 }
         };
         let machines = (0..count).map(new_machine).collect();
-        // The address differs for each leader, to check that a repeated create call still has the
-        // same arguments.
+        // Each leader has a different address. This tests that a create call keeps its original
+        // arguments, even if it is repeated under another leader.
         let coordinator_addresses = vec![format!("leader{}:7100", self.leader.term).into()];
         let first_boot_inputs =
             FirstBootInputs { coordinator_addresses, ..FirstBootInputs::default() };

@@ -154,6 +154,6 @@ impl World {
                 should_remeasure,
             );
         }
-        self.schedule_settle_check(0);
+        self.schedule_settle_check(/* delay_ms */ 0);
     }
 }

@@ -391,7 +391,8 @@ impl World {
         self.broadcast_to_members(member_index, &Message::ForwardedCommands { commands });
     }
 
-    /// Appends an entry to a leader's log, starts to replicate it, and returns its index.
+    /// Appends an entry to a leader's log, starts to replicate it, and returns its index. With
+    /// `voter_sets`, the entry also changes the membership.
     pub fn append_entry(
         &mut self,
         member_index: usize,
@@ -443,8 +444,8 @@ impl World {
         }
     }
 
-    /// Sends a follower its next entries, or a snapshot if they were compacted. A heartbeat is sent
-    /// even if there are no new entries.
+    /// Sends a follower its next entries, or a snapshot if they were compacted. With
+    /// `is_heartbeat`, sends a message even if there are no new entries.
     pub fn replicate_to(&mut self, member_index: usize, follower_index: usize, is_heartbeat: bool) {
         let member = &mut self.members[member_index];
         let last_index = member.disk.last_position().index;
@@ -675,7 +676,8 @@ impl World {
             return;
         }
         let voter_sets = match &membership.new_voters {
-            Some(voters) => Some((voters.clone(), None)),
+            // The joint membership is committed, so the new voters take over alone.
+            Some(new_voters) => Some((new_voters.clone(), None)),
             None => {
                 if !membership.is_voter(member.id) {
                     self.step_down(member_index);

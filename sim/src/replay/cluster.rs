@@ -64,6 +64,7 @@ impl ReplayCluster {
             machines_peak: 0,
             unused_machine_count: 0,
             boot_duration_ms,
+            // These two ids are placeholders until the provider and the pool are created below.
             provider: PrincipalId(0),
             pool: PoolId(0),
             job_template: compile(&spec, &CompileContext::EMPTY),

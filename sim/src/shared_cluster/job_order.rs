@@ -141,8 +141,9 @@ impl OrderChecker {
             (has_reached_guarantee, Reverse(job.compiled.priority))
         };
         let best_key = jobs.iter().map(|(_, job)| sort_key(job)).min()?;
-        // A job with a promised hold stays in the tier (within its guarantee or not) in which it
-        // got that hold. It is first among the jobs with the same tier and priority.
+        // A job's *tier* says whether its workspace is within its guarantee. A job with a promised
+        // hold keeps the tier that it had when it got the hold, and is first among the jobs with
+        // the same tier and priority.
         let promise_key = |promise: &Promise| {
             let priority = state.jobs[promise.job].compiled.priority;
             (promise.tier != PromiseTier::Guaranteed, Reverse(priority))
@@ -191,8 +192,8 @@ fn check_first_job_waiting(
 ) -> Result<Option<u64>, Violation> {
     let state = round.state;
     let job = &round.state.jobs[id];
-    let is_never_released = |_: AllocationId, _: &Allocation| false;
-    require(!round.fits(job, is_never_released), invariant_name, || {
+    let release_nothing = |_: AllocationId, _: &Allocation| false;
+    require(!round.fits(job, release_nothing), invariant_name, || {
         format!("job {id} is first and fits, but waits")
     })?;
     let is_any_attempt_stopping =
@@ -226,7 +227,7 @@ fn check_first_job_waiting(
         let mut assignments =
             round.result.plan.placements.iter().flat_map(|placement| &placement.assignments);
         let placed_on_needed_node = assignments
-            .find(|assignment| !round.fits_on_node(job, assignment.node, is_never_released));
+            .find(|assignment| !round.fits_on_node(job, assignment.node, release_nothing));
         require(placed_on_needed_node.is_none(), "no_starvation", || {
             format!("job {id} waits for {placed_on_needed_node:?}")
         })?;
@@ -241,8 +242,8 @@ fn time_to_hold_all_nodes_ms(state: &State, job: &Job) -> u64 {
     let node_count = state.nodes.len() as u32;
     let mut interval_count = node_count;
     if queues.any(|queue| queue.priority == priority && queue.policy().uses_fair_share) {
-        // With fair share, the extension is slower. After one interval, the hold and its extension
-        // cover at least two nodes. Each doubling of the wait then adds one more.
+        // With fair share, a hold extends more slowly. After one interval, it covers at least two
+        // nodes. Each doubling of the wait then adds one more.
         interval_count = interval_count.max(2u32.pow(node_count.saturating_sub(2)));
     }
     HOLD_EXTENSION_INTERVAL_MS * u64::from(interval_count)

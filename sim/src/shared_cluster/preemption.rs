@@ -89,8 +89,8 @@ fn check_victims(round: &Round<'_>, preemption: &Preemption) -> Result<(), Viola
             "priority_respected",
             message,
         )?;
-        // A workspace may fall below its guarantee only by its final victim. So with all victims
-        // but the smallest preempted, it must still be above its guarantee.
+        // Only the last of a workspace's victims may take the workspace below its guarantee. So
+        // it must still be above its guarantee once all victims but the smallest are preempted.
         let victim_jobs = victims().map(|allocation| &state.jobs[allocation.job]);
         let victim_sizes: Vec<u64> = victim_jobs
             .filter(|other| other.workspace == victim.workspace)
@@ -153,7 +153,8 @@ fn check_first_hold(round: &Round<'_>) -> Result<(), Violation> {
 fn check_reservations(round: &Round<'_>) -> Result<(), Violation> {
     let state = round.state;
     for (name, reservation) in state.sharing.reservations.iter() {
-        // A reservation on very short notice waits a few seconds for other nodes to become idle.
+        // Until `settles_at_ms`, a new reservation may still exchange its nodes for idle ones, so
+        // jobs on its nodes may keep running.
         let begins_at_ms =
             reservation.window.starts_at_ms.max(reservation.settles_at_ms.unwrap_or(0));
         let running_allocations =

@@ -27,7 +27,7 @@ const MINUTE_MS: u64 = 60_000;
 /// The number of actions in a run, such as submissions and faults. The last one ends all drains.
 const ACTION_COUNT: u32 = 70;
 /// A run's event loop needs far fewer iterations than this, unless it is in a livelock.
-const STEPS_MAX: u32 = 5_000;
+const ITERATIONS_MAX: u32 = 5_000;
 
 pub(super) struct World<'r> {
     recorder: &'r mut Recorder,
@@ -127,7 +127,7 @@ impl World<'_> {
         let mut actions_done = 0;
         let mut next_action_at_ms = Some(self.cluster.now_ms);
         let mut wake_at_ms = None;
-        for _ in 0..STEPS_MAX {
+        for _ in 0..ITERATIONS_MAX {
             let next_exit_at_ms = self.exits_at_ms.values().min().copied();
             let event_times = [
                 next_action_at_ms,

@@ -16,11 +16,16 @@ pub(super) struct EstimateErrors {
     pending: BTreeMap<JobId, StartEstimate>,
     /// The number of sampled jobs that had to wait.
     waiting_count: usize,
-    /// For each job with a hold at submission, the actual start minus the estimate, in seconds.
+    /// For each sampled job, the actual start minus the estimate, in seconds. Excludes the jobs in
+    /// `lower_bound_errors_s`.
     errors_s: Vec<f64>,
-    /// The same for the jobs without a hold, whose estimate is only the earliest possible start.
+    /// The same difference for the jobs that had no hold yet (`NoHoldYet`). Their estimate is only
+    /// the earliest possible start.
     lower_bound_errors_s: Vec<f64>,
+    /// The number of started jobs whose estimate was *firm*: only an operator or a failure may
+    /// delay such a job.
     firm_count: usize,
+    /// The number of those jobs that started later than estimated.
     late_firm_count: usize,
 }
 

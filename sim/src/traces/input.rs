@@ -9,6 +9,10 @@ use yard_core::job::{Group, RequestedAmount};
 use yard_core::provision::MachineResources;
 
 const BYTES_PER_MIB: u32 = 1 << 20;
+/// A node's CPUs for each of its GPUs, if the options give no CPU count.
+const DEFAULT_CPUS_PER_GPU: u16 = 12;
+/// The least CPU that a job requests on a node, in thousandths.
+const REQUESTED_CPU_MILLI_MIN: u64 = 10;
 pub(super) const PARTS_PER_GPU: u64 = WHOLE_GPU_PARTS as u64;
 
 /// One job of a trace.
@@ -22,8 +26,8 @@ pub(super) struct TraceJob {
     pub(super) user: String,
     /// The job's node count, and the resources that it requests on each node.
     pub(super) group: Group,
-    /// The job's total GPU parts (fractions of a GPU) over all its nodes, before they are divided
-    /// among the nodes and rounded up.
+    /// The job's total GPUs over all its nodes, in ten-thousandths, before they are divided among
+    /// the nodes and rounded up.
     pub(super) gpu_parts: u64,
     /// The job's total CPUs over all its nodes, in thousandths, before they are divided among the
     /// nodes and rounded up.
@@ -56,7 +60,9 @@ pub(super) fn cluster_nodes(options: &Options) -> Result<Vec<MachineResources>, 
         });
     }
     let node_count = options.nodes.ok_or("describe the cluster with --nodes or --node-file")?;
-    let cpus = options.cpus_per_node.unwrap_or(u32::from(12 * options.gpus_per_node).max(1));
+    let cpus = options
+        .cpus_per_node
+        .unwrap_or(u32::from(DEFAULT_CPUS_PER_GPU * options.gpus_per_node).max(1));
     let memory_bytes = 1 << 40;
     let unspecified_model = "";
     let node =
@@ -64,8 +70,8 @@ pub(super) fn cluster_nodes(options: &Options) -> Result<Vec<MachineResources>, 
     Ok(vec![node; node_count as usize])
 }
 
-/// Parses a job. It gets the fewest nodes that can hold it, and its resources are divided equally
-/// among them, rounded up.
+/// Parses a job. The job gets the fewest nodes that have enough GPUs and CPUs, and its resources
+/// are divided equally among those nodes, rounded up.
 pub(super) fn parse_job(
     row: &Row<'_>,
     cluster_nodes: &[MachineResources],
@@ -99,7 +105,7 @@ pub(super) fn parse_job(
         nodes_min: node_count as u32,
         nodes_max: node_count as u32,
         ranks_per_node: 1,
-        cpus: RequestedAmount::Exactly(cpu_milli.div_ceil(node_count).max(10)),
+        cpus: RequestedAmount::Exactly(cpu_milli.div_ceil(node_count).max(REQUESTED_CPU_MILLI_MIN)),
         memory: RequestedAmount::Exactly(
             memory_bytes.div_ceil(node_count).max(BYTES_PER_MIB.into()),
         ),

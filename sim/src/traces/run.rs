@@ -18,6 +18,8 @@ use yard_core::provision::MachineResources;
 use yard_core::sharing::{Backfill, Entitlement, QueuePolicy, SharingCommand};
 use yard_scheduler::{Cache, SchedulerInputs, VictimChoice, WorkBudget, plan};
 
+/// The queue to which all jobs are submitted.
+const QUEUE: QueueId = QueueId(0);
 const CHECKPOINT_INTERVAL_MS: u64 = 30 * 60_000;
 /// A job with at least 32 GPUs is "large", and counts for the metric `large_wait_p99`. GPUs are
 /// counted in *parts*, ten-thousandths of a GPU.
@@ -108,7 +110,7 @@ impl Replay {
         });
         let queue =
             QueueConfig { policy, preemptible: is_preemption_enabled, ..QueueConfig::default() };
-        cluster.apply(ADMIN, &Command::Config(ConfigCommand::SetQueue(QueueId(0), queue)));
+        cluster.apply(ADMIN, &Command::Config(ConfigCommand::SetQueue(QUEUE, queue)));
         cluster.apply(ADMIN, &Command::Sharing(SharingCommand::EnableRecommendedRules));
         let gpu_parts: u64 =
             nodes.iter().map(|node| u64::from(node.gpu_count) * PARTS_PER_GPU).sum();
@@ -157,7 +159,7 @@ impl Replay {
         let mut compiled =
             CompiledJob { time_limit_ms: job.time_limit_ms, ..self.job_template.clone() };
         compiled.shape.groups = vec![job.group.clone()];
-        self.cluster.submit(self.tenants[&job.user], QueueId(0), compiled);
+        self.cluster.submit(self.tenants[&job.user], QUEUE, compiled);
         self.submitted_jobs.push(SubmittedJob {
             remaining_ms: job.duration_ms.unwrap_or(0),
             job,
@@ -373,7 +375,8 @@ impl Replay {
     }
 }
 
-/// Sorts `values`, and returns a percentile below 100; 0 if there are no values.
+/// Sorts `values`, and returns their percentile for `percent`, which must be below 100. Returns 0
+/// if there are no values.
 pub(super) fn percentile(values: &mut [f64], percent: usize) -> f64 {
     values.sort_by(f64::total_cmp);
     values.get(values.len() * percent / 100).copied().unwrap_or(0.0)

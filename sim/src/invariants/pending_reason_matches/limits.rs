@@ -1,5 +1,5 @@
-//! The oracle's check of the limits that quotas set, with the usage computed from the allocations.
-//! The oracle computes a task's expected pending reason without the scheduler.
+//! The [`Oracle`] computes a task's expected pending reason without the scheduler. This part checks
+//! the limits that quotas set, and computes their usage from the allocations.
 
 use super::Oracle;
 use std::collections::BTreeSet;
@@ -131,7 +131,7 @@ impl Oracle<'_> {
     }
 
     /// Whether one more task would exceed a limit in every pool that it may use, even before the
-    /// plan.
+    /// plan is applied.
     pub(super) fn would_exceed_limit_in_every_pool(&self, job: &Job) -> bool {
         let pools = self.allowed_pools(job);
         !pools.is_empty()

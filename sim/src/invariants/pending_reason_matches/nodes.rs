@@ -221,16 +221,16 @@ impl<'a> Oracle<'a> {
         domains
     }
 
-    /// Whether a job has one node group and no quota, and avoids no node after a failure there. It
-    /// is then easy to decide exactly whether a task fits.
+    /// Whether a job has one node group, no quota, and no node that it avoids because its tasks
+    /// keep failing there. For such a job, it is easy to decide exactly whether a task fits.
     pub(super) fn is_simple_job(&self, job: &Job) -> bool {
         let has_one_group = self.state.task_shapes.get(job.task_shape_id).groups.len() == 1;
         has_one_group && self.has_no_quota(job) && job.failing_node(self.now_ms).is_none()
     }
 
     /// Whether one more task certainly fits on the nodes, and within the limits of its quotas.
-    /// Always `false` for a job that has several groups, that avoids a node after a failure there,
-    /// or that is exclusive and has a quota.
+    /// Always `false` for a job that has several groups, that avoids a node on which its tasks keep
+    /// failing, or that is exclusive and has a quota.
     pub(super) fn certainly_fits(&self, job: &Job, assumption: Assumption) -> bool {
         let required_shape = &self.required_shape;
         let [group] = &required_shape.groups[..] else { return false };

@@ -1,9 +1,11 @@
 //! Counts the *excusable* faults: those that `auto_resume` need not charge to a task's retry
 //! budgets.
 //!
-//! - A hang or an error is excusable, unless a diagnosis blames the error on the program while the
-//!   task still waits for that diagnosis. Each sign of progress excuses one such fault. Without
-//!   progress, at most [`RESUMES_WITHOUT_PROGRESS_MAX`] in a row are excusable.
+//! - A hang or an error counts as *transient*, unless a diagnosis blames the error on the program
+//!   while the task still waits for that diagnosis.
+//! - Each sign of progress excuses one transient fault. Such a sign is an attempt that saved a
+//!   checkpoint, or a new training step at which an attempt hung or failed. Without progress, at
+//!   most [`RESUMES_WITHOUT_PROGRESS_MAX`] transient faults in a row are excusable.
 //! - An infrastructure fault is excusable once a later attempt has saved a checkpoint.
 
 use std::collections::BTreeSet;
@@ -69,7 +71,7 @@ impl ResumeHistory {
     pub(super) fn excusable_user_count(&self) -> u32 {
         let progress_count = self.saving_attempt_count + self.failed_steps.len() as u32;
         let resumes_max = progress_count + (progress_count + 1) * RESUMES_WITHOUT_PROGRESS_MAX;
-        let undecided_count = u32::from(self.undiagnosed_attempt.is_some());
-        self.transient_fault_count.min(resumes_max + undecided_count)
+        let undiagnosed_count = u32::from(self.undiagnosed_attempt.is_some());
+        self.transient_fault_count.min(resumes_max + undiagnosed_count)
     }
 }

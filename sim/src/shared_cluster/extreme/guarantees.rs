@@ -1,9 +1,14 @@
 //! The invariant `guaranteed_start_bounded`, as docs/reference/scheduling-rules.md states it.
 //!
-//! A task is *entitled* while its workspace's running and waiting tasks together fit the guarantee,
-//! and the task fits next to the attempts that guarantees and reservations protect. An entitled
-//! task waits for at most one *reclaim time*, plus one for each task that is ahead of it. The
-//! reclaim time is the longest time that it takes to preempt an attempt.
+//! A task is *entitled* while two conditions hold:
+//!
+//! - The running and waiting tasks of its workspace together fit the workspace's guarantee.
+//! - The task fits next to the attempts that are protected by guarantees or reservations.
+//!
+//! The *reclaim time* is the longest time that it takes to preempt an attempt. An entitled task
+//! waits for at most one reclaim time, plus one more for each task that is ahead of it.
+//!
+//! GPUs are counted in *parts*, which are ten-thousandths of a GPU.
 
 use crate::invariants::Violation;
 use crate::shared_cluster::oracle::{GPUS_PER_NODE, PARTS_PER_GPU, Round};
@@ -72,7 +77,8 @@ fn reclaim_time_ms(state: &State, job: &Job) -> u64 {
     2 * queue.policy().min_run_ms + queue.rules().stop_ms_max.expect("every queue has the limit")
 }
 
-/// Counts the other tasks that wait in the job's workspace, reclaim a guarantee, or are preempting.
+/// Counts the tasks that are ahead of the job's next task: the other waiting tasks of the same
+/// workspace, and the tasks of any workspace that are reclaiming a guarantee or preempting.
 fn count_tasks_ahead(round: &Round<'_>, job: &Job) -> u64 {
     let sharing = &round.state.sharing;
     let own_jobs = round.pending_jobs().filter(|(_, other)| other.workspace == job.workspace);
@@ -106,8 +112,8 @@ fn uses_guarantee(state: &State, job: &Job) -> bool {
 }
 
 /// An upper limit on the GPU parts that a task is charged on each node. A task counts as a whole
-/// node if it is exclusive, or requests an explicit amount of CPUs or memory. In this run, such
-/// amounts are most of a node.
+/// node if it is exclusive, or requests an explicit amount of CPUs or memory. In this simulation,
+/// an explicit amount is always most of a node.
 fn charge_per_node(shape: &TaskShape) -> u64 {
     let group = &shape.groups[0];
     let is_proportional = [group.cpus, group.memory] == [RequestedAmount::Auto; 2];

@@ -119,8 +119,9 @@ impl World<'_> {
         }
     }
 
-    /// Discards the expected start times if a reservation is new, or its nodes or times have
-    /// changed. That counts as an intervention of the operator, which may delay any job.
+    /// Resets the promise and guarantee checkers if a reservation is new, or its nodes or times
+    /// have changed. Such a change counts as an intervention of the operator, which may delay any
+    /// job beyond the start time that the checkers expect.
     fn restart_checks_if_nodes_were_reserved(&mut self) {
         let reservations = self.cluster.state.sharing.reservations.iter();
         let reserved_nodes: Vec<_> = reservations

@@ -21,7 +21,7 @@ pub(super) struct Nodes {
 /// The behavior that was drawn for an attempt.
 #[derive(Debug)]
 struct Attempt {
-    /// When its preparation ends; `None` once it has.
+    /// When its preparation ends; `None` once the attempt has started or is being stopped.
     starts_at_ms: Option<u64>,
     exits_at_ms: u64,
     exit_code: i32,
@@ -46,8 +46,8 @@ impl Attempt {
         }
     }
 
-    /// Moves the exit of an attempt that is being stopped. The attempt exits now, unless it is
-    /// running and ignores the stop signal. Then it exits at the latest when its node kills it.
+    /// Brings forward the exit of an attempt that is being stopped. A running attempt that ignores
+    /// the stop signal exits at the latest when its node kills it. Any other attempt exits now.
     fn observe_stop(&mut self, now_ms: u64, allocation: &Allocation, compiled: &CompiledJob) {
         let mut stops_at_ms = now_ms;
         if self.ignores_stop && self.starts_at_ms.is_none() {

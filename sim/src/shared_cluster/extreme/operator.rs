@@ -27,7 +27,8 @@ pub(super) fn set_up_cluster(
     let settings = SchedulerSettings { half_life_ms, ..SchedulerSettings::default() };
     let mut commands = vec![Command::Sharing(SharingCommand::Configure(settings))];
     commands.extend(draw_queues(rng).into_iter().map(Command::Config));
-    // A quarter of the runs have no guarantees, since more start estimates are firm without them.
+    // A quarter of the runs have no guarantees, since more start estimates are then *firm*: only an
+    // operator or a failure may delay the task beyond such an estimate.
     if rng.chance_permille(750) {
         let mut unguaranteed_gpus = node_count * GPUS_PER_NODE;
         for workspace in users.workspaces() {

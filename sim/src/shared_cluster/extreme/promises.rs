@@ -1,11 +1,11 @@
 //! The invariants of waiting tasks' holds.
 //!
 //! - `firm_estimate_kept`: a task starts no later than an estimate that `yard why` calls firm.
-//! - `idling_hold_kept`: once a hold keeps a GPU idle, it remains until its task starts. Its start
-//!   moves later only for a job that the documented order puts first.
+//! - `idling_hold_kept`: once a hold keeps a GPU idle, the hold remains until its task starts. Its
+//!   start may be delayed only in favor of a job that comes first in the documented order.
 //!
-//! The checks of a job start again when its owner changes it, and when the operator makes a
-//! reservation. They are suspended while failures keep the job off a node, or while any node
+//! The checks of a job start again when its owner changes it, and when a reservation is made or
+//! its nodes change. They are suspended while failures keep the job off a node, or while any node
 //! accepts no work.
 
 use crate::invariants::Violation;
@@ -35,13 +35,13 @@ struct IdlingHold {
 
 impl IdlingHold {
     fn observe(round: &Round<'_>, job: JobId) -> IdlingHold {
-        let hold = first_hold_of(round, job);
+        let hold = next_task_hold(round, job);
         let mut holds = round.result.withheld.holds.iter();
-        let first_hold = holds.find(|other| !other.assignments.is_empty());
+        let first_hold_in_round = holds.find(|other| !other.assignments.is_empty());
         IdlingHold {
             job,
             starts_at_ms: hold.map_or(u64::MAX, expected_start_ms),
-            may_be_delayed: hold.is_none() || first_hold != hold,
+            may_be_delayed: hold.is_none() || first_hold_in_round != hold,
         }
     }
 }
@@ -149,7 +149,7 @@ impl PromiseChecker {
         let state = round.state;
         for idling in &mut self.idling_holds {
             let job = idling.job;
-            let hold = first_hold_of(round, job);
+            let hold = next_task_hold(round, job);
             let has_promise = state.sharing.promises().iter().any(|promise| promise.job == job);
             require(
                 hold.is_some() || idling.may_be_delayed && has_promise,
@@ -173,7 +173,7 @@ impl PromiseChecker {
         for hold in &round.result.withheld.holds {
             let job = hold.job;
             if hold.kind == HoldKind::Waiting
-                && first_hold_of(round, job) == Some(hold)
+                && next_task_hold(round, job) == Some(hold)
                 && hold.assignments.iter().any(|held| keeps_gpu_idle(round, hold, held))
                 && self.idling_holds.iter().all(|idling| idling.job != job)
             {
@@ -189,7 +189,7 @@ fn expected_start_ms(hold: &Hold) -> u64 {
 }
 
 /// The hold of a job's next task.
-fn first_hold_of<'r>(round: &Round<'r>, job: JobId) -> Option<&'r Hold> {
+fn next_task_hold<'r>(round: &Round<'r>, job: JobId) -> Option<&'r Hold> {
     round.result.withheld.holds.iter().find(|hold| {
         hold.job == job && hold.kind != HoldKind::Extension && !hold.assignments.is_empty()
     })

@@ -31,7 +31,7 @@ impl ReservationChecker {
     ) -> Result<(), Violation> {
         let now_ms = state.now_ms();
         let stop_ms_max = state.queues[QueueId(0)].settings.rules().stop_ms_max;
-        let lead_time_ms = stop_ms_max.expect("every queue has the limit") + MINUTE_MS;
+        let lead_time_ms_min = stop_ms_max.expect("every queue has the limit") + MINUTE_MS;
         for (name, reservation) in state.sharing.reservations.iter() {
             let window = reservation.window;
             if reservation.nodes.len() < reservation.request.node_count as usize {
@@ -48,7 +48,7 @@ impl ReservationChecker {
             }
             let has_nodes_since_ms = occurrence.has_nodes_since_ms;
             if window.starts_at_ms > now_ms
-                || has_nodes_since_ms + lead_time_ms > window.starts_at_ms
+                || has_nodes_since_ms + lead_time_ms_min > window.starts_at_ms
             {
                 continue;
             }

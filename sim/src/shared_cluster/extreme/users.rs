@@ -1,5 +1,5 @@
-//! The users of a run. They draw each job setting that affects scheduling, and each command that an
-//! owner may send, from the extremes.
+//! The simulated users of a run. They submit jobs with random, often extreme values for the
+//! settings that affect scheduling, and send random commands that change those jobs.
 
 use super::{DAY_MS, HOUR_MS, MINUTE_MS, SECOND_MS};
 use crate::instant_cluster::{CLUSTER_START_WALL_MS, InstantCluster, Tenant};
@@ -148,6 +148,7 @@ impl Users {
     }
 }
 
+/// A random command that changes `job`. `replacement` is used only for `JobCommand::Replace`.
 fn draw_change(rng: &mut Rng, id: JobId, job: &Job, replacement: Box<JobSubmission>) -> JobCommand {
     let reason = String::new();
     if job.blockers.hold_reason.is_some() && rng.chance_permille(700) {

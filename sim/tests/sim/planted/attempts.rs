@@ -1,5 +1,6 @@
 //! Planted violations about attempts: their numbers, exit causes, retries and overlaps. A planted
-//! violation is a fabricated history that an invariant must detect.
+//! violation is a fabricated history that an invariant must detect. The *ground truth* is the
+//! simulator's record of what really happened.
 
 use super::*;
 use yard_common::state::TaskState;
@@ -190,11 +191,12 @@ fn observe_retry_after_growth(failing_nodes: [u32; 2]) -> DetectedViolation {
         ]
     };
     // The ground truth records each assignment as a GPU grant, here an empty one.
+    let group_index = 0;
     for (allocation, machine_index) in [(1, 0), (2, 0), (2, 1)] {
         checkers
             .truth
             .gpu_grants
-            .insert((AllocationId(allocation), 0, machine_index), Default::default());
+            .insert((AllocationId(allocation), group_index, machine_index), Default::default());
     }
     assert_eq!(
         checkers.observe_events(attempt_events(1, ExitCause::Resized), &cluster.state),
@@ -225,8 +227,8 @@ fn accepts_free_retry_after_growth_when_the_new_node_fails_first() {
     assert_eq!(observe_retry_after_growth([1, 0]), None);
 }
 
-/// The watchdog reports that an attempt hangs, and with `has_recovered` that it has recovered. The
-/// watchdog then requests a restart, which stops the attempt.
+/// The watchdog reports that an attempt hangs. If `has_recovered` is set, it next reports that the
+/// attempt has recovered. Finally it requests a restart, which stops the attempt.
 fn observe_watchdog_stop(auto_resumes: bool, has_recovered: bool) -> DetectedViolation {
     let mut cluster = TestCluster::new();
     let job = cluster.submit(ONE_NODE, |compiled| compiled.stall_timeout_ms = None);
@@ -271,7 +273,11 @@ fn observe_reboots_and_losses(reboot_count: u64, loss_count: u32) -> DetectedVio
     let mut checkers = Checkers::with_leader();
     let machine_index = 3;
     // Record the task's assignment on that machine, as an empty GPU grant.
-    checkers.truth.gpu_grants.insert((AllocationId(1), 0, machine_index), Default::default());
+    let group_index = 0;
+    checkers
+        .truth
+        .gpu_grants
+        .insert((AllocationId(1), group_index, machine_index), Default::default());
     for reboot_index in 0..reboot_count {
         checkers.truth.now_us += reboot_index * US_PER_SECOND;
         checkers.truth.record_momentary_fault(
@@ -298,7 +304,7 @@ fn accepts_one_lost_attempt_per_fault() {
     assert_eq!(observe_reboots_and_losses(/* reboot_count */ 2, /* loss_count */ 2), None);
 }
 
-/// Starts a job that needs a capability on the given machine. Only machine 2 has an old agent,
+/// On the given machine, starts a job that needs a capability. Only machine 2 has an old agent,
 /// which lacks that capability.
 fn observe_start_needing_capability(machine_index: usize) -> DetectedViolation {
     let mut checkers = Checkers::with_truth(ground_truth_with_job(IsolationClass::Fenced));
@@ -351,7 +357,7 @@ fn observe_fenced_overlap(overlap_s: u64, multi_voter_renewal_at_s: u64) -> Dete
     checkers.truth.record_start(first_execution());
     checkers.truth.record_start(second_execution());
     checkers.truth.now_us = overlap_s * US_PER_SECOND;
-    let older_index = checkers.truth.record_end(machine_index, assignment, None);
+    let older_index = checkers.truth.record_end(machine_index, assignment, /* exit */ None);
     let violation = checkers.invariants.observe(
         &Observation::RanksEnded(&checkers.truth.executions[older_index]),
         &checkers.truth,
@@ -370,7 +376,8 @@ fn accepts_overlap_up_to_the_fence_time() {
 
 #[test]
 fn fence_time_is_an_hour_until_a_cluster_with_several_voters_renews_the_lease() {
-    assert_eq!(observe_fenced_overlap(72, 71), None);
-    assert_eq!(observe_fenced_overlap(132, 71), Some("fenced_overlap_bounded"));
-    assert_eq!(observe_fenced_overlap(3_700, 3_699), Some("fenced_overlap_bounded"));
+    let violation = Some("fenced_overlap_bounded");
+    assert_eq!(observe_fenced_overlap(72, /* multi_voter_renewal_at_s */ 71), None);
+    assert_eq!(observe_fenced_overlap(132, /* multi_voter_renewal_at_s */ 71), violation);
+    assert_eq!(observe_fenced_overlap(3_700, /* multi_voter_renewal_at_s */ 3_699), violation);
 }

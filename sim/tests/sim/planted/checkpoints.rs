@@ -19,8 +19,8 @@ const ARCHIVE: ArchiveKey = ArchiveKey {
     hash: Digest([1; 32]),
 };
 
-/// A state with a safe checkpoint on nodes 0 and 1, and checkers for which the first `copy_count`
-/// of those nodes really have it.
+/// Returns a state that lists a safe checkpoint on nodes 0 and 1, and the checkers. In the
+/// checkers' ground truth, only the first `copy_count` of those nodes have a copy.
 fn safe_checkpoint(copy_count: usize) -> (State, Checkers) {
     let part = Part {
         origin: NodeId(0),
@@ -69,7 +69,10 @@ fn detects_deletion_of_the_last_copy() -> DetectedViolation {
     // A fault destroys one copy, which is allowed. The cluster then deletes the other.
     checkers.truth.checkpoint_copies.destroy(Place::Machine(0), ARCHIVE);
     assert_eq!(checkers.observe_events(vec![], &state), None);
-    checkers.truth.checkpoint_copies.delete_unless(Place::Machine(1), |_| false);
+    checkers
+        .truth
+        .checkpoint_copies
+        .delete_unless(Place::Machine(1), /* is_needed */ |_| false);
     checkers.observe_events(vec![], &state)
 }
 

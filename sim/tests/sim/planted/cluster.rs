@@ -112,6 +112,11 @@ fn detects_job_still_on_a_node_whose_notice_is_due() -> DetectedViolation {
     checkers.observe_events(vec![Event::ObjectChanged(Object::Node(node_id))], &cluster.state)
 }
 
+/// A delay that is shorter than the lease of 3 s that the checker assumes.
+const WITHIN_LEASE_MS: u64 = 700;
+/// A delay that is longer than that lease.
+const AFTER_LEASE_MS: u64 = 3_100;
+
 /// An agent stops for maintenance and returns, and `lost_after_ms` later its node is marked `Lost`.
 /// With `is_repeated_request`, the maintenance request repeats an old one and has no effect.
 fn observe_loss_after_maintenance(
@@ -137,19 +142,19 @@ fn observe_loss_after_maintenance(
 
 fn detects_node_marked_lost_within_a_lease_after_maintenance() -> DetectedViolation {
     let is_repeated_request = false;
-    observe_loss_after_maintenance(700, is_repeated_request)
+    observe_loss_after_maintenance(WITHIN_LEASE_MS, is_repeated_request)
 }
 
 #[test]
 fn accepts_node_marked_lost_a_full_lease_after_maintenance() {
     let is_repeated_request = false;
-    assert_eq!(observe_loss_after_maintenance(3_100, is_repeated_request), None);
+    assert_eq!(observe_loss_after_maintenance(AFTER_LEASE_MS, is_repeated_request), None);
 }
 
 #[test]
 fn accepts_node_marked_lost_within_a_lease_after_a_repeated_request() {
     let is_repeated_request = true;
-    assert_eq!(observe_loss_after_maintenance(700, is_repeated_request), None);
+    assert_eq!(observe_loss_after_maintenance(WITHIN_LEASE_MS, is_repeated_request), None);
 }
 
 /// Observes two successive cluster times, both at the true time `true_time_s`.
@@ -225,7 +230,7 @@ fn submit_deferred_job() -> (TestCluster, JobId, Checkers) {
 
 fn detects_start_before_the_not_before_time() -> DetectedViolation {
     let (cluster, job, mut checkers) = submit_deferred_job();
-    checkers.observe_events(vec![granted_event_for_job(job, 1)], &cluster.state)
+    checkers.observe_events(vec![granted_event_for_job(job, /* attempt */ 1)], &cluster.state)
 }
 
 fn detects_job_still_deferred_after_its_not_before_time() -> DetectedViolation {

@@ -44,11 +44,12 @@ fn detects_lost_acknowledged_job() -> DetectedViolation {
 fn detects_job_without_a_request() -> DetectedViolation {
     let mut cluster = TestCluster::new();
     cluster.submit(ONE_NODE, |_| ());
+    // `observe_end_of_run` supplies a request for each job, so it detects nothing.
     assert_eq!(Checkers::with_leader().observe_end_of_run(&cluster.state), None);
-    let requests = BTreeMap::new();
+    let no_requests = BTreeMap::new();
     Checkers::with_leader().observe(&Observation::RunFinished {
         state: &cluster.state,
-        requests: &requests,
+        requests: &no_requests,
         members: &[],
     })
 }
@@ -92,7 +93,7 @@ fn observe_unapplied_cancel() -> (Checkers, TestCluster, JobId) {
 
 fn detects_grant_to_a_cancelled_task() -> DetectedViolation {
     let (mut checkers, cluster, job) = observe_unapplied_cancel();
-    checkers.observe_events(vec![granted_event_for_job(job, 1)], &cluster.state)
+    checkers.observe_events(vec![granted_event_for_job(job, /* attempt */ 1)], &cluster.state)
 }
 
 fn detects_cancelled_task_that_never_finishes() -> DetectedViolation {
@@ -190,8 +191,8 @@ fn detects_pending_reason_that_contradicts_the_plan() -> DetectedViolation {
 #[test]
 fn accepts_correct_pending_reasons() {
     let mut cluster = TestCluster::new();
-    // Four gangs take all eight GPUs. Then come a task and a gang that must wait, a job with more
-    // nodes than the cluster, and a held job.
+    // Four gangs take all eight GPUs. Then come a one-node and a two-node job that must wait, a job
+    // with more nodes than the cluster, and a held job.
     for node_count in [2, 2, 2, 2, 1, 2, 3] {
         cluster.submit(node_count, |_| ());
     }
@@ -227,5 +228,6 @@ fn detects_trial_started_without_parameters() -> DetectedViolation {
     let mut cluster = TestCluster::new();
     let job = cluster.submit(ONE_NODE, |_| ());
     cluster.state.jobs[job].search = Some(Box::default());
-    Checkers::with_leader().observe_events(vec![granted_event_for_job(job, 1)], &cluster.state)
+    Checkers::with_leader()
+        .observe_events(vec![granted_event_for_job(job, /* attempt */ 1)], &cluster.state)
 }

@@ -105,7 +105,8 @@ fn observe_overtaken_gang(
     set_earlier_state: impl FnOnce(&mut Node),
 ) -> DetectedViolation {
     let mut cluster = TestCluster::new();
-    cluster.join_node(2, Vec::new());
+    let no_gpus = Vec::new();
+    cluster.join_node(2, no_gpus);
     let make_exclusive = |compiled: &mut CompiledJob| compiled.shape.is_exclusive = true;
     cluster.submit(ONE_NODE, |_| ());
     cluster.commit_plan();
