@@ -144,7 +144,7 @@ impl ConformanceTest {
         let coordinator_addresses =
             vec![listener.local_addr().map_err(listen_error)?.to_string().into()];
         let name = generate_machine_name("yard-test", rand::random());
-        let first_boot_data = first_boot::test_user_data(
+        let first_boot_data = first_boot::conformance_user_data(
             &name,
             &config.coordinators,
             &options.outbound_targets,

@@ -84,7 +84,7 @@ fn plan_rollback(states: &[HostState], view: Option<&ClusterView>) -> (Plan, Vec
         }
         for role in state.active_roles() {
             let mut change = DaemonChange::of_program(index, role, &previous.sha256);
-            change.changes_program = installation.program_of(role) != Some(&previous.sha256);
+            change.changes_program = installation.program_sha256_of(role) != Some(&previous.sha256);
             if change.changes_program {
                 plan.daemons.push(change);
             }

@@ -74,8 +74,11 @@ impl PatternParser {
         // A comma that the pattern requires after the group ends the number.
         let searched_text =
             if requires_comma_after(pattern, line, group) { &line[..group.end()] } else { line };
-        let range =
-            self.number_finder.whole_number(searched_text, group.range(), commas_separate_values);
+        let range = self.number_finder.complete_number(
+            searched_text,
+            group.range(),
+            commas_separate_values,
+        );
         let mut groups = pattern.capture_names().flatten().filter_map(|name| captures.name(name));
         let includes_other_group = groups.any(|other| {
             other.range() != group.range() && other.start() < range.end && range.start < other.end()

@@ -48,7 +48,7 @@ impl NumberFinder {
     /// Extends `capture` to the complete number, which need not be an integer: a capture of `1.5`
     /// in `1.5e-3` yields the range of `1.5e-3`. If the capture is not a number, returns its range
     /// without trailing punctuation.
-    pub(crate) fn whole_number(
+    pub(crate) fn complete_number(
         &self,
         line: &str,
         capture: Range<usize>,

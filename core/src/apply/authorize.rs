@@ -69,7 +69,7 @@ impl State {
     /// cluster admin; otherwise the reply would reveal whether the token exists.
     fn required_actor_for_revocation(&self, token: TokenId) -> RequiredActor {
         let scope = self.tokens.get(&token).map(|token| token.scope);
-        scope.map_or(RequiredActor::ClusterRole(Role::Admin), RequiredActor::for_token_creation)
+        scope.map_or(RequiredActor::ClusterRole(Role::Admin), RequiredActor::for_token_scope)
     }
 
     fn has_permission(&self, actor: Actor, required_actor: RequiredActor) -> bool {

@@ -46,7 +46,7 @@ pub(crate) enum RequiredActor {
     /// The job's owner, while still a user of its workspace, or an admin of that workspace. An
     /// operator is not enough, because access to the ranks means acting as the job's owner.
     OwnerOrAdmin(JobId),
-    /// An actor that may revoke this token; see [`RequiredActor::for_token_creation`].
+    /// An actor that may revoke this token; see [`RequiredActor::for_token_scope`].
     TokenRevoker(TokenId),
     /// This user, or the portal if the user is linked to an account of the identity provider.
     UserOrPortal(PrincipalId),
@@ -259,7 +259,7 @@ fn access_preconditions(command: &AccessCommand) -> Preconditions {
             BY_ADMIN.marked_as_new_work().with_required_level(feature::BUDGETS)
         }
         AccessCommand::AddToken { scope, .. } => {
-            Preconditions::issued_by(RequiredActor::for_token_creation(*scope)).marked_as_new_work()
+            Preconditions::issued_by(RequiredActor::for_token_scope(*scope)).marked_as_new_work()
         }
         AccessCommand::DropToken(token) => {
             Preconditions::issued_by(RequiredActor::TokenRevoker(*token))
@@ -284,7 +284,7 @@ fn access_preconditions(command: &AccessCommand) -> Preconditions {
 impl RequiredActor {
     /// The actors that may create or revoke a token with this scope. For a session token, this
     /// covers only revocation: its user or the portal creates it.
-    pub(crate) fn for_token_creation(scope: TokenScope) -> RequiredActor {
+    pub(crate) fn for_token_scope(scope: TokenScope) -> RequiredActor {
         match scope {
             TokenScope::JoinPool(_) | TokenScope::RenewNodeCertificate(_) => {
                 RequiredActor::ClusterRole(Role::Operator)

@@ -54,7 +54,7 @@ pub(super) async fn summary_page(
     };
     let (status, history, steps, goodput, stacks, charts, ()) = tokio::join!(
         status::render(&viewer, &frame, spec.as_ref()),
-        usage::AttemptHistory::load(&viewer, &frame),
+        usage::PricedAttempts::load(&viewer, &frame),
         progress::Steps::load(&viewer, &frame),
         goodput_card::load(&viewer, &frame),
         stacks_card::render(&viewer, &frame),

@@ -340,8 +340,12 @@ mod tests {
         refusing_socket.bind(any_port.parse().unwrap()).unwrap();
         let coordinators = [format!("localhost:{}", listener.local_addr().unwrap().port())];
         let outbound = [refusing_socket.local_addr().unwrap().to_string()];
-        let user_data =
-            first_boot::test_user_data("test", &coordinators, &outbound, &Default::default());
+        let user_data = first_boot::conformance_user_data(
+            "test",
+            &coordinators,
+            &outbound,
+            &Default::default(),
+        );
         let vm = FakeVm::from_user_data(&user_data.unwrap());
         for (name, class) in [("gpu", "0x030200"), ("nvswitch", "0x068000")] {
             vm.write(&format!("sys/bus/pci/devices/{name}/vendor"), "0x10de\n");

@@ -78,7 +78,7 @@ pub fn user_data(
 ///
 /// # Errors
 /// Like [`user_data`].
-pub(crate) fn test_user_data(
+pub(crate) fn conformance_user_data(
     name: &str,
     coordinators: &[String],
     outbound_targets: &[String],

@@ -93,7 +93,7 @@ impl Installation {
     }
 
     /// The SHA-256 of the program that a daemon runs, or would run if it were started.
-    pub(crate) fn program_of(&self, role: Role) -> Option<&str> {
+    pub(crate) fn program_sha256_of(&self, role: Role) -> Option<&str> {
         let installed = self.program.as_ref().map(|program| program.sha256.as_str());
         self.daemon(role).running_sha256.as_deref().or(installed)
     }

@@ -96,7 +96,8 @@ pub(crate) fn plan_host(
 ) -> Result<Vec<DaemonChange>, Problem> {
     let installation = &state.installation;
     let program_sha256 = choices.program_sha256.as_str();
-    let runs_wanted_program = |role: Role| installation.program_of(role) == Some(program_sha256);
+    let runs_wanted_program =
+        |role: Role| installation.program_sha256_of(role) == Some(program_sha256);
     // If all daemons run the wanted program but `/usr/local/bin/yard` is another one, their next
     // restart would change their version. Updating any one daemon replaces that file.
     let mut is_installed_program_stale = state.active_roles().all(runs_wanted_program)

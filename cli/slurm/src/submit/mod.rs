@@ -100,8 +100,9 @@ pub(crate) async fn submit(
     let layout = layout::plan(&resources, &placement.sizes);
     let layout = layout.map_err(|error| reject(layout_rejection(error, &placement.sizes)))?;
     layout.warnings.iter().for_each(|warning| program.report(warning));
-    let plan = spec::Plan { name, queue: &queue.name, resources, placement, layout, dependencies };
-    let (job_file, description) = spec::build(session, options, &plan, script)?;
+    let resolved_job =
+        spec::ResolvedJob { name, queue: &queue.name, resources, placement, layout, dependencies };
+    let (job_file, description) = spec::build(session, options, &resolved_job, script)?;
     let request = v1::SubmitRequest {
         workspace: options.text("account").unwrap_or_default().into(),
         spec: job_file.to_string(),

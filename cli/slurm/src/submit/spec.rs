@@ -53,7 +53,7 @@ pub(crate) struct Script {
 
 /// A job's name, queue, resources and dependencies, as resolved from its options.
 #[derive(Debug)]
-pub(super) struct Plan<'a> {
+pub(super) struct ResolvedJob<'a> {
     pub(super) name: &'a str,
     pub(super) queue: &'a str,
     pub(super) resources: Resources,
@@ -67,14 +67,14 @@ pub(super) struct Plan<'a> {
 pub(super) fn build(
     session: &Session,
     options: &Options,
-    plan: &Plan<'_>,
+    resolved_job: &ResolvedJob<'_>,
     script: Option<Script>,
 ) -> Result<(Value, Description), Failure> {
     let array = options
         .text("array")
         .map(|text| parse_array(text).map_err(|error| error.into_failure(session.program)));
     let array = array.transpose()?;
-    let description = describe(session, options, plan, script.as_ref(), array.as_ref())?;
+    let description = describe(session, options, resolved_job, script.as_ref(), array.as_ref())?;
     let settings = Settings {
         description: description.clone(),
         arguments: script.as_ref().map(|script| script.arguments.clone()).unwrap_or_default(),
@@ -87,13 +87,13 @@ pub(super) fn build(
     };
     let (content, variables) =
         script.map(|script| (script.content, script.variables)).unwrap_or_default();
-    let share = plan.layout.share;
+    let share = resolved_job.layout.share;
     let memory =
         share.memory_mib.map_or_else(|| "auto".into(), |size_mib| format!("{size_mib}MiB"));
     let mut job_file = json!({
-        "name": native_name(plan.name),
+        "name": native_name(resolved_job.name),
         "annotations": {description::ANNOTATION: json!(description).to_string()},
-        "queue": plan.queue,
+        "queue": resolved_job.queue,
         "launch": "steps",
         "image": "host",
         "command": job::command(job::Action::Run),
@@ -101,22 +101,21 @@ pub(super) fn build(
         // `salloc` and `srun` may run on a machine that shares no directory with the nodes.
         "workdir": if description.is_batch { description.directory.as_str() } else { "/" },
         "umask": format!("{:04o}", current_umask()),
-        "nodes": plan.layout.node_count,
-        "exclusive": plan.layout.is_exclusive,
+        "nodes": resolved_job.layout.node_count,
+        "exclusive": resolved_job.layout.is_exclusive,
         "resources": {"cpus": share.cpus, "memory": memory},
         "place": {
-            "labels": plan.placement.labels,
-            "only_nodes": plan.resources.required_nodes,
-            "exclude_nodes": plan.resources.excluded_nodes,
+            "labels": resolved_job.placement.labels,
+            "only_nodes": resolved_job.resources.required_nodes,
+            "exclude_nodes": resolved_job.resources.excluded_nodes,
         },
-        "after": plan.dependencies.after,
+        "after": resolved_job.dependencies.after,
         "hold": options.has("hold"),
         "priority": priority(options)?,
     });
     if share.gpus > 0 {
         // Identify GPUs by index, because Slurm scripts expect numbers in `CUDA_VISIBLE_DEVICES`.
-        job_file["resources"]["gpus"] =
-            json!({"count": share.gpus, "model": plan.placement.gpu_models, "ids": "index"});
+        job_file["resources"]["gpus"] = json!({"count": share.gpus, "model": resolved_job.placement.gpu_models, "ids": "index"});
     }
     if !description.may_requeue {
         job_file["retry"] = json!("none");
@@ -176,7 +175,7 @@ fn add_time_limit_and_start_delay(options: &Options, job_file: &mut Value) -> Re
 fn describe(
     session: &Session,
     options: &Options,
-    plan: &Plan<'_>,
+    resolved_job: &ResolvedJob<'_>,
     script: Option<&Script>,
     array: Option<&Array>,
 ) -> Result<Description, Failure> {
@@ -186,18 +185,18 @@ fn describe(
     let directory = normalize(&submit_directory.join(options.text("chdir").unwrap_or_default()));
     let mut variables = variables::from_pairs([
         ("SLURM_CLUSTER_NAME", session.cluster_name().into()),
-        ("SLURM_JOB_NAME", plan.name.into()),
-        ("SLURM_JOB_PARTITION", plan.queue.into()),
+        ("SLURM_JOB_NAME", resolved_job.name.into()),
+        ("SLURM_JOB_PARTITION", resolved_job.queue.into()),
         ("SLURM_JOB_QOS", "normal".into()),
         ("SLURM_SUBMIT_DIR", submit_directory.to_string_lossy().into()),
         ("SLURM_SUBMIT_HOST", host_name()),
     ]);
-    variables.extend(option_variables(options, plan));
+    variables.extend(option_variables(options, resolved_job));
     variables.extend(array.map(array_variables).unwrap_or_default());
     let default_stdout = if array.is_some() { "slurm-%A_%a.out" } else { "slurm-%j.out" };
     let batch_pattern = |name| script.and(options.text(name)).map(String::from);
     Ok(Description {
-        name: plan.name.into(),
+        name: resolved_job.name.into(),
         comment: options.text("comment").map(String::from),
         user: unix_login(),
         is_batch: script.is_some(),
@@ -205,22 +204,22 @@ fn describe(
         directory: directory.to_string_lossy().into(),
         stdout_pattern: batch_pattern("output").or(script.map(|_| default_stdout.into())),
         stderr_pattern: batch_pattern("error"),
-        dependencies: plan.dependencies.items.clone(),
+        dependencies: resolved_job.dependencies.items.clone(),
         may_requeue: script.is_some() && !options.has("no-requeue"),
         last_index: array.and_then(|array| array.indices.last().copied()),
-        task_count: plan.layout.task_count,
-        cpus_per_task: plan.resources.cpus_per_task.unwrap_or(1),
+        task_count: resolved_job.layout.task_count,
+        cpus_per_task: resolved_job.resources.cpus_per_task.unwrap_or(1),
         variables,
     })
 }
 
 /// The variables from which the job's steps take their defaults.
-fn option_variables(options: &Options, plan: &Plan<'_>) -> Variables {
+fn option_variables(options: &Options, resolved_job: &ResolvedJob<'_>) -> Variables {
     let exported = EXPORTED_OPTIONS
         .iter()
         .map(|(option, name)| (*name, options.text(option).map(String::from)));
-    let task_count = plan.layout.task_count.map(|count| count.to_string());
-    let memory = match plan.resources.memory {
+    let task_count = resolved_job.layout.task_count.map(|count| count.to_string());
+    let memory = match resolved_job.resources.memory {
         Some(Memory::PerNode(size_mib)) => Some(("SLURM_MEM_PER_NODE", size_mib)),
         Some(Memory::PerCpu(size_mib)) => Some(("SLURM_MEM_PER_CPU", size_mib)),
         Some(Memory::PerGpu(size_mib)) => Some(("SLURM_MEM_PER_GPU", size_mib)),
@@ -230,7 +229,7 @@ fn option_variables(options: &Options, plan: &Plan<'_>) -> Variables {
     let derived = [
         ("SLURM_NTASKS", task_count.clone()),
         ("SLURM_NPROCS", task_count),
-        ("SLURM_OVERCOMMIT", plan.resources.overcommits.then(|| "1".into())),
+        ("SLURM_OVERCOMMIT", resolved_job.resources.overcommits.then(|| "1".into())),
         ("SLURM_EXPORT_ENV", export.map(variables::export_without_values)),
     ];
     let pairs = exported.chain(derived).filter_map(|(name, value)| Some((name, value?)));

@@ -60,8 +60,8 @@ pub(super) fn translate(
     };
     if launcher == "tensorflow" {
         let default_count = u32::from(process_count > 1);
-        let server_count =
-            toolkit.get("parameterServerCount").read_count(/* min */ 0, default_count)?;
+        let server_field = toolkit.get("parameterServerCount");
+        let server_count = server_field.read_count(/* min */ 0, default_count)?;
         if process_count + server_count > 1 {
             let roles = tensorflow_roles(
                 node_count,
@@ -71,10 +71,8 @@ pub(super) fn translate(
                 &build_command,
             );
             import.set_field("roles", roles);
-            import.add_note(
-                &toolkit,
-                "the roles share nodes; fit their nodes and resources to your VMs",
-            );
+            let note = "the roles share nodes; fit their nodes and resources to your VMs";
+            import.add_note(&toolkit, note);
             return Ok(());
         }
     }

@@ -55,7 +55,7 @@ impl FailureReports {
     }
 
     /// Forgets the reports of notifications that have left the outbox.
-    pub(super) fn retain_pending(&mut self, state: &State) {
+    pub(super) fn retain_in_outbox(&mut self, state: &State) {
         self.reports.retain(|id, _| state.outbox.pending.contains(id));
     }
 }

@@ -77,7 +77,7 @@ pub(super) fn encode_work(api: &Api, state: &State, failure_reports: &mut Failur
             *oldest = (id, notification);
         }
     }
-    failure_reports.retain_pending(state);
+    failure_reports.retain_in_outbox(state);
     let mut notifications = Vec::new();
     for (id, notification) in oldest_by_webhook.into_values() {
         let trigger = notification.subscription.trigger;

@@ -123,7 +123,7 @@ fn hangs_are_named_in_time_and_resumed() {
         let is_correct = outcome.culprit
             == Some((trial.rank.into(), trial.expected_function.to_string()))
             && outcome.first_report.contains(&format!("rank {} on", trial.rank))
-            && outcome.named_after_s.is_some_and(|after_s| after_s <= NAMING_S_MAX)
+            && outcome.reported_after_s.is_some_and(|after_s| after_s <= NAMING_S_MAX)
             && outcome.has_succeeded
             && outcome.attempt_count == 2;
         failures.extend((!is_correct).then(|| trial.name()));

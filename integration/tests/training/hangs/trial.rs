@@ -64,7 +64,7 @@ pub(super) struct Outcome {
     /// The text of the first entry of `yard events` that reports a hang; empty if there is none.
     pub(super) first_report: String,
     /// The time from the last step of the first attempt until that report.
-    pub(super) named_after_s: Option<u64>,
+    pub(super) reported_after_s: Option<u64>,
 }
 
 /// A cluster of two nodes, and the compiled MPI program.
@@ -239,7 +239,7 @@ impl Bench {
             attempt_count: job["attempt"].as_u64().expect("a job has an attempt number"),
             culprit: self.recorded_culprit(id),
             first_report: first_report["text"].as_str().unwrap_or_default().to_string(),
-            named_after_s: named_at_ms.and_then(|named_at_ms| {
+            reported_after_s: named_at_ms.and_then(|named_at_ms| {
                 Some(named_at_ms.checked_sub(run.last_step_at_ms?)?.div_ceil(1_000))
             }),
         }

@@ -1,7 +1,7 @@
 //! The numbers at the top of a job's page: progress, finish, duration, usage and goodput.
 
 use super::progress::Steps;
-use super::usage::{ATTEMPTS_MAX, AttemptHistory, Usage};
+use super::usage::{ATTEMPTS_MAX, PricedAttempts, Usage};
 use crate::html::{self, stat_card};
 use crate::pages::job_frame::JobFrame;
 use maud::{Markup, html};
@@ -13,7 +13,7 @@ const UNKNOWN: &str = "–";
 
 /// The responses from which the numbers are computed, in addition to the job itself.
 pub(super) struct Measurements<'a> {
-    pub(super) history: &'a AttemptHistory,
+    pub(super) history: &'a PricedAttempts,
     pub(super) steps: Option<Steps>,
     pub(super) goodput: Option<&'a v1::Goodput>,
     /// The estimated time until a waiting task starts.
@@ -156,7 +156,7 @@ fn job_duration_ms(frame: &JobFrame, usage: &Usage) -> u64 {
     end_at_ms.saturating_sub(usage.first_granted_at_ms.unwrap_or(submitted_at_ms))
 }
 
-fn duration_card(frame: &JobFrame, history: &AttemptHistory, usage: &Usage) -> Markup {
+fn duration_card(frame: &JobFrame, history: &PricedAttempts, usage: &Usage) -> Markup {
     let submitted_at_ms = frame.job.submitted.unwrap_or_default().cluster_ms;
     let Some(first_granted_at_ms) = usage.first_granted_at_ms else {
         let since_submission = text::duration(job_duration_ms(frame, usage));
@@ -183,7 +183,7 @@ fn duration_card(frame: &JobFrame, history: &AttemptHistory, usage: &Usage) -> M
     stat_card("Duration", text::precise_duration(duration_ms), detail)
 }
 
-fn usage_card(frame: &JobFrame, history: &AttemptHistory, usage: &Usage) -> Markup {
+fn usage_card(frame: &JobFrame, history: &PricedAttempts, usage: &Usage) -> Markup {
     let has_gpus = frame.job.gpu_parts > 0;
     let label = if has_gpus { "GPU-hours" } else { "CPU-hours" };
     let search = frame.details.search.as_ref().filter(|_| has_gpus && frame.is_whole_array());
@@ -229,7 +229,7 @@ mod tests {
         let job = v1::Job { attempt: 1, counts, ..Default::default() };
         let frame = JobFrame { job, details: Default::default(), task: None, task_status: None };
         let render_with_limit = |limit_ms| {
-            let mut history = AttemptHistory::default();
+            let mut history = PricedAttempts::default();
             let deadline_cluster_ms = Some(limit_ms);
             history.attempts.push(v1::Attempt { deadline_cluster_ms, ..Default::default() });
             let steps = Some(Steps { current: 40, total: Some(100), step_ms: Some(1_000.0) });

@@ -24,7 +24,7 @@ const PRICED_NODES_MAX: usize = 8;
 
 /// The attempts of the job or the task that a page shows.
 #[derive(Default)]
-pub(super) struct AttemptHistory {
+pub(super) struct PricedAttempts {
     /// Newest first.
     pub(super) attempts: Vec<v1::Attempt>,
     /// Whether some attempts are missing from `attempts`.
@@ -39,7 +39,7 @@ struct VmPrice {
     resources: v1::ShapeResources,
 }
 
-/// The sums over an [`AttemptHistory`].
+/// The sums over an [`PricedAttempts`].
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Usage {
     /// The cluster time at which the first attempt got its resources.
@@ -55,14 +55,14 @@ pub(super) struct Usage {
     pub(super) cost_micros: Option<f64>,
 }
 
-impl AttemptHistory {
+impl PricedAttempts {
     pub(super) async fn load(
         viewer: &AuthenticatedUser,
         frame: &JobFrame,
-    ) -> Result<AttemptHistory> {
+    ) -> Result<PricedAttempts> {
         let job = &frame.job;
         if job.attempt == 0 || frame.is_whole_array() && job.task_count > ATTEMPTS_MAX {
-            return Ok(AttemptHistory { is_partial: job.attempt > 0, ..AttemptHistory::default() });
+            return Ok(PricedAttempts { is_partial: job.attempt > 0, ..PricedAttempts::default() });
         }
         let request = v1::AttemptsRequest {
             job_id: job.id,
@@ -76,7 +76,7 @@ impl AttemptHistory {
         let is_partial = !page.unwrap_or_default().next_key.is_empty()
             || lacks_first_attempt && !attempts.is_empty();
         let price_by_node = load_prices(viewer, job, &attempts, &pools.unwrap_or_default()).await;
-        Ok(AttemptHistory { attempts, is_partial, price_by_node })
+        Ok(PricedAttempts { attempts, is_partial, price_by_node })
     }
 
     pub(super) fn usage(&self, frame: &JobFrame) -> Usage {
@@ -199,7 +199,7 @@ mod tests {
             ..Default::default()
         };
         let resources = v1::ShapeResources { gpus: 8, ..Default::default() };
-        let history = AttemptHistory {
+        let history = PricedAttempts {
             attempts: vec![
                 attempt(2, stamp(9), None),
                 attempt(1, stamp(1), stamp(3)),
@@ -225,7 +225,7 @@ mod tests {
             let groups = vec![v1::Group { cpu_milli, ..Default::default() }];
             let job = v1::Job { groups, ..Default::default() };
             let mut usage = Usage::default();
-            AttemptHistory::default().add_assignment(
+            PricedAttempts::default().add_assignment(
                 &mut usage,
                 &job,
                 &v1::AttemptShare::default(),
