@@ -160,7 +160,7 @@ fn check_per_user_flags(args: &QueueArgs) -> Result<(), Failure> {
         time_limit_default,
         time_limit_max,
         prefer,
-        policy: _,
+        policy,
         rules: _,
     } = args;
     let flags = [
@@ -172,6 +172,7 @@ fn check_per_user_flags(args: &QueueArgs) -> Result<(), Failure> {
         ("--time-limit-default", time_limit_default.is_some()),
         ("--time-limit-max", time_limit_max.is_some()),
         ("--prefer", prefer.is_some()),
+        ("--preemptible", policy.preemptible.is_some()),
         ("a scheduling flag", scheduling::policy_from_flags(args).is_some()),
         ("a rule flag", scheduling::rules_from_flags(args).is_some()),
     ];
@@ -398,5 +399,12 @@ mod tests {
             apply_queue_flags(current, &invalid_duration).unwrap_err().exit_code,
             exit::USAGE
         );
+    }
+
+    #[test]
+    fn each_user_rejects_the_preemptible_flag() {
+        let args = parse_queue_args("yard queue set q --each-user --gpus-max 4 --preemptible true");
+        let failure = check_per_user_flags(&args).unwrap_err();
+        assert!(failure.message.contains("--preemptible changes"), "{}", failure.message);
     }
 }
