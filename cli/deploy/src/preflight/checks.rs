@@ -319,8 +319,12 @@ fn calls_https(cluster: &ClusterFile, role: Role) -> bool {
     match role {
         Role::Provider => setting(role, "driver")
             .is_some_and(|driver| matches!(driver.as_str(), Some("aws" | "azure" | "gcp"))),
-        Role::Coordinator | Role::Agent => setting(Role::Coordinator, "bucket")
-            .is_some_and(|bucket| bucket.get("allow_http").is_none()),
+        Role::Coordinator | Role::Agent => {
+            setting(Role::Coordinator, "bucket").is_some_and(|bucket| {
+                let endpoint = bucket.get("endpoint").and_then(toml::Value::as_str);
+                !endpoint.is_some_and(|url| url.to_ascii_lowercase().starts_with("http://"))
+            })
+        }
         Role::Portal => true,
     }
 }

@@ -116,3 +116,19 @@ fn an_alias_is_a_duplicate_host_but_a_cloned_vm_or_a_container_is_not() {
         problems.iter().map(|problem| (&*problem.subject, &*problem.message)).collect();
     assert_eq!(found, [("alias", "the host is the same machine as first")]);
 }
+
+#[test]
+fn only_a_bucket_with_an_http_endpoint_needs_no_ca_certificates() {
+    for (bucket, expected) in [
+        ("", true),
+        ("allow_http = false", true),
+        ("allow_http = true", true),
+        ("allow_http = true\nendpoint = 'https://storage.example'", true),
+        ("allow_http = true\nendpoint = 'http://storage.example'", false),
+    ] {
+        let mut cluster = ClusterFile::default();
+        cluster.daemons.entry(Role::Coordinator).or_default().config =
+            format!("[bucket]\n{bucket}").parse().unwrap();
+        assert_eq!(calls_https(&cluster, Role::Agent), expected, "{bucket}");
+    }
+}
