@@ -16,6 +16,8 @@ enum ParserState {
     ControlString,
     /// After an ESC byte inside a control string, which may begin the terminator `ESC \`.
     ControlStringEscape,
+    /// After [`C1_LEAD_BYTE`] inside a control string, which may begin the terminator U+009C.
+    ControlStringC1LeadByte,
     /// After [`C1_LEAD_BYTE`]. The next byte decides whether the character is a C1 control.
     AfterC1LeadByte,
 }
@@ -88,14 +90,15 @@ impl EscapeFilter {
             }
             (ParserState::AfterEscape | ParserState::ControlStringEscape, _) => ParserState::Text,
             (ParserState::ControlSequence, b'@'..=b'~') => ParserState::Text,
-            (ParserState::ControlSequence | ParserState::ControlString, ESCAPE) => match self.state
-            {
-                ParserState::ControlString => ParserState::ControlStringEscape,
-                _ => ParserState::AfterEscape,
-            },
+            (ParserState::ControlSequence, ESCAPE) => ParserState::AfterEscape,
             (ParserState::ControlSequence, _) => ParserState::ControlSequence,
-            (ParserState::ControlString, BELL) => ParserState::Text,
-            (ParserState::ControlString, _) => ParserState::ControlString,
+            (ParserState::ControlStringC1LeadByte, 0x9c) => ParserState::Text,
+            (ParserState::ControlString | ParserState::ControlStringC1LeadByte, _) => match byte {
+                BELL => ParserState::Text,
+                ESCAPE => ParserState::ControlStringEscape,
+                C1_LEAD_BYTE => ParserState::ControlStringC1LeadByte,
+                _ => ParserState::ControlString,
+            },
         }
     }
 }
@@ -180,5 +183,12 @@ mod tests {
             let text = String::from_utf8_lossy(&output);
             assert!(!text.contains(char::is_control), "{separator:?}: {text:?}");
         }
+    }
+
+    #[test]
+    fn the_c1_string_terminator_ends_a_control_string() {
+        assert_eq!(filter_text("a\u{9d}0;title\u{9c}text\n"), "atext\n");
+        // In UTF-8, "£" starts with the terminator's first byte, and "Ü" ends with its second.
+        assert_eq!(filter_text("a\x1b]0;£Ü title\u{9c}text"), "atext");
     }
 }
