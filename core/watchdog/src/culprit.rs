@@ -74,7 +74,7 @@ pub(crate) fn find(observation: &Observation) -> Option<(&RankSummary, Reason)> 
 /// The ranks of the *main* job step: the one with the highest number of communicating ranks, or the
 /// largest one in a tie. Other steps run other programs, such as a server, so their stacks are not
 /// comparable. For a job without steps, returns all ranks.
-fn ranks_of_main_step(observation: &Observation) -> Vec<&RankSummary> {
+pub(crate) fn ranks_of_main_step(observation: &Observation) -> Vec<&RankSummary> {
     let all_ranks: Vec<&RankSummary> = observation.ranks.values().collect();
     let steps = all_ranks.chunk_by(|first, second| first.step == second.step);
     let main_step = steps.max_by_key(|ranks| {

@@ -1,5 +1,6 @@
 //! Finds the straggler of a synchronous gang: the rank that waits least for the others.
 
+use crate::culprit::ranks_of_main_step;
 use crate::evidence::Location;
 use crate::fold::Observation;
 use crate::probe::{NodeProbe, ProbeRequest};
@@ -41,8 +42,8 @@ pub fn find(probes: &[NodeProbe]) -> Option<Straggler> {
 /// Like [`find`], for answers that are already merged into an [`Observation`].
 #[must_use]
 pub fn find_in(observation: &Observation) -> Option<Straggler> {
-    let mut ranks: Vec<&RankSummary> =
-        observation.ranks.values().filter(|summary| summary.status != Status::Exited).collect();
+    let mut ranks = ranks_of_main_step(observation);
+    ranks.retain(|summary| summary.status != Status::Exited);
     if observation.is_incomplete || ranks.iter().any(|summary| summary.sample_count < SAMPLES_MIN) {
         return None;
     }
@@ -101,5 +102,21 @@ mod tests {
         for waiting_counts in [&[15, 18, 10, 16][..], &[2, 3, 20, 21, 20], &[0, 1, 2, 1], &[3]] {
             assert_eq!(straggler_of(waiting_counts), None, "{waiting_counts:?}");
         }
+    }
+
+    #[test]
+    fn ranks_of_other_job_steps_are_not_compared() {
+        // Rank 0 is the job's command, which never communicates. The others form a step.
+        let straggler_rank = |waiting_counts: [u32; 5]| {
+            let mut probes = answers(waiting_counts.map(|count| {
+                sampled([(count, all_reduce(212)), (30 - count, own_code("load", 8, Running))])
+            }));
+            for answer in &mut probes[1..] {
+                answer.probe.as_mut().unwrap().ranks[0].step = Some("0 (train)".into());
+            }
+            find(&probes).map(|straggler| straggler.rank)
+        };
+        assert_eq!(straggler_rank([0, 18, 21, 19, 20]), None);
+        assert_eq!(straggler_rank([0, 18, 21, 3, 20]), Some(3));
     }
 }
