@@ -9,7 +9,7 @@ use std::fs::OpenOptions;
 use std::io::Write;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::PathBuf;
-use yard_agent_base::logs::{AttemptLogs, StreamKind, WriterId};
+use yard_agent_base::logs::{AttemptLogs, StreamKind, WriterId, last_file_of_stream};
 use yard_agent_base::paths::Paths;
 use yard_agent_base::shim_dir::SHIM_INPUT_FILE;
 use yard_agent_base::task_files::open_for_appending;
@@ -158,14 +158,16 @@ impl JobLog {
         tracing::warn!(job = %self.job, notice = message, "volume notice for a job");
         let line = format!("yard: {message}\n");
         // On a full disk, the message is still in the agent's log.
-        let _ = open_for_appending(&self.path).and_then(|mut file| file.write_all(line.as_bytes()));
+        let _ = open_for_appending(&last_file_of_stream(&self.path))
+            .and_then(|mut file| file.write_all(line.as_bytes()));
     }
 
     /// Whether the end of the log contains a text.
     pub(crate) fn tail_contains(&self, text: &str) -> bool {
         let mut options = OpenOptions::new();
         options.read(true).custom_flags(nix::libc::O_NOFOLLOW | nix::libc::O_NONBLOCK);
-        let Ok(file) = yard_agent_sys::open_as_root_or_owner(&self.path, &options) else {
+        let path = last_file_of_stream(&self.path);
+        let Ok(file) = yard_agent_sys::open_as_root_or_owner(&path, &options) else {
             return false;
         };
         let log_size_bytes = file.metadata().map_or(0, |metadata| metadata.len());
@@ -179,7 +181,8 @@ impl JobLog {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use yard_common::id::AllocationId;
+    use yard_agent_base::logs::{LogPiece, SegmentWriter};
+    use yard_common::id::{AllocationId, AttemptNumber};
 
     /// An assignment that uses the mount when its secret is rotated.
     const EXISTING_ASSIGNMENT: AssignmentId =
@@ -223,5 +226,31 @@ mod tests {
         let message_counts =
             faults.map(|fault| tracker.take_new_messages(EXISTING_ASSIGNMENT, fault, &[]).len());
         assert_eq!(message_counts, [1, 0, 0, 1]);
+    }
+
+    #[test]
+    fn messages_hide_no_bytes_of_a_segmented_log() {
+        const SEGMENT_BYTES: usize = 16 * 1024;
+        let directory = tempfile::tempdir().unwrap();
+        let logs = AttemptLogs::new(&Paths::new(directory.path()), JobId(8), 0, AttemptNumber(1));
+        let log = JobLog { job: JobId(8), path: logs.path(WriterId::Rank(0), StreamKind::Stderr) };
+        std::fs::create_dir_all(log.path.parent().unwrap()).unwrap();
+        let owner = (nix::unistd::geteuid().as_raw(), nix::unistd::getegid().as_raw());
+        let mut writer = SegmentWriter::new(&log.path, 4 * SEGMENT_BYTES as u64, owner).unwrap();
+        log.append("in the head");
+        writer.write(&[b'.'; SEGMENT_BYTES]);
+        log.append("in a segment");
+        writer.write(b"end");
+
+        let reader = logs.open(WriterId::Rank(0), StreamKind::Stderr).unwrap();
+        let mut text = String::new();
+        while let LogPiece::Bytes(bytes) = reader.read(text.len() as u64, SEGMENT_BYTES).unwrap()
+            && !bytes.is_empty()
+        {
+            text.push_str(&String::from_utf8_lossy(&bytes));
+        }
+        assert_eq!(text.matches('.').count(), SEGMENT_BYTES);
+        assert_eq!(text.replace('.', ""), "yard: in the head\nyard: in a segment\nend");
+        assert!(log.tail_contains("segment\nend"));
     }
 }

@@ -1,7 +1,8 @@
 //! Segmented log streams, for file systems that cannot punch holes in a file. The head of the
 //! stream is in its main file, and the tail in two segment files, each named after its start
 //! offset. A stream has a single writer, which never moves or renames data: it deletes the oldest
-//! segment when it starts a new one.
+//! segment when it starts a new one. An occasional note may be appended to
+//! [`last_file_of_stream`], and the writer counts it before its next write.
 //!
 //! Bytes that cannot be written are dropped, so the job never blocks on them.
 
@@ -63,6 +64,7 @@ impl SegmentWriter {
 
     /// Appends bytes, or drops them if they cannot be written.
     pub fn write(&mut self, mut data: &[u8]) {
+        self.count_appended_notes();
         while !data.is_empty() {
             if self
                 .current_file
@@ -93,6 +95,16 @@ impl SegmentWriter {
         }
     }
 
+    /// Advances the stream's length past notes in the current file. Otherwise that file would
+    /// overlap the next segment, and hide its start.
+    fn count_appended_notes(&mut self) {
+        let Some((file, end_offset)) = &self.current_file else { return };
+        let Ok(metadata) = file.metadata() else { return };
+        // The job owns the file, and could give it a length that overflows the offsets.
+        let file_len = metadata.len().min(2 * self.segment_bytes_max);
+        self.stream_len = self.stream_len.max(*end_offset - self.segment_bytes_max + file_len);
+    }
+
     /// Creates the next tail segment. Returns it with the stream offset at which it is full.
     fn start_segment(&mut self) -> io::Result<(File, u64)> {
         let directory = segment_directory(&self.stream_path);
@@ -109,6 +121,13 @@ impl SegmentWriter {
         self.segment_starts.push(self.stream_len);
         Ok((file, self.stream_len + self.segment_bytes_max))
     }
+}
+
+/// The file that holds the end of a stream: its last segment, or its main file if it has none.
+#[must_use]
+pub fn last_file_of_stream(stream_path: &Path) -> PathBuf {
+    let last_segment = list_segments(stream_path).unwrap_or_default().pop();
+    last_segment.map_or_else(|| stream_path.to_path_buf(), |(_, path)| path)
 }
 
 /// Reads at an offset beyond the stream's main file; `None` if the stream has no segments.

@@ -6,6 +6,7 @@ use super::task::RunningTask;
 use crate::launch::{NodeRole, Sandbox};
 use crate::limits::CHECKPOINT_INTERVAL_MS_MIN;
 use std::io::Write;
+use yard_agent_base::logs::last_file_of_stream;
 use yard_agent_base::shim_dir::log;
 use yard_agent_base::task_files::open_for_appending_with_owner;
 use yard_agent_sys as sys;
@@ -240,7 +241,10 @@ impl RunningTask {
         if let Some(process) = process {
             let [_, stderr_path] = &process.log_files;
             // A full disk is no reason to fail the task.
-            let stderr = open_for_appending_with_owner(stderr_path, sandbox.owner_ids());
+            let stderr = open_for_appending_with_owner(
+                &last_file_of_stream(stderr_path),
+                sandbox.owner_ids(),
+            );
             let _ =
                 stderr.and_then(|mut file| file.write_all(format!("yard: {text}\n").as_bytes()));
         }

@@ -12,6 +12,7 @@ use super::run::Shim;
 use crate::launch::{MpiBootstrapProtocol, Sandbox, TaskLaunch};
 use nix::poll::PollFd;
 use std::io::Write;
+use yard_agent_base::logs::last_file_of_stream;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::shim_dir::log;
 use yard_agent_base::task_files::open_for_appending_with_owner;
@@ -283,7 +284,8 @@ impl Shim {
             return;
         };
         let [_, stderr_path] = &process.log_files;
-        let stderr = open_for_appending_with_owner(stderr_path, sandbox.owner_ids());
+        let stderr =
+            open_for_appending_with_owner(&last_file_of_stream(stderr_path), sandbox.owner_ids());
         let write_result = stderr.and_then(|mut file| writeln!(file, "yard: {message}"));
         if let Err(error) = write_result {
             log(format_args!(

@@ -28,6 +28,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;
 use yard_agent_base::cgroup::OomCounters;
 use yard_agent_base::lease_file::LeaseFile;
+use yard_agent_base::logs::last_file_of_stream;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::process;
 use yard_agent_base::shim_dir::log;
@@ -180,8 +181,8 @@ impl RunningTask {
         else {
             return;
         };
-        let stderr =
-            open_for_appending_with_owner(&first_process.log_files[STDERR], sandbox.owner_ids());
+        let stderr_path = last_file_of_stream(&first_process.log_files[STDERR]);
+        let stderr = open_for_appending_with_owner(&stderr_path, sandbox.owner_ids());
         // A log that cannot be written is no reason to fail the task.
         let _ = stderr.and_then(|mut file| file.write_all(warning.as_bytes()));
     }
@@ -523,7 +524,7 @@ fn repeat_stderr_preamble(
     if failed_process.local_rank != first_process.local_rank
         || stderr_bytes > preamble.len() as u64 + STDERR_TAIL_BYTES
     {
-        let _ = open_for_appending_with_owner(stderr_path, owner_ids)
+        let _ = open_for_appending_with_owner(&last_file_of_stream(stderr_path), owner_ids)
             .and_then(|mut file| file.write_all(preamble.as_bytes()));
     }
 }
