@@ -65,6 +65,19 @@ impl NodeCheckpoints {
         let archive = work.as_ref()?.archives.iter().find(|archive| archive.location.id == id)?;
         Some(archive.location.clone())
     }
+
+    /// Waits until `work` lists the named node as a holder of a part, and returns that location.
+    pub(crate) async fn wait_until_holder(&self, id: PartId, node_name: &str) -> PartLocation {
+        let mut work_rx = self.work.subscribe();
+        loop {
+            if let Some(location) = self.location_of(id)
+                && location.holders.iter().any(|holder| &*holder.name == node_name)
+            {
+                return location;
+            }
+            work_rx.changed().await.expect("`self` owns the sender");
+        }
+    }
 }
 
 /// Commits an event. Retries until a coordinator has accepted it.

@@ -134,10 +134,17 @@ impl<'a> PartReader<'a> {
     /// Abandons the current source, so that the next piece is the first one of the next source. If
     /// `error` is `Lost`, also reports the loss of that source's copy.
     pub(crate) async fn skip_source(&mut self, error: SourceError) {
+        if let Some(event) = self.abandon_source(error) {
+            report_part_event(self.cluster, self.location.id, event).await;
+        }
+    }
+
+    /// Like [`Self::skip_source`], but returns the event instead of reporting it.
+    pub(crate) fn abandon_source(&mut self, error: SourceError) -> Option<PartEvent> {
         self.pieces = None;
         self.offset = 0;
         self.reopen_count = 0;
-        let Some(source) = self.sources.pop_front() else { return };
+        let source = self.sources.pop_front()?;
         let (SourceError::Lost(cause) | SourceError::Unavailable(cause)) = &error;
         let cause = match &source {
             Source::ThisNode => format!("node {}: {cause}", self.cluster.node_name),
@@ -146,37 +153,36 @@ impl<'a> PartReader<'a> {
             Source::Coordinator(id, _) => format!("coordinator {id}: {cause}"),
         };
         tracing::warn!(task = %self.location.id.task, cause, "cannot read a copy of a checkpoint");
-        if matches!(error, SourceError::Lost(_)) {
-            self.report_loss(&source, &cause).await;
-        }
+        let event = match error {
+            SourceError::Lost(_) => self.on_copy_lost(&source, &cause),
+            SourceError::Unavailable(_) => None,
+        };
         self.failures.push(cause);
+        event
     }
 
-    async fn report_loss(&mut self, source: &Source, cause: &str) {
+    /// Handles the loss of a source's copy, and returns the event to report, if any.
+    fn on_copy_lost(&mut self, source: &Source, cause: &str) -> Option<PartEvent> {
         let holder = match source {
             Source::ThisNode => {
                 self.checkpoints.store.discard(&self.location.hash.0);
                 let mut holders = self.location.holders.iter();
-                let Some(holder) = holders.find(|holder| *holder.name == self.cluster.node_name)
-                else {
-                    return;
-                };
+                let holder = holders.find(|holder| *holder.name == self.cluster.node_name)?;
                 Some(holder.node)
             }
             Source::Peer(holder) => Some(holder.node),
             // The coordinators read the same object next, and determine whether it is lost.
-            Source::Bucket(_) => return,
+            Source::Bucket(_) => return None,
             Source::Coordinator(..) => {
                 self.remaining_coordinator_count -= 1;
                 if self.remaining_coordinator_count > 0 {
-                    return;
+                    return None;
                 }
                 // No coordinator has the archive, so the lost copy is the durable one.
                 None
             }
         };
-        let event = PartEvent::CopyLost { holder, cause: to_cause(cause) };
-        report_part_event(self.cluster, self.location.id, event).await;
+        Some(PartEvent::CopyLost { holder, cause: to_cause(cause) })
     }
 
     async fn receive(&mut self) -> Result<Bytes, Status> {

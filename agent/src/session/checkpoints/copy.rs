@@ -5,8 +5,9 @@
 //! to keep, prefetch, replicate or upload it.
 
 use crate::checkpoints::{
-    CheckpointDirectory, PartReader, SourceError, report_part_event, to_cause,
+    CheckpointDirectory, NodeCheckpoints, PartReader, SourceError, report_part_event, to_cause,
 };
+use crate::cluster::Cluster;
 use crate::session::SessionState;
 use crate::session::output::{UploadFailure, upload_checkpoint_part};
 use bytes::Bytes;
@@ -72,12 +73,28 @@ async fn replicate(session: &SessionState, location: &PartLocation) {
 /// Reports this node's copy as lost if the archive is missing, which can happen after a restore of
 /// the cluster.
 async fn report_if_missing(session: &SessionState, location: &PartLocation) {
-    let result = session.checkpoints.store.open(&location.hash.0);
-    if result.is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
-        // Skipping the reader's first source, this node, reports its copy as lost.
-        let mut reader = PartReader::new(&session.cluster, &session.checkpoints, location);
-        reader.skip_source(SourceError::Lost("it has no copy".into())).await;
+    if let Some(event) = missing_copy_event(&session.cluster, &session.checkpoints, location).await
+    {
+        report_part_event(&session.cluster, location.id, event).await;
     }
+}
+
+/// The event that reports this node's copy as lost; `None` unless the archive is missing. Waits
+/// while this node is marked `Lost`, and so is not listed as a holder.
+async fn missing_copy_event(
+    cluster: &Cluster,
+    checkpoints: &NodeCheckpoints,
+    location: &PartLocation,
+) -> Option<PartEvent> {
+    let location = checkpoints.wait_until_holder(location.id, &cluster.node_name).await;
+    let result = checkpoints.store.open(&location.hash.0);
+    if !result.is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
+        return None;
+    }
+    // This node is a holder, so it is the reader's first source. Otherwise the event would name
+    // another copy, which may be the only intact one.
+    let mut reader = PartReader::new(cluster, checkpoints, &location);
+    reader.abandon_source(SourceError::Lost("it has no copy".into()))
 }
 
 async fn prefetch(session: &SessionState, location: &PartLocation) {
@@ -203,5 +220,87 @@ fn warn_in_logs(session: &SessionState, location: &PartLocation, cause: &str) {
         if let Ok(directory) = directory {
             directory.warn(&format!("cannot upload {subject} to durable storage: {cause}"));
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::cluster::roster::RosterStore;
+    use futures_util::FutureExt;
+    use std::path::Path;
+    use tokio::sync::watch;
+    use yard_agent_base::node_files::NodeFiles;
+    use yard_agent_base::paths::Paths;
+    use yard_agent_sys::wall_ms;
+    use yard_common::id::{AttemptNumber, ClusterId, JobId, NodeId, TaskId};
+    use yard_common::image::Digest;
+    use yard_core::checkpoints::{Holder, NodeWork, PartId};
+    use yard_runtime::identity::{Authority, KeyWithCsr, Principal};
+    use yard_runtime::tls::ClientTls;
+
+    const THIS_NODE: NodeId = NodeId(1);
+    const PEER: NodeId = NodeId(2);
+
+    fn name_of(node: NodeId) -> String {
+        format!("node-{}", node.0)
+    }
+
+    fn cluster_without_coordinators(directory: &Path) -> Arc<Cluster> {
+        let authority = Authority::create(ClusterId::from_u128(7), wall_ms()).unwrap();
+        let key = KeyWithCsr::new().unwrap();
+        let principal = Principal::Node(THIS_NODE);
+        let lifetime_ms = 3_600_000;
+        let issued = authority.issue(key.der(), principal, &[], wall_ms(), lifetime_ms).unwrap();
+        let identity = key.into_identity(&issued.certificate, authority.trust().clone()).unwrap();
+        let tls = ClientTls::new(&identity).unwrap();
+        let node_files = NodeFiles::create(directory).unwrap();
+        let roster_store = RosterStore::load(node_files, Vec::new()).unwrap();
+        let (_, certificate_generation_rx) = watch::channel(0);
+        Cluster::new(name_of(THIS_NODE), tls, roster_store, certificate_generation_rx)
+    }
+
+    /// Sets the node's work to keeping one archive, and returns the archive's location.
+    fn assign_keep_duty(checkpoints: &NodeCheckpoints, holders: &[NodeId]) -> PartLocation {
+        let to_holder = |node: &NodeId| Holder {
+            node: *node,
+            name: name_of(*node).into(),
+            address: String::new(),
+            port: 1,
+        };
+        let task = TaskId { job: JobId(1), index: 0 };
+        let location = PartLocation {
+            id: PartId { task, attempt: AttemptNumber(1), number: 1, position: 0 },
+            origin: THIS_NODE,
+            hash: Digest([7; 32]),
+            size_bytes: 1,
+            holders: holders.iter().map(to_holder).collect(),
+            is_durable: false,
+            step: None,
+            is_in_bucket: false,
+        };
+        let archives = vec![ArchiveWork {
+            location: location.clone(),
+            duty: ArchiveDuty::Keep,
+            blocks_deletion: false,
+            has_failed_upload: false,
+        }];
+        checkpoints.work.send_replace(Some(NodeWork { archives, ..NodeWork::default() }));
+        location
+    }
+
+    #[tokio::test]
+    async fn lost_node_without_its_archive_reports_only_its_own_copy() {
+        let directory = tempfile::tempdir().unwrap();
+        let cluster = cluster_without_coordinators(directory.path());
+        let checkpoints = NodeCheckpoints::new(&Paths::new(directory.path()));
+        // A node that is still marked `Lost` is not listed as a holder.
+        let location = assign_keep_duty(&checkpoints, &[PEER]);
+        let mut event = std::pin::pin!(missing_copy_event(&cluster, &checkpoints, &location));
+        assert_eq!(event.as_mut().now_or_never(), None, "the peer's copy is intact");
+        assign_keep_duty(&checkpoints, &[THIS_NODE, PEER]);
+        let cause = "node node-1: it has no copy".into();
+        let own_loss = PartEvent::CopyLost { holder: Some(THIS_NODE), cause };
+        assert_eq!(event.now_or_never(), Some(Some(own_loss)));
     }
 }
