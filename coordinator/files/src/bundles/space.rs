@@ -278,7 +278,10 @@ impl Index {
     ) -> Result<EvictionPlan, Shortage> {
         let mut usage_by_owner = self.usage_after(&request);
         let mut eviction_plan = EvictionPlan::default();
-        let mut candidates_by_owner = BTreeMap::new();
+        // A shortage of bundles has more candidates than other shortages, so an owner may have two
+        // lists, which overlap.
+        let mut candidate_lists = BTreeMap::new();
+        let mut chosen_numbers = BTreeSet::new();
         let mut compacting_owners = BTreeSet::new();
         while let Some(shortage) = find_shortage(&self.settings, &usage_by_owner, &request) {
             let has_too_many_bundles = matches!(
@@ -287,10 +290,11 @@ impl Index {
                     | Shortage::Total { limit: Limit::Bundles(_), .. }
             );
             let next_candidate = |owner: PrincipalId| {
-                let candidates = candidates_by_owner.entry(owner).or_insert_with(|| {
+                let list_key = (owner, has_too_many_bundles);
+                let candidates = candidate_lists.entry(list_key).or_insert_with(|| {
                     self.eviction_candidates(owner, cutoff_wall_ms, has_too_many_bundles)
                 });
-                Some((owner, candidates.next()?))
+                Some((owner, candidates.find(|(number, _)| chosen_numbers.insert(*number))?))
             };
             let victim_owners =
                 owners_to_evict_from(&self.settings, &usage_by_owner, request.owner, shortage);

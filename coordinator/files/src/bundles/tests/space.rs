@@ -135,6 +135,24 @@ async fn old_versions_of_a_large_file_do_not_exhaust_the_quota() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn bundles_are_merged_if_both_the_byte_quota_and_the_bundle_quota_are_exceeded() {
+    let store = open_code_store(&MemoryDisk::default());
+    let large_text = "x".repeat(2_000);
+    // The first bundle stays partly in use, and the second one entirely.
+    upload_texts(&store, &["small", &large_text]).await.unwrap();
+    let (needed_tree, _) = upload_texts(&store, &["small"]).await.unwrap();
+    advance_clock(BUNDLE_EVICTION_GRACE_MS + 1).await;
+    store.collect_garbage([needed_tree].into()).await.unwrap();
+    change_settings(&store, |settings| {
+        settings.per_owner_max.bytes = 2_000;
+        settings.per_owner_max.bundle_count = 2;
+    });
+    upload_texts(&store, &["other"]).await.unwrap();
+    assert!(store.verify_tree(needed_tree).await.unwrap());
+    assert_eq!(lock(&store.index).accounts[&OWNER].usage.bundle_count, 2);
+}
+
+#[tokio::test(start_paused = true)]
 async fn needed_code_survives_a_crash_at_any_step_of_a_compaction() {
     let large_text = "x".repeat(2_000);
     for step in 1.. {
