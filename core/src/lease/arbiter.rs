@@ -127,10 +127,9 @@ impl ArbiterTerms {
     pub fn check_limits(&self) -> Result<(), String> {
         let has_long_host = |address: &ArbiterAddress| address.host.len() > LABEL_BYTES_MAX;
         // The node itself is a participant too, so its arbiters must be fewer than the limit.
-        if self.arbiters.len() >= POLL_PARTICIPANTS_MAX || self.arbiters.iter().any(has_long_host) {
-            return Err(format!(
-                "more than {POLL_PARTICIPANTS_MAX} arbiters, or too long an address"
-            ));
+        let arbiters_max = POLL_PARTICIPANTS_MAX - 1;
+        if self.arbiters.len() > arbiters_max || self.arbiters.iter().any(has_long_host) {
+            return Err(format!("more than {arbiters_max} arbiters, or too long an address"));
         }
         check_promise_count(&self.promises)
     }
@@ -324,6 +323,17 @@ mod tests {
         assert!(
             terms(1, 1, &[&promises_at_limit[..], &[(999, 1)]].concat()).check_limits().is_err()
         );
+    }
+
+    #[test]
+    fn too_many_arbiters_are_refused_with_the_actual_limit() {
+        let mut long_terms = terms(1, 1, &[]);
+        let address = long_terms.arbiters[0].clone();
+        long_terms.arbiters.resize(14, address.clone());
+        assert_eq!(long_terms.check_limits(), Ok(()));
+        long_terms.arbiters.push(address);
+        let error = long_terms.check_limits().unwrap_err();
+        assert!(error.starts_with("more than 14 arbiters"), "{error}");
     }
 
     #[test]
