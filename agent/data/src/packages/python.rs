@@ -111,7 +111,11 @@ pub(super) fn find_interpreter(
         );
         // If the pinned value is a path, a range or a name, only check that an interpreter was
         // found.
-        if pinned_version.is_empty() || pin.starts_with(['/', '<', '>', '=', '~', '!']) {
+        if pinned_version.is_empty()
+            || pin.starts_with(['/', '=', '~'])
+            || pinned_range(pin).is_some()
+            || is_other_implementation(pin)
+        {
             pinned_path.is_none()
         } else {
             !actual_version.starts_with(&pinned_version)
@@ -171,11 +175,42 @@ fn range_allows(range: &str, version: &str) -> bool {
     })
 }
 
-/// Finds the interpreter for a pin such as `3.12`, `python3.12`, `3.12.4` or a path.
+/// The range in a pin such as `<3.12` or `cpython>=3.10`. For uv, `==3.12` is the same as `3.12`.
+fn pinned_range(pin: &str) -> Option<&str> {
+    let range = pin.trim_start_matches(char::is_alphabetic);
+    (range.starts_with(['<', '>', '!']) || range.starts_with("~=")).then_some(range)
+}
+
+/// Whether a pin names an implementation other than CPython.
+fn is_other_implementation(pin: &str) -> bool {
+    pin.starts_with("pypy") || pin.starts_with("graalpy")
+}
+
+/// Finds the interpreter for a pin such as `3.12`, `python3.12`, `3.12.4`, `<3.12` or a path.
 fn find_pinned(pin: &str, search_path: &str, uv: Option<&Path>) -> Option<PathBuf> {
     if pin.starts_with('/') {
         return Some(PathBuf::from(pin)).filter(|path| path.exists());
     }
+    if is_other_implementation(pin) {
+        return find_with_uv(uv?, pin);
+    }
+    let named_path = find_named_version(pin, search_path, uv);
+    let Some(range) = pinned_range(pin) else { return named_path };
+    // A range may exclude the version that it names, so check the version of each candidate.
+    let versioned_names = MINOR_VERSIONS.rev().map(|minor| format!("python3.{minor}"));
+    let names = std::iter::once("python3".to_string()).chain(versioned_names);
+    let other_paths = names.filter_map(|name| find_program(&name, search_path));
+    named_path
+        .into_iter()
+        .chain(other_paths)
+        .filter_map(|path| probe_interpreter(path).ok())
+        .find(|python| range_allows(range, python.version_number()))
+        .map(|python| python.path)
+        .or_else(|| find_with_uv(uv?, pin))
+}
+
+/// Finds `pythonX.Y` for the version number in a pin, or else asks uv for the pin.
+fn find_named_version(pin: &str, search_path: &str, uv: Option<&Path>) -> Option<PathBuf> {
     let version_number = pin.trim_start_matches(|character: char| !character.is_ascii_digit());
     let mut parts = version_number.splitn(3, '.');
     let major = parts.next()?;
@@ -260,6 +295,12 @@ mod tests {
             (Some("3.9.7"), None, "3.9.2", ".python-version asks for Python 3.9.7"),
             (Some("my-env"), None, "3.11.2", ".python-version asks for Python my-env"),
             (Some("3.11"), Some(">=3.10"), "3.11.2", ""),
+            (Some("<3.9"), None, "3.11.2", ".python-version asks for Python <3.9"),
+            (Some("<3.11"), None, "3.9.2", ""),
+            (Some("cpython>3.9.5"), None, "3.11.2", ""),
+            (Some(">=3.9"), None, "3.9.2", ""),
+            (Some("pypy3.9"), None, "3.11.2", ".python-version asks for Python pypy3.9"),
+            (Some("pypy3.11"), None, "3.11.2", ".python-version asks for Python pypy3.11"),
             (None, Some(">= 3.8, <3.11"), "3.9.2", ""),
             (None, Some("~=3.12"), "3.11.2", "requires-python asks for Python ~=3.12"),
             (None, Some("==3.11.*"), "3.11.2", ""),
