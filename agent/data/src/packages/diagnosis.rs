@@ -204,12 +204,9 @@ fn error_detail(line: &str) -> &str {
     let line = strip_decoration(line.trim_start_matches("WARNING: "));
     // pip prints its library's exception, as in `Error('<object>: CAUSE')': URL`. Keep only the
     // cause.
-    match line.rsplit_once(">: ") {
-        Some((_, rest)) => {
-            rest.trim_end_matches(|character: char| character != '\'').trim_end_matches(['\'', ')'])
-        }
-        None => line,
-    }
+    let Some((_, rest)) = line.rsplit_once(">: ") else { return line };
+    // In a traceback, the cause is not quoted.
+    rest.rsplit_once('\'').map_or(rest, |(cause, _)| cause.trim_end_matches(['\'', ')']))
 }
 
 /// Extracts the cause of a failure from the installer's output, as one line.
@@ -450,6 +447,12 @@ mod tests {
                  /simple/six/\nERROR: No matching distribution found for six\n",
                 "at http://own/simple is unavailable: Failed to establish a new connection: \
                  [Errno 111] Connection refused",
+            ),
+            (
+                "urllib3.exceptions.NewConnectionError: <HTTPSConnection object at 0x7f>: Failed \
+                 to establish a new connection: [Errno 111] Connection refused\n",
+                "is unavailable: Failed to establish a new connection: [Errno 111] Connection \
+                 refused",
             ),
             (
                 "error: Failed to fetch: http://own/simple/six/\n  cause: tcp connect error\n  \
