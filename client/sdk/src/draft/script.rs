@@ -2,7 +2,7 @@
 
 use crate::error::Error;
 use yard_common::spec::Draft;
-use yard_common::spec::interpreter::normalize_script;
+use yard_common::spec::interpreter::{find_inline_code, normalize_script};
 
 /// The supported interpreters, each with the option that takes a whole script as one argument.
 const INTERPRETERS: [(&str, &str); 12] = [
@@ -76,15 +76,13 @@ pub(super) fn set_script_as_command(
     let is_not_end_of_options = |word: &&str| !matches!(*word, "-" | "--");
     let mut words: Vec<&str> =
         interpreter_line.split_whitespace().filter(is_not_end_of_options).collect();
-    // Search from the end, since the interpreter may follow another program, such as `env`.
-    let program = words.iter().rev().find(|word| !word.starts_with('-')).copied();
-    let program = program.unwrap_or_default().rsplit('/').next().unwrap_or_default();
-    let matches_program = |(interpreter, _): &&(&str, &str)| {
-        let version = program.strip_prefix(interpreter);
-        // python3 and python3.11 are python; pythonista is not.
-        version.is_some_and(|version| version.chars().all(|c| c.is_ascii_digit() || c == '.'))
-    };
-    let Some((_, inline_code_option)) = INTERPRETERS.iter().find(matches_program) else {
+    // Search from the end, since the interpreter may follow another program, such as `env`. The
+    // last word without a dash is only a fallback: it may be a value, as in `bash -o pipefail`.
+    let program_index = (0..words.len())
+        .rfind(|index| accepts_inline_code(&words[*index..]))
+        .or_else(|| words.iter().rposition(|word| !word.starts_with('-')));
+    let program = program_index.map_or("", |index| program_name(words[index]));
+    let Some(inline_code_option) = inline_code_option_of(program) else {
         let fix = format!("run it as a command: yard submit -- {program} SCRIPT");
         return Err(Error::invalid(format!("cannot pass a script to {program:?}"), fix));
     };
@@ -93,6 +91,29 @@ pub(super) fn set_script_as_command(
     draft.set_words("shell", &words, origin);
     draft.set_text("command", text, origin);
     Ok(())
+}
+
+fn program_name(path: &str) -> &str {
+    path.rsplit('/').next().unwrap_or_default()
+}
+
+/// The option with which a supported interpreter takes a whole script.
+fn inline_code_option_of(program: &str) -> Option<&'static str> {
+    let matches_program = |(interpreter, _): &&(&str, &str)| {
+        let version = program.strip_prefix(interpreter);
+        // python3 and python3.11 are python; pythonista is not.
+        version.is_some_and(|version| version.chars().all(|c| c.is_ascii_digit() || c == '.'))
+    };
+    INTERPRETERS.iter().find(matches_program).map(|(_, option)| *option)
+}
+
+/// Whether `words` are a supported interpreter and its options, so that inline code may follow.
+fn accepts_inline_code(words: &[&str]) -> bool {
+    let option = words.first().and_then(|path| inline_code_option_of(program_name(path)));
+    option.is_some_and(|option| {
+        let command: Vec<&str> = words.iter().copied().chain([option, "CODE"]).collect();
+        find_inline_code(&command).iter().any(|code| code.at == command.len() - 1)
+    })
 }
 
 /// The interpreter command for a script without a shebang line: by its extension, or else bash.

@@ -171,6 +171,18 @@ fn script_without_shebang_runs_under_bash_unless_its_extension_selects_an_interp
 }
 
 #[test]
+fn option_value_in_a_shebang_is_not_the_interpreter() {
+    let source = job_source(Some("a"), &[]);
+    for line in ["/usr/bin/env -S bash -euo pipefail", "/usr/bin/env -S python3 -W ignore"] {
+        let prepared = prepare_job(&source, &format!("#!{line}\nx\n"));
+        let shell: Vec<&str> = prepared.spec.shell.iter().map(|word| word.as_str()).collect();
+        assert_eq!(shell.join(" "), format!("{line} -c"));
+    }
+    // Here the script is an argument of another script.
+    assert!(try_prepare(&source, Some(b"#!/bin/bash wrapper.sh\nx\n")).is_err());
+}
+
+#[test]
 fn script_for_an_unknown_interpreter_is_refused() {
     let source = job_source(Some("a.awk"), &[]);
     let error = try_prepare(&source, Some(b"#!/usr/bin/awk -f\n{}\n")).unwrap_err();
