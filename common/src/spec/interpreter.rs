@@ -145,6 +145,13 @@ pub fn find_inline_code(words: &[&str]) -> Vec<InlineCode> {
     code_arguments
 }
 
+/// Whether a command runs awk with its code attached to the option: `gawk -eCODE`.
+pub(super) fn has_attached_awk_code(words: &[&str]) -> bool {
+    find_inline_code(words)
+        .iter()
+        .any(|code| code.by.code_position == FirstOperand && words[code.at].starts_with("-e"))
+}
+
 impl Interpreter {
     /// The interpreter that a path or program name refers to, such as `/usr/bin/python3.11`.
     #[must_use]
@@ -256,6 +263,10 @@ impl Interpreter {
                 }
                 OptionEffect::CodeAttached => {
                     mark_as_code(word_index);
+                    // A later letter may be part of an unknown option's value, as in `awk
+                    // -Winteractive CODE`, where the operand is still code.
+                    operand_is_code &=
+                        !letters.starts_with(|c: char| self.code_options.contains(c));
                     if self.code_position == FinalOptionValue {
                         return false;
                     }
@@ -412,6 +423,7 @@ mod tests {
             ("R -q -e X", "X"),
             ("awk -F : -v a=b X file", "X"),
             ("gawk --source X file", "X"),
+            ("gawk -eX file", "-eX"),
             ("ssh -p 22 host X Y", "X|Y"),
             ("su - ann -c X", "X"),
             ("flock /lock -c X", "X"),
@@ -442,6 +454,16 @@ mod tests {
         ] {
             assert_eq!(inline_code(line), "", "{line}");
         }
+    }
+
+    #[test]
+    fn placeholders_after_attached_awk_code_are_checked_only_in_new_jobs() {
+        use crate::spec::JobSpec;
+        let json = r#"{"command":["gawk","-e{print}","${UNKNOWN}"]}"#;
+        assert!(JobSpec::from_json(json).is_ok());
+        assert!(JobSpec::from_yaml(json).is_err());
+        // The `e` in the value of an unknown option does not turn the code into data.
+        assert!(inline_code("awk -Winteractive X").ends_with('X'));
     }
 
     #[test]

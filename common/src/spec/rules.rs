@@ -292,6 +292,10 @@ impl<'tree> RuleChecker<'_, '_, 'tree> {
         // -c`, is left out, because placeholders are not replaced in it.
         let expandable_args = |args: &[Text], first_index: usize| -> IndexedArgs {
             let texts: Vec<&str> = args.iter().map(|arg| arg.as_str()).collect();
+            // Earlier versions did not check the operand after `gawk -eCODE`.
+            if self.walk.is_stored_job && interpreter::has_attached_awk_code(&texts) {
+                return Vec::new();
+            }
             // `code.at` is the index of the argument that holds the code.
             let code_indexes: Vec<usize> =
                 interpreter::find_inline_code(&texts).iter().map(|code| code.at).collect();
