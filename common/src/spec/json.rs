@@ -96,7 +96,8 @@ fn comment_length(text: &str) -> Option<usize> {
     if text.starts_with("//") {
         return Some(text.find('\n').unwrap_or(text.len()));
     }
-    text.starts_with("/*").then(|| text.find("*/").map(|end| end + "*/".len())).flatten()
+    let body_length = text.strip_prefix("/*")?.find("*/")?;
+    Some("/*".len() + body_length + "*/".len())
 }
 
 /// Parses hand-written JSON, which may have comments and trailing commas.
@@ -416,6 +417,11 @@ mod tests {
         assert_eq!(items[1].value, Value::Scalar("-2.5e3".into(), Style::Plain));
         assert_eq!(items[2].value, Value::Scalar("x😀/".into(), Style::Quoted));
         assert!(node.get("b").unwrap().is_null());
+    }
+
+    #[test]
+    fn a_block_comment_may_start_with_a_slash() {
+        assert_eq!(skip_leading_comments("/*/ note */ /**/ {}"), "{}");
     }
 
     #[test]
