@@ -227,10 +227,8 @@ impl Interpreter {
                 return false;
             };
             if let Some(long_option) = letters.strip_prefix('-') {
-                let (name, value) = match long_option.split_once('=') {
-                    Some((name, value)) => (name, Some(value)),
-                    None => (long_option, None),
-                };
+                let mut parts = long_option.splitn(2, '=');
+                let (name, value) = (parts.next().unwrap_or_default(), parts.next());
                 // If awk gets its code from an option, its first operand is data.
                 operand_is_code &=
                     self.code_position != FirstOperand || !LONG_CODE_OPTIONS.contains(&name);
