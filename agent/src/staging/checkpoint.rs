@@ -55,7 +55,7 @@ enum RestoreError {
 /// Why the job that `checkpoint.from` names provides no checkpoint.
 #[derive(Debug, thiserror::Error)]
 #[error("checkpoint.from: {0}")]
-struct SourceProblem(String);
+struct CheckpointFromError(String);
 
 impl Stage for CheckpointStage {
     fn name(&self) -> &'static str {
@@ -153,10 +153,10 @@ fn transient_failure(error: &io::Error) -> StartFailure {
     StartFailure { step: PrepareStep::Mount, reason: error.to_string() }
 }
 
-/// Converts the error of a restore. A [`SourceProblem`] is the job's fault, so it is reported as a
-/// failure of the prepare step `Setup`. Any other error is transient.
+/// Converts the error of a restore. A [`CheckpointFromError`] is the job's fault, so it is reported
+/// as a failure of the prepare step `Setup`. Any other error is transient.
 fn restore_failure(error: &io::Error) -> StartFailure {
-    if error.get_ref().is_some_and(|cause| cause.is::<SourceProblem>()) {
+    if error.get_ref().is_some_and(|cause| cause.is::<CheckpointFromError>()) {
         StartFailure { step: PrepareStep::Setup, reason: error.to_string() }
     } else {
         transient_failure(error)
@@ -172,7 +172,7 @@ async fn restore(staged: &StagedAssignment, directory: &CheckpointDirectory) -> 
         // Ask again for each try, since copies appear and disappear.
         let plan = request_plan(staged).await?;
         if let Some(problem) = plan.source_problem {
-            return Err(io::Error::other(SourceProblem(problem)));
+            return Err(io::Error::other(CheckpointFromError(problem)));
         }
         if plan.is_unavailable || Instant::now() > deadline {
             return Err(io::Error::other(format!("cannot restore the checkpoint: {last_cause}")));
@@ -201,6 +201,8 @@ async fn restore(staged: &StagedAssignment, directory: &CheckpointDirectory) -> 
         let request = Request::FinishRestore(directory.restore_scope((path, step)));
         resume_from = Some((directory.run(&request, /* archive */ None).await?, step));
     }
+    // The restored files are in an archive already. Mark them as captured, so that they do not
+    // count as new files when the ranks exit.
     directory.record_capture(SystemTime::now(), checkpoint);
     let mut notes = Vec::new();
     if staged.shim_input.assignment.node_rank == 0 {
@@ -302,13 +304,14 @@ async fn unpack_part(
     }
 }
 
-/// The notes for the user on where an attempt starts.
+/// The notes for the user on where an attempt starts. `plan.source` is the task that
+/// `checkpoint.from` names.
 fn resume_notes(attempt: u32, plan: &ResumePlan, conflict: Option<PathBuf>) -> Vec<String> {
-    let of_source = plan.source.as_ref().map(|source| format!(" of {source}")).unwrap_or_default();
+    let of_other_job = plan.source.as_ref().map(|task| format!(" of {task}")).unwrap_or_default();
     let start = match &plan.checkpoint {
         Some(point) => {
             format!(
-                "attempt {attempt} resumes from {} (step {}){of_source}",
+                "attempt {attempt} resumes from {} (step {}){of_other_job}",
                 point.path, point.step
             )
         }
@@ -320,7 +323,7 @@ fn resume_notes(attempt: u32, plan: &ResumePlan, conflict: Option<PathBuf>) -> V
         }
         None if plan.checkpoint.is_some() => Some(start),
         None if plan.source.is_some() => {
-            Some(format!("warning: {start}, because there is no checkpoint{of_source}"))
+            Some(format!("warning: {start}, because there is no checkpoint{of_other_job}"))
         }
         None if attempt > 1 => Some(format!(
             "warning: {start}, because no earlier attempt completed a checkpoint in \

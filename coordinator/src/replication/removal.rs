@@ -186,19 +186,21 @@ async fn run_drain(
             || (lost_rows.is_empty() && remaining_copies(&current_survey, leaving).copy_count == 0)
         {
             // An item that appeared or grew during this round does not count as lost: its node is
-            // still sending it to a second coordinator. A higher version proves that the item grew
-            // only if the previous survey reached all of the item's holders.
-            lost_rows.retain(|row| {
-                let previous_row = previous_survey.row(&row.item);
-                previous_row.is_some_and(|previous_row| {
-                    previous_row.version >= row.version
-                        || !previous_row.unreachable_holders.is_empty()
-                })
-            });
+            // still sending it to a second coordinator.
+            lost_rows.retain(|row| !has_appeared_or_grown(row, &previous_survey));
             return Ok(build_outcome(coordinator, &current_survey, leaving, &lost_rows, problems));
         }
         round += 1;
     }
+}
+
+/// Whether an item is new since `previous_survey`, or has grown. A copy with more data has a higher
+/// version. But that proves growth only if the previous survey reached all of the item's holders:
+/// an unreachable one may have had that version already.
+fn has_appeared_or_grown(row: &SurveyedItem, previous_survey: &Survey) -> bool {
+    previous_survey.row(&row.item).is_none_or(|previous_row| {
+        row.version > previous_row.version && previous_row.unreachable_holders.is_empty()
+    })
 }
 
 /// Runs a survey, and repeats it while the leaving coordinator is alive but has not listed its

@@ -16,16 +16,20 @@ pub(super) async fn render(
     JobFrame { job, details, .. }: &JobFrame,
     query: &FileQuery,
 ) -> Markup {
-    let name = CheckpointName::NEWEST;
+    let newest_name = CheckpointName::NEWEST;
     let spec = JobSpec::from_json(&details.spec);
-    if !spec.is_ok_and(|spec| checkpoint::names_checkpoint(&spec, name)) {
+    // The name refers to a checkpoint only if the job has managed checkpoints, and has no output of
+    // that name.
+    if !spec.is_ok_and(|spec| checkpoint::names_checkpoint(&spec, newest_name)) {
         return html! {};
     }
+    // A checkpoint has the files of all nodes, so its location names no node.
     let no_node = "";
-    let body = match checkpoint::describe(viewer, query.output_place(job.id, no_node, name)).await {
+    let place = query.output_place(job.id, no_node, newest_name);
+    let body = match checkpoint::describe(viewer, place).await {
         Ok(listing) => {
             let step = CheckpointName::parse(&listing.pinned_name).and_then(|pinned| pinned.step);
-            let urls = output_urls(job.id, query, no_node, name);
+            let urls = output_urls(job.id, query, no_node, newest_name);
             html! {
                 p {
                     @if let Some(step) = step { "The newest checkpoint is step " (step) "." }

@@ -20,9 +20,9 @@ use yard_core::state::{Job, State};
 use yard_proto::internal::ReadBatchCopyRequest;
 use yard_proto::v1;
 
-/// The start of the name by which a worker reads a copy of an earlier job: `.from-JOB-items`,
-/// `.from-JOB-BATCH` or `.from-JOB-results`.
-const EARLIER_COPY_PREFIX: &str = ".from-";
+/// The start of a name that selects a copy by its job's id: `.from-JOB-items`, `.from-JOB-BATCH` or
+/// `.from-JOB-results`. `JOB` is the worker's own job, or an earlier one in its `batch.from`.
+const FROM_JOB_PREFIX: &str = ".from-";
 
 impl Api {
     /// Streams a file of a copy, from any coordinator that has it.
@@ -32,18 +32,17 @@ impl Api {
         request: ReadBatchCopyRequest,
     ) -> Result<ResponseStream<v1::ReadFileResponse>, Refusal> {
         let worker = TaskId { job: JobId(request.job_id), index: request.task_index };
-        if let Some(name) = request.name.strip_prefix(EARLIER_COPY_PREFIX) {
-            return self.read_file_of_earlier_job(node, worker, name, request.path).await;
+        if let Some(name) = request.name.strip_prefix(FROM_JOB_PREFIX) {
+            return self.read_file_of_named_job(node, worker, name, request.path).await;
         }
         self.authorize_batch_copy(node, worker, &request.name).await?;
         self.read_whole_file(&CopyLabel::of_batch_copy(worker.job, request.name), request.path)
             .await
     }
 
-    /// Streams a file of the copy `name`, which has the form `JOB-SUFFIX`. `JOB` is the worker's
-    /// own job, or one in its `batch.from`. A missing copy is normal here, so it yields an empty
-    /// stream: an error would make the agent reconnect.
-    async fn read_file_of_earlier_job(
+    /// Streams a file of the copy `name`, which has the form `JOB-SUFFIX`. A missing copy is normal
+    /// here, so it yields an empty stream: an error would make the agent reconnect.
+    async fn read_file_of_named_job(
         &self,
         node: NodeId,
         worker: TaskId,
@@ -51,12 +50,11 @@ impl Api {
         path: String,
     ) -> Result<ResponseStream<v1::ReadFileResponse>, Refusal> {
         let state = self.fresh_state(/* min_index */ LogIndex(0)).await?;
-        let (earlier_id, suffix) = name.split_once('-').unwrap_or_default();
-        let earlier_id = earlier_id.parse().ok().map(JobId);
-        let earlier_id = earlier_id.filter(|id| may_read_copies_of(&state, *id, node, worker));
-        let earlier_id = earlier_id.ok_or_else(no_worker_refusal)?;
-        let label =
-            state.jobs.get(earlier_id).and_then(|job| self.label_of(earlier_id, job, suffix));
+        let (job_id, suffix) = name.split_once('-').unwrap_or_default();
+        let job_id = job_id.parse().ok().map(JobId);
+        let job_id = job_id.filter(|id| may_read_copies_of(&state, *id, node, worker));
+        let job_id = job_id.ok_or_else(no_worker_refusal)?;
+        let label = state.jobs.get(job_id).and_then(|job| self.label_of(job_id, job, suffix));
         let Some(label) = label else { return Ok(Box::pin(stream::empty())) };
         // The only errors at this point mean that no reachable coordinator has the file.
         Ok(self.read_whole_file(&label, path).await.unwrap_or_else(|_| Box::pin(stream::empty())))
@@ -119,14 +117,14 @@ fn owner_if_authorized(
     job.work_queue.as_ref()?.may_use_copy(worker.index, copy).then_some(job.owner)
 }
 
-/// Whether `worker` may read the copies of the job `earlier_id`. The worker must run on `node`. Its
-/// job must have no `batch.output`, and must either be `earlier_id` or list it in `batch.from`. The
+/// Whether `worker` may read the copies of the job `job_id`. The worker must run on `node`. Its
+/// job must have no `batch.output`, and must either be `job_id` or list it in `batch.from`. The
 /// owner's permission to read the results of the listed jobs was checked at submission.
-fn may_read_copies_of(state: &State, earlier_id: JobId, node: NodeId, worker: TaskId) -> bool {
+fn may_read_copies_of(state: &State, job_id: JobId, node: NodeId, worker: TaskId) -> bool {
     let spec =
         job_if_on_node(state, node, worker).and_then(|job| JobSpec::from_json(&job.spec).ok());
     let batch = spec.as_ref().and_then(|spec| spec.batch.as_ref());
-    let is_named = |batch: &Batch| earlier_id == worker.job || batch.from.contains(&earlier_id);
+    let is_named = |batch: &Batch| job_id == worker.job || batch.from.contains(&job_id);
     batch.is_some_and(|batch| batch.is_managed() && is_named(batch))
 }
 

@@ -261,8 +261,9 @@ async fn delayed_hello_from_an_earlier_boot_stops_no_attempt() {
     cluster.stop().await;
 }
 
-/// While a reboot is being committed, the state still has the earlier boot's id. So a matching boot
-/// id does not show that a hello is current.
+/// A stream's first hello may be a delayed one from an earlier boot, with an outdated inventory.
+/// That is so even if its boot id matches the state, as it does here: the state keeps the earlier
+/// id until a reboot is committed.
 #[tokio::test]
 async fn inventory_of_a_first_hello_is_stored_only_after_a_second_message() {
     let cluster = TestCluster::start().await;

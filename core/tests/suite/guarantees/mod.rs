@@ -31,7 +31,8 @@ const GPU_PARTS: u64 = 10_000;
 /// Adds records that use every field of the level `GUARANTEES`, for the sample state of
 /// `schema.rs`.
 pub(crate) fn add_sample_records(cluster: &mut TestCluster) {
-    let holds = cluster.state.scheduler_holds.iter().map(|(_, hold)| hold.clone()).collect();
+    let initial_holds =
+        cluster.state.scheduler_holds.iter().map(|(_, hold)| hold.clone()).collect();
     let workspace = cluster.workspace;
     let owner = add_workspace_user(cluster, "bea", Role::User);
     let allowed_workspaces = vec![workspace];
@@ -74,9 +75,9 @@ pub(crate) fn add_sample_records(cluster: &mut TestCluster) {
     }];
     let policy_decisions = Some(PolicyDecisions { preemptions, ..Default::default() }.into());
     let promises = Some(vec![Promise { is_firm: true, preempts_at_ms: Some(9), ..promise }]);
-    // Each plan replaces the scheduler's holds, so the placements above have removed them. This
-    // plan restores them.
-    let plan = Plan { holds, policy_decisions, promises, ..Plan::default() };
+    // Each placement above was committed as a plan, and a plan replaces all of `scheduler_holds`.
+    // So restore the holds that the sample state had at the start.
+    let plan = Plan { holds: initial_holds, policy_decisions, promises, ..Plan::default() };
     cluster.apply_ok(Actor::Leader, Command::Plan(plan));
 }
 

@@ -173,15 +173,16 @@ impl Api {
         sizes_request: OutputSizesRequest,
     ) -> v1::ListOutputsResponse {
         let (_, state) = self.raft.state();
-        let is_managed_or_removed = may_have_evacuated_copies(&state, node);
         if !is_lost_or_removed(self, node) {
             let mut rows =
                 rows_from_listing(node_name, self.fetch_output_listing(node, sizes_request).await);
-            // A node of a managed pool will evacuate its outputs before its VM is deleted.
-            rows.outputs.iter_mut().for_each(|row| row.evacuation_pending = is_managed_or_removed);
+            // This node still exists, so it may have evacuated copies only if its pool is managed.
+            // It will then evacuate its outputs before its VM is deleted.
+            let is_in_managed_pool = may_have_evacuated_copies(&state, node);
+            rows.outputs.iter_mut().for_each(|row| row.evacuation_pending = is_in_managed_pool);
             return rows;
         }
-        if is_managed_or_removed {
+        if may_have_evacuated_copies(&state, node) {
             let no_name_filter = "";
             let request =
                 output_request(node, &sizes_request.assignment.unwrap_or_default(), no_name_filter);
