@@ -82,7 +82,8 @@ pub enum FaultKind {
     Overload,
 }
 
-/// The kinds of faults that any seed may draw. The order affects which kinds a seed draws.
+/// The kinds of faults that any seed may draw: all except `Overload`, which `scenario.rs` adds for
+/// certain seeds only. The order affects which kinds a seed draws.
 pub const GENERAL_FAULT_KINDS: [FaultKind; 27] = [
     FaultKind::MemberCrash,
     FaultKind::MemberPowerLoss,

@@ -96,8 +96,8 @@ impl Round<'_> {
             return true;
         }
         // No new victim is needed, so the task only waits for attempts that are already stopping.
-        // If there is a loss nevertheless, one of those attempts is stopping slowly. The task then
-        // waits for an ordinary hold, as it would for a running attempt.
+        // These add to the loss only if they are stopping slowly. In that case, leave the task to
+        // get an ordinary hold, as if those attempts were still running.
         if victim_set.loss > 0 {
             return false;
         }
@@ -118,8 +118,10 @@ impl Round<'_> {
     /// overdue.
     fn is_no_worse_than_promise(&self, job_id: JobId, victim_set: &VictimSet) -> bool {
         let Some(promise) = self.promises.next_of(job_id) else { return true };
-        let is_reliable = |at_ms: &u64| overdue_at_ms(*at_ms) > Some(self.now_ms);
-        let Some(starts_at_ms) = promise.starts_at_ms.filter(is_reliable) else { return true };
+        let is_known_and_not_overdue = |at_ms: &u64| overdue_at_ms(*at_ms) > Some(self.now_ms);
+        let Some(starts_at_ms) = promise.starts_at_ms.filter(is_known_and_not_overdue) else {
+            return true;
+        };
         let nodes = victim_set.assignments.iter().map(|assignment| assignment.node);
         victim_set.freed_at_ms <= starts_at_ms
             && (!promise.is_firm || self.are_releases_firm(nodes))
@@ -135,6 +137,7 @@ impl Round<'_> {
         victim_set: VictimSet,
         replaces: Option<AllocationId>,
     ) {
+        // `awaited` lists the attempts that are already stopping, and that the task also waits for.
         let VictimSet { victims, awaited, assignments, .. } = victim_set;
         for allocation_id in &victims {
             self.preemptions.add_stopping_usage(self.view, *allocation_id);

@@ -2,9 +2,9 @@
 //! module computes how each node mounts such a volume, which directories a server exports, and
 //! which clients it admits.
 //!
-//! **Invariant:** the number of an export, by which NFS clients identify its files, is not reused
-//! for another directory. For that reason it is derived from the volume's id, and repeats only
-//! after 65,535 further volumes.
+//! **Invariant:** the number of an export is not reused until 65,535 further volumes have been
+//! created, because NFS clients identify the export's files by it. The number is derived from the
+//! volume's id.
 
 use super::data::MountSpec;
 use super::network::{Interface, Network, NodeNetworkInfo, is_loopback};
@@ -19,7 +19,7 @@ use yard_common::spec::volume::Volume;
 pub(super) const EXPORT_OPTION: &str = "export";
 /// The NFS port to use if the server reports none, for example because its agent is down.
 const DEFAULT_NFS_PORT: &str = "7102";
-/// The start of the definition, which is canonical JSON, of every volume of the kind `node`.
+/// Volume definitions are canonical JSON, so all those of the kind `node` start with this text.
 const DEFINITION_PREFIX: &str = r#"{"kind":"node","#;
 
 /// A directory that a node serves.

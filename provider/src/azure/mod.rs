@@ -245,8 +245,8 @@ impl Driver for AzureDriver {
         let size = self.fetch_vm_size(shape).await?;
         let nvme_mib =
             response::size_capability(&size, "NvmeDiskSizeInMiB").number_or_zero() as u64;
-        let pools = self.settings.vm_settings.all().map(|settings| &settings.common);
-        Ok(cloud::disk::with_local_disks(response::resources(&size), nvme_mib << 20, pools))
+        let pool_settings = self.settings.vm_settings.all().map(|settings| &settings.common);
+        Ok(cloud::disk::with_local_disks(response::resources(&size), nvme_mib << 20, pool_settings))
     }
 
     async fn shape_architecture(&self, shape: &str) -> Option<Architecture> {

@@ -1,4 +1,7 @@
 //! The resources that a job's steps hold, and the choice of nodes for a new step. No I/O.
+//!
+//! A node is identified by its *node rank*: its position among the job's nodes, from 0. A *rank*
+//! alone is a process.
 
 use minicbor::{Decode, Encode};
 use std::collections::BTreeSet;

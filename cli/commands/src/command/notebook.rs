@@ -112,8 +112,8 @@ async fn submit_notebook_job(
     let field_overrides = [&default_overrides[..], &args.set, &label].concat();
     let idle_policy = IdlePolicy::choose(args.idle_limit, &possible_pools(session, args).await?);
     let job_source = |preamble: &str| {
-        let install_script = idle_policy.as_ref().map_or("", |_| notebook_idle::INSTALL_SCRIPT);
-        let script = format!("{preamble}{install_script}{START_JUPYTER_SCRIPT}");
+        let idle_limit_script = idle_policy.as_ref().map_or("", |_| notebook_idle::INSTALL_SCRIPT);
+        let script = format!("{preamble}{idle_limit_script}{START_JUPYTER_SCRIPT}");
         let mut command = vec!["/bin/sh".to_string(), "-c".to_string(), script];
         command.extend(idle_policy.iter().flat_map(IdlePolicy::script_arguments));
         let set = field_overrides.clone();

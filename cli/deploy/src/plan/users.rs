@@ -33,15 +33,15 @@ pub(crate) fn resolve(
 fn default_admin(file: &ClusterFile, logins: &[&str], view: Option<&ClusterView>) -> User {
     let admins = || view.iter().flat_map(|view| &view.users).filter(|user| user.is_admin());
     let is_usable = |login: &&str| *login != "root" && is_user_name(&login.to_ascii_lowercase());
-    let login = logins.iter().copied().find(is_usable);
+    let first_usable_login = logins.iter().copied().find(is_usable);
     // An existing administrator whose Unix account is one of the logins is kept, even if the hosts
     // are reordered.
-    let with_account = |login: &&str| admins().find(|admin| admin.unix == *login);
-    let existing = match login {
-        Some(_) => logins.iter().rev().find_map(with_account),
+    let find_admin_by_login = |login: &&str| admins().find(|admin| admin.unix == *login);
+    let existing = match first_usable_login {
+        Some(_) => logins.iter().rev().find_map(find_admin_by_login),
         None => admins().next(),
     };
-    let (name, account) = match (existing, login) {
+    let (name, account) = match (existing, first_usable_login) {
         // `resolve` fills in the Unix account of an existing user.
         (Some(admin), _) => (admin.name.clone(), admin.name.clone()),
         (None, Some(login)) => (login.to_ascii_lowercase(), login.to_string()),

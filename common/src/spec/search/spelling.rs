@@ -151,6 +151,7 @@ fn read_range(node: &Node) -> Result<Domain, Issue> {
         return quantized_range(&low, &high, &step);
     }
     let kind = text_of(&KIND_KEYS)?.unwrap_or_default();
+    // The kind `log` gives integers if both ends are integers; `loguniform` always gives floats.
     let kind = match (text_of(&["log"])?.as_deref(), kind.as_str()) {
         (None | Some("false"), kind) => kind,
         (Some("true"), "" | "int") => "log",

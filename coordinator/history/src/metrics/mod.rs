@@ -123,10 +123,9 @@ impl WriteTransaction<'_> {
             "INSERT INTO records (recording, body) VALUES (?, ?)",
             params![recording_id, body],
         )?;
-        // Updates the recording's sizes, and returns whether its tail is due for compaction. `?N`
-        // is the Nth of `values`. `bytes` grows by the batch, and by the change in the size of
-        // `latest`. A new recording has no `latest` yet, so `coalesce` adds its overhead (`?4`)
-        // once.
+        // Updates the recording's sizes, and returns whether its tail is due for compaction.
+        // `bytes` grows by the batch (`?3`) and the new `latest` (`?2`), and shrinks by the old
+        // `latest`. A new recording has no old `latest`, and grows by its overhead (`?4`) instead.
         let sql = "UPDATE recordings SET latest = ?2, tail_batches = tail_batches + 1,
                    tail_bytes = tail_bytes + ?3,
                    bytes = bytes + ?3 + length(?2) - coalesce(length(latest), -?4) WHERE id = ?1
@@ -154,8 +153,8 @@ impl WriteTransaction<'_> {
     }
 
     /// Makes space for a new recording of the batch's job. Returns false if the recording must not
-    /// be stored, because the job was removed or a quota is exceeded. For an exceeded quota, also
-    /// records that metrics of the job were dropped.
+    /// be stored: the job was removed, or a quota is exceeded with nothing left to downsample. In
+    /// the second case, also records that metrics of the job were dropped.
     fn admit_recording(&self, batch: &MetricBatch) -> Result<bool> {
         if self.record_version(&jobs::record_key(JobId(batch.job_id)))?
             == Some(jobs::REMOVAL_VERSION)
@@ -166,11 +165,11 @@ impl WriteTransaction<'_> {
             "INSERT OR IGNORE INTO quotas (holder) VALUES (?), (?)",
             params![batch.job_id, batch.owner],
         )?;
-        let is_within_quotas = self.enforce_quotas(batch)?;
-        if !is_within_quotas {
+        let is_admitted = self.enforce_quotas(batch)?;
+        if !is_admitted {
             self.execute("UPDATE quotas SET has_dropped = 1 WHERE holder = ?", [batch.job_id])?;
         }
-        Ok(is_within_quotas)
+        Ok(is_admitted)
     }
 
     /// Downsamples old recordings while a quota is exceeded. Returns false if a quota is still

@@ -32,9 +32,9 @@ pub(super) fn check(state: &State, checker: &mut Checker) {
         }
         check_stall(state, id, allocation, checker);
         check_stop(state, id, allocation, checker);
-        // An attempt whose assignments are all over needs no deadline: it only waits for its
-        // processes to be reaped. That happens if all nodes return its tasks to the queue
-        // unstarted.
+        // A preparing attempt needs a deadline, unless all its assignments are over, as when all
+        // nodes have returned its tasks to the queue unstarted. Such an attempt only waits for its
+        // processes to be reaped.
         let is_preparing = allocation.state == AttemptState::Preparing
             && allocation.assignments.iter().any(|assignment| !assignment.is_over());
         checker.require(Rule::Timers, !is_preparing || allocation.deadline_at_ms.is_some(), || {

@@ -103,7 +103,7 @@ fn prose_with_dialogs(
     let mut prose = Prose::new(job, explanation);
     let may_control = permissions.may_control && job.ended.is_none();
     if permissions.may_rerun {
-        prose.add_dialog("retry", "rerun");
+        prose.add_dialog(/* subcommand */ "retry", /* action */ "rerun");
     }
     if may_control && job.held.is_some() {
         prose.add_dialog("release", "release");
