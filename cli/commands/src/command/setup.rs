@@ -10,6 +10,10 @@ use yard_common::limits::SETUP_SCRIPT_BYTES_MAX;
 use yard_common::spec::interpreter::normalize_script;
 use yard_proto::v1;
 
+/// A script's file may be larger than the script, because of UTF-16 and Windows line endings. The
+/// coordinator checks the length of the decoded script.
+const SCRIPT_FILE_BYTES_MAX: usize = 8 * SETUP_SCRIPT_BYTES_MAX;
+
 /// Updates the setup of a pool, if any setup flag is given.
 pub(super) async fn update_setup(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
     let pool = &args.pool;
@@ -99,8 +103,15 @@ fn read_script(path: &std::path::Path) -> Result<String, Failure> {
         |error: io::Error| Failure::local(&error, format!("check that {} exists", path.display()));
     let reader = std::fs::File::open(path).map_err(to_failure)?;
     let mut bytes = Vec::new();
-    // Read one byte past the limit, so that the coordinator rejects a script that is too large.
-    reader.take(SETUP_SCRIPT_BYTES_MAX as u64 + 1).read_to_end(&mut bytes).map_err(to_failure)?;
+    reader.take(SCRIPT_FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes).map_err(to_failure)?;
+    if bytes.len() > SCRIPT_FILE_BYTES_MAX {
+        let message = format!(
+            "cannot use {} as a setup script: it has more than {SETUP_SCRIPT_BYTES_MAX} bytes",
+            path.display()
+        );
+        let fix = "use a short script that downloads and runs the long one";
+        return Err(yard_sdk::Error::invalid(message, fix).into());
+    }
     let script = yard_sdk::input::decode_text(&bytes, &path.display().to_string())?;
     Ok(normalize_script(&script).into_owned())
 }
@@ -176,5 +187,15 @@ mod tests {
             assert_eq!(from_file.command, "date\n", "as editors on Windows save it");
         }
         assert!(with_flags(&["--setup", "/does/not/exist"]).is_err());
+    }
+
+    #[test]
+    fn a_long_script_with_windows_line_endings_is_never_truncated() {
+        let directory = tempfile::tempdir().unwrap();
+        let file = directory.path().join("setup.sh");
+        std::fs::write(&file, "date\r\n".repeat(3_000)).unwrap();
+        assert_eq!(read_script(&file).unwrap().lines().count(), 3_000);
+        std::fs::write(&file, "date\r\n".repeat(1_000_000)).unwrap();
+        assert!(read_script(&file).is_err());
     }
 }
