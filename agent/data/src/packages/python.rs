@@ -80,8 +80,9 @@ pub(super) fn find_interpreter(
     uv: Option<&Path>,
     node: &str,
 ) -> Result<(Python, Option<String>), PackageFailure> {
-    let pinned_path =
-        request.pin_and_source.as_ref().and_then(|(pin, _)| find_pinned(pin, search_path, uv));
+    let range = request.requires_python.as_deref().unwrap_or_default();
+    let pin = request.pin_and_source.as_ref().map(|(pin, _)| pin);
+    let pinned_path = pin.and_then(|pin| find_pinned(pin, range, search_path, uv));
     let no_python_message =
         || format!("node {node} has no python3 in {search_path}; install Python, or set env.PATH");
     let chosen_path = pinned_path.clone().or_else(|| find_program("python3", search_path));
@@ -91,7 +92,6 @@ pub(super) fn find_interpreter(
     .map_err(|reason| {
         PackageFailure::node_error(format!("cannot run Python on node {node}: {reason}"))
     })?;
-    let range = request.requires_python.as_deref().unwrap_or_default();
     if pinned_path.is_none() && !range_allows(range, python.version_number()) {
         // The default interpreter is outside the range. Try the node's others, the newest first.
         let versioned_paths = MINOR_VERSIONS
@@ -186,13 +186,19 @@ fn is_other_implementation(pin: &str) -> bool {
     pin.starts_with("pypy") || pin.starts_with("graalpy")
 }
 
-/// Finds the interpreter for a pin such as `3.12`, `python3.12`, `3.12.4`, `<3.12` or a path.
-fn find_pinned(pin: &str, search_path: &str, uv: Option<&Path>) -> Option<PathBuf> {
+/// Finds the interpreter for a pin such as `3.12`, `python3.12`, `3.12.4`, `<3.12` or a path. If
+/// the pin is a range, prefers a version that the range `requires_python` allows too.
+fn find_pinned(
+    pin: &str,
+    requires_python: &str,
+    search_path: &str,
+    uv: Option<&Path>,
+) -> Option<PathBuf> {
     if pin.starts_with('/') {
         return Some(PathBuf::from(pin)).filter(|path| path.exists());
     }
     if is_other_implementation(pin) {
-        return find_with_uv(uv?, pin);
+        return find_program(pin, search_path).or_else(|| find_with_uv(uv?, pin));
     }
     let named_path = find_named_version(pin, search_path, uv);
     let Some(range) = pinned_range(pin) else { return named_path };
@@ -204,7 +210,8 @@ fn find_pinned(pin: &str, search_path: &str, uv: Option<&Path>) -> Option<PathBu
         .into_iter()
         .chain(other_paths)
         .filter_map(|path| probe_interpreter(path).ok())
-        .find(|python| range_allows(range, python.version_number()))
+        .filter(|python| range_allows(range, python.version_number()))
+        .min_by_key(|python| !range_allows(requires_python, python.version_number()))
         .map(|python| python.path)
         .or_else(|| find_with_uv(uv?, pin))
 }
@@ -270,13 +277,14 @@ mod tests {
         std::fs::write(&interpreter, "#!/bin/sh\n").unwrap();
         std::fs::set_permissions(&interpreter, std::fs::Permissions::from_mode(0o755)).unwrap();
         let search_path = temp_dir.path().display().to_string();
+        let find = |pin: &str| find_pinned(pin, /* requires_python */ "", &search_path, None);
         for pin in
             ["3.12", "3.12.4", "python3.12", "cpython-3.12.1", &interpreter.display().to_string()]
         {
-            assert_eq!(find_pinned(pin, &search_path, None), Some(interpreter.clone()), "{pin}");
+            assert_eq!(find(pin), Some(interpreter.clone()), "{pin}");
         }
         for pin in ["3.13", "3", "pypy", "/nowhere/python3"] {
-            assert_eq!(find_pinned(pin, &search_path, None), None, "{pin}");
+            assert_eq!(find(pin), None, "{pin}");
         }
     }
 
@@ -299,6 +307,7 @@ mod tests {
             (Some("<3.11"), None, "3.9.2", ""),
             (Some("cpython>3.9.5"), None, "3.11.2", ""),
             (Some(">=3.9"), None, "3.9.2", ""),
+            (Some(">=3.8"), Some("<3.11"), "3.9.2", ""),
             (Some("pypy3.9"), None, "3.11.2", ".python-version asks for Python pypy3.9"),
             (Some("pypy3.11"), None, "3.11.2", ".python-version asks for Python pypy3.11"),
             (None, Some(">= 3.8, <3.11"), "3.9.2", ""),
