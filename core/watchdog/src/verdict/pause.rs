@@ -212,6 +212,8 @@ impl Pause {
                 self.record_place(summary, now_ms, is_first_probe);
             }
         }
+        // Forget the ranks of job steps that have exited.
+        self.counters.retain(|key, _| observation.ranks.contains_key(key));
         let is_debugged = observation.ranks.values().any(|summary| summary.is_debugged);
         let is_certain =
             !is_debugged && restart_timeout::is_certain_hang(observation, &working_ranks);
