@@ -71,14 +71,18 @@ pub(crate) fn find(observation: &Observation) -> Option<(&RankSummary, Reason)> 
     odd_one_out(&communicating).map(|summary| (summary, Reason::Mismatched))
 }
 
-/// The ranks of the *main* job step: the one with the highest number of communicating ranks, or the
-/// largest one in a tie. Other steps run other programs, such as a server, so their stacks are not
-/// comparable. For a job without steps, returns all ranks.
+/// The ranks of the *main* job step: the one with the highest number of communicating ranks. In a
+/// tie, a step that communicates in any sample wins, and then the largest one. Other steps run
+/// other programs, such as a server, so their stacks are not comparable. For a job without steps,
+/// returns all ranks.
 pub(crate) fn ranks_of_main_step(observation: &Observation) -> Vec<&RankSummary> {
     let all_ranks: Vec<&RankSummary> = observation.ranks.values().collect();
     let steps = all_ranks.chunk_by(|first, second| first.step == second.step);
     let main_step = steps.max_by_key(|ranks| {
-        (ranks.iter().filter(|summary| summary.is_communicating()).count(), ranks.len())
+        let communicating = ranks.iter().filter(|summary| summary.is_communicating());
+        let has_ever_communicated =
+            ranks.iter().any(|summary| summary.communicating_sample_count > 0);
+        (communicating.count(), has_ever_communicated, ranks.len())
     });
     main_step.unwrap_or_default().to_vec()
 }

@@ -119,4 +119,16 @@ mod tests {
         assert_eq!(straggler_rank([0, 18, 21, 19, 20]), None);
         assert_eq!(straggler_rank([0, 18, 21, 3, 20]), Some(3));
     }
+
+    #[test]
+    fn a_larger_step_that_never_communicates_does_not_hide_the_straggler() {
+        let mut probes = answers([14, 14, 14, 0, 0, 0, 0, 0, 0].map(|count| {
+            sampled([(count, all_reduce(212)), (30 - count, own_code("load", 8, Running))])
+        }));
+        for (rank, answer) in probes.iter_mut().enumerate() {
+            let step = if rank < 4 { "0 (train)" } else { "1 (serve)" };
+            answer.probe.as_mut().unwrap().ranks[0].step = Some(step.into());
+        }
+        assert_eq!(find(&probes).map(|straggler| straggler.rank), Some(3));
+    }
 }
