@@ -206,7 +206,8 @@ fn error_detail(line: &str) -> &str {
     // cause.
     let Some((_, rest)) = line.rsplit_once(">: ") else { return line };
     // In a traceback, the cause is not quoted.
-    rest.rsplit_once('\'').map_or(rest, |(cause, _)| cause.trim_end_matches(['\'', ')']))
+    let quoted_cause = rest.split_once("')").or_else(|| rest.split_once("\")"));
+    quoted_cause.map_or(rest, |(cause, _)| cause)
 }
 
 /// Extracts the cause of a failure from the installer's output, as one line.
@@ -447,6 +448,11 @@ mod tests {
                  /simple/six/\nERROR: No matching distribution found for six\n",
                 "at http://own/simple is unavailable: Failed to establish a new connection: \
                  [Errno 111] Connection refused",
+            ),
+            (
+                "urllib3.exceptions.NameResolutionError: <HTTPSConnection object at 0x7f>: Failed \
+                 to resolve 'index' ([Errno -2] Name or service not known)\n",
+                "is unavailable: Failed to resolve 'index' ([Errno -2] Name or service not known)",
             ),
             (
                 "urllib3.exceptions.NewConnectionError: <HTTPSConnection object at 0x7f>: Failed \
