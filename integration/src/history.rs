@@ -282,11 +282,11 @@ impl Recorder {
         call: Call,
         at_ms: u64,
     ) -> PendingCall {
-        self.with_state(|state| {
-            let started_at = state.allocate_moment(at_ms);
+        self.with_state(|recording| {
+            let started_at = recording.allocate_moment(at_ms);
             let ended_at = None;
             let outcome = Outcome::Unknown;
-            state.operations.push(Operation {
+            recording.operations.push(Operation {
                 client,
                 request_id,
                 call,
@@ -294,7 +294,7 @@ impl Recorder {
                 ended_at,
                 outcome,
             });
-            PendingCall(state.operations.len() - 1)
+            PendingCall(recording.operations.len() - 1)
         })
     }
 
@@ -304,10 +304,10 @@ impl Recorder {
     /// If `outcome` is [`Outcome::Unknown`].
     pub fn end(&self, pending: PendingCall, outcome: Outcome, at_ms: u64) {
         assert_ne!(outcome, Outcome::Unknown, "a call with an unknown outcome cannot end");
-        self.with_state(|state| {
-            let ended_at = state.allocate_moment(at_ms);
+        self.with_state(|recording| {
+            let ended_at = recording.allocate_moment(at_ms);
             let PendingCall(operation_index) = pending;
-            let operation = &mut state.operations[operation_index];
+            let operation = &mut recording.operations[operation_index];
             operation.ended_at = Some(ended_at);
             operation.outcome = outcome;
         });
@@ -316,13 +316,13 @@ impl Recorder {
     /// Allocates a moment for an event that is not a call.
     #[must_use]
     pub fn allocate_moment(&self, at_ms: u64) -> Moment {
-        self.with_state(|state| state.allocate_moment(at_ms))
+        self.with_state(|recording| recording.allocate_moment(at_ms))
     }
 
     /// A copy of the history recorded so far.
     #[must_use]
     pub fn history(&self) -> History {
-        self.with_state(|state| History { operations: state.operations.clone() })
+        self.with_state(|recording| History { operations: recording.operations.clone() })
     }
 }
 

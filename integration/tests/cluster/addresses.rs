@@ -106,12 +106,8 @@ fn coordinators_find_each_other_after_all_addresses_change() {
     // Only coordinator 3 changes its address, and announces it to the others.
     drop(coordinators[2].take());
     let coordinator_3_port = Port::reserve();
-    set_config_value(
-        cluster,
-        &coordinator_process_name(3),
-        "listen",
-        &format!("{:?}", coordinator_3_port.address()),
-    );
+    let listen_value = format!("{:?}", coordinator_3_port.address());
+    set_config_value(cluster, &coordinator_process_name(3), "listen", &listen_value);
     let config_file =
         cluster.dev_path(&format!("{}.toml", coordinator_process_name(3))).display().to_string();
     cluster

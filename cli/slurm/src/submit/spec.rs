@@ -115,7 +115,9 @@ pub(super) fn build(
     });
     if share.gpus > 0 {
         // Identify GPUs by index, because Slurm scripts expect numbers in `CUDA_VISIBLE_DEVICES`.
-        job_file["resources"]["gpus"] = json!({"count": share.gpus, "model": resolved_job.placement.gpu_models, "ids": "index"});
+        let models = &resolved_job.placement.gpu_models;
+        job_file["resources"]["gpus"] =
+            json!({"count": share.gpus, "model": models, "ids": "index"});
     }
     if !description.may_requeue {
         job_file["retry"] = json!("none");
