@@ -258,6 +258,9 @@ impl Step<'_> {
             Event::Aborted(reason, None) => {
                 self.set_deadline(Some(UNFINALIZED_GRACE), Deadline::Unfinalized(node, reason));
             }
+            // The termination after a failure may reach a node before its ranks have started. The
+            // step must still exit with the code of that failure.
+            Event::Failed(_) if self.first_failure.is_some() => self.abandon_ranks(node, launch),
             Event::Failed(reason) => return Err(self.prepare_error(node, reason)),
             Event::Job(_)
             | Event::Waiting
@@ -324,12 +327,17 @@ impl Step<'_> {
 
     fn abandon_unreachable_nodes(&mut self, launch: &Launch) {
         let nodes = self.unconfirmed_terminations.clone().unwrap_or_default();
-        for node in &nodes {
-            self.notify_note(*node, "the node does not respond; not waiting for its ranks");
+        for node in nodes {
+            self.notify_note(node, "the node does not respond; not waiting for its ranks");
+            self.abandon_ranks(node, launch);
         }
+    }
+
+    /// Stops waiting for a node's ranks, and counts them as killed. The node kills any that still
+    /// run when it learns that this client has disconnected.
+    fn abandon_ranks(&mut self, node: u32, launch: &Launch) {
         for (rank_plan, exit) in launch.ranks.iter().zip(&mut self.exits) {
-            if nodes.contains(&self.nodes[rank_plan.position]) {
-                // The node kills them when it learns that this client has disconnected.
+            if self.nodes[rank_plan.position] == node {
                 exit.get_or_insert(Exit::Signal(SignalNumber::KILL.as_raw()));
             }
         }
