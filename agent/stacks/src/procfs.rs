@@ -53,8 +53,10 @@ impl Stat {
         let fields: Vec<&str> = rest.split(' ').collect();
         // proc(5) numbers the fields from 1. `fields` starts with the third, the state.
         let number = |position: usize| fields.get(position - 3)?.parse::<u64>().ok();
-        let (minor_faults, major_faults) = (number(10)?, number(12)?);
-        let (user_ticks, system_ticks) = (number(14)?, number(15)?);
+        let minor_faults = number(10)?;
+        let major_faults = number(12)?;
+        let user_ticks = number(14)?;
+        let system_ticks = number(15)?;
         Some(Stat {
             name: name.into(),
             state: rest.chars().next()?,

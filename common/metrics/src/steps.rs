@@ -215,7 +215,8 @@ mod tests {
     #[test]
     fn a_save_is_the_delay_of_the_steps_around_its_checkpoint() {
         let saves = |count| SaveTimes { count, total_ms: count * SAVE_MS };
-        let (saves_first, reports_first) = (true, false);
+        let saves_first = true;
+        let reports_first = false;
         assert_eq!(measure(1, reports_first, 0), saves(10));
         assert_eq!(measure(1, saves_first, 0), saves(10));
         assert_eq!(measure(1, reports_first, 30), saves(9));

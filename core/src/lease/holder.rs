@@ -315,7 +315,9 @@ mod tests {
         };
         let mut holder = LeaseHolder::new(NodeId(1), LeaseId(1), LeaseTimes::DEFAULT);
         let short_lease_ack = ack_of(holder.create_renewal(0));
-        let (lease_ms, renew_interval_ms, kill_duration_ms) = (30_000, 500, 200);
+        let lease_ms = 30_000;
+        let renew_interval_ms = 500;
+        let kill_duration_ms = 200;
         let longer_times = LeaseTimes::new(lease_ms, renew_interval_ms, kill_duration_ms).unwrap();
         // This call has no effect, because a renewal was sent in the same millisecond.
         holder.set_times(longer_times, 0);

@@ -134,7 +134,8 @@ mod tests {
 
     #[test]
     fn names_are_sorted_naturally_and_equal_rows_keep_their_order() {
-        let (unreversed, reversed) = (false, true);
+        let unreversed = false;
+        let reversed = true;
         assert_eq!(sorted("name", unreversed).unwrap(), "a n2 N9 n10");
         assert_eq!(sorted("length", unreversed).unwrap(), "n10 N9 n2 a");
         assert_eq!(sorted("length", reversed).unwrap(), "a N9 n2 n10");

@@ -38,7 +38,8 @@ fn new_vm_request(name: &str, shape: &str, image: Option<&str>) -> NewVm {
 
 /// A request for tests in which the VM's shape and image do not matter.
 fn request_with_name(name: &str) -> NewVm {
-    let (shape, image) = ("", None);
+    let shape = "";
+    let image = None;
     new_vm_request(name, shape, image)
 }
 

@@ -121,7 +121,9 @@ impl<R: RemoteDirectory> PathLookup<'_, R> {
     async fn probe_nodes(&mut self) -> Result<(), DownloadError<R::Error>> {
         let remote = self.remote;
         let list_root = |node| async move {
-            let (root_path, start_after, count_max) = ("", "", 1);
+            let root_path = "";
+            let start_after = "";
+            let count_max = 1;
             (node, remote.list(node, root_path, start_after, count_max).await)
         };
         let results =

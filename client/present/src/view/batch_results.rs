@@ -92,8 +92,10 @@ mod tests {
 
     #[test]
     fn only_existing_results_have_a_path() {
-        let (kept, deleted) = (false, true);
-        let (not_archived, archived) = (false, true);
+        let kept = false;
+        let deleted = true;
+        let not_archived = false;
+        let archived = true;
         let expected_command = "yard files cat 7:results/results.jsonl";
         assert_eq!(describe("items: a", kept, not_archived), expected_command);
         assert!(describe("items: a", deleted, not_archived).contains("logs.keep"));

@@ -16,7 +16,7 @@ use yard_integration::replay::HistoryRequirements;
 /// The seed of the tests that have a fixed fault schedule.
 const SEED: u64 = 1;
 /// A history is meaningful only with enough answered calls, and few whose outcome is unknown
-/// because the client timed out. Timeouts are rare, but affect all clients at once, so
+/// because the client timed out. Timeouts are rare, but affect all clients together, so
 /// `unknown_calls_max` allows for such bursts.
 const CALL_HISTORY_REQUIREMENTS: HistoryRequirements =
     HistoryRequirements { answered_calls_min: 200, unknown_calls_max: 40 };
