@@ -124,6 +124,7 @@ fn hangs_are_named_in_time_and_resumed() {
             == Some((trial.rank.into(), trial.expected_function.to_string()))
             && outcome.first_report.contains(&format!("rank {} on", trial.rank))
             && outcome.reported_after_s.is_some_and(|after_s| after_s <= NAMING_S_MAX)
+            && outcome.restarted_after_s >= outcome.reported_after_s
             && outcome.has_succeeded
             && outcome.attempt_count == 2;
         failures.extend((!is_correct).then(|| trial.name()));

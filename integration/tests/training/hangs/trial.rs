@@ -65,6 +65,8 @@ pub(super) struct Outcome {
     pub(super) first_report: String,
     /// The time from the last step of the first attempt until that report.
     pub(super) reported_after_s: Option<u64>,
+    /// The time from that step until a poll found the second attempt.
+    pub(super) restarted_after_s: Option<u64>,
 }
 
 /// A cluster of two nodes, and the compiled MPI program.
@@ -78,6 +80,8 @@ struct Run<'a> {
     submitted_at: Instant,
     /// When the first attempt made its last step, in milliseconds since 1970.
     last_step_at_ms: Option<u64>,
+    /// When a poll first found the second attempt, in milliseconds since 1970.
+    restarted_at_ms: Option<u64>,
 }
 
 impl Trial {
@@ -150,7 +154,8 @@ impl Bench {
                 };
                 let job = self.submit(trial, &format!("auto_resume: true\n{port_field}"));
                 let submitted_at = Instant::now();
-                runs.insert(job, Run { trial, submitted_at, last_step_at_ms: None });
+                let run = Run { trial, submitted_at, last_step_at_ms: None, restarted_at_ms: None };
+                runs.insert(job, run);
             }
             std::thread::sleep(POLL_INTERVAL);
             let step_times_ms: BTreeMap<u64, Option<u64>> =
@@ -161,6 +166,9 @@ impl Bench {
                 let Some(run) = runs.get_mut(&id) else { continue };
                 if job["attempt"] == 1 {
                     run.last_step_at_ms = step_times_ms[&id];
+                }
+                if job["attempt"] == 2 && run.restarted_at_ms.is_none() {
+                    run.restarted_at_ms = Some(unix_ms(SystemTime::now()));
                 }
                 if !job["ended"].is_null() || run.submitted_at.elapsed() > TRIAL_TIMEOUT {
                     let outcome = self.outcome(job, run);
@@ -215,7 +223,7 @@ impl Bench {
 
     fn last_step_at_ms(&self, trial: &Trial) -> Option<u64> {
         let modified_at = fs::metadata(self.directory(trial).join("step")).ok()?.modified().ok()?;
-        Some(modified_at.duration_since(SystemTime::UNIX_EPOCH).ok()?.as_millis() as u64)
+        Some(unix_ms(modified_at))
     }
 
     fn outcome(&self, job: &Value, run: &Run<'_>) -> Outcome {
@@ -239,11 +247,20 @@ impl Bench {
             attempt_count: job["attempt"].as_u64().expect("a job has an attempt number"),
             culprit: self.recorded_culprit(id),
             first_report: first_report["text"].as_str().unwrap_or_default().to_string(),
-            reported_after_s: named_at_ms.and_then(|named_at_ms| {
-                Some(named_at_ms.checked_sub(run.last_step_at_ms?)?.div_ceil(1_000))
-            }),
+            reported_after_s: run.seconds_from_last_step_to(named_at_ms),
+            restarted_after_s: run.seconds_from_last_step_to(run.restarted_at_ms),
         }
     }
+}
+
+impl Run<'_> {
+    fn seconds_from_last_step_to(&self, at_ms: Option<u64>) -> Option<u64> {
+        Some(at_ms?.checked_sub(self.last_step_at_ms?)?.div_ceil(1_000))
+    }
+}
+
+fn unix_ms(time: SystemTime) -> u64 {
+    time.duration_since(SystemTime::UNIX_EPOCH).expect("the time is after 1970").as_millis() as u64
 }
 
 /// Whether `trial` can start without exceeding the limits on Python ranks.
