@@ -167,9 +167,11 @@ impl Report {
             let Some(job) = key.job() else { continue };
             let is_recovered = outcomes.intact_items.contains(key);
             *is_fully_recovered.entry((key.data_kind(), job)).or_insert(true) &= is_recovered;
-            // The backups of earlier versions list the loss of batch scoring data as logs.
+            // The backups of earlier versions list the loss of batch scoring data as logs. That
+            // entry must stay for a lost batch, unless the job's entry for outputs covers the loss.
             if matches!(key, ItemKey::Copy(label) if label.is_batch_copy()) {
-                *is_fully_recovered.entry((DataKind::Logs, job)).or_insert(true) &= is_recovered;
+                *is_fully_recovered.entry((DataKind::Logs, job)).or_insert(true) &=
+                    is_recovered || summary.unreadable.contains(DataKind::Outputs, job);
             }
         }
         for kind in [DataKind::Outputs, DataKind::Checkpoints, DataKind::Logs] {

@@ -393,7 +393,9 @@ fn batch_scoring_data_is_reported_as_output_copies() {
             let summary = Some(summary.clone());
             report_for(ItemOutcomes { intact_items, summary, ..ItemOutcomes::default() }).missing
         };
-        assert!(losses_with([log.clone()].into()).contains(batch_kind, job), "{batch_kind:?}");
+        let kinds: Vec<DataKind> =
+            losses_with([log.clone()].into()).iter().map(|loss| loss.kind).collect();
+        assert_eq!(kinds, [batch_kind], "only the batch is still lost");
         assert!(losses_with([log.clone(), batch.clone()].into()).is_empty(), "{batch_kind:?}");
     }
 }
