@@ -15,7 +15,7 @@ use futures_util::StreamExt;
 use rustix::fs::OFlags;
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
-use std::os::unix::fs::{FileExt, OpenOptionsExt, PermissionsExt, symlink};
+use std::os::unix::fs::{FileExt, MetadataExt, OpenOptionsExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
 /// The suffix of a file's name until the file is complete. The suffix is not the common `.part`,
@@ -328,7 +328,11 @@ fn append_partial_suffix(local_path: &Path) -> PathBuf {
 }
 
 fn open_partial_file(partial_path: &Path) -> io::Result<File> {
-    remove_if_symlink(partial_path)?;
+    // A write through a symlink or a hard link would change another file.
+    let is_link = |metadata: fs::Metadata| metadata.is_symlink() || metadata.nlink() > 1;
+    if partial_path.symlink_metadata().is_ok_and(is_link) {
+        remove_if_exists(partial_path)?;
+    }
     let mut options = OpenOptions::new();
     options.read(true).write(true).create(true).truncate(false);
     options.custom_flags(OFlags::NOFOLLOW.bits().cast_signed()).open(partial_path)

@@ -323,6 +323,8 @@ impl<R: RemoteDirectory> TreeWriter<'_, R> {
         let colliding_versions: BTreeMap<(usize, &str), &DownloadItem> =
             colliding_versions.collect();
         let mut items_to_write = BTreeMap::new();
+        let mut hard_links = Vec::new();
+        let mut symlinks = Vec::new();
         for (&(node, path), &item) in &colliding_versions {
             let per_node_path = path_in_node_directory(node, path);
             let (parent, _) = split_parent(&per_node_path);
@@ -334,7 +336,7 @@ impl<R: RemoteDirectory> TreeWriter<'_, R> {
                 DownloadItem::File(_)
                     if is_in_merged_tree && !self.downloaded_paths.contains(path) => {}
                 DownloadItem::File(_) if is_in_merged_tree => {
-                    self.local_tree.link_or_copy(path, &per_node_path)?;
+                    hard_links.push((path, per_node_path))
                 }
                 DownloadItem::Link { resolved_path, target } => {
                     // If the link's target collides too, point to this node's version of the
@@ -345,10 +347,8 @@ impl<R: RemoteDirectory> TreeWriter<'_, R> {
                         } else {
                             resolved_path.clone()
                         };
-                    self.local_tree.create_symlink(
-                        &per_node_path,
-                        &safe_target(&per_node_path, &resolved_path, target),
-                    )?;
+                    let target = safe_target(&per_node_path, &resolved_path, target);
+                    symlinks.push((per_node_path, target));
                     self.report.files += u64::from(!is_in_merged_tree);
                 }
                 DownloadItem::Directory | DownloadItem::File(_) => {
@@ -357,6 +357,25 @@ impl<R: RemoteDirectory> TreeWriter<'_, R> {
             }
         }
         self.write_items(&items_to_write).await?;
+        // Links come last, because the download of `x` would replace a link named `x.yard-part`.
+        for (path, per_node_path) in hard_links {
+            self.local_tree.link_or_copy(path, &per_node_path)?;
+        }
+        for (per_node_path, target) in symlinks {
+            self.local_tree.create_symlink(&per_node_path, &target)?;
+        }
+        self.note_collisions(versions, merged_tree, colliding_paths);
+        Ok(())
+    }
+
+    /// Adds a note to the report for each colliding path of the merged tree.
+    fn note_collisions(
+        &mut self,
+        versions: &VersionsByPath,
+        merged_tree: &BTreeMap<String, DownloadItem>,
+        colliding_paths: &[&String],
+    ) {
+        let nodes = self.remote.nodes();
         for path in colliding_paths.iter().filter(|path| merged_tree.contains_key(**path)) {
             let path_versions = &versions[*path];
             let (first_node, _) = path_versions[0];
@@ -364,10 +383,9 @@ impl<R: RemoteDirectory> TreeWriter<'_, R> {
             self.report.notes.push(format!(
                 "{path} differs between nodes: {path} is the version of {}, and each node's \
                  version is in its own directory, such as {}",
-                remote.nodes()[first_node],
-                path_in_node_directory(last_node, path)
+                nodes[first_node],
+                join_relative(&node_directory_name(&nodes[last_node], versions), path)
             ));
         }
-        Ok(())
     }
 }

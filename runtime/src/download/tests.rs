@@ -232,6 +232,24 @@ async fn a_file_named_like_a_partial_download_survives() {
 }
 
 #[tokio::test]
+async fn colliding_entries_named_like_a_partial_download_survive() {
+    let destination = tempfile::tempdir().unwrap();
+    // `n2/x` and `n2/l` are downloaded, whereas `n2/x.yard-part` is a hard link to the merged file,
+    // and `n2/l.yard-part` is a symlink.
+    let remote = fake_nodes(&[
+        "x=1 l=1 l.yard-part>x",
+        "x=2 x.yard-part=3 l=2 l.yard-part>l",
+        "x.yard-part=4",
+    ]);
+    let expected = "l.yard-part>x l=1 n1/l.yard-part>x n1/l=1 n1/x=1 n2/l.yard-part>l n2/l=2 \
+                    n2/x.yard-part=3 n2/x=2 n3/x.yard-part=4 x.yard-part=3 x=1";
+    for round in ["first", "second"] {
+        locate_and_download(&remote, "", destination.path()).await;
+        assert_eq!(describe_tree(destination.path()), expected, "after the {round} download");
+    }
+}
+
+#[tokio::test]
 async fn a_directory_named_like_a_partial_download_does_not_block_the_download() {
     let destination = tempfile::tempdir().unwrap();
     let remote = fake_nodes(&["w=1 w.yard-part/ w.yard-part/a=2 w.yard-part.yard-part=3"]);
