@@ -331,3 +331,26 @@ impl Pause {
         self.rhythm.and_then(|progress| progress.interval_ms).unwrap_or(0)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::fixtures::{frozen, own_code, waiting_for};
+    use crate::stack::RankStacks;
+
+    #[test]
+    fn counters_of_exited_job_steps_are_forgotten() {
+        let idle = || frozen(own_code("load", 8, ThreadState::Lock));
+        let mut pause = Pause::new(0);
+        // In each probe, a new job step has replaced the previous one.
+        for (step, now_ms) in [("1 (eval)", 30_000), ("2 (eval)", 60_000)] {
+            let mut probes = waiting_for(idle());
+            let step_rank = RankStacks { rank: 0, processes: idle(), step: Some(step.into()) };
+            probes[0].probe.as_mut().unwrap().ranks.push(step_rank);
+            pause.record(&mut Observation::of(&probes), now_ms);
+            let steps: Vec<Option<&str>> =
+                pause.counters.keys().map(|key| key.0.as_deref()).collect();
+            assert_eq!(steps, [None, None, None, None, Some(step)]);
+        }
+    }
+}
