@@ -54,7 +54,10 @@ fn a_program_that_reports_nothing_resumes_from_its_last_complete_checkpoint() {
     // the suspend does not wait for the default `checkpoint.notice`.
     cluster.yard(&["suspend", &job.to_string()]).run_ok();
     await_true("the job has stopped", || {
-        cluster.json(&["why", &job.to_string()])["progress"].is_null()
+        let why = cluster.json(&["why", &job.to_string()]);
+        let progress = &why["progress"];
+        assert!(progress["checkpoint_until_cluster_ms"].is_null(), "the suspend waits: {why}");
+        progress.is_null()
     });
     cluster.yard(&["resume", &job.to_string()]).run_ok();
     assert_eq!(cluster.wait(job), 0);
