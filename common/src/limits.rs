@@ -285,6 +285,10 @@ pub const CHECKPOINT_URI_BYTES_MAX: usize = 1_024;
 pub const CHECKPOINT_WAIT_MS_MAX: u64 = 3_600 * 1_000;
 /// The prefix of checkpoint messages in the log of the prepare steps. `yard why` searches for it.
 pub const CHECKPOINT_NOTE_PREFIX: &str = "checkpoint: ";
+/// Follows [`CHECKPOINT_NOTE_PREFIX`] in a node's warning about where an attempt starts, and
+/// precedes the attempt's number. `yard why` searches for it. Released agents write this text, so
+/// it must not change.
+pub const CHECKPOINT_START_WARNING_PREFIX: &str = "warning: attempt ";
 /// The prefix of messages about the container image in the same log. `yard run` searches for it.
 pub const IMAGE_NOTE_PREFIX: &str = "image: ";
 

@@ -17,6 +17,7 @@ use yard_agent_shim::checkpoints::managed::{
     PartOwner, Request, Survey, UnpackOutcome, write_resume_choice,
 };
 use yard_common::cause::PrepareStep;
+use yard_common::limits::CHECKPOINT_START_WARNING_PREFIX;
 use yard_convert::wire::Payload;
 use yard_core::checkpoints::{
     CheckpointEvent, NodeWork, PartLocation, ResumePlan, ResumePoint, SaveStatus,
@@ -309,25 +310,21 @@ async fn unpack_part(
 fn resume_notes(attempt: u32, plan: &ResumePlan, conflict: Option<PathBuf>) -> Vec<String> {
     let of_other_job = plan.source.as_ref().map(|task| format!(" of {task}")).unwrap_or_default();
     let start = match &plan.checkpoint {
-        Some(point) => {
-            format!(
-                "attempt {attempt} resumes from {} (step {}){of_other_job}",
-                point.path, point.step
-            )
-        }
-        None => format!("attempt {attempt} starts from the beginning"),
+        Some(point) => format!("resumes from {} (step {}){of_other_job}", point.path, point.step),
+        None => "starts from the beginning".to_string(),
+    };
+    let warning = |cause: &str| {
+        format!("{CHECKPOINT_START_WARNING_PREFIX}{attempt} {start}, because {cause}")
     };
     let start_note = match plan.unavailable_step {
-        Some(step) => {
-            Some(format!("warning: {start}, because no copy of step {step} is reachable"))
-        }
-        None if plan.checkpoint.is_some() => Some(start),
+        Some(step) => Some(warning(&format!("no copy of step {step} is reachable"))),
+        None if plan.checkpoint.is_some() => Some(format!("attempt {attempt} {start}")),
         None if plan.source.is_some() => {
-            Some(format!("warning: {start}, because there is no checkpoint{of_other_job}"))
+            Some(warning(&format!("there is no checkpoint{of_other_job}")))
         }
-        None if attempt > 1 => Some(format!(
-            "warning: {start}, because no earlier attempt completed a checkpoint in \
-             $YARD_CHECKPOINT_DIR that could be copied"
+        None if attempt > 1 => Some(warning(
+            "no earlier attempt completed a checkpoint in $YARD_CHECKPOINT_DIR that could be \
+             copied",
         )),
         None => None,
     };

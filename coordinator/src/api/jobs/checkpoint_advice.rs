@@ -9,7 +9,7 @@ use crate::api::shared::log_replicas::may_have_evacuated_copies;
 use crate::lost_nodes::is_lost_or_removed;
 use std::path::Path;
 use yard_common::id::{JobId, TaskIndex};
-use yard_common::limits::CHECKPOINT_NOTE_PREFIX;
+use yard_common::limits::{CHECKPOINT_NOTE_PREFIX, CHECKPOINT_START_WARNING_PREFIX};
 use yard_common::spec::JobSpec;
 use yard_common::spec::interpreter::Interpreter;
 use yard_common::spec::policy::{Checkpoint, CheckpointMode};
@@ -80,7 +80,8 @@ impl Api {
         if managed_warnings.any(|warning| warning.fallback.is_some()) {
             // A fallback warning says where the attempt started, and also has the fix. So drop the
             // node's note about the same start.
-            let start_warning_prefix = format!("{CHECKPOINT_NOTE_PREFIX}warning: attempt ");
+            let start_warning_prefix =
+                format!("{CHECKPOINT_NOTE_PREFIX}{CHECKPOINT_START_WARNING_PREFIX}");
             notes.retain(|note| !note.starts_with(&start_warning_prefix));
         }
         // `Job::checkpoint_of` has a managed checkpoint only once it is safe, so also check the
