@@ -202,76 +202,28 @@ impl Interpreter {
         first_index: usize,
         code_arguments: &mut Vec<InlineCode>,
     ) -> bool {
-        let mut mark_as_code = |index| code_arguments.push(InlineCode { at: index, by: self });
-        let mut operand_is_code = self.code_position == FirstOperand;
-        let mut has_seen_operand = false;
-        let mut next_index = first_index;
-        while let Some(word) = words.get(next_index) {
-            let word_index = next_index;
-            next_index += 1;
+        let mut scan = ArgumentScan {
+            interpreter: self,
+            code_arguments,
+            next_index: first_index,
+            operand_is_code: self.code_position == FirstOperand,
+            has_seen_operand: false,
+        };
+        while let Some(word) = words.get(scan.next_index) {
+            let word_index = scan.next_index;
+            scan.next_index += 1;
             let option = word.strip_prefix(['-', '+']).filter(|letters| !letters.is_empty());
-            let Some(letters) = option else {
-                match self.code_position {
-                    OperandAfterOption | FirstOperand if operand_is_code => {
-                        mark_as_code(word_index)
-                    }
-                    AfterRemoteHost if has_seen_operand => {
-                        (word_index..words.len()).for_each(&mut mark_as_code)
-                    }
-                    AfterRemoteHost | OptionAnywhere => {
-                        has_seen_operand = true;
-                        continue;
-                    }
-                    _ => return !self.extension.is_empty(),
-                }
-                return false;
+            let status = match option {
+                None => scan.read_operand(word_index, words.len()),
+                Some(letters) => match letters.strip_prefix('-') {
+                    Some(long_option) => scan.read_long_option(long_option, word_index),
+                    None => scan.read_short_options(letters, word_index),
+                },
             };
-            if let Some(long_option) = letters.strip_prefix('-') {
-                let mut parts = long_option.splitn(2, '=');
-                let (name, value) = (parts.next().unwrap_or_default(), parts.next());
-                // If awk gets its code from an option, its first operand is data.
-                operand_is_code &=
-                    self.code_position != FirstOperand || !LONG_CODE_OPTIONS.contains(&name);
-                match (LONG_CODE_OPTIONS.contains(&name), value) {
-                    (true, Some(_)) => mark_as_code(word_index),
-                    (true, None) => {
-                        mark_as_code(next_index);
-                        next_index += 1;
-                    }
-                    (false, None) if LONG_VALUE_OPTIONS.contains(&name) => next_index += 1,
-                    (false, _) => {}
-                }
-                continue;
-            }
-            match self.classify_options(letters) {
-                OptionEffect::CodeFollows if self.code_position == OperandAfterOption => {
-                    operand_is_code = true
-                }
-                OptionEffect::ValueThenCodeFollow => {
-                    operand_is_code = true;
-                    next_index += 1;
-                }
-                OptionEffect::CodeFollows => {
-                    mark_as_code(next_index);
-                    operand_is_code = false;
-                    next_index += 1;
-                    if self.code_position == FinalOptionValue {
-                        return false;
-                    }
-                }
-                OptionEffect::CodeAttached => {
-                    mark_as_code(word_index);
-                    // A later letter may be part of an unknown option's value, as in `awk
-                    // -Winteractive CODE`, where the operand is still code.
-                    operand_is_code &=
-                        !letters.starts_with(|c: char| self.code_options.contains(c));
-                    if self.code_position == FinalOptionValue {
-                        return false;
-                    }
-                }
-                OptionEffect::ValueFollows => next_index += 1,
-                OptionEffect::RunsFile => return true,
-                OptionEffect::Irrelevant => {}
+            match status {
+                ScanStatus::Continues => {}
+                ScanStatus::Finished => return false,
+                ScanStatus::RunsScript => return true,
             }
         }
         false
@@ -310,6 +262,109 @@ impl Interpreter {
             }
         }
         if has_code_option { OptionEffect::CodeFollows } else { OptionEffect::Irrelevant }
+    }
+}
+
+/// The state of a scan of one interpreter's arguments.
+struct ArgumentScan<'a> {
+    interpreter: &'static Interpreter,
+    code_arguments: &'a mut Vec<InlineCode>,
+    /// The index of the first argument that has not been read or skipped.
+    next_index: usize,
+    /// Whether the first operand, or non-option argument, is inline code.
+    operand_is_code: bool,
+    has_seen_operand: bool,
+}
+
+/// The status of a scan after an argument.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum ScanStatus {
+    /// More inline code may follow.
+    Continues,
+    /// The interpreter has no more inline code.
+    Finished,
+    /// The interpreter runs a script file, to which all further arguments belong.
+    RunsScript,
+}
+
+impl ArgumentScan<'_> {
+    fn read_operand(&mut self, word_index: usize, word_count: usize) -> ScanStatus {
+        match self.interpreter.code_position {
+            OperandAfterOption | FirstOperand if self.operand_is_code => {
+                self.mark_as_code(word_index);
+                ScanStatus::Finished
+            }
+            AfterRemoteHost if self.has_seen_operand => {
+                (word_index..word_count).for_each(|index| self.mark_as_code(index));
+                ScanStatus::Finished
+            }
+            AfterRemoteHost | OptionAnywhere => {
+                self.has_seen_operand = true;
+                ScanStatus::Continues
+            }
+            _ if self.interpreter.extension.is_empty() => ScanStatus::Finished,
+            _ => ScanStatus::RunsScript,
+        }
+    }
+
+    /// Reads `NAME` or `NAME=VALUE`: the text after `--`.
+    fn read_long_option(&mut self, option: &str, word_index: usize) -> ScanStatus {
+        let name = option.split_once('=').map_or(option, |(name, _)| name);
+        let has_attached_value = option.contains('=');
+        if LONG_CODE_OPTIONS.contains(&name) {
+            // If awk gets its code from an option, its first operand is data.
+            self.operand_is_code &= self.interpreter.code_position != FirstOperand;
+            if has_attached_value {
+                self.mark_as_code(word_index);
+            } else {
+                self.mark_as_code(self.next_index);
+                self.next_index += 1;
+            }
+        } else if LONG_VALUE_OPTIONS.contains(&name) && !has_attached_value {
+            self.next_index += 1;
+        }
+        ScanStatus::Continues
+    }
+
+    /// Reads a group of short options: the letters after one `-`.
+    fn read_short_options(&mut self, letters: &str, word_index: usize) -> ScanStatus {
+        let interpreter = self.interpreter;
+        let status_after_code = if interpreter.code_position == FinalOptionValue {
+            ScanStatus::Finished
+        } else {
+            ScanStatus::Continues
+        };
+        match interpreter.classify_options(letters) {
+            OptionEffect::CodeFollows if interpreter.code_position == OperandAfterOption => {
+                self.operand_is_code = true;
+            }
+            OptionEffect::ValueThenCodeFollow => {
+                self.operand_is_code = true;
+                self.next_index += 1;
+            }
+            OptionEffect::CodeFollows => {
+                self.mark_as_code(self.next_index);
+                self.operand_is_code = false;
+                self.next_index += 1;
+                return status_after_code;
+            }
+            OptionEffect::CodeAttached => {
+                self.mark_as_code(word_index);
+                // A later letter may be part of an unknown option's value, as in `awk
+                // -Winteractive CODE`, where the operand is still code.
+                self.operand_is_code &=
+                    !letters.starts_with(|c: char| interpreter.code_options.contains(c));
+                return status_after_code;
+            }
+            OptionEffect::ValueFollows => self.next_index += 1,
+            OptionEffect::RunsFile => return ScanStatus::RunsScript,
+            OptionEffect::Irrelevant => {}
+        }
+        ScanStatus::Continues
+    }
+
+    fn mark_as_code(&mut self, index: usize) {
+        self.code_arguments.push(InlineCode { at: index, by: self.interpreter });
     }
 }
 
