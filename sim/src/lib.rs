@@ -15,7 +15,6 @@
 // The fields of messages and events have self-explanatory names.
 #![allow(missing_docs)]
 
-pub mod agent_host;
 pub mod arbiters;
 mod checkpoints;
 pub mod client;
@@ -58,6 +57,7 @@ pub mod runner;
 pub mod scenario;
 pub mod shared_cluster;
 pub mod shim;
+pub mod simulated_agent;
 pub mod traces;
 pub mod watchdog;
 pub mod workload;

@@ -1,12 +1,12 @@
 //! The simulated host of a node: its power state, its disk, its shims, and its agent.
 
-use crate::agent_host::AgentHost;
 use crate::clock::{Clock, Micros, US_PER_MS};
 use crate::health::HealthChecks;
 use crate::inventory_changes::InventoryChange;
 use crate::machine_faults::MachineFaultKind;
 use crate::message::{AgentWork, Event, Hello, Party, ShimWork};
 use crate::shim::Shim;
+use crate::simulated_agent::SimulatedAgent;
 use crate::world::World;
 use std::collections::BTreeMap;
 use yard_common::Amounts;
@@ -82,7 +82,7 @@ pub struct Machine {
     /// When the next check of the kill deadlines is scheduled, or the maximum value if none is.
     pub deadline_check_at_us: Micros,
     /// The agent, if it runs.
-    pub agent: Option<AgentHost>,
+    pub agent: Option<SimulatedAgent>,
     /// The first message of a control stream from an earlier boot, which is still in the network,
     /// and its recipient.
     pub delayed_hello: Option<(Party, Hello)>,

@@ -2,10 +2,10 @@
 //! `Lost`. The agent then stops, and later reports its return. That report is a request with a
 //! duration of 0.
 
-use crate::agent_host::{AgentHost, PendingMaintenance};
 use crate::clock::US_PER_MS;
 use crate::leader::{Proposal, Waiter};
 use crate::message::{Event, FaultEvent, Message, Party};
+use crate::simulated_agent::{PendingMaintenance, SimulatedAgent};
 use crate::world::World;
 use yard_common::id::NodeId;
 use yard_core::agent::LeaseDeadlines;
@@ -40,7 +40,7 @@ impl World {
         let machine = &self.machines[machine_index];
         let now_ms = machine.clock.boot_ms(self.now_us);
         let acts_like_old_agent = machine_index.is_multiple_of(2);
-        let should_report = |agent: &&AgentHost| {
+        let should_report = |agent: &&SimulatedAgent| {
             machine.is_in_maintenance
                 && agent.is_connected()
                 && agent.pending_maintenance.is_none()
@@ -99,7 +99,7 @@ impl World {
         duration_ms: u64,
     ) {
         let machine = &mut self.machines[machine_index];
-        let is_same_stream = |agent: &&mut AgentHost| {
+        let is_same_stream = |agent: &&mut SimulatedAgent| {
             let (current_stream_id, _) = agent.connection();
             current_stream_id == stream_id
         };

@@ -34,7 +34,7 @@ const CHECKPOINT_INTERVAL_US: Micros = 150 * US_PER_MS;
 
 /// A running agent daemon. A crash discards all of this state.
 #[derive(Debug)]
-pub struct AgentHost {
+pub struct SimulatedAgent {
     /// The real decision logic from `yard-core`.
     pub automaton: AgentAutomaton,
     /// The inventory that the agent reports to the leader.
@@ -78,7 +78,7 @@ pub struct PendingMaintenance {
     pub duration_ms: u64,
 }
 
-impl AgentHost {
+impl SimulatedAgent {
     /// Whether the leader has accepted the current stream.
     #[must_use]
     pub fn is_connected(&self) -> bool {
@@ -142,7 +142,7 @@ impl World {
         let target_member_index = self.rng.below(self.members.len() as u64) as usize;
         self.opened_stream_count += 1;
         let inventory = Rc::new(machine.inventory());
-        self.machines[machine_index].agent = Some(AgentHost {
+        self.machines[machine_index].agent = Some(SimulatedAgent {
             automaton,
             inventory,
             lease_holder: LeaseHolder::new(
@@ -357,7 +357,7 @@ impl World {
             health_checks.requested_number.max(desired.health_check_number);
         // Passing `Input::Connected` above may have reset the agent's state and restarted the
         // agent, with a new stream.
-        let is_same_stream = |agent: &&mut AgentHost| agent.stream_id == stream_id;
+        let is_same_stream = |agent: &&mut SimulatedAgent| agent.stream_id == stream_id;
         let Some(agent) = self.machines[machine_index].agent.as_mut().filter(is_same_stream) else {
             return;
         };
@@ -412,7 +412,7 @@ impl World {
         stream_id: u64,
         last_sequence: Sequence,
     ) {
-        let is_same_stream = |agent: &&AgentHost| agent.stream_id == stream_id;
+        let is_same_stream = |agent: &&SimulatedAgent| agent.stream_id == stream_id;
         if self.machines[machine_index].agent.as_ref().filter(is_same_stream).is_some() {
             self.step_agent(machine_index, Input::Acknowledged(last_sequence));
         }
