@@ -156,7 +156,7 @@ impl InstantCluster {
     }
 
     /// Commits a plan, starts its attempts, and returns their allocations.
-    pub(crate) fn commit_plan(&mut self, plan: Plan) -> Vec<AllocationId> {
+    pub(crate) fn commit_plan_and_start(&mut self, plan: Plan) -> Vec<AllocationId> {
         let ids = self.place(plan);
         ids.iter().for_each(|id| self.report_start(*id));
         ids

@@ -222,7 +222,7 @@ impl FaultyCluster {
             if round.plan.is_empty() {
                 break;
             }
-            started_allocations.extend(self.instant.commit_plan(round.plan));
+            started_allocations.extend(self.instant.commit_plan_and_start(round.plan));
         }
         started_allocations
     }

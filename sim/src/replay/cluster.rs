@@ -189,7 +189,7 @@ impl ReplayCluster {
                     break;
                 }
                 self.instant_cluster
-                    .commit_plan(round_result.plan)
+                    .commit_plan_and_start(round_result.plan)
                     .into_iter()
                     .for_each(|id| self.on_attempt_started(id));
             }

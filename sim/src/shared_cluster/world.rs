@@ -320,7 +320,7 @@ impl World<'_> {
         self.recorder.count("alternative", decisions.alternatives.len());
         let next_round_at_ms =
             if round_result.plan.is_empty() { round_result.wake_at_ms } else { Some(now_ms) };
-        self.cluster.commit_plan(round_result.plan);
+        self.cluster.commit_plan_and_start(round_result.plan);
         for (id, allocation) in self.cluster.state.allocations.iter() {
             let limit_ms = self.cluster.state.jobs[allocation.job]
                 .compiled

@@ -256,7 +256,7 @@ impl Replay {
             }
             let preemptions = round_result.plan.preemptions().to_vec();
             self.cluster
-                .commit_plan(round_result.plan)
+                .commit_plan_and_start(round_result.plan)
                 .into_iter()
                 .for_each(|id| self.schedule_next_event(id));
             for id in preemptions.into_iter().flat_map(|preemption| preemption.victims) {
