@@ -4,15 +4,15 @@
 //! A record has *lines* of amounts, each for one pool, one GPU model and a period within one day in
 //! UTC. Its *scope* identifies its workspace, by id and name.
 
-mod charge;
 mod query;
+mod record;
 mod report;
 #[cfg(test)]
 mod tests;
 
-pub(crate) use charge::{HOUR_MS, record_at_version, split_days};
-pub use charge::{LostWork, allocation_record, idle_record, record_key};
 pub use query::{InvalidUsageQuery, UsageQuery};
+pub(crate) use record::{HOUR_MS, record_at_version, split_days};
+pub use record::{LostWork, allocation_record, idle_record, record_key};
 
 use crate::DAY_MS;
 use crate::database::{ReadTransaction, Result, WriteTransaction, saturating_i64};
