@@ -32,9 +32,14 @@ pub struct SegmentWriter {
     segment_bytes_max: u64,
     /// The bytes written so far, including dropped ones.
     stream_len: u64,
-    /// The file that is being written, and the stream offset at which it is full. `None` after a
-    /// failure.
-    current_file: Option<(File, u64)>,
+    /// Bytes that could not be written, and that no marker line reports yet. They have no offsets.
+    lost_bytes: u64,
+    /// The file that is being written.
+    file: File,
+    /// The stream offset of the first byte of `file`.
+    file_start: u64,
+    /// The stream offset at which the next segment is due.
+    rollover_offset: u64,
     /// The start offsets of the existing tail segments.
     segment_starts: Vec<u64>,
 }
@@ -44,14 +49,15 @@ impl SegmentWriter {
     /// `bytes_max`.
     pub fn new(stream_path: &Path, bytes_max: u64, owner: (u32, u32)) -> io::Result<SegmentWriter> {
         let segment_bytes_max = bytes_max.max(LOG_LIMIT_BYTES_MIN) / 4;
-        let current_file =
-            Some((open_for_appending_with_owner(stream_path, owner)?, segment_bytes_max));
         Ok(SegmentWriter {
             stream_path: stream_path.into(),
             owner,
             segment_bytes_max,
             stream_len: 0,
-            current_file,
+            lost_bytes: 0,
+            file: open_for_appending_with_owner(stream_path, owner)?,
+            file_start: 0,
+            rollover_offset: segment_bytes_max,
             segment_starts: Vec::new(),
         })
     }
@@ -62,51 +68,53 @@ impl SegmentWriter {
         self.stream_len
     }
 
-    /// Appends bytes, or drops them if they cannot be written.
-    pub fn write(&mut self, mut data: &[u8]) {
+    /// Appends bytes, or drops them if they cannot be written. A marker line then replaces them in
+    /// the stream, because readers attribute any gap in the offsets to the size limit.
+    pub fn write(&mut self, data: &[u8]) {
+        if self.lost_bytes > 0 {
+            let count = self.lost_bytes;
+            let reason = "the node could not store them";
+            let marker = format!("\n[yard: {count} bytes are missing here: {reason}]\n");
+            if self.append(marker.as_bytes()) > 0 {
+                self.lost_bytes += data.len() as u64;
+                return;
+            }
+        }
+        self.lost_bytes = self.append(data);
+    }
+
+    /// Appends bytes until the first error. Returns the number of bytes that were not written.
+    fn append(&mut self, mut data: &[u8]) -> u64 {
         self.count_appended_notes();
         while !data.is_empty() {
-            if self
-                .current_file
-                .as_ref()
-                .is_none_or(|(_, end_offset)| *end_offset <= self.stream_len)
-            {
-                self.current_file = self.start_segment().ok();
+            if self.rollover_offset <= self.stream_len && self.start_segment().is_err() {
+                break;
             }
-            let Some((file, end_offset)) = &mut self.current_file else {
-                self.stream_len += data.len() as u64;
-                return;
-            };
             let remaining_bytes =
-                usize::try_from(*end_offset - self.stream_len).unwrap_or(usize::MAX);
-            match file.write(&data[..data.len().min(remaining_bytes)]) {
+                usize::try_from(self.rollover_offset - self.stream_len).unwrap_or(usize::MAX);
+            match self.file.write(&data[..data.len().min(remaining_bytes)]) {
                 Ok(count) if count > 0 => {
                     self.stream_len += count as u64;
                     data = &data[count..];
                 }
                 Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
-                Ok(_) | Err(_) => {
-                    // The next write starts a new segment after the gap.
-                    self.current_file = None;
-                    self.stream_len += data.len() as u64;
-                    return;
-                }
+                Ok(_) | Err(_) => break,
             }
         }
+        data.len() as u64
     }
 
     /// Advances the stream's length past notes in the current file. Otherwise that file would
     /// overlap the next segment, and hide its start.
     fn count_appended_notes(&mut self) {
-        let Some((file, end_offset)) = &self.current_file else { return };
-        let Ok(metadata) = file.metadata() else { return };
+        let Ok(metadata) = self.file.metadata() else { return };
         // The job owns the file, and could give it a length that overflows the offsets.
         let file_len = metadata.len().min(2 * self.segment_bytes_max);
-        self.stream_len = self.stream_len.max(*end_offset - self.segment_bytes_max + file_len);
+        self.stream_len = self.stream_len.max(self.file_start + file_len);
     }
 
-    /// Creates the next tail segment. Returns it with the stream offset at which it is full.
-    fn start_segment(&mut self) -> io::Result<(File, u64)> {
+    /// Creates the next tail segment, and makes it the current file.
+    fn start_segment(&mut self) -> io::Result<()> {
         let directory = segment_directory(&self.stream_path);
         fs::create_dir_all(&directory)?;
         while self.segment_starts.len() >= TAIL_SEGMENTS_MAX {
@@ -114,12 +122,14 @@ impl SegmentWriter {
             // If this fails, the segment is removed later with the attempt's logs.
             let _ = fs::remove_file(directory.join(segment_file_name(oldest_start)));
         }
-        let file = open_for_appending_with_owner(
+        self.file = open_for_appending_with_owner(
             &directory.join(segment_file_name(self.stream_len)),
             self.owner,
         )?;
         self.segment_starts.push(self.stream_len);
-        Ok((file, self.stream_len + self.segment_bytes_max))
+        self.file_start = self.stream_len;
+        self.rollover_offset = self.stream_len + self.segment_bytes_max;
+        Ok(())
     }
 }
 
@@ -208,6 +218,7 @@ mod tests {
     use yard_common::id::{AttemptNumber, JobId};
 
     const LIMIT_BYTES: u64 = 1 << 20;
+    const SEGMENT_BYTES: usize = LIMIT_BYTES as usize / 4;
 
     struct TestStream {
         _directory: tempfile::TempDir,
@@ -234,6 +245,19 @@ mod tests {
     }
 
     impl TestStream {
+        /// Reads the whole stream, which must have no gap.
+        fn text(&self) -> String {
+            let reader = self.logs.open(WriterId::Rank(0), StreamKind::Stdout).unwrap();
+            let mut text = String::new();
+            loop {
+                match reader.read(text.len() as u64, 100_000).unwrap() {
+                    LogPiece::Bytes(bytes) if bytes.is_empty() => return text,
+                    LogPiece::Bytes(bytes) => text.push_str(&String::from_utf8_lossy(&bytes)),
+                    gap @ LogPiece::Gap { .. } => panic!("{gap:?}"),
+                }
+            }
+        }
+
         /// Reads the whole stream, and returns the contiguous ranges that are present.
         fn present_ranges(&self) -> Vec<(u64, u64)> {
             let reader = self.logs.open(WriterId::Rank(0), StreamKind::Stdout).unwrap();
@@ -293,19 +317,28 @@ mod tests {
     }
 
     #[test]
-    fn bytes_that_cannot_be_written_become_a_gap() {
+    fn failed_writes_are_not_blamed_on_the_size_limit() {
         let stream = test_stream();
         let mut writer =
             SegmentWriter::new(&stream.stream_path, LIMIT_BYTES, own_uid_and_gid()).unwrap();
-        writer.write(&stream_bytes(0, LIMIT_BYTES / 4));
+        writer.write(&vec![b'.'; SEGMENT_BYTES]);
         // A file in place of the segment directory makes creating a segment fail.
         fs::write(segment_directory(&stream.stream_path), "").unwrap();
-        writer.write(&stream_bytes(LIMIT_BYTES / 4, LIMIT_BYTES / 4 + 1_000));
+        writer.write(b"lost");
+        writer.write(b"too");
         fs::remove_file(segment_directory(&stream.stream_path)).unwrap();
-        writer.write(&stream_bytes(LIMIT_BYTES / 4 + 1_000, LIMIT_BYTES / 4 + 3_000));
-        assert_eq!(
-            stream.present_ranges(),
-            [(0, LIMIT_BYTES / 4), (LIMIT_BYTES / 4 + 1_000, LIMIT_BYTES / 4 + 3_000)]
-        );
+        writer.write(b"middle");
+        // A read-only descriptor makes the write itself fail.
+        let read_only_file = File::open(last_file_of_stream(&stream.stream_path)).unwrap();
+        let writable_file = std::mem::replace(&mut writer.file, read_only_file);
+        writer.write(b"lost");
+        writer.file = writable_file;
+        writer.write(b"end");
+
+        let marker = |count: u32| {
+            format!("\n[yard: {count} bytes are missing here: the node could not store them]\n")
+        };
+        let expected_tail = format!("{}middle{}end", marker(7), marker(4));
+        assert_eq!(stream.text()[SEGMENT_BYTES..], expected_tail);
     }
 }
