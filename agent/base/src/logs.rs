@@ -24,7 +24,7 @@ mod write_order;
 pub use export_offset::OffsetMapping;
 pub use hole_support::supports_holes;
 pub use retention::{RemovalTotals, Retention};
-pub use segments::{SegmentWriter, last_file_of_stream};
+pub use segments::{SegmentWriter, append_note, last_file_of_stream};
 pub use size_limit::{
     enforce_attempt_size_limits, enforce_size_limit, enforce_size_limit_sparing_unexported,
     stream_size_limit,

@@ -6,13 +6,11 @@
 use crate::driver::AssignmentStatus;
 use std::collections::BTreeMap;
 use std::fs::OpenOptions;
-use std::io::Write;
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::PathBuf;
-use yard_agent_base::logs::{AttemptLogs, StreamKind, WriterId, last_file_of_stream};
+use yard_agent_base::logs::{AttemptLogs, StreamKind, WriterId, append_note, last_file_of_stream};
 use yard_agent_base::paths::Paths;
 use yard_agent_base::shim_dir::SHIM_INPUT_FILE;
-use yard_agent_base::task_files::open_for_appending;
 use yard_agent_shim::launch::ShimInput;
 use yard_agent_volumes::mounts::{ClientError, RotationOutcome};
 use yard_common::id::JobId;
@@ -158,8 +156,7 @@ impl JobLog {
         tracing::warn!(job = %self.job, notice = message, "volume notice for a job");
         let line = format!("yard: {message}\n");
         // On a full disk, the message is still in the agent's log.
-        let _ = open_for_appending(&last_file_of_stream(&self.path))
-            .and_then(|mut file| file.write_all(line.as_bytes()));
+        let _ = append_note(&self.path, &line);
     }
 
     /// Whether the end of the log contains a text.

@@ -2,14 +2,15 @@
 //! stream is in its main file, and the tail in two segment files, each named after its start
 //! offset. A stream has a single writer, which never moves or renames data: it deletes the oldest
 //! segment when it starts a new one. An occasional note may be appended to
-//! [`last_file_of_stream`], and the writer counts it before its next write.
+//! [`last_file_of_stream`], and the writer counts it before its next write. Other threads and
+//! processes must use [`append_note`], whose lock postpones the *rollover* to the next segment.
 //!
 //! Bytes that cannot be written are dropped, so the job never blocks on them.
 
 use super::LogPiece;
 use crate::limits::{LOG_LIMIT_BYTES_MIN, LOG_READ_BYTES_MAX};
-use crate::task_files::open_for_appending_with_owner;
-use std::fs::{self, File, Metadata, OpenOptions};
+use crate::task_files::{open_for_appending, open_for_appending_with_owner};
+use std::fs::{self, File, Metadata, OpenOptions, TryLockError};
 use std::io::{self, Write};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -87,7 +88,7 @@ impl SegmentWriter {
     fn append(&mut self, mut data: &[u8]) -> u64 {
         self.count_appended_notes();
         while !data.is_empty() {
-            if self.rollover_offset <= self.stream_len && self.start_segment().is_err() {
+            if self.rollover_offset <= self.stream_len && self.roll_over().is_err() {
                 break;
             }
             let remaining_bytes =
@@ -109,8 +110,22 @@ impl SegmentWriter {
     fn count_appended_notes(&mut self) {
         let Ok(metadata) = self.file.metadata() else { return };
         // The job owns the file, and could give it a length that overflows the offsets.
-        let file_len = metadata.len().min(2 * self.segment_bytes_max);
-        self.stream_len = self.stream_len.max(self.file_start + file_len);
+        let file_end = self.file_start.saturating_add(metadata.len());
+        self.stream_len = file_end.clamp(self.stream_len, self.stream_len + self.segment_bytes_max);
+    }
+
+    /// Starts the next segment. If a note is being appended, extends the current file instead, so
+    /// that the job never waits for the note's writer.
+    fn roll_over(&mut self) -> io::Result<()> {
+        // If locking fails, continue without the lock: the size limit matters more.
+        let lock = RolloverLock::open(&self.stream_path);
+        let lock_result = lock.as_ref().map(|lock| lock.0.try_lock());
+        if matches!(lock_result, Some(Err(TryLockError::WouldBlock))) {
+            self.rollover_offset = self.stream_len + self.segment_bytes_max / 8;
+            return Ok(());
+        }
+        self.count_appended_notes();
+        self.start_segment()
     }
 
     /// Creates the next tail segment, and makes it the current file.
@@ -133,11 +148,52 @@ impl SegmentWriter {
     }
 }
 
+/// The lock file, `*.lock`, that makes notes and rollovers exclude each other. Unlike the stream's
+/// files, it does not belong to the job, which could otherwise hold the lock forever.
+struct RolloverLock(File);
+
+impl RolloverLock {
+    /// Opens or creates the file, but does not lock it.
+    fn open(stream_path: &Path) -> Option<RolloverLock> {
+        let mut name = stream_path.as_os_str().to_os_string();
+        name.push(".lock");
+        open_for_appending(Path::new(&name)).ok().map(RolloverLock)
+    }
+}
+
+impl Drop for RolloverLock {
+    fn drop(&mut self) {
+        // Closing the file is not enough while a forked child still has the descriptor.
+        let _ = self.0.unlock();
+    }
+}
+
 /// The file that holds the end of a stream: its last segment, or its main file if it has none.
 #[must_use]
 pub fn last_file_of_stream(stream_path: &Path) -> PathBuf {
     let last_segment = list_segments(stream_path).unwrap_or_default().pop();
     last_segment.map_or_else(|| stream_path.to_path_buf(), |(_, path)| path)
+}
+
+/// Appends a note to a stream, segmented or not, that another process may be writing.
+///
+/// # Errors
+/// If the stream's last file cannot be opened or written.
+pub fn append_note(stream_path: &Path, note: &str) -> io::Result<()> {
+    with_last_file(stream_path, |mut file| file.write_all(note.as_bytes()))
+}
+
+/// Calls `append` with the last file of a stream, opened for appending.
+fn with_last_file(
+    stream_path: &Path,
+    append: impl FnOnce(File) -> io::Result<()>,
+) -> io::Result<()> {
+    let lock = RolloverLock::open(stream_path);
+    if let Some(lock) = &lock {
+        // If locking fails, the note is still worth the small risk of a concurrent rollover.
+        let _ = lock.0.lock();
+    }
+    append(open_for_appending(&last_file_of_stream(stream_path))?)
 }
 
 /// Reads at an offset beyond the stream's main file; `None` if the stream has no segments.
@@ -314,6 +370,26 @@ mod tests {
         assert_eq!(tail_end, end);
         let tail_bytes = tail_end - tail_start;
         assert!((LIMIT_BYTES / 4..=LIMIT_BYTES / 2).contains(&tail_bytes), "{tail_bytes}");
+    }
+
+    #[test]
+    fn a_note_during_a_rollover_hides_no_bytes() {
+        let stream = test_stream();
+        let mut writer =
+            SegmentWriter::new(&stream.stream_path, LIMIT_BYTES, own_uid_and_gid()).unwrap();
+        writer.write(&vec![b'.'; SEGMENT_BYTES]);
+        with_last_file(&stream.stream_path, |mut file| {
+            writer.write(b"before ");
+            file.write_all(b"note ")
+        })
+        .unwrap();
+        writer.write(b"after");
+        writer.write(&vec![b'.'; SEGMENT_BYTES]);
+
+        let text = stream.text();
+        assert_eq!(text.trim_matches('.'), "before note after");
+        assert_eq!(text.matches('.').count(), 2 * SEGMENT_BYTES);
+        assert_ne!(last_file_of_stream(&stream.stream_path), stream.stream_path);
     }
 
     #[test]
