@@ -208,9 +208,11 @@ pub(super) fn read_piece(
         let next_start = segments.get(next_index).map(|(start, _)| *start);
         let gap_to_next = next_start
             .map(|resume_offset| LogPiece::Gap { resume_offset, reason: super::SIZE_LIMIT_REASON });
-        let Some((start, path)) = next_index.checked_sub(1).and_then(|index| segments.get(index))
-        else {
-            return Ok(gap_to_next);
+        let (start, path) = match next_index.checked_sub(1).and_then(|index| segments.get(index)) {
+            Some((start, path)) => (*start, path.as_path()),
+            None if segments.is_empty() => return Ok(None),
+            // The writer may have filled the main file since the caller reached its end.
+            None => (0, stream_path),
         };
         let mut bytes = vec![0; bytes_max.min(LOG_READ_BYTES_MAX)];
         let open_result = super::open_regular_file(path, OpenOptions::new().read(true));
@@ -390,6 +392,17 @@ mod tests {
         assert_eq!(text.trim_matches('.'), "before note after");
         assert_eq!(text.matches('.').count(), 2 * SEGMENT_BYTES);
         assert_ne!(last_file_of_stream(&stream.stream_path), stream.stream_path);
+    }
+
+    #[test]
+    fn a_rollover_during_a_read_of_the_head_is_no_gap() {
+        let stream = test_stream();
+        let mut writer =
+            SegmentWriter::new(&stream.stream_path, LIMIT_BYTES, own_uid_and_gid()).unwrap();
+        // A reader finds the main file empty. This write happens before it lists the segments.
+        writer.write(&stream_bytes(0, LIMIT_BYTES / 4 + 1));
+        let piece = read_piece(&stream.stream_path, 0, 10).unwrap();
+        assert_eq!(piece, Some(LogPiece::Bytes(stream_bytes(0, 10))));
     }
 
     #[test]
