@@ -6,8 +6,7 @@
 //! itself a certificate with the CA keys. Second, a principal that connects often enough keeps a
 //! valid certificate.
 //!
-//! Throughout, `now_ms` is the true time, and a `clock_ms` is the time on one machine's clock. A
-//! certificate's `peer` field is its own principal and validity period.
+//! Throughout, `now_ms` is the true time, and a `clock_ms` is the time on one machine's clock.
 
 use rustls::pki_types::{CertificateDer, UnixTime};
 use std::time::Duration;
@@ -157,7 +156,7 @@ fn can_connect(
     let leaf = |issued: &IssuedCertificate| CertificateDer::from(issued.certificate.clone());
     trust.verify_server(&leaf(server), unix_time(client_clock_ms)).is_ok()
         && trust.verify_client(&leaf(client), unix_time(server_clock_ms)).is_ok()
-        && client.peer.is_unexpired(server_clock_ms)
+        && client.info.is_unexpired(server_clock_ms)
 }
 
 impl Simulation {
@@ -236,7 +235,7 @@ impl Simulation {
             return;
         }
         let clock_ms = coordinator.machine.clock_ms(now_ms);
-        if coordinator.certificate.peer.should_reissue(clock_ms, coordinator.renewal_jitter_seed) {
+        if coordinator.certificate.info.should_reissue(clock_ms, coordinator.renewal_jitter_seed) {
             coordinator.certificate =
                 issue_certificate(authority, key_with_csr, coordinator.principal, clock_ms);
         } else if coordinator.machine.has_correct_clock(now_ms) && !rng.one_in(10) {
@@ -272,7 +271,7 @@ impl Simulation {
             let server_side = (&coordinator.certificate, server_clock_ms);
             let should_renew = client
                 .certificate
-                .peer
+                .info
                 .should_request_renewal(clock_ms, client.renewal_jitter_seed);
             let needs_connection = !has_connected || should_renew;
             if !needs_connection || !can_connect(authority.trust(), client_side, server_side) {
@@ -282,7 +281,7 @@ impl Simulation {
             if should_renew {
                 let renewed_certificate =
                     issue_certificate(authority, key_with_csr, client.principal, server_clock_ms);
-                if renewed_certificate.peer.may_replace(&client.certificate.peer, clock_ms) {
+                if renewed_certificate.info.may_replace(&client.certificate.info, clock_ms) {
                     client.certificate = renewed_certificate;
                 }
             }

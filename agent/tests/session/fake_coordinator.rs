@@ -184,7 +184,7 @@ impl FakeCoordinator {
         Ok(AgentCertificate {
             chain_der: vec![issued_certificate.certificate.into()],
             trust_der: trust.iter().map(|der| Bytes::copy_from_slice(der)).collect(),
-            expires_wall_ms: issued_certificate.peer.not_after_wall_ms,
+            expires_wall_ms: issued_certificate.info.not_after_wall_ms,
         })
     }
 

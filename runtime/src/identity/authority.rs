@@ -57,9 +57,8 @@ pub struct Authority {
 pub struct IssuedCertificate {
     /// The certificate in DER.
     pub certificate: Vec<u8>,
-    /// The principal and validity period in the certificate, as the other end of a connection sees
-    /// them.
-    pub peer: CertificateInfo,
+    /// The principal and validity period in the certificate.
+    pub info: CertificateInfo,
 }
 
 impl Authority {
@@ -252,7 +251,7 @@ impl Authority {
         let issuer = &self.issuers[kind as usize];
         let certificate = params.signed_by(&csr.public_key, issuer).map_err(IdentityError::Sign)?;
         let info = CertificateInfo::from_der(certificate.der())?;
-        Ok(IssuedCertificate { certificate: certificate.der().to_vec(), peer: info })
+        Ok(IssuedCertificate { certificate: certificate.der().to_vec(), info })
     }
 }
 

@@ -38,7 +38,7 @@ fn the_issuer_chooses_the_contents_of_a_certificate() {
     let issued = authority
         .issue(key_with_csr.der(), NODE, &server_names, NOW_WALL_MS, SHORT_LIFETIME_MS)
         .unwrap();
-    let issued_info = &issued.peer;
+    let issued_info = &issued.info;
     assert_eq!(issued_info.principal, NODE);
     assert_eq!(issued_info.cluster, cluster_id(1));
     assert_eq!(issued_info.not_after_wall_ms, NOW_WALL_MS + SHORT_LIFETIME_MS);
@@ -60,7 +60,7 @@ fn a_csr_cannot_choose_its_names() {
     let csr = csr_params.serialize_request(&key).unwrap();
     let authority = new_authority();
     let issued = authority.issue(csr.der(), USER, &[], NOW_WALL_MS, SHORT_LIFETIME_MS).unwrap();
-    let issued_info = &issued.peer;
+    let issued_info = &issued.info;
     assert_eq!(issued_info.principal, USER);
     let certificate_text = String::from_utf8_lossy(&issued.certificate).into_owned();
     assert!(
@@ -259,7 +259,7 @@ fn extreme_clock_values_do_not_break_issuing() {
     let key_with_csr = KeyWithCsr::new().unwrap();
     for now_wall_ms in [0, u64::MAX] {
         let issued = authority.issue(key_with_csr.der(), NODE, &[], now_wall_ms, u64::MAX).unwrap();
-        let issued_info = issued.peer;
+        let issued_info = issued.info;
         assert!(issued_info.not_after_wall_ms >= issued_info.not_before_wall_ms);
     }
 }

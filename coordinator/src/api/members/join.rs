@@ -130,7 +130,7 @@ impl Api {
         &self,
         issued_certificate: IssuedCertificate,
     ) -> Result<internal::MemberCertificate, Refusal> {
-        let expires_wall_ms = issued_certificate.peer.not_after_wall_ms;
+        let expires_wall_ms = issued_certificate.info.not_after_wall_ms;
         // An agent's response has the same contents, with all trust roots in one list. Split that
         // list, whose order is: coordinators, nodes, users.
         let certificate = self.agent_certificate_response(issued_certificate)?;

@@ -84,7 +84,7 @@ impl Api {
         &self,
         issued_certificate: IssuedCertificate,
     ) -> Result<internal::AgentCertificate, Refusal> {
-        let subject = &issued_certificate.peer;
+        let subject = &issued_certificate.info;
         Ok(internal::AgentCertificate {
             chain_der: vec![issued_certificate.certificate.into()],
             trust_der: self.trust_roots_der()?,
@@ -98,7 +98,7 @@ impl Api {
         issued_certificate: IssuedCertificate,
         name: String,
     ) -> Result<v1::CertificateResponse, Refusal> {
-        let subject = &issued_certificate.peer;
+        let subject = &issued_certificate.info;
         Ok(v1::CertificateResponse {
             chain_der: vec![issued_certificate.certificate.into()],
             trust_der: self.trust_roots_der()?,
