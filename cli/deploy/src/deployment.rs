@@ -106,11 +106,11 @@ impl Deployment<'_> {
 
     /// A phrase such as "the agent on n1", "the agents on n1, n2" or "20 agents".
     pub(crate) fn describe_daemons(&self, noun: &str, changes: &[&DaemonChange]) -> String {
-        let labels: Vec<&str> =
-            changes.iter().map(|change| self.states[change.host_index].label()).collect();
-        match labels.len() {
-            1 => format!("the {noun} on {}", labels[0]),
-            ..=HOSTS_NAMED_MAX => format!("the {noun}s on {}", labels.join(", ")),
+        let hosts: Vec<&str> =
+            changes.iter().map(|change| self.states[change.host_index].display_name()).collect();
+        match hosts.len() {
+            1 => format!("the {noun} on {}", hosts[0]),
+            ..=HOSTS_NAMED_MAX => format!("the {noun}s on {}", hosts.join(", ")),
             many => count(many as u64, noun),
         }
     }
@@ -147,8 +147,8 @@ impl Deployment<'_> {
             match result {
                 Ok(value) => values.push(value),
                 Err(error) => {
-                    let host_label = self.states[host_of(item)].label();
-                    problems.push(Problem::error(host_label, error.0, /* fix */ ""));
+                    let display_name = self.states[host_of(item)].display_name();
+                    problems.push(Problem::error(display_name, error.0, /* fix */ ""));
                 }
             }
         }

@@ -144,7 +144,7 @@ pub(crate) fn prepare(
         let program = files.program_for(&facts[index].architecture);
         programs.extend(program.cloned());
         let program_sha256 = program.map(|program| program.sha256.clone()).unwrap_or_default();
-        let address = addresses[states[index].label()].clone();
+        let address = addresses[states[index].display_name()].clone();
         if states[index].host.roles.contains(&Role::Coordinator) {
             let port = port_of(file, &states[index], Role::Coordinator).unwrap_or_default();
             plan.coordinator_addresses.insert(index, plan::with_port(&address, port));
@@ -164,7 +164,7 @@ fn check_cluster(deployment: &Deployment<'_>, prepared: &Prepared) -> Vec<Proble
     for state in coordinators.filter(|state| state.installation.is_being_destroyed) {
         let message = "the removal of its coordinator's cluster was interrupted";
         problems.push(Problem::error(
-            state.label(),
+            state.display_name(),
             message,
             "finish it with --destroy, and the same file as then",
         ));
@@ -220,7 +220,7 @@ fn collect_facts(
             output.and_then(|output| HostFacts::parse(&output, before_ms, wall_ms())).map_err(
                 |error| {
                     let message = format!("cannot inspect the host: {error}");
-                    Problem::error(deployment.states[*index].label(), message, "")
+                    Problem::error(deployment.states[*index].display_name(), message, "")
                 },
             )
         });
@@ -228,7 +228,8 @@ fn collect_facts(
     results.into_iter().map(Result::ok).collect()
 }
 
-/// Checks each host and the network. Returns the hosts' addresses by label, and the problems.
+/// Checks each host and the network. Returns the hosts' addresses by display name, and the
+/// problems.
 fn check_hosts(
     deployment: &Deployment<'_>,
     facts: &[HostFacts],

@@ -14,8 +14,8 @@ pub enum Severity {
 pub struct Problem {
     /// Whether the problem stops the deployment.
     pub severity: Severity,
-    /// The host's label, or a position such as `cluster.yaml:7`. Problems that differ only in this
-    /// field are printed once.
+    /// The host's display name, or a position such as `cluster.yaml:7`. Problems that differ only
+    /// in this field are printed once.
     pub subject: String,
     /// What is wrong.
     pub message: String,

@@ -13,21 +13,23 @@ pub(crate) fn recover(deployment: &mut Deployment<'_>) {
     hosts.retain(|index| !recovery_commands(&deployment.states[*index]).is_empty());
     // One host at a time, because each may have a coordinator.
     for index in hosts.iter().copied() {
-        let label = deployment.states[index].label().to_string();
+        let display_name = deployment.states[index].display_name().to_string();
         for RecoveryCommand { description, command } in recovery_commands(&deployment.states[index])
         {
             if deployment.options.is_dry_run {
-                deployment.console.note(&format!("a real run begins by {description} on {label}"));
+                deployment
+                    .console
+                    .note(&format!("a real run begins by {description} on {display_name}"));
                 continue;
             }
-            deployment.console.step(&format!("{description} on {label}"));
+            deployment.console.step(&format!("{description} on {display_name}"));
             if let Err(error) = deployment.change(index, &command) {
-                deployment.console.warn(&format!("{label}: {error}"));
+                deployment.console.warn(&format!("{display_name}: {error}"));
             }
         }
         match Installation::observe(&deployment.connections[index], &file_names(deployment.file)) {
             Ok(installation) => deployment.states[index].installation = installation,
-            Err(error) => deployment.console.warn(&format!("{label}: {error}")),
+            Err(error) => deployment.console.warn(&format!("{display_name}: {error}")),
         }
     }
     let is_running = |index: &usize| {

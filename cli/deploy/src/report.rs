@@ -21,7 +21,7 @@ pub(crate) fn host_listing(
             view.nodes.iter().find(|node| Some(&node.name) == node_name.as_ref() && node.is_up())
         });
         let host = json::DeployedHost {
-            name: state.label().into(),
+            name: state.display_name().into(),
             address: choices.address.clone(),
             roles: state.host.roles.iter().map(|role| role.name().into()).collect(),
             node: node_name,

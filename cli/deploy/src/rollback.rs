@@ -70,7 +70,7 @@ fn plan_rollback(states: &[HostState], view: Option<&ClusterView>) -> (Plan, Vec
         }
         let Some(previous) = &installation.rollback_program else {
             let message = "it was added after the upgrade, and keeps its program";
-            problems.push(Problem::warning(state.label(), message, ""));
+            problems.push(Problem::warning(state.display_name(), message, ""));
             continue;
         };
         if let Some((view, version)) = view.zip(previous.version)
@@ -80,7 +80,7 @@ fn plan_rollback(states: &[HostState], view: Option<&ClusterView>) -> (Plan, Vec
             let message =
                 format!("version {version} cannot run at the raised feature level {level}");
             let fix = format!("deploy a newer program, or restore a backup from {BACKUP_DIR}");
-            problems.push(Problem::error(state.label(), message, fix));
+            problems.push(Problem::error(state.display_name(), message, fix));
         }
         for role in state.active_roles() {
             let mut change = DaemonChange::of_program(index, role, &previous.sha256);

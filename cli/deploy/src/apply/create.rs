@@ -22,8 +22,8 @@ pub(super) fn first_coordinator(
     plan: &Plan,
     change: &DaemonChange,
 ) -> Result<(), Error> {
-    let label = deployment.states[change.host_index].label();
-    deployment.console.step(&format!("creating the cluster on {label}"));
+    let display_name = deployment.states[change.host_index].display_name();
+    deployment.console.step(&format!("creating the cluster on {display_name}"));
     let admin = &plan.users[0];
     let arguments = shell::join([
         &plan.coordinator_addresses[&change.host_index],
@@ -49,8 +49,8 @@ pub(super) fn coordinators(
 ) -> Result<(), Error> {
     for change in changes {
         let index = change.host_index;
-        let label = deployment.states[index].label();
-        deployment.console.step(&format!("adding the coordinator on {label}"));
+        let display_name = deployment.states[index].display_name();
+        deployment.console.step(&format!("adding the coordinator on {display_name}"));
         deployment.on_host("add the coordinator", index, || {
             let address_flag = format!("--address={}", plan.coordinator_addresses[&index]);
             let addresses = admin.status()?.addresses().join(",");
@@ -133,8 +133,8 @@ pub(super) fn service(
     let name = if role == Role::Provider { provider_name } else { PORTAL_SERVICE_NAME };
     for change in plan.changes(role, Action::Create) {
         let index = change.host_index;
-        let label = deployment.states[index].label();
-        deployment.console.step(&format!("adding the {kind} on {label}"));
+        let display_name = deployment.states[index].display_name();
+        deployment.console.step(&format!("adding the {kind} on {display_name}"));
         deployment.on_host(&format!("add the {kind}"), index, || {
             let token = if admin.services()?.iter().any(|service| service.name == name) {
                 admin.create_token(&["service", "token", name])?

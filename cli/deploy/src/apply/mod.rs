@@ -113,9 +113,9 @@ fn back_up(
     version: Version,
     program_sha256: &str,
 ) -> Result<(), Error> {
-    let label = deployment.states[host_index].label();
+    let display_name = deployment.states[host_index].display_name();
     let path = format!("{BACKUP_DIR}/before-{version}-{}.backup", &program_sha256[..8]);
-    deployment.console.step(&format!("saving a backup to {path} on {label}"));
+    deployment.console.step(&format!("saving a backup to {path} on {display_name}"));
     let is_saved_in_this_upgrade =
         format!("[ -e \"$state/upgrading\" ] && [ {path} -nt \"$state/upgrading\" ]");
     let script =

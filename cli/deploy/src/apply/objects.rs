@@ -13,7 +13,7 @@ use crate::shell::{self, print_command};
 use crate::{Deployment, Error};
 
 pub(super) fn create_accounts(deployment: &Deployment<'_>, plan: &Plan) -> Result<(), Error> {
-    let accounts_of = |index: usize| plan.accounts.get(deployment.states[index].label());
+    let accounts_of = |index: usize| plan.accounts.get(deployment.states[index].display_name());
     let hosts: Vec<usize> =
         (0..deployment.states.len()).filter(|index| accounts_of(*index).is_some()).collect();
     let results = deployment.on_hosts("create the accounts", &hosts, |index| {

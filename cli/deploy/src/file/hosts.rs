@@ -166,14 +166,14 @@ fn port_of(host: &Host) -> u16 {
     host.ssh.port.unwrap_or(22)
 }
 
-/// Sets each host's `label`, by which messages name it. The node's `labels` are unrelated.
+/// Sets each host's `display_name`, by which messages name it.
 fn assign_display_names(hosts: &mut [Host]) {
     let mut ports: BTreeMap<String, BTreeSet<u16>> = BTreeMap::new();
     for host in hosts.iter() {
         ports.entry(host.ssh.host.clone()).or_default().insert(port_of(host));
     }
     for host in hosts {
-        host.label = match &host.name {
+        host.display_name = match &host.name {
             Some(name) => name.clone(),
             None if ports[&host.ssh.host].len() > 1 => {
                 format!("{}:{}", with_brackets(&host.ssh.host), port_of(host))
@@ -183,24 +183,24 @@ fn assign_display_names(hosts: &mut [Host]) {
     }
 }
 
-/// Reports each host that has the SSH destination, the `label` or the `address` of an earlier one.
-/// `entries[i]` is the entry of the file that defines `hosts[i]`.
+/// Reports each host that has the SSH destination, the `display_name` or the `address` of an
+/// earlier one. `entries[i]` is the entry of the file that defines `hosts[i]`.
 fn check_duplicates(reader: &mut Reader<'_>, hosts: &[Host], entries: &[Field<'_>]) {
     let mut target_lines = BTreeMap::new();
-    let mut label_lines = BTreeMap::new();
+    let mut name_lines = BTreeMap::new();
     let mut address_lines = BTreeMap::new();
     for (host, entry) in hosts.iter().zip(entries) {
         let SshTarget { jump, config_file, options, .. } = &host.ssh;
         let target = (host.ssh.host.to_lowercase(), port_of(host), jump, config_file, options);
         let address_line =
             host.address.as_ref().and_then(|address| address_lines.insert(address, entry.line));
-        let label_line = label_lines.insert(&host.label, entry.line);
+        let name_line = name_lines.insert(&host.display_name, entry.line);
         let mistake = if let Some(line) = target_lines.insert(target, entry.line) {
             let fix = "list each host once; one entry can have several `roles`";
             Mistake::in_value(&host.ssh.host, &format!("is already listed on line {line}"), fix)
-        } else if let Some(line) = label_line {
+        } else if let Some(line) = name_line {
             let predicate = format!("also names the host on line {line}");
-            Mistake::in_value(&host.label, &predicate, "give each host its own `name`")
+            Mistake::in_value(&host.display_name, &predicate, "give each host its own `name`")
         } else if let Some((address, line)) = host.address.as_ref().zip(address_line) {
             let predicate = format!("is also the address of the host on line {line}");
             Mistake::in_value(address, &predicate, "give each host its own `address`")

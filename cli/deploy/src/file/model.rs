@@ -69,7 +69,7 @@ impl Role {
 pub struct Host {
     /// The unique name by which messages refer to the host: its `name`, or else its SSH host. The
     /// port is appended to an SSH host that the file lists with several ports.
-    pub label: String,
+    pub display_name: String,
     /// How to connect, including the defaults of the file's `ssh` section.
     pub ssh: SshTarget,
     /// The daemons that it runs. By default, only an agent.

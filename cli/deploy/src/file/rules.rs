@@ -105,14 +105,14 @@ fn assign_coordinators(reader: &mut Reader<'_>, field: &Field<'_>, cluster: &mut
     }
 }
 
-/// The index of the one host that `reference` names, by its `label` or its SSH host. If `reference`
-/// has a port, the port must match too.
+/// The index of the one host that `reference` names, by its `display_name` or its SSH host. If
+/// `reference` has a port, the port must match too.
 fn find_host(hosts: &[Host], reference: &Host) -> Result<usize, Mistake> {
     let name = &reference.ssh.host;
     let is_match = |host: &Host| {
         let is_port_match =
             reference.ssh.port.is_none_or(|port| host.ssh.port.unwrap_or(22) == port);
-        (host.label == *name || host.ssh.host == *name) && is_port_match
+        (host.display_name == *name || host.ssh.host == *name) && is_port_match
     };
     let mut indices = (0..hosts.len()).filter(|index| is_match(&hosts[*index]));
     match (indices.next(), indices.next()) {
@@ -121,7 +121,8 @@ fn find_host(hosts: &[Host], reference: &Host) -> Result<usize, Mistake> {
             Err(Mistake::in_value(name, "matches several hosts", "add the port, or use a `name`"))
         }
         (None, _) => {
-            let fix = match closest_match(name, hosts.iter().map(|host| host.label.as_str())) {
+            let fix = match closest_match(name, hosts.iter().map(|host| host.display_name.as_str()))
+            {
                 Some(nearest) => format!("add it there; or did you mean `{nearest}`?"),
                 None => "add it there, or write the number of coordinators".into(),
             };

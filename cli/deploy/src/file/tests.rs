@@ -273,7 +273,7 @@ fn a_host_overrides_the_ssh_defaults() {
     );
     let [first, second] = &file.cluster.hosts[..] else { panic!("{file:?}") };
     assert_eq!(describe_hosts(&file), "ann@a/23 ben@a/24");
-    assert_eq!([&first.label, &second.label], ["a:23", "a:24"]);
+    assert_eq!([&first.display_name, &second.display_name], ["a:23", "a:24"]);
     assert_eq!(first.ssh.jump.as_deref(), Some("j1,b@[::1]:24"));
     assert_eq!(second.ssh.jump.as_deref(), Some("none"));
     assert_eq!(second.ssh.options, ["b=3", "A=1"]);

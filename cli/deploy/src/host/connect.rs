@@ -51,7 +51,11 @@ pub(crate) fn connect_all(
         connection.check_privileges()?;
         Installation::observe(connection, &file_names).map_err(|error| {
             let message = format!("cannot inspect the host: {error}");
-            Problem::error(&host.label, message, "repair the host, or comment it out in the file")
+            Problem::error(
+                &host.display_name,
+                message,
+                "repair the host, or comment it out in the file",
+            )
         })
     });
     let mut connected = Connected::default();
@@ -125,7 +129,7 @@ fn ask_for_sudo_password(outcomes: &mut [ConnectResult], parallel_max: usize, co
         if password.clone().is_some_and(|password| connection.try_sudo_password(password)) {
             continue;
         }
-        let description = format!("your password for sudo on {}", connection.label());
+        let description = format!("your password for sudo on {}", connection.display_name());
         let answers = std::iter::from_fn(|| (console.read_password)(&description));
         password = answers
             .take(PASSWORD_TRIES_MAX)

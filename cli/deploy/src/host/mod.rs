@@ -29,8 +29,8 @@ pub(crate) struct HostState {
 }
 
 impl HostState {
-    pub(crate) fn label(&self) -> &str {
-        &self.host.label
+    pub(crate) fn display_name(&self) -> &str {
+        &self.host.display_name
     }
 
     pub(crate) fn membership(&self, role: Role) -> Option<&Membership> {

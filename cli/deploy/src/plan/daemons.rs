@@ -144,7 +144,7 @@ fn add_settings(
     let text =
         settings::merge(current_text, &daemon.applied_settings, &wanted).map_err(|error| {
             let message = format!("/etc/yard/{}.toml is invalid: {}", role.name(), error.message());
-            Problem::error(state.label(), message, "correct that file on the host")
+            Problem::error(state.display_name(), message, "correct that file on the host")
         })?;
     if let Some(text) = text {
         let changed = Daemon { config_text: Some(text.clone()), ..Daemon::default() };
@@ -225,7 +225,7 @@ fn check_fixed_settings(state: &HostState, role: Role, changed: &Daemon) -> Resu
     let mut keys = role_specific_keys.iter().copied().chain([directory_key(role)]);
     match keys.find(|key| daemon.setting(key) != changed.setting(key)) {
         Some(key) if daemon.membership.is_some() => Err(Problem::error(
-            state.label(),
+            state.display_name(),
             format!("`{}.config.{key}` cannot be changed once the host has joined", role.name()),
             format!(
                 "restore the setting; or change /etc/yard/{}.toml on the host first, together with \

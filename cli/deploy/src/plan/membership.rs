@@ -25,14 +25,14 @@ pub(crate) fn check_one_cluster(states: &[HostState]) -> Vec<Problem> {
                 let message =
                     format!("its {name} is in a cluster whose coordinators are not listed");
                 let fix = format!("add their hosts to the file; or, to start over, {uninstall}");
-                problems.push(Problem::error(state.label(), message, fix));
+                problems.push(Problem::error(state.display_name(), message, fix));
                 continue;
             };
             if Some(membership.cluster_id.as_str()) != cluster_id(states) {
                 let message =
-                    format!("its {name} is in another cluster than {}", coordinator.label());
+                    format!("its {name} is in another cluster than {}", coordinator.display_name());
                 let fix = format!("remove the host from the file; or, to move it, {uninstall}");
-                problems.push(Problem::error(state.label(), message, fix));
+                problems.push(Problem::error(state.display_name(), message, fix));
             }
         }
     }
@@ -68,7 +68,7 @@ pub(crate) fn compare(states: &[HostState], view: &ClusterView) -> Vec<Problem> 
         states.iter().flat_map(|state| compare_host(state, view)).collect();
     // If an unlisted node has the name of a listed host, that host was reinstalled. Such a node
     // gets no warning here, because `choose_node_names` reports an error for the host.
-    let is_listed = |name: &&str| states.iter().any(|state| state.label() == *name);
+    let is_listed = |name: &&str| states.iter().any(|state| state.display_name() == *name);
     for name in unlisted_nodes(states, view).into_iter().filter(|name| !is_listed(name)) {
         let message = "the node is in the cluster but not in the file, so it is left as it is";
         let fix =
@@ -89,7 +89,7 @@ fn compare_host(state: &HostState, view: &ClusterView) -> Vec<Problem> {
         let name = role.name();
         let message = format!("its {name} is kept, although the file does not list that role");
         let fix = format!("add the role, or run `sudo yard {name} uninstall` on the host");
-        problems.push(Problem::warning(state.label(), message, fix));
+        problems.push(Problem::warning(state.display_name(), message, fix));
     }
     let is_removed = |role: Role| match (role, state.membership(role)) {
         (Role::Coordinator, Some(membership)) => view.status.coordinator(membership.id).is_none(),
@@ -103,7 +103,7 @@ fn compare_host(state: &HostState, view: &ClusterView) -> Vec<Problem> {
             "remove the host from the file; or, to join again, run `sudo yard {name} uninstall \
              --purge` on the host"
         );
-        problems.push(Problem::error(state.label(), message, fix));
+        problems.push(Problem::error(state.display_name(), message, fix));
     }
     if let Some(node) = node_of(state, view) {
         let fixed_values =
@@ -114,7 +114,7 @@ fn compare_host(state: &HostState, view: &ClusterView) -> Vec<Problem> {
                     format!("its node keeps the {key} {actual}, with which it has joined");
                 let fix = "to join again, run `yard node drain` and `yard node rm`, and then \
                      `sudo yard agent uninstall --purge` on the host";
-                problems.push(Problem::warning(state.label(), message, fix));
+                problems.push(Problem::warning(state.display_name(), message, fix));
             }
         }
     }

@@ -33,7 +33,7 @@ pub(crate) struct Plan {
     pub(crate) daemons: Vec<DaemonChange>,
     /// All users of the file, with the administrator first.
     pub(crate) users: Vec<User>,
-    /// The Unix accounts to create, by the label of their host.
+    /// The Unix accounts to create, by the display name of their host.
     pub(crate) accounts: BTreeMap<String, Vec<NewAccount>>,
 }
 
@@ -62,20 +62,20 @@ impl Plan {
                 (Action::Update, false, true) => "reconfigure",
                 (Action::Update, false, false) => "restart",
             };
-            let label = states[change.host_index].label();
-            hosts_by_change.entry((change.role, verb)).or_default().push(label);
+            let display_name = states[change.host_index].display_name();
+            hosts_by_change.entry((change.role, verb)).or_default().push(display_name);
         }
         let mut hosts_by_account: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
-        for (label, accounts) in &self.accounts {
+        for (display_name, accounts) in &self.accounts {
             for account in accounts {
-                hosts_by_account.entry(&account.name).or_default().push(label);
+                hosts_by_account.entry(&account.name).or_default().push(display_name);
             }
         }
-        let daemon_lines = hosts_by_change.iter().map(|((role, verb), labels)| {
-            format!("{verb} the {} on {}", role.name(), labels.join(", "))
+        let daemon_lines = hosts_by_change.iter().map(|((role, verb), hosts)| {
+            format!("{verb} the {} on {}", role.name(), hosts.join(", "))
         });
         let account_lines = (hosts_by_account.iter())
-            .map(|(name, labels)| format!("create the account {name} on {}", labels.join(", ")));
+            .map(|(name, hosts)| format!("create the account {name} on {}", hosts.join(", ")));
         daemon_lines.chain(account_lines).collect()
     }
 }

@@ -23,7 +23,7 @@ pub(crate) fn assign_coordinators(states: &mut [HostState], wanted_count: Option
 }
 
 /// The node name with which each host would join. This is its `name` in the file, or else the first
-/// of these that no other host would get: its SSH host, its host name, and its label.
+/// of these that no other host would get: its SSH host, its host name, and its display name.
 ///
 /// The name is empty if none of these is usable. Adds to `problems` if a joining host has no name,
 /// or if the cluster already has a node of that name.
@@ -36,9 +36,11 @@ pub(crate) fn choose_node_names(
     let candidates: Vec<[Option<String>; 3]> = (states.iter().zip(hostnames))
         .map(|(state, hostname)| match &state.host.name {
             Some(name) => [Some(name.clone()), None, None],
-            None => {
-                [short_name(&state.host.ssh.host), short_name(hostname), to_name(state.label())]
-            }
+            None => [
+                short_name(&state.host.ssh.host),
+                short_name(hostname),
+                to_name(state.display_name()),
+            ],
         })
         .collect();
     let mut names: Vec<String> = Vec::new();
@@ -71,14 +73,18 @@ fn check_name(
 ) -> Option<Problem> {
     let Some(name) = name else {
         let message = "another host would get the same node name";
-        return Some(Problem::error(state.label(), message, "give the host a `name` in the file"));
+        return Some(Problem::error(
+            state.display_name(),
+            message,
+            "give the host a `name` in the file",
+        ));
     };
     let is_taken = view?.nodes.iter().any(|node| node.name == name && node.state != "Removed");
     if !is_taken {
         return None;
     }
     Some(Problem::error(
-        state.label(),
+        state.display_name(),
         format!("the cluster already has a node {name}, but this host lacks its certificate"),
         format!(
             "if it was reinstalled, run `yard node drain {name}` and `yard node rm {name}`; or \

@@ -77,7 +77,7 @@ pub(crate) fn check_not_older(states: &[HostState], version: Version) -> Vec<Pro
         let installed = state.installation.program.as_ref()?.version?;
         let message = format!("it has version {installed}, and this program is only {version}");
         let fix = "upgrade your own `yard`, or pass --program; to undo an upgrade, use --rollback";
-        (installed > version).then(|| Problem::error(state.label(), message, fix))
+        (installed > version).then(|| Problem::error(state.display_name(), message, fix))
     };
     states.iter().filter_map(check_host).collect()
 }

@@ -98,7 +98,7 @@ fn coordinators_stay_where_they_are_when_hosts_are_reordered() {
         let mut states = states.clone();
         roles::assign_coordinators(&mut states, count);
         states.retain(|state| state.host.roles.contains(&Role::Coordinator));
-        states.iter().map(HostState::label).collect::<Vec<_>>().join(" ")
+        states.iter().map(HostState::display_name).collect::<Vec<_>>().join(" ")
     };
     assert_eq!(coordinators(None), "d");
     assert_eq!(coordinators(Some(3)), "a b d");

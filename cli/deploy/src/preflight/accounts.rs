@@ -18,7 +18,7 @@ const OTHER_ACCOUNT_FIX: &str = "set another `account` for the user in the clust
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[must_use]
 pub(crate) struct AccountPlan {
-    /// The new accounts, by host label. A host has an entry only if it needs a new account.
+    /// The new accounts, by host display name. A host has an entry only if it needs a new account.
     pub(crate) to_create: BTreeMap<String, Vec<NewAccount>>,
     pub(crate) problems: Vec<Problem>,
 }
@@ -48,18 +48,20 @@ pub(crate) fn plan_accounts(
         let candidates = candidate_uids(name, configured_uid, nodes);
         let mut uids = Vec::new();
         for (host, facts) in nodes {
-            let label = &host.label;
-            let planned = plan.to_create.get(label).map_or(&[][..], Vec::as_slice);
+            let display_name = &host.display_name;
+            let planned = plan.to_create.get(display_name).map_or(&[][..], Vec::as_slice);
             let uid = match facts.accounts.get(name) {
                 Some(0) => Err(Problem::error(
-                    label,
+                    display_name,
                     format!("the account {name} has UID 0, and jobs must not run as root"),
                     OTHER_ACCOUNT_FIX,
                 )),
                 Some(uid) => Ok(*uid),
-                None if create_accounts => choose_uid(name, &candidates, label, facts, planned),
+                None if create_accounts => {
+                    choose_uid(name, &candidates, display_name, facts, planned)
+                }
                 None => Err(Problem::error(
-                    label,
+                    display_name,
                     format!("the Unix account {name} does not exist"),
                     "create it, pass --create-accounts, or set `create_accounts: true` in the \
                      cluster file",
@@ -69,9 +71,9 @@ pub(crate) fn plan_accounts(
                 Ok(uid) => {
                     if !facts.accounts.contains_key(name) {
                         let account = NewAccount { name: name.to_string(), uid };
-                        plan.to_create.entry(label.clone()).or_default().push(account);
+                        plan.to_create.entry(display_name.clone()).or_default().push(account);
                     }
-                    uids.push((label.as_str(), uid));
+                    uids.push((display_name.as_str(), uid));
                 }
                 Err(problem) => plan.problems.push(problem),
             }
@@ -115,12 +117,12 @@ fn candidate_uids(
 fn choose_uid(
     name: &str,
     candidates: &[u32],
-    label: &str,
+    display_name: &str,
     facts: &HostFacts,
     planned: &[NewAccount],
 ) -> Result<u32, Problem> {
     let problem = |cause: &str, fix: &str| {
-        Problem::error(label, format!("cannot create the account {name}: {cause}"), fix)
+        Problem::error(display_name, format!("cannot create the account {name}: {cause}"), fix)
     };
     if !is_valid_login(name) {
         let cause = format!(
@@ -162,12 +164,12 @@ fn choose_uid(
 fn differing_uids(name: &str, configured_uid: Option<u32>, uids: &[(&str, u32)]) -> Vec<Problem> {
     let (expected_uid, source) = match (configured_uid, uids.first()) {
         (Some(uid), _) => (uid, "in the cluster file".to_string()),
-        (None, Some((label, uid))) => (*uid, format!("on {label}")),
+        (None, Some((display_name, uid))) => (*uid, format!("on {display_name}")),
         (None, None) => return Vec::new(),
     };
-    let problem = |(label, uid): &(&str, u32)| {
+    let problem = |(display_name, uid): &(&str, u32)| {
         Problem::warning(
-            label,
+            display_name,
             format!(
                 "the account {name} has UID {uid}, but {expected_uid} {source}, so its jobs may be \
                  denied access to their files on shared storage"

@@ -62,11 +62,11 @@ pub(crate) fn check_hosts(cluster: &ClusterFile, hosts: &[HostCheck<'_>]) -> Vec
 
 impl HostCheck<'_> {
     fn error(&self, message: impl Into<String>, fix: impl Into<String>) -> Problem {
-        Problem::error(&self.host.label, message, fix)
+        Problem::error(&self.host.display_name, message, fix)
     }
 
     fn warning(&self, message: impl Into<String>, fix: impl Into<String>) -> Problem {
-        Problem::warning(&self.host.label, message, fix)
+        Problem::warning(&self.host.display_name, message, fix)
     }
 
     fn has_role(&self, role: Role) -> bool {
@@ -297,15 +297,15 @@ impl HostCheck<'_> {
 /// namespace. VMs that were resumed from one memory snapshot share both, but not their addresses.
 /// The machine ID is not used, because cloned VMs share it.
 fn duplicate_machines(hosts: &[HostCheck<'_>]) -> Vec<Problem> {
-    let mut first_labels = BTreeMap::new();
+    let mut first_names = BTreeMap::new();
     let mut problems = Vec::new();
     for check in hosts.iter().filter(|check| !check.facts.boot_id.is_empty()) {
         let facts = check.facts;
         let identity = (&facts.boot_id, &facts.pid_namespace, &facts.addresses);
-        let first_label = *first_labels.entry(identity).or_insert(&check.host.label);
-        if *first_label != check.host.label {
+        let first_name = *first_names.entry(identity).or_insert(&check.host.display_name);
+        if *first_name != check.host.display_name {
             problems.push(check.error(
-                format!("the host is the same machine as {first_label}"),
+                format!("the host is the same machine as {first_name}"),
                 "list each machine once, with all of its roles",
             ));
         }

@@ -21,8 +21,12 @@ clock 1800000000000 0
 end
 ";
 
-pub(super) fn host(label: &str, roles: &[Role]) -> Host {
-    Host { label: label.to_string(), roles: roles.iter().copied().collect(), ..Host::default() }
+pub(super) fn host(display_name: &str, roles: &[Role]) -> Host {
+    Host {
+        display_name: display_name.to_string(),
+        roles: roles.iter().copied().collect(),
+        ..Host::default()
+    }
 }
 
 /// The facts of a healthy host, to which `lines` are added. A later value replaces an earlier one.

@@ -42,7 +42,7 @@ pub(crate) struct Endpoint<'a> {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[must_use]
 pub(crate) struct NetworkResult {
-    /// The address of every host, by label, without a port or brackets.
+    /// The address of every host, by display name, without a port or brackets.
     pub(crate) addresses: BTreeMap<String, String>,
     pub(crate) problems: Vec<Problem>,
 }
@@ -105,12 +105,13 @@ impl Runner<'_> {
         let stop = |index: &usize| {
             let error = (self.query)(*index, probes::STOP_LISTENERS_SCRIPT).err()?;
             let message = format!("cannot stop the listener of the network check: {error}");
-            Some(Problem::error(&targets[*index].label, message, "deploy again"))
+            Some(Problem::error(&targets[*index].display_name, message, "deploy again"))
         };
         problems
             .extend(parallel::map(&listening_hosts, self.parallel_max, stop).into_iter().flatten());
         problems.extend(targets.iter().flat_map(|target| target.problems(&targets)));
-        let addresses = targets.iter().map(|target| (target.label.clone(), target.address()));
+        let addresses =
+            targets.iter().map(|target| (target.display_name.clone(), target.address()));
         NetworkResult { addresses: addresses.collect(), problems }
     }
 
@@ -142,7 +143,7 @@ impl Runner<'_> {
                     Err(cause) => {
                         port.sources.clear();
                         problems.push(Problem::warning(
-                            &target.label,
+                            &target.display_name,
                             format!("cannot start a listener to test port {number}: {cause}"),
                             "make sure that the other hosts can reach this port",
                         ));
@@ -173,7 +174,7 @@ impl Runner<'_> {
                     batch.iter().zip((0..).map(|index| probes::parse_probe(&output, index))),
                 ),
                 Err(error) => problems.push(Problem::error(
-                    &targets[batch[0].source].label,
+                    &targets[batch[0].source].display_name,
                     format!("cannot run the network check: {error}"),
                     "check the SSH connection to the host, and deploy again",
                 )),

@@ -44,7 +44,7 @@ enum Privilege {
 
 /// An SSH connection, which all commands for its host share.
 pub(crate) struct Connection {
-    label: String,
+    display_name: String,
     target: SshTarget,
     /// The arguments of `ssh` that the cluster file asks for.
     file_arguments: Vec<String>,
@@ -64,15 +64,23 @@ impl Connection {
         let mut command = Command::new("ssh");
         command.args(&file_arguments).args(["-G", "--", &host.ssh.host]);
         let output = process::run(&mut command, io::empty(), CONNECT_TIMEOUT).map_err(|error| {
-            Problem::error(&host.label, format!("cannot run ssh: {error}"), "install OpenSSH")
+            Problem::error(
+                &host.display_name,
+                format!("cannot run ssh: {error}"),
+                "install OpenSSH",
+            )
         })?;
         if !output.is_success() {
             let message = format!("the SSH configuration is invalid: {}", output.stderr.trim());
-            return Err(Problem::error(&host.label, message, "correct it, or the file's `ssh`"));
+            return Err(Problem::error(
+                &host.display_name,
+                message,
+                "correct it, or the file's `ssh`",
+            ));
         }
         let config = EffectiveConfig::parse(&output.stdout);
         Ok(Connection {
-            label: host.label.clone(),
+            display_name: host.display_name.clone(),
             target: host.ssh.clone(),
             default_arguments: arguments::defaults(&config, control_path),
             file_arguments,
@@ -156,8 +164,8 @@ impl Connection {
         is_accepted
     }
 
-    pub(crate) fn label(&self) -> &str {
-        &self.label
+    pub(crate) fn display_name(&self) -> &str {
+        &self.display_name
     }
 
     /// Runs a script without taking the host's deployment lock, and returns its stdout. The script
@@ -247,7 +255,7 @@ impl Connection {
 
     fn problem(&self, action: &str, stderr: &str) -> Problem {
         let message = format!("cannot {action}: {}", failure::cause(stderr));
-        Problem::error(&self.label, message, failure::fix_for(stderr))
+        Problem::error(&self.display_name, message, failure::fix_for(stderr))
     }
 }
 

@@ -98,9 +98,9 @@ fn all_faults_are_reported_together() {
 
 #[test]
 fn an_alias_is_a_duplicate_host_but_a_cloned_vm_or_a_container_is_not() {
-    let machine = |label: &str, boot_id: &str, namespace: u32| {
+    let machine = |display_name: &str, boot_id: &str, namespace: u32| {
         let lines = format!("machine_id same\nboot_id {boot_id}\npid_namespace pid:[{namespace}]");
-        (host(label, &[Role::Agent]), facts(&lines))
+        (host(display_name, &[Role::Agent]), facts(&lines))
     };
     let machines = [
         machine("first", "a", 1),

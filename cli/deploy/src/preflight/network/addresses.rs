@@ -15,7 +15,7 @@ const OWN_CANDIDATES_MAX: usize = 6;
 
 /// A host, as the destination of probes.
 pub(super) struct Target {
-    pub(super) label: String,
+    pub(super) display_name: String,
     roles: BTreeSet<Role>,
     /// Whether the host has the tools that a probe needs. Their absence is reported elsewhere.
     can_probe: bool,
@@ -86,7 +86,7 @@ impl Target {
             })
         };
         Target {
-            label: host.label.clone(),
+            display_name: host.display_name.clone(),
             roles: host.roles.clone(),
             can_probe,
             ports: ports.into_iter().filter_map(to_port).collect(),
@@ -169,19 +169,19 @@ impl Target {
             Err(_) => format!("make sure that every host resolves {}; ", best.address),
         };
         let problem = |Failure { source, role, port, cause }: &Failure| {
-            let label = &self.label;
+            let display_name = &self.display_name;
             let message = format!(
-                "cannot reach the {} on {label} at {}, port {port}: {cause}{also_tried}",
+                "cannot reach the {} on {display_name} at {}, port {port}: {cause}{also_tried}",
                 role.name(),
                 best.address
             );
             let fix = format!(
                 "{name_fix}allow TCP port {port} between the hosts, in the cloud's security group \
-                 and on {label} (`ufw allow {port}/tcp`, or `firewall-cmd --permanent \
+                 and on {display_name} (`ufw allow {port}/tcp`, or `firewall-cmd --permanent \
                  --add-port={port}/tcp && firewall-cmd --reload`), or set the right `address` for \
-                 {label} in the cluster file"
+                 {display_name} in the cluster file"
             );
-            let subject = &targets[*source].label;
+            let subject = &targets[*source].display_name;
             match role {
                 Role::Coordinator => Problem::error(subject, message, fix),
                 _ => Problem::warning(subject, format!("{message}; multi-node jobs may fail"), fix),
