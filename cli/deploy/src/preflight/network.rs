@@ -130,8 +130,12 @@ impl Runner<'_> {
         let outputs = parallel::map(&hosts, self.parallel_max, |index| {
             let target = &targets[*index];
             let ports = target.listener_ports();
-            let script =
-                probes::listen_script(&ports, &nonce(*index), target.is_ipv6(), lifetime_s);
+            let script = probes::listen_script(
+                &ports,
+                &nonce(*index),
+                target.has_ipv6_candidate(),
+                lifetime_s,
+            );
             (self.query)(*index, &script)
         });
         for (index, output) in hosts.iter().zip(outputs) {

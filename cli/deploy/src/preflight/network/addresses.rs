@@ -135,7 +135,7 @@ impl Target {
         self.ports.iter().filter(|port| port.needs_listener).map(|port| port.number).collect()
     }
 
-    pub(super) fn is_ipv6(&self) -> bool {
+    pub(super) fn has_ipv6_candidate(&self) -> bool {
         self.candidates.iter().any(|candidate| candidate.address.parse::<Ipv6Addr>().is_ok())
     }
 
