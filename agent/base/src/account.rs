@@ -330,6 +330,8 @@ mod tests {
         );
     }
 
+    /// An account with uid 0 is refused unless the policy allows it. The suffix `_as_root` only
+    /// means that this test must be run as root.
     #[test]
     fn an_account_with_uid_0_needs_the_policys_permission_as_root() {
         assert!(geteuid().is_root(), "this test needs root: run it with sudo");

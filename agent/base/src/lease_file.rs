@@ -16,8 +16,8 @@ use yard_core::agent::LeaseDeadlines;
 /// The file has seven `u64` fields (the boot id in two halves, the lease id and four deadlines),
 /// the grace period and a checksum.
 const FILE_BYTES: usize = 64;
-/// The offset of the 4-byte grace period, the longest time between a stop signal and the kill.
-/// Older agents leave it 0, and older shims ignore it.
+/// The offset of the 4-byte grace period. Ranks that must be killed at a deadline get a stop signal
+/// at most this long before the kill. Older agents leave it 0, and older shims ignore it.
 const GRACE_OFFSET: usize = 56;
 /// The offset of the 4-byte checksum of all earlier bytes.
 const CHECKSUM_OFFSET: usize = FILE_BYTES - 4;
@@ -160,8 +160,8 @@ mod tests {
         file.merge_and_write(late_reply).unwrap();
         let reader = LeaseFile::open_or_create(&path, boot_id).unwrap();
         assert_eq!(reader.read(), Some(LeaseDeadlines { fenced_until_ms: 61_000, ..lease }));
-        // A newer renewal may shorten the `fenced` deadline, because the fence time is shorter in a
-        // cluster with several coordinators than in a cluster with one.
+        // A newer renewal may shorten the `fenced` deadline. That happens when a cluster grows from
+        // one coordinator to several, which shortens the fence time.
         let newer_renewal =
             LeaseDeadlines { expires_at_ms: 3_500, fenced_until_ms: 60_500, ..lease };
         file.merge_and_write(newer_renewal).unwrap();

@@ -11,10 +11,10 @@
 //!   `elf` (the libraries that a program needs).
 //! - Results of jobs: `logs` (docs/adr/0018), `output_record` (which files the node keeps),
 //!   `output_size`, `result_paths` (results that the cluster does not store).
-//! - `library_state`: the files of NCCL's RAS status and PyTorch's flight recorder.
+//! - `library_state`: the diagnostic files of NCCL and PyTorch, for analyzing hangs.
 //! - Disk use: `tree` walks and removes directories that users control (docs/adr/0033), `disk`
-//!   measures them, `cache` keeps data for later jobs, and `download` shares a file that is still
-//!   being downloaded.
+//!   measures them, and `cache` keeps data for later jobs.
+//! - `download`: a download in progress, whose file this node can already serve to other nodes.
 //! - `helper`: the commands with which a job calls its shim, even from inside an image.
 //! - `python_package`: the part of the Python SDK that every job can import.
 //! - `prepare_error`: why an assignment cannot be prepared.

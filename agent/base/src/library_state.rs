@@ -1,5 +1,6 @@
-//! *Library state*: the diagnostic files that are kept with an attempt's logs, for analyzing hangs.
-//! They are the status from NCCL's RAS subsystem, and the *dumps* of PyTorch's flight recorder.
+//! *Library state*: diagnostic files from two libraries that a job uses, NCCL and PyTorch. They are
+//! the status from NCCL's RAS subsystem, and the *dumps* of PyTorch's flight recorder. They are
+//! kept with an attempt's logs, for analyzing hangs.
 //!
 //! PyTorch creates a pipe per rank in a directory that the job's user owns. A write to that pipe
 //! makes the rank write a dump into the same directory. The dumps are copied into the attempt's log
@@ -34,7 +35,7 @@ pub fn dump_prefix(task: TaskIndex, attempt: AttemptNumber) -> String {
     format!("dump-{task}.{attempt}-")
 }
 
-/// Whether a file in a log directory holds library state.
+/// Whether a file in a log directory is the copy of a dump, or a RAS status.
 pub fn is_kept_file(name: &str) -> bool {
     name.starts_with(KEPT_DUMP_PREFIX) || name.starts_with(KEPT_RAS_PREFIX)
 }

@@ -11,10 +11,9 @@ pub(crate) const SHIM_SEND_QUEUE_BYTES_MAX: usize = 4 * 1024 * 1024;
 pub(crate) const RECORD_BYTES_MAX: usize = 1024 * 1024;
 /// How much the agent's state log may grow before it is compacted.
 pub(crate) const STATE_LOG_GROWTH_BYTES_MAX: u64 = 8 * 1024 * 1024;
-/// Disk space is reserved for growth of the agent's state log: the size of the last snapshot plus
-/// this margin. The margin is enough for the changes of a few hundred assignments between
-/// compactions. Space is also reserved in the file `store.spare`, which replaces the log on a full
-/// disk.
+/// The margin in the disk space that is reserved for growth of the agent's state log (see the
+/// module `store`). The reserve is the size of the last snapshot plus this margin, which is enough
+/// for the changes of a few hundred assignments between compactions.
 pub(crate) const STATE_LOG_RESERVE_MARGIN_BYTES: u64 = 256 * 1024;
 /// The minimum size that a directory entry counts as, since even an empty file uses disk space.
 pub(crate) const DISK_ENTRY_BYTES_MIN: u64 = 512;

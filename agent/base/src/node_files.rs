@@ -128,10 +128,10 @@ pub struct LeaseIdFile {
     /// The fence of the desired set that introduces the new lease.
     #[n(0)]
     pub fence: Fence,
-    /// The lease from that fence on.
+    /// The new lease. It is current once the node has applied `fence`.
     #[n(1)]
     pub lease: LeaseId,
-    /// The previous lease.
+    /// The lease that is current until then.
     #[n(2)]
     pub previous_lease: LeaseId,
 }
@@ -266,7 +266,7 @@ impl NodeFiles {
     }
 
     /// Stores the inventory, without the conditions that an older agent could not decode. Those are
-    /// stored in the files `links` and `burn-in`.
+    /// not lost, since other code keeps them in the files `links` and `burn-in`.
     pub fn save_inventory(&self, inventory: &Inventory) -> Result<(), NodeFilesError> {
         let mut inventory = inventory.clone();
         inventory.conditions.retain(|condition| condition.required_level() == feature::INITIAL);

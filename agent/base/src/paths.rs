@@ -18,7 +18,7 @@
 //!   locality/      the locality keys of the cache entries
 //!   images/        resolved image references and the list to preload, see `yard_agent_images`
 //!   setup/         files written by runs of the pool's setup script
-//!   volumes/       writes to mounted volumes that are not uploaded yet
+//!   volumes/       data that jobs have written to mounted volumes, until it is uploaded
 //!   file-server/   the file server's configuration, log and record of client locks
 //!   identity/      the node's certificate, key and state files, see `node_files`
 //!   lock           held by the agent

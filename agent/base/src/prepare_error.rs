@@ -196,7 +196,7 @@ impl PrepareError {
     /// - `Limits` also covers network restrictions and the creation of files.
     /// - `Code` also covers the shim's input and the job spec.
     /// - `Barrier` covers failures to connect the nodes or ranks of a gang.
-    /// - `Setup` covers errors that the job's own settings cause.
+    /// - `Setup` covers errors that a change to the job's own settings can fix.
     #[must_use]
     pub fn step(&self) -> PrepareStep {
         match self {
@@ -220,8 +220,8 @@ impl PrepareError {
             PrepareError::PortInUse { .. }
             | PrepareError::PeerUnreachable(_)
             | PrepareError::OpenMpiServer { .. } => PrepareStep::Barrier,
-            // These errors would recur on any node. `MissingInput` is the exception, so
-            // `exit_cause` gives it a cause of its own.
+            // These errors would recur on any node, except `PeerNotListening` and `MissingInput`.
+            // `exit_cause` gives `MissingInput` a cause of its own.
             PrepareError::Mpi(_)
             | PrepareError::UnusableInterface { .. }
             | PrepareError::PeerNotListening { .. }

@@ -1,6 +1,6 @@
-//! The paths at which an attempt saves results that the cluster does not store: its checkpoints,
-//! and outputs at absolute paths. The list exists so that an idle VM with files at these paths does
-//! not power itself off.
+//! The paths at which an attempt saves results that the cluster does not store, such as checkpoints
+//! in `checkpoint.dir` and outputs at absolute paths. The list exists so that an idle VM with files
+//! at these paths does not power itself off.
 //!
 //! The list is stored with the attempt's logs, and is removed with them.
 

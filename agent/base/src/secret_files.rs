@@ -9,9 +9,11 @@
 //! `<agent>` is a hash of the agent's data directory, and `57-0` identifies the assignment.
 //!
 //! The agent writes `values`, and the shim passes that file to a program that writes the files as
-//! the job's user. If the secrets are stored in the node's `/dev/shm`, a job with a private
-//! `/dev/shm` cannot see them. In that case, the program creates the same path in the job's private
-//! `/dev/shm`, which disappears with the job's last process.
+//! the job's user.
+//!
+//! If `/run` is not in memory or not writable, the secrets are stored in the node's `/dev/shm`. A
+//! job with a private `/dev/shm` cannot see them there. In that case, the program creates the same
+//! path in the job's private `/dev/shm`, which disappears with the job's last process.
 //!
 //! **Invariant:** no secret is written before `statfs` has confirmed an in-memory file system.
 

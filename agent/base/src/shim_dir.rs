@@ -76,9 +76,9 @@ pub const RESUME_CHOICE_FILE: &str = "resume";
 /// The scratch directory in which a spare node installs the job's packages ahead of time. It is in
 /// the spare's directory, not in a shim's.
 pub const SPARE_SCRATCH_DIR: &str = "scratch";
-/// The path of the job's unpacked code, relative to the scratch directory. The code is nested so
-/// that a path such as `../results` does not lead to the scratch directory itself, where results
-/// could not be distinguished from temporary files.
+/// The path of the job's unpacked code, relative to the scratch directory. The directories above
+/// `code` are padding, so that paths such as `../results` and `../../results` do not lead to the
+/// scratch directory itself. There, results could not be distinguished from temporary files.
 pub const NESTED_CODE_DIR: &str = "yard-code/3/2/1/code";
 /// The symlink to [`NESTED_CODE_DIR`] in the scratch directory. Users refer to the code through it.
 pub const CODE_LINK: &str = "code";

@@ -2,9 +2,9 @@
 //! grown, it is *compacted*: replaced by a new log that has only a snapshot of the state.
 //!
 //! The file format is that of [`crate::frames`], in version 1, with the magic `yardkept`. The first
-//! frame, a `BASE_FRAME`, is the base state without assignment records and reports. A batch of
-//! changes is any number of `CONTINUED_FRAME`s followed by one `FINAL_FRAME`. A batch without its
-//! final frame is ignored.
+//! frame, a `BASE_FRAME`, holds the *base state*: all of the state except its assignment records
+//! and reports. Those follow as the first batch of changes. A batch is any number of
+//! `CONTINUED_FRAME`s followed by one `FINAL_FRAME`. A batch without its final frame is ignored.
 //!
 //! A full disk must not stop the agent, so a *spare file*, `store.spare`, is preallocated. If there
 //! is no space for a new log, compaction writes the state into the spare file, and swaps the two

@@ -93,8 +93,9 @@ pub async fn run_eviction_loop(
         let manager = manager.clone();
         let protected_paths = protected_paths.clone();
         let stop = stop.clone();
-        let enforce = move || manager.enforce_budget(&protected_paths, &|| !stop.is_cancelled());
-        if let Err(error) = tokio::task::spawn_blocking(enforce).await {
+        let scan =
+            move || manager.scan_and_evict_if_due(&protected_paths, &|| !stop.is_cancelled());
+        if let Err(error) = tokio::task::spawn_blocking(scan).await {
             tracing::error!(target: LOG_TARGET, %error, "cannot enforce the cache size limit");
         }
     }
@@ -122,9 +123,11 @@ impl CacheManager {
         scan_state.scan_entry(path.into()).map_or(0, |entry| entry.bytes)
     }
 
-    /// Evicts entries other than `protected_paths` while the cache exceeds its budget or the disk
-    /// is low on space. Stops early if `should_continue` returns false. Blocks.
-    fn enforce_budget(
+    /// Scans the cache, publishes its locality keys, and evicts entries other than
+    /// `protected_paths` while the cache exceeds its budget or the disk is low on space. Does
+    /// nothing unless `SCAN_INTERVAL` has passed, the locality keys have changed, or the disk is
+    /// low on space. Stops early if `should_continue` returns false. Blocks.
+    fn scan_and_evict_if_due(
         &self,
         protected_paths: &dyn Fn() -> Vec<PathBuf>,
         should_continue: &dyn Fn() -> bool,
@@ -163,8 +166,9 @@ impl CacheManager {
         self.evict_while(evictable_entries, &must_evict, should_continue);
     }
 
-    /// Publishes the locality keys of the largest cache entries. If there are fewer than
-    /// `LOCALITY_KEYS_MAX`, adds the keys of large code bundles, up to that limit.
+    /// Publishes the locality keys of the largest cache entries, and deletes the other recorded
+    /// keys from the disk. If fewer than `LOCALITY_KEYS_MAX` remain, adds the keys of large code
+    /// bundles, up to that limit.
     fn publish_locality(&self, locality_keys: locality::RecordedKeys, entries: &[ScannedEntry]) {
         let complete_entries = entries.iter().filter(|entry| entry.last_used_at_s > 0);
         let bytes_by_path = complete_entries.map(|entry| (&*entry.path, entry.bytes)).collect();
@@ -368,6 +372,7 @@ mod tests {
         }
         // An assignment uses the first entry: the response to its cache request lists that entry's
         // key. Another process has locked the second entry.
+        // A request and its response share one file, so overwrite the request with a response.
         let dummy_request = 1u8;
         let mut response_file =
             write_request(&paths.shim_dir(assignment_id(57)), CacheKind::Packages, &dummy_request)
@@ -413,10 +418,10 @@ mod tests {
         drop(entry);
         assert!(manager.entry_bytes(&path) >= 100_000);
         let protect_entry = || vec![path.clone()];
-        manager.enforce_budget(&protect_entry, ALWAYS_CONTINUE);
+        manager.scan_and_evict_if_due(&protect_entry, ALWAYS_CONTINUE);
         assert!(path.exists());
         let protect_nothing = Vec::new;
-        CacheManager::new(&paths, Some(0)).enforce_budget(&protect_nothing, ALWAYS_CONTINUE);
+        CacheManager::new(&paths, Some(0)).scan_and_evict_if_due(&protect_nothing, ALWAYS_CONTINUE);
         assert!(!path.exists());
     }
 
@@ -431,7 +436,7 @@ mod tests {
         }
         let manager = CacheManager::new(&paths, None);
         let protect_nothing = Vec::new;
-        manager.enforce_budget(&protect_nothing, ALWAYS_CONTINUE);
+        manager.scan_and_evict_if_due(&protect_nothing, ALWAYS_CONTINUE);
         let key = LocalityKey(0xabab_abab_abab_abab);
         assert_eq!(
             *manager.subscribe_contents().borrow(),

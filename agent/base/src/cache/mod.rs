@@ -6,7 +6,7 @@
 //!   <key>/               an entry; locked while a process fills it or starts to use it
 //!     whole              completion marker; its modification time is the last use
 //! cache/public/65533/    input copies for all accounts, created by an unprivileged user
-//! cache/images/0/        see `yard_agent_images`
+//! cache/images/0/        images for all accounts, owned by root; see `yard_agent_images`
 //! ```
 //!
 //! - `entry`: locking and filling an entry, for programs that run as the job's user.
@@ -50,7 +50,8 @@ pub enum CacheKind {
     Inputs,
     /// Copies of inputs that all accounts may read.
     PublicInputs,
-    /// Image layers and metadata.
+    /// Image layers and metadata. Root keeps them in its own directory, for the jobs of all
+    /// accounts.
     Images,
 }
 

@@ -15,7 +15,8 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
 
-/// The size limit for reading a response. A response has one key per input, so it is far smaller.
+/// The size limit for reading a response. A valid response is far smaller: it has only a few lines
+/// for each input or package environment.
 const RESPONSE_BYTES_MAX: u64 = 256 * 1024;
 
 /// Writes a request into a shim's directory. Returns the file for the program's standard input.

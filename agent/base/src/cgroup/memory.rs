@@ -149,7 +149,7 @@ mod tests {
         let counters = support.cgroup_named("57-0").oom_counters();
         assert_eq!(counters, OomCounters { kill_count: 2, limit_hit_count: 3 });
         // An entry that is not a directory must not be counted, even if it links to a cgroup.
-        std::os::unix::fs::symlink("57-0", directory.path().join("no-directory")).unwrap();
+        std::os::unix::fs::symlink("57-0", directory.path().join("symlink")).unwrap();
         assert_eq!(support.granted_memory_bytes(), 5_096);
     }
 }

@@ -57,8 +57,8 @@ pub struct CgroupSupport {
     pub v1_roots: Vec<(String, PathBuf)>,
     /// Whether BPF device filters can be attached to v2 cgroups, to isolate GPUs.
     pub has_device_bpf: bool,
-    /// Whether jobs are blocked from the IP addresses that were passed to
-    /// [`CgroupSupport::block_addresses`]. Also true if that list was empty.
+    /// Whether the blocklist of [`CgroupSupport::block_addresses`] is enforced. An empty list
+    /// always counts as enforced.
     pub blocks_addresses: bool,
 }
 
@@ -270,7 +270,7 @@ impl CgroupSupport {
     }
 
     /// The cgroup with this name, whether or not it exists. An assignment's cgroup is named after
-    /// its allocation id and the index of its node group, such as `57-0`.
+    /// its allocation id and the index of its group in the gang, such as `57-0`.
     #[must_use]
     pub fn cgroup_named(&self, cgroup_name: &str) -> Cgroup {
         Cgroup {

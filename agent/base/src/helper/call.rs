@@ -15,7 +15,8 @@ use std::process::ExitCode;
 const O_PATH: i32 = 0o10_000_000;
 /// The size limit for reading a reply.
 const REPLY_BYTES_MAX: u64 = 1 << 20;
-/// The exit code with which `ssh` reports that the remote program did not run.
+/// The exit code of `shim-dial` if the remote program did not run. That command replaces `ssh`, so
+/// it uses the same code.
 const SSH_FAILURE_EXIT_CODE: u8 = 255;
 // CBOR major types, and the encodings of `false` and `null`. `true` is `CBOR_FALSE + 1`.
 const CBOR_UNSIGNED: u8 = 0;

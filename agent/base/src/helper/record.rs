@@ -101,7 +101,7 @@ pub fn record_checkpoint(
     read_env: impl Fn(&str) -> Option<String>,
 ) -> io::Result<()> {
     let path_and_writer_id = || -> Option<(PathBuf, String)> {
-        // The value has the form `DATA_DIRECTORY/ALLOCATION_ID-GROUP_INDEX`.
+        // `YARD_ASSIGNMENT` has the form `DATA_DIRECTORY/ALLOCATION_ID-GROUP_INDEX`.
         let assignment_path = read_env("YARD_ASSIGNMENT")?;
         let (allocation, _group_index) = assignment_path.rsplit('/').next()?.split_once('-')?;
         let task = format!("{}.{}", read_env("YARD_JOB_ID")?, read_env("YARD_TASK_INDEX")?);

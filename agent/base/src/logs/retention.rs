@@ -6,12 +6,14 @@
 //!
 //! A finished attempt's outputs are *guaranteed* to stay until the time in its [`OutputRecord`].
 //! Without a record, the guarantee lasts for the job's `logs.keep` after the last write, but for at
-//! most `FINISHED_JOB_RETENTION_MS`. The attempt's directory expires when the guarantee ends. If
-//! `logs.keep` exceeds `FINISHED_JOB_RETENTION_MS`, the directory expires later by the difference.
+//! most `FINISHED_JOB_RETENTION_MS`, the time for which the cluster keeps a finished job.
+//!
+//! The attempt's directory normally expires when the guarantee ends. If `logs.keep` is longer than
+//! `FINISHED_JOB_RETENTION_MS`, the directory stays for the extra time too, without a guarantee.
 //! *Undeclared files*, which the job wrote outside its outputs, have their own expiry time.
 //!
-//! When the disk fills up, attempts that have only logs, or whose guarantee has ended, are removed
-//! early, oldest first.
+//! A finished attempt is *removable* if it has only logs, or if its guarantee has ended. When the
+//! disk fills up, removable attempts are removed early, oldest first.
 //!
 //! **Invariants:** while a job has an assignment on this node, none of its files are removed. Only
 //! the command `yard rm` removes outputs before their guarantee ends, or undeclared files before
@@ -125,31 +127,32 @@ impl Retention {
         Ok(freed)
     }
 
-    /// Removes the oldest logs while more than `LOG_DISK_PERCENT_MAX` of the disk's space or inodes
-    /// is used. Stops once the logs use at most `LOG_GUARANTEED_DISK_PERCENT` of the disk, since
-    /// removing the rest would not help.
+    /// Removes the oldest removable attempts while more than `LOG_DISK_PERCENT_MAX` of the disk's
+    /// space or inodes is used. Stops once the remaining ones use at most
+    /// `LOG_GUARANTEED_DISK_PERCENT` of the disk, since removing them would not help.
     ///
     /// # Errors
     /// If the disk cannot be queried, or the log directory cannot be listed.
     pub fn remove_oldest_if_low_on_space(&self) -> io::Result<RemovalTotals> {
-        let needs_cleanup = |log_bytes, log_inodes| {
-            DiskSpace::read(self.paths.root()).map(|disk| disk.needs_cleanup(log_bytes, log_inodes))
+        let needs_cleanup = |removable_bytes, removable_inodes| {
+            DiskSpace::read(self.paths.root())
+                .map(|disk| disk.needs_cleanup(removable_bytes, removable_inodes))
         };
-        // Skip the scan if the disk would need no cleanup even with logs of any size.
+        // Skip the scan if the disk would need no cleanup even with attempts of any size.
         if !needs_cleanup(u64::MAX, u64::MAX)? {
             return Ok(RemovalTotals::default());
         }
-        let mut log_bytes = 0u64;
-        let mut log_inodes = 0u64;
+        let mut removable_bytes = 0u64;
+        let mut removable_inodes = 0u64;
         for attempt in
             self.finished_job_dirs()?.iter().flat_map(|job_dir| removable_attempts(job_dir))
         {
-            log_bytes = log_bytes.saturating_add(attempt.bytes);
-            log_inodes = log_inodes.saturating_add(attempt.inode_count);
+            removable_bytes = removable_bytes.saturating_add(attempt.bytes);
+            removable_inodes = removable_inodes.saturating_add(attempt.inode_count);
         }
         self.remove_oldest_until(|freed| {
-            let remaining_bytes = log_bytes.saturating_sub(freed.bytes);
-            let remaining_inodes = log_inodes.saturating_sub(freed.inode_count);
+            let remaining_bytes = removable_bytes.saturating_sub(freed.bytes);
+            let remaining_inodes = removable_inodes.saturating_sub(freed.inode_count);
             Ok(!needs_cleanup(remaining_bytes, remaining_inodes)?)
         })
     }
@@ -464,15 +467,15 @@ impl DiskSpace {
         })
     }
 
-    /// Whether the disk is too full, and the logs, which use `log_bytes` and `log_inodes`, take
-    /// more than `LOG_GUARANTEED_DISK_PERCENT` of it.
-    fn needs_cleanup(self, log_bytes: u64, log_inodes: u64) -> bool {
-        let is_over_limit = |total: u64, free: u64, used_by_logs: u64| {
+    /// Whether the disk is too full, and the removable attempts use more than
+    /// `LOG_GUARANTEED_DISK_PERCENT` of it.
+    fn needs_cleanup(self, removable_bytes: u64, removable_inodes: u64) -> bool {
+        let is_over_limit = |total: u64, free: u64, removable_amount: u64| {
             used_percent(total, free) > LOG_DISK_PERCENT_MAX
-                && used_by_logs > total / 100 * LOG_GUARANTEED_DISK_PERCENT
+                && removable_amount > total / 100 * LOG_GUARANTEED_DISK_PERCENT
         };
-        is_over_limit(self.total_bytes, self.free_bytes, log_bytes)
-            || is_over_limit(self.total_inodes, self.free_inodes, log_inodes)
+        is_over_limit(self.total_bytes, self.free_bytes, removable_bytes)
+            || is_over_limit(self.total_inodes, self.free_inodes, removable_inodes)
     }
 }
 

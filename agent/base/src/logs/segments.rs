@@ -1,9 +1,11 @@
 //! Segmented log streams, for file systems that cannot punch holes in a file. The head of the
 //! stream is in its main file, and the tail in two segment files, each named after its start
 //! offset. A stream has a single writer, which never moves or renames data: it deletes the oldest
-//! segment when it starts a new one. An occasional note may be appended to
-//! [`last_file_of_stream`], and the writer counts it before its next write. Other threads and
-//! processes must use [`append_note`], whose lock postpones the *rollover* to the next segment.
+//! segment when it starts a new one. Starting a new segment is a *rollover*.
+//!
+//! A *note* is a message that Trainyard adds to a job's stream. The writer's own thread may append
+//! a note directly to [`last_file_of_stream`], and the writer counts it before its next write.
+//! Other threads and processes must use [`append_note`], whose lock postpones the rollover.
 //!
 //! Bytes that cannot be written are dropped, so the job never blocks on them.
 
@@ -31,7 +33,7 @@ pub struct SegmentWriter {
     owner: (u32, u32),
     /// The size limit of the head, and of each tail segment.
     segment_bytes_max: u64,
-    /// The bytes written so far, including dropped ones.
+    /// The bytes written so far, including those in segments that have since been deleted.
     stream_len: u64,
     /// Bytes that could not be written, and that no marker line reports yet. They have no offsets.
     lost_bytes: u64,
@@ -63,7 +65,7 @@ impl SegmentWriter {
         })
     }
 
-    /// The bytes written so far, including dropped ones.
+    /// The bytes written so far, including those in segments that have since been deleted.
     #[expect(clippy::len_without_is_empty, reason = "a file length, as in `Metadata::len`")]
     pub fn len(&self) -> u64 {
         self.stream_len

@@ -7,7 +7,8 @@
 //! | `put NAME BYTES` | store the files of the worker's outbox directory as the copy `NAME` |
 //! | `get NAME FILE` | send a file of a copy, as lines `data BYTES`, each followed by its bytes |
 //!
-//! The copy `results` is an exception: its files come from the job's output `results` instead.
+//! `put results` is an exception: it stores the files of the job's output `results`, not those of
+//! the outbox.
 //!
 //! A job with `batch.from` can also get `.from-JOB-COPY`. `JOB` is the id of an earlier job or of
 //! the job itself, and `COPY` is `items`, a batch number or `results`. If such a copy is missing,

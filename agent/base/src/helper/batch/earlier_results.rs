@@ -203,15 +203,16 @@ impl Source {
                 }
             }
             (Source::StoredBatches { job_id, downloaded }, Location::Coordinators(agent)) => {
-                let batches_per_copy =
-                    stored_batch_size(store.read_item_count()?, batch_size) / batch_size;
-                let stored_batch = batch / batches_per_copy;
-                if downloaded.as_ref().is_none_or(|(number, _)| *number != stored_batch) {
-                    let path = download(agent, store, *job_id, stored_batch, BATCH_FILE)?;
-                    *downloaded = Some((stored_batch, ResultsFile::open(&path)?));
+                let items_per_stored_batch =
+                    stored_batch_size(store.read_item_count()?, batch_size);
+                let batches_per_stored_batch = items_per_stored_batch / batch_size;
+                let stored_batch_number = batch / batches_per_stored_batch;
+                if downloaded.as_ref().is_none_or(|(number, _)| *number != stored_batch_number) {
+                    let path = download(agent, store, *job_id, stored_batch_number, BATCH_FILE)?;
+                    *downloaded = Some((stored_batch_number, ResultsFile::open(&path)?));
                 }
                 let (_, file) = downloaded.as_mut().expect("the batch has just been downloaded");
-                file.read_batch(batch % batches_per_copy, batch_size)
+                file.read_batch(batch % batches_per_stored_batch, batch_size)
             }
             (Source::StoredBatches { .. }, Location::OutputDirectory) => Ok(Vec::new()),
         }

@@ -4,6 +4,7 @@
 use super::glob::{GlobScan, WILDCARDS};
 use super::variables::PathVariables;
 use super::{error_context, io_error, report_warning};
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io;
 use std::path::Path;
@@ -12,16 +13,16 @@ use yard_common::item_manifest::{ManifestError, ManifestReader};
 /// A callback that receives each item as JSON text.
 type ItemSink<'a> = dyn FnMut(&str) -> io::Result<()> + 'a;
 
-/// Passes each item of `batch.items` to `on_item`. `portable_source` is the value of
+/// Passes each item of `batch.items` to `on_item`. `unexpanded_source` is the value of
 /// `batch.items`, which may start with a variable such as `${YARD_INPUT_DATA}`. Files in the job's
 /// own `output_dir` are not items.
 pub(super) fn read_items(
-    portable_source: &str,
+    unexpanded_source: &str,
     output_dir: &Path,
     on_item: &mut ItemSink<'_>,
 ) -> io::Result<()> {
     let variables = PathVariables::from_environment();
-    let source = &*variables.expand_source(portable_source)?;
+    let source = &*variables.expand_source(unexpanded_source)?;
     let (base_dir, mut pattern) = match (fs::metadata(source), source.find(WILDCARDS)) {
         (Ok(metadata), _) if !metadata.is_dir() => {
             return read_manifest(Path::new(source), on_item);
@@ -45,7 +46,7 @@ pub(super) fn read_items(
         pattern.push("*");
     }
     let on_match = &mut |path: &Path| {
-        on_item(&variables.item_for_file(portable_source, &path.to_string_lossy()))
+        on_item(&variables.item_for_file(unexpanded_source, &path.to_string_lossy()))
     };
     let mut glob = GlobScan {
         components: pattern,
@@ -54,8 +55,8 @@ pub(super) fn read_items(
         on_match,
     };
     // The entries of the base directory are matched against the pattern's first component.
-    let component_indexes = [0].into();
-    glob.scan_directory(Path::new(base_dir), component_indexes)?;
+    let first_component_only = BTreeSet::from([0]);
+    glob.scan_directory(Path::new(base_dir), first_component_only)?;
     if glob.skipped_count > 0 {
         let warning = format!(
             "batch.items: skipped {} hidden entries, special files or symlinks to directories",

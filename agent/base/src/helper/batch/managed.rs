@@ -1,7 +1,8 @@
 //! The data of a job without `batch.output`, which the coordinators store (docs/adr/0090).
 //!
 //! The worker keeps the item list on its node, in a local [`BatchStore`]. The unit of work is a
-//! *stored batch*: one batch, or several consecutive ones if the job has very many.
+//! *stored batch*: the batches that are scored together, and then stored as one copy. That is one
+//! batch, or several consecutive ones if the job has very many.
 //!
 //! **Invariant:** a unit of work is reported as complete only after its data is stored, by this job
 //! or by an *earlier job*: one that this job continues, as a retry does.
@@ -79,7 +80,7 @@ impl ManagedStore<'_> {
         Ok(item_count)
     }
 
-    /// Scores a stored batch, and stores its results. Returns the number of failed items.
+    /// Scores one unit of work, and stores its results. Returns the number of failed items.
     pub(super) fn score(
         &self,
         stored_batch: u32,

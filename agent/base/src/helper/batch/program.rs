@@ -24,7 +24,8 @@ const EXIT_TIMEOUT: Duration = Duration::from_secs(30);
 const FORMAT_HINT: &str =
     r#"print {"id": ID, "results": [...]} as one line of JSON, and flush stdout"#;
 
-/// One result per item, or the reason why the request failed. Each string is JSON.
+/// One result per item, or the reason why the request failed. Both the results and the reason are
+/// encoded as JSON.
 pub(super) type Reply = Result<Vec<String>, String>;
 
 pub(super) struct Program {

@@ -122,8 +122,9 @@ impl<P: ScoringProgram> Scorer<P> {
     }
 
     /// Fails unless the program can score some item: the known good one, or a sample. Restarts the
-    /// program if necessary. Returns true if the program had stopped working and has recovered.
-    /// `reason` is the failure that prompted the check.
+    /// program if necessary. Returns true if the program has recovered: it had stopped working, or
+    /// it has worked for the first time after a restart. `reason` is the failure that prompted the
+    /// check.
     fn ensure_program_works(
         &mut self,
         reason: &str,

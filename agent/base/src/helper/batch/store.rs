@@ -5,7 +5,7 @@
 //! .yard-JOB/LIST/items      one item per line
 //! .yard-JOB/LIST/index      the number of items, then the offset of each batch in `items`
 //! .yard-JOB/LIST/K/BATCH    the results of a batch; K is BATCH / 1000
-//! .yard-JOB/LIST/merging    shows that this job, and no other, wrote results.jsonl
+//! .yard-JOB/LIST/merging    created just before this job moves results.jsonl into place
 //! .yard-results-job         the id of the job that wrote results.jsonl
 //! results.jsonl, failed.jsonl
 //! ```
@@ -167,8 +167,9 @@ impl BatchStore {
         // that. In that case the marker exists, or the index is already deleted.
         // The marker is written just before `results.jsonl` is renamed into place. So a job that
         // replaces an earlier job's file cannot rely on the marker, and repeats the merge.
-        let is_marked = marker_path.exists() && self.earlier_jobs.is_empty();
-        let is_merged = self.may_have_own_results() && (is_marked || !index_path.exists());
+        let has_reliable_marker = marker_path.exists() && self.earlier_jobs.is_empty();
+        let is_merged =
+            self.may_have_own_results() && (has_reliable_marker || !index_path.exists());
         if !is_merged {
             let item_count = self.read_item_count()?;
             self.write_atomically(&self.results_path, |file| {
@@ -223,7 +224,8 @@ impl BatchStore {
         fs::read(&path).map_err(error_context("read", &path))
     }
 
-    /// Fails if `results.jsonl` exists, unless this job may replace it.
+    /// Fails if `results.jsonl` exists, unless this job continues those results, and so may replace
+    /// the file.
     fn ensure_no_conflicting_results(&self) -> io::Result<()> {
         let hint = "move it away, or choose another batch.output";
         if self.results_path.exists() && !self.has_results_to_continue() {
