@@ -1,5 +1,6 @@
-//! The programs that handle a job's files. Most of them run as the job's user. The exceptions are
-//! `yard copy-public-inputs`, and path checks that name no account.
+//! The programs that handle a job's files. They run as the job's user, with two exceptions. `yard
+//! copy-public-inputs` runs as root. A path check that is not made for a particular user runs under
+//! the agent's account.
 //!
 //! - `code` implements `yard unpack` and `yard pack`, for bundles of code or outputs.
 //! - `inputs` finds and caches declared inputs; `outputs` collects results (docs/adr/0052).

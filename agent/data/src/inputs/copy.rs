@@ -284,7 +284,7 @@ impl<'a> CopyProgress<'a> {
     }
 
     /// Counts copied bytes. Periodically reports the progress, and fails if the disk is nearly full
-    /// or the copy would miss its deadline.
+    /// or the copy is far too slow for its deadline.
     fn add_copied_bytes(&self, bytes: u64) -> io::Result<()> {
         let copied_bytes = self.copied_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
         let mut last_report_at = self.last_report_at.lock().unwrap_or_else(PoisonError::into_inner);
@@ -311,9 +311,9 @@ impl<'a> CopyProgress<'a> {
     }
 }
 
-/// Whether a copy will miss its deadline, so that continuing would only delay the jobs that wait
-/// for it. The first files may be unusually slow, so this is true only if the estimated remaining
-/// time exceeds twice `time_to_deadline`.
+/// Whether the estimated remaining time of a copy exceeds twice `time_to_deadline`. Continuing such
+/// a copy would only delay the jobs that wait for it. The factor of two allows for first files that
+/// are unusually slow.
 fn is_too_slow(
     copied_bytes: u64,
     total_bytes: u64,

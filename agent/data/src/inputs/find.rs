@@ -41,9 +41,10 @@ pub fn main() -> ExitCode {
 /// Checks the inputs in order, and passes a response line for each to `respond`. Two cases end the
 /// check early:
 ///
-/// - An error is the job's fault. Its message is returned, and the input gets no response line.
+/// - An input has a problem that is the job's fault. The result is `Ok(Some(message))`, and the
+///   input gets no response line.
 /// - A required input is missing on this node, but may exist on others. The input's response line
-///   reports that, and `None` is returned.
+///   reports that, and the result is `Ok(None)`.
 fn check_inputs(
     request: &InputsRequest,
     respond: &mut dyn FnMut(&str) -> io::Result<()>,

@@ -40,8 +40,9 @@ pub struct Input {
     /// same path.
     #[n(4)]
     pub source_id: String,
-    /// The input's volume and its path there, if that volume is public. All Unix accounts may share
-    /// the cached copies of such inputs. If `None`, a copy is private to the job's account.
+    /// The input's volume and its path there, if the volume's definition sets `public`. That
+    /// setting lets all Unix accounts share the cached copies of world-readable files. If `None`, a
+    /// copy is private to the job's account.
     #[n(5)]
     pub public_path: Option<PublicVolumePath>,
 }

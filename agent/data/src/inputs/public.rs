@@ -1,5 +1,5 @@
-//! `yard copy-public-inputs`: copies inputs from public volumes for all accounts of the node. It
-//! runs as root.
+//! `yard copy-public-inputs`: makes one copy of an input, which all accounts of the node share. The
+//! input must be on a *public volume*, which every user may read. The program runs as root.
 //!
 //! **Invariant:** a copy does not depend on the job that requested it. The copying thread has only
 //! the permissions that all users have, and is chrooted into the volume: no symlink leads outside,
@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn a_public_copy_is_world_readable_and_owned_by_the_unprivileged_user_as_root() {
+    fn a_public_copy_is_world_readable_and_has_an_unprivileged_owner_tested_as_root() {
         let initial_directory = std::env::current_dir().unwrap();
         let node = TestNode::new();
         let key = node.copy_input("/sets").unwrap();
@@ -208,7 +208,7 @@ mod tests {
     }
 
     #[test]
-    fn private_files_and_links_out_of_the_volume_are_not_copied_as_root() {
+    fn private_files_and_links_out_of_the_volume_are_not_copied_tested_as_root() {
         let node = TestNode::new();
         let is_refused = |node: &TestNode| node.copy_input("/sets").unwrap_err().is_inaccessible;
         let secret = node.path("home/secret");

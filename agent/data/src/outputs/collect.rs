@@ -275,23 +275,23 @@ impl Collector {
 
     /// Whether the job created or changed any file of an output.
     fn has_new_files(&self, resolved_path: &ResolvedPath<'_>) -> io::Result<bool> {
-        // The baseline identifies files by their paths relative to the root of the undeclared
-        // files.
+        // The baseline identifies files by their paths relative to the directory that is scanned
+        // for undeclared files.
         let undeclared_files_root =
             self.plan.undeclared_files_root.as_ref().map(|root| Path::new(".").join(&root.path));
-        let baseline_path =
+        let path_in_baseline =
             undeclared_files_root.and_then(|root| resolved_path.path.strip_prefix(root).ok());
-        let baseline_path = baseline_path.unwrap_or(&resolved_path.path);
+        let path_in_baseline = path_in_baseline.unwrap_or(&resolved_path.path);
         let root = WalkRoot::open(&resolved_path.path)?;
         if !resolved_path.path.is_dir() {
-            return Ok(self.baseline.is_new(root.entry(), baseline_path));
+            return Ok(self.baseline.is_new(root.entry(), path_in_baseline));
         }
         let stop_at_first = &mut |_: &Path| ControlFlow::Break(());
         let skip_nothing = |_: &OsStr| false;
         let directory = root.entry().open_directory()?;
         Ok(self
             .baseline
-            .for_each_new_file(directory, baseline_path, &skip_nothing, stop_at_first)
+            .for_each_new_file(directory, path_in_baseline, &skip_nothing, stop_at_first)
             .is_break())
     }
 

@@ -46,7 +46,8 @@ pub struct CollectionPlan {
     pub undeclared_output_name: String,
 }
 
-/// An output that is a path below the working directory.
+/// An output that the job file declares as a path, relative to the job's working directory.
+/// `source` says where that path is stored.
 #[derive(Clone, Debug, Encode, Decode)]
 pub struct PathOutput {
     /// The name of the output.
@@ -89,8 +90,8 @@ pub struct PathInBase {
     pub path: String,
 }
 
-/// A directory that is deleted with the assignment. The job cannot make the directory's path lead
-/// elsewhere: only the agent can change that path's components.
+/// A directory that is deleted with the assignment. Only the agent can change the components of its
+/// path, so the job cannot replace one with a symlink.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum BaseDirectory {
     /// The scratch directory of the assignment.

@@ -8,8 +8,8 @@ use std::path::{Component, Path, PathBuf};
 /// Whether a transfer keeps the original.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum TransferMode {
-    /// The original is renamed where possible. Otherwise its files and links are copied and then
-    /// removed, and its empty directories remain.
+    /// The original is renamed where possible. Otherwise it is copied, and then its files and links
+    /// are removed. Its directories, now empty, are not removed.
     Move,
     Copy,
 }

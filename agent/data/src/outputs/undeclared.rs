@@ -34,7 +34,9 @@ pub(super) struct ScannedDirectory {
 pub(super) fn scanned_directories(workdir: &PathInBase) -> Vec<ScannedDirectory> {
     let path = Path::new(&workdir.path);
     let may_hold_results = |parent: &Path| match workdir.base {
-        // The scratch directory itself is `YARD_JOB_TEMP`, whose files are temporary.
+        // Uploaded code is unpacked several levels deep, at `NESTED_CODE_DIR`, so that its parents
+        // can hold results such as `../results`. The scratch directory itself cannot: it is
+        // `YARD_JOB_TEMP`, whose files are temporary.
         BaseDirectory::Scratch => path == Path::new(NESTED_CODE_DIR) && parent != Path::new(""),
         BaseDirectory::WritableLayer => !is_system_directory(parent.as_os_str()),
     };

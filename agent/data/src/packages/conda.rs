@@ -181,7 +181,7 @@ mod tests {
     }
 
     #[test]
-    fn a_file_that_conda_cannot_read_is_refused_with_its_line() {
+    fn an_invalid_environment_file_is_refused_with_the_location_of_the_error() {
         for (text, expected_prefix) in [
             ("command: a", "e.yml is not a conda environment file"),
             ("dependencies:\n  - npm: [a]", "e.yml line 2: unknown key npm"),

@@ -1,4 +1,4 @@
-//! Diagnoses an installer's failure from its output: finds a one-line cause, and decides whether
+//! Diagnoses an installer's failure from its output: finds a one-line reason, and decides whether
 //! the job or the node is at fault.
 
 use super::pyproject::normalize_name;
@@ -84,9 +84,10 @@ pub(super) fn diagnose(packages: &RequestedPackages, output: &str) -> PackageFai
             cause: FailureCause::IndexUnreachable,
         };
     }
-    let cause = sanitize_for_display(&extract_cause(&lines));
-    let fix = suggest_fix(packages, &cause, &lines).map_or(String::new(), |fix| format!("; {fix}"));
-    PackageFailure::job_error(format!("{}: {cause}{fix}", packages.package_file))
+    let reason = sanitize_for_display(&extract_reason(&lines));
+    let fix =
+        suggest_fix(packages, &reason, &lines).map_or(String::new(), |fix| format!("; {fix}"));
+    PackageFailure::job_error(format!("{}: {reason}{fix}", packages.package_file))
 }
 
 /// Whether an environment variable supplies the version that a project would otherwise take from
@@ -109,8 +110,8 @@ pub(super) fn reports_unknown_extra(output: &str, extra: &str) -> bool {
         .any(|(_, name)| normalize_name(name.trim_matches(['\'', '`'])) == normalize_name(extra))
 }
 
-/// Suggests a fix for a failure with this cause. `lines` is the installer's output.
-fn suggest_fix(packages: &RequestedPackages, cause: &str, lines: &[&str]) -> Option<String> {
+/// Suggests a fix for a failure with this reason. `lines` is the installer's output.
+fn suggest_fix(packages: &RequestedPackages, reason: &str, lines: &[&str]) -> Option<String> {
     if let Some(build_log) = failed_build_output(lines) {
         let build_log = build_log.join("\n").to_lowercase();
         let mentions_git =
@@ -127,7 +128,7 @@ fn suggest_fix(packages: &RequestedPackages, cause: &str, lines: &[&str]) -> Opt
         if build_log.contains("not a git repository") {
             return Some("the build runs git, but .git is not uploaded".into());
         }
-        return cause.contains("No module named").then(|| {
+        return reason.contains("No module named").then(|| {
             "if the build imports another package, list that one in python.preinstall".into()
         });
     }
@@ -140,14 +141,14 @@ fn suggest_fix(packages: &RequestedPackages, cause: &str, lines: &[&str]) -> Opt
         return Some(format!("pip ignores the http:// index at {host}: add --trusted-host {host}"));
     }
     if !packages.specifies_index
-        && ["+cu", "+cpu", "+rocm"].iter().any(|local_version| cause.contains(local_version))
+        && ["+cu", "+cpu", "+rocm"].iter().any(|local_version| reason.contains(local_version))
     {
         let fix = "versions with a + suffix are on a separate index: add it with --extra-index-url";
         return Some(fix.into());
     }
     REQUIREMENT_FIXES
         .iter()
-        .find(|(phrase, _)| cause.contains(phrase))
+        .find(|(phrase, _)| reason.contains(phrase))
         .map(|(_, fix)| (*fix).into())
 }
 
@@ -210,8 +211,8 @@ fn error_detail(line: &str) -> &str {
     quoted_cause.map_or(rest, |(cause, _)| cause)
 }
 
-/// Extracts the cause of a failure from the installer's output, as one line.
-fn extract_cause(lines: &[&str]) -> String {
+/// Extracts the reason for a failure from the installer's output, as one line.
+fn extract_reason(lines: &[&str]) -> String {
     if let Some(build_error) = failed_build_output(lines).and_then(build_error_line) {
         let name = last_processed_package(lines).unwrap_or("a package");
         return format!("{name} cannot be built: {}", strip_decoration(build_error));

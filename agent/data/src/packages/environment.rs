@@ -59,7 +59,8 @@ struct EnvironmentRecord {
 struct BuildState<'a> {
     overlay: Overlay,
     cache: &'a Path,
-    /// The state of the job's files before any build; `None` until the first build needs it.
+    /// The state of the job's files before any local project is built; `None` until it is first
+    /// needed.
     snapshot: Option<CodeSnapshot>,
     warnings: Vec<String>,
 }
@@ -182,7 +183,8 @@ impl EnvironmentBuilder<'_> {
     }
 
     /// Installs the local projects into the job's overlay, or restores a cached build of the same
-    /// code. Returns a fingerprint of the projects' requirements.
+    /// code. Returns a fingerprint of the projects' requirements. If a project's directory is
+    /// missing, the overlay stays empty, and the result matches no real fingerprint.
     fn fill_overlay(
         &self,
         state: &mut BuildState<'_>,
@@ -197,9 +199,12 @@ impl EnvironmentBuilder<'_> {
         if let Some(missing_project) =
             projects.iter().find(|project| !code_directory.join(&project.path).is_dir())
         {
-            // This text differs from the recorded fingerprint, so the caller tries the next key.
+            // This fake fingerprint differs from the recorded one, so the caller tries the next
+            // key.
             return Ok(format!("without {}", missing_project.path));
         }
+        // Some environment variables set the version of the built projects, so they affect the
+        // result.
         let version_variables = self.main_installer.encoded_version_variables();
         let cache_key = compute_key([
             environment_entry.as_os_str().as_encoded_bytes(),

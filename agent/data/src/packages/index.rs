@@ -47,9 +47,11 @@ pub(super) fn apply_node_settings(
         set_default("PIP_CERT", ca_file);
         set_default("SSL_CERT_FILE", ca_file);
     }
-    let job_replaces_index =
+    let has_index_override_variable =
         INDEX_OVERRIDE_VARIABLES.iter().any(|name| variables.contains_key(*name));
-    let Some(index) = settings.index.as_ref().filter(|_| !job_replaces_index) else { return false };
+    let Some(index) = settings.index.as_ref().filter(|_| !has_index_override_variable) else {
+        return false;
+    };
     if !index.starts_with('/') {
         variables.insert("PIP_INDEX_URL".into(), index.clone());
         return false;
@@ -59,6 +61,8 @@ pub(super) fn apply_node_settings(
     if let Some(links) = variables.get_mut("UV_FIND_LINKS") {
         *links = format!("{links},{index}");
     }
+    // The job may still name an index in its package file or uv's settings, or add one with a
+    // variable.
     let job_specifies_index = packages.specifies_index
         || EXTRA_INDEX_VARIABLES.iter().any(|name| variables.contains_key(*name));
     // `--no-index` would also disable the job's index, so the directory replaces only the default.

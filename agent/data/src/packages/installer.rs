@@ -76,7 +76,8 @@ pub(super) struct Installer<'a> {
     variables: Variables,
     /// Whether uv must run with `--no-index`.
     is_index_disabled: bool,
-    /// Whether the node's directory of wheels is the fallback if the job's index is unreachable.
+    /// Whether the node's `packages.index` is a directory of wheels that serves as the fallback if
+    /// the job's index is unreachable.
     has_wheel_fallback: bool,
 }
 
@@ -273,7 +274,9 @@ impl<'a> Installer<'a> {
         matches!(self.program, InstallerProgram::Uv(..))
     }
 
-    /// Whether build isolation is off, so that builds can import the environment's packages.
+    /// Whether build isolation is off, so that builds can import the environment's packages. The
+    /// packages of `python.preinstall` are always built in isolation: they are installed first, so
+    /// that later builds can import them.
     fn builds_without_isolation(&self) -> bool {
         self.request.options.no_build_isolation
             && self.packages.format != DependencyFormat::Preinstall
@@ -416,8 +419,8 @@ impl<'a> Installer<'a> {
             self.run(command, dirs)
         };
         let result = match run(self.is_index_disabled) {
-            // The node may have no network, so retry with only the wheel directory. pip does that
-            // automatically, but uv does not.
+            // The node may have no network, so retry with only the directory of wheels in its
+            // `packages.index`. pip does that automatically, but uv does not.
             Err(failure)
                 if self.has_wheel_fallback
                     && self.is_uv()
@@ -446,8 +449,8 @@ impl<'a> Installer<'a> {
         if let Some(signal) = status.signal() {
             let name = yard_common::cause::signal_name(signal)
                 .map_or_else(|| format!("signal {signal}"), str::to_string);
-            let was_killed = signal == nix::libc::SIGKILL;
-            let cause = if was_killed { FailureCause::Killed } else { FailureCause::Node };
+            let is_sigkill = signal == nix::libc::SIGKILL;
+            let cause = if is_sigkill { FailureCause::Killed } else { FailureCause::Node };
             return Err(PackageFailure {
                 message: format!("the installer was killed by {name}"),
                 cause,

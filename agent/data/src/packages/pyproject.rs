@@ -259,9 +259,10 @@ pub(super) fn uv_source_paths(directory: &Path) -> Vec<PathBuf> {
     sources.filter_map(|source| Some(source.get("path")?.as_str()?.into())).collect()
 }
 
-/// A fingerprint of the settings that determine the dependencies of the project in a directory, and
-/// of the contents of the files in its `[tool.uv.sources]`. A new version number, a comment or the
-/// settings of another tool leave it unchanged.
+/// A fingerprint of the inputs that determine the dependencies of the project in a directory: the
+/// relevant settings in `pyproject.toml`, the contents of the files in its `[tool.uv.sources]`, and
+/// all settings in `uv.toml`. A new version number, a comment or the settings of another tool leave
+/// it unchanged.
 pub(super) fn dependency_fingerprint(directory: &Path) -> String {
     let pyproject = read_optional_toml(&directory.join(PYPROJECT_FILE));
     let settings = FINGERPRINTED_KEYS.map(|key_path| value_at(&pyproject, key_path));

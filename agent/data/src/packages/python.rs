@@ -67,7 +67,7 @@ impl VersionRequest {
 }
 
 impl Python {
-    /// The version number alone, such as `3.12.4`.
+    /// The version number, such as `3.12.4`, without the build and the installation prefix.
     fn version_number(&self) -> &str {
         self.version.split_whitespace().next().unwrap_or_default()
     }
@@ -175,7 +175,8 @@ fn range_allows(range: &str, version: &str) -> bool {
     })
 }
 
-/// The range in a pin such as `<3.12` or `cpython>=3.10`. For uv, `==3.12` is the same as `3.12`.
+/// The range in a pin such as `<3.12` or `cpython>=3.10`. A pin such as `==3.12` gives `None`,
+/// because uv treats it as the plain version `3.12`.
 fn pinned_range(pin: &str) -> Option<&str> {
     let range = pin.trim_start_matches(char::is_alphabetic);
     (range.starts_with(['<', '>', '!']) || range.starts_with("~=")).then_some(range)
@@ -247,7 +248,8 @@ fn probe_interpreter(path: PathBuf) -> Result<Python, String> {
     if !output.status.success() {
         return Err(failure_message(&String::from_utf8_lossy(&output.stderr).trim()));
     }
-    Ok(Python { path, version: String::from_utf8_lossy(&output.stdout).into_owned() })
+    let version_build_and_prefix = String::from_utf8_lossy(&output.stdout).into_owned();
+    Ok(Python { path, version: version_build_and_prefix })
 }
 
 /// Whether a Python lacks `ensurepip`, which virtual environments need. Some Linux distributions

@@ -117,7 +117,7 @@ impl RequestedPackages {
                 packages.conda = Some(conda);
             }
         }
-        packages.add_external_inputs();
+        packages.set_index_flags_and_extend_cache_key();
         if !options.preinstall.is_empty() {
             let mut preinstall = RequestedPackages {
                 format: DependencyFormat::Preinstall,
@@ -200,7 +200,7 @@ impl RequestedPackages {
     /// Sets `replaces_index` and `specifies_index`. Also adds the inputs from outside the package
     /// file to the cache key: the dependency settings in `pyproject.toml` and `uv.toml`, and the
     /// sizes and modification times of `external_files`.
-    fn add_external_inputs(&mut self) {
+    fn set_index_flags_and_extend_cache_key(&mut self) {
         let uv_indexes = pyproject::read_uv_indexes(&self.working_directory);
         let index_lines = || self.index_lines.iter();
         self.replaces_index = uv_indexes.replaces_default
@@ -239,7 +239,7 @@ impl RequestedPackages {
         self.requirement_lines = [&inherited_lines[..], lines].concat();
         self.index_lines.extend(inherited_lines);
         self.version_constraints.clone_from(&main_packages.version_constraints);
-        self.add_external_inputs();
+        self.set_index_flags_and_extend_cache_key();
         Ok(())
     }
 }

@@ -516,7 +516,7 @@ mod tests {
     }
 
     #[test]
-    fn remote_packages_are_neither_local_projects_nor_rewritten() {
+    fn non_editable_remote_packages_are_neither_local_projects_nor_rewritten() {
         for line in [
             "six",
             "torch==2.1.0+cu118 ; python_version < '3.12'",

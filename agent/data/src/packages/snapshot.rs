@@ -53,16 +53,14 @@ impl CodeSnapshot {
         });
         built_files.extend(list_files(overlay));
         // A binary whose `RUNPATH` names the build root cannot be relocated. A directory that
-        // starts with `$ORIGIN` is harmless, because it is relative to the binary. To ignore such
-        // directories, expand `$ORIGIN` as if the binary were stored outside the build root.
-        let pretended_binary_path = Path::new("/program");
+        // starts with `$ORIGIN` is harmless, because it is relative to the binary. This fake path
+        // makes `$ORIGIN` expand to `/`, which is outside the build root. It is never read.
+        let path_for_origin = Path::new("/program");
         let has_run_path_in_build_root = |(path, metadata): &(PathBuf, Metadata)| {
             let is_in_build_root =
                 |library_directory: &PathBuf| library_directory.starts_with(build_root);
             metadata.is_file()
-                && elf::run_path_directories(pretended_binary_path, path)
-                    .iter()
-                    .any(is_in_build_root)
+                && elf::run_path_directories(path_for_origin, path).iter().any(is_in_build_root)
         };
         if built_files.iter().any(has_run_path_in_build_root) {
             return Ok(false);

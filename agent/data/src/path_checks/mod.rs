@@ -47,7 +47,7 @@ pub struct PathChecker {
 #[derive(Debug)]
 struct CheckState {
     /// The latest result; `None` until the first check has finished or timed out.
-    result: Option<PathAbsence>,
+    result: Option<Presence>,
     /// When the result last changed.
     changed_wall_ms: u64,
     /// When the next check starts or, while one is running, when it times out.
@@ -55,12 +55,16 @@ struct CheckState {
     is_running: bool,
 }
 
-/// The result of a check: `None` if the path exists. Otherwise, what is absent (the path or an
-/// ancestor), and why.
-type PathAbsence = Option<AbsentPath>;
+/// The result of a check.
+#[derive(Clone, Debug, PartialEq, Eq)]
+enum Presence {
+    Present,
+    /// The path or one of its ancestors is absent.
+    Absent(AbsentPath),
+}
 
 /// A check and its result, which is `None` if the check process failed.
-type CheckOutcome = (PathCheck, Option<PathAbsence>);
+type CheckOutcome = (PathCheck, Option<Presence>);
 
 impl PathChecker {
     /// Runs the requested checks until `stop` is cancelled.
@@ -109,7 +113,7 @@ impl PathChecker {
         for (check, state) in states.iter_mut().filter(|(_, state)| state.due_at <= now) {
             if state.is_running {
                 let reason = "does not answer".into();
-                state.set_result(Some(AbsentPath { path: check.path.clone(), reason }));
+                state.set_result(Presence::Absent(AbsentPath { path: check.path.clone(), reason }));
                 state.due_at = now + Duration::from_millis(PATH_CHECK_TIMEOUT_MS);
             } else if processes.len() < CHECK_PROCESSES_MAX {
                 state.is_running = true;
@@ -131,7 +135,10 @@ impl PathChecker {
     /// Publishes the known results, and notifies receivers if they changed.
     fn publish(&self, states: &BTreeMap<PathCheck, CheckState>) {
         let known_results = states.iter().filter_map(|(check, state)| {
-            let absent_path = state.result.clone()?;
+            let absent_path = match state.result.clone()? {
+                Presence::Present => None,
+                Presence::Absent(absent_path) => Some(absent_path),
+            };
             Some(PathResult {
                 check: check.clone(),
                 absent_path,
@@ -151,29 +158,30 @@ impl CheckState {
     fn new(check: &PathCheck, previous_results: &[PathResult]) -> CheckState {
         let previous_result = previous_results.iter().find(|previous| previous.check == *check);
         CheckState {
-            result: previous_result.map(|previous| previous.absent_path.clone()),
+            result: previous_result.map(|previous| {
+                previous.absent_path.clone().map_or(Presence::Present, Presence::Absent)
+            }),
             changed_wall_ms: previous_result.map_or(0, |previous| previous.since_wall_ms),
             due_at: Instant::now(),
             is_running: false,
         }
     }
 
-    /// Records a result, which is `None` if the path exists.
-    fn set_result(&mut self, absent_path: Option<AbsentPath>) {
-        if self.result.as_ref() != Some(&absent_path) {
-            self.result = Some(absent_path);
+    fn set_result(&mut self, result: Presence) {
+        if self.result.as_ref() != Some(&result) {
+            self.result = Some(result);
             self.changed_wall_ms = wall_ms();
         }
     }
 
     /// Records the result of a check process that has exited (see [`CheckOutcome`]), and schedules
     /// the next check.
-    fn record_process_exit(&mut self, result: Option<PathAbsence>) {
+    fn record_process_exit(&mut self, result: Option<Presence>) {
         self.is_running = false;
         if let Some(result) = result {
             self.set_result(result);
         }
-        let is_path_present = self.result == Some(None);
+        let is_path_present = self.result == Some(Presence::Present);
         let interval_ms = if is_path_present {
             PRESENT_PATH_CHECK_INTERVAL_MS
         } else {
@@ -192,12 +200,12 @@ async fn run_check(mut command: Command, check: PathCheck) -> CheckOutcome {
     (check, result)
 }
 
-/// Parses the output of a check process. Returns `None` if the path exists.
-fn parse_output(text: &str) -> Option<AbsentPath> {
-    let (path, reason) = text.split_once('\0')?;
+/// Parses the output of a check process.
+fn parse_output(text: &str) -> Presence {
+    let Some((path, reason)) = text.split_once('\0') else { return Presence::Present };
     // The size limit for paths also applies to the reason.
     let truncate = |text: &str| text[..text.floor_char_boundary(PATH_CHECK_PATH_BYTES_MAX)].into();
-    Some(AbsentPath { path: truncate(path), reason: truncate(reason) })
+    Presence::Absent(AbsentPath { path: truncate(path), reason: truncate(reason) })
 }
 
 #[cfg(test)]

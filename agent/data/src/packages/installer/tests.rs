@@ -155,10 +155,10 @@ fn the_cache_key_covers_packages_and_build_settings_but_not_credentials() {
         fixture.installer(&variables).cache_key_parts()
     };
     let baseline_key_parts = key_parts(UNRELATED_VARIABLE, "1");
-    // Credentials are not part of the key. Neither is a variable that overrides the version which a
-    // project would derive from git.
+    // Credentials are not part of the key.
     assert_eq!(key_parts("TOKEN", "t1"), baseline_key_parts);
     assert_eq!(key_parts("UV_INDEX_OWN_PASSWORD", "t1"), baseline_key_parts);
+    // This variable sets only the version of the job's own project, which is cached separately.
     assert_eq!(key_parts("UV_DYNAMIC_VERSIONING_BYPASS", "1.2"), baseline_key_parts);
     // Other variables in a requirement, and build settings such as DeepSpeed's, are part of it.
     assert_ne!(key_parts("REF", "next"), baseline_key_parts);
