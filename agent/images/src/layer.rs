@@ -175,13 +175,14 @@ pub(crate) async fn fetch_layer(
         Ok(LayerOutcome::Complete) => return Ok(()),
         Ok(LayerOutcome::DigestMismatch) => {
             let message = format!("layer {} does not match its digest", blob.digest);
-            let can_resume = false;
-            (ImageFailure { blame, message }, can_resume)
+            let should_keep_blob = false;
+            (ImageFailure { blame, message }, should_keep_blob)
         }
         Err(failure) => {
             let is_temporary = matches!(failure.blame, Blame::Source | Blame::Credentials);
-            let can_resume = source.is_registry() && is_temporary;
-            (failure, can_resume)
+            // A later download can resume the partial blob.
+            let should_keep_blob = source.is_registry() && is_temporary;
+            (failure, should_keep_blob)
         }
     };
     let clean_up = move || {

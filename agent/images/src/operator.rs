@@ -41,8 +41,9 @@ pub struct ImageInfo {
     pub is_preloaded: bool,
 }
 
-/// Pulls an image for all jobs, with the cluster's credentials for its registry. `report_progress`
-/// receives the completed and the total bytes.
+/// Pulls an image into the node's cache, where any job may use it. The pull belongs to no job, and
+/// uses the cluster's credentials for the registry. `report_progress` receives the completed and
+/// the total bytes.
 pub async fn pull_for_all_jobs(
     images: &Arc<ImageManager>,
     registry_image: RegistryImage,
@@ -69,9 +70,10 @@ pub async fn pull_for_all_jobs(
     };
     // A locality key refers to a single cache entry, so the largest layer represents the image.
     let largest_layer_path = images.store.entry_path(&image.largest_layer_key);
-    // A locality key includes an account only for an image file, and this image is from a registry.
-    let no_account = "";
-    let locality_key = LocalityKey::of_image(&reference, no_account);
+    // The locality key of an image file includes the Unix account that read it. This image is from
+    // a registry, so its key has none.
+    let no_unix_account = "";
+    let locality_key = LocalityKey::of_image(&reference, no_unix_account);
     cache::record_locality_key(&images.paths, locality_key, &largest_layer_path)?;
     Ok(image.digest)
 }
@@ -221,6 +223,8 @@ pub async fn remove_image(
         let keys_of = |records: &[ImageRecord]| -> BTreeSet<String> {
             records.iter().flat_map(|record| record.image.cache_keys()).collect()
         };
+        // An image has one record for each *grantee*: the credentials, workspace or Unix account
+        // that was granted access to it.
         selected_records
             .iter()
             .for_each(|record| images.records.remove(&record.reference, &record.grantee));

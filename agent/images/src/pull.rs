@@ -1,5 +1,6 @@
 //! Pulls an image: resolves its reference to a digest, and then fetches its layers and its
-//! documents (indexes, manifest and configuration).
+//! documents (indexes, manifest and configuration). A *blob* is a layer or a document in the form
+//! in which it is downloaded. A `Blob` value describes one, and a cache entry may store its bytes.
 //!
 //! A *reader* is the helper process that accesses a registry or an image file. A *peer* is another
 //! node of the gang. A *record* stores the image that a reference resolved to on this node. It is
@@ -131,8 +132,9 @@ impl<'a> ImagePull<'a> {
         self
     }
 
-    /// `digest` is what the reference's tag resolved to earlier. If the node's record for the tag
-    /// has another digest, pins the reference to `digest`, so that the newer record is preserved.
+    /// Adds `digest`, which the tag resolved to earlier, to the reference if the node's record for
+    /// the tag has another digest. `fetch` stores its record under the reference's text, so it
+    /// would otherwise overwrite the tag's newer record with the old digest.
     pub fn pin_digest_if_tag_moved(&mut self, digest: Digest) {
         let has_tag_moved = self.read_record().is_some_and(|record| record.image.digest != digest);
         if has_tag_moved && let Reference::Registry(registry_image) = &mut self.source.reference {
@@ -188,9 +190,9 @@ impl<'a> ImagePull<'a> {
         }
     }
 
-    /// The digest for a later attempt of a job whose previous attempt ran `previous_digest`. The
-    /// previous attempt's access to the image remains valid, so the registry is contacted only if
-    /// the node lacks the image.
+    /// Replaces `resolve` for a job whose previous attempt ran `previous_digest`. That attempt's
+    /// access to the image remains valid, so the registry is contacted only if the node lacks the
+    /// image.
     pub async fn resolve_for_later_attempt(
         &mut self,
         previous_digest: Digest,
@@ -223,8 +225,9 @@ impl<'a> ImagePull<'a> {
         Ok(previous_digest)
     }
 
-    /// Prepares to fetch the image that a previous attempt ran. If the image is cached, the
-    /// registry does not confirm the access, so no grant is recorded for other jobs.
+    /// Call this before `fetch` if the chosen digest is that of the previous attempt, whichever
+    /// node resolved it. If the image is cached, the registry does not confirm the access, so no
+    /// grant is recorded for other jobs.
     pub async fn reuse_previous_digest(&mut self, digest: Digest) {
         self.is_access_unconfirmed = self.is_cached(digest).await;
         self.pin_digest_if_tag_moved(digest);

@@ -52,9 +52,10 @@ impl Default for ImageSettings {
 }
 
 impl ImageSettings {
-    /// Reads the `[images]` section. The string that is passed last to `optional`, `list` and
-    /// `list_or` describes a valid value, for templates and error messages.
+    /// Reads the `[images]` section.
     pub fn read(section: &mut Section<'_>) -> ImageSettings {
+        // In each call that reads a key, the last argument describes a valid value, for templates
+        // and error messages.
         section.describe_next_key("CA certificates for registries, in addition to the system's");
         let ca_file = section.optional::<AbsPath>("ca", "an absolute path");
         section.describe_next_key("Proxy for registries; defaults to the agent's HTTPS_PROXY");

@@ -36,12 +36,15 @@ const BACKOFF_MAX_MS: u64 = 3_000;
 
 /// The requester of an image: its identity, credentials and pull policy.
 pub struct Requester<'a> {
-    /// The name under which the node records that this requester has proved access to a cached
-    /// image: the name of its registry credentials or, for an image file, of its account.
+    /// The node records who has proved access to each cached image, and this is the requester's
+    /// name in that record. It names the registry credentials or, for an image file, the Unix
+    /// account.
     pub grantee_name: String,
-    /// The grantee name of the job's workspace, if the job has no credentials of its own. It is
-    /// recorded when a peer, rather than this node, proved access to the image: the peer may have
-    /// used a credential helper that serves only this workspace.
+    /// A name for the job's workspace; `None` if the job has credentials of its own.
+    ///
+    /// If only a peer has proved access to the image, this name is recorded instead of
+    /// `grantee_name`. The peer may have used a credential helper that serves only this workspace,
+    /// so other workspaces must not gain access.
     pub workspace_grantee_name: Option<String>,
     /// Fetches the credentials. It is called only if the registry is contacted.
     pub fetch_credentials: Box<
@@ -143,7 +146,7 @@ impl RetryBudget {
     }
 
     /// Waits before the next try. Returns the failure instead if no tries remain, or if it is
-    /// permanent: only a failure that is blamed on the source is worth a retry.
+    /// permanent. Only [`Blame::Source`] is retried: a missing response or an interrupted transfer.
     pub(crate) async fn wait_or_fail(&mut self, failure: ImageFailure) -> Result<(), ImageFailure> {
         if failure.blame != Blame::Source || self.backoff.retry_count() + 1 >= TRIES_MAX {
             return Err(failure);

@@ -6,8 +6,8 @@
 //!   blob                  the downloaded bytes, served to other nodes; resumed if partial
 //!   part-<random>/        a layer that is being unpacked
 //!   root/                 the unpacked layer, in the format of overlayfs
-//!   gaps                  the layer's dependencies on lower layers; see `unpack::gaps`
-//!   whole                 the completion marker, written last; its mtime is the last use
+//!   gaps                  what the layer lacks and needs from lower layers; see `unpack::gaps`
+//!   whole                 `COMPLETE_MARKER`, a file written last; its mtime is the last use
 //! ```
 //!
 //! The cache has a directory for each uid. Images belong to root, so they are stored under `0`.

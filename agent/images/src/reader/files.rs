@@ -111,8 +111,9 @@ pub(super) fn handle_request(
         ReaderRequest::CheckFileExists(path) => {
             let path = image_or_index_file(Path::new(path));
             match path.metadata() {
-                // This check runs as the agent's user, not for a job. On an NFS share with
-                // `root_squash`, a job's user may have access that the agent lacks.
+                // A denied access counts as success, because this check runs as the agent's user.
+                // On an NFS share with `root_squash`, a job's user may have access that the agent
+                // lacks.
                 Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(()),
                 metadata => metadata.map(drop).map_err(read_error_converter(&path)),
             }
@@ -146,9 +147,9 @@ fn image_or_index_file(path: &Path) -> PathBuf {
     if path.is_dir() { path.join("index.json") } else { path.into() }
 }
 
-/// Returns a function that converts a read error into a failure. A missing, unreadable or corrupt
-/// file is the job's fault. Any other OS error is blamed on the storage that holds the file (the
-/// image's source), and is retried.
+/// Returns a function that converts a read error into a failure. A missing file, a denied access
+/// and corrupt content are the job's fault. Any other OS error is blamed on the storage that holds
+/// the file (the image's source), and is retried.
 fn read_error_converter(path: &Path) -> impl Fn(io::Error) -> ImageFailure {
     move |error| {
         let path = path.display();

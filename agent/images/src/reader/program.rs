@@ -25,8 +25,9 @@ pub(super) struct ResponseWriter {
 }
 
 impl ResponseWriter {
+    /// Sends one message. If that fails, the socket is broken, so the agent never receives the
+    /// returned failure. It only aborts the current request.
     fn send(&mut self, message: &ResponseMessage) -> Result<(), ImageFailure> {
-        // The returned failure cannot be sent to the agent; it only aborts the current request.
         self.socket
             .write_all(&wire::encode_frame(message))
             .map_err(|_| ImageFailure::node_error("lost the connection to the agent"))

@@ -33,9 +33,9 @@ const MANIFEST_MEDIA_TYPES: [&str; 4] = [
 ];
 /// How many blobs are checked concurrently.
 const CONCURRENT_BLOB_CHECKS_MAX: usize = 8;
-/// A blob's bytes are buffered, and sent to the agent in messages of about `PIECE_BYTES_MAX`. If a
-/// chunk arrives at least this long after the previous message, a smaller message is sent.
-const BATCH_INTERVAL_MS: u128 = 100;
+/// A blob's buffered bytes are sent to the agent once this much time has passed since the previous
+/// message, even if the buffer is not full. The time is checked only when more bytes arrive.
+const BUFFER_FLUSH_INTERVAL_MS: u128 = 100;
 /// The length limit of an error's cause when it is quoted to the user.
 const CAUSE_CHARS_MAX: usize = 160;
 /// The rustls error for a server that answers in plain HTTP.
@@ -241,7 +241,7 @@ impl Registry {
             buffer.extend_from_slice(&chunk[skipped_bytes..]);
             // Batch the data: TLS delivers 16 KiB at a time, and each message wakes three threads.
             if buffer.len() >= PIECE_BYTES_MAX
-                || last_sent_at.elapsed().as_millis() >= BATCH_INTERVAL_MS
+                || last_sent_at.elapsed().as_millis() >= BUFFER_FLUSH_INTERVAL_MS
             {
                 if buffer.is_empty() {
                     response_writer.send_keepalive()

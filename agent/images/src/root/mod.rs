@@ -11,6 +11,10 @@
 //! - `nccl` finds the node's NCCL configuration.
 //! - `probe` checks whether a node supports all this.
 //!
+//! `image-root` also uses two mount namespaces that already exist. The *node's* is the one in which
+//! it starts. The *job's*, if there is one, has the job's private mounts; the shim has created it,
+//! and passes it to `image-root`.
+//!
 //! **Invariants.** Files of the node (the request, layers, accounts, CDI files and hooks) are
 //! opened in the node's mount namespace. Paths that a job names are opened as its user in the job's
 //! namespace, and mounted through those descriptors. Paths of the image are resolved by descriptor,
@@ -114,8 +118,9 @@ pub struct RootFsRequest {
     /// one at that path, and otherwise to the directory in the image.
     #[n(9)]
     pub workdir: String,
-    /// If the job has not set its working directory: the image's `WORKDIR` setting, which then
-    /// takes precedence over `workdir`. Otherwise `None`.
+    /// The image's `WORKDIR` setting; `None` if the job sets its own working directory. An image's
+    /// `WORKDIR` takes precedence over `workdir`. If the image has none, ranks start in `workdir`
+    /// if that is mounted, and otherwise in `/`.
     #[n(10)]
     pub image_workdir_if_default: Option<ImageWorkdir>,
     /// The GPUs of the assignment, if it has any.

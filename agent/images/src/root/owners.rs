@@ -1,8 +1,9 @@
 //! Decides which files of an image the job owns: those of the image's `USER` or, if the job sets
 //! `image.root`, those of root (docs/adr/0070).
 //!
-//! Ranks always run as the job's account. Within the image's layers, an ID-mapped mount swaps two
-//! owners: the job's account, and the account whose files the job should own.
+//! On the node, ranks always run as the job's account, even if `image.root` makes them root in the
+//! container. Within the image's layers, an ID-mapped mount swaps two owners: the job's account,
+//! and the account whose files the job should own.
 
 use super::accounts::{ID_COLUMN, NAME_COLUMN};
 use super::tree::{ImageTree, TEXT_BYTES_MAX};
@@ -130,16 +131,16 @@ pub(super) fn mount_image(
 /// Makes the job's user the owner of the home and working directories, and of their ancestors. Only
 /// directories that appear to belong to `owner_uid` are changed.
 ///
-/// A job with uid 0 expects to access the files of both root and `USER`, but an ID map can give it
-/// the files of only one of these accounts. This function also gives the job the most important
-/// directories of the other account.
+/// A job that is root in the container expects to access the files of both root and `USER`, but an
+/// ID map can give it the files of only one of these accounts. This function also gives the job the
+/// most important directories of the other account.
 fn chown_home_and_work_directories(
     tree: &ImageTree,
     request: &RootFsRequest,
     image_user: &ImageUser,
     owner_uid: u32,
 ) -> Result<(), ImageFailure> {
-    // The image's `WORKDIR` applies only if it has one, and the job sets no working directory.
+    // The image's `WORKDIR` applies only if the job sets no working directory.
     let workdir = match &request.image_workdir_if_default {
         Some(ImageWorkdir(Some(image_workdir))) => image_workdir,
         Some(ImageWorkdir(None)) | None => &request.workdir,

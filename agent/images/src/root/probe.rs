@@ -130,6 +130,7 @@ fn run_probe(
         runs_as_root: as_root,
         ..RootFsRequest::default()
     };
+    // In this file name, "order" means a request.
     let request_file_name = "order";
     let request_path = path_of(request_file_name);
     fs::write(&request_path, minicbor::to_vec(request).map_err(io::Error::other)?)?;

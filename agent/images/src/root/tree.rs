@@ -53,9 +53,9 @@ const GROUP_AND_OTHER_EXECUTE: u32 = 0o011;
 pub(super) struct ImageTree {
     mount_point: PathBuf,
     root_fd: OwnedFd,
-    /// The uid and gid to give to files that are created in the image. If `None`, new files keep
-    /// the uid and gid of this process.
-    new_file_owner: Option<(u32, u32)>,
+    /// The uid and gid of the job's user, who gets the files that are created in the image. `None`
+    /// if this process is rootless: then no owner is changed.
+    user_ids: Option<(u32, u32)>,
 }
 
 /// A detached bind mount of a node's path, and its target in the container.
@@ -170,7 +170,7 @@ impl ImageTree {
         ImageTree {
             mount_point: path.into(),
             root_fd: open(path, DIRECTORY_FLAGS, Mode::empty()).unwrap(),
-            new_file_owner: None,
+            user_ids: None,
         }
     }
 
@@ -183,27 +183,28 @@ impl ImageTree {
         idmap_namespace: Option<&OwnedFd>,
         is_rootless: bool,
     ) -> Result<ImageTree, ImageFailure> {
-        let writable_layer = Path::new(&request.writable_layer_directory);
+        // The writable layer itself is the subdirectory `upper`.
+        let overlay_directory = Path::new(&request.writable_layer_directory);
         // After a failed mount, overlayfs leaves a marker in its directory `work` that would make
         // the next mount fail.
-        let _ = fs::remove_dir_all(writable_layer.join("work"));
+        let _ = fs::remove_dir_all(overlay_directory.join("work"));
         let mut builder = DirBuilder::new();
         let create_result =
-            builder.recursive(true).mode(0o700).create(writable_layer).and_then(|()| {
+            builder.recursive(true).mode(0o700).create(overlay_directory).and_then(|()| {
                 ["upper", "work", "root", "layers"]
                     .iter()
-                    .try_for_each(|name| fs::create_dir_all(writable_layer.join(name)))
+                    .try_for_each(|name| fs::create_dir_all(overlay_directory.join(name)))
             });
         create_result.map_err(to_node_error("create the writable layer"))?;
-        let owner = Some(request.user.uid_and_gid).filter(|_| !is_rootless);
+        let user_ids = Some(request.user.uid_and_gid).filter(|_| !is_rootless);
         if request.runs_as_root || request.is_squashfs {
-            let (uid, gid) = owner.unzip();
-            std::os::unix::fs::chown(writable_layer.join("upper"), uid, gid)
+            let (uid, gid) = user_ids.unzip();
+            std::os::unix::fs::chown(overlay_directory.join("upper"), uid, gid)
                 .map_err(to_node_error("change the owner of the writable layer"))?;
         }
         let layers = open_layers(request, idmap_namespace)?;
         let open_subdirectory =
-            |name: &str| open(writable_layer.join(name), DIRECTORY_FLAGS, Mode::empty());
+            |name: &str| open(overlay_directory.join(name), DIRECTORY_FLAGS, Mode::empty());
         let upper_and_work =
             open_subdirectory("upper").and_then(|upper| Ok([upper, open_subdirectory("work")?]));
         let upper_and_work = upper_and_work.map_err(to_node_error("open the writable layer"))?;
@@ -216,7 +217,7 @@ impl ImageTree {
         // Without `volatile`, unmounting after each attempt would flush the node's whole disk.
         let mut options = format!("lowerdir={lower},upperdir={upper},workdir={work},volatile");
         options.push_str(if is_rootless { ",userxattr" } else { ",index=off" });
-        let mount_point = writable_layer.join("root");
+        let mount_point = overlay_directory.join("root");
         let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
         mount(Some("overlay"), &mount_point, Some("overlay"), flags, Some(&*options)).map_err(
             to_node_error(
@@ -226,7 +227,7 @@ impl ImageTree {
         Ok(ImageTree {
             root_fd: open_subdirectory("root").map_err(to_node_error("open the overlay"))?,
             mount_point,
-            new_file_owner: owner,
+            user_ids,
         })
     }
 
@@ -283,7 +284,7 @@ impl ImageTree {
     }
 
     fn chown_to_user(&self, parent: &OwnedFd, name: &OsStr) -> Result<(), Errno> {
-        let Some((uid, gid)) = self.new_file_owner else { return Ok(()) };
+        let Some((uid, gid)) = self.user_ids else { return Ok(()) };
         let uid = Some(Uid::from_raw(uid));
         let gid = Some(Gid::from_raw(gid));
         chownat(parent, name, uid, gid, AtFlags::SYMLINK_NOFOLLOW)
@@ -323,7 +324,7 @@ impl ImageTree {
     /// Lets the user traverse the ancestors of a path. The image's permissions may forbid that: for
     /// example, the home directory in Ubuntu's image is accessible to only one uid.
     fn allow_traversal(&self, path: &Path) -> Result<(), ImageFailure> {
-        let Some((uid, _)) = self.new_file_owner else { return Ok(()) };
+        let Some((uid, _)) = self.user_ids else { return Ok(()) };
         path.ancestors().skip(1).try_for_each(|ancestor| {
             let directory = open_in_root(&self.root_fd, ancestor, DIRECTORY_FLAGS)
                 .map_err(path_setup_failure(ancestor))?;

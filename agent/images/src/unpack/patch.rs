@@ -53,7 +53,8 @@ pub(crate) fn create_patches(
     let mut mount_keys: Vec<String> = Vec::new();
     for (layer_key, patch_key) in layer_keys.iter().zip(patch_keys(layer_keys)) {
         let layer = layer_directory(layer_key);
-        // overlayfs ignores an opaque mark on a layer's root, so drop the lower layers here.
+        // An opaque mark on a directory hides what lower layers have in it. overlayfs ignores that
+        // mark on a layer's root, so drop the lower layers here.
         if is_opaque(&layer) {
             mount_keys.clear();
         }
@@ -221,9 +222,9 @@ impl Patch<'_> {
         self.hard_link(&file.path, &path)
     }
 
-    /// Hides the whiteouts in a directory that only one layer has, by creating the same directory
-    /// in the patch. overlayfs hides whiteouts only in directories that it merges from several
-    /// layers, and would otherwise list them as files.
+    /// Keeps *whiteouts*, the markers of deleted files, out of the listing of a directory that only
+    /// one layer has. overlayfs omits whiteouts only from directories that it merges from several
+    /// layers. So this creates the same directory in the patch.
     fn hide_whiteouts(&mut self, path: &Path) -> io::Result<()> {
         if self.merged_layers.find(path)?.is_some_and(|file| file.layer_count == 1) {
             self.ensure_directory(path)?;
