@@ -107,8 +107,8 @@ pub(crate) const METRIC_DIRECTORY_ENTRIES_MAX: usize = 10_000;
 /// How many new bytes of an attempt's logs are searched for step counters in one sampling round. If
 /// there are more, only the end of each log is read.
 pub(crate) const PROGRESS_LOG_BYTES_MAX: u64 = 256 << 10;
-/// How many batches of training steps from an attempt's metrics may wait for the next sampling
-/// round. A further batch replaces the newest one.
+/// How many step reports of an attempt may wait for the next sampling round. Each report covers the
+/// training steps in one of the attempt's metric files. A further report replaces the newest one.
 pub(crate) const PENDING_METRIC_STEPS_MAX: usize = 64;
 /// The maximum size of a saved progress tracker. A restarted agent ignores a larger one, and reads
 /// the end of the logs instead.

@@ -8,6 +8,10 @@
 //!
 //! A *node rank* is a node's index in the gang. `TABLE` is a file with the name, address and port
 //! of each node.
+//!
+//! Every connection starts with a `u32`: either a tag (`TAG_TEST_DATA` or `TAG_BANDWIDTH`), or the
+//! sender's node rank. A connection that carries only the node rank is a *hello*. It proves that
+//! the sender can connect.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind, Read, Write};
@@ -29,9 +33,7 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(20);
 const BANDWIDTH_TEST_DURATION: Duration = Duration::from_millis(300);
 /// The size of each write of test data.
 const CHUNK_BYTES: usize = 256 * 1024;
-/// The tag of a connection that carries test data. Every connection starts with a `u32`, which is
-/// either one of the two tags or the sender's node rank. A node rank is a *hello*: it proves that
-/// the sender can connect.
+/// The tag of a connection that carries test data.
 const TAG_TEST_DATA: u32 = u32::MAX;
 /// The tag of a connection that carries a measured bandwidth and the sender's node rank.
 const TAG_BANDWIDTH: u32 = u32::MAX - 1;

@@ -1,5 +1,6 @@
 //! Samples the resource usage of assignments (CPU time, memory, GPUs, disk, network and logs) from
 //! their cgroups, `/proc` and the GPU driver, and tracks how long their ranks have been idle.
+//! This module runs in the agent's process, not in a shim.
 //!
 //! Each running assignment is sampled every few seconds, and its last two samples are kept.
 //! [`yard_core::stall`] decides whether an attempt has stalled. TCP traffic is sampled only while
@@ -147,7 +148,9 @@ struct Sample {
     taken_at_ms: u64,
     /// The position of the running task in its chain.
     chain_position: u32,
+    /// The totals that are reported to users.
     usage: CgroupUsage,
+    /// The counters from which the idle timers detect activity.
     activity: ActivityCounters,
     is_traffic_sampled: bool,
     gpu_usage: Option<GpuUsage>,

@@ -9,7 +9,7 @@
 //!
 //! They use these modules:
 //!
-//! - `restore` finds the checkpoints that a restored cluster has no record of.
+//! - `restore` finds the checkpoints that a cluster has no record of after a restore from a backup.
 //! - `sharing` checks that all nodes see the same directory, with a marker file for each node.
 //! - `cross_node_reads` recognizes training programs that read files that other nodes wrote.
 //! - `layout` checks the files that make up a checkpoint, and `integrity` checks each file.
@@ -102,8 +102,8 @@ pub(crate) struct CheckpointFilesInput {
     #[n(15)]
     #[cbor(default)]
     pub(crate) is_managed: bool,
-    /// For managed checkpoints: when the agent finished restoring the checkpoint's files on this
-    /// node. This is unrelated to `is_after_restore`.
+    /// For managed checkpoints: when the agent finished putting the checkpoint's files on this
+    /// node.
     #[n(16)]
     pub(crate) restored_at: Option<std::time::SystemTime>,
 }

@@ -4,7 +4,7 @@
 //! program that searches the directory itself finds the same checkpoint. No other node moves files.
 //!
 //! In `published` mode (`checkpoint.mode`), each attempt has its own directory. In `simple` mode,
-//! all attempts use the same one.
+//! all attempts of a task use the same one.
 
 use super::layout::{self, CompleteCheckpoint, LAST_CKPT, ScanResult, file_name};
 use super::{
@@ -30,7 +30,8 @@ pub(super) fn choose_and_prepare(
     input: &CheckpointFilesInput,
 ) -> Result<ResumeChoice, ResumeFailure> {
     let mut notes = Vec::new();
-    if input.directory != input.configured_directory && !input.is_published_mode {
+    let has_own_subdirectory = input.directory != input.configured_directory;
+    if has_own_subdirectory && !input.is_published_mode {
         // Ignore errors: in `simple` mode, the job's own program reports a directory that cannot be
         // created.
         let _ = fs::create_dir_all(input.directory());
@@ -295,6 +296,7 @@ fn set_aside(input: &CheckpointFilesInput, path: &Path) -> Result<PathBuf, Strin
 }
 
 /// Waits until this node's cached listing shows that the first node has moved the checkpoints.
+/// After `STALE_LISTING_TIMEOUT`, returns even if they are still listed.
 fn wait_for_directory_cleanup(scan: &ScanResult) {
     let deadline = Instant::now() + STALE_LISTING_TIMEOUT;
     while Instant::now() < deadline

@@ -41,7 +41,7 @@ pub(super) fn run(input: &CheckpointFilesInput) -> ExitCode {
     let _ = SigSet::all().thread_block();
     let shim_pid = getppid();
     let format = input.parse_format();
-    if let Some(exit_code) = check_directory_is_shared(input) {
+    if let Some(exit_code) = check_nodes_share_directory_and_checkpoint(input) {
         return exit_code.into();
     }
     let Ok(finish_signal_fd) = SignalFd::new(&FINISH_SIGNAL.into()) else {
@@ -58,7 +58,7 @@ pub(super) fn run(input: &CheckpointFilesInput) -> ExitCode {
         return ExitCode::SUCCESS;
     };
     let mut watcher =
-        Watcher { input, format, last_reported_step: None, intact_candidates: BTreeSet::new() };
+        Watcher { input, format, last_handled_step: None, intact_candidates: BTreeSet::new() };
     // Report the checkpoint that the attempt resumes from, unless it is managed. A managed
     // checkpoint is already known to the cluster. Also, its step must not become the minimum for
     // new checkpoints: a job that fine-tunes another job's model counts its steps from 0.
@@ -83,7 +83,7 @@ pub(super) fn run(input: &CheckpointFilesInput) -> ExitCode {
     }
     // A node that sees only its own files cannot know whether other nodes have found a checkpoint.
     let sees_all_files = input.visibility() == layout::Visibility::AllNodes;
-    let has_checkpoint = watcher.last_reported_step.is_some() || input.last_checkpoint.is_some();
+    let has_checkpoint = watcher.last_handled_step.is_some() || input.last_checkpoint.is_some();
     if is_final_scan && !has_checkpoint && sees_all_files {
         let directory = &input.directory;
         let format = &watcher.format;
@@ -94,7 +94,7 @@ pub(super) fn run(input: &CheckpointFilesInput) -> ExitCode {
 
 /// Checks that the nodes share the directory and chose the same checkpoint, by reading the marker
 /// file that each node has written there. Returns an exit code if the attempt must fail.
-fn check_directory_is_shared(input: &CheckpointFilesInput) -> Option<u8> {
+fn check_nodes_share_directory_and_checkpoint(input: &CheckpointFilesInput) -> Option<u8> {
     let root = &input.configured_directory;
     let node = input.node_name();
     match sharing::check_markers(input)? {
@@ -146,18 +146,19 @@ fn print_warning(text: &str) {
 struct Watcher<'a> {
     input: &'a CheckpointFilesInput,
     format: CheckpointFormat,
-    /// The step of the checkpoint that was reported last.
-    last_reported_step: Option<u64>,
+    /// The step of the last checkpoint that was reported, or whose report failed. A failed report
+    /// is not retried. A checkpoint that the job deleted before its report does not count.
+    last_handled_step: Option<u64>,
     /// The candidates (paths named like checkpoints) that were found fully written, and are not
     /// examined again. Some may hold only weights, and so are not complete checkpoints.
     intact_candidates: BTreeSet<Candidate>,
 }
 
 impl Watcher<'_> {
-    /// Scans the directory for complete checkpoints that are newer than the one reported last.
+    /// Scans the directory for complete checkpoints that are newer than `last_handled_step`.
     /// Returns the one that ranks highest by `CompleteCheckpoint::preference_key`.
     fn scan_for_new_checkpoint(&mut self) -> Option<CompleteCheckpoint> {
-        let is_new = |step: u64| self.last_reported_step.is_none_or(|last_step| step > last_step);
+        let is_new = |step: u64| self.last_handled_step.is_none_or(|last_step| step > last_step);
         let mut candidates = layout::list_candidates(&self.format, self.input.directory()).ok()?;
         // Ignore the managed checkpoints that the agent restored before the ranks started.
         if let Some(restored_at) = self.input.restored_at {
@@ -210,6 +211,6 @@ impl Watcher<'_> {
             Err(error) => print_note(&format!("cannot report {path}: {}", error.message)),
             Ok(()) => {}
         }
-        self.last_reported_step = Some(checkpoint.step);
+        self.last_handled_step = Some(checkpoint.step);
     }
 }

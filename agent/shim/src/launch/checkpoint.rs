@@ -22,9 +22,9 @@ use yard_core::launch::CheckpointSettings;
 
 /// The checkpoint request file, in the assignment's scratch directory.
 const REQUEST_FILE: &str = "checkpoint-request";
-/// The subcommand of `yard checkpoint-files` that chooses a checkpoint. Each subcommand's input
-/// file is named after the subcommand, and `resume` overwrites its input file with the result. So
-/// this subcommand and its result file must have the same name.
+/// The subcommand `yard checkpoint-files resume`, which chooses a checkpoint. It reads a file that
+/// is named after the subcommand, and overwrites that file with its choice. So the subcommand and
+/// `RESUME_CHOICE_FILE` must have the same name.
 const RESUME_SUBCOMMAND: &str = RESUME_CHOICE_FILE;
 /// How many bytes of the result in `RESUME_CHOICE_FILE` are read.
 const RESUME_RESULT_BYTES_MAX: u64 = 64 * 1024;
@@ -61,8 +61,9 @@ impl Sandbox {
         })
     }
 
-    /// Returns the location under which the cluster records a reported checkpoint. If only this
-    /// node's disk may have the checkpoint, also records its path as a result of the attempt.
+    /// Returns the location under which the cluster records a reported checkpoint. If the
+    /// checkpoint is neither managed nor on a volume, also records its path as a result of the
+    /// attempt in `task`, since this node may have the only copy.
     pub(crate) fn register_checkpoint(
         &self,
         settings: &CheckpointSettings,
@@ -87,8 +88,9 @@ impl Sandbox {
         (uri, step): (&str, u64),
     ) -> Result<Box<str>, String> {
         let (task, attempt) = self.first_task().map_err(|error| error.to_string())?;
-        // Unless the mode is `published`, also compare the steps: the job may have overwritten the
-        // file that it resumed from.
+        // Also compare the steps, since the job may have overwritten the file that it resumed from.
+        // That is unnecessary if `checkpoint.mode` is `published`, because each attempt then saves
+        // to its own directory.
         let is_resumed_checkpoint =
             settings.last_checkpoint.as_ref().is_some_and(|(last_uri, last_step)| {
                 **last_uri == *uri && (settings.is_published_mode || *last_step == step)

@@ -1,7 +1,8 @@
 //! The environment of a rank. Nothing is inherited from the agent. The documented variables are set
-//! first, then those of the prepare steps ([`crate::prepare`]), the launcher's, and the job's.
-//! Later ones override earlier ones. Finally, the Python environment is activated, search paths
-//! such as `PATH` are extended, and the [`assignment_marker`] is added.
+//! first, then those of the prepare steps ([`crate::prepare`]), the launcher's, and the job's own
+//! `env`. Later ones override earlier ones. Finally, the Python environment is activated, NCCL's
+//! and PyTorch's diagnostics (the *library state*) are configured, search paths such as `PATH` are
+//! extended, and the [`assignment_marker`] is added.
 
 use super::sandbox::Sandbox;
 use super::shim_input::NodeSettings;
@@ -37,7 +38,7 @@ impl Sandbox {
         if let (Some(container), Some(image)) = (&self.container, &self.launch.image) {
             container.set_variables(image, &self.account, &mut env);
         }
-        self.set_job_variables(context, &mut env);
+        self.set_task_info_variables(context, &mut env);
         self.set_experiment_tracker_variables(context.task, &mut env);
         self.set_gang_variables(&mut env);
         self.set_gpu_variables(local_rank, &mut env);
@@ -133,7 +134,7 @@ impl Sandbox {
         set_variable(env, "OMP_NUM_THREADS", cpus_per_rank.max(1));
     }
 
-    fn set_job_variables(&self, context: &TaskContext, env: &mut Variables) {
+    fn set_task_info_variables(&self, context: &TaskContext, env: &mut Variables) {
         let assignment = &self.shim_input.assignment;
         set_variable(env, "YARD_JOB_ID", assignment.job);
         set_variable(env, "YARD_JOB_NAME", &assignment.job_name);
@@ -254,7 +255,7 @@ impl Sandbox {
     }
 }
 
-/// A rank's share of the node's GPUs. With more ranks than GPUs, adjacent ranks share a GPU.
+/// A rank's share of the assignment's GPUs. With more ranks than GPUs, adjacent ranks share a GPU.
 fn gpus_of_rank<T>(gpus: &[T], local_rank: u32, rank_count: usize) -> &[T] {
     let first_gpu_of = |rank: u32| gpus.len() * rank as usize / rank_count;
     let first_gpu = first_gpu_of(local_rank);

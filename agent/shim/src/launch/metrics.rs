@@ -52,8 +52,9 @@ impl Sandbox {
         }
         let config = MetricReaderConfig {
             sources,
-            // The reader reaches the root directory of a container through an inherited file
-            // descriptor.
+            // The reader puts this prefix before the ranks' paths. If the ranks run in a container,
+            // it reaches their root directory through an inherited file descriptor. Otherwise it
+            // needs no prefix.
             rank_root_directory: if self.container.is_some() {
                 format!("/proc/self/fd/{EXTRA_FD}")
             } else {

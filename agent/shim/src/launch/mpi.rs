@@ -113,12 +113,12 @@ impl Sandbox {
         // An offer has a nonce only if its node can run a PMIx server, so this is `None` unless all
         // nodes can.
         let nonces = offers.iter().map(|offer| offer.pmix_nonce).collect::<Option<Vec<u64>>>();
-        // If this node can run a PMIx server, `build_offer` has stored its Open MPI libraries.
-        let nonces_and_libraries = nonces.zip(self.pmix_compatible_open_mpi.take());
-        self.pmix_setup = nonces_and_libraries.map(|(nonces, libraries)| {
+        // If this node can run a PMIx server, `build_offer` has stored its Open MPI installation.
+        let nonces_and_open_mpi = nonces.zip(self.pmix_compatible_open_mpi.take());
+        self.pmix_setup = nonces_and_open_mpi.map(|(nonces, open_mpi)| {
             let first_node_nonce = nonces[0];
             PmixSetup {
-                library: libraries.pmix_library,
+                library: open_mpi.pmix_library,
                 namespace: format!("yard-{first_node_nonce:016x}"),
             }
         });
@@ -196,8 +196,12 @@ impl Sandbox {
     /// of containers and VMs on this node.
     pub(super) fn exclude_bridge_interfaces(&self, env: &mut Variables) {
         let assignment = &self.shim_input.assignment;
-        let may_use_mpi = self.launch.start_mode != StartMode::Ranks && assignment.nodes.len() > 1;
-        let Some(node) = assignment.this_node().filter(|_| may_use_mpi) else { return };
+        // A `FirstRank` job has no MPI options, but its own command may run `mpirun`.
+        let may_use_mpi_across_nodes =
+            self.launch.start_mode != StartMode::Ranks && assignment.nodes.len() > 1;
+        let Some(node) = assignment.this_node().filter(|_| may_use_mpi_across_nodes) else {
+            return;
+        };
         let script = self.launch.program.script.iter().map(|script| script.text.to_string());
         let command: String = self.rank_command_line(env).into_iter().chain(script).collect();
         let gang_devices = self.launch.gang_devices.as_deref().unwrap_or_default();

@@ -36,9 +36,9 @@ pub(crate) fn kind_mismatch_error(
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct DetectedMpi {
     pub(crate) kind: MpiKind,
-    /// Whether `kind` is certain; otherwise the program may load a different MPI. [`detect`] sets
-    /// this if the program is linked against this MPI. Its caller also sets it for a job with only
-    /// one rank.
+    /// Whether `kind` is certain to suit the program. [`detect`] sets this if the program is linked
+    /// against this MPI. Its caller also sets it for a job with only one rank, which works with any
+    /// MPI.
     pub(crate) is_certain: bool,
     /// For Open MPI, the libraries with which the shim can start the ranks without `mpirun`.
     pub(crate) pmix_compatible_open_mpi: Option<PmixCompatibleOpenMpi>,

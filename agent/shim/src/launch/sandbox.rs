@@ -96,12 +96,13 @@ pub(crate) struct Sandbox {
     pub(crate) pmix_setup: Option<PmixSetup>,
     /// The Open MPI installation for which this node has offered to run a PMIx server.
     pub(super) pmix_compatible_open_mpi: Option<PmixCompatibleOpenMpi>,
-    /// Whether the job's `python3` has PyTorch. Checked only for a *preflight*: the check, before
-    /// the ranks start, that the nodes can reach each other.
+    /// Whether the job's `python3` has PyTorch. Checked only for a *preflight*: the gang's network
+    /// check before the ranks start, which the job field `preflight` requests.
     pub(crate) has_torch: bool,
     /// The port that is reserved for the preflight.
     preflight_port: Option<ReservedPort>,
-    /// The port that is reserved for NCCL's RAS server; `None` if the job uses no collectives.
+    /// The port that is reserved for NCCL's status server (RAS); `None` if the job uses no
+    /// collectives.
     pub(super) nccl_ras_port: Option<ReservedPort>,
     /// When the sandbox was created, in milliseconds on the boot clock.
     created_at_ms: u64,
@@ -317,8 +318,8 @@ impl Sandbox {
         has_wrappers.then(|| self.shim_dir.join(WRAPPERS_DIRECTORY))
     }
 
-    /// A directory in which the job finds a program named `yard`. For a job without an image, that
-    /// program is a link to the agent's executable.
+    /// The directory for the job's `PATH` that has a program named `yard`. For a job without an
+    /// image, that program is only a link: [`Self::yard_program_path`] is in another directory.
     pub(crate) fn yard_program_directory(&self) -> PathBuf {
         match self.launch.image {
             Some(_) => self.shim_dir.join(WRAPPERS_DIRECTORY),
@@ -373,7 +374,8 @@ impl Sandbox {
     pub(super) fn attempt_subdirectory(&self, task: TaskIndex, attempt: AttemptNumber) -> String {
         let assignment = &self.shim_input.assignment;
         let job = assignment.job;
-        if self.launch.logs.has_export_dir_per_task {
+        let is_array = self.launch.logs.has_export_dir_per_task;
+        if is_array {
             format!("{job}/task-{}/attempt-{attempt}", assignment.display_index(task))
         } else {
             format!("{job}/attempt-{attempt}")

@@ -129,11 +129,12 @@ impl TaskLaunch {
         let directory =
             container.map_or(&launch.directory, |image| &image.root.info.start_directory);
         step_variables.insert("PWD".into(), directory.clone());
-        let share_count = sandbox.step_capacity().cpus;
-        let is_bound = !launch.cpus.is_empty() && launch.cpus.len() < share_count as usize;
+        let job_cpu_count = sandbox.step_capacity().cpus;
+        // The ranks are bound to CPUs only if the step gets a part of the job's CPUs on this node.
+        let is_bound = !launch.cpus.is_empty() && launch.cpus.len() < job_cpu_count as usize;
         let cpu_binding = is_bound.then(|| CpuShare {
             indices: launch.cpus.clone(),
-            share_count,
+            share_count: job_cpu_count,
             cpu_groups: Vec::new(),
         });
         let build_process = |(local_rank, rank): (u32, &RankLaunch)| {

@@ -25,14 +25,15 @@ use yard_agent_sys::{CpuShare, ProcessLimit};
 use yard_common::id::{AttemptNumber, TaskIndex};
 use yard_core::launch::{RANK_PIPES_DIR, StartMode, default_port};
 
-/// This node's role in a task.
+/// Which of a task's processes this node's shim starts. This is unrelated to a job's `roles`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum NodeRole {
     /// The shim starts this node's ranks.
     StartsRanks,
     /// The shim starts a launcher, which starts the ranks of the whole gang.
     StartsLauncher,
-    /// The shim runs the remote commands that the launcher on the first node requests.
+    /// The shim runs the remote commands that the first node requests. They come from its launcher,
+    /// or with `StartMode::FirstRank` from the first rank.
     RunsRemoteCommands,
 }
 
@@ -95,7 +96,7 @@ pub(super) struct TaskContext {
 /// The processes, pipes and MPI setup of one task on this node.
 #[derive(Debug)]
 pub(crate) struct TaskLaunch {
-    /// This node's role.
+    /// Which processes this node's shim starts.
     pub(crate) role: NodeRole,
     /// The processes to start immediately.
     pub(crate) processes: Vec<Process>,
@@ -292,7 +293,7 @@ impl Sandbox {
         })
     }
 
-    /// This node's role, given the MPI bootstrap protocol that its shim serves.
+    /// Which processes this node's shim starts, given the MPI bootstrap protocol that it serves.
     fn node_role(&self, protocol: Option<MpiBootstrapProtocol>) -> NodeRole {
         let is_first_node = self.shim_input.assignment.node_rank == 0;
         match &self.launch.start_mode {
@@ -358,7 +359,8 @@ impl Sandbox {
         self.shim_input.assignment.first_rank().saturating_add(local_rank).to_string()
     }
 
-    /// The context of the first task, for programs that run before it starts.
+    /// The context of the first task, for programs that run before it starts. Creates the task's
+    /// log directory, and writes the records of its log export and its result paths.
     pub(super) fn first_task_context(&self) -> Result<TaskContext, PrepareError> {
         let (task, attempt) = self.first_task()?;
         self.create_pre_start_context(task, attempt)
@@ -440,7 +442,8 @@ impl Sandbox {
         Ok(Process { stdin: Some(archive), workdir: Some(c"/".into()), ..base_process })
     }
 
-    /// A `yard` subcommand that runs with the job's environment.
+    /// A `yard` subcommand that runs with the job's environment, inside the job's image if it has
+    /// one.
     pub(crate) fn job_helper_process(
         &self,
         subcommand: &str,
@@ -481,7 +484,7 @@ impl Sandbox {
         })
     }
 
-    /// Like `node_program_process`, but runs the `yard` executable.
+    /// Like `node_program_process`, but runs the `yard` executable, also outside any image.
     pub(crate) fn yard_program_process(&self, argv: &[&str]) -> Result<Process, PrepareError> {
         Ok(Process {
             executable_paths: vec![c"/proc/self/exe".into()],
@@ -515,7 +518,8 @@ impl Sandbox {
 }
 
 impl TaskLaunch {
-    /// The port on which the first rank listens, if the ranks use a rendezvous.
+    /// The port for the ranks' rendezvous, on which the first rank listens. Every task has such a
+    /// port, even if its ranks do not use it.
     pub(crate) fn rendezvous_port(&self) -> u16 {
         self.context.rendezvous_port
     }
@@ -640,7 +644,8 @@ impl Process {
     }
 }
 
-/// A process that runs the shim's own executable, even if that file has since been replaced.
+/// A process that runs the shim's own executable, even if that file has since been replaced. It
+/// runs outside any image.
 pub(super) fn new_yard_process(
     argv: &[String],
     variables: &Variables,

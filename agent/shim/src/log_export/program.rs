@@ -40,8 +40,9 @@ pub fn main(arguments: impl Iterator<Item = String>) -> ExitCode {
     }
 }
 
-/// Creates the attempt's subdirectory, and prints any error. A transient error does not fail the
-/// attempt: the logs stay on the node in the meantime.
+/// Creates the attempt's subdirectory, and prints any error. The shim runs this before the ranks
+/// start, and a failure exit code fails the attempt. After a transient error, the exit code is 0:
+/// the logs stay on the node in the meantime.
 fn create_subdirectory(directory_path: &str, subdirectory: &str, node: &str) -> ExitCode {
     let result = ExportDirectory::open(Path::new(directory_path))
         .and_then(|directory| directory.open_subdirectory(subdirectory).map(drop));

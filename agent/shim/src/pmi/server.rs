@@ -65,9 +65,9 @@ struct RankState {
     has_initialized: bool,
     /// The rank has sent `init`, and no `finalize` since.
     is_in_session: bool,
-    /// The rank has reached the current barrier.
+    /// The rank has reached the current barrier. This stays true after an early release.
     is_at_barrier: bool,
-    /// The rank is waiting for the barrier's reply.
+    /// The rank has reached the barrier, and has not been released yet.
     is_awaiting_barrier_reply: bool,
     /// `Some` after [`PmiServer::release_barrier_early`] has released the rank. Contains the rank's
     /// requests since then, which are handled once the barrier completes. `finalize` and `abort`
@@ -251,7 +251,7 @@ impl PmiServer {
         actions
     }
 
-    /// Whether any rank is waiting in a barrier.
+    /// Whether any rank is waiting for the barrier's reply.
     pub(crate) fn has_barrier_waiters(&self) -> bool {
         self.ranks.iter().any(|rank_state| rank_state.is_awaiting_barrier_reply)
     }
@@ -288,7 +288,7 @@ impl PmiServer {
     }
 
     /// Returns the action that sends this node's part, once per round, when all of the node's ranks
-    /// are in the barrier or have exited.
+    /// have reached the barrier or exited.
     fn contribute_if_ready(&mut self) -> Option<PmiAction> {
         let have_all_exited = self.ranks.iter().all(|rank_state| rank_state.has_exited);
         let is_any_at_barrier = self.ranks.iter().any(|rank_state| rank_state.is_at_barrier);

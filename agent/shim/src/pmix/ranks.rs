@@ -36,7 +36,7 @@ pub(crate) struct RankTracker {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum PartKind {
     FenceData,
-    AllRanksExited,
+    LocalRanksExited,
 }
 
 #[derive(Clone, Debug, Default)]
@@ -151,7 +151,7 @@ impl RankTracker {
             return None;
         }
         self.sent_part_kind =
-            Some(if part.is_some() { PartKind::FenceData } else { PartKind::AllRanksExited });
+            Some(if part.is_some() { PartKind::FenceData } else { PartKind::LocalRanksExited });
         Some(PmixAction::Contribute(
             minicbor::to_vec(part).expect("writing to memory does not fail"),
         ))

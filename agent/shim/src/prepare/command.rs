@@ -25,7 +25,7 @@ impl Step for RunPrepareCommand {
             timeout_message: format!(
                 "the prepare command took longer than its prepare_timeout of {timeout_text}"
             ),
-            // `Setup` is the failure kind of a job's own preparation, not of a pool's setup script.
+            // The exit cause reports a failure through the job's own fault as `Setup`.
             failure_kind: PrepareStep::Setup,
             prints_own_error: false,
         }))

@@ -207,6 +207,7 @@ fn paths_to_bind_mount(sandbox: &Sandbox, image: &ImageSpec) -> Result<Vec<PathB
     let mut paths = vec![
         sandbox.scratch_dir.clone(),
         sandbox.shim_dir.clone(),
+        // Tasks with an image are never chained, so the first task is the only one.
         sandbox.ensure_first_log_directory()?,
     ];
     // Relative mount targets are dropped at the end of this function. They are in the scratch

@@ -1,6 +1,6 @@
-//! Prepares two tools for analyzing hangs: NCCL's status server (RAS) and PyTorch's flight
-//! recorder. After the assignment, keeps the flight recorder's dumps with the logs. PyTorch writes
-//! a dump when a collective times out.
+//! Prepares the two sources of *library state*, the diagnostic files for analyzing hangs: NCCL's
+//! status server (RAS) and PyTorch's flight recorder. After the assignment, keeps the flight
+//! recorder's dumps with the logs. PyTorch writes a dump when a collective times out.
 
 use super::{FinishedAssignment, Step};
 use crate::launch::Sandbox;

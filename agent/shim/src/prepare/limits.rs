@@ -85,11 +85,11 @@ fn process_limits(requested_limits: &launch::ResourceLimits) -> (Vec<ProcessLimi
             LimitValue::Exactly(value) => value.min(ceiling),
         };
         if let LimitValue::Exactly(requested_value) = requested_limit {
-            let (granted_value, reason) = match hard_limit_if_unraisable(nix_resource, value) {
-                Some(hard_limit) => {
+            let (granted_value, reason) = match try_raise_hard_limit(nix_resource, value) {
+                Err(hard_limit) => {
                     (hard_limit, "the agent lacks CAP_SYS_RESOURCE to raise its own limit")
                 }
-                None => (value, "this is the kernel's maximum (fs.nr_open)"),
+                Ok(()) => (value, "this is the kernel's maximum (fs.nr_open)"),
             };
             if granted_value < requested_value {
                 let prefix =
@@ -102,12 +102,12 @@ fn process_limits(requested_limits: &launch::ResourceLimits) -> (Vec<ProcessLimi
     (limits, notes)
 }
 
-/// Tries to raise the shim's hard limit to `value`. Returns the unchanged hard limit if that fails,
-/// and `None` if the limit now allows `value`.
-fn hard_limit_if_unraisable(resource: Resource, value: u64) -> Option<u64> {
-    let (soft_limit, hard_limit) = getrlimit(resource).ok()?;
+/// Raises the shim's hard limit to `value`, if it is lower. If the kernel refuses, the error is the
+/// unchanged hard limit.
+fn try_raise_hard_limit(resource: Resource, value: u64) -> Result<(), u64> {
+    let Ok((soft_limit, hard_limit)) = getrlimit(resource) else { return Ok(()) };
     let has_failed = value > hard_limit && setrlimit(resource, soft_limit, value).is_err();
-    has_failed.then_some(hard_limit)
+    if has_failed { Err(hard_limit) } else { Ok(()) }
 }
 
 /// The default limit on an assignment's processes and threads: half of the node's maximum, so that

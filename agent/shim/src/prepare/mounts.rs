@@ -1,4 +1,7 @@
 //! Bind-mounts volumes and other directories at their targets in the job's mount namespace.
+//!
+//! The mounts are made by a root helper process, which `build_program` describes. `prepare` only
+//! sets the job's variables.
 
 use super::{Step, StepProgram};
 use crate::launch::Sandbox;

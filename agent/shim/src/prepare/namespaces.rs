@@ -91,7 +91,7 @@ impl Step for CreateNamespaces {
         }
         let private_tmp = (is_isolated && !needs_node_temp_directories(sandbox))
             .then(|| scratch::tmp_directory(&sandbox.scratch_dir));
-        let has_mounts = !sandbox.launch.mounts.is_empty() && geteuid().is_root();
+        let will_mount_volumes = !sandbox.launch.mounts.is_empty() && geteuid().is_root();
         // Every node and attempt sees its managed checkpoints at one path, since frameworks store
         // that path and send it to other ranks. Without a namespace, the job gets the node's path.
         let has_managed_checkpoints = sandbox.launch.managed_checkpoints().is_some();
@@ -111,7 +111,7 @@ impl Step for CreateNamespaces {
             }
             // Mounting the checkpoint directory may have failed, for example because `/run` is
             // read-only. The job must still get its other mounts.
-            if mounts.tmp.is_some() || mounts.hosts_file.is_some() || has_mounts {
+            if mounts.tmp.is_some() || mounts.hosts_file.is_some() || will_mount_volumes {
                 set_up_mounts(sandbox, &mounts);
             }
         }

@@ -14,8 +14,10 @@ use yard_core::launch::OutputDestination;
 const MKDIR_TIMEOUT_MS: u64 = 60_000;
 
 /// A shell script that creates directories. `$0` is the `mkdir` program to use, which tests
-/// replace. `$1` is the exit code for the job's own errors. The name, path and location (`volume`,
-/// `image` or `node`) of each output follow.
+/// replace. `$1` is the exit code for the job's own errors. The name, path and location of each
+/// output follow. The location is `volume` if the path is on a volume. Any other path is on the
+/// node: its location is `image` if the job has an image, and otherwise `node`. `image` only adds a
+/// hint to the error message.
 ///
 /// If `mkdir` refuses a path, that is the job's error, unless the path is outside the job's volumes
 /// and below an empty directory. Such a directory is probably the mount point of a network file

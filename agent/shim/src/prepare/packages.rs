@@ -50,8 +50,8 @@ impl Step for InstallPackages {
                 "python: the packages were not installed within the job's prepare_timeout of \
                  {timeout_text}; raise it"
             ),
-            // The packages count as part of the job's code. A failure that the job itself causes,
-            // including a timeout, is reported as `Setup` instead.
+            // `Code` means that the code could not be fetched, and the packages count as code. If
+            // the job is at fault, as with a timeout, `classify_failure` reports `Setup` instead.
             failure_kind: PrepareStep::Code,
             prints_own_error: true,
         }))

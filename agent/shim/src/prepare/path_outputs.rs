@@ -85,7 +85,8 @@ fn build_collection_plan(sandbox: &Sandbox) -> Result<CollectionPlan, PrepareErr
     });
     let outputs = outputs.collect();
     // The agent looks for undeclared files in the code directory or, if the job has none, in the
-    // working directory. It does so only if that directory is deleted with the assignment.
+    // working directory. It does so only if that directory is deleted with the assignment, as the
+    // scratch directory and the image's writable layer are.
     let scanned_directory = code::code_directory(sandbox)
         .map_or(workdir_source, |directory| locate_directory(sandbox, &directory));
     let undeclared_files_root = match scanned_directory {
@@ -115,24 +116,25 @@ fn absolute_job_path(sandbox: &Sandbox, relative_path: &str) -> PathBuf {
     Path::new(&*sandbox.workdir.to_string_lossy()).join(relative_path).components().collect()
 }
 
-/// Determines where the agent will find one of the job's directories when it collects outputs. A
-/// `BaseDirectory` directory is deleted with the assignment, and a `UserDirectory` one outlives it.
+/// Determines where the agent will find one of the job's directories when it collects outputs.
+/// The scratch directory and the image's writable layer are the *base directories*, which are
+/// deleted with the assignment. A user directory outlives the assignment.
 fn locate_directory(sandbox: &Sandbox, directory: &Path) -> OutputSource {
-    let temporary_source = |base, path: &Path| {
+    let source_in_base = |base, path: &Path| {
         OutputSource::BaseDirectory(PathInBase { base, path: path.to_string_lossy().into_owned() })
     };
     if sandbox.is_on_volume(directory) {
         return OutputSource::Volume;
     }
     if let Ok(relative_path) = directory.strip_prefix(&sandbox.scratch_dir) {
-        return temporary_source(BaseDirectory::Scratch, relative_path);
+        return source_in_base(BaseDirectory::Scratch, relative_path);
     }
     let Some(container) = &sandbox.container else { return OutputSource::UserDirectory };
     match path_in_image(&container.root.directory, directory) {
-        Some(relative_path) => temporary_source(BaseDirectory::WritableLayer, &relative_path),
+        Some(relative_path) => source_in_base(BaseDirectory::WritableLayer, &relative_path),
         // A container's `/tmp` is mounted from the scratch directory.
         None if directory == Path::new("/tmp") => {
-            temporary_source(BaseDirectory::Scratch, Path::new("tmp"))
+            source_in_base(BaseDirectory::Scratch, Path::new("tmp"))
         }
         None => OutputSource::UserDirectory,
     }

@@ -1,5 +1,6 @@
-//! The job's scratch directory on the node. Root owns it until the step `CreateNamespaces` has
-//! mounted its `tmp`, so that the job cannot replace a path in it that root creates or mounts.
+//! An assignment's scratch directory, whose parent is shared by the job's assignments on the node.
+//! Root owns the scratch directory until the step `CreateNamespaces` has mounted its `tmp`, so that
+//! the job cannot replace a path in it that root creates or mounts.
 
 use super::{FinishedAssignment, Step};
 use crate::launch::Sandbox;
@@ -54,7 +55,7 @@ impl Step for CreateScratch {
     }
 }
 
-/// The job's temporary directory.
+/// The assignment's temporary directory.
 pub(super) fn tmp_directory(scratch_dir: &Path) -> PathBuf {
     scratch_dir.join("tmp")
 }

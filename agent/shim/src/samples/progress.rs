@@ -1,8 +1,8 @@
 //! Tracks the progress of running tasks, from their logs, metrics and checkpoints.
 //! [`yard_watchdog::rhythm`] interprets these observations.
 //!
-//! A task's tracker is saved in its shim's directory, so that a restarted agent continues with it.
-//! Without that file, the progress is derived from the end of the logs.
+//! Each `TaskTracker` is saved in its shim's directory, so that a restarted agent continues with
+//! it. Without that file, the progress is derived from the end of the logs.
 
 mod logs;
 mod metrics;
@@ -28,7 +28,7 @@ use yard_runtime::files;
 use yard_watchdog::probe::{Probe, ProgressHistory};
 use yard_watchdog::rhythm::{LogId, ReportKind, ReportedSteps, Tracker};
 
-/// The file of the tracker, in the shim's directory.
+/// The file that stores a `TaskTracker`, in the shim's directory.
 const TRACKER_FILE: &str = "rhythm";
 /// The longest expected gap between two observations by the same agent process. A longer gap means
 /// that the node was suspended, so the excess is added to `suspended_ms`.
@@ -70,6 +70,7 @@ pub(super) struct ProgressTrackers {
 struct TaskTracker {
     #[n(0)]
     chain_position: u32,
+    /// Derives the task's rhythm of progress from the observations.
     #[n(1)]
     tracker: Tracker,
     /// How far each log has been read.
@@ -95,12 +96,18 @@ impl UsageSampler {
 
     /// The assignments whose progress was overdue at their last observation.
     pub fn suspects(&self) -> Vec<AssignmentId> {
-        let is_overdue = |task: &TaskTracker| {
-            let progress = task.observed_at_ms.and_then(|now_ms| task.tracker.progress(now_ms));
+        let is_overdue = |task_tracker: &TaskTracker| {
+            let progress = task_tracker
+                .observed_at_ms
+                .and_then(|now_ms| task_tracker.tracker.progress(now_ms));
             progress.is_some_and(|progress| progress.is_overdue())
         };
         let trackers = lock(&self.state.progress.by_assignment);
-        trackers.iter().filter(|(_, task)| is_overdue(task)).map(|(id, _)| *id).collect()
+        trackers
+            .iter()
+            .filter(|(_, task_tracker)| is_overdue(task_tracker))
+            .map(|(id, _)| *id)
+            .collect()
     }
 
     /// Finds the processes of a running task; `None` if the assignment is unknown.
@@ -126,12 +133,12 @@ impl UsageSampler {
             return Probe::default();
         };
         let mut trackers = lock(&self.state.progress.by_assignment);
-        let task = self.state.progress.observe_locked(&mut trackers, paths, &info, running);
-        let now_ms = task.observed_at_ms.unwrap_or_default();
+        let task_tracker = self.state.progress.observe_locked(&mut trackers, paths, &info, running);
+        let now_ms = task_tracker.observed_at_ms.unwrap_or_default();
         Probe {
-            progress: task.tracker.progress(now_ms),
-            new_output_age_ms: task.tracker.new_output_age_ms(now_ms),
-            output_age_ms: task.tracker.output_age_ms(now_ms),
+            progress: task_tracker.tracker.progress(now_ms),
+            new_output_age_ms: task_tracker.tracker.new_output_age_ms(now_ms),
+            output_age_ms: task_tracker.tracker.output_age_ms(now_ms),
             ..Probe::default()
         }
     }
@@ -156,15 +163,16 @@ impl ProgressTrackers {
             let running = running_assignments.iter().find(|running| running.id == *id);
             running.map(|running| running.chain_position)
         };
-        lock(&self.by_assignment).retain(|id, task| position_of(id) == Some(task.chain_position));
+        lock(&self.by_assignment)
+            .retain(|id, task_tracker| position_of(id) == Some(task_tracker.chain_position));
         lock(&self.probed_until_ms).retain(|id, _| position_of(id).is_some());
         lock(&self.metric_steps).forget_unused(boot_clock_ms());
     }
 
     /// The progress of the running tasks, as of their last observations.
     pub(super) fn histories(&self) -> BTreeMap<AssignmentId, ProgressHistory> {
-        let history_of = |(id, task): (&AssignmentId, &TaskTracker)| {
-            Some((*id, task.tracker.history(task.observed_at_ms?)?))
+        let history_of = |(id, task_tracker): (&AssignmentId, &TaskTracker)| {
+            Some((*id, task_tracker.tracker.history(task_tracker.observed_at_ms?)?))
         };
         lock(&self.by_assignment).iter().filter_map(history_of).collect()
     }
@@ -182,34 +190,38 @@ impl ProgressTrackers {
         running: RunningAssignment,
     ) -> &'a TaskTracker {
         let shim_dir = paths.shim_dir(running.id);
-        let boot_ms = boot_clock_ms();
-        let known_task = trackers
+        let now_boot_ms = boot_clock_ms();
+        let known_tracker = trackers
             .remove(&running.id)
-            .filter(|task| task.chain_position == running.chain_position);
-        let mut task = match known_task {
-            Some(task) => task.without_suspended_time(boot_ms),
-            None => TaskTracker::load(&shim_dir, running.chain_position, boot_ms),
+            .filter(|task_tracker| task_tracker.chain_position == running.chain_position);
+        let mut task_tracker = match known_tracker {
+            Some(task_tracker) => task_tracker.without_suspended_time(now_boot_ms),
+            None => TaskTracker::load(&shim_dir, running.chain_position, now_boot_ms),
         };
-        if let Some(&(index, attempt)) = info.tasks.get(running.chain_position as usize) {
-            let metric_key = (info.job, index, attempt, info.first_rank);
-            let metric_steps = lock(&self.metric_steps).take(metric_key, boot_ms);
-            let logs = AttemptLogs::new(paths, info.job, index, attempt);
-            if task.observe(&logs, metric_steps, &shim_dir, boot_ms) {
-                task.save(&shim_dir);
+        if let Some(&(task, attempt)) = info.tasks.get(running.chain_position as usize) {
+            let metric_key = (info.job, task, attempt, info.first_rank);
+            let metric_steps = lock(&self.metric_steps).take(metric_key, now_boot_ms);
+            let logs = AttemptLogs::new(paths, info.job, task, attempt);
+            if task_tracker.observe(&logs, metric_steps, &shim_dir, now_boot_ms) {
+                task_tracker.save(&shim_dir);
             }
         }
-        trackers.entry(running.id).or_insert(task)
+        trackers.entry(running.id).or_insert(task_tracker)
     }
 }
 
 impl TaskTracker {
     /// The tracker that an earlier agent process has saved, or else a new one.
-    fn load(shim_dir: &Path, chain_position: u32, boot_ms: u64) -> TaskTracker {
+    fn load(shim_dir: &Path, chain_position: u32, now_boot_ms: u64) -> TaskTracker {
         let bytes = files::read(&shim_dir.join(TRACKER_FILE), PROGRESS_TRACKER_BYTES_MAX).ok();
-        let saved_task = bytes.and_then(|bytes| minicbor::decode::<TaskTracker>(&bytes).ok());
-        if let Some(mut task) = saved_task.filter(|task| task.chain_position == chain_position) {
-            task.tracker.record_unobserved_time(boot_ms.saturating_sub(task.suspended_ms));
-            return task;
+        let saved_tracker = bytes.and_then(|bytes| minicbor::decode::<TaskTracker>(&bytes).ok());
+        if let Some(mut task_tracker) =
+            saved_tracker.filter(|task_tracker| task_tracker.chain_position == chain_position)
+        {
+            task_tracker
+                .tracker
+                .record_unobserved_time(now_boot_ms.saturating_sub(task_tracker.suspended_ms));
+            return task_tracker;
         }
         // The shim's last checkpoint may be that of an earlier task of the chain.
         let earlier_checkpoint = (chain_position > 0).then(|| read_checkpoint(shim_dir)).flatten();
@@ -219,8 +231,8 @@ impl TaskTracker {
 
     /// If the gap since the last observation exceeds `OBSERVATION_GAP_MS_MAX`, adds the excess to
     /// `suspended_ms`.
-    fn without_suspended_time(mut self, boot_ms: u64) -> TaskTracker {
-        let now_ms = boot_ms.saturating_sub(self.suspended_ms);
+    fn without_suspended_time(mut self, now_boot_ms: u64) -> TaskTracker {
+        let now_ms = now_boot_ms.saturating_sub(self.suspended_ms);
         let gap_ms = now_ms.saturating_sub(self.observed_at_ms.unwrap_or(now_ms));
         self.suspended_ms += gap_ms.saturating_sub(OBSERVATION_GAP_MS_MAX);
         self
@@ -233,9 +245,9 @@ impl TaskTracker {
         attempt_logs: &AttemptLogs,
         metric_steps: Vec<ReportedSteps>,
         shim_dir: &Path,
-        boot_ms: u64,
+        now_boot_ms: u64,
     ) -> bool {
-        let now_ms = boot_ms.saturating_sub(self.suspended_ms);
+        let now_ms = now_boot_ms.saturating_sub(self.suspended_ms);
         // New events happened after the last observation, even if a changed wall clock disagrees.
         let earliest_ms = self.observed_at_ms.replace(now_ms).unwrap_or(0);
         let time_ms_at_age = |age_ms: u64| now_ms.saturating_sub(age_ms).max(earliest_ms);
@@ -246,7 +258,7 @@ impl TaskTracker {
             self.tracker.record_log(chunk.log, &chunk.bytes, chunk.follows_gap, at_ms);
         }
         for steps in &metric_steps {
-            let at_ms = time_ms_at_age(boot_ms.saturating_sub(steps.at_ms));
+            let at_ms = time_ms_at_age(now_boot_ms.saturating_sub(steps.at_ms));
             self.tracker.record_steps(ReportKind::Metrics, ReportedSteps { at_ms, ..*steps });
         }
         let checkpoint =

@@ -176,8 +176,10 @@ impl TrafficCounter {
         let mut connections = BTreeMap::new();
         let mut remaining_socket_count = SAMPLED_SOCKETS_MAX;
         for (pid, rank) in pids_with_ranks {
-            // To limit the work, check at most `remaining_socket_count` open files of the process.
-            let inodes = socket_inodes(*pid, remaining_socket_count);
+            // Each open file is at most one socket, so a limit on the files to check limits both
+            // the work and the sockets found.
+            let files_max = remaining_socket_count;
+            let inodes = socket_inodes(*pid, files_max);
             remaining_socket_count = remaining_socket_count.saturating_sub(inodes.len());
             // A connection that several processes share counts once, for the first of them.
             for inode in inodes {

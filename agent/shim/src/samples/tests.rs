@@ -32,10 +32,10 @@ fn history_of(samples: &[Sample]) -> SampleHistory {
     let info = Arc::new(assignment_info());
     let mut history = None;
     for sample in samples {
-        let empty_ranks_and_traffic = Default::default();
+        let unused_samplers = (ProcessRanks::default(), TrafficCounter::default());
         history = Some(SampleHistory::append_sample(
             info.clone(),
-            empty_ranks_and_traffic,
+            unused_samplers,
             sample.clone(),
             history,
         ));
@@ -176,9 +176,8 @@ fn the_usage_that_a_probe_causes_does_not_count_as_activity() {
     for (taken_at_ms, cpu_us, idle_ms) in [(10_000, 9_000_000, 10_000), (15_000, 18_000_000, 0)] {
         let sample = fake_sample(taken_at_ms, 0, cpu_us, 0);
         let info = history.info.clone();
-        let empty_ranks_and_traffic = Default::default();
-        history =
-            SampleHistory::append_sample(info, empty_ranks_and_traffic, sample, Some(history));
+        let unused_samplers = (ProcessRanks::default(), TrafficCounter::default());
+        history = SampleHistory::append_sample(info, unused_samplers, sample, Some(history));
         assert_eq!(history.idle_timer.idle_ms(), idle_ms);
     }
 }

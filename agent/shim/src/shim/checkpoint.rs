@@ -140,9 +140,12 @@ impl Shim {
     }
 
     /// Requests a checkpoint from the running task, unless the range `tasks` excludes that task.
-    /// Returns the number of the task's main processes (ranks or launcher), which can all see the
-    /// request file; 0 if no task is running, or it is excluded. The checkpoint signal, if the job
-    /// has one, stays pending until a process has a handler for it.
+    /// This writes the request file, and sends the job's checkpoint signal, if it has one. The
+    /// signal stays pending until a process has a handler for it.
+    ///
+    /// Returns the number of processes that were asked, or 0 if no task is running or it is
+    /// excluded. All main processes (ranks or launcher) count as asked, since each can see the
+    /// file, whether or not it receives the signal.
     pub(super) fn request_checkpoint(
         &mut self,
         tasks: Option<TaskRange>,

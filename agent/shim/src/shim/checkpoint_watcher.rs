@@ -1,7 +1,7 @@
 //! Supervises the *checkpoint watcher* ([`crate::checkpoints`]): a process that runs next to the
 //! ranks, and scans the checkpoint directory. It runs on the first node, or on every node if
-//! checkpoints are managed and have a format. If the watcher crashes, the job keeps running: the
-//! next attempt scans the directory itself.
+//! checkpoints are managed and the job has a `checkpoint.format`. If the watcher crashes, the job
+//! keeps running: the next attempt scans the directory itself.
 
 use super::run::Shim;
 use super::task::start_with_stdio;
@@ -113,8 +113,9 @@ fn start_watcher_process(
     let Some(watcher) = sandbox.checkpoint_watcher_process().map_err(io::Error::other)? else {
         return Ok(None);
     };
-    // The watcher's stdout goes to the stderr log of the prepare steps.
-    let [_stdout_path, prepare_stderr_path] = &watcher.log_files;
+    // The watcher shares the log files of the prepare steps, and uses only their stderr log. Its
+    // stdout goes there.
+    let [_prepare_stdout_path, prepare_stderr_path] = &watcher.log_files;
     let watcher_log = open_for_appending_with_owner(prepare_stderr_path, sandbox.owner_ids())?;
     // The watcher's warnings go to the first rank's stderr. They are discarded if the file system
     // cannot punch holes in files: logs are then split into segment files, which allow only one

@@ -83,7 +83,7 @@ impl ConnectionWatch {
         let peers = Peers { rendezvous_port, addresses, has_peer_on_same_host };
         let connections = read_tcp_table()?.into_iter().map(|(connection, _)| connection);
         let stale_connections =
-            connections.filter(|connection| peers.is_rendezvous(connection)).collect();
+            connections.filter(|connection| peers.is_rendezvous_with_peer(connection)).collect();
         let now_ms = sys::boot_clock_ms();
         Some(ConnectionWatch {
             peers,
@@ -97,7 +97,8 @@ impl ConnectionWatch {
     fn has_connected(&self) -> bool {
         let Some(table) = read_tcp_table() else { return false };
         let is_new_rendezvous = |connection: &Connection| {
-            self.peers.is_rendezvous(connection) && !self.stale_connections.contains(connection)
+            self.peers.is_rendezvous_with_peer(connection)
+                && !self.stale_connections.contains(connection)
         };
         table.iter().any(|(connection, _)| is_new_rendezvous(connection))
             || self.peers.is_job_connected(&table, &job_socket_inodes())
@@ -106,7 +107,7 @@ impl ConnectionWatch {
 
 impl Peers {
     /// Whether a connection uses the rendezvous port, and may lead to another node.
-    fn is_rendezvous(&self, Connection { local, remote }: &Connection) -> bool {
+    fn is_rendezvous_with_peer(&self, Connection { local, remote }: &Connection) -> bool {
         let has_port =
             self.rendezvous_port.is_some_and(|port| local.port() == port || remote.port() == port);
         has_port
@@ -246,10 +247,10 @@ mod tests {
         let addresses = vec!["10.0.0.2".parse().unwrap()];
         let peers =
             Peers { rendezvous_port: Some(20_001), addresses, has_peer_on_same_host: false };
-        assert!(peers.is_rendezvous(&connection("10.0.0.1:20001", "10.0.0.2:40000")));
-        assert!(!peers.is_rendezvous(&connection("10.0.0.1:20001", "10.0.0.1:40000")));
+        assert!(peers.is_rendezvous_with_peer(&connection("10.0.0.1:20001", "10.0.0.2:40000")));
+        assert!(!peers.is_rendezvous_with_peer(&connection("10.0.0.1:20001", "10.0.0.1:40000")));
         let custom_port_connection = connection("10.0.0.1:29500", "10.0.0.2:40000");
-        assert!(!peers.is_rendezvous(&custom_port_connection));
+        assert!(!peers.is_rendezvous_with_peer(&custom_port_connection));
         let table =
             [(custom_port_connection, 7), (connection("10.0.0.1:40000", "10.9.9.9:443"), 8)];
         assert!(peers.is_job_connected(&table, &BTreeSet::from([7])));

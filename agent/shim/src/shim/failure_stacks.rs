@@ -29,12 +29,12 @@ use yard_watchdog::probe::Probe;
 /// The name of the sub-program of `yard` that must call [`main`].
 pub const SUBPROGRAM: &str = "keep-stacks";
 
-/// The shortest run time at which a task is sampled. No collective can have timed out earlier.
+/// A task that has run for less than this is not sampled: no collective can have timed out yet.
 const RUNTIME_MS_MIN: u64 = 3_000;
 /// The part of `FAILURE_SAMPLING_MS_MAX` that is reserved for starting the sampling process, and
 /// for writing the result.
 const OVERHEAD_MS: u64 = 200;
-/// How much of the failed rank's stderr is searched for a timeout.
+/// How much of the failed rank's stderr is searched for a timeout or a network error.
 const STDERR_TAIL_BYTES: usize = 32 * 1_024;
 /// The most processes that are listed in a request. The request must fit in one command-line
 /// argument.
@@ -61,7 +61,7 @@ struct Request {
     #[n(3)]
     group_index: u8,
     /// The rank that failed, if it is on this node. In that case, the stacks are sampled only if
-    /// its stderr shows a timeout.
+    /// its stderr shows a collective timeout or a network error.
     #[n(4)]
     failed_rank: Option<u32>,
 }
@@ -124,8 +124,8 @@ impl Shim {
         let mut pids = self.non_auxiliary_child_pids();
         pids.extend(pids.clone().into_iter().flat_map(process::descendants));
         pids.truncate(PIDS_MAX);
-        let (task, attempt) =
-            sandbox.shim_input.chain.tasks().nth(running_task.position as usize)?;
+        let position_in_chain = running_task.position as usize;
+        let (task, attempt) = sandbox.shim_input.chain.tasks().nth(position_in_chain)?;
         let first_rank = assignment.first_rank();
         Some(Request {
             stacks: StackRequest {
@@ -189,7 +189,10 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     };
     let (job, task, attempt) = request.attempt;
     let logs = AttemptLogs::new(&Paths::new(&request.data_directory), job, task, attempt);
-    if request.failed_rank.is_some_and(|rank| has_timed_out(&logs, rank) != Some(true)) {
+    if request
+        .failed_rank
+        .is_some_and(|rank| shows_timeout_or_network_error(&logs, rank) != Some(true))
+    {
         return ExitCode::SUCCESS;
     }
     let stacks = yard_agent_stacks::collect(&request.stacks);
@@ -216,7 +219,7 @@ fn start_sampling_process(request: &Request) -> io::Result<i32> {
 /// Whether the end of a rank's stderr shows a collective timeout or a network error. A network
 /// error counts because a peer closes its connections after its own timeout. `None` if the stderr
 /// shows no error, or cannot be read.
-fn has_timed_out(logs: &AttemptLogs, rank: u32) -> Option<bool> {
+fn shows_timeout_or_network_error(logs: &AttemptLogs, rank: u32) -> Option<bool> {
     let reader = logs.open(WriterId::Rank(rank), StreamKind::Stderr).ok()?;
     let offset = reader.size().ok()?.saturating_sub(STDERR_TAIL_BYTES as u64);
     let LogPiece::Bytes(bytes) = reader.read(offset, STDERR_TAIL_BYTES).ok()? else { return None };

@@ -9,8 +9,9 @@ use yard_agent_sys as sys;
 use yard_common::ExitCause;
 use yard_common::cause::LostReason;
 
-/// How far the kill deadline must advance before it is written to the shim's record file again. The
-/// entry is only for diagnosis, and that file must stay small even if a job runs for weeks.
+/// How far the kill deadline must advance before the journal writes it to the shim's record file
+/// again. The entry is only for diagnosis, and that file must stay small even if a job runs for
+/// weeks.
 const DEADLINE_RECORD_STEP_MS: u64 = 600_000;
 
 /// The fencing deadlines, as last read from the lease file. All times are by the boot clock.
@@ -43,6 +44,7 @@ impl Shim {
         match self.lease_file.as_ref().and_then(LeaseFile::read) {
             Some(lease) => {
                 let isolation = sandbox.shim_input.isolation;
+                // A job may have a longer lease than its node. The excess postpones the deadlines.
                 let lease_excess_ms = sandbox.shim_input.lease_excess_ms;
                 deadlines.kill_at_ms = lease.kill_at_ms(isolation, lease_excess_ms);
                 deadlines.signal_at_ms =
@@ -69,6 +71,8 @@ impl Shim {
     /// Sends the stop signal. The stop is not cancelled even if the lease is regained: the ranks
     /// may already have acted on the signal.
     fn stop_for_fencing(&mut self, kill_at_ms: u64) {
+        // If the task has already failed, its stop signal may be waiting for stack sampling. That
+        // signal cannot wait any longer.
         self.send_delayed_stop_signal();
         let (Some(running_task), Some(sandbox)) = (&mut self.running_task, &self.sandbox) else {
             return;

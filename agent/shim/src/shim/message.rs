@@ -11,7 +11,7 @@ use yard_core::agent::{CheckpointReport, ObservedExit, Permit, Progress};
 /// A command from the agent to a shim.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum ToShim {
-    /// Run this many tasks of the chain.
+    /// Run this many tasks in total, from the beginning of the chain.
     #[n(0)]
     Start(#[n(0)] u32),
     /// Start no task from this chain position on.
@@ -44,7 +44,8 @@ pub enum ToShim {
     /// clock, at which the stop signal is sent at the latest.
     #[n(9)]
     CheckpointBeforeStop(#[n(0)] ExitCause, #[n(1)] u64),
-    /// The coordinators have committed the report of the checkpoint with this number.
+    /// The coordinators have committed the checkpoint report with this sequence number
+    /// ([`CheckpointReport::number`]).
     #[n(10)]
     CheckpointPublished(#[n(0)] u64),
     /// Allows a trial or a batch worker to continue.

@@ -8,9 +8,9 @@
 //! appends its state changes to a file, its *record*; the module `journal` writes them and reports
 //! them to the agent.
 //!
-//! Each exit is handled in this order: detect it with `waitid(WNOWAIT)`, append it to the record,
-//! make it durable, and reap the process. To save flushes, it is usually the agent, not the shim,
-//! that makes an exit durable:
+//! The shim detects a rank's exit with `waitid(WNOWAIT)`, and appends its status to the record. The
+//! rank then stays a zombie: the shim reaps it only once the exit of its task is durable. To save
+//! flushes, it is usually the agent, not the shim, that makes a task's exit durable:
 //!
 //! - The shim sends a connected agent the starts and exits of tasks in batches, at most
 //!   `SHIM_BATCH_DELAY_MS` late. It sends an exit immediately if no further task will start.

@@ -81,7 +81,8 @@ impl Drop for Pipe {
 /// The files to which a stream is written.
 #[derive(Debug)]
 enum LogSink {
-    /// One file, in which a hole is punched when it exceeds its size limit.
+    /// One file, to which the shim only appends. The agent enforces the size limit, by punching a
+    /// hole in the file.
     SingleFile(SingleFile),
     /// Segment files, for file systems that cannot punch holes.
     Segmented(SegmentWriter),
@@ -203,12 +204,13 @@ impl LogPipes {
         Ok(write_end)
     }
 
-    /// Keeps the write ends of the most recently started process open until its task has finished.
-    /// Otherwise its exit would wake the shim three times: once for each pipe, and once for
-    /// `SIGCHLD`.
+    /// Keeps the write ends of a new process's pipes open, until the next call or until the task
+    /// has finished. Otherwise the process's exit would wake the shim three times: once for each
+    /// pipe, and once for `SIGCHLD`.
+    ///
+    /// If any stream is masked, closes the write ends immediately instead: a masked stream writes
+    /// its last bytes only when its pipe closes.
     pub(super) fn keep_open(&mut self, write_ends: [OwnedFd; 2]) {
-        // Do not keep masked pipes open: a masked stream writes its last bytes only when its pipe
-        // closes.
         self.write_ends = self.pipes.iter().all(|pipe| pipe.masker.is_none()).then_some(write_ends);
     }
 

@@ -97,11 +97,17 @@ fn start_program(sandbox: &Sandbox, program: &StepProgram) -> io::Result<i32> {
     let stderr = io::stderr();
     let stdio = [stdin.as_fd(), dev_null.as_fd(), stderr.as_fd()];
     // A prefetch produces no results that another attempt could overwrite, so it needs no lease.
-    let deadline_at_ms = u64::MAX;
+    let lease_expires_at_ms = u64::MAX;
     let session_kind = SessionKind::ProcessGroup;
     let extra_fd = None;
-    start_with_stdio(sandbox, &program.process, (stdio, extra_fd), session_kind, deadline_at_ms)
-        .map_err(|error| io::Error::from_raw_os_error(error.errno))
+    start_with_stdio(
+        sandbox,
+        &program.process,
+        (stdio, extra_fd),
+        session_kind,
+        lease_expires_at_ms,
+    )
+    .map_err(|error| io::Error::from_raw_os_error(error.errno))
 }
 
 /// Waits for one poll interval, and returns whether the agent has closed stdin.

@@ -3,9 +3,12 @@
 //! A step may run a program. That program is a *probe* if it only tests for something: its failure
 //! is recorded as a result, and the preparation continues.
 //!
-//! The shim's *record*, the file of its state changes, has no entries for these programs. If the
-//! shim dies, the agent finds their processes as it finds the leftover processes of ranks: by their
-//! cgroup, or by an environment variable that marks them.
+//! The shim's journal records its state changes in a file, but has no entries for these programs.
+//! If the shim dies, the agent finds their processes as it finds the leftover processes of ranks:
+//! by their cgroup, or by an environment variable that marks them.
+//!
+//! A failure is reported with its kind, as in `PrepareFailed(Mount)`. The enum `PrepareStep` lists
+//! these kinds of failure; the steps themselves are in `PREPARE_STEPS`.
 
 use super::ShimError;
 use super::message::FromShim;
@@ -352,9 +355,7 @@ impl Shim {
     }
 }
 
-/// Returns the kind of failure to report for a step's program: usually `default_kind`. The enum
-/// `PrepareStep` names these kinds, as in `PrepareFailed(Mount)`. `Setup` means that the job itself
-/// is at fault, as when its `prepare` command fails. A retry would not fix such a failure.
+/// Returns the kind of failure to report for a step's program: usually `default_kind`.
 fn classify_failure(
     default_kind: PrepareStep,
     has_timed_out: bool,
@@ -363,15 +364,15 @@ fn classify_failure(
 ) -> PrepareStep {
     let is_job_error = !has_timed_out && cause == ExitCause::Exited(EXIT_JOB_ERROR.into());
     let lacks_workdir = !has_timed_out && cause == ExitCause::Exited(EXIT_NO_WORKDIR.into());
+    // The job itself is at fault, as when its `prepare` command fails, so a retry would not help.
+    let job_fault_kind = PrepareStep::Setup;
     match default_kind {
-        PrepareStep::Mount | PrepareStep::Code if is_job_error => PrepareStep::Setup,
+        PrepareStep::Mount | PrepareStep::Code if is_job_error => job_fault_kind,
         PrepareStep::Image if is_job_error => PrepareStep::ImageRefused,
         PrepareStep::Image if lacks_workdir => PrepareStep::Workdir,
         // The `Code` step includes installing the job's packages, whose time and memory limits the
         // job sets.
-        PrepareStep::Code if has_timed_out || oom_cause == Some(OomCause::Limit) => {
-            PrepareStep::Setup
-        }
+        PrepareStep::Code if has_timed_out || oom_cause == Some(OomCause::Limit) => job_fault_kind,
         default_kind => default_kind,
     }
 }

@@ -51,9 +51,11 @@ pub(super) enum ShimAction {
 }
 
 impl RankServer {
-    /// Sets `server_slot` to the server that a task needs: a new PMI server, the PMIx server that
-    /// was already started for the task, or none. For PMIx, adds the variables by which the ranks
-    /// find the server to `task_launch`. Returns `task_launch`.
+    /// Sets up the server that a task needs, and returns `task_launch` with any variables by which
+    /// the ranks find that server.
+    ///
+    /// For PMI, a new server is stored in `server_slot`. For PMIx, the slot must already hold the
+    /// task's server, which is kept. In any other case, the slot is emptied.
     pub(super) fn install(
         mut task_launch: TaskLaunch,
         server_slot: &mut Option<RankServer>,

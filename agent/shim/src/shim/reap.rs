@@ -214,14 +214,16 @@ impl Shim {
             if waits_for_upload {
                 return Ok(());
             }
-            // A kill of the whole assignment continues until `Reaped` has been reported.
+            // Stop killing, unless the whole assignment is being killed, which `kill_reason`
+            // records. That kill continues until `Reaped` has been reported.
             self.is_killing = self.journal.recorded_state.kill_reason.is_some();
             return self.finish_task();
         }
         // Leftover processes that got the stop signal may run until the grace period ends. They are
         // killed afterwards, at the agent's command or when the task's `kill_at_ms` expires.
+        let has_agent_requested_stop = self.journal.recorded_state.has_sent_stop_signal;
         let have_all_received_stop_signal = running_task.has_signalled_all_processes
-            && (self.journal.recorded_state.has_sent_stop_signal || running_task.is_fenced);
+            && (has_agent_requested_stop || running_task.is_fenced);
         let has_stopping_steps =
             running_task.has_sent_stop_signal && !running_task.step_pids.is_empty();
         let is_in_grace_period = (have_all_received_stop_signal

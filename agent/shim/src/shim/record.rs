@@ -24,7 +24,8 @@ use yard_runtime::reserved_space::is_disk_full;
 
 const MAGIC: [u8; 8] = *b"yardshim";
 const FORMAT_VERSION: u32 = 1;
-/// The highest frame kind that this version of yard knows.
+/// The highest frame kind that this version of yard knows. Raise it with each new [`Entry`]
+/// variant.
 const KNOWN_FRAME_KIND_MAX: u16 = 14;
 
 /// One entry of the record.
@@ -182,7 +183,7 @@ impl Entry {
             Entry::StopSignalSent => 11,
             Entry::Killing(_) => 12,
             Entry::FenceDeadline(_) => 13,
-            Entry::Reaped => KNOWN_FRAME_KIND_MAX,
+            Entry::Reaped => 14,
         }
     }
 }

@@ -373,9 +373,10 @@ impl Shim {
     ) -> Result<(), ShimError> {
         let client = &mut self.remote_exec.clients[client_index];
         let is_stopping = self.journal.is_stopping();
-        let have_all_tasks_exited =
+        let have_all_chain_tasks_exited =
             self.journal.exit_count() >= self.journal.recorded_state.startable_count;
-        let has_finished = self.journal.recorded_state.has_received_start && have_all_tasks_exited;
+        let has_finished =
+            self.journal.recorded_state.has_received_start && have_all_chain_tasks_exited;
         if is_stopping || has_finished {
             client.refuse("the attempt is being stopped on this node".to_string());
             return Ok(());

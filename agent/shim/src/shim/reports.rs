@@ -54,7 +54,8 @@ pub(super) struct CheckpointReports {
     /// Reports that wait for a write-back volume to upload their files, in order of arrival.
     reports_awaiting_upload: Vec<ReportAwaitingUpload>,
     /// The state of the *checkpoint watcher*, the process that scans for checkpoints and reports
-    /// them, for a job with `checkpoint.format`.
+    /// them, for a job with `checkpoint.format`. It shares this type with the metric reader, the
+    /// shim's other scanning process.
     pub(super) checkpoint_watcher: ScannerState,
 }
 
@@ -409,6 +410,8 @@ impl Shim {
             self.checkpoint_reports.last_sent_number_and_time =
                 Some((latest_checkpoint.number, sys::boot_clock_ms()));
             self.checkpoint_reports.has_sent_stop_answer = latest_checkpoint.is_for_planned_stop;
+            // If the task is a trial of a search, send its best metric values first. An attempt
+            // that resumes from this checkpoint does not produce them again.
             self.report_changed_best_values();
             self.journal.report_to_agent(FromShim::Checkpoint(latest_checkpoint));
         }
@@ -445,7 +448,7 @@ mod tests {
         assert_eq!(
             reports.checkpoint_due_at_ms(&stop_answer(901)),
             None,
-            "a stop is answered once"
+            "only the first answer to a stop is sent while a checkpoint is in flight"
         );
     }
 

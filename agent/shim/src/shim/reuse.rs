@@ -116,7 +116,8 @@ impl Fingerprint {
         let is_directory = match event {
             WalkEvent::Directory => true,
             WalkEvent::NonDirectory => false,
-            // `XDEV` marks a mount point. Skip it: it is a volume, which tasks share on purpose.
+            // Both events end a directory that its `Directory` event has pushed. `XDEV` marks a
+            // mount point. Its contents are skipped: it is a volume, which tasks share on purpose.
             WalkEvent::DirectoryEnd | WalkEvent::Unreadable(rustix::io::Errno::XDEV) => {
                 ancestors.pop();
                 return ControlFlow::Continue(());
@@ -124,8 +125,12 @@ impl Fingerprint {
             WalkEvent::TooDeep | WalkEvent::Unreadable(_) => return ControlFlow::Break(()),
         };
         let is_bytecode = is_directory && entry.name.to_bytes() == BYTECODE_DIRECTORY;
-        let parent_hash = ancestors.last().copied().flatten().filter(|_| !is_bytecode);
-        let path_hash = parent_hash.map(|parent_hash| hash_of((parent_hash, entry.name)));
+        let parent_hash = ancestors.last().copied().flatten();
+        let path_hash = if is_bytecode {
+            None
+        } else {
+            parent_hash.map(|parent_hash| hash_of((parent_hash, entry.name)))
+        };
         if is_directory {
             ancestors.push(path_hash);
         }

@@ -229,13 +229,14 @@ impl Shim {
 
     /// Leaves the agent's cgroup, so that stopping the agent's systemd unit does not kill the shim.
     /// Changing cgroups can take milliseconds. So a shim that did not do it while on standby does
-    /// it only after its first process has started, or while it waits for the lease.
+    /// it only after it has started a prepare step's program or a task, or while it waits for the
+    /// lease.
     fn leave_agent_cgroup_if_due(&mut self) {
-        let is_preparing =
+        let has_started_prepare_program =
             self.prepare_step.as_ref().is_some_and(PrepareStepExecution::has_started);
-        let has_started =
+        let has_started_task =
             self.running_task.is_some() || self.journal.recorded_state.started_count > 0;
-        let is_due = is_preparing || has_started || self.is_waiting_for_lease;
+        let is_due = has_started_prepare_program || has_started_task || self.is_waiting_for_lease;
         if let Some(sandbox) =
             self.sandbox.as_ref().filter(|_| is_due && !self.has_left_agent_cgroup)
         {
@@ -274,8 +275,8 @@ impl Shim {
         while self.poll_once(due_at_ms)? {
             self.copy_rank_logs();
             self.serve_metrics();
-            let has_pending_actions = self.answer_rank_requests();
-            if has_pending_actions {
+            let needs_main_loop = self.answer_rank_requests();
+            if needs_main_loop {
                 break;
             }
             // A rank may have entered an MPI barrier, whose timeout must wake the loop. The wakeup

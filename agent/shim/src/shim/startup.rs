@@ -123,8 +123,13 @@ fn create_shim(startup: Startup) -> Result<Shim, ShimError> {
         .map(open_lease_file)
         .transpose()
         .map_err(wrap_io_error("open the lease file"))?;
-    let resources = input.and_then(|input| {
-        create_resources_or_log_error(input, directory, &directory_fd, standby.cgroup_entry_result)
+    let sandbox_and_sockets = input.and_then(|input| {
+        create_sandbox_and_sockets_or_log_error(
+            input,
+            directory,
+            &directory_fd,
+            standby.cgroup_entry_result,
+        )
     });
     let agent_connection = FramedConnection::new(standby.agent_stream)
         .map_err(wrap_io_error("set up the agent connection"))?;
@@ -132,8 +137,8 @@ fn create_shim(startup: Startup) -> Result<Shim, ShimError> {
     let journal = Journal::new(record, recorded_state, agent_connection);
     let mut shim = Shim::new(lock, signal_fd, agent_listener, journal, lease_file);
     shim.entered_cgroups = standby.cgroups;
-    match resources {
-        Ok(resources) => shim.on_assigned(resources)?,
+    match sandbox_and_sockets {
+        Ok(sandbox_and_sockets) => shim.on_assigned(sandbox_and_sockets)?,
         Err(error) => shim.fail_preparation(&error)?,
     }
     Ok(shim)
@@ -164,9 +169,9 @@ pub(super) fn read_input(directory: &Path) -> Result<ShimInput, PrepareError> {
     ShimInput::from_bytes(&bytes)
 }
 
-/// Creates the assignment's resources, unless the shim could not enter its cgroups. Writes any
-/// error to the logs of the assignment's first task.
-fn create_resources_or_log_error(
+/// Creates the assignment's sandbox and sockets, unless the shim could not enter its cgroups.
+/// Writes any error to the logs of the assignment's first task.
+fn create_sandbox_and_sockets_or_log_error(
     input: ShimInput,
     directory: &Path,
     directory_fd: &File,
@@ -176,17 +181,17 @@ fn create_resources_or_log_error(
         Paths::new(&input.settings.data_directory).attempt_logs(input.assignment.job, task, attempt)
     });
     let cgroup_entry_result = cgroup_entry_result.map_err(PrepareError::from);
-    let resources =
-        cgroup_entry_result.and_then(|()| create_resources(input, directory, directory_fd));
+    let result = cgroup_entry_result
+        .and_then(|()| create_sandbox_and_sockets(input, directory, directory_fd));
     // The agent receives only which step failed. The user needs the full error to see which value
     // was wrong.
-    if let (Err(error), Some(log_directory)) = (&resources, log_directory) {
+    if let (Err(error), Some(log_directory)) = (&result, log_directory) {
         write_prepare_error(&log_directory, &error.to_string());
     }
-    resources
+    result
 }
 
-fn create_resources(
+fn create_sandbox_and_sockets(
     input: ShimInput,
     directory: &Path,
     directory_fd: &File,

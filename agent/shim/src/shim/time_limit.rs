@@ -8,8 +8,8 @@ use super::task::RunningTask;
 use yard_agent_sys as sys;
 use yard_common::ExitCause;
 
-/// The shim adds this margin to the time limit, so that the coordinators stop the task first. Their
-/// deadline is slightly later, because they learn of the task's start after the shim.
+/// The shim adds this margin to the time limit, so that the coordinators stop the task first.
+/// Without the margin, the shim would be first, because it learns of the task's start earlier.
 const TIME_LIMIT_MARGIN_MS: u64 = 2_000;
 
 impl Shim {

@@ -63,7 +63,8 @@ impl Shim {
         }
     }
 
-    /// Reports the trial's results, if the task is a trial and has reported its objective metric.
+    /// Sends the trial's results to the coordinators, through the agent. Does nothing unless the
+    /// task is a trial, and the shim has received a value of its objective metric.
     pub(super) fn report_trial(&mut self) {
         self.trial.best_values_due_at_ms = None;
         if self.trial.report.last_observation.is_some() {
@@ -71,9 +72,9 @@ impl Shim {
         }
     }
 
-    /// Reports the trial's results if its best values have changed. Call this before a checkpoint
-    /// is reported, because an attempt that resumes from the checkpoint does not report the earlier
-    /// values again.
+    /// Sends the trial's results to the coordinators if its best values have changed. Call this
+    /// before a checkpoint is reported, because a job that resumes from the checkpoint does not
+    /// produce the earlier values again.
     pub(super) fn report_changed_best_values(&mut self) {
         if self.trial.best_values_due_at_ms.is_some() {
             self.report_trial();

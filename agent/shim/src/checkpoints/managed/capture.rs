@@ -53,7 +53,8 @@ pub(super) fn capture(input: &CaptureInput, archive: &File) -> io::Result<Captur
     if input.known_fingerprint == Some(fingerprint) {
         return Ok(CaptureOutcome::Unchanged);
     }
-    let not_ready = || Ok(CaptureOutcome::NotReady("the checkpoint's files keep changing".into()));
+    let files_keep_changing =
+        || Ok(CaptureOutcome::NotReady("the checkpoint's files keep changing".into()));
     foreign::omit_foreign_files(scope, &mut selection)?;
     let files = open_files(scope, &selection);
     let required_rank_file_count = required_rank_file_count(input);
@@ -62,17 +63,17 @@ pub(super) fn capture(input: &CaptureInput, archive: &File) -> io::Result<Captur
     }
     // List the files again, to detect any that were created or deleted during the first listing.
     if fingerprint_of(&select::select(scope)?) != fingerprint {
-        return not_ready();
+        return files_keep_changing();
     }
     check_free_space(scope, &files)?;
     let manifest_hash = match write_archive(scope, &selection, &files, archive) {
         Err(error) if [ErrorKind::NotFound, ErrorKind::UnexpectedEof].contains(&error.kind()) => {
-            return not_ready();
+            return files_keep_changing();
         }
         result => result?,
     };
     if files.iter().any(|file| file.was_overwritten(scope)) {
-        return not_ready();
+        return files_keep_changing();
     }
     delete_orphaned_shards(input);
     let own_names = selection.own_entries().map(|(path, _)| file_name(path));
@@ -93,8 +94,9 @@ fn is_superseded(input: &CaptureInput, selection: &Selection) -> bool {
     if selection.own_entries().next().is_none() {
         return input.is_reporter || selection.has_later_checkpoint;
     }
-    // Each save may overwrite a path that has no step or epoch number. That is harmless for a
-    // Lightning file, which records its own step, so any version of it can be captured.
+    // If a path has no step or epoch number, a later save can overwrite it. Its files then no
+    // longer belong to the reported step. A Lightning file records its own step, so any version of
+    // it can be captured.
     let is_name_reused = !path.ancestors().any(|path| names::has_counter(file_name(path), *step));
     let is_lightning_file = input.scope.parse_format() == Some(CheckpointFormat::Lightning)
         && !input.scope.directory.join(path).is_dir();

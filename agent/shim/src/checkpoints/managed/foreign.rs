@@ -64,6 +64,8 @@ fn read_list(path: &Path) -> io::Result<HashSet<Vec<u8>>> {
         file => file.map_err(error_at(path))?,
     };
     let mut bytes = Vec::new();
+    // The paths come from the manifests of parts, so use the size limit of a manifest. That limit
+    // is the one for evacuated outputs, because parts are uploaded in the same way.
     file.take(EVACUATED_LIST_BYTES_MAX as u64).read_to_end(&mut bytes).map_err(error_at(path))?;
     Ok(bytes.split(|byte| *byte == 0).map(Vec::from).collect())
 }

@@ -89,16 +89,18 @@ pub struct Scope {
     /// When the agent finished restoring the checkpoint that the attempt resumes from. Any file
     /// that changed later was written by the job.
     pub restored_at: SystemTime,
-    /// Whether to treat the attempt as successful. Files that are named like a later checkpoint are
-    /// then included, since they are the job's result.
+    /// Whether the attempt has succeeded. Files that are named like a later checkpoint are then
+    /// included, since they are the job's result. A survey always sets this field, so that it
+    /// covers those files too.
     pub has_succeeded: bool,
 }
 
 /// A summary of the files in a checkpoint directory, other than the checkpoint's own.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Survey {
-    /// Whether a *companion* has changed after the time in the request. A companion is a file that
-    /// a capture would include, although it is not one of the checkpoint's own.
+    /// Whether a *companion* was created or modified after the time in the request. A companion is
+    /// a file that a capture would include, although it is not one of the checkpoint's own. Other
+    /// files do not count.
     pub has_new_files: bool,
     /// An example of a companion.
     pub companion: Option<String>,

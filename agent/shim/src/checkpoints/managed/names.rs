@@ -9,8 +9,8 @@
 
 use std::collections::BTreeMap;
 
-/// A number that follows one of these words counts checkpoints, even if it differs from the
-/// reported step.
+/// If a name does not contain the reported step, a number that follows one of these words
+/// identifies the checkpoint instead, as in `epoch-3`.
 const COUNTER_WORDS: [&str; 9] =
     ["checkpoint", "ckpt", "ep", "epoch", "iter", "iteration", "round", "snapshot", "step"];
 /// A number that follows one of these words distinguishes the files of one checkpoint.

@@ -200,8 +200,9 @@ fn a_reused_name_that_was_written_after_the_report_is_not_captured() {
     assert_eq!(outcome_of(&CaptureInput { reported_at, ..input }), CaptureOutcome::Superseded);
 }
 
+/// Each rank of Hugging Face's Trainer writes one *rank file*, `rng_state_RANK.pth`.
 #[test]
-fn trainer_parts_count_their_rank_files_and_keep_the_best_checkpoint() {
+fn hugging_face_parts_count_their_rank_files_and_keep_the_best_checkpoint() {
     let format = Some("huggingface");
     let first_node = Node::with_files(&[
         "checkpoint-10/optimizer.pt",
@@ -213,6 +214,7 @@ fn trainer_parts_count_their_rank_files_and_keep_the_best_checkpoint() {
     first_node.write("checkpoint-30/trainer_state.json", state.as_bytes());
     let input = first_node.input(format, ("checkpoint-30", 30));
     let summary = capture_part(&input).summary;
+    // The node has only the file of rank 0, but a run with such files has at least two ranks.
     assert_eq!((summary.rank_file_count, summary.required_rank_file_count), (1, 2));
     let copy = restored(&input);
     assert!(copy.path("checkpoint-10").exists() && !copy.path("checkpoint-20").exists());
@@ -226,8 +228,9 @@ fn trainer_parts_count_their_rank_files_and_keep_the_best_checkpoint() {
     other_node.write("checkpoint-30/rng_state_1.pth", b"complete");
     let known_fingerprint = Some(capture_part(&input).summary.fingerprint);
     assert_eq!(outcome_of(&CaptureInput { known_fingerprint, ..input }), CaptureOutcome::Unchanged);
-    // The capture has deleted the shard of `checkpoint-20`, which rank 0 cannot reach.
-    assert_eq!(other_node.files(), ["checkpoint-30/rng_state_1.pth"], "no rank deletes old shards");
+    // Only rank 0 deletes old checkpoints, and it cannot reach this node's shard of
+    // `checkpoint-20`. So the capture must delete that shard.
+    assert_eq!(other_node.files(), ["checkpoint-30/rng_state_1.pth"], "the old shard is deleted");
 }
 
 #[test]

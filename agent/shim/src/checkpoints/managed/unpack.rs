@@ -72,7 +72,9 @@ fn unpack_entries(
     directory: &Path,
     owner: PartOwner,
 ) -> Result<Option<PathBuf>, ArchiveError> {
-    let mut reader = StreamReader::open(stream, EVACUATED_LIST_BYTES_MAX)?;
+    // A part is uploaded like an evacuated output, so the same limit applies to its manifest.
+    let manifest_bytes_max = EVACUATED_LIST_BYTES_MAX;
+    let mut reader = StreamReader::open(stream, manifest_bytes_max)?;
     if reader.manifest_hash() != manifest_hash {
         return Err(ArchiveError::Damaged(manifest_hash));
     }
@@ -80,6 +82,8 @@ fn unpack_entries(
     let path_of = |entry: &Entry| directory.join(OsStr::from_bytes(&entry.path));
     let file_error = |path: &Path, error| ArchiveError::File(path.into(), error);
     fs::create_dir_all(directory).map_err(|error| file_error(directory, error))?;
+    // A part's owner is the node that captures its files again in later checkpoints. Record the
+    // paths in this node's parts, so that all other restored files can be marked as foreign.
     if owner == PartOwner::ThisNode {
         foreign::record_owned_part(directory, &manifest)
             .map_err(|error| file_error(directory, error))?;

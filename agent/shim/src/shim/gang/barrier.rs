@@ -125,7 +125,7 @@ impl Shim {
             return self.fail_preparation_and_explain(&error);
         }
         let now_ms = sys::boot_clock_ms();
-        if barrier.due_at_ms().is_some_and(|due_at_ms| now_ms >= due_at_ms) {
+        if barrier.due_at_ms().is_some_and(|slow_report_at_ms| now_ms >= slow_report_at_ms) {
             barrier.is_reported_slow = true;
             let entered_wall_ms = sys::wall_ms().saturating_sub(now_ms - barrier.entered_at_ms);
             self.journal.report_to_agent(FromShim::SlowPrepareStep(

@@ -36,8 +36,8 @@ use yard_agent_base::shim_dir::log;
 use yard_agent_base::wire::{FramedConnection, is_peer_trusted};
 use yard_agent_sys as sys;
 
-/// The maximum size of one message: a chunk of a channel's stream, plus encoding overhead.
-const MESSAGE_BYTES_MAX: usize = 128 * 1024;
+/// The maximum size of a [`ChannelMessage`]: a chunk of a channel's stream, plus encoding overhead.
+const CHANNEL_MESSAGE_BYTES_MAX: usize = 128 * 1024;
 /// The most connections whose peer has not been identified yet. Only root and the shim's own user
 /// can open them.
 const UNIDENTIFIED_CONNECTIONS_MAX: usize = 64;
@@ -78,8 +78,8 @@ pub enum GangEvent {
         /// The message.
         body: Vec<u8>,
     },
-    /// An outgoing frame of this many bytes exceeded `FRAME_BYTES_MAX`, and was dropped. The parts
-    /// of a round are sent in one frame, so this limits their total size.
+    /// Outgoing data of this many bytes exceeded `FRAME_BYTES_MAX`, and was dropped. The limit
+    /// applies to the parts of a round together, and also to each request, reply and message.
     RoundTooLarge(usize),
 }
 
@@ -237,7 +237,8 @@ impl GangNetwork {
         let due_dial = self.parent_to_dial().filter(|_| now_ms >= self.next_dial_at_ms);
         let Some((local_gang, parent)) = due_dial else { return };
         let dial_result = local_gang.connect(parent).and_then(|stream| {
-            let mut connection = FramedConnection::with_receive_limit(stream, MESSAGE_BYTES_MAX)?;
+            let mut connection =
+                FramedConnection::with_receive_limit(stream, CHANNEL_MESSAGE_BYTES_MAX)?;
             connection
                 .send(&ChannelMessage::PeerNodeRank(self.own_node_rank))
                 .map_err(std::io::Error::other)?;
@@ -267,7 +268,7 @@ impl GangNetwork {
                 self.unidentified_connections.remove(0);
             }
             self.unidentified_connections
-                .extend(FramedConnection::with_receive_limit(stream, MESSAGE_BYTES_MAX));
+                .extend(FramedConnection::with_receive_limit(stream, CHANNEL_MESSAGE_BYTES_MAX));
         }
     }
 
@@ -288,6 +289,8 @@ impl GangNetwork {
                         .parent_unreachable
                         .take()
                         .map_or(sys::boot_clock_ms(), |earlier| earlier.first_failed_at_ms);
+                    // Without a reason, the parent's agent is reachable, and only its shim has not
+                    // started yet. That clears an earlier failure.
                     self.parent_unreachable =
                         reason.map(|reason| Unreachable { first_failed_at_ms, reason });
                 }

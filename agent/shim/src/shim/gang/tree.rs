@@ -4,7 +4,7 @@
 //! With [`FAN_OUT`] children per node, a gang of 1,000 nodes has 999 connections and is two hops
 //! deep. In each round, every node contributes a part. A node sends its subtree's parts up once it
 //! has them all, and the root sends all parts down. A node that has completed round `r` knows that
-//! every node has completed round `r - 1`, so only one round is kept.
+//! every node has completed round `r - 1`, so it keeps other nodes' parts for one round only.
 //!
 //! Links between neighbours are reliable and ordered ([`super::channel`]). This module does no I/O.
 

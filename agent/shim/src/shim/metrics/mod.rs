@@ -54,8 +54,7 @@ pub(super) struct MetricsCollector {
     /// A spool file whose upload timed out. While it exists, later tasks do not wait for their
     /// uploads.
     stuck_upload: Option<PathBuf>,
-    /// The deadline until which `yard report` waits for the coordinators' decision on whether the
-    /// trial continues.
+    /// When `yard report` stops waiting for the coordinators to decide whether the trial continues.
     trial_decision_deadline_at_ms: Option<u64>,
     /// When the trial's new best values are reported.
     best_values_due_at_ms: Option<u64>,
@@ -293,6 +292,7 @@ impl Shim {
         };
         let reader = sandbox.metric_reader_process("follow").map_err(io::Error::other);
         let start_result = reader.and_then(|reader| reader.map(start_reader).transpose());
+        // This state remains if the start has failed. Otherwise it is replaced below.
         self.metrics.reader = ScannerState::Done;
         // Creating the task's metrics records the job's Python packages, even if the job reports
         // nothing.

@@ -20,8 +20,9 @@ const MIXED_RANKS_WARNING: &str = "several processes report one metric without a
 pub(super) struct MetricsSocket {
     listener: UnixListener,
     clients: VecDeque<Client>,
-    /// The `first_rankless_metric` of the client that set it most recently during the current task.
-    /// It is kept after that client has disconnected, to compare successive clients.
+    /// The name of the first metric that the latest client reported without a rank, during the
+    /// current task. It is kept after that client has disconnected, so that the shim can warn if
+    /// the next client also reports that metric without a rank.
     pub(super) previous_client_rankless_metric: Option<String>,
     /// The connections of clients that have finished sending. Such a client may be waiting for the
     /// shim to close its connection, so the caller of `serve` decides when to close it.

@@ -46,9 +46,9 @@ struct PendingRequest {
     /// this is the time of that earlier request.
     requested_at_ms: u64,
     retry_at_ms: u64,
-    /// For each rank that still awaits the signal, by the pid of its main process: the targets that
-    /// have already received it.
-    signalled_targets_by_rank: BTreeMap<i32, BTreeSet<Target>>,
+    /// The ranks that still await the signal, by the pid of their main process. Each has the set of
+    /// its targets that have already received the signal.
+    waiting_ranks: BTreeMap<i32, BTreeSet<Target>>,
     /// When the first process got the signal.
     first_sent_at_ms: Option<u64>,
 }
@@ -61,12 +61,11 @@ impl CheckpointSignal {
         let undelivered_request =
             self.pending_request.take().filter(|request| request.first_sent_at_ms.is_none());
         let requested_at_ms = undelivered_request.map_or(now_ms, |request| request.requested_at_ms);
-        let signalled_targets_by_rank =
-            main_pids.iter().map(|pid| (*pid, BTreeSet::new())).collect();
+        let waiting_ranks = main_pids.iter().map(|pid| (*pid, BTreeSet::new())).collect();
         self.pending_request = Some(PendingRequest {
             requested_at_ms,
             retry_at_ms: now_ms,
-            signalled_targets_by_rank,
+            waiting_ranks,
             first_sent_at_ms: None,
         });
     }
@@ -99,9 +98,7 @@ impl CheckpointSignal {
                 .then(|| self.warn_once(signal))
                 .flatten();
         };
-        if request.signalled_targets_by_rank.is_empty()
-            || now_ms >= first_sent_at_ms + STRAGGLER_TIMEOUT_MS
-        {
+        if request.waiting_ranks.is_empty() || now_ms >= first_sent_at_ms + STRAGGLER_TIMEOUT_MS {
             self.pending_request = None;
         }
         // If the user was warned, report that the problem is resolved.
@@ -153,11 +150,11 @@ impl PendingRequest {
     /// Signals the targets that have not received the signal yet. Returns whether it signalled any.
     fn signal_remaining_targets(&mut self, signal: i32, program: &Program, now_ms: u64) -> bool {
         let is_usr1_or_usr2 = matches!(signal, libc::SIGUSR1 | libc::SIGUSR2);
-        let main_pids: Vec<i32> = self.signalled_targets_by_rank.keys().copied().collect();
+        let main_pids: Vec<i32> = self.waiting_ranks.keys().copied().collect();
         let mut has_sent = false;
         for tree in tree::read_trees(&main_pids, signal, program) {
             let selection = targets::select_for_checkpoint(&tree, is_usr1_or_usr2);
-            let Some(signalled_targets) = self.signalled_targets_by_rank.get_mut(&tree.pid) else {
+            let Some(signalled_targets) = self.waiting_ranks.get_mut(&tree.pid) else {
                 continue;
             };
             let is_old_enough =
@@ -171,7 +168,7 @@ impl PendingRequest {
             if selection.is_complete
                 && selection.targets.iter().all(|target| signalled_targets.contains(target))
             {
-                self.signalled_targets_by_rank.remove(&tree.pid);
+                self.waiting_ranks.remove(&tree.pid);
             }
         }
         self.first_sent_at_ms = self.first_sent_at_ms.or(has_sent.then_some(now_ms));

@@ -1,7 +1,8 @@
 //! Decides which processes of a rank get a signal, with pure functions over a [`ProcessTree`].
 //!
-//! A *main process* is one that the shim has started itself. Here a *worker* is a child process of
-//! a launcher such as `torchrun`.
+//! A *main process* is one that the shim has started itself. Here a *launcher* is a program such as
+//! `torchrun` or `uv run`, and a *worker* is one of its child processes. `mpirun` does not count as
+//! a launcher, since it forwards signals to every rank.
 
 use super::tree::{Disposition, ProcessKind, ProcessTree};
 
@@ -50,13 +51,13 @@ pub(super) struct Launcher {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum TreePosition {
     /// The process is a main process, or the worker of a launcher.
-    Rank,
+    MainOrWorker,
     /// The process's parent exits on the signal.
     BelowExitingParent,
-    /// A shell with a trap is waiting for the process, and may need the process to run to
-    /// completion. So if the process would exit on the signal, it is signaled only if it is a
+    /// A shell that traps or ignores the signal is waiting for the process, and may need it to run
+    /// to completion. So if the process would exit on the signal, it is signaled only if it is a
     /// launcher.
-    BelowShellWithTrap,
+    BelowSurvivingShell,
 }
 
 impl ProcessTree {
@@ -121,7 +122,7 @@ pub(super) fn select_for_checkpoint(
 /// Selects the program of each rank for the stop signal, at any depth below the main process.
 pub(super) fn select_for_stop(trees: &[ProcessTree]) -> StopTargets {
     let mut stop_targets = StopTargets::default();
-    trees.iter().for_each(|tree| stop_targets.add_tree(tree, TreePosition::Rank));
+    trees.iter().for_each(|tree| stop_targets.add_tree(tree, TreePosition::MainOrWorker));
     if !stop_targets.is_handled {
         stop_targets.immediate_targets.append(&mut stop_targets.bystanders);
     }
@@ -144,22 +145,22 @@ impl StopTargets {
             return tree
                 .children
                 .iter()
-                .for_each(|worker| self.add_tree(worker, TreePosition::Rank));
+                .for_each(|worker| self.add_tree(worker, TreePosition::MainOrWorker));
         }
         if tree.disposition != Disposition::Exits && tree.kind != ProcessKind::Launcher {
             return self.add_survivor(tree, position);
         }
         let is_childless_program = tree.kind == ProcessKind::Program && tree.children.is_empty();
         match position {
-            TreePosition::BelowShellWithTrap if tree.kind != ProcessKind::Launcher => {}
+            TreePosition::BelowSurvivingShell if tree.kind != ProcessKind::Launcher => {}
             TreePosition::BelowExitingParent if is_childless_program => {
                 self.bystanders.push(tree.root_target())
             }
-            TreePosition::Rank
+            TreePosition::MainOrWorker
             | TreePosition::BelowExitingParent
-            | TreePosition::BelowShellWithTrap => self.immediate_targets.push(tree.root_target()),
+            | TreePosition::BelowSurvivingShell => self.immediate_targets.push(tree.root_target()),
         }
-        let position = if position == TreePosition::BelowShellWithTrap {
+        let position = if position == TreePosition::BelowSurvivingShell {
             position
         } else {
             TreePosition::BelowExitingParent
@@ -167,19 +168,22 @@ impl StopTargets {
         tree.children.iter().for_each(|child| self.add_tree(child, position));
     }
 
-    /// Adds a process that handles or ignores the signal, and so survives it. Such a process must
-    /// stop its own children. The exception is a shell, whose foreground children may be targets.
+    /// Adds a process that handles or ignores the signal, and so survives it. If it is a shell, its
+    /// foreground children may be targets too. Any other child is left for the process itself to
+    /// stop. Launchers among those children and their descendants are still recorded, so that the
+    /// shim can keep them from killing their workers early.
     fn add_survivor(&mut self, tree: &ProcessTree, position: TreePosition) {
         let has_handler = tree.disposition == Disposition::Handles;
         self.is_handled |= has_handler;
-        // A process that ignores the signal is a target only if it is a rank. Any other is a
-        // helper, such as Python's resource tracker, and the shim does not wait for it.
-        if has_handler || position == TreePosition::Rank {
+        // A process that ignores the signal is a target only if it is a main process or a worker.
+        // Any other is a helper, such as Python's resource tracker, and the shim does not wait for
+        // it.
+        if has_handler || position == TreePosition::MainOrWorker {
             self.immediate_targets.push(tree.root_target());
         }
         for child in &tree.children {
             if tree.kind == ProcessKind::Shell && !child.is_background {
-                self.add_tree(child, TreePosition::BelowShellWithTrap);
+                self.add_tree(child, TreePosition::BelowSurvivingShell);
             } else {
                 let is_deferred = false;
                 self.add_all_launchers(child, is_deferred);

@@ -42,7 +42,7 @@ pub(super) struct LocalStep {
     events: Vec<Event>,
     /// The bytes of stdout and stderr that were sent to the client, and that it has not confirmed
     /// with `OutputWritten` yet.
-    unwritten_output_bytes: u64,
+    unconfirmed_output_bytes: u64,
     /// When the client last sent `OutputWritten`, or when the stop began if that was later.
     output_written_at_ms: u64,
     discards_output: bool,
@@ -83,7 +83,8 @@ struct Stop {
 }
 
 impl Context<'_> {
-    /// Whether a process can be started now.
+    /// Whether the lease remains valid for more than `LEASE_MARGIN_MS`, which the start of a
+    /// process requires.
     pub(super) fn has_lease(&self) -> bool {
         sys::boot_clock_ms() + LEASE_MARGIN_MS < self.lease_expires_at_ms
     }
@@ -110,7 +111,7 @@ impl LocalStep {
             port: None,
             ranks: Vec::new(),
             events: Vec::new(),
-            unwritten_output_bytes: 0,
+            unconfirmed_output_bytes: 0,
             output_written_at_ms: 0,
             discards_output: false,
             pending_input: Vec::new(),
@@ -187,7 +188,7 @@ impl LocalStep {
         match request {
             Request::Start(variables) => {
                 if let (Phase::Prepared, Some(context)) = (&self.phase, context) {
-                    self.build_processes(&variables, context);
+                    self.queue_ranks_to_start(&variables, context);
                 }
             }
             Request::Input(bytes) => {
@@ -197,7 +198,7 @@ impl LocalStep {
             Request::CloseInput => self.is_input_closed = true,
             Request::Resize(size) => self.ranks.iter().for_each(|rank| rank.streams.resize(size)),
             Request::OutputWritten(bytes) => {
-                self.unwritten_output_bytes = self.unwritten_output_bytes.saturating_sub(bytes);
+                self.unconfirmed_output_bytes = self.unconfirmed_output_bytes.saturating_sub(bytes);
                 self.output_written_at_ms = sys::boot_clock_ms();
             }
             Request::Signal(signal) => self.signal_processes(signal),
@@ -303,7 +304,7 @@ impl LocalStep {
         Ok(())
     }
 
-    fn build_processes(&mut self, variables: &Variables, context: Context<'_>) {
+    fn queue_ranks_to_start(&mut self, variables: &Variables, context: Context<'_>) {
         let image = self.image.as_ref().and_then(ImagePreparation::mounted);
         let server_variables = self.mpi_server.as_mut().map(mpi::take_rank_variables);
         let processes = context.task.task_launch.step_processes(
@@ -375,13 +376,14 @@ impl LocalStep {
         }
         self.fail_start("the step was stopped before it started".into());
         let rank_pids: Vec<i32> = self.rank_pids().collect();
-        let processes = self.processes();
+        let step_pids = self.all_pids();
         let mut graceful_stop = GracefulStop::default();
-        let is_in_step = |pid| processes.contains(&pid);
+        let is_in_step = |pid| step_pids.contains(&pid);
         graceful_stop.begin(context.sandbox, NodeRole::StartsRanks, &rank_pids, is_in_step);
         let settings = context.sandbox.launch.stop;
-        self.output_written_at_ms = sys::boot_clock_ms();
-        let kill_at_ms = Some(self.output_written_at_ms.saturating_add(settings.grace_ms));
+        let now_ms = sys::boot_clock_ms();
+        self.output_written_at_ms = now_ms;
+        let kill_at_ms = Some(now_ms.saturating_add(settings.grace_ms));
         self.stop = Some(Stop { graceful_stop, signal: settings.signal, kill_at_ms });
     }
 
@@ -429,7 +431,7 @@ impl LocalStep {
 
     fn may_read_output(&self) -> bool {
         let window_bytes = self.launch.output_window_bytes.min(OUTPUT_WINDOW_BYTES as u64);
-        self.unwritten_output_bytes < window_bytes || self.discards_output || !self.has_client
+        self.unconfirmed_output_bytes < window_bytes || self.discards_output || !self.has_client
     }
 
     /// Reads one chunk from each stream of each rank, so that a busy rank does not starve the
@@ -447,7 +449,7 @@ impl LocalStep {
         let chunks = self.ranks[local_rank].streams.read_output();
         let has_output = !chunks.is_empty();
         for (stream, bytes) in chunks.into_iter().filter(|_| !self.discards_output) {
-            self.unwritten_output_bytes += bytes.len() as u64;
+            self.unconfirmed_output_bytes += bytes.len() as u64;
             self.events.push(Event::Output(
                 self.launch.ranks[local_rank].rank,
                 stream,
@@ -493,13 +495,13 @@ impl LocalStep {
     }
 
     fn signal_processes(&self, signal: i32) {
-        self.processes().into_iter().for_each(|pid| process::send_signal(pid, signal));
+        self.all_pids().into_iter().for_each(|pid| process::send_signal(pid, signal));
     }
 
-    /// All processes of the step. A process whose parent has exited becomes a child of the shim.
-    /// Such a process is recognized by its Unix session or, if it has left the session, by its
-    /// environment.
-    fn processes(&self) -> BTreeSet<i32> {
+    /// The pids of all processes of the step. A process whose parent has exited becomes a child of
+    /// the shim. Such a process is recognized by its Unix session or, if it has left the session,
+    /// by its environment.
+    fn all_pids(&self) -> BTreeSet<i32> {
         let session_ids: BTreeSet<i32> = self.ranks.iter().filter_map(|rank| rank.pid).collect();
         let step_number = Some(self.launch.number.to_string());
         let belongs_to_step = |pid: &i32| {

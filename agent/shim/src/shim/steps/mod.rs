@@ -1,7 +1,8 @@
 //! The shim's side of job steps; see [`yard_steps`] and docs/adr/0101.
 //!
-//! Every shim of the job passes messages between its own clients and any node, and runs its node's
-//! part of each step. The first node also keeps the registry of all steps.
+//! A *client* is a process of the job, such as `yard step`, that runs one step over a connection to
+//! its node's shim. Every shim of the job passes messages between its own clients and any node, and
+//! runs its node's part of each step. The first node also keeps the registry of all steps.
 //!
 //! - `clients` has the connections of this node's clients.
 //! - `registry` grants resources, and records the steps.

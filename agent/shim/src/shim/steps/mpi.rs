@@ -47,8 +47,9 @@ pub(super) fn start_server(
     }
 }
 
-/// Takes the environment variables with which each local rank finds a PMIx server, and marks that
-/// server as serving. A PMI server has no such variables.
+/// Takes the environment variables with which each local rank finds a PMIx server. Also records in
+/// that server's state that the ranks have started. Does nothing for a PMI server, which has no
+/// such variables.
 pub(super) fn take_rank_variables(server: &mut RankServer) -> Vec<RankVariables> {
     server.as_pmix_mut().map(|pmix| pmix.take_variables_and_start_serving()).unwrap_or_default()
 }

@@ -137,7 +137,8 @@ impl Registry {
             ..StepRecord::default()
         };
         self.requested_count += 1;
-        if let Some(step) = self.grant_or_return(WaitingStep { client, demand, record }, events) {
+        let still_waiting = self.try_grant(WaitingStep { client, demand, record }, events);
+        if let Some(step) = still_waiting {
             self.records.write(&step.record);
             self.waiting.push(step);
             events.push((client, Event::Waiting));
@@ -145,7 +146,7 @@ impl Registry {
     }
 
     /// Grants a step its resources. Returns the step if it has to wait.
-    fn grant_or_return(&mut self, step: WaitingStep, events: &mut Events) -> Option<WaitingStep> {
+    fn try_grant(&mut self, step: WaitingStep, events: &mut Events) -> Option<WaitingStep> {
         let Some(shares) = self.ledger.reserve(&step.demand) else { return Some(step) };
         let number = self.started_count;
         self.started_count += 1;
@@ -175,7 +176,7 @@ impl Registry {
         self.ledger.release(&step.shares);
         self.records.write_finished(step.record, outcome);
         for step in std::mem::take(&mut self.waiting) {
-            let still_waiting = self.grant_or_return(step, events);
+            let still_waiting = self.try_grant(step, events);
             self.waiting.extend(still_waiting);
         }
     }

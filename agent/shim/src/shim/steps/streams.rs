@@ -71,8 +71,8 @@ impl RankStreams {
         Ok((streams, [terminal.slave.try_clone()?, terminal.slave.try_clone()?, terminal.slave]))
     }
 
-    pub(super) fn add_poll_fds<'a>(&'a self, reads_output: bool, fds: &mut Vec<PollFd<'a>>) {
-        let outputs = self.outputs.iter().filter(|_| reads_output);
+    pub(super) fn add_poll_fds<'a>(&'a self, should_poll_output: bool, fds: &mut Vec<PollFd<'a>>) {
+        let outputs = self.outputs.iter().filter(|_| should_poll_output);
         fds.extend(outputs.map(|(_, file)| PollFd::new(file.as_fd(), PollFlags::POLLIN)));
         let input = self.input.iter().filter(|_| self.has_unwritten_input());
         fds.extend(input.map(|file| PollFd::new(file.as_fd(), PollFlags::POLLOUT)));
