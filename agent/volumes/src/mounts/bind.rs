@@ -338,7 +338,7 @@ mod tests {
     }
 
     #[test]
-    fn mount_points_are_not_created_or_probed_in_other_users_directories_as_root() {
+    fn mount_points_are_not_created_or_probed_in_other_users_directories_tested_as_root() {
         with_empty_mnt(|| {
             create_directory("/mnt/source", ROOT_UID, 0o755);
             create_directory("/mnt/private", OTHER_UID, 0o700);
@@ -373,7 +373,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_required_volume_must_be_accessible_as_root() {
+    fn only_a_required_volume_must_be_accessible_to_the_jobs_user_tested_as_root() {
         with_empty_mnt(|| {
             create_directory("/mnt/closed", OTHER_UID, 0o700);
             create_directory("/mnt/homes", OTHER_UID, 0o711);

@@ -25,6 +25,7 @@ const CAUSE_DENIED: &str =
 const CAUSE_REQUEST_FAILED: &str = "a request to the server failed";
 const CAUSE_UPLOAD_RETRYING: &str =
     "an upload keeps failing, and is retried until the final flush times out";
+/// S3 limits a multipart upload to 10,000 parts.
 const CAUSE_FILE_TOO_LARGE: &str =
     "a file has more than 10,000 parts: raise the volume's option part_size";
 

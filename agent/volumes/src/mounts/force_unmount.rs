@@ -79,7 +79,8 @@ fn unblock_killed_processes(mount_point: &Path, entry: &MountEntry) {
 }
 
 /// Makes all pending I/O on a mount fail, with a forced unmount. The volume stays mounted, since
-/// that unmount happens in a private mount namespace.
+/// that unmount happens in a private mount namespace. The caller must have checked that the
+/// module's invariant allows a forced unmount, as [`detach`] does.
 pub(super) fn fail_pending_io(mount_point: &Path) -> io::Result<()> {
     let mount_point = mount_point.to_path_buf();
     in_private_namespace(move || {

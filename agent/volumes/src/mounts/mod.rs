@@ -203,7 +203,8 @@ pub async fn clean_up_leftovers(paths: &Paths, yard_executable: &Path) {
     let _ = tokio::task::spawn_blocking(move || kind::remove_unlinked_caches(&paths)).await;
 }
 
-/// Force-unmounts all volumes of an agent whose processes have all exited.
+/// Force-unmounts all of the agent's volumes. The caller must first ensure that the agent and its
+/// jobs have exited.
 pub fn unmount_all(paths: &Paths) {
     for (directory, consumer) in list_consumers(paths) {
         let request = HelperRequest {
@@ -307,8 +308,9 @@ pub fn mount_key(
 ) -> String {
     let MountSpec { kind, source, options, secret, read_only, reachability_capability, .. } = spec;
     // Two workspaces must not share a mount even if their secrets are equal now: one of them may
-    // rotate its secret. So the hash includes `reachability_capability`, whose value depends on the
-    // secret's workspace.
+    // rotate its secret. `reachability_capability` keeps them apart. It is the name under which a
+    // node reports that it can reach the volume, and is derived in part from the secret's
+    // workspace.
     let settings = (
         kind,
         source,

@@ -354,7 +354,8 @@ impl<'a> VolumeDirectory<'a> {
         // Wait until the client exits or, if it stays in the foreground, until its mount responds.
         let is_ready = loop {
             match client_process.try_wait().map_err(to_message)? {
-                // A custom program may either stay in the foreground or daemonize.
+                // A custom program counts as a foreground client, but may daemonize instead. Its
+                // exit is then a success if the volume is mounted.
                 Some(status) => {
                     break status.success()
                         && (!client.stays_in_foreground() || self.is_mounted()?);
@@ -575,7 +576,9 @@ impl<'a> VolumeDirectory<'a> {
 }
 
 /// Whether a lookup error is a normal response of a healthy server. A permission error can be one,
-/// since a server may map root to an unprivileged user (`root_squash`).
+/// since a server may map root to an unprivileged user (`root_squash`). The exception is a
+/// single-user mount, which accesses all files with one identity on the server. There, a permission
+/// error means that the credentials are wrong.
 fn is_healthy_response(error: &io::Error, entry: &MountEntry) -> bool {
     match error.kind() {
         io::ErrorKind::NotFound => true,
