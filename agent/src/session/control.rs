@@ -23,9 +23,9 @@ const OVERLOAD_RETRY_DELAY: Duration = Duration::from_secs(3);
 /// A stream that lasted this long resets the backoff. A leader that accepts streams and drops them
 /// immediately must not be called twenty times a second.
 const STABLE_STREAM_DURATION: Duration = Duration::from_secs(5);
-/// How many leader hints are followed in a row while no leader accepts a stream. A hint is the
-/// leader address that another coordinator reports. The limit breaks the loop when two coordinators
-/// name each other.
+/// A *hint* is the leader address that another coordinator reports. The agent follows at most this
+/// many hints in a row while no leader accepts a stream. The limit breaks the loop when two
+/// coordinators name each other.
 const LEADER_HINTS_MAX: u32 = 3;
 
 /// Chooses the coordinator to try next.
@@ -38,11 +38,11 @@ struct LeaderCandidates {
     /// A coordinator that can relay the stream if the current candidate cannot be reached directly.
     fallback_relay_address: Option<String>,
     followed_hint_count: u32,
-    /// How many tries in a row got no answer. Only tries of addresses that are thought to be
-    /// reachable count.
-    unanswered_try_count: usize,
-    /// Counts the tries of unreachable addresses, so that each address gets its turn.
-    unreachable_try_count: usize,
+    /// How many addresses that are thought to be reachable were tried since the last answer. A try
+    /// of an unreachable address also resets this count.
+    tries_since_answer: usize,
+    /// Selects the unreachable address to try, so that each one gets its turn.
+    unreachable_address_cursor: usize,
 }
 
 /// Addresses that do not answer lease renewals. They are usually skipped, since each try would have
@@ -74,14 +74,15 @@ impl LeaderCandidates {
             // configured address of a removed coordinator, and never find the restored one.
             let skipped_addresses: Vec<&String> =
                 addresses.iter().filter(|address| unreachable.contains(*address)).collect();
-            if self.unanswered_try_count >= addresses.len() && !skipped_addresses.is_empty() {
-                self.unanswered_try_count = 0;
-                self.unreachable_try_count = self.unreachable_try_count.wrapping_add(1);
+            if self.tries_since_answer >= addresses.len() && !skipped_addresses.is_empty() {
+                self.tries_since_answer = 0;
+                self.unreachable_address_cursor = self.unreachable_address_cursor.wrapping_add(1);
                 return Some(Route::direct(
-                    skipped_addresses[self.unreachable_try_count % skipped_addresses.len()].clone(),
+                    skipped_addresses[self.unreachable_address_cursor % skipped_addresses.len()]
+                        .clone(),
                 ));
             }
-            self.unanswered_try_count = self.unanswered_try_count.saturating_add(1);
+            self.tries_since_answer = self.tries_since_answer.saturating_add(1);
         }
         let (index, address) = first_reachable.or_else(|| addresses_in_turn().next())?;
         self.next_index = index.wrapping_add(1) % addresses.len();
@@ -123,7 +124,7 @@ impl LeaderCandidates {
     /// last if `should_try_last` is set.
     fn on_welcome(&mut self, route: &Route, addresses: &[String], should_try_last: bool) {
         self.followed_hint_count = 0;
-        self.unanswered_try_count = 0;
+        self.tries_since_answer = 0;
         if let Some(index) = addresses.iter().position(|address| *address == route.address) {
             self.next_index = index + usize::from(should_try_last);
         }
@@ -193,7 +194,7 @@ impl StreamHandler for AgentStreamHandler<'_> {
 /// Returns the unreachable addresses. In a large fleet, the agent pauses before it reconnects to a
 /// coordinator. If the leader's address is in such a pause, first ends the pause and waits for the
 /// connection attempt, so that the result shows whether the leader is reachable.
-async fn unreachable_after_probing(
+async fn refreshed_unreachable_addresses(
     cluster: &Cluster,
     leader_address: &str,
 ) -> UnreachableAddresses {
@@ -232,7 +233,7 @@ pub(crate) async fn maintain_stream(
         match error {
             StreamError::Fatal(fatal) => return fatal,
             StreamError::Goodbye(goodbye) => {
-                candidates.unanswered_try_count = 0;
+                candidates.tries_since_answer = 0;
                 tracing::info!(
                     address,
                     reason = goodbye.reason,
@@ -240,7 +241,8 @@ pub(crate) async fn maintain_stream(
                 );
                 if let Some(leader) = goodbye.leader {
                     let leader_address = cluster.roster_store.effective_address(&leader.address);
-                    let unreachable = unreachable_after_probing(cluster, &leader_address).await;
+                    let unreachable =
+                        refreshed_unreachable_addresses(cluster, &leader_address).await;
                     if candidates.follow_hint(leader_address, route, &unreachable) {
                         if welcomed_at.is_some() {
                             sleep(cluster.connections.random_stagger_delay()).await;

@@ -248,17 +248,17 @@ fn common_last_exit_cause(chain_ranges: &[ChainTaskRange]) -> Result<Option<Exit
     Ok(if causes.len() == 1 { causes[0] } else { None })
 }
 
-/// The ranges of tasks whose user-visible index differs from their position in the array. The
-/// difference is constant within a range.
+/// The ranges of tasks whose array index, the one that is displayed to users, differs from their
+/// position. The difference is constant within a range.
 fn display_index_ranges(chain_ranges: &[ChainTaskRange]) -> Result<Vec<DisplayIndexRange>> {
     let mut display_ranges = Vec::new();
     for chain_range in chain_ranges {
         let range = parse_task_range(chain_range)?;
-        // `first_user_index` is the user-visible index of the range's first task.
-        if chain_range.first_user_index != range.first {
+        let first_array_index = chain_range.first_user_index;
+        if first_array_index != range.first {
             display_ranges.push(DisplayIndexRange {
                 positions: range,
-                first_display_index: chain_range.first_user_index,
+                first_display_index: first_array_index,
             });
         }
     }

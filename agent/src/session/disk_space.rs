@@ -114,6 +114,7 @@ fn cleanup_advice(output_bytes_by_job: &[(JobId, u64)]) -> String {
     )
 }
 
+// The suffix `_as_root` marks a test that must run as root, here to mount a tmpfs.
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -1,8 +1,16 @@
 //! Monitors the node's health: publishes its inventory and conditions, stops jobs on failing GPUs,
-//! and runs the *preflight check* that precedes an assignment.
+//! and runs checks.
 //!
-//! **Invariants:** the inventory is published only when its content changes. No GPU probe or health
-//! check delays the handling of the next Xid error.
+//! The *GPU probe* polls the GPUs in the background, and one poll of all GPUs is a *round*. The
+//! *custom health check* is a program that the operator has configured. These checks use both:
+//!
+//! - The agent's driver (`crate::driver`) asks for a *preflight check* before an assignment starts,
+//!   and for another check after a task has failed. Neither runs the job's `preflight` command.
+//! - The leader asks for a *requested check*, which also includes the burn-in test. The inventory
+//!   reports the last one that has completed as `completed_health_check_number`.
+//!
+//! **Invariants:** the inventory is published only when its content changes. No round or check
+//! delays the handling of the next Xid error.
 
 use super::AssignmentDelays;
 use super::inventory_report::{merge_devices, scan_node};
@@ -57,12 +65,10 @@ pub(crate) struct HealthMonitor {
     pub(crate) cgroups: CgroupSupport,
     pub(crate) node_files: NodeFiles,
     pub(crate) agent_driver: Arc<driver::DriverHandle>,
-    /// Polls the GPUs in the background. Each poll of all GPUs is a *round*.
     pub(crate) probe: GpuProbe,
     pub(crate) xid_events: XidStream,
     pub(crate) condition_tracker: ConditionTracker,
-    /// Requests from the agent's driver (`crate::driver`) for checks before a job and after a
-    /// failure.
+    /// Requests from the agent's driver for preflight checks, and for checks after a failure.
     pub(crate) check_requests: mpsc::Receiver<HealthCheckRequest>,
     /// Whether GPUs are probed before each assignment starts, and after a task has failed.
     pub(crate) should_probe_around_jobs: bool,
@@ -76,7 +82,7 @@ pub(crate) struct HealthMonitor {
     pub(crate) health_problems: watch::Sender<HealthProblems>,
     /// The stuck processes, slow prepare steps and overdue progress of assignments.
     pub(crate) assignment_delays: watch::Receiver<AssignmentDelays>,
-    /// Log exports that are stalled or failing.
+    /// Log exports that are stalled or failing. The API calls each of them a `LateOutput`.
     pub(crate) log_export_problems: watch::Receiver<Vec<v1::LateOutput>>,
     /// The current status of the pool's setup script on this node.
     pub(crate) setup_status: watch::Receiver<SetupStatus>,
@@ -92,8 +98,7 @@ pub(crate) struct HealthMonitor {
     pub(crate) served_directories: watch::Receiver<Vec<v1::ServedDirectory>>,
     /// The check results for the images of the node's pool.
     pub(crate) pool_images: watch::Receiver<Vec<v1::PoolImageCheck>>,
-    /// The sequence number of the last self-check that the leader requested. A self-check is a GPU
-    /// probe, a run of the custom health check, and the burn-in test.
+    /// The sequence number of the last check that the leader requested.
     pub(crate) requested_check_number: watch::Receiver<u32>,
     /// The inventory without GPUs, as of the last scan.
     pub(crate) base_inventory: Inventory,
@@ -114,8 +119,8 @@ pub(crate) enum CheckResult {
     AfterFailure(AssignmentId, Result<(), String>),
     /// A retry of the custom health check.
     Retry(Result<(), String>),
-    /// A self-check that the leader requested: its sequence number, the result of the GPU probe,
-    /// and the outcome of the custom health check.
+    /// A requested check: its sequence number, the result of the GPU probe's round, and the
+    /// outcome of the custom health check.
     Requested(u32, Arc<ProbeResult>, Result<(), String>),
     /// The GPUs were probed again after a successful setup. Holds the status of that setup.
     ProbedAfterSetup(SetupStatus),
@@ -252,7 +257,7 @@ impl HealthMonitor {
         });
     }
 
-    /// Starts the last self-check that the leader requested, unless it has completed.
+    /// Starts the last check that the leader requested, unless it has completed.
     fn start_requested_check(&mut self) {
         let check_number = *self.requested_check_number.borrow_and_update();
         if check_number <= self.published_inventory.borrow().completed_health_check_number {
@@ -297,8 +302,8 @@ impl HealthMonitor {
         });
     }
 
-    /// Starts a check of the node after a job's task has failed. The GPU probe's result is
-    /// published like that of any other probe.
+    /// Starts a check of the node after a job's task has failed. The result of its GPU probe round
+    /// is published like that of any other round.
     fn start_check_after_failure(&mut self, id: AssignmentId) {
         let should_probe_gpus = self.should_probe_around_jobs;
         let mut probe_client = self.probe.client();
@@ -375,10 +380,9 @@ impl HealthMonitor {
                     tracing::info!("previously failed GPUs are healthy again");
                 }
                 self.burn_in.add_to_health_check(check_number);
-                // A self-check also retries the removal of leftover job files. Publish the check's
-                // result first, since a failure of that retry may raise a new condition that blocks
-                // the node.
                 self.publish();
+                // A requested check also retries the removal of leftover job files. The published
+                // result does not depend on it: a failure is reported separately, as a condition.
                 self.agent_driver.retry_cleanup().await?;
             }
         }
@@ -598,7 +602,8 @@ pub(crate) fn set_health_problem(
     });
 }
 
-/// Builds the inventory to publish after a GPU probe, with its conditions and device health.
+/// Builds the inventory to publish after a round of the GPU probe, with its conditions and device
+/// health.
 pub(crate) fn evaluate_health(
     tracker: &mut ConditionTracker,
     previous_inventory: &Inventory,

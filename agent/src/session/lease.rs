@@ -210,7 +210,8 @@ impl LeaseRenewer {
         let previous_interval_ms =
             self.cluster.connections.heartbeat_interval_ms.send_replace(interval_ms);
         Duration::from_millis(match interval_ms {
-            // A short lease may need renewals more often than heartbeats.
+            // A shorter lease lowers the heartbeat interval, but only to this minimum. The lease
+            // may need renewals more often than that.
             INTERVAL_MS_MIN => times.renew_interval_ms().min(INTERVAL_MS_MIN),
             // All nodes change their interval at about the same time. A random first delay spreads
             // their renewals.

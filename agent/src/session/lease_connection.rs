@@ -88,7 +88,7 @@ pub(super) struct LeaseConnection {
     /// The coordinator that relays the connection of `renewal_client`; `None` if it is direct.
     current_relay_address: Option<String>,
     renewal_client: Option<RenewalClient>,
-    /// Whether the last renewal was answered; `None` before the first.
+    /// Whether the last renewal got a valid response; `None` before the first.
     is_responding: Option<bool>,
     /// Whether the last answer refused the lease as too long.
     was_lease_too_long: bool,
@@ -99,7 +99,7 @@ pub(super) struct LeaseConnection {
 
 /// A renewal that was sent. Its future also returns the client, for the next renewal.
 struct RenewalCall {
-    reply: BoxFuture<'static, (RenewalClient, Result<RenewalResponse, RenewError>)>,
+    future: BoxFuture<'static, (RenewalClient, Result<RenewalResponse, RenewError>)>,
     sent_at: Instant,
 }
 
@@ -113,14 +113,14 @@ struct LateCall {
     failure_count: usize,
 }
 
-/// A coordinator's answer to a renewal.
-struct Reply {
+/// A renewal that got a valid response, which either acknowledges or refuses it.
+struct CompletedCall {
     response: RenewalResponse,
     client: RenewalClient,
     sent_at: Instant,
 }
 
-/// A renewal without an answer.
+/// A renewal that got no valid response.
 struct Failure {
     error: RenewError,
     /// The call, if it has timed out and may still be answered.
@@ -149,7 +149,7 @@ enum RenewError {
 }
 
 impl RenewError {
-    /// Whether the coordinator itself has answered that it is unavailable, as it does while it
+    /// Whether the error is the coordinator's own report that it is unavailable, as while it
     /// catches up after a restart. The connection then works, and a new one would be wasted.
     fn is_from_unready_coordinator(&self) -> bool {
         let RenewError::Status(status) = self else { return false };
@@ -194,16 +194,16 @@ impl LeaseConnection {
         loop {
             let result = tokio::select! {
                 result = self.renew_when_due(last_error.take()) => result,
-                (reply, answered_call) = wait_for_late_reply(&mut late_call) => {
-                    self.return_to_connection_of(answered_call);
-                    Some(Ok(reply))
+                (completed_call, answered_late_call) = wait_for_late_response(&mut late_call) => {
+                    self.return_to_connection_of(answered_late_call);
+                    Some(Ok(completed_call))
                 }
             };
             match result {
                 None => return,
-                Some(Ok(reply)) => {
+                Some(Ok(completed_call)) => {
                     late_call = None;
-                    let response = self.on_reply(reply).await;
+                    let response = self.on_completed_call(completed_call).await;
                     if self.response_tx.send(response).await.is_err() {
                         return;
                     }
@@ -226,7 +226,7 @@ impl LeaseConnection {
     async fn renew_when_due(
         &mut self,
         last_error: Option<RenewError>,
-    ) -> Option<Result<Reply, Failure>> {
+    ) -> Option<Result<CompletedCall, Failure>> {
         if let Some(error) = last_error {
             self.prepare_retry(&error).await;
         }
@@ -289,8 +289,8 @@ impl LeaseConnection {
     }
 
     /// Keeps the connection of an answered renewal, and returns the response.
-    async fn on_reply(&mut self, reply: Reply) -> RenewalResponse {
-        let Reply { response, client, sent_at } = reply;
+    async fn on_completed_call(&mut self, completed_call: CompletedCall) -> RenewalResponse {
+        let CompletedCall { response, client, sent_at } = completed_call;
         self.renewal_client = Some(client);
         self.overload_backoff.reset();
         let response_time = sent_at.elapsed().max(response.overload_delay);
@@ -329,12 +329,14 @@ impl LeaseConnection {
     }
 
     /// Sends the current renewal, and waits for the answer.
-    async fn renew(&mut self) -> Result<Reply, Failure> {
+    async fn renew(&mut self) -> Result<CompletedCall, Failure> {
         let mut call = self.start_call()?;
         let normal_timeout = RESPONSE_TIMEOUT_HEARTBEATS * self.connections.heartbeat_interval();
         let response_timeout = self.connections.response_times.timeout(self.member, normal_timeout);
-        match timeout(response_timeout, &mut call.reply).await {
-            Ok((client, result)) => Ok(Reply { response: result?, client, sent_at: call.sent_at }),
+        match timeout(response_timeout, &mut call.future).await {
+            Ok((client, result)) => {
+                Ok(CompletedCall { response: result?, client, sent_at: call.sent_at })
+            }
             Err(_) => {
                 Err(Failure { error: RenewError::TimedOut(response_timeout), call: Some(call) })
             }
@@ -367,14 +369,14 @@ impl LeaseConnection {
         // immediately, and a large one staggers its reconnections.
         let should_reopen_stream = !self.connections.is_large_fleet();
         let member = self.member;
-        let reply = async move {
+        let future = async move {
             let result = match client.renew(request, should_reopen_stream).await {
                 Ok(response) => decode_response(member, response),
                 Err(status) => Err(RenewError::Status(Box::new(status))),
             };
             (client, result)
         };
-        Ok(RenewalCall { reply: Box::pin(reply), sent_at: Instant::now() })
+        Ok(RenewalCall { future: Box::pin(future), sent_at: Instant::now() })
     }
 
     fn connect(&self) -> Result<link::Client, RenewError> {
@@ -422,12 +424,12 @@ impl LeaseConnection {
     }
 
     /// Records whether the coordinator is directly reachable at its roster address, and logs when
-    /// it starts or stops responding. `error` is `None` if the renewal was answered.
+    /// it starts or stops responding. `error` is `None` if the renewal got a valid response.
     fn record_outcome(&mut self, error: Option<&RenewError>) {
-        let has_answered = error.is_none();
+        let has_valid_response = error.is_none();
         if self.current_relay_address.is_none() {
-            let is_reachable =
-                has_answered && *self.addresses.address_to_try() == self.addresses.roster_address;
+            let is_reachable = has_valid_response
+                && *self.addresses.address_to_try() == self.addresses.roster_address;
             self.connections.pacing.unreachable_addresses.send_if_modified(|unreachable| {
                 if is_reachable {
                     unreachable.remove(&self.addresses.roster_address)
@@ -436,10 +438,10 @@ impl LeaseConnection {
                 }
             });
         }
-        if has_answered && self.current_relay_address.is_none() {
+        if has_valid_response && self.current_relay_address.is_none() {
             self.fallback.reset();
         }
-        if self.is_responding.replace(has_answered) == Some(has_answered) {
+        if self.is_responding.replace(has_valid_response) == Some(has_valid_response) {
             return;
         }
         let member = self.member;
@@ -474,19 +476,20 @@ impl Drop for LeaseConnection {
 
 /// Waits for the answer to the late call, and takes that call out of `slot`. Never returns if there
 /// is no late call, or if it fails. A failed call is dropped.
-async fn wait_for_late_reply(slot: &mut Option<LateCall>) -> (Reply, LateCall) {
+async fn wait_for_late_response(slot: &mut Option<LateCall>) -> (CompletedCall, LateCall) {
     if let Some(LateCall { call, .. }) = slot {
         let sent_at = call.sent_at;
-        let outcome = timeout_at(sent_at + EXTENDED_TIMEOUT_MAX, &mut call.reply).await;
+        let outcome = timeout_at(sent_at + EXTENDED_TIMEOUT_MAX, &mut call.future).await;
         if let Some(late_call) = slot.take()
             && let Ok((client, Ok(response))) = outcome
         {
-            return (Reply { response, client, sent_at }, late_call);
+            return (CompletedCall { response, client, sent_at }, late_call);
         }
     }
     std::future::pending().await
 }
 
+/// Converts the protobuf message into the type that the lease renewer receives.
 fn decode_response(
     member: MemberId,
     response: RenewResponse,

@@ -137,8 +137,9 @@ pub(crate) struct SessionState {
     pub(crate) setup_target: watch::Sender<SetupTarget>,
     /// The sequence number of the last health check that the leader requested.
     pub(crate) requested_check_number: watch::Sender<u32>,
-    /// How many times operators have accepted the current state of the node's network links; `None`
-    /// if they never have, or until the leader has sent the number.
+    /// How many times operators have reset the baseline of the node's network links, which accepts
+    /// their current state as normal. `None` if they never have, or until the leader has sent the
+    /// number.
     pub(crate) link_reset_number: watch::Sender<Option<u32>>,
     /// The paths to check; `None` until the leader has sent the list.
     pub(crate) path_checks: watch::Sender<Option<Vec<PathCheck>>>,

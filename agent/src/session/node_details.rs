@@ -54,18 +54,6 @@ pub(crate) fn build_node_details(host: &HostInfo, probe_result: &ProbeResult) ->
         driver_version: versions.driver.clone(),
         nvml_version: versions.nvml.clone(),
         cuda_version: versions.cuda.clone(),
-        // Stuck processes.
-        stuck: Vec::new(),
-        suspects: Vec::new(),
-        // Delayed log exports.
-        late: Vec::new(),
-        conditions: Vec::new(),
-        // Slow prepare steps.
-        preparing: Vec::new(),
-        mounts: Vec::new(),
-        // The directories that the node's file server serves.
-        served: Vec::new(),
-        pool_images: Vec::new(),
         memory_reserved_bytes: host.memory_reserved_bytes,
         gpus: probe_result
             .scan
@@ -73,6 +61,18 @@ pub(crate) fn build_node_details(host: &HostInfo, probe_result: &ProbeResult) ->
             .iter()
             .map(|probed_gpu| build_gpu_facts(probed_gpu, probe_result))
             .collect(),
+        suspects: Vec::new(),
+        conditions: Vec::new(),
+        mounts: Vec::new(),
+        pool_images: Vec::new(),
+        // Stuck processes.
+        stuck: Vec::new(),
+        // Delayed log exports.
+        late: Vec::new(),
+        // Slow prepare steps.
+        preparing: Vec::new(),
+        // The directories that the node's file server serves.
+        served: Vec::new(),
     }
 }
 

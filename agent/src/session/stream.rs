@@ -96,13 +96,14 @@ pub(crate) enum StreamError {
         /// The incarnation that the node follows.
         node_incarnation: Incarnation,
     },
-    /// A message is empty, arrived before the `Welcome`, or names a new setup without its script.
+    /// A message is empty, or arrived before the `Welcome`. Or it has the id of a new setup script
+    /// for the pool, but not the script.
     #[error("protocol violation by the leader: {0}")]
     Protocol(&'static str),
     /// A message cannot be decoded.
     #[error("cannot decode a message from the leader: {0}")]
     Payload(#[from] PayloadError),
-    /// The pool's setup exceeds a limit.
+    /// The pool's setup script or its settings exceed a limit.
     #[error("the leader sent an invalid setup: {0}")]
     InvalidSetup(String),
     /// A file server export is not allowed.
@@ -452,6 +453,8 @@ impl ControlStream<'_> {
 
     fn on_pong(&self, pong: &internal::Pong) {
         self.shared.cluster.record_lease_duration(pong.lease_ms);
+        // This number rises whenever an operator accepts the state of the node's network links as
+        // normal.
         self.shared.link_reset_number.send_if_modified(|number| {
             std::mem::replace(number, pong.link_reset_number) != pong.link_reset_number
         });
@@ -604,8 +607,8 @@ impl ControlStream<'_> {
     fn hello_message(&self) -> Result<AgentMessage, StreamError> {
         let evacuation = self.shared.evacuation.answer_to_leader.borrow().clone();
         let inventory = Inventory { evacuation, ..self.shared.inventory.borrow().clone() };
-        // Older coordinators cannot decode all of an inventory. So send a version that they can
-        // decode, and also the full inventory if that differs.
+        // Older coordinators can decode only the inventory fields of the feature level
+        // `EXPERIMENTS`. So send an inventory with only those, and also the full one if it differs.
         let compatible_inventory = inventory.clone().restricted_to_level(feature::EXPERIMENTS);
         let is_reduced = compatible_inventory != inventory;
         Ok(agent_message(Outbound::Hello(Hello {
@@ -736,12 +739,13 @@ async fn apply_desired_set(
         save_result.expect("writing a file does not panic").map_err(FatalError::from)?;
     }
     // Find the assignments that need a gang link, a connection between the shims of different
-    // nodes. Shims on a single host link without their agents, so only the case of several hosts
-    // matters here.
-    let is_single_host = false;
+    // nodes. If all nodes share one host, their shims connect without the agents. So the agent only
+    // needs the answer for a gang on several hosts.
     let ids_needing_gang_link: Vec<AssignmentId> = details
         .iter()
-        .filter(|(_, assignment_details)| assignment_details.needs_gang_link(is_single_host))
+        .filter(|(_, assignment_details)| {
+            assignment_details.needs_gang_link(/* is_single_host */ false)
+        })
         .map(|(id, _)| *id)
         .collect();
     shared.driver.apply_desired_set(desired_set, details).await?;

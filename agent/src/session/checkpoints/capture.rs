@@ -11,7 +11,7 @@ use yard_common::image::Digest;
 use yard_core::checkpoints::{Archive, CaptureRequest, PartEvent};
 use yard_runtime::digest::Hash;
 
-/// How often the files are checked while the checkpoint is incomplete.
+/// How often the files are checked for changes.
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How long the ranks of this node may take to finish their files after the report.
 const READY_TIMEOUT: Duration = Duration::from_secs(10 * 60);
@@ -30,9 +30,9 @@ enum TryResult {
     Superseded,
 }
 
-/// Captures a part, and captures it again whenever its files change: a rank on this node may
-/// finish after the rank that reported the checkpoint. This Tokio task is aborted once the
-/// checkpoint is complete.
+/// Captures a part, and captures it again whenever its files change: a rank on this node may finish
+/// after the rank that reported the checkpoint. This Tokio task is aborted once the cluster has
+/// recorded the captures of all parts of the checkpoint.
 pub(super) async fn run(session: Arc<SessionState>, request: CaptureRequest) {
     let directory =
         CheckpointDirectory::of(&session.paths, request.assignment, &session.agent_executable);
@@ -98,6 +98,8 @@ async fn capture_once(
     let started_at = SystemTime::now();
     let report = request.report.as_ref();
     let checkpoint = report.map(|report| (&*report.path, report.step));
+    // The time of the job's report is best known on the reporting node, whose shim accepted it. The
+    // other nodes only know the later time at which the coordinators committed it.
     let committed_wall_ms = report.map_or(0, |report| report.wall_ms);
     // Round up to the end of that millisecond, since the times of files are more precise.
     let committed_at = SystemTime::UNIX_EPOCH + Duration::from_millis(committed_wall_ms + 1);

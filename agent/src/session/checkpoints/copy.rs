@@ -25,11 +25,11 @@ use yard_runtime::backoff::Backoff;
 const RETRY_DELAY_MS_MIN: u64 = 250;
 /// The longest delay between two tries.
 const RETRY_DELAY_MS_MAX: u64 = 30_000;
-/// The first backoff step before a finished replication or upload is repeated, if the node's work
-/// still lists it. The step is long, since each repetition transfers the whole archive.
-const REPEAT_STEP_MS_MIN: u64 = 20_000;
-/// The longest step of that backoff.
-const REPEAT_STEP_MS_MAX: u64 = 160_000;
+/// The initial backoff before a finished replication or upload is repeated, if the node's work
+/// still lists it. The backoff is long, since each repetition transfers the whole archive.
+const REPEAT_BACKOFF_MS_MIN: u64 = 20_000;
+/// The longest backoff before such a repetition.
+const REPEAT_BACKOFF_MS_MAX: u64 = 160_000;
 /// How many uploads must fail before a cause that may be temporary is reported. A restart of a
 /// coordinator must not raise a warning.
 const FAILED_UPLOADS_BEFORE_REPORT: u32 = 5;
@@ -41,7 +41,7 @@ const QUEUED_PIECES_MAX: usize = 8;
 /// Performs one duty for an archive.
 pub(super) async fn run(session: Arc<SessionState>, work: ArchiveWork) {
     let mut next_location = Some(work.location);
-    let mut backoff = Backoff::new(REPEAT_STEP_MS_MIN, REPEAT_STEP_MS_MAX);
+    let mut backoff = Backoff::new(REPEAT_BACKOFF_MS_MIN, REPEAT_BACKOFF_MS_MAX);
     while let Some(location) = next_location {
         match work.duty {
             ArchiveDuty::Keep => return report_if_missing(&session, &location).await,
@@ -86,13 +86,13 @@ async fn missing_copy_event(
     checkpoints: &NodeCheckpoints,
     location: &PartLocation,
 ) -> Option<PartEvent> {
+    // The `PartReader` below starts with this node's copy only if this node is a holder. Otherwise
+    // the event would name another copy, which may be the only intact one.
     let location = checkpoints.wait_until_holder(location.id, &cluster.node_name).await;
     let result = checkpoints.store.open(&location.hash.0);
     if !result.is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
         return None;
     }
-    // This node is a holder, so it is the reader's first source. Otherwise the event would name
-    // another copy, which may be the only intact one.
     let mut reader = PartReader::new(cluster, checkpoints, &location);
     reader.abandon_source(SourceError::Lost("it has no copy".into()))
 }
@@ -177,7 +177,7 @@ async fn upload(session: &SessionState, location: &PartLocation) {
         // A coordinator refuses a damaged archive, so check once whether that is the cause.
         if failure_count == FAILED_UPLOADS_BEFORE_VERIFICATION
             && !is_full
-            && !is_own_copy_intact(session, location).await
+            && !verify_own_copy_or_report_loss(session, location).await
         {
             return;
         }
@@ -196,15 +196,16 @@ async fn upload(session: &SessionState, location: &PartLocation) {
     }
 }
 
-/// Verifies this node's copy, and reports it as lost if it is missing or damaged. A copy that is
-/// only temporarily unreadable counts as intact.
-async fn is_own_copy_intact(session: &SessionState, location: &PartLocation) -> bool {
+/// Verifies this node's copy, and reports it as lost if it is missing or damaged. Returns whether
+/// the copy is intact. A copy that is only temporarily unreadable counts as intact.
+async fn verify_own_copy_or_report_loss(session: &SessionState, location: &PartLocation) -> bool {
     let mut reader = PartReader::new(&session.cluster, &session.checkpoints, location);
     let Ok(Err(error @ SourceError::Lost(_))) =
         copy_and_verify(&mut reader, location, io::sink()).await
     else {
         return true;
     };
+    // Skipping the copy reports its loss.
     reader.skip_source(error).await;
     false
 }
@@ -213,6 +214,8 @@ async fn is_own_copy_intact(session: &SessionState, location: &PartLocation) -> 
 fn warn_in_logs(session: &SessionState, location: &PartLocation, cause: &str) {
     let work = session.checkpoints.work.borrow();
     let assignments = work.iter().flat_map(|work| &work.assignments);
+    // A checkpoint without a step holds only files that the job has not reported, such as a final
+    // model.
     let subject = location.step.map_or("the last files".to_string(), |step| format!("step {step}"));
     for assignment in assignments.filter(|assignment| assignment.task == location.id.task) {
         let directory =

@@ -49,8 +49,8 @@ pub(crate) async fn run(session: Arc<SessionState>, stop: CancellationToken) {
             needed_hashes.extend(work.archives.iter().map(|archive| archive.location.hash.0));
             unconfirmed_replicas.update(&work, started_at.elapsed().as_millis() as u64);
             needed_hashes.extend(unconfirmed_replicas.hashes().map(|hash| hash.0));
-            let captured_parts = work.captures.iter().map(|capture| capture.part).collect();
-            session.checkpoints.store.delete_unneeded(needed_hashes, &captured_parts).await;
+            let parts_to_capture = work.captures.iter().map(|capture| capture.part).collect();
+            session.checkpoints.store.delete_unneeded(needed_hashes, &parts_to_capture).await;
         }
         tokio::select! {
             () = stop.cancelled() => return,

@@ -102,9 +102,9 @@ impl AttemptRef {
 
     /// The gang-wide number of the assignment's first rank; `None` if that is not known yet.
     ///
-    /// The shim's input is deleted when the assignment is released, but a first-rank file stays
-    /// with the logs. Without that file, all logs of the attempt on this node belong to one
-    /// assignment, so the lowest rank that has a log is the first.
+    /// The shim's input is deleted when the assignment is released. If this node has several
+    /// assignments of the attempt, a first-rank file for each stays with the logs. Otherwise all
+    /// logs here belong to one assignment, so the lowest rank that has a log is the first.
     pub(super) fn first_rank(&self) -> Result<Option<u32>, DataError> {
         if let Some(shim_input) = self.read_shim_input() {
             return Ok(Some(shim_input.assignment.first_rank()));

@@ -1,6 +1,8 @@
 //! Serves the files of a managed checkpoint from this node's archive, for downloads of a checkpoint
 //! that has no durable copy.
 //!
+//! In the error messages, "it" is this node. The coordinator puts the node's name before them.
+//!
 //! **Invariant.** If a request has a file's hash, no byte is sent before the whole file is
 //! verified. An error after the first bytes would come too late: a client resumes an interrupted
 //! download, and so would keep the damaged bytes.

@@ -206,6 +206,8 @@ impl FileRequest {
                 let files = files
                     .into_iter()
                     .map(|(path, hash)| RequestedFile { path, known_sha256: hash.into() });
+                // The agent requests `Batch` only for volumes. It reads batches from an attempt's
+                // directories itself.
                 let mut replies = Tree::on_volume(base_dir, path).serve(files.collect())?;
                 Ok(replies.try_for_each(|reply| send_reply(output, reply))?)
             }
@@ -234,6 +236,9 @@ fn open_base_and_switch_user(
     };
     match base {
         BaseDir::Attempt(base_path) => {
+            // The job does create files in this directory. But the owner checks that
+            // `EntryCreator::Job` adds are not needed, because this process switches to the job's
+            // user below.
             let base_dir = SafeRoot::open(base_path.as_ref(), EntryCreator::Agent)?;
             let metadata = base_dir.open_directory("")?.metadata();
             let metadata = metadata.map_err(|error| DataError::io(error.to_string()))?;

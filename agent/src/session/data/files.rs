@@ -72,6 +72,7 @@ pub(super) fn resolve_root(
                 path_in_output.into(),
             ))
         }
+        // Coordinators serve the listings and reads of uploaded code, so only a write arrives here.
         FileRoot::Code => Err(DataError::not_allowed(
             "the uploaded code cannot be changed; the copy of a running job is in scratch/code",
         )),
@@ -367,9 +368,15 @@ pub(super) async fn handle_write(
         .map(|identity| (identity.uid, identity.gid, identity.groups));
     let base = BaseDir::Attempt(base_path.to_string_lossy().into_owned());
     let file_request = FileRequest { base, identity, operation: Operation::Write(path) };
-    let flush_dir = None;
-    run_helper(&session.agent_executable, &file_request, flush_dir, replies, Some(upload_stream))
-        .await
+    let volume_dir_to_flush = None;
+    run_helper(
+        &session.agent_executable,
+        &file_request,
+        volume_dir_to_flush,
+        replies,
+        Some(upload_stream),
+    )
+    .await
 }
 
 #[cfg(test)]

@@ -2,12 +2,13 @@
 //!
 //! A **mark** records the size of a stream at a point in time. It *covers* the bytes up to that
 //! size. Each periodic scan of the logs adds a mark to every stream that has grown, so the bytes
-//! that no mark covers yet are the newest. The recorded order of the attempt's writes adds finer
-//! marks. [`StreamTimestamps`] holds the marks of one stream.
+//! that no mark covers yet are the newest. The shim also records a stream's size whenever the
+//! writes switch to another stream, which gives further marks between the scans.
+//! [`StreamTimestamps`] holds the marks of one stream.
 //!
 //! The merge yields **pieces**: consecutive bytes of one stream, or a gap, where bytes were
-//! deleted. A piece ends before the first byte that is newer than another stream's next byte, but
-//! is extended to the end of its line if the line is complete.
+//! deleted. A piece ends where another stream has older data. If that is within a complete line,
+//! the piece is extended to the end of the line.
 
 use super::DataError;
 use super::logs::log_error_to_data_error;
@@ -126,20 +127,20 @@ fn read_oldest_marked_piece(
     read_piece(cursor, len, Some(wall_ms))
 }
 
-/// Reads up to `bytes_max` bytes. If that limit falls within a line, also reads the rest of the
-/// line, provided that its end is within [`LINE_EXTENSION_BYTES_MAX`].
+/// Reads `target_len` bytes, or fewer if fewer are available. If that length ends within a line,
+/// also reads the rest of the line, provided that its end is within [`LINE_EXTENSION_BYTES_MAX`].
 fn read_piece(
     cursor: &mut LogCursor,
-    bytes_max: usize,
+    target_len: usize,
     written_wall_ms: Option<u64>,
 ) -> Result<Option<NextPiece>, DataError> {
     let Some(reader) = &cursor.reader else { return Ok(None) };
     let LogCursor { local_rank, kind, offset, .. } = *cursor;
-    let mut piece = reader.read(offset, bytes_max).map_err(log_error_to_data_error)?;
+    let mut piece = reader.read(offset, target_len).map_err(log_error_to_data_error)?;
     match &mut piece {
         LogPiece::Bytes(bytes) if bytes.is_empty() => return Ok(None),
         LogPiece::Bytes(bytes) => {
-            if bytes.len() == bytes_max && bytes.last() != Some(&b'\n') {
+            if bytes.len() == target_len && bytes.last() != Some(&b'\n') {
                 let next_offset = offset + bytes.len() as u64;
                 if let LogPiece::Bytes(following_bytes) = reader
                     .read(next_offset, LINE_EXTENSION_BYTES_MAX)

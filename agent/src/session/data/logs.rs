@@ -45,7 +45,7 @@ pub(super) async fn handle_request(
         cursors,
         start_filter,
         should_split_by_time: request.include_times,
-        is_prepare_log: request.read_prepare_log,
+        reads_non_rank_files: request.read_prepare_log,
         first_rank: None,
         has_opened_existing_files: false,
     };
@@ -85,8 +85,9 @@ struct LogFiles {
     start_filter: StartFilter,
     /// Whether pieces are split where the timestamp changes.
     should_split_by_time: bool,
-    /// Whether the request is for the log of the prepare steps, instead of the ranks' logs.
-    is_prepare_log: bool,
+    /// Whether the request is for files other than the ranks' logs: the log of the prepare steps,
+    /// the findings, the records of job steps, or the stacks at a failure.
+    reads_non_rank_files: bool,
     /// The gang-wide number of the assignment's first rank; `None` until it is known.
     first_rank: Option<u32>,
     /// Whether the files that existed at the start of the request have been opened. Files that
@@ -174,7 +175,7 @@ async fn send_end_markers(
 impl LogFiles {
     /// Opens the files that have appeared, and reads the next piece in write order.
     fn next_piece(&mut self, has_attempt_finished: bool) -> Result<Option<NextPiece>, DataError> {
-        if self.first_rank.is_none() && !self.is_prepare_log {
+        if self.first_rank.is_none() && !self.reads_non_rank_files {
             self.first_rank = self.attempt_ref.first_rank()?;
         }
         for index in 0..self.cursors.len() {
@@ -184,7 +185,7 @@ impl LogFiles {
         }
         // The logs of ranks cannot be opened until `first_rank` is known. Before that, files may
         // exist that the loop above has not opened.
-        self.has_opened_existing_files |= self.is_prepare_log || self.first_rank.is_some();
+        self.has_opened_existing_files |= self.reads_non_rank_files || self.first_rank.is_some();
         read_next_piece(&mut self.cursors, self.should_split_by_time)
     }
 
@@ -196,7 +197,7 @@ impl LogFiles {
     ) -> Result<(), DataError> {
         let LogCursor { local_rank, kind, offset, is_resumed, .. } = self.cursors[cursor_index];
         let requested_log = self.open_requested_log(local_rank, kind)?;
-        let fallback = if self.is_prepare_log {
+        let fallback = if self.reads_non_rank_files {
             None
         } else {
             let rank_log = requested_log.as_ref();
@@ -227,13 +228,12 @@ impl LogFiles {
         kind: StreamKind,
     ) -> Result<Option<LogStreamReader>, DataError> {
         let logs = &self.logs;
-        if !self.is_prepare_log {
+        if !self.reads_non_rank_files {
             let Some(first_rank) = self.first_rank else { return Ok(None) };
             let rank = AttemptRef::global_rank(first_rank, local_rank)?;
             return open_if_exists(logs, WriterId::Rank(rank), kind);
         }
-        // In a request for the prepare log, reserved values of `local_rank` select the attempt's
-        // other files.
+        // In such a request, `local_rank` is not a rank, and selects a file instead.
         Ok(match local_rank {
             Finding::FINDINGS_FILE_LOCAL_RANK => logs.open_findings(),
             yard_steps::record::RECORDS_LOCAL_RANK => logs.open_step_records(),

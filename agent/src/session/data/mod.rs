@@ -1,9 +1,9 @@
 //! Serves data requests, such as those for logs, files, `exec` and `forward`. The control stream
-//! announces a request with a ticket, a token that identifies it. The agent connects to the
-//! coordinator that received the request from the client, presents the ticket, receives the
-//! request, and replies. Only requests with a small response share the persistent connection to
-//! that coordinator. Every other request gets its own connection, so that bulk data delays nothing
-//! else.
+//! announces only a *ticket*, a token that identifies the request. The coordinator that the client
+//! called keeps the request itself. The agent connects to that coordinator, exchanges the ticket
+//! for the request, and replies. Only requests with a small response share the persistent
+//! connection to that coordinator. Every other request gets its own connection, so that bulk data
+//! delays nothing else.
 
 mod attempt_ref;
 mod checkpoint;
@@ -75,10 +75,12 @@ impl DataError {
         DataError { kind: DataErrorKind::NotAllowed, message: message.into() }
     }
 
+    /// The request itself exceeds a limit.
     fn limit_exceeded(message: impl Into<String>) -> DataError {
         DataError { kind: DataErrorKind::Limit, message: message.into() }
     }
 
+    /// The agent cannot serve the request now, but a retry may succeed.
     fn busy(message: impl Into<String>) -> DataError {
         DataError { kind: DataErrorKind::Busy, message: message.into() }
     }
@@ -153,11 +155,12 @@ impl From<Disconnected> for ServeError {
 /// The data requests in progress. They outlive the control stream that announced them.
 #[derive(Debug)]
 pub(super) struct DataRequests {
+    /// The state of the agent's session with the cluster, which all handlers share.
     session: Arc<SessionState>,
     request_limiter: RequestLimiter,
     /// Limits how many refusals of excess requests are being sent at the same time.
     refusal_limiter: RequestLimiter,
-    /// Limits `exec` and `forward` sessions, which also count as requests.
+    /// Limits `exec` and `forward` requests, which also count toward `request_limiter`.
     interactive_limiter: RequestLimiter,
     handlers: JoinSet<()>,
 }
@@ -174,18 +177,18 @@ impl DataRequests {
     }
 
     /// Spawns a Tokio task that serves the announced request, or reports that a limit is reached.
-    pub(super) fn spawn_handler(&mut self, call: DataCall) {
+    pub(super) fn spawn_handler(&mut self, announcement: DataCall) {
         while let Some(result) = self.handlers.try_join_next() {
             log_panic(result);
         }
-        let (permit, reached_limit) = match self.request_limiter.try_acquire(call.user_id) {
+        let (permit, reached_limit) = match self.request_limiter.try_acquire(announcement.user_id) {
             Ok(permit) => (permit, None),
-            Err(reached_limit) => match self.refusal_limiter.try_acquire(call.user_id) {
+            Err(reached_limit) => match self.refusal_limiter.try_acquire(announcement.user_id) {
                 Ok(permit) => (permit, Some(reached_limit)),
                 Err(_) => {
                     // No reply is sent, so the request will time out on the coordinator.
                     tracing::warn!(
-                        user = call.user_id,
+                        user = announcement.user_id,
                         "dropped a data request: too many are in progress"
                     );
                     return;
@@ -195,10 +198,14 @@ impl DataRequests {
         let session = self.session.clone();
         let interactive_limiter = self.interactive_limiter.clone();
         self.handlers.spawn(async move {
-            let member = call.member_id;
-            if let Err(error) =
-                connect_and_serve(&session, call, (permit, reached_limit), &interactive_limiter)
-                    .await
+            let member = announcement.member_id;
+            if let Err(error) = connect_and_serve(
+                &session,
+                announcement,
+                (permit, reached_limit),
+                &interactive_limiter,
+            )
+            .await
             {
                 tracing::warn!(member, error, "cannot serve a data request");
             }
@@ -226,17 +233,17 @@ fn log_panic(result: Result<(), tokio::task::JoinError>) {
 /// instead.
 async fn connect_and_serve(
     session: &Arc<SessionState>,
-    call: DataCall,
+    announcement: DataCall,
     (permit, reached_limit): (RequestPermit, Option<LimitReached>),
     interactive_limiter: &RequestLimiter,
 ) -> Result<(), String> {
-    let mut client = session.cluster.client_for_call(&call)?;
+    let mut client = session.cluster.client_for_call(&announcement)?;
     let (reply_tx, reply_rx) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
     let replies = ReplySender { queue: reply_tx };
     let timeout_error = |_| "the coordinator does not respond".to_string();
     let disconnect_error = |Disconnected| "the coordinator disconnected".to_string();
     // Queue the ticket first, so that it is sent as the stream opens.
-    replies.send(Reply::Ticket(call.ticket)).await.map_err(disconnect_error)?;
+    replies.send(Reply::Ticket(announcement.ticket)).await.map_err(disconnect_error)?;
     let response = timeout(REQUEST_TIMEOUT, client.data(ReceiverStream::new(reply_rx))).await;
     let response =
         response.map_err(timeout_error)?.map_err(|status| link::describe_status(&status))?;
@@ -256,20 +263,20 @@ async fn connect_and_serve(
         if let Some(reached_limit) = reached_limit {
             sleep(LIMIT_ERROR_DELAY).await;
             // The message to the user calls data requests "questions".
-            return Err(limit_reached_error(node_name, "questions", reached_limit));
+            return Err(busy_error(node_name, "questions", reached_limit));
         }
         let acquire_interactive_permit = |requester: Requester| {
             interactive_limiter
                 .try_acquire(requester)
-                .map_err(|limit| limit_reached_error(node_name, "sessions", limit))
+                .map_err(|limit| busy_error(node_name, "sessions", limit))
         };
         match request {
             Request::Exec(request) => {
-                let _permit = acquire_interactive_permit(call.user_id)?;
+                let _permit = acquire_interactive_permit(announcement.user_id)?;
                 exec::handle_request(session, request, &replies, &mut inputs).await
             }
             Request::Forward(request) => {
-                let _permit = acquire_interactive_permit(call.user_id)?;
+                let _permit = acquire_interactive_permit(announcement.user_id)?;
                 forward::handle_request(session, request, &replies, &mut inputs).await
             }
             Request::Gang(request) => {
@@ -307,11 +314,7 @@ async fn connect_and_serve(
     Ok(())
 }
 
-fn limit_reached_error(
-    node_name: &str,
-    request_kind: &str,
-    reached_limit: LimitReached,
-) -> ServeError {
+fn busy_error(node_name: &str, request_kind: &str, reached_limit: LimitReached) -> ServeError {
     DataError::busy(format!(
         "node {node_name} cannot accept more {request_kind} from you now: {reached_limit}"
     ))

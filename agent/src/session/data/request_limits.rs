@@ -48,8 +48,8 @@ impl RequestLimits {
     };
 }
 
-/// Which limit was reached. The message is the end of a sentence about the requests that are open
-/// on a node.
+/// Which limit was reached. The message follows "node NAME cannot accept more REQUESTS from you
+/// now: ", in `busy_error`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum LimitReached {
     /// The per-user limit, with its value.

@@ -147,7 +147,6 @@ fn validate_relative_path(path: &str) -> Result<PathBuf, DataError> {
     Ok(if path.as_os_str().is_empty() { PathBuf::from(".") } else { path.to_path_buf() })
 }
 
-/// The suffix `_as_root` of a test's name only means that the test must be run by the root user.
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -197,7 +196,7 @@ mod tests {
     }
 
     #[test]
-    fn files_are_opened_with_the_job_users_permissions_as_root() {
+    fn files_are_opened_with_the_job_users_permissions_when_tested_as_root() {
         assert!(geteuid().is_root(), "this test needs root: run it with sudo");
         let nobody_id = 65_534;
         let (_directory, root) = create_job_root();
@@ -220,7 +219,7 @@ mod tests {
     /// Some kernels forbid hard links to other users' files. The test creates the links as root, to
     /// imitate a user on a kernel that allows them.
     #[test]
-    fn a_hard_link_to_another_users_file_is_rejected_as_root() {
+    fn a_hard_link_to_another_users_file_is_rejected_when_tested_as_root() {
         assert!(geteuid().is_root(), "this test needs root: run it with sudo");
         let nobody_id = 65_534;
         let (directory, root) = create_job_root();

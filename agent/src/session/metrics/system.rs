@@ -78,9 +78,9 @@ impl SystemSeries {
     ) -> Option<GpuIdleTime> {
         let RecordingKey { job_id, task, attempt, first_rank } = key;
         let recording = self.unsent_recordings.entry(key).or_default();
-        // A recording lists the numbers of the batches that it contains. Here these numbers are the
-        // milliseconds that the sample covers. A counter would not be unique, since it would
-        // restart with the agent.
+        // A recording identifies its data by unique *batch numbers*. A counter would not be unique,
+        // since it would restart with the agent. So each wall-clock millisecond since the previous
+        // sample serves as one batch number.
         recording.add_batch_numbers(Some(previous_sample.sampled_wall_ms..wall_ms));
         for (name, value) in [
             ("cpus", sample.rates.map(|rates| rates.cpu_milli as f64 / 1e3)),

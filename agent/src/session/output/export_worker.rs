@@ -3,9 +3,9 @@
 //! source of its log data, such as a rank.
 //!
 //! **Invariants:** the size of the destination file determines where a piece is written, so an
-//! interrupted writer and its successor write the same bytes at the same offsets. A marker line
-//! stands for any data that the node no longer has. A round may hang for as long as the file system
-//! does; no other Tokio task waits for it.
+//! interrupted writer process and its successor write the same bytes at the same offsets. A marker
+//! line stands for any data that the node no longer has. A round may hang for as long as the file
+//! system does; no other Tokio task waits for it.
 
 use super::exported_offsets::{ExportedOffsets, StreamId};
 use super::monitor::TaskAttempt;
@@ -247,7 +247,7 @@ impl ExportWorker {
         };
         let len = data.len() as u64;
         let reply = self
-            .request_from_writer(&WriterRequest::Write { path, offset: file_offset, data })
+            .call_writer_process(&WriterRequest::Write { path, offset: file_offset, data })
             .await;
         let Some(position) = self.positions.get_mut(&stream_id) else {
             return reply.map(|_| false);
@@ -280,7 +280,7 @@ impl ExportWorker {
         stream_path: PathBuf,
     ) -> Result<StreamPosition, ExportError> {
         let open_request = WriterRequest::Open { path: path.clone(), acknowledged_len };
-        let WriterReply::Size(file_len) = self.request_from_writer(&open_request).await? else {
+        let WriterReply::Size(file_len) = self.call_writer_process(&open_request).await? else {
             return Err(ExportError::Destination(Errno::EPROTO, path));
         };
         let needs_reopen = false;
@@ -297,7 +297,7 @@ impl ExportWorker {
                 // The marker line was written only in part.
                 let data = mapping.gap_marker.clone().into_bytes();
                 let offset = marker_start;
-                self.request_from_writer(&WriterRequest::Write {
+                self.call_writer_process(&WriterRequest::Write {
                     path: path.clone(),
                     offset,
                     data,
@@ -334,7 +334,7 @@ impl ExportWorker {
             .map(|(_, position)| position.path.clone())
             .collect();
         for path in paths {
-            self.request_from_writer(&WriterRequest::Close(path)).await?;
+            self.call_writer_process(&WriterRequest::Close(path)).await?;
         }
         self.positions.retain(|id, _| !belongs_to_attempt(id));
         self.exported_offsets.remove_attempt(pending.attempt);
@@ -353,19 +353,19 @@ impl ExportWorker {
 
     /// Sends a request to the writer process. Starts a new process if there is none, or if the last
     /// one has failed; all files must then be reopened.
-    async fn request_from_writer(
+    async fn call_writer_process(
         &mut self,
         request: &WriterRequest,
     ) -> Result<WriterReply, ExportError> {
-        let mut writer = match self.writer_process.take() {
-            Some(writer) => writer,
+        let mut process = match self.writer_process.take() {
+            Some(process) => process,
             None => {
                 self.positions.values_mut().for_each(|position| position.needs_reopen = true);
                 WriterProcess::start(&self.agent_executable, &self.target).await?
             }
         };
-        let reply = writer.request(request).await?;
-        self.writer_process = Some(writer);
+        let reply = process.request(request).await?;
+        self.writer_process = Some(process);
         match reply {
             WriterReply::Failed(errno) => {
                 Err(ExportError::Destination(Errno::from_raw(errno), request.path().to_string()))

@@ -20,10 +20,10 @@ impl LostLogs {
     }
 
     /// Removes and returns the newest attempts, to add them to a round of replication. The round
-    /// already contains `backlog_len` other finished attempts, and is filled up to
+    /// already contains `round_len` other finished attempts, and is filled up to
     /// `LOST_LOGS_PER_ROUND_MAX`.
-    pub(super) fn take_for_round(&self, backlog_len: usize) -> Vec<TaskAttempt> {
+    pub(super) fn take_for_round(&self, round_len: usize) -> Vec<TaskAttempt> {
         let mut queue = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        (backlog_len..LOST_LOGS_PER_ROUND_MAX).map_while(|_| queue.pop_last()).collect()
+        (round_len..LOST_LOGS_PER_ROUND_MAX).map_while(|_| queue.pop_last()).collect()
     }
 }

@@ -104,9 +104,9 @@ impl LogReplicator {
         let finished_attempts =
             self.retry_deadlines.keys().filter(|attempt| !running_attempts.contains(attempt));
         let finished_attempts: BTreeSet<TaskAttempt> = finished_attempts.copied().collect();
-        let active_attempts: BTreeSet<TaskAttempt> =
+        let running_or_finished_attempts: BTreeSet<TaskAttempt> =
             running_attempts.into_iter().chain(self.retry_deadlines.keys().copied()).collect();
-        let attempts: Vec<TaskAttempt> = active_attempts.iter().copied().collect();
+        let attempts: Vec<TaskAttempt> = running_or_finished_attempts.iter().copied().collect();
         if attempts.is_empty() {
             return self;
         }
@@ -144,7 +144,7 @@ impl LogReplicator {
                     && !retry_deadlines.contains_key(attempt)
             };
             progress.sent_offsets.retain(|(attempt, ..), _| {
-                active_attempts.contains(attempt) && !has_left_backlog(attempt)
+                running_or_finished_attempts.contains(attempt) && !has_left_backlog(attempt)
             });
         }
         self
@@ -480,7 +480,7 @@ mod tests {
     }
 
     #[test]
-    fn a_round_respects_its_budget_and_reports_complete_attempts() {
+    fn a_round_respects_its_budget_and_reports_up_to_date_attempts() {
         let directory = tempfile::tempdir().unwrap();
         let paths = Paths::new(directory.path());
         let attempt = |task| TaskAttempt { job: JobId(8), task, number: AttemptNumber(1) };

@@ -20,8 +20,8 @@ use yard_core::agent::AssignmentId;
 /// How long the libraries have to answer. PyTorch polls its pipe once a second.
 const TIMEOUT: Duration = Duration::from_secs(4);
 const DUMP_POLL_INTERVAL: Duration = Duration::from_millis(100);
-/// How many nodes of a gang query the RAS status. Each gets the status of the whole job, but one
-/// node is not enough, since its process may be stopped and unable to answer.
+/// How many nodes of a gang query their local RAS server. Each server reports the status of the
+/// whole job, but one is not enough, since its process may be stopped and unable to answer.
 const RAS_NODE_COUNT: u32 = 2;
 
 /// The results of querying NCCL and PyTorch in one assignment.
@@ -72,8 +72,8 @@ pub(super) fn collect(paths: &Paths, id: AssignmentId, target: &ProbeTarget) -> 
     collected
 }
 
-/// The address of the task's RAS server; `None` if it has none, or if this node is not among the
-/// gang's first `RAS_NODE_COUNT` nodes.
+/// The loopback address of this assignment's RAS server; `None` if it has none, or if this node is
+/// not among the gang's first `RAS_NODE_COUNT` nodes.
 fn ras_address(shim_dir: &Path, target: &ProbeTarget) -> Option<SocketAddr> {
     let port: u16 =
         std::fs::read_to_string(shim_dir.join(NCCL_RAS_PORT_FILE)).ok()?.parse().ok()?;

@@ -35,10 +35,10 @@ struct Member {
 
 /// The ranks of a communicator that have launched the same number of collectives of one type.
 #[derive(Default)]
-struct CountGroup {
+struct CountBucket {
     collective_count: u64,
     rank_count: u64,
-    /// Empty for a large group, whose ranks NCCL does not list.
+    /// Empty for a large bucket, whose ranks NCCL does not list.
     ranks: Vec<u32>,
 }
 
@@ -111,9 +111,9 @@ fn from_json(text: &str) -> Option<BTreeSet<u32>> {
 /// Reads the text format. It does not list all ranks of a communicator, so rank numbers cannot be
 /// translated, and only world communicators are examined.
 fn from_text(text: &str) -> Option<BTreeSet<u32>> {
-    let heading_prefix = format!("#{}-", world_group(text)?);
+    let heading_prefix = format!("#{}-", world_communicator_group(text)?);
     let mut lagging_ranks = BTreeSet::new();
-    let mut groups: Vec<CountGroup> = Vec::new();
+    let mut buckets: Vec<CountBucket> = Vec::new();
     let mut heading = "";
     let mut is_in_count_list = false;
     // An empty line completes a list of counts, so add one for the last list.
@@ -125,16 +125,17 @@ fn from_text(text: &str) -> Option<BTreeSet<u32>> {
             ["Communicator", .., "operation", "counts"] => is_in_count_list = true,
             [] => {
                 let frequencies =
-                    groups.iter().map(|group| (group.collective_count, group.rank_count));
+                    buckets.iter().map(|bucket| (bucket.collective_count, bucket.rank_count));
                 let usual_count = usual_count(frequencies);
-                let behind = groups.drain(..).filter(|group| group.collective_count < usual_count);
-                lagging_ranks.extend(behind.flat_map(|group| group.ranks));
+                let behind =
+                    buckets.drain(..).filter(|bucket| bucket.collective_count < usual_count);
+                lagging_ranks.extend(behind.flat_map(|bucket| bucket.ranks));
                 is_in_count_list = false;
             }
             ["Rank", rank, "--", ..] if heading.ends_with("INCOMPLETE") => {
                 lagging_ranks.insert(rank.parse().ok()?);
             }
-            _ if is_in_count_list => read_count_line(&words, &mut groups)?,
+            _ if is_in_count_list => read_count_line(&words, &mut buckets)?,
             _ => {}
         }
     }
@@ -142,10 +143,10 @@ fn from_text(text: &str) -> Option<BTreeSet<u32>> {
 }
 
 /// Reads a line of the list that follows "Communicator ranks have different operation counts".
-fn read_count_line(words: &[&str], groups: &mut Vec<CountGroup>) -> Option<()> {
+fn read_count_line(words: &[&str], buckets: &mut Vec<CountBucket>) -> Option<()> {
     let (rank_count, ranks, description) = match words {
         ["Rank", rank, "--", ..] => {
-            groups.last_mut()?.ranks.push(rank.parse().ok()?);
+            buckets.last_mut()?.ranks.push(rank.parse().ok()?);
             return Some(());
         }
         ["Rank", rank, "has", description @ ..] => (1, vec![rank.parse().ok()?], description),
@@ -159,14 +160,14 @@ fn read_count_line(words: &[&str], groups: &mut Vec<CountGroup>) -> Option<()> {
         // The ranks have "not launched any operations".
         _ => 0,
     };
-    groups.push(CountGroup { collective_count, rank_count, ranks });
+    buckets.push(CountBucket { collective_count, rank_count, ranks });
     Some(())
 }
 
 /// The number that the summary table gives to the group of world communicators, which are the
 /// largest ones. `None` if there is no world communicator, because some group has more ranks than
 /// the largest communicator.
-fn world_group(text: &str) -> Option<u32> {
+fn world_communicator_group(text: &str) -> Option<u32> {
     // The columns are: group, communicators, nodes per communicator, ranks per node, ranks per
     // communicator, ranks in the group, status and errors.
     let parse_row = |line: &str| {

@@ -308,7 +308,7 @@ mod tests {
     }
 
     #[test]
-    fn a_copys_version_changes_only_when_its_files_change() {
+    fn changing_a_file_changes_only_the_version_of_the_copy_that_contains_it() {
         let (_directory, paths) = create_node_with_attempt();
         let copies = || required_copies(&paths, ATTEMPT, 1_500).unwrap().unwrap();
         let output_version = || copies().outputs[0].version;

@@ -51,6 +51,7 @@ impl<'a> BatchUploader<'a> {
             return Ok(());
         };
         self.uploader = Uploader::new(self.session);
+        // A permanent problem usually means that the storage or the owner's quota is full.
         Err(UploadFailure { is_full: !problem.is_temporary, cause: problem.reason })
     }
 }

@@ -46,7 +46,8 @@ pub(super) struct UploadedObject {
 struct Upload {
     id: Bytes,
     coordinator: link::Client,
-    query_message: PutOutputRequest,
+    /// The copy's header, which is the template of the request for each chunk's URL.
+    header_message: PutOutputRequest,
     bucket: BucketClient,
 }
 
@@ -73,17 +74,17 @@ impl UploadedObject {
     }
 }
 
-/// Uploads the archive that arrives in `pieces`. `coordinator` presigns the URLs for the copy that
-/// `query_message` describes.
+/// Uploads the archive that arrives in `pieces`. `coordinator` presigns the URL of each chunk, for
+/// the copy that `header_message` names.
 pub(super) async fn upload_to_bucket(
     permits: &ChunkPermits,
     coordinator: link::Client,
-    query_message: PutOutputRequest,
+    header_message: PutOutputRequest,
     mut pieces: mpsc::Receiver<Bytes>,
 ) -> Result<UploadedObject, EvacuationProblem> {
     let id = Bytes::copy_from_slice(&rand::random::<[u8; 16]>());
     let bucket = BucketClient::default();
-    let upload = Arc::new(Upload { id: id.clone(), coordinator, query_message, bucket });
+    let upload = Arc::new(Upload { id: id.clone(), coordinator, header_message, bucket });
     let mut builder = StubBuilder::default();
     let mut chunk_uploads = JoinSet::new();
     let mut piece = Bytes::new();
@@ -138,7 +139,7 @@ impl Upload {
 
     async fn put_chunk(&self, chunk_index: u64, data: Bytes) -> Result<(), EvacuationProblem> {
         let upload = BucketUpload { id: self.id.clone(), chunk_index };
-        let message = with_upload(self.query_message.clone(), upload);
+        let message = with_upload(self.header_message.clone(), upload);
         let result = query_coordinator(Ok(self.coordinator.clone()), message).await;
         let response = result.map_err(|status| {
             let problem =

@@ -46,8 +46,8 @@ pub(super) async fn copy_finished_attempts(
     let classify_attempts = move || {
         // List the assignments after the attempts. An assignment exists before its attempts have
         // logs, so this order misses no attempt that is still running.
-        let unreleased_attempts = list_unreleased_attempts(&paths)?;
-        attempts.retain(|attempt| !unreleased_attempts.contains(attempt));
+        let assigned_attempts = list_assigned_attempts(&paths)?;
+        attempts.retain(|attempt| !assigned_attempts.contains(attempt));
         let classify = |attempt| (attempt, needs_copy(&paths, attempt));
         Ok(attempts.into_iter().map(classify).collect::<Vec<_>>())
     };
@@ -67,13 +67,13 @@ pub(super) async fn copy_finished_attempts(
     }
 }
 
-/// The attempts of the node's assignments. Their files may still change.
-fn list_unreleased_attempts(paths: &Paths) -> io::Result<BTreeSet<TaskAttempt>> {
+/// The attempts of the assignments that still have a shim directory. Their files may still change.
+fn list_assigned_attempts(paths: &Paths) -> io::Result<BTreeSet<TaskAttempt>> {
     let mut attempts = BTreeSet::new();
     let names = attempt::list_names(&paths.shim_dirs_root())?;
     for id in names.iter().filter_map(|name| parse_assignment_tag(name)) {
-        // Without a complete shim input file, the assignment has not started yet, or was just
-        // released.
+        // Without a complete shim input file, the assignment has not started yet, or its directory
+        // is being deleted.
         let bytes = match fs::read(paths.shim_dir(id).join(SHIM_INPUT_FILE)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
             bytes => bytes?,

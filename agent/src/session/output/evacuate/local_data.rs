@@ -30,7 +30,7 @@ pub(super) async fn find_problems(
     });
     let mut checkpoints = checkpoints.to_vec();
     let checkpoint_scan = spawn_blocking(move || {
-        checkpoints.retain(|checkpoint| is_on_local_disk(Path::new(&checkpoint.path)));
+        checkpoints.retain(|checkpoint| exists_on_local_disk(Path::new(&checkpoint.path)));
         checkpoints
     });
     let to_problem = |NeededCheckpoint { job_id, path }| {
@@ -55,7 +55,7 @@ pub(super) fn has_local_files(path: &Path) -> bool {
     entries.ok().is_none_or(|mut entries| entries.nth(2).is_some())
 }
 
-fn is_on_local_disk(path: &Path) -> bool {
+fn exists_on_local_disk(path: &Path) -> bool {
     open_local(path).is_some()
 }
 
@@ -83,10 +83,10 @@ mod tests {
         let root = directory.path().canonicalize().unwrap();
         std::fs::write(root.join("step-5.pt"), "weights").unwrap();
         std::os::unix::fs::symlink("/proc", root.join("elsewhere")).unwrap();
-        assert!(is_on_local_disk(&root.join("step-5.pt")));
+        assert!(exists_on_local_disk(&root.join("step-5.pt")));
         // A path that the agent cannot see, such as one on a volume of the job, is not local.
-        assert!(!is_on_local_disk(&root.join("missing")));
-        assert!(!is_on_local_disk(&root.join("elsewhere/version")));
-        assert!(!is_on_local_disk(Path::new("/proc/version")));
+        assert!(!exists_on_local_disk(&root.join("missing")));
+        assert!(!exists_on_local_disk(&root.join("elsewhere/version")));
+        assert!(!exists_on_local_disk(Path::new("/proc/version")));
     }
 }

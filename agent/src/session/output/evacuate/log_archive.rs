@@ -23,8 +23,8 @@ pub(super) fn write_archive(logs: &AttemptLogs, output: &mut dyn Write) -> io::R
         let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
         readers.push((name, logs.open(stream.writer, stream.kind).map_err(io::Error::other)?));
     }
-    // The attempt's findings, step records and library state (NCCL status files and flight recorder
-    // dumps) are not listed as streams, but are archived like streams.
+    // The attempt's findings, records of job steps, and library state (NCCL status files and flight
+    // recorder dumps) are not listed as streams, but are archived like streams.
     readers.extend(logs.open_findings().map(|reader| (FINDINGS_FILE.to_string(), reader)));
     let step_records_name = yard_steps::record::RECORDS_FILE;
     readers.extend(logs.open_step_records().map(|reader| (step_records_name.to_string(), reader)));

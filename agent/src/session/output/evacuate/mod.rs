@@ -167,13 +167,13 @@ async fn evacuate(
                 && metrics::are_overdue(*written_at, SystemTime::now())
         };
         if problems.is_empty() && unsent_metrics.values().all(is_lost) {
-            let mut newly_reported_attempts: Vec<TaskAttempt> =
-                unsent_metrics.into_keys().collect();
-            // Report each loss of metrics in the attempt's log, and drop the attempts whose loss
-            // was reported earlier.
-            newly_reported_attempts.retain(|attempt| {
-                metrics::report_loss_once(&session.paths, *attempt, attempts_with_lost_metrics)
-            });
+            // Report each loss of metrics in the attempt's log, unless it was reported earlier.
+            let mut newly_reported_attempts: Vec<TaskAttempt> = Vec::new();
+            for attempt in unsent_metrics.into_keys() {
+                if metrics::report_loss_once(&session.paths, attempt, attempts_with_lost_metrics) {
+                    newly_reported_attempts.push(attempt);
+                }
+            }
             // The message about the loss was appended to the logs, so copy them again.
             if !newly_reported_attempts.is_empty() {
                 remaining_attempts = Some(newly_reported_attempts);
