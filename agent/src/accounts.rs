@@ -219,6 +219,10 @@ mod tests {
     #[test]
     fn uids_are_the_same_in_every_release() {
         assert_eq!(derived_uid("ann"), 2_040_094_221);
+    }
+
+    #[test]
+    fn the_uid_that_owns_the_public_cache_is_reserved() {
         assert!(is_reserved_uid(yard_agent_base::account::PUBLIC_CACHE_OWNER_ID));
     }
 

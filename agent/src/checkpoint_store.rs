@@ -129,11 +129,11 @@ impl ArchiveStore {
     }
 
     /// Deletes the archives that are no longer needed. Keeps those with `needed_hashes`, and the
-    /// latest capture of each of `captured_parts`.
+    /// latest capture of each of `needed_parts`.
     pub(crate) async fn delete_unneeded(
         &self,
         mut needed_hashes: BTreeSet<Hash>,
-        captured_parts: &BTreeSet<PartId>,
+        needed_parts: &BTreeSet<PartId>,
     ) {
         // List the files first, so that a capture that finishes meanwhile is either not listed, or
         // is among `captured_hashes`.
@@ -146,7 +146,7 @@ impl ArchiveStore {
         // Hold the lock until the end, or a new capture with the hash of an unneeded archive could
         // be deleted.
         let mut captured_hashes = self.lock_captured_hashes();
-        captured_hashes.retain(|part, _| captured_parts.contains(part));
+        captured_hashes.retain(|part, _| needed_parts.contains(part));
         needed_hashes.extend(captured_hashes.values());
         let needed_names: BTreeSet<String> = needed_hashes.iter().map(hex).collect();
         for name in names {

@@ -18,6 +18,8 @@ pub const PY_SPY_DOWNLOAD_TIMEOUT_MS: u64 = 5 * 60 * 1_000;
 pub const DRIVER_QUEUE_LEN_MAX: usize = 64;
 /// Entries of the setting `root_logins`: privileged accounts that jobs may run as.
 pub const ROOT_LOGINS_MAX: usize = 16;
+/// Entries of the setting `account_ids`, each a login and its uid; a longer list is refused.
+pub const ACCOUNT_IDS_MAX: usize = 4_096;
 /// Entries of the setting `dropped_groups`: Unix groups that jobs lose. A longer list is refused.
 pub const DROPPED_GROUPS_MAX: usize = 64;
 /// Entries of the setting `refused_addresses`. The BPF programs that block these addresses grow
@@ -37,15 +39,16 @@ pub const GPU_PROBE_TIMEOUT_MS: u64 = 10_000;
 
 // --- Logs of ranks ---------------------------------------------------------------------------
 
-/// Assignments whose resources were released, and whose logs still await replication and export;
-/// beyond this limit, the oldest are dropped.
+/// Released assignments that the driver keeps until they are collected for the last replication and
+/// export of their logs. Beyond this limit, the oldest are dropped.
 pub const RELEASED_ASSIGNMENTS_MAX: usize = 1_024;
 /// The number of coordinators that keep a copy of a job's logs, or of an output.
 pub const REPLICA_COUNT: usize = 2;
 /// Log bytes that an agent sends to a coordinator in one replication round. Rounds are two seconds
 /// apart, and the next one sends the rest.
 pub const LOG_REPLICA_ROUND_BYTES_MAX: u64 = 8 * 1024 * 1024;
-/// Finished attempts whose logs still await replication; further ones are not replicated.
+/// Finished attempts that the log replicator has yet to process, or still retries. The logs of
+/// further ones are not replicated.
 pub const UNREPLICATED_ATTEMPTS_MAX: usize = 1_024;
 /// Attempts whose logs are queued to be replicated again, because the coordinators have lost their
 /// replicas; further attempts are not queued.
@@ -75,8 +78,8 @@ pub const SETUP_RETRY_DELAY_MS: u64 = 60_000;
 pub const SETUP_RETRY_DELAY_MS_MAX: u64 = 16 * 60_000;
 /// How long to wait for the killed processes of a failed setup run to exit, in milliseconds.
 pub const SETUP_KILL_TIMEOUT_MS: u64 = 10_000;
-/// Reboots that the setup script may request before it succeeds; one more is a failure that is not
-/// retried.
+/// Reboots that the setup script may request. If it requests another one without having succeeded,
+/// the setup fails and is not retried.
 pub const SETUP_REBOOTS_MAX: u32 = 3;
 /// How long the agent waits for a reboot that the setup script has requested, in milliseconds. Then
 /// the setup fails.
@@ -85,11 +88,6 @@ pub const SETUP_REBOOT_TIMEOUT_MS: u64 = 5 * 60_000;
 pub const POWER_COMMAND_ARGUMENTS_MAX: usize = 16;
 /// The largest `power_off_after_ms`, 30 days; a larger one is refused.
 pub const POWER_OFF_AFTER_MS_MAX: u64 = 30 * 24 * 3_600_000;
-/// How long metrics that no coordinator has stored can delay a machine's deletion, in milliseconds.
-/// After that, their loss is noted in the job's log.
-pub const UNSENT_METRICS_TIMEOUT_MS: u64 = 10 * 60_000;
-/// Entries of the setting `account_ids`, each a login and its uid; a longer list is refused.
-pub const ACCOUNT_IDS_MAX: usize = 4_096;
 
 // --- An agent and its coordinator ------------------------------------------------------------
 
@@ -140,7 +138,7 @@ pub const IGNORED_LINKS_MAX: usize = 64;
 /// GPU driver errors (XIDs) that wait to be processed; further ones are dropped. That is tolerable,
 /// because the kernel repeats serious errors.
 pub const XID_QUEUE_LEN_MAX: usize = 256;
-/// The difference from the coordinator's wall clock above which a node reports clock skew, in
+/// A node reports clock skew if its wall clock differs from the coordinator's by more than this, in
 /// milliseconds.
 pub const CLOCK_SKEW_MS_MAX: u64 = 10_000;
 /// Network interfaces that a node reports; the others are omitted. The reported NUMA nodes have no
@@ -168,9 +166,9 @@ pub const OUTPUT_NOTE_BYTES_MAX: usize = 500;
 
 /// Entries of the setting `volume_programs`, which mount volumes of the kind `custom`.
 pub const VOLUME_PROGRAMS_MAX: usize = 16;
-/// Unreachable volumes that a node reports. If there are more, the node still gets jobs that need
-/// an unreported volume, and those jobs wait for it.
-pub const VOLUMES_UNREACHABLE_MAX: usize = 16;
+/// Volumes that a node reports as blocking jobs, because their server is unresponsive. If there are
+/// more, the node still gets jobs that need an unreported volume, and those jobs wait for it.
+pub const BLOCKING_VOLUMES_REPORTED_MAX: usize = 16;
 /// Mounted volumes that a node reports.
 pub const MOUNTS_REPORTED_MAX: usize = 64;
 
@@ -180,9 +178,9 @@ const _: () = assert!(
 );
 const _: () =
     assert!(LOG_REPLICA_HEAD_BYTES + LOG_REPLICA_TAIL_BYTES <= LOG_REPLICA_ROUND_BYTES_MAX);
-// A node reports each unreachable volume in its list of capabilities, which must keep enough space
+// A node reports each blocking volume in its list of capabilities, which must keep enough space
 // for the other entries.
-const _: () = assert!(2 * VOLUMES_UNREACHABLE_MAX < CAPABILITIES_MAX);
+const _: () = assert!(2 * BLOCKING_VOLUMES_REPORTED_MAX < CAPABILITIES_MAX);
 
 // --- Metrics ---------------------------------------------------------------------------------
 
@@ -191,6 +189,9 @@ const _: () = assert!(2 * VOLUMES_UNREACHABLE_MAX < CAPABILITIES_MAX);
 pub const METRIC_UPLOAD_BYTES_MAX: usize = 2 << 20;
 /// Spooled files in one upload of metrics.
 pub const METRIC_UPLOAD_FILES_MAX: usize = 1_024;
+/// How long metrics that no coordinator has stored can delay a machine's deletion, in milliseconds.
+/// After that, their loss is noted in the job's log.
+pub const UNSENT_METRICS_TIMEOUT_MS: u64 = 10 * 60_000;
 /// Attempts whose resource usage samples wait for upload. Further attempts have a gap in their
 /// series.
 pub const USAGE_RECORDINGS_UNSENT_MAX: usize = 1_024;

@@ -310,10 +310,12 @@ pub async fn run(options: Options) -> Result<(), ServiceError> {
         let agent = AgentDaemon::start(options.clone()).await?;
         tracing::info!(node = agent.node_name(), "agent started");
         systemd.notify_ready();
+        // A node that runs the coordinators' setup scripts may also download programs from them.
+        let trusts_coordinators = options.setup.is_allowed;
         let py_spy_download = tokio::spawn(crate::py_spy_download::ensure_installed(
             Arc::clone(&agent.session.cluster),
             options.yard_executable.clone(),
-            options.setup.is_allowed,
+            trusts_coordinators,
         ));
         let result = supervise(agent, &mut signals, &systemd).await;
         py_spy_download.abort();

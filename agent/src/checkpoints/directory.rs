@@ -1,5 +1,6 @@
-//! The directory to which an assignment saves managed checkpoints. The job owns it, so the agent
-//! accesses it only through `yard checkpoint-archive`, which runs as the job's user.
+//! An assignment's directory for managed checkpoints. The job saves to its *save directory*, and
+//! resumes from its *restore directory*. The job owns these directories, so the agent accesses them
+//! only through `yard checkpoint-archive`, which runs as the job's user.
 
 use serde::de::DeserializeOwned;
 use std::fs::{self, DirBuilder, File};
@@ -20,7 +21,8 @@ use yard_agent_shim::shim::{checkpoint_accepted_at, read_checkpoint};
 use yard_common::limits::CHECKPOINT_NOTE_PREFIX;
 use yard_core::agent::AssignmentId;
 
-/// The checkpoint directory of one assignment.
+/// The checkpoint directory of one assignment. With `checkpoint.mode: published`, the save and
+/// restore directories are subdirectories of it. Otherwise all three are the same directory.
 pub(crate) struct CheckpointDirectory {
     shim_input: ShimInput,
     shim_dir: PathBuf,
@@ -156,13 +158,13 @@ impl CheckpointDirectory {
         Ok(ArchiveProcess(child))
     }
 
-    /// Writes a warning to the stderr of the node's first rank, where users look for it.
+    /// Like [`CheckpointDirectory::note`], but marks the message as a warning.
     pub(crate) fn warn(&self, message: &str) {
         self.note(&format!("warning: {message}"));
     }
 
-    /// Writes a note to the stderr log of the node's first rank, or to `prepare.err` if that log
-    /// does not exist or cannot take a second writer.
+    /// Writes a note to the stderr log of the gang's rank 0, where users look for it. Uses
+    /// `prepare.err` instead if this node has no such log, or the log cannot take a second writer.
     pub(crate) fn note(&self, message: &str) {
         // Without hole punching, a rank's log has segments, which allow only one writer.
         let rank_log = self.log_dir.join("0.err");

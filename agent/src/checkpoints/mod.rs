@@ -52,7 +52,7 @@ impl NodeCheckpoints {
         Some(archive.location.clone())
     }
 
-    /// Whether all ranks of the attempt whose part is being captured have exited.
+    /// Whether the part `id` is being captured, and all ranks of its attempt have exited.
     pub(crate) fn have_ranks_exited(&self, id: PartId) -> bool {
         let work = self.work.borrow();
         let mut captures = work.iter().flat_map(|work| &work.captures);

@@ -81,7 +81,9 @@ impl<'a> PartReader<'a> {
         sources.extend(peers.filter(is_listening).cloned().map(Source::Peer));
         sources.extend(location.is_in_bucket.then_some(Source::Bucket(location.size_bytes)));
         let mut coordinators = cluster.roster_store.subscribe().borrow().members.clone();
-        coordinators.retain(|_| location.is_durable);
+        if !location.is_durable {
+            coordinators.clear();
+        }
         let remaining_coordinator_count = coordinators.len();
         // Start at a random coordinator, so that the nodes of a gang do not all read from one.
         coordinators.rotate_left(rand::random_range(0..remaining_coordinator_count.max(1)));
@@ -131,7 +133,7 @@ impl<'a> PartReader<'a> {
         Ok(None)
     }
 
-    /// Abandons the current source, so that the next piece is the first one of the next source. If
+    /// Skips the current source, so that the next piece is the first one of the next source. If
     /// `error` is `Lost`, also reports the loss of that source's copy.
     pub(crate) async fn skip_source(&mut self, error: SourceError) {
         if let Some(event) = self.abandon_source(error) {

@@ -18,11 +18,13 @@ const REEVALUATE_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout of a call to the cluster. A failed call is repeated in the next iteration, with
 /// updated times.
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long the maintenance window (a period in which the node is not marked `Lost`) lasts beyond a
-/// freeze. The margin is short, because a node that dies within the window is marked `Lost` only
-/// afterwards. The window is renewed when half of the margin is used up. The window that announces
-/// a shutdown lasts just this margin.
+/// How long a maintenance window lasts beyond a freeze. During the window, the node is not marked
+/// `Lost` even if it has died, so the margin is short. The window is renewed when half of the
+/// margin is used up.
 const MAINTENANCE_MARGIN_MS: u64 = 30_000;
+/// The length of the maintenance window that announces a shutdown. It is short for the same reason
+/// as [`MAINTENANCE_MARGIN_MS`].
+const SHUTDOWN_WINDOW_MS: u64 = MAINTENANCE_MARGIN_MS;
 
 /// The notice that was last sent to the cluster.
 #[derive(Debug)]
@@ -170,17 +172,17 @@ impl<'a> NoticeRelay<'a> {
     /// The announcement expires automatically, so it is repeated when half of its time has passed.
     async fn announce_shutdown_if_due(&mut self) {
         let requested_at_ms = boot_clock_ms();
-        if requested_at_ms + MAINTENANCE_MARGIN_MS / 2 < self.shutdown_window_end_ms {
+        if requested_at_ms + SHUTDOWN_WINDOW_MS / 2 < self.shutdown_window_end_ms {
             return;
         }
         match maintenance::request_maintenance(
             self.context.cluster,
-            MaintenanceAction::AnnounceShutdown { window_ms: MAINTENANCE_MARGIN_MS },
+            MaintenanceAction::AnnounceShutdown { window_ms: SHUTDOWN_WINDOW_MS },
             CLUSTER_TIMEOUT,
         )
         .await
         {
-            Ok(()) => self.shutdown_window_end_ms = requested_at_ms + MAINTENANCE_MARGIN_MS,
+            Ok(()) => self.shutdown_window_end_ms = requested_at_ms + SHUTDOWN_WINDOW_MS,
             Err(error) => tracing::warn!(%error, "cannot report a cloud notice to the coordinator"),
         }
     }

@@ -1,5 +1,5 @@
-//! The settings `cloud` and `cloud_*` of an agent. They control how it reacts to *events* that the
-//! cloud announces, such as a reboot or a preemption of the VM.
+//! The settings `cloud` and `cloud_*` of an agent. They control how it reacts to the cloud's
+//! notices. Each notice announces a planned *event*, such as a reboot or a preemption of the VM.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -7,9 +7,9 @@ use yard_runtime::config::Section;
 
 /// All three clouds use this address for their metadata service.
 const DEFAULT_ENDPOINT: ([u8; 4], u16) = ([169, 254, 169, 254], 80);
-/// The default for `cloud_lead_ms`: how long before an event the node is drained. Azure announces a
-/// reboot exactly this long in advance. So by default, the announcement of a reboot stops the jobs
-/// immediately, as does that of any event with less advance warning.
+/// The default for `cloud_lead_ms`: how long before an event the node is drained. Azure sends the
+/// notice of a reboot exactly this long in advance. So by default, that notice stops the jobs
+/// immediately, as does any notice with less advance warning.
 const DEFAULT_DRAIN_LEAD_MS: u64 = 15 * 60_000;
 /// The valid values of `cloud_lead_ms`. Jobs cannot stop in less time than the minimum. For jobs
 /// that need more time than the maximum, an operator should drain the node.
@@ -26,7 +26,7 @@ pub enum CloudProvider {
     Gcp,
 }
 
-/// Settings for watching cloud maintenance notices.
+/// Settings for watching the cloud's notices.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CloudSettings {
     /// The cloud that publishes the notices.

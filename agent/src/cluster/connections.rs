@@ -3,8 +3,8 @@
 //!
 //! Each lease renewal tests its connection, and removes it from the cache if the renewal fails.
 //! Other users of a removed connection keep their handles to it. The next renewal opens a new
-//! connection, so it is not delayed by a stream that congests the old one. If a renewal that has
-//! timed out is answered before the new one, the old connection returns to the cache.
+//! connection, so it is not delayed by a stream that congests the old one. If a renewal times out,
+//! but is still answered before the next renewal is, the old connection returns to the cache.
 
 use super::link::{self, Client};
 use super::pacing::ReconnectPacing;

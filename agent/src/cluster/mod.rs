@@ -32,7 +32,7 @@ pub(crate) struct Cluster {
     pub(crate) connections: Arc<Connections>,
     /// The lease duration of the node's pool, according to the leader; 0 until it is known.
     pub(crate) lease_duration_ms: watch::Sender<u64>,
-    /// The connection of the control stream, while that is open.
+    /// The client that the control stream uses, while that stream is open.
     pub(crate) control_client: watch::Sender<Option<link::Client>>,
 }
 
@@ -65,7 +65,7 @@ impl Cluster {
         }
     }
 
-    /// A client for the coordinator that is waiting for the replies to a data request.
+    /// The client through which this agent replies to the coordinator that made `call`.
     pub(crate) fn client_for_call(&self, call: &DataCall) -> Result<link::Client, String> {
         let address = self.roster_store.effective_address(&call.address);
         let member = MemberId(call.member_id);

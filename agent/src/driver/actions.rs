@@ -70,7 +70,7 @@ impl EventLoop {
     }
 
     /// Starts the assignment's shim, unless the assignment must first wait for its stages (data
-    /// transfers) or its preflight check (a health check of the node).
+    /// transfers) or for a health check of the node.
     fn prepare_assignment(&mut self, id: AssignmentId) {
         if self.shims.contains_key(&id) {
             return;
@@ -86,7 +86,7 @@ impl EventLoop {
     }
 
     /// Starts the shim of an assignment, and sends it the commands that were buffered in a
-    /// placeholder handle while the assignment waited for its stages or its preflight check.
+    /// placeholder handle while the assignment waited for its stages or for the health check.
     pub(super) fn start_shim(&mut self, id: AssignmentId) {
         let placeholder = self.shims.remove(&id);
         let directory = self.paths.shim_dir(id);
@@ -115,6 +115,8 @@ impl EventLoop {
             if stop.is_some_and(|stop| yard_core::resume::needs_diagnosis(stop.cause)) {
                 self.with_live_shim(id, ShimHandle::send_sample_and_stop);
             }
+            // Older shims ignore `send_sample_and_stop`, so this command is always sent. The ranks
+            // get only one stop signal, even if the shim obeys both commands.
             self.with_live_shim(id, ShimHandle::send_signal_stop);
         }
     }

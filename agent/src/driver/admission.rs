@@ -74,10 +74,10 @@ impl EventLoop {
     /// Refuses the assignment if the disk is low on free space.
     fn check_free_space(&self, shim_input: &ShimInput) -> Result<(), Refusal> {
         let data_directory = self.paths.root();
-        let Some(shortage) = disk::detect_shortage(data_directory) else { return Ok(()) };
+        let Some(scarce_resource) = disk::detect_shortage(data_directory) else { return Ok(()) };
         let reason = format!(
-            "less than {DISK_RESERVE_PERCENT} % of the {shortage} of the disk of node {} are free; \
-             no new jobs start there until you free space in {}",
+            "less than {DISK_RESERVE_PERCENT} % of the {scarce_resource} of the disk of node {} \
+             are free; no new jobs start there until you free space in {}",
             self.settings.node_name,
             data_directory.display()
         );

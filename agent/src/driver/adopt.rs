@@ -69,6 +69,8 @@ pub(super) fn scan_shim_directories(
             continue;
         }
         let chain_len = agent_record.map_or(0, |record| record.assignment.chain.len());
+        // A start instruction covers all tasks of the chain, except those that were *recalled*:
+        // returned to the queue before they started.
         let requested_start_count = agent_record
             .filter(|record| record.instruction == ShimInstruction::Start)
             .map(|record| record.unrecalled_task_count);

@@ -44,8 +44,8 @@ pub struct DriverOptions {
     pub gang_dir: Option<PathBuf>,
     /// The cgroup hierarchies to use.
     pub cgroups: CgroupSupport,
-    /// Whether the jobs of users without a Unix account run as the agent's own account, even if
-    /// that is root.
+    /// Whether an agent that is root runs the jobs of users without a Unix account as root, instead
+    /// of refusing them. An agent that is not root always runs such jobs as its own account.
     pub runs_jobs_as_agent: bool,
     /// Whether a CPU request is a limit: whole CPUs are then exclusive to the job, and a fractional
     /// request becomes a CPU quota. Otherwise a CPU request is only a weight.
@@ -177,7 +177,7 @@ pub(super) enum Request {
     FetchResult(AssignmentId, Result<(), StartFailure>),
     /// The stages have finished saving; the messages describe the data that could not be saved.
     SaveResult(AssignmentId, Vec<String>),
-    /// The assignment's staged data has been released.
+    /// The stages have cleaned up after the assignment.
     StagedDataReleased(AssignmentId),
     /// Retries the removal of leftover job files.
     RetryCleanup,
@@ -397,7 +397,8 @@ impl DriverHandle {
         self.send(Request::SaveResult(id, loss_messages)).await
     }
 
-    /// Reports that an assignment's staged data has been released.
+    /// Reports that the stages have cleaned up after an assignment, for example by deleting its
+    /// secrets.
     ///
     /// # Errors
     /// If the driver has stopped.
@@ -405,8 +406,8 @@ impl DriverHandle {
         self.send(Request::StagedDataReleased(id)).await
     }
 
-    /// Reports the result of a preflight check, the health check before an assignment starts. The
-    /// assignment is then prepared, or fails.
+    /// Reports the result of the node's health check before an assignment starts. The assignment is
+    /// then prepared, or fails.
     ///
     /// # Errors
     /// If the driver has stopped.

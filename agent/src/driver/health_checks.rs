@@ -2,6 +2,8 @@
 //! failed, and handles faults of its GPUs. Also writes to the job's log why an assignment could not
 //! start, or what it was waiting for when its prepare timeout expired.
 //!
+//! A preflight check is the agent's own. The job's `preflight` command runs later, in the shim.
+//!
 //! Checks are slow, so a Tokio task runs them, outside the driver's thread. Until the result of a
 //! preflight check arrives, the assignment has no shim process that could be signaled or killed,
 //! only a placeholder handle that buffers the shim's commands.
@@ -208,7 +210,7 @@ impl EventLoop {
     ) -> Option<String> {
         let scheduled_stop =
             self.persistent_state().records.get(&id).and_then(|record| record.stop);
-        // `Barrier` is the step at which a gang waits for all of its nodes to be prepared.
+        // Every prepare timeout has the cause `Barrier`, whichever step was in progress.
         let timeout_cause = ExitCause::PrepareFailed(PrepareStep::Barrier);
         let has_timed_out = scheduled_stop.is_some_and(|stop| stop.cause == timeout_cause);
         let (step_name, started_wall_ms) = step.filter(|_| has_timed_out)?;

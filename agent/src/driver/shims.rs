@@ -50,7 +50,7 @@ pub(super) struct ShimHandle {
     pending_kill: Option<PendingKill>,
     /// Whether all processes of the assignment have exited, so that the shim only waits to be
     /// released.
-    is_reaped: bool,
+    is_assignment_reaped: bool,
     /// The number of task exits that the agent has persisted, as last sent to the shim. It is
     /// resent after a reconnect too.
     pub(super) durable_exit_count: u32,
@@ -77,7 +77,7 @@ impl ShimHandle {
             published_checkpoint_number: None,
             permit: None,
             pending_kill: None,
-            is_reaped: false,
+            is_assignment_reaped: false,
             durable_exit_count: 0,
             stuck_processes: None,
             slow_prepare_step: None,
@@ -220,7 +220,7 @@ impl ShimHandle {
             return Vec::new();
         };
         if messages.iter().any(reports_reaped) {
-            self.is_reaped = true;
+            self.is_assignment_reaped = true;
             self.pending_kill = None;
         }
         if let Some(pending_kill) = self.pending_kill.as_mut().filter(|_| !messages.is_empty()) {
@@ -283,7 +283,7 @@ impl ShimHandle {
     /// Starts tracking a kill, unless the shim has reaped all processes and so would never confirm
     /// it.
     fn track_kill(&mut self) {
-        if !self.is_reaped {
+        if !self.is_assignment_reaped {
             self.pending_kill.get_or_insert_with(|| PendingKill::new(boot_clock_ms()));
         }
     }

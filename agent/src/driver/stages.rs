@@ -57,8 +57,9 @@ pub enum StageRequest {
 pub(super) struct StagingState {
     /// Assignments whose data is being fetched.
     fetching: BTreeSet<AssignmentId>,
-    /// Assignments whose save has not started.
-    unsaved: BTreeSet<AssignmentId>,
+    /// Assignments that may still need a save. An assignment leaves this set when its save is
+    /// requested, or turns out to be unnecessary.
+    may_need_save: BTreeSet<AssignmentId>,
     /// Assignments that are being saved, each with its timeout in milliseconds. All their processes
     /// have exited.
     saving: BTreeMap<AssignmentId, u64>,
@@ -69,18 +70,19 @@ impl StagingState {
         self.fetching.contains(&id)
     }
 
-    /// Stops waiting for the assignment's fetch. Returns whether one was in progress.
+    /// Stops waiting for the assignment's fetch. Returns whether one was in progress. If so, no
+    /// rank has started, so the later save is skipped too.
     pub(super) fn stop_waiting_for_fetch(&mut self, id: AssignmentId) -> bool {
         let was_fetching = self.fetching.remove(&id);
         if was_fetching {
-            self.unsaved.remove(&id);
+            self.may_need_save.remove(&id);
         }
         was_fetching
     }
 
     /// Forgets an assignment that is being removed from the node.
     pub(super) fn forget(&mut self, id: AssignmentId) {
-        self.unsaved.remove(&id);
+        self.may_need_save.remove(&id);
         self.saving.remove(&id);
     }
 }
@@ -97,7 +99,7 @@ impl EventLoop {
     pub(super) fn track_stages(&mut self, id: AssignmentId, shim_input: &ShimInput) -> bool {
         let has_stages = self.has_stages(shim_input);
         if has_stages {
-            self.staging.unsaved.insert(id);
+            self.staging.may_need_save.insert(id);
         }
         has_stages
     }
@@ -158,7 +160,7 @@ impl EventLoop {
     pub(super) fn on_shim_event(&mut self, id: AssignmentId, event: ShimEvent) {
         match event {
             // No rank has started, so there is nothing to save.
-            ShimEvent::Failed(_) => drop(self.staging.unsaved.remove(&id)),
+            ShimEvent::Failed(_) => drop(self.staging.may_need_save.remove(&id)),
             ShimEvent::Reaped => {
                 let is_saving = self.staging.saving.contains_key(&id) || self.request_save(id);
                 if is_saving {
@@ -173,7 +175,7 @@ impl EventLoop {
 
     /// Requests the save of an assignment's data, if needed. Returns whether a save is now pending.
     fn request_save(&mut self, id: AssignmentId) -> bool {
-        if !self.staging.unsaved.remove(&id) || !self.may_have_started(id) {
+        if !self.staging.may_need_save.remove(&id) || !self.may_have_started(id) {
             return false;
         }
         let is_stopped =
@@ -245,7 +247,7 @@ impl EventLoop {
         let Some(record) = self.persistent_state().records.get(&id) else { return false };
         record.started_count > 0
             || self.automaton_inputs.iter().any(|input| match input {
-                Input::Shim(event_id, event) => *event_id == id && implies_start(event),
+                Input::Shim(assignment_id, event) => *assignment_id == id && implies_start(event),
                 _ => false,
             })
     }

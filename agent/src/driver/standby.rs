@@ -1,8 +1,10 @@
 //! Standby shims are started in advance, so that a job does not wait for the executable to load or
 //! for the kernel to move the shim into its cgroups, which takes milliseconds.
 //!
-//! Each standby shim has its own v1 cgroups, which are renamed when it gets an assignment. Ranks
-//! are spawned directly into their v2 cgroup, so that cgroup need not exist in advance.
+//! A host may use cgroup v1 and v2 at the same time. In the v1 hierarchies, each standby shim has
+//! its own cgroups, which are renamed when it gets an assignment. In the v2 hierarchy, all shims
+//! share `SHIMS_CGROUP`. Ranks are spawned directly into a separate v2 cgroup, so that cgroup need
+//! not exist in advance.
 
 use crate::limits::standby_shim_count;
 use std::io;

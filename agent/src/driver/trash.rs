@@ -34,8 +34,8 @@ const LINE_BYTES_MAX: usize = 1_024;
 const INTERRUPTED_REASON: &str = "the agent or the node stopped during its removal";
 /// The byte on the command socket that requests a sweep of new entries.
 const SWEEP_COMMAND: u8 = b'm';
-/// The byte that requests a sweep that also retries quarantined entries.
-const RETRY_ALL_COMMAND: u8 = b'a';
+/// The byte that requests a sweep that also includes the quarantined entries.
+const CLEAR_QUARANTINE_COMMAND: u8 = b'a';
 
 /// A report of job files that could not be removed.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -77,7 +77,7 @@ impl Sweeper {
             quarantined_entries: BTreeMap::new(),
             failed_entries: BTreeMap::new(),
             is_sweep_pending: true,
-            retry_at: None,
+            delayed_sweep_at: None,
             sweep_process: None,
         };
         let builder = std::thread::Builder::new().name("yard-sweep".into());
@@ -91,7 +91,7 @@ impl Sweeper {
 
     /// Handles an operator's retry: requests a sweep that also includes the quarantined entries.
     pub(super) fn retry_all(&self) {
-        self.send_command(RETRY_ALL_COMMAND);
+        self.send_command(CLEAR_QUARANTINE_COMMAND);
     }
 
     /// Replaces the list of failed removals outside the trash, which are reported with the others.
@@ -149,8 +149,9 @@ struct Supervisor {
     failed_entries: BTreeMap<String, String>,
     /// Whether the trash may have new entries.
     is_sweep_pending: bool,
-    /// When failed removals are retried.
-    retry_at: Option<Instant>,
+    /// When to sweep again, to retry failed removals or to notice that an operator has removed
+    /// quarantined entries.
+    delayed_sweep_at: Option<Instant>,
     sweep_process: Option<SweepProcess>,
 }
 
@@ -159,11 +160,11 @@ impl Supervisor {
         for name in self.names_with_suffix(QUARANTINE_SUFFIX) {
             self.quarantined_entries.insert(name, INTERRUPTED_REASON.into());
         }
-        self.mark_first_interruptions_for_retry();
+        self.mark_first_interruptions();
         self.quarantine_in_progress(INTERRUPTED_REASON);
         loop {
             if self.sweep_process.is_none()
-                && (self.is_sweep_pending || self.retry_at.is_some_and(is_past))
+                && (self.is_sweep_pending || self.delayed_sweep_at.is_some_and(is_past))
             {
                 self.start_sweep();
             }
@@ -177,13 +178,13 @@ impl Supervisor {
     /// Starts the sweep process, if there is an entry to remove.
     fn start_sweep(&mut self) {
         self.is_sweep_pending = false;
-        self.retry_at = None;
+        self.delayed_sweep_at = None;
         let names: BTreeSet<String> = self.entry_names().collect();
         // An operator may have removed quarantined entries manually.
         self.quarantined_entries.retain(|name, _| names.contains(name));
         if !self.quarantined_entries.is_empty() {
             // Check again later, so that the report is cleared after such a manual removal.
-            self.schedule_retry();
+            self.schedule_delayed_sweep();
         }
         if !names.iter().any(|name| is_pending_removal(name)) {
             self.failed_entries.clear();
@@ -210,13 +211,13 @@ impl Supervisor {
             }
             Err(error) => {
                 tracing::warn!(%error, "cannot remove leftover job files");
-                self.schedule_retry();
+                self.schedule_delayed_sweep();
             }
         }
     }
 
-    fn schedule_retry(&mut self) {
-        self.retry_at = Some(Instant::now() + Duration::from_millis(SWEEP_RETRY_DELAY_MS));
+    fn schedule_delayed_sweep(&mut self) {
+        self.delayed_sweep_at = Some(Instant::now() + Duration::from_millis(SWEEP_RETRY_DELAY_MS));
     }
 
     /// Waits for the next event, and handles it. Returns false at shutdown.
@@ -226,7 +227,7 @@ impl Supervisor {
             .sweep_process
             .as_ref()
             .map(|process| process.last_output_at + hang_timeout)
-            .or(self.retry_at);
+            .or(self.delayed_sweep_at);
         let timeout = wake_at.map_or(PollTimeout::NONE, |wake_at| {
             // Round up, so that the poll does not return before the deadline.
             let wait_ms = wake_at.saturating_duration_since(Instant::now()).as_millis() + 1;
@@ -263,7 +264,7 @@ impl Supervisor {
             Ok(0) => return false,
             Ok(count) => {
                 self.is_sweep_pending = true;
-                if commands[..count].contains(&RETRY_ALL_COMMAND) {
+                if commands[..count].contains(&CLEAR_QUARANTINE_COMMAND) {
                     self.clear_quarantine();
                 }
             }
@@ -290,7 +291,7 @@ impl Supervisor {
             Ok(status) if status.success() => {}
             Ok(status) if was_stopped_by_request(status) => {
                 self.clear_in_progress_marks();
-                self.schedule_retry();
+                self.schedule_delayed_sweep();
             }
             Ok(status) => self.on_process_failure(&format!("the cleanup process exited: {status}")),
             Err(error) => {
@@ -298,7 +299,7 @@ impl Supervisor {
             }
         }
         if !self.failed_entries.is_empty() {
-            self.schedule_retry();
+            self.schedule_delayed_sweep();
         }
     }
 
@@ -320,15 +321,15 @@ impl Supervisor {
         if quarantined_count == 0 {
             // The process failed before it reached any entry, so an immediate retry would fail too.
             tracing::warn!(why = reason, "cannot remove leftover job files");
-            self.schedule_retry();
+            self.schedule_delayed_sweep();
         } else {
             self.is_sweep_pending = true;
         }
     }
 
-    /// Replaces the in-progress mark with the retry mark on entries whose removal was interrupted
-    /// for the first time, so that they get one more try.
-    fn mark_first_interruptions_for_retry(&self) {
+    /// Marks the entries whose removal was interrupted for the first time. They lose the
+    /// in-progress mark, so they are swept once more instead of being quarantined.
+    fn mark_first_interruptions(&self) {
         for name in self.names_with_suffix(IN_PROGRESS_SUFFIX) {
             let unmarked_name = name.strip_suffix(IN_PROGRESS_SUFFIX).unwrap_or(&name);
             if !unmarked_name.ends_with(RETRY_SUFFIX) {

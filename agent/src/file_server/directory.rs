@@ -211,7 +211,7 @@ mod tests {
 
     /// Like all tests whose names end in `_as_root`, this one must be run by root.
     #[test]
-    fn a_directory_is_created_world_writable_and_never_recreated_as_root() {
+    fn only_preparation_creates_the_world_writable_directory_as_root() {
         let temp_dir = tempfile::tempdir().unwrap();
         let served_dir = temp_dir.path().join("srv/data");
         let data_dir = Path::new(DATA_DIR);

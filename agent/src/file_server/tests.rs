@@ -32,8 +32,8 @@ struct TestAgent {
 
 impl TestNode {
     fn new() -> TestNode {
-        // If the NFS server is not installed, this fails with a message that names its packages.
-        assert_eq!(find_program().err(), None, "this test serves files");
+        // If this fails, the error names the packages to install.
+        assert_eq!(find_program().err(), None, "this test needs an installed NFS server");
         // The socket stays bound without listening, so the kernel assigns the port to no other
         // test.
         let reserved_socket = TcpSocket::new_v4().unwrap();

@@ -13,7 +13,8 @@
 //!
 //! **Invariants:** NVML is called only on detached threads, so a hung GPU driver blocks only those
 //! threads, and its GPUs are reported as unresponsive. A custom check that hangs counts as failed,
-//! and is killed. While an idle GPU awaits a reset, NVML is loaded only during each round.
+//! and is killed. NVML keeps all GPUs open, which prevents their reset. So while an idle GPU awaits
+//! a reset, NVML is unloaded between rounds.
 
 pub(crate) mod burn_in;
 mod burn_in_process;

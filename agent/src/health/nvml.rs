@@ -4,7 +4,7 @@
 //! does not support are omitted.
 
 use super::job_processes::JobProcessMatcher;
-use super::probe::StepTracker;
+use super::probe::OperationTracker;
 use crate::inventory::gpu::{model_name, parse_mig_profile};
 use crate::limits::{GPU_PROCESSES_MAX, NODE_DEVICES_MAX};
 use nvml_wrapper::bitmasks::device::ThrottleReasons;
@@ -123,19 +123,19 @@ impl ScanCache {
     }
 }
 
-/// Scans all GPUs. Records in `step_tracker` which GPU is being queried, so that a hang can be
+/// Scans all GPUs. Records in `operation_tracker` which GPU is being queried, so that a hang can be
 /// attributed to that GPU.
 pub(super) fn scan_gpus(
     nvml: &Nvml,
     job_processes: &JobProcessMatcher,
     cache: &mut ScanCache,
-    step_tracker: &StepTracker,
+    operation_tracker: &OperationTracker,
 ) -> Result<GpuScan, NvmlError> {
     let uuids_by_index = &mut cache.uuids_by_index;
     let mut scan = GpuScan { versions: read_versions(nvml), ..GpuScan::default() };
     let mut responsive_gpus = Vec::new();
     for index in 0..nvml.device_count()?.min(NODE_DEVICES_MAX as u32) {
-        step_tracker.begin_step(uuids_by_index.get(&index));
+        operation_tracker.begin(uuids_by_index.get(&index));
         let result = nvml.device_by_index(index).and_then(|device| {
             scan_gpu(&device, job_processes, &mut scan)?;
             Ok(device)
@@ -162,7 +162,7 @@ pub(super) fn scan_gpus(
             },
         }
     }
-    step_tracker.begin_step(None);
+    operation_tracker.begin(/* gpu_uuid */ None);
     scan.nvlink_domain =
         responsive_gpus.first().and_then(|(_, gpu)| yard_agent_sys::nvlink_domain(gpu));
     if !responsive_gpus.iter().all(|(uuid, _)| cache.connections_by_uuid.contains_key(uuid)) {

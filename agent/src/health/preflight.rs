@@ -28,12 +28,12 @@ struct GpuProblem {
 pub(crate) async fn run_checks(
     should_check_gpus: bool,
     custom_check: &CustomCheck,
-    probe_client: &mut ProbeClient,
+    gpu_probe: &mut ProbeClient,
     request: &PreflightRequest,
 ) -> Result<(), StartFailure> {
     if should_check_gpus && !request.gpu_uuids.is_empty() {
         let to_failure = |reason| StartFailure { step: PrepareStep::GpuCheck, reason };
-        check_gpus(probe_client, request, Duration::from_millis(HEALTH_CHECK_TIMEOUT_MS))
+        check_gpus(gpu_probe, request, Duration::from_millis(HEALTH_CHECK_TIMEOUT_MS))
             .await
             .map_err(to_failure)?;
     }
@@ -42,18 +42,19 @@ pub(crate) async fn run_checks(
 }
 
 async fn check_gpus(
-    probe_client: &mut ProbeClient,
+    gpu_probe: &mut ProbeClient,
     request: &PreflightRequest,
     time_limit: Duration,
 ) -> Result<(), String> {
     let deadline = Instant::now() + time_limit;
     loop {
-        let probe_result = probe_client.run_fresh_round().await;
-        let problem = match probe_result.detection {
+        // Wait for a new scan of all of this node's GPUs.
+        let gpu_probe_result = gpu_probe.run_fresh_round().await;
+        let problem = match gpu_probe_result.detection {
             GpuDetection::Fake => None,
-            GpuDetection::Nvml => match probe_result.scan.unusable_reason.clone() {
+            GpuDetection::Nvml => match gpu_probe_result.scan.unusable_reason.clone() {
                 Some(reason) => Some(GpuProblem { reason, is_transient: false }),
-                None => first_problem(&probe_result.scan.readings, request),
+                None => first_problem(&gpu_probe_result.scan.readings, request),
             },
             ref detection => {
                 Some(GpuProblem { reason: detection.to_string(), is_transient: false })

@@ -32,34 +32,34 @@ pub(crate) struct ProbeResult {
     pub(crate) scan: GpuScan,
 }
 
-/// Tracks the current step of the running round, so that a hang can be detected. Holds `None`
+/// Tracks the current operation of the running round, so that a hang can be detected. Holds `None`
 /// between rounds.
 #[derive(Debug, Default)]
-pub(crate) struct StepTracker(Mutex<Option<Step>>);
+pub(crate) struct OperationTracker(Mutex<Option<Operation>>);
 
 #[derive(Clone, Debug)]
-struct Step {
+struct Operation {
     started_at: Instant,
     /// The UUID of the GPU being queried, if any.
     gpu_uuid: Option<String>,
 }
 
-impl StepTracker {
-    fn set(&self, step: Option<Step>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = step;
+impl OperationTracker {
+    fn set(&self, operation: Option<Operation>) {
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = operation;
     }
 
-    /// Starts a step: the query of one GPU, or other work. The hang timeout restarts with each
-    /// step.
-    pub(super) fn begin_step(&self, gpu_uuid: Option<&String>) {
-        self.set(Some(Step { started_at: Instant::now(), gpu_uuid: gpu_uuid.cloned() }));
+    /// Starts an operation: the query of one GPU, or other work. The hang timeout restarts with
+    /// each operation.
+    pub(super) fn begin(&self, gpu_uuid: Option<&String>) {
+        self.set(Some(Operation { started_at: Instant::now(), gpu_uuid: gpu_uuid.cloned() }));
     }
 
-    /// Returns `Some` if the current step hangs. The inner value is the UUID of the GPU that the
-    /// step queries, if any.
-    fn hung_step(&self, hang_timeout: Duration) -> Option<Option<String>> {
-        let step = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
-        (step.started_at.elapsed() >= hang_timeout).then_some(step.gpu_uuid)
+    /// Returns `Some` if the current operation hangs. The inner value is the UUID of the GPU that
+    /// the operation queries, if any.
+    fn hung_operation(&self, hang_timeout: Duration) -> Option<Option<String>> {
+        let operation = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
+        (operation.started_at.elapsed() >= hang_timeout).then_some(operation.gpu_uuid)
     }
 }
 
@@ -69,7 +69,7 @@ pub(crate) struct GpuProbe {
     result_rx: watch::Receiver<Arc<ProbeResult>>,
     /// Requests an immediate round. `None` for fake GPUs.
     request_tx: Option<SyncSender<()>>,
-    step_tracker: Arc<StepTracker>,
+    operation_tracker: Arc<OperationTracker>,
     hang_timeout: Duration,
     nvml_unload_flag: NvmlUnloadFlag,
     stop_flag: Arc<AtomicBool>,
@@ -85,13 +85,13 @@ impl GpuProbe {
         let scan = GpuScan { devices, readings, ..GpuScan::default() };
         let result = ProbeResult { round_number: 1, detection: GpuDetection::Fake, scan };
         let (_, result_rx) = watch::channel(Arc::new(result));
-        let step_tracker = Arc::default();
+        let operation_tracker = Arc::default();
         let stop_flag = Arc::default();
         let nvml_unload_flag = NvmlUnloadFlag::default();
         GpuProbe {
             result_rx,
             request_tx: None,
-            step_tracker,
+            operation_tracker,
             hang_timeout: Duration::MAX,
             nvml_unload_flag,
             stop_flag,
@@ -114,10 +114,10 @@ impl GpuProbe {
         };
         let (result_tx, result_rx) = watch::channel(Arc::new(initial_result));
         let (request_tx, request_rx) = mpsc::sync_channel(1);
-        let step_tracker = Arc::new(StepTracker::default());
+        let operation_tracker = Arc::new(OperationTracker::default());
         let stop_flag = Arc::new(AtomicBool::new(false));
         let nvml_unload_flag = NvmlUnloadFlag::default();
-        let thread_step_tracker = step_tracker.clone();
+        let thread_operation_tracker = operation_tracker.clone();
         let thread_stop_flag = stop_flag.clone();
         let thread_options = options.clone();
         let thread_unload_flag = nvml_unload_flag.clone();
@@ -126,7 +126,7 @@ impl GpuProbe {
             run_probe_loop(
                 &thread_options,
                 &job_process_matcher,
-                &thread_step_tracker,
+                &thread_operation_tracker,
                 &request_rx,
                 &result_tx,
                 &thread_unload_flag,
@@ -137,7 +137,7 @@ impl GpuProbe {
         Ok(GpuProbe {
             result_rx,
             request_tx: Some(request_tx),
-            step_tracker,
+            operation_tracker,
             hang_timeout,
             nvml_unload_flag,
             stop_flag,
@@ -147,7 +147,7 @@ impl GpuProbe {
     /// The result of the last round. If the running round hangs, the result shows that hang.
     pub(crate) fn latest_result(&self) -> Arc<ProbeResult> {
         let last_result = self.result_rx.borrow().clone();
-        match self.step_tracker.hung_step(self.hang_timeout) {
+        match self.operation_tracker.hung_operation(self.hang_timeout) {
             None => last_result,
             Some(hung_gpu) => Arc::new(with_hang_marked(&last_result, hung_gpu.as_deref())),
         }
@@ -175,13 +175,17 @@ impl GpuProbe {
 
     /// Waits until a round finishes, or a hang begins or clears. Cancel-safe.
     pub(crate) async fn wait_for_change(&mut self) {
-        let initial_hang = self.step_tracker.hung_step(self.hang_timeout);
+        let initial_hang = self.operation_tracker.hung_operation(self.hang_timeout);
         loop {
             match timeout(HANG_CHECK_INTERVAL, self.result_rx.changed()).await {
                 Ok(Ok(())) => return,
                 // The GPUs are fake, or the thread has crashed, so the result never changes again.
                 Ok(Err(_)) => return std::future::pending().await,
-                Err(_) if self.step_tracker.hung_step(self.hang_timeout) != initial_hang => return,
+                Err(_)
+                    if self.operation_tracker.hung_operation(self.hang_timeout) != initial_hang =>
+                {
+                    return;
+                }
                 Err(_) => {}
             }
         }
@@ -192,7 +196,7 @@ impl GpuProbe {
         ProbeClient {
             result_rx: self.result_rx.clone(),
             request_tx: self.request_tx.clone(),
-            step_tracker: self.step_tracker.clone(),
+            operation_tracker: self.operation_tracker.clone(),
             hang_timeout: self.hang_timeout,
         }
     }
@@ -210,7 +214,7 @@ impl Drop for GpuProbe {
 pub(crate) struct ProbeClient {
     result_rx: watch::Receiver<Arc<ProbeResult>>,
     request_tx: Option<SyncSender<()>>,
-    step_tracker: Arc<StepTracker>,
+    operation_tracker: Arc<OperationTracker>,
     hang_timeout: Duration,
 }
 
@@ -229,7 +233,7 @@ impl ProbeClient {
             if last_result.round_number >= required_round_number {
                 return last_result;
             }
-            if let Some(hung_gpu) = self.step_tracker.hung_step(self.hang_timeout) {
+            if let Some(hung_gpu) = self.operation_tracker.hung_operation(self.hang_timeout) {
                 return Arc::new(with_hang_marked(&last_result, hung_gpu.as_deref()));
             }
             if let Ok(Err(_)) = timeout(HANG_CHECK_INTERVAL, self.result_rx.changed()).await {
@@ -239,8 +243,8 @@ impl ProbeClient {
     }
 
     fn is_round_running(&self) -> bool {
-        // With a zero timeout, every running step counts as hung.
-        self.step_tracker.hung_step(Duration::ZERO).is_some()
+        // With a zero timeout, every running operation counts as hung.
+        self.operation_tracker.hung_operation(Duration::ZERO).is_some()
     }
 }
 
@@ -276,7 +280,7 @@ struct LoadedLibrary {
 fn run_probe_loop(
     options: &Options,
     job_process_matcher: &JobProcessMatcher,
-    step_tracker: &StepTracker,
+    operation_tracker: &OperationTracker,
     request_rx: &mpsc::Receiver<()>,
     result_tx: &watch::Sender<Arc<ProbeResult>>,
     nvml_unload_flag: &NvmlUnloadFlag,
@@ -287,11 +291,16 @@ fn run_probe_loop(
     let mut uvm_device = UvmDevice::default();
     let mut round_number = 0;
     while !stop_flag.load(Ordering::Relaxed) {
-        step_tracker.begin_step(None);
-        let (detection, mut scan) =
-            run_round(options, job_process_matcher, &mut library, &mut scan_cache, step_tracker);
+        operation_tracker.begin(/* gpu_uuid */ None);
+        let (detection, mut scan) = run_round(
+            options,
+            job_process_matcher,
+            &mut library,
+            &mut scan_cache,
+            operation_tracker,
+        );
         if !scan.devices.is_empty() {
-            step_tracker.begin_step(None);
+            operation_tracker.begin(/* gpu_uuid */ None);
             // CUDA needs the device file for unified virtual memory (UVM).
             scan.unusable_reason = uvm_device.create_and_diagnose(options);
         }
@@ -309,7 +318,7 @@ fn run_probe_loop(
         } else {
             options.probe_interval
         };
-        step_tracker.set(None);
+        operation_tracker.set(None);
         round_number += 1;
         result_tx.send_replace(Arc::new(ProbeResult { round_number, detection, scan }));
         match request_rx.recv_timeout(interval) {
@@ -325,7 +334,7 @@ fn run_round(
     job_process_matcher: &JobProcessMatcher,
     library: &mut Option<LoadedLibrary>,
     scan_cache: &mut ScanCache,
-    step_tracker: &StepTracker,
+    operation_tracker: &OperationTracker,
 ) -> (GpuDetection, GpuScan) {
     if library.as_ref().is_some_and(|loaded| loaded.rounds_since_load >= ROUNDS_PER_LIBRARY_LOAD) {
         *library = None;
@@ -342,7 +351,7 @@ fn run_round(
         return (GpuDetection::NoLibrary, GpuScan::default());
     };
     *rounds_since_load += 1;
-    match nvml::scan_gpus(nvml, job_process_matcher, scan_cache, step_tracker) {
+    match nvml::scan_gpus(nvml, job_process_matcher, scan_cache, operation_tracker) {
         Ok(scan) => (GpuDetection::Nvml, scan),
         Err(error) => {
             *library = None;
@@ -363,11 +372,11 @@ mod tests {
 
     #[test]
     fn a_hang_is_attributed_to_the_gpu_being_queried() {
-        let step_tracker = StepTracker::default();
-        assert_eq!(step_tracker.hung_step(Duration::ZERO), None);
-        step_tracker.begin_step(Some(&"b".to_string()));
-        assert_eq!(step_tracker.hung_step(Duration::ZERO), Some(Some("b".into())));
-        assert_eq!(step_tracker.hung_step(Duration::from_secs(3_600)), None);
+        let operation_tracker = OperationTracker::default();
+        assert_eq!(operation_tracker.hung_operation(Duration::ZERO), None);
+        operation_tracker.begin(Some(&"b".to_string()));
+        assert_eq!(operation_tracker.hung_operation(Duration::ZERO), Some(Some("b".into())));
+        assert_eq!(operation_tracker.hung_operation(Duration::from_secs(3_600)), None);
         let result = with_hang_marked(&result_with_healthy_gpus(&["a", "b"]), Some("b"));
         let responses: Vec<_> = result
             .scan

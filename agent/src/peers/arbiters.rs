@@ -1,8 +1,11 @@
 //! Arbiters: an agent without a lease asks other agents whether they have none either, and answers
 //! the same question for them. An arbiter *vouches* for the asking node if the arbiter has no lease
-//! itself, and has not promised the leader to refuse that node. The *terms*, which the leader
-//! sends, are the node's arbiters, its fence time and those promises. They are unrelated to Raft's
-//! terms. [`yard_core::lease::arbiter`] defines the protocol.
+//! itself, and has not promised the leader to refuse that node. [`yard_core::lease::arbiter`]
+//! defines the protocol.
+//!
+//! The leader sends each agent its own *terms*, which are unrelated to Raft's terms. They cover
+//! both of the agent's roles: the arbiters that it asks and its fence time, and the promises that
+//! it keeps as an arbiter of others.
 //!
 //! **Invariant:** new terms take effect before they are written to disk, and are on disk before the
 //! leader gets their acknowledgment. The leader relies on that acknowledgment when it marks a node

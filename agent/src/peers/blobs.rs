@@ -81,7 +81,7 @@ impl BlobRequest {
                 }
             }
             // Only the blobs of the assignment's image may be served to this gang. The pull of that
-            // image lists their keys in the image cache's response file, in the shim directory.
+            // image writes their keys to a file in the shim directory.
             let image_blob_keys = || cache::read_response(&self.shim_dir, CacheKind::Images);
             let is_gang_blob = is_caller_in_gang && image_blob_keys().contains(&self.blob_key);
             if is_gang_blob {

@@ -73,29 +73,30 @@ impl GangLinks {
         stop: CancellationToken,
     ) {
         let mut tasks = JoinSet::new();
-        let mut linked_ids = BTreeSet::new();
-        let start_link = |tasks: &mut JoinSet<AssignmentId>, linked_ids: &mut BTreeSet<_>, id| {
-            if linked_ids.insert(id) {
-                let links = self.clone();
-                tasks.spawn(async move {
-                    link::maintain_link(&links, id).await;
-                    id
-                });
-            }
-        };
+        let mut ids_with_task = BTreeSet::new();
+        let start_link =
+            |tasks: &mut JoinSet<AssignmentId>, ids_with_task: &mut BTreeSet<_>, id| {
+                if ids_with_task.insert(id) {
+                    let links = self.clone();
+                    tasks.spawn(async move {
+                        link::maintain_link(&links, id).await;
+                        id
+                    });
+                }
+            };
         // Link the shims that a previous agent left running.
         let entries =
             std::fs::read_dir(self.paths.shim_dirs_root()).into_iter().flatten().flatten();
         for id in entries.filter_map(|entry| parse_assignment_tag(entry.file_name().to_str()?)) {
-            start_link(&mut tasks, &mut linked_ids, id);
+            start_link(&mut tasks, &mut ids_with_task, id);
         }
         loop {
             tokio::select! {
                 () = stop.cancelled() => return,
-                Some(id) = new_assignments.recv() => start_link(&mut tasks, &mut linked_ids, id),
+                Some(id) = new_assignments.recv() => start_link(&mut tasks, &mut ids_with_task, id),
                 Some(result) = tasks.join_next() => match result {
                     Ok(id) => {
-                        linked_ids.remove(&id);
+                        ids_with_task.remove(&id);
                     }
                     Err(error) => tracing::error!(%error, "a gang link task panicked"),
                 },

@@ -92,7 +92,7 @@ pub struct Options {
     /// the job, and a fractional request becomes a CPU quota. Otherwise a CPU request is only a
     /// weight.
     pub enforces_cpu_limits: bool,
-    /// The names of the Unix accounts with root privileges that jobs may run as.
+    /// Jobs may run under these Unix logins even though their uid is 0.
     pub root_logins: Vec<String>,
     /// Unix groups that are removed from the processes of jobs. `None` means, in a managed pool,
     /// the groups that are equivalent to root, and elsewhere no groups.
@@ -175,7 +175,8 @@ impl Options {
         config::read(path, |root| Some(Options::from_root_section(root, yard_executable)))
     }
 
-    /// Parses the text of a configuration file. Messages refer to it as `file_name`.
+    /// Parses the text of a configuration file. Messages refer to it as `file_name`. The result has
+    /// an empty `yard_executable`, so it cannot be used to run an agent.
     ///
     /// # Errors
     /// If it has invalid values or unknown keys.
@@ -409,8 +410,9 @@ impl Options {
         cgroups
     }
 
-    /// Detects the cgroup hierarchies available to the agent of this node, including controllers
-    /// that its settings leave unused.
+    /// Detects the cgroup hierarchies available to the agent of this node, including cpusets even
+    /// if CPU limits are not enforced. Detects none if cgroups are disabled, or if the cgroup's
+    /// name depends on `node_name` and that is `None`.
     #[must_use]
     pub fn detect_all_cgroups(&self, node_name: Option<&str>) -> CgroupSupport {
         self.cgroup_name(node_name)

@@ -1,7 +1,8 @@
-//! Planned stops of the agent or its node, and the end of the maintenance window after a restart.
-//! During a *maintenance window*, the node is not marked `Lost`, and shims do not fence their
-//! ranks. A stopping agent saves a *pending return* marker, which makes the next agent announce its
-//! return, and end the window unless ranks depend on it.
+//! Handles planned stops of the agent or its node (not those of jobs), ends the maintenance window
+//! after a restart, and runs the watcher of the cloud's notices. During a *maintenance window*, the
+//! node is not marked `Lost`, and shims do not fence their ranks. A stopping agent saves a *pending
+//! return* marker, which makes the next agent announce its return, and end the window unless ranks
+//! depend on it.
 
 use super::{RunningAgent, ServiceError, TOKIO_TASK_STOP_TIMEOUT};
 use crate::cloud;
@@ -144,9 +145,9 @@ impl RunningAgent {
     }
 }
 
-/// Announces the agent's return from a planned stop, if there was one, and only then handles cloud
-/// notices. Otherwise the announcement could end a window that was granted for a notice, such as a
-/// pause of the VM.
+/// Announces the agent's return from a planned stop, if there was one. Then watches the cloud's
+/// notices until `stop`. In the opposite order, the announcement could end a window that was
+/// granted for a notice, such as a pause of the VM.
 pub(super) async fn manage_maintenance(
     session: Arc<SessionState>,
     stop: CancellationToken,
@@ -186,6 +187,7 @@ async fn announce_return(
         }
     }
     let do_ranks_need_window = session.driver.recovered_maintenance_until_ms() > boot_clock_ms();
+    // Either action announces the agent's return, and lets the node get new jobs again.
     let action = if do_ranks_need_window {
         MaintenanceAction::ResumeAndKeepWindow
     } else {

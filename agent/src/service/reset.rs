@@ -32,19 +32,17 @@ pub(super) async fn run(options: &Options, last_received: Sequence) -> Result<()
         };
         let killed_count =
             kill_all(&data_dir, &options.detect_all_cgroups(Some(&node_identity.name)))?.len();
-        let boot_id = process::boot_id().map_err(ServiceError::BootId)?;
-        // The kernel has not rebooted, so report a new, random id for the same boot.
-        node_files.save_replacement_boot(&ReplacementBootFile {
-            kernel_boot: boot_id,
-            reported_boot: boot_id.with_alias(rand::random()),
-        })?;
+        let kernel_boot = process::boot_id().map_err(ServiceError::BootId)?;
+        // The kernel has not rebooted, so report an *alias*: a new, random id for the same boot.
+        let reported_boot = kernel_boot.with_alias(rand::random());
+        node_files.save_replacement_boot(&ReplacementBootFile { kernel_boot, reported_boot })?;
         // The agent may have requested a maintenance window after the backup. So make the restarted
         // agent announce its return from maintenance, which ends any such window.
         node_files.save_pending_maintenance_return()?;
         let store_path = Paths::new(&data_dir).state_log();
         Store::replace(
             &store_path,
-            &PersistentState::new(boot_id, node_identity.initial_fence(), last_received),
+            &PersistentState::new(kernel_boot, node_identity.initial_fence(), last_received),
         )
         .map_err(crate::driver::DriverError::Store)?;
         tracing::warn!(killed_count, "node state reset");

@@ -362,6 +362,7 @@ impl Startup {
         let probe = probe.map_err(ServiceError::SpawnThread)?;
         let probe_round = probe.client().run_fresh_round().await;
         let gpu_numa_nodes = probe_round.scan.gpu_numa_nodes();
+        // The base inventory has no GPUs. `evaluate_health` adds those of the latest probe.
         let no_gpus = Vec::new();
         let scan =
             inventory_report::scan_node(&inventory_options, &self.cgroups, no_gpus, gpu_numa_nodes)

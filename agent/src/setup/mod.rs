@@ -236,7 +236,7 @@ impl SetupRunner {
         }
         let mut retry_schedule = RetrySchedule::default();
         loop {
-            let has_setup_changed = self.apply_target().await?;
+            let has_setup_changed = self.store_target_and_publish_status().await?;
             if has_setup_changed {
                 retry_schedule = RetrySchedule::default();
             }
@@ -300,7 +300,7 @@ impl SetupRunner {
     /// Stores the latest desired setup. Also publishes the status, if the setup is confirmed and
     /// the script will not run: the pool has none, it has already succeeded, or setups are not
     /// allowed. Returns whether the id of the desired setup has changed.
-    async fn apply_target(&mut self) -> Result<bool, FatalError> {
+    async fn store_target_and_publish_status(&mut self) -> Result<bool, FatalError> {
         let target = self.target_rx.borrow_and_update().clone();
         let has_setup_changed = target.desired.id != self.state.desired.id;
         if has_setup_changed {
@@ -331,8 +331,9 @@ impl SetupRunner {
     }
 
     fn needs_run(&self) -> bool {
-        let is_desired = self.state.desired.id.has_setup() && self.target_rx.borrow().is_confirmed;
-        is_desired && !self.has_succeeded_in_this_boot()
+        let has_confirmed_script =
+            self.state.desired.id.has_setup() && self.target_rx.borrow().is_confirmed;
+        has_confirmed_script && !self.has_succeeded_in_this_boot()
     }
 
     /// Runs the script once, and records and reports the outcome.
@@ -495,6 +496,7 @@ async fn wait_for_interruption(
     }
 }
 
+/// The failure of a script that requests too many reboots. The advice is for the script's author.
 fn too_many_reboots_failure() -> RunFailure {
     RunFailure::from_cause(format!(
         "more than {SETUP_REBOOTS_MAX} reboots; reboot only if something changed"

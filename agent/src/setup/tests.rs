@@ -153,13 +153,15 @@ fn is_alive(pid: &str) -> bool {
 #[tokio::test]
 async fn a_setup_runs_once_per_boot_and_revision() {
     let mut node = TestNode::new();
-    let count_run = format!("echo x >> {}", node.path("count").display());
+    let echo_command = format!("echo x >> {}", node.path("count").display());
     node.start_agent();
     // The script must not inherit the agent's environment (`CARGO_PKG_NAME`), and its stdin must be
     // empty (`cat`).
     node.set_setup(
         1,
-        &format!("{count_run}; echo $CUSTOM $YARD_NODE_NAME $YARD_POOL ${{CARGO_PKG_NAME-}}; cat"),
+        &format!(
+            "{echo_command}; echo $CUSTOM $YARD_NODE_NAME $YARD_POOL ${{CARGO_PKG_NAME-}}; cat"
+        ),
     );
     assert_eq!(node.wait_for_stage(1, SetupStage::Done).await, "");
     assert_eq!((node.last_run_log().as_str(), node.line_count("count")), ("value n1 gpu\n", 1));
@@ -169,7 +171,7 @@ async fn a_setup_runs_once_per_boot_and_revision() {
     node.wait_for_stage(1, SetupStage::Done).await;
     let stored_setup = SetupState::load(&node.node_files()).unwrap().desired;
     node.target_tx.send_replace(SetupTarget { desired: stored_setup.clone(), is_confirmed: true });
-    node.set_setup(2, &format!("{count_run}; echo two"));
+    node.set_setup(2, &format!("{echo_command}; echo two"));
     node.wait_for_stage(2, SetupStage::Done).await;
     assert_eq!((node.last_run_log().as_str(), node.line_count("count")), ("two\n", 2));
     node.stop_agent().await;
@@ -177,7 +179,7 @@ async fn a_setup_runs_once_per_boot_and_revision() {
     node.boot_number = 2;
     node.start_agent();
     assert_eq!(*node.agent.as_ref().unwrap().status_rx.borrow(), SetupStatus::default());
-    node.set_setup(2, &format!("{count_run}; echo two"));
+    node.set_setup(2, &format!("{echo_command}; echo two"));
     node.wait_for_stage(2, SetupStage::Done).await;
     assert_eq!(node.line_count("count"), 3);
     node.set_setup(3, "");

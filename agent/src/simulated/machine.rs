@@ -80,6 +80,7 @@ impl SimulatedShim {
             .map(|_| ShimEvent::Exited { first_position: self.started_count - 1, exits });
         let mut events = Vec::from_iter(exit_event);
         if should_stop || self.started_count >= self.task_count {
+            // `Truncated` reports the chain's final length, even if all of its tasks have run.
             events.extend([ShimEvent::Truncated(self.started_count), ShimEvent::Reaped]);
         } else {
             self.started_count += 1;
@@ -144,12 +145,12 @@ impl SimulatedMachine {
     pub(super) fn add_shim(
         &mut self,
         assignment: &DesiredAssignment,
-        detail: &internal::AssignmentDetailsMessage,
+        assignment_details: &internal::AssignmentDetailsMessage,
     ) {
         let Some(first_chain_link) = assignment.chain.0.first() else { return };
         // A numeric suffix of the job's name is the duration of its tasks, in milliseconds. Without
         // one, they run practically forever.
-        let task_duration_ms = detail
+        let task_duration_ms = assignment_details
             .job_name
             .rsplit('-')
             .next()
@@ -157,7 +158,7 @@ impl SimulatedMachine {
             .unwrap_or(u32::MAX.into());
         let usage = UsageReport {
             job: assignment.job,
-            first_rank: detail.node_rank,
+            first_rank: assignment_details.node_rank,
             idle_gpus: Vec::new(),
             task: first_chain_link.tasks.first,
             attempt: first_chain_link.attempt,

@@ -119,7 +119,9 @@ impl SimulatedAgent {
         let machine = SimulatedMachine::new(inventory);
         let usage_rx = machine.usage_tx.subscribe();
         let machine = Arc::new(Mutex::new(machine));
-        let (renewer_terms_tx, arbiter_terms) = watch::channel(None);
+        // The stream handler passes the leader's arbiter and fencing settings (the *terms*) to the
+        // lease renewer. Neither has any until the leader sends them.
+        let (renewer_terms_tx, renewer_terms_rx) = watch::channel(None);
         let mut stream_handler = SimulatedStreamHandler {
             cluster: &cluster,
             machine: &machine,
@@ -135,7 +137,7 @@ impl SimulatedAgent {
         let renewer = LeaseRenewer {
             holder: lease_holder,
             cluster: cluster.clone(),
-            arbiter_terms,
+            arbiter_terms: renewer_terms_rx,
             leader_relay,
             new_lease_ids: new_lease_rx,
             deadlines_tx: lease_tx,

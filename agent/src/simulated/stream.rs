@@ -30,7 +30,7 @@ pub(super) struct SimulatedStreamHandler<'a> {
     pub(super) new_lease_tx: mpsc::Sender<LeaseId>,
     /// The arbiter and fencing settings from the leader, which a real agent stores on disk.
     pub(super) arbiter_terms: Option<ArbiterTerms>,
-    /// Passes the fence times of those settings to the lease renewer.
+    /// Passes a copy of `arbiter_terms` to the lease renewer, which needs the fence times.
     pub(super) renewer_terms_tx: watch::Sender<Option<ArbiterTerms>>,
 }
 

@@ -60,7 +60,7 @@ struct Worker {
     attempt: AttemptNumber,
     /// The Unix user as whom the worker's files are read; empty for the agent's own account.
     login: String,
-    /// How long the merged results are kept.
+    /// How long the worker's output `results` is kept.
     retention_ms: u64,
 }
 
@@ -82,6 +82,7 @@ impl Stage for BatchStage {
         launch.worker.as_ref().is_some_and(|worker| worker.is_managed())
     }
 
+    /// Only starts the worker's server. The worker requests its data from that server later.
     fn fetch<'a>(
         &'a self,
         staged: &'a StagedAssignment,
@@ -185,7 +186,7 @@ impl Worker {
                 Err(RequestError::Missing(cause)) => format!("missing {cause}"),
                 Err(RequestError::Other(cause)) => format!("error {cause}"),
             };
-            // An error means that the worker has exited.
+            // The write fails only if the worker has exited.
             let _ = stream.write_all(format!("{}\n", reply.replace('\n', " ")).as_bytes()).await;
         }
     }
@@ -229,7 +230,7 @@ impl Worker {
             login: self.login.clone(),
             directory,
             size_bytes,
-            // This expiry is meant for the merged results. The coordinators decide when to delete
+            // This expiry is meant for the output `results`. The coordinators decide when to delete
             // item lists and batches.
             expires_at_wall_ms: wall_ms().saturating_add(self.retention_ms),
         })

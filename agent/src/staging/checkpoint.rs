@@ -29,9 +29,8 @@ use yard_proto::internal::GetResumePlanRequest;
 const RESTORE_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The delay between two tries.
 const RESTORE_RETRY_DELAY: Duration = Duration::from_millis(500);
-/// How long a node whose ranks have exited waits for the ranks of the other nodes to exit. After
-/// that, the node stops waiting, and is assumed to have no files for any checkpoint that those
-/// ranks still report.
+/// How long a node whose ranks have exited waits for the ranks of the other nodes to exit. If
+/// those ranks report a checkpoint after this timeout, it includes no files from this node.
 const GANG_EXIT_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
 pub(super) struct CheckpointStage;
@@ -221,7 +220,8 @@ async fn companion_note(
     directory: &CheckpointDirectory,
     checkpoint: Option<(&str, u64)>,
 ) -> Option<String> {
-    let checkpoint = checkpoint.filter(|_| directory.on_node.restore != directory.on_node.save)?;
+    let is_published_mode = directory.on_node.restore != directory.on_node.save;
+    let checkpoint = checkpoint.filter(|_| is_published_mode)?;
     let changed_after = SystemTime::UNIX_EPOCH;
     let request = Request::Survey(directory.restore_scope(checkpoint), changed_after);
     let survey: Survey = directory.run(&request, /* archive */ None).await.ok()?;

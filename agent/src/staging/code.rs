@@ -66,12 +66,12 @@ impl Stage for CodeStage {
             download_and_link(&staged.context, job, code.manifest_sha256, &destination)
                 .await
                 .map_err(|failure| {
-                    let (step, reason) = match failure {
+                    let (failure_kind, reason) = match failure {
                         DownloadFailure::BundleLost(reason) => (PrepareStep::CodeLost, reason),
                         DownloadFailure::Other(reason) => (PrepareStep::Code, reason),
                     };
                     StartFailure {
-                        step,
+                        step: failure_kind,
                         reason: format!("cannot download the job's code: {reason}"),
                     }
                 })

@@ -124,6 +124,7 @@ fn add_shared_path_warnings(
     }
     let outputs = collection_plan.outputs.iter();
     for output in outputs.filter(|output| output.source == OutputSource::UserDirectory) {
+        // The final dot of the message is part of the job-file setting `code: .`.
         warnings.entry(output.name.clone()).or_insert_with(|| {
             format!(
                 "all tasks write to {}, so these may be the files of another task; use code: .",

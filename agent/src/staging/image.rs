@@ -173,8 +173,9 @@ pub(super) async fn pull_image(
         Reference::File(file) => mounts::volume_of(staged, &file.path),
         Reference::Registry(_) => None,
     };
-    // If a peer proves access for this job, the node records the workspace as the grantee, since
-    // the peer may have used a credential helper that serves only this workspace.
+    // If another node resolves the digest, this node has no proof that shared credentials give
+    // access to the image: the other node may have used a credential helper that serves only this
+    // workspace. This node then records the workspace as the grantee.
     let workspace_grantee_name =
         uses_shared_credentials.then(|| format!("workspace {}", assignment.workspace));
     let requester = Requester {
@@ -200,6 +201,8 @@ pub(super) async fn pull_image(
         PulledFor::Step => pull.resolve().await?,
     };
     if !is_image_file && reusable_digest(image) == Some(digest) {
+        // If the image is cached, the registry does not confirm this job's access again. This call
+        // then keeps the pull from granting access to other jobs.
         pull.reuse_previous_digest(digest).await;
     }
     let pulled_image = pull.fetch(digest).await?;

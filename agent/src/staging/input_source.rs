@@ -20,7 +20,7 @@ use yard_runtime::download::{
     RemoteError,
 };
 
-/// How long a call is retried while it returns no data.
+/// How long a failing call is retried. While a file is read, the time starts again with each piece.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long one response, or one piece of a file, may take.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(30);

@@ -124,7 +124,7 @@ fn transient_failure(reason: String) -> StartFailure {
 
 /// Why an input was not downloaded.
 enum InputProblem {
-    /// The input does not exist, or is empty.
+    /// The producing task did not write the input, or left it empty.
     Absent(String),
     /// All or part of the input is lost, access is denied, or it has too many files.
     Unusable(String),
@@ -136,6 +136,7 @@ impl From<DownloadError<CallError>> for InputProblem {
     fn from(error: DownloadError<CallError>) -> InputProblem {
         match error {
             DownloadError::Remote(error) => error.into(),
+            // `download_task` detects `Absent` itself. Other missing files are lost or unreadable.
             DownloadError::NotFound(reason)
             | DownloadError::NotAllowed(reason)
             | DownloadError::TooMany(reason) => InputProblem::Unusable(reason),
@@ -177,13 +178,13 @@ impl OutputPath<'_> {
             create_readable_directory(destination)
                 .map_err(|error| InputProblem::Transient(error.to_string()))?;
         } else {
-            let puts_single_file_in_directory = false;
+            let is_destination_always_directory = false;
             total_report = self
                 .download_task(
                     location.clone(),
                     sources.nodes,
                     destination,
-                    puts_single_file_in_directory,
+                    is_destination_always_directory,
                 )
                 .await?;
             total_report.notes.extend(sources.notes);
@@ -195,12 +196,12 @@ impl OutputPath<'_> {
                     self.client.describe_input(&location).await?;
                 total_report.notes.extend(notes.iter().map(|note| format!("task {task}: {note}")));
                 let task_dir = destination.join(task.to_string());
-                let puts_single_file_in_directory = true;
+                let is_destination_always_directory = true;
                 self.download_task(
                     location.clone(),
                     nodes,
                     &task_dir,
-                    puts_single_file_in_directory,
+                    is_destination_always_directory,
                 )
                 .await
             };
@@ -221,13 +222,13 @@ impl OutputPath<'_> {
     }
 
     /// Downloads one task's output. If that is a single file, it is stored as `destination`, or
-    /// inside it if `puts_single_file_in_directory` is set.
+    /// inside it if `is_destination_always_directory` is set.
     async fn download_task(
         &self,
         location: InputLocation,
         nodes: Vec<String>,
         destination: &Path,
-        puts_single_file_in_directory: bool,
+        is_destination_always_directory: bool,
     ) -> Result<DownloadReport, InputProblem> {
         if nodes.is_empty() {
             return Err(InputProblem::Absent("it never ran on a node".into()));
@@ -250,7 +251,7 @@ impl OutputPath<'_> {
         let options = DownloadOptions { is_job_input: true, free_bytes };
         if entry.kind != RemoteEntryKind::Directory {
             let mut destination = destination.to_path_buf();
-            if puts_single_file_in_directory {
+            if is_destination_always_directory {
                 create_readable_directory(&destination)
                     .map_err(|error| InputProblem::Transient(error.to_string()))?;
                 destination.push(Path::new(self.path).file_name().unwrap_or_default());

@@ -41,14 +41,15 @@ use yard_agent_images::ImageManager;
 use yard_agent_shim::launch::{AssignmentDetails, ShimInput};
 use yard_core::launch::LaunchSpec;
 
-/// All stages. They fetch in this sequence, and save and release in reverse. The first and the last
-/// stage fetch nothing, so their positions matter only for saving.
+/// All stages. They fetch from top to bottom, and save and release from bottom to top.
 ///
 /// Secrets are fetched before volumes, which need them. Volumes come before the image, code and
 /// inputs, which may be read from them. Of those three, the image is first, since other nodes wait
-/// for its layers. When saving, outputs are collected first and copied last, since copying may wait
-/// for a coordinator until the deadline. Waiting for a checkpoint's copy comes late for that reason
-/// too.
+/// for its layers.
+///
+/// `CollectStage` and `OutputCopyStage` fetch nothing. `CollectStage` is at the bottom, so that it
+/// saves first. `OutputCopyStage` and `CheckpointStage` are at the top, so that they save last:
+/// each waits for a copy, which may use up all the time that is allowed for saving.
 pub(crate) static STAGES: &[&dyn Stage] = &[
     &outputs::OutputCopyStage,
     &checkpoint::CheckpointStage,

@@ -26,6 +26,10 @@ use yard_core::launch::{LaunchSpec, MountSpec};
 /// The maximum number of files that a message about failed uploads names.
 const LISTED_FILES_MAX: usize = 10;
 
+/// The step that is reported for a failure that is the job's fault. A failure of `Mount` would
+/// count as the infrastructure's fault.
+const STEP_FOR_JOB_FAULT: PrepareStep = PrepareStep::Setup;
+
 pub(super) struct MountsStage;
 
 impl Stage for MountsStage {
@@ -37,6 +41,7 @@ impl Stage for MountsStage {
         !launch.mounts.is_empty()
     }
 
+    /// Checks the targets of the mounts, and mounts their volumes on the node.
     fn fetch<'a>(
         &'a self,
         staged: &'a StagedAssignment,
@@ -59,9 +64,7 @@ impl Stage for MountsStage {
                      mount it elsewhere",
                     spec.target
                 );
-                // Failures that are the job's fault are reported as `Setup`, because a failure of
-                // `Mount` counts as the infrastructure's fault.
-                return Err(StartFailure { step: PrepareStep::Setup, reason });
+                return Err(StartFailure { step: STEP_FOR_JOB_FAULT, reason });
             }
             let secrets = if staged.launch.mounts.iter().any(|spec| spec.secret.is_some()) {
                 secrets::fetch_all(staged, PrepareStep::Mount).await?
@@ -70,8 +73,7 @@ impl Stage for MountsStage {
             };
             let result = mount_volumes(staged, secrets).await;
             result.map_err(|MountFailure { reason, is_job_fault }| {
-                // As above, `Setup` blames the job.
-                let step = if is_job_fault { PrepareStep::Setup } else { PrepareStep::Mount };
+                let step = if is_job_fault { STEP_FOR_JOB_FAULT } else { PrepareStep::Mount };
                 StartFailure { step, reason }
             })
         })
@@ -221,7 +223,7 @@ async fn mount_volumes(staged: &StagedAssignment, secrets: Secrets) -> Result<()
     for mount_spec in &staged.launch.mounts {
         let with_target = |reason| format!("mounts: {}: {reason}", mount_spec.target);
         let (source, request) =
-            source_and_request(staged, mount_spec, owner, &secrets).map_err(with_target)?;
+            prepare_mount(staged, mount_spec, owner, &secrets).map_err(with_target)?;
         if let BindSource::Local(directory) = &source {
             let context = &staged.context;
             context
@@ -250,8 +252,9 @@ async fn mount_volumes(staged: &StagedAssignment, secrets: Secrets) -> Result<()
     Ok(())
 }
 
-/// The bind source of a mount, and the request that mounts its volume on the node, if it needs one.
-fn source_and_request(
+/// Returns the bind source of a mount. If its volume must be mounted on the node, also creates the
+/// cgroup for the mount client, and returns the request that mounts the volume.
+fn prepare_mount(
     staged: &StagedAssignment,
     spec: &MountSpec,
     owner: (u32, u32),

@@ -46,6 +46,9 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(5);
 const FIRST_RETRY_DELAY_MS: u64 = 100;
 const RETRY_DELAY_MS_MAX: u64 = 2_000;
 
+/// The bytes of an output's archive that one message carries: as many as for a chunk of a log.
+const ARCHIVE_CHUNK_BYTES: usize = LOG_READ_BYTES_MAX;
+
 pub(super) struct OutputCopyStage;
 
 /// The result of one round of copies. The variants are listed from best to worst.
@@ -72,6 +75,7 @@ impl Stage for OutputCopyStage {
     }
 
     /// Retries while no coordinator is reachable, until the caller times out and drops this future.
+    /// Returns no messages about lost data, since an output without a copy is still on the node.
     fn save<'a>(&'a self, staged: &'a StagedAssignment) -> StageFuture<'a, Vec<String>> {
         Box::pin(async move {
             let Some(key) = AttemptKey::for_assignment(staged) else { return Vec::new() };
@@ -290,8 +294,7 @@ async fn upload_archive(
             if request_tx.blocking_send(PutOutputRequest { payload: Some(message) }).is_err() {
                 return;
             }
-            let chunk_bytes = LOG_READ_BYTES_MAX;
-            let mut data = vec![0; chunk_bytes];
+            let mut data = vec![0; ARCHIVE_CHUNK_BYTES];
             let read_bytes = archive.read_at(&mut data, offset).unwrap_or(0);
             data.truncate(read_bytes);
             offset += data.len() as u64;

@@ -32,6 +32,8 @@ pub(crate) async fn run(
     mut request_rx: mpsc::Receiver<StageRequest>,
     stop: CancellationToken,
 ) {
+    // Shims request the images of job steps from servers in the agent, one per assignment. Restart
+    // the servers that the previous agent process ran.
     super::step_images::adopt_servers(&context);
     let paths = context.paths.clone();
     let agent_executable = context.agent_executable.clone();

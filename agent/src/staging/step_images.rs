@@ -97,7 +97,8 @@ fn start_server(context: &Arc<StageContext>, id: AssignmentId) -> Result<(), Sta
         fs::set_permissions(&socket, Permissions::from_mode(0o600))?;
         Ok(listener)
     };
-    // Reported as `Mount`, because a failure of that prepare step is not the job's fault.
+    // This failure is not the job's fault. Nothing is mounted here, but `PrepareStep::Mount` is
+    // used because its failures do not blame the job.
     let listener = listen().map_err(|error| StartFailure {
         step: PrepareStep::Mount,
         reason: format!("cannot listen for the images of steps: {error}"),

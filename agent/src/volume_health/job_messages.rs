@@ -112,8 +112,8 @@ pub(crate) fn describe_write_error(error: &ClientError) -> String {
     format!("writes may be lost: {} ({})", error.cause, error.log_line)
 }
 
-/// Appends a message to the stderr of the task that an assignment started last. The message is
-/// about the volume at `mount_path`.
+/// Appends a message about the volume at `mount_path` to the stderr of an assignment's task. If the
+/// assignment runs a chain of tasks, that is the one that started last.
 pub(super) fn append_to_job_log(
     paths: &Paths,
     assignment: &AssignmentStatus,

@@ -3,8 +3,8 @@
 
 use super::server::VolumeServer;
 use crate::limits::{
-    CAPABILITIES_MAX, LABEL_BYTES_MAX, MOUNTS_REPORTED_MAX, VOLUME_USE_REPORT_BYTES_MAX,
-    VOLUMES_UNREACHABLE_MAX,
+    BLOCKING_VOLUMES_REPORTED_MAX, CAPABILITIES_MAX, LABEL_BYTES_MAX, MOUNTS_REPORTED_MAX,
+    VOLUME_USE_REPORT_BYTES_MAX,
 };
 use yard_common::condition::ConditionKind;
 use yard_core::agent::AssignmentId;
@@ -97,7 +97,8 @@ pub(crate) fn health_conditions(
     let unhealthy_volumes = volumes.iter().filter(|volume| !volume.details.problem.is_empty());
     unhealthy_volumes.map(move |volume| v1::HealthCondition {
         kind: v1::ConditionKind::from(kind).into(),
-        // `bars` is the scope that the condition excludes from scheduling.
+        // `bars` is the API's name for the block scope: whether the condition blocks new work on
+        // the whole node, on one GPU, or nowhere.
         bars: v1::Bars::from(kind.block_scope()).into(),
         since_wall_ms: volume.details.since_wall_ms,
         why: format!("a volume of kind {} {}", volume.details.kind, volume.details.problem),
@@ -125,7 +126,7 @@ pub(crate) fn with_unavailable_volumes(
     unavailable_capabilities.dedup_by(|left, right| left.name == right.name);
     // Coordinators reject the whole report if it exceeds the limit.
     let free_slots = CAPABILITIES_MAX.saturating_sub(capabilities.len());
-    unavailable_capabilities.truncate(VOLUMES_UNREACHABLE_MAX.min(free_slots));
+    unavailable_capabilities.truncate(BLOCKING_VOLUMES_REPORTED_MAX.min(free_slots));
     capabilities.append(&mut unavailable_capabilities);
     capabilities.sort_by(|left, right| left.name.cmp(&right.name));
     Some(capabilities.into())

@@ -68,9 +68,9 @@ const WATCHER_CONSUMER: &str = "watcher";
 struct LastMountRequest {
     request: HelperRequest,
     requested_at: Instant,
-    /// Whether a request to mount this volume has ever succeeded or timed out. Until then, the
-    /// first mount counts as in progress.
-    has_first_mount_finished: bool,
+    /// Whether any request to mount this volume has succeeded or timed out. A request that returned
+    /// an error does not count.
+    has_succeeded_or_timed_out: bool,
     /// Whether the mount timed out, and the watcher has not processed that yet.
     has_unprocessed_timeout: bool,
 }
@@ -122,8 +122,8 @@ impl VolumeMounter {
             let last_mount = LastMountRequest {
                 request: request.clone(),
                 requested_at,
-                has_first_mount_finished: previous
-                    .is_some_and(|previous| previous.has_first_mount_finished),
+                has_succeeded_or_timed_out: previous
+                    .is_some_and(|previous| previous.has_succeeded_or_timed_out),
                 has_unprocessed_timeout: previous
                     .is_some_and(|previous| previous.has_unprocessed_timeout),
             };
@@ -134,7 +134,7 @@ impl VolumeMounter {
         if !matches!(mount_result, Some(Err(_)))
             && let Some(last_mount) = self.lock_last_mounts().get_mut(&request.directory)
         {
-            last_mount.has_first_mount_finished = true;
+            last_mount.has_succeeded_or_timed_out = true;
             last_mount.has_unprocessed_timeout = mount_result.is_none();
         }
         let timeout_error = || {
@@ -219,7 +219,7 @@ impl Watcher {
                     let (directory, outcome) = probe_result;
                     let volume_count = u32::try_from(self.volumes.len()).unwrap_or(u32::MAX);
                     let interval_min = INTERVAL_MIN_PER_VOLUME.saturating_mul(volume_count);
-                    let is_first_mount = self.is_first_mount_in_progress(&directory);
+                    let is_first_mount = self.awaits_first_mount(&directory);
                     if let Some(volume) = self.volumes.get_mut(&directory) {
                         volume.uses = read_uses(Path::new(&directory));
                         volume.on_probe_result(outcome, is_first_mount, interval_min);
@@ -245,14 +245,15 @@ impl Watcher {
         }
     }
 
-    /// Whether a volume's first mount is still in progress. Failed probes are ignored during it,
-    /// because [`VolumeMounter::mount`] reports its own timeout.
-    fn is_first_mount_in_progress(&self, directory: &str) -> bool {
+    /// Whether a mount of the volume was requested, but none has succeeded or timed out yet. Failed
+    /// probes are ignored until then, because [`VolumeMounter::mount`] reports its own errors and
+    /// timeouts.
+    fn awaits_first_mount(&self, directory: &str) -> bool {
         self.context
             .mounter
             .lock_last_mounts()
             .get(directory)
-            .is_some_and(|last_mount| !last_mount.has_first_mount_finished)
+            .is_some_and(|last_mount| !last_mount.has_succeeded_or_timed_out)
     }
 
     /// Updates the set of watched volumes from the volumes directory, and marks the server of each
@@ -325,7 +326,7 @@ impl Watcher {
             let last_mount = last_mounts.get(directory);
             if volume.is_probing {
                 let is_first_mount =
-                    last_mount.is_some_and(|last_mount| !last_mount.has_first_mount_finished);
+                    last_mount.is_some_and(|last_mount| !last_mount.has_succeeded_or_timed_out);
                 volume.on_probe_timeout(is_first_mount);
                 continue;
             }
@@ -425,8 +426,8 @@ impl Watcher {
 
     /// Aborts the mounts on which killed jobs are stuck. A process that waits for a server may
     /// ignore SIGKILL: always with FUSE, and with NFS while its last writes are in flight.
-    /// [`release_volume`] keeps a mount that other jobs use, since the server may recover and
-    /// receive their writes.
+    /// The abort is a forced [`release_volume`]. That call does not unmount a volume that other
+    /// jobs still use, since the server may recover and receive their writes.
     fn abort_mounts_of_killed_jobs(&mut self, assignments: &[AssignmentStatus]) {
         let now = Instant::now();
         for (directory, volume) in &self.volumes {

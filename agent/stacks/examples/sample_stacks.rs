@@ -12,6 +12,7 @@ use yard_watchdog::stack::{Frame, Process};
 
 fn main() -> Result<ExitCode, Box<dyn Error>> {
     let mut args = std::env::args().skip(1).peekable();
+    // `collect` runs this executable again as the sampler, with the argument `SUBPROGRAM`.
     if args.next_if_eq(SUBPROGRAM).is_some() {
         return Ok(yard_agent_stacks::main());
     }

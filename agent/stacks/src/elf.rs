@@ -19,7 +19,7 @@ use yard_watchdog::stack::Frame;
 
 /// An object whose path contains one of these is not the job's own code, so its frames get no
 /// source file or line number.
-const LIBRARY_PATH_FRAGMENTS: [&str; 6] = [
+const THIRD_PARTY_PATH_FRAGMENTS: [&str; 6] = [
     "/site-packages/",
     "/dist-packages/",
     "/usr/lib",
@@ -102,8 +102,9 @@ impl Object {
     /// inlined, innermost first. The result is empty if the object cannot be read.
     pub(crate) fn frames_at(&self, addresses: &[u64]) -> Vec<Vec<Frame>> {
         let Some(Some(contents)) = self.contents.get() else { return Vec::new() };
-        let is_library = LIBRARY_PATH_FRAGMENTS.iter().any(|part| self.file.path.contains(part));
-        let debug_info = if is_library { None } else { contents.debug_info() };
+        let is_third_party =
+            THIRD_PARTY_PATH_FRAGMENTS.iter().any(|part| self.file.path.contains(part));
+        let debug_info = if is_third_party { None } else { contents.debug_info() };
         let to_frames = |(address, symbol): (&u64, Option<&[u8]>)| {
             let source_frames = debug_info.as_ref().map(|info| self.source_frames(info, *address));
             let mut frames = source_frames.unwrap_or_default();

@@ -1,4 +1,5 @@
-//! The limits of this crate.
+//! The limits of this crate. A rank's *program* is its main process, which may run below shells and
+//! other wrappers.
 
 /// The largest encoded size of a node's stacks. A larger result is trimmed to fit.
 pub(crate) const RESULT_BYTES_MAX: usize = 256 * 1024;
@@ -14,9 +15,9 @@ pub(crate) const LISTED_PROCESSES_MAX: usize = 8_192;
 pub(crate) const SAMPLED_PROCESSES_MAX: usize = 512;
 /// The most threads of one process that are examined.
 pub(crate) const THREADS_MAX: usize = 1_024;
-/// How many busy threads of a program other than Python get native frames in one sample, in
-/// addition to its main thread. A thread is busy if it is running, or has used CPU time since its
-/// first sample.
+/// The most busy threads whose native stacks are unwound in one sample of a process, in addition to
+/// its main thread. In a Python process, only the main thread is unwound. A thread is busy if it is
+/// running, or has used CPU time since its first sample.
 pub(crate) const UNWOUND_THREADS_MAX: usize = 4;
 /// The most native frames that are unwound.
 pub(crate) const NATIVE_FRAMES_MAX: usize = 128;

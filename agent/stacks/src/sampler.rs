@@ -49,7 +49,10 @@ struct Observation {
 }
 
 /// The sub-program that [`crate::collect`] starts. Reads a [`StackRequest`] from stdin, and writes
-/// [`CollectedStacks`] to stdout. This process must be single-threaded.
+/// [`CollectedStacks`] to stdout.
+///
+/// The process must have only one thread when this is called, because the switch to the job's user
+/// sets the capabilities of only the calling thread.
 pub fn main() -> ExitCode {
     let started = Instant::now();
     let mut input = Vec::new();

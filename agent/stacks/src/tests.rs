@@ -182,17 +182,19 @@ fn each_kind_of_wait_is_recognized_and_not_interrupted() {
 }
 
 #[test]
-fn frames_that_need_the_frame_pointer_do_not_interrupt_a_wait() {
+fn sampling_does_not_interrupt_a_wait_even_if_frames_need_the_frame_pointer() {
+    // With `-O0`, unwinding needs the frame pointer, which can be read only from a paused thread.
     let directory = compile(&["-O0"]);
     let sleeper = start_compiled(&directory, "sleep");
-    // If the first sample pauses the thread, the kernel restarts its sleep. The second sample must
-    // still recognize that sleep.
+    // A pause is harmless to a sleep, which the kernel restarts. The second sample must still
+    // recognize the restarted sleep.
     for _ in 0..2 {
         sleeper.wait_for_stack(WITHOUT_PY_SPY, |stack| {
             matches!(stack.state, ThreadState::Sleeping { remaining_ms: Some(500_000..) })
                 && has_function(&stack.native_frames, "main")
         });
     }
+    // A pause could affect these system calls, so a sample must not wake the thread at all.
     for mode in ["epoll", "write"] {
         let target = start_compiled(&directory, mode);
         target.wait_for_state("S");

@@ -136,8 +136,8 @@ impl UnwindStep<'_> {
         context: &mut UnwindContext<usize>,
         address: u64,
     ) -> Result<Registers, StackEnd> {
-        let UnwindEntry { section, bases, description } = &self.entry;
-        let rules = description.unwind_info_for_address(*section, bases, context, address)?;
+        let UnwindEntry { section, bases, description: frame_description } = &self.entry;
+        let rules = frame_description.unwind_info_for_address(*section, bases, context, address)?;
         // The canonical frame address (CFA) is the caller's stack pointer.
         let frame_address = match rules.cfa() {
             CfaRule::RegisterAndOffset { register, offset } => {
@@ -165,7 +165,7 @@ impl UnwindStep<'_> {
         let mut caller: Registers =
             std::array::from_fn(|index| value_of(Register(index as u16)).ok());
         caller[STACK_POINTER] = Some(frame_address);
-        let return_address = value_of(description.cie().return_address_register())?;
+        let return_address = value_of(frame_description.cie().return_address_register())?;
         caller[PROGRAM_COUNTER] = Some(return_address & ADDRESS_MASK);
         Ok(caller)
     }

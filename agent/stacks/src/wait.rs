@@ -76,6 +76,8 @@ impl BlockedCall {
         Some(BlockedCall { number, arguments, stack_pointer, program_counter })
     }
 
+    /// The state of a thread that is blocked in this call. If a sleep was requested as a duration,
+    /// `remaining_ms` is only an upper limit: the time already slept is not subtracted.
     fn state(&self, pid: i32, tid: i32) -> ThreadState {
         let [first, second, third, _, fifth, _] = self.arguments;
         let sleep_for = |address, units_per_ms| ThreadState::Sleeping {
@@ -142,16 +144,18 @@ impl BlockedCall {
             let now = clock_gettime(clock);
             now.tv_sec as u64 * 1_000 + now.tv_nsec as u64 / NS_PER_MS
         };
-        // The call's time argument is either a duration, or a deadline on the given clock.
-        let origin_ms = match clock as libc::clockid_t {
+        // The call's time argument is either a duration, which is used as it is, or a deadline,
+        // from which the current time of the given clock is subtracted.
+        let subtracted_ms = match clock as libc::clockid_t {
             _ if flags as libc::c_int & libc::TIMER_ABSTIME == 0 => Some(0),
             libc::CLOCK_MONOTONIC => Some(now_ms(ClockId::Monotonic)),
             libc::CLOCK_REALTIME => Some(now_ms(ClockId::Realtime)),
             libc::CLOCK_BOOTTIME => Some(now_ms(ClockId::Boottime)),
             _ => None,
         };
-        let times_ms = read_time_ms(pid, time_address, NS_PER_MS).zip(origin_ms);
-        let remaining_ms = times_ms.map(|(end_ms, origin_ms)| end_ms.saturating_sub(origin_ms));
+        let times_ms = read_time_ms(pid, time_address, NS_PER_MS).zip(subtracted_ms);
+        let remaining_ms =
+            times_ms.map(|(argument_ms, subtracted_ms)| argument_ms.saturating_sub(subtracted_ms));
         ThreadState::Sleeping { remaining_ms }
     }
 

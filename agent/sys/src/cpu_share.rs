@@ -3,12 +3,12 @@
 
 use nix::libc;
 
-/// The CPU shares to which one process is bound.
+/// The CPU binding of one process: how the CPUs are divided, and which shares the process gets.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct CpuShare {
     /// The indices of the process's shares, from 0.
     pub indices: Vec<u32>,
-    /// The number of shares.
+    /// The total number of shares into which the CPUs are divided.
     pub share_count: u32,
     /// Groups of CPU numbers, such as NUMA nodes. For each of its shares, the process also gets the
     /// whole group that contains the share's first CPU. If empty, it gets only its shares.

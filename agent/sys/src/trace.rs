@@ -7,9 +7,9 @@ use nix::errno::Errno;
 use nix::libc;
 use std::ptr;
 
-/// Pauses a thread, calls `inspect` with its general-purpose registers in DWARF order, and resumes
-/// it. On x86-64 the last register is the program counter. On AArch64 the program counter follows
-/// the stack pointer.
+/// Pauses a thread, calls `inspect` with its registers, and resumes it. `inspect` gets the
+/// general-purpose registers in DWARF order, including the stack pointer, followed by the program
+/// counter.
 ///
 /// Blocks while the thread is in an uninterruptible sleep. A pause makes a few system calls fail or
 /// return early, as a signal without a handler does. Do not pause a thread that waits in such a

@@ -282,10 +282,10 @@ fn a_shim_that_died_while_no_agent_ran_is_reported_as_lost() {
     agent.kill();
 }
 
-/// A shim fences itself when its lease expires. Here no rank has started, so the shim's record has
-/// no exit from which the next agent could take the cause.
+/// A shim ends its assignment when the lease expires. Here no rank has started, so the shim's
+/// record has no exit from which the next agent could take the cause.
 #[test]
-fn a_prepared_shim_that_fenced_itself_while_no_agent_ran_reports_the_expired_lease() {
+fn a_prepared_shim_whose_lease_expired_while_no_agent_ran_reports_that_cause() {
     let data_dir = DataDirectory::new();
     let mut agent = AgentProcess::start(data_dir.path());
     let entry = desired_entry(1, single_task_chain(), DesiredPhase::Prepare);
@@ -299,8 +299,8 @@ fn a_prepared_shim_that_fenced_itself_while_no_agent_ran_reports_the_expired_lea
     agent.wait_until(&mut reports, |reports| reports.is_ready(assignment_id(1)));
     agent.kill();
     let record_path = shim_directory(data_dir.path(), 1).join("record");
-    let is_reaped = || RecordedState::read(&record_path).is_ok_and(|state| state.is_reaped);
-    eventually("the shim has fenced itself", is_reaped);
+    let has_ended = || RecordedState::read(&record_path).is_ok_and(|state| state.is_reaped);
+    eventually("the shim has ended its assignment", has_ended);
     let mut agent = AgentProcess::start(data_dir.path());
     agent.wait_until(&mut reports, |reports| reports.is_reaped(assignment_id(1)));
     assert_eq!(reports.exit_causes(assignment_id(1)), [ExitCause::Lost(LostReason::LeaseExpired)]);

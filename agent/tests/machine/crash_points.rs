@@ -1,6 +1,8 @@
 //! Kills agents and shims at many points of a job's start and exit. `strace` kills the process
 //! right before the nth use of a system call. Each test lists some system calls, and tries each of
 //! their uses in turn.
+//!
+//! The suffix `_as_root` marks a test that needs root.
 
 use crate::machine::harness::{
     AgentProcess, DataDirectory, ONE_HOUR_MS, ReportLog, assignment_id, desired_entry, desired_set,

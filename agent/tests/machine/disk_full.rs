@@ -177,7 +177,7 @@ fn an_agent_survives_a_failed_write_of_its_lease_file() {
 async fn a_task_that_prints_nothing_leaves_only_one_log_file() {
     let mut node = TestNode::start().await;
     assert_eq!(node.run_to_exit(1, "command: 'true'").await, ExitCause::Exited(0));
-    // These are the logs of job 812, task 0, attempt 1.
+    // `run_to_exit` always uses the harness's `JOB_ID`, 812. `0.1` is task 0, attempt 1.
     let entries = std::fs::read_dir(node.data_dir.path().join("logs/812/0.1")).unwrap().flatten();
     let files: Vec<_> = entries.map(|entry| entry.file_name()).collect();
     assert_eq!(files, ["0.out"]);

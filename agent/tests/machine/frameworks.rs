@@ -1,8 +1,6 @@
 //! How training frameworks are started on the second node of a gang, and the temporary directory
 //! that a gang's nodes share. The tests replace the frameworks' programs with fakes that print
 //! their arguments.
-//!
-//! The rendezvous port is 20000 plus the allocation's id, and so 20001 in these tests.
 
 use crate::machine::harness::{
     DataDirectory, FIRST_TASK, TestNode, assignment_id, desired_entry, details_from_yaml,
@@ -25,6 +23,8 @@ const FAKE_FRAMEWORK_SCRIPT: &str = "#!/bin/sh\n\
 
 /// Runs a job as the second node of a gang, and returns its stdout and stderr. `TOOLS` in the job
 /// file stands for the directory of the fake programs.
+///
+/// The job's rendezvous port is 20001: 20000 plus the allocation's id, which is 1 here.
 async fn run_and_read_logs(yaml: &str) -> String {
     let tools_dir = tempfile::tempdir().unwrap();
     let tools_path = tools_dir.path().display().to_string();

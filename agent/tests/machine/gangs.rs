@@ -171,6 +171,7 @@ async fn a_port_in_use_is_not_blamed_on_the_job() {
     let (_shared_dir, mut nodes) = start_nodes(2).await;
     let yaml = "nodes: 2\nlaunch: torch\ncommand: 'true'";
     let details = first_node_details(yaml);
+    // `Run` combines `Prepare` and `Start`, so the test needs to send only one desired set.
     let entry = desired_entry(PORT_TEST_ALLOCATION, single_task_chain(), DesiredPhase::Run);
     nodes[0]
         .send_desired_set(vec![entry], vec![(assignment_id(PORT_TEST_ALLOCATION), details)])

@@ -145,7 +145,7 @@ pub(crate) fn desired_set(
     DesiredSet { fence, lease: LeaseId(1), assignments, health_check_number: 0 }
 }
 
-/// A lease whose deadlines are all `duration_ms` from now.
+/// A lease that expires `duration_ms` from now, as do its `fenced` and `tolerant` deadlines.
 pub(crate) fn lease_valid_for(duration_ms: u64) -> LeaseDeadlines {
     let expires_at_ms = yard_agent_sys::boot_clock_ms() + duration_ms;
     LeaseDeadlines {
@@ -292,8 +292,11 @@ pub(crate) struct ReportLog {
 }
 
 impl ReportLog {
-    /// For each task, in order: its exit cause; the process's own exit status, if another cause
-    /// such as a cancellation has replaced it; and the local rank that is blamed.
+    /// One tuple for each task that has exited, in the order of the reports. Its fields are:
+    ///
+    /// 1. The exit cause.
+    /// 2. The process's own exit status, if a cause such as a cancellation has replaced it.
+    /// 3. The local rank that is blamed.
     pub(crate) fn exits(
         &self,
         assignment: AssignmentId,
@@ -539,6 +542,8 @@ impl AgentProcess {
         self.send_line(&format!("acknowledged {last_sequence}"));
     }
 
+    /// Sends `desired` and `details` unchanged. Unlike [`TestNode::send_desired_set`], it does not
+    /// compile job files into launch specs.
     pub(crate) fn send_desired_set(
         &mut self,
         desired: &DesiredSet,

@@ -119,9 +119,9 @@ async fn a_rank_has_its_own_session_keyring() {
     assert_ne!(agent_keyring, rank_keyring);
 }
 
-/// Starts a node whose jobs get private temporary directories. A job gets none if the data
-/// directory or the executable is below /tmp. The checkout may be there, so the executable is
-/// copied into the data directory.
+/// Starts a node whose jobs get private temporary directories. That requires both the data
+/// directory and the executable to be outside /tmp. The data directory is in /var/lib. The
+/// executable may have been built below /tmp, so it is copied into the data directory.
 pub(super) async fn start_node_with_private_directories() -> TestNode {
     let data_dir = DataDirectory::new_traversable();
     let program = data_dir.path().join("program");

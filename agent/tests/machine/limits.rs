@@ -1,4 +1,5 @@
-//! Resource limits of a job, and its isolation from other jobs.
+//! Resource limits of a job, and its isolation from other jobs. The suffix `_as_root` marks a test
+//! that must run as root.
 
 use crate::machine::harness::{
     DataDirectory, FIRST_TASK, JOB_ID, TestNode, assignment_id, desired_entry, details_from_yaml,

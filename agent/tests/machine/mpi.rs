@@ -30,16 +30,16 @@ fn build_ring_program(mpi: &str, test_label: &str) -> PathBuf {
 }
 
 /// Runs a program with three ranks on a new node. `yaml_tail` starts with the program's arguments,
-/// and may continue with further lines of the job file. Returns the exit cause, the blamed rank and
-/// the node.
+/// and may continue with further lines of the job file. Returns the exit cause, the local rank that
+/// is blamed for it, and the node. On a single node, local ranks equal global ranks.
 async fn run_three_ranks(program: &Path, yaml_tail: &str) -> (ExitCause, Option<u32>, TestNode) {
     let mut node = TestNode::start().await;
     let program = program.display();
     let yaml = format!("ranks_per_node: 3\nlaunch: mpi\ncommand: {program} {yaml_tail}");
     node.start_job(1, &yaml).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
-    let (cause, _, blamed_rank) = node.report_log.exits(assignment_id(1))[0];
-    (cause, blamed_rank, node)
+    let (cause, _, blamed_local_rank) = node.report_log.exits(assignment_id(1))[0];
+    (cause, blamed_local_rank, node)
 }
 
 #[tokio::test]

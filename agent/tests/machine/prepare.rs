@@ -172,6 +172,8 @@ async fn the_log_export_directory_is_created_before_prepare() {
     );
     assert_eq!(node.run_to_exit(ALLOCATION, &yaml).await, ExitCause::Exited(0));
     assert_eq!(node.read_log(FIRST_TASK, WriterId::Prepare, StreamKind::Stdout), "./attempt-1\n");
+    // An array gets a subdirectory for each task. The harness sends no array indices, so that
+    // directory is named after the task's position, 0.
     let yaml = format!("{yaml}\narray: 4-5");
     assert_eq!(node.run_to_exit(ALLOCATION + 1, &yaml).await, ExitCause::Exited(0));
     let prepare_stdout = node.read_log(FIRST_TASK, WriterId::Prepare, StreamKind::Stdout);

@@ -12,11 +12,11 @@ use yard_common::cause::PrepareStep;
 use yard_common::id::AttemptNumber;
 use yard_core::agent::{Chain, DesiredPhase};
 
-/// With `root_squash`, root cannot access a private home directory on an NFS export. The test
-/// simulates that by dropping the Linux capabilities that bypass file permissions. The suffix
-/// `_as_root` marks a test that must run as root.
+/// The test runs as root, and the job as `nobody`. With `root_squash`, root cannot access a private
+/// home directory on an NFS export. The test simulates that by dropping the Linux capabilities that
+/// bypass file permissions.
 #[tokio::test]
-async fn a_job_runs_in_a_private_home_as_root() {
+async fn an_unprivileged_job_runs_in_its_private_home_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     let temp_dir = tempfile::tempdir().unwrap();
     fs::set_permissions(temp_dir.path(), Permissions::from_mode(0o755)).unwrap();

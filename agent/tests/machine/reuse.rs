@@ -9,8 +9,8 @@ use yard_core::agent::{Chain, ChainLink, DesiredPhase};
 
 const CHAIN_LEN: u32 = 4;
 
-/// A job whose second task runs `script`.
-fn job_with_second_task(script: &str) -> AssignmentDetails {
+/// An array of four tasks. The second runs `script`, and the others do nothing.
+fn array_whose_second_task_runs(script: &str) -> AssignmentDetails {
     details_from_yaml(&format!(
         "array: 0-3\ncommand: '[ $YARD_TASK_INDEX != 1 ] || {{ {script}; }}'"
     ))
@@ -41,7 +41,7 @@ async fn a_chain_ends_after_the_task_that_leaves_a_file() {
         // Python's bytecode cache does not count as a change.
         ("mkdir $TMPDIR/__pycache__", CHAIN_LEN),
     ]) {
-        let details = job_with_second_task(script);
+        let details = array_whose_second_task_runs(script);
         assert_eq!(run_chain(&mut node, allocation, details).await, expected_count, "{script}");
     }
 }
@@ -64,7 +64,7 @@ async fn leftover_shared_memory_or_tmp_files_end_a_chain_when_the_agent_runs_as_
         ("touch /tmp/yard-reuse-test", 2),
         ("true", CHAIN_LEN),
     ]) {
-        let mut details = job_with_second_task(script);
+        let mut details = array_whose_second_task_runs(script);
         details.login = Some("nobody".into());
         assert_eq!(run_chain(&mut node, allocation, details).await, expected_count, "{script}");
     }

@@ -122,7 +122,8 @@ async fn a_staging_failure_is_reported() {
     node.driver.shutdown().await.unwrap();
 }
 
-/// Saving resumes after an agent restart, and a cancellation shortens its deadline.
+/// Also checks that a cancellation shortens the deadline for saving, and that saving resumes after
+/// an agent restart.
 #[tokio::test]
 async fn a_job_is_reaped_only_after_its_outputs_are_saved() {
     let (mut old_node, mut requests) = start_node_with_staging(DataDirectory::new()).await;

@@ -169,6 +169,7 @@ fn job_cgroups_are_removed_after_the_shim_exits_as_root() {
     assert_eq!(job_cgroups(data_dir.path()).len(), hierarchy_count);
     let agent = AgentProcess::start(data_dir.path());
     eventually("the job cgroups are removed", || job_cgroups(data_dir.path()).is_empty());
+    // The agent has already removed the cgroup. `remove` returns true in that case too.
     assert!(leftover_cgroup.remove(), "no directory of the cgroup remains");
     agent.shutdown();
 }

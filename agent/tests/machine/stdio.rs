@@ -16,10 +16,9 @@ const ALLOCATION: u64 = 1;
 const REOPEN_STREAMS_SCRIPT: &str = "echo a; echo b > /dev/stdout; echo c | tee /dev/stderr; \
                      echo d > /proc/self/fd/2; sh -c 'echo e > /dev/stdout'; echo f";
 
-/// Runs one job as root, and another as an unprivileged user. The suffix `_as_root` marks a test
-/// that must run as root.
+/// The test itself must run as root, because it runs jobs under two accounts: `root` and `nobody`.
 #[tokio::test]
-async fn reopening_stdout_or_stderr_appends_to_the_log_as_root() {
+async fn reopening_stdout_or_stderr_appends_to_the_log_when_run_as_root() {
     let mut node = TestNode::start().await;
     // Let other users traverse the data directory.
     let mode = std::os::unix::fs::PermissionsExt::from_mode(0o711);

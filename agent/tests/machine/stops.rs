@@ -55,8 +55,8 @@ async fn a_rank_that_ignores_the_stop_signal_is_killed_with_its_children() {
     .await;
     node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;
     let read_stdout = || node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout);
-    eventually("the daemon runs", || read_stdout().ends_with('\n'));
-    let daemon_pid = read_stdout().trim().parse().unwrap();
+    eventually("the detached child runs", || read_stdout().ends_with('\n'));
+    let detached_child_pid = read_stdout().trim().parse().unwrap();
     node.send_desired_set(
         vec![desired_entry(1, single_task_chain(), cancel_phase(100))],
         Vec::new(),
@@ -69,7 +69,7 @@ async fn a_rank_that_ignores_the_stop_signal_is_killed_with_its_children() {
         node.report_log.exits(assignment_id(1)),
         [(ExitCause::Cancelled, process_status, blamed_rank)]
     );
-    assert!(!is_alive(daemon_pid));
+    assert!(!is_alive(detached_child_pid));
 }
 
 #[tokio::test]
@@ -161,7 +161,8 @@ async fn partitioned_ranks_get_the_stop_signal_before_they_are_killed() {
         grace_ms_max: 25_000,
         ..lease_valid_for(0)
     };
-    // Empty the lease file, so that the long lease in it does not override the shorter one.
+    // This lease expires before the stored one, so the agent would take it for an older renewal and
+    // keep the stored deadlines. Empty the lease file to prevent that.
     let lease_file = yard_agent_base::paths::Paths::new(node.data_dir.path()).lease_file();
     std::fs::write(&lease_file, b"").unwrap();
     node.driver.apply_lease(expiring_lease).await.unwrap();

@@ -33,7 +33,7 @@ pub(crate) fn now_wall_ms() -> u64 {
 /// The fake coordinators, and the events that they record.
 pub(crate) struct FakeCluster {
     pub(crate) shared_state: Arc<Mutex<SharedState>>,
-    /// The behavior of each coordinator, by its id.
+    /// Each coordinator's behavior, current control stream and pending data request, by its id.
     pub(crate) behaviors: BTreeMap<u64, Arc<Mutex<Behavior>>>,
     pub(crate) event_rx: mpsc::UnboundedReceiver<Event>,
     _servers: JoinSet<()>,

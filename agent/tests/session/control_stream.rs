@@ -47,8 +47,9 @@ async fn a_desired_set_starts_a_process_and_its_exit_is_reported() {
     let inventory = Inventory::from_payload(&hello.inventory).unwrap();
     assert_eq!((inventory.devices.len(), &*inventory.address), (2, "127.0.0.1"));
     assert_eq!(Fence::from_payload(&hello.fence).unwrap(), fence_of_generation(1));
-    // The details of both assignments arrive in one separate message, before the desired set. The
-    // second assignment is invalid: it names a GPU that the node does not have.
+    // An assignment's details are what the agent needs besides the desired set, such as the launch
+    // spec and the granted GPUs. Here they arrive in a separate, earlier message. The second
+    // assignment is invalid: it names a GPU that the node does not have.
     let mut invalid_detail = assignment_detail(OTHER_ALLOCATION, "exit 0");
     invalid_detail.gpu_uuids = vec!["none of ours".into()];
     let details_only = internal::DesiredSetUpdate {

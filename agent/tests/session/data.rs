@@ -253,7 +253,7 @@ fn read_request(path: &str, file_root: i32, offset: u64, len: u64) -> DataReques
 
 // The suffix `_as_root` marks a test that must run as root.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn job_files_are_readable_and_escaping_paths_are_refused_as_root() {
+async fn only_files_inside_a_jobs_directories_are_served_when_run_as_root() {
     let data_dir = DataDirectory::new();
     let mut cluster = FakeCluster::start(1).await;
     join_cluster(&data_dir, &cluster).await;

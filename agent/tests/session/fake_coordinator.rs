@@ -188,13 +188,13 @@ impl FakeCoordinator {
         })
     }
 
-    /// Delays the reply to a maintenance request, to provoke a race. The reply to a request that
-    /// ends maintenance is held until the agent requests its next window. The reply to that next
+    /// Delays the reply to a maintenance request, to provoke a race. The reply to the request of a
+    /// restarted agent is held until the agent requests its next window. The reply to that next
     /// request is then delayed a little, so that the agent receives the earlier reply first.
     async fn delay_maintenance_reply(&self, call: MaintenanceCall) {
         let poll_interval = std::time::Duration::from_millis(20);
-        let ends_maintenance = call.window_ms == 0;
-        if ends_maintenance {
+        let is_from_restarted_agent = call.window_ms == 0;
+        if is_from_restarted_agent {
             while self.shared.lock().unwrap().maintenance_calls.last() == Some(&call) {
                 tokio::time::sleep(poll_interval).await;
             }
@@ -637,6 +637,7 @@ macro_rules! node_service {
                 authenticate_node(&request)?;
                 let request = request.into_inner();
                 assert_eq!(request.node, crate::session::node::NODE_NAME);
+                // `back` announces that the agent is running again, and leaves the window open.
                 let v1::MaintenanceRequest { for_ms: window_ms, back: keeps_window, .. } = request;
                 let call = MaintenanceCall { window_ms, keeps_window };
                 self.shared.lock().unwrap().maintenance_calls.push(call);

@@ -152,6 +152,7 @@ async fn a_second_agent_on_the_same_data_directory_is_refused() {
     agent.stop().await.unwrap();
 }
 
+/// The node does not reboot. The agent reports a new, random id for the same boot of the kernel.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_agent_that_lost_its_report_history_restarts_with_a_new_boot_id() {
     let data_dir = DataDirectory::new();

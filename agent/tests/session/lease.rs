@@ -237,10 +237,10 @@ async fn jobs_keep_running_during_a_planned_agent_restart() {
     // that it is running again.
     assert_eq!(wait_for_maintenance_call(&cluster, 1).await, KEEP_WINDOW);
     remove_job(&cluster, leader_id).await;
-    // The window is now kept even without a job, because its deadline is in the lease file, which
-    // future shims read too.
     agent.stop_for_maintenance().await.unwrap();
     assert_eq!(wait_for_maintenance_call(&cluster, 2).await, OPEN_WINDOW);
+    // The next agent keeps the window open even without a job, because the window's deadline is in
+    // the lease file, which future shims read too.
     let agent = start_agent(&data_dir).await;
     assert_eq!(wait_for_maintenance_call(&cluster, 3).await, KEEP_WINDOW);
     // Without the lease file no shim can rely on the deadline, so the agent ends the window.

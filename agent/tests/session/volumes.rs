@@ -99,7 +99,7 @@ fn list_node_mounts(data_dir: &DataDirectory) -> Vec<String> {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn volumes_are_mounted_only_for_their_job_as_root() {
+async fn volumes_are_mounted_only_for_their_job_when_tested_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     let data_dir = DataDirectory::new_traversable();
     let mut cluster = FakeCluster::start(1).await;

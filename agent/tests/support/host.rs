@@ -62,12 +62,12 @@ fn run_agent(arguments: Vec<String>) -> ExitCode {
                 };
                 runtime.block_on(driver.apply_desired_set(desired, details)).is_ok()
             }
-            ["lease", expires_in_ms, fenced_for_ms] => {
+            ["lease", expires_in_ms, fence_time_ms] => {
                 let to_deadline = |delay_ms: &str| {
                     yard_agent_sys::boot_clock_ms() + delay_ms.parse().unwrap_or(0)
                 };
                 let expires_at_ms = to_deadline(expires_in_ms);
-                let fenced_until_ms = to_deadline(fenced_for_ms);
+                let fenced_until_ms = to_deadline(fence_time_ms);
                 let lease = LeaseDeadlines {
                     id: LeaseId(1),
                     expires_at_ms,

@@ -4,9 +4,9 @@
 //! stages and some of its prepare steps. They fill the node's caches, where the real assignment
 //! later finds the data.
 //!
-//! **Invariants:** the driver and the leader know nothing of a prefetch, so its failure affects
-//! neither the job nor the node. No process, secret or directory of a prefetch remains once the
-//! node is no longer the spare, or once the next agent has started.
+//! **Invariants:** a prefetch reports its status to neither the driver nor the leader, so its
+//! failure does not affect the job or the node. No process, secret or directory of a prefetch
+//! remains once the node is no longer the spare, or once the next agent has started.
 
 mod packages;
 

@@ -160,16 +160,16 @@ fn find_ranks_of_step(
             other.inherited == group.variables && other.variables != group.variables
         };
         let child_groups: Vec<&Group<'_>> = groups.iter().filter(is_started_by_group).collect();
-        let number = group.rank_number().unwrap_or(first_rank);
+        let group_rank = group.rank_number().unwrap_or(first_rank);
         if child_groups.is_empty() && !group.is_lightning_worker() {
             let workers = tree.programs_of(group);
             // Assume that every group has spawned the same number of workers.
-            let first_number = number.saturating_mul(workers.len() as u32);
-            programs.extend((first_number..=u32::MAX).zip(workers));
+            let first_worker_rank = group_rank.saturating_mul(workers.len() as u32);
+            programs.extend((first_worker_rank..=u32::MAX).zip(workers));
         } else if !child_groups.is_empty()
             && child_groups.iter().all(|other| other.is_lightning_worker())
         {
-            programs.extend(tree.lightning_programs(number, &child_groups));
+            programs.extend(tree.lightning_programs(group_rank, &child_groups));
         }
     }
     let program_pids: BTreeSet<i32> = programs.iter().map(|(_, program)| program.pid).collect();
@@ -198,8 +198,8 @@ impl ProcessFacts {
         is_yard_executable(&self.executable_name) || self.is_one_of(&MPI_DAEMONS)
     }
 
-    /// Whether the process only starts other programs.
-    fn is_launcher(&self) -> bool {
+    /// Whether the process belongs to Trainyard or to a launcher, or is a wrapper such as a shell.
+    fn only_starts_programs(&self) -> bool {
         self.is_infrastructure() || self.is_python_launcher || self.is_one_of(&WRAPPERS)
     }
 
@@ -296,7 +296,7 @@ impl<'a> ProcessTree<'a> {
             || is_new(own.mpi_rank, inherited.mpi_rank)
             || own.is_torchrun_worker && !inherited.is_torchrun_worker
             || process.communicates
-            || ancestors().all(ProcessFacts::is_launcher)
+            || ancestors().all(ProcessFacts::only_starts_programs)
             || !ancestors().any(|ancestor| ancestor.communicates) && has_communicating_sibling()
     }
 
@@ -320,18 +320,20 @@ impl<'a> ProcessTree<'a> {
         self.children_of(parent_pid).filter(is_worker).collect()
     }
 
-    /// The process that does a group's work, and has only wrappers above it.
+    /// The process that does a group's work. Its ancestors in the group are only *intermediaries*:
+    /// processes that run another program, such as shells.
     fn main_program(&self, group: &Group<'a>) -> Option<&'a ProcessFacts> {
         let member_pids: BTreeSet<i32> = group.members.iter().map(|member| member.pid).collect();
-        let is_wrapper = |process: &ProcessFacts| {
+        // A wrapper or Python launcher without children may be the program itself.
+        let is_intermediary = |process: &ProcessFacts| {
             process.is_infrastructure()
-                || process.is_launcher() && self.children_of(process.pid).next().is_some()
+                || process.only_starts_programs() && self.children_of(process.pid).next().is_some()
         };
         let lineage_in_group = |process| {
             self.lineage(process).take_while(|ancestor| member_pids.contains(&ancestor.pid))
         };
         let candidates = group.members.iter().copied().filter(|member| {
-            !is_wrapper(member) && lineage_in_group(member).skip(1).all(is_wrapper)
+            !is_intermediary(member) && lineage_in_group(member).skip(1).all(is_intermediary)
         });
         let program = candidates.min_by_key(|candidate| {
             // Prefer the group's oldest process tree. A daemon that the program started, such as
@@ -354,21 +356,21 @@ impl<'a> ProcessTree<'a> {
     }
 
     /// The global ranks and processes of one Lightning program. The job started that program as its
-    /// rank `number`, and the program then started `workers`.
+    /// rank `group_rank`, and the program then started `workers`.
     fn lightning_programs(
         &self,
-        number: u32,
+        group_rank: u32,
         workers: &[&Group<'a>],
     ) -> Vec<(u32, &'a ProcessFacts)> {
         let local_rank_of = |worker: &Group<'_>| worker.variables.local_rank.unwrap_or(0);
         let last_local_rank = workers.iter().map(|worker| local_rank_of(worker)).max().unwrap_or(0);
-        let first_rank = number.saturating_mul(last_local_rank.saturating_add(1));
+        let parent_rank = group_rank.saturating_mul(last_local_rank.saturating_add(1));
         let parent =
             workers.iter().find_map(|worker| self.by_pid.get(&worker.members[0].stat.parent_pid));
         let others = workers.iter().filter_map(|worker| {
-            Some((first_rank.saturating_add(local_rank_of(worker)), self.main_program(worker)?))
+            Some((parent_rank.saturating_add(local_rank_of(worker)), self.main_program(worker)?))
         });
-        parent.map(|parent| (first_rank, *parent)).into_iter().chain(others).collect()
+        parent.map(|parent| (parent_rank, *parent)).into_iter().chain(others).collect()
     }
 
     /// The descendants of a process, breadth first. Omits the programs in `program_pids` with their

@@ -9,7 +9,8 @@ const FIRST_RANK: u32 = 40;
 ///
 /// Each line of `tree` is a process, and the line number is its id. A child is indented by one more
 /// space than its parent. A line has the process's name, followed by facts such as `RANK=1` or
-/// `communicates`. Descendants inherit the variables, `torchrun_worker` and `exec`.
+/// `communicates`. Descendants inherit all variables. They also inherit the facts `torchrun_worker`
+/// and `exec`.
 fn ranks_of(tree: &str) -> Vec<(u32, Vec<i32>)> {
     let mut ancestors: Vec<ProcessFacts> = Vec::new();
     let mut processes = Vec::new();
@@ -80,6 +81,7 @@ fn mpi_ranks_are_found_below_their_daemon() {
 
 #[test]
 fn lightnings_first_process_is_a_rank_too() {
+    // Each `YARD_RANK` is assumed to have two ranks, as this one has. So these are ranks 2 and 3.
     let tree = "bash YARD_RANK=1\n python communicates\n  \
                 python LOCAL_RANK=1 communicates\n   python\n  python";
     assert_eq!(ranks_of(tree), [(2, vec![2, 5]), (3, vec![3, 4])]);
@@ -104,6 +106,7 @@ fn other_launchers_pass_the_rank_in_a_variable() {
 
 #[test]
 fn spawned_workers_are_numbered_in_the_order_of_their_start() {
+    // Each `YARD_RANK` is assumed to have two workers, as this one has. So these are ranks 2 and 3.
     let tree = "python YARD_RANK=1\n python other_command\n python\n python communicates\n  python";
     assert_eq!(ranks_of(tree), [(2, vec![3]), (3, vec![4, 5])]);
     let with_data_loader = "python YARD_RANK=1 communicates\n python\n python";
@@ -111,7 +114,7 @@ fn spawned_workers_are_numbered_in_the_order_of_their_start() {
 }
 
 #[test]
-fn busy_ray_workers_belong_to_their_node() {
+fn ray_workers_that_run_job_code_belong_to_the_rank_of_their_node() {
     let head =
         "python YARD_RANK=0\nraylet YARD_RANK=0 cpu=99\n ray::IDLE\n ray::train communicates";
     assert_eq!(ranks_of(head), [(0, vec![1, 4])]);

@@ -151,7 +151,8 @@ pub(super) type JobControlCallback = extern "C" fn(
 /// Why a PMIx operation failed.
 #[derive(Debug, Error)]
 pub enum PmixError {
-    /// The library cannot be loaded, or lacks a symbol.
+    /// The library cannot be loaded, or lacks a symbol. The string is the rest of the message, such
+    /// as "has no symbol ...".
     #[error("the PMIx library {0}")]
     Load(String),
     /// The library has an untested version.

@@ -33,7 +33,8 @@ pub enum PmixEvent {
     /// All ranks of this node have entered a PMIx fence (a barrier), with this data for the other
     /// nodes.
     FenceEntered(Vec<u8>, PmixReply),
-    /// A local rank requests the data that this rank, which runs on another node, has published.
+    /// A local rank requests the data that a rank on another node has published. The number is that
+    /// remote rank.
     DataRequested(u32, PmixReply),
     /// The result of [`PmixLibraryServer::request_data`]: the request's id, and the data unless the
     /// request failed.

@@ -239,8 +239,8 @@ unsafe fn verify_identity(uid: u32, gid: u32, group_count: usize) -> bool {
             && user_ids == [uid; 3]
             && group_ids == [gid; 3]
             && libc::getgroups(0, ptr::null_mut()) == group_count as libc::c_int;
-        // This call is expected to fail. It comes last so that `errno` holds its refusal, which the
-        // caller reports if the ids are wrong.
+        // This try to regain root is expected to fail. It comes last because wrong ids set no
+        // `errno`: the caller then reports the `errno` of this call instead.
         let is_irreversible = uid == 0 || libc::syscall(libc::SYS_setresuid, 0, 0, 0) != 0;
         has_expected_ids && is_irreversible
     }
@@ -308,7 +308,8 @@ unsafe fn inherit_descriptor(fd: Option<RawFd>) -> bool {
     }
 }
 
-/// Binds the process to its subset of the allowed CPUs; see [`select_cpus`].
+/// Divides the allowed CPUs into `share_count` shares, and binds the process to those in
+/// `share_indices`; see [`select_cpus`].
 ///
 /// # Safety
 /// Must be called only in the child.

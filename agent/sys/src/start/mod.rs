@@ -135,7 +135,8 @@ pub(crate) struct ChildArgs {
     pub(crate) directory: *const libc::c_char,
     pub(crate) stdio: [RawFd; 3],
     pub(crate) extra_fd: Option<RawFd>,
-    /// The indices of the process's [`CpuShare`], and the number of shares.
+    /// The available CPUs are divided into equal subsets. These are the indices of the process's
+    /// subsets, and the total number of subsets; see [`CpuShare`].
     pub(crate) cpu_binding: Option<(Vec<u32>, u32)>,
     /// The groups of CPUs, such as NUMA nodes; see [`CpuShare`].
     pub(crate) cpu_groups: Vec<libc::cpu_set_t>,
