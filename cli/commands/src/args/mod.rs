@@ -79,8 +79,8 @@ impl Cli {
         if let Some(cli) = fast_path::parse(&arguments) {
             return Ok(cli);
         }
-        let parse = |command: clap::Command| {
-            command.version(version).long_version(long_version).try_get_matches_from(&arguments)
+        let parse = |definition: clap::Command| {
+            definition.version(version).long_version(long_version).try_get_matches_from(&arguments)
         };
         // Tools run `yard --version` often, so answer it without building the definitions of the
         // commands. Clap returns the version text as an error, so the `?` always returns.

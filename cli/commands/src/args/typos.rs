@@ -408,8 +408,8 @@ mod tests {
         if let Err(failure) = check_dashes(&arguments) {
             return failure.fix;
         }
-        let version = "1";
-        match Cli::parse_arguments(version, version, arguments.iter().map(OsString::from)) {
+        let (version, long_version) = ("1", "1");
+        match Cli::parse_arguments(version, long_version, arguments.iter().map(OsString::from)) {
             Ok(_) => "valid".into(),
             Err(error) => {
                 let is_file = |file: &str| matches!(file, "job.yaml" | "train.py");

@@ -1,6 +1,6 @@
 //! `yard config ls`, `set` and `unset`: the deprecated cluster settings. No setting has an effect
-//! in this version, so `set` rejects every name: its caller passes an empty `valid_names`. Values
-//! that earlier versions stored can still be listed and removed.
+//! in this version, so `set` rejects every name. Values that earlier versions stored can still be
+//! listed and removed.
 
 use crate::args::ConfigCommand;
 use crate::failure::Failure;
@@ -12,7 +12,8 @@ use yard_sdk::pages::Rows;
 
 const NO_EFFECT_MESSAGE: &str = "cluster settings are deprecated and have no effect";
 
-/// Runs `yard config ls`, `set` or `unset`. `set` accepts only `valid_names`.
+/// Runs `yard config ls`, `set` or `unset`. `set` accepts only `valid_names`. That list is empty in
+/// releases; only the integration tests' build of `yard` passes a name.
 pub(crate) async fn config(
     session: &Session,
     command: &ConfigCommand,
@@ -51,7 +52,7 @@ async fn set_setting(session: &Session, name: &str, value: Option<String>) -> Re
     Ok(())
 }
 
-/// Rejects a name that is not in `valid_names`, because such a setting would have no effect.
+/// Rejects a name that is not in `valid_names`.
 fn check_name(name: &str, valid_names: &[&str]) -> Result<(), Failure> {
     if valid_names.contains(&name) {
         return Ok(());

@@ -130,6 +130,7 @@ pub(super) async fn revoke(session: &Session, user: &v1::User, file: &Path) -> R
     let display_path = file.display();
     let revoke_all_hint =
         format!("to revoke all of the user's credentials: yard user revoke {user_name}");
+    // The size limit for job files is ample for a credential too.
     let bytes = Zeroizing::new(input::read_file_or_stdin(file, JOB_FILE_BYTES_MAX)?);
     let credential = Credential::parse(&String::from_utf8_lossy(&bytes)).map_err(|error| {
         Failure::usage(format!("cannot read {display_path}: {error}"), &revoke_all_hint)

@@ -100,7 +100,8 @@ fn print_effect_on_jobs(node_before: &v1::Node, job_ids: &[u64], effect: &str) {
     }
 }
 
-/// Whether a job has attempts on a node, and all of them are being stopped.
+/// Whether a job has attempts on a node, and all of them are being stopped. Such an attempt has a
+/// kill deadline, `killed_by_cluster_ms`, in cluster time.
 fn is_stopping_on(node: &v1::Node, job_id: u64) -> bool {
     let assignments = || node.shares.iter().filter(|assignment| assignment.job_id == job_id);
     assignments().next().is_some()
@@ -116,8 +117,9 @@ async fn kill_or_report_stopping_jobs(
     is_forced: bool,
 ) -> Result<(), Failure> {
     let name = &node.name;
-    let kill_times_ms = node.shares.iter().filter_map(|assignment| assignment.killed_by_cluster_ms);
-    let killed_within_ms = kill_times_ms.max().unwrap_or(0).saturating_sub(now.cluster_ms);
+    let kill_deadlines_ms =
+        node.shares.iter().filter_map(|assignment| assignment.killed_by_cluster_ms);
+    let killed_within_ms = kill_deadlines_ms.max().unwrap_or(0).saturating_sub(now.cluster_ms);
     if is_forced {
         let request = v1::KillAttemptsRequest { node: name.clone(), ..Default::default() };
         session.client.call(request).await?;

@@ -24,9 +24,9 @@ const CHUNK_BYTES: usize = 32 * 1024;
 const SIGPIPE: u8 = 13;
 /// As in a shell, a process that a signal killed has this exit code plus the signal's number.
 const SIGNAL_EXIT_BASE: u8 = 128;
-/// When `forward` has waited this long for a port, it prints why the port is still unavailable. The
-/// reason may name other ports that the job has opened.
-const PORT_NOTE_DELAYS: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(10)];
+/// The times at which `forward` prints why a port is still unavailable, each measured from the
+/// start of the wait. The reason may name other ports that the job has opened.
+const PORT_NOTE_TIMES: [Duration; 2] = [Duration::from_millis(500), Duration::from_secs(10)];
 /// How long `run --pty` waits for its job to finish after the terminal session is over.
 const JOB_END_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -425,8 +425,8 @@ pub(super) async fn wait_for_port(
 ) -> Result<String, Failure> {
     let mut elapsed = Duration::ZERO;
     let mut last_reason = String::new();
-    for note_delay in PORT_NOTE_DELAYS.into_iter().filter(|note_delay| *note_delay < timeout) {
-        match probe_port(client, forward_request, note_delay - elapsed).await {
+    for note_time in PORT_NOTE_TIMES.into_iter().filter(|note_time| *note_time < timeout) {
+        match probe_port(client, forward_request, note_time - elapsed).await {
             Err(failure) if failure.exit_code == exit::NOT_FOUND => {
                 if failure.message != last_reason {
                     let port = forward_request.port;
@@ -435,7 +435,7 @@ pub(super) async fn wait_for_port(
                         "note: waiting until the job opens port {port} ({reason})"
                     ));
                 }
-                elapsed = note_delay;
+                elapsed = note_time;
                 last_reason = failure.message;
             }
             result => return result,

@@ -65,7 +65,9 @@ async fn ls(session: &Session, args: &FilesLsArgs) -> Result<u8, Failure> {
 /// Lists the top-level directories of a job: `logs`, `scratch`, the outputs of its first selected
 /// task, `code` if it has uploaded code, and `checkpoint` if it has managed checkpoints.
 async fn ls_top_level(session: &Session, job: &str, args: &FilesLsArgs) -> Result<u8, Failure> {
-    // Every task that has run has the path `logs`, so resolving it yields the task's nodes.
+    // The outputs are listed on each of the task's nodes. To find those nodes, resolve the path
+    // `logs`, which exists for any task that has run. The loop below replaces it with the root of
+    // the outputs.
     let logs_path = FileLocation::Job { job: job.into(), path: "logs".into() };
     let all_tasks_by_default = false;
     let scope = args.scope.to_file_scope();

@@ -192,6 +192,7 @@ pub(super) async fn print_results(
     // Insert the metrics before the last column, but append them in CSV, so that the other columns
     // keep their positions for scripts.
     let insert_index = listing.columns.len() - usize::from(session.format != Format::Csv);
+    // `listing` has no column for any metric yet.
     let already_shown_metric = None;
     metrics::print_with_metric_columns(
         session,

@@ -1,5 +1,5 @@
-//! The commands that start without a connection to a cluster: `login` and `doctor`, which open
-//! their own, and those that need none.
+//! The commands that need no cluster, such as `init` and `completion`. `login` and `doctor` are
+//! here too, because they open their own connections instead of being given one.
 
 use crate::args::{self, GlobalArgs, LoginArgs};
 use crate::error_pages;
@@ -53,6 +53,7 @@ pub(crate) async fn login(args: &LoginArgs) -> Result<u8, Failure> {
         Some(token) => approval_from_token(token.into()),
         None => super::portal::authorize_with_sso(&args.address).await?,
     };
+    // Do not reuse an SSH session: a new one for each connection gives more exact errors.
     let login_tunnel = tunnel.clone().map(SshTunnel::without_shared_logins);
     let login_result =
         yard_client::login_through(login_tunnel.as_ref(), &coordinators, &token).await?;
@@ -156,6 +157,7 @@ pub(crate) async fn remove_context(name: &str) -> Result<u8, Failure> {
     contexts.remove(name);
     contexts.save(&config_directory)?;
     if let Ok(Some(tunnel)) = context.ssh_tunnel() {
+        // Close the SSH sessions that the tunnel keeps open for reuse.
         tunnel.close_shared_logins().await;
     }
     // The user may have edited `config.toml`, so that another context uses the same files.

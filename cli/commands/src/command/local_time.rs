@@ -6,8 +6,9 @@ use jiff::{Timestamp, ZonedDateTime};
 use std::time::Duration;
 use yard_common::spec::time::NotBefore;
 
-/// Resolves the value of `flag` to an instant, in the time zone of `now`. Here, [`NotBefore`]
-/// stands for any absolute or relative time, not only for a job's earliest start.
+/// Resolves the value of `flag` to an instant, in the time zone of `now`. The flag takes an
+/// absolute or relative time with the same syntax as a job's earliest start, so it is parsed as a
+/// [`NotBefore`].
 pub(super) fn resolve(
     flag: &str,
     time: NotBefore,

@@ -50,13 +50,13 @@ async fn resolve_removal_targets(
     let mut unknown_vm_list = Vec::new();
     for name in &args.machines {
         // A not-found error is deferred, because the name may still be that of an unknown VM.
-        let lookup_result = match get_machine(session, name).await {
+        let not_found_error = match get_machine(session, name).await {
             Ok(machine) if machine.state() != MachineState::Deleted => {
                 machines.push(machine);
                 continue;
             }
-            Ok(_) => Ok(()),
-            Err(failure) if failure.exit_code == exit::NOT_FOUND => Err(failure),
+            Ok(_) => None,
+            Err(failure) if failure.exit_code == exit::NOT_FOUND => Some(failure),
             Err(failure) => return Err(failure),
         };
         if args.force
@@ -65,7 +65,9 @@ async fn resolve_removal_targets(
             unknown_vm_list.push(vm);
             continue;
         }
-        lookup_result?;
+        if let Some(failure) = not_found_error {
+            return Err(failure);
+        }
         print_message(&format!("{name}: already deleted"));
     }
     Ok((machines, unknown_vm_list))

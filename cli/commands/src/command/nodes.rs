@@ -78,6 +78,7 @@ pub(crate) async fn node(session: &Session, command: &NodeCommand) -> Result<u8,
 
 async fn remove(session: &Session, node: &str, skip_confirmation: bool) -> Result<(), Failure> {
     let served_volumes = file_servers::volumes_served_by(session, node).await;
+    // This follows the warning about outputs and logs whose only copy is on the node.
     let advice = "The cluster cannot read them once the node is removed; they stay in logs/JOB/ in \
                   the agent's data directory";
     let warnings = sole_copy_warnings(session, node, advice).await;

@@ -1,5 +1,5 @@
-//! Reports a user's unfinished jobs after a change of that user's access. Jobs that the user may no
-//! longer run are put on hold, as with `yard hold`.
+//! Handles a user's unfinished jobs after a change of that user's access. The command sends hold
+//! requests for the jobs that the user may no longer run, and prints notes about the user's jobs.
 
 use crate::failure::{Failure, exit};
 use crate::input::JOBS_WITHOUT_CONFIRMATION_MAX;

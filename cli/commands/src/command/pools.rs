@@ -247,8 +247,8 @@ async fn update(session: &Session, args: &PoolArgs) -> Result<(), Failure> {
     let new_provisioning =
         provisioning::apply_provisioning_flags(pool, old_provisioning, &args.provisioning)?;
     let has_setup_flags = setup::has_setup_flags(&args.setup);
-    let sets_setup_or_provisioning = has_setup_flags || new_provisioning.is_some();
-    if settings != current_settings || !sets_setup_or_provisioning {
+    let has_other_updates = has_setup_flags || new_provisioning.is_some();
+    if settings != current_settings || !has_other_updates {
         let name = pool.clone();
         let settings = Some(settings);
         let request = v1::SetPoolRequest { pool: name, settings, ..Default::default() };

@@ -218,22 +218,21 @@ impl LogPrinter {
     }
 
     /// Writes the bytes that `render` produces to `stream`. Both streams may share a terminal, so
-    /// the other stream's unfinished line, such as a progress bar, is erased first and redrawn
-    /// afterwards.
+    /// the other stream's progress bar is erased first and redrawn afterwards.
     fn write_formatted(
         &mut self,
         stream: StdStream,
         render: impl FnOnce(&mut StreamFormat, &mut Vec<u8>),
     ) {
         let other_stream = if stream == StdStream::Out { StdStream::Err } else { StdStream::Out };
-        self.hide_unfinished_line(other_stream);
+        self.hide_progress_bar(other_stream);
         let mut buffer = Vec::new();
         render(&mut self.formats[stream as usize], &mut buffer);
         self.writer.push(stream, buffer);
-        self.restore_unfinished_line(other_stream);
+        self.restore_progress_bar(other_stream);
     }
 
-    fn hide_unfinished_line(&mut self, stream: StdStream) {
+    fn hide_progress_bar(&mut self, stream: StdStream) {
         if let StreamFormat::Lines(lines) = &self.formats[stream as usize] {
             let mut buffer = Vec::new();
             lines.hide_progress_bar(&mut buffer);
@@ -241,7 +240,7 @@ impl LogPrinter {
         }
     }
 
-    fn restore_unfinished_line(&mut self, stream: StdStream) {
+    fn restore_progress_bar(&mut self, stream: StdStream) {
         if let StreamFormat::Lines(lines) = &mut self.formats[stream as usize] {
             let mut buffer = Vec::new();
             lines.show_progress_bar(&mut buffer);
@@ -254,7 +253,7 @@ impl LogPrinter {
         if message_file::append_messages(text) {
             return;
         }
-        BOTH_STREAMS.into_iter().for_each(|stream| self.hide_unfinished_line(stream));
+        BOTH_STREAMS.into_iter().for_each(|stream| self.hide_progress_bar(stream));
         if is_terminal(StdStream::Err) {
             let line_end = self.cursor.end_line();
             self.writer.push(StdStream::Err, line_end);
@@ -262,7 +261,7 @@ impl LogPrinter {
         self.erase_progress();
         self.writer.push(StdStream::Err, text::sanitize(text) + "\n");
         self.writer.push(StdStream::Err, self.progress_text.clone());
-        BOTH_STREAMS.into_iter().for_each(|stream| self.restore_unfinished_line(stream));
+        BOTH_STREAMS.into_iter().for_each(|stream| self.restore_progress_bar(stream));
     }
 
     /// Prints a message, unless this method has printed the same text before.

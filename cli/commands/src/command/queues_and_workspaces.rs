@@ -99,8 +99,8 @@ async fn set_queue(session: &Session, all_args: &QueueAndQuotaArgs) -> Result<()
     // The rules go first, so that nothing changes in a cluster that does not support them.
     scheduling::set_rules(session, args).await?;
     scheduling::set_policy(session, args).await?;
-    // Send the settings, unless the command changes only quotas.
-    if settings != current_settings || !quotas::has_quota_flag(&all_args.quotas) {
+    let skips_settings = settings == current_settings && quotas::has_quota_flag(&all_args.quotas);
+    if !skips_settings {
         let queue = args.queue.clone();
         let request = v1::SetQueueRequest { queue, settings: Some(settings), ..Default::default() };
         session.client.set_queue(request).await?;

@@ -100,13 +100,13 @@ fn apply_quota_flags(current: Quota, args: &QuotaArgs) -> Result<Quota, Failure>
 }
 
 /// Accepts `unlimited` as a synonym of `none`. `--jobs-max` and `--job-bytes-max` lack this
-/// synonym, because there `none` restores a user's default limit.
+/// synonym, because the coordinators apply a default to a user for whom those limits are unset.
 fn unlimited_as_none(flag_value: &str) -> &str {
     if flag_value == "unlimited" { "none" } else { flag_value }
 }
 
-/// Returns one limit after applying its flag: the parsed value, no limit for `none`, or `current`
-/// if the flag is absent.
+/// Returns one limit after applying its flag: the parsed value, `None` (unset) for `none`, or
+/// `current` if the flag is absent.
 fn apply_limit_flag(
     flag: &str,
     flag_value: Option<&str>,

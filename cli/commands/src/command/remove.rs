@@ -95,7 +95,8 @@ async fn fetch_finished_job(
             format!("cancel it first: yard cancel {job_id}"),
         ));
     }
-    // If the job is a search, a later search may extend it, and refer to its completed trials.
+    // A later search may continue this one through `search.extends`, and reuse its completed
+    // trials. The removal deletes the files of those trials for both searches.
     let has_completed_trial = response.search.is_some_and(|search| search.has_best);
     if has_completed_trial {
         print_message(&format!(

@@ -263,7 +263,7 @@ impl<'a> JobFollower<'a> {
             0 if self.last_logs_attempt > 0
                 && (self.printer.is_redirected_stdout_incomplete() || !self.are_logs_complete) =>
             {
-                Ok(self.report_incomplete_logs())
+                Ok(self.exit_code_for_incomplete_logs())
             }
             0 => Ok(0),
             code => {
@@ -275,9 +275,9 @@ impl<'a> JobFollower<'a> {
 
     /// Returns the exit code for a job that succeeded, but whose logs are incomplete. The code is 0
     /// if standard output is a terminal, where the user has seen the gaps, or a pipe that its
-    /// reader has closed. Otherwise this prints an error, so that a script does not mistake a
-    /// partial file for a complete one.
-    fn report_incomplete_logs(&mut self) -> u8 {
+    /// reader has closed. Otherwise this prints an error and returns `exit::INCOMPLETE`, so that a
+    /// script does not mistake a partial file for a complete one.
+    fn exit_code_for_incomplete_logs(&mut self) -> u8 {
         if io::stdout().is_terminal() || self.printer.is_closed(StdStream::Out) {
             return 0;
         }

@@ -87,15 +87,15 @@ pub(super) async fn list_machines(
 }
 
 /// Prints how many machines a lower maximum removes, and what happens to their jobs.
-/// `machines_before` is the result of [`removal_candidates`]. Call that function before lowering
-/// the maximum, since a stopped job leaves its machine quickly.
+/// `candidates` are the machines that may be removed, from [`removal_candidates`]. Call that
+/// function before lowering the maximum, since a stopped job leaves its machine quickly.
 pub(super) async fn report_removals(
     session: &Session,
     pool: &str,
     settings: &v1::Provisioning,
-    machines_before: &[v1::Machine],
+    candidates: &[v1::Machine],
 ) -> Result<(), Failure> {
-    let removals = wait_for_removals(session, pool, settings, machines_before).await?;
+    let removals = wait_for_removals(session, pool, settings, candidates).await?;
     if let Some(summary) = &removals.summary {
         print_message(summary);
     }

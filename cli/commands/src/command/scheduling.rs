@@ -111,8 +111,8 @@ pub(super) async fn fair_share(
 ) -> Result<u8, Failure> {
     if let FairShareCommand::Set { workspace, weight, gpus, gpu_model, cpus } = command {
         let mut gpu_parts = gpus.map(|gpus| u64::from(gpus) * u64::from(WHOLE_GPU_PARTS));
-        // With a GPU model, the GPUs are a guarantee for that model only. So they are taken out of
-        // `gpu_parts`, which otherwise sets the guarantee that names no model.
+        // With a GPU model, the GPUs are a guarantee for that model only. `take` then leaves
+        // `gpu_parts` empty, so that the second request does not change the general GPU guarantee.
         if let Some(gpu_model) = gpu_model {
             let request = v1::SetModelGuaranteeRequest {
                 workspace: workspace.clone(),

@@ -163,10 +163,15 @@ mod tests {
             |flags: &[&str]| apply_flags(Some(current.clone()), had_setup, &parse_flags(flags));
         let with_command = with_flags(&["--setup-command", "two"]).unwrap().unwrap();
         assert_eq!(with_command, v1::Setup { command: "two".into(), ..current.clone() });
-        let with_timeout =
+        let with_timeout_and_env =
             with_flags(&["--setup-timeout", "1h", "--setup-env", "B=x=y"]).unwrap().unwrap();
-        assert_eq!((with_timeout.command.as_str(), with_timeout.timeout_ms), ("one", 3_600_000));
-        let [env_var] = &with_timeout.variables[..] else { panic!("{with_timeout:?}") };
+        assert_eq!(
+            (with_timeout_and_env.command.as_str(), with_timeout_and_env.timeout_ms),
+            ("one", 3_600_000)
+        );
+        let [env_var] = &with_timeout_and_env.variables[..] else {
+            panic!("{with_timeout_and_env:?}")
+        };
         assert_eq!((env_var.name.as_str(), env_var.value.as_str()), ("B", "x=y"));
         assert_eq!(with_flags(&["--no-setup"]).unwrap(), None);
         assert_eq!(with_flags(&["--setup-command", " "]).unwrap(), None);

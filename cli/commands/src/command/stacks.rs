@@ -23,6 +23,7 @@ pub(crate) async fn stacks(session: &Session, args: &StacksArgs) -> Result<u8, F
         task: selected.only_task()?,
         attempt: args.attempt.unwrap_or(current_or_newest_attempt),
         rank: args.rank,
+        // Sample a running attempt now, instead of returning only stacks that were stored earlier.
         kept_only: false,
     };
     let fetch = yard_sdk::stacks::fetch(session, request);

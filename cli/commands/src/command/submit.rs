@@ -47,13 +47,15 @@ pub(super) fn read_job(args: &JobSourceArgs) -> Result<UncheckedJob, Failure> {
     Ok(draft::read_with(&args.to_job_source(), read_file)?)
 }
 
-/// Validates a job, and prints its notes. Connects to the cluster only if validation needs it.
+/// Validates a job, and prints the notes on how its input was interpreted. Connects to the cluster
+/// only if validation needs it.
 pub(super) async fn validate_job(
     global: &GlobalArgs,
     job: UncheckedJob,
 ) -> Result<PreparedJob, Failure> {
     let prepared = yard_sdk::submit::prepare(job, || connect(global)).await?;
-    prepared.unchecked.notes().for_each(|note| print_message(&format!("note: {note}")));
+    let original_job = &prepared.unchecked;
+    original_job.notes().for_each(|note| print_message(&format!("note: {note}")));
     Ok(prepared)
 }
 
@@ -108,12 +110,6 @@ pub(crate) async fn dry_run(global: &GlobalArgs, args: &JobSourceArgs) -> Result
     };
     let bundle = bundle_result.ok().flatten();
     report_warnings(print_sdk_message, &prepared, bundle.as_deref(), &warnings, args.strict)?;
-    // `Format::Table` prints the item's text. That text is already YAML, with comments on the
-    // origin of each value, which the generic YAML renderer would lose.
-    let format = match global.output.unwrap_or_default() {
-        Format::Yaml => Format::Table,
-        other_format => other_format,
-    };
     let code_listing = bundle.as_deref().map(CodeBundle::listing).unwrap_or_default();
     let annotated_spec = &prepared.resolved;
     let text = format!("{annotated_spec}{code_listing}");
@@ -122,6 +118,12 @@ pub(crate) async fn dry_run(global: &GlobalArgs, args: &JobSourceArgs) -> Result
         bundle.as_deref().map(CodeBundle::listing_json),
         text,
     );
+    // `Format::Table` prints the item's text. That text is already YAML, with comments on the
+    // origin of each value, which the generic YAML renderer would lose.
+    let format = match global.output.unwrap_or_default() {
+        Format::Yaml => Format::Table,
+        other_format => other_format,
+    };
     print_to_stdout(&item.render(format))?;
     Ok(0)
 }

@@ -34,8 +34,7 @@ pub(crate) async fn top(session: &Session, args: &TopArgs) -> Result<u8, Failure
     let mut interrupts = super::run::listen_for_interrupts()?;
     loop {
         let response = session.client.samples(request.clone()).await?;
-        let table =
-            view::top::listing(&response.samples, is_per_node).render_with_numbers(session.format);
+        let table = view::top::listing(&response.samples, is_per_node).render(session.format);
         let footer: String =
             missing_row_notes(&response).into_iter().map(|note| format!("{note}\n")).collect();
         print_to_stdout(&format!("{CLEAR_SCREEN}{table}{footer}"))?;

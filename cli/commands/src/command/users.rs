@@ -27,6 +27,7 @@ pub(crate) async fn user(session: &Session, command: &UserCommand) -> Result<u8,
             credentials::revoke(session, &get_user(session, user).await?, credential_file).await?;
         }
         UserCommand::Revoke { user, credential: None } => {
+            // Revokes all of the user's certificates and unused tokens, not only those for CI.
             let request = v1::RevokeRequest { user: user.clone(), ..Default::default() };
             session.client.revoke(request).await?;
             print_message(&format!(
