@@ -107,6 +107,7 @@ fn delete_vms(deployment: &Deployment<'_>, view: Option<&ClusterView>) -> Result
         return Ok(());
     }
     let admin = Admin::new(&deployment.connections[admin_host]);
+    // Stopping the pools deletes their VMs.
     let result = admin.query("yard pool stop --all --force --yes >&2");
     result.map(drop).map_err(|report| {
         let message = format!("cannot confirm that all VMs are deleted:\n{report}");

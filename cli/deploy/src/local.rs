@@ -38,8 +38,9 @@ pub(crate) fn version(program: &Path) -> Option<Version> {
 }
 
 /// Validates a daemon's configuration with a dry run of its installer. The check is skipped if the
-/// cluster file names `yard` programs to install in place of the running one. The installer on each
-/// host then validates the configuration, before it restarts the daemon.
+/// cluster file names the `yard` programs to install, since they may differ from the program that
+/// runs `yard deploy`. The installer on each host then validates the configuration, before it
+/// restarts the daemon.
 pub(crate) fn check_config(deployment: &Deployment<'_>, role: Role, text: &str) -> Option<Problem> {
     if !deployment.file.programs.is_empty() {
         return None;

@@ -174,9 +174,10 @@ fn check_cluster(deployment: &Deployment<'_>, prepared: &Prepared) -> Vec<Proble
     if let Some(version) = versions.min() {
         problems.extend(rollout::check_not_older(states, version));
     }
-    // Skip these checks if a host is unreachable, because it would look like a host that the file
-    // does not list.
-    if states.len() == deployment.file.hosts.len() {
+    // `states` omits unreachable hosts, so these checks would mistake such a host for one that the
+    // file does not list.
+    let are_all_connected = states.len() == deployment.file.hosts.len();
+    if are_all_connected {
         problems.extend(membership::check_one_cluster(states));
         problems.extend(prepared.view.iter().flat_map(|view| membership::compare(states, view)));
     }

@@ -143,16 +143,16 @@ pub(crate) fn parse_glibc_version(text: &str) -> Option<(u32, u32)> {
 /// the program is the running one, on `PATH`. `source` is the program, or the archive that
 /// contained it.
 fn py_spy_candidates(program: &Path, source: &Path) -> Vec<PathBuf> {
-    // Each candidate is one of these paths, with `py-spy` as its file name.
-    let mut neighbors = vec![program.to_path_buf(), source.to_path_buf()];
     let resolved = program.canonicalize().ok();
+    let neighbors = resolved.as_deref().into_iter().chain([program, source]);
+    let mut candidates = Vec::from_iter(neighbors.map(|path| path.with_file_name(PY_SPY_NAME)));
     let running = std::env::current_exe().and_then(|path| path.canonicalize()).ok();
     if resolved.is_some() && resolved == running {
         let search_path = std::env::var_os("PATH").unwrap_or_default();
         let directories = std::env::split_paths(&search_path).filter(|path| path.is_absolute());
-        neighbors.extend(directories.map(|directory| directory.join(PROGRAM_NAME)));
+        candidates.extend(directories.map(|directory| directory.join(PY_SPY_NAME)));
     }
-    resolved.into_iter().chain(neighbors).map(|path| path.with_file_name(PY_SPY_NAME)).collect()
+    candidates
 }
 
 fn new_directory(parent: &Path) -> io::Result<PathBuf> {

@@ -9,10 +9,10 @@ use crate::host::{HostState, Installation, file_names};
 /// stopped coordinators. Failures are only printed, because the rest of the run may fix their
 /// cause.
 pub(crate) fn recover(deployment: &mut Deployment<'_>) {
-    let mut hosts = deployment.all_hosts();
-    hosts.retain(|index| !recovery_commands(&deployment.states[*index]).is_empty());
+    let mut indices_to_recover = deployment.all_hosts();
+    indices_to_recover.retain(|index| !recovery_commands(&deployment.states[*index]).is_empty());
     // One host at a time, because each may have a coordinator.
-    for index in hosts.iter().copied() {
+    for index in indices_to_recover.iter().copied() {
         let display_name = deployment.states[index].display_name().to_string();
         for RecoveryCommand { description, command } in recovery_commands(&deployment.states[index])
         {
@@ -32,10 +32,10 @@ pub(crate) fn recover(deployment: &mut Deployment<'_>) {
             Err(error) => deployment.console.warn(&format!("{display_name}: {error}")),
         }
     }
-    let is_running = |index: &usize| {
+    let runs_coordinator = |index: &usize| {
         deployment.states[*index].installation.daemon(Role::Coordinator).running_sha256.is_some()
     };
-    if !deployment.options.is_dry_run && hosts.iter().any(is_running) {
+    if !deployment.options.is_dry_run && indices_to_recover.iter().any(runs_coordinator) {
         // The error is ignored: if no leader is elected, a later step fails and reports the reason.
         let _ = deployment.wait_for_cluster(&deployment.coordinator_hosts());
     }

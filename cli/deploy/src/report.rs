@@ -13,17 +13,17 @@ pub(crate) fn host_listing(
     plan: &Plan,
     view: Option<&ClusterView>,
 ) -> Listing {
-    let rows = deployment.states.iter().zip(&plan.choices).map(|(state, choices)| {
-        let joined_node = view.and_then(|view| view.node(state.membership(Role::Agent)?.id));
-        let node_name = joined_node.map_or(&choices.node_name, |node| &node.name);
-        let node_name = state.host.roles.contains(&Role::Agent).then(|| node_name.clone());
+    let rows = deployment.states.iter().zip(&plan.choices).map(|(host_state, host_choices)| {
+        let joined_node = view.and_then(|view| view.node(host_state.membership(Role::Agent)?.id));
+        let node_name = joined_node.map_or(&host_choices.node_name, |node| &node.name);
+        let node_name = host_state.host.roles.contains(&Role::Agent).then(|| node_name.clone());
         let up_node = view.and_then(|view| {
             view.nodes.iter().find(|node| Some(&node.name) == node_name.as_ref() && node.is_up())
         });
         let host = json::DeployedHost {
-            name: state.display_name().into(),
-            address: choices.address.clone(),
-            roles: state.host.roles.iter().map(|role| role.name().into()).collect(),
+            name: host_state.display_name().into(),
+            address: host_choices.address.clone(),
+            roles: host_state.host.roles.iter().map(|role| role.name().into()).collect(),
             node: node_name,
             gpus: up_node.map(|node| node.gpus.len() as u32),
         };

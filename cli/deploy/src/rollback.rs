@@ -28,8 +28,8 @@ pub(crate) fn roll_back(deployment: &Deployment<'_>) -> Result<(), Error> {
     }
     let of_role = |role| plan.daemons.iter().filter(move |change| change.role == role);
     let coordinators: Vec<&DaemonChange> = of_role(Role::Coordinator).collect();
-    // Start the stopped coordinators first. One that fails to start is rolled back immediately,
-    // and the loop below skips it.
+    // Start the stopped coordinators first. If one fails to start, this call rolls it back and
+    // returns its host, which the loop below skips.
     let rolled_back_hosts = start_coordinators(deployment, &coordinators)?;
     let (admin_host, view) = deployment.wait_for_cluster(&deployment.coordinator_hosts())?;
     let admin = Admin::new(&deployment.connections[admin_host]);

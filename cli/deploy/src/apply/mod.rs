@@ -2,7 +2,7 @@
 //!
 //! - `create` adds daemons, and `update` restarts existing ones; `scripts` builds the shell
 //!   scripts of both.
-//! - `objects` adds users and pools.
+//! - `objects` adds Unix accounts to the hosts, and users and pools to the cluster.
 //! - `verify` checks the result with a test job.
 
 mod create;
@@ -39,8 +39,8 @@ pub(crate) fn apply(deployment: &Deployment<'_>, prepared: &Prepared) -> Result<
     let mut new_coordinators = plan.changes(Role::Coordinator, Action::Create);
     let mut outdated_coordinators = plan.changes(Role::Coordinator, Action::Update);
     let stopped_coordinators = plan.changes(Role::Coordinator, Action::Start);
-    // Only stopped coordinators are started. An outdated one that fails to start is updated now,
-    // and so is left out of the rollout below.
+    // Start the coordinators of both lists that are not running. An outdated one that fails to
+    // start is updated now, and so is left out of the rollout below.
     let updated_hosts = start_coordinators(
         deployment,
         &[&outdated_coordinators[..], &stopped_coordinators].concat(),

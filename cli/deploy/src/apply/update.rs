@@ -1,7 +1,11 @@
 //! Restarts daemons with a new program or new settings, while jobs keep running.
 //!
 //! **Invariants.** A coordinator is stopped only while all others are healthy. A daemon that fails
-//! its checks gets its previous program and settings back, and no further daemon is touched.
+//! the checks after its restart gets its previous program and settings back, and no further daemon
+//! is touched.
+//!
+//! The test job for the coordinators is not such a check. It runs after all of them are updated, so
+//! its failure stops the rollout but undoes nothing.
 
 use super::create::{cluster_unresponsive_error, wait_for_service};
 use super::scripts;
@@ -27,8 +31,8 @@ pub(crate) struct Rollout<'a> {
     pub(crate) admin: Admin<'a>,
     /// The cluster before the first restart.
     pub(crate) view: &'a ClusterView,
-    /// The user who runs the test jobs that check the updated coordinators and the *canary*, which
-    /// is the first updated agent. `None` means no test jobs.
+    /// The user who runs the test jobs; `None` means no test jobs. One job checks the updated
+    /// coordinators. Agents are tested on the first node of each batch, until one job has passed.
     pub(crate) test_user: Option<&'a str>,
 }
 
@@ -76,18 +80,17 @@ impl Rollout<'_> {
         let Deployment { states, file, console, .. } = self.deployment;
         let batches = rollout::agent_batches(changes, states, self.view, file.upgrade_batch_size);
         // Each batch gets a test job, until one has passed.
-        let mut test_user = self.test_user.filter(|_| !batches.is_empty());
+        let mut needs_test = self.test_user.is_some() && !batches.is_empty();
         for (index, batch) in batches.iter().enumerate() {
             let position = format!(" ({} of {})", index + 1, batches.len());
-            self.announce(
-                batch,
-                if index == 0 && test_user.is_some() { " (canary)" } else { &position },
-            );
-            if self.update_agent_batch(batch, test_user)? {
-                test_user = None;
+            self.announce(batch, if index == 0 && needs_test { " (canary)" } else { &position });
+            let test_user = self.test_user.filter(|_| needs_test);
+            let has_passed_test = self.update_agent_batch(batch, test_user)?;
+            if has_passed_test {
+                needs_test = false;
             }
         }
-        if test_user.is_some() {
+        if needs_test {
             console.warn("the agents have reconnected, but no node was free to run a test job");
         }
         Ok(())

@@ -71,6 +71,7 @@ fn read_value(reader: &mut Reader<'_>, field: &Field<'_>) -> Option<toml::Value>
             field.items().iter().filter_map(|item| read_value(reader, item)).collect(),
         ),
         Value::Scalar(_, Style::Plain) => infer_type(reader.text(field)?),
+        // `Bare` text did not come from YAML, so its type is not inferred either.
         Value::Scalar(_, Style::Quoted | Style::Bare) => reader.text(field)?.into(),
     })
 }

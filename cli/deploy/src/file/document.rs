@@ -35,7 +35,8 @@ pub(super) fn parse(reader: &mut Reader<'_>, bytes: &[u8]) -> Option<Node> {
     if !is_yaml(&lines) {
         return Some(hosts_mapping(plain_list(&lines)));
     }
-    let (root, problems) = tree::parse_document_about("cluster", &text);
+    let subject_in_messages = "cluster";
+    let (root, problems) = tree::parse_document_about(subject_in_messages, &text);
     report_syntax_errors(reader, &problems, &text);
     let root = root?;
     if !matches!(root.value, Value::Map(_)) {

@@ -128,15 +128,15 @@ fn apply_variable(
     source: Source<'_>,
     key: &str,
     value: &str,
-    line: &mut HostLine,
+    parsed: &mut HostLine,
 ) -> Result<(), Mistake> {
     // No message shows the value, which may be a password.
     let unsupported =
         |fix: &str| Err(Mistake::in_value(&format!("{key}="), "is not supported", fix));
-    if line.hosts.is_empty() {
+    if parsed.hosts.is_empty() {
         return unsupported("start the line with a host, as in `ubuntu@gpu[01-04]`");
     }
-    for host in &mut line.hosts {
+    for host in &mut parsed.hosts {
         match key.replace("ansible_ssh_", "ansible_").as_str() {
             "ansible_host" => {
                 let alias = std::mem::replace(&mut host.ssh.host, parse_host(value)?);
@@ -149,7 +149,7 @@ fn apply_variable(
             }
             "slots" | "max_slots" | "max-slots" | "ansible_python_interpreter" => {
                 let fix = "remove it; each node detects its resources and programs";
-                line.warnings.push(Mistake::in_value(&format!("{key}="), "is ignored", fix));
+                parsed.warnings.push(Mistake::in_value(&format!("{key}="), "is ignored", fix));
             }
             _ if key.contains("pass") => return unsupported(PASSWORD_FIX),
             _ => return unsupported("remove it, or write YAML: `- { host: HOST, KEY: VALUE }`"),

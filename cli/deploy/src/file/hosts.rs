@@ -199,11 +199,11 @@ fn check_duplicates(reader: &mut Reader<'_>, hosts: &[Host], entries: &[Field<'_
             let fix = "list each host once; one entry can have several `roles`";
             Mistake::in_value(&host.ssh.host, &format!("is already listed on line {line}"), fix)
         } else if let Some(line) = name_line {
-            let predicate = format!("also names the host on line {line}");
-            Mistake::in_value(&host.display_name, &predicate, "give each host its own `name`")
+            let complaint = format!("also names the host on line {line}");
+            Mistake::in_value(&host.display_name, &complaint, "give each host its own `name`")
         } else if let Some((address, line)) = host.address.as_ref().zip(address_line) {
-            let predicate = format!("is also the address of the host on line {line}");
-            Mistake::in_value(address, &predicate, "give each host its own `address`")
+            let complaint = format!("is also the address of the host on line {line}");
+            Mistake::in_value(address, &complaint, "give each host its own `address`")
         } else {
             continue;
         };

@@ -72,12 +72,13 @@ pub fn read(path: &Path, mode: Mode) -> Result<ParsedFile, Vec<Problem>> {
     };
     let mut bytes = Vec::new();
     let file = std::fs::File::open(path).map_err(read_error)?;
+    // A cluster file has the same size limit as a job file.
     file.take(JOB_FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes).map_err(read_error)?;
     let absolute_path = std::path::absolute(path).map_err(read_error)?;
     let directory = absolute_path.parent().unwrap_or(&absolute_path);
     let home = std::env::home_dir();
-    // Only `Mode::Apply` checks the local files. A missing key or program must not keep a user from
-    // deleting VMs that cost money.
+    // Only `Mode::Apply` checks the local files. A missing key or program must not block
+    // `Mode::Destroy`, which deletes VMs that cost money.
     let check_file = |path: &Path| if mode == Mode::Apply { check_readable(path) } else { Ok(()) };
     parse(&bytes, Source { path, directory, home: home.as_deref(), check_file: &check_file })
 }

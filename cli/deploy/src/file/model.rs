@@ -24,8 +24,8 @@ pub struct ClusterFile {
     pub programs: Vec<PathBuf>,
     /// The settings of each daemon for which the file has a section.
     pub daemons: BTreeMap<Role, DaemonSettings>,
-    /// The name of the provider's service, which pools refer to. By default, it is named after its
-    /// driver.
+    /// The name of the provider's service, which pools refer to. The default is the name of the
+    /// provider's driver.
     pub provider_name: String,
     /// Whether only root and the provider may reach the metadata service of the provider's host.
     pub restrict_metadata: bool,

@@ -57,11 +57,10 @@ fn read_flags(reader: &mut Reader<'_>, pool: &Field<'_>) -> Vec<String> {
     // `spot: false` and `reserved: false` each add `--dedicated`. Keep at most one, and none if
     // `--spot` or `--reserved` is set. The exception is a pool that also has `dedicated: true`:
     // its conflicting flags are kept, so that the command's parser reports them.
-    let mut has_capacity_flag = flags.iter().any(|flag| flag == "--spot" || flag == "--reserved");
-    if !is_dedicated_explicit || !has_capacity_flag {
-        flags.retain(|flag| {
-            flag != "--dedicated" || !std::mem::replace(&mut has_capacity_flag, true)
-        });
+    let is_spot_or_reserved = flags.iter().any(|flag| flag == "--spot" || flag == "--reserved");
+    if !is_dedicated_explicit || !is_spot_or_reserved {
+        let mut keeps_next_dedicated = !is_spot_or_reserved;
+        flags.retain(|flag| flag != "--dedicated" || std::mem::take(&mut keeps_next_dedicated));
     }
     flags
 }

@@ -175,7 +175,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Checks that a list or mapping has at most `count_max` entries.
+    /// Reports an error at `field` if `count`, its number of entries, exceeds `count_max`.
     pub(super) fn check_count(&mut self, field: &Field<'_>, count: usize, count_max: usize) {
         if count > count_max {
             let message = format!("{count} entries exceed the limit of {count_max}");

@@ -37,8 +37,8 @@ pub(super) fn read_settings(reader: &mut Reader<'_>, mapping: &Field<'_>) -> Ssh
 pub(super) fn parse_option(text: &str) -> Result<String, Mistake> {
     let (key, value) = text.trim().split_once(['=', ' ']).unwrap_or((text, ""));
     let value = value.trim_start_matches(['=', ' ']);
-    let no_punctuation = "";
-    if !is_word(key, no_punctuation) || value.is_empty() || value.contains(char::is_control) {
+    let allowed_punctuation = "";
+    if !is_word(key, allowed_punctuation) || value.is_empty() || value.contains(char::is_control) {
         let fix = "write a keyword of ssh_config and its value, as in `ConnectTimeout: 30`";
         return Err(Mistake::in_value(text, "is not an SSH option", fix));
     }

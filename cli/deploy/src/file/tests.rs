@@ -298,6 +298,7 @@ fn pool_keys_become_flags() {
         ("spot: true, reserved: false, dedicated: false", "--spot"),
         ("spot: false, reserved: true, dedicated: null", "--reserved"),
         ("spot: true, dedicated: true", "--spot --dedicated"),
+        // An unknown key, such as this misspelled `spot`, is passed on as a flag too.
         ("sopt: false, max: null", "--sopt=false"),
         ("shape: [a, b], zone: [], description: --x", "--shape=a,b --zone= --description=--x"),
         ("price: { a: 1.50, b: 2 }", "--price=a=1.50 --price=b=2"),

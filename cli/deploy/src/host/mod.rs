@@ -17,7 +17,8 @@ pub(crate) use upload::upload_programs;
 use crate::file::{Host, Role};
 use crate::ssh::{Connection, RemoteError};
 
-/// The directory that `paths.sh` names `$state`.
+/// The directory in which each host records the applied settings and the progress of a deployment.
+/// It must equal the variable `state` in `paths.sh`.
 pub(crate) const STATE_DIR: &str = "/var/lib/yard/deploy";
 const FUNCTIONS: &str = concat!("set -e\n", include_str!("paths.sh"), include_str!("change.sh"));
 

@@ -53,7 +53,9 @@ pub(crate) struct DaemonChange {
 #[derive(Clone, Debug)]
 pub(crate) struct NewConfig {
     pub(crate) text: String,
-    /// The settings in it that came from the cluster file.
+    /// The settings in `text` that came from the cluster file. The host stores them, and the next
+    /// deployment reads them as `applied_settings`, to remove those that the cluster file no longer
+    /// has.
     pub(crate) applied_text: String,
 }
 

@@ -34,8 +34,9 @@ impl PoolChange {
         crate::shell::join(["yard", "pool", verb, &self.name].into_iter().chain(flags))
     }
 
-    /// The flags, with the checksum of the setup script in place of its path. They are stored on
-    /// the coordinators' hosts, so that a later deployment detects a change of the pool's entry.
+    /// Returns the flags, with the checksum of the setup script in place of its path. The caller
+    /// stores them on the coordinators' hosts, so that a later deployment detects a change of the
+    /// pool's entry.
     pub(crate) fn record(&self) -> Vec<String> {
         let checksum = self.setup_script.iter().map(|script| digest::sha256_hex(script));
         let setup_flag = checksum.map(|checksum| format!("{SETUP_FLAG}{checksum}"));

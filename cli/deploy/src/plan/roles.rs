@@ -22,10 +22,11 @@ pub(crate) fn assign_coordinators(states: &mut [HostState], wanted_count: Option
     }
 }
 
-/// The node name with which each host would join. This is its `name` in the file, or else the first
-/// of these that no other host would get: its SSH host, its host name, and its display name.
+/// The node name with which each host would join. This is its `name` in the file, if it has one.
+/// Otherwise its candidates are, in order, its SSH host, its host name and its display name. A
+/// candidate is skipped if another host has that name at the same or an earlier position.
 ///
-/// The name is empty if none of these is usable. Adds to `problems` if a joining host has no name,
+/// The name is empty if no candidate is usable. Adds to `problems` if a joining host has no name,
 /// or if the cluster already has a node of that name.
 pub(crate) fn choose_node_names(
     states: &[HostState],

@@ -57,11 +57,13 @@ pub(crate) fn check_recovered(
     elapsed_ms: u64,
     may_lose_gpus: bool,
 ) -> Result<(), String> {
-    let is_new =
+    // `Maintenance` counts even if the node had it before, since it means that the agent has not
+    // returned.
+    let prevents_recovery =
         |condition: &&String| *condition == MAINTENANCE || !before.conditions.contains(condition);
     if !after.is_up() || after.silent_ms.is_none_or(|silent_ms| silent_ms > elapsed_ms) {
         Err("the agent has not reconnected".into())
-    } else if let Some(condition) = after.conditions.iter().find(is_new) {
+    } else if let Some(condition) = after.conditions.iter().find(prevents_recovery) {
         Err(format!("the node accepts no jobs: {condition}; see `yard node show {}`", after.name))
     } else if after.gpus.len() < before.gpus.len() && !may_lose_gpus {
         Err(format!("the agent finds {} of {} GPUs", after.gpus.len(), before.gpus.len()))

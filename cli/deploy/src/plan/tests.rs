@@ -53,20 +53,17 @@ fn plan_for(
 
 #[test]
 fn only_differences_are_changed() {
-    let file = cluster_file("hosts: [done, stopped, new, uninstalled]");
+    let file = cluster_file("hosts: [done, stopped, new, unitless]");
     let mut states = fresh_hosts(&file);
     install(&mut states[0], Role::Agent, 0);
     install(&mut states[1], Role::Agent, 1).running_sha256 = None;
     install(&mut states[3], Role::Agent, 3).has_unit = false;
     let lines =
         |program_sha256| plan_for(&file, &states, program_sha256).unwrap().describe(&states);
-    let expected = [
-        "install the agent on new",
-        "restart the agent on uninstalled",
-        "start the agent on stopped",
-    ];
+    let expected =
+        ["install the agent on new", "restart the agent on unitless", "start the agent on stopped"];
     assert_eq!(lines("old"), expected);
-    let expected = ["install the agent on new", "upgrade the agent on done, stopped, uninstalled"];
+    let expected = ["install the agent on new", "upgrade the agent on done, stopped, unitless"];
     assert_eq!(lines("new"), expected);
 }
 
@@ -157,6 +154,7 @@ fn the_canary_is_an_idle_node_and_a_lost_node_is_updated_last() {
 #[test]
 fn the_administrator_is_never_root() {
     let file = cluster_file("hosts: [n1]\nusers: [ben]");
+    // `logins` has the host's SSH login, and then the name of the local user.
     let admin = |logins: &[&str], view| users::resolve(&file, logins, view).remove(0).account;
     assert_eq!(admin(&["ubuntu", "ann"], None), "ubuntu");
     assert_eq!(admin(&["root", "Ann"], None), "Ann");

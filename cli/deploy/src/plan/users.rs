@@ -34,8 +34,9 @@ fn default_admin(file: &ClusterFile, logins: &[&str], view: Option<&ClusterView>
     let admins = || view.iter().flat_map(|view| &view.users).filter(|user| user.is_admin());
     let is_usable = |login: &&str| *login != "root" && is_user_name(&login.to_ascii_lowercase());
     let first_usable_login = logins.iter().copied().find(is_usable);
-    // An existing administrator whose Unix account is one of the logins is kept, even if the hosts
-    // are reordered.
+    // Keep an existing administrator whose Unix account is one of the logins, even if the hosts are
+    // reordered. The logins are searched from the end, so the local user takes precedence. If no
+    // login is usable, keep any existing administrator instead of creating `FALLBACK_ADMIN`.
     let find_admin_by_login = |login: &&str| admins().find(|admin| admin.unix == *login);
     let existing = match first_usable_login {
         Some(_) => logins.iter().rev().find_map(find_admin_by_login),

@@ -105,8 +105,8 @@ fn candidate_uids(
 ) -> Vec<u32> {
     let fallback = configured_uid.unwrap_or_else(|| derived_uid(name));
     let existing = nodes.iter().filter_map(|(_, facts)| facts.accounts.get(name).copied());
-    // The fallback stays last even if an interrupted run has used it, so that a repeated run
-    // chooses the same UIDs.
+    // An interrupted `yard deploy` may have given the fallback UID to the account on some nodes.
+    // Keep that UID last anyway, so that repeating the command chooses the same UIDs.
     let mut uids: Vec<_> =
         existing.filter(|uid| !is_reserved_uid(*uid) && *uid != fallback).collect();
     uids.push(fallback);

@@ -16,7 +16,7 @@ pub(crate) struct HostFacts {
     pub(crate) hostname: String,
     /// `/etc/machine-id`, which clones of one disk image may share.
     pub(crate) machine_id: String,
-    /// The ID of the running kernel, which the containers of one machine share.
+    /// Identifies the current boot. The containers of one machine share this ID.
     pub(crate) boot_id: String,
     pub(crate) pid_namespace: String,
     /// As `uname -s` prints it.
@@ -53,9 +53,10 @@ pub(crate) struct HostFacts {
     pub(crate) missing_tools: BTreeSet<String>,
     /// Whether `/usr/bin/yard` exists, as the `.deb` and the `.rpm` install it.
     pub(crate) has_packaged_program: bool,
-    /// The UIDs of the requested accounts that exist.
+    /// For each user in the cluster file whose account exists on the host, the account's UID.
     pub(crate) accounts: BTreeMap<String, u32>,
-    /// The UIDs in `/etc/passwd`, and each `derived_uid` of a requested account that is in use.
+    /// The UIDs that are known to be in use. These are the ones in `/etc/passwd`, and any default
+    /// UID of a user's account (`derived_uid`) that a directory service has assigned.
     pub(crate) used_uids: BTreeSet<u32>,
     /// The existing groups that have the name of a missing account.
     pub(crate) groups: BTreeSet<String>,

@@ -207,7 +207,8 @@ impl Connection {
         with_brackets(&self.target.host)
     }
 
-    /// The arguments that another `ssh` needs for this host, besides the destination.
+    /// The `ssh` options that the cluster file sets for this host. Another `ssh` command needs them
+    /// in addition to the destination.
     pub(crate) fn file_arguments(&self) -> &[String] {
         &self.file_arguments
     }

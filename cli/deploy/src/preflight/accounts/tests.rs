@@ -40,7 +40,7 @@ fn existing_accounts_are_checked() {
 }
 
 #[test]
-fn a_new_account_gets_the_existing_the_configured_or_the_derived_uid() {
+fn a_new_account_prefers_its_uid_on_another_node_to_a_configured_or_derived_one() {
     let uids = |uid, nodes| {
         new_uids(&plan(
             &[user("ann", uid), user("ann", None)],
@@ -51,6 +51,7 @@ fn a_new_account_gets_the_existing_the_configured_or_the_derived_uid() {
     assert_eq!(uids(Some(2000), &["", "account 1001 ann"]), [1001]);
     assert_eq!(uids(Some(2000), &["", ""]), [2000, 2000]);
     assert_eq!(uids(None, &[""]), [ANN_DERIVED_UID]);
+    // UID 33 is reserved for system accounts, so it is not reused.
     assert_eq!(uids(None, &["account 33 ann", ""]), [ANN_DERIVED_UID]);
 }
 

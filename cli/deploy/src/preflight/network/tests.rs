@@ -16,9 +16,8 @@ struct Machine {
     addresses: Vec<String>,
     ssh_hostname: Option<&'static str>,
     fixed_address: Option<&'static str>,
-    /// Lines that are added to the output of the facts script, which describes a host. The daemons
-    /// that they list as running also count as installed.
-    facts: &'static str,
+    /// Lines that are added to the output of the facts script, which describes a host.
+    extra_fact_lines: &'static str,
     /// The `ADDRESS:PORT` destinations for which its firewall drops incoming connections.
     blocked: &'static [&'static str],
     /// The addresses that any name resolves to on this machine, separated by spaces.
@@ -82,11 +81,13 @@ impl Network {
 /// Checks the machines, which are labeled n0, n1 and so on.
 fn check(machines: &[Machine]) -> (NetworkResult, Network) {
     let to_target = |(index, machine): (usize, &Machine)| {
-        let mut facts = facts(machine.facts);
+        let mut facts = facts(machine.extra_fact_lines);
         facts.addresses = machine.addresses.iter().map(|text| text.parse().unwrap()).collect();
         let host = host(&format!("n{index}"), machine.roles);
         let ports = [(Role::Coordinator, 7100), (Role::Agent, 7101)];
-        let mut target = Target::new(&host, &facts, &facts.running_roles, ports);
+        // In these tests, every installed daemon is running.
+        let installed_roles = &facts.running_roles;
+        let mut target = Target::new(&host, &facts, installed_roles, ports);
         target.set_candidates(&facts, machine.fixed_address, machine.ssh_hostname);
         target
     };
@@ -157,8 +158,9 @@ fn a_fixed_address_is_verified_and_never_replaced() {
 #[test]
 fn no_listener_takes_the_port_of_a_running_daemon() {
     let listening = "running coordinator\nlistening_port 7100\nrunning agent";
-    let head = Machine { facts: listening, ..machine(HEAD, &["10.0.0.1"]) };
-    let conflicting = Machine { facts: "listening_port 7101", ..machine(NODE, &["10.0.0.2"]) };
+    let head = Machine { extra_fact_lines: listening, ..machine(HEAD, &["10.0.0.1"]) };
+    let conflicting =
+        Machine { extra_fact_lines: "listening_port 7101", ..machine(NODE, &["10.0.0.2"]) };
     let (result, network) = check(&[head, conflicting]);
     assert_eq!((result.problems, network.listener_count), (Vec::new(), 0));
     assert_eq!(network.connections, ["10.0.0.1:7100", "10.0.0.1:7100"]);
