@@ -5,8 +5,8 @@ use crate::description::Description;
 use crate::syntax::hostlist::format_counts;
 use yard_steps::protocol::{JobInfo, Variables};
 
-/// Variables with which the nodes direct MPI launchers to Trainyard's remote shell. A Slurm job
-/// must not get them: there, the launchers read the allocation from `SLURM_*`, and use `srun`.
+/// Variables that nodes set so that MPI launchers use Trainyard's remote shell. A Slurm job must
+/// not get them: there, the launchers read the allocation from `SLURM_*`, and use `srun`.
 pub(crate) const REMOTE_SHELL_VARIABLES: [&str; 8] = [
     "HYDRA_HOST_FILE",
     "HYDRA_LAUNCHER",

@@ -19,13 +19,14 @@ use crate::syntax::getopt::{self, CommandLine, GetoptError, OptionsEnd};
 use yard_steps::client::current_variables;
 use yard_steps::protocol::Variables;
 
-/// The options of all commands except `sbatch`, `srun` and `salloc`.
+/// The options of all commands except `sbatch`, `srun` and `salloc`. `|` separates the names of one
+/// option, and `=` means that it requires a value. The module `getopt` defines this notation.
 const COMMON_OPTIONS: &str = "clusters|cluster|M= help usage verbose|v version|V";
 /// The page of the manual about these commands.
 const MANUAL_PAGE: &str = "docs/reference/slurm.md";
 
 pub(crate) async fn run(program: Program, arguments: &[String]) -> Result<u8, Failure> {
-    let declarations = match program {
+    let option_declarations = match program {
         Program::Sbatch => return sbatch::run(arguments).await,
         Program::Srun => return srun::run(arguments).await,
         Program::Salloc => return salloc::run(arguments).await,
@@ -36,11 +37,11 @@ pub(crate) async fn run(program: Program, arguments: &[String]) -> Result<u8, Fa
         Program::Sinfo => sinfo::OPTIONS,
         Program::Sacctmgr => sacctmgr::OPTIONS,
     };
-    let declarations: Vec<&str> =
-        declarations.split_whitespace().chain(COMMON_OPTIONS.split(' ')).collect();
-    let line = getopt::parse(&declarations, arguments, OptionsEnd::Last)
+    let option_declarations: Vec<&str> =
+        option_declarations.split_whitespace().chain(COMMON_OPTIONS.split(' ')).collect();
+    let line = getopt::parse(&option_declarations, arguments, OptionsEnd::Last)
         .map_err(|error| usage_failure(program, &error))?;
-    if print_help_or_version(program, |name| line.has(name), &declarations) {
+    if print_help_or_version(program, |name| line.has(name), &option_declarations) {
         return Ok(0);
     }
     match program {
@@ -66,14 +67,14 @@ pub(crate) fn usage_failure(program: Program, error: &GetoptError) -> Failure {
 fn print_help_or_version(
     program: Program,
     has_option: impl Fn(&str) -> bool,
-    declarations: &[&'static str],
+    option_declarations: &[&'static str],
 ) -> bool {
     if has_option("version") {
         print(&format!("slurm {SLURM_VERSION}\n"));
     } else if has_option("help") || has_option("usage") {
-        let mut declarations = declarations.to_vec();
-        declarations.sort_by_key(|declaration| getopt::name_of(declaration));
-        let options: String = declarations
+        let mut option_declarations = option_declarations.to_vec();
+        option_declarations.sort_by_key(|declaration| getopt::name_of(declaration));
+        let options: String = option_declarations
             .into_iter()
             .map(|text| format!("  {}\n", getopt::usage_of(text)))
             .collect();

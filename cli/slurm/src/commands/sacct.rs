@@ -57,12 +57,12 @@ pub(super) async fn run(line: &CommandLine) -> Result<u8, Failure> {
         }
     };
     print(&accounting_fields::render(&columns, &entries, style, !line.has("noheader")));
-    let unsampled_names: Vec<&str> = columns.iter().filter_map(Column::unsampled_name).collect();
+    let unrecorded_fields: Vec<&str> = columns.iter().filter_map(Column::unsampled_name).collect();
     // Warn only on a terminal, because some tools merge stderr into the output that they parse.
-    if !unsampled_names.is_empty() && std::io::stderr().is_terminal() {
+    if !unrecorded_fields.is_empty() && std::io::stderr().is_terminal() {
         PROGRAM.warn(&format!(
             "{} are not recorded; see `yard top` and `yard usage`",
-            unsampled_names.join(", ")
+            unrecorded_fields.join(", ")
         ));
     }
     Ok(0)

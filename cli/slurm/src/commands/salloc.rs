@@ -52,17 +52,23 @@ async fn start_command(
     variables: &Variables,
 ) -> Result<Child, Failure> {
     let task = None;
-    let (_, job) = yard_sdk::steps::connect(&session.cluster, allocation.job.id, task).await?;
-    let mut kept_variables = variables.clone();
-    variables::remove_job_variables(&mut kept_variables);
+    let (_, job_info) = yard_sdk::steps::connect(&session.cluster, allocation.job.id, task).await?;
+    // The command inherits this process's environment, except for the `SLURM*` variables that
+    // describe another job.
+    let mut non_job_variables = variables.clone();
+    variables::remove_job_variables(&mut non_job_variables);
     let mut process = Command::new(&command[0]);
     for name in variables
         .keys()
-        .filter(|name| name.starts_with("SLURM") && !kept_variables.contains_key(*name))
+        .filter(|name| name.starts_with("SLURM") && !non_job_variables.contains_key(*name))
     {
         process.env_remove(name);
     }
-    process.envs(variables::of_allocation(&allocation.job.description, allocation.job.id, &job));
+    process.envs(variables::of_allocation(
+        &allocation.job.description,
+        allocation.job.id,
+        &job_info,
+    ));
     process.envs(session.context.iter().map(|context| ("YARD_CONTEXT", context)));
     let exec_failure = |error: std::io::Error| {
         Failure::error(format!("Unable to exec command \"{}\"", command[0])).hint(error.to_string())

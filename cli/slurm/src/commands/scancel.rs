@@ -127,7 +127,8 @@ async fn apply_to_job(
     let job_id = rows[0].job().id;
     let cancels_whole_row =
         |row: &&Record| request.signal.is_none() && query.selected_steps(row).is_empty();
-    let (canceled_rows, signaled_rows): (Vec<&Record>, Vec<&Record>) =
+    // A row is canceled as a whole, unless the request sends a signal or names steps of the row.
+    let (canceled_rows, signal_or_step_rows): (Vec<&Record>, Vec<&Record>) =
         rows.iter().partition(cancels_whole_row);
     let mut failures = Vec::new();
     if !canceled_rows.is_empty() {
@@ -140,13 +141,14 @@ async fn apply_to_job(
             failures.push(kill_failure(&job_id.to_string(), &error.message));
         }
     }
-    let running_rows: Vec<&Record> =
-        signaled_rows.iter().copied().filter(|row| row.state != State::Pending).collect();
-    if running_rows.is_empty() && !signaled_rows.is_empty() {
-        failures.push(kill_failure(&signaled_rows[0].id(), "Job is pending execution"));
+    let non_pending_rows: Vec<&Record> =
+        signal_or_step_rows.iter().copied().filter(|row| row.state != State::Pending).collect();
+    if non_pending_rows.is_empty() && !signal_or_step_rows.is_empty() {
+        failures.push(kill_failure(&signal_or_step_rows[0].id(), "Job is pending execution"));
     }
-    let results = stream::iter(running_rows).map(async |row| {
-        let result = signal_task(session, row, request, &query.selected_steps(row)).await;
+    let results = stream::iter(non_pending_rows).map(async |row| {
+        let result =
+            signal_task_or_control_steps(session, row, request, &query.selected_steps(row)).await;
         Vec::from_iter(result.err().map(|error| kill_failure(&row.id(), &error.message)))
     });
     failures.extend(results.buffered(CONCURRENT_CALLS_MAX).concat().await);
@@ -177,7 +179,7 @@ async fn cancel(session: &Session, rows: &[&Record], is_whole_job: bool) -> Resu
 }
 
 /// Signals a running task, or signals or cancels some of its steps.
-async fn signal_task(
+async fn signal_task_or_control_steps(
     session: &Session,
     row: &Record,
     request: Request,

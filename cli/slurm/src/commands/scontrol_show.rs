@@ -179,6 +179,7 @@ async fn jobs(session: &Session, id: &str) -> Result<Vec<Paragraph>, Failure> {
         if id.is_empty() { Vec::new() } else { vec![JobRef::parse(id).ok_or_else(invalid_id)?] };
     status::resolve_raw_ids(session, &mut jobs).await?;
     let row_choice = RowChoice {
+        // If the id names tasks of an array, each pending task gets its own row.
         unfolds_pending: jobs.iter().any(|job| job.tasks.is_some()),
         ..RowChoice::default()
     };

@@ -11,6 +11,8 @@ use crate::syntax::hostlist;
 use std::collections::BTreeMap;
 use yard_proto::v1;
 
+/// The accepted options, in the notation of `syntax::getopt`. `COMMON_OPTIONS` in the parent module
+/// adds others, such as `--clusters`.
 pub(super) const OPTIONS: &str = "all|a exact|e Format|O= format|o= iterate|i= json \
     list-reasons|R local long|l Node|N nodes|n= noheader|h partition|p= states|t= summarize|s yaml";
 

@@ -46,6 +46,7 @@ pub(super) async fn run(line: &CommandLine) -> Result<u8, Failure> {
         ..Query::from_filters(line)?
     };
     let session = Session::open(Program::Squeue, line.value("clusters")).await?;
+    // A plain number may be the `SLURM_JOB_ID` of one array task (a raw id). Find that task's job.
     status::resolve_raw_ids(&session, &mut query.jobs).await?;
     let mut rows = status::read(&session, &query).await?;
     if let ([job], []) = (&query.jobs[..], &rows[..])

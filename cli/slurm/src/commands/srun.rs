@@ -16,10 +16,11 @@ use yard_steps::protocol::{Exit, Variables};
 
 const PROGRAM: Program = Program::Srun;
 /// When `srun` creates a job, these options apply only to the job, and not to its step.
-const JOB_OPTIONS: [&str; 7] =
+const OPTIONS_ONLY_FOR_NEW_JOB: [&str; 7] =
     ["exclude", "exclusive", "immediate", "mem", "nodelist", "nodes", "time"];
 /// The options that have no effect on a step of an existing job.
-const SUBMISSION_OPTIONS: [&str; 5] = ["begin", "constraint", "dependency", "hold", "signal"];
+const OPTIONS_IGNORED_IN_EXISTING_JOB: [&str; 5] =
+    ["begin", "constraint", "dependency", "hold", "signal"];
 
 pub(super) async fn run(arguments: &[String]) -> Result<u8, Failure> {
     let Some((options, command)) = parse_job_arguments(PROGRAM, arguments)? else { return Ok(0) };
@@ -37,17 +38,17 @@ pub(super) async fn run(arguments: &[String]) -> Result<u8, Failure> {
     let Some(job_id) = job_id else { return run_in_new_job(&options, &command, variables).await };
     let mut reference = JobRef::parse(job_id)
         .ok_or_else(|| Failure::invalid_option(format!("Invalid job id {job_id}")))?;
-    for name in SUBMISSION_OPTIONS.into_iter().filter(|name| options.has(name)) {
+    for name in OPTIONS_IGNORED_IN_EXISTING_JOB.into_iter().filter(|name| options.has(name)) {
         PROGRAM.warn(&format!(
             "--{name} is ignored: it applies to a job, and this is a step of job {job_id}"
         ));
     }
-    let is_current_job = variables.get("SLURM_JOB_ID").is_some_and(|current| current == job_id);
+    let has_job_variables = variables.get("SLURM_JOB_ID").is_some_and(|current| current == job_id);
     // Use the local shim only if this process runs inside that job. `SLURM_JOB_ID` does not prove
     // this, because `salloc` sets it too, and may itself run in another job. So the id must also
     // equal `YARD_JOB_ID`, or be a raw id (the numeric id of one task of an array), which `salloc`
     // never sets.
-    let runs_in_job = is_current_job
+    let runs_in_job = has_job_variables
         && (reference.has_raw_id()
             || variables.get("YARD_JOB_ID") == Some(&reference.job.to_string()));
     let exit = match runs_in_job.then(Connection::to_own_job).transpose()?.flatten() {
@@ -62,7 +63,7 @@ pub(super) async fn run(arguments: &[String]) -> Result<u8, Failure> {
             status::resolve_raw_ids(&session, std::slice::from_mut(&mut reference)).await?;
             let remote_step =
                 RemoteStep { session: &session, options: &options, command: &command };
-            remote_step.run(&reference, variables, is_current_job).await?
+            remote_step.run(&reference, variables, has_job_variables).await?
         }
     };
     Ok(exit_code(exit))
@@ -84,7 +85,7 @@ async fn run_in_new_job(
     job_options.add_environment(&variables);
     job_options.extend(options);
     let mut step_options = options.clone();
-    JOB_OPTIONS.into_iter().for_each(|name| step_options.remove(name));
+    OPTIONS_ONLY_FOR_NEW_JOB.into_iter().for_each(|name| step_options.remove(name));
     let session = Session::open(PROGRAM, job_options.text("clusters")).await?;
     let mut allocation =
         Allocation::request(&session, &job_options, step::program_name(command)).await?;

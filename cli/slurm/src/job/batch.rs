@@ -44,6 +44,8 @@ pub(super) async fn supervise(
         node_name,
     );
     let files = StdioFiles::open(settings, &pattern_values)?;
+    // Until `_tail` is dropped, it copies the script's new output from the files to this process's
+    // stdout and stderr, so that `yard logs` shows it.
     let _tail = Tail::start(&files);
     let log =
         |message: &str| drop(writeln!(&files.stderr, "{}-{node_name}: {message}", super::LOG_NAME));

@@ -1,5 +1,6 @@
-//! The environment of a batch script. It has three layers, and later ones take precedence: the
-//! variables on the node, those that the submitter has exported, and `SLURM_*`.
+//! The environment of a batch script. It has up to four layers, and later ones take precedence: the
+//! variables on the node, those of a login shell if the job loads them, those that the submitter
+//! has exported, and `SLURM_*`.
 
 use super::{PAYLOAD_VARIABLES, Payload, SUPERVISOR_PID_VARIABLE};
 use crate::failure::Failure;

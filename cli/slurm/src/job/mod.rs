@@ -39,7 +39,8 @@ const PID_FILE: &str = "pid";
 pub(crate) enum Action {
     /// Runs the job.
     Run,
-    /// Keeps a job without a script alive while its client is connected, and then releases it.
+    /// Keeps a job without a script alive while its client, `salloc` or `srun`, is connected. Then
+    /// makes the job exit.
     Attach,
     /// Sends a signal to the batch shell.
     SignalShell(i32),

@@ -1,8 +1,11 @@
 //! Passes a batch script, its environment and its settings to the job, in environment variables.
 //!
 //! Every member of the workspace can read those variables, and backups contain them. So the parts
-//! of the environment that look like secrets are encrypted, with a key in the user's configuration
-//! directory. The nodes read that directory anyway, for commands such as `scontrol requeue`.
+//! of the environment that look like secrets are encrypted (*sealed*). The key is the user's own,
+//! not the cluster's sealing key, and is stored in the user's configuration directory.
+//!
+//! A job can decrypt them only if its nodes share that directory with the submitting machine, as
+//! with a shared home directory. Commands such as `scontrol requeue` in a job need that too.
 
 use crate::description::Description;
 use crate::failure::Failure;
@@ -55,6 +58,7 @@ pub(crate) struct Settings {
     pub(crate) description: Description,
     /// The script's arguments.
     pub(crate) arguments: Vec<String>,
+    /// The file name pattern of `--input`, which names the file for the script's stdin.
     pub(crate) stdin_pattern: Option<String>,
     pub(crate) appends_output: bool,
     pub(crate) signal: Option<TimeLimitSignal>,

@@ -1,4 +1,6 @@
 //! The options of `sbatch`, `srun` and `salloc`, in the notation of [`crate::syntax::getopt`].
+//!
+//! The messages here use Slurm's terms: a *task* is one process, which Trainyard calls a rank.
 
 use crate::program::Program;
 

@@ -31,7 +31,7 @@ use yard_sdk::{Error, ErrorKind};
 
 /// The most calls that a command has in flight.
 pub(crate) const CONCURRENT_CALLS_MAX: usize = 16;
-/// How long `squeue` lists a finished job on request: Slurm's `MinJobAge`.
+/// How long `squeue` lists a finished job, if `--states` selects its state: Slurm's `MinJobAge`.
 pub(crate) const RECENT_JOB_AGE_MS: u64 = 300_000;
 
 /// The rows to read. An empty list does not restrict them.
@@ -83,9 +83,9 @@ impl Query {
         })
     }
 
-    fn matches_job(&self, data: &JobData, only_own_jobs: bool) -> bool {
+    fn matches_job(&self, data: &JobData, skips_user_filter: bool) -> bool {
         let allows = |list: &[String], value: &String| list.is_empty() || list.contains(value);
-        (only_own_jobs
+        (skips_user_filter
             || allows(&self.users, &data.description.user)
             || allows(&self.users, &data.job.owner))
             && allows(&self.names, &data.description.name)
@@ -125,7 +125,7 @@ pub(crate) async fn read(session: &Session, query: &Query) -> Result<Vec<Record>
     } else {
         get_jobs(session, query).await?
     };
-    jobs.retain(|data| query.matches_job(data, only_own_jobs));
+    jobs.retain(|data| query.matches_job(data, /* skips_user_filter */ only_own_jobs));
     jobs.sort_by_key(|data| data.job.id);
     let needs_attempts = query.needs_attempts || !query.nodes.is_empty();
     let jobs = stream::iter(jobs).map(|data| add_details(session, data, needs_attempts));

@@ -90,11 +90,11 @@ pub(crate) const FIELDS: &[Field<NodeGroup>] = &[
 impl NodeState {
     pub(crate) fn of(node: &v1::Node) -> NodeState {
         let used_cpu_milli = node.used.map_or(0, |used| used.cpu_milli);
-        let is_drained = node.cordoned || node.conditions().any(blocks_all_work);
+        let refuses_new_work = node.cordoned || node.conditions().any(blocks_all_work);
         match used_cpu_milli {
             _ if node.state() == v1::NodeState::Lost => NodeState::Down,
-            0 if is_drained => NodeState::Drained,
-            _ if is_drained => NodeState::Draining,
+            0 if refuses_new_work => NodeState::Drained,
+            _ if refuses_new_work => NodeState::Draining,
             0 => NodeState::Idle,
             _ if used_cpu_milli / 1_000 >= cpu_count(node.amounts) => NodeState::Allocated,
             _ => NodeState::Mixed,

@@ -6,7 +6,7 @@ use crate::syntax::{hostlist, memory, time};
 
 /// The text for a value that is not set.
 const NULL: &str = "(null)";
-/// The text for a time that is not known.
+/// The text for an unknown time, and for a job without an array index or without GPUs.
 const NOT_AVAILABLE: &str = "N/A";
 /// The letter of a field that `--format` cannot select.
 const NO_LETTER: char = ' ';

@@ -48,7 +48,7 @@ pub(crate) struct Record {
 pub(crate) struct RowChoice {
     /// Whether each pending task gets its own row, even if it has never started.
     pub(crate) unfolds_pending: bool,
-    /// Whether the output has a further row for each earlier attempt (`sacct --duplicates`).
+    /// Whether to add a row for each earlier attempt (`sacct --duplicates`).
     pub(crate) has_earlier_attempts: bool,
 }
 
@@ -262,8 +262,8 @@ impl Record {
         items.reduce(|all, item| format!("{all},{item}")).filter(|_| self.reason == "Dependency")
     }
 
-    /// The absolute path of the batch script's output file with this name pattern. If `pattern` is
-    /// `None`, uses the pattern of the stdout file.
+    /// Expands a file name pattern, such as `slurm-%j.out`, to an absolute path. `pattern` defaults
+    /// to the job's stdout pattern. Returns `None` if there is neither.
     pub(crate) fn output_path(&self, pattern: Option<&String>) -> Option<String> {
         let description = self.description();
         let node_name = self.nodes.first().map_or("%N", String::as_str);

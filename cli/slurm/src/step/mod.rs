@@ -65,6 +65,7 @@ impl Step<'_> {
         let mut options = Options::new(Program::Srun);
         options.add_environment(&self.variables);
         options.extend(self.options);
+        // As in Slurm, the *raw* id is the job's id or, in an array, the array task's own id.
         let raw_job_id = self.numeric_variable("SLURM_JOB_ID").unwrap_or(0);
         let is_quiet = options.has("quiet");
         let report = |line: &str| {
@@ -219,8 +220,8 @@ impl Step<'_> {
                 ("SLURM_GTIDS", task_ids_by_node[task.position].join(",")),
             ]));
             if !gpus.is_empty() {
-                let positions = Vec::from_iter(gpus.iter().map(u32::to_string));
-                task.variables.insert("SLURM_STEP_GPUS".into(), positions.join(","));
+                let gpu_indexes = Vec::from_iter(gpus.iter().map(u32::to_string));
+                task.variables.insert("SLURM_STEP_GPUS".into(), gpu_indexes.join(","));
             }
         }
         tasks

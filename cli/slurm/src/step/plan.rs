@@ -48,6 +48,7 @@ pub(super) struct StepRequest<'a> {
     /// The options from the environment variables, overridden by those of the command line.
     pub(super) options: &'a Options,
     pub(super) job: &'a JobInfo,
+    /// `SLURM_JOB_ID`, which Slurm calls the raw id. Each task of an array has its own.
     pub(super) raw_job_id: u64,
     /// `SLURM_CPUS_PER_TASK`. Slurm's `srun` does not read it, so it is not in `options`. Here it
     /// is the default only for a step that reserves an exact number of CPUs, as with `--exact`.
@@ -108,9 +109,9 @@ impl StepPlan {
                     .skip((rank.local_rank * count) as usize)
                     .take(gpus.len().min(count as usize))
                     .collect(),
-                GpuBinding::Map(ref positions) => {
-                    let position = positions[rank.local_rank as usize % positions.len()];
-                    cycle.skip(position as usize).take(1).collect()
+                GpuBinding::Map(ref gpu_indexes) => {
+                    let gpu_index = gpu_indexes[rank.local_rank as usize % gpu_indexes.len()];
+                    cycle.skip(gpu_index as usize).take(1).collect()
                 }
                 GpuBinding::Single(count) => {
                     cycle.skip((rank.local_rank / count) as usize).take(1).collect()
@@ -123,8 +124,8 @@ impl StepPlan {
         ranks
     }
 
-    /// The GPUs that the step uses on one node, as positions among the job's GPUs there. `reserved`
-    /// lists the positions that the step has reserved on that node.
+    /// The GPUs that the step uses on one node, as indexes among the job's GPUs there. `reserved`
+    /// lists the GPUs that the step has reserved on that node.
     pub(super) fn node_gpus(&self, job: &JobInfo, reserved: &[u32]) -> Vec<u32> {
         if reserved.is_empty() {
             (0..self.shared_gpu_count.unwrap_or(job.capacity.gpus)).collect()
@@ -203,10 +204,13 @@ fn task_counts(
     }
     let task_count =
         resources.tasks.unwrap_or(node_count.saturating_mul(resources.tasks_per_node.unwrap_or(1)));
-    let is_contradicted =
+    // With at most `per_node` tasks in total, no node can exceed `--ntasks-per-node`.
+    let conflicts_with_task_count =
         |per_node: &u32| *per_node != task_count / node_count && task_count > *per_node;
-    if let Some(per_node) =
-        resources.tasks_per_node.filter(is_contradicted).filter(|_| implied_node_count.is_none())
+    if let Some(per_node) = resources
+        .tasks_per_node
+        .filter(conflicts_with_task_count)
+        .filter(|_| implied_node_count.is_none())
     {
         warnings.push(format!(
             "Warning: can't honor --ntasks-per-node set to {per_node} which doesn't match the \

@@ -56,7 +56,7 @@ pub(super) fn output(
     let mut files = Files {
         output,
         destinations: BTreeMap::new(),
-        keeps_content: options.appends_output()?,
+        appends_output: options.appends_output()?,
         directory,
     };
     let stdout_pattern = options.text("output");
@@ -85,7 +85,7 @@ struct Files<'a> {
     /// For each open file, its index among the destinations of `output`.
     destinations: BTreeMap<PathBuf, usize>,
     /// Whether existing files are appended to instead of truncated.
-    keeps_content: bool,
+    appends_output: bool,
     directory: &'a Path,
 }
 
@@ -108,7 +108,7 @@ impl Files<'_> {
         if let Some(destination) = self.destinations.get(&path) {
             return Ok(*destination);
         }
-        let file = open_output_file(&path, self.keeps_content)?;
+        let file = open_output_file(&path, self.appends_output)?;
         let job_log = job_log_for(&file, standard_stream);
         let destination = self.output.add_destination([file].into_iter().chain(job_log).collect());
         self.destinations.insert(path, destination);
@@ -121,7 +121,8 @@ impl Files<'_> {
 /// `None` if the supervisor has `file` open, because the supervisor then copies that output itself.
 fn job_log_for(file: &File, standard_stream: usize) -> Option<File> {
     // An `srun` inside a step may run on another node, where the supervisor's pid means nothing.
-    let is_in_batch_script = std::env::var_os(yard_steps::NUMBER_VARIABLE).is_none();
+    let step_number = std::env::var_os(yard_steps::NUMBER_VARIABLE);
+    let is_in_batch_script = step_number.is_none();
     let pid: u32 =
         std::env::var(SUPERVISOR_PID_VARIABLE).ok().filter(|_| is_in_batch_script)?.parse().ok()?;
     let metadata = file.metadata().ok().filter(|metadata| metadata.is_file())?;

@@ -1,8 +1,8 @@
 //! A job that holds resources for `salloc`, or for an `srun` outside of a job.
 //!
 //! The client keeps an exec session open in the job, and releases the job by writing its exit
-//! status to that session. If the session breaks, the client opens another one. If the client dies,
-//! the job exits after a timeout.
+//! status to it. If the exec session breaks, the client opens another one. If the client dies, the
+//! job exits after a timeout.
 
 use super::{Submission, SubmittedJob, submit};
 use crate::failure::Failure;
@@ -25,11 +25,14 @@ const REATTACH_DELAY: Duration = Duration::from_secs(1);
 /// How long a release may take before the job is canceled instead.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// A running job without a script.
+/// The client's handle on a job that has no script and only holds resources. Slurm calls such a job
+/// an *allocation*.
 #[derive(Debug)]
 pub(crate) struct Allocation<'a> {
+    /// The connection to the cluster.
     session: &'a Session,
     pub(crate) job: SubmittedJob,
+    /// The exec session that keeps the job running, if one is open.
     exec_session: Option<Exec>,
 }
 

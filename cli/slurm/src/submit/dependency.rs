@@ -20,6 +20,7 @@ pub(super) struct After {
     ok: Vec<u64>,
     pub(super) any: Vec<u64>,
     failed: Vec<u64>,
+    /// Arrays in which each task of this job waits for the task with the same index to succeed.
     each: Vec<u64>,
 }
 

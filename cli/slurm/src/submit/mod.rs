@@ -1,6 +1,7 @@
 //! Submits a job for `sbatch`, `salloc` or `srun`.
 //!
-//! - `placement` finds the nodes that the job may use, and `layout` divides it among them.
+//! - `placement` finds the nodes that the job may use.
+//! - `layout` divides the job among those nodes.
 //! - `dependency` translates `--dependency`.
 //! - `spec` writes the job file.
 //! - `allocation` manages a job that has no script and only holds resources while its client runs.
@@ -48,7 +49,8 @@ pub(crate) struct SubmittedJob {
     pub(crate) description: Description,
 }
 
-/// A request that Slurm's controller would refuse.
+/// A request that Slurm's controller would reject. This client finds the problem itself, before it
+/// sends the job to a coordinator.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct Rejection {
     /// The message that Slurm prints before the reason, if any.
@@ -112,7 +114,8 @@ pub(crate) async fn submit(
         ..v1::SubmitRequest::default()
     };
     let response = session.cluster.client.submit(request).await;
-    let response = response.map_err(|error| refusal_failure(program, error.into()))?;
+    let response =
+        response.map_err(|error| failure_from_coordinator_error(program, error.into()))?;
     for warning in &response.warnings {
         program.warn(&view::submission::format_warning(warning));
     }
@@ -120,7 +123,8 @@ pub(crate) async fn submit(
     Ok(SubmittedJob { id: response.job_id, description })
 }
 
-/// Removes the excluded nodes that do not exist, with a warning: a pool may have deleted them.
+/// Removes the excluded nodes that do not exist, and prints a warning. Such a name is not an error,
+/// because a managed pool may have deleted the node.
 fn drop_unknown_exclusions(program: Program, inventory: &Inventory, resources: &mut Resources) {
     let exists = |name: &String| inventory.nodes.iter().any(|node| node.name == *name);
     if let Some(name) = resources.excluded_nodes.iter().find(|name| !exists(name)) {
@@ -129,6 +133,7 @@ fn drop_unknown_exclusions(program: Program, inventory: &Inventory, resources: &
     resources.excluded_nodes.retain(exists);
 }
 
+/// The failure for any unsuccessful submission, in the wording of Slurm's `program`.
 fn submission_failure(program: Program, reason: &str) -> Failure {
     let summary = match program {
         Program::Salloc => "Job submit/allocate failed",
@@ -139,7 +144,7 @@ fn submission_failure(program: Program, reason: &str) -> Failure {
 }
 
 /// The failure for a job that the coordinator has not accepted.
-fn refusal_failure(program: Program, error: yard_sdk::Error) -> Failure {
+fn failure_from_coordinator_error(program: Program, error: yard_sdk::Error) -> Failure {
     if let Some(problem) = error.problems.iter().find(|problem| problem.field == "workspace") {
         let reason = "Invalid account or account/partition combination specified";
         let hint = format!("--account names a workspace: {}", problem.message);
@@ -207,8 +212,8 @@ fn find_queue<'a>(
 }
 
 fn layout_rejection(error: LayoutError, sizes: &[NodeSize]) -> Rejection {
-    let share = match error {
-        LayoutError::TooLarge(share) => share,
+    let per_node = match error {
+        LayoutError::TooLarge(per_node) => per_node,
         LayoutError::TooManyTasks => {
             return Rejection::new(
                 UNAVAILABLE,
@@ -229,19 +234,20 @@ fn layout_rejection(error: LayoutError, sizes: &[NodeSize]) -> Rejection {
     let largest = |amount: fn(&NodeSize) -> u64| sizes.iter().map(amount).max().unwrap_or(0);
     let cpus_max = largest(|size| size.cpus.into());
     let memory_mib_max = largest(|size| size.memory_bytes / MIB_BYTES);
-    let memory = share.memory_mib.map(|size_mib| format!(", {} of memory", format_mib(size_mib)));
+    let memory =
+        per_node.memory_mib.map(|size_mib| format!(", {} of memory", format_mib(size_mib)));
     let hint = format!(
         "the job needs {} CPUs{} and {} GPUs per node; the partition's nodes have at most \
          {cpus_max} CPUs, {memory_mib_max}M and {} GPUs of an acceptable model",
-        share.cpus,
+        per_node.cpus,
         memory.unwrap_or_default(),
-        share.gpus,
+        per_node.gpus,
         largest(|size| size.gpus.into()),
     );
     let rejection = Rejection::new(UNAVAILABLE, hint);
-    if u64::from(share.cpus) > cpus_max {
+    if u64::from(per_node.cpus) > cpus_max {
         rejection.with_detail("CPU count per node can not be satisfied")
-    } else if share.memory_mib > Some(memory_mib_max) {
+    } else if per_node.memory_mib > Some(memory_mib_max) {
         rejection.with_detail("Memory specification can not be satisfied")
     } else {
         rejection

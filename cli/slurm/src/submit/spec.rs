@@ -81,15 +81,18 @@ pub(super) fn build(
         stdin_pattern: options.text("input").map(String::from),
         appends_output: options.appends_output()?,
         signal: options.parse("signal", TimeLimitSignal::parse)?,
+        // A job without a script exits when its `salloc` or `srun` disconnects, unless `--no-shell`
+        // is given. Batch jobs ignore this setting.
         needs_client: !options.has("no-shell"),
         loads_login_environment: options.has("get-user-env")
             || !variables::exports_all(options.text("export")),
     };
     let (content, variables) =
         script.map(|script| (script.content, script.variables)).unwrap_or_default();
-    let share = resolved_job.layout.share;
-    let memory =
-        share.memory_mib.map_or_else(|| "auto".into(), |size_mib| format!("{size_mib}MiB"));
+    let node_resources = resolved_job.layout.share;
+    let memory = node_resources
+        .memory_mib
+        .map_or_else(|| "auto".into(), |size_mib| format!("{size_mib}MiB"));
     let mut job_file = json!({
         "name": native_name(resolved_job.name),
         "annotations": {description::ANNOTATION: json!(description).to_string()},
@@ -103,7 +106,7 @@ pub(super) fn build(
         "umask": format!("{:04o}", current_umask()),
         "nodes": resolved_job.layout.node_count,
         "exclusive": resolved_job.layout.is_exclusive,
-        "resources": {"cpus": share.cpus, "memory": memory},
+        "resources": {"cpus": node_resources.cpus, "memory": memory},
         "place": {
             "labels": resolved_job.placement.labels,
             "only_nodes": resolved_job.resources.required_nodes,
@@ -113,11 +116,11 @@ pub(super) fn build(
         "hold": options.has("hold"),
         "priority": priority(options)?,
     });
-    if share.gpus > 0 {
+    if node_resources.gpus > 0 {
         // Identify GPUs by index, because Slurm scripts expect numbers in `CUDA_VISIBLE_DEVICES`.
         let models = &resolved_job.placement.gpu_models;
         job_file["resources"]["gpus"] =
-            json!({"count": share.gpus, "model": models, "ids": "index"});
+            json!({"count": node_resources.gpus, "model": models, "ids": "index"});
     }
     if !description.may_requeue {
         job_file["retry"] = json!("none");
@@ -209,6 +212,7 @@ fn describe(
         dependencies: resolved_job.dependencies.items.clone(),
         may_requeue: script.is_some() && !options.has("no-requeue"),
         last_index: array.and_then(|array| array.indices.last().copied()),
+        // These are Slurm's tasks, which correspond to ranks, not to the tasks of an array.
         task_count: resolved_job.layout.task_count,
         cpus_per_task: resolved_job.resources.cpus_per_task.unwrap_or(1),
         variables,
@@ -220,7 +224,7 @@ fn option_variables(options: &Options, resolved_job: &ResolvedJob<'_>) -> Variab
     let exported = EXPORTED_OPTIONS
         .iter()
         .map(|(option, name)| (*name, options.text(option).map(String::from)));
-    let task_count = resolved_job.layout.task_count.map(|count| count.to_string());
+    let slurm_task_count = resolved_job.layout.task_count.map(|count| count.to_string());
     let memory = match resolved_job.resources.memory {
         Some(Memory::PerNode(size_mib)) => Some(("SLURM_MEM_PER_NODE", size_mib)),
         Some(Memory::PerCpu(size_mib)) => Some(("SLURM_MEM_PER_CPU", size_mib)),
@@ -229,8 +233,8 @@ fn option_variables(options: &Options, resolved_job: &ResolvedJob<'_>) -> Variab
     };
     let export = options.text("export").filter(|list| !list.eq_ignore_ascii_case("ALL"));
     let derived = [
-        ("SLURM_NTASKS", task_count.clone()),
-        ("SLURM_NPROCS", task_count),
+        ("SLURM_NTASKS", slurm_task_count.clone()),
+        ("SLURM_NPROCS", slurm_task_count),
         ("SLURM_OVERCOMMIT", resolved_job.resources.overcommits.then(|| "1".into())),
         ("SLURM_EXPORT_ENV", export.map(variables::export_without_values)),
     ];

@@ -10,7 +10,7 @@ const NO_ARRAY_INDEX: u32 = u32::MAX - 1;
 /// The values that a pattern can refer to.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct PatternValues<'a> {
-    /// The value of `SLURM_JOB_ID`, which differs for each task of an array.
+    /// The value of `SLURM_JOB_ID`, which differs for each array index. Slurm calls it `JobIDRaw`.
     pub(crate) raw_job_id: u64,
     pub(crate) array_job_id: u64,
     pub(crate) array_index: Option<u32>,
