@@ -27,7 +27,8 @@ pub fn main(build: BuildInfo) -> ExitCode {
     main_with_settings(build, &[])
 }
 
-/// Like [`main`], for a version of the program whose `yard config set` accepts `setting_names`.
+/// Like [`main`], but `yard config set` accepts the cluster settings in `setting_names`. The
+/// released program has no such settings. Upgrade tests add one, to act as a newer version.
 #[must_use]
 pub fn main_with_settings(build: BuildInfo, setting_names: &'static [&'static str]) -> ExitCode {
     if let Some(exit_code) = run_internal_subprogram(build) {

@@ -18,6 +18,7 @@ pub(crate) fn report(args: &ReportArgs) -> Result<u8, Failure> {
         result = shim_client::report(Report {
             checkpoint: checkpoint_and_step,
             is_making_progress: args.progress,
+            // A checkpoint is *published* once it is committed to the cluster's state.
             wait_for_publish: args.wait,
         })
         .and(result);

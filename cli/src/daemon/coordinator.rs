@@ -189,6 +189,7 @@ pub(crate) async fn join_cluster(
             JoinError::Refused(refusal)
                 if refusal.metadata.get("field").is_some_and(|field| field == "address") =>
             {
+                // The refusal's own message gives the first step of the fix.
                 (exit::DENIED, "then join again; the token is still valid")
             }
             JoinError::Refused(_) => (exit::DENIED, new_token_fix),
@@ -277,8 +278,9 @@ pub(super) fn chown_directory(directory: &Path, owner: Option<Account>) -> Resul
         .map_err(|error| Failure::local(&error, fix))
 }
 
-/// Changes the owner of the key directory, and of the sealing keys that root restored into it, even
-/// if `owner` already owned the directory.
+/// Gives `owner` the key directory and the sealing keys in it. Unlike [`chown_directory`], this
+/// changes the keys even if `owner` already owns the directory, since root may have restored them
+/// into it.
 pub(super) fn chown_keys(keys_dir: &Path, owner: Option<Account>) -> Result<(), Failure> {
     let Some(account) = owner.filter(|_| keys_dir.exists()) else { return Ok(()) };
     chown_directory(keys_dir, owner)?;

@@ -120,7 +120,8 @@ fn report_outcome(outcome: &RestoreOutcome, data_dir: &Path, address: &str) -> R
     Err(Failure { exit_code: exit::INCOMPLETE, ..failure })
 }
 
-/// For a restore without sealing keys, reports whether those in `keys_dir` can decrypt the secrets.
+/// Reports whether the sealing keys that are already in `keys_dir` can decrypt the secrets. Called
+/// if no keys are restored from the backup.
 fn report_missing_keys(backup: &RestoreContents, keys_dir: &Path) {
     if backup.secret_count() == 0 {
         return;

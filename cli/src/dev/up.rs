@@ -74,6 +74,7 @@ pub(super) async fn start(
         contexts.save(&config_dir)?;
     }
     let context = contexts.contexts[CONTEXT_NAME].clone();
+    // Try the coordinator addresses that earlier commands have cached, and then the context's.
     let skips_cached_addresses = false;
     let client_options = context.client_options(
         context.load_identity()?,

@@ -170,6 +170,7 @@ mod tests {
         assert!(chown_private_directory(directory.path(), other_account).is_err());
     }
 
+    // The suffix `_as_root` only marks the tests that need root, which these do to change owners.
     #[test]
     fn chown_files_skips_hard_links_and_symlinks_as_root() {
         let directory = tempfile::tempdir().unwrap();

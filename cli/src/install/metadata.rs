@@ -82,6 +82,8 @@ fn rules_text(endpoint_host: Option<&str>, user: &str) -> String {
         METADATA_ADDRESSES.into_iter().chain(endpoint_host).filter_map(|text| text.parse().ok());
     let addresses: BTreeSet<IpAddr> =
         addresses.filter(|address: &IpAddr| !address.is_loopback()).collect();
+    // Reject only TCP, and exempt the DNS port 53, because Google Cloud serves DNS and NTP at the
+    // address of its metadata service.
     let reject_rule = |address: &IpAddr| {
         let family = if address.is_ipv4() { "ip" } else { "ip6" };
         format!("        {family} daddr {address} tcp dport != 53 reject with tcp reset\n")

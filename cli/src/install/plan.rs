@@ -1,6 +1,7 @@
 //! An installation as a list of steps, which are printed for a dry run, or applied.
 //!
-//! **Invariants.** An installation is idempotent. A file that users edit is written once; later
+//! **Invariants.** An installation is idempotent, because each run builds its steps from the files
+//! that exist. A single step need not be repeatable. A file that users edit is written once; later
 //! installations only add missing settings to it. Files are written atomically.
 
 use super::account;
