@@ -35,7 +35,7 @@ pub struct Problem {
 /// Converts the problems that the local parser found.
 pub fn from_parser(problems: &Problems) -> Vec<Problem> {
     let convert = |problem: &problem::Problem| {
-        let flag = match &problem.at.origin {
+        let flag_or_parameter_location = match &problem.at.origin {
             Origin::Flag(flag) => Some(flag.to_string()),
             // A row of an array's parameter file.
             Origin::Rows(_) => Some(problem.at.to_string()),
@@ -44,9 +44,9 @@ pub fn from_parser(problems: &Problems) -> Vec<Problem> {
         Problem {
             code: problem.code.to_string(),
             // With a flag or a parameter file, the line number does not refer to the job file.
-            line: if flag.is_some() { 0 } else { problem.at.line as usize },
+            line: if flag_or_parameter_location.is_some() { 0 } else { problem.at.line as usize },
             column: problem.at.column as usize,
-            flag,
+            flag: flag_or_parameter_location,
             field: problem.field.clone(),
             value: problem.value.clone(),
             message: problem.message.clone(),
@@ -92,7 +92,7 @@ pub fn render(problems: &[Problem], file: Option<&str>, source: Option<&str>) ->
 fn write_problem(out: &mut String, problem: &Problem, file: Option<&str>, source: Option<&str>) {
     let mut heading_parts = Vec::new();
     match (&problem.flag, file) {
-        (Some(flag), _) => heading_parts.push(flag.clone()),
+        (Some(flag_or_location), _) => heading_parts.push(flag_or_location.clone()),
         (None, Some(file)) if problem.line > 0 => {
             heading_parts.push(format!("{file}:{}:{}", problem.line, problem.column));
         }

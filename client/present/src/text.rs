@@ -229,7 +229,7 @@ pub fn signal_name(number: u8) -> Option<String> {
     Some(format!("SIG{name}"))
 }
 
-/// Replaces the signal number by its name in a text that ends with a [`cause_code`]: `Signaled(11)`
+/// Replaces the signal number by its name in a text that ends with an exit cause: `Signaled(11)`
 /// becomes `Signaled(SIGSEGV)`. All output formats are built from the same texts. Tables and event
 /// lines pass them through this function, while CSV and JSON keep the number.
 pub(crate) fn with_signal_name(text: &str) -> String {
@@ -245,7 +245,7 @@ pub fn cause(cause: &v1::ExitCause) -> String {
     with_signal_name(&cause_code(cause))
 }
 
-/// Formats an exit cause for JSON and CSV: `Exited(1)`, `Signaled(11)`, `PrepareFailed(Workdir)`.
+/// Like [`cause`], but a signal stays a number, for JSON and CSV: `Signaled(11)`.
 pub fn cause_code(cause: &v1::ExitCause) -> String {
     let kind = exit_kind(cause.kind);
     match v1::ExitKind::try_from(cause.kind) {

@@ -46,9 +46,8 @@ impl From<&v1::CheckpointStatus> for ManagedCheckpoints {
             v1::CheckpointStorage::Bucket => Some("bucket"),
             v1::CheckpointStorage::Unspecified => None,
         });
-        // `warned_task_count` is set only for an array. An array with a count of 0 has no warnings,
-        // so `is_array` does not matter then.
-        let is_array = status.warned_task_count > 0;
+        // An array's warnings name their task. Only an array has a nonzero `warned_task_count`.
+        let is_array_with_warnings = status.warned_task_count > 0;
         Self {
             task_index: status.task_index,
             safe_step: safe.step,
@@ -60,7 +59,7 @@ impl From<&v1::CheckpointStatus> for ManagedCheckpoints {
             nodes: safe.nodes,
             node_count: safe.node_count,
             storage,
-            warning: super::none_if_empty(&warnings(status, is_array).join("\n")),
+            warning: super::none_if_empty(&warnings(status, is_array_with_warnings).join("\n")),
             warned_task_count: status.warned_task_count,
         }
     }

@@ -177,11 +177,12 @@ impl Replication {
                 problems: storage.problems.clone(),
             }
         };
-        // For each kind of data: its lost, its unavailable and its under-replicated items.
-        let mut degraded_data =
+        // Each kind of data has three entries, which may be empty: its lost, its unavailable and
+        // its under-replicated items.
+        let mut data_by_state =
             status.kinds.iter().flat_map(view::replication::affected_data_by_state);
         Self {
-            healthy: degraded_data.all(|(_, data)| data.is_none_or(|data| data.items == 0)),
+            healthy: data_by_state.all(|(_, data)| data.is_none_or(|data| data.items == 0)),
             kinds: status.kinds.iter().map(|kind| (kind.name.clone(), kind.into())).collect(),
             members: status.members.iter().map(convert_storage).collect(),
             uncopied: affected_data_or_empty(status.uncopied.as_ref()),

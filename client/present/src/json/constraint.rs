@@ -7,8 +7,8 @@ use crate::view::constraint_jobs::JobList;
 use schemars::JsonSchema;
 use serde::Serialize;
 use yard_proto::v1;
-use yard_proto::v1::change::What as ChangeKind;
-use yard_proto::v1::constraint::What as ConstraintKind;
+use yard_proto::v1::change::What as ChangePayload;
+use yard_proto::v1::constraint::What as ConstraintPayload;
 use yard_proto::v1::limit_scope::What as QuotaScope;
 
 /// Something that prevents a task's start. Keys that do not apply to its kind are empty or null.
@@ -59,11 +59,11 @@ pub struct Constraint {
 impl Constraint {
     pub(super) fn new(constraint: &v1::Constraint, now: Option<v1::Stamp>) -> Self {
         let text = view::constraint::display_text(constraint, now.unwrap_or_default().cluster_ms);
-        let details =
-            constraint.what.as_ref().map_or_else(|| Self::of_kind("Other"), Self::from_details);
-        let remaining_ms = Option::zip(details.until_cluster_ms, now)
+        let partial =
+            constraint.what.as_ref().map_or_else(|| Self::of_kind("Other"), Self::from_payload);
+        let remaining_ms = Option::zip(partial.until_cluster_ms, now)
             .map(|(until_ms, now)| until_ms.saturating_sub(now.cluster_ms));
-        Self { text, remaining_ms, ..details }
+        Self { text, remaining_ms, ..partial }
     }
 
     fn of_kind(kind: &'static str) -> Self {
@@ -83,38 +83,40 @@ impl Constraint {
     }
 
     /// All keys except `text` and `remaining_ms`.
-    fn from_details(details: &ConstraintKind) -> Self {
-        match details {
-            ConstraintKind::Held(_) => Self::of_kind("Held"),
-            ConstraintKind::Suspended(_) => Self::of_kind("Suspended"),
-            ConstraintKind::Dependency(jobs) => Self::with_jobs("Dependency", &jobs.into()),
-            ConstraintKind::NotBeforeClusterMs(at_ms) => Self::of_kind("NotBefore").until(*at_ms),
-            ConstraintKind::BackoffClusterMs(at_ms) => Self::of_kind("Backoff").until(*at_ms),
-            ConstraintKind::QueueClosed(_) => Self::of_kind("QueueClosed"),
-            ConstraintKind::Throttle(_) => Self::of_kind("ArrayThrottle"),
-            ConstraintKind::Limit(quota) => {
+    fn from_payload(payload: &ConstraintPayload) -> Self {
+        match payload {
+            ConstraintPayload::Held(_) => Self::of_kind("Held"),
+            ConstraintPayload::Suspended(_) => Self::of_kind("Suspended"),
+            ConstraintPayload::Dependency(jobs) => Self::with_jobs("Dependency", &jobs.into()),
+            ConstraintPayload::NotBeforeClusterMs(at_ms) => {
+                Self::of_kind("NotBefore").until(*at_ms)
+            }
+            ConstraintPayload::BackoffClusterMs(at_ms) => Self::of_kind("Backoff").until(*at_ms),
+            ConstraintPayload::QueueClosed(_) => Self::of_kind("QueueClosed"),
+            ConstraintPayload::Throttle(_) => Self::of_kind("ArrayThrottle"),
+            ConstraintPayload::Limit(quota) => {
                 Self { quota: Some(quota.into()), ..Self::of_kind("Quota") }
             }
-            ConstraintKind::Nodes(list) => {
+            ConstraintPayload::Nodes(list) => {
                 Self { roles: super::convert_all(&list.groups), ..Self::of_kind("Resources") }
             }
-            ConstraintKind::Claimed(jobs) => Self::with_jobs("JobsAhead", &jobs.into()),
-            ConstraintKind::HeldBy(jobs) => Self::with_jobs("NodesInUse", &jobs.into()),
-            ConstraintKind::InDoubt(_) => Self::of_kind("NodesInDoubt"),
-            ConstraintKind::Position(position) => {
+            ConstraintPayload::Claimed(jobs) => Self::with_jobs("JobsAhead", &jobs.into()),
+            ConstraintPayload::HeldBy(jobs) => Self::with_jobs("NodesInUse", &jobs.into()),
+            ConstraintPayload::InDoubt(_) => Self::of_kind("NodesInDoubt"),
+            ConstraintPayload::Position(position) => {
                 Self { jobs_ahead: Some(position.ahead), ..Self::of_kind("QueuePosition") }
             }
-            ConstraintKind::Cordoned(list) => Self::with_nodes("CordonedNodes", &list.nodes),
-            ConstraintKind::Avoided(list) => {
+            ConstraintPayload::Cordoned(list) => Self::with_nodes("CordonedNodes", &list.nodes),
+            ConstraintPayload::Avoided(list) => {
                 Self::with_nodes("AvoidedNodes", list.nodes.iter().map(|entry| &entry.node))
             }
-            ConstraintKind::Lacking(list) => {
+            ConstraintPayload::Lacking(list) => {
                 Self::with_nodes("LackingNodes", list.nodes.iter().map(|entry| &entry.node))
             }
-            ConstraintKind::Repair(repair) => {
+            ConstraintPayload::Repair(repair) => {
                 Self::with_nodes("Repair", &repair.nodes).until(repair.until_cluster_ms)
             }
-            ConstraintKind::Machines(list) => {
+            ConstraintPayload::Machines(list) => {
                 Self { pools: super::convert_all(&list.waits), ..Self::of_kind("Machines") }
             }
         }
@@ -252,17 +254,17 @@ impl From<&v1::Change> for SuggestedChange {
         let text = view::explain::change_text(change);
         let of_kind = |kind| Self { kind, text, value: None };
         match &change.what {
-            Some(ChangeKind::Nodes(count)) => {
+            Some(ChangePayload::Nodes(count)) => {
                 Self { value: Some((*count).into()), ..of_kind("FewerNodes") }
             }
-            Some(ChangeKind::Gpus(count)) => {
+            Some(ChangePayload::Gpus(count)) => {
                 Self { value: Some((*count).into()), ..of_kind("FewerGpus") }
             }
-            Some(ChangeKind::Limit(quota)) => {
+            Some(ChangePayload::Limit(quota)) => {
                 Self { value: Some(quota.bound), ..of_kind("HigherQuota") }
             }
-            Some(ChangeKind::Release(_)) => of_kind("ReleaseOrResume"),
-            Some(ChangeKind::OpenQueue(_)) => of_kind("OpenQueue"),
+            Some(ChangePayload::Release(_)) => of_kind("ReleaseOrResume"),
+            Some(ChangePayload::OpenQueue(_)) => of_kind("OpenQueue"),
             None => of_kind("Other"),
         }
     }
@@ -274,15 +276,16 @@ mod tests {
     use crate::json::to_value;
     use serde_json::{Value, json};
 
-    fn json_of(details: Option<ConstraintKind>) -> Value {
-        let constraint = v1::Constraint { what: details, text: "from the coordinator".into() };
+    fn json_of(payload: Option<ConstraintPayload>) -> Value {
+        let constraint = v1::Constraint { what: payload, text: "from the coordinator".into() };
         to_value(Constraint::new(&constraint, Some(v1::Stamp { cluster_ms: 1_000, wall_ms: 0 })))
     }
 
     #[test]
     fn a_deadline_has_its_remaining_time() {
-        let remaining_until =
-            |at_ms| json_of(Some(ConstraintKind::BackoffClusterMs(at_ms)))["remaining_ms"].clone();
+        let remaining_until = |at_ms| {
+            json_of(Some(ConstraintPayload::BackoffClusterMs(at_ms)))["remaining_ms"].clone()
+        };
         assert_eq!(remaining_until(3_500), 2_500);
         assert_eq!(remaining_until(500), 0);
     }
@@ -302,7 +305,7 @@ mod tests {
             "scope": "Workspace", "name": "vision", "resource": "tasks", "gpu_model": null,
             "limit": 4, "used": 3, "requested": 2,
         });
-        assert_eq!(json_of(Some(ConstraintKind::Limit(quota)))["quota"], expected);
+        assert_eq!(json_of(Some(ConstraintPayload::Limit(quota)))["quota"], expected);
     }
 
     #[test]
@@ -311,7 +314,7 @@ mod tests {
             holders: vec![v1::Holder { job_id: 7, nodes: 1, gpu_parts: 0 }],
             hidden: Some(v1::HiddenJobs { jobs: 2, nodes: 5, gpu_parts: 0 }),
         };
-        let constraint = json_of(Some(ConstraintKind::HeldBy(holders)));
+        let constraint = json_of(Some(ConstraintPayload::HeldBy(holders)));
         assert_eq!(constraint["kind"], "NodesInUse");
         assert_eq!(constraint["job_ids"], json!([7]));
         assert_eq!(constraint["hidden_jobs"], 2);

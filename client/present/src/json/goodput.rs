@@ -1,4 +1,8 @@
-//! The goodput of a job, and of the jobs in a row of a usage report.
+//! The goodput of a job, and of the jobs in a row (a *group*) of a usage report.
+//!
+//! Only some tasks of an array are *measured*: the first ones that ran long enough to have system
+//! metrics. *Repeated* time is lost work: steps that an attempt ran after its last checkpoint, and
+//! that the next attempt must run again.
 
 use crate::view::goodput::{HOUR_MS, total_ms, training_fraction};
 use schemars::JsonSchema;

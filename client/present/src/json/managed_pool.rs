@@ -2,7 +2,9 @@
 //!
 //! The released keys use `capacity` for the purchase option, such as spot or dedicated (on-demand);
 //! `shape` for a VM size, that is, a provider's machine type; `running` for the policy on running
-//! jobs at scale-in; and `for_ms` for a remaining duration.
+//! jobs at scale-in; and `for_ms` for a remaining duration. A shape's `resources` are only those
+//! that an operator configured. *Paused* orders resume automatically, whereas `stopped` orders
+//! resume only when an operator configures the pool again.
 
 use super::{Amounts, Budget, Machine, MachineError, MachineTime, ProviderError, convert_all};
 use crate::text;

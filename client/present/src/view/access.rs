@@ -65,7 +65,8 @@ pub fn role_change_warnings(
     let mut lines = Vec::new();
     let old_cluster_role = role_in(old_grants, ALL_WORKSPACES);
     let cluster_role = role_in(new_grants, ALL_WORKSPACES);
-    let remove_command = format!("yard user set {user} --role none");
+    // Removes the cluster-wide role or, with `--workspace` appended, the role in one workspace.
+    let remove_role_command = format!("yard user set {user} --role none");
     let cluster_role_name = role_name(cluster_role);
     if cluster_role > old_cluster_role {
         let old_role_name = if old_cluster_role == Role::Unspecified {
@@ -84,7 +85,7 @@ pub fn role_change_warnings(
         if cluster_role > workspace_grant.map_or(Role::Unspecified, Grant::role) {
             lines.push(format!(
                 "{user} is still {cluster_role_name} in workspace {workspace}, through the \
-                 cluster-wide role; to remove that role: {remove_command}"
+                 cluster-wide role; to remove that role: {remove_role_command}"
             ));
             return lines;
         }
@@ -99,14 +100,14 @@ pub fn role_change_warnings(
                 let workspace = &grant.workspace;
                 lines.push(format!(
                     "{user} is still {role} in workspace {workspace}; to remove that role: \
-                     {remove_command} --workspace {workspace}"
+                     {remove_role_command} --workspace {workspace}"
                 ));
             }
         }
     } else if old_cluster_role != Role::Unspecified {
         lines.push(format!(
             "{user} also has access to all other workspaces, as {cluster_role_name}; to remove \
-             that role: {remove_command}"
+             that role: {remove_role_command}"
         ));
     }
     lines

@@ -22,6 +22,7 @@ pub fn listing(budgets: &[v1::Budget], format: Format) -> Listing {
     let has_bar = format != Format::Csv;
     let mut columns = vec![column("SCOPE"), column("PERIOD")];
     columns.extend(["LIMIT", "SPENT", "USED"].map(|title| column(title).right()));
+    // `RUNNING-JOBS` shows what happens to running jobs when the budget is exhausted.
     columns.extend(["STATE", "RUNNING-JOBS"].map(column));
     columns.extend(["WARN-AT", "WEBHOOK", "RESETS"].map(|title| column(title).wide()));
     columns.extend(has_bar.then(|| column("")));

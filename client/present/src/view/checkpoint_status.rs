@@ -1,9 +1,9 @@
 //! Describes managed checkpoints: which step is safe, where its copies are, and what puts it at
 //! risk.
 //!
-//! A job's *last files* are the other files that it leaves in its checkpoint directory, such as a
-//! final model. They are stored with the last checkpoint or, if the job left no checkpoint, as one
-//! without a step.
+//! A job's *last files* are the files that it leaves in its checkpoint directory and that belong to
+//! no checkpoint, such as a final model. They are stored with the last checkpoint or, if the job
+//! left no checkpoint, as one without a step.
 
 use super::output_warnings::LISTED_MAX;
 use crate::text;
@@ -46,7 +46,7 @@ pub(super) fn section(status: &v1::CheckpointStatus, is_array: bool) -> String {
 pub(super) fn lines(status: &v1::CheckpointStatus) -> Vec<String> {
     let safe = newest_safe(status);
     let mut lines = vec![format!("safe: {}", safe.map_or("none".into(), describe_copies))];
-    // A job that deletes its checkpoints before it exits leaves only other files.
+    // A job that deletes its checkpoints before it exits leaves only its last files.
     let last_files = status.checkpoints.first().filter(|newest| newest.step.is_none());
     let safe_last_files = last_files.filter(|files| files.is_safe);
     lines.extend(safe_last_files.map(|files| format!("stored: {}", describe_copies(files))));
@@ -103,7 +103,7 @@ fn describe_copies(checkpoint: &v1::StoredCheckpoint) -> String {
     format!("{name}, {}, on {location}", text::bytes(checkpoint.size_bytes))
 }
 
-/// Names a stored checkpoint. One without a step has only the other files that the job left.
+/// Names a stored checkpoint. One without a step has only the job's last files.
 fn checkpoint_name(step: Option<u64>) -> String {
     step.map_or("the job's last files".into(), |step| format!("step {step}"))
 }

@@ -80,7 +80,7 @@ pub fn describe(constraint: &Kind, now_cluster_ms: u64) -> String {
         Kind::Avoided(avoided_nodes) => {
             describe_avoided_nodes(&avoided_nodes.nodes, /* excluded_node */ None)
         }
-        // `path` is the missing path, or the name of a missing capability.
+        // `entry.path` names what the node lacks: a path or a capability.
         Kind::Lacking(lacking_nodes) => describe_missing_paths(
             lacking_nodes.nodes.iter().map(|entry| (&entry.node, &entry.path)),
         ),
@@ -163,8 +163,8 @@ pub fn describe_missing_capability(missing: &MissingCapability<'_>) -> String {
     }
 }
 
-/// Describes nodes that lack something that the job needs, usually a path. Each item of `nodes` is
-/// a node's name, and the text to print about what it lacks.
+/// Describes nodes that lack a path or a capability that the job needs. Each item of `nodes` is a
+/// node's name, and what that node lacks.
 pub fn describe_missing_paths(
     nodes: impl Iterator<Item = (impl AsRef<str>, impl AsRef<str>)>,
 ) -> String {

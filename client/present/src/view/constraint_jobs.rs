@@ -9,6 +9,7 @@ use yard_proto::v1;
 pub struct JobList {
     /// The words before the list.
     introduction: &'static str,
+    /// Each job's id, and the resources that it holds. For a dependency, the amounts are 0.
     visible_jobs: Vec<v1::Holder>,
     /// The totals of the jobs that the caller may not see.
     hidden_jobs: v1::HiddenJobs,

@@ -26,7 +26,7 @@ pub fn listing(groups: &[CostGroup], rows: &[v1::CostRow], format: Format) -> Li
         let durations_ms = [time.total_ms, time.busy_ms, vm::idle_ms(&time), time.boot_ms];
         if is_csv {
             // Spreadsheets sum the rows, and rounding errors would add up. So CSV keeps six
-            // decimals.
+            // decimals. `text::price` formats any amount of money without rounding it.
             cells.extend(durations_ms.map(format_precise_hours));
             let unrounded_cost = text::price(time.cost_micros);
             cells.push(unrounded_cost);

@@ -96,13 +96,16 @@ pub(super) fn origin_suffix(report: &v1::FailureReport) -> String {
     suffix
 }
 
-/// The text after `whose fault:`.
-pub(super) fn responsible_party(reader: text::Reader, report: &v1::FailureReport) -> &'static str {
+/// The text after `whose fault:`. It says "yours" only if `audience` is the job's owner.
+pub(super) fn responsible_party(
+    audience: text::Reader,
+    report: &v1::FailureReport,
+) -> &'static str {
     let cause = report.cause.unwrap_or_default();
     let kind = report.diagnosis.as_ref().map_or(FailureKind::Unspecified, v1::Diagnosis::kind);
     match (kind, report.resume.unwrap_or_default().decision()) {
         (_, ResumeDecision::Pending) => "not known yet",
-        (_, ResumeDecision::Repeated) => reader.choose(
+        (_, ResumeDecision::Repeated) => audience.choose(
             "probably yours: the failure repeats at the same step",
             "probably the job's: the failure repeats at the same step",
         ),
@@ -110,12 +113,12 @@ pub(super) fn responsible_party(reader: text::Reader, report: &v1::FailureReport
         (FailureKind::Hang | FailureKind::CollectiveTimeout, _) => {
             "unknown: a rank stopped making progress, which is often transient"
         }
-        (FailureKind::Gpu | FailureKind::Network | FailureKind::Storage, _) => reader.choose(
+        (FailureKind::Gpu | FailureKind::Network | FailureKind::Storage, _) => audience.choose(
             "probably not yours: this kind of error is usually transient",
             "probably not the job's: this kind of error is usually transient",
         ),
         (FailureKind::Crash | FailureKind::Program | FailureKind::Unspecified, _) => {
-            text::responsible_party_for(reader, &cause)
+            text::responsible_party_for(audience, &cause)
         }
     }
 }

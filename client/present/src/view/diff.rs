@@ -31,7 +31,7 @@ pub struct ComparisonSide {
     pub packages: Vec<String>,
 }
 
-/// A field whose value differs between the two sides.
+/// One difference in a comparison of exactly two sides: a field, or a file of the uploaded code.
 #[derive(Clone, Debug)]
 pub struct Difference {
     /// Such as `spec.env.LR`, `code/train.py` or `metrics.loss`.
@@ -56,7 +56,7 @@ impl Difference {
     }
 }
 
-/// A field whose value is not the same on all sides.
+/// A field that differs in a comparison of any number of sides.
 #[derive(Clone, Debug)]
 pub struct DifferingField {
     /// Such as `spec.env.LR` or `parameters.lr`.

@@ -14,8 +14,8 @@ const CLOCK_SKEW_MS_MAX: u64 = 5_000;
 /// A certificate is reported once its remaining lifetime is shorter than this (three days).
 pub const EXPIRY_WARNING_MS: u64 = 3 * 24 * 3_600 * 1_000;
 
-/// The limit on each kind of finding or note that a large cluster may have many of, so that the
-/// report stays readable. Cordoned nodes are all listed.
+/// The most findings or notes of one kind, so that the report of a large cluster stays readable.
+/// The limit does not apply to cordoned nodes.
 const FINDINGS_PER_KIND_MAX: usize = 16;
 
 /// A problem that `yard doctor` reports, with its fix. It is unrelated to the findings that a node

@@ -136,8 +136,8 @@ pub fn to_item(event: &Event) -> Item {
         preempted_for_job_id: attempt_end.preempted_for_job_id,
         preempted_for_reservation: attempt_end.preempted_for_reservation,
     });
-    let name = format!("{}.{}", event.index, event.position);
-    Item::new("Event", name, value, line)
+    let event_id = format!("{}.{}", event.index, event.position);
+    Item::new("Event", event_id, value, line)
 }
 
 // Former names, kept so that code written for earlier releases of the Rust SDK still compiles.

@@ -3,7 +3,7 @@
 //! In the API, `outlook` says whether a pending task can start, `changes` are the changes to the
 //! job or the cluster that would let it start, and `progress` is the status of an unfinished
 //! attempt. The API uses `silent` for stalled, `unheard` for unreachable, `granted` for scheduled,
-//! and `shares` for assignments.
+//! and `shares` for assignments. `late` lists the logs whose export to `logs.dir` is delayed.
 
 use super::constraint;
 use super::failure_summary::FailureSummary;
@@ -246,6 +246,7 @@ fn push_attempt_status(blocks: &mut Vec<Block>, progress: &v1::ProgressReport, n
         )));
     }
     let delayed_log_exports = &progress.late;
+    // In this message, "output" means the logs that are exported to `logs.dir`.
     for delayed_export in delayed_log_exports {
         let description = text::sanitize(&delayed_export.text);
         blocks.push(Block::Detail(format!(

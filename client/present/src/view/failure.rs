@@ -34,8 +34,8 @@ pub struct Failure {
     pub next: NextAction,
     /// Whether the job runs in an image.
     pub has_image: bool,
-    /// The version of the node's agent if that agent is too old to support the `USER` of the job's
-    /// image; otherwise `None`.
+    /// The version of the node's agent, if the job has an image and the agent is too old to support
+    /// images fully. [`Failure::old_agent_note`] names the limitations.
     pub old_image_agent: Option<String>,
     /// Set if the job uses its pool's default image, and the node could not use that image.
     pub pool_image: Option<PoolImage>,

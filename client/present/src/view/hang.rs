@@ -24,16 +24,19 @@ pub(super) fn reason_cell(hang: &v1::Hang, hung_count: u32, now: Option<&v1::Sta
     cell
 }
 
-/// The blocks of an explanation that describe a hang or an inactive rank. `task_label` names the
-/// task in the suggested `yard` command.
+/// The blocks of an explanation that describe a hang or stalled ranks. `task_label` names the task
+/// in the suggested `yard` command.
 pub(super) fn blocks(status: &v1::ProgressReport, now: v1::Stamp, task_label: &str) -> Vec<Block> {
     let command = format!("yard stacks {}", text::shell_quote(task_label));
     let stacks_hint = Block::Detail(format!("see what every rank is doing: {command}"));
     let Some(hang) = &status.hang else {
-        if status.contrast.is_some() || !status.silent_nodes.is_empty() {
+        let ranks_differ_in_activity = status.contrast.is_some();
+        let are_some_nodes_stalled = !status.silent_nodes.is_empty();
+        if ranks_differ_in_activity || are_some_nodes_stalled {
             let caveat = "a stalled rank may only be waiting for another rank";
             return vec![Block::Detail(caveat.into()), stacks_hint];
         }
+        // `silent_ms` is set if all ranks are stalled.
         return status.silent_ms.map(|_| stacks_hint).into_iter().collect();
     };
     let duration_ms = now.cluster_ms.saturating_sub(hang.since_cluster_ms);

@@ -32,8 +32,9 @@ pub fn pool_lines(pool: &v1::Pool) -> String {
     let class_line = class_name
         .map(|name| format!("jobs that do not set isolation are {}\n", name.to_lowercase()));
     let fence_line = settings.fence_ms.map(|configured_ms| {
-        let fence_time = extended_fence_time(pool).unwrap_or_else(|| text::duration(configured_ms));
-        format!("fenced ranks on a partitioned node are killed within {fence_time}\n")
+        let description =
+            describe_extended_fence_time(pool).unwrap_or_else(|| text::duration(configured_ms));
+        format!("fenced ranks on a partitioned node are killed within {description}\n")
     });
     let network_policy = settings
         .networks
@@ -62,16 +63,17 @@ pub fn fence_time_messages(pools: &[v1::Pool]) -> Vec<String> {
 
 /// A warning if a pool's fence time is longer than its setting.
 pub fn extended_fence_warning(pool: &v1::Pool) -> Option<String> {
-    let fence_time = extended_fence_time(pool)?;
+    let description = describe_extended_fence_time(pool)?;
     Some(format!(
-        "warning: the fence time of pool {} is {fence_time}\n  \
+        "warning: the fence time of pool {} is {description}\n  \
          fix: raise --fence, or shorten the longest --lease",
         pool.name
     ))
 }
 
-/// The fence time in effect and its cause, if that time is longer than the pool's setting.
-fn extended_fence_time(pool: &v1::Pool) -> Option<String> {
+/// A phrase such as "1m, not 10s: ..." with the effective fence time, the pool's setting, and why
+/// they differ. `None` unless the effective time is the longer one.
+fn describe_extended_fence_time(pool: &v1::Pool) -> Option<String> {
     let configured_ms = pool.settings.as_ref()?.fence_ms?;
     let effective_ms = pool.effective_fence_ms?;
     (effective_ms > configured_ms).then(|| {

@@ -66,7 +66,8 @@ pub fn row(job: &v1::Job, now: &v1::Stamp) -> Row {
         nodes_cell(job),
     ];
     let mut tones = vec![(STATE_COLUMN, state_tone(job.state))];
-    if is_stalled(job) {
+    let is_hung_or_stalled = is_stalled(job);
+    if is_hung_or_stalled {
         tones.push((REASON_COLUMN, Tone::Bad));
     }
     Row { cells, value: json_value(job), name: job.id.to_string(), tones }
@@ -91,10 +92,11 @@ pub fn is_stalled(job: &v1::Job) -> bool {
 /// The `REASON/CAUSE` cell: the job's hang or stall, why it waits for a managed pool, its pending
 /// reason, or its exit cause. The duration of a hang or stall is included only if `now` is given.
 pub fn reason_cell(job: &v1::Job, now: Option<&v1::Stamp>) -> String {
-    if let Some(hang) = job.hang.as_ref().filter(|_| is_stalled(job)) {
+    let is_hung_or_stalled = is_stalled(job);
+    if let Some(hang) = job.hang.as_ref().filter(|_| is_hung_or_stalled) {
         return super::hang::reason_cell(hang, job.hung_attempts, now);
     }
-    if is_stalled(job) {
+    if is_hung_or_stalled {
         let count_prefix = match job.silent_attempts {
             1 => String::new(),
             count => format!("{count} "),

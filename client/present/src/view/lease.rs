@@ -6,7 +6,7 @@ use crate::text;
 use yard_common::format_duration;
 use yard_proto::v1;
 
-/// A finding if the lease of a pool is longer than the `longest_lease_ms` setting of any
+/// A finding if the lease of a pool is longer than the `longest_lease_ms` setting of at least one
 /// coordinator.
 pub fn excessive_lease_finding(
     pool_name: &str,

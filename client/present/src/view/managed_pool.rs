@@ -159,6 +159,7 @@ pub fn describe(pool_name: &str, pool: &v1::ManagedPool) -> String {
         ("accounts", accounts.unwrap_or_default().into()),
         ("boot timeout", text::duration(settings.boot_timeout_ms)),
         ("size", describe_size(settings)),
+        // How long a machine with unsaved data is kept. The label matches `--keep-at-most`.
         ("keep at most", unsaved_data_timeout_ms(settings).map(text::duration).unwrap_or_default()),
         ("target", pool.target.map(|target| target.to_string()).unwrap_or_default()),
         ("machines", describe_machines(pool)),

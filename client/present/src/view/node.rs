@@ -1,7 +1,9 @@
 //! Nodes as rows and text.
 //!
-//! The API uses `Unwell` for unhealthy, `held_back` for a GPU that is out of service, and `bars`
-//! for the scope that a health condition excludes from scheduling.
+//! The API uses `Unwell` for unhealthy, `held_back` for a GPU that is out of service, `parts` for
+//! ten-thousandths of a GPU, and `bars` for the scope that a health condition excludes from
+//! scheduling. A node's `conditions` are the reasons why it accepts no jobs, such as a drain. Its
+//! health conditions are a separate list, `health`.
 
 use super::machine::describe as describe_facts;
 use super::{format_fields, incident};
@@ -89,7 +91,8 @@ fn row(node: &v1::Node) -> Row {
     }
 }
 
-/// The `REASON` cell: the node's conditions, followed by the most informative cause.
+/// The `REASON` cell: the reasons why the node accepts no jobs, followed by the most informative
+/// cause.
 fn reason_cell(node: &v1::Node) -> String {
     let names: Vec<String> =
         node.conditions.iter().map(|condition| text::node_condition(*condition)).collect();

@@ -22,9 +22,8 @@ use yard_proto::v1;
 
 /// The maximum number of attempts, tasks or nodes that a warning lists; the rest are only counted.
 pub(super) const LISTED_MAX: usize = 3;
-/// A `response_row_count` that is below the row limit. Pass it to [`abbreviated_list`] for a list
-/// that is known to be complete.
-const BELOW_ROW_LIMIT: usize = 0;
+/// The row count to pass to [`abbreviated_list`] for a list that is known to be complete.
+const NOT_TRUNCATED: usize = 0;
 
 /// All warnings, for the end of `yard run`; empty if there are none.
 pub fn render(job: &v1::Job, spec: &JobSpec, response: &v1::ListOutputsResponse) -> String {
@@ -38,7 +37,8 @@ pub fn render(job: &v1::Job, spec: &JobSpec, response: &v1::ListOutputsResponse)
             rows.iter().filter(|row| !job.is_array && row.files > 0 && row.copies == 0);
         lines.extend(uncopied_rows.take(LISTED_MAX).map(|row| {
             if row.evacuated {
-                // A node is evacuated only after its jobs have ended.
+                // The output was moved to the coordinators, but its copy there is lost or
+                // unavailable. The job has ended, since a node is evacuated only after that.
                 let has_job_ended = true;
                 return format!("warning: output {name}: {}", location_line(row, has_job_ended));
             }
@@ -148,7 +148,7 @@ pub(super) fn undeclared_paragraphs(
     }
     let collecting_nodes = &response.busy_nodes;
     if has_ended(job) && !collecting_nodes.is_empty() {
-        let nodes = abbreviated_list(collecting_nodes.clone(), BELOW_ROW_LIMIT);
+        let nodes = abbreviated_list(collecting_nodes.clone(), NOT_TRUNCATED);
         paragraphs.push(format!("files are still being collected on {nodes}: yard show {job_id}"));
     }
     paragraphs
@@ -182,7 +182,7 @@ fn describe_attempt_files(job: &v1::Job, spec: &JobSpec, rows: &[&v1::JobOutput]
             row.node.clone()
         }
     };
-    let nodes = abbreviated_list(rows.iter().map(location).collect(), BELOW_ROW_LIMIT);
+    let nodes = abbreviated_list(rows.iter().map(location).collect(), NOT_TRUNCATED);
     let (written_files, largest_name) = summarize_files(rows);
     let mut fix = misplaced_checkpoints_fix(spec, rows).unwrap_or_else(|| {
         // An entry that the job wrote above its working directory, such as `../results`, is stored

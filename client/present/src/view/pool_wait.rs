@@ -218,7 +218,8 @@ fn suggested_fix(wait: &v1::PoolWait) -> Option<String> {
 fn compare_request_with_shape(misfit: &v1::ShapeMisfit) -> String {
     let requested = misfit.requested.unwrap_or_default();
     let offered = misfit.offers.unwrap_or_default();
-    // The resources were either measured on a VM, or estimated from its shape.
+    // Only a measurement shows what a VM "offers" to jobs. For an estimate from the shape, the text
+    // says what the VM "has".
     let verb = if misfit.measured { "offers" } else { "has" };
     let compare = |requested: String, offered: String| {
         format!("it needs {requested} per node, and a VM {verb} {offered}")

@@ -10,9 +10,10 @@ use yard_proto::v1::{self, BreakerCause};
 /// The findings about waste in pool `pool_name`: an open or half-open circuit breaker, gangs whose
 /// orders keep failing, and VMs that cannot be deleted. Each needs an operator's attention.
 pub fn findings(pool_name: &str, pool: &v1::ManagedPool) -> Vec<Finding> {
-    // `pauses` counts how often the pool has paused its orders for the gang.
-    let repeatedly_failed_gangs = pool.failed_gangs.iter().filter(|gang| gang.pauses > 0);
-    let gang_findings = repeatedly_failed_gangs.map(|gang| {
+    // The pool pauses its orders for a gang once an order has failed and no immediate retry
+    // remains. Failures before the first pause need no attention.
+    let gangs_with_pauses = pool.failed_gangs.iter().filter(|gang| gang.pauses > 0);
+    let gang_findings = gangs_with_pauses.map(|gang| {
         let job = gang.job_id.map_or("a multi-node job".into(), |id| format!("job {id}"));
         finding(
             format!("{job} cannot get all of its VMs: {}", describe_failed_orders(gang)),

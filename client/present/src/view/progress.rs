@@ -16,9 +16,10 @@ pub fn summary(response: &GetJobResponse) -> Option<String> {
     if let Some(status) = &response.search {
         return Some(search::trial_counts(job, status));
     }
+    // `done` includes the items that have failed.
     let BatchStatus {
         items: item_count,
-        done: done_count,
+        done: processed_count,
         failed: failed_count,
         items_per_second,
         merged: is_merged,
@@ -27,15 +28,18 @@ pub fn summary(response: &GetJobResponse) -> Option<String> {
     if item_count == 0 {
         return Some("the items have not been listed".into());
     }
-    let percent = u64::from(done_count) * 100 / u64::from(item_count);
-    let mut parts = vec![format!("{done_count} of {item_count} items ({percent}%)")];
+    let percent = u64::from(processed_count) * 100 / u64::from(item_count);
+    let mut parts = vec![format!("{processed_count} of {item_count} items ({percent}%)")];
     parts.extend((failed_count > 0).then(|| format!("{failed_count} failed")));
-    parts.extend((done_count > 0).then(|| format!("{} items/s", format_number(items_per_second))));
+    parts.extend(
+        (processed_count > 0).then(|| format!("{} items/s", format_number(items_per_second))),
+    );
     parts.extend(
         remaining_ms(response).map(|time_left_ms| format!("{} left", text::duration(time_left_ms))),
     );
     parts.extend(
-        (done_count == item_count && !is_merged && job.ended.is_none()).then(|| "merging".into()),
+        (processed_count == item_count && !is_merged && job.ended.is_none())
+            .then(|| "merging".into()),
     );
     Some(parts.join(", "))
 }

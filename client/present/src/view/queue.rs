@@ -10,7 +10,7 @@ use yard_proto::v1;
 pub fn detail_lines(queue: &v1::Queue) -> String {
     let settings = queue.settings.clone().unwrap_or_default();
     let time_limit = |limit_ms: Option<u64>| limit_ms.map_or("none".into(), format_duration);
-    let capacity_order_line = match admin::capacity_order_line(queue) {
+    let pool_preference_line = match admin::capacity_order_line(queue) {
         "" => "prefers dedicated and reserved pools, then spot\n",
         line => line,
     };
@@ -21,7 +21,7 @@ pub fn detail_lines(queue: &v1::Queue) -> String {
         format!("maximum job priority: {}\n", settings.job_priority_max),
         format!("default time limit: {}\n", time_limit(settings.time_limit_default_ms)),
         format!("maximum time limit: {}\n", time_limit(settings.time_limit_max_ms)),
-        capacity_order_line.into(),
+        pool_preference_line.into(),
         scheduling::policy_lines(queue),
         rules.map(|rules| rule_lines(rules, settings.time_limit_max_ms)).unwrap_or_default(),
     ]

@@ -29,17 +29,14 @@ pub fn volume_note(text: &str) -> v1::Remark {
 /// the message's label: a prefix such as `warning: `.
 pub fn from_labeled_text(text: &str) -> v1::Remark {
     // In a message about checkpoints, the label comes second: `checkpoint: warning: ...`.
-    if let Some(Remark::Warning(text)) =
-        text.strip_prefix(CHECKPOINT_NOTE_PREFIX).map(Remark::decode)
-    {
+    let checkpoint_text = text.strip_prefix(CHECKPOINT_NOTE_PREFIX);
+    if let Some(text) = checkpoint_text.and_then(|text| text.strip_prefix(WARNING_PREFIX)) {
         return warning(format!("{CHECKPOINT_NOTE_PREFIX}{text}"));
     }
-    match Remark::decode(text) {
-        Remark::Warning(text) => warning(text),
-        Remark::Note(text) => {
-            text.strip_prefix(VOLUME_NOTE_PREFIX).map_or_else(|| note(text), volume_note)
-        }
+    if let Some(text) = text.strip_prefix(WARNING_PREFIX) {
+        return warning(text);
     }
+    text.strip_prefix(VOLUME_NOTE_PREFIX).map_or_else(|| note(text), volume_note)
 }
 
 /// The node's message about a volume in a line of a rank's stderr, with its label. A node appends
@@ -59,11 +56,13 @@ pub fn from_failure_report(failure: &v1::FailureReport) -> Vec<v1::Remark> {
     messages.map(from_labeled_text).collect()
 }
 
-/// Appends a remark to an explanation, both with its kind and as text for older clients.
+/// Appends a remark about the task to an explanation, both with its kind and as text for older
+/// clients.
 pub fn append(explanation: &mut v1::Explanation, remark: v1::Remark) {
     let label = if remark.kind() == RemarkKind::Warning { WARNING_PREFIX } else { "" };
     explanation.remarks.push(format!("{label}{}", remark.text));
-    explanation.classified_remarks.get_or_insert_default().task.push(remark);
+    let task_remarks = &mut explanation.classified_remarks.get_or_insert_default().task;
+    task_remarks.push(remark);
 }
 
 /// The remarks of an explanation from a coordinator of any version.
@@ -80,7 +79,7 @@ fn parse_remarks_of_older_coordinator(explanation: &v1::Explanation) -> v1::Clas
     }
 }
 
-/// An entry of `Explanation.remarks`. New code should use [`classified`].
+/// A text in `Explanation.remarks`, classified by its label. New code should use [`classified`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Remark<'a> {
     /// Information that needs no action.

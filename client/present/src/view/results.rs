@@ -17,11 +17,11 @@ struct AttemptDuration {
     is_upper_bound: bool,
 }
 
-/// A row for each task. Each of `task_runs` is a range of consecutive tasks in the same state. The
+/// A row for each task. All tasks of one range in `task_ranges` are in the same state. The
 /// durations come from `attempts`; a task whose last attempt is not among them has none.
 pub fn listing(
     job_id: u64,
-    task_runs: &[v1::TaskRun],
+    task_ranges: &[v1::TaskRun],
     attempts: &[v1::Attempt],
     spec: Option<&JobSpec>,
     format: Format,
@@ -34,9 +34,9 @@ pub fn listing(
     };
     let duration_by_attempt = durations_by_task_and_attempt(attempts);
     let tasks = || {
-        task_runs.iter().flat_map(|task_run| {
-            let range = task_run.tasks.unwrap_or_default();
-            (range.first..range.first.saturating_add(range.len)).map(move |task| (task, task_run))
+        task_ranges.iter().flat_map(|task_range| {
+            let range = task_range.tasks.unwrap_or_default();
+            (range.first..range.first.saturating_add(range.len)).map(move |task| (task, task_range))
         })
     };
     let parameters_of =
@@ -55,9 +55,16 @@ pub fn listing(
         column("DURATION").right(),
         column("OUTPUT"),
     ]);
-    let rows = tasks().map(|(task, task_run)| {
-        let duration = duration_by_attempt.get(&(task, task_run.attempt)).copied();
-        row(&task_reference(task), task, task_run, &parameters_of(task), duration, &parameter_names)
+    let rows = tasks().map(|(task, task_range)| {
+        let duration = duration_by_attempt.get(&(task, task_range.attempt)).copied();
+        row(
+            &task_reference(task),
+            task,
+            task_range,
+            &parameters_of(task),
+            duration,
+            &parameter_names,
+        )
     });
     let rows = rows.collect();
     Listing { kind: "Result", columns, rows }
@@ -99,7 +106,7 @@ fn durations_by_task_and_attempt(
 fn row(
     task_reference: &str,
     task: u32,
-    task_run: &v1::TaskRun,
+    task_range: &v1::TaskRun,
     parameters: &[(String, ParamValue)],
     duration: Option<AttemptDuration>,
     parameter_names: &[&str],
@@ -108,13 +115,13 @@ fn row(
         let parameter = parameters.iter().find(|(parameter_name, _)| *parameter_name == name);
         parameter.map_or(String::new(), |(_, value)| value.to_text())
     };
-    let state = text::task_state(task_run.state);
+    let state = text::task_state(task_range.state);
     let duration_cell = duration.map_or(NONE.into(), |duration| {
         let less_than = if duration.is_upper_bound { "<" } else { "" };
         format!("{less_than}{}", text::precise_duration(duration.duration_ms))
     });
     // The `OUTPUT` column shows the command that prints the task's logs.
-    let logs_command = match task_run.attempt {
+    let logs_command = match task_range.attempt {
         0 => NONE.to_string(),
         _ => format!("yard logs {task_reference}"),
     };
@@ -122,8 +129,8 @@ fn row(
     cells.extend(parameter_names.iter().copied().map(value_of));
     cells.extend([
         state.clone(),
-        task_run.cause.as_ref().map_or(NONE.into(), text::cause_code),
-        task_run.attempt.to_string(),
+        task_range.cause.as_ref().map_or(NONE.into(), text::cause_code),
+        task_range.attempt.to_string(),
         duration_cell,
         logs_command,
     ]);
@@ -132,8 +139,8 @@ fn row(
         value: to_value(json::TaskResult {
             task,
             state,
-            cause: task_run.cause.as_ref().map(json::Cause::from),
-            attempt: task_run.attempt,
+            cause: task_range.cause.as_ref().map(json::Cause::from),
+            attempt: task_range.attempt,
             duration_ms: duration.map(|duration| duration.duration_ms),
             duration_is_bound: duration.is_some_and(|duration| duration.is_upper_bound),
             parameters: parameters
@@ -154,7 +161,7 @@ fn row(
 mod tests {
     use super::*;
 
-    fn task_run(first: u32, len: u32, state: v1::TaskState) -> v1::TaskRun {
+    fn task_range(first: u32, len: u32, state: v1::TaskState) -> v1::TaskRun {
         let tasks = Some(v1::TaskRange { first, len });
         v1::TaskRun { tasks, state: state.into(), attempt: 1, ..v1::TaskRun::default() }
     }
@@ -172,11 +179,12 @@ mod tests {
 
     #[test]
     fn each_task_has_a_row_with_parameters_and_duration() {
-        let task_runs =
-            [task_run(0, 3, v1::TaskState::Succeeded), task_run(3, 1, v1::TaskState::Failed)];
+        let task_ranges =
+            [task_range(0, 3, v1::TaskState::Succeeded), task_range(3, 1, v1::TaskState::Failed)];
         let attempts = [attempt(0, 2, 1, 40), attempt(2, 1, 2, 70_000), attempt(3, 1, 1, 70_000)];
         let spec = JobSpec::from_yaml("command: x\nsweep: { lr: [1, 2], Seed: 0..1 }\n").unwrap();
-        let text = listing(7, &task_runs, &attempts, Some(&spec), Format::Csv).render(Format::Csv);
+        let text =
+            listing(7, &task_ranges, &attempts, Some(&spec), Format::Csv).render(Format::Csv);
         let expected = "\
 task,lr,Seed,state,exit,try,duration,output
 0,1,0,Succeeded,-,1,<0.04s,yard logs 7[0]
@@ -186,7 +194,7 @@ task,lr,Seed,state,exit,try,duration,output
 ";
         assert_eq!(text, expected);
         let table =
-            listing(7, &task_runs, &attempts, Some(&spec), Format::Table).render(Format::Table);
+            listing(7, &task_ranges, &attempts, Some(&spec), Format::Table).render(Format::Table);
         assert!(table.contains("  yard logs '7[0]'\n"), "{table}");
     }
 
@@ -195,13 +203,13 @@ task,lr,Seed,state,exit,try,duration,output
         let yaml = "command: x\narray: { each: [{a: 1, b: x}, {b: z, a: 2}] }\n";
         let spec = JobSpec::from_yaml(yaml).unwrap();
         let results =
-            listing(7, &[task_run(0, 2, v1::TaskState::Queued)], &[], Some(&spec), Format::Csv);
+            listing(7, &[task_range(0, 2, v1::TaskState::Queued)], &[], Some(&spec), Format::Csv);
         let text = results.render(Format::Csv);
         assert!(text.contains("\n1,2,z,Queued,-,1,-,"), "{text}");
         let json = results.render(Format::Jsonl);
         assert!(json.contains(r#""parameters":{"a":"2","b":"z"}"#), "{json}");
         let without_spec =
-            listing(7, &[task_run(0, 1, v1::TaskState::Queued)], &[], None, Format::Csv);
+            listing(7, &[task_range(0, 1, v1::TaskState::Queued)], &[], None, Format::Csv);
         assert!(without_spec.render(Format::Csv).starts_with("task,state,exit,"));
     }
 }

@@ -203,7 +203,8 @@ pub fn reservation_warnings(reservation: &v1::Reservation) -> impl Iterator<Item
         format!("reservation {name} has only {reserved_count} of {requested_count} nodes")
     });
     let describe_job = |job_id: &u64| {
-        // `stops` says when each job is preempted. Coordinators before 0.17.0 leave it empty.
+        // `stops` says when each job is preempted. Coordinators before 0.17.0 leave it empty; the
+        // text then names the start of the reservation instead.
         match reservation.stops.iter().find(|stop| stop.job_id == *job_id).map(|stop| stop.in_ms) {
             None => format!("job {job_id} at its start"),
             Some(0..1_000) => format!("job {job_id} now"),

@@ -24,7 +24,8 @@ pub fn state_name(trial: &Trial) -> String {
     )
 }
 
-/// The names and values of a trial's parameters.
+/// The names and values of a trial's parameters. The API calls those values `trial.values`, whereas
+/// `trial.value` is the value of the search's metric.
 pub fn parameters<'a>(search: &'a SearchStatus, trial: &Trial) -> Vec<(&'a str, String)> {
     search.parameters.iter().map(String::as_str).zip(trial.values.iter().cloned()).collect()
 }
@@ -40,13 +41,13 @@ pub fn best_trial(search: &SearchStatus) -> Option<&Trial> {
 pub fn update_running_trials(search: &mut SearchStatus, latest_metrics: &[v1::TaskMetrics]) {
     for trial in search.trials.iter_mut().filter(|trial| trial.state() == TrialState::Running) {
         let trial_metrics = latest_metrics.iter().filter(|metrics| metrics.task == trial.task);
-        let mut values = trial_metrics.flat_map(|metrics| &metrics.values);
+        let mut metric_values = trial_metrics.flat_map(|metrics| &metrics.values);
         let is_better = |value: f64| {
             let best = trial.value.filter(|best| best.is_finite());
             let beats = |best| if search.maximizes { value > best } else { value < best };
             value.is_finite() && best.is_none_or(beats)
         };
-        if let Some(newer_value) = values.find(|value| {
+        if let Some(newer_value) = metric_values.find(|value| {
             value.name == search.metric
                 && value.step > trial.step
                 && (!search.ranks_by_best || is_better(value.value))
@@ -84,8 +85,8 @@ pub fn listing(search: &SearchStatus, format: Format) -> Listing {
     Listing { kind: "Trial", columns, rows: search.trials.iter().map(to_row).collect() }
 }
 
-/// Counts the trials by state, as in `2 running, 9 stopped of 60 trials`. Trials of other jobs in
-/// `search` are not counted.
+/// Counts the trials by state, as in `2 running, 9 stopped of 60 trials`. `search` also lists the
+/// trials of earlier jobs that this one extends, but those are not counted.
 pub(super) fn trial_counts(job: &v1::Job, search: &SearchStatus) -> String {
     // The key begins with the state's number, so that the counts are in the order of the states.
     let mut counts: BTreeMap<_, u32> = BTreeMap::new();
@@ -108,7 +109,7 @@ pub(super) fn trial_counts(job: &v1::Job, search: &SearchStatus) -> String {
 #[must_use]
 pub fn best_line(search: &SearchStatus) -> Option<String> {
     let trial = best_trial(search)?;
-    let values: Vec<_> =
+    let parameter_texts: Vec<_> =
         parameters(search, trial).iter().map(|(name, value)| format!("{name}={value}")).collect();
     let metric = &search.metric;
     let value = format_number(trial.value?);
@@ -116,7 +117,7 @@ pub fn best_line(search: &SearchStatus) -> Option<String> {
         "best: {}[{}] has {metric}={value} with {}",
         trial.job_id,
         trial.task,
-        values.join(" ")
+        parameter_texts.join(" ")
     ))
 }
 
@@ -195,8 +196,9 @@ pub(super) fn warnings(job: &v1::Job, search: &SearchStatus) -> Vec<String> {
     let succeeded_trials =
         search.trials.iter().filter(|trial| trial.state() == TrialState::Succeeded);
     let succeeded_values: Vec<f64> = succeeded_trials.filter_map(|trial| trial.value).collect();
-    // The tie must also hold for trials that were stopped early. Two values are comparable only if
-    // they are from the same step.
+    // Warn if all successful trials have the same value, unless two neighbors in the ranking have
+    // different values at the same step. This second check also covers trials that were stopped
+    // early.
     let is_tied_or_incomparable =
         |pair: &[Trial]| pair[0].step != pair[1].step || pair[0].value == pair[1].value;
     if succeeded_values.len() >= SUSPICIOUS_TIES_MIN

@@ -1,6 +1,7 @@
 //! Single sign-on. A user of the cluster must first *link* their account at the identity provider,
-//! by opening a single-use URL. This module presents linked accounts, those URLs, and the users who
-//! need such a URL.
+//! by opening a single-use URL. Messages to users call that URL a "link" too. An account is never
+//! linked merely because it has the same name as the user. This module presents linked accounts,
+//! those URLs, and the users who need such a URL.
 
 use super::access::abbreviated_list;
 use super::doctor::{Finding, finding};

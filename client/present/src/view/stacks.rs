@@ -1,7 +1,7 @@
 //! The output of `yard stacks`: a summary of where the ranks are, and each group's stack.
 //!
-//! A *group* is a set of ranks with the same stack. The *odd rank* is the rank that stands out from
-//! the others; the API calls it the culprit.
+//! A *group* is a set of ranks with the same stack. The *culprit* is the rank that stands out from
+//! the others; the printed text calls it the odd rank.
 
 use super::hang::{describe_culprit, describe_location, file_and_line, single_line};
 use crate::json::{self, to_value};
@@ -9,7 +9,7 @@ use crate::output::Item;
 use crate::text;
 use yard_proto::v1;
 
-/// The most groups that a summary names, in addition to that of the odd rank.
+/// The most groups that a summary names, in addition to that of the culprit.
 const SUMMARY_GROUPS_MAX: usize = 3;
 /// The most groups whose stacks the compact form shows.
 const COMPACT_GROUPS_MAX: usize = 8;
@@ -21,8 +21,8 @@ const COMPACT_RANGES_MAX: usize = 8;
 /// How much of the stacks is shown.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Detail {
-    /// Only the main thread of each group, unless the group has the odd rank or is the only one.
-    /// Library frames are folded.
+    /// Only the main thread of each group, unless the group has the culprit or is the only one.
+    /// Sequences of library frames are abbreviated.
     Compact,
     /// All threads and frames, with full paths.
     Full,
@@ -33,24 +33,24 @@ pub enum Detail {
 pub struct FoldedGroup {
     /// The ranks, and their location in the code.
     pub heading: String,
-    /// Whether the odd rank is among the ranks.
+    /// Whether the culprit is among the ranks.
     pub has_odd_rank: bool,
     /// The compact stacks of all threads of the group's first rank.
     pub lines: Vec<String>,
 }
 
-/// Up to `groups_max` groups of ranks, starting with that of the odd rank.
+/// Up to `groups_max` groups of ranks, starting with that of the culprit.
 pub fn folded_groups(response: &v1::GetStacksResponse, groups_max: usize) -> Vec<FoldedGroup> {
     let culprit = response.culprit.as_ref();
-    let fold = |group: &v1::StackGroup| {
-        let odd_rank = culprit.filter(|_| has_culprit(group, culprit));
+    let to_section = |group: &v1::StackGroup| {
+        let culprit_in_group = culprit.filter(|_| has_culprit(group, culprit));
         FoldedGroup {
-            heading: heading(group, odd_rank, Detail::Compact),
-            has_odd_rank: odd_rank.is_some(),
+            heading: heading(group, culprit_in_group, Detail::Compact),
+            has_odd_rank: culprit_in_group.is_some(),
             lines: thread_lines(&group.threads, /* shows_all_threads */ true, Detail::Compact),
         }
     };
-    groups_with_culprit_first(response).into_iter().take(groups_max).map(fold).collect()
+    groups_with_culprit_first(response).into_iter().take(groups_max).map(to_section).collect()
 }
 
 /// The stacks as text and as JSON. The JSON is always complete.
@@ -77,9 +77,10 @@ pub fn render(response: &v1::GetStacksResponse, detail: Detail) -> String {
         Detail::Full => groups.len(),
     };
     for group in &groups[..shown_count] {
-        let odd_rank = culprit.filter(|_| has_culprit(group, culprit));
-        let shows_all_threads = detail == Detail::Full || odd_rank.is_some() || groups.len() == 1;
-        lines.extend([String::new(), heading(group, odd_rank, detail)]);
+        let culprit_in_group = culprit.filter(|_| has_culprit(group, culprit));
+        let shows_all_threads =
+            detail == Detail::Full || culprit_in_group.is_some() || groups.len() == 1;
+        lines.extend([String::new(), heading(group, culprit_in_group, detail)]);
         lines.extend(thread_lines(&group.threads, shows_all_threads, detail));
     }
     if shown_count < groups.len() {
@@ -163,7 +164,11 @@ fn has_culprit(group: &v1::StackGroup, culprit: Option<&v1::Culprit>) -> bool {
     group.ranks.iter().any(contains_culprit) && is_same_step
 }
 
-fn heading(group: &v1::StackGroup, odd_rank: Option<&v1::Culprit>, detail: Detail) -> String {
+fn heading(
+    group: &v1::StackGroup,
+    culprit_in_group: Option<&v1::Culprit>,
+    detail: Detail,
+) -> String {
     let step = match group.step.as_str() {
         "" => String::new(),
         step => format!("step {}: ", single_line(step)),
@@ -172,7 +177,7 @@ fn heading(group: &v1::StackGroup, odd_rank: Option<&v1::Culprit>, detail: Detai
     let example = format!("rank {first_rank} on {}", single_line(&group.node));
     let location = describe_location(&group.function, &group.file, group.line);
     if rank_count(group) == 1 {
-        let mark = if odd_rank.is_some() { " (the odd rank)" } else { "" };
+        let mark = if culprit_in_group.is_some() { " (the odd rank)" } else { "" };
         return format!("{step}{example}{location}{mark}");
     }
     let format_range = |range: &v1::RankRange| match range.len {
@@ -184,7 +189,8 @@ fn heading(group: &v1::StackGroup, odd_rank: Option<&v1::Culprit>, detail: Detai
         ranges.truncate(COMPACT_RANGES_MAX);
         ranges.push("...".into());
     }
-    let mark = odd_rank.map_or(String::new(), |odd| format!("; the odd rank is {}", odd.rank));
+    let mark = culprit_in_group
+        .map_or(String::new(), |culprit| format!("; the odd rank is {}", culprit.rank));
     format!("{step}ranks {}{location} (showing {example}{mark})", ranges.join(","))
 }
 

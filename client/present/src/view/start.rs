@@ -52,6 +52,8 @@ pub(super) fn estimate_blocks(start: &v1::StartEstimate) -> Vec<Block> {
         (StartBasis::Preemption, Some(wait)) => {
             format!("within {wait}, by preemption, including minimum run time and grace period")
         }
+        // The task is queued behind others, and has no hold yet. The estimate ignores some of those
+        // tasks, so it is only the earliest possible start.
         (StartBasis::Behind, Some(wait)) => {
             format!("in {wait} or later, by time limits and reservations")
         }

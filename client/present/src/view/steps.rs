@@ -5,7 +5,7 @@ use yard_proto::v1;
 
 /// The most steps that are described, for each state.
 const STEPS_PER_STATE_MAX: usize = 4;
-/// The most nodes of a step that are named.
+/// If a step has more nodes than this, their count is shown instead of their names.
 const NAMED_NODES_MAX: usize = 3;
 
 /// One line for each of the last few failed, running and waiting steps. If that omits any step, a

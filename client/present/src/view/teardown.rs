@@ -60,7 +60,7 @@ struct RemainingVm {
 pub struct TeardownObstacles {
     vms: Vec<RemainingVm>,
     /// Reasons why further VMs may exist, now or later.
-    problems: Vec<(Outlook, Finding)>,
+    reasons_for_more_vms: Vec<(Outlook, Finding)>,
 }
 
 impl TeardownObstacles {
@@ -74,7 +74,7 @@ impl TeardownObstacles {
                 let problem =
                     format!("pool {name} can still order {}", text::count(max.into(), "VM"));
                 let fix = format!("yard pool stop {name}");
-                obstacles.problems.push((Outlook::Blocked, finding(problem, fix)));
+                obstacles.reasons_for_more_vms.push((Outlook::Blocked, finding(problem, fix)));
             }
             let pool_machines = machines.iter().filter(|machine| machine.pool == *name);
             obstacles.vms.extend(
@@ -103,7 +103,7 @@ impl TeardownObstacles {
                     sanitize_to_one_line(&list.error)
                 );
                 let fix = "fix that cause, or search the cloud for VMs with the tag yard-cluster";
-                self.problems.push((Outlook::Doubtful, finding(problem, fix)));
+                self.reasons_for_more_vms.push((Outlook::Doubtful, finding(problem, fix)));
             }
         }
     }
@@ -111,14 +111,14 @@ impl TeardownObstacles {
     /// The best outlook among the obstacles, which shows whether waiting can still help; `None` if
     /// there is no obstacle.
     pub fn outlook(&self) -> Option<Outlook> {
-        let problem_outlooks = self.problems.iter().map(|(outlook, _)| *outlook);
-        self.vms.iter().map(|vm| vm.outlook).chain(problem_outlooks).max()
+        let other_outlooks = self.reasons_for_more_vms.iter().map(|(outlook, _)| *outlook);
+        self.vms.iter().map(|vm| vm.outlook).chain(other_outlooks).max()
     }
 
     /// Each obstacle with its fix.
     pub fn findings(&self) -> Vec<Finding> {
-        let problem_findings = self.problems.iter().map(|(_, problem)| problem);
-        self.vms.iter().map(|vm| &vm.finding).chain(problem_findings).cloned().collect()
+        let other_findings = self.reasons_for_more_vms.iter().map(|(_, reason)| reason);
+        self.vms.iter().map(|vm| &vm.finding).chain(other_findings).cloned().collect()
     }
 
     /// The number of VMs by status, and whether there may be more.
@@ -132,7 +132,7 @@ impl TeardownObstacles {
         let counts = counts.collect::<Vec<_>>().join(", ");
         let remaining_text =
             format!("{} left ({counts})", text::count(self.vms.len() as u64, "VM"));
-        match (self.vms.is_empty(), self.problems.is_empty()) {
+        match (self.vms.is_empty(), self.reasons_for_more_vms.is_empty()) {
             (true, true) => "no VM is left".into(),
             (true, false) => "cannot confirm that no VM is left".into(),
             (false, true) => remaining_text,
@@ -142,8 +142,8 @@ impl TeardownObstacles {
 
     /// A status line for the wait: the summary, with the obstacle that most needs attention.
     pub fn progress_line(&self) -> String {
-        let problems = self.problems.iter().map(|(outlook, problem)| (*outlook, problem));
-        let obstacles = self.vms.iter().map(|vm| (vm.outlook, &vm.finding)).chain(problems);
+        let reasons = self.reasons_for_more_vms.iter().map(|(outlook, reason)| (*outlook, reason));
+        let obstacles = self.vms.iter().map(|vm| (vm.outlook, &vm.finding)).chain(reasons);
         match obstacles.min_by_key(|(outlook, _)| *outlook) {
             Some((_, most_urgent)) => format!("{}; {}", self.summary(), most_urgent.problem),
             None => self.summary(),
@@ -170,7 +170,7 @@ impl TeardownObstacles {
             complete: self.outlook().is_none(),
             pools: pools.collect(),
             vms: vms.collect(),
-            problems: self.problems.iter().map(|(_, problem)| problem.into()).collect(),
+            problems: self.reasons_for_more_vms.iter().map(|(_, reason)| reason.into()).collect(),
         });
         let mut lines = self.summary() + "\n";
         for Finding { problem, fix } in self.findings() {

@@ -22,7 +22,7 @@ pub fn add_to_job_details(item: &mut Item, attempt: &v1::Attempt, series: &[v1::
         utilization.cpus.map(|cpus| format!("{cpus:.2}{cpu_request_suffix} CPUs")),
         utilization
             .memory_bytes
-            .map(|bytes| format!("at most {}{memory_request_suffix} memory", text::bytes(bytes))),
+            .map(|peak| format!("at most {}{memory_request_suffix} memory", text::bytes(peak))),
     ];
     let parts = super::start::abbreviated_list(parts.into_iter().flatten());
     item.text += &format!("\nused per node in the latest attempt: {parts}\n");
@@ -30,7 +30,8 @@ pub fn add_to_job_details(item: &mut Item, attempt: &v1::Attempt, series: &[v1::
 }
 
 /// Compares the request of the attempt's first group of nodes with the usage of those nodes. The
-/// usage comes from the system metrics in `series`. Returns `None` if there are no such metrics.
+/// usage comes from the system metrics in `series`: the mean for CPUs and GPUs, and the peak for
+/// memory. Returns `None` if there are no such metrics.
 pub fn compare_with_request(
     attempt: &v1::Attempt,
     series: &[v1::MetricSeries],

@@ -34,7 +34,9 @@ pub fn listing(machines: &[v1::Machine], now: &v1::Stamp) -> Listing {
 
 fn row(machine: &v1::Machine, now: &v1::Stamp) -> Row {
     let or_dash = |text: String| if text.is_empty() { NONE.into() } else { text };
-    let cost = machine.price_micros.and(machine.time).map(|time| text::cost(time.cost_micros));
+    // `time` has the machine's total times and cost. Without a price, the cost is unknown.
+    let totals = machine.time.filter(|_| machine.price_micros.is_some());
+    let cost = totals.map(|totals| text::cost(totals.cost_micros));
     let reason_cell = match (&machine.retrying, &machine.unsaved) {
         (Some(error), _) => format!("retrying: {}", describe_provider_error(error)),
         (None, Some(_)) if is_kept_for_unsaved_data(machine) => {
@@ -59,6 +61,7 @@ fn row(machine: &v1::Machine, now: &v1::Stamp) -> Row {
     ];
     let tone = match machine.state() {
         MachineState::Idle | MachineState::Busy => Tone::Good,
+        // `Tone::Busy` marks a transition that is in progress.
         MachineState::Requested
         | MachineState::Booting
         | MachineState::Setup
@@ -313,7 +316,7 @@ pub fn json_value(machine: &v1::Machine) -> Value {
     to_value(json::Machine::from(machine))
 }
 
-/// The time in which machines were ready and ran no job.
+/// The total time in which machines were ready and ran no job.
 pub(crate) fn idle_ms(time: &v1::MachineTime) -> u64 {
     time.total_ms.saturating_sub(time.busy_ms).saturating_sub(time.boot_ms)
 }

@@ -11,7 +11,7 @@ fn thread(pid: i32, state: v1::ThreadState, frames: Vec<v1::StackFrame>) -> v1::
     v1::ThreadStack {
         pid,
         process_name: "python".into(),
-        thread_name: "pin".into(),
+        thread_name: "loader".into(),
         state: state.into(),
         sleep_remaining_ms: None,
         frames,
@@ -65,7 +65,7 @@ fn compact_form_begins_with_the_odd_rank_and_folds_library_frames() {
 rank 17 on n5 in load_batch at data.py:88 (the odd rank)
   process 20 (python): waiting for input or output
     main (train.py:200)
-  thread pin of process 20: waiting for a lock or a condition
+  thread loader of process 20: waiting for a lock or a condition
   child process 21 (python): waiting for a pipe or a terminal
     load_batch (data.py:88)
   child process 22 (python): stopped by a signal
@@ -86,7 +86,7 @@ ranks 0-16,18-31 in all_reduce at train.py:212 (showing rank 0 on n1)
 fn full_form_omits_nothing() {
     let rendered = render(&sample_response(), Detail::Full);
     assert!(rendered.contains("    wrapper (/env/site-packages/torch/c10d.py:9)\n"), "{rendered}");
-    assert!(rendered.contains("  thread pin of process 10: "), "{rendered}");
+    assert!(rendered.contains("  thread loader of process 10: "), "{rendered}");
     assert!(!rendered.contains("--full") && !rendered.contains("the same stack"), "{rendered}");
 }
 
