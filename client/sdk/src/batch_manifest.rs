@@ -1,5 +1,6 @@
 //! Checks the manifest of a batch scoring job before submission, so that the job does not wait for
-//! a node only to fail there.
+//! a node only to fail there. The *manifest* is the file that `batch.items` names, and that lists
+//! the items to score.
 
 use crate::code::GeneratedFiles;
 use crate::error::Error;
@@ -24,15 +25,15 @@ pub(crate) fn check(
     let Some(batch) = spec.batch.as_ref().filter(|batch| batch.may_have_manifest()) else {
         return Ok(Vec::new());
     };
-    let items = batch.items.as_str();
+    let items_path = batch.items.as_str();
     let uploaded_path = path_in_upload(spec, batch).filter(|_| spec.code.is_some());
-    // The extension determines the format. Prefer the resolved path, because `items` has no
-    // extension if it is only the variable of an input that is a single file.
-    let name = uploaded_path.as_deref().and_then(Path::to_str).unwrap_or(items);
+    // The extension determines the format. Prefer the resolved path, because `items_path` may be
+    // just the variable of a single-file input, and then has no extension.
+    let name = uploaded_path.as_deref().and_then(Path::to_str).unwrap_or(items_path);
     let generated_file = uploaded_path.as_ref().and_then(|path| generated_files.get(path));
     let local_path = code_root.zip(uploaded_path.as_ref()).map(|(root, path)| root.join(path));
     let local_file = local_path.as_ref().filter(|path| path.is_file()).map(File::open);
-    let path_on_this_host = local_path.as_deref().unwrap_or(Path::new(items));
+    let path_on_this_host = local_path.as_deref().unwrap_or(Path::new(items_path));
     let read_result = match (generated_file, local_file) {
         (Some(bytes), _) => read_all(name, &bytes[..]),
         (None, Some(Ok(file))) => read_all(name, file),
@@ -40,13 +41,13 @@ pub(crate) fn check(
         // Spark writes directories whose names end in `.parquet`. This path may be such a directory
         // on the nodes, so it causes only a warning.
         _ if !path_on_this_host.exists() && name.ends_with(".parquet") => Ok(vec![format!(
-            "{items} must be a directory, whose files are the items; end the path with /, or \
+            "{items_path} must be a directory, whose files are the items; end the path with /, or \
              pass a Parquet file to yard.score in Python"
         )]),
         _ => {
             return ManifestFormat::of(name).map(|_| Vec::new()).map_err(|error| {
                 let fix = format!("{}; for a directory, end the path with /", error.fix);
-                Error::invalid(format!("batch.items, {items}: {}", error.problem), fix)
+                Error::invalid(format!("batch.items, {items_path}: {}", error.problem), fix)
             });
         }
     };
@@ -55,7 +56,7 @@ pub(crate) fn check(
             Ok(warnings.iter().map(|warning| format!("batch.items: {warning}")).collect())
         }
         Err(ManifestError { problem, fix }) => {
-            Err(Error::invalid(format!("batch.items, {items}: {problem}"), fix))
+            Err(Error::invalid(format!("batch.items, {items_path}: {problem}"), fix))
         }
     }
 }

@@ -34,10 +34,11 @@ pub(crate) fn warnings(prepared: &PreparedJob, bundle: Option<&CodeBundle>) -> V
     let spec_text = spec.to_json();
     let named_files = named_source_files(spec, &workdir);
     let mut warnings = Vec::new();
-    let has_unmodified_script = checkpoint.format.is_some();
-    // Do not warn if the job has an image or generated files: the program may be in those, and
-    // they are not searched.
-    if has_unmodified_script
+    let has_format = checkpoint.format.is_some();
+    // With a `format`, the job does not report its checkpoints, so nodes find them only if it saves
+    // to the managed directory. Do not warn if the job has an image or generated files: the program
+    // may be in those, and they are not searched.
+    if has_format
         && !mentions_managed_directory(&spec_text)
         && spec.container_image().is_none()
         && prepared.generated.is_empty()
@@ -58,7 +59,7 @@ pub(crate) fn warnings(prepared: &PreparedJob, bundle: Option<&CodeBundle>) -> V
     warnings
 }
 
-/// Refuses a format or a mode in the short form `checkpoint: VALUE`, as in
+/// Refuses a format or the mode `published` in the short form `checkpoint: VALUE`, as in
 /// `checkpoint: huggingface`. That form sets the directory, which is not what the user means.
 pub(crate) fn check_short_form(value: &str) -> Result<(), Error> {
     let key = match value {

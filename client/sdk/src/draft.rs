@@ -127,6 +127,7 @@ impl PreparedJob {
     /// If the name is invalid.
     pub fn in_workspace(&self, workspace: &str) -> Result<PreparedJob, Error> {
         let mut job = self.unchecked.clone();
+        // The user's default workspace follows from their access roles.
         let origin = "your role";
         job.draft.set_text("workspace", workspace, origin);
         job.check(&Features::all())
@@ -308,10 +309,11 @@ impl UncheckedJob {
     /// Replaces a `not_before` in the user's time zone, which the cluster does not know, with a
     /// time in UTC. Leaves a malformed one to the validation, which reports its line.
     fn resolve_local_start_time(&mut self) -> Result<(), Error> {
-        let is_resolved = |text: &&str| {
+        let needs_no_time_zone = |text: &&str| {
             matches!(Time::parse(text, Direction::Future), Ok(Time::At(_) | Time::After(_)))
         };
-        let Some(text) = self.draft.text("not_before").filter(|text| !is_resolved(text)) else {
+        let Some(text) = self.draft.text("not_before").filter(|text| !needs_no_time_zone(text))
+        else {
             return Ok(());
         };
         let Ok(time) = WrittenTime::parse(text, Direction::Future) else { return Ok(()) };

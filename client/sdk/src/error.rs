@@ -17,7 +17,7 @@ pub enum ErrorKind {
     Unreachable,
     /// The user lacks the permission, or a certificate was not accepted.
     Denied,
-    /// The cluster refused the request for another reason.
+    /// The cluster refused the request for another reason, or sent an unusable response.
     Refused,
     /// An operation on this machine failed, such as writing a file.
     Local,
@@ -152,6 +152,8 @@ impl From<ClientError> for Error {
                      with single sign-on, run `yard login PORTAL_URL`";
                 Error::new(ErrorKind::Denied, message, fix)
             }
+            // The coordinator's response is unusable. `ErrorKind::Incomplete` is only for
+            // downloads.
             ClientError::Identity(_) | ClientError::Incomplete(_) => {
                 Error::new(ErrorKind::Refused, message, "")
             }

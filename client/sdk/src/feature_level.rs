@@ -46,6 +46,7 @@ fn experiments_feature(spec: &JobSpec) -> Option<&'static str> {
     } else if search.is_some_and(|search| search.rank_by == RankBy::Best) {
         Some("search.rank_by")
     } else if spec.needs_parameter_types() {
+        // `pass` is a field of the job file. The message continues after the final comma.
         Some("pass: argparse, or a parameter that is null, a list or a quoted string,")
     } else {
         None

@@ -4,7 +4,8 @@
 //! still compiles. New code uses the present names. `client/sdk/tests/released_names` checks that
 //! no released name disappears.
 //!
-//! The former names of other items are part of a module's path, so they stay in their modules.
+//! The former names of types, constants and free functions stay in their modules, because users
+//! import them from there.
 
 use crate::batchai::Import;
 use crate::cluster::Cluster;

@@ -49,8 +49,7 @@ struct FailedJob<'a> {
 
 /// Adds a hint to the response's failure report, if the job has failed and a hint applies.
 ///
-/// Returns a note if the job is waiting or running: which version of its files it will run, or how
-/// to edit them.
+/// The return value is not that hint, but the [`file_version_note`] of a waiting or running job.
 pub async fn add_failure_hint(
     cluster: &Cluster,
     response: &mut v1::ExplainResponse,
@@ -148,7 +147,7 @@ impl<'a> FailedJob<'a> {
             interactive_input_hint(line)
                 .or_else(|| self.missing_module_hint(line))
                 .or_else(|| python_not_found_hint(line))
-                .or_else(|| self.missing_file_hint(line))
+                .or_else(|| self.not_found_message_hint(line))
         });
         stderr_hint.or_else(|| self.start_failure_hint(self.missing_program?))
     }
@@ -185,7 +184,7 @@ impl<'a> FailedJob<'a> {
             let fix = format!("set the variable with --env {}", shell_quote(name));
             return some_hint("an argument list cannot begin with a variable assignment", fix);
         }
-        python_program_hint(name).or_else(|| self.missing_path_hint(program))
+        python_program_hint(name).or_else(|| self.not_uploaded_hint(program))
     }
 
     fn missing_module_hint(&self, line: &str) -> Option<Hint> {
@@ -230,22 +229,23 @@ impl<'a> FailedJob<'a> {
         )
     }
 
-    fn missing_file_hint(&self, line: &str) -> Option<Hint> {
+    fn not_found_message_hint(&self, line: &str) -> Option<Hint> {
         let lowercase_line = line.to_lowercase();
         if !MISSING_FILE_PHRASES.iter().any(|phrase| lowercase_line.contains(phrase)) {
             return None;
         }
-        self.missing_path_hint(line)
+        self.not_uploaded_hint(line)
     }
 
-    /// The hint for a line that names a missing path among its words.
-    fn missing_path_hint(&self, line: &str) -> Option<Hint> {
+    /// The hint for a path that may have been excluded from the upload. `text` is an error line or
+    /// a program name, and any of its words may be that path.
+    fn not_uploaded_hint(&self, text: &str) -> Option<Hint> {
         if !has_uploaded_code(self.spec) {
             return None;
         }
         // Quoted paths may contain spaces.
-        let quoted_words = line.split(['\'', '"', '‘', '’']).skip(1).step_by(2);
-        let bare_words = line.split(|c: char| c.is_whitespace() || "'\"‘’:,()".contains(c));
+        let quoted_words = text.split(['\'', '"', '‘', '’']).skip(1).step_by(2);
+        let bare_words = text.split(|c: char| c.is_whitespace() || "'\"‘’:,()".contains(c));
         let bare_words = bare_words.map(|word| word.trim_end_matches('.'));
         let mut paths = quoted_words.chain(bare_words).filter_map(path_in_code);
         match self.upload {

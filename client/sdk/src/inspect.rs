@@ -406,23 +406,25 @@ async fn list_outputs(
 ) -> Result<v1::ListOutputsResponse, Error> {
     let has_outputs = spec.outputs.0.values().any(Output::is_stored);
     let has_temporary_workdir = spec.code.is_some() || spec.container_image().is_some();
-    // `full_request` lists the last attempt's outputs. `warnings_request` lists the undeclared
-    // files of all attempts, and those outputs of each task's last attempt that have a warning.
+    // `full_request` lists the last attempt's outputs. `undeclared_and_warnings_request` lists the
+    // undeclared files of all attempts, and those outputs of each task's last attempt that have a
+    // warning.
     let full_request = v1::ListOutputsRequest { job_id: job.id, ..Default::default() };
-    let warnings_request =
+    let undeclared_and_warnings_request =
         v1::ListOutputsRequest { job_id: job.id, warnings_only: true, ..Default::default() };
     let mut response = v1::ListOutputsResponse::default();
     if job.attempt == 0 {
         return Ok(response);
     }
     if job.is_array && (has_outputs || has_temporary_workdir) {
-        return Ok(cluster.client.outputs(warnings_request).await?);
+        return Ok(cluster.client.outputs(undeclared_and_warnings_request).await?);
     }
     if has_outputs || (has_temporary_workdir && has_ended(job)) {
         response = cluster.client.outputs(full_request).await?;
     }
     if has_temporary_workdir && job.attempt > 1 {
-        response.undeclared = cluster.client.outputs(warnings_request).await?.undeclared;
+        response.undeclared =
+            cluster.client.outputs(undeclared_and_warnings_request).await?.undeclared;
     }
     Ok(response)
 }

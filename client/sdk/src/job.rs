@@ -103,8 +103,8 @@ impl Job {
     pub async fn why(&self) -> Result<String, Error> {
         let request = v1::ExplainRequest { job_id: self.id, task_index: None };
         let mut response = self.cluster.client.explain(request).await?;
-        // `add_failure_hint` changes `response` if the job has failed. For an unfinished job it
-        // returns a note instead, which says which version of the user's files the job runs.
+        // This call has two purposes. For a failed job, it adds a hint to `response`. For an
+        // unfinished job, it returns a note on which version of the user's files the job runs.
         let file_version_note =
             hints::add_failure_hint(&self.cluster, &mut response).await.map(|line| line + "\n");
         Ok(view::explain::render(&response) + &file_version_note.unwrap_or_default())

@@ -45,7 +45,8 @@ impl WrittenTime {
     }
 
     /// Resolves the time with this machine's clock and time zone. A delay stays a delay, so that
-    /// the cluster can count it from its own clock.
+    /// the cluster can count it from its own clock. Any other time, past or future, becomes an
+    /// instant, which is returned as [`NotBefore::At`].
     ///
     /// # Errors
     /// Returns a message with the problem and its fix if the time is not exactly one instant.
@@ -129,7 +130,8 @@ pub(crate) fn system_zone() -> Result<TimeZone, String> {
     })
 }
 
-/// Completes a time of day with the date of the nearest matching day in `direction`.
+/// Completes a time of day with a date. `Today` and `Tomorrow` ignore `direction`. Otherwise the
+/// date is that of the nearest matching day in `direction`.
 fn find_day(
     day: Day,
     clock_ms: u64,

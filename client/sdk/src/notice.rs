@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use yard_present::text;
 use yard_runtime::download::DownloadReport;
 
-/// The maximum number of notes, missing files or tasks that one notice lists. The rest are only
-/// counted.
+/// The maximum length of a list in a notice about a download: of the report's notes, its missing
+/// files, or the incomplete tasks. The rest are only counted.
 const LISTED_ITEMS_MAX: usize = 100;
 
 /// An informational message for the user. Its `Display` form is the text that `yard` prints. That
@@ -40,7 +40,8 @@ pub enum Notice {
         /// The totals of the download, and the missing files.
         report: DownloadReport,
     },
-    /// The files of a task could not be downloaded. The text has their destination and the cause.
+    /// The download of one task's files failed as a whole. The text has their destination and the
+    /// cause.
     Missing(String),
     /// A download from several tasks has finished, and the files of some tasks are missing.
     TasksIncomplete {

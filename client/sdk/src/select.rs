@@ -22,8 +22,8 @@ pub enum JobRef {
     Id(u64),
     /// One of the user's recent jobs: 1 is the newest, 2 is the one before it, and so on.
     Recent(u32),
-    /// The newest job with this name. Current jobs take precedence over archived ones. Within each
-    /// group, the user's own jobs take precedence over those of other users.
+    /// The newest job with this name. Jobs that are not archived take precedence over archived
+    /// ones. Within each group, the user's own jobs take precedence over those of other users.
     Name(String),
 }
 
@@ -196,6 +196,7 @@ pub fn split_selectors(list: &str) -> Vec<&str> {
 /// # Errors
 /// If a selector is invalid, or no job matches it.
 pub async fn resolve(cluster: &Cluster, texts: &[String]) -> Result<Vec<SelectedJob>, Error> {
+    // This function supplies the jobs for the selector `-`. In `yard`, it reads standard input.
     let read_job_list = cluster.options.job_list;
     let selectors = parse_all(texts, read_job_list)?;
     let mut selected_jobs = Vec::new();
@@ -272,7 +273,7 @@ async fn recent_job_id(cluster: &Cluster, position: u32) -> Result<u64, Error> {
 
 async fn newest_job_id_by_name(cluster: &Cluster, name: &str) -> Result<u64, Error> {
     let mut warnings = Vec::new();
-    // Try current jobs before archived ones, and in each group the user's own jobs first.
+    // Try archived jobs last, and in each group the user's own jobs first.
     for (include_history, only_mine) in [(false, true), (false, false), (true, true), (true, false)]
     {
         let request = v1::ListJobsRequest {

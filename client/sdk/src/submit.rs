@@ -169,7 +169,9 @@ fn stale_output_warnings(spec: &JobSpec, bundle: &CodeBundle) -> Vec<String> {
     warnings.collect()
 }
 
-/// Sends a job with its scanned code. With `dry_run` the coordinator only checks it.
+/// Uploads code that [`scan`] has found, and submits the job. Unlike [`send`], it leaves the
+/// warnings and prices to the caller. With `dry_run`, the coordinator only checks the job. If an
+/// older cluster refuses typed parameters, the job is submitted again without their types.
 ///
 /// # Errors
 /// If the upload fails, or the cluster refuses the job.

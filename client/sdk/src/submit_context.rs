@@ -16,7 +16,8 @@ pub(crate) struct SubmitContext {
     directory: PathBuf,
     /// Why the directory is unusable, as a phrase such as "was removed".
     directory_problem: Option<&'static str>,
-    /// The active Python environments, each as the name of its variable and its path.
+    /// The Python environments in effect, whether activated or only found on `PATH`. Each entry has
+    /// the name of the variable that activation sets, and the environment's directory.
     pub(crate) python_envs: Vec<(&'static str, String)>,
     /// All environment variables that are valid UTF-8, sorted by name.
     pub(crate) variables: Vec<(String, String)>,
@@ -33,11 +34,11 @@ impl SubmitContext {
             Err(_) => Some("cannot be read"),
         };
         let path_variable = std::env::var("PATH").unwrap_or_default();
-        let active_envs = PYTHON_ENV_VARIABLES.map(|name| {
+        let found_envs = PYTHON_ENV_VARIABLES.map(|name| {
             let directory = std::env::var(name).ok();
             Some((name, directory.or_else(|| python_env_on_path(name, &path_variable))?))
         });
-        let python_envs = active_envs.into_iter().flatten().collect();
+        let python_envs = found_envs.into_iter().flatten().collect();
         let directory = current_dir.unwrap_or_default();
         let to_utf8 = |(name, value): (OsString, OsString)| {
             Some((name.into_string().ok()?, value.into_string().ok()?))

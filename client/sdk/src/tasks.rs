@@ -112,7 +112,8 @@ pub(crate) async fn attempt_nodes(
                 nodes.push(assignment.node);
             }
         }
-        // Attempts are listed newest first. If two have the same key, keep the newest.
+        // Attempts are listed newest first. Keep the newest for each key, since the number of an
+        // attempt that never started can be reused.
         for index in task_indices(attempt.tasks) {
             nodes_by_attempt.entry((index, attempt.attempt)).or_insert_with(|| nodes.clone());
         }

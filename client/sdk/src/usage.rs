@@ -104,8 +104,9 @@ impl Zone {
         match time {
             Time::At(wall_ms) => Ok(wall_ms),
             Time::Civil(civil_ms) => {
-                // Unlike `WrittenTime`, accept a time that daylight saving skips: a period often
-                // starts at midnight, and in some zones that is the skipped time.
+                // A time that daylight saving skips is accepted here, although `local_time` rejects
+                // it. A period often starts at midnight, and in some zones that is the skipped
+                // time.
                 let instant = civil_datetime(civil_ms)
                     .and_then(|datetime| self.0.to_timestamp(datetime).ok());
                 Ok(to_wall_ms(instant.unwrap_or(Timestamp::MAX)))

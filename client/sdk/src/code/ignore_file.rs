@@ -1,5 +1,7 @@
 //! Reads one ignore file: decodes it, interprets its patterns as git does, and warns about lines
 //! that cannot work.
+//!
+//! Unlike in git, a `!` line of a `.yardignore` can include a path inside an excluded directory.
 
 use crate::error::Error;
 use crate::input;

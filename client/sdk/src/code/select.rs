@@ -68,8 +68,9 @@ struct DirectoryRules {
 /// Why a path is excluded.
 #[derive(Clone)]
 enum Exclusion {
-    /// The path is `.git` or `__pycache__`.
-    Always,
+    /// The path is `.git` or `__pycache__`. No `!` line can include it, but tracked files in
+    /// `__pycache__` are uploaded.
+    BuiltIn,
     /// The path is a socket, a named pipe or a device.
     SpecialFile,
     /// A rule of `.yardignore`, given as `FILE:LINE`.
@@ -80,14 +81,14 @@ enum Exclusion {
 
 impl Exclusion {
     /// Whether the exclusion also applies to files that git tracks.
-    fn overrides_git(&self) -> bool {
+    fn applies_to_tracked_files(&self) -> bool {
         matches!(self, Exclusion::Yardignore(_))
     }
 
     /// The text for [`Excluded::reason`].
     fn reason(&self) -> &str {
         match self {
-            Exclusion::Always => "always excluded",
+            Exclusion::BuiltIn => "always excluded",
             Exclusion::SpecialFile => "not a regular file",
             Exclusion::Yardignore(location) | Exclusion::Gitignore(location) => location,
         }
@@ -180,7 +181,7 @@ impl DirectoryRules {
     ) -> Option<Exclusion> {
         let inherited = self.inherited_exclusion.as_ref();
         let exclusion = match yardignore_rule {
-            _ if path.ends_with("__pycache__") => inherited.cloned().or(Some(Exclusion::Always)),
+            _ if path.ends_with("__pycache__") => inherited.cloned().or(Some(Exclusion::BuiltIn)),
             Some(Rule { is_include: true, .. }) => None,
             Some(rule) => Some(Exclusion::Yardignore(rule.location.clone())),
             None => inherited.cloned().or_else(|| {
@@ -194,7 +195,9 @@ impl DirectoryRules {
                     .then_some(Exclusion::Gitignore(gitignore_rule.location))
             }),
         };
-        exclusion.filter(|exclusion| exclusion.overrides_git() || !self.tracked.contains(path))
+        exclusion.filter(|exclusion| {
+            exclusion.applies_to_tracked_files() || !self.tracked.contains(path)
+        })
     }
 }
 
@@ -294,7 +297,7 @@ impl Walk<'_> {
         let exclusion = rules.exclusion(&path, is_dir, rule.as_ref());
         let is_special = !is_dir && !file_type.is_file() && !file_type.is_symlink();
         if entry.file_name() == ".git" || is_special && exclusion.is_none() {
-            let exclusion = if is_special { Exclusion::SpecialFile } else { Exclusion::Always };
+            let exclusion = if is_special { Exclusion::SpecialFile } else { Exclusion::BuiltIn };
             let path = self.display_path_with_slash(&path, is_dir);
             let excluded =
                 Excluded { path, reason: exclusion.reason().into(), ..Excluded::default() };
@@ -333,11 +336,11 @@ impl Walk<'_> {
             rules.tracked.contains(&path) || is_dir && rules.tracked.has_any_below(&path);
         let selected_start = self.selection.selected.len();
         let excluded_start = self.selection.excluded.len();
-        let is_always_excluded = matches!(exclusion, Exclusion::Always);
+        let is_built_in_exclusion = matches!(exclusion, Exclusion::BuiltIn);
         let may_include =
-            |file: &Rc<IgnoreFile>| !is_always_excluded && file.may_include_below(&path);
+            |file: &Rc<IgnoreFile>| !is_built_in_exclusion && file.may_include_below(&path);
         if is_dir
-            && (has_tracked_files && !exclusion.overrides_git()
+            && (has_tracked_files && !exclusion.applies_to_tracked_files()
                 || rules.yardignore_files.iter().any(may_include))
         {
             self.visit_directory(
@@ -350,18 +353,18 @@ impl Walk<'_> {
             let is_explicitly_included = false;
             self.select_entry(entry, is_explicitly_included)?;
         }
-        let excludes_tracked_files = has_tracked_files && exclusion.overrides_git();
+        let excludes_tracked_files = has_tracked_files && exclusion.applies_to_tracked_files();
         // An excluded ancestor is already reported, and that covers this entry. The exception is an
         // entry with tracked files that `.yardignore` excludes, below an ancestor whose own
         // exclusion would have let those files through.
         let covers_entry = |ancestor_exclusion: &Exclusion| {
-            ancestor_exclusion.overrides_git() || !excludes_tracked_files
+            ancestor_exclusion.applies_to_tracked_files() || !excludes_tracked_files
         };
         if rules.inherited_exclusion.as_ref().is_some_and(covers_entry) {
             return Ok(());
         }
         if is_dir
-            && !is_always_excluded
+            && !is_built_in_exclusion
             && rules.yardignore_files.iter().any(|file| file.has_includes_without_slash())
         {
             self.directories_to_examine.push_back((path.clone(), rules.yardignore_files.clone()));
@@ -381,7 +384,7 @@ impl Walk<'_> {
 
     fn record_exclusion(&mut self, excluded: Excluded, exclusion: &Exclusion) {
         self.has_gitignore_exclusions |= matches!(exclusion, Exclusion::Gitignore(_));
-        if !matches!(exclusion, Exclusion::Always) {
+        if !matches!(exclusion, Exclusion::BuiltIn) {
             self.selection.notable_exclusions.push(excluded.clone());
         }
         self.selection.excluded.push(excluded);

@@ -21,6 +21,8 @@ impl UncheckedJob {
                 let message = format!("--attach: {} has the name of another file", file.display());
                 return Err(Error::invalid(message, "rename one"));
             }
+            // Attachments are uploaded as part of the code, so the job needs a `code` field. This
+            // special value uploads them without any local directory.
             if !self.draft.has("code") {
                 self.draft.set_text("code", NO_CODE_DIRECTORY, "--attach");
             }

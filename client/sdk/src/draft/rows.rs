@@ -14,10 +14,10 @@ use yard_common::image::NO_IMAGE;
 use yard_common::spec::each::Row;
 use yard_common::spec::{Draft, JobSpec};
 
-/// The directory of the row files, relative to the root of the code. It is also a special value of
-/// a job's `code`: see `NO_CODE_DIRECTORY`.
+/// The directory of the row files, relative to the root of the code.
 pub const ROWS_DIRECTORY: &str = ".yard-rows";
-/// The value of a job's `code` if only in-memory files are uploaded, and no local directory.
+/// The special value of a job's `code` if only in-memory files are uploaded. The text equals
+/// [`ROWS_DIRECTORY`], but no local directory of that name is read.
 pub(crate) const NO_CODE_DIRECTORY: &str = ROWS_DIRECTORY;
 /// The flag's name. Error messages show it as the origin of the fields that this module sets.
 pub(super) const ROWS_PER_TASK_FLAG: &str = "--rows-per-task";

@@ -76,8 +76,10 @@ pub(super) fn set_script_as_command(
     let is_not_end_of_options = |word: &&str| !matches!(*word, "-" | "--");
     let mut words: Vec<&str> =
         interpreter_line.split_whitespace().filter(is_not_end_of_options).collect();
-    // Search from the end, since the interpreter may follow another program, such as `env`. The
-    // last word without a dash is only a fallback: it may be a value, as in `bash -o pipefail`.
+    // Find the last word that starts the command of a supported interpreter. Search from the end,
+    // since the interpreter may follow another program, such as `env`. If there is no such word,
+    // use the last word without a dash. That is less reliable, because it may be an option's value,
+    // as in `bash -o pipefail`.
     let program_index = (0..words.len())
         .rfind(|index| accepts_inline_code(&words[*index..]))
         .or_else(|| words.iter().rposition(|word| !word.starts_with('-')));

@@ -17,9 +17,9 @@ pub struct JobSource {
     pub set: Vec<String>,
     /// The indices of an array, such as `0-199%16`.
     pub array: Option<String>,
-    /// A file with a row of parameters for each task.
+    /// The parameter file of `--each`: the job gets a task for each row.
     pub each: Option<PathBuf>,
-    /// With `each`, the number of rows that one task gets.
+    /// How many rows of the parameter file one task gets.
     pub rows_per_task: Option<NonZeroUsize>,
     /// The jobs that must succeed first, in the syntax that selects jobs on the command line.
     pub after: Vec<String>,

@@ -17,8 +17,8 @@ const WRITE_SCRIPT_SHELL_CODE: &str =
 
 impl UncheckedJob {
     /// Makes the job run `keepalive_command`, whose only purpose is to keep the job running. The
-    /// job's original command moves to [`super::PreparedJob::on_terminal`], to be run on a
-    /// terminal.
+    /// job's original command will be run on a terminal, and is stored in the field
+    /// [`super::PreparedJob::on_terminal`].
     pub fn set_keepalive_command(&mut self, keepalive_command: &[&str]) {
         self.keepalive_command =
             Some(keepalive_command.iter().map(|word| (*word).to_string()).collect());
@@ -100,6 +100,7 @@ fn quote_except_placeholders(words: &[&str]) -> String {
 /// The program and arguments that run the script `text`: from a file if its interpreter supports
 /// that, and otherwise inline.
 fn script_command(spec: &JobSpec, text: &str) -> Vec<String> {
+    // The job's `shell` may be any interpreter, such as Python.
     let shell: Vec<&str> = spec.shell.iter().map(|word| word.as_str()).collect();
     let is_shell = shell.iter().filter_map(|word| Interpreter::of(word)).any(Interpreter::is_shell);
     let shebang = text.lines().next().and_then(|line| line.strip_prefix("#!"));

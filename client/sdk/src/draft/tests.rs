@@ -310,7 +310,7 @@ fn inherited_variables_are_sent_as_ordinary_env_entries() {
         env.collect::<Vec<_>>().join(" ")
     };
     assert_eq!(
-        sent_env("a.yaml", "command: x\ninherit_env: [LANG, NONE]"),
+        sent_env("a.yaml", "command: x\ninherit_env: [LANG, UNSET_VARIABLE]"),
         "LANG=C VIRTUAL_ENV=/v"
     );
     assert_eq!(

@@ -38,7 +38,8 @@ pub fn names_checkpoint(spec: &JobSpec, name: &str) -> bool {
         && !spec.outputs.0.keys().any(|output_name| output_name.as_str() == name)
 }
 
-/// Fetches a job's spec, and returns whether `name` refers to one of its managed checkpoints.
+/// Like [`names_checkpoint`], for a caller that does not have the job's spec. This function fetches
+/// the spec.
 ///
 /// # Errors
 /// If the name can only mean a checkpoint, but the job does not use managed checkpoints.

@@ -78,7 +78,7 @@ pub async fn get(
     let files = files.as_ref().map_err(Clone::clone)?;
     let located = files.locate().await?;
     let target = destination(to, name, located.kind == RemoteEntryKind::Directory);
-    download_path(cluster, files, &located, &target, layout).await
+    download_entry_with_restarts(cluster, files, &located, &target, layout).await
 }
 
 /// Downloads every output that the cluster stores for a job into `to/NAME`.
@@ -147,11 +147,12 @@ async fn download_tasks(
             let files = files.as_ref().map_err(Clone::clone)?;
             let located = files.locate().await?;
             if located.kind == RemoteEntryKind::Directory {
-                return download_path(cluster, files, &located, &target, layout).await;
+                return download_entry_with_restarts(cluster, files, &located, &target, layout)
+                    .await;
             }
             let fix = format!("check that {} is writable", target.display());
             std::fs::create_dir_all(&target).map_err(|error| Error::local(&error, fix))?;
-            download_path(cluster, files, &located, &target.join(name), layout).await
+            download_entry_with_restarts(cluster, files, &located, &target.join(name), layout).await
         };
         let summary = match task_download.await {
             Ok(summary) => summary,
@@ -184,7 +185,7 @@ async fn download_tasks(
 }
 
 /// Like [`download_entry`], but starts the download of a checkpoint again if the job replaces it.
-async fn download_path(
+async fn download_entry_with_restarts(
     cluster: &Cluster,
     files: &RemoteFiles<'_>,
     located: &LocatedEntry,
@@ -210,6 +211,7 @@ async fn download_entry(
     layout: LocalLayout,
 ) -> Result<Summary, Error> {
     if located.kind != RemoteEntryKind::Directory {
+        // Warn the user if other nodes have a file at the same path.
         files.note_other_versions(located);
         let (bytes, resumed_bytes) =
             download_file(files, located, target, DownloadOptions::default()).await?;

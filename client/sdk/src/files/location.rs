@@ -156,6 +156,8 @@ impl FileLocation {
 
     /// The files of each selected task, on all of its nodes. A selector that names an array without
     /// indices means every task if `select_all_by_default` is set, and otherwise the first.
+    /// Downloads set that flag, so it also enables a note if a running task may still change the
+    /// outputs.
     ///
     /// # Errors
     /// If the path is invalid, the tasks do not exist, or a call fails.
@@ -166,8 +168,8 @@ impl FileLocation {
         select_all_by_default: bool,
     ) -> Result<Vec<TaskFiles<'a>>, Error> {
         // `is_alone` marks the only selected task, whose files need no directory of their own.
-        let single_task_files = |location| {
-            let files = Ok(RemoteFiles::new(cluster, location, Vec::new()));
+        let single_task_files = |place| {
+            let files = Ok(RemoteFiles::new(cluster, place, Vec::new()));
             Ok(vec![TaskFiles { index: 0, is_alone: true, files }])
         };
         let FileLocation::Job { job, path } = self else {
@@ -187,28 +189,27 @@ impl FileLocation {
         let node = scope.node.clone().unwrap_or_default();
         let root = root.into();
         let path = path.into();
-        let location = v1::FilePlace { job_id, node, root, path, ..v1::FilePlace::default() };
+        let place = v1::FilePlace { job_id, node, root, path, ..v1::FilePlace::default() };
         // Files are *undeclared* if the job wrote them outside its declared outputs. That applies
         // only below the output root, never to logs and scratch files.
         let mut is_declared = true;
         let mut refers_to_checkpoint = false;
-        if location.root() == v1::FileRoot::Output {
-            let (name, relative_path) =
-                location.path.split_once('/').unwrap_or((&location.path, ""));
+        if place.root() == v1::FileRoot::Output {
+            let (name, relative_path) = place.path.split_once('/').unwrap_or((&place.path, ""));
             refers_to_checkpoint = is_checkpoint(cluster, job_id, name).await?;
             is_declared =
                 refers_to_checkpoint || declares_output(cluster, spec.as_ref(), job_id, name)?;
             if name == CODE_DIRECTORY_NAME && !is_declared {
                 let root = v1::FileRoot::Code.into();
                 let path = relative_path.into();
-                return single_task_files(v1::FilePlace { root, path, ..location.clone() });
+                return single_task_files(v1::FilePlace { root, path, ..place.clone() });
             }
         }
-        let selected_job = select_results_task(cluster, selected_job, &location).await?;
+        let selected_job = select_results_task(cluster, selected_job, &place).await?;
         let mut task_files = selected_task_files(
             cluster,
             &selected_job,
-            location,
+            place,
             scope.attempt,
             select_all_by_default,
         )
@@ -258,7 +259,7 @@ async fn keep_tasks_with_undeclared_files(tasks: Vec<TaskFiles<'_>>) -> Vec<Task
 async fn selected_task_files<'a>(
     cluster: &'a Cluster,
     selected_job: &SelectedJob,
-    location: v1::FilePlace,
+    place: v1::FilePlace,
     attempt: Option<u32>,
     select_all_by_default: bool,
 ) -> Result<Vec<TaskFiles<'a>>, Error> {
@@ -275,9 +276,8 @@ async fn selected_task_files<'a>(
     }
     let is_writing =
         |task: &tasks::Task| matches!(task.state, v1::TaskState::Running | v1::TaskState::Stopping);
-    if select_all_by_default
-        && location.root() == v1::FileRoot::Output
-        && tasks.iter().any(is_writing)
+    // Only downloads get this note, and only they set `select_all_by_default`.
+    if select_all_by_default && place.root() == v1::FileRoot::Output && tasks.iter().any(is_writing)
     {
         cluster
             .emit_note(format!("job {job_id} is still running, so its outputs may not be final"));
@@ -286,9 +286,9 @@ async fn selected_task_files<'a>(
     let files_of_task = |task: &tasks::Task| {
         let index = task.index;
         let attempt = attempt.filter(|number| *number > 0).unwrap_or(task.attempt);
-        let nodes = nodes_by_attempt.remove(&(index, attempt)).filter(|_| location.node.is_empty());
-        let location =
-            v1::FilePlace { task_index: index, task: Some(index), attempt, ..location.clone() };
+        let nodes = nodes_by_attempt.remove(&(index, attempt)).filter(|_| place.node.is_empty());
+        let place =
+            v1::FilePlace { task_index: index, task: Some(index), attempt, ..place.clone() };
         // An attempt number of 0 means that the task has not run.
         let files = match attempt {
             0 => Err(Error::new(
@@ -296,7 +296,7 @@ async fn selected_task_files<'a>(
                 format!("{job_id}[{index}] has had no attempt yet"),
                 "",
             )),
-            _ => Ok(RemoteFiles::new(cluster, location, nodes.unwrap_or_default())),
+            _ => Ok(RemoteFiles::new(cluster, place, nodes.unwrap_or_default())),
         };
         TaskFiles { index, is_alone: tasks.len() == 1, files }
     };

@@ -11,8 +11,8 @@ use yard_common::spec::task_paths::shared_workdir;
 use yard_common::spec::text::Ident;
 use yard_runtime::download::join_relative;
 
-/// The name of the directory with a job's undeclared files. Underscores are appended if an output
-/// has this name.
+/// The name of the directory with a job's undeclared files. If the job has an output of this name,
+/// the directory's name has trailing underscores, as in `workdir_`.
 const UNDECLARED_FILES_NAME: &str = "workdir";
 
 /// A path that begins with the name of one of a job's directories.
@@ -45,9 +45,10 @@ pub(super) fn resolve(spec: &JobSpec, job_id: u64, path: &str) -> Result<OutputP
         return Ok(output_path);
     }
     let is_valid_name = name.parse::<Ident>().is_ok();
-    // Later checks have more specific errors for checkpoints and for `best`. Any other valid name
-    // may be an output that the spec does not list, if the job is a batch scoring job or declares
-    // no outputs.
+    // Two mistakes pass here, because they get a more specific error later: a checkpoint that does
+    // not exist, and `JOB:best` in place of `JOB:best:OUTPUT`, which selects a search's best trial.
+    // Any other valid name may be an output that the spec does not list, if the job is a batch
+    // scoring job or declares no outputs.
     let is_best_trial = name == "best" && spec.search.is_some();
     if is_checkpoint || is_best_trial || is_valid_name && (spec.batch.is_some() || names.is_empty())
     {

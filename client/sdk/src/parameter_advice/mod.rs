@@ -28,11 +28,12 @@ pub(crate) fn warning(prepared: &PreparedJob, bundle: Option<&CodeBundle>) -> Op
     // function that the Python SDK submits.
     let search = spec.search.as_ref().filter(|_| prepared.generated.is_empty())?;
     let files = JobFiles::new(prepared, bundle);
-    // The *sink* is a shell script that drops the arguments that carry the parameters. If they are
-    // passed as arguments and there is no sink, they reach the program, and no warning is needed.
+    // The *sink* is a shell script that drops the arguments that carry the parameters.
     let sink = match search.pass {
+        // There are no such arguments, but the program may still ignore the variables.
         Pass::Env => None,
         Pass::Flags | Pass::Hydra | Pass::Argparse => {
+            // Without a sink the arguments reach the program, so `?` returns no warning.
             Some(find_argument_sink(spec, &|path| files.read_named(path))?)
         }
     };
@@ -102,7 +103,8 @@ fn find_mentions(texts: &[String]) -> Mentions<'_> {
             Some(name) if !suffix.ends_with('_') => {
                 mentions.names.insert(name);
             }
-            // `YARD_PARAMS_LR` is a misspelling, and not a use of `YARD_PARAMS`.
+            // `YARD_PARAMS` has the one-letter suffix `S`. A longer suffix, as in `YARD_PARAMS_LR`,
+            // names an unrelated variable.
             None if suffix.len() > 1 => {}
             _ => mentions.reads_all = true,
         }

@@ -157,7 +157,8 @@ fn command_text(spec: &JobSpec) -> String {
     Vec::from_iter(words.chain(spec.args.iter().map(|word| word.as_str()))).join("\n")
 }
 
-/// Whether the command is itself a Python program.
+/// Whether the command contains Python source code, as with `python -c`, or with Python as the
+/// job's `shell`.
 fn is_inline_program(spec: &JobSpec) -> bool {
     match &spec.command {
         Some(Command::Shell(_)) => spec

@@ -23,7 +23,8 @@ pub enum MissingPrice {
 }
 
 /// The default settings of a pool that gets its first provider. The caller fills in the provider
-/// and the shapes. The pool's maximum size is at least `machine_count`.
+/// and the shapes. `machine_count` is the larger of the pool's minimum and initial size; the
+/// maximum size is at least that.
 #[must_use]
 pub fn default_provisioning(machine_count: u32) -> v1::Provisioning {
     v1::Provisioning {

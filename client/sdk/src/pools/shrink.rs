@@ -42,8 +42,8 @@ pub async fn removal_candidates(
     pool: &v1::ManagedPool,
     max: u32,
 ) -> Result<Vec<v1::Machine>, Error> {
-    // A draining machine is a candidate only if its jobs were allowed to finish. Otherwise they are
-    // already being stopped.
+    // A draining machine is a candidate only if the pool's policy is to wait for running jobs.
+    // Otherwise its jobs are already being stopped.
     let lets_jobs_finish =
         pool.settings.as_ref().is_some_and(|settings| settings.running() == v1::RunningJobs::Wait);
     let is_candidate = |state| {

@@ -35,6 +35,7 @@ pub(super) async fn continue_job(
         let fix = format!("{RETRY_WHOLE_JOB} yard retry {job_id}");
         Err(Error::new(ErrorKind::Refused, format!("job {job_id} {problem}"), fix))
     };
+    // A job is complete once the results of all its workers are merged into one file.
     if options.failed && status.merged && status.failed == 0 {
         return refuse("has no failed items");
     }
@@ -144,6 +145,8 @@ fn continuation_note(original: &GetJobResponse, rescores_failed_items: bool) -> 
         (false, true) => "failed and the unfinished",
         (false, false) => "unfinished",
     };
+    // For uploaded code, `find_earlier_jobs` detects a change and warns of it. Without an upload, a
+    // change cannot be detected, so the note mentions the risk.
     let code_remark = if original.code.is_some() {
         ""
     } else {

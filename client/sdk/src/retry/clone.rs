@@ -212,7 +212,7 @@ async fn select_failed(
         return Err(refusal("the job has not finished"));
     }
     let options = RetryOptions { failed: true, ..RetryOptions::default() };
-    let all_tasks = &[];
+    let no_task_filter = &[];
     if spec.batch.is_some() {
         let new_code = None;
         let json =
@@ -224,11 +224,11 @@ async fn select_failed(
     }
     if let Some(search) = &original.search {
         let trials =
-            trials::select(cluster, &job, search, &original.spec, all_tasks, &options).await?;
+            trials::select(cluster, &job, search, &original.spec, no_task_filter, &options).await?;
         let spec = parse_spec(&trials::spec_with_retries(&original.spec, job.id, &trials))?;
         return Ok(Selected { spec, scope: CloneScope::Trials(trials) });
     }
-    let mut tasks = failed_tasks(cluster, job.id, all_tasks).await?;
+    let mut tasks = failed_tasks(cluster, job.id, no_task_filter).await?;
     if tasks.is_empty() {
         return Err(refusal("no task has failed"));
     }

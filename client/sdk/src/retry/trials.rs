@@ -143,7 +143,8 @@ fn candidates(
     let mut candidates = BTreeMap::new();
     for position in 0..job.task_count {
         let task = first_task + position;
-        // A retry that never started has no parameters, so it stands for the trial that it retries.
+        // A task that never started has no parameters. If it was to retry an earlier trial, it
+        // stands for that trial.
         let index = retried_trials.get(position as usize).copied().unwrap_or(task);
         candidates.insert(task, Candidate { index, has_failed: is_incomplete });
     }

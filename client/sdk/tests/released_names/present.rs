@@ -1,4 +1,4 @@
-//! Released names of `yard_present`.
+//! Fails to compile if `yard_present` loses a public name that an earlier release had.
 
 mod root {
     use yard_present::{output, problems, text, view};

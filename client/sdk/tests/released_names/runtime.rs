@@ -1,4 +1,5 @@
-//! Released names of `yard_runtime` that the signatures of the SDK expose.
+//! Fails to compile if `yard_runtime` loses a name that an earlier release of the SDK exposed in
+//! its signatures. `main.rs` explains the lists.
 
 mod archive {
     use yard_runtime::archive::{Content, Entry, Kind, Manifest, ManifestError};

@@ -1,4 +1,5 @@
-//! Released names of `yard_sdk`, without those of the crates that it re-exports.
+//! Fails to compile if a released name of `yard_sdk` disappears. Other files list the names of the
+//! crates that it re-exports.
 
 mod root {
     use yard_sdk::{

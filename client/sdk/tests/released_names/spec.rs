@@ -1,4 +1,5 @@
-//! Released names of `yard_common::spec`, which the SDK re-exports.
+//! The names in `yard_common::spec` that published versions of the SDK re-export. This file has no
+//! test function: it stops compiling if one of the names disappears.
 
 mod root {
     use yard_sdk::spec::{
