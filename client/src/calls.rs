@@ -125,9 +125,11 @@ shorthands! {
     node(GetNodeRequest);
     /// Records a cloud's notice that a node will be paused, restarted or reclaimed.
     set_notice(SetNoticeRequest);
-    /// Drains a node: no new attempts are placed on it.
+    /// Drains a node: no new attempts are placed on it. Running attempts are stopped at the
+    /// request's deadline; without one, they continue until they finish.
     drain(DrainRequest);
-    /// Ends a drain or a cordon.
+    /// Ends a drain or a cordon. A *cordon* also keeps new attempts off a node, but is set
+    /// automatically, after failures on the node.
     undrain(UndrainRequest);
     /// Runs a node's health checks again.
     check_node(CheckNodeRequest);
@@ -182,7 +184,7 @@ shorthands! {
     /// Lists a page of the experiments of current and past jobs.
     experiment_summaries(ExperimentsRequest);
 
-    // HolderService: queues, pools, workspaces and their settings
+    // HolderService, the API's name for the service of queues, pools, workspaces and their settings
     /// Lists a page of queues.
     queues(ListQueuesRequest);
     /// Returns one queue.
@@ -199,7 +201,7 @@ shorthands! {
     scheduling(GetSchedulingRequest);
     /// Changes the cluster-wide scheduler settings.
     set_scheduler(SetSchedulerRequest);
-    /// Changes a workspace's fair-share weight and guaranteed quota.
+    /// Changes a workspace's share of the cluster: its fair-share weight and guaranteed quota.
     set_share(SetShareRequest);
     /// Reserves nodes for a workspace.
     create_reservation(CreateReservationRequest);
@@ -231,7 +233,7 @@ shorthands! {
     remove_workspace(RemoveWorkspaceRequest);
     /// Lists the volumes and unfinished jobs that use a secret or a volume.
     references(GetReferencesRequest);
-    /// Sets or removes a quota.
+    /// Sets or removes a quota, which the API calls a *limit*.
     set_limit(SetLimitRequest);
     /// Lists a page of settings.
     settings(ListSettingsRequest);
@@ -345,8 +347,8 @@ impl Client {
         self.call_with_retries(open).await
     }
 
-    /// Like [`Client::save_backup`], without outputs, logs and the attempt history. Coordinators
-    /// before version 0.5.0 have only this call.
+    /// Streams a backup like [`Client::save_backup`], but without outputs, logs and the attempt
+    /// history. Coordinators before version 0.5.0 have only this call.
     ///
     /// # Errors
     /// See [`ClientError`].

@@ -46,7 +46,7 @@ pub struct Options {
     /// Called with the last error, at most once per call, when a call has been retried for a
     /// second.
     pub on_wait: fn(&str),
-    /// The Raft log index of the roster that `addresses` came from, or 0 if unknown.
+    /// The version ([`Roster::index`]) of the roster that `addresses` came from, or 0 if unknown.
     pub members_index: u64,
     /// The latest known incarnation of the cluster, or 0 if unknown. "Life" is the former term for
     /// an incarnation.
@@ -60,7 +60,8 @@ pub struct Roster {
     pub index: u64,
     /// The `host:port` address of each coordinator.
     pub addresses: Vec<String>,
-    /// The cluster's incarnation. Responses from an earlier incarnation are ignored.
+    /// The cluster's incarnation, formerly called its "life". Responses from an earlier incarnation
+    /// are ignored.
     pub life: u32,
 }
 
@@ -252,14 +253,13 @@ impl Client {
                 RetryDecision::Redirect(_) | RetryDecision::Retry => {
                     self.lock_coordinators().rotation.advance_from(&address);
                     // A status has a source only if it was created locally, from a connection
-                    // error. `did_respond` is therefore also true if the try timed out above. If
-                    // the retries are exhausted, the call then fails with `TimedOut` rather than
-                    // `Unreachable`.
-                    let did_respond = std::error::Error::source(&status).is_none();
+                    // error. A try that timed out has none, so it leads to `TimedOut` rather than
+                    // `Unreachable` if the retries are exhausted.
+                    let is_connection_error = std::error::Error::source(&status).is_some();
                     retry_state.record_failure(
                         &address,
                         describe_status(&status),
-                        did_respond,
+                        !is_connection_error,
                         coordinator_count,
                     )
                 }

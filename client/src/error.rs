@@ -52,8 +52,8 @@ pub enum ClientError {
     /// The token cannot be parsed, or is of the wrong kind.
     #[error("cannot use the token")]
     Token(#[from] TokenError),
-    /// A key could not be created, or the coordinator's certificate does not form a valid identity
-    /// with it.
+    /// A key could not be created, or the client certificate that the coordinator issued does not
+    /// form a valid identity with that key.
     #[error("cannot use the certificate that the coordinator sent")]
     Identity(#[from] IdentityError),
     /// The response lacks the named part.

@@ -26,8 +26,8 @@ pub struct InteractiveStream<In, Out> {
     outputs: Streaming<Out>,
 }
 
-/// The sending side of a stream. The stream closes once the [`InteractiveStream`] and all of its
-/// `InputSender`s are dropped.
+/// The sending side of a stream. Once the [`InteractiveStream`] is dropped, writes fail with
+/// [`StreamClosed`]. The sending side itself closes when all `InputSender`s are dropped too.
 ///
 /// Flow control is credit-based: a write waits until the node grants enough bytes. Grants arrive on
 /// the receiving side, so the caller must keep calling [`Exec::next`] or [`Forward::next`] while it

@@ -15,9 +15,11 @@ pub(crate) struct AddressRotation {
 }
 
 impl AddressRotation {
-    /// A rotation that starts at the first of `addresses`. Duplicates are dropped. A call does not
-    /// time out before it has tried [`Self::len`] distinct addresses, so with duplicates it could
-    /// retry forever.
+    /// A rotation that starts at the first of `addresses`.
+    ///
+    /// Duplicates are dropped, because a call times out only after it has tried [`Self::len`]
+    /// distinct addresses. If that length included duplicates, the call would never reach it, and
+    /// could retry forever.
     pub(crate) fn new(addresses: &[String]) -> AddressRotation {
         let mut rotation = AddressRotation { addresses: Vec::new(), current_index: 0 };
         rotation.update_coordinators(addresses);

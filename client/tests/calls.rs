@@ -202,7 +202,7 @@ async fn start_coordinator(
 fn new_client(authority: &Authority, addresses: &[SocketAddr], retry_timeout: Duration) -> Client {
     let addresses = addresses.iter().map(ToString::to_string).collect();
     let options = Options::new(addresses, issue_identity(authority, USER));
-    // `patience` is the released name of the retry timeout.
+    // `patience` is the retry timeout. The field keeps that name because it is in the public API.
     Client::connect(&Options { patience: retry_timeout, ..options }).unwrap()
 }
 

@@ -37,7 +37,8 @@ use yard_runtime::tls::ClientTls;
 
 /// The exit code for errors that a restart cannot fix (`EX_CONFIG`).
 pub const EXIT_REFUSED: u8 = 78;
-/// The name of the default token file in the data directory.
+/// The name of the token file in the data directory. If that file exists, it takes precedence over
+/// [`Options::token_file`].
 pub const TOKEN_FILE: &str = "token";
 /// The subdirectory of the data directory that holds the certificate and the known coordinators.
 const IDENTITY_DIRECTORY: &str = "identity";

@@ -1,4 +1,4 @@
-//! One stream between an instance of a service and a coordinator.
+//! A *session*: one stream between an instance of a service and a coordinator.
 
 use super::coordinator_list::CoordinatorList;
 use super::{ActiveWork, Query, ServiceError};
@@ -38,7 +38,7 @@ pub(super) enum CloseReason {
     Fatal(ServiceError),
 }
 
-/// The state that is shared by all streams that use the same certificate.
+/// The state that is shared by all sessions that use the same certificate.
 pub(super) struct SessionContext<'a> {
     pub(super) tls: Arc<ClientTls>,
     /// The service's payload for the first message of each stream.
