@@ -72,8 +72,9 @@ capabilities! {
     IMAGE "images" "0.2.0" Probed "images",
     IMAGE_ROOT "images.root" "0.2.0" Probed "image.root",
     IMAGE_SQUASHFS "images.squashfs" "0.2.0" Probed "squashfs images",
-    /// The agent acts as an arbiter. If its node loses its lease, the ranks get the stop signal
-    /// first, and are killed when the fence time expires.
+    /// The agent acts as an arbiter for other nodes, and honors a job's `isolation.lease`. In
+    /// addition, if its own node loses its lease, the ranks get the stop signal first, and are
+    /// killed when the fence time expires.
     FENCING "fencing" "0.2.0" Always "isolation.lease",
     /// The reported value is the file server's port, unless all nodes are on one host.
     SERVE "serve" "0.2.0" Probed "file servers",
@@ -94,8 +95,8 @@ capabilities! {
         "resuming from the newest checkpoint after a restore",
     BUCKET_OPTIONS "buckets.options" "0.5.0" Always
         "the volume options cache_time, client and part_size",
-    /// A job with an image requires this capability only if some agents are too old to have it, and
-    /// the nodes that do have it could run the job.
+    /// Keeps jobs with an image away from older agents where possible. Such a job requires this
+    /// capability only if the cluster has older agents, and the other nodes could run the job.
     IMAGE_USER "images.user" "0.5.0" Always "access to the files of an image's USER",
 
     /// Only jobs with `metrics` or `tracker` require this capability.

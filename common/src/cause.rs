@@ -53,7 +53,7 @@ pub enum ExitCause {
     /// be full.
     #[n(14)]
     DiskFull,
-    /// The attempt made no progress for longer than the job allows.
+    /// The attempt stalled (showed no activity) or hung (made no progress) for too long.
     #[n(15)]
     Stalled,
     /// The rank was stopped because another rank of the gang exited first. This cause is never
@@ -80,8 +80,8 @@ pub enum ExitCause {
     InputMissing(#[n(0)] u16),
 }
 
-/// Why the preparation of an attempt failed: the step that failed before the ranks started or, for
-/// some steps, a more specific cause. Users see the variant names, as in `PrepareFailed(Mount)`.
+/// Why the preparation of an attempt failed. Most variants name the prepare step that failed, and
+/// some a more specific cause. Users see the variant names, as in `PrepareFailed(Mount)`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 #[cbor(index_only)]
 pub enum PrepareStep {
@@ -94,7 +94,8 @@ pub enum PrepareStep {
     /// The code could not be fetched or unpacked.
     #[n(2)]
     Code,
-    /// A volume could not be mounted.
+    /// A volume could not be mounted, or data such as an input could not be provided. A mount that
+    /// fails through the job's fault is `Setup` instead.
     #[n(3)]
     Mount,
     /// The container image could not be fetched.
@@ -173,7 +174,8 @@ pub enum Fault {
     User,
     /// A node, a disk, a network, or Trainyard itself.
     Infra,
-    /// The cluster took the resources back: preemption, drain, planned event, resize.
+    /// The cluster took the resources back: for a drain, a planned event, a resize, or any
+    /// preemption, not only one that enforces a guarantee.
     Reclaim,
     /// The job's owner or an operator requested the stop.
     Request,

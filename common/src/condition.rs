@@ -187,7 +187,9 @@ impl ConditionKind {
         }
     }
 
-    /// Whether the condition indicates broken hardware, and so counts as an incident of the node.
+    /// Whether the condition counts as a hardware incident of the node: a GPU has failed, or a link
+    /// is down or impaired. Memory errors and throttling alone do not count, since such a GPU may
+    /// still be usable.
     #[must_use]
     pub fn is_hardware_fault(self) -> bool {
         match self {

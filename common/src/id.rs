@@ -182,10 +182,11 @@ wide_id!(/// A join or login token. Its secret is stored only as a hash.
 wide_id!(/// One boot of a machine's kernel.
     BootId);
 
-/// Index of a task within its job; a job that is not an array has the single task 0.
+/// A task's position within its job; a job that is not an array has the single task 0. If an
+/// array's indices have gaps, the position differs from the array index that users see.
 pub type TaskIndex = u32;
 
-/// A task: the unit of scheduling and retry. Displays as `812[3]`.
+/// A task: the unit of scheduling and retry. Displays as its job and position: `812[3]`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct TaskId {
     /// The job.
@@ -202,7 +203,7 @@ impl fmt::Display for TaskId {
     }
 }
 
-/// A half-open range of task indices, `first .. first + len`. Displays as `3` or `3-7`.
+/// A half-open range of task positions, `first .. first + len`. Displays as `3` or `3-7`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct TaskRange {
     /// The first index.
@@ -284,7 +285,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ranges_display_like_the_command_line() {
+    fn ranges_display_their_first_and_last_position() {
         assert_eq!(TaskRange::one(3).to_string(), "3");
         assert_eq!(TaskRange::between(3, 8).to_string(), "3-7");
         assert_eq!(TaskId { job: JobId(812), index: 3 }.to_string(), "812[3]");

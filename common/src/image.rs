@@ -12,7 +12,8 @@ use std::str::FromStr;
 pub const DOCKER_HUB: &str = "docker.io";
 /// The reference that makes a job run without an image, even if its pool has a default image.
 pub const NO_IMAGE: &str = "host";
-const EXAMPLE_REFERENCE_FIX: &str = "write for example nvcr.io/nvidia/pytorch:25.01-py3";
+/// The advice in an error if no specific correction is known.
+const GENERIC_ADVICE: &str = "write for example nvcr.io/nvidia/pytorch:25.01-py3";
 /// The maximum length of a tag, according to the OCI distribution specification.
 const TAG_BYTES_MAX: usize = 128;
 
@@ -138,14 +139,14 @@ impl FromStr for Reference {
             return invalid_reference(
                 Defect::Malformed,
                 "this is not an image reference",
-                EXAMPLE_REFERENCE_FIX,
+                GENERIC_ADVICE,
             );
         }
         if text.contains(char::is_control) {
             return invalid_reference(
                 Defect::ControlCharacter,
                 "the reference contains a control character",
-                EXAMPLE_REFERENCE_FIX,
+                GENERIC_ADVICE,
             );
         }
         match parse_file_image(text)? {
@@ -311,7 +312,7 @@ fn parse_registry_image(text: &str) -> Result<RegistryImage, BadReference> {
         return invalid_reference(
             Defect::Malformed,
             "this is not an image reference",
-            EXAMPLE_REFERENCE_FIX,
+            GENERIC_ADVICE,
         );
     }
     if path.contains(|c: char| c.is_ascii_uppercase()) {

@@ -222,8 +222,8 @@ pub const CONNECTIONS_MAX: usize = 40_000;
 /// Connections of one authenticated peer to one listener. A further connection waits for a free
 /// slot, at most as long as a TLS handshake may take, and is then closed.
 pub const CONNECTIONS_PER_PEER_MAX: usize = 1_000;
-/// The per-peer connection limit is at least this high if the peer is an agent or a coordinator,
-/// even if the listening process has a low limit on open files.
+/// The lowest limit that a listener may put on the connections from one agent or coordinator. It
+/// applies even if the listening process has a low limit on open files.
 pub const CONNECTIONS_PER_DAEMON_MIN: usize = 256;
 /// How long a connection without a client certificate may stay open: long enough to join or to log
 /// in.
@@ -300,11 +300,6 @@ pub const CODE_BYTES_MAX: u64 = 256 << 20;
 pub const CODE_FILES_MAX: usize = 50_000;
 /// Size of a code bundle's file list, with its paths and hashes.
 pub const CODE_MANIFEST_BYTES_MAX: usize = 8 << 20;
-/// Files, directories and links of one evacuated output, or of one part of a managed checkpoint. If
-/// an output has more, its VM is not deleted.
-pub const EVACUATED_FILES_MAX: usize = 250_000;
-/// Size of the file list of one evacuated copy. A longer list is refused.
-pub const EVACUATED_LIST_BYTES_MAX: usize = 48 << 20;
 
 // --- Fencing --------------------------------------------------------------------------------
 
@@ -346,17 +341,24 @@ pub const UNDECLARED_OUTPUT_NAMES_MAX: usize = 4;
 /// Rows in a listing of the outputs of all attempts of a job. Both the node and the coordinator
 /// truncate a longer listing.
 pub const OUTPUT_ROWS_MAX: usize = 256;
+/// Files, directories and links of one evacuated output, or of one part of a managed checkpoint. An
+/// output with more cannot be evacuated, so its node's VM is not deleted. A part with more cannot
+/// be captured.
+pub const EVACUATED_FILES_MAX: usize = 250_000;
+/// Size of the file list of one evacuated copy. A longer list is refused.
+pub const EVACUATED_LIST_BYTES_MAX: usize = 48 << 20;
 
 // --- Repairs --------------------------------------------------------------------------------
 
 /// The scheduler starts to hold nodes for a multi-node task in back-off this long before its retry,
 /// so that tasks with lower precedence do not take them.
 pub const RETRY_HOLD_LEAD_TIME_MS: u64 = 5 * 60 * 1_000;
-/// How long a gang in repair keeps its surviving nodes, and is scheduled ahead of the queues. For
-/// an elastic gang, the time starts when it may run with fewer nodes.
+/// How long a gang in repair keeps its surviving nodes, and is scheduled ahead of the queues. An
+/// *elastic* gang, which can run with fewer nodes, gets its `regrow_after` in addition.
 pub const REPAIR_RESERVATION_MS: u64 = 5 * 60 * 1_000;
-/// The longest `regrow_after`. It is limited because a gang's surviving nodes are idle for that
-/// time.
+/// The longest `regrow_after`. That job field is, among other things, how long an elastic gang
+/// waits for replacement nodes before it shrinks. It is limited because the surviving nodes are
+/// idle during that wait.
 pub const REGROW_AFTER_MS_MAX: u64 = 3_600_000;
 
 // --- Volumes --------------------------------------------------------------------------------

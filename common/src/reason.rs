@@ -4,8 +4,9 @@
 use minicbor::{Decode, Encode};
 use std::fmt;
 
-/// Why a task is not running yet. The first reason that applies is reported; the job itself is
-/// checked first, then its limits, then the nodes.
+/// Why a task is not running yet. If several reasons apply, one is reported: a reason in the job
+/// itself takes precedence over a limit, and a limit over a lack of nodes. The order of the
+/// variants is not their precedence.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 #[cbor(index_only)]
 pub enum PendingReason {

@@ -67,8 +67,9 @@ impl PatternParser {
         line: &str,
         group: Match<'_>,
     ) -> Range<usize> {
-        // Commas separate values, and are not part of a number, if the pattern has a comma before a
-        // named group, or between a group and a following `\d` or character class.
+        // Some patterns show that commas separate values, and so are not part of a number. In such
+        // a pattern, a comma precedes a named group, as in `,(?P<loss>...)`, or follows a group as
+        // in `(?P<loss>...),\d` and `(?P<loss>...),[0-9]`.
         let commas_separate_values =
             [",(?P<", ",(?<", r"),\d", "),["].iter().any(|part| pattern.as_str().contains(part));
         // A comma that the pattern requires after the group ends the number.
@@ -208,8 +209,8 @@ impl HuggingFaceParser {
     /// Removes and returns the reports whose step is known, or will never be known. `is_round_over`
     /// means that the current read round has reached the end of both streams.
     pub fn take_reports(&mut self, is_round_over: bool) -> Vec<Report> {
-        // The oldest `forced_count` reports are returned even without a bar, because they are
-        // overdue or too many are waiting.
+        // The oldest `forced_count` reports are returned even without a bar, because they have
+        // waited for a whole read round, or because too many are waiting.
         let forced_count = if is_round_over {
             self.overdue_count
         } else {
@@ -297,7 +298,7 @@ mod tests {
     }
 
     /// The pattern that the user manual suggests.
-    const MANUAL_PATTERN: &str = r"loss (?P<loss>[-+.\w]+)";
+    const DOCUMENTED_PATTERN: &str = r"loss (?P<loss>[-+.\w]+)";
     const DIGITS_PATTERN: &str = r"loss\D+(?P<loss>[\d.]+)";
 
     #[test]
@@ -323,7 +324,7 @@ mod tests {
             ("tensor(0.25, grad_fn=<Mean>)", 0.25),
         ] {
             let one_digit_pattern = r"loss \D*\d*?(?P<loss>\d)";
-            for pattern in [MANUAL_PATTERN, DIGITS_PATTERN, one_digit_pattern] {
+            for pattern in [DOCUMENTED_PATTERN, DIGITS_PATTERN, one_digit_pattern] {
                 let report = parse_line(pattern, &format!("loss {text}"));
                 let expected = (vec![("loss".into(), value)], vec![]);
                 assert_eq!((report.values, report.problems), expected, "{pattern} on {text}");
@@ -353,10 +354,10 @@ mod tests {
     #[test]
     fn a_doubtful_number_is_quoted_in_a_warning() {
         for (pattern, text, problem, value_count) in [
-            (MANUAL_PATTERN, "1,234", "may separate thousands or decimals", 0),
-            (MANUAL_PATTERN, "1.234,5", "is not a number", 0),
-            (MANUAL_PATTERN, "1,23,456", "is not a number", 0),
-            (MANUAL_PATTERN, "12ms", "is not a number", 0),
+            (DOCUMENTED_PATTERN, "1,234", "may separate thousands or decimals", 0),
+            (DOCUMENTED_PATTERN, "1.234,5", "is not a number", 0),
+            (DOCUMENTED_PATTERN, "1,23,456", "is not a number", 0),
+            (DOCUMENTED_PATTERN, "12ms", "is not a number", 0),
             (r"loss (?P<loss>\d+)", "1.2.3", "is not a number", 0),
             (DIGITS_PATTERN, "1.2k", "only a part of a number", 1),
             (r"loss (?P<step>\d+)", "1.5", "only a part of a number", 0),

@@ -45,9 +45,8 @@ impl NumberFinder {
         }
     }
 
-    /// Extends `capture` to the complete number, which need not be an integer: a capture of `1.5`
-    /// in `1.5e-3` yields the range of `1.5e-3`. If the capture is not a number, returns its range
-    /// without trailing punctuation.
+    /// Extends `capture` to the complete number: a capture of `1.5` in `1.5e-3` yields the range of
+    /// `1.5e-3`. If the capture is not a number, returns its range without trailing punctuation.
     pub(crate) fn complete_number(
         &self,
         line: &str,
@@ -65,19 +64,19 @@ impl NumberFinder {
         let Some(digit_offset) = text.find(|character: char| character.is_ascii_digit()) else {
             return start..end;
         };
-        let find_digits = |regex: &Regex| {
-            let mut ranges = regex.find_iter(line).map(|digits| digits.range());
+        let find_unsigned_number = |regex: &Regex| {
+            let mut ranges = regex.find_iter(line).map(|found| found.range());
             ranges.find(|range| range.contains(&(start + digit_offset))).unwrap_or(start..end)
         };
-        let mut digits = find_digits(&self.with_commas);
-        if commas_separate_values || is_list(&line[digits.clone()]) {
-            digits = find_digits(&self.without_commas);
+        let mut number = find_unsigned_number(&self.with_commas);
+        if commas_separate_values || is_list(&line[number.clone()]) {
+            number = find_unsigned_number(&self.without_commas);
         }
         // In a name such as `ckpt_5_100`, underscores separate numbers.
-        if line[..digits.start].ends_with('_') && line[digits.clone()].contains('_') {
+        if line[..number.start].ends_with('_') && line[number.clone()].contains('_') {
             return start..end;
         }
-        start.min(start_with_prefix(line, digits.start))..end.max(digits.end)
+        start.min(start_with_prefix(line, number.start))..end.max(number.end)
     }
 }
 

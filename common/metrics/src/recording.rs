@@ -123,16 +123,17 @@ impl Recording {
         });
     }
 
-    /// Downsamples each series to `points_max` points, and further if the total would exceed
-    /// `RECORDING_POINTS_MAX`.
-    pub fn downsample(&mut self, points_max: usize) {
+    /// Downsamples each series to `points_per_series_max` points, and further if the total would
+    /// exceed `RECORDING_POINTS_MAX`.
+    pub fn downsample(&mut self, points_per_series_max: usize) {
         let mut shortest_first: Vec<&mut Series> = self.series.values_mut().collect();
         shortest_first.sort_by_key(|series| series.points.len());
         let mut points_budget = RECORDING_POINTS_MAX;
         for (remaining_series_count, series) in (1..=shortest_first.len()).rev().zip(shortest_first)
         {
-            let allowed_point_count =
-                points_max.min(points_budget / remaining_series_count).min(series.points.len());
+            let allowed_point_count = points_per_series_max
+                .min(points_budget / remaining_series_count)
+                .min(series.points.len());
             series.downsample(allowed_point_count);
             points_budget -= allowed_point_count;
         }

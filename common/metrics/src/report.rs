@@ -166,8 +166,8 @@ pub(crate) fn not_a_number_warning(name: &str, text: Option<&str>) -> String {
     } else {
         "is not a number"
     };
-    let example = text.map(|text| format!("{EXAMPLE_SEPARATOR}{}", excerpt(text)));
-    format!("{} {problem}, and is not recorded{}", excerpt(name), example.unwrap_or_default())
+    let quoted_input = text.map(|text| format!("{EXAMPLE_SEPARATOR}{}", excerpt(text)));
+    format!("{} {problem}, and is not recorded{}", excerpt(name), quoted_input.unwrap_or_default())
 }
 
 /// The beginning of a text, quoted for a message.

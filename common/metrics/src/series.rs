@@ -92,10 +92,10 @@ pub struct AttemptSeries {
 }
 
 /// Trims the series of a task's attempts, given oldest first, so that together they form one curve.
-/// If an attempt continues at step N, the points of earlier attempts from step N on are dropped.
 ///
 /// A program may measure a *baseline* before it resumes. So an attempt's leading points at step 0,
-/// or before its resume step, replace only the points of the same steps.
+/// or before its resume step, replace only the points of the same steps. If its first point after
+/// the baseline is at step N, the points of earlier attempts from step N on are dropped.
 pub fn drop_superseded<'a>(attempts: impl DoubleEndedIterator<Item = &'a mut AttemptSeries>) {
     let mut first_repeated_step = None;
     let mut baseline_steps = BTreeSet::new();

@@ -11,7 +11,7 @@ pub struct StepTime {
     /// Milliseconds since the Unix epoch.
     #[n(0)]
     pub wall_ms: u64,
-    /// The step; 0 if the progress has no step numbers.
+    /// The step's number; 0 if the agent saw the attempt make progress, but knows no step number.
     #[n(1)]
     pub step: u64,
 }

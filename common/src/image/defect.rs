@@ -2,24 +2,30 @@
 //! coordinators reject a pool's image, their consistency check hashes the key. So never change a
 //! key; reword the message in the parent module instead (docs/adr/0058).
 
-/// What is wrong with a reference. If a variant has a field, it is the text that the key quotes.
+/// What is wrong with a reference. If a variant has a field, the key uses it in the suggested fix.
 #[derive(Clone, Copy)]
 pub(super) enum Defect<'a> {
     Malformed,
     ControlCharacter,
+    /// Holds the reference without `oci://`.
     OciUrl(&'a str),
+    /// Holds the transport, such as `oci:`.
     MissingPath(&'a str),
     ApptainerImage,
     UnknownFormat,
+    /// Holds the reference without its scheme.
     UrlScheme(&'a str),
+    /// Holds the argument of the command.
     DockerPullCommand(&'a str),
     /// The whole reference is the word `none`.
     NamedNone,
     DockerDaemonTransport,
     EmbeddedCredentials,
     InvalidDigest,
+    /// Holds the name of the registry.
     RegistryOnly(&'a str),
     InvalidTag,
+    /// Holds the name, converted to lower case.
     UppercaseName(&'a str),
     InvalidHost,
 }

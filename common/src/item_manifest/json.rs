@@ -21,8 +21,8 @@ pub fn parse_top_level_parts(text: &str) -> Option<Vec<Part<'_>>> {
     rest.trim_start_matches(WHITESPACE).is_empty().then_some(parts)
 }
 
-/// The value at the start of a text, which is an element of a top-level array. `None` if the value
-/// is not valid JSON, or is incomplete.
+/// The first value in `text`, which holds the remaining elements of a top-level array. `None` if
+/// the value is not valid JSON, or is incomplete.
 pub(super) fn first_value(mut text: &str) -> Option<&str> {
     let depth_of_element = 1;
     consume_value(&mut text, depth_of_element, &mut Vec::new())

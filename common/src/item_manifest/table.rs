@@ -26,7 +26,8 @@ pub(super) enum WarningKind {
 pub(super) struct Table {
     separator: char,
     header_line: u32,
-    /// The name of each column as JSON; `None` for a column without a name, which must be blank.
+    /// The name of each column as JSON; `None` for a column without a name. The values in such a
+    /// column must be blank.
     keys: Vec<Option<String>>,
     /// The header, until it has been compared with the first row.
     unchecked_header: Option<Vec<Field>>,
@@ -161,11 +162,12 @@ impl Table {
     /// Checks that a row has a value for each name, and a name for each value. Spreadsheets pad
     /// rows with blank fields, so those need no name.
     fn check_row(&self, line: u32, fields: &[Field]) -> Result<(), ManifestError> {
-        let column_count = self.keys.iter().rposition(Option::is_some).map_or(0, |last| last + 1);
+        let field_count_min =
+            self.keys.iter().rposition(Option::is_some).map_or(0, |last| last + 1);
         let extra_fields = fields.get(self.keys.len()..).unwrap_or_default();
-        if fields.len() < column_count || !extra_fields.iter().all(Field::is_blank) {
+        if fields.len() < field_count_min || !extra_fields.iter().all(Field::is_blank) {
             let problem = format!(
-                "the number of values is {}, but the header has {column_count}",
+                "the number of values is {}, but the header has {field_count_min}",
                 fields.len()
             );
             let fix = "write a value for each column, and put values that contain the separator \

@@ -1,4 +1,5 @@
-//! Tests of the formats, encodings and errors of manifests.
+//! Tests of the formats, encodings and errors of manifests: the files that list the items of batch
+//! scoring jobs.
 
 use super::text_stream::CHUNK_BYTES;
 use super::*;

@@ -141,8 +141,10 @@ impl<R: Read> TextStream<R> {
             }
             TextDecodeError { line, message, .. } => error_after(line - 1, &message),
         })?;
-        let without_line_feed = chunk.strip_prefix('\n').filter(|_| self.follows_carriage_return);
-        let text = with_unix_line_breaks(without_line_feed.unwrap_or(&chunk));
+        // If a CRLF is split between two chunks, its CR has already counted as the line break, so
+        // skip its LF.
+        let after_split_crlf = chunk.strip_prefix('\n').filter(|_| self.follows_carriage_return);
+        let text = with_unix_line_breaks(after_split_crlf.unwrap_or(&chunk));
         if let Some(index) = text.find('\0') {
             let problem = "the file is not text: it has a zero byte";
             return Err(error_after(count_line_breaks(&text[..index]), problem));

@@ -201,8 +201,8 @@ impl SpecValue for Array {
     }
 }
 
-/// The values of one parameter of a sweep, as texts or as a range. Unlike a `ParamValue`, a listed
-/// value has no type; [`Sweep`] stores the types separately.
+/// The untyped values of one parameter of a sweep: a list of texts, or a range. [`Sweep`] stores
+/// their types separately.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum ParamValues {
     /// The listed values, in order.
@@ -308,18 +308,18 @@ impl ParamValues {
     }
 }
 
-/// The values of one parameter of a sweep, with their types.
+/// A [`ParamValues`] together with the types of its values.
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct SweepValues {
+struct ParamValuesWithTypes {
     values: ParamValues,
-    /// Empty if [`ParamValue::infer`] gives the types.
+    /// The same values, each with its type. Empty if [`ParamValue::infer`] gives the types.
     typed_values: Vec<ParamValue>,
 }
 
-impl SweepValues {
+impl ParamValuesWithTypes {
     /// Reads the forms that a sweep shares with the parameters of a search: a list, a range with a
     /// step, or a mapping such as `{values: [a, b]}`.
-    fn read_with_search_syntax(node: &Node, walk: &mut Walk<'_>) -> Option<SweepValues> {
+    fn read_with_search_syntax(node: &Node, walk: &mut Walk<'_>) -> Option<ParamValuesWithTypes> {
         let domain = read_domain(node, walk)?;
         let values = match domain.distribution {
             Distribution::Choice(texts) => ParamValues::List(texts),
@@ -333,12 +333,12 @@ impl SweepValues {
                 return None;
             }
         };
-        Some(SweepValues { values, typed_values: domain.typed_values })
+        Some(ParamValuesWithTypes { values, typed_values: domain.typed_values })
     }
 }
 
-impl SpecValue for SweepValues {
-    fn read(node: &Node, walk: &mut Walk<'_>) -> Option<SweepValues> {
+impl SpecValue for ParamValuesWithTypes {
+    fn read(node: &Node, walk: &mut Walk<'_>) -> Option<ParamValuesWithTypes> {
         let has_step =
             |text: &str| text.contains("..") && !text.contains("...") && text.contains(" by ");
         let mut sweep_values = match &node.value {
@@ -348,11 +348,11 @@ impl SpecValue for SweepValues {
                     ParamValues::List(_) => ValueList::read_constant(node, walk)?.typed_values,
                     ParamValues::Range(..) => Vec::new(),
                 };
-                SweepValues { values, typed_values }
+                ParamValuesWithTypes { values, typed_values }
             }
-            _ => SweepValues::read_with_search_syntax(node, walk)?,
+            _ => ParamValuesWithTypes::read_with_search_syntax(node, walk)?,
         };
-        // Omit the types if the texts imply them. Use the stricter rule of `array.each`, since a
+        // Omit the types if they can be inferred from the texts, even in a row of `array.each`. A
         // retry of single tasks converts the sweep to such rows, and must not change any type.
         if sweep_values.typed_values.iter().all(ParamValue::is_inferable_in_row) {
             sweep_values.typed_values.clear();
@@ -428,10 +428,13 @@ impl Sweep {
 
 impl SpecValue for Sweep {
     fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Sweep> {
-        let (params, typed_values): (Vec<_>, Vec<_>) = read_params::<SweepValues>(node, walk)?
-            .into_iter()
-            .map(|(name, SweepValues { values, typed_values })| ((name, values), typed_values))
-            .unzip();
+        let (params, typed_values): (Vec<_>, Vec<_>) =
+            read_params::<ParamValuesWithTypes>(node, walk)?
+                .into_iter()
+                .map(|(name, ParamValuesWithTypes { values, typed_values })| {
+                    ((name, values), typed_values)
+                })
+                .unzip();
         let mut combination_count = Some(1u64);
         for (_, values) in &params {
             combination_count =

@@ -50,9 +50,10 @@ record! {
 }
 
 impl Batch {
-    /// The default `output`, which stands for the cluster's own storage. No such directory exists.
+    /// The placeholder path in `batch.output` if the job names no directory. It means that the
+    /// cluster stores the results. No such directory exists.
     pub const MANAGED_OUTPUT: &str = "/run/yard-results";
-    /// The name of the job output that holds the results if `batch.output` is not set.
+    /// The name under which the results appear among the job's outputs, if the cluster stores them.
     pub const RESULTS_OUTPUT: &str = "results";
 
     /// Whether the cluster stores the results, because the job names no directory for them.

@@ -101,8 +101,9 @@ fn parse_directive(after_prefix: &str) -> Result<(String, Cow<'_, str>), Issue> 
         word.starts_with("--")
             || (word.contains('=') && !name.is_empty() && name.chars().all(is_key_char))
     };
-    let may_contain_spaces = is_free_text_field(&path) || value.starts_with(['"', '\'', '[', '{']);
-    if !may_contain_spaces && value.split_whitespace().skip(1).any(sets_another_field) {
+    let may_contain_any_text =
+        is_free_text_field(&path) || value.starts_with(['"', '\'', '[', '{']);
+    if !may_contain_any_text && value.split_whitespace().skip(1).any(sets_another_field) {
         let fix = "write a #YARD line for each field";
         return Err(Issue::new(ErrorCode::Syntax, "this line sets two fields", fix));
     }

@@ -199,7 +199,8 @@ impl Draft {
     /// and is a single text otherwise. The values of environment variables and labels are never
     /// parsed as YAML. `flag` names the source in messages, such as `--nodes`.
     pub fn set(&mut self, path: &str, value: &str, flag: &str) {
-        // In `nodes = 2`, the space after the `=` is not part of the value.
+        // Callers split `PATH=VALUE` at the `=`. Trim the value only if there was also a space
+        // before the `=`, as in `nodes = 2`.
         let value = if path.ends_with(char::is_whitespace) { value.trim() } else { value };
         self.set_with_location(path.trim(), value, flag_location(flag));
     }

@@ -20,7 +20,7 @@ pub enum Each {
     /// A parameter file, which the submitting client reads.
     File(LocalPath),
     /// The rows themselves: at least one, and all with the same parameter names. A task uses the
-    /// row at its index.
+    /// row at its array index.
     Rows(Vec<Row>),
 }
 
@@ -116,8 +116,8 @@ impl Each {
         Each::File(LocalPath::rows_placeholder())
     }
 
-    /// The row of the task `index`; `None` if there is no such row, or the rows are still in a
-    /// file.
+    /// The row of a task. `index` is its array index, as users see it. `None` if there is no such
+    /// row, or the rows are still in a file.
     #[must_use]
     pub fn row(&self, index: TaskIndex) -> Option<&Row> {
         match self {

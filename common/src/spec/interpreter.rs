@@ -147,9 +147,9 @@ pub fn find_inline_code(words: &[&str]) -> Vec<InlineCode> {
 
 /// Whether a command runs awk with its code attached to the option: `gawk -eCODE`.
 pub(super) fn has_attached_awk_code(words: &[&str]) -> bool {
-    find_inline_code(words)
-        .iter()
-        .any(|code| code.by.code_position == FirstOperand && words[code.at].starts_with("-e"))
+    find_inline_code(words).iter().any(|&InlineCode { at: code_index, by: interpreter }| {
+        interpreter.code_position == FirstOperand && words[code_index].starts_with("-e")
+    })
 }
 
 impl Interpreter {
@@ -350,8 +350,9 @@ impl ArgumentScan<'_> {
             }
             OptionEffect::CodeAttached => {
                 self.mark_as_code(word_index);
-                // A later letter may be part of an unknown option's value, as in `awk
-                // -Winteractive CODE`, where the operand is still code.
+                // The code option is certain only if it is the first letter. In `awk -Winteractive
+                // CODE`, the `e` looks like `-e`, but belongs to the value of the unknown option
+                // `-W`. So in such a case, the operand still counts as code.
                 self.operand_is_code &=
                     !letters.starts_with(|c: char| interpreter.code_options.contains(c));
                 return status_after_code;
@@ -513,6 +514,7 @@ mod tests {
     fn placeholders_after_attached_awk_code_are_checked_only_in_new_jobs() {
         use crate::spec::JobSpec;
         let json = r#"{"command":["gawk","-e{print}","${UNKNOWN}"]}"#;
+        // `from_json` reads a stored job, and `from_yaml` the file of a new one.
         assert!(JobSpec::from_json(json).is_ok());
         assert!(JobSpec::from_yaml(json).is_err());
         // The `e` in the value of an unknown option does not turn the code into data.

@@ -85,7 +85,6 @@ pub use typography::split_shell_words;
 #[doc(hidden)]
 pub use self::closest_match as nearest;
 
-use crate::id::TaskIndex;
 use array::Array;
 use each::Each;
 use json::Json;
@@ -173,16 +172,16 @@ impl JobSpec {
         }
     }
 
-    /// The name and value of each parameter of a task, from the sweep or from `array.each`. `index`
-    /// is the task's index as users see it, not its position among the job's tasks.
+    /// The name and value of each parameter of a task, from the sweep or from `array.each`.
+    /// `array_index` is the task's index as users see it, not its position among the job's tasks.
     #[must_use]
-    pub fn parameters(&self, index: TaskIndex) -> Vec<(&str, String)> {
-        if let Some(sweep) = self.sweep.as_ref().filter(|sweep| index < sweep.count()) {
-            let params = sweep.task_params(index).into_iter();
+    pub fn parameters(&self, array_index: u32) -> Vec<(&str, String)> {
+        if let Some(sweep) = self.sweep.as_ref().filter(|sweep| array_index < sweep.count()) {
+            let params = sweep.task_params(array_index).into_iter();
             return params.map(|(name, value)| (name.as_str(), value)).collect();
         }
         let each = self.array.as_ref().and_then(|array| array.each.as_ref());
-        let row = each.and_then(|each| each.row(index));
+        let row = each.and_then(|each| each.row(array_index));
         let params = row.map_or(&[][..], |row| row.params());
         params.iter().map(|(name, value)| (name.as_str(), value.as_str().to_string())).collect()
     }

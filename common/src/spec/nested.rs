@@ -184,7 +184,8 @@ impl LauncherProgram {
                 .is_none_or(|feature| walk.missing_feature_issue(feature).is_none())
         };
         let name = self.name;
-        match self.launch.filter(is_available) {
+        let available_launch = self.launch.filter(is_available);
+        match available_launch {
             Some(program_launch) if self.stays_in_command && program_launch == job_launch => {
                 format!(
                     "leave ranks_per_node out: launch: {job_launch} starts it once on each node"
@@ -193,6 +194,7 @@ impl LauncherProgram {
             Some(program_launch) if self.stays_in_command => {
                 format!("write launch: {program_launch}, which starts it once on each node")
             }
+            // The program has a launcher of its own, but that launcher is not available.
             None if self.stays_in_command => "write ranks_per_node: 1".into(),
             Some(program_launch) if !job_launch.uses_mpi() => {
                 format!("write launch: {program_launch}, and the command without {name}")

@@ -1,10 +1,12 @@
 //! The fields that control a job's lifecycle: priority, dependencies, checkpoints, isolation,
 //! stopping, stall detection and notifications.
 //!
-//! `keyword_enum!` declares an enum of keywords, and `record!` a mapping of the job file. In
-//! `record!`, `reads "x"` accepts a scalar as the field `x`, and `short "x"` also writes that short
-//! form. `manual` omits the `SpecValue` implementation, and `check f` validates with the function
-//! `f`. A `Node` is a YAML node, and a `Walk` is a traversal of those nodes that collects problems.
+//! `keyword_enum!` declares an enum of keywords, and `record!` a mapping of the job file. A record
+//! may have a *short form*, in which a scalar stands for one field: `checkpoint: /a` means
+//! `checkpoint: {dir: /a}`. With the option `reads "dir"`, the short form is accepted; with
+//! `short "dir"`, it is also written. The option `manual` omits the `SpecValue` implementation, and
+//! `check f` validates with the function `f`. A `Node` is a YAML node, and a `Walk` is a traversal
+//! of those nodes that collects problems.
 
 mod checkpoint_format;
 

@@ -96,9 +96,10 @@ impl SchemaWriter<'_> {
             format!("{parent_path}.{}", field.key)
         };
         let mut description = field.description.clone();
-        // Use a value that is not null, since a null value turns a field off and needs no feature.
-        let placeholder_value = || Json::Text(String::new());
-        let missing_feature = self.features.missing_for_field(&path, &placeholder_value);
+        // Check whether setting the field needs a feature that this version lacks. The check takes
+        // a value, which must not be null: null turns a field off, and needs no feature.
+        let non_null_value = || Json::Text(String::new());
+        let missing_feature = self.features.missing_for_field(&path, &non_null_value);
         if missing_feature.is_some() {
             description.insert_str(0, "Not in this version. ");
             let value = value.map_or(String::new(), |value| format!(" {}", to_flow_style(value)));
@@ -172,6 +173,7 @@ fn origin_comment(source_node: Option<&Node>) -> String {
         Origin::File => format!("line {}", location.line),
         Origin::Directive => format!("#YARD, line {}", location.line),
         Origin::Flag(flag) => super::problem::escaped_excerpt(flag),
+        // The value is in the parameter file of `array.each`, which has one row per task.
         Origin::Rows(parameter_file) => parameter_file.to_string(),
     }
 }

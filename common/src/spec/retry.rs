@@ -262,10 +262,11 @@ impl SpecValue for RetryRules {
             let message = format!("{} rules, at most {RETRY_RULES_MAX} are allowed", rules.0.len());
             walk.reject(node, Issue::new(ErrorCode::OutOfRange, message, "remove some"));
         }
-        // Sort by cause, and within a cause put the rules with a number before the general rule.
+        // Sort by cause, with a general rule last, so that conflicting rules become neighbors.
         rules.0.sort_by_key(|rule| (rule.cause.name(), rule.cause.number().is_none(), *rule));
-        // Reject keys that differ only in spelling, such as `75` and `75.0`. The canonical form
-        // would contain such a key twice, and could not be parsed again.
+        // Reject a general rule for a cause that has another rule, and keys that differ only in
+        // spelling, such as `75` and `75.0`. The canonical form would contain a key twice, and
+        // could not be parsed again.
         for (earlier, later) in rules.0.iter().zip(rules.0.iter().skip(1)) {
             let name = later.cause.name();
             let message = match later.cause.number() {

@@ -56,7 +56,7 @@ pub(crate) fn check_job(job: &JobFields, map: &MapView<'_>, walk: &mut Walk<'_>)
     checker.check_search();
     checker.check_batch();
     checker.check_variable_names();
-    checker.check_code_paths();
+    checker.check_python_and_workdir();
     checker.check_mounts_do_not_overlap();
     checker.check_relative_inputs();
     checker.check_durations();
@@ -292,7 +292,8 @@ impl<'tree> RuleChecker<'_, '_, 'tree> {
         // -c`, is left out, because placeholders are not replaced in it.
         let expandable_args = |args: &[Text], first_index: usize| -> IndexedArgs {
             let texts: Vec<&str> = args.iter().map(|arg| arg.as_str()).collect();
-            // Earlier versions did not check the operand after `gawk -eCODE`.
+            // Earlier versions did not check the operand after `gawk -eCODE`. Their stored jobs
+            // must remain readable, so none of this command's arguments is checked.
             if self.walk.is_stored_job && interpreter::has_attached_awk_code(&texts) {
                 return Vec::new();
             }
@@ -565,8 +566,9 @@ impl<'tree> RuleChecker<'_, '_, 'tree> {
         }
     }
 
-    /// Checks `python` and `workdir`, whose relative paths refer to the job's code.
-    fn check_code_paths(&mut self) {
+    /// Checks that the job uploads code if `python` or a relative `workdir` refers to it. Also
+    /// rejects `python` together with an image, and package files of unsupported tools.
+    fn check_python_and_workdir(&mut self) {
         // An invalid `code` field counts as present, so that it causes no second problem here.
         let has_code = self.job.code.is_some() || !self.is_field_valid("code");
         if self.job.python.is_some() && !has_code {
@@ -631,6 +633,8 @@ impl<'tree> RuleChecker<'_, '_, 'tree> {
         for (id, input) in &self.job.inputs {
             let path = input.path.as_str();
             let is_mounted = self.job.mounts.iter().any(|mount| mount.covers(path));
+            // Another job's output is named with the `job` field, or as `JOB:OUTPUT` in the path.
+            // `producer` recognizes both forms, but only if the output's name is valid.
             if path.starts_with('/')
                 || is_mounted
                 || input.job.is_some()

@@ -5,6 +5,9 @@
 //! stand for the field `x`, and `check f` validates the mapping with `f`. A [`Word`] is any
 //! non-blank text. A `Node` is an element of the parsed YAML tree, and a `Walk` collects the
 //! problems while that tree is read. An `Issue` is a problem that does not have its location yet.
+//!
+//! In a `keyword_enum!`, the string after the name is what error messages show as the expected
+//! value.
 
 use super::declare::{keyword_enum, record};
 use super::job::JobFields;
@@ -179,7 +182,7 @@ impl Launch {
         matches!(self, Launch::Custom | Launch::Steps)
     }
 
-    /// Whether the launcher uses MPI, where a single program starts all ranks.
+    /// Whether the launcher uses MPI to start the ranks and connect them.
     #[must_use]
     pub fn uses_mpi(self) -> bool {
         match self {
@@ -342,10 +345,11 @@ impl Limits {
 keyword_enum! {
     /// The pull policy of an image.
     pub enum Pull("missing, always or never") {
-        /// Pulls the layers that the node lacks. Uses the node's cached image if the registry is
-        /// unreachable.
+        /// Resolves the tag at the registry, and pulls the layers that the node lacks. Uses the
+        /// node's cached image if the registry is unreachable.
         Missing = "missing",
-        /// Like `missing`, but fails if the registry is unreachable.
+        /// Resolves the tag at the registry for every attempt, and fails if the registry is
+        /// unreachable. It too pulls only the layers that the node lacks.
         Always = "always",
         /// Never pulls: the node must already have the image.
         Never = "never",

@@ -192,11 +192,13 @@ record! {
 pub enum Output {
     /// The default: a directory that the cluster stores when the attempt ends.
     Default,
-    /// The directory `<under>/<the job's own directory>/<suffix>`, which is created for the job.
+    /// A directory that is created for the job:
+    /// `<under>/<workspace>/<experiment>/<job name>-<job id>/<output id>/<suffix>`. If the job has
+    /// several tasks, the task's index comes before the output id.
     Under {
         /// The parent directory. A coordinator refuses the job if this path is relative.
         under: AnyPath,
-        /// A subdirectory of the job's own directory.
+        /// A relative path that is appended after the output id.
         suffix: Option<RelPath>,
     },
     /// Exactly this directory, which is created if needed.

@@ -156,12 +156,12 @@ fn validate_columns(
         } else {
             ParamName::parse(text).err()
         };
-        if let Some(Issue { code, message, suggestion: nearest, fix }) = name_issue {
+        if let Some(Issue { code, message, suggestion, fix }) = name_issue {
             let message =
                 format!("{} is not a valid parameter name: {message}", escaped_excerpt(text));
             let name_problem =
                 syntax_problem(header_line, *column, &message, &format!("{fix} in this line"));
-            problems.push(Problem { code, nearest, ..name_problem });
+            problems.push(Problem { code, nearest: suggestion, ..name_problem });
         } else if let Some(earlier_index) = named_indexes[..position].iter().find(has_same_name) {
             let message = if header[*earlier_index].text == *text {
                 format!("two columns are named {}", escaped_excerpt(text))

@@ -17,10 +17,10 @@ const VARIABLE_BYTES_MAX: usize = 255;
 /// The longest node name, which is a DNS name.
 const NODE_NAME_BYTES_MAX: usize = 253;
 
-/// Declares validated string types. An entry has the form `MODE TYPE: DESCRIPTION, CHECK;`:
+/// Declares validated string types. An entry has the form `TYPE in MODE: DESCRIPTION, CHECK;`:
 ///
-/// - `MODE` is the variant of [`ReadMode`] in which the type is read.
 /// - `TYPE` is the name of the new type.
+/// - `MODE` is the variant of [`ReadMode`] in which the type is read.
 /// - `DESCRIPTION` names the type in messages.
 /// - `CHECK` is the validation function.
 ///
@@ -28,7 +28,7 @@ const NODE_NAME_BYTES_MAX: usize = 253;
 macro_rules! checked_text {
     ($(
         $(#[$doc:meta])*
-        $read_mode:ident $name:ident: $description:literal, $check:path
+        $name:ident in ReadMode::$read_mode:ident: $description:literal, $check:path
             $(, at most $max:expr)? $(, split by $split:path)?;
     )*) => {$(
         $(#[$doc])*
@@ -78,42 +78,40 @@ macro_rules! checked_text {
     )*};
 }
 
-// Each entry starts with a read mode, `Name` or `Text`, which is followed by the new type. Two of
-// the types have the same name as their mode.
 checked_text! {
     /// A name: `[a-z0-9][a-z0-9_-]{0,62}`, without `__`.
-    Name Name: "a name", check_name;
+    Name in ReadMode::Name: "a name", check_name;
     /// Any text without a NUL.
-    Text Text: "a string", check_text, split by split_arguments;
-    /// Text that is not blank and has no NUL, such as one word of a command line. Like a quoted
-    /// shell word, it may contain spaces.
-    // The only list of this type is the field `shell`, hence the split function.
-    Text Word: "a string", check_non_blank, split by split_shell_invocation;
+    Text in ReadMode::Text: "a string", check_text, split by split_arguments;
+    /// Any text that is not blank and has no NUL. Despite the type's name, it may contain spaces.
+    // The only list of this type is the field `shell`, so a list is split like a shell invocation.
+    Word in ReadMode::Text: "a string", check_non_blank, split by split_shell_invocation;
     /// The name of an environment variable that the user sets.
-    Name EnvName: "a variable name", check_variable;
+    EnvName in ReadMode::Name: "a variable name", check_variable;
     /// The name of a variable, in which `*` stands for any characters.
-    Name EnvPattern: "a variable name, or a pattern such as HF_*", check_variable_pattern;
+    EnvPattern in ReadMode::Name: "a variable name, or a pattern such as HF_*",
+        check_variable_pattern;
     /// The id of an input, output or parameter. It becomes part of an environment variable's name.
-    Name Ident: "an id of letters, digits and _", check_ident;
+    Ident in ReadMode::Name: "an id of letters, digits and _", check_ident;
     /// The key of a label.
-    Name LabelKey: "a label key", check_label_key;
+    LabelKey in ReadMode::Name: "a label key", check_label_key;
     /// The value of a label.
-    Text LabelValue: "a label value", check_label_value;
+    LabelValue in ReadMode::Text: "a label value", check_label_value;
     /// The name of a node: a DNS name in lower case.
-    Name NodeName: "a node name", check_node_name,
+    NodeName in ReadMode::Name: "a node name", check_node_name,
         at most NODE_LIST_MAX, split by expand_node_list;
     /// An absolute path without `..`.
-    Text AbsPath: "an absolute path", check_absolute_path;
+    AbsPath in ReadMode::Text: "an absolute path", check_absolute_path;
     /// A relative path without `..`.
-    Text RelPath: "a relative path", check_relative_path;
+    RelPath in ReadMode::Text: "a relative path", check_relative_path;
     /// An absolute or relative path without `..`. Each field defines the base of a relative path.
-    Text AnyPath: "a path", check_path_without_dot_dot;
+    AnyPath in ReadMode::Text: "a path", check_path_without_dot_dot;
     /// A path on the submitter's machine. A relative path starts at the job file's directory.
-    Text LocalPath: "a path", check_path_text;
+    LocalPath in ReadMode::Text: "a path", check_path_text;
     /// A reference to a container image.
-    Name ImageRef: "an image reference", check_image;
+    ImageRef in ReadMode::Name: "an image reference", check_image;
     /// A network interface: `ib0`.
-    Name Interface: "a network interface such as ib0", check_interface;
+    Interface in ReadMode::Name: "a network interface such as ib0", check_interface;
 }
 
 impl AbsPath {

@@ -117,7 +117,8 @@ pub fn format_duration(ms: impl Into<u128>) -> String {
     text
 }
 
-/// Formats a measured duration, rounded down to whole seconds and to its two largest units: `3d4h`.
+/// Formats a measured duration, such as `3d4h`. Rounds down to whole hours if it is at least a day,
+/// to whole minutes if it is at least an hour, and otherwise to whole seconds.
 #[must_use]
 pub fn format_rounded_duration(ms: u64) -> String {
     let precision_ms = match ms {

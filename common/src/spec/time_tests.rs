@@ -139,8 +139,9 @@ fn durations_above_400_days_can_be_formatted() {
 const YEAR_10000_WALL_MS: u64 = 253_402_300_800_000;
 /// 0000-03-01, in days since 1970-01-01.
 const FIRST_TESTED_DAY: i64 = -719_468;
-/// 9999-12-31, in days since 1970-01-01.
-const LAST_TESTED_DAY: i64 = 2_932_896;
+/// 9999-12-31, in days since 1970-01-01. The end is exclusive, since the test also uses the next
+/// day.
+const TESTED_DAYS_END: i64 = 2_932_896;
 
 proptest! {
     #[test]
@@ -155,7 +156,7 @@ proptest! {
     }
 
     #[test]
-    fn dates_round_trip_and_increase_with_the_day(days in FIRST_TESTED_DAY..LAST_TESTED_DAY) {
+    fn dates_round_trip_and_increase_with_the_day(days in FIRST_TESTED_DAY..TESTED_DAYS_END) {
         let (year, month, day) = civil_from_days(days);
         prop_assert_eq!(days_from_civil(year, month, day), days);
         prop_assert!(civil_from_days(days + 1) > (year, month, day));

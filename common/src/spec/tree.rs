@@ -489,7 +489,7 @@ impl TreeBuilder<'_> {
             )) => {
                 // The pattern guarantees a key. Taking it prepares the mapping for the next entry.
                 let Some(key) = key_slot.take() else { return ParseFlow::Abort };
-                if join_split_call(entries, &key, &node) {
+                if rejoin_function_call(entries, &key, &node) {
                     return ParseFlow::Continue;
                 }
                 if key.text == "<<" {
@@ -518,10 +518,10 @@ impl TreeBuilder<'_> {
     }
 }
 
-/// YAML splits `{lr: uniform(0, 1)}` at the comma, into `lr: uniform(0` and the key `1)` without a
-/// value. If `key` continues the last entry in this way, appends `key` to that entry's value and
-/// returns true.
-fn join_split_call(entries: &mut [(Key, Node)], key: &Key, node: &Node) -> bool {
+/// Repairs a value that is written as a function call. YAML splits `{lr: uniform(0, 1)}` at the
+/// comma, into `lr: uniform(0` and the key `1)` without a value. If `key` continues the last entry
+/// in this way, appends `key` to that entry's value and returns true.
+fn rejoin_function_call(entries: &mut [(Key, Node)], key: &Key, node: &Node) -> bool {
     /// A longer value is not treated as a call, which limits the time that is spent on each key.
     const CALL_BYTES_MAX: usize = 1_024;
 

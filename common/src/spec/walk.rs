@@ -204,8 +204,8 @@ pub(crate) struct Walk<'a> {
     /// must not reject it.
     pub(crate) is_stored_job: bool,
     /// Whether the job is in its canonical form, the JSON that `JobSpec::to_json` writes. This
-    /// affects a parameter whose values are all quoted: in the canonical form they are texts of
-    /// unknown type, and in a job file they are strings.
+    /// affects a parameter whose values are all quoted. In a job file, the quotes give the values
+    /// the type string. In the canonical form, they leave the type unknown.
     pub(crate) is_canonical: bool,
     features: &'a Features,
     path: Vec<PathSegment>,

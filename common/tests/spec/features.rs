@@ -116,6 +116,8 @@ fn missing_feature_hides_other_problems_of_its_field() {
         ("mounts: /data", "mounts"),
         ("roles: [{name: B, nodes: x}]\nnodes: 2", "roles"),
         ("image: 'a b'", "image"),
+        // The missing feature is that of `launch`, so the invalid port in another field is still
+        // reported.
         ("launch: torchrun\nlaunch_options: {port: 1}", "launch_options.port"),
         ("resources: {gpus: {count: 1, ids: nonsense}}", "resources.gpus.ids"),
     ] {

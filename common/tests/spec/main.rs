@@ -12,7 +12,7 @@ mod pages; // The examples on the error pages of the manual.
 mod parameters; // Typed parameters, and the spellings of search spaces.
 mod props; // Property tests.
 mod reference; // The generated reference pages.
-mod rules; // One problem for each mistake.
+mod rules; // Validation: each mistake in a job file is reported exactly once.
 mod search; // The job field `search`.
 mod tables; // The formats of parameter files.
 

@@ -48,15 +48,16 @@ fn values_keep_their_types_in_searches_and_sweeps() {
 }
 
 #[test]
-fn a_quoted_boolean_of_a_sweep_stays_a_string_in_rows() {
+fn a_quoted_boolean_stays_a_string_when_a_sweep_becomes_an_array() {
     let sweep = parse("command: a\nsweep: {x: ['False']}");
-    let rows = parse(&format!("command: a\narray: {{each: {}}}", sweep.parameter_rows_json()));
-    assert_eq!(rows.row_with_booleans(0), None);
+    let array = parse(&format!("command: a\narray: {{each: {}}}", sweep.parameter_rows_json()));
+    // This would be `Some` if the value had become a Boolean.
+    assert_eq!(array.row_with_booleans(0), None);
     assert!(sweep.without_parameter_types().is_some());
 }
 
 #[test]
-fn a_stored_list_of_strings_stays_untyped_text() {
+fn a_job_stored_without_types_infers_only_numbers_and_booleans() {
     let stored_job = |values: &str| {
         let search =
             format!(r#""params":{{"x":{values}}},"metric":"m","goal":"min","pass":"hydra""#);
@@ -70,7 +71,7 @@ fn a_stored_list_of_strings_stays_untyped_text() {
 
 #[test]
 fn only_values_that_text_cannot_express_need_a_newer_cluster() {
-    for (fields, needs_types, has_untyped_form) in [
+    for (fields, needs_types, has_removable_types) in [
         ("x: [1, 1e-4, true, adam, 'a,b'], y: 0.1..0.5 by 0.1, pass: flags", false, false),
         (r#"x: [1, a b, "[1,2]"], pass: hydra"#, false, false),
         ("x: ['3.10']", true, true),
@@ -80,7 +81,7 @@ fn only_values_that_text_cannot_express_need_a_newer_cluster() {
     ] {
         let spec = parse(&search_yaml(fields));
         assert_eq!(spec.needs_parameter_types(), needs_types, "{fields}");
-        assert_eq!(spec.without_parameter_types().is_some(), has_untyped_form, "{fields}");
+        assert_eq!(spec.without_parameter_types().is_some(), has_removable_types, "{fields}");
     }
 }
 

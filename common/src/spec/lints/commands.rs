@@ -50,7 +50,8 @@ pub(in crate::spec) fn lint_at_submission(
         Some(Command::Shell(_)) | None => &[],
     };
     for (field, words) in [("command", command_words), ("args", &job.args)] {
-        // The words after `--` on the command line have passed through the user's own shell.
+        // The words after `--` on the command line have passed through the user's own shell. Warn
+        // about a word that looks as if that shell had expanded an unset variable in it.
         let is_from_command_line = |node: &&Node| node.at.origin == Origin::Flag("--".into());
         let warning =
             words.iter().find_map(|word| variables::lint_command_line_argument(word.as_str()));
@@ -111,10 +112,10 @@ fn lint_command(
             let literal_variable_warning = non_code_indexes.find_map(|index| {
                 variables::lint_literal_argument(words[index], agent_expands_placeholders)
             });
-            let assignment_warning = words.first().and_then(|word| lint_leading_assignment(word));
+            let env_prefix_warning = words.first().and_then(|word| lint_env_prefix(word));
             (
                 steps::find_hidden_failure_in_arguments(&words, read_script),
-                [unset_variable_warning, literal_variable_warning, assignment_warning],
+                [unset_variable_warning, literal_variable_warning, env_prefix_warning],
             )
         }
     };
@@ -123,7 +124,7 @@ fn lint_command(
 }
 
 /// Warns if the first item of an argument list is `NAME=value`, which only a shell would interpret.
-fn lint_leading_assignment(program: &str) -> Option<LintWarning> {
+fn lint_env_prefix(program: &str) -> Option<LintWarning> {
     let (name, _) = program.split_once('=').filter(|_| !program.contains(' '))?;
     name.parse::<crate::spec::text::EnvName>().ok()?;
     let message = format!("{name}=... is run as a program: no shell reads an argument list");

@@ -188,9 +188,9 @@ impl Launcher {
             return Some((message, format!("remove {flag}")));
         }
         let sets_rank = flags.iter().any(|flag| flag == "--machine_rank" || flag == "--node_rank");
-        // An activated environment comes first on `PATH`, so it hides the wrapper script. The
-        // wrapper is then reachable only as a bash function, and prefixes such as `exec` or `env`
-        // do not call functions.
+        // An activated environment comes first on `PATH`, so it hides the wrapper script. For this
+        // case, the shim also exports the wrapper as a bash function. But prefixes such as `exec`
+        // or `env` do not call functions.
         let skips_shell_function =
             words[..launcher_index].iter().any(|word| word != "time" && !is_assignment(word));
         let bypasses_wrapper = words[launcher_index] != self.program()

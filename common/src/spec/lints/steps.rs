@@ -1,10 +1,10 @@
 //! Finds a step of a shell command whose failure would not fail the job.
 //!
 //! A shell exits with the status of its last command. So the crash of a training script is hidden
-//! by any later command, by a pipe, or by `wait`. A *step* is a command that does work, rather than
-//! only printing or configuring; it is unrelated to the job steps of `launch: steps`. An explicit
-//! `set +e` or `set +o pipefail` shows that the author intends to ignore failures, and suppresses
-//! the warning.
+//! by any later command, by a pipe, or by `wait`. A *step* is a command that does work, unlike
+//! `echo`, `cd` or `rm`; it is unrelated to the job steps of `launch: steps`. An explicit `set +e`
+//! or `set +o pipefail` shows that the author intends to ignore failures, and suppresses the
+//! warning.
 
 use super::shell::{self, AndOrList, CommandList, Pipeline, Statement, Token};
 use crate::spec::interpreter::{self, InlineCode, Interpreter, normalize_script};
@@ -18,8 +18,9 @@ const CALL_DEPTH_MAX: usize = 4;
 /// The default of the job file's field `shell`.
 pub(super) const DEFAULT_SHELL: [&str; 2] = ["/bin/bash", "-c"];
 
-/// Programs that only print or configure, so their failure does not mean that the job failed. This
-/// list and the following ones are space-separated.
+/// Programs that do none of a job's real work: they print, configure, tidy up or control the
+/// script. Their failure does not mean that the job failed. This list and the following ones are
+/// space-separated.
 const HARMLESS_PROGRAMS: &str = ": ! [ [[ alias awk basename break cat cd chmod column continue \
     cut date declare df dirname disown du echo egrep exit export false file find free getopts \
     grep hash head hostname ibstat id ifconfig ip jobs kill let ln local locale logger ls lsblk \
@@ -132,7 +133,7 @@ pub(super) fn is_posix_shell(program: &str) -> bool {
     is_shell && !["csh", "fish"].iter().any(|non_posix_shell| program.ends_with(non_posix_shell))
 }
 
-/// Whether a program only prints or configures.
+/// Whether a program is one of `HARMLESS_PROGRAMS`, or is an arithmetic command, `((...))`.
 pub(super) fn is_builtin_or_utility(program: &str) -> bool {
     list_contains(HARMLESS_PROGRAMS, program) || program.starts_with("((")
 }
@@ -291,7 +292,7 @@ impl ShellState<'_, '_> {
     fn visit_list(&mut self, list: &CommandList) -> Option<Step> {
         let mut last_step = None;
         for and_or_list in list {
-            if let Some(step) = last_step.filter(|_| !uses_previous_status(and_or_list)) {
+            if let Some(step) = last_step.filter(|_| !preserves_previous_failure(and_or_list)) {
                 self.on_status_overwritten(step);
             }
             last_step = self.visit_and_or_list(and_or_list);
@@ -424,10 +425,10 @@ fn first_program(pipeline: &Pipeline) -> Option<&str> {
     Some(&strip_command_prefixes(words).first()?.text)
 }
 
-/// Whether a command uses the exit status of the previous command; printing the status does not
-/// count. Any `exit` or `return` counts unless its code is 0, because only that code can hide a
-/// failure.
-fn uses_previous_status(and_or_list: &AndOrList) -> bool {
+/// Whether a command preserves a failure of the previous command, instead of hiding it. Reading the
+/// exit status preserves it, but merely printing the status does not. `exit` and `return` preserve
+/// it unless their code is 0.
+fn preserves_previous_failure(and_or_list: &AndOrList) -> bool {
     let Some(pipeline) = and_or_list.pipelines.first() else { return false };
     let Some(Statement::Simple(words) | Statement::Branches(words, _)) =
         pipeline.statements.first()

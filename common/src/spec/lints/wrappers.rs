@@ -1,5 +1,5 @@
 //! Finds a wrapper script that does not pass its arguments on to the program that it starts. Such a
-//! script is called the *sink* of those arguments.
+//! script is called a *sink*, because the arguments are lost in it.
 
 use super::shell::{self, Token};
 use super::steps::{self, ReadScript};
@@ -15,13 +15,16 @@ const DEPTH_MAX: usize = 4;
 pub enum ArgumentSink {
     /// A script file, by its path in the command.
     File(String),
-    /// The text after `-c`, as in `bash -c TEXT`.
+    /// The text after `-c`, as in `uv run bash -c TEXT`. A job whose whole command is
+    /// `[bash, -c, TEXT]` is an exception: see [`find_argument_sink`].
     InlineScript,
 }
 
-/// The script that drops the arguments that are appended to the job's command. `read_script`
-/// returns the text of a script, given its path in the command. The job's own shell text is not
-/// reported, because the coordinator warns about it.
+/// The script that drops the arguments that are appended to the job's command; `None` if no such
+/// script is found. `read_script` returns the text of a script, given its path in the command.
+///
+/// The job's own shell text is a `command` that is a string, or the `TEXT` of `[bash, -c, TEXT]`.
+/// It is never reported as the sink, because the coordinator warns about it.
 #[must_use]
 pub fn find_argument_sink(
     job: &JobFields,
@@ -60,8 +63,8 @@ fn sink_in_command(
 ) -> Option<ArgumentSink> {
     let remaining_depth = remaining_depth.checked_sub(1)?;
     if let Some(index) = inline_script_index(words) {
-        // The word after the text becomes `$0`. If the command has no such word of its own, the
-        // first appended argument becomes `$0`, and is lost.
+        // The word after the text becomes `$0`. If that word is missing, or is the forwarded
+        // `"$@"`, the first appended argument becomes `$0`, and is lost.
         if words.get(index + 1).is_none_or(|word| uses_arguments(word)) {
             return Some(ArgumentSink::InlineScript);
         }
@@ -70,18 +73,19 @@ fn sink_in_command(
     }
     let mut operands = words.iter().copied().filter(|word| !word.starts_with('-'));
     let first_operand = operands.clone().next()?;
-    let script_of_shell = operands.clone().skip_while(|word| !steps::is_posix_shell(word)).nth(1);
+    let operand_after_shell =
+        operands.clone().skip_while(|word| !steps::is_posix_shell(word)).nth(1);
     // A runner such as `uv run` may precede the script. Only the first file name counts, because
     // `python3 a.py b.sh` does not run `b.sh`.
     let script_by_name =
         operands.find(|word| word.contains('.')).filter(|word| word.ends_with(".sh"));
-    let path = script_of_shell.or(script_by_name).unwrap_or(first_operand);
+    let path = operand_after_shell.or(script_by_name).unwrap_or(first_operand);
     let text = read_script(path)?;
     let text = normalize_script(&text);
     let is_shell_script = if text.starts_with("#!") {
         !steps::effective_shell(&steps::DEFAULT_SHELL, &text).is_empty()
     } else {
-        script_of_shell.or(script_by_name).is_some()
+        operand_after_shell.or(script_by_name).is_some()
     };
     let sink = Some(ArgumentSink::File(path.into()));
     is_shell_script.then(|| sink_in_script(&text, sink, read_script, remaining_depth))?

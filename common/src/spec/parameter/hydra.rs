@@ -40,10 +40,11 @@ pub(in crate::spec) fn is_hydra_syntax(text: &str) -> bool {
         || text.contains("\\,") && !needs_quotes(&text.replace("\\,", "-"))
 }
 
-/// Whether a string is probably meant as a number, a Boolean or null. Such a string is passed to
-/// Hydra without quotes. Job files for earlier releases had to quote `False`, `null` and `10_000`,
-/// and users quote `1e-4`, which PyYAML reads as a string anyway. `'10'` and `'3.10'` do not count,
-/// because they are usually ids and versions.
+/// Whether a string is probably meant as a number, a Boolean or null, although the job file has it
+/// in YAML quotes. Job files for earlier releases had to quote `False`, `null` and `10_000`, and
+/// users quote `1e-4`, which PyYAML reads as a string anyway. `'10'` and `'3.10'` do not count,
+/// because they are usually ids and versions. If the result is true, the override has the bare
+/// text, so that Hydra infers its type.
 pub(in crate::spec) fn is_quoted_by_habit(text: &str) -> bool {
     let is_number = |text: &str| matches!(ParamValue::infer(text), ParamValue::Number(_));
     is_keyword(text)

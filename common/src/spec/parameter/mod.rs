@@ -120,7 +120,8 @@ impl ParamValue {
         }
     }
 
-    /// Like [`ParamValue::is_inferable`], for a row of `array.each`, where `False` is a Boolean.
+    /// Like [`ParamValue::is_inferable`], for a row of `array.each`. A row reads untyped text such
+    /// as `False` as a Boolean, so the string `False` is not inferable there.
     pub(super) fn is_inferable_in_row(&self) -> bool {
         self.is_inferable(Pass::Env) && self.capitalized_boolean().is_none()
     }
@@ -161,8 +162,9 @@ impl JobSpec {
         row.map(|row| row.typed_params()).unwrap_or_default()
     }
 
-    /// The values for `YARD_PARAMS` of a task whose row in `array.each` has a capitalized Boolean,
-    /// such as `False`. Agents do not infer the type of such a text. `None` for any other task.
+    /// The values for `YARD_PARAMS` of a task, with untyped text such as `False` converted to a
+    /// Boolean. Agents cannot make that conversion themselves. `None` unless the task's row in
+    /// `array.each` has such text.
     #[must_use]
     pub fn row_with_booleans(&self, index: TaskIndex) -> Option<Vec<(String, ParamValue)>> {
         self.array.as_ref()?.each.as_ref()?.row(index)?.params_with_booleans()
@@ -171,9 +173,10 @@ impl JobSpec {
     /// The parameters of all tasks, as a JSON value for `array.each`. Their types are preserved.
     #[must_use]
     pub fn parameter_rows_json(&self) -> String {
-        // If the job has no stored types, add none: its cluster may be too old to accept them.
-        let has_types = self.needs_parameter_types();
-        let is_plain_text = |value: &ParamValue| !has_types || value.is_inferable_in_row();
+        // Add types only if the job already needs support for them. Otherwise its cluster may be
+        // too old to accept them.
+        let may_add_types = self.needs_parameter_types();
+        let is_plain_text = |value: &ParamValue| !may_add_types || value.is_inferable_in_row();
         let to_cell = |(name, value): (String, ParamValue)| {
             if is_plain_text(&value) {
                 (name, Json::Text(value.to_text()))
@@ -186,8 +189,8 @@ impl JobSpec {
         Json::List((0..self.task_count().unwrap_or(0)).map(to_row).collect()).to_string()
     }
 
-    /// Whether the job stores typed values, or has `search.pass: argparse`. Versions before 0.14.0
-    /// cannot read such a job.
+    /// Whether the job needs the support for parameter types that version 0.14.0 added. It does if
+    /// it stores typed values, or has `search.pass: argparse`. Earlier versions cannot read it.
     #[must_use]
     pub fn needs_parameter_types(&self) -> bool {
         self.search.as_ref().is_some_and(|search| search.pass == Pass::Argparse)

@@ -20,8 +20,9 @@ pub(super) fn check_entry(
         matches!(&node.value, Value::Scalar(text, _) if text != "none") && !node.is_null();
     let looks_like_parameter_values = is_domain(node);
     let issue = match (is_setting, looks_like_parameter_values) {
-        // These two settings can look like a parameter's values: `params` if it has a parameter
-        // named `max`, and `metric` if it has the form of a call, such as `loss(val)`.
+        // These two settings can look like a parameter's values. `params` looks like a range `{min,
+        // max}` if it has a parameter named `max`. `metric` may have the form of a call, such as
+        // `loss(val)`.
         (true, _) if key == "params" || key == "metric" && is_set_to_scalar => return true,
         (true, true) => Issue::new(
             ErrorCode::WrongType,

@@ -219,8 +219,9 @@ fn check_search(search: &Search, map: &MapView<'_>, walk: &mut Walk<'_>) {
     walk.within(key, |walk| walk.report(location, value_excerpt, issue));
 }
 
-/// With `pass: hydra`, finds an untyped value that Hydra would split, because it has a comma that
-/// is neither quoted nor in brackets.
+/// With `pass: hydra`, finds a value that Hydra would split, because it has a comma that is neither
+/// quoted nor in brackets. Only parameters without `typed_values` are checked: their values are
+/// stored only as text, which is passed to Hydra unchanged.
 fn find_ambiguous_hydra_value(search: &Search) -> Option<&str> {
     let untyped_params = search.params.iter().filter(|param| param.typed_values.is_empty());
     let choices = untyped_params.flat_map(|param| match &param.distribution {
@@ -261,6 +262,7 @@ impl SpecValue for Search {
         }
         let mut search = Search::read_record(&to_mapping(setting_entries), walk)?;
         let pass = search.pass;
+        // Store a parameter's values only as text if their types can be inferred from that text.
         search.params.remove_typed_values_if(|value| value.is_inferable(pass));
         Some(search)
     }

@@ -53,7 +53,8 @@ pub struct Parameter {
     pub variable: Ident,
     /// The values that the parameter can take.
     pub distribution: Distribution,
-    /// The typed value of each choice; empty if [`ParamValue::infer`] gives the types.
+    /// The typed value of each choice; empty if [`ParamValue::infer`] recovers the correct type of
+    /// every choice from its text.
     pub typed_values: Vec<ParamValue>,
 }
 

@@ -1,6 +1,6 @@
 //! Reads the values of a parameter, also in the spellings of Optuna, Ray Tune, Hydra and Weights &
-//! Biases (W&B). Each spelling is converted to a list or a range. One whose meaning depends on the
-//! tool is rejected, and the suggested fix shows how to write it unambiguously.
+//! Biases (W&B). Each spelling is converted to a list or a range. A spelling whose meaning depends
+//! on the tool is rejected, and the suggested fix shows how to write it unambiguously.
 
 use super::range::{UpperEnd, parse_range, stepped_range};
 use super::space::{Domain, PARAMETER_FORMS_FIX};

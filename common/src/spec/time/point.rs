@@ -22,7 +22,7 @@ pub enum Time {
     Civil(u64),
     /// A time of day without a date: `mon 09:00`, `tomorrow 14:30`, `9:30` or `9am`.
     OfDay {
-        /// The day, relative to today.
+        /// The day that the text names, such as `mon` or `tomorrow`; [`Day::Next`] if it has none.
         day: Day,
         /// The time of day, in milliseconds after 00:00.
         clock_ms: u64,

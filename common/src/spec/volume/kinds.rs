@@ -35,7 +35,7 @@ pub(super) enum SecretRequirement {
     Required(&'static str),
 }
 
-/// The file operations that a volume kind supports, whichever client program mounts it.
+/// How files behave on a volume kind, whichever client program mounts it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Abilities {
     /// Whether renames are atomic. If not, a rename still works, but copies the file, or each file
@@ -47,8 +47,8 @@ pub struct Abilities {
     pub overwrites: bool,
     /// Whether file locks work across nodes. They always work within one node.
     pub locks: bool,
-    /// The maximum number of seconds until a closed file is fully visible on other nodes, or `None`
-    /// if each node has its own files.
+    /// The maximum number of seconds until other nodes see all of a closed file. `None` if they
+    /// never see it, because each node has its own files.
     pub seen_after_s: Option<u32>,
 }
 

@@ -60,8 +60,8 @@ fn integer_options_of_new_volumes_become_plain_digits() {
         |volume: Volume| Vec::from_iter(volume.mount_program_options().map(|(_, value)| value));
     let nfs = "{kind: nfs, source: 'a:/b', options: {nconnect: 4.0, port: 2049.0, version: 4.0}}";
     assert_eq!(values(Volume::read_new(nfs).unwrap()), ["4", "2049", "4.0"]);
-    // `read` must not rewrite the options of a stored volume, since the replicated state depends on
-    // them.
+    // Only `read_new` rewrites options. `read` also parses definitions that are already in the
+    // replicated state, so it must leave their options unchanged.
     assert_eq!(values(Volume::read(nfs).unwrap()), ["4.0", "2049.0", "4.0"]);
     let custom = "{kind: custom, source: x, options: {port: 1.0, program: a}}";
     assert_eq!(values(Volume::read_new(custom).unwrap()), ["1.0", "a"]);
