@@ -129,6 +129,9 @@ impl ReadTransaction<'_> {
 
     /// Whether the record in a row is intact, and matches the columns by which queries find it. The
     /// row starts with the columns `body, seq, key`.
+    ///
+    /// Decoding a damaged record also marks its row as damaged. If only the other columns are
+    /// wrong, the caller has to mark the row.
     fn verify_row(&self, row: &Row<'_>) -> Result<bool> {
         let Some(record) = self.decode_or_mark_damaged(row)? else { return Ok(false) };
         let seq: i64 = row.get(1)?;

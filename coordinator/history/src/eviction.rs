@@ -16,8 +16,9 @@ use yard_common::id::JobId;
 use yard_proto::internal::history_record::Payload;
 use yard_proto::internal::{EvictedJob, HistoryRecord};
 
-/// Job records and metrics are not evicted while they use at most the size limit divided by this
-/// number. Otherwise a long audit log would leave no space for the metrics of running jobs.
+/// Job records and metrics are guaranteed a quarter of the size limit, and are not evicted while
+/// they stay within it. Otherwise a long audit log would leave no space for the metrics of running
+/// jobs.
 const GUARANTEED_SPACE_DIVISOR: u64 = 4;
 
 /// A subquery with two rows per owner: the bytes of their job records (from `job_bytes`), and the

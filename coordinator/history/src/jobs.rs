@@ -33,7 +33,8 @@ impl WorkspaceScopes {
 /// A query for finished jobs.
 #[derive(Clone, Debug)]
 pub struct JobQuery {
-    /// The filters. `workspace`, `mine` and `ended_within_ms` are ignored here.
+    /// The filters. The caller must translate three of them, which the query does not read:
+    /// `workspace` to `scopes`, `mine` to `owner`, and `ended_within_ms` to `ended_since_wall_ms`.
     pub request: v1::ListJobsRequest,
     /// The workspaces to include.
     pub scopes: WorkspaceScopes,
@@ -157,7 +158,7 @@ impl ReadTransaction<'_> {
         if let Some(scope) = scope {
             return Ok(scopes.contains(&scope).then_some(AbsenceReason::Damaged));
         }
-        // A record that is not indexed is a removal record.
+        // The job is not indexed. So if it has a record, that record marks the job as removed.
         if self.record_version(&record_key(id))?.is_some() {
             return Ok(None);
         }

@@ -41,8 +41,9 @@ pub const PAGE_VALUES_MAX: usize = 20_000;
 pub const USAGE_REPORT_ROWS_MAX: usize = 50_000;
 /// Bytes of each date in the request for a usage report. A longer date is rejected.
 pub const USAGE_DATE_BYTES_MAX: usize = 32;
-/// Lines in the goodput record of one job. Above this, the lines for the same day, pool and GPU
-/// model are merged. Their times then count as spread evenly over the merged period.
+/// Entries (`UsageLine`) in the goodput record of one job. Each has the time spent in each phase,
+/// for one period, pool and GPU model. Above this limit, the entries for the same day, pool and GPU
+/// model become one. Reports then assume that its times are spread evenly over its period.
 pub const GOODPUT_LINES_MAX: usize = 256;
 /// Bytes of one text field in an audit record. Longer text is truncated.
 pub const AUDIT_TEXT_BYTES_MAX: usize = 512;

@@ -142,11 +142,13 @@ fn every_combination_of_filters_matches_a_full_scan() {
         };
         let scopes = WorkspaceScopes(has_bit(6).then(|| ["2/w".into(), "3/w".into()].into()));
         let passes_filters = |id: &u64| {
-            // Whether the job matches each filter, in the order of the bits.
-            let divisor_matches = [2, 3, 5, 7, 4].map(|divisor| id.is_multiple_of(divisor));
+            // `job_record` derives the owner, the experiment, the state and the two labels from the
+            // id, modulo these numbers. The first five filters select the remainder 0.
+            let attribute_matches = [2, 3, 5, 7, 4].map(|modulus| id.is_multiple_of(modulus));
             let is_in_period = (401..450).contains(&(id ^ 9));
             let is_in_scope = [2, 3].contains(&(id % 11));
-            let matches = divisor_matches.into_iter().chain([is_in_period, is_in_scope]);
+            // Whether the job matches each filter, in the order of the bits.
+            let matches = attribute_matches.into_iter().chain([is_in_period, is_in_scope]);
             matches.enumerate().all(|(bit, is_match)| is_match || !has_bit(bit))
         };
         let mut expected: Vec<u64> = (3..490).filter(passes_filters).collect();
@@ -211,7 +213,7 @@ fn cursor_skips_known_points_only_in_the_database_that_issued_it() {
 }
 
 #[test]
-fn quota_downsamples_metrics_before_dropping_them_with_a_warning() {
+fn quota_first_downsamples_metrics_and_warns_only_once_it_drops_them() {
     for (job_bytes, user_bytes) in [(8_000, u64::MAX), (u64::MAX, 8_000)] {
         let database = Database::open(None, 1, Quotas { job_bytes, user_bytes }).unwrap();
         let add_metrics =

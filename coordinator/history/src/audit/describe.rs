@@ -329,6 +329,7 @@ fn describe_node_command(state: &State, command: &NodeCommand) -> Option<AuditRe
         NodeCommand::ConfirmDead(node) => node_record("confirm-dead", *node, ""),
         NodeCommand::Remove(node) => node_record("remove", *node, ""),
         NodeCommand::RequestHealthCheck(node) => node_record("check", *node, ""),
+        // A node's history is its incidents, and the expected state of its network links.
         NodeCommand::ForgetHistory { node, forgets_incidents, forgets_links } => {
             let parts =
                 [forgets_incidents.then_some("incidents"), forgets_links.then_some("links")];

@@ -53,9 +53,10 @@ impl ReadTransaction<'_> {
         Ok(summarize(&self.measure_tasks(sources, id)?))
     }
 
-    /// Adds the goodput to `record`, the record of a finished job. Returns a separate goodput
-    /// record for the daily sums, if the job has one. `unstored_records` are not in the database
-    /// yet, and are searched for the usage records of the job's allocations.
+    /// Adds the goodput to `record`, the record of a finished job. Also returns the job's *goodput
+    /// record*, if it has one: a separate record with its contribution to the daily sums.
+    /// `unstored_records` are not in the database yet, and are searched for the usage records of
+    /// the job's allocations.
     pub(crate) fn add_goodput_to_job_record(
         &self,
         sources: GoodputSources<'_>,
@@ -73,9 +74,13 @@ impl ReadTransaction<'_> {
         if let Some(Payload::Job(job_record)) = &mut record.payload {
             job_record.goodput = goodput;
         }
-        let sums_record = self.goodput_record(sources, id, &tasks, unstored_records)?;
+        let goodput_record = self.goodput_record(sources, id, &tasks, unstored_records)?;
         let HistoryRecord { version, cluster_ms, .. } = *record;
-        Ok(sums_record.map(|sums_record| HistoryRecord { version, cluster_ms, ..sums_record }))
+        Ok(goodput_record.map(|goodput_record| HistoryRecord {
+            version,
+            cluster_ms,
+            ..goodput_record
+        }))
     }
 
     fn measure_tasks(&self, sources: GoodputSources<'_>, id: JobId) -> Result<Vec<MeasuredTask>> {
@@ -118,9 +123,9 @@ impl ReadTransaction<'_> {
             matches!(status.phase, TaskPhase::Succeeded | TaskPhase::Failed | TaskPhase::Cancelled)
         });
         let mut attempts = Vec::new();
-        for (index, (_, record)) in entries.iter().enumerate() {
+        for (index, (_, allocation)) in entries.iter().enumerate() {
             let is_final = is_finished && index + 1 == entries.len();
-            attempts.push(self.read_attempt(task, record, is_final)?);
+            attempts.push(self.read_attempt(task, allocation, is_final)?);
         }
         let last_end_wall_ms = attempts.last().and_then(|last| last.end).map(|end| end.at_ms);
         // The tasks of an array finish before their job does.
@@ -131,7 +136,10 @@ impl ReadTransaction<'_> {
         let lifetime = job.submitted_at.wall_ms..until_wall_ms;
         Ok(MeasuredTask {
             timeline: Timeline::of(&Task { lifetime, attempts }),
-            allocations: entries.iter().map(|(id, record)| (*id, record.granted_at)).collect(),
+            allocations: entries
+                .iter()
+                .map(|(id, allocation)| (*id, allocation.granted_at))
+                .collect(),
             has_measured_saves,
         })
     }

@@ -227,7 +227,7 @@ mod tests {
     }
 
     #[test]
-    fn each_job_counts_once_on_the_days_of_the_report_weighted_by_its_gpus() {
+    fn each_job_counts_once_within_the_hours_of_the_report_weighted_by_its_gpus() {
         let database = Database::open(None, /* database_id */ 1, Quotas::default()).unwrap();
         let hour_ms = HOUR_MS as u64;
         let waiting_gpu_hours = |hours: Range<u64>, running_keys: &[&str]| {

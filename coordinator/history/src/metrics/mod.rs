@@ -28,7 +28,7 @@ const COMPACTION_TRIGGER_TAIL_BATCHES: u64 = 64;
 const COMPACTION_TRIGGER_TAIL_BYTES: u64 = 1 << 20;
 /// The bytes charged to a quota for the rows and index entries of a recording.
 const RECORDING_OVERHEAD_BYTES: usize = 256;
-/// How many recordings are downsampled per quota when one batch arrives. If the quota is still
+/// The most recordings that are downsampled per quota when one batch arrives. If the quota is still
 /// exceeded, the next batch triggers more downsampling.
 const DOWNSAMPLES_PER_BATCH_MAX: usize = 8;
 /// A sequence number below those of all batches.

@@ -17,7 +17,7 @@ use yard_proto::v1;
 pub struct TaskKey {
     /// The job's id.
     pub job: u64,
-    /// The task's index.
+    /// The task's position in its job, which may differ from its array index.
     pub task: u32,
 }
 

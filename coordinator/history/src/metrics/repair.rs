@@ -29,7 +29,8 @@ impl ReadTransaction<'_> {
         Ok(self.query_rows(sql, [seq], parse_row)?.pop())
     }
 
-    /// Merges all intact batches of a recording into one record.
+    /// Merges all intact batches of a recording into one record. Another coordinator passes that
+    /// record to `replace_damaged_batches`, to repair the recording.
     pub(crate) fn merged_recording(&self, identity: &MetricBatch) -> Result<Option<HistoryRecord>> {
         let Some((_, recording_id)) = self.find_recording(identity)? else { return Ok(None) };
         let MergedBatches { mut recording, last_batch, .. } =

@@ -9,7 +9,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 
 /// The pause after all expired records have been deleted.
-const EXPIRY_PERIOD: Duration = Duration::from_secs(3_600);
+const EXPIRY_CHECK_PERIOD: Duration = Duration::from_secs(3_600);
 /// How often the size limit is checked. A failed deletion of expired records is retried after the
 /// same time.
 const SIZE_CHECK_PERIOD: Duration = Duration::from_secs(5);
@@ -26,24 +26,24 @@ pub(super) async fn run(history: &History) {
     tokio::join!(expire_records(history), enforce_size_limit(history), scrub(history));
 }
 
-/// Updates the history's health report from the database. Returns whether the database needs to
-/// evict records.
+/// Updates the history's health report from the database. Returns whether the database is over its
+/// size limit and has records that can be evicted.
 pub(super) async fn refresh_health(history: &History) -> bool {
     let store = Arc::clone(&history.store);
     let incarnation = history.incarnation;
     let query = history.read(move |db| {
         let bytes_max = store.update_size_limit(db)?;
-        let needs_eviction = db.needs_eviction(bytes_max)?;
+        let has_evictable_excess = db.needs_eviction(bytes_max)?;
         let used_bytes = db.used_bytes()?;
         let evictions = db.eviction_totals()?;
         let gaps = db.gaps(incarnation)?;
         let mut health = lock(&store.health);
         // A database that is over its limit and cannot evict anything more is *oversized*.
-        health.is_oversized = used_bytes > bytes_max && !needs_eviction;
+        health.is_oversized = used_bytes > bytes_max && !has_evictable_excess;
         health.used_bytes = used_bytes;
         health.evictions = evictions;
         health.gaps = gaps;
-        Ok(needs_eviction)
+        Ok(has_evictable_excess)
     });
     // Ignore the error here: the recorder already reports an unreadable database.
     query.await.unwrap_or(false)
@@ -59,7 +59,7 @@ async fn expire_records(history: &History) {
         match history.write(move |db| db.delete_expired(cutoff_at_ms, is_job_in_state)).await {
             Ok(may_have_more) => {
                 if !may_have_more {
-                    sleep(EXPIRY_PERIOD).await;
+                    sleep(EXPIRY_CHECK_PERIOD).await;
                 }
             }
             Err(_) => sleep(SIZE_CHECK_PERIOD).await,
@@ -72,8 +72,8 @@ async fn expire_records(history: &History) {
 async fn enforce_size_limit(history: &History) {
     let mut next_log_at = Instant::now();
     loop {
-        let needs_eviction = refresh_health(history).await;
-        let needs_write = needs_eviction || history.health().needs_write_probe();
+        let has_evictable_excess = refresh_health(history).await;
+        let needs_write = has_evictable_excess || history.health().needs_write_probe();
         // Every write transaction also evicts, so an empty one is enough. If it succeeds, it also
         // clears an earlier write failure.
         let has_write_succeeded = needs_write && history.write(|_| Ok(())).await.is_ok();
@@ -92,7 +92,7 @@ async fn enforce_size_limit(history: &History) {
                 next_log_at = Instant::now() + EVICTION_LOG_PERIOD;
             }
         }
-        if !(needs_eviction && has_write_succeeded) {
+        if !(has_evictable_excess && has_write_succeeded) {
             sleep(SIZE_CHECK_PERIOD).await;
         }
     }

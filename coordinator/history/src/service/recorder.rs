@@ -246,7 +246,8 @@ impl Recorder {
             db.gaps(incarnation)
         });
         let gaps = write.await?;
-        // `add_gap` does not store a gap that only results from an upgrade.
+        // Earlier versions did not keep the checkpoint up to date, so after an upgrade, recorded
+        // entries can look like a gap. `add_gap` does not store such a gap.
         if let Some(gap) = batch.gap.filter(|gap| gaps.contains(gap)) {
             let entries = gap.log_range;
             tracing::warn!(entries.after, entries.through, "the job history has a gap");
@@ -269,7 +270,7 @@ fn next_batch(
     let mut records = Vec::new();
     let mut gap = None;
     let mut batch_bytes = 0;
-    for step_index in 0..HISTORY_BATCH_ENTRIES_MAX {
+    for read_entry_count in 0..HISTORY_BATCH_ENTRIES_MAX {
         if feed.delivered_index() >= applied_index
             || batch_bytes >= HISTORY_BATCH_BYTES_MAX
             || gap.is_some()
@@ -288,7 +289,7 @@ fn next_batch(
             }
             Ok(Some(FeedStep::Gap(new_gap))) => gap = Some(new_gap),
             Ok(Some(FeedStep::Empty)) => {}
-            Err(error) if step_index == 0 => return Err(io::Error::other(error.to_string())),
+            Err(error) if read_entry_count == 0 => return Err(io::Error::other(error.to_string())),
             // After an error, store the records so far. The next batch reports the error.
             Ok(None) | Err(_) => break,
         }

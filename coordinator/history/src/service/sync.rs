@@ -17,21 +17,22 @@ const SYNC_PERIOD: Duration = Duration::from_secs(5);
 /// A coordinator that is this many pages behind warns that its query results are incomplete.
 const BACKLOG_WARNING_PAGES: usize = 64;
 
-/// Pulls changes from every other coordinator, periodically and on request. `host` is the local
-/// coordinator.
+/// Runs one sync for each coordinator, periodically and on request. For `host`, the local
+/// coordinator, a sync repairs the database's indexes. For any other, it pulls that coordinator's
+/// changes.
 pub(super) async fn run(host: &dyn HostCoordinator) {
     let history = host.history();
-    // Pull concurrently, so that a coordinator that hangs does not delay the others.
-    let mut pulls = FuturesUnordered::new();
-    let mut peers_being_pulled = BTreeSet::new();
+    // Sync concurrently, so that a coordinator that hangs does not delay the others.
+    let mut syncs = FuturesUnordered::new();
+    let mut ids_being_synced = BTreeSet::new();
     let mut ticks = interval(SYNC_PERIOD);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut previous_damaged_count = 0;
     loop {
         tokio::select! {
             biased;
-            Some((id, outcome)) = pulls.next() => {
-                peers_being_pulled.remove(&id);
+            Some((id, outcome)) = syncs.next() => {
+                ids_being_synced.remove(&id);
                 if let Err::<(), String>(error) = outcome {
                     tracing::debug!(%id, error, "cannot copy the job history of a coordinator");
                 }
@@ -45,14 +46,13 @@ pub(super) async fn run(host: &dyn HostCoordinator) {
             tracing::warn!(records = damaged_count, "the job history has damaged records");
         }
         previous_damaged_count = damaged_count;
-        // The peers include this coordinator. It does not pull from itself, and repairs its
-        // database's indexes instead.
+        // The peers include this coordinator.
         for id in history.store.raft.peers().into_keys() {
-            let is_new_pull = peers_being_pulled.insert(id);
-            if !is_new_pull {
+            let is_new_sync = ids_being_synced.insert(id);
+            if !is_new_sync {
                 continue;
             }
-            pulls.push(async move {
+            syncs.push(async move {
                 let outcome =
                     if id == host.id() { reindex(history).await } else { pull(host, id).await };
                 (id, outcome)

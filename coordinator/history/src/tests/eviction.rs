@@ -20,7 +20,7 @@ fn large_job(id: u64) -> HistoryRecord {
 
 /// Metric batches of one job, recorded at `cluster_ms`. As in `job_record`, the owner is the user
 /// `u'0` for an even job id, and `u'1` for an odd one.
-fn metric_batches_with_owner(job: u64, batch_count: u64, cluster_ms: u64) -> Vec<HistoryRecord> {
+fn metric_batches_at(job: u64, batch_count: u64, cluster_ms: u64) -> Vec<HistoryRecord> {
     let mut records = metric_batches(job, /* task */ 0, batch_count);
     for record in &mut records {
         record.cluster_ms = cluster_ms;
@@ -45,8 +45,10 @@ fn evict_two_jobs(database: &Database) {
 #[test]
 fn oldest_jobs_of_the_user_with_the_most_data_are_evicted_first() {
     let jobs = [2, 3, 5, 7, 9].map(large_job);
-    let metrics = [1, 2, 3, 7].map(|job| metric_batches_with_owner(job, 1, 1)).concat();
-    let database = database_with(1, &[&jobs[..], &metrics].concat());
+    let metrics = [1, 2, 3, 7]
+        .map(|job| metric_batches_at(job, /* batch_count */ 1, /* cluster_ms */ 1))
+        .concat();
+    let database = database_with(/* database_id */ 1, &[&jobs[..], &metrics].concat());
     evict_two_jobs(&database);
     assert_eq!(stored_job_ids(&database), [2, 7, 9]);
     assert_eq!(
@@ -74,7 +76,7 @@ fn oldest_jobs_of_the_user_with_the_most_data_are_evicted_first() {
 fn audit_and_usage_are_never_evicted_and_jobs_keep_a_minimum_of_space() {
     let mut records: Vec<HistoryRecord> = (0..5_000).map(audit_record).collect();
     records.extend([usage_record("u", 0, 1.0), large_job(1), large_job(3), large_job(5)]);
-    let database = database_with(1, &records);
+    let database = database_with(/* database_id */ 1, &records);
     database.write(|db| db.evict(300_000, NOW_MS)).unwrap();
     assert!(
         database.read(|db| Ok(db.used_bytes()? > 300_000 && !db.needs_eviction(300_000)?)).unwrap()
@@ -86,9 +88,11 @@ fn audit_and_usage_are_never_evicted_and_jobs_keep_a_minimum_of_space() {
 
 #[test]
 fn evicted_records_do_not_return_from_a_peer_that_keeps_them() {
-    let records = [&[1, 3, 5, 7].map(large_job)[..], &metric_batches_with_owner(1, 1, 1)].concat();
-    let evicting_db = database_with(1, &records);
-    let peer_db = database_with(2, &records);
+    let metrics =
+        metric_batches_at(/* job */ 1, /* batch_count */ 1, /* cluster_ms */ 1);
+    let records = [&[1, 3, 5, 7].map(large_job)[..], &metrics].concat();
+    let evicting_db = database_with(/* database_id */ 1, &records);
+    let peer_db = database_with(/* database_id */ 2, &records);
     evict_two_jobs(&evicting_db);
     let sent_per_round = [(); 3]
         .map(|()| copy_changes(&evicting_db, &peer_db) + copy_changes(&peer_db, &evicting_db));
@@ -100,7 +104,7 @@ fn evicted_records_do_not_return_from_a_peer_that_keeps_them() {
     assert!(read_metrics(&evicting_db, 1, NO_CURSOR).series.is_empty());
     assert_eq!(read_metrics(&peer_db, 1, NO_CURSOR).warnings, [""; 0]);
 
-    let new_peer = database_with(3, &[]);
+    let new_peer = database_with(/* database_id */ 3, &[]);
     copy_changes(&evicting_db, &new_peer);
     let absence = new_peer.read(|db| db.absence_reason(JobId(1), &ALL_WORKSPACES)).unwrap();
     assert_eq!(absence, Some(AbsenceReason::Evicted));
@@ -108,9 +112,12 @@ fn evicted_records_do_not_return_from_a_peer_that_keeps_them() {
 
 #[test]
 fn a_running_job_can_store_new_metrics_after_an_eviction() {
-    let database = database_with(1, &metric_batches_with_owner(1, 2, 1));
+    let old_batches =
+        metric_batches_at(/* job */ 1, /* batch_count */ 2, /* cluster_ms */ 1);
+    let database = database_with(/* database_id */ 1, &old_batches);
     database.write(|db| db.evict(/* bytes_max */ 1, NOW_MS)).unwrap();
-    database.write(|db| db.put(&metric_batches_with_owner(1, 3, NOW_MS + 1)[2..])).unwrap();
+    let later_batches = metric_batches_at(/* job */ 1, /* batch_count */ 3, NOW_MS + 1);
+    database.write(|db| db.put(&later_batches[2..])).unwrap();
     let response = read_metrics(&database, 1, NO_CURSOR);
     assert_eq!(response.series[0].points.len(), 10);
     assert!(response.warnings[0].contains("evicted"));

@@ -2,7 +2,8 @@
 //! that are computed from both.
 //!
 //! A record has *lines* of amounts, each for one pool, one GPU model and a period within one day in
-//! UTC. Its *scope* identifies its workspace, by id and name.
+//! UTC. A line may also have *waits*: the times that attempts waited for their resources. A
+//! record's *scope* identifies its workspace, by id and name.
 
 mod query;
 mod record;
@@ -109,11 +110,11 @@ fn amount_columns(amounts: &mut UsageAmounts) -> [&mut f64; 7] {
 
 /// The name under which a usage line is summed for a grouping, such as its owner or its pool.
 pub(crate) fn group_name<'a>(
-    group: UsageGroup,
+    grouping: UsageGroup,
     record: &'a UsageRecord,
     line: &'a UsageLine,
 ) -> &'a str {
-    match group {
+    match grouping {
         UsageGroup::Unspecified | UsageGroup::Owner => &record.owner,
         UsageGroup::Workspace => workspace_name(&record.scope),
         UsageGroup::Queue => &record.queue,
@@ -136,12 +137,12 @@ impl WriteTransaction<'_> {
         for line in &record.lines {
             let amounts = amount_columns(&mut line.amounts.unwrap_or_default())
                 .map(|amount| *amount * f64::from(sign));
-            for group in GROUPINGS {
+            for grouping in GROUPINGS {
                 let key = params![
-                    group as i32,
+                    grouping as i32,
                     line.day,
                     record.scope,
-                    group_name(group, record, line),
+                    group_name(grouping, record, line),
                     line.gpu_model
                 ];
                 let mut values = [key, params![sign]].concat();

@@ -22,8 +22,9 @@ use std::ops::Range;
 use yard_proto::internal::{HistoryRecord, UsageLine, UsageRecord};
 use yard_proto::v1::{UsageGroup, UsageReportRow, WaitTimes};
 
-/// The number of key columns that precede the amounts in a query of daily sums: the day, the scope
-/// (the workspace, as `ID/NAME`), the name and the GPU model.
+/// The number of key columns that precede the amounts in a query of daily sums: `day`, `scope` (the
+/// workspace, as `ID/NAME`), `name` (the value of the other key, such as an owner's name) and
+/// `model` (the GPU model).
 const KEY_COLUMN_COUNT: usize = 4;
 
 impl ReadTransaction<'_> {
@@ -37,7 +38,7 @@ impl ReadTransaction<'_> {
         let mut report = Report { query, rows: BTreeMap::new() };
         let period = query.whole_period();
         let days = period.start / DAY_MS..period.end.div_ceil(DAY_MS);
-        if let Some(grouping) = summed_grouping(&query.groups) {
+        if let Some(grouping) = daily_sums_grouping(&query.groups) {
             self.add_daily_sums(&mut report, grouping, &days)?;
             for day in divided_days(query) {
                 self.add_stored_records(&mut report, &(day..day + 1))?;
@@ -113,13 +114,14 @@ impl ReadTransaction<'_> {
     }
 }
 
-/// The grouping of the stored daily sums from which a report with these keys can be computed.
-/// Returns `None` if there is more than one key other than the workspace and the day.
-fn summed_grouping(groups: &[UsageGroup]) -> Option<UsageGroup> {
-    let mut other_groups =
-        groups.iter().filter(|group| ![UsageGroup::Workspace, UsageGroup::Day].contains(group));
-    let grouping = other_groups.next().copied().unwrap_or(UsageGroup::Workspace);
-    other_groups.next().is_none().then_some(grouping)
+/// Chooses the stored daily sums for a report that is grouped by `keys`. Returns the key by which
+/// those sums are grouped, or `None` if `keys` has more than one key other than the workspace and
+/// the day.
+fn daily_sums_grouping(keys: &[UsageGroup]) -> Option<UsageGroup> {
+    let mut other_keys =
+        keys.iter().filter(|key| ![UsageGroup::Workspace, UsageGroup::Day].contains(key));
+    let grouping = other_keys.next().copied().unwrap_or(UsageGroup::Workspace);
+    other_keys.next().is_none().then_some(grouping)
 }
 
 /// The days in UTC on which a period starts or ends at a time other than midnight.
@@ -169,7 +171,7 @@ impl Report<'_> {
     fn row_of_daily_sums(&mut self, sums: &Row<'_>) -> Result<Option<&mut UsageReportRow>> {
         let day = day_span(sums.get(0)?);
         let scope: String = sums.get(1)?;
-        let name: String = sums.get(2)?;
+        let other_key_value: String = sums.get(2)?;
         let first_part = self.query.split(day.clone()).next();
         let Some((period_index, _)) =
             first_part.filter(|(_, part)| *part == day && self.query.scopes.contains(&scope))
@@ -177,7 +179,11 @@ impl Report<'_> {
             return Ok(None);
         };
         let name_of = |group| {
-            if group == UsageGroup::Workspace { workspace_name(&scope) } else { name.as_str() }
+            if group == UsageGroup::Workspace {
+                workspace_name(&scope)
+            } else {
+                other_key_value.as_str()
+            }
         };
         Ok(Some(self.row(period_index, name_of, sums.get(3)?)))
     }

@@ -114,7 +114,7 @@ fn a_job_is_split_at_the_days_of_the_caller() {
 }
 
 #[test]
-fn usage_without_times_counts_once_and_is_marked_as_rounded_if_its_day_is_split() {
+fn usage_without_times_counts_at_noon_and_is_marked_as_rounded_if_its_day_is_split() {
     let database = database_with(&[record_without_times()]);
     let minutes_and_is_rounded = |period| {
         let rows = report(&database, &request(&[Owner], period));
@@ -122,8 +122,8 @@ fn usage_without_times_counts_once_and_is_marked_as_rounded_if_its_day_is_split(
     };
     let split_at = |wall_ms| [0..wall_ms, wall_ms..u64::MAX].map(minutes_and_is_rounded);
     assert_eq!(split_at(DAY_MS), [None, Some((120, false))]);
-    assert_eq!(split_at(DAY_MS + 480 * MINUTE_MS), [Some((0, true)), Some((120, true))]);
-    assert_eq!(split_at(DAY_MS + 1_110 * MINUTE_MS), [Some((120, true)), Some((0, true))]);
+    assert_eq!(split_at(DAY_MS + 8 * 60 * MINUTE_MS), [Some((0, true)), Some((120, true))]);
+    assert_eq!(split_at(DAY_MS + (18 * 60 + 30) * MINUTE_MS), [Some((120, true)), Some((0, true))]);
 }
 
 #[test]
