@@ -34,8 +34,8 @@ pub const ATTEMPTS_PAGE_BYTES: usize = 1 << 20;
 /// Size of the watchdog's evidence in all records. Beyond this, the evidence of the oldest records
 /// is dropped; their hangs and diagnoses remain.
 pub const ATTEMPT_EVIDENCE_BYTES_MAX: usize = 8 << 20;
-/// Number of tasks of one allocation whose watchdog findings are kept. Beyond this, the findings of
-/// the task with the lowest index are dropped.
+/// Number of tasks of one allocation for which the watchdog's conclusions are kept. Beyond this,
+/// the conclusions about the task with the lowest index are dropped.
 pub const ALLOCATION_FINDINGS_MAX: usize = 8;
 const _: () = assert!(ATTEMPT_EVIDENCE_BYTES_MAX as u64 <= ATTEMPT_JOURNAL_BYTES_MAX / 8);
 /// Free disk space below which the attempt journal is not written.
@@ -56,9 +56,10 @@ pub const CODE_READERS_MAX: usize = 8;
 pub const CODE_DIRECT_READERS_MAX: usize = 2;
 /// Number of nodes that are redirected to fetch the same code from any one other node.
 pub const CODE_READERS_PER_NODE_MAX: usize = 2;
-/// Total size of the code bundles on a coordinator. Output copies have a separate limit of the same
-/// size. Beyond either limit, unused bundles are evicted, starting with those of the user who
-/// stores the most. If that does not free enough space, uploads are refused.
+/// Total size of the bundles of one kind on a coordinator. Code and output copies are counted
+/// separately, for this limit and for the five that follow. Beyond the limit, unused bundles are
+/// evicted, starting with those of the user who stores the most. If that does not free enough
+/// space, uploads are refused.
 pub const BUNDLES_BYTES_MAX: u64 = 16 << 30;
 /// Total size of one owner's bundles: a quarter of [`BUNDLES_BYTES_MAX`].
 pub const BUNDLES_PER_OWNER_BYTES_MAX: u64 = BUNDLES_BYTES_MAX / 4;

@@ -20,7 +20,8 @@ pub struct AttemptActivity {
     /// first few and the latest ones are kept.
     #[n(0)]
     pub checkpoints: Vec<ReportedCheckpoint>,
-    /// The highest step from which a later attempt can resume.
+    /// The highest step of a *published* checkpoint: one from which a later attempt can resume. A
+    /// reported checkpoint may be published only later: a managed one must first become safe.
     #[n(1)]
     pub published_step: Option<u64>,
     /// The periods in which the attempt was reported as hung or stalled, oldest first.
@@ -117,6 +118,7 @@ impl AttemptActivity {
 }
 
 impl AllocationRecord {
+    /// Whether the allocation's chain has a single task. Each link of a chain is a range of tasks.
     pub(super) fn has_one_task(&self) -> bool {
         matches!(self.links[..], [link] if link.tasks.len == 1)
     }
@@ -152,8 +154,8 @@ impl AllocationRecord {
 }
 
 impl HistoryTables {
-    /// Records an event that reports a published checkpoint, a change of a hang, or a lost node.
-    /// Ignores other events.
+    /// Records an event that reports a published checkpoint (`CheckpointRecorded`), a change of a
+    /// hang, or a lost node. Ignores other events.
     pub(super) fn record_activity_event(&mut self, event: &Event, stamp: Stamp) {
         if let Event::CheckpointRecorded { job, task, attempt, step } = *event
             && let Some(activity) = self.activity_to_change(job, task, attempt)

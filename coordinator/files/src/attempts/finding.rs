@@ -9,10 +9,10 @@ use yard_common::id::TaskIndex;
 use yard_core::command::Stamp;
 use yard_core::watchdog::{Conclusion, Diagnosis, Hang, WatchdogCommand};
 
-/// What the watchdog concluded about one attempt.
+/// All conclusions of the watchdog about one attempt, combined.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct WatchdogFinding {
-    /// The hang from which the attempt did not recover.
+    /// The attempt's latest hang. It is cleared if the attempt recovers.
     #[n(0)]
     pub hang: Option<Hang>,
     /// Why the attempt failed, from its logs and stacks.

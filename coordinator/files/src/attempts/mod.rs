@@ -6,8 +6,7 @@
 //! records are evicted.
 //!
 //! There is one *record* per allocation. An *entry* is a record together with its allocation id. A
-//! *link* is a range of an allocation's tasks that have the same attempt number. A *gap* is an
-//! occasion on which this coordinator may have missed data that other coordinators have recorded.
+//! *link* is a range of an allocation's tasks that have the same attempt number.
 
 mod activity;
 mod finding;
@@ -44,8 +43,9 @@ use yard_core::watchdog::{Conclusion, WatchdogCommand};
 #[derive(Default)]
 pub struct AttemptHistory {
     tables: Mutex<HistoryTables>,
-    /// Counts the gaps since this coordinator started.
-    gap_count_tx: watch::Sender<u64>,
+    /// How often since its start this coordinator may have missed data that other coordinators have
+    /// recorded.
+    missed_data_count_tx: watch::Sender<u64>,
 }
 
 /// The records, and the indexes over them.
@@ -90,8 +90,8 @@ impl AttemptHistory {
     }
 
     /// Aligns the history with `state` after a start or after missed log entries. Drops the records
-    /// of jobs that are not in the state, adds records for its current allocations, and signals a
-    /// gap.
+    /// of jobs that are not in the state, adds records for its current allocations, and signals
+    /// that data may have been missed.
     pub fn resync_with_state(&self, state: &State) {
         let mut tables = self.lock();
         let is_absent = |job: &&JobId| state.jobs.get(**job).is_none();
@@ -113,13 +113,13 @@ impl AttemptHistory {
             }
         }
         drop(tables);
-        self.gap_count_tx.send_modify(|gap_count| *gap_count += 1);
+        self.missed_data_count_tx.send_modify(|count| *count += 1);
     }
 
-    /// Watches the number of gaps. After each one, the missing records should be fetched from the
-    /// other coordinators.
+    /// Watches how often this coordinator may have missed data. After each increase, the missing
+    /// records should be fetched from the other coordinators.
     pub fn watch_gaps(&self) -> watch::Receiver<u64> {
-        self.gap_count_tx.subscribe()
+        self.missed_data_count_tx.subscribe()
     }
 
     /// Merges records from another coordinator or a backup. Events that only the local record has
@@ -182,7 +182,8 @@ impl AttemptHistory {
         }
     }
 
-    /// Marks an allocation whose job saves files, so that its record is retained longer.
+    /// Marks an allocation whose job saves result files (outputs, or writes to remote volumes), so
+    /// that its record is retained longer.
     pub fn mark_as_saving_results(&self, id: AllocationId) {
         let mut tables = self.lock();
         if let Some(record) = tables.records.get(&id).filter(|record| !record.saves_files).cloned()
@@ -191,15 +192,15 @@ impl AttemptHistory {
         }
     }
 
-    /// Records the names of an allocation's nodes. Signals a gap if a name is missing because its
-    /// node has already left the state.
+    /// Records the names of an allocation's nodes. Signals missed data if a name is missing because
+    /// its node has already left the state.
     pub fn record_node_names(&self, id: AllocationId, state: &State) {
         let mut tables = self.lock();
         let Some(record) = tables.records.get_mut(&id) else { return };
         record.node_names.record_from_state(state, &record.assignments);
         if !record.assignments.iter().all(|(node, _)| record.node_names.contains(*node)) {
             tables.latest_with_missing_names = Some(id);
-            self.gap_count_tx.send_modify(|gap_count| *gap_count += 1);
+            self.missed_data_count_tx.send_modify(|count| *count += 1);
         }
     }
 

@@ -280,8 +280,9 @@ impl AllocationRecord {
                     local_rank: None,
                     cause: ExitCause::NodeLost,
                 };
-                // A linear search is enough, since the list stays short: a gang has one link, and a
-                // chain has one assignment.
+                // A linear search is enough, since `failures` stays short. It grows with the number
+                // of assignments times the number of links, and one of those is always 1: a
+                // multi-node gang has one link, and a chain has one assignment.
                 if !self.failures.contains(&failure) {
                     self.failures.push(failure);
                 }

@@ -301,7 +301,8 @@ fn merge_puts_remote_events_before_local_ones() {
         attempt_ends: vec![end(0, 15)],
         ..record_with_nodes(1)
     };
-    // This coordinator began from a snapshot, which lacks the start of task 1.
+    // This coordinator began from a snapshot that was taken while task 1 ran. So its record lacks
+    // task 0 and the start of task 1, and its `granted_at` is too late.
     let our_record = AllocationRecord {
         links: vec![link(1), link(2)],
         attempt_starts: vec![start(2, 30)],

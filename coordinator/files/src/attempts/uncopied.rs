@@ -43,7 +43,7 @@ pub struct UncopiedData {
     /// Whether the attempt succeeded.
     is_successful: bool,
     /// Whether the same output or logs have an intact copy from another node of the gang.
-    is_partly_copied: bool,
+    has_copy_from_other_node: bool,
 }
 
 impl UncopiedData {
@@ -66,7 +66,7 @@ impl UncopiedData {
     /// each output, as is usual. So it is false if another node's files have a copy.
     #[must_use]
     pub fn is_expected_assuming_one_writer(&self) -> bool {
-        self.is_expected_on_node() && !self.is_partly_copied
+        self.is_expected_on_node() && !self.has_copy_from_other_node
     }
 }
 
@@ -163,7 +163,7 @@ fn find_uncopied_among(
                     };
                     let mut labels: Vec<CopyLabel> = nodes.iter().map(label_on_node).collect();
                     labels.retain(|label| !copies.intact.contains(label));
-                    let is_partly_copied = labels.len() < nodes.len();
+                    let has_copy_from_other_node = labels.len() < nodes.len();
                     labels.retain(|label| scope.node.is_none_or(|node| node == label.node));
                     for label in labels {
                         if name == EVACUATED_LOGS_OUTPUT_NAME {
@@ -179,7 +179,7 @@ fn find_uncopied_among(
                             is_damaged,
                             predates_restore,
                             is_successful,
-                            is_partly_copied,
+                            has_copy_from_other_node,
                         });
                     }
                 }

@@ -103,10 +103,11 @@ fn extract_copy(
     let archive_header =
         Manifest::stream_prefix(&read_manifest_bytes(path, list_offset, list_content_id)?);
     let mut file = fs::File::open(path)?;
-    file.seek(SeekFrom::Start(list_offset + list_content_id.len))?;
+    let list_len = list_content_id.len;
+    file.seek(SeekFrom::Start(list_offset + list_len))?;
     let file_entries = &summary.content_offsets[1..];
     let data_len =
-        file_entries.iter().fold(0, |sum: u64, (content_id, _)| sum.saturating_add(content_id.len));
+        file_entries.iter().fold(0, |sum: u64, (content, _)| sum.saturating_add(content.len));
     unpack(
         archive_header.as_slice().chain(BufReader::new(file).take(data_len)),
         destination,

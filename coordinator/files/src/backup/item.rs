@@ -1,5 +1,5 @@
-//! The items of a backup (code bundles, output copies and log replicas), and the summary that lists
-//! them.
+//! The items of a backup (code bundles, copies and log replicas), and the summary that lists them.
+//! A *copy* holds an output, a part of a checkpoint, batch scoring data, or evacuated logs.
 
 use super::losses::{DataKind, Losses};
 use crate::bundles::{CopyLabel, EvacuationRetention};
@@ -82,7 +82,7 @@ pub struct BackupSummary {
     pub database_page_count: u32,
 }
 
-/// The header of a code bundle or an output copy. The data of its files follows it in the backup.
+/// The header of a code bundle or a copy. The data of its files follows it in the backup.
 #[derive(Clone, Debug, Encode, Decode)]
 pub(super) struct BundleHeader {
     #[n(0)]
@@ -91,7 +91,7 @@ pub(super) struct BundleHeader {
     /// that an earlier bundle of the same owner has.
     #[n(1)]
     pub(super) contents: Vec<ContentId>,
-    /// Identifies an output copy. `None` for code.
+    /// Identifies a copy. `None` for code.
     #[n(2)]
     pub(super) label: Option<CopyLabel>,
     /// Present for an evacuated copy, which must not be evicted.

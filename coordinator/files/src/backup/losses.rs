@@ -69,8 +69,8 @@ pub struct Losses(JobsByKindAndCause);
 type JobsByKindAndCause = BTreeMap<(DataKind, String), BTreeSet<JobId>>;
 
 /// A backup stores lost checkpoints as [`DataKind::Other`], with this prefix before the cause.
-/// Earlier versions cannot decode [`DataKind::Checkpoints`], and would treat a summary that
-/// contains it as damaged.
+/// Earlier versions cannot decode [`DataKind::Checkpoints`], and would treat the backup's summary
+/// of its contents and losses as damaged.
 const CHECKPOINT_CAUSE_PREFIX: &str = "checkpoints: ";
 
 /// One group of losses. Displays as `code of jobs 3-5, 9: CAUSE`.

@@ -292,9 +292,10 @@ where
     }
 }
 
-fn damage_error(outcome: &ReadOutcome, part_name: &str) -> BackupError {
+/// `detail` ends the error's message. It names the affected part, or says what is wrong.
+fn damage_error(outcome: &ReadOutcome, detail: &str) -> BackupError {
     match outcome {
-        ReadOutcome::Truncated => BackupError::Truncated { part: part_name.into() },
-        _ => BackupError::Damaged { part: part_name.into() },
+        ReadOutcome::Truncated => BackupError::Truncated { part: detail.into() },
+        _ => BackupError::Damaged { part: detail.into() },
     }
 }

@@ -28,14 +28,14 @@ pub struct Report {
     pub secret_count: u64,
     /// The offset of the first damage in the file.
     pub first_damage_offset: Option<u64>,
-    /// Data that should be present but is not. If there is any, the backup or restore is
-    /// incomplete.
+    /// Data that should be present but is not. If there is any, the backup or restore is not
+    /// intact.
     pub missing: Losses,
     /// Data whose absence is expected: it was left out on request, the coordinators were free to
     /// evict it, or the backup has an earlier format.
     pub omitted: Losses,
     /// Whether `omitted` includes data that was left out because the client or a coordinator ran
-    /// too old a version.
+    /// too old a version. The backup or restore is then incomplete, even if it is intact.
     pub is_limited_by_version: bool,
 }
 
@@ -167,8 +167,9 @@ impl Report {
             let Some(job) = key.job() else { continue };
             let is_recovered = outcomes.intact_items.contains(key);
             *is_fully_recovered.entry((key.data_kind(), job)).or_insert(true) &= is_recovered;
-            // The backups of earlier versions list the loss of batch scoring data as logs. That
-            // entry must stay for a lost batch, unless the job's entry for outputs covers the loss.
+            // The backups of earlier versions list lost batch scoring data under logs instead of
+            // outputs. While that data is still lost, keep the job listed under missing logs,
+            // unless the backup also lists it under missing outputs.
             if matches!(key, ItemKey::Copy(label) if label.is_batch_copy()) {
                 *is_fully_recovered.entry((DataKind::Logs, job)).or_insert(true) &=
                     is_recovered || summary.unreadable.contains(DataKind::Outputs, job);
@@ -190,8 +191,8 @@ impl Report {
         let has_no_code = self.code_count == 0 && outcomes.failed_items.is_empty();
         let is_omitted = match read_result.format {
             Some(FORMAT_WITHOUT_CODE) => true,
-            // This format may include code, but does not record whether code was requested. If an
-            // intact backup has none, assume that it was left out.
+            // This older format may include code, but does not record whether code was requested.
+            // If an intact backup has none, assume that it was left out.
             Some(FORMAT_WITH_KEYS) => has_no_code && self.is_intact(),
             _ => summary.omits_code,
         };

@@ -86,6 +86,10 @@ pub(super) struct ItemWriter<'a> {
 /// can be tried. An outer error fails the backup.
 type CopyResult = io::Result<Result<(), FetchError>>;
 
+/// The result of writing an item. An inner error means that the item is missing from the backup,
+/// and has the error of each coordinator that was tried. An outer error fails the backup.
+type WriteResult = io::Result<Result<(), Vec<(MemberId, FetchError)>>>;
+
 impl<'a> ItemWriter<'a> {
     /// Creates a writer that adds its outcomes to `summary`.
     pub(super) fn new(fetch: &'a mut FetchFn<'a>, summary: BackupSummary) -> ItemWriter<'a> {
@@ -101,11 +105,11 @@ impl<'a> ItemWriter<'a> {
         writer: &mut Writer<'_>,
         item: &PlannedItem,
     ) -> io::Result<()> {
-        let failures_if_unwritten = match &item.key {
+        let write_result = match &item.key {
             ItemKey::Log(_, stream) => self.write_log(writer, item, stream)?,
             ItemKey::Code(..) | ItemKey::Copy(_) => self.write_bundle(writer, item)?,
         };
-        let Some(failures) = failures_if_unwritten else {
+        let Err(failures) = write_result else {
             self.summary.items.insert(item.key.clone());
             return Ok(());
         };
@@ -125,13 +129,8 @@ impl<'a> ItemWriter<'a> {
         Ok(())
     }
 
-    /// Writes a code bundle or an output copy. Returns `None` on success, and otherwise the error
-    /// of each coordinator that was tried.
-    fn write_bundle(
-        &mut self,
-        writer: &mut Writer<'_>,
-        item: &PlannedItem,
-    ) -> io::Result<Option<Vec<(MemberId, FetchError)>>> {
+    /// Writes a code bundle or an output copy.
+    fn write_bundle(&mut self, writer: &mut Writer<'_>, item: &PlannedItem) -> WriteResult {
         let mut failures = Vec::new();
         for source in &item.sources {
             // Readers of the earlier backup formats cannot skip a partly written item. So for those
@@ -143,14 +142,14 @@ impl<'a> ItemWriter<'a> {
                 continue;
             }
             match self.copy_bundle(Some(&mut *writer), item, *source)? {
-                Ok(()) => return Ok(None),
+                Ok(()) => return Ok(Ok(())),
                 Err(error) => failures.push((*source, error)),
             }
             if is_legacy_format {
                 break;
             }
         }
-        Ok(Some(failures))
+        Ok(Err(failures))
     }
 
     /// Copies a bundle from one coordinator. If `writer` is `None`, only verifies the bundle. The
@@ -187,7 +186,8 @@ impl<'a> ItemWriter<'a> {
         // The first entry is the file list, which was checked when it was read.
         let mut verifier = ContentVerifier::new(&header.contents[1..]);
         if let Some(writer) = &mut writer {
-            // The mark before this part is where a reader can resume after damage.
+            // This call also writes a mark before the part. After damage, a reader can resume at
+            // the next mark.
             writer.write_marked_part(PartKind::BundleHeader, &header)?;
         }
         let mut write_data = |data: &[u8]| match &mut writer {
@@ -224,14 +224,14 @@ impl<'a> ItemWriter<'a> {
         Ok(Ok(()))
     }
 
-    /// Writes a log replica. Returns `None` on success, and otherwise the error of each
-    /// coordinator. Replicas of one stream can differ in length, so the longest one is written.
+    /// Writes a log replica. Replicas of one stream can differ in length, so the longest one is
+    /// written.
     fn write_log(
         &mut self,
         writer: &mut Writer<'_>,
         item: &PlannedItem,
         stream: &str,
-    ) -> io::Result<Option<Vec<(MemberId, FetchError)>>> {
+    ) -> WriteResult {
         let mut failures = Vec::new();
         let mut replicas = Vec::new();
         for source in &item.sources {
@@ -247,7 +247,7 @@ impl<'a> ItemWriter<'a> {
             (end_offset, stored_bytes, end.is_some())
         };
         let Some(Replica { pieces, end }) = replicas.into_iter().max_by_key(completeness) else {
-            return Ok(Some(failures));
+            return Ok(Err(failures));
         };
         let pieces =
             pieces.into_iter().map(|(offset, data)| (offset, data.to_vec().into())).collect();
@@ -255,7 +255,7 @@ impl<'a> ItemWriter<'a> {
             PartKind::Log,
             &BackedUpLogReplica { stream: stream.into(), pieces, end },
         )?;
-        Ok(None)
+        Ok(Ok(()))
     }
 
     fn read_log(&mut self, key: &ItemKey, source: MemberId) -> Result<Replica, FetchError> {

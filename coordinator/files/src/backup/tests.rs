@@ -210,11 +210,10 @@ async fn damaged_copy_is_read_from_another_coordinator() {
                 ReadOutcome::Part(kind, _) => Some(kind),
                 _ => None,
             });
-            assert_eq!(
-                part_kinds.filter(|kind| *kind != PartKind::BundleData).count(),
-                2,
-                "no bundle was abandoned"
-            );
+            // Apart from its data, each bundle has one header. A bundle that was started from a
+            // damaged copy, and then written again, would have two.
+            let header_count = part_kinds.filter(|kind| *kind != PartKind::BundleData).count();
+            assert_eq!(header_count, code_item_count, "each bundle is written once");
         }
     }
 }

@@ -7,8 +7,8 @@
 //! ```text
 //!   PREFIX/CLUSTER/objects/NAME/00000000, ...   the chunks of an object
 //!   PREFIX/CLUSTER/objects/NAME/damaged         marks an object in which a read has found damage
-//!   PREFIX/CLUSTER/backups/ID                   a pin: the names of the objects of a backup
-//!   PREFIX/CLUSTER/incarnations/NUMBER          dates an incarnation's first garbage collection
+//!   PREFIX/CLUSTER/backups/ID                   lists a backup's objects, so that they are kept
+//!   PREFIX/CLUSTER/incarnations/NUMBER          marks an incarnation's first garbage collection
 //!   PREFIX/CLUSTER/checks/COORDINATOR           written to check a coordinator's access
 //! ```
 //!
@@ -103,7 +103,8 @@ pub fn object_name(
 }
 
 impl BucketError {
-    /// The cause of a failed read of a copy, if the bucket is at fault and not the data.
+    /// The bucket error that caused a failed read of a copy. `None` if the cause is no bucket
+    /// error, or if the data is damaged.
     #[must_use]
     pub fn temporary_cause_of(read_error: &std::io::Error) -> Option<&BucketError> {
         let cause = read_error.get_ref()?.downcast_ref::<BucketError>()?;

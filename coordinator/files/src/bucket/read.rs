@@ -46,8 +46,8 @@ impl Bucket {
         lock(&self.block_cache.0).clear();
     }
 
-    /// Reads the next bytes at `offset`, which must be within the object. `checksums` has the
-    /// little-endian CRC-32 of each block.
+    /// Reads from `offset` to the end of its block, but at most `BUNDLE_READ_BYTES_MAX` bytes.
+    /// `offset` must be within the object. `checksums` has the little-endian CRC-32 of each block.
     pub(crate) async fn read_piece(
         &self,
         object: &BucketObject,
@@ -74,8 +74,9 @@ impl Bucket {
         let start = offset % BUCKET_CHUNK_BYTES;
         let data = match self.client().await?.get_range(&path, start..start + len).await {
             Ok(data) => data,
-            // The error does not prove damage: a missing bucket has the same status as a missing
-            // chunk. So `is_intact` lists the chunks, which fails if the bucket is missing.
+            // The error does not prove damage: a missing bucket causes the same HTTP status as a
+            // missing chunk. So `is_intact` lists the chunks. If the bucket is missing, the listing
+            // fails too, and `?` returns that error.
             Err(error) if self.is_intact(object).await? => return Err(self.request_error(&error)),
             Err(_) => return Err(BucketError::Damaged(object.name.clone())),
         };

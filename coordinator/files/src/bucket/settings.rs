@@ -50,7 +50,8 @@ pub(super) enum Service {
 }
 
 impl BucketSettings {
-    /// Reads the table. Returns `None` if it names no bucket, or is invalid.
+    /// Reads the table, and reports its problems to `section`. Returns `None` if `url` or
+    /// `credentials_file` is missing or invalid. Other problems do not prevent a result.
     pub fn from_section(section: &mut Section<'_>) -> Option<BucketSettings> {
         section.describe_next_key(
             "Bucket for checkpoints and large outputs; the same on all coordinators",

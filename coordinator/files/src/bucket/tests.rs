@@ -12,16 +12,18 @@ fn parse(text: &str) -> Result<Option<BucketSettings>, ConfigError> {
 
 #[test]
 fn deletion_depends_on_the_age_and_the_incarnation_of_an_object() {
-    let name = |number| object_name(Incarnation(number), WorkspaceId(1), JobId(7), &[3; 32]);
+    let object_from_incarnation =
+        |incarnation| object_name(Incarnation(incarnation), WorkspaceId(1), JobId(7), &[3; 32]);
+    let [earlier_object, current_object, later_object] = [1, 2, 3].map(object_from_incarnation);
     let rule =
         DeletionRule { incarnation: Incarnation(2), incarnation_age_ms: 0, delete_after_ms: 100 };
-    assert!(rule.permits(&name(2), 100));
-    assert!(!rule.permits(&name(2), 99), "its upload may be in progress");
-    assert!(!rule.permits(&name(1), u64::MAX));
+    assert!(rule.permits(&current_object, /* age_ms */ 100));
+    assert!(!rule.permits(&current_object, /* age_ms */ 99), "its upload may be in progress");
+    assert!(!rule.permits(&earlier_object, /* age_ms */ u64::MAX));
     let later_rule = DeletionRule { incarnation_age_ms: BUCKET_RESTORE_GRACE_MS, ..rule };
-    assert!(later_rule.permits(&name(1), 100));
-    assert!(!later_rule.permits(&name(3), u64::MAX));
-    assert!(!later_rule.permits("images-of-someone-else", u64::MAX));
+    assert!(later_rule.permits(&earlier_object, /* age_ms */ 100));
+    assert!(!later_rule.permits(&later_object, /* age_ms */ u64::MAX));
+    assert!(!later_rule.permits("images-of-someone-else", /* age_ms */ u64::MAX));
 }
 
 #[test]

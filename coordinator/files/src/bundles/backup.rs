@@ -22,8 +22,8 @@ impl BundleStore {
     }
 }
 
-/// A bundle's owner, label and file offsets, read directly from its file without the in-memory
-/// index.
+/// A bundle's owner, label and content offsets. They are read directly from disk, without the
+/// in-memory index.
 pub(crate) struct BundleSummary {
     /// The user to whom the bundle's files belong.
     pub(crate) owner: PrincipalId,

@@ -1,6 +1,9 @@
-//! Finds and reads copies of job outputs. Each copy is one bundle, which shares no data with other
-//! bundles. A copy is identified by its *label*: job, task, attempt, node and output name. Its
-//! *file list* is an encoded [`Manifest`].
+//! Finds, reads and removes *copies*, and checks that a new one fits. A copy holds a job's output,
+//! its evacuated logs, a part of a checkpoint, or batch scoring data.
+//!
+//! Each copy is one bundle, which shares no data with other bundles. A copy is identified by its
+//! *label*: job, task, attempt, node and name. Its *file list* is an encoded [`Manifest`]. The
+//! `used_at_ms` of its bundle is the time at which the copy was first stored, not of its last use.
 //!
 //! An *evacuated* copy comes from a node that is deleted or about to be. Its
 //! [`EvacuationRetention`] protects it from eviction, and holds its expiry and its *version*: the
@@ -29,10 +32,10 @@ use yard_runtime::digest::Hash;
 /// The number of copies that are listed or removed each time the index is locked.
 const COPIES_PER_LOCK_MAX: usize = 256;
 
-/// Describes an intact output copy, for the coordinator's inventory.
+/// Describes an intact copy, for the coordinator's inventory.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct StoredCopy {
-    /// Identifies the output.
+    /// Identifies the copy.
     #[n(0)]
     pub label: CopyLabel,
     /// The owner of the job.
@@ -76,7 +79,7 @@ impl Index {
         bundles.filter_map(|bundle| Some((bundle, bundle.copy.as_ref()?)))
     }
 
-    /// The output copies of the same attempt and node as `first_label`, starting at that label.
+    /// The copies of outputs from the same attempt and node as `first_label`, from that label on.
     /// Excludes evacuated logs, checkpoints and batch scoring data.
     fn outputs_of(&self, first_label: &CopyLabel) -> impl Iterator<Item = (&Bundle, &CopyInfo)> {
         let assignment_of = |label: &CopyLabel| (label.job, label.task, label.attempt, label.node);
@@ -88,9 +91,9 @@ impl Index {
 }
 
 impl BundleStore {
-    /// Like [`BundleStore::open_copy`], but always reads the local bundle, as replication and
-    /// backups need. If the copy's data is in the bucket, that bundle is only a *stub* that
-    /// describes the data.
+    /// Opens the local bundle of a copy, as replication and backups need. Returns the hash of the
+    /// bundle's file list, and a reader. If the copy's data is in the bucket, the bundle is only a
+    /// *stub* that describes the data; [`BundleStore::open_copy`] reads the data itself.
     pub async fn open_bundle_of_copy(
         &self,
         label: CopyLabel,
@@ -242,25 +245,26 @@ impl BundleStore {
             .await
     }
 
-    /// Returns an attempt's output listing (the name and size of each output), which `label.node`
-    /// uploaded with its evacuated logs. If the label's attempt number is 0, covers all attempts of
-    /// the job, but returns only the rows that need a warning. Returns `None` if this coordinator
-    /// has no such listing.
+    /// Returns the output listing (the name and size of each output) that `query.node` uploaded
+    /// with its evacuated logs; `None` if this coordinator has no such listing.
+    ///
+    /// `query` selects an attempt, and its name is ignored. The attempt number 0 selects all
+    /// attempts of the job. The result then has only the rows that need a warning.
     pub async fn evacuated_listing(
         &self,
-        label: CopyLabel,
+        query: CopyLabel,
     ) -> Result<Option<OutputListing>, BundleError> {
         let find_listing = move |index: &Index| {
-            let is_whole_job = label.attempt == AttemptNumber(0);
+            let is_whole_job = query.attempt == AttemptNumber(0);
             let is_requested = |other_label: &CopyLabel| {
-                other_label.job == label.job
+                other_label.job == query.job
                     && (is_whole_job
-                        || (other_label.task, other_label.attempt) == (label.task, label.attempt))
+                        || (other_label.task, other_label.attempt) == (query.task, query.attempt))
             };
-            let first_label = CopyLabel { name: String::new(), ..label.clone() };
+            let first_label = CopyLabel { name: String::new(), ..query.clone() };
             let copies = index.copies_from(Bound::Included(first_label)).map(|(_, copy)| copy);
             let copies = copies.take_while(|copy| is_requested(&copy.label));
-            let node_copies = copies.filter(|copy| copy.label.node == label.node);
+            let node_copies = copies.filter(|copy| copy.label.node == query.node);
             let retentions = node_copies.filter_map(|copy| {
                 copy.retention.as_ref().filter(|retention| !retention.output_listing.is_empty())
             });

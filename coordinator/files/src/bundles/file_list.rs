@@ -1,6 +1,6 @@
-//! A cache of parsed file lists. A file list describes a stored *tree* of files, such as an output
-//! copy. A download makes many calls, and would otherwise transfer and parse the list again for
-//! each of them.
+//! A cache of file lists, one for each stored *tree* of files, such as an output copy. A file list
+//! is the tree's parsed `Manifest`, with the offsets of the files' data. A download makes many
+//! calls, and would otherwise transfer and parse the manifest again for each of them.
 
 use crate::limits::CACHED_TREES_MAX;
 use std::collections::{BTreeMap, VecDeque};
@@ -20,8 +20,8 @@ pub struct FileList {
 }
 
 impl FileList {
-    /// Parses an encoded file list (a `Manifest`). `data_offset` is the position in the stream at
-    /// which the first file's data begins. Returns `None` if the list is invalid.
+    /// Builds a file list from an encoded `Manifest`. `data_offset` is the position in the stream
+    /// at which the first file's data begins. Returns `None` if the manifest is invalid.
     pub fn parse(bytes: &[u8], data_offset: u64) -> Option<FileList> {
         let mut offset = data_offset;
         let manifest = Manifest::from_bytes(bytes).ok()?;

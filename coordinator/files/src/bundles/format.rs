@@ -47,8 +47,9 @@ pub(super) const CHECKSUM_BYTES: u64 = 4;
 const TRAILER_BYTES: usize = 16;
 /// An upper bound on the size of one content's entry in the table.
 pub(super) const TABLE_ENTRY_BYTES: u64 = 64;
-/// The size of the largest valid table, that of an evacuated copy: an entry per file, 16 more
-/// entries to allow for the other fields, and the output listing.
+/// The size of the largest valid table, that of an evacuated copy. It has an entry per file, and
+/// the output listing. The space of 16 more entries covers the remaining fields of
+/// [`TableOfContents`].
 const TABLE_BYTES_MAX: usize =
     TABLE_ENTRY_BYTES as usize * (EVACUATED_FILES_MAX + 16) + OUTPUT_LISTING_BYTES_MAX;
 
@@ -69,7 +70,8 @@ pub(super) struct TableOfContents {
     pub(super) retention: Option<EvacuationRetention>,
 }
 
-/// Protects an evacuated copy from eviction, because its node is deleted or about to be.
+/// The metadata that only an evacuated copy has. Such a copy is protected from eviction, because
+/// its node is deleted or about to be.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct EvacuationRetention {
     /// When the copy expires, in milliseconds since 1970.
@@ -87,8 +89,8 @@ pub struct EvacuationRetention {
     pub object: Option<BucketObject>,
 }
 
-/// Identifies a copy. A copy covers one attempt on one node, and holds one output, the evacuated
-/// logs, or one part of a managed checkpoint. Batch scoring data is the exception: see
+/// Identifies a copy. A copy covers one attempt on one node. It holds either one output, or the
+/// evacuated logs, or one part of a managed checkpoint. Batch scoring data is the exception: see
 /// [`CopyLabel::of_batch_copy`].
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub struct CopyLabel {

@@ -35,7 +35,7 @@ pub(super) struct Bundle {
     /// at which it was first stored.
     pub(super) used_at_ms: u64,
     /// The time of last use that is recorded in the file.
-    persisted_used_at_ms: u64,
+    persisted_used_wall_ms: u64,
     pub(super) file: Arc<BundleFile>,
     /// The content hashes of a code bundle. Empty for an output copy, whose contents are neither
     /// shared nor indexed.
@@ -243,11 +243,11 @@ impl Index {
     fn retain_unidentified(&mut self, directory: &dyn DirectoryHandle, name: String) {
         tracing::error!(name, "ignoring a damaged output copy: its table cannot be read");
         let modified_at_ns = directory.open(&name).ok().and_then(|file| file.modified_ns());
-        let modified_at_ms =
+        let modified_wall_ms =
             modified_at_ns.and_then(|time_ns| u64::try_from(time_ns / 1_000_000).ok());
-        let expires_at_ms =
-            modified_at_ms.unwrap_or(self.opened_at_ms).saturating_add(FINISHED_JOB_RETENTION_MS);
-        self.unidentified_copies.insert(name, expires_at_ms);
+        let expires_wall_ms =
+            modified_wall_ms.unwrap_or(self.opened_at_ms).saturating_add(FINISHED_JOB_RETENTION_MS);
+        self.unidentified_copies.insert(name, expires_wall_ms);
     }
 
     /// Begins to write a bundle if it fits without eviction. Returns its number and writer.
@@ -350,7 +350,7 @@ impl Index {
             owner,
             usage,
             used_at_ms,
-            persisted_used_at_ms: used_at_ms,
+            persisted_used_wall_ms: used_at_ms,
             file,
             content_hashes,
             copy,
@@ -426,14 +426,14 @@ impl Index {
     /// Removes the evacuated and unidentified copies whose retention period is over.
     pub(super) fn remove_expired(&mut self, now_wall_ms: u64) {
         let files_to_delete = &mut self.files_to_delete;
-        self.unidentified_copies.retain(|name, expires_at_ms| {
-            if *expires_at_ms < now_wall_ms {
+        self.unidentified_copies.retain(|name, expires_wall_ms| {
+            if *expires_wall_ms < now_wall_ms {
                 files_to_delete.push(name.clone());
             }
-            *expires_at_ms >= now_wall_ms
+            *expires_wall_ms >= now_wall_ms
         });
-        while let Some(&(expires_at_ms, number)) = self.expiry_queue.first()
-            && expires_at_ms < now_wall_ms
+        while let Some(&(expires_wall_ms, number)) = self.expiry_queue.first()
+            && expires_wall_ms < now_wall_ms
         {
             self.remove_bundle(number);
         }
@@ -488,8 +488,8 @@ impl Index {
             eviction_order.remove(&(bundle.used_at_ms / granularity_ms, Reverse(number)));
             bundle.used_at_ms = bundle.used_at_ms.max(now_wall_ms);
             eviction_order.insert((bundle.used_at_ms / granularity_ms, Reverse(number)));
-            if bundle.used_at_ms - bundle.persisted_used_at_ms >= LAST_USE_WRITE_INTERVAL_MS {
-                bundle.persisted_used_at_ms = bundle.used_at_ms;
+            if bundle.used_at_ms - bundle.persisted_used_wall_ms >= LAST_USE_WRITE_INTERVAL_MS {
+                bundle.persisted_used_wall_ms = bundle.used_at_ms;
                 // Ignore errors: at worst, the bundle expires earlier after a restart.
                 let _ =
                     bundle.file.open().and_then(|file| format::write_last_use(&*file, now_wall_ms));

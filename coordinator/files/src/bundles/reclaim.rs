@@ -126,9 +126,8 @@ impl BundleStore {
             }
             self.compact(&to_compact, cutoff_wall_ms)?;
         }
-        // All rounds are used up, so try once more without eviction. `pending_table` is always
-        // `Some` here, since the loop returns as soon as it takes the table.
-        let table = pending_table.ok_or(BundleError::LengthMismatch)?;
+        // All rounds are used up, so try once more without eviction.
+        let table = pending_table.expect("the loop returns as soon as it takes the table");
         let now_wall_ms = self.env.wall_ms();
         self.with_index(|index, directory| {
             index.begin_bundle_if_fits(&**directory, table, now_wall_ms)

@@ -253,10 +253,12 @@ impl Index {
     ///
     /// The cutoff is normally `eviction_grace_ms` before now. Two rules adjust it:
     ///
-    /// - The cutoff is not before the directory was scanned. A bundle's file records only one time
-    ///   of use, which would otherwise protect all of its contents after a restart.
-    /// - For code, the cutoff is at most the time at which the code of unfinished jobs was last
-    ///   marked as used, so that this code is always protected. This rule overrides the first.
+    /// - The cutoff is not before `opened_at_ms`, when the store was opened. In memory, each
+    ///   content has its own time of last use, but a bundle's file records only one. After a
+    ///   restart, that one time would otherwise protect all of the bundle's contents.
+    /// - For code, the cutoff is at most `needed_trees_touched_at_ms`, when the code trees of
+    ///   unfinished jobs were last marked as used. This always protects that code. The rule
+    ///   overrides the first.
     pub(super) fn eviction_cutoff_wall_ms(&self, now_wall_ms: u64) -> u64 {
         let cutoff_wall_ms = now_wall_ms
             .saturating_sub(self.settings.eviction_grace_ms)
@@ -278,8 +280,8 @@ impl Index {
     ) -> Result<EvictionPlan, Shortage> {
         let mut usage_by_owner = self.usage_after(&request);
         let mut eviction_plan = EvictionPlan::default();
-        // A shortage of bundles has more candidates than other shortages, so an owner may have two
-        // lists, which overlap.
+        // If there are too many bundles, those that are entirely in use are candidates too. So an
+        // owner may have two lists, which overlap.
         let mut candidate_lists = BTreeMap::new();
         let mut chosen_numbers = BTreeSet::new();
         let mut compacting_owners = BTreeSet::new();

@@ -4,6 +4,8 @@
 //! other copy. Its files are the manifest of the real archive, the checksums of that archive's
 //! blocks, and a note for `yard coordinator extract`. Its retention record names the *object*: the
 //! real archive in the bucket.
+//!
+//! *Manifest* and *file list* mean the same. The stub has one of its own, as does the object.
 
 use super::bundle_file::{BundleFile, ReadFault};
 use super::format::{ByteRange, DATA_OFFSET};
@@ -65,14 +67,14 @@ impl BundleStore {
                 let cached_layout = index.cached_layout(layout_key, Some(bundle.file.number));
                 Some((Arc::clone(&bundle.file), copy.file_list, object, layout_key, cached_layout))
             })?;
-            let Some((file, file_list_id, object, layout_key, cached_layout)) = stub else {
+            let Some((file, stub_file_list_id, object, layout_key, cached_layout)) = stub else {
                 return store.open_bundle_of_copy_blocking(&label);
             };
-            let manifest_hash = object.manifest_hash;
+            let object_manifest_hash = object.manifest_hash;
             let layout = match cached_layout {
                 Some(layout) => layout,
                 None => {
-                    let layout = read_layout(&file, file_list_id, object);
+                    let layout = read_layout(&file, stub_file_list_id, object);
                     let Some(layout) = store.value_or_handle_damage(&file, layout)? else {
                         return Ok(None);
                     };
@@ -82,7 +84,10 @@ impl BundleStore {
                     layout
                 }
             };
-            Ok(Some((manifest_hash, Arc::new(ContentReader { store: store.clone(), layout }))))
+            Ok(Some((
+                object_manifest_hash,
+                Arc::new(ContentReader { store: store.clone(), layout }),
+            )))
         })
         .await
     }
@@ -200,28 +205,29 @@ impl RemoteData {
     }
 }
 
-/// Reads one file of a stub, whose own file list is `file_list_id`.
+/// Reads the file `name` of the stub that is stored in `bundle`.
 pub(super) fn read_stub_file(
-    file: &BundleFile,
-    file_list_id: ContentId,
+    bundle: &BundleFile,
+    stub_file_list_id: ContentId,
     name: &str,
 ) -> Result<Bytes, ReadFault> {
-    let list_range = ByteRange { offset: DATA_OFFSET, len: file_list_id.len };
-    let list = file.read_file_list(file_list_id.sha256, list_range)?;
-    let range = FileList::parse(&list, DATA_OFFSET + file_list_id.len)
+    let list_range = ByteRange { offset: DATA_OFFSET, len: stub_file_list_id.len };
+    let list = bundle.read_file_list(stub_file_list_id.sha256, list_range)?;
+    let range = FileList::parse(&list, DATA_OFFSET + stub_file_list_id.len)
         .and_then(|list| list.byte_range(name))
         .ok_or_else(|| ReadFault::Damaged(format!("the stub has no file {name}")))?;
-    file.read(ByteRange { offset: range.start, len: range.end - range.start })
+    bundle.read(ByteRange { offset: range.start, len: range.end - range.start })
 }
 
 /// The layout for reading `object`, built from the manifest and the checksums in its stub.
 fn read_layout(
-    file: &BundleFile,
-    file_list_id: ContentId,
+    bundle: &BundleFile,
+    stub_file_list_id: ContentId,
     object: BucketObject,
 ) -> Result<Arc<StreamLayout>, ReadFault> {
-    let prefix = Manifest::stream_prefix(&read_stub_file(file, file_list_id, MANIFEST_FILE)?);
-    let checksums = read_stub_file(file, file_list_id, CHECKSUMS_FILE)?;
+    let prefix =
+        Manifest::stream_prefix(&read_stub_file(bundle, stub_file_list_id, MANIFEST_FILE)?);
+    let checksums = read_stub_file(bundle, stub_file_list_id, CHECKSUMS_FILE)?;
     let len = object.size_bytes;
     Ok(Arc::new(StreamLayout::remote(prefix, len, RemoteData { object, checksums })))
 }

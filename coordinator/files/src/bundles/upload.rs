@@ -33,16 +33,17 @@ enum SpacePolicy {
 }
 
 impl BundleStore {
-    /// Begins an upload of a file list and the contents that follow it. Evicts other bundles if
-    /// necessary. `label` identifies an output copy, and is `None` for code.
+    /// Begins an upload. `content_ids` has the hash and length of each content that the caller will
+    /// pass to [`Upload::write`]. `label` identifies an output copy, and is `None` for code. Evicts
+    /// other bundles if necessary.
     pub async fn begin_upload(
         &self,
         owner: PrincipalId,
         file_list: Bytes,
-        contents: Vec<ContentId>,
+        content_ids: Vec<ContentId>,
         label: Option<CopyLabel>,
     ) -> Result<Upload, BundleError> {
-        let table = TableOfContents { owner, contents, label, retention: None };
+        let table = TableOfContents { owner, contents: content_ids, label, retention: None };
         self.begin_with_space_policy(table, file_list, SpacePolicy::New(EvacuationQuota::All)).await
     }
 
@@ -51,12 +52,16 @@ impl BundleStore {
         &self,
         owner: PrincipalId,
         file_list: Bytes,
-        contents: Vec<ContentId>,
+        content_ids: Vec<ContentId>,
         (label, retention): (CopyLabel, EvacuationRetention),
         quota: EvacuationQuota,
     ) -> Result<Upload, BundleError> {
-        let table =
-            TableOfContents { owner, contents, label: Some(label), retention: Some(retention) };
+        let table = TableOfContents {
+            owner,
+            contents: content_ids,
+            label: Some(label),
+            retention: Some(retention),
+        };
         self.begin_with_space_policy(table, file_list, SpacePolicy::New(quota)).await
     }
 
@@ -67,12 +72,12 @@ impl BundleStore {
         &self,
         owner: PrincipalId,
         file_list: Bytes,
-        contents: Vec<ContentId>,
+        content_ids: Vec<ContentId>,
         label: Option<CopyLabel>,
         retention: Option<EvacuationRetention>,
         last_use_wall_ms: u64,
     ) -> Result<Upload, BundleError> {
-        let table = TableOfContents { owner, contents, label, retention };
+        let table = TableOfContents { owner, contents: content_ids, label, retention };
         self.begin_with_space_policy(table, file_list, SpacePolicy::Replica { last_use_wall_ms })
             .await
     }

@@ -273,8 +273,8 @@ impl LogReplicas {
         let mut next_offset = 0;
         let mut verified_bytes = 0;
         while let Some((offset, data)) = self.read(stream, next_offset).await {
-            // Stop at the maximum size: the replica of a running rank may grow as fast as it is
-            // read.
+            // The replica of a running rank may grow as fast as it is read. To avoid an endless
+            // loop, stop after as many bytes as a replica can hold.
             if data.is_empty() || verified_bytes > LOG_REPLICA_HEAD_BYTES + LOG_REPLICA_TAIL_BYTES {
                 return true;
             }
@@ -365,6 +365,8 @@ impl LogReplicas {
             }
             Err(error) => Err(error),
         };
+        // `delete_file` returns no errors. But the first use of the index scans the directory, and
+        // that scan can fail.
         if let Err(error) = delete_result {
             tracing::debug!(%error, "cannot scan log replicas");
         }
@@ -472,10 +474,12 @@ impl ReplicaIndex {
         true
     }
 
-    /// Evicts replicas until the disk has `free_bytes_min` free. If evicting all replicas would not
-    /// achieve that, aims for `FALLBACK_FREE_BYTES_MIN`, which still lets the Raft log grow. If
-    /// that is out of reach too, removes only the replicas that are expired or beyond the limits.
-    /// Fails with `StorageFull` unless `free_bytes_min` is reached.
+    /// Removes the replicas that are expired or beyond the limits. Then evicts more until the disk
+    /// has `free_bytes_min` free.
+    ///
+    /// Fails with `StorageFull` if evicting all replicas would not achieve that. Before it fails,
+    /// it still evicts replicas until `FALLBACK_FREE_BYTES_MIN` is free, if that is possible, so
+    /// that the Raft log can grow.
     fn ensure_free_space(
         &mut self,
         directory: &dyn DirectoryHandle,

@@ -30,7 +30,7 @@ const RING_OFFSET: u64 = HEAD_OFFSET + LOG_REPLICA_HEAD_BYTES;
 /// The size of the range record: the magic number, four `u64` fields and a CRC-32.
 const RANGE_RECORD_BYTES: usize = 44;
 const FORMAT_MARKER_BYTES: usize = 4;
-/// The first bytes of every replica file. The last digit is the format version.
+/// The first bytes of every replica file, whether or not its text has checksums.
 const MAGIC: u64 = u64::from_le_bytes(*b"ydcopy01");
 
 /// The file offset of the end record.

@@ -86,9 +86,9 @@ async fn full_disk_causes_eviction_only_if_that_frees_enough_space() {
         store_small_copy(&store, OWNER, copy_label(job)).await.unwrap();
     }
     let set_free_bytes = |bytes: u64| disk.set_capacity(Some(disk.used_bytes() + bytes));
-    // Eviction aims to leave `BUNDLES_FREE_BYTES_MIN` free, or else the lower fallback target. If
-    // the free space is far below a target, evicting the small copies would not reach that target,
-    // so they stay.
+    // Eviction aims to leave `BUNDLES_FREE_BYTES_MIN` free. If that target is out of reach, it aims
+    // for the lower `FALLBACK_FREE_BYTES_MIN`. Here the free space is so far below a target that
+    // evicting the small copies would not reach it, so they stay.
     for free_bytes in [BUNDLES_FREE_BYTES_MIN / 2, FALLBACK_FREE_BYTES_MIN / 2] {
         set_free_bytes(free_bytes);
         store.collect_garbage(BTreeSet::new()).await.unwrap();
@@ -124,6 +124,7 @@ async fn old_versions_of_a_large_file_do_not_exhaust_the_quota() {
             texts.push(format!("run {run}"));
             let text_refs: Vec<&str> = texts.iter().map(String::as_str).collect();
             let (tree, uploaded_count) = upload_texts(&store, &text_refs).await.unwrap();
+            // The store still has the earlier small files, so only the two new contents are sent.
             assert_eq!(uploaded_count, 2, "run {run}: the small files are kept");
             // This run's job is still unfinished during the next upload, so its code is protected.
             advance_clock(BUNDLE_EVICTION_GRACE_MS + 1).await;
@@ -197,7 +198,7 @@ async fn after_a_restart_no_code_is_evicted_until_the_unfinished_jobs_are_known(
 }
 
 #[tokio::test(start_paused = true)]
-async fn replica_keeps_its_age_and_evicts_nothing() {
+async fn copy_from_another_coordinator_keeps_its_time_of_last_use_and_evicts_nothing() {
     let store = open_evictable_store(&MemoryDisk::default()).await;
     change_settings(&store, |settings| settings.total_max.bundle_count = 1);
     let inherited_used_at_ms = 5;
@@ -261,7 +262,8 @@ async fn large_job_is_removed_in_batches_and_frees_its_space() {
         store_small_copy(&store, OWNER, CopyLabel { task, ..copy_label(1) }).await.unwrap();
     }
     store_small_copy(&store, OWNER, copy_label(2)).await.unwrap();
-    // The number of files on the disk when the scan reaches job 2, in its last batch.
+    // The removal calls `should_remove` for job 2 while it selects the last batch. This is the
+    // number of files on the disk at that moment.
     let file_count = Arc::new(Mutex::new(0));
     let observed_disk = disk.clone();
     let shared_file_count = Arc::clone(&file_count);
