@@ -1,7 +1,7 @@
 //! The gRPC services of a coordinator, grouped in directories by subject. `AgentService`,
 //! `MemberService` and `InstanceService` are internal; the others are the public API.
-//! `HolderService` manages queues, pools and workspaces, and `ServiceService` manages the providers
-//! and the portal.
+//! `HolderService` manages queues, pools and workspaces, whose jobs hold resources.
+//! `ServiceService` manages the providers and the portal.
 //!
 //! `auth` authenticates and authorizes every call before it reaches its service. `shared` has the
 //! code that several services use. A read on any coordinator reflects every write that was

@@ -93,6 +93,7 @@ impl Api {
         let is_matched_by_index = producer.task.is_none() && source_job.tasks.range().len > 1;
         let own_index = TaskIndices::for_job(&job.compiled).to_user_index(task.index);
         let user_index = producer.task.or(is_matched_by_index.then_some(own_index));
+        // Without a `user_index`, this selects the source job's first task.
         let index = task_position(source_job, user_index, /* index_or_zero */ 0)
             .map_err(|_| format!("job {id} has no task {}", user_index.unwrap_or(0)))?;
         Ok(SourceTask { id: TaskId { job: id, index }, is_matched_by_index })

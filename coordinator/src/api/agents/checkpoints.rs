@@ -43,6 +43,7 @@ impl Api {
         let plan = state.resume_plan(allocation).filter(|_| is_assigned);
         let mut plan = plan.ok_or_else(|| Refusal::not_found("assignment", allocation))?;
         if plan.checkpoint.is_none() && !plan.is_unavailable {
+            // The task has no checkpoint of its own, but `checkpoint.from` may name another job's.
             plan = self.resume_from_source(state, node, allocation, plan).await?;
         }
         Ok(GetResumePlanResponse { plan: plan.to_payload()? })

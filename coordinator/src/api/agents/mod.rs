@@ -228,6 +228,7 @@ impl AgentService for Api {
         Ok(Response::new(self.read_input_file(node, request.into_inner()).await?))
     }
 
+    /// Lists the directory tree of a job's input, when that input is an output of another job.
     async fn list_input_tree(
         &self,
         request: Request<internal::InputLocation>,

@@ -106,8 +106,8 @@ impl Api {
             Refusal::unavailable(message)
         })?;
         // Wait until the local state includes every acknowledged change.
-        let min_index = LogIndex(0);
-        self.fresh_state(min_index).await?;
+        let no_additional_min_index = LogIndex(0);
+        self.fresh_state(no_additional_min_index).await?;
         let (index, state) = self.raft.state();
         let mut encrypted_sealing_keys = None;
         if let Some(wrapping_key) = &wrapping_key {
@@ -199,10 +199,10 @@ impl Api {
                 let _ = reply_tx.send(fetched);
             }
         };
-        let (result, ()) =
+        let (write_result, ()) =
             tokio::join!(run_blocking::<_, io::Error>(&*self.env, write), serve_fetches);
-        let result = result.map_err(|error| backup_failed(error.to_string()))?;
-        result.map_err(|losses| incomplete_backup_error(&losses, scope.is_legacy))
+        let summary_or_losses = write_result.map_err(|error| backup_failed(error.to_string()))?;
+        summary_or_losses.map_err(|losses| incomplete_backup_error(&losses, scope.is_legacy))
     }
 
     /// Encrypts the cluster's sealing keys with `wrapping_key`, which only the client can derive

@@ -79,13 +79,16 @@ impl Api {
         }
         let id = MemberId(request.member_id);
         self.propose_member_change(caller, ClusterCommand::PromoteToVoter(id)).await?;
-        let is_voter = |state: &State| {
+        let is_promotion_complete = |state: &State| {
             state.membership.new_voters.is_none() && state.membership.voters.contains(&id)
         };
         let deadline = Instant::now() + MEMBERSHIP_CHANGE_TIMEOUT;
         let (missing_data, fetch_errors, listing_error) = loop {
-            let promotion_result =
-                timeout(PROMOTION_CHECK_INTERVAL, self.wait_for_applied_state(is_voter)).await;
+            let promotion_result = timeout(
+                PROMOTION_CHECK_INTERVAL,
+                self.wait_for_applied_state(is_promotion_complete),
+            )
+            .await;
             if promotion_result.unwrap_or(false) {
                 return Ok(self.current_members_response());
             }
@@ -151,7 +154,8 @@ impl Api {
     /// Whether a coordinator was once part of the cluster, and has been removed.
     pub(super) fn was_removed(&self, id: MemberId) -> bool {
         let (_, state) = self.raft.state();
-        // After a restore, coordinator ids start at the incarnation number.
+        // A restored cluster numbers its coordinators from its incarnation, which is the Unix time
+        // of the restore. Lower ids belong to earlier incarnations.
         let first_id =
             if state.incarnation > FIRST_INCARNATION { u64::from(state.incarnation.0) } else { 1 };
         (first_id..=state.last_member_id).contains(&id.0) && !self.is_known_member(id, &state)
@@ -161,11 +165,13 @@ impl Api {
     /// coordinator, transfers leadership and returns an error that redirects the client to the new
     /// leader.
     ///
-    /// Returns whether the data of coordinator `id` must be moved first. That is not needed if its
-    /// removal is already committed, if it is the last voter, or if it is not in the cluster.
+    /// If the removal may proceed, returns whether the data of coordinator `id` must be moved
+    /// first. That is not needed if its removal is already committed, if it is the last voter, or
+    /// if it is not in the cluster.
     pub(super) async fn prepare_removal(&self, id: MemberId) -> Result<bool, Refusal> {
         if self.was_removed(id) {
-            return Ok(false);
+            let must_move_data = false;
+            return Ok(must_move_data);
         }
         let (_, state) = self.raft.state();
         let keeps_quorum = |view: &LeaderView| {

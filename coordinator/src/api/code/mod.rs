@@ -1,7 +1,8 @@
 //! Transfers of job code: users upload it, coordinators replicate it, and agents fetch it. A *tree*
 //! is the set of files of one upload, identified by its owner and the hash of its manifest (the
-//! file list, `list` in the public API). Between coordinators, the RPC `HoldTree` asks whether a
-//! tree is present, and `PutPack` pushes a code bundle.
+//! file list, `list` in the public API). Between coordinators, `report_tree_presence` answers
+//! whether a tree is present (the RPC `HoldTree`), and `receive_bundle` accepts a pushed code
+//! bundle (`PutPack`).
 //!
 //! **Invariants.** A user can upload only trees of their own. An agent requests code by job id,
 //! never by tree, and only for a job that has an assignment on its node. When many nodes need the
@@ -201,9 +202,9 @@ impl Api {
         })
     }
 
-    /// Starts to store an upload. If the store is full, collects its garbage and tries again.
-    /// Garbage collection gives the store the list of trees that unfinished jobs need, without
-    /// which the store evicts nothing.
+    /// Starts to store an upload. If the store is full, collects its garbage and tries again. The
+    /// store cannot do that automatically: it evicts nothing until it is given the list of trees
+    /// that unfinished jobs need.
     async fn begin_upload(
         &self,
         user: PrincipalId,

@@ -152,8 +152,9 @@ fn is_general_guarantee_unusable(general_parts: u64, parts_by_model: Vec<u64>) -
     general_parts > 0 && parts_by_model.into_iter().min().is_some_and(|parts| parts > 0)
 }
 
-/// The period, workspace and GPU parts of a reservation.
+/// The GPU parts that a reservation holds.
 struct ReservedGpus {
+    /// The reservation's period and workspace.
     window: ReservationWindow,
     parts: u64,
 }

@@ -172,8 +172,8 @@ impl Api {
         self.write_and_acknowledge(caller, &request.request_id, command).await
     }
 
-    /// One page of pools. The image status is filled in only on the leader, which receives the
-    /// nodes' reports.
+    /// One page of pools, for the handler `list_pools` in `shared/leader_reads.rs`. The image
+    /// status is filled in only on the leader, which receives the nodes' reports.
     pub(crate) fn pool_page(
         &self,
         view: &View,
@@ -208,8 +208,8 @@ impl Api {
         Ok(v1::ListPoolsResponse { pools, page: Some(view.page_info(next_key)) })
     }
 
-    /// The details of one pool. The image status is filled in only on the leader, which receives
-    /// the nodes' reports.
+    /// The details of one pool, for the handler `get_pool` in `shared/leader_reads.rs`. The image
+    /// status is filled in only on the leader, which receives the nodes' reports.
     pub(crate) async fn pool_details(
         &self,
         view: &View,

@@ -281,24 +281,24 @@ fn fair_share_message(view: &View, key @ (workspace, user): AccountKey) -> v1::F
 /// A reservation as the caller may see it: without the names and job ids of workspaces that the
 /// caller cannot see.
 fn reservation_message(view: &View, reservation: &Reservation) -> v1::Reservation {
-    let Reservation { request, window, nodes, .. } = reservation;
+    let Reservation { request: definition, window, nodes, .. } = reservation;
     let state = &view.state;
     let reserved_nodes = || nodes.iter().filter_map(|id| state.nodes.get(*id));
     let stops = reservation_stops(view, reservation);
     let name_if_visible = |name: &str| {
-        if view.can_see_workspace(request.workspace) { name.into() } else { String::new() }
+        if view.can_see_workspace(definition.workspace) { name.into() } else { String::new() }
     };
     v1::Reservation {
-        name: name_if_visible(&request.name),
-        workspace: name_if_visible(&state.workspaces[request.workspace].name),
-        pool: state.pools[request.pool].name.to_string(),
-        from_wall_ms: request.start_wall_ms,
-        until_wall_ms: request.start_wall_ms + request.duration_ms,
-        nodes_requested: request.node_count,
+        name: name_if_visible(&definition.name),
+        workspace: name_if_visible(&state.workspaces[definition.workspace].name),
+        pool: state.pools[definition.pool].name.to_string(),
+        from_wall_ms: definition.start_wall_ms,
+        until_wall_ms: definition.start_wall_ms + definition.duration_ms,
+        nodes_requested: definition.node_count,
         nodes: reserved_nodes().map(|node| node.name.to_string()).collect(),
         active: window.starts_at_ms <= view.now_ms(),
         conflicting_job_ids: stops.iter().map(|stop| stop.job_id).collect(),
-        later_from_wall_ms: request.later_starts_wall_ms.clone().unwrap_or_default(),
+        later_from_wall_ms: definition.later_starts_wall_ms.clone().unwrap_or_default(),
         stops,
     }
 }

@@ -19,7 +19,7 @@ impl Api {
         caller: &ApiCaller,
         request: v1::GetGoodputRequest,
     ) -> Result<v1::GetGoodputResponse, Refusal> {
-        let view = self.view(caller, None).await?;
+        let view = self.view(caller, /* page */ None).await?;
         let goodput = match self.find_archived_job(&view, request.job_id).await? {
             Some(record) => record.goodput,
             None => self.read_goodput(&view, view.job(request.job_id)?).await?,

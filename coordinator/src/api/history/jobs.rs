@@ -100,6 +100,7 @@ impl Api {
             id_range,
             rows_max,
         };
+        // Wait for the database to record the latest log entries. Warn if it remains behind.
         let backlog_warning = self.history.flush().await;
         let pending_read = self.history.read(move |db| {
             let JobQuery { scopes, request, .. } = &job_query;
@@ -111,13 +112,14 @@ impl Api {
             )?;
             Ok((db.query_jobs(&job_query)?, last_evicted_wall_ms))
         });
-        let (archived_jobs, loss_warning) = match pending_read.await {
+        let (archived_jobs, missing_jobs_warning) = match pending_read.await {
             Ok((archived_jobs, last_evicted_wall_ms)) => {
                 (archived_jobs, last_evicted_wall_ms.map(eviction_warning))
             }
             Err(error) => (Vec::new(), Some(Refusal::from(error).message().into())),
         };
-        response.warnings = self.history_warnings(backlog_warning.into_iter().chain(loss_warning));
+        response.warnings =
+            self.history_warnings(backlog_warning.into_iter().chain(missing_jobs_warning));
         let page_info = response.page.get_or_insert_default();
 
         // The state and the database are two sources that each supply one page. If a source has

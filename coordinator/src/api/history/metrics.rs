@@ -58,9 +58,11 @@ impl Api {
                 rejected_indexes.push(index);
                 continue;
             };
-            let task = TaskIndices::for_job(&job.compiled).to_user_index(batch.task);
+            // The agent sends the task's position, but the history stores its array index.
+            let array_index = TaskIndices::for_job(&job.compiled).to_user_index(batch.task);
             let owner = state.name_of_actor(Actor::User(job.owner));
-            let payload = Some(RecordPayload::Metrics(MetricBatch { task, owner, ..batch }));
+            let payload =
+                Some(RecordPayload::Metrics(MetricBatch { task: array_index, owner, ..batch }));
             records.push(HistoryRecord { cluster_ms, payload, ..Default::default() });
         }
         let idle_reports = request.gpu_idle_times.iter().filter(|report| {

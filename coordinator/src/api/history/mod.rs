@@ -84,13 +84,13 @@ impl View {
 }
 
 impl Api {
-    /// Warnings that a response may be incomplete: the database's own problems, and
-    /// `extra_problems`.
-    fn history_warnings(&self, extra_problems: impl IntoIterator<Item = String>) -> Vec<String> {
+    /// Warnings that a response may be incomplete: those about the database's health, and
+    /// `extra_warnings`. Each is prefixed with this coordinator's id.
+    fn history_warnings(&self, extra_warnings: impl IntoIterator<Item = String>) -> Vec<String> {
         let health = self.history.health();
-        let problems =
-            health.concern_descriptions().chain(health.damage_warning()).chain(extra_problems);
-        problems.map(|problem| format!("coordinator {}: {problem}", self.id)).collect()
+        let warnings =
+            health.concern_descriptions().chain(health.damage_warning()).chain(extra_warnings);
+        warnings.map(|warning| format!("coordinator {}: {warning}", self.id)).collect()
     }
 
     /// Like [`Api::history_warnings`], for audit or usage records since `since_wall_ms`: also warns

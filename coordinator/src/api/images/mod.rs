@@ -57,8 +57,8 @@ impl Api {
         if !has_assignment_on(&state, allocation, node) {
             // The local state may be behind, so catch up with all acknowledged writes before
             // refusing.
-            let min_index = LogIndex(0);
-            state = self.fresh_state(min_index).await?;
+            let no_min_index = LogIndex(0);
+            state = self.fresh_state(no_min_index).await?;
         }
         if !has_assignment_on(&state, allocation, node) {
             return Err(Refusal::not_found("assignment", allocation));
@@ -141,8 +141,8 @@ impl Api {
         &self,
         request: &internal::RegistryLoginRequest,
     ) -> Result<internal::RegistryLoginResponse, Refusal> {
-        let min_index = LogIndex(0);
-        let state = self.fresh_state(min_index).await?;
+        let no_min_index = LogIndex(0);
+        let state = self.fresh_state(no_min_index).await?;
         let secret_name = SecretName::of_registry(&request.host);
         let login = match state.secrets.get(&secret_name) {
             Some(secret) => Some(secrets::unseal(self, &secret_name, secret).await?),

@@ -62,11 +62,13 @@ pub(super) fn mark_deleted_results(state: &State, details: &mut v1::GetJobRespon
 
 /// Removes the output `results` from a job's list of outputs, except for the worker that has merged
 /// the results. That output is expected to be empty for the other workers.
-pub(super) fn drop_rows_of_other_workers(job: &Job, rows: &mut Vec<v1::JobOutput>) {
+pub(super) fn drop_empty_results_outputs(job: &Job, outputs: &mut Vec<v1::JobOutput>) {
     if job.work_queue.is_some()
         && JobSpec::from_json(&job.spec).is_ok_and(|spec| spec.has_managed_batch())
     {
         let results_task = job.batch_results_task();
-        rows.retain(|row| row.name != Batch::RESULTS_OUTPUT || Some(row.task) == results_task);
+        outputs.retain(|output| {
+            output.name != Batch::RESULTS_OUTPUT || Some(output.task) == results_task
+        });
     }
 }

@@ -85,7 +85,8 @@ impl Api {
             notes.retain(|note| !note.starts_with(&start_warning_prefix));
         }
         // `Job::checkpoint_of` has a managed checkpoint only once it is safe, so also check the
-        // status for one that was reported and is not safe yet.
+        // status for one that was reported and is not safe yet. A warning counts too, since it is
+        // about a reported checkpoint.
         let has_reported_managed_checkpoint = managed_status
             .is_some_and(|status| !status.checkpoints.is_empty() || !status.warnings.is_empty());
         if job.checkpoint_of(task).is_none() && !has_reported_managed_checkpoint {

@@ -9,10 +9,10 @@ use yard_core::job::{CompiledJob, TaskShape};
 use yard_core::state::{QuotaExcess, QuotaSubjects, QuotaTable, QuotaUsage, State};
 use yard_scheduler::candidate_shapes;
 
-/// The smallest sets of nodes on which a task of an exclusive job could ever run.
+/// The fewest GPUs that a task of an exclusive job could get with its nodes, for each GPU model.
 pub(super) struct ExclusiveNodes<'a> {
     state: &'a State,
-    shape: &'a TaskShape,
+    task_shape: &'a TaskShape,
     /// For each GPU model with enough nodes, a lower bound on the GPUs of the task's nodes.
     gpus_by_model: Vec<GpusOfModel<'a>>,
 }
@@ -26,20 +26,24 @@ struct GpusOfModel<'a> {
 }
 
 impl<'a> ExclusiveNodes<'a> {
-    /// Scans all nodes, and the machines that managed pools could add. `None` if `shape` is not
-    /// exclusive, if too few nodes suit it, or if the resources of a managed pool's machines are
-    /// not known yet.
+    /// Scans all nodes, and the machines that managed pools could add. `None` if `task_shape` is
+    /// not exclusive, if too few nodes suit it, or if the resources of a managed pool's machines
+    /// are not known yet.
     pub(super) fn find(
         state: &'a State,
         queue: QueueId,
         job: &CompiledJob,
-        shape: &'a TaskShape,
+        task_shape: &'a TaskShape,
     ) -> Option<ExclusiveNodes<'a>> {
-        let queue = state.queues.get(queue).filter(|_| shape.is_exclusive)?;
-        let node_count = shape.nodes_min() as usize;
+        let queue = state.queues.get(queue).filter(|_| task_shape.is_exclusive)?;
+        let node_count = task_shape.nodes_min() as usize;
         let mut gpus_per_node = Vec::new();
         for (_, node) in state.nodes.iter() {
-            if shape.groups.iter().any(|group| could_ever_fit(state, queue, shape, group, node)) {
+            if task_shape
+                .groups
+                .iter()
+                .any(|group| could_ever_fit(state, queue, task_shape, group, node))
+            {
                 gpus_per_node.push(GpusOfModel {
                     model: node.grantable_devices().next().map(|(_, device)| device.model.as_str()),
                     count: node.grantable_devices().count() as u64,
@@ -59,7 +63,7 @@ impl<'a> ExclusiveNodes<'a> {
         let gpus_by_model = sum_smallest_by_model(&gpus_per_node, node_count);
         (gpus_per_node.len() >= node_count).then_some(ExclusiveNodes {
             state,
-            shape,
+            task_shape,
             gpus_by_model,
         })
     }
@@ -79,7 +83,7 @@ impl<'a> ExclusiveNodes<'a> {
         let mut excesses = Vec::new();
         for gpus in &self.gpus_by_model {
             let gpu_parts = gpus.count * u64::from(WHOLE_GPU_PARTS);
-            let usage = QuotaUsage { gpu_parts, ..minimum_resources(self.shape) };
+            let usage = QuotaUsage { gpu_parts, ..minimum_resources(self.task_shape) };
             excesses.push(first_excess_on_model(self.state, quotas, subjects, gpus.model, usage)?);
         }
         excesses.into_iter().min_by_key(|excess| excess.requested)

@@ -59,18 +59,18 @@ pub(super) fn launcher_warning(spec: &JobSpec) -> Option<v1::Warning> {
     })
 }
 
-/// The warnings about the checkpoints of the task that `explanation` describes. If that task has
-/// none and `covers_whole_job` is set, returns the warnings of another task of the array.
+/// The warnings about the checkpoints of the task that `explanation` describes. If the request is
+/// for a whole array and that task has no warnings, returns the warnings of another task.
 pub(super) fn explanation_warnings(
     state: &State,
     (id, job): (JobId, &Job),
     explanation: &v1::Explanation,
-    covers_whole_job: bool,
+    is_request_for_whole_job: bool,
 ) -> Vec<String> {
     let Some(mut status) = explanation.managed_checkpoints.clone() else { return Vec::new() };
     let is_array = job.compiled.array.is_some();
     if is_array
-        && covers_whole_job
+        && is_request_for_whole_job
         && let Some(job_status) = yard_convert::job_checkpoint_status(state, (id, job))
     {
         if status.warnings.is_empty() {

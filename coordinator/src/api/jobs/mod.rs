@@ -483,9 +483,9 @@ fn job_annotations(job: &Job) -> Vec<v1::Parameter> {
     annotations.into_iter().map(|(key, value)| v1::Parameter { key, value }).collect()
 }
 
-/// A job's details as of the state's own time, for no particular caller. Nothing in the spec is
-/// hidden. The details omit the computed pending reason, the drains of the job's nodes, and its
-/// managed checkpoints.
+/// A job's details at the time of the last applied command, which may be before the current time.
+/// They are for no particular caller, so nothing in the spec is hidden. They omit the computed
+/// pending reason, the drains of the job's nodes, and its managed checkpoints.
 pub(crate) fn job_details(state: &State, id: JobId, job: &Job) -> v1::GetJobResponse {
     v1::GetJobResponse {
         job: Some(v1::Job {

@@ -89,8 +89,9 @@ impl<'a> PendingReasonFinder<'a> {
     /// reason for the quota that its current shape would exceed.
     fn exceeded_quota_reason(&mut self, id: JobId, job: &Job) -> Option<PendingReason> {
         let state = self.state;
-        // A repair, or a retry of a job with spares, requests less than the task shape. Comparing
-        // the whole shape with the quotas could therefore give a false reason.
+        // A repair may request less than the task shape. So may a job with spares that has already
+        // run, since only a first attempt requires its spares. In both cases, comparing the whole
+        // shape with the quotas could give a false reason.
         let has_run = || job.tasks.iter().any(|(_, status)| status.attempt.0 > 0);
         let has_spares = job.compiled.sizing().spare_count > 0;
         if state.repairs_of(id).next().is_some() || has_spares && has_run() {

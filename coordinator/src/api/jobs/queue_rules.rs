@@ -45,6 +45,7 @@ pub(super) fn describe_forced_preemption(
     };
     let consequence = match queue.settings.rules().forced_preemption {
         ForcedPreemption::Always => "makes all of its jobs preemptible",
+        // In this text, "it" is the job, which the start of the warning names.
         ForcedPreemption::BeyondGuarantee if can_be_reclaimed() => {
             "lets other workspaces reclaim their guarantees from it, unless it is within its own \
              workspace's guarantee"

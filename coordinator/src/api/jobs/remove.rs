@@ -57,8 +57,8 @@ impl Api {
         Ok(response)
     }
 
-    /// Deletes a job's files on all its nodes. The response's `missing_nodes` are those on which
-    /// that failed.
+    /// Deletes a job's files on all its nodes. The response lists the nodes that may still have
+    /// files in `missing_nodes`: those that were unreachable, or reported an error.
     async fn remove_files_on_nodes(
         &self,
         view: &View,
@@ -93,6 +93,7 @@ impl Api {
         response
     }
 
+    /// Deletes a job's files on one node. A `RemoveOutputsRequest` deletes its logs too.
     async fn remove_files_on_node(&self, node: NodeId, id: JobId) -> Result<(), Refusal> {
         let request =
             coordinator_data_message::Payload::RemoveOutput(RemoveOutputsRequest { job_id: id.0 });

@@ -8,7 +8,8 @@ use yard_core::state::State;
 use yard_proto::v1::Warning;
 
 /// A warning if the job's checkpoints are, or will be, on a VM's own disk. `None` if its job file
-/// has no `checkpoint` field, or if its checkpoints outlive the VMs.
+/// has no `checkpoint` field, or if its checkpoints outlive the VMs, as managed checkpoints and
+/// those on a volume do.
 pub(super) fn local_checkpoint_warning(state: &State, id: JobId) -> Option<Warning> {
     let job = state.jobs.get(id)?;
     let spec = JobSpec::from_json(&job.spec).ok()?;
@@ -33,6 +34,7 @@ pub(super) fn local_checkpoint_warning(state: &State, id: JobId) -> Option<Warni
         if !path.starts_with('/') || is_mounted || !is_on_vm_disk(state, node.pool, path) {
             return None;
         }
+        // In this message, a "reclaim" means that the cloud takes the VM back.
         let consequence = if has_reported_checkpoint {
             "the machine is kept, and billed, while the job is suspended, and a reclaim fails the \
              job"

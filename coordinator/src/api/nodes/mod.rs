@@ -114,9 +114,10 @@ impl Api {
             let node = yard_convert::node_to_proto(&view.state, id, node, heartbeat_age_ms);
             view.redact_node(self.with_control_stream_status(node))
         });
-        let mut details = node.as_ref().and_then(|_| self.sessions.node_details(id));
-        if let Some(details) = &mut details {
-            view.redact_node_facts(details);
+        // The facts are the inventory and status that the node's agent reported last.
+        let mut facts = node.as_ref().and_then(|_| self.sessions.node_details(id));
+        if let Some(facts) = &mut facts {
+            view.redact_node_facts(facts);
         }
         let applied_index = view.applied_index();
         let now = view.now_proto();
@@ -124,7 +125,7 @@ impl Api {
         let drain_descriptions = drains::describe_for_nodes(view, [id]);
         let machine = view.state.nodes.get(id).and_then(|node| view.state.machine_of(node));
         let machine = machine.map(|machine| view.machine_message(machine));
-        let warnings = Vec::from_iter(details.is_none().then(|| {
+        let warnings = Vec::from_iter(facts.is_none().then(|| {
             format!(
                 "the inventory of {} is unknown: its agent is not connected to the leader, or has \
                  not reported yet",
@@ -135,7 +136,7 @@ impl Api {
             node,
             applied_index,
             now,
-            facts: details,
+            facts,
             kept_bytes: cached_bytes,
             leaving: drain_descriptions,
             machine,

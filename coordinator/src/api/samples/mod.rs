@@ -128,6 +128,8 @@ impl SampleRequests {
     fn add_allocation(&mut self, id: AllocationId, allocation: &Allocation) {
         for assignment in allocation.assignments.iter().filter(|assignment| !assignment.is_over()) {
             let is_new_node = !self.assignments_by_node.contains_key(&assignment.node);
+            // The limit for one node's request also serves as the limit on the total over all
+            // nodes.
             if self.assignment_count >= ASSIGNMENTS_PER_REQUEST_MAX
                 || is_new_node && self.assignments_by_node.len() >= QUERIED_NODES_MAX
             {

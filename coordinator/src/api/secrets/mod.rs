@@ -176,8 +176,8 @@ impl Api {
                 job_secret_names(&state_snapshot, workspace, &spec)
             };
             let job_secrets = job_secrets.into_iter().map(|name| (name, workspace));
-            // Merging by name loses nothing: if the job and the pool use the same name, they refer
-            // to the same secret.
+            // The name of another workspace's secret has the prefix `<workspace id>/`. So equal
+            // names refer to the same secret, and merging by name loses nothing.
             Ok(job_secrets.chain(pool_secrets).collect())
         };
         let secret_names = run_blocking(&*self.env, list_secret_names).await;
@@ -185,7 +185,7 @@ impl Api {
             .map_err(|error| Refusal::without_error_code(Code::Internal, error.to_string()))?;
         let mut secrets = Vec::new();
         for (name, workspace) in secret_names {
-            // The name of another workspace's secret has the prefix `<workspace id>/`.
+            // Remove the workspace prefix, if there is one.
             let bare_name = name.rsplit_once('/').map_or(&*name, |(_, bare_name)| bare_name);
             let qualified_name = SecretName { workspace, name: bare_name.into() };
             if volumes_only && !state.secrets.contains(&qualified_name) {

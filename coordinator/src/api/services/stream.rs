@@ -1,7 +1,6 @@
 //! The stream of one service instance: the leader sends the instance its *work* (machine intents
 //! for a provider, notifications for a portal), and receives its reports. The leader also sends
-//! *queries* on behalf of API calls, for example to get a provider's list of VMs. Every message to
-//! the instance is called a *reply*, even if it answers no request.
+//! *queries* on behalf of API calls, for example to get a provider's list of VMs.
 //!
 //! **Invariants.** Work comes from the applied state, and is sent only after a majority has
 //! confirmed that this coordinator still leads. The caller's certificate is checked again before
@@ -26,7 +25,7 @@ use yard_common::id::{LogIndex, PrincipalId};
 use yard_core::provision::ServiceKind;
 use yard_proto::instance::{IDLE_TIMEOUT as INSTANCE_TIMEOUT, QUERIES_MAX};
 use yard_proto::internal::message_from_instance::Payload as InboundMessage;
-use yard_proto::internal::message_to_instance::Payload as Reply;
+use yard_proto::internal::message_to_instance::Payload as OutboundMessage;
 use yard_proto::internal::{
     Heartbeat, InstanceQueryOrAnswer, InstanceRedirect, InstanceRefusal, InstanceStandby,
     InstanceWelcome, MessageFromInstance, MessageToInstance,
@@ -58,15 +57,15 @@ struct Session {
     /// The log index of the membership entry whose coordinator addresses were sent last.
     sent_membership_index: u64,
     queries: mpsc::Receiver<Query>,
-    /// The reply channels of the queries that await an answer, by query id.
+    /// For each query that the instance has yet to answer, by query id: the channel for the answer.
     pending_queries: BTreeMap<u64, oneshot::Sender<Bytes>>,
     last_query_id: u64,
     /// Used only for a portal.
     failure_reports: FailureReports,
 }
 
-/// A session, its first replies, and the receiver of the reason for closing it.
-type OpenedSession = (Session, Vec<Reply>, oneshot::Receiver<CloseReason>);
+/// A session, its first outbound messages, and the receiver of the reason for closing it.
+type OpenedSession = (Session, Vec<OutboundMessage>, oneshot::Receiver<CloseReason>);
 
 impl Api {
     pub(super) async fn attach_instance(
@@ -76,35 +75,38 @@ impl Api {
     ) -> Result<ResponseStream<MessageToInstance>, Refusal> {
         let api = self.clone();
         let caller = caller.clone();
+        // A service authenticates as a user does, so `user` returns the service's id.
         let service = caller.user()?;
         // The connection polls this future, so no Tokio task outlives the connection.
-        let replies = async move {
+        let outbound_messages = async move {
             match Session::open(api.clone(), caller, service, inbound).await {
-                Ok((session, first_replies, close_rx)) => {
-                    stream::iter(first_replies).chain(session.into_replies(close_rx)).left_stream()
-                }
+                Ok((session, first_messages, close_rx)) => stream::iter(first_messages)
+                    .chain(session.into_outbound_messages(close_rx))
+                    .left_stream(),
                 Err(close_reason) => {
-                    stream::iter([api.closing_reply(service, close_reason)]).right_stream()
+                    stream::iter([api.closing_message(service, close_reason)]).right_stream()
                 }
             }
         };
         Ok(Box::pin(
-            replies.flatten_stream().map(|reply| Ok(MessageToInstance { payload: Some(reply) })),
+            outbound_messages
+                .flatten_stream()
+                .map(|outbound_message| Ok(MessageToInstance { payload: Some(outbound_message) })),
         ))
     }
 
-    /// The last reply of a stream, which gives the instance the reason for the closing.
-    fn closing_reply(&self, service: PrincipalId, close_reason: CloseReason) -> Reply {
+    /// The last message of a stream, which gives the instance the reason for the closing.
+    fn closing_message(&self, service: PrincipalId, close_reason: CloseReason) -> OutboundMessage {
         match close_reason {
             CloseReason::Reconnect(reason) => {
                 tracing::debug!(%service, reason, "the stream of a service instance closed");
                 let leader = self.leader().filter(|leader| *leader != self.id);
                 let leader = leader.and_then(|leader| self.address_of(leader));
-                Reply::Redirect(InstanceRedirect { leader, reason })
+                OutboundMessage::Redirect(InstanceRedirect { leader, reason })
             }
             CloseReason::Refuse(reason) => {
                 tracing::warn!(%service, reason, "refused a service instance");
-                Reply::Refusal(InstanceRefusal { reason })
+                OutboundMessage::Refusal(InstanceRefusal { reason })
             }
         }
     }
@@ -147,7 +149,7 @@ impl Session {
             api.service_instances.attach(service, instance)?;
         let members = api.member_addresses();
         let sent_membership_index = members.log_index;
-        let mut first_replies = vec![Reply::Welcome(InstanceWelcome {
+        let mut first_messages = vec![OutboundMessage::Welcome(InstanceWelcome {
             service: state.principals[service].name.to_string(),
             incarnation: api.incarnation.0,
             members: Some(members),
@@ -158,7 +160,7 @@ impl Session {
             .oldest(service)
             .filter(|active_instance| active_instance.serial != serial)
         {
-            first_replies.push(Reply::Standby(InstanceStandby {
+            first_messages.push(OutboundMessage::Standby(InstanceStandby {
                 active_host: active_instance.instance.host.into(),
             }));
         }
@@ -181,13 +183,13 @@ impl Session {
             last_query_id: 0,
             failure_reports: FailureReports::default(),
         };
-        Ok((session, first_replies, close_rx))
+        Ok((session, first_messages, close_rx))
     }
 
-    fn into_replies(
+    fn into_outbound_messages(
         self,
         close_rx: oneshot::Receiver<CloseReason>,
-    ) -> impl stream::Stream<Item = Reply> + Send {
+    ) -> impl stream::Stream<Item = OutboundMessage> + Send {
         stream::unfold(Some((self, close_rx)), |stream_state| async move {
             let (mut session, mut close_rx) = stream_state?;
             let stop = session.api.stop.clone();
@@ -199,24 +201,24 @@ impl Session {
                 close_reason = &mut close_rx => {
                     Err(close_reason.unwrap_or_else(|_| CloseReason::not_leader()))
                 }
-                outcome = session.next_reply() => outcome,
+                outcome = session.next_outbound_message() => outcome,
             };
             Some(match outcome {
-                Ok(reply) => (reply, Some((session, close_rx))),
+                Ok(outbound_message) => (outbound_message, Some((session, close_rx))),
                 Err(close_reason) => {
-                    (session.api.closing_reply(session.service, close_reason), None)
+                    (session.api.closing_message(session.service, close_reason), None)
                 }
             })
         })
     }
 
-    /// Handles events until one of them needs a reply.
-    async fn next_reply(&mut self) -> Result<Reply, CloseReason> {
+    /// Handles events until one of them produces a message for the instance.
+    async fn next_outbound_message(&mut self) -> Result<OutboundMessage, CloseReason> {
         loop {
             if self.api.raft.membership_index().0 > self.sent_membership_index {
                 let members = self.api.member_addresses();
                 self.sent_membership_index = members.log_index;
-                return Ok(Reply::Members(members));
+                return Ok(OutboundMessage::Members(members));
             }
             let activation_signal = &self.activation_signal;
             let applied_index = &mut self.applied_index;
@@ -226,7 +228,7 @@ impl Session {
                 sleep_until(next_recompute_at).await;
                 applied_index.changed().await
             };
-            let reply = tokio::select! {
+            let outbound_message = tokio::select! {
                 // Work has priority; otherwise an instance that reports continuously would get
                 // none.
                 biased;
@@ -245,14 +247,17 @@ impl Session {
                     }
                 },
             };
-            if let Some(reply) = reply {
-                return Ok(reply);
+            if let Some(outbound_message) = outbound_message {
+                return Ok(outbound_message);
             }
         }
     }
 
     /// Returns the message that forwards a query, or drops the query if too many are pending.
-    fn on_query(&mut self, (payload, answer_tx): Query) -> Result<Option<Reply>, CloseReason> {
+    fn on_query(
+        &mut self,
+        (payload, answer_tx): Query,
+    ) -> Result<Option<OutboundMessage>, CloseReason> {
         self.check_caller()?;
         self.pending_queries.retain(|_, sender| !sender.is_closed());
         if self.pending_queries.len() >= QUERIES_MAX {
@@ -260,19 +265,19 @@ impl Session {
         }
         self.last_query_id += 1;
         self.pending_queries.insert(self.last_query_id, answer_tx);
-        Ok(Some(Reply::Query(InstanceQueryOrAnswer { id: self.last_query_id, payload })))
+        Ok(Some(OutboundMessage::Query(InstanceQueryOrAnswer { id: self.last_query_id, payload })))
     }
 
     async fn on_message(
         &mut self,
         message: MessageFromInstance,
-    ) -> Result<Option<Reply>, CloseReason> {
+    ) -> Result<Option<OutboundMessage>, CloseReason> {
         self.api.service_instances.record_heartbeat(self.service, self.instance_serial);
         self.check_caller()?;
         match message.payload {
             Some(InboundMessage::Heartbeat(_)) => {
                 self.api.confirm_leadership().await?;
-                return Ok(Some(Reply::Heartbeat(Heartbeat {})));
+                return Ok(Some(OutboundMessage::Heartbeat(Heartbeat {})));
             }
             // A report is accepted only from an instance that has received work.
             Some(InboundMessage::Report(report)) if self.last_work.is_some() => match self.kind {
@@ -296,8 +301,8 @@ impl Session {
         Ok(None)
     }
 
-    /// Recomputes the work, and returns it as a reply if it has changed.
-    async fn refresh_work(&mut self) -> Result<Option<Reply>, CloseReason> {
+    /// Recomputes the work, and returns it as a message if it has changed.
+    async fn refresh_work(&mut self) -> Result<Option<OutboundMessage>, CloseReason> {
         let started_at = Instant::now();
         let (_, state) = self.api.raft.state();
         let work = match self.kind {
@@ -314,7 +319,7 @@ impl Session {
         self.api.confirm_leadership().await?;
         self.check_caller()?;
         self.last_work = Some(work.clone());
-        Ok(Some(Reply::Work(work)))
+        Ok(Some(OutboundMessage::Work(work)))
     }
 
     fn check_caller(&self) -> Result<(), CloseReason> {

@@ -54,7 +54,8 @@ impl Api {
         let job_id = job_id.parse().ok().map(JobId);
         let job_id = job_id.filter(|id| may_read_copies_of(&state, *id, node, worker));
         let job_id = job_id.ok_or_else(no_worker_refusal)?;
-        let label = state.jobs.get(job_id).and_then(|job| self.label_of(job_id, job, suffix));
+        let label =
+            state.jobs.get(job_id).and_then(|job| self.copy_label_for_suffix(job_id, job, suffix));
         let Some(label) = label else { return Ok(Box::pin(stream::empty())) };
         // The only errors at this point mean that no reachable coordinator has the file.
         Ok(self.read_whole_file(&label, path).await.unwrap_or_else(|_| Box::pin(stream::empty())))
@@ -62,7 +63,7 @@ impl Api {
 
     /// The label of the copy that `suffix` selects: the job's merged results for `results`, a batch
     /// for a number, and the item list for anything else.
-    fn label_of(&self, id: JobId, job: &Job, suffix: &str) -> Option<CopyLabel> {
+    fn copy_label_for_suffix(&self, id: JobId, job: &Job, suffix: &str) -> Option<CopyLabel> {
         if suffix != Batch::RESULTS_OUTPUT {
             let list_allocation_id = job.work_queue.as_ref()?.list_allocation_id?;
             let copy = BatchCopy { list_allocation_id, batch: suffix.parse().ok() };
@@ -81,8 +82,9 @@ impl Api {
         path: String,
     ) -> Result<ResponseStream<v1::ReadFileResponse>, Refusal> {
         let offset = 0;
-        let len_of_whole_file = 0;
-        self.read_stored_file(&StoredPath::in_copy(label, path), offset, len_of_whole_file).await
+        // A length of 0 reads to the end of the file.
+        let len = 0;
+        self.read_stored_file(&StoredPath::in_copy(label, path), offset, len).await
     }
 
     /// Checks that a worker on `node` may use the copy `name`, and returns the owner of its job.

@@ -170,14 +170,15 @@ impl Api {
 ///
 /// A retry gets the original reply, and with it a certificate for the key in the retry's CSR. With
 /// this binding, a retry with another key is a new request, which fails because the token is
-/// consumed. Older agents generate a new key for each try. So the id is returned unchanged until
-/// the cluster reaches the feature level that introduced the binding, `USER_QUOTAS`.
+/// consumed. Below the feature level `USER_QUOTAS`, the id is returned unchanged.
 pub(crate) fn key_bound_request_id(
     state: &State,
     request_id: &bytes::Bytes,
     csr: &[u8],
 ) -> Result<bytes::Bytes, Refusal> {
     let parsed_request_id = convert::request_id_from_bytes(request_id)?;
+    // Below this feature level, the cluster may have older agents. They generate a new key for each
+    // try, so the binding would make their retries fail.
     if state.feature_level < feature::USER_QUOTAS {
         return Ok(request_id.clone());
     }

@@ -51,7 +51,7 @@ impl Api {
         let admission = match label.checkpoint_part() {
             Some(id) => Some(self.admit_checkpoint_part(label.node, id, &header).await?),
             None if label.is_batch_copy() => Some(self.admit_batch_copy(label, &header).await?),
-            None => self.admit_evacuated_copy(label, allocation_id, &header)?,
+            None => self.admit_output_or_log_copy(label, allocation_id, &header)?,
         };
         let Some(admission) = admission else {
             return Ok(PutOutputResponse { is_job_removed: true, ..Default::default() });
@@ -124,7 +124,7 @@ impl Api {
     /// Admits the copy of an output or of logs. The node must be in a managed pool, unless the
     /// cluster has a bucket or the copy holds the merged results of a batch scoring job. Returns
     /// `None` if the job was removed.
-    fn admit_evacuated_copy(
+    fn admit_output_or_log_copy(
         &self,
         label: CopyLabel,
         allocation_id: u64,
@@ -206,11 +206,13 @@ fn has_several_submitters(state: &State) -> bool {
     second_submitter.is_some()
 }
 
-/// Builds the record that protects a copy from eviction: its expiry, with its version and the
-/// listing of its outputs. The copy is kept until the later of two times: the expiry date that the
-/// node has shown to users, and the end of the remaining retention time by this coordinator's
-/// clock, in case the node's clock is behind. It is never kept for more than
-/// `FINISHED_JOB_RETENTION_MS`.
+/// Builds the record that protects a copy from eviction. The record has the copy's expiry and
+/// version. For a copy of logs, it also has the *output listing*: the names and sizes of the
+/// attempt's outputs, which are stored in other copies.
+///
+/// The copy is kept until the later of two times: the expiry date that the node has shown to users,
+/// and the end of the remaining retention time by this coordinator's clock, in case the node's
+/// clock is behind. It is never kept for more than `FINISHED_JOB_RETENTION_MS`.
 fn retention_from_header(
     header: &EvacuatedCopyHeader,
     now_wall_ms: u64,

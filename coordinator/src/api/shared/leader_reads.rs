@@ -97,8 +97,8 @@ impl Api {
         self.read_locally(self.view_from_state(state, PrincipalId(request.user_id)), read).await
     }
 
-    /// Forwards the read to the leader only if a pool has images, since their status is the only
-    /// part of a pool's details that comes from the agents.
+    /// Forwards the read to the leader only if any pool of the cluster has images. The status of
+    /// images is the only part of a pool's details that comes from the agents.
     async fn read_pools(&self, view: View, read: Read) -> Result<ForwardReadResponse, Refusal> {
         let has_images =
             |pool: &Pool| pool.settings.image.is_some() || pool.settings.preload_images.is_some();

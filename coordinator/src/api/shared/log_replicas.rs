@@ -35,6 +35,8 @@ impl Api {
     ) -> Result<internal::CopyLogsResponse, Refusal> {
         let chunks = request.chunks;
         let total_bytes = chunks.iter().map(|chunk| chunk.data.len()).sum::<usize>();
+        // Current agents send at most `LOG_REPLICA_MESSAGE_BYTES_MAX`. This check is more lenient,
+        // by the size of one chunk (one read from a log).
         if chunks.len() > LOG_REPLICA_CHUNKS_MAX
             || total_bytes > LOG_REPLICA_MESSAGE_BYTES_MAX + LOG_READ_BYTES_MAX
         {

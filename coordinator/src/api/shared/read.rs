@@ -43,8 +43,8 @@ impl Api {
         page: Option<&v1::Page>,
     ) -> Result<View, Refusal> {
         let user = caller.user()?;
-        let previous_page_index = LogIndex(convert::page::index_min(page));
-        let state = self.fresh_state(previous_page_index).await?;
+        let log_index_of_previous_page = LogIndex(convert::page::index_min(page));
+        let state = self.fresh_state(log_index_of_previous_page).await?;
         Ok(self.view_from_state(state, user))
     }
 

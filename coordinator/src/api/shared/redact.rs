@@ -72,9 +72,9 @@ impl View {
         machine
     }
 
-    /// Converts a pool to a message that omits its setup and provisioning settings, and the names
-    /// of other workspaces' volumes. The mount points of those volumes remain, because every job in
-    /// the pool can see them.
+    /// Converts a pool to a message that omits the names of other workspaces' volumes. The mount
+    /// points of those volumes remain, because every job in the pool can see them. The message also
+    /// lacks the pool's setup and provisioning settings, which `pool_to_proto` leaves unset.
     pub(crate) fn redacted_pool(&self, id: PoolId, pool: &Pool) -> v1::Pool {
         let mut message = yard_convert::pool_to_proto(&self.state, id, pool);
         let mounts = message.settings.as_mut().and_then(|settings| settings.mounts.as_mut());

@@ -24,7 +24,8 @@ const RETRY_AFTER_MS: u64 = 100;
 pub(crate) struct Refusal(Box<ErrorStatus>);
 
 impl Refusal {
-    /// Whether the failure is transient, so that a retry or another coordinator may succeed.
+    /// Whether the code is `Unavailable`, so that a retry or another coordinator may succeed. False
+    /// for `ResourceExhausted`, although some of those refusals can be retried too.
     pub(crate) fn is_unavailable(&self) -> bool {
         self.0.code == Code::Unavailable
     }

@@ -53,7 +53,7 @@ impl Api {
             ForwardReader { reader, offset: 0, buffered: Bytes::new(), is_bucket_unusable: false };
         // The results without data are sent in the first message.
         let state = (reader, ranges.into_iter(), results_without_data);
-        Ok(Box::pin(stream::unfold(state, |(mut reader, mut ranges, mut files)| async move {
+        Ok(Box::pin(stream::unfold(state, |(mut reader, mut ranges, mut results)| async move {
             let mut message = MessageItems::default();
             while !message.is_full()
                 && let Some((index, range)) = ranges.next()
@@ -65,11 +65,11 @@ impl Api {
                 };
                 message.push(FileResult::read(index, data));
             }
-            files.extend(message.items);
-            if files.is_empty() {
+            results.extend(message.items);
+            if results.is_empty() {
                 return None;
             }
-            Some((Ok(ReadFilesResponse { files }), (reader, ranges, Vec::new())))
+            Some((Ok(ReadFilesResponse { files: results }), (reader, ranges, Vec::new())))
         })))
     }
 
@@ -119,7 +119,8 @@ struct ForwardReader {
     /// Fetched data, beginning with the range that was read last. That range is kept because files
     /// with equal content share one range, so the next read may request it again.
     buffered: Bytes,
-    /// If set, no more reads are tried, because each would wait for the bucket again.
+    /// Whether a read has failed because of the cluster's bucket, which holds the data of large
+    /// trees. No more reads are tried then, because each could take long to fail.
     is_bucket_unusable: bool,
 }
 

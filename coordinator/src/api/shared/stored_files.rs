@@ -1,7 +1,7 @@
 //! Receives and reads the files that coordinators store. Agents upload copies of outputs, which are
 //! read when the node no longer has them. The uploaded code of a job is read in the same way. Each
-//! copy and each code bundle is stored as a directory tree, whose file list is also called its
-//! *manifest*.
+//! copy and each code bundle is stored as a directory tree, whose *manifest* lists its files. A
+//! `FileList` is a parsed manifest, together with the offset of each file's data.
 //!
 //! **Invariant.** A copy is stored under a *label*: its job, task, attempt, node and output name.
 //! An agent can upload outputs and logs only under the labels of attempts that ran on its own node,
@@ -160,7 +160,7 @@ impl Api {
         }
         let owner = self.validate_label_and_get_owner(&label)?;
         let (_, state) = self.raft.state();
-        // The file list of an output copy has the same size limit as that of a code bundle.
+        // The manifest of an output copy has the same size limit as that of a code bundle.
         let (manifest_bytes, initial_data) =
             read_file_list(&mut messages, CODE_MANIFEST_BYTES_MAX).await?;
         let contents = self.parse_manifest(manifest_bytes.clone()).await?.contents();
@@ -237,6 +237,8 @@ impl Api {
                     .await;
                 reader.unwrap_or_default().map(|reader| (manifest_hash, Arc::new(reader)))
             }
+            // If the copy is in the bucket, `open_bundle_of_copy` reads only its local stub,
+            // whereas `open_copy` follows the stub to the bucket.
             None if request.reads_stub => {
                 self.output_copies.open_bundle_of_copy(label).await.unwrap_or_default()
             }
@@ -459,11 +461,11 @@ impl StoredTreeReader {
         Some(bytes.freeze())
     }
 
-    /// Reads the list of the tree's files. Returns `None` if there is no copy.
+    /// Reads and parses the tree's manifest. Returns `None` if there is no copy.
     pub(super) async fn file_list(&mut self) -> Option<Arc<FileList>> {
         let first_chunk = self.read_chunk(0).await.data;
-        // The tree may be an evacuated copy, so use the size limit for the file list of such a
-        // copy, which is the highest.
+        // The tree may be an evacuated copy, so use the size limit for the manifest of such a copy,
+        // which is the highest.
         let Range { start, end } =
             manifest_byte_range(&first_chunk, EVACUATED_LIST_BYTES_MAX).ok()??;
         if let Some(list) = self.api.output_copies.file_list_cache.get(&self.manifest_hash) {
@@ -513,8 +515,8 @@ fn split_output_path(path: &str) -> (&str, &str) {
     path.split_once('/').unwrap_or((path, ""))
 }
 
-/// The entries of a directory in a manifest (a tree's file list), sorted by name. Returns `None` if
-/// there is no such directory.
+/// The entries of a directory in a manifest, sorted by name. Returns `None` if there is no such
+/// directory.
 pub(crate) fn directory_entries(manifest: &Manifest, directory: &str) -> Option<Vec<FileEntry>> {
     fn as_path(bytes: &[u8]) -> &Path {
         Path::new(OsStr::from_bytes(bytes))
@@ -555,8 +557,8 @@ pub(super) fn describe_stored_entry(entry: &Entry) -> FileEntry {
     child
 }
 
-/// Reads the file list at the start of an upload. Returns it, and the data that was received after
-/// it.
+/// Reads the manifest at the start of an upload. Returns its unparsed bytes, and the data that was
+/// received after them.
 pub(super) async fn read_file_list(
     messages: &mut Streaming<PutOutputRequest>,
     bytes_max: usize,

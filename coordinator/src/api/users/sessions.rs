@@ -62,7 +62,8 @@ impl Api {
     }
 }
 
-/// The URL of the portal that was last connected, or an empty string if there was none.
+/// The URL of the portal that was last connected, or an empty string if there was none. A portal's
+/// `account_or_url` is always a URL: only providers have accounts.
 pub(super) fn portal_url(state: &State) -> String {
     state
         .portal()

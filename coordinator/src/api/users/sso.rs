@@ -78,9 +78,11 @@ impl Api {
         self.write_and_acknowledge(caller, &request.request_id, command).await
     }
 
-    /// Links a user to the account that the request names. If the request names no account, returns
-    /// the existing link, or a token with which the user links an account at sign-in. In that case,
-    /// it also updates the user's role source, if they already have a role source.
+    /// Links a user to the account that the request names.
+    ///
+    /// A request without an account updates the user's role source, if they already have one. The
+    /// response then has the existing link, or else a token with which the user links an account at
+    /// sign-in.
     pub(super) async fn link_user(
         &self,
         caller: &ApiCaller,

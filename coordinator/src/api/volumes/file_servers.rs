@@ -203,10 +203,9 @@ impl FileServer {
                         directories.iter().find(|served| served.name == export_name);
                     // If the node does not list the export, it has yet to receive its
                     // configuration.
-                    let is_starting = true;
                     let starting_status = || v1::ServedDirectory {
                         problem: "the file server is starting".into(),
-                        starts: is_starting,
+                        starts: true,
                         ..v1::ServedDirectory::default()
                     };
                     reported_directory.cloned().unwrap_or_else(starting_status)

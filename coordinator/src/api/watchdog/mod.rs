@@ -39,8 +39,9 @@ impl Api {
         let hang = state.allocations.get(status.phase.allocation()?)?.hang.as_deref()?;
         let mut description = yard_convert::hang_to_proto(state, job, hang);
         let masker = secret_masker(self, state, job).await;
-        let kept = self.kept_evidence(id, task, status.attempt);
-        let mut evidence = kept.map(|kept| kept.evidence).unwrap_or_default();
+        let history_entry = self.kept_evidence(id, task, status.attempt);
+        let mut evidence = history_entry.map(|entry| entry.evidence).unwrap_or_default();
+        // Each group consists of ranks with equal stacks.
         evidence.groups.truncate(HANG_GROUPS_LISTED_MAX);
         evidence.groups.iter_mut().for_each(|group| group.threads.clear());
         mask_evidence(masker.as_ref(), &mut evidence);

@@ -139,12 +139,13 @@ impl Api {
 }
 
 fn evidence_in(record: &AllocationRecord, task: TaskIndex) -> Option<AttemptEvidence> {
-    let finding = record.finding_of(task)?;
-    let since_grant_ms = finding.concluded_at_ms.saturating_sub(record.granted_at.cluster_ms);
+    let watchdog_conclusion = record.finding_of(task)?;
+    let since_grant_ms =
+        watchdog_conclusion.concluded_at_ms.saturating_sub(record.granted_at.cluster_ms);
     Some(AttemptEvidence {
         attempt: record.attempt_of(task)?,
         at_wall_ms: record.granted_at.wall_ms.saturating_add(since_grant_ms),
-        evidence: Evidence::from_bytes(finding.evidence.as_ref()?)?,
+        evidence: Evidence::from_bytes(watchdog_conclusion.evidence.as_ref()?)?,
     })
 }
 

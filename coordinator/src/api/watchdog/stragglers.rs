@@ -55,6 +55,8 @@ impl Api {
         if !self.has_rhythm(&view.state, id).await {
             return Ok(v1::GetStragglerResponse::default());
         }
+        // Concurrent requests share one cell of the cache, and so one measurement. A full cache
+        // returns `None`.
         let Some(cell) = self.stragglers.cell((id, task), view.now_ms()) else {
             let problem = "too many jobs were measured in the last minute; try again".into();
             return Ok(v1::GetStragglerResponse { straggler: None, problem });
@@ -65,21 +67,21 @@ impl Api {
         Ok(v1::GetStragglerResponse { straggler, problem })
     }
 
-    /// Adds the cached straggler to an attempt's status. If none is cached, records whether the
-    /// caller may request a measurement.
+    /// Adds the cached straggler to the progress section of an attempt's explanation. If none is
+    /// cached, records whether the caller may request a measurement.
     pub(crate) fn add_cached_straggler(
         &self,
-        attempt_status: &mut v1::ProgressReport,
+        progress_report: &mut v1::ProgressReport,
         view: &View,
         job: &Job,
         task: TaskIndex,
     ) {
         let Some(id) = measurable_allocation(&view.state, job, task) else { return };
         let cached = self.stragglers.get((id, task), view.now_ms());
-        attempt_status.straggler =
+        progress_report.straggler =
             cached.and_then(|measurement| self.straggler_to_proto(view, id, measurement));
-        attempt_status.can_get_straggler =
-            attempt_status.straggler.is_none() && view.has_role_for_job(job, Role::Operator);
+        progress_report.can_get_straggler =
+            progress_report.straggler.is_none() && view.has_role_for_job(job, Role::Operator);
     }
 
     /// Whether the attempt makes progress at a regular rhythm, and is not overdue. The probe pauses

@@ -81,10 +81,10 @@ impl Api {
         tail
     }
 
-    /// Diagnoses an attempt for this request, without committing the result. An attempt with one
-    /// assignment is always diagnosed: that is cheap, and the leader diagnoses a single rank only
-    /// for `auto_resume`. A larger gang is diagnosed only while the leader's diagnosis may still be
-    /// pending.
+    /// Diagnoses an attempt for this request, without committing the result. An attempt with
+    /// several assignments is diagnosed only while the leader's diagnosis may still be pending. An
+    /// attempt with one assignment is always diagnosed. That is cheap, and the leader may never do
+    /// it: the leader skips single-rank jobs, unless they use `auto_resume`.
     async fn diagnose_now(
         &self,
         state: &State,
@@ -156,8 +156,8 @@ impl Api {
             report.is_stderr_of_waiting_rank = rank != culprit.rank;
             return worker_tail.into();
         }
-        // If the tail is empty, the caller shows the stderr of the rank that failed instead. If
-        // that is another rank, it counts as having waited for the culprit.
+        // If the culprit's stderr is empty, the caller shows that of the rank that failed. A failed
+        // rank other than the culprit is assumed to have waited for the culprit.
         let failure = record.most_relevant_failure_of(attempt.task);
         let failed_rank = failure.and_then(|failure| record.global_rank_of(state, failure));
         report.is_stderr_of_waiting_rank = tail.is_empty() && failed_rank != report.rank;

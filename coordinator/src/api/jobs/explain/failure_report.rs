@@ -197,7 +197,7 @@ impl FailureContext<'_> {
     }
 }
 
-/// A task as commands name it: `8`, or `8[6]` in an array.
+/// A task's name on the `yard` command line: `8`, or `8[6]` in an array.
 pub(super) fn task_label(id: JobId, job: &Job, task: TaskIndex) -> String {
     match job.compiled.array {
         Some(_) => format!("{id}[{}]", TaskIndices::for_job(&job.compiled).to_user_index(task)),

@@ -1,4 +1,4 @@
-//! Warnings about a running or finished task, from the findings of its nodes
+//! Warnings about a running or finished task, from the findings of its first node
 //! ([`yard_core::launch::Finding`]).
 
 use crate::api::Api;
@@ -13,8 +13,9 @@ use yard_present::view::remark;
 use yard_proto::v1;
 
 impl Api {
-    /// The warnings about a task's last attempt. The nodes are queried only if the job can have
-    /// findings, that is, if it has several assignments or a checkpoint signal.
+    /// The warnings about a task's last attempt. They come from the first node, and the second node
+    /// may be asked to confirm one. Nodes are queried only if the job can have findings, that is,
+    /// if it has several assignments or a checkpoint signal.
     pub(crate) async fn warnings_from_findings(
         &self,
         (id, job): (JobId, &Job),

@@ -100,7 +100,7 @@ impl Api {
         let status = status.ok_or_else(|| Refusal::not_found("task", task))?;
         let now_ms = self.raft.local_cluster_ms().max(view.state.now_ms());
         let mut explanation = self.explain_scheduling(&view, id, task).await?.message;
-        explanation.failure = self.explain_failure(&view, (id, job), task, &status).await;
+        explanation.failure = self.diagnosed_failure_report(&view, (id, job), task, &status).await;
         explanation.progress = self.current_attempt_status(&view.state, job, &status, now_ms).await;
         if let Some(attempt_status) = &mut explanation.progress {
             self.add_node_reports(attempt_status, &view.state, (id, task), &status, now_ms);
@@ -139,13 +139,14 @@ impl Api {
         } else {
             most_relevant_task(job)
         };
-        let report = self.explain_failure(&view, (id, job), task, job.tasks.get(task)?).await?;
+        let report =
+            self.diagnosed_failure_report(&view, (id, job), task, job.tasks.get(task)?).await?;
         let array_index = is_array.then(|| TaskIndices::for_job(&job.compiled).to_user_index(task));
         Some(TaskFailure { array_index, report })
     }
 
     /// The report on a task's last failure, with its diagnosis and the masked end of its log.
-    async fn explain_failure(
+    async fn diagnosed_failure_report(
         &self,
         view: &View,
         (id, job): (JobId, &Job),
@@ -153,8 +154,10 @@ impl Api {
         status: &TaskStatus,
     ) -> Option<v1::FailureReport> {
         let mut report = self.failure_report(view, (id, job), task, status)?;
-        let tail = self.add_diagnosis(&view.state, (id, job), task, &mut report).await;
-        report.stderr_tail = self.mask_secrets(&view.state, job, &tail).await.into();
+        let unmasked_stderr_tail =
+            self.add_diagnosis(&view.state, (id, job), task, &mut report).await;
+        report.stderr_tail =
+            self.mask_secrets(&view.state, job, &unmasked_stderr_tail).await.into();
         Some(report)
     }
 
@@ -386,8 +389,9 @@ impl Api {
         let state = &view.state;
         let cause = status.cause.filter(|cause| !cause.is_success())?;
         let mut report = v1::FailureReport { cause: Some(cause.into()), ..Default::default() };
-        // The simulated job of `yard plan` can fail because of a dependency. A real job may have
-        // the same id by now, so the attempt history under that id must be ignored.
+        // A task that never started has no attempt history, so ignore any record under its job's
+        // id. This matters for `yard plan`, which simulates a job under the next free id: that job
+        // can fail because of a dependency, and a real job may have taken the id by now.
         let has_never_started = cause == ExitCause::DependencyFailed && status.attempt.0 == 0;
         let history_record =
             self.attempts.latest_ended_record(id, task).filter(|_| !has_never_started);

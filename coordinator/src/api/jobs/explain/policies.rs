@@ -108,13 +108,14 @@ pub(super) fn policy_remarks(
     let state = &view.state;
     let mut remarks = Vec::new();
     if let Some(preemption) = &job.last_preemption {
-        let array_prefix = if preemption.task == task { "" } else { "the array was " };
+        // A job records only its last preemption, which may have stopped another task of the array.
+        let other_task_prefix = if preemption.task == task { "" } else { "the array was " };
         let cause = match &preemption.preemptor {
             Preemptor::Job(id) if view.can_see_job(*id) => format!("job {id}"),
             Preemptor::Job(_) => "a job of another workspace".into(),
             Preemptor::Reservation(_) => "another workspace's reservation".into(),
         };
-        remarks.push(remark::note(format!("{array_prefix}last preempted for {cause}")));
+        remarks.push(remark::note(format!("{other_task_prefix}last preempted for {cause}")));
     }
     let current_allocation = status.phase.allocation().and_then(|id| state.allocations.get(id));
     if let Some(shape_index) =
@@ -209,6 +210,7 @@ fn waiting_notes(state: &State, job: &Job, now_ms: u64) -> Vec<String> {
     if state.queues[job.queue].settings.policy().uses_fair_share {
         notes.push("the queue is ordered by fair share; see yard share ls".into());
     }
+    // A variant is the job's smallest gang as it would run on one size of node.
     let variants = GangVariant::list(state, job);
     let usages = variants.iter().map(|variant| &variant.usage);
     let lowest_usage = usages.min_by_key(|usage| usage.charged_total().gpu_parts);

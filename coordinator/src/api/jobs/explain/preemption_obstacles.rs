@@ -120,13 +120,16 @@ fn find_obstacle(
         return Some("not preemptible");
     };
     let victim = state.victim_profile(allocation);
-    let usage = state.quota_table.usage(QuotaUsageKey::Workspace(victim.job.workspace));
+    let victim_workspace = victim.job.workspace;
+    let victim_workspace_usage =
+        state.quota_table.usage(QuotaUsageKey::Workspace(victim_workspace));
     let is_guaranteed = variants.iter().any(|variant| variant.is_guaranteed_on(victim));
-    if state.may_preempt(job.preemption_profile(), is_guaranteed, victim, &usage) {
+    if state.may_preempt(job.preemption_profile(), is_guaranteed, victim, &victim_workspace_usage) {
         return (preemptible_at_ms > now_ms).then_some("within the minimum run time");
     }
-    let is_in_other_workspace = victim.job.workspace != job.workspace;
-    let is_protected = state.is_within_guarantee(victim.job, victim.resource_kind, &usage);
+    let is_in_other_workspace = victim_workspace != job.workspace;
+    let is_protected =
+        state.is_within_guarantee(victim.job, victim.resource_kind, &victim_workspace_usage);
     Some(if is_in_other_workspace && is_protected {
         "within another workspace's guarantee"
     } else if victim.is_preemptible {

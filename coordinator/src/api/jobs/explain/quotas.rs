@@ -12,18 +12,18 @@ use yard_proto::v1::constraint::What as ConstraintKind;
 /// is. Also warns if too few nodes could ever run the job. The scheduler does not report that,
 /// because it checks the quotas first and stops at one that is exceeded.
 pub(super) fn refine_advice(state: &State, job: &Job, explanation: &mut v1::Explanation) {
-    let exceeded_quota = explanation.constraints.iter().find_map(|obstacle| match &obstacle.what {
-        Some(ConstraintKind::Limit(excess)) => Some(excess),
+    let exceeded_quota = explanation.constraints.iter().find_map(|entry| match &entry.what {
+        Some(ConstraintKind::Limit(quota)) => Some(quota),
         _ => None,
     });
-    let Some(excess) = exceeded_quota else { return };
+    let Some(exceeded_quota) = exceeded_quota else { return };
     for change in &mut explanation.changes {
         if let Some(ChangeKind::Limit(higher_quota)) = &mut change.what {
             // GPU quotas are set in whole GPUs.
             if higher_quota.what == "gpus" {
                 higher_quota.bound = higher_quota.bound.next_multiple_of(WHOLE_GPU_PARTS.into());
             }
-            change.text = constraint::describe_higher_quota(excess, higher_quota.bound);
+            change.text = constraint::describe_higher_quota(exceeded_quota, higher_quota.bound);
         }
     }
     let Some(queue) = state.queues.get(job.queue) else { return };

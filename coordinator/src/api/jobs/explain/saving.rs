@@ -116,7 +116,8 @@ fn write_loss_remarks(log: &str, node: &str) -> Vec<v1::Remark> {
     messages.map(|message| remark::from_labeled_text(&format!("{message} (on {node})"))).collect()
 }
 
-/// The node's message about failing or lost writes in a line of a log, with its label.
+/// Finds the node's message about failing or lost writes in a line of a log. The result includes
+/// the message's prefix `mounts: `.
 pub(super) fn find_write_loss_message(line: &str) -> Option<&str> {
     remark::find_volume_message(line)
         .filter(|message| WRITE_LOSS_PATTERNS.iter().any(|pattern| message.contains(pattern)))

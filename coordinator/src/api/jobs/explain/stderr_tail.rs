@@ -35,7 +35,7 @@ impl Api {
         let journal_entry = self.attempts.find_attempt(job, task, attempt);
         let allocation_and_failure = journal_entry
             .and_then(|(id, record)| Some((id, *record.most_relevant_failure_of(task)?)));
-        // There is no attempt 0, but `find_attempt` matches that number with any attempt.
+        // Reject attempt 0, which does not exist: `find_attempt` treats that number as a wildcard.
         let Some((allocation, failure)) = allocation_and_failure.filter(|_| attempt.0 > 0) else {
             return Bytes::new();
         };
@@ -56,8 +56,8 @@ impl Api {
     }
 
     /// The `yard: ` messages at the end of the stderr of a successful attempt's first rank, for
-    /// example that orphaned processes were killed. A message about failing or lost writes is
-    /// included even if other output follows it, as long as it is among the last lines.
+    /// example that orphaned processes were killed. A message about failing or lost writes to a
+    /// volume is included even if other output follows it, as long as it is among the last lines.
     pub(crate) async fn final_stderr_messages(
         &self,
         job: JobId,

@@ -4,8 +4,8 @@ use crate::api::Api;
 use yard_core::state::{State, TaskStatus};
 use yard_proto::v1::{MountFacts, MountUse};
 
-/// The maximum number of unavailable mounts that are reported for an attempt. It equals the limit
-/// on the stuck assignments that a node reports.
+/// The maximum number of unavailable mounts that are reported for an attempt. It reuses the limit
+/// of other lists in an explanation, but need not equal it.
 const REPORTED_MOUNTS_MAX: usize = yard_common::limits::REPORTED_STUCK_ASSIGNMENTS_MAX;
 
 impl Api {

@@ -85,7 +85,7 @@ impl Api {
         let no_files = Vec::new();
         let mut from_node = self.request_batch(view, &target, location, no_files, extract).await;
         if let Some(copy) = copy
-            && is_unreachable_or_lacks_directory(&mut from_node).await
+            && should_fall_back_to_copy(&mut from_node).await
             && let Ok(from_copy) = self.list_stored_tree(&copy).await
         {
             return Ok(from_copy);
@@ -116,7 +116,7 @@ impl Api {
         let mut from_node =
             self.request_batch(view, &target, location, files.clone(), extract).await;
         if let Some(copy) = copy
-            && is_unreachable_or_lacks_directory(&mut from_node).await
+            && should_fall_back_to_copy(&mut from_node).await
             && let Ok(from_copy) = self.read_stored_files(&copy, &files).await
         {
             return Ok(from_copy);
@@ -174,9 +174,10 @@ impl Api {
     }
 }
 
-/// Whether a node is unreachable, or no longer has the directory. Waits for the first message, and
-/// leaves it in the stream.
-async fn is_unreachable_or_lacks_directory<T: Send + 'static>(
+/// Whether to read the coordinators' copy instead: the request could not be sent, the node has
+/// become unreachable, or it no longer has the directory. Waits for the first message, and leaves
+/// it in the stream.
+async fn should_fall_back_to_copy<T: Send + 'static>(
     from_node: &mut Result<ResponseStream<T>, Refusal>,
 ) -> bool {
     let Ok(messages) = from_node else { return true };

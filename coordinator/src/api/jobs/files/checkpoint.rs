@@ -240,6 +240,8 @@ fn select_checkpoint(
     } else if kept.is_empty() {
         format!("{owner} has no checkpoint: none is complete yet, or all were lost; {details}")
     } else if steps.is_empty() {
+        // A checkpoint without a step holds only files that the job left unreported, such as a
+        // final model.
         format!("{owner} has no {name}; it has only the files that it left: omit the step")
     } else {
         format!("{owner} does not keep {name}; the kept steps are {}", steps.join(", "))

@@ -64,7 +64,9 @@ impl Api {
         let location = request.place.clone().unwrap_or_default();
         let job = location.volume.is_empty().then_some(JobId(location.job_id));
         let chunks = self.read_file_at(&view, request).await?;
-        Ok(self.while_role_held(caller, job, view.role_for_files(&location)?, chunks))
+        let required_access = view.role_for_files(&location)?;
+        // The stream ends if the caller loses that access.
+        Ok(self.while_role_held(caller, job, required_access, chunks))
     }
 
     /// Lists a directory on behalf of the view's user.

@@ -129,8 +129,9 @@ impl Directory {
         Ok(v1::DirectoryPage { path, entries: response.entries, is_last })
     }
 
-    /// Reads one file. Fails only if the source is unavailable, since the other files would then
-    /// fail too. After any other error, the file is reported as omitted.
+    /// Reads one file. Fails only if the source is unavailable when the file is opened, since the
+    /// other files would then fail too. After any other error, including any error during the
+    /// transfer, the file is reported as omitted.
     async fn read(&self, index: u32, file: v1::RequestedFile) -> Result<v1::FileResult, Refusal> {
         let request = v1::ReadFileRequest {
             place: Some(self.location_of(&file.path)),

@@ -152,7 +152,7 @@ impl Api {
             row.name.is_empty()
                 || is_last_attempt && (!row.note.is_empty() || is_empty_everywhere())
         });
-        batch_results::drop_rows_of_other_workers(job, &mut response.outputs);
+        batch_results::drop_empty_results_outputs(job, &mut response.outputs);
         // A trial that was stopped early is not expected to have saved anything.
         response.outputs.retain(|row| {
             row.name.is_empty()
@@ -176,9 +176,9 @@ impl Api {
         if !is_lost_or_removed(self, node) {
             let mut rows =
                 rows_from_listing(node_name, self.fetch_output_listing(node, sizes_request).await);
-            // This node still exists, so it may have evacuated copies only if its pool is managed.
-            // It will then evacuate its outputs before its VM is deleted.
+            // For a node that still exists, this call only tests whether its pool is managed.
             let is_in_managed_pool = may_have_evacuated_copies(&state, node);
+            // A node of a managed pool will evacuate its outputs before its VM is deleted.
             rows.outputs.iter_mut().for_each(|row| row.evacuation_pending = is_in_managed_pool);
             return rows;
         }

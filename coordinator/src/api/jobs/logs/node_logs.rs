@@ -1,5 +1,6 @@
 //! Reads the part of an attempt's logs that the ranks on one node wrote. A *log stream* is the
-//! stdout or stderr of one rank, and a *gap* is a range of it that is missing.
+//! stdout or stderr of one rank, and a *gap* is a range of it that is missing. In the protocol, a
+//! log stream is called a `source`, and its field `stream` selects stdout or stderr.
 //!
 //! **Invariant.** An unreachable node does not affect the logs of the others: its log streams are
 //! reported as incomplete, with the reason. With `follow`, they resume at their offsets as soon as
@@ -29,11 +30,11 @@ use yard_proto::v1::{self, LogsResponse, logs_response};
 
 /// The maximum number of a node's log streams that are probed to find out whether replicas exist.
 const REPLICA_PROBES_MAX: usize = 16;
-/// The reason for the gap in the middle of an unreachable node's replica.
-const UNREACHABLE_MIDDLE_GAP_REASON: &str =
+/// The reason for the gap in the middle of a lost node's replica.
+const LOST_MIDDLE_GAP_REASON: &str =
     "the node is unreachable, and the replica has only the beginning and the end of the log";
-/// The reason for a possible gap at the end of an unreachable node's replica.
-const UNREACHABLE_END_GAP_REASON: &str =
+/// The reason for a possible gap at the end of a lost node's replica.
+const LOST_END_GAP_REASON: &str =
     "the node is unreachable; this is a replica, which may lack the last seconds of the log";
 /// The reason for the gap in the middle of a removed node's replica.
 const REMOVED_MIDDLE_GAP_REASON: &str =
@@ -124,7 +125,7 @@ impl NodeLogs {
             }
             if let Some(logs) = &mut self.evacuated_logs {
                 match logs.next().await? {
-                    Some(message) => self.handle_agent_message(message)?,
+                    Some(message) => self.queue_log_message(message)?,
                     None => self.is_finished = true,
                 }
                 continue;
@@ -148,7 +149,7 @@ impl NodeLogs {
                 },
                 Ok(Some(message)) => {
                     self.has_reported_outage = false;
-                    self.handle_agent_message(message)?;
+                    self.queue_log_message(message)?;
                 }
                 Ok(None) => self.is_finished = true,
                 Err(status) => {
@@ -247,7 +248,7 @@ impl NodeLogs {
         let (middle_gap_reason, end_gap_reason) = if self.is_node_removed() {
             (REMOVED_MIDDLE_GAP_REASON, REMOVED_END_GAP_REASON)
         } else {
-            (UNREACHABLE_MIDDLE_GAP_REASON, UNREACHABLE_END_GAP_REASON)
+            (LOST_MIDDLE_GAP_REASON, LOST_END_GAP_REASON)
         };
         let Some(reader) = &mut self.replica_reader else { return };
         let Some(source) = self.request.sources.first_mut() else {
@@ -348,31 +349,31 @@ impl NodeLogs {
         self.outgoing_messages.extend(gaps);
     }
 
-    /// Sets the offset of a log stream in `request`. `source_key` is its local rank and its
-    /// `LogStream` value. A `next_offset` of `None` means that the stream has ended, and removes
+    /// Sets the offset of a log stream in `request`. `log_stream_key` is its local rank and its
+    /// `stream` field. A `next_offset` of `None` means that the log stream has ended, and removes
     /// it.
-    fn advance_source(&mut self, source_key: (u32, i32), next_offset: Option<u64>) {
-        let is_same_source = |source: &yard_proto::internal::LogSource| {
-            (source.local_rank, source.stream) == source_key
+    fn advance_log_stream(&mut self, log_stream_key: (u32, i32), next_offset: Option<u64>) {
+        let is_same_log_stream = |source: &yard_proto::internal::LogSource| {
+            (source.local_rank, source.stream) == log_stream_key
         };
         match next_offset {
             Some(next_offset) => {
                 for source in
-                    self.request.sources.iter_mut().filter(|source| is_same_source(source))
+                    self.request.sources.iter_mut().filter(|source| is_same_log_stream(source))
                 {
                     source.offset = next_offset;
                     source.is_resumed = true;
                 }
             }
-            None => self.request.sources.retain(|source| !is_same_source(source)),
+            None => self.request.sources.retain(|source| !is_same_log_stream(source)),
         }
     }
 
-    /// Queues a message of the agent for the client, and updates the offset of its log stream in
-    /// `request`.
-    fn handle_agent_message(&mut self, message: AgentPayload) -> Result<(), Refusal> {
+    /// Queues a message for the client, and updates the offset of its log stream in `request`. The
+    /// message comes from the agent, or from the evacuated logs, which are read in the same format.
+    fn queue_log_message(&mut self, message: AgentPayload) -> Result<(), Refusal> {
         let global_rank = |local_rank: u32| self.first_rank.saturating_add(local_rank);
-        let (source_key, next_offset, response) = match message {
+        let (log_stream_key, next_offset, response) = match message {
             AgentPayload::Log(log) => {
                 let next_offset = log.offset.saturating_add(log.data.len() as u64);
                 let response = logs_response::What::Chunk(v1::LogChunk {
@@ -429,7 +430,7 @@ impl NodeLogs {
                 return Err(unexpected_reply());
             }
         };
-        self.advance_source(source_key, next_offset);
+        self.advance_log_stream(log_stream_key, next_offset);
         self.outgoing_messages.push_back(response);
         Ok(())
     }

@@ -65,7 +65,8 @@ impl Api {
         let (view, submitted_job_id) =
             self.owner_view_and_job_id(self.view(caller, None).await?, submission)?;
         let workspace = view.workspace(spec.workspace.as_str())?;
-        let encoded_file_list = match code {
+        // The manifest is the code's file list. Reading it also marks the code as recently used.
+        let encoded_manifest = match code {
             Some(code) => {
                 self.code_bundles
                     .touch_and_read_file_list((view.user, code.manifest_sha256))
@@ -73,8 +74,7 @@ impl Api {
             }
             None => None,
         };
-        // The file list is an encoded manifest.
-        let code_manifest = match encoded_file_list {
+        let code_manifest = match encoded_manifest {
             Some(encoded) => self.parse_manifest(encoded).await?,
             None => Default::default(),
         };
@@ -131,8 +131,8 @@ impl Api {
                 let first_try =
                     request_id.and_then(|id| view.state.dedup.get(Actor::User(view.user), id));
                 let id = match first_try.map(|entry| &entry.outcome) {
-                    // `NoJob` means that the request created no job. Its reply may still name an
-                    // existing one.
+                    // If this request id was first used to change a job, its outcome is `NoJob`,
+                    // and the reply names that job. The id can then create no other job.
                     Some(RequestOutcome::Job(id) | RequestOutcome::NoJob(_, Reply::Job(id))) => {
                         Some(*id)
                     }
@@ -227,9 +227,10 @@ impl InputBinder<'_> {
             let problem = format!("job {id} has several tasks; name one, as in {id}[0]{best}");
             return Err(self.invalid_input_error(&problem));
         }
-        // A finished producer must have a checkpoint, with two exceptions. A submitted job that
-        // already exists may have checkpoints of its own. And with `:best`, the best trial may
-        // belong to an earlier search that the producer retried.
+        // A finished producer must have a checkpoint, with two exceptions. In a replacement or a
+        // retried submission, the submitted job already exists, and may have checkpoints of its
+        // own. And with `:best`, the best trial may belong to an earlier search that the producer
+        // retried.
         if job.state.is_terminal() && self.submitted_job_id.is_none() && !source.is_best {
             self.check_has_checkpoint(id, job, source.task)?;
         }

@@ -496,7 +496,8 @@ impl Api {
         let Some(plan) = self.plan_job(&view, submission).await? else { return Ok(response) };
         response.plan = Some(plan.message);
         if let Some(warning) = unsatisfiable::dry_run_warning(&plan.state, &plan.explanation) {
-            // Keep only the warnings that apply regardless of the nodes on which the job runs.
+            // The job can never start. This warning replaces the less precise one of
+            // `capacity_warning`, and all others except those about the following fields.
             let retained_fields = [
                 GPUS_FIELD,
                 "checkpoint.dir",
@@ -532,8 +533,8 @@ fn resolve_workspace_queue_and_pool(
     let queue_name = spec.queue.as_str();
     // A job that names no workspace gets `default`. If the user is only a viewer there, report that
     // workspace as unusable, so that the error suggests another one.
-    let role = if parsed.draft.has("workspace") { Role::Viewer } else { Role::User };
-    let is_usable = |id: &WorkspaceId| view.has_role(role, *id);
+    let required_role = if parsed.draft.has("workspace") { Role::Viewer } else { Role::User };
+    let is_usable = |id: &WorkspaceId| view.has_role(required_role, *id);
     let names = state.workspaces.names().filter(|(_, id)| is_usable(id)).map(|(name, _)| name);
     let id = state.workspaces.find(workspace_name).filter(is_usable);
     let workspace = unknown_names.record_if_unknown("workspace", workspace_name, id, names);

@@ -1,5 +1,6 @@
-//! Refuses jobs with typed parameters, or with the placeholder `${YARD_PARAMS}`, while the cluster
-//! may have older coordinators that cannot read them.
+//! Refuses jobs whose search or sweep parameters older coordinators cannot read, while the cluster
+//! may have such coordinators. These are jobs with null, a list or a quoted number as a parameter's
+//! value, with `pass: argparse`, or with the placeholder `${YARD_PARAMS}`.
 
 use yard_common::id::FeatureLevel;
 use yard_common::spec::JobSpec;
@@ -15,8 +16,9 @@ pub(super) fn check_feature_level(
     if level >= feature::EXPERIMENTS {
         return Ok(());
     }
-    let (field, features) = if spec.needs_parameter_types() {
+    let (field, message_subject) = if spec.needs_parameter_types() {
         let field = if spec.search.is_some() { "search" } else { "sweep" };
+        // The final comma closes the clause ", and pass: argparse," in the message.
         (field, "null, lists and quoted numbers as parameters, and pass: argparse,")
     } else if has_params_placeholder(spec) {
         ("command", "arguments with ${YARD_PARAMS}")
@@ -24,8 +26,8 @@ pub(super) fn check_feature_level(
         return Ok(());
     };
     let problem = format!(
-        "{features} need feature level {}, but the cluster is at level {level}; upgrade all \
-         coordinators, then run `yard cluster raise-level`",
+        "{message_subject} need feature level {}, but the cluster is at level {level}; upgrade \
+         all coordinators, then run `yard cluster raise-level`",
         feature::EXPERIMENTS
     );
     Err(super::Refusal::invalid(field, &problem))

@@ -24,7 +24,8 @@ pub(super) fn check_no_hidden_placeholder(spec: &JobSpec) -> Result<(), Refusal>
     Err(Refusal::invalid(&format!("env.{name}"), &problem))
 }
 
-/// Refuses annotations while the cluster may have coordinators that cannot read them.
+/// Refuses annotations while the cluster may have coordinators that cannot read them. Annotations
+/// were added at the same feature level as job steps.
 pub(super) fn check_annotations_are_supported(
     spec: &JobSpec,
     level: FeatureLevel,

@@ -65,7 +65,7 @@ fn budget_warning(state: &State, queue: &Queue, submission: &JobSubmission) -> O
     let (pools_over_budget, pools_within_budget): (Vec<PoolId>, Vec<PoolId>) = pools
         .filter(|pool| fit::may_use_pool(shape, &queue.settings.pools, *pool))
         .partition(|pool| exhausted_budget(*pool).is_some());
-    let suitable_pool = pools_over_budget
+    let suitable_pool_over_budget = pools_over_budget
         .into_iter()
         .find(|pool| check_pools_can_provide(state, shape, &[*pool]).is_ok())?;
     let mut restricted_queue = queue.clone();
@@ -78,8 +78,8 @@ fn budget_warning(state: &State, queue: &Queue, submission: &JobSubmission) -> O
         return None;
     }
     let wait = PoolWait {
-        pool: suitable_pool,
-        cause: WaitCause::OverBudget(exhausted_budget(suitable_pool)?),
+        pool: suitable_pool_over_budget,
+        cause: WaitCause::OverBudget(exhausted_budget(suitable_pool_over_budget)?),
     };
     pool_wait::submission_warning(&pool_waits_to_proto(state, &[wait]))
 }
@@ -162,7 +162,8 @@ pub(super) fn capacity_warning(state: &State, submission: &JobSubmission) -> Opt
     ))
 }
 
-/// A warning if each of an exclusive job's shapes needs nodes with different GPU models.
+/// A warning if an exclusive job finds too few nodes of any one GPU model, whichever of its shapes
+/// it uses.
 pub(super) fn mixed_models_warning(state: &State, submission: &JobSubmission) -> Option<Warning> {
     let job = &submission.compiled;
     let needs_mixed_models = |shape| {

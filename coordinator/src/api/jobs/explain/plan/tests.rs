@@ -128,13 +128,14 @@ fn run_round(cluster: &mut TestCluster) {
 
 /// What `yard plan`, `yard why` and `yard ls` report about one job.
 struct Answers {
-    plan: Explanation,
+    dry_run: Explanation,
     why: Explanation,
     listed_reason: v1::PendingReason,
 }
 
-/// Plans a job, submits it, lets the leader act, and explains it.
-fn plan_and_submit(cluster: &mut TestCluster, user: Actor, fields: &str) -> Answers {
+/// Makes the dry run of `yard plan` for a job. Then submits the job, lets the leader act, and
+/// explains the job.
+fn dry_run_and_submit(cluster: &mut TestCluster, user: Actor, fields: &str) -> Answers {
     let yaml = format!("command: train\ntime_limit: 8h\nresources: {{ gpus: 1 }}\n{fields}\n");
     let spec = JobSpec::from_yaml(&yaml).unwrap();
     let now_ms = cluster.now_ms;
@@ -153,7 +154,7 @@ fn plan_and_submit(cluster: &mut TestCluster, user: Actor, fields: &str) -> Answ
     let (copy, id) =
         simulate_submission(cluster.state.clone(), envelope, submission.clone()).unwrap();
     let task = most_relevant_task(&copy.jobs[id]);
-    let plan = explain(&copy, now_ms, &inputs, id, task).unwrap();
+    let dry_run = explain(&copy, now_ms, &inputs, id, task).unwrap();
 
     let submit = Command::Job(JobCommand::Submit(Box::new(submission)));
     assert_eq!(cluster.apply(user, request_id, submit).reply, Ok(Reply::Job(id)));
@@ -165,22 +166,22 @@ fn plan_and_submit(cluster: &mut TestCluster, user: Actor, fields: &str) -> Answ
     let why = explain(state, now_ms, &inputs, id, task).unwrap();
     let mut listed_job = yard_convert::job_to_proto(state, id, &state.jobs[id]);
     PendingReasonFinder::new(state, now_ms).set_reason(id, &state.jobs[id], &mut listed_job);
-    Answers { plan, why, listed_reason: listed_job.reason() }
+    Answers { dry_run, why, listed_reason: listed_job.reason() }
 }
 
 /// Checks that the answers agree with each other. `blocker` is the expected reason, if the job
 /// waits for something other than nodes.
 fn assert_answers_agree(answers: &Answers, load: Load, blocker: Option<PendingReason>, case: &str) {
-    let Answers { plan, why, listed_reason } = answers;
-    let context = format!("{case}\nplan: {plan:?}\nwhy: {why:?}");
+    let Answers { dry_run, why, listed_reason } = answers;
+    let context = format!("{case}\nplan: {dry_run:?}\nwhy: {why:?}");
     let expected_reason = blocker.map_or(v1::PendingReason::Unspecified, Into::into);
     assert_eq!(*listed_reason, expected_reason, "{context}");
     if blocker.is_some() {
-        assert_eq!(plan.reason(), blocker, "{context}");
-        assert_eq!(plan, why, "{case}");
+        assert_eq!(dry_run.reason(), blocker, "{context}");
+        assert_eq!(dry_run, why, "{case}");
         return;
     }
-    let basis = plan.start_estimate.as_ref().map(|estimate| estimate.basis.clone());
+    let basis = dry_run.start_estimate.as_ref().map(|estimate| estimate.basis.clone());
     match load {
         Load::Idle => {
             assert_eq!(basis, Some(EstimateBasis::ResourcesFree), "{context}");
@@ -191,11 +192,11 @@ fn assert_answers_agree(answers: &Answers, load: Load, blocker: Option<PendingRe
         Load::Preemptible => assert_eq!(basis, Some(EstimateBasis::Preemption), "{context}"),
         Load::Reserved | Load::PreemptibleAndReserved => {
             assert!(basis.is_some(), "{context}");
-            assert!(matches!(plan.constraints[0], Constraint::Reservations(_)), "{context}");
+            assert!(matches!(dry_run.constraints[0], Constraint::Reservations(_)), "{context}");
         }
     }
-    assert_eq!(plan.reason(), Some(PendingReason::Resources), "{context}");
-    assert_eq!(plan, why, "{case}");
+    assert_eq!(dry_run.reason(), Some(PendingReason::Resources), "{context}");
+    assert_eq!(dry_run, why, "{case}");
 }
 
 #[test]
@@ -232,7 +233,7 @@ fn plan_why_and_the_job_list_agree() {
                 }
                 let quota_blocker = quota.filter(|_| missing_gpus > 0).map(|(_, reason)| reason);
                 let case = format!("{fields:?}, {load:?}, {quota:?}, {missing_gpus} GPUs short");
-                let answers = plan_and_submit(&mut cluster, user, fields);
+                let answers = dry_run_and_submit(&mut cluster, user, fields);
                 assert_answers_agree(&answers, load, job_blocker.or(quota_blocker), &case);
             }
         }

@@ -52,10 +52,16 @@ impl CheckpointFiles {
         }
         let read = move |group: FileGroup| {
             let part = self.parts[group.part_index].clone();
-            // The range may span several files, so `read_group` verifies them instead of the node.
-            let file = None;
-            let reader =
-                PartReader::new(self.api.clone(), self.user, part, group.range.clone(), file);
+            // The range may span several files, but the node can verify only one. So `read_group`
+            // does the verification.
+            let file_to_verify = None;
+            let reader = PartReader::new(
+                self.api.clone(),
+                self.user,
+                part,
+                group.range.clone(),
+                file_to_verify,
+            );
             read_group(reader, group)
         };
         let results_with_data = stream::iter(group_neighbors(small_files)).then(read);

@@ -27,6 +27,10 @@ use yard_runtime::archive::{Manifest, manifest_byte_range};
 
 /// How much of an archive is read first. That covers the manifest of most parts.
 const FIRST_READ_BYTES: u64 = 64 << 10;
+/// The size limit of an archive's manifest: the same as for the file list of an evacuated copy.
+const MANIFEST_BYTES_MAX: usize = EVACUATED_LIST_BYTES_MAX;
+/// A node sends an archive in pieces of at most this size.
+const PIECE_BYTES_MAX: usize = LOG_READ_BYTES_MAX;
 
 /// Reads one range, from the first source that can deliver it.
 pub(super) struct PartReader {
@@ -133,7 +137,7 @@ impl PartReader {
     async fn read_manifest_once(&mut self) -> Result<Option<PartManifest>, Refusal> {
         let mut prefix = BytesMut::new();
         self.extend_prefix(&mut prefix, FIRST_READ_BYTES).await?;
-        let Ok(Some(range)) = manifest_byte_range(&prefix, EVACUATED_LIST_BYTES_MAX) else {
+        let Ok(Some(range)) = manifest_byte_range(&prefix, MANIFEST_BYTES_MAX) else {
             return Ok(None);
         };
         let data_offset = range.end as u64;
@@ -220,7 +224,7 @@ async fn open_on_node(
     user: PrincipalId,
     request: ReadCheckpointArchiveRequest,
 ) -> Result<ResponseStream<Bytes>, Refusal> {
-    let is_one_piece = request.end - request.start <= LOG_READ_BYTES_MAX as u64;
+    let is_one_piece = request.end - request.start <= PIECE_BYTES_MAX as u64;
     let request = Request::CheckpointArchive(request);
     let agent_stream = if is_one_piece {
         call_agent_for_small_response(api, node, Some(user), request).await?
