@@ -99,7 +99,7 @@ fn merge_reported_change(
     change: AddressChange,
     peers: &Peers,
 ) {
-    // If the change is this coordinator's own, the reporting peer has just reached it at the new
+    // If this coordinator is the one that moved, the reporting peer has just reached it at the new
     // address.
     let is_verified = id == own_id;
     if let Some(tracked) = changes.get_mut(&id).filter(|tracked| tracked.change == change) {

@@ -8,7 +8,7 @@ use yard_proto::internal::AssignmentRef;
 /// The node and the ranks of one assignment.
 pub(crate) struct AssignmentLocation {
     pub(crate) node: NodeId,
-    /// The id by which the node's agent knows the assignment.
+    /// Identifies the assignment, and the task and attempt in it, to the node's agent.
     pub(crate) assignment: AssignmentRef,
     /// The number of ranks on the node.
     pub(crate) rank_count: u32,
@@ -46,8 +46,8 @@ pub(crate) fn assignment_locations(
     assignments.iter().map(locate).collect()
 }
 
-/// The id by which an agent knows an assignment. The task index and the attempt are left at 0,
-/// because this id must apply whichever task of the assignment's chain is running.
+/// Identifies a whole assignment to its agent. The task index and the attempt are left at 0,
+/// because the reference must apply whichever task of the assignment's chain is running.
 pub(crate) fn assignment_ref(
     allocation_id: AllocationId,
     job: JobId,

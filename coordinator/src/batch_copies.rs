@@ -20,7 +20,7 @@ pub(crate) fn is_of_finished_job(state: &State, label: &CopyLabel) -> bool {
         && state.jobs.get(label.job).is_none_or(|job| job.finished_at.is_some())
 }
 
-/// Whether an entry has changed the state of a batch scoring job that is now finished.
+/// Whether this Raft log entry changed the state of a batch scoring job that is now finished.
 pub(crate) fn has_finished_batch_job(coordinator: &LocalCoordinator, entry: &AppliedEntry) -> bool {
     let mut events = entry.commands.iter().flat_map(|(_, _, result)| &result.events);
     events.any(|event| {

@@ -49,6 +49,8 @@ pub(crate) async fn delete_dropped(coordinator: &LocalCoordinator) {
 /// period. In practice this applies to lost jobs, because `member::removed_jobs` deletes the copies
 /// of removed jobs sooner.
 fn is_expired(state: &State, label: &CopyLabel, age_ms: u64) -> bool {
+    // A job at or above `next_id` may merely be newer than this state. Lost jobs are below
+    // `next_id`, because a restore skips their ids.
     let is_job_absent = label.job < state.jobs.next_id() && !state.jobs.contains(label.job);
     is_job_absent && age_ms > FINISHED_JOB_RETENTION_MS
 }

@@ -11,8 +11,9 @@ use std::path::{Path, PathBuf};
 use yard_core::lease::{LEASE_MS_MAX, LEASE_MS_MIN, LeaseTimes};
 use yard_runtime::config::{self, ConfigError, Section, Setting};
 
-/// The largest supported round-trip time between coordinators. The limit exists because some
-/// timeouts between coordinators do not scale with the round-trip time.
+/// The largest value of the setting `round_trip_ms`, which is 1.5 times the longest usual round
+/// trip between coordinators. The limit exists because some timeouts between coordinators do not
+/// scale with that setting.
 const ROUND_TRIP_MS_MAX: u64 = 300;
 /// The maximum number of entries in `inline_mounts`. That setting lists the servers whose volumes a
 /// job file may describe and mount directly.

@@ -85,7 +85,8 @@ pub enum JoinError {
     /// A file cannot be read or written.
     #[error("cannot access a file in the data directory")]
     File(#[from] FileError),
-    /// A key or certificate is invalid, or cannot be saved.
+    /// The local key cannot be created or saved, or a key or certificate from the cluster is
+    /// invalid or cannot be saved.
     #[error("the cluster sent invalid credentials")]
     Identity(#[from] IdentityError),
     /// The server belongs to another cluster than the token does, so the token's secret was
@@ -126,10 +127,10 @@ fn error_code_suffix(code: &str) -> String {
 ///
 /// # Errors
 /// If the join did not complete. Another call with the same token then retries it with the same
-/// key. The key is deleted only if the failed call created it and all coordinators refused it. An
-/// error from just one server is not enough, because another coordinator may have accepted the
-/// request. That is true even if the server belongs to another cluster or to an earlier
-/// incarnation.
+/// key. The key is deleted only if the failed call created it and all coordinators refused the
+/// request. If just one server refuses, the key is kept, because another coordinator may have
+/// accepted the request. The key is kept even if the refusing server belongs to another cluster or
+/// to an earlier incarnation.
 pub async fn join(options: JoinOptions) -> Result<JoinOutcome, JoinError> {
     validate_options(&options)?;
     let atomic_dir = AtomicDir::new(&options.data_dir, /* suffix */ "join")?;

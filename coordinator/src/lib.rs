@@ -7,6 +7,9 @@
 //! watches and to control streams. Only the leader schedules, advances the cluster time, detects
 //! node failures and holds control streams; all of that stops when its term as leader ends.
 //!
+//! In this table, `env`, `storage`, `raft`, `proposer`, `log_replicas`, `bundles` and `history` are
+//! imported from the other `yard-coordinator-*` crates.
+//!
 //! | module | contents |
 //! |---|---|
 //! | [`mod@env`] | the seam to clocks, randomness, files, connections and blocking work |

@@ -27,40 +27,6 @@ pub const EXEC_COMMAND_BYTES_MAX: usize = 128 * 1024;
 pub const TERMINAL_NAME_BYTES_MAX: usize = 64;
 /// Tasks of an array whose outputs another job uses as one input; a larger array is refused.
 pub const INPUT_TASKS_MAX: u32 = 10_000;
-
-// --- Connections and files -------------------------------------------------------------------
-
-/// Bytes of a request from a caller that has only a token, and no certificate.
-pub const UNAUTHENTICATED_REQUEST_BYTES_MAX: usize =
-    SMALL_PAYLOAD_BYTES_MAX + CSR_BYTES_MAX + 8 * 1024;
-/// Concurrent calls on a connection without a client certificate; further ones are refused.
-pub const UNAUTHENTICATED_CALLS_MAX: usize = 2;
-
-// --- Job lists -------------------------------------------------------------------------------
-
-/// Distinct task shapes of pending jobs that are checked against the nodes for one page of a job
-/// list. Jobs with further task shapes are not checked, and so are not shown as unsatisfiable.
-pub const CHECKED_TASK_SHAPES_MAX: usize = 64;
-/// A job list runs a forecast, to show why jobs wait for a managed pool, only if at most this many
-/// jobs are pending. `yard why` has no such limit, because its forecast runs on a blocking thread.
-pub const LIST_FORECAST_JOBS_MAX: usize = 2_000;
-
-// --- Coordinators ----------------------------------------------------------------------------
-
-/// Bytes of one request to the public API: a job file and its envelope.
-pub const PUBLIC_REQUEST_BYTES_MAX: usize = JOB_FILE_BYTES_MAX + 64 * 1024;
-/// Bytes of one message between coordinators, including its envelope.
-pub const MEMBER_FRAME_BYTES_MAX: usize = MEMBER_MESSAGE_BYTES_MAX + 64 * 1024;
-/// Bytes of the headers of one request.
-pub const HEADER_BYTES_MAX: u32 = 32 * 1024;
-/// How many times a coordinator tries to forward a command and learn its outcome, while the leader
-/// changes.
-pub const FORWARD_TRIES_MAX: usize = 32;
-/// Streams to another coordinator that stay open between calls; further ones are closed.
-pub const IDLE_STREAMS_MAX: usize = 64;
-/// Bytes of a request on a reused stream. A larger one is sent as a unary call, because a stream
-/// never shrinks its buffers.
-pub const REUSED_STREAM_BYTES_MAX: usize = 64 * 1024;
 /// Batches of lease promises that are queued for the disk; further ones wait for a free slot.
 pub const PROMISE_BATCHES_MAX: usize = 16;
 /// Batches of one node's reports that are being committed concurrently. Further reports join the
@@ -71,10 +37,6 @@ pub const REPORT_BATCHES_MAX: usize = 4;
 pub const TICKETS_MAX: usize = 16_384;
 /// Unredeemed tickets of one user. Reading a job's logs takes one ticket for each node of the job.
 pub const TICKETS_PER_USER_MAX: usize = 4_096;
-/// Nodes of one attempt that are probed concurrently. The others wait.
-pub const CONCURRENT_PROBES_PER_ATTEMPT_MAX: usize = 512;
-/// Attempts that the watchdog probes concurrently. The others wait.
-pub const CONCURRENT_WATCHDOG_ROUNDS_MAX: usize = 24;
 /// How long a ticket is valid, in milliseconds.
 pub const TICKET_LIFETIME_MS: u64 = 30 * 1_000;
 /// Control streams that a follower relays between agents and the leader; further ones are refused.
@@ -82,6 +44,32 @@ pub const RELAYS_MAX: usize = 16_384;
 /// How long a control stream may go without a message from the agent before it is closed, in
 /// milliseconds. In a large fleet, the timeout is at least four heartbeat intervals.
 pub const CONTROL_STREAM_IDLE_TIMEOUT_MS: u64 = 15 * 1_000;
+
+// --- Connections and files -------------------------------------------------------------------
+
+/// Bytes of a request from a caller that has only a token, and no certificate.
+pub const UNAUTHENTICATED_REQUEST_BYTES_MAX: usize =
+    SMALL_PAYLOAD_BYTES_MAX + CSR_BYTES_MAX + 8 * 1024;
+/// Concurrent calls on a connection without a client certificate; further ones are refused.
+pub const UNAUTHENTICATED_CALLS_MAX: usize = 2;
+/// Bytes of the headers of one request.
+pub const HEADER_BYTES_MAX: u32 = 32 * 1024;
+
+// --- Job lists -------------------------------------------------------------------------------
+
+/// Distinct task shapes of pending jobs that are checked against the nodes for one page of a job
+/// list. Jobs with further task shapes are not checked, and so are not shown as unsatisfiable.
+pub const CHECKED_TASK_SHAPES_MAX: usize = 64;
+/// A job list runs a forecast, to show why jobs wait for a managed pool, only if at most this many
+/// jobs are pending. `yard why` has no such limit, because its forecast runs on a blocking thread.
+pub const LIST_FORECAST_JOBS_MAX: usize = 2_000;
+/// Jobs that are scanned for one page of a list; the page then ends early.
+pub const LIST_SCAN_MAX: usize = 100_000;
+
+// --- The public API --------------------------------------------------------------------------
+
+/// Bytes of one request to the public API: a job file and its envelope.
+pub const PUBLIC_REQUEST_BYTES_MAX: usize = JOB_FILE_BYTES_MAX + 64 * 1024;
 /// Calls of one user that a coordinator handles concurrently; further ones wait.
 pub const USER_CALLS_MAX: usize = 64;
 /// Total bytes of one user's waiting calls; further calls are refused, and may be retried.
@@ -107,24 +95,35 @@ pub const RECENT_EVENTS_MAX: usize = 65_536;
 pub const WATCH_EVENTS_MAX: usize = 256;
 /// Jobs that one watch may name.
 pub const WATCH_JOBS_MAX: usize = 1_000;
-/// Jobs that are scanned for one page of a list; the page then ends early.
-pub const LIST_SCAN_MAX: usize = 100_000;
+/// Ranks whose logs are read in one call.
+pub const LOG_RANKS_MAX: usize = 4_096;
+/// Users in one listing of fair shares. The response indicates if there are more.
+pub const FAIR_SHARE_USERS_MAX: usize = 10_000;
+
+// --- Calls between coordinators --------------------------------------------------------------
+
+/// Bytes of one message between coordinators, including its envelope.
+pub const MEMBER_FRAME_BYTES_MAX: usize = MEMBER_MESSAGE_BYTES_MAX + 64 * 1024;
+/// How many times a coordinator tries to forward a command and learn its outcome, while the leader
+/// changes.
+pub const FORWARD_TRIES_MAX: usize = 32;
+/// Streams to another coordinator that stay open between calls; further ones are closed.
+pub const IDLE_STREAMS_MAX: usize = 64;
+/// Bytes of a request on a reused stream. A larger one is sent as a unary call, because a stream
+/// never shrinks its buffers.
+pub const REUSED_STREAM_BYTES_MAX: usize = 64 * 1024;
+
+// --- The scheduler and explanations ----------------------------------------------------------
+
+/// Jobs and nodes that one round of the scheduler examines. The next round continues from there.
+pub const PLAN_WORK_MAX: u64 = 4_000_000;
 /// Concurrent dry runs of the scheduler, for `yard why` and `submit --dry-run`; further ones are
 /// refused.
 pub const DRY_RUNS_MAX: usize = 2;
-/// Machines that a pool's status lists as stuck: unsaved data blocks their deletion, or a provider
-/// call has failed and is being retried. `yard machine ls` shows all.
-pub const STUCK_MACHINES_MAX: usize = 20;
 /// Lines at the end of a failed rank's stderr that an explanation shows.
 pub const FAILURE_TAIL_LINES: u32 = 20;
 /// Bytes of that stderr excerpt; the last bytes are kept.
 pub const FAILURE_TAIL_BYTES_MAX: usize = 16 * 1024;
-/// Ranks whose logs are read in one call.
-pub const LOG_RANKS_MAX: usize = 4_096;
-/// Jobs and nodes that one round of the scheduler examines. The next round continues from there.
-pub const PLAN_WORK_MAX: u64 = 4_000_000;
-/// Users in one listing of fair shares. The response indicates if there are more.
-pub const FAIR_SHARE_USERS_MAX: usize = 10_000;
 
 // --- Backups and restores --------------------------------------------------------------------
 
@@ -139,7 +138,8 @@ pub const BACKUP_ERROR_BYTES_MAX: usize = 2_000;
 
 /// The default space for evacuated copies on a coordinator, in bytes; further copies are refused.
 pub const EVACUATED_BYTES_DEFAULT: u64 = 256 << 30;
-/// Bytes of the index of an attempt's logs; with a longer one, the log replicas are read instead.
+/// Bytes of the file that lists the log streams in an attempt's evacuated logs. If that file is
+/// longer, the log replicas are read instead.
 pub const LOG_INDEX_BYTES_MAX: u64 = 160 << 20;
 /// How far back from its end an evacuated log is searched for its last lines, in bytes.
 pub const EVACUATED_TAIL_SCAN_BYTES_MAX: u64 = 16 << 20;
@@ -171,8 +171,9 @@ pub const AFFECTED_NAMES_MAX: usize = 50;
 
 // --- Drains and cloud notices ----------------------------------------------------------------
 
-/// Nodes whose drains and notices are described for one job; further ones are only counted. The
-/// same limit applies to the list of nodes that have a bad link or have not passed a burn-in test.
+/// Nodes in each list of affected nodes for one job; further ones are only counted. One such list
+/// has the nodes with a drain or a notice. Another has those that have a bad link or have not
+/// passed a burn-in test.
 pub const DESCRIBED_DRAINS_MAX: usize = 8;
 
 // --- Volumes ---------------------------------------------------------------------------------
@@ -184,6 +185,9 @@ pub const VOLUME_JOBS_LISTED_MAX: usize = 16;
 
 /// Connected instances of one service; further ones are disconnected, and retry.
 pub const SERVICE_INSTANCES_MAX: usize = 8;
+/// Machines that a pool's status lists as stuck: unsaved data blocks their deletion, or a provider
+/// call has failed and is being retried. `yard machine ls` shows all.
+pub const STUCK_MACHINES_MAX: usize = 20;
 /// Concurrent downloads of the `yard` binary from one coordinator; further machines retry.
 pub const PROGRAM_DOWNLOADS_MAX: usize = 16;
 /// Concurrent downloads by one machine. This is more than one, because a retry may begin before the
@@ -214,15 +218,20 @@ pub const CACHED_CHECKPOINT_TREES_MAX: usize = 4;
 
 /// Bytes of the stacks in one response. Larger ones are shortened, and the response says so.
 pub const STACKS_RESPONSE_BYTES_MAX: usize = 1 << 20;
+/// Nodes of one attempt that are probed concurrently. The others wait.
+pub const CONCURRENT_PROBES_PER_ATTEMPT_MAX: usize = 512;
+/// Attempts that the watchdog probes concurrently. The others wait.
+pub const CONCURRENT_WATCHDOG_ROUNDS_MAX: usize = 24;
 /// The groups of ranks that the explanation of a hang lists. The smallest ones are omitted.
 pub const HANG_GROUPS_LISTED_MAX: usize = 256;
 /// How long an attempt with `auto_resume` must have run before an explanation warns that it has no
 /// regular rhythm of progress, in milliseconds.
 pub const RHYTHM_EXPECTED_AFTER_MS: u64 = 60_000;
-/// How long the measurement of an attempt's straggler is reused, in milliseconds.
+/// How long the measurement of an attempt's *straggler*, the rank that slows the others down, is
+/// cached, in milliseconds.
 pub const STRAGGLER_CACHE_MS: u64 = 60_000;
-/// Attempts whose straggler is measured within [`STRAGGLER_CACHE_MS`]. Requests for further ones
-/// are asked to try again.
+/// Attempts with a cached straggler measurement. While the cache is full, a request for another
+/// attempt is asked to try again.
 pub const CACHED_STRAGGLERS_MAX: usize = 256;
 
 // --- The cluster's bucket --------------------------------------------------------------------

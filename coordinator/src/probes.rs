@@ -134,7 +134,8 @@ async fn probe_node(
 /// Adds to `probe` the ranks that the node should run but has not reported.
 ///
 /// Such a rank is listed without processes, which means that it has exited. But if `probe.problems`
-/// is not empty, the node may have missed the rank, so it is listed with one empty process.
+/// is not empty, the node may have missed a rank that still runs. The rank then gets a placeholder
+/// process, so that it does not count as exited.
 ///
 /// Adds nothing if a reported rank is outside the expected range, because a launcher then numbers
 /// the ranks in its own way.

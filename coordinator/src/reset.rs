@@ -68,7 +68,8 @@ pub fn inspect_data_dir(data_dir: &Path) -> Result<DataDirSummary, ResetError> {
     for subdirectory in [&dir.authority, &dir.identity_dir, &dir.raft_storage] {
         refuse_symlink(subdirectory)?;
     }
-    // A crash during an earlier reset may have left only the incarnation file.
+    // Any one of these three identifies a data directory, since an interrupted reset may have
+    // deleted the other two.
     if !dir.identity_dir.is_dir() && !dir.raft_storage.is_dir() && !dir.incarnation.exists() {
         return Err(ResetError::NotADataDir(data_dir.to_path_buf()));
     }

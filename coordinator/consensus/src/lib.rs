@@ -5,7 +5,7 @@
 //! - [`proposer`]: the crate's entry point; batches commands and confirms reads.
 //! - `consistency`: members compare hashes of their states.
 //! - [`timeouts`]: the timeouts that depend on the round-trip time between members.
-//! - [`version`]: the program's version, and the commands that it supports.
+//! - [`version`]: the program's version, and the replicated commands that it can apply.
 //! - [`limits`]: the limits that this crate enforces.
 //!
 //! **Invariant:** openraft types stay inside the module `raft`.

@@ -35,7 +35,9 @@ pub const ENTRIES_READ_BYTES_MAX: usize = 1 << 20;
 pub const MEMBER_MESSAGE_BYTES_MAX: usize = 16 << 20;
 /// Recent entries whose state hashes a member retains for the consistency check.
 pub const RECENT_STATE_HASHES_MAX: usize = 16_384;
-/// Slices (fixed parts) of the state that one consistency scan hashes. Later scans cover the rest.
+/// Slices (fixed parts) of the state that one *scan* hashes. Later scans cover the rest. Scans
+/// belong to the consistency check, and complement the state hashes, which only sample the state's
+/// tables.
 pub const SLICES_PER_SCAN_MAX: u16 = 4;
 /// Scan results that a member retains for the consistency check.
 pub const RECENT_SCANS_MAX: usize = 4;

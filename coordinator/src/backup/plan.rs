@@ -301,9 +301,9 @@ async fn add_copies(
             is_required,
         });
     }
-    for row in &survey.excess_logs {
+    for log_stream in &survey.excess_logs {
         let reason = "the oldest ones exceed the limits of one coordinator";
-        plan.summary.omitted.add(DataKind::Logs, reason, row.usage.jobs.iter().copied());
+        plan.summary.omitted.add(DataKind::Logs, reason, log_stream.usage.jobs.iter().copied());
     }
     // Put checkpoints first, so that they are read before their jobs replace them. Next come the
     // items that only the coordinators have, and then those of the latest jobs, in case a restore
@@ -337,6 +337,7 @@ fn record_unlisted_copies(plan: &mut BackupPlan, own_id: MemberId, survey: &Surv
         }
     }
     for id in survey.legacy_coordinators() {
+        // "Ordinary" copies are those that were not evacuated from a node.
         let reason = format!("coordinator {id} is too old to list its ordinary copies; upgrade it");
         plan.summary.omitted.add(DataKind::Other, &reason, []);
         plan.summary.has_incomplete_inventory = true;

@@ -181,6 +181,7 @@ fn corruption_of_any_byte_is_detected() {
             }
         }
     }
+    // "the head" is the backup's header, and "the keys" are the CA keys.
     assert!(
         damaged_parts.contains("the head") && damaged_parts.contains("the keys"),
         "{damaged_parts:?}"

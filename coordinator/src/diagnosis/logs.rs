@@ -83,6 +83,8 @@ impl AssignmentLogs {
             let [stdout, stderr] = [LogStream::Stdout, LogStream::Stderr]
                 .map(|stream| self.0.get(&(local_rank, stream)).unwrap_or(&empty_tail));
             postmortem.add(&LogTail {
+                // This is the rank in the attempt. A launcher such as `torchrun` numbers its own
+                // workers separately.
                 log_rank: first_rank.saturating_add(local_rank),
                 stdout: &String::from_utf8_lossy(&stdout.bytes),
                 stderr: &String::from_utf8_lossy(&stderr.bytes),
@@ -134,8 +136,9 @@ async fn read_chunks(
     let request = ReadLogsRequest { assignment: Some(location.assignment), ..request };
     let payload = coordinator_data_message::Payload::Log(request);
     let exchange = async {
-        let charged_user = None;
-        let call = call_agent_for_small_response(coordinator, location.node, charged_user, payload);
+        let requesting_user = None;
+        let call =
+            call_agent_for_small_response(coordinator, location.node, requesting_user, payload);
         let mut replies = call.await.ok()?;
         loop {
             match replies.next().await.ok()?? {

@@ -81,7 +81,7 @@ struct DiagnosisContext<'a> {
     state: &'a State,
     attempt: FailedAttempt,
     record: &'a AllocationRecord,
-    locations: &'a [AssignmentLocation],
+    assignments: &'a [AssignmentLocation],
     first_failure: AssignmentFailure,
 }
 
@@ -92,15 +92,15 @@ pub(crate) struct LocatedRank {
     pub(crate) location: Location,
 }
 
-/// The last lines that the worker `rank` wrote to the stderr of the launcher at `location`. If that
-/// worker wrote none, returns the lines of another worker. Also returns the rank of the worker
+/// The last lines that the worker `rank` wrote to the stderr of the launcher of `assignment`. If
+/// that worker wrote none, returns the lines of another worker. Also returns the rank of the worker
 /// whose lines they are.
 pub(crate) async fn worker_stderr_tail(
     coordinator: &LocalCoordinator,
-    location: &AssignmentLocation,
+    assignment: &AssignmentLocation,
     rank: u32,
 ) -> Option<(u32, Vec<u8>)> {
-    let logs = AssignmentLogs::read(coordinator, location, TAIL_LINES).await?;
+    let logs = AssignmentLogs::read(coordinator, assignment, TAIL_LINES).await?;
     let stderr = logs.first_stderr()?;
     let (rank, lines) = errors::worker_lines(&stderr, rank)?;
     let last_lines = &lines[lines.len().saturating_sub(FAILURE_TAIL_LINES as usize)..];
@@ -120,13 +120,13 @@ pub(crate) async fn diagnose(
         coordinator.attempts.get_record(attempt.allocation).ok_or(Unavailable::Temporarily)?;
     let first_failure = *record.root_failure_of(attempt.task).ok_or(Unavailable::Temporarily)?;
     let key = (attempt.job, attempt.task, attempt.number);
-    let locations = assignment_locations(job, attempt.allocation, &record.assignments, key);
+    let assignments = assignment_locations(job, attempt.allocation, &record.assignments, key);
     let context = DiagnosisContext {
         coordinator,
         state: &state,
         attempt,
         record: &record,
-        locations: &locations,
+        assignments: &assignments,
         first_failure,
     };
     let postmortem = context.read_logs().await?;
@@ -154,10 +154,10 @@ pub(crate) async fn diagnose(
             location: cause.location.clone(),
         }),
     };
-    // Prefer the training step in the culprit's logs. After a timeout, `cause.rank` is merely the
-    // rank that happened to report it first, so its step has no special meaning.
-    let step_log_rank = culprit.as_ref().map(|culprit| postmortem.log_rank_of(culprit.rank));
-    let step = match postmortem.step(step_log_rank) {
+    // Prefer the training step in the logs of the culprit, not in those of `cause.rank`. After a
+    // timeout, `cause.rank` is merely the rank that happened to report the timeout first.
+    let culprit_log_rank = culprit.as_ref().map(|culprit| postmortem.log_rank_of(culprit.rank));
+    let step = match postmortem.step(culprit_log_rank) {
         Some(step) => Some(step),
         None => step::without_logs(coordinator, job, attempt).await,
     };
@@ -178,14 +178,15 @@ impl DiagnosisContext<'_> {
     /// Reads the logs of the assignment that failed first, and those of other assignments if the
     /// cause or the step is still unknown.
     async fn read_logs(&self) -> Result<Postmortem, Unavailable> {
-        let failed_assignment = (self.first_failure.node, self.first_failure.group_index);
+        let failed_node_and_group = (self.first_failure.node, self.first_failure.group_index);
         let mut assignments = self.record.assignments.iter();
-        let failed_index = assignments.position(|assignment| *assignment == failed_assignment);
+        let failed_index = assignments.position(|assignment| *assignment == failed_node_and_group);
         let failed_index = failed_index.ok_or(Unavailable::Permanently)?;
-        let failed_location = &self.locations[failed_index];
-        let Some(logs) = AssignmentLogs::read(self.coordinator, failed_location, TAIL_LINES).await
+        let failed_assignment = &self.assignments[failed_index];
+        let Some(logs) =
+            AssignmentLogs::read(self.coordinator, failed_assignment, TAIL_LINES).await
         else {
-            let is_gone = is_lost_or_removed(self.coordinator, failed_location.node);
+            let is_gone = is_lost_or_removed(self.coordinator, failed_assignment.node);
             return Err(if is_gone { Unavailable::Permanently } else { Unavailable::Temporarily });
         };
         let mut postmortem = self.add_logs(Postmortem::default(), failed_index, logs).await?;
@@ -193,17 +194,17 @@ impl DiagnosisContext<'_> {
             postmortem.root_cause().is_none_or(|cause| cause.kind.may_be_consequence());
         let mut indexes = BTreeSet::new();
         if needs_all_nodes {
-            indexes.extend(0..self.locations.len().min(DIAGNOSIS_NODES_MAX));
+            indexes.extend(0..self.assignments.len().min(DIAGNOSIS_NODES_MAX));
         } else if postmortem.step(None).is_none() {
             // Often only the first rank logs its steps, or the last stage of a pipeline.
-            indexes.extend([0, self.locations.len() - 1]);
+            indexes.extend([0, self.assignments.len() - 1]);
         }
         indexes.remove(&failed_index);
         let tail_lines =
             if indexes.len() <= DIAGNOSIS_READS_MAX { TAIL_LINES } else { LARGE_GANG_TAIL_LINES };
         let reads = stream::iter(indexes).map(|index| async move {
-            let location = &self.locations[index];
-            (index, AssignmentLogs::read(self.coordinator, location, tail_lines).await)
+            let assignment = &self.assignments[index];
+            (index, AssignmentLogs::read(self.coordinator, assignment, tail_lines).await)
         });
         let mut reads = reads.buffered(DIAGNOSIS_READS_MAX);
         let deadline = Instant::now() + GANG_READ_TIMEOUT;
@@ -224,7 +225,7 @@ impl DiagnosisContext<'_> {
         index: usize,
         logs: AssignmentLogs,
     ) -> Result<Postmortem, Unavailable> {
-        let ranks = (self.locations[index].first_rank, self.locations[index].rank_count);
+        let ranks = (self.assignments[index].first_rank, self.assignments[index].rank_count);
         let failure = self.own_failure_of(self.record.assignments[index]);
         let parse = move || -> std::io::Result<Postmortem> {
             logs.add_to(&mut postmortem, ranks, failure);
@@ -260,10 +261,10 @@ impl DiagnosisContext<'_> {
     /// connection, because those were already exiting when they were sampled.
     async fn read_stacks(&self, postmortem: &Postmortem) -> Evidence {
         let waiting_ranks: BTreeSet<u32> = postmortem.waiting_ranks().collect();
-        let reads = stream::iter(0..self.locations.len().min(DIAGNOSIS_NODES_MAX)).map(
+        let reads = stream::iter(0..self.assignments.len().min(DIAGNOSIS_NODES_MAX)).map(
             |index| async move {
-                let location = &self.locations[index];
-                (location.node, read_failure_stacks(self.coordinator, location).await)
+                let assignment = &self.assignments[index];
+                (assignment.node, read_failure_stacks(self.coordinator, assignment).await)
             },
         );
         let mut reads = reads.buffer_unordered(DIAGNOSIS_READS_MAX);
@@ -287,8 +288,8 @@ impl DiagnosisContext<'_> {
             let node = self.node_of(postmortem.log_rank_of(rank))?;
             Some(LocatedRank { rank, node, location: Location::default() })
         };
-        let last_location = self.locations.last()?;
-        let log_rank_count = last_location.first_rank.saturating_add(last_location.rank_count);
+        let last_assignment = self.assignments.last()?;
+        let log_rank_count = last_assignment.first_rank.saturating_add(last_assignment.rank_count);
         // The only rank that has reported neither a timeout nor a lost connection.
         let quiet_rank = postmortem.only_quiet_rank(log_rank_count);
         // If only one rank was sampled, it may have been waiting too, for a rank that was not
@@ -301,7 +302,7 @@ impl DiagnosisContext<'_> {
                 || stacks.groups.iter().all(|group| !group.is_communicating)
         });
         let from_stacks = from_stacks.and_then(|culprit| {
-            let mut nodes = self.locations.iter().map(|location| location.node);
+            let mut nodes = self.assignments.iter().map(|assignment| assignment.node);
             let node = nodes.find(|node| self.name_of(*node) == culprit.node)?;
             Some(LocatedRank { rank: culprit.rank, node, location: culprit.location.clone() })
         });
@@ -325,10 +326,12 @@ impl DiagnosisContext<'_> {
     }
 
     fn node_of(&self, log_rank: u32) -> Option<NodeId> {
-        let has_rank = |location: &&AssignmentLocation| {
-            log_rank.checked_sub(location.first_rank).is_some_and(|rank| rank < location.rank_count)
+        let has_rank = |assignment: &&AssignmentLocation| {
+            log_rank
+                .checked_sub(assignment.first_rank)
+                .is_some_and(|rank| rank < assignment.rank_count)
         };
-        self.locations.iter().find(has_rank).map(|location| location.node)
+        self.assignments.iter().find(has_rank).map(|assignment| assignment.node)
     }
 
     fn name_of(&self, node: NodeId) -> String {

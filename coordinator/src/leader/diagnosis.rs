@@ -27,8 +27,8 @@ use yard_core::watchdog::{Conclusion, Diagnosis, WatchdogCommand};
 
 /// The pause before new events are read, so that the events of a busy cluster are read in batches.
 const BATCH_DELAY: Duration = Duration::from_millis(20);
-/// How long an awaited diagnosis is retried while the failed node does not answer. The node may
-/// only be reconnecting, as all agents do after a leader change.
+/// How long an awaited diagnosis is retried while the node on which the attempt failed does not
+/// answer. The node may only be reconnecting, as all agents do after a leader change.
 const NODE_TIMEOUT: Duration = Duration::from_secs(20);
 /// The pause before a diagnosis, or the commit of its result, is retried.
 const RETRY_DELAY: Duration = Duration::from_millis(500);
@@ -104,7 +104,7 @@ impl Backlog {
             let failed = FailedAttempt { job: id, task: tasks.first, number: attempt, allocation };
             (tasks.first..tasks.end()).for_each(|task| self.add_if_awaited(id, job, task));
             if !is_awaited(job, failed)
-                && is_worth_diagnosing(job)
+                && qualifies_for_optional_diagnosis(job)
                 && self.optional.len() < QUEUED_DIAGNOSES_MAX
             {
                 self.optional.push_back(failed);
@@ -139,7 +139,7 @@ fn is_awaited(job: &Job, attempt: FailedAttempt) -> bool {
 }
 
 /// Whether a job has several ranks, and is not an array in which many tasks fail.
-fn is_worth_diagnosing(job: &Job) -> bool {
+fn qualifies_for_optional_diagnosis(job: &Job) -> bool {
     let shape = &job.compiled.shape;
     let has_several_ranks =
         !shape.is_single_node() || shape.groups.iter().any(|group| group.ranks_per_node > 1);

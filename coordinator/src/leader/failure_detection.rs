@@ -1,6 +1,6 @@
-//! Runs the failure detector. In each *sweep*, the leader queries all coordinators for the age of
-//! each node's last heartbeat and for their promises not to renew leases, and commits the resulting
-//! changes.
+//! Runs the failure detector. In each *sweep*, the leader queries all coordinators, and commits the
+//! resulting changes. Each coordinator reports the age of each node's last heartbeat, and its
+//! *lease votes*: whether it has promised not to renew the leases that the leader asked about.
 
 use super::Ticker;
 use crate::member::LocalCoordinator;

@@ -26,8 +26,8 @@ pub(super) async fn run(coordinator: Arc<LocalCoordinator>, stop: CancellationTo
     let mut promotion_checks = PromotionChecks::default();
     while ticker.tick().await {
         let step = execute_next_step(&coordinator, &mut promotion_checks);
-        let is_completed = ticker.run_unless_stopped(step).await;
-        if !is_completed {
+        let is_stop_requested = !ticker.run_unless_stopped(step).await;
+        if is_stop_requested {
             break;
         }
     }

@@ -107,7 +107,8 @@ async fn stop_or_restart(
     leadership_end: impl Future<Output = ()>,
     close_streams: impl FnOnce(),
 ) -> bool {
-    // If the leadership ends during the restart delay, this is awaited again after completion.
+    // If the leadership ends during the restart delay, `stop_tasks` has already completed when it
+    // is awaited at the end. `maybe_done` makes that safe.
     let stop_tasks = maybe_done(stop_tasks);
     tokio::pin!(stop_tasks);
     if has_task_failed {

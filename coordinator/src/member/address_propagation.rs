@@ -66,8 +66,7 @@ async fn probe_and_commit(coordinator: &LocalCoordinator) {
         })
         .collect();
     // Each probe also carries the changes, so all other coordinators are probed. This coordinator
-    // probes itself only to verify its own new address, since no other coordinator may be running
-    // to do so.
+    // probes itself only to verify its own new address, in case all the others are down.
     let should_skip = |id| {
         id == coordinator.id && pending_changes.get(&id).is_none_or(|tracked| tracked.is_verified)
     };

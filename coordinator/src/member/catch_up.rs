@@ -3,8 +3,9 @@
 //! **Invariant.** A coordinator starts with the state of its last snapshot, or with none, and
 //! already accepts calls while it applies its log. Until it has applied every write that was
 //! acknowledged before its start, its state may lack a valid caller's record. So during that time,
-//! it rejects no caller as unknown. Once it has caught up, it counts as caught up forever: even if
-//! it lags later, its state keeps the records of all callers that existed at its start.
+//! it does not reject a caller as unknown, but returns a retryable error. Once it has caught up, it
+//! counts as caught up forever: even if it lags later, its state keeps the records of all callers
+//! that existed at its start.
 
 use super::LocalCoordinator;
 use std::sync::Arc;

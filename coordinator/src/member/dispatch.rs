@@ -1,5 +1,6 @@
-//! Dispatches applied log entries to their consumers: the lease grantor, watches, the attempt
-//! history, and the control streams of agents. Also wakes the autoscaler and the sampler of trials.
+//! Dispatches applied log entries to their consumers: the lease grantor, the attempt history, the
+//! control streams of agents, and `recent_events`, which serves *watches* (the event streams of
+//! clients). Also wakes the autoscaler and the sampler of trials.
 //!
 //! A single Tokio task does this, so that all consumers get the entries in the same order. If that
 //! Tokio task falls too far behind, it rebuilds the consumers from the current state.
@@ -84,20 +85,22 @@ fn events_for_watches(entry: &AppliedEntry) -> EntryEvents {
 }
 
 /// If `event` reports that a preempted attempt has finished, returns its allocation, and the job or
-/// reservation that displaced it. Events are hashed, so no field for the preemptor can be added to
-/// them. It is read from the states before and after the entry instead. During a replay of the log,
-/// those states are not available, and the result is `None`.
+/// reservation that displaced it. The event cannot name this preemptor, because a new field would
+/// change the hashes of events, which coordinators compare. So the preemptor is read from the
+/// states before and after the entry. During a replay of the log, those states are not available,
+/// and the result is `None`.
 fn find_preemptor(entry: &AppliedEntry, event: &Event) -> Option<(AllocationId, Preemptor)> {
     let Event::AttemptEnded { job, tasks, allocation, cause: ExitCause::Preempted, .. } = event
     else {
         return None;
     };
     let states = entry.states.as_ref()?;
-    let mut holds = [&states.before, &states.after]
+    let mut preemptions = [&states.before, &states.after]
         .into_iter()
-        .flat_map(|state| state.sharing.preemptions.iter().map(|(_, hold)| hold));
-    if let Some(hold) = holds.find(|hold| hold.victims.contains(allocation)) {
-        return Some((*allocation, Preemptor::Job(hold.job)));
+        .flat_map(|state| state.sharing.preemptions.iter().map(|(_, preemption)| preemption));
+    if let Some(preemption) = preemptions.find(|preemption| preemption.victims.contains(allocation))
+    {
+        return Some((*allocation, Preemptor::Job(preemption.job)));
     }
     // A job records only its last preempted task. If a reservation preempted that task, the record
     // applies to the job's other tasks too, since a reservation stops its victims together.

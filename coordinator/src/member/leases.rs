@@ -4,8 +4,9 @@
 //! **Invariants.**
 //!
 //! - A promise is on disk before it is reported.
-//! - The grantor receives each lease before any membership that was applied after that lease.
-//!   Leases and memberships both come from the applied state, so neither ever moves backward.
+//! - The grantor receives each node's lease id, and the Raft membership, from the applied state. So
+//!   neither ever moves backward.
+//! - Before the grantor receives a membership, it has all lease ids that were applied earlier.
 //! - No renewal is acknowledged while the log has a membership that the grantor has not received.
 //! - Requests for promises are ignored until this coordinator has caught up. Before that, the
 //!   grantor may not know the longest lease that it granted before its restart.
@@ -103,14 +104,15 @@ impl LeaseService {
         grantor.record_not_serving(now_ms);
     }
 
-    /// How many nodes are up, but have sent this coordinator no heartbeat since it started. `None`
-    /// if they are too few to matter.
+    /// How many nodes are up, but have sent this coordinator no heartbeat since it started. Nodes
+    /// whose agents have never connected to the cluster do not count. `None` if the nodes are too
+    /// few to matter.
     pub(crate) fn unconnected_node_count(&self, state: &State) -> Option<usize> {
         let grantor = self.lock();
-        let is_unconnected = |(id, node): &(NodeId, &Node)| {
+        let has_yet_to_reconnect = |(id, node): &(NodeId, &Node)| {
             node.state == NodeState::Up && node.has_connected() && !grantor.has_seen(*id)
         };
-        let count = state.nodes.iter().filter(is_unconnected).count();
+        let count = state.nodes.iter().filter(has_yet_to_reconnect).count();
         (count >= many_nodes_threshold(state.nodes.len())).then_some(count)
     }
 

@@ -117,7 +117,7 @@ pub(crate) struct LocalCoordinator {
     pub(crate) bucket_health: BucketHealth,
     /// Keeps enough copies of keys, code, outputs, logs and attempt records on the coordinators.
     pub(crate) replication: Replication,
-    /// The file lists of the managed checkpoints that were last downloaded.
+    /// Caches the file lists of the managed checkpoints that clients have downloaded recently.
     pub(crate) checkpoint_trees: CheckpointTreeCache,
     /// The slow ranks of the gangs that were measured recently.
     pub(crate) stragglers: StragglerCache,

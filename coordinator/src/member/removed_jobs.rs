@@ -54,7 +54,8 @@ impl LostJobs {
     ) -> Self {
         let mut ranges: Vec<_> =
             source_dirs.flat_map(|data_dir| LostJobs::read(data_dir).0).collect();
-        // Drop the earlier ranges that end after `skipped_ids`: new jobs will get those ids.
+        // Each restore estimates from its own backup how many ids to skip, so an earlier one may
+        // have skipped higher ids. Drop such ranges: new jobs will get those ids.
         ranges.retain(|range| range.end <= skipped_ids.end);
         ranges.push(skipped_ids);
         ranges.sort_by_key(|range| (range.start, range.end));
@@ -121,7 +122,8 @@ async fn delete_copies_of_removed_jobs(
     let retained_jobs = Arc::new(Mutex::new(BTreeSet::new()));
     let lost_jobs = Arc::clone(lost_jobs);
     let shared_retained_jobs = Arc::clone(&retained_jobs);
-    let should_delete_or_record_as_retained = move |job: JobId| {
+    // A lost job is not deleted, and is added to `retained_jobs` as a side effect.
+    let should_delete = move |job: JobId| {
         let is_absent = job < state.jobs.next_id() && !state.jobs.contains(job);
         if is_absent && lost_jobs.contains(job) {
             shared_retained_jobs.lock().unwrap_or_else(PoisonError::into_inner).insert(job);
@@ -129,13 +131,8 @@ async fn delete_copies_of_removed_jobs(
         }
         is_absent
     };
-    coordinator
-        .log_replicas
-        .remove_replicas_of_jobs(should_delete_or_record_as_retained.clone())
-        .await;
-    if let Err(error) =
-        coordinator.output_copies.remove_copies_of_jobs(should_delete_or_record_as_retained).await
-    {
+    coordinator.log_replicas.remove_replicas_of_jobs(should_delete.clone()).await;
+    if let Err(error) = coordinator.output_copies.remove_copies_of_jobs(should_delete).await {
         tracing::debug!(%error, "cannot scan output copies");
     }
     std::mem::take(&mut *retained_jobs.lock().unwrap_or_else(PoisonError::into_inner))

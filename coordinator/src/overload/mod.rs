@@ -18,8 +18,8 @@ use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
 
-/// A fleet of up to this many nodes does not use the agent runtime. So few nodes cannot cause a
-/// long queue, and each message between two runtimes costs the wakeup of a thread.
+/// A fleet of up to this many nodes does not use the agent runtime. Such a small fleet cannot cause
+/// a long queue, and each message between two runtimes costs the wakeup of a thread.
 const SHARED_RUNTIME_NODES_MAX: usize = 64;
 /// An overload is reported to operators once it has lasted this long.
 const REPORTED_AFTER: Duration = Duration::from_secs(10);

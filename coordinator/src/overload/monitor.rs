@@ -28,7 +28,7 @@ const _: () = assert!(4 * REFILL_INTERVAL.as_millis() <= STALL_THRESHOLD_MS as u
 pub(crate) async fn run(coordinator: Arc<LocalCoordinator>, stop: CancellationToken) {
     let control = &coordinator.overload;
     let mut probe = QueueProbe::default();
-    let mut was_reported = false;
+    let mut had_lasting_overload = false;
     loop {
         let due_at = Instant::now() + REFILL_INTERVAL;
         if stop.run_until_cancelled(sleep_until(due_at)).await.is_none() {
@@ -47,15 +47,15 @@ pub(crate) async fn run(coordinator: Arc<LocalCoordinator>, stop: CancellationTo
         control.admission.refill(overload_delay.is_some(), node_count);
         let election_wait = ELECTION_WAIT_FACTOR * overload_delay.unwrap_or_default();
         coordinator.raft.postpone_elections(election_wait.min(ELECTION_WAIT_MAX));
-        let is_reported = control.lasting_overload().is_some();
-        if is_reported && !was_reported {
+        let has_lasting_overload = control.lasting_overload().is_some();
+        if has_lasting_overload && !had_lasting_overload {
             let code = ErrorCode::CoordinatorOverloaded;
             let delay_ms = overload_delay.unwrap_or_default().as_millis();
             tracing::warn!(%code, delay_ms, "this coordinator is overloaded");
-        } else if was_reported && !is_reported {
+        } else if had_lasting_overload && !has_lasting_overload {
             tracing::info!("this coordinator is no longer overloaded");
         }
-        was_reported = is_reported;
+        had_lasting_overload = has_lasting_overload;
     }
 }
 

@@ -175,7 +175,10 @@ mod tests {
         let call = connections.begin_call(KEY);
         advance(UNRESPONSIVE_TIMEOUT / 2).await;
         drop(call);
-        assert!(!opens_new_connection(&connections), "one late response is tolerated");
+        assert!(
+            !opens_new_connection(&connections),
+            "calls have been unanswered for only half of the timeout"
+        );
         let call = connections.begin_call(KEY);
         advance(UNRESPONSIVE_TIMEOUT / 2).await;
         drop(call);

@@ -75,6 +75,7 @@ pub(super) struct Inventory {
 pub(super) struct InventoryQuery<'a> {
     /// The log index of the survey's state.
     pub(super) applied_index: LogIndex,
+    /// `Scope::Required` lists only the keys and code without which jobs cannot start.
     pub(super) scope: Scope,
     /// How long the coordinator may take to begin its answer.
     pub(super) response_timeout: Duration,
@@ -100,6 +101,7 @@ impl InventoryEntry {
     /// so the id stands in for the time of last use.
     pub(super) fn for_attempt(id: AllocationId, record: &AllocationRecord) -> InventoryEntry {
         let list_lens = [
+            // A link is a range of tasks that was granted on the allocation.
             record.links.len(),
             record.attempt_starts.len(),
             record.attempt_ends.len(),

@@ -197,8 +197,8 @@ fn qualified_secret_name(state: &State, secret: &SecretName) -> String {
     }
 }
 
-/// The code bundles of all unfinished jobs, each identified by its owner and the hash of its file
-/// list.
+/// The code bundles of all unfinished jobs. Each holds a directory tree, whose [`TreeId`] is its
+/// owner and the hash of its file list.
 pub(crate) fn code_of_unfinished_jobs(state: &State) -> BTreeSet<TreeId> {
     let unfinished_jobs = state.jobs.iter().filter(|(_, job)| !job.state.is_terminal());
     unfinished_jobs

@@ -1,7 +1,10 @@
-//! Decides which copies to add, and which items are at risk. The input is a *survey*: a list of the
-//! stored items with the coordinators that have each, and a [`CoordinatorStatus`] for each
-//! coordinator. All coordinators compute the same replication plan from the same survey, so they
-//! need no further agreement. An item is *required* if jobs cannot start without it.
+//! Decides which copies to add, and which items are at risk. An *item* is a unit of stored data,
+//! such as a sealing key, a job's code, an output copy or a log replica. An item is *required* if
+//! jobs cannot start without it.
+//!
+//! The input is a *survey*: a list of the items with the coordinators that have each, and a
+//! [`CoordinatorStatus`] for each coordinator. All coordinators compute the same replication plan
+//! from the same survey, so they need no further agreement.
 
 use super::item::{ItemKind, target_copy_count};
 use super::survey::{CoordinatorStatus, InventoryStatus, StatusByCoordinator, SurveyedItem};
@@ -24,8 +27,9 @@ pub(super) enum ReplicationHealth {
 /// The *targets* of an item: the coordinators that must add a copy of it. `leaving` is a
 /// coordinator that is about to be removed, if any.
 ///
-/// Candidates are considered in the order in which agents choose coordinators for log replicas. Two
-/// kinds are special:
+/// The *candidates* are the coordinators that stay in the cluster, and are not known to have a
+/// current copy. They are considered in the order in which agents choose coordinators for log
+/// replicas. There are two special cases:
 ///
 /// - A candidate that has been unreachable only briefly, as during a restart, or whose software is
 ///   too old to list the item (`Legacy`), probably has a copy. So it counts as having one, unless
@@ -49,9 +53,9 @@ pub(super) fn pull_targets(
         Some(*id) != leaving && statuses.get(id).is_some_and(|status| !status.is_leaving)
     };
     let kind = surveyed.item.kind();
-    let target_count = target_copy_count(kind, &surveyed.usage).unwrap_or(usize::MAX);
-    let mut missing_count =
-        target_count.saturating_sub(surveyed.holders.iter().filter(|id| is_staying(id)).count());
+    let desired_copy_count = target_copy_count(kind, &surveyed.usage).unwrap_or(usize::MAX);
+    let mut missing_count = desired_copy_count
+        .saturating_sub(surveyed.holders.iter().filter(|id| is_staying(id)).count());
     if missing_count == 0 {
         return Vec::new();
     }
@@ -93,11 +97,11 @@ pub(super) fn replication_health(
         };
     }
     let is_staying = |id: &&MemberId| statuses.get(*id).is_some_and(|status| !status.is_leaving);
-    let target_count =
+    let desired_copy_count =
         target_copy_count(surveyed.item.kind(), &surveyed.usage).unwrap_or(usize::MAX);
-    let target_count = target_count.min(statuses.keys().filter(is_staying).count());
+    let desired_copy_count = desired_copy_count.min(statuses.keys().filter(is_staying).count());
     if surveyed.usage.is_attempt_running
-        || surveyed.holders.iter().filter(is_staying).count() >= target_count
+        || surveyed.holders.iter().filter(is_staying).count() >= desired_copy_count
     {
         ReplicationHealth::Replicated
     } else {
@@ -254,7 +258,7 @@ mod tests {
     }
 
     #[test]
-    fn health_counts_only_reachable_coordinators_that_stay() {
+    fn health_counts_only_the_copies_on_reachable_coordinators_that_stay() {
         let mut statuses = statuses(&[1, 2, 3]);
         assert_eq!(
             replication_health(&surveyed_code(1, &[1]), &self::statuses(&[1])),

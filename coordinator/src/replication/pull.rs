@@ -69,9 +69,12 @@ pub(super) async fn pull_item(
                 pull_attempt(local, holder, (*id, surveyed.version), sources).await
             }
             Item::Code(owner, manifest_hash) => {
-                let last_used_wall_ms =
-                    (!surveyed.usage.is_required).then_some(surveyed.last_used_wall_ms);
-                pull_code(local, holder, (*owner, *manifest_hash), last_used_wall_ms).await
+                let code_use = if surveyed.usage.is_required {
+                    CodeUse::Required
+                } else {
+                    CodeUse::FinishedJobsOnly { last_used_wall_ms: surveyed.last_used_wall_ms }
+                };
+                pull_code(local, holder, (*owner, *manifest_hash), code_use).await
             }
             Item::Output(label) => {
                 pull_output(local, holder, survey, (surveyed, label), &mut sources.retentions).await
@@ -97,8 +100,7 @@ pub(super) async fn pull_required_code(
     let _pull_lock = local.replication.pull_locks[ItemKind::Code as usize].lock().await;
     let mut outcome = Ok(());
     for holder in holders {
-        let last_used_wall_ms = None;
-        outcome = pull_code(local, *holder, tree_id, last_used_wall_ms).await;
+        outcome = pull_code(local, *holder, tree_id, CodeUse::Required).await;
         if outcome.is_ok() {
             break;
         }
@@ -106,13 +108,23 @@ pub(super) async fn pull_required_code(
     outcome
 }
 
-/// Pulls a code bundle. `last_used_wall_ms` is `Some` if only finished jobs use the code. The copy
-/// then keeps that time of last use, and evicts no other bundle.
+/// Which jobs use the code that is pulled.
+#[derive(Clone, Copy)]
+enum CodeUse {
+    /// An unfinished job needs the code. Files that are already stored here are verified, and are
+    /// pulled again if they are damaged.
+    Required,
+    /// Only finished jobs use the code. The copy keeps this time of last use, and evicts no other
+    /// bundle.
+    FinishedJobsOnly { last_used_wall_ms: u64 },
+}
+
+/// Pulls a code bundle.
 async fn pull_code(
     local: &LocalCoordinator,
     from: MemberId,
     (owner, manifest_hash): TreeId,
-    last_used_wall_ms: Option<u64>,
+    code_use: CodeUse,
 ) -> Result<(), ReplicationError> {
     let bundles = &local.code_bundles;
     if !bundles.find_complete_trees([(owner, manifest_hash)].into()).await?.is_empty() {
@@ -121,9 +133,9 @@ async fn pull_code(
     let item = Item::Code(owner, manifest_hash);
     let mut archive = ArchiveReader::new(local, from, &item);
     let ArchiveHeader { manifest_bytes, contents, ranges } = archive.read_header().await?;
-    let missing_positions = match last_used_wall_ms {
-        Some(_) => bundles.find_missing(owner, contents.clone()).await?,
-        None => bundles.verify_and_find_missing(owner, contents.clone()).await?,
+    let missing_positions = match code_use {
+        CodeUse::FinishedJobsOnly { .. } => bundles.find_missing(owner, contents.clone()).await?,
+        CodeUse::Required => bundles.verify_and_find_missing(owner, contents.clone()).await?,
     };
     let mut missing_contents = Vec::new();
     let mut missing_ranges = Vec::new();
@@ -132,8 +144,8 @@ async fn pull_code(
         missing_ranges.push(ranges[position as usize].clone());
     }
     let output_label = None;
-    let upload = match last_used_wall_ms {
-        Some(last_used_wall_ms) => {
+    let upload = match code_use {
+        CodeUse::FinishedJobsOnly { last_used_wall_ms } => {
             let retention = None;
             bundles
                 .begin_replica(
@@ -146,7 +158,9 @@ async fn pull_code(
                 )
                 .await?
         }
-        None => bundles.begin_upload(owner, manifest_bytes, missing_contents, output_label).await?,
+        CodeUse::Required => {
+            bundles.begin_upload(owner, manifest_bytes, missing_contents, output_label).await?
+        }
     };
     archive.copy_ranges(missing_ranges, upload).await
 }

@@ -54,8 +54,7 @@ struct MajorityNotReached {
 }
 
 /// Sends code to all coordinators that lack it, and waits for a majority of the voters. `tree_id`
-/// identifies the code, a tree of files, by its owner and the hash of its file list. That list is
-/// also called its *manifest*.
+/// identifies the code by its owner and the hash of its *manifest*, the list of its files.
 pub(crate) async fn replicate_code(
     coordinator: &Arc<LocalCoordinator>,
     tree_id: TreeId,
@@ -144,7 +143,8 @@ pub(super) async fn push(
             let Some(key) = coordinator.sealing_keys.get(*id) else { return Ok(false) };
             let key = Some(yard_proto::v1::Secret::from(key.to_text().to_string()));
             let request = SealingKeyRequest { id: *id, key };
-            // The request contains the key, so this call sends it.
+            // This call sends the key if the request has one, as it does here. Otherwise it would
+            // fetch the key.
             let response = coordinator
                 .peers
                 .fetch_or_send_sealing_key(to, &coordinator_address(coordinator, to)?, request)
@@ -175,13 +175,16 @@ pub(super) async fn has_complete_code(
 }
 
 /// Builds a query for the file contents that a coordinator lacks. The response identifies them by
-/// their positions among the distinct contents in `file_list`. If `file_list` is empty, the
-/// response only says whether the coordinator has the whole tree.
-fn missing_files_request((owner, manifest_hash): TreeId, file_list: Bytes) -> MissingCodeRequest {
+/// their positions among the distinct contents in `manifest_bytes`. If `manifest_bytes` is empty,
+/// the response only says whether the coordinator has all files of the code.
+fn missing_files_request(
+    (owner, manifest_hash): TreeId,
+    manifest_bytes: Bytes,
+) -> MissingCodeRequest {
     MissingCodeRequest {
         owner_id: owner.0,
         manifest_sha256: manifest_hash.to_vec().into(),
-        manifest: file_list,
+        manifest: manifest_bytes,
     }
 }
 
@@ -197,21 +200,22 @@ async fn push_code(
     let (owner, _) = tree_id;
     let push_lock = coordinator.replication.push_locks.get_or_create(to, owner);
     let _guard = push_lock.lock().await;
-    let Some(file_list) = coordinator.code_bundles.touch_and_read_file_list(tree_id).await? else {
+    let Some(manifest_bytes) = coordinator.code_bundles.touch_and_read_file_list(tree_id).await?
+    else {
         return Ok(false);
     };
     let address = coordinator_address(coordinator, to)?;
     let peer_error = |error| ReplicationError::Peer(to, error);
     let response = coordinator
         .peers
-        .query_missing_code(to, &address, missing_files_request(tree_id, file_list.clone()))
+        .query_missing_code(to, &address, missing_files_request(tree_id, manifest_bytes.clone()))
         .await;
     let response = response.map_err(peer_error)?;
     if response.has_all_files {
         return Ok(true);
     }
     let no_local_copy = || ReplicationError::NoCopy(coordinator.id);
-    let contents = Manifest::from_bytes(&file_list).map_err(|_| no_local_copy())?.contents();
+    let contents = Manifest::from_bytes(&manifest_bytes).map_err(|_| no_local_copy())?.contents();
     let missing_contents = response
         .missing_indexes
         .iter()
@@ -224,7 +228,7 @@ async fn push_code(
         .ok_or_else(no_local_copy)?;
     let header = BundleHeader {
         owner_id: owner.0,
-        manifest: file_list,
+        manifest: manifest_bytes,
         content_indexes: response.missing_indexes,
     };
     let messages = push_messages(Arc::clone(&coordinator.env), reader, header);

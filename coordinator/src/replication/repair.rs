@@ -60,8 +60,9 @@ pub(crate) async fn run(local: Arc<LocalCoordinator>, stop: CancellationToken) {
     }
 }
 
-/// Deletes expired code and output copies. For that, the code store needs the list of code that is
-/// still in use, and the output store needs the nodes that still serve their own outputs.
+/// Deletes expired code and output copies. Code that is still in use is kept. An output copy may be
+/// evicted early only if its node still serves the original, since any other copy may be the last
+/// one.
 async fn apply_retention(local: &LocalCoordinator) -> Result<(), ReplicationError> {
     let (_, state) = local.raft.state();
     let find_in_use =
@@ -247,7 +248,7 @@ pub(super) async fn request_repair(
     match local.peers.request_repair(id, &coordinator_address(local, id)?, request).await {
         Err(error) if error.is_unimplemented() => {
             let problem = push_required_items(local, id).await.err().map(|error| error.to_string());
-            // Version 0.4.0 cannot verify its copies, so they have to be trusted.
+            // Version 0.4.0 cannot verify its copies, so they are trusted and count as verified.
             Ok(RepairResponse { problem: problem.unwrap_or_default(), is_verified: true })
         }
         response => response.map_err(|error| ReplicationError::Peer(id, error)),

@@ -105,7 +105,7 @@ fn coordinator_summary(
     };
     let missing_rows: Vec<&SurveyedItem> = survey.rows.iter().filter(is_missing).collect();
     let history_problems =
-        status.problems.iter().filter(|(kind, _)| kind.starts_with(HISTORY_PROBLEM_PREFIX));
+        status.problems.iter().filter(|(key, _)| key.starts_with(HISTORY_PROBLEM_PREFIX));
     let mut problems = status.problems.clone();
     let bucket_problem = problems.remove(BUCKET_PROBLEM_KEY).unwrap_or_default();
     v1::MemberStorage {

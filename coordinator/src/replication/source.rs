@@ -69,6 +69,7 @@ pub(crate) async fn read_chunk(
             request.attempt = label.attempt.0;
             request.node_id = label.node.0;
             request.name.clone_from(&label.name);
+            // If the copy is in the bucket, read only its stub. Other copies are read whole.
             request.reads_stub = true;
         }
         Item::Log(stream_id) => {

@@ -217,9 +217,9 @@ pub(super) async fn survey_with_timeout(
             now_wall_ms,
         );
         // Stores evict old attempt records and logs. Replicating more than a store can hold would
-        // never finish, so leave out the excess. For attempt records, only half of the limit is
-        // certain to be kept: a full attempt history first evicts the records of jobs that save no
-        // files, until those take only half of it.
+        // never finish, so leave out the excess. Use only half of the limit for attempt records,
+        // because any of them may belong to a job that saves no files. A full attempt history
+        // evicts such records first, until only `ATTEMPT_RECORDS_MAX / 2` of them remain.
         let no_byte_limit = u64::MAX;
         remove_excess_rows(&mut rows, ItemKind::Attempt, ATTEMPT_RECORDS_MAX / 2, no_byte_limit);
         let excess_logs = remove_excess_rows(

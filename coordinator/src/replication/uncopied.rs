@@ -54,8 +54,9 @@ pub(crate) async fn uncopied_outputs(
     for (node, mut items) in find_candidates(coordinator, survey, UncopiedScope::default()).await? {
         items.retain(|item| !item.is_damaged);
         // If the node does not respond, guess. A node that still exists may hold its own part of an
-        // output, such as a shard, so include every output for which it may have files. For a
-        // removed node, include only those for which it probably had files.
+        // output, such as a shard, so include every output that is expected there. For a removed
+        // node, assume that only one node of a gang writes each output, as is usual. So omit an
+        // output if another node's files of it have a copy.
         let node_exists =
             survey.state.nodes.get(node).is_some_and(|record| record.state != NodeState::Removed);
         let fallback_filter = if node_exists {

@@ -1,6 +1,6 @@
-//! The two gRPC servers of a coordinator. In a large fleet, one server handles the persistent
-//! connections of agents. It runs on the *agent runtime*, a separate Tokio runtime (see
-//! `crate::overload`). The other server handles all remaining connections.
+//! Each coordinator runs two gRPC servers. In a large fleet, the *agent server* handles the
+//! persistent connections of agents. It runs on the *agent runtime*, a separate Tokio runtime (see
+//! `crate::overload`). The main server handles all remaining connections.
 
 use super::ServeError;
 use crate::api::{self, AuthLayer};
@@ -78,6 +78,9 @@ fn divert_agent_connections(
     incoming: Incoming<Box<dyn Listener>, Socket>,
     agent_connection_tx: mpsc::Sender<Connection>,
 ) -> impl Stream<Item = io::Result<Connection>> + use<> {
+    // Agents declare their persistent connections *deferrable*: able to wait during an overload.
+    // For each of them, the policy returns the runtime for the TLS handshake, or `None` to refuse
+    // the connection.
     let policy_coordinator = Arc::clone(coordinator);
     let incoming = incoming.with_deferral_policy(Arc::new(move || {
         let is_admitted = policy_coordinator.overload.admission.connections.try_admit();
@@ -104,7 +107,7 @@ fn agent_runtime(coordinator: &LocalCoordinator) -> Option<Handle> {
     coordinator.overload.agent_runtime_for(state.nodes.len()).cloned()
 }
 
-/// Agents declare their persistent connections *deferrable*: able to wait during an overload.
+/// Whether a connection is an agent's persistent one, which the agent declares as deferrable.
 fn is_persistent_agent_connection(connection: &Connection) -> bool {
     let info = connection.info();
     let principal = info.authenticated_peer.as_ref().map(|peer| peer.principal);

@@ -125,7 +125,7 @@ mod tests {
         };
         assert!(evacuates_when_idle(MachinePhase::Draining, ALL_SAVED));
         assert!(!evacuates_when_busy(MachinePhase::Draining, ALL_SAVED), "a job may still write");
-        assert!(!evacuates_when_idle(MachinePhase::Joined, ALL_SAVED), "the drain was cancelled");
+        assert!(!evacuates_when_idle(MachinePhase::Joined, ALL_SAVED), "all data is saved");
         assert!(evacuates_when_idle(MachinePhase::Joined, HAS_UNSAVED_DATA));
         assert!(!evacuates_when_busy(MachinePhase::Joined, HAS_UNSAVED_DATA));
     }

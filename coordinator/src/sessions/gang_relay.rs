@@ -66,6 +66,8 @@ pub(crate) async fn relay_gang_link(
         return Err(GangRelayError::NotInGang);
     }
     let permit = coordinator.relays.try_acquire(caller_node).ok_or(RelayError::TooMany)?;
+    // `allocation_id` and `group_index` select the target's assignment, and `node_rank` identifies
+    // the caller to it.
     let gang_request = GangLinkRequest {
         allocation_id: ends.target_assignment.allocation.0,
         group_index: ends.target_assignment.group_index.into(),

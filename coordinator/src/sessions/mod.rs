@@ -9,6 +9,7 @@ mod admission;
 mod arbiters;
 mod checkpoint_work;
 mod control;
+// The details of assignments, such as launch specs. The details of nodes are in this file.
 mod details;
 mod evacuation;
 mod file_servers;
@@ -70,9 +71,9 @@ struct StreamRegistry {
     /// The serial number of the newest stream. Serial numbers keep a replaced stream from
     /// unregistering its successor when it is dropped.
     last_serial: u64,
-    /// The lease that each agent reported holding, and the monotonic time of that report. An entry
-    /// outlives its stream: a `Lost` node loses its stream each time that it sends a report, and
-    /// its lease must still be known.
+    /// The lease that each agent named in its last hello or ping, and the monotonic time of that
+    /// message. An entry outlives its stream, because the lease of a `Lost` node must remain known.
+    /// The state rejects such a node's assignment reports, and each rejection closes the stream.
     held_leases: BTreeMap<NodeId, (LeaseId, u64)>,
     /// The latest details that each connected node has reported about itself, such as GPU readings.
     /// The API calls them *facts*.

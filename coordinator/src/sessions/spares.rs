@@ -32,7 +32,8 @@ impl SentSpareAssignments {
 
 /// The allocations for which a node is a spare, and whose data it can prefetch now.
 fn allocations_to_prefetch(state: &State, node: NodeId) -> Vec<AllocationId> {
-    // Older coordinators refuse to send code and secrets to a spare.
+    // Prefetching was introduced with the feature level `MANAGED_STORAGE`. Older coordinators
+    // refuse to send code and secrets to a spare.
     if state.feature_level < feature::MANAGED_STORAGE {
         return Vec::new();
     }

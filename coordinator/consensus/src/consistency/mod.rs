@@ -347,6 +347,7 @@ impl ConsistencyChecker {
         } else if our_hashes.history_hash != their_hashes.history_hash {
             "replies and events"
         } else {
+            // Only the hash of the sample of the state's tables differs.
             "the digest of the records"
         };
         let description = format!("{differing_part}, compared with coordinator {member}");

@@ -23,7 +23,8 @@ pub(crate) struct StateHashes {
     /// The hash over the replies and events of all commands applied so far.
     #[n(2)]
     pub(crate) history_hash: u64,
-    /// A rolling hash of the state's records. Each command adds a few more records to it.
+    /// A rolling hash of the records that the state stores. Each command hashes the next few
+    /// existing records, whether or not it has changed them.
     #[n(3)]
     pub(crate) digest: u64,
     /// The number of the hash schema, which changes only with the feature level.

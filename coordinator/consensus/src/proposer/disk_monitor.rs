@@ -1,11 +1,11 @@
 //! Monitors free disk space, and decides when a leader must reject new work.
 //!
 //! A Raft member (a coordinator) whose disk is nearly full rejects new work, such as job
-//! submissions. It uses the remaining space for commands that finish or cancel jobs, for membership
-//! changes and for leader changes. Part of that space is set aside in a `ReserveFile`, which
-//! becomes the Raft log's next segment when the disk is completely full. Once the reserve is used
-//! up too, the member stores only Raft votes. It keeps running throughout, and recovers
-//! automatically when space is freed.
+//! submissions. (Log messages already call such a disk "full".) The member uses the remaining space
+//! for commands that finish or cancel jobs, for membership changes and for leader changes. Part of
+//! that space is set aside in a `ReserveFile`, which becomes the Raft log's next segment when the
+//! disk is completely full. Once the reserve is used up too, the member stores only Raft votes. It
+//! keeps running throughout, and recovers automatically when space is freed.
 
 use crate::consistency::ConsistencyChecker;
 use crate::disk_space::DiskSpace;

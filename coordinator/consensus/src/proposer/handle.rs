@@ -260,9 +260,9 @@ impl RaftHandle {
         (index, state, Subscription(updates))
     }
 
-    /// Speeds up the replay of the log. Subscribers receive the entries up to `index` in batches,
-    /// and those updates omit the copies of the state before and after each entry. Call this method
-    /// at most once.
+    /// Speeds up the start of a member, which applies its log again. Subscribers receive the
+    /// entries up to `index` in batches, and those updates omit the copies of the state before and
+    /// after each entry. Call this method at most once.
     pub fn batch_updates_through(&self, index: LogIndex) {
         self.0.shared_state.batch_updates_through(index);
     }
@@ -467,7 +467,9 @@ impl RaftHandle {
         self.0.consensus.peers()
     }
 
-    /// The index of the latest membership entry, from which [`RaftHandle::peers`] is read.
+    /// The index of the latest membership entry in openraft's metrics, from which
+    /// [`RaftHandle::peers`] is read. The entry need not be committed. The metrics may lag behind
+    /// [`RaftHandle::appended_membership`].
     pub fn membership_index(&self) -> LogIndex {
         self.0.consensus.membership_index()
     }

@@ -279,7 +279,7 @@ fn spawn_monitoring_tasks(
         stop,
         ..
     } = &*handle.0;
-    let watchdog = Watchdog {
+    let disk_watchdog = Watchdog {
         consensus: consensus.clone(),
         log,
         shared_state: shared_state.clone(),
@@ -288,7 +288,7 @@ fn spawn_monitoring_tasks(
         fatal_error: fatal_error.clone(),
         stop: stop.clone(),
     };
-    let disk_monitor = DiskMonitor {
+    let free_space_monitor = DiskMonitor {
         disk_space: disk_space.clone(),
         consistency_checker: checker.clone(),
         consensus: consensus.clone(),
@@ -296,8 +296,8 @@ fn spawn_monitoring_tasks(
         fatal_error: fatal_error.clone(),
         stop: stop.clone(),
     };
-    tasks.spawn(watchdog.run());
-    tasks.spawn(disk_monitor.run());
+    tasks.spawn(disk_watchdog.run());
+    tasks.spawn(free_space_monitor.run());
     tasks.spawn(consistency::run(checker.clone(), stop.clone()));
     tasks.spawn(consistency::run_scans(checker.clone(), stop.clone()));
     tasks.spawn(stop_on_fatal_error(consensus.clone(), fatal_error.clone(), stop.clone()));

@@ -97,9 +97,10 @@ impl LockedState {
         self.record_for_consistency_check();
     }
 
-    /// Like [`LockedState::record_applied`], for an entry that was applied again after a rollback.
-    /// A later rollback starts from the state after that entry, instead of replaying the entry. A
-    /// replay uses a plain `apply`, which would not reject the commands that violated an invariant.
+    /// Like [`LockedState::record_applied`], for an entry that violated an invariant. Such an entry
+    /// was rolled back, and then applied with the offending commands rejected. A later rollback
+    /// must start from the state after this entry, because it would not reject those commands if
+    /// it repeated the entry.
     pub(super) fn record_reapplied(&mut self) {
         self.rollback.reset_to(&self.state);
         self.record_for_consistency_check();

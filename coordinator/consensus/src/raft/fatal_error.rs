@@ -166,7 +166,7 @@ impl FatalError {
     }
 
     /// Whether the contents of the data directory cannot be trusted, so that a restart does not
-    /// help.
+    /// help. `StateDiverged` does not prove that: the fault may be in memory, or in another member.
     #[must_use]
     pub fn is_data_directory_unusable(&self) -> bool {
         match self {

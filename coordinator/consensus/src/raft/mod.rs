@@ -387,7 +387,8 @@ impl Consensus {
         self.raft.trigger().snapshot().await.map_err(|_| OperationError::Stopped)
     }
 
-    /// A replay of the log from its beginning.
+    /// A replay of the log from its beginning. It loads the current snapshot in place of the
+    /// entries that the snapshot covers.
     pub(crate) fn replay(&self, build: BuildInfo) -> Replay {
         Replay::new(self.log.clone(), Arc::clone(&self.current_snapshot), build)
     }

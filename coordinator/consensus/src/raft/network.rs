@@ -51,11 +51,13 @@ pub(super) struct Network {
     pub(super) acks: Acks,
 }
 
-/// Sends requests to one member on one lane (a class of traffic with its own connection).
+/// Sends requests to one member.
 pub(super) struct Link {
     network: Network,
     target: MemberId,
     peer: Peer,
+    /// The lane (a class of traffic with its own connection) for appends and snapshots. All other
+    /// requests use `Lane::Control`.
     lane: Lane,
 }
 

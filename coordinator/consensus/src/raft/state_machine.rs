@@ -307,6 +307,9 @@ impl RaftStateMachine<Config> for StateMachine {
     where
         Strm: Stream<Item = Result<EntryResponder<Config>, io::Error>> + Unpin + OptionalSend,
     {
+        // `apply_entry` usually publishes its entry to readers and subscribers, but may defer that
+        // so as to publish several entries together. Publish any deferred entries before replying,
+        // yielding or returning.
         let mut applied_count = 0;
         while let Some((entry, responder)) = entries.try_next().await? {
             let replies = self

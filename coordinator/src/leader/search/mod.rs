@@ -89,7 +89,8 @@ fn compute_round(
 }
 
 /// The command that starts a search's next trials. If the search must be aborted instead, the
-/// command has no trial parameters. Returns `None` if neither is needed now.
+/// command has no trial parameters: apply then finds that the abort is due, and carries it out.
+/// Returns `None` if neither is needed now.
 pub(crate) fn advance_command(state: &State, id: JobId, now_ms: u64) -> Option<Command> {
     let job = &state.jobs[id];
     let mut trial_parameters = Vec::new();

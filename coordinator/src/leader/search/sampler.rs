@@ -1,11 +1,12 @@
 //! Samples the parameters of trials: on a grid, at random, or by TPE, the tree-structured Parzen
 //! estimator (Bergstra et al., "Algorithms for Hyper-Parameter Optimization", 2011). Random
-//! sampling is reproducible: a value depends only on the seed, the trial's index and the parameter.
-//! The exception is a finite space, in which a trial that would repeat an earlier one is resampled.
+//! sampling is reproducible: a value is computed from the seed, the trial's index and the
+//! parameter. In a finite space it also depends on the earlier trials, since a trial that would
+//! repeat one of them is resampled.
 //!
 //! A parameter's *sampling interval* is its range, on a logarithmic scale for a `log` range, or the
-//! indexes of its choices. A value's *position* is a number from 0 to 1 that says where it lies in
-//! that interval.
+//! indexes of its choices. A value's *fraction* says how far into that interval it is, from 0 at
+//! the start to 1 at the end.
 
 use super::finite_space::{self, Point};
 use rand::rngs::Xoshiro256PlusPlus;
@@ -104,26 +105,26 @@ fn sample_parameters(
         }
         // The top 53 bits give a uniform `f64` in [0, 1).
         let uniform = (rng.next_u64() >> 11) as f64 / (1u64 << 53) as f64;
-        let earlier_positions: Vec<_> = ranking
+        let earlier_fractions: Vec<_> = ranking
             .iter()
-            .filter_map(|trial| position_of(distribution, trial.parameter_values.get(index)?))
+            .filter_map(|trial| fraction_of(distribution, trial.parameter_values.get(index)?))
             .collect();
         value_at(
             distribution,
-            best_position(distribution, &earlier_positions, &mut rng).unwrap_or(uniform),
+            best_fraction(distribution, &earlier_fractions, &mut rng).unwrap_or(uniform),
         )
     };
     search.params.iter().enumerate().map(sample_parameter).collect()
 }
 
-/// The most promising position, given the positions of earlier trials from best to worst. Returns
+/// The most promising fraction, given the fractions of earlier trials from best to worst. Returns
 /// `None` if there are none.
-fn best_position(
+fn best_fraction(
     distribution: &Distribution,
-    earlier_positions: &[f64],
+    earlier_fractions: &[f64],
     rng: &mut impl Rng,
 ) -> Option<f64> {
-    if earlier_positions.is_empty() {
+    if earlier_fractions.is_empty() {
         return None;
     }
     // The optimizer samples from `0..width`. For a list of choices, it returns an index; adding
@@ -133,10 +134,10 @@ fn best_position(
         Distribution::Range { .. } => (tpe::parzen_estimator(), 1.0, 0.0),
     };
     let mut optimizer = TpeOptimizer::new(estimator, tpe::range(0.0, width).ok()?);
-    for (place_in_ranking, position) in (0..).zip(earlier_positions) {
-        // Skip a position that the optimizer rejects as out of range. That can happen if this
+    for (place_in_ranking, fraction) in (0..).zip(earlier_fractions) {
+        // Skip a fraction that the optimizer rejects as out of range. That can happen if this
         // search extends an earlier search that had a different range.
-        let _ = optimizer.tell(position * width, f64::from(place_in_ranking));
+        let _ = optimizer.tell(fraction * width, f64::from(place_in_ranking));
     }
     Some((optimizer.ask(rng).ok()? + offset) / width)
 }
@@ -153,10 +154,10 @@ fn sampling_interval(distribution: &Distribution) -> [f64; 2] {
     }
 }
 
-/// The parameter value at a position.
-pub(super) fn value_at(distribution: &Distribution, position: f64) -> Box<str> {
+/// The parameter value at this fraction of the sampling interval.
+pub(super) fn value_at(distribution: &Distribution, fraction: f64) -> Box<str> {
     let [start, end] = sampling_interval(distribution);
-    let coordinate = start + position * (end - start);
+    let coordinate = start + fraction * (end - start);
     match *distribution {
         Distribution::Choice(ref values) => {
             values[(coordinate as usize).min(values.len() - 1)].as_str().into()
@@ -177,8 +178,8 @@ pub(super) fn value_at(distribution: &Distribution, position: f64) -> Box<str> {
     }
 }
 
-/// The position of a parameter value: the inverse of `value_at`.
-fn position_of(distribution: &Distribution, value: &str) -> Option<f64> {
+/// The fraction of a parameter value: the inverse of `value_at`.
+fn fraction_of(distribution: &Distribution, value: &str) -> Option<f64> {
     let coordinate = match distribution {
         Distribution::Choice(values) => {
             values.iter().position(|choice| choice.as_str() == value)? as f64 + 0.5
@@ -187,7 +188,7 @@ fn position_of(distribution: &Distribution, value: &str) -> Option<f64> {
         Distribution::Range { is_log: false, .. } => value.parse().ok()?,
     };
     let [start, end] = sampling_interval(distribution);
-    // The last factor keeps the position below 1, since the optimizer's range excludes its end.
+    // The last factor keeps the fraction below 1, since the optimizer's range excludes its end.
     Some((coordinate - start) / (end - start) * (1.0 - f64::EPSILON))
 }
 

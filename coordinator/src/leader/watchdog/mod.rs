@@ -2,7 +2,7 @@
 //! (docs/adr/0097).
 //!
 //! An attempt gets a *round* of probes when a node starts or stops reporting it as suspect or as
-//! inactive, and when its `Watch`, the state machine in `yard-watchdog`, schedules one. A new
+//! stalled, and when its `Watch`, the state machine in `yard-watchdog`, schedules one. A new
 //! leader rebuilds its watches from the state and from the details that the nodes report.
 
 mod round;

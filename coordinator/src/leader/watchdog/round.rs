@@ -38,8 +38,8 @@ pub(super) struct WatchedAttempt {
     attempt: Attempt,
     /// `None` if the job has disabled the watchdog.
     watch: Option<Watch>,
-    /// Whether the nodes report the attempt as inactive.
-    is_inactive: bool,
+    /// Whether the nodes report the attempt as stalled: its ranks show no activity.
+    is_stalled: bool,
     /// Whether the nodes' reports have changed since the last round, or that round could not commit
     /// a command.
     is_round_due_now: bool,
@@ -75,7 +75,7 @@ impl WatchedAttempt {
             number,
             attempt,
             watch: is_enabled.then(|| Watch::new(&attempt, committed_hang)),
-            is_inactive: false,
+            is_stalled: false,
             is_round_due_now: false,
             last_proposed_at_ms: 0,
         })
@@ -87,12 +87,12 @@ impl WatchedAttempt {
         (running_task(allocation) == Some((self.task, self.number))).then_some(allocation)
     }
 
-    /// Records whether the nodes currently report the attempt as suspect, and as inactive.
-    pub(super) fn record_signals(&mut self, is_suspected: bool, is_inactive: bool) {
+    /// Records whether the nodes currently report the attempt as suspect, and as stalled.
+    pub(super) fn record_signals(&mut self, is_suspected: bool, is_stalled: bool) {
         self.is_round_due_now |=
-            is_suspected != self.attempt.is_suspected || is_inactive != self.is_inactive;
+            is_suspected != self.attempt.is_suspected || is_stalled != self.is_stalled;
         self.attempt.is_suspected = is_suspected;
-        self.is_inactive = is_inactive;
+        self.is_stalled = is_stalled;
     }
 
     /// When the next round is due, in cluster time; `None` if never.

@@ -107,8 +107,9 @@ impl StorageError {
         }
     }
 
-    /// Whether the data directory's contents are untrustworthy or belong to another coordinator, so
-    /// that restarting the process does not help.
+    /// Whether restarting the process on this data directory does not help. That is the case if its
+    /// files are damaged, missing, in an unsupported format or another coordinator's, or if its log
+    /// does not lead up to an appended entry.
     #[must_use]
     pub fn is_data_directory_unusable(&self) -> bool {
         match self {

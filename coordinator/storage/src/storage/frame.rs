@@ -15,9 +15,9 @@
 //! invalid frame that is followed by a valid one. Damaged data has been acknowledged, so it must
 //! never be dropped.
 //!
-//! A frame's first sector may hold only bytes of its magic, and its last sector only its end mark.
-//! Losing such a sector loses no data. So zeros are accepted in place of the magic and the end
-//! mark, and the frame counts as complete.
+//! A sector boundary can fall so that a frame has nothing but bytes of its magic in its first
+//! sector, or nothing but its end mark in its last. Losing such a sector loses no data. So zeros
+//! are accepted in place of the magic and the end mark, and the frame counts as complete.
 
 use super::StorageError;
 use std::ops::Range;

@@ -135,8 +135,8 @@ impl Log {
         {
             let mut index = self.lock_index();
             for entry in entries {
-                // The writer later uses the append id to record the entry's location in the index.
                 let disk_location = None;
+                // The writer fills in the location later, and finds the entry by the returned id.
                 let append_id = index.push(entry.clone(), disk_location)?;
                 entries_with_ids.push((append_id, entry));
             }

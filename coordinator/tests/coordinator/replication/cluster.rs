@@ -68,15 +68,18 @@ async fn members_agree_across_leader_changes() {
             leader.handle.transfer_leadership(successor.id).await.unwrap();
             successor.wait_until_leader().await;
         } else {
-            let old_leader_id = leader.wait_until_leader().await;
+            let old_leadership_id = leader.wait_until_leader().await;
             net.partition(leader.id);
             let other_members: Vec<&Member> =
                 members.iter().filter(|member| member.id != leader.id).collect();
-            let new_leader_id = other_members[wait_for_leader_among(&other_members).await]
+            let new_leadership_id = other_members[wait_for_leader_among(&other_members).await]
                 .wait_until_leader()
                 .await;
-            // A leader id starts with the Raft term, so a later leader has a higher one.
-            assert!(new_leader_id > old_leader_id, "{new_leader_id} {old_leader_id}");
+            // These ids start with the Raft term, so a later period of leadership has a higher one.
+            assert!(
+                new_leadership_id > old_leadership_id,
+                "{new_leadership_id} {old_leadership_id}"
+            );
             net.heal_partition(leader.id);
             // Wait until the old leader follows the new one.
             let mut leadership = leader.handle.watch_leadership();
@@ -93,6 +96,7 @@ async fn members_agree_across_leader_changes() {
         // 60 users and the administrator.
         assert_eq!(state.principals.iter().count(), 61);
         assert_eq!(state.membership.voters, member_ids(&[1, 2, 3]));
+        // `history_hash` covers all replies and events so far, and `digest` the state's tables.
         assert_eq!(
             (state.history_hash, state.digest),
             (first_state.history_hash, first_state.digest)
@@ -202,8 +206,7 @@ async fn deposed_leader_that_receives_no_entries_soon_reports_an_unknown_outcome
     let old_leader = &members[0];
     let followers = [&members[1], &members[2]];
     old_leader.wait_until_leader().await;
-    // Drop the leader's outgoing messages and incoming entries, but not the heartbeats that it
-    // receives.
+    // From now on the old leader can send nothing. It still receives heartbeats, but no entries.
     net.mute(old_leader.id);
     let handle = old_leader.handle.clone();
     let command = add_user_command("on-its-way");
@@ -290,7 +293,7 @@ async fn late_joiner_receives_a_snapshot() {
     leader.handle.add_learner_and_wait(joiner.id, joiner.peer_address()).await.unwrap();
     assert!(
         joiner.handle.latest_snapshot().is_some(),
-        "the leader has purged the earliest entries"
+        "the joiner needs a snapshot, since the leader has purged the earliest entries"
     );
     leader.handle.change_voters(member_ids(&[1, 2])).await.unwrap();
     leader.handle.propose(ADMIN, None, &add_user_command("last")).await.unwrap().unwrap();

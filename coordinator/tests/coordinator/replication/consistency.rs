@@ -34,13 +34,13 @@ async fn start_diverged_cluster(
     let members = start_three_members(&net).await;
     members[0].wait_until_leader().await;
     commit_user(&members[0], "first").await;
-    // Two mechanisms compare the records of the state: a background scan, and a rolling digest to
+    // Two mechanisms scan the records of the state: a background check, and a rolling digest to
     // which each applied command adds the next record. Send rejected commands until the digest
-    // starts a new pass, so that it will not reach the corrupted record. Then only the background
-    // scan can find that record.
-    let completed_passes = || members[0].current_state().digest.completed_scan_count;
-    let passes_before = completed_passes();
-    while completed_passes() == passes_before {
+    // starts a new scan, so that it will not reach the corrupted record. Then only the background
+    // check can find that record.
+    let completed_digest_scans = || members[0].current_state().digest.completed_scan_count;
+    let digest_scans_before = completed_digest_scans();
+    while completed_digest_scans() == digest_scans_before {
         let duplicate_user = add_user_command("first");
         members[0].handle.propose(ADMIN, None, &duplicate_user).await.unwrap().unwrap_err();
     }

@@ -239,12 +239,14 @@ async fn leader_with_a_stuck_disk_exits_if_no_member_can_take_over() {
     net.partition(members[0].id);
     let proposal = spawn_proposal(&members[0], "never");
     let started_at = Instant::now();
-    let wait_result = timeout(Duration::from_secs(30), members.remove(0).wait_for_exit()).await;
+    let leader = members.remove(0);
+    let followers = members;
+    let wait_result = timeout(Duration::from_secs(30), leader.wait_for_exit()).await;
     // The leader exits without waiting for its hung flush.
     let error = wait_result.expect("the leader exits").unwrap_err();
     assert!(matches!(*error, FatalError::StuckDisk(_)), "{error}");
     eprintln!("the leader exited after {:?}", started_at.elapsed());
-    assert!(!has_user(&members[0].current_state(), "never"));
+    assert!(!has_user(&followers[0].current_state(), "never"));
     proposal.abort();
 }
 

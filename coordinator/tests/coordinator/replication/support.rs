@@ -227,7 +227,7 @@ impl Member {
         Ok(Member { id, disk, handle, service: Some(service), net })
     }
 
-    /// The member's address in the membership.
+    /// This member's own address, at which the other members reach it.
     pub(crate) fn peer_address(&self) -> Peer {
         Peer { address: format!("m{}:1", self.id) }
     }

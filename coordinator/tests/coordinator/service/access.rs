@@ -211,7 +211,7 @@ async fn revoking_a_user_invalidates_all_earlier_certificates() {
 }
 
 #[tokio::test]
-async fn certificate_dated_after_a_future_revocation_is_accepted() {
+async fn certificate_dated_after_a_revocation_cutoff_in_the_future_is_accepted() {
     let cluster = TestCluster::start().await;
     cluster.add_user("bob", vec![grant(ALL_WORKSPACES, v1::Role::User)]).await;
     let mut admin = cluster.admin();

@@ -29,9 +29,10 @@ async fn connect_agent(
     };
     let nfs_port = "7102";
     let nfs_client = capability("mount.nfs", "");
-    let output_saver = capability("save", "");
+    // Writable volumes need `save`: the agent must flush a job's writes to the server.
+    let volume_flusher = capability("save", "");
     let file_server = capability("serve", nfs_port);
-    agent.inventory.capabilities = Some([nfs_client, output_saver, file_server].into());
+    agent.inventory.capabilities = Some([nfs_client, volume_flusher, file_server].into());
     agent.inventory.address = address.into();
     let mut stream = agent.connect(cluster).await;
     stream.expect_welcome().await;

@@ -144,7 +144,8 @@ async fn unsatisfiable_job_stays_pending_with_an_explanation() {
     assert_eq!(explanation.reason(), v1::PendingReason::Unsatisfiable);
     assert!(!explanation.constraints[0].text.is_empty());
 
-    // A dry run gives the same warning, and one about the missing `workdir`. It creates no job.
+    // A dry run gives the same warning, and creates no job. It also warns about `workdir`, because
+    // this request lacks the `submit_dir` that `admin.submit` sends.
     let request =
         v1::SubmitRequest { spec: THREE_NODE_JOB.into(), dry_run: true, ..Default::default() };
     let dry_run_response = admin.jobs.submit(request).await.unwrap().into_inner();

@@ -34,9 +34,9 @@ fn error_message(kind: DataErrorKind, message: &str) -> AgentDataMessage {
 }
 
 /// Waits until the coordinator asks the agent to open a data stream.
-pub(crate) async fn wait_for_data_call(stream: &mut ControlStream) -> internal::DataCall {
+pub(crate) async fn wait_for_data_call(control_stream: &mut ControlStream) -> internal::DataCall {
     loop {
-        match stream.receive().await {
+        match control_stream.receive().await {
             Some(ToAgent::DataCall(call)) => return call,
             Some(ToAgent::Goodbye(goodbye)) => panic!("{goodbye:?}"),
             Some(_) => {}
@@ -72,7 +72,8 @@ fn log_data(local_rank: u32, stream: i32, offset: u64, text: &'static str) -> in
     internal::LogData { local_rank, stream, offset, data: text.into(), written_wall_ms: 0 }
 }
 
-/// For each source of a request, whether it is resumed, and so exempt from `tail_lines`.
+/// For each source (a rank's stdout or stderr) of a request, whether the read resumes at an earlier
+/// position. A request for only the last lines does not apply to such a source.
 fn resumed_flags(request: &internal::ReadLogsRequest) -> Vec<bool> {
     request.sources.iter().map(|source| source.is_resumed).collect()
 }
@@ -82,9 +83,9 @@ async fn logs_are_read_through_a_single_use_ticket() {
     let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
     let mut agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
-    let mut stream = agent.connect(&cluster).await;
+    let mut control_stream = agent.connect(&cluster).await;
     let submitted_job = admin.submit(TWO_RANK_JOB).await.unwrap();
-    let (desired, _) = stream.wait_for_assignments().await;
+    let (desired, _) = control_stream.wait_for_assignments().await;
     let request = v1::LogsRequest {
         job_id: submitted_job.job_id,
         positions: vec![v1::LogPosition { rank: 1, stream: STDOUT, offset: 5 }],
@@ -92,7 +93,7 @@ async fn logs_are_read_through_a_single_use_ticket() {
     };
     let mut admin_clone = admin.clone();
     let logs_call = tokio::spawn(async move { admin_clone.jobs.logs(request).await });
-    let call = wait_for_data_call(&mut stream).await;
+    let call = wait_for_data_call(&mut control_stream).await;
     assert_eq!(call.address, cluster.address());
     assert!(call.user_id.is_some(), "the call names the reading user");
     let (frame_tx, data_request, _inbound_stream) =
@@ -128,11 +129,11 @@ async fn logs_are_read_through_a_single_use_ticket() {
     // After the attempt has finished and its resources are free, its logs are still read from the
     // node.
     let reports = agent.reports_of_complete_run(&desired.assignments[0], ExitCause::Exited(0));
-    stream.send_reports(&reports).await;
-    stream.wait_for_ack(agent.last_report_sequence).await;
+    control_stream.send_reports(&reports).await;
+    control_stream.wait_for_ack(agent.last_report_sequence).await;
     let request = v1::LogsRequest { job_id: submitted_job.job_id, ..Default::default() };
     let logs_call = tokio::spawn(async move { admin.jobs.logs(request).await });
-    let call = wait_for_data_call(&mut stream).await;
+    let call = wait_for_data_call(&mut control_stream).await;
     let (_frame_tx, data_request, _inbound_stream) =
         open_data_stream(&cluster, &agent, call.ticket).await.unwrap();
     let coordinator_data_message::Payload::Log(log_request) = data_request else {
@@ -149,16 +150,16 @@ async fn file_is_streamed_in_parts_and_agent_errors_keep_their_kind() {
     let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
     let agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
-    let mut stream = agent.connect(&cluster).await;
+    let mut control_stream = agent.connect(&cluster).await;
     let job = admin.submit(TWO_RANK_JOB).await.unwrap();
-    stream.wait_for_assignments().await;
+    control_stream.wait_for_assignments().await;
     let location =
         v1::FilePlace { job_id: job.job_id, path: "model/weights".into(), ..Default::default() };
     let request = v1::ReadFileRequest { place: Some(location), offset: 2, len: 0, follow: false };
     let mut admin_clone = admin.clone();
     let read_request = request.clone();
     let read_call = tokio::spawn(async move { admin_clone.jobs.read_file(read_request).await });
-    let call = wait_for_data_call(&mut stream).await;
+    let call = wait_for_data_call(&mut control_stream).await;
     let (frame_tx, data_request, _inbound_stream) =
         open_data_stream(&cluster, &agent, call.ticket).await.unwrap();
     let coordinator_data_message::Payload::File(file_request) = data_request else {
@@ -180,7 +181,7 @@ async fn file_is_streamed_in_parts_and_agent_errors_keep_their_kind() {
         let mut admin_clone = admin.clone();
         let read_request = request.clone();
         let read_call = tokio::spawn(async move { admin_clone.jobs.read_file(read_request).await });
-        let call = wait_for_data_call(&mut stream).await;
+        let call = wait_for_data_call(&mut control_stream).await;
         let (frame_tx, _request, _inbound_stream) =
             open_data_stream(&cluster, &agent, call.ticket).await.unwrap();
         frame_tx.send(error_message(kind, message)).await.unwrap();
@@ -196,15 +197,15 @@ async fn unknown_task_or_rank_and_disconnected_agent_give_clear_errors() {
     let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
     let agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
-    let mut stream = agent.connect(&cluster).await;
+    let mut control_stream = agent.connect(&cluster).await;
     let job = admin.submit(TWO_RANK_JOB).await.unwrap();
     let request = v1::LogsRequest { job_id: job.job_id, task_index: 5, ..Default::default() };
     assert_eq!(admin.jobs.logs(request).await.unwrap_err().code(), Code::NotFound);
-    stream.wait_for_assignments().await;
+    control_stream.wait_for_assignments().await;
     let unknown_rank_request =
         v1::LogsRequest { job_id: job.job_id, ranks: vec![2], ..Default::default() };
     assert_eq!(admin.jobs.logs(unknown_rank_request).await.unwrap_err().code(), Code::NotFound);
-    stream.close().await;
+    control_stream.close().await;
     let request = v1::LogsRequest { job_id: job.job_id, ..Default::default() };
     let status = admin.jobs.logs(request).await.unwrap_err();
     assert_eq!(status.code(), Code::Unavailable, "{status}");
@@ -217,15 +218,15 @@ async fn data_call_is_repeated_after_the_agent_reconnects() {
     let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
     let agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
-    let mut stream = agent.connect(&cluster).await;
+    let mut control_stream = agent.connect(&cluster).await;
     let job = admin.submit(TWO_RANK_JOB).await.unwrap();
-    stream.wait_for_assignments().await;
+    control_stream.wait_for_assignments().await;
     let request = v1::LogsRequest { job_id: job.job_id, ..Default::default() };
     let logs_call = tokio::spawn(async move { admin.jobs.logs(request).await });
-    wait_for_data_call(&mut stream).await;
-    stream.close().await;
-    let mut stream = agent.connect(&cluster).await;
-    let call = wait_for_data_call(&mut stream).await;
+    wait_for_data_call(&mut control_stream).await;
+    control_stream.close().await;
+    let mut control_stream = agent.connect(&cluster).await;
+    let call = wait_for_data_call(&mut control_stream).await;
     let (_frame_tx, _request, _inbound_stream) =
         open_data_stream(&cluster, &agent, call.ticket).await.unwrap();
     logs_call.await.unwrap().unwrap();
@@ -264,9 +265,9 @@ async fn missing_attempt_errors_name_the_array_index() {
 async fn coordinator_restarted_from_a_snapshot_knows_the_running_attempts() {
     let cluster = TestCluster::start().await;
     let mut agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
-    let mut stream = agent.connect(&cluster).await;
+    let mut control_stream = agent.connect(&cluster).await;
     let job = cluster.admin().submit(TWO_RANK_JOB).await.unwrap();
-    let (desired, _) = stream.wait_for_assignments().await;
+    let (desired, _) = control_stream.wait_for_assignments().await;
     agent.fence = desired.fence;
     let raft = cluster.handle.raft();
     let (index, _) = raft.state();
@@ -276,8 +277,8 @@ async fn coordinator_restarted_from_a_snapshot_knows_the_running_attempts() {
     }
     let cluster = cluster.restart().await;
     let mut admin = cluster.admin();
-    let mut stream = agent.connect(&cluster).await;
-    stream.expect_welcome().await;
+    let mut control_stream = agent.connect(&cluster).await;
+    control_stream.expect_welcome().await;
     // Events from before the snapshot can no longer be watched.
     let events_request = v1::EventsRequest { from_index: job.applied_index, kinds: Vec::new() };
     let mut events = admin.cluster.events(events_request).await.unwrap().into_inner();
@@ -289,8 +290,8 @@ async fn coordinator_restarted_from_a_snapshot_knows_the_running_attempts() {
     // that index with one that is later than the snapshot.
     let job_after_snapshot = v1::SubmitResponse { applied_index: applied_index + 1, ..job.clone() };
     let reports = agent.reports_of_complete_run(&desired.assignments[0], ExitCause::Exited(3));
-    stream.send_reports(&reports).await;
-    stream.wait_for_ack(agent.last_report_sequence).await;
+    control_stream.send_reports(&reports).await;
+    control_stream.wait_for_ack(agent.last_report_sequence).await;
     admin.wait_for_job_state(&job_after_snapshot, JobState::Failed).await;
     let request = v1::ExplainRequest { job_id: job.job_id, task_index: None };
     let explain_response = admin.jobs.explain(request).await.unwrap().into_inner();
@@ -301,9 +302,9 @@ async fn coordinator_restarted_from_a_snapshot_knows_the_running_attempts() {
     // The coordinator has itself asked for the log's tail, to explain and to diagnose the failure.
     // Skip those data calls, whose tickets have expired, and any retries of them. Only the user's
     // call has a user id.
-    let mut call = wait_for_data_call(&mut stream).await;
+    let mut call = wait_for_data_call(&mut control_stream).await;
     while call.user_id.is_none() {
-        call = wait_for_data_call(&mut stream).await;
+        call = wait_for_data_call(&mut control_stream).await;
     }
     let (_frame_tx, data_request, _inbound_stream) =
         open_data_stream(&cluster, &agent, call.ticket).await.unwrap();
@@ -324,13 +325,13 @@ async fn start_two_node_gang(
     cluster: &TestCluster,
     agents: [&FakeAgent; 2],
 ) -> (v1::SubmitResponse, [ControlStream; 2]) {
-    let mut streams = [agents[0].connect(cluster).await, agents[1].connect(cluster).await];
+    let mut control_streams = [agents[0].connect(cluster).await, agents[1].connect(cluster).await];
     let spec = "name: gang\nnodes: 2\ncommand: echo hi\n";
     let job = cluster.admin().submit(spec).await.unwrap();
-    for stream in &mut streams {
-        stream.wait_for_assignments().await;
+    for control_stream in &mut control_streams {
+        control_stream.wait_for_assignments().await;
     }
-    (job, streams)
+    (job, control_streams)
 }
 
 #[tokio::test]
@@ -339,21 +340,22 @@ async fn disconnected_node_does_not_block_the_logs_of_other_nodes() {
     let mut admin = cluster.admin();
     let first_agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
     let second_agent = FakeAgent::join_and_keep_alive(&cluster, "n2").await;
-    let (job, [mut stream, second_stream]) =
+    let (job, [mut control_stream, second_control_stream]) =
         start_two_node_gang(&cluster, [&first_agent, &second_agent]).await;
-    second_stream.close().await;
+    second_control_stream.close().await;
     let request = v1::LogsRequest { job_id: job.job_id, ..Default::default() };
     let logs_request = request.clone();
     let mut admin_clone = admin.clone();
     let logs_call = tokio::spawn(async move { admin_clone.jobs.logs(logs_request).await });
-    let call = wait_for_data_call(&mut stream).await;
+    let call = wait_for_data_call(&mut control_stream).await;
     let (frame_tx, _request, _inbound_stream) =
         open_data_stream(&cluster, &first_agent, call.ticket).await.unwrap();
     let log = log_data(0, STDOUT, 0, "hi\n");
     frame_tx.send(data_message(DataFrame::Log(log))).await.unwrap();
     frame_tx.send(data_message(DataFrame::End(internal::DataEnd {}))).await.unwrap();
     let mut responses = logs_call.await.unwrap().unwrap().into_inner();
-    // A `Gap` marks log bytes that could not be read. An `End` closes a rank's stdout or stderr.
+    // A `Gap` marks log bytes that could not be read; its `len` is 0 if their number is unknown. An
+    // `End` closes a rank's stdout or stderr.
     let mut chunks = Vec::new();
     let mut gaps = Vec::new();
     let mut ends = Vec::new();
@@ -377,7 +379,7 @@ async fn disconnected_node_does_not_block_the_logs_of_other_nodes() {
     // Neither stream of the unreachable rank is complete.
     assert_eq!(ends, [(unreachable_rank, STDOUT, false), (unreachable_rank, STDERR, false)]);
     // If no node is reachable, the whole request fails.
-    stream.close().await;
+    control_stream.close().await;
     let status = admin.jobs.logs(request).await.unwrap_err();
     assert_eq!(status.code(), Code::Unavailable, "{status}");
     cluster.stop().await;
@@ -389,15 +391,15 @@ async fn following_logs_resumes_after_a_data_stream_breaks() {
     let mut admin = cluster.admin();
     let first_agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
     let second_agent = FakeAgent::join_and_keep_alive(&cluster, "n2").await;
-    let (job, [mut first_stream, mut second_stream]) =
+    let (job, [mut first_control_stream, mut second_control_stream]) =
         start_two_node_gang(&cluster, [&first_agent, &second_agent]).await;
     let follow = true;
     let request = v1::LogsRequest { job_id: job.job_id, follow, ..Default::default() };
     let logs_call = tokio::spawn(async move { admin.jobs.logs(request).await });
-    let call = wait_for_data_call(&mut first_stream).await;
+    let call = wait_for_data_call(&mut first_control_stream).await;
     let (_first_frame_tx, ..) =
         open_data_stream(&cluster, &first_agent, call.ticket).await.unwrap();
-    let call = wait_for_data_call(&mut second_stream).await;
+    let call = wait_for_data_call(&mut second_control_stream).await;
     let (frame_tx, _request, _inbound_stream) =
         open_data_stream(&cluster, &second_agent, call.ticket).await.unwrap();
     let log_frame = |offset, text: &'static str| {
@@ -427,11 +429,11 @@ async fn following_logs_resumes_after_a_data_stream_breaks() {
     }
     // If the agent replies that it is busy, the coordinator retries, without closing the reader's
     // stream or sending another gap marker.
-    let call = wait_for_data_call(&mut second_stream).await;
+    let call = wait_for_data_call(&mut second_control_stream).await;
     let (frame_tx, _request, _inbound_stream) =
         open_data_stream(&cluster, &second_agent, call.ticket).await.unwrap();
     frame_tx.send(error_message(DataErrorKind::Busy, "too many streams")).await.unwrap();
-    let call = wait_for_data_call(&mut second_stream).await;
+    let call = wait_for_data_call(&mut second_control_stream).await;
     let (frame_tx, data_request, _inbound_stream) =
         open_data_stream(&cluster, &second_agent, call.ticket).await.unwrap();
     let coordinator_data_message::Payload::Log(log_request) = data_request else {
@@ -450,7 +452,8 @@ async fn log_replicas_are_accepted_only_for_the_nodes_own_ranks() {
     let cluster = TestCluster::start().await;
     let first_agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
     let second_agent = FakeAgent::join_and_keep_alive(&cluster, "n2").await;
-    let (job, _streams) = start_two_node_gang(&cluster, [&first_agent, &second_agent]).await;
+    let (job, _control_streams) =
+        start_two_node_gang(&cluster, [&first_agent, &second_agent]).await;
     let replica_chunk = |job_id, rank, text: &'static str| internal::LogReplicaChunk {
         job_id,
         attempt: 1,
@@ -487,11 +490,11 @@ async fn failure_report_includes_the_stderr_tail_of_the_failed_rank() {
     let cluster = TestCluster::start().await;
     let mut admin = cluster.admin();
     let mut agent = FakeAgent::join_and_keep_alive(&cluster, "n1").await;
-    let mut stream = agent.connect(&cluster).await;
+    let mut control_stream = agent.connect(&cluster).await;
     let job = admin.submit(TWO_RANK_JOB).await.unwrap();
-    let (desired, _) = stream.wait_for_assignments().await;
+    let (desired, _) = control_stream.wait_for_assignments().await;
     let reports = agent.reports_of_complete_run(&desired.assignments[0], ExitCause::Exited(3));
-    stream.send_reports(&reports).await;
+    control_stream.send_reports(&reports).await;
     admin.wait_for_job_state(&job, JobState::Failed).await;
     let request = v1::ExplainRequest { job_id: job.job_id, task_index: None };
     let explain_call = tokio::spawn(async move { admin.jobs.explain(request).await });
@@ -500,7 +503,7 @@ async fn failure_report_includes_the_stderr_tail_of_the_failed_rank() {
     let failure_report_tail_lines = 20;
     let mut diagnosis_streams = Vec::new();
     let (frame_tx, log_request, _inbound_stream) = loop {
-        let call = wait_for_data_call(&mut stream).await;
+        let call = wait_for_data_call(&mut control_stream).await;
         let (frame_tx, data_request, inbound_stream) =
             open_data_stream(&cluster, &agent, call.ticket).await.unwrap();
         let coordinator_data_message::Payload::Log(log_request) = data_request else {

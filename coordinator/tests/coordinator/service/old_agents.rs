@@ -116,9 +116,10 @@ async fn job_with_auto_resume_avoids_old_agents_or_gets_a_warning() {
     cluster.stop().await;
 }
 
-/// An agent closes its stream when it receives an unknown message. The leader stores an agent's
-/// inventory only after a further message has followed the hello. So if a downgraded agent closed
-/// its stream that early, the state would keep the capabilities of the newer agent.
+/// After a downgrade, the state still has the capabilities of the newer agent. The leader replaces
+/// them only once the agent has sent a second message after its hello. If the leader chose its
+/// first messages by the stored capabilities, the agent would receive an unknown message and close
+/// its stream. The stored capabilities would then never be replaced.
 #[tokio::test]
 async fn downgraded_agent_receives_no_message_that_only_the_newer_agent_knew() {
     let cluster = TestCluster::start().await;

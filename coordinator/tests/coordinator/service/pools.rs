@@ -90,7 +90,8 @@ async fn only_admins_set_a_setup_and_viewers_cannot_read_it() {
     assert_eq!(error.code(), Code::PermissionDenied, "{error}");
     let get_request = || v1::GetPoolRequest { pool: "default".into() };
     let pool = operator_client.get_pool(get_request()).await.unwrap().into_inner().pool.unwrap();
-    assert_eq!(pool.setup.unwrap().setup.unwrap().command, "true");
+    let setup_with_revision = pool.setup.unwrap();
+    assert_eq!(setup_with_revision.setup.unwrap().command, "true");
     let mut viewer_client = HolderServiceClient::new(viewer.channel);
     let pool = viewer_client.get_pool(get_request()).await.unwrap().into_inner().pool.unwrap();
     let viewer_setup = pool.setup.unwrap();

@@ -89,11 +89,12 @@ async fn run_mixed_workload(
 }
 
 /// Crashes `workload` at each of its disk steps, with each kind of crash, and checks the recovered
-/// store. The workload must take more than `step_count_min` steps.
+/// store. To rule out a workload that tests too little, also checks that it takes more than
+/// `trivial_step_count` steps.
 async fn crash_at_every_step<F>(
     initial_disk: &MemoryDisk,
     initial_writes: &AckedWrites,
-    step_count_min: u64,
+    trivial_step_count: u64,
     workload: F,
 ) where
     F: AsyncFn(&MemoryDisk, &mut AckedWrites) -> Result<(), StorageError>,
@@ -101,7 +102,7 @@ async fn crash_at_every_step<F>(
     let healthy_disk = initial_disk.deep_copy();
     workload(&healthy_disk, &mut initial_writes.clone()).await.unwrap();
     let step_count = healthy_disk.step_count();
-    assert!(step_count > step_count_min, "{step_count}");
+    assert!(step_count > trivial_step_count, "{step_count}");
     for failing_step in 1..=step_count {
         for crash in [
             Crash::Process,
@@ -167,11 +168,11 @@ async fn assert_acked_writes_survived(store: &Store, acked_writes: &AckedWrites,
 
 #[tokio::test]
 async fn crash_during_a_mixed_workload_loses_no_acknowledged_write() {
-    let step_count_min = 100;
+    let trivial_step_count = 100;
     crash_at_every_step(
         &MemoryDisk::default(),
         &AckedWrites::default(),
-        step_count_min,
+        trivial_step_count,
         run_mixed_workload,
     )
     .await;
@@ -180,8 +181,8 @@ async fn crash_during_a_mixed_workload_loses_no_acknowledged_write() {
 #[tokio::test]
 async fn crash_while_rewriting_the_promises_file_loses_no_promise() {
     let (initial_disk, initial_writes) = disk_with_nearly_full_promises_file().await;
-    let step_count_min = 5;
-    crash_at_every_step(&initial_disk, &initial_writes, step_count_min, overflow_promises_file)
+    let trivial_step_count = 5;
+    crash_at_every_step(&initial_disk, &initial_writes, trivial_step_count, overflow_promises_file)
         .await;
 }
 
