@@ -64,8 +64,9 @@ impl Round<'_> {
         }
         let start_times_ms = allowed_options.iter().filter_map(|option| {
             if !self.could_start_on_idle_cluster(&request, option) {
-                // The task may still fit once a reservation has ended. Its start time then counts
-                // as unknown.
+                // Nodes that another workspace has reserved are unavailable even on an idle
+                // cluster. So the task may still fit once such a reservation has ended. Its start
+                // time then counts as unknown.
                 return self
                     .earliest_fit_after_reservations(job_id, &request, option)
                     .map(|_| u64::MAX);

@@ -35,10 +35,10 @@ use yard_core::state::QuotaUsage;
 pub(crate) enum HoldOutcome {
     /// Every task has a hold.
     AllHeld,
-    /// Some tasks have no complete hold: the queue's backfill depth (its limit on holds) is
-    /// reached, the holds of jobs ahead leave too few resources, a hold was refused because it
-    /// would keep resources idle, or the job waits for new machines or for the end of a
-    /// reservation.
+    /// At least one task, and possibly every task, has no complete hold. The queue's backfill depth
+    /// (its limit on holds) is reached, the holds of jobs ahead leave too few resources, fair share
+    /// forbids another hold that keeps resources idle, or the job waits for new machines or for the
+    /// end of a reservation.
     PartlyHeld,
     /// The remaining tasks get no hold, since they would exceed a quota once the tasks with holds
     /// have started.
@@ -68,7 +68,7 @@ impl Round<'_> {
             .collect();
         if viable_options.is_empty() {
             return match self.hold_until_pool_grows(job_id, request, options) {
-                HoldOutcome::NeverFits => self.hold_after_reservations(job_id, request, options),
+                HoldOutcome::NeverFits => self.hold_from_reservation_end(job_id, request, options),
                 outcome => outcome,
             };
         }
@@ -91,6 +91,8 @@ impl Round<'_> {
             });
             let earliest_choice = fits.min_by_key(|(_, fit)| fit.start_moment);
             let earliest_fit = earliest_choice.as_ref().map(|(_, fit)| fit);
+            // A task with a firm promise keeps the promised resources, unless the earliest fit is
+            // as early and as firm.
             let is_held = self
                 .firm_fit_instead_of(job_id, request, &viable_options, earliest_fit)
                 .or(earliest_choice)
@@ -156,9 +158,10 @@ impl Round<'_> {
         fit: EarliestFit,
     ) -> bool {
         let is_first_in_line = fit.start_moment > Moment::NOW && self.hold_count(option) == 0;
-        let free_at_ms = Some(fit.start_moment.at_ms).filter(|at_ms| *at_ms < UNKNOWN_TIME_MS);
+        let promisable_start_ms =
+            Some(fit.start_moment.at_ms).filter(|at_ms| *at_ms < UNKNOWN_TIME_MS);
         let usage = self.quota_needed_on(request, option, &fit.assignments);
-        let mut new_hold = NewHold::new(self.build_hold(job_id, request, fit), free_at_ms);
+        let mut new_hold = NewHold::new(self.build_hold(job_id, request, fit), promisable_start_ms);
         if is_first_in_line {
             new_hold.additional_holds.extend(self.build_extension(&new_hold.hold, request, option));
         }
@@ -188,8 +191,10 @@ impl Round<'_> {
     }
 
     /// Adds a hold, and counts it toward the backfill depth and the job's held tasks. Returns
-    /// `false` if the hold is refused because it would keep resources idle. A refusal uses up the
-    /// whole backfill depth, so that later tasks without a promise get no holds either.
+    /// `false` if the hold is refused. With fair share, that can happen to a hold without a
+    /// promise, if it would keep resources idle and a task ahead of it already has a hold. A
+    /// refusal uses up the whole backfill depth, so that later tasks without a promise get no holds
+    /// either.
     fn try_add_and_count_hold(
         &mut self,
         request: &PlacementRequest<'_>,
@@ -323,8 +328,9 @@ impl Round<'_> {
         self.choose_held_assignment(option, group_index, node_id, &available, has_known_start)
     }
 
-    /// Extends a task's hold to the entire capacity of every node that the job could use: without
-    /// backfill, no later job may overtake it there.
+    /// Holds the entire capacity of every node that the job could use: without backfill, no later
+    /// job may overtake it there. Like every hold that supplements a task's main one, this has the
+    /// kind `Extension`.
     fn hold_all_capable_nodes(
         &mut self,
         job_id: JobId,
@@ -392,8 +398,9 @@ impl Round<'_> {
         // The choice with the most assignments; of equal ones, the first.
         let largest_choice = choices.min_by_key(|(_, assignments)| Reverse(assignments.len()));
         let Some((option, assignments)) = largest_choice else { return HoldOutcome::NeverFits };
-        let free_at_ms = None;
-        let new_hold = NewHold::new(Hold::new(job_id, HoldKind::Waiting, assignments), free_at_ms);
+        let promisable_start_ms = None;
+        let new_hold =
+            NewHold::new(Hold::new(job_id, HoldKind::Waiting, assignments), promisable_start_ms);
         let required_hold = NewHold { is_required: true, ..new_hold };
         self.try_hold_with_quota(request, option, required_hold, &option.min_usage);
         HoldOutcome::PartlyHeld
@@ -402,7 +409,7 @@ impl Round<'_> {
     /// For a task that cannot start until another workspace's reservation ends: holds the
     /// unreserved nodes that it needs. If the reservation ends in the distant future, the task gets
     /// no hold, since a hold would keep out all jobs without a time limit until then.
-    fn hold_after_reservations(
+    fn hold_from_reservation_end(
         &mut self,
         job_id: JobId,
         request: &PlacementRequest<'_>,
@@ -431,8 +438,8 @@ impl Round<'_> {
             let hold = self.build_hold(job_id, request, fit);
             let hold = Hold { starts_at_ms: hold.starts_at_ms.or(Some(reserved_until_ms)), ..hold };
             // The hold omits the reserved nodes, so it does not promise a start time.
-            let free_at_ms = None;
-            self.try_add_and_count_hold(request, option, NewHold::new(hold, free_at_ms));
+            let promisable_start_ms = None;
+            self.try_add_and_count_hold(request, option, NewHold::new(hold, promisable_start_ms));
             return HoldOutcome::PartlyHeld;
         }
         HoldOutcome::NeverFits

@@ -1,7 +1,6 @@
 //! Iterates over the open nodes (those that accept tasks now) of the given [`NodeKind`]s, best fit
-//! first. A kind is a set of nodes that differ only in their labels and their amounts of CPU,
-//! memory and disk. Its nodes are sorted by [`FreeResourcesKey`]: their free GPUs, their free CPUs
-//! and their id.
+//! first. The nodes of a kind have the same pool, zone, GPUs, drain time and reservations. They are
+//! sorted by [`FreeResourcesKey`]: their free GPUs, their free CPUs and their id.
 
 use crate::node_index::{FreeResourcesKey, NodeKind};
 use std::cmp::Reverse;

@@ -115,8 +115,8 @@ impl Round<'_> {
     fn take_reclaim_turn(&mut self, turn: Turn) {
         let job_id = turn.job();
         if !self.might_fit_guarantee(job_id) {
-            // The other job classes of this job's family (see `job_classes`) have the same task
-            // shape, so they cannot fit the guarantee either.
+            // This job's *family* is the job classes that differ from its own only in duration.
+            // None of them fits the guarantee either, so skip them all, from the shortest up.
             let shortest_duration = JobDuration::default();
             return self.turn_order.skip_classes_from(shortest_duration);
         }

@@ -105,7 +105,8 @@ pub enum Constraint {
     },
     /// The task would exceed a quota.
     QuotaExceeded(QuotaExcess),
-    /// Too few nodes are free. Contains the node counts of each group of the gang.
+    /// The node counts of each group of the gang. Every wait for nodes has this constraint, even if
+    /// its cause is not a lack of free nodes.
     TooFewNodes(Vec<GroupNodeCounts>),
     /// The jobs ahead of the task that have holds on eligible nodes, each with the number of those
     /// nodes. A job that only claims quota that the task needs is listed with 0 nodes.
@@ -132,7 +133,8 @@ pub enum Constraint {
     Repair(RepairStatus),
     /// The machines of managed pools that the task waits for, or why the pools order none.
     ManagedPoolWaits(Vec<PoolWait>),
-    /// The reservations of other workspaces, each as its name and its number of eligible nodes.
+    /// The *reservations* of other workspaces: nodes that an operator has set aside for a period.
+    /// Each is listed with its name and its number of eligible nodes.
     Reservations(Vec<(Box<str>, u32)>),
     /// The task's position in its queue.
     QueuePosition {
@@ -489,8 +491,8 @@ impl DryRun<'_> {
             Some(WaitReason::ArrayThrottle) => {
                 let running_max = job.compiled.array.as_ref().and_then(|array| array.running_max);
                 let running_count = job.allocation_count.saturating_add(result.placement_count);
-                // Tasks that wait in a repair count toward the array's limit too, but have no
-                // allocation.
+                // The array is throttled, so it has reached its limit. The count above may be
+                // lower, because it misses tasks that wait in a repair: they have no allocation.
                 let running_count = running_count.max(running_max.unwrap_or(0));
                 vec![Constraint::Throttle {
                     running: running_count,
@@ -548,21 +550,22 @@ impl DryRun<'_> {
         .into_iter()
         .flatten()
         .collect();
-        // Lists of jobs show only the first constraint, so it must be the cause. The node counts
-        // explain the reasons that have no constraint of their own, such as `Unsatisfiable`. The
+        // Lists of jobs show only the first constraint, so it must be the cause. Some pending
+        // reasons, such as `Unsatisfiable`, have no constraint of their own. They get a default
+        // cause: the reservations if only those block the task, and otherwise the node counts. The
         // sort is stable, so the other constraints keep their order.
-        let has_own_constraint = matches!(
+        let reason_has_own_constraint = matches!(
             outlook,
             Outlook::Waits(PendingReason::Priority | PendingReason::NodesInDoubt)
         );
         constraints.sort_by_key(|constraint| {
             let matches_reason = Outlook::Waits(constraint.reason()) == outlook;
-            let is_cause = if are_reservations_the_cause {
+            let is_default_cause = if are_reservations_the_cause {
                 matches!(constraint, Constraint::Reservations(_))
             } else {
                 matches!(constraint, Constraint::TooFewNodes(_))
             };
-            Reverse((matches_reason, is_cause && !has_own_constraint))
+            Reverse((matches_reason, is_default_cause && !reason_has_own_constraint))
         });
         constraints
     }

@@ -35,8 +35,9 @@ impl Round<'_> {
         };
         // The candidates for promises are the holds that this round has made so far.
         let mut jobs_ahead = self.promises.candidates.iter().map(|ahead| ahead.promise.job);
-        // The attempts that this round starts may still become chains, and so release their
-        // resources later than the ledger shows.
+        // The ledger may still change. A placement of this round may be extended to a chain of
+        // tasks, which releases its resources later than the ledger shows. A repair comes before
+        // all queues, and may end up on other nodes than it holds now.
         let is_ledger_final = self.placements.is_empty() && self.view.repairs.is_empty();
         (stored.is_firm || is_ledger_final)
             && job.compiled.other_shapes.is_empty()
@@ -56,7 +57,8 @@ impl Round<'_> {
             return false;
         }
         if self.promises.tier_of(job_id) == PromiseTier::Reclaim {
-            // A task that starts after this deadline may have to let other workspaces reclaim their
+            // The reclaim deadline is the latest time at which a preemption for this job would be
+            // complete. A task that starts later may have to let other workspaces reclaim their
             // guarantees first.
             return starts_at_ms <= self.reclaim_deadline_ms(job_id);
         }
@@ -152,7 +154,8 @@ impl Round<'_> {
 
     /// Whether a failure or a drain has made one of a promise's nodes unavailable. Such a promise
     /// is not protected, because its task may release the other nodes later in the round. Holding
-    /// those nodes until then would only deny them to earlier tasks, in favor of later ones.
+    /// those nodes until then would only deny them to the tasks that precede it in the round, in
+    /// favor of the tasks that follow it.
     fn has_unavailable_node(&self, promise: &Promise) -> bool {
         let starts_at_ms = promise.starts_at_ms.unwrap_or(0).max(self.now_ms);
         let time_limit_ms = self.view.jobs[promise.job].compiled.time_limit_ms;

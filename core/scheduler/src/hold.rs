@@ -30,9 +30,15 @@ pub struct Hold {
 pub enum HoldKind {
     /// The hold covers the nodes on which a waiting task will fit first.
     Waiting,
-    /// The hold covers further nodes, in addition to a `Waiting` hold. A task gets one if it waits
-    /// for attempts without a time limit, if it will preempt attempts once they have reached their
-    /// minimum run time, or if its queue does not backfill.
+    /// The hold covers more nodes for a task that already has a `Waiting` hold. There are three
+    /// cases:
+    ///
+    /// - The task waits for attempts without a time limit. The hold covers other nodes with such
+    ///   attempts, since any of them may become free first.
+    /// - The task will preempt attempts once they have reached their minimum run time. The hold
+    ///   covers the resources that this will free.
+    /// - The task's queue does not backfill. The hold covers all nodes that the job could use, so
+    ///   that no later job overtakes it.
     Extension,
     /// The hold covers the surviving nodes of the given task, which is being repaired.
     Survivors(TaskIndex),

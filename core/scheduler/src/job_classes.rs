@@ -171,7 +171,8 @@ pub(crate) struct FamilyHead {
 pub(crate) struct JobClasses {
     /// Each key has a zero duration; see [`ClassKey::family_key`].
     families: BTreeMap<ClassKey, Family>,
-    /// The first job of each family, lane by lane.
+    /// For each lane, one entry per family: from the position of the family's first job to that
+    /// job's class.
     pub(crate) family_heads_by_lane: BTreeMap<LaneKey, BTreeMap<LanePosition, FamilyHead>>,
 }
 
@@ -226,18 +227,18 @@ impl JobClasses {
 
     /// Moves a job that may have changed to its current class, or removes it if it is not pending.
     pub(crate) fn update(&mut self, job_id: JobId, old_job: Option<&Job>, new_job: Option<&Job>) {
-        let key_if_pending = |job: &Job| {
+        let class_and_position_if_pending = |job: &Job| {
             is_pending(job).then(|| (ClassKey::for_job(job_id, job), job.queue_position(job_id)))
         };
-        let old_key = old_job.and_then(key_if_pending);
-        let new_key = new_job.and_then(key_if_pending);
-        if old_key == new_key {
+        let old_entry = old_job.and_then(class_and_position_if_pending);
+        let new_entry = new_job.and_then(class_and_position_if_pending);
+        if old_entry == new_entry {
             return;
         }
-        if let Some((key, position)) = old_key {
+        if let Some((key, position)) = old_entry {
             self.change_class(key, |class_jobs| _ = class_jobs.remove(&position));
         }
-        if let Some((key, position)) = new_key {
+        if let Some((key, position)) = new_entry {
             self.change_class(key, |class_jobs| _ = class_jobs.insert(position));
         }
     }

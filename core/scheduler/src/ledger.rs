@@ -7,7 +7,8 @@
 //! *open* node accepts tasks now; it leaves [`NodeKind::open_nodes`] if holds need all of its free
 //! CPUs. The *view* is the state at the start of the round. A [`Release`] is the resources that an
 //! allocation is expected to free on a node, and a [`Moment`] is an expected time, which may be
-//! unknown.
+//! unknown. A [`FreeResourcesKey`] holds a node's free GPU parts, its free CPU and its id. It
+//! serves both as a sort key and as a summary of the node.
 
 use crate::cache::Cache;
 use crate::candidates::MinimumFree;
@@ -134,7 +135,7 @@ impl<'a> Ledger<'a> {
         ))
     }
 
-    /// The resources of a schedulable node that are free now, and that no hold needs.
+    /// The key of a schedulable node's resources that are free now, and that no hold needs.
     pub(crate) fn unheld_key(&self, node_id: NodeId) -> FreeResourcesKey {
         let indexed = self.cache.node_index.get(node_id).expect("only schedulable nodes are used");
         self.get(node_id).map_or(indexed.free_key, |entry| entry.unheld_key)
@@ -155,7 +156,7 @@ impl<'a> Ledger<'a> {
         Some(last_overlapping_hold.map_or(&entry.free_resources, |(_, available)| available))
     }
 
-    /// The nodes of a kind whose backfill gap lasts until `ends_at_ms` or longer.
+    /// The `free_key` of each node of a kind whose backfill gap lasts until `ends_at_ms` or longer.
     pub(crate) fn nodes_with_gap(
         &self,
         kind_index: usize,
@@ -174,8 +175,8 @@ impl<'a> Ledger<'a> {
             .is_some_and(|gap_ends_at_ms| gap_ends_at_ms >= ends_at_ms)
     }
 
-    /// When a node's backfill gap ends, which is the start of its last hold; `None` if it has no
-    /// gap.
+    /// When a node's backfill gap ends; `None` if it has no gap. That is the start of its last
+    /// hold, because earlier holds may take only part of the free resources.
     fn gap_ends_at_ms(&self, entry: &NodeEntry) -> Option<u64> {
         let (hold_starts_at_ms, _) = entry.available_by_hold_start.last()?;
         let is_gap = *hold_starts_at_ms > self.now_ms
@@ -258,17 +259,17 @@ impl<'a> Ledger<'a> {
         )
     }
 
-    /// The resources that a preemption would make available on a node. Assumes that the victims,
-    /// which `is_stopped` selects, have exited, and so have the allocations that are stopping
-    /// promptly. All holds are subtracted, even distant ones: the task that gets these resources
-    /// must wait for the victims to stop, and so also finishes later.
+    /// The resources that a preemption would make available on a node. Assumes that the victims
+    /// have exited, as have the allocations that are already stopping and will exit soon. All holds
+    /// are subtracted, even distant ones: the task that gets these resources must wait for the
+    /// victims to stop, and so also finishes later.
     pub(crate) fn available_without(
         &self,
         node_id: NodeId,
-        is_stopped: impl Fn(AllocationId) -> bool,
+        is_victim: impl Fn(AllocationId) -> bool,
     ) -> FreeResources {
         let is_released = |release: &Release| {
-            release.is_stopping_promptly(self.now_ms) || is_stopped(release.allocation)
+            release.is_stopping_promptly(self.now_ms) || is_victim(release.allocation)
         };
         self.available_assuming(node_id, is_released, |_| true)
     }

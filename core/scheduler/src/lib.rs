@@ -20,8 +20,8 @@
 //!   surviving nodes (`repair`). Running attempts get spares, and grow, from the resources that
 //!   remain at the end of a round (`node_additions`).
 //! - **Packing.** A gang is placed whole, in the smallest topology domain (`topology`) and on the
-//!   fullest nodes that fit, in one of its task shapes (`alternatives`). The tasks that it runs are
-//!   chosen last (`task_selection`).
+//!   fullest nodes that fit, in one of its task shapes (`alternatives`). Only then is it decided
+//!   which of the job's tasks, or which chain of them, runs there (`task_selection`).
 //! - **Locality.** A node that has cached a job's data is preferred to one that fits better, unless
 //!   that would occupy an idle node (`locality`).
 //! - **Performance.** Pending jobs that are alike form one class (`job_classes`), and nodes of one
@@ -105,9 +105,9 @@ mod tests;
 pub struct SchedulerInputs {
     /// The maximum chain length, 1 to `CHAIN_TASKS_MAX`; 1 disables chains.
     pub chain_len_max: u32,
-    /// How the attempts to preempt are chosen.
+    /// How a preemption chooses its victims among the running attempts.
     pub victim_choice: VictimChoice,
-    /// Where the previous round stopped, if it exhausted its [`WorkBudget`].
+    /// The job classes to skip, if the previous round exhausted its [`WorkBudget`].
     pub cursor: Cursor,
     /// Which nodes have cached data that would otherwise be copied to them for a job.
     pub locality: LocalityIndex,
@@ -134,10 +134,11 @@ pub enum VictimChoice {
     Newest,
 }
 
-/// The point from which a round continues after earlier rounds have exhausted their work budget.
+/// The job classes that a round skips, because earlier rounds examined them and then exhausted
+/// their work budget.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Cursor {
-    /// The job classes for which those rounds decided nothing. The next round skips them, so that
+    /// The classes that had a turn in those rounds, but got no decision. Skipping them ensures that
     /// every job is eventually reached.
     skipped_classes: BTreeSet<job_classes::ClassKey>,
 }

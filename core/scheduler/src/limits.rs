@@ -5,7 +5,8 @@ pub(crate) use yard_common::limits::*;
 // --- Holds and preemption --------------------------------------------------------------------
 
 /// If attempts without a time limit block the first waiting job, that job's hold extends to one
-/// more node per interval of this length. With fair share, a large extension grows more slowly.
+/// more node per interval of this length. With fair share, once the extension is as large as
+/// the original hold, it gains only one node each time the wait doubles.
 pub(crate) const HOLD_EXTENSION_INTERVAL_MS: u64 = 30_000;
 /// The maximum number of nodes by which a hold is extended in total.
 pub(crate) const HOLD_EXTENSION_NODES_MAX: u64 = 256;
@@ -26,8 +27,9 @@ pub(crate) const RESTART_COST_MS: u64 = 60_000;
 /// The time that is added to the cost of preempting an attempt if its job has opted out of
 /// preemption, so that a guarantee is reclaimed from the other jobs first.
 pub(crate) const OPT_OUT_COST_MS: u64 = 24 * 3_600_000;
-/// A task always waits for an attempt that will have stopped within this time. If the stop takes
-/// longer, the scheduler also considers preempting another attempt.
+/// An attempt that is already stopping *stops promptly* if it will release its resources within
+/// this time. A task that needs those resources then waits for them. If the stop takes longer, the
+/// scheduler also considers preempting another attempt.
 pub(crate) const PROMPT_STOP_MS_MAX: u64 = 120_000;
 /// An attempt that still holds its resources this long after its deadline is overdue. Other victims
 /// are then chosen in its place.

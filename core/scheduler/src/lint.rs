@@ -67,21 +67,22 @@ pub enum ViolationKind {
     HeterogeneousGang,
     /// A node cannot take its assignment.
     Unfit(NodeId, Unfit),
-    /// On the given node, the job takes resources that are held for the given job, which has a
-    /// higher precedence.
+    /// The job takes resources that are held for another job, which has a higher precedence. The
+    /// values are the node and that other job.
     OvertakesHold(NodeId, JobId),
     /// The job lacks a hold that it should have, or its hold is larger than it needs. The value is
     /// the number of held assignments.
     WrongHoldSize(usize),
-    /// The job uses the given quota, although the given job, which has a higher precedence, is
-    /// waiting for it.
+    /// The job uses a quota for which another job with a higher precedence is waiting. The values
+    /// are the quota and that other job.
     TakesClaimedQuota(QuotaUsageKey, JobId),
     /// The job holds nodes, but later jobs use the quota that it needs to start there.
     QuotaTakenByLaterJobs(QuotaExcess),
     /// The job waits although it would fit.
     WaitsAlthoughItFits,
     /// The job is placed where it must copy data, although the given node has more of that data
-    /// cached, has capacity for the job, and is not idle.
+    /// cached and has capacity for the job. Idle nodes do not count, because the scheduler keeps
+    /// them free for gangs.
     AvoidableCopy(NodeId),
     /// The job skips this node, although it fits there and its queue prefers the node's capacity
     /// type (reserved, dedicated or spot).
@@ -118,6 +119,7 @@ pub fn lint(
     let ordered_jobs = linter.pending_jobs_in_order();
     linter.precedence_positions =
         ordered_jobs.iter().enumerate().map(|(position, job)| (*job, position)).collect();
+    // `ordered_jobs` ignores policies, such as guarantees, that can change the scheduler's order.
     if !linter.can_compute_job_order(&ordered_jobs) {
         linter.check_in_plan_order(result, &ordered_jobs);
         return linter.violations;
@@ -185,6 +187,7 @@ struct Linter<'a> {
     inputs: &'a SchedulerInputs,
     /// The plan's holds and quota claims.
     withheld: &'a WithheldResources,
+    /// The plan's placements. If [`lint`] checks the order of jobs, it first removes the repairs.
     placements: &'a [Placement],
     /// Each job's position in the order of precedence.
     precedence_positions: BTreeMap<JobId, usize>,

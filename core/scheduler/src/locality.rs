@@ -8,13 +8,13 @@
 //! - The node with the saving is idle, and the best-fitting node is busy or smaller.
 //! - The node with the saving has GPUs, the best-fitting node has none, and the job needs none.
 //!
-//! Both exceptions are waived if the copy would take minutes. Even then, an idle node is used only
-//! if another node of its kind remains that is at least as free. Locality never makes a job wait,
-//! and costs only a few lookups.
+//! The exceptions are waived if the copy would take minutes. The first is waived only if, in
+//! addition, another node of the same *kind* remains that is at least as free. Nodes of one kind
+//! have the same pool, zone and GPUs. Locality never makes a job wait, and costs only a few
+//! lookups.
 //!
-//! An *option* is a pool, zone and GPU model that a gang could use. A node *kind* is a set of nodes
-//! with the same pool, zone and GPUs. A [`FreeResourcesKey`] sorts nodes by their free resources,
-//! least first.
+//! An *option* is a pool, zone and GPU model that a gang could use. A [`FreeResourcesKey`] sorts
+//! nodes by their free resources, least first.
 
 use crate::limits::{LOCALITY_CANDIDATES_MAX, SLOW_COPY_BYTES_MIN};
 use crate::node_index::FreeResourcesKey;

@@ -1,7 +1,8 @@
 //! The sequence in which jobs get their turns in a round, as defined by [`Precedence`]. See
 //! `job_classes` for the terms class, family, head and lane. A *promise* is a promised hold.
 //! *Aging* promotes a job that has waited long: one of its tasks gets a turn ahead of the job's
-//! regular one.
+//! regular one. A *deferred* job gets its turn after the other jobs of queues with the same
+//! priority.
 //!
 //! Each placement adds to the fair-share usage of its workspace and user, which can change the
 //! order. So the next turn is chosen only after the previous one has finished.
@@ -424,7 +425,8 @@ impl<'a> TurnOrder<'a> {
                     .added_turns
                     .insert(turn.class.lane_position(turn.position), head);
             }
-            // An early turn is not repeated, since the job's regular turn is still to come.
+            // The turn of a promise or a promotion is not repeated, since the job's regular turn is
+            // still to come.
             None if turn.is_early() => {}
             None => self.push_extra_turn(turn.job(), turn.class, turn.tier, None),
         }

@@ -46,8 +46,9 @@ pub(crate) struct PlacementRequest<'a> {
     /// When that attempt would have released its resources; `u64::MAX`: unknown.
     pub(crate) release_at_ms: u64,
     pub(crate) now_ms: u64,
-    /// How far ahead a node must be free of other workspaces' reservations; see
-    /// [`State::required_free_time_ms`].
+    /// How long after the attempt's start a node must stay free of other workspaces' reservations;
+    /// see [`State::required_free_time_ms`]. This period may end before `release_at_ms`, for
+    /// example if the job can be preempted.
     pub(crate) reservation_clearance_ms: u64,
     /// How many tasks the request counts as in quotas: 1, or 0 for additional nodes of a running
     /// attempt.
@@ -199,7 +200,7 @@ impl<'a> PlacementRequest<'a> {
         }
     }
 
-    /// Excludes the nodes that lack a job's required directories or programs.
+    /// Makes `allows_node` reject the nodes that lack a job's required directories or programs.
     pub(crate) fn with_required_paths(self, view: &'a State, job: &Job) -> PlacementRequest<'a> {
         let lacking_nodes = view.nodes_lacking_paths(job);
         let node_names =
@@ -213,7 +214,8 @@ impl<'a> PlacementRequest<'a> {
         }
     }
 
-    /// Whether the node selector and the job's exclusions allow a node of a permitted pool.
+    /// Whether the task may use a node of a permitted pool. The node must match the node selector,
+    /// must not lack a required path, and must not be the one in `failing_node_name`.
     pub(crate) fn allows_node(&self, node: &Node) -> bool {
         self.failing_node_name.is_none_or(|name| *name != *node.name)
             && !self.nodes_lacking_paths.contains(&&*node.name)
@@ -252,8 +254,8 @@ impl<'a> PlacementRequest<'a> {
             .and_then(|level| fit::label_value(node, level))
     }
 
-    /// Whether nodes of a kind belong to an option, and are neither drained nor reserved for others
-    /// while the attempt may run.
+    /// Whether nodes of a kind belong to an option, have no drain before the attempt's time limit,
+    /// and are not reserved for others within `reservation_clearance_ms`.
     pub(crate) fn may_use_kind(&self, kind: &NodeKind, option: &PoolOption<'_>) -> bool {
         let excludes_job = |window: &ReservationWindow| {
             window.excludes(
@@ -267,7 +269,8 @@ impl<'a> PlacementRequest<'a> {
             && !kind.reservation_windows.iter().any(excludes_job)
     }
 
-    /// Whether another workspace's reservation of a kind's nodes may begin while the attempt runs.
+    /// Whether another workspace's reservation of a kind's nodes may begin before `release_at_ms`.
+    /// This can be true of a usable kind, because `may_use_kind` may check a shorter period.
     pub(crate) fn may_meet_reservation(&self, kind: &NodeKind) -> bool {
         kind.reservation_windows.iter().any(|window| {
             window.workspace != self.quota_subjects.workspace
@@ -356,8 +359,8 @@ impl<'a> PlacementRequest<'a> {
             .collect()
     }
 
-    /// Whether the choice of nodes decides if the task fits `quotas`. Exclusive nodes count in
-    /// full, however little the task requests.
+    /// Whether the choice of nodes decides if the task fits `quotas`. An exclusive task gets whole
+    /// nodes, and they count in full, however little it requests.
     pub(crate) fn quota_depends_on_nodes(&self, quotas: &QuotaTable) -> bool {
         self.shape.is_exclusive && has_quota(quotas, &self.quota_subjects)
     }

@@ -1,6 +1,7 @@
 //! The order of precedence among waiting jobs, as docs/reference/scheduling-rules.md lists it.
 //!
 //! A *promise* here is a promised hold, and its *index* is its position among the state's promises.
+//! A *turn* is a job's chance in a round to have its tasks placed.
 
 use std::cmp::Reverse;
 use yard_common::id::JobId;
@@ -37,9 +38,11 @@ pub(crate) enum Stage {
 /// The precedence levels among the jobs of queues with equal priority, highest first.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Tier {
-    /// Jobs that may reclaim their guarantee; see [`Stage`]. Each turn covers one task.
+    /// The jobs of [`Stage::Reclaim`]. The stage decides their precedence, and this tier only marks
+    /// their turns as reclaiming. Each such turn is for a single task.
     Reclaim,
-    /// Jobs that aging has promoted because they have waited too long. A promotion covers one task.
+    /// Jobs that aging has promoted because they have waited too long. Only one task of the job is
+    /// promoted at a time.
     Promoted,
     /// Jobs of workspaces that use less than their guaranteed resources.
     Guaranteed,
@@ -96,7 +99,7 @@ impl Precedence {
         }
     }
 
-    /// The precedence of a job in a tier that ignores job priorities and fair share.
+    /// The precedence of a job in `tier`. This function ignores the job's priority and fair share.
     pub(crate) fn in_tier(state: &State, job_id: JobId, tier: Tier) -> Precedence {
         Precedence { tier, job_priority: Reverse(0), ..Precedence::without_policies(state, job_id) }
     }

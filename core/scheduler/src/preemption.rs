@@ -90,14 +90,16 @@ impl Round<'_> {
             return false;
         }
         if !victim_set.victims.is_empty() {
+            // The preemption's hold replaces the task's promised hold, if it has one.
             self.promises.serve(job_id);
             let replaces = None;
             self.start_preemption(job_id, request, option, victim_set, replaces);
             return true;
         }
         // No new victim is needed, so the task only waits for attempts that are already stopping.
-        // These add to the loss only if they are stopping slowly. In that case, leave the task to
-        // get an ordinary hold, as if those attempts were still running.
+        // The loss is above 0 only if one of them takes longer than `PROMPT_STOP_MS_MAX` to stop.
+        // In that case, leave the task to get an ordinary hold, as if those attempts were still
+        // running.
         if victim_set.loss > 0 {
             return false;
         }
@@ -200,6 +202,7 @@ impl Round<'_> {
         let is_sooner = victim_set.freed_at_ms < new_hold.free_at_ms.unwrap_or(u64::MAX);
         if preempts_at_ms > self.now_ms && is_sooner {
             self.preemptions.wake_at(preempts_at_ms);
+            // This hold extends the task's ordinary hold to the victims' nodes.
             let hold = Hold::new(job_id, HoldKind::Extension, victim_set.assignments);
             new_hold.additional_holds.push(Hold { starts_at_ms: Some(preempts_at_ms), ..hold });
             new_hold.preempts_at_ms = Some(preempts_at_ms);
@@ -291,8 +294,8 @@ impl Round<'_> {
         // A lane is a set of waiting jobs with the same queue, workspace and owner, which all use
         // GPUs or all use none. Guarantees treat them alike, so one job represents its lane.
         let lanes = self.cache.job_classes.family_heads_by_lane.values();
-        let waiting_profiles =
-            lanes.filter_map(|heads| Some(heads.values().next()?.class.preemption_profile()));
+        let first_jobs = lanes.filter_map(|lane| lane.values().next());
+        let waiting_profiles = first_jobs.map(|first_job| first_job.class.preemption_profile());
         view.is_reclaimable(job)
             && own_workspace_victims.any(|victim| {
                 let VictimProfile { job, resource_kind, .. } = view.victim_profile(victim);
@@ -314,23 +317,24 @@ impl Round<'_> {
         options: &[PoolOption<'_>],
         task_count: u32,
     ) -> u32 {
-        let mut unserved_task_count = task_count as usize;
-        let hardest_group = request.hardest_group_index();
+        let mut remaining_task_count = task_count as usize;
+        // The estimate is based on the group that needs the most GPUs, or else the most CPUs.
+        let group_index = request.hardest_group_index();
         for option in options {
-            if unserved_task_count == 0 || !self.could_start_after_growth(request, option) {
+            if remaining_task_count == 0 || !self.could_start_after_growth(request, option) {
                 continue;
             }
-            let candidates = self.candidate_nodes(request, option, hardest_group);
+            let candidates = self.candidate_nodes(request, option, group_index);
             let free_node_count = candidates
-                .filter(|node_id| self.fits_now(request, option, hardest_group, *node_id))
+                .filter(|node_id| self.fits_now(request, option, group_index, *node_id))
                 .count();
             let tasks_per_machine = self
-                .capable_nodes(request, option, hardest_group)
+                .capable_nodes(request, option, group_index)
                 .min_by_key(|(node_id, _)| *node_id)
                 .map_or(1, |(_, node)| {
                     let available = FreeResources::when_empty(node);
                     NodeAvailability { node, free_override: Some(&available) }
-                        .count_fitting_assignments(option, hardest_group)
+                        .count_fitting_assignments(option, group_index)
                         .max(1) as usize
                 });
             let missing_node_count =
@@ -344,11 +348,11 @@ impl Round<'_> {
             }
             let parts_per_task =
                 missing_node_count * (PARTS_PER_MACHINE / tasks_per_machine).max(1);
-            let served_task_count = unserved_task_count.min(unclaimed_parts / parts_per_task);
-            *awaited_parts += served_task_count * parts_per_task;
-            unserved_task_count -= served_task_count;
+            let covered_task_count = remaining_task_count.min(unclaimed_parts / parts_per_task);
+            *awaited_parts += covered_task_count * parts_per_task;
+            remaining_task_count -= covered_task_count;
         }
-        task_count - unserved_task_count as u32
+        task_count - remaining_task_count as u32
     }
 
     /// Whether the smallest gang of a job fits its workspace's guarantee in `option`.

@@ -1,6 +1,9 @@
 //! Quota claims: each quota can be claimed by one job, the first waiting job to which it applies.
 //! That job claims the amount that it requests, and later jobs cannot use that amount. Otherwise
 //! they could exhaust the quota before the nodes that the first job waits for are free.
+//!
+//! Each of the round's quota tables, such as `quota_used`, has all configured limits. The tables
+//! differ only in the usage that they count.
 
 use crate::hold::HeldAssignment;
 use crate::job_classes::ClassKey;
@@ -108,7 +111,7 @@ impl Round<'_> {
 
     /// Like [`Round::claim_task_quota`], for a task that has a promised hold, or that waits for
     /// preempted attempts to stop. Sets `min_usage` aside in all of the task's quotas, including
-    /// those that a job ahead has already claimed.
+    /// those that a job ahead has already claimed. That job remains their claimant.
     pub(crate) fn claim_task_quota_unconditionally(
         &mut self,
         job_id: JobId,

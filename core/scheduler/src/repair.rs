@@ -8,7 +8,8 @@
 //! A *turn* is a job's chance to be placed in a round. An *option* is a pool, zone and GPU model
 //! that a gang could use. A *shape* here is a task shape: the groups of a gang, with their node
 //! counts and per-node resources. A node is *reaping* until the processes of the last attempt have
-//! exited there; until then, their assignments are among the node's `leftover_assignments`.
+//! exited there; until then, their assignments are among the node's `leftover_assignments`. A
+//! waiting task *claims* quota so that later jobs cannot use it.
 
 use crate::hold::{Hold, HoldKind};
 use crate::placement_request::{PlacementRequest, PoolOption, PoolOptions};
@@ -25,9 +26,9 @@ use yard_core::fit::Demand;
 use yard_core::job::TaskShape;
 use yard_core::state::{Job, QuotaTable, Repair, State, TaskPhase};
 
-/// The group index that `Repair::surviving_nodes` gives to spares. This value is arbitrary, for
-/// callers that use only the node ids.
-const UNUSED_SPARE_GROUP_INDEX: u8 = 0;
+/// An arbitrary argument for `Repair::surviving_nodes`, for callers that use only the node ids and
+/// ignore the group indexes.
+const IGNORED_GROUP_INDEX: u8 = 0;
 
 /// Why a repair has to wait, and which nodes it has and needs.
 #[derive(Clone, Debug)]
@@ -118,7 +119,7 @@ impl Round<'_> {
             view.repairs.iter().filter(|(task, _)| is_queue_open(task)).collect();
         repairs.sort_by_key(|(task, _)| repair_precedence(view, **task));
         let survivors =
-            repairs.iter().flat_map(|(_, repair)| repair.surviving_nodes(UNUSED_SPARE_GROUP_INDEX));
+            repairs.iter().flat_map(|(_, repair)| repair.surviving_nodes(IGNORED_GROUP_INDEX));
         let survivors_of_all_repairs: BTreeSet<NodeId> =
             survivors.map(|(node_id, _)| node_id).collect();
         for (task, repair) in &repairs {
@@ -242,7 +243,7 @@ impl Round<'_> {
         };
         let is_reaping = shortage.unreaped_node_count > 0
             || repair
-                .surviving_nodes(UNUSED_SPARE_GROUP_INDEX)
+                .surviving_nodes(IGNORED_GROUP_INDEX)
                 .any(|(node_id, _)| is_full_and_held(node_id));
         is_reaping && self.now_ms < repair.reap_wait_until_ms()
     }
@@ -383,8 +384,8 @@ impl Round<'_> {
         if best_choice.is_some() || self.view.repairs.len() == 1 {
             return best_choice;
         }
-        // The gang needs surviving nodes of other repairs. Prefer all free nodes that no repair has
-        // claimed, so that it takes as few of those survivors as possible.
+        // The gang needs surviving nodes of other repairs. Prefer all free nodes that are not
+        // survivors of any repair, so that it takes as few of those survivors as possible.
         let all_options = request
             .pool_options(self.view, &self.ledger.node_kinds, &self.quota_used_or_claimed)
             .allowed;
@@ -425,6 +426,7 @@ impl Round<'_> {
                     .find(|option| self.is_eligible(node_id, node_group, request, option))?;
                 let moment =
                     self.first_fitting_moment(request, option, group_index, node_id, Moment::NOW)?;
+                // This node has capacity from `moment` on, but the gang's start is unknown.
                 self.choose_assignment_for_unknown_start(option, group_index, (moment, node_id))
             });
             let hold = Hold::new(task.job, HoldKind::Survivors(task.index), assignments.collect());

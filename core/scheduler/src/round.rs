@@ -1,6 +1,7 @@
 //! A scheduling round: one run of the scheduler. Each job gets a **turn**, a chance to place tasks
 //! or to get holds. The jobs that are preempting others come first, then the gangs under repair,
-//! and then all pending jobs.
+//! and then all pending jobs. A pending job may also get an **early turn** for a single task, ahead
+//! of its regular turn: see `early_turn`.
 //!
 //! A *shape* here is a task shape: the groups of a gang, with their node counts and per-node
 //! resources. A *lane* is a set of jobs that fair share treats alike: they have the same queue,
@@ -108,8 +109,9 @@ pub(crate) struct Round<'a> {
     pub(crate) placed_repairs: Vec<TaskId>,
     /// The tasks under repair that wait, each with what it lacks.
     pub(crate) repair_shortages: BTreeMap<TaskId, RepairShortage>,
-    /// The number of waiting tasks that have a hold, by pool and GPU model. A refused hold counts
-    /// as `BACKFILL_DEPTH_MAX` holds, so that the backfill depth is then reached.
+    /// The number of waiting tasks that have a hold, by pool and GPU model. If the round refuses a
+    /// hold because it would keep resources idle, it adds `BACKFILL_DEPTH_MAX` to the count. That
+    /// uses up the backfill depth, so later tasks without a promised hold get no hold either.
     pub(crate) hold_counts_by_pool: BTreeMap<(PoolId, Option<String>), u32>,
     /// Like `hold_counts_by_pool`, but by queue.
     pub(crate) hold_counts_by_queue: BTreeMap<QueueId, u32>,
@@ -258,8 +260,9 @@ impl<'a> Round<'a> {
         }
         self.claim_quota_for_skipped_job(turn.job(), class);
         match whole_class_stuck_duration {
-            // Similar classes that are at least as long are stuck too. They can be skipped together
-            // if no quota remains for them to claim.
+            // The other classes of this class's family (see `job_classes`) are stuck too, if they
+            // are at least as long. They can be skipped together if no quota remains for them to
+            // claim.
             Some(duration) if !self.has_unclaimed_quota(&class.quota_subjects()) => {
                 self.turn_order.skip_classes_from(duration)
             }

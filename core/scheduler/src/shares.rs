@@ -1,10 +1,10 @@
 //! The usage that decides the order of lanes during a round: the fair-share usage of workspaces and
 //! users, and whether each workspace is below its guarantee. It includes the round's placements.
 //!
-//! A *lane* is a set of jobs that fair share treats alike; see [`LaneKey`]. A *share* here holds
-//! these values for one workspace or one user. A round reads them several times whenever it chooses
-//! the next job, and only a placement changes them. So they are precomputed, and a lane finds them
-//! by index.
+//! A *lane* is a set of jobs that fair share treats alike; see [`LaneKey`]. In this module, a
+//! *share* is the usage record of one workspace or one user. A round reads the shares several times
+//! whenever it chooses the next job, and only a placement changes them. So they are precomputed,
+//! and a lane finds them by index.
 
 use crate::job_classes::LaneKey;
 use std::collections::BTreeMap;

@@ -64,8 +64,9 @@ impl<'a> Round<'a> {
     }
 
     /// The stored preemptions, at most one for each task that may start. An array can have surplus
-    /// preemptions after its `max_running` was lowered. Their holds would keep other preempting
-    /// tasks from the resources, which would later go to jobs of lower priority.
+    /// preemptions after its `max_running` was lowered. A hold for a surplus preemption would block
+    /// other preempting tasks. The round would then drop that hold, and jobs of lower priority
+    /// would take the resources.
     fn needed_preemptions(&self) -> Vec<&'a Preemption> {
         let mut remaining_counts = BTreeMap::new();
         let mut preemptions = Vec::new();

@@ -60,7 +60,8 @@ impl Round<'_> {
     /// Whether a job may run a chain on a node. The node must have no hold, no planned drain and no
     /// reservation of another workspace, since a chain runs longer than one task's time limit.
     /// Chains are also avoided where they would only delay their tasks: on a node where the job has
-    /// just failed, and in a pool with writable volumes, where each task must save its outputs.
+    /// failed and not succeeded since, and in a pool with writable volumes, where each task must
+    /// save its outputs.
     pub(crate) fn may_chain_on(&self, job: &Job, node_id: NodeId) -> bool {
         let Some((kind_index, _)) = self.ledger.kind_and_free_key(node_id) else { return false };
         let node_kind = &self.ledger.node_kinds[kind_index];
@@ -112,8 +113,13 @@ impl Round<'_> {
             && self.ledger.get(node_id).is_none()
             && let Some(indexed_node) = self.cache.node_index.get(node_id)
         {
-            let gpu_parts = 0;
-            return count_assignments_fitting_in(&indexed_node.free_amounts, gpu_parts, demand);
+            // The task requests no GPUs, so the node's free GPUs do not matter.
+            let free_gpu_parts = 0;
+            return count_assignments_fitting_in(
+                &indexed_node.free_amounts,
+                free_gpu_parts,
+                demand,
+            );
         }
         let node = &self.view.nodes[node_id];
         if request.allows_node(node) {

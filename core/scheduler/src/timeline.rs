@@ -92,7 +92,8 @@ impl Release {
 }
 
 /// The time from which a stopping attempt counts as overdue, given its expected release time.
-/// `None` if the attempt has no deadline.
+/// `None` if the release is at [`Moment::NOW`] or [`Moment::SOON`]: processes that are already
+/// exiting are never overdue.
 pub(crate) fn overdue_at_ms(release_at_ms: u64) -> Option<u64> {
     (release_at_ms > Moment::SOON.at_ms)
         .then(|| release_at_ms.saturating_add(STOP_OVERDUE_AFTER_MS))
@@ -192,7 +193,7 @@ impl Timeline {
             free_resources.cpu_milli += release.amounts.cpu_milli;
             moment = release.moment;
         }
-        (self.index_entry.kind_index, moment, free_resources.node)
+        (self.index_entry.kind_index, moment, self.index_entry.free_key.node)
     }
 }
 

@@ -1,5 +1,7 @@
 //! Topology domains: the nodes that have the same value for the label of a topology level, such as
 //! `rack`. They are part of the scheduler's cache.
+//!
+//! Nodes of one *kind* have the same pool, zone and GPUs, among other properties: see `node_index`.
 
 use crate::node_index::IndexedNode;
 use crate::node_map::NodeMap;
@@ -20,7 +22,8 @@ pub(crate) struct Domain {
     /// The label's value.
     pub(crate) name: Box<str>,
     pub(crate) nodes: BTreeSet<NodeId>,
-    /// The union of the [`kind_bit`]s of all nodes that have ever been in the domain.
+    /// The union of the [`kind_bit`]s of all nodes that have ever been in the domain. The search
+    /// for a placement skips the domain if the mask has no kind that suits the gang.
     pub(crate) kind_mask: u64,
     /// The total free GPUs of the nodes, in ten-thousandths of a GPU.
     pub(crate) free_gpu_parts: u64,
@@ -28,8 +31,8 @@ pub(crate) struct Domain {
     pub(crate) free_cpu_milli: u64,
 }
 
-/// The bit of a node kind (see `node_index`) in a mask of kinds. Several kinds may map to one bit,
-/// so the mask may have false positives.
+/// The bit of a node kind in a mask of kinds. Several kinds may map to one bit, so a set bit does
+/// not prove that a particular kind is present.
 pub(crate) fn kind_bit(kind_index: usize) -> u64 {
     1 << (kind_index % 64)
 }
@@ -57,8 +60,7 @@ impl Topology {
         path
     }
 
-    /// Updates the domains after a change of a node's labels or of its entry in the node index. The
-    /// `free_key` of an entry has the node's free resources.
+    /// Updates the domains after a change of a node's labels or of its entry in the node index.
     pub(crate) fn update(
         &mut self,
         state: &State,

@@ -3,7 +3,8 @@
 //!
 //! A *shape* here is a task shape: the groups of a gang, with their node counts and per-node
 //! resources. An *option* is a pool, zone and GPU model that a gang could use. An *early turn*
-//! is for a single task, and comes ahead of the job's regular turn.
+//! comes ahead of the job's regular turn, and is for a single task (see `Turn::tasks_max`). A job
+//! gets one for a promised hold, or in the tier `Reclaim` or `Promoted`.
 
 use crate::backfill::HoldOutcome;
 use crate::job_classes::ClassKey;
@@ -24,7 +25,7 @@ use yard_core::{feature, mutant};
 /// How a turn ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum TurnEnd {
-    /// The job has no more queued tasks.
+    /// Each of the job's queued tasks has a placement or a hold, or is being repaired.
     Done,
     /// The job may have more tasks to start, after other turns or in the next round.
     Yielded,
@@ -128,7 +129,8 @@ impl<'a> Round<'a> {
         if backlog.queued_count > 0 {
             return TurnEnd::Waiting(WaitReason::ArrayThrottle);
         }
-        // An early turn that has placed its one task may not hold resources for another.
+        // In an early turn, `tasks_max` is 1: a turn that has placed its task may not hold
+        // resources for another.
         let hold_count_max = turn.tasks_max() - u32::from(has_task_to_start);
         let hold_count = backlog.waiting_count().min(hold_count_max);
         self.hold_for_tasks(job_id, &request, &options.allowed, hold_count);
@@ -156,7 +158,8 @@ impl<'a> Round<'a> {
         });
     }
 
-    /// Preempts or holds resources for the tasks that do not fit, and returns why they wait.
+    /// Preempts or holds resources for the tasks that do not fit. The result says why they wait,
+    /// and whether later jobs of the same class still get their turns.
     fn preempt_or_hold(
         &mut self,
         turn: Turn,
@@ -185,7 +188,8 @@ impl<'a> Round<'a> {
         self.hold_or_claim_quota(turn.job(), waiting_count, &turn.class, request, options)
     }
 
-    /// Holds resources or quota for tasks that do not fit, and returns why they wait.
+    /// Holds resources or quota for tasks that do not fit. The result says why they wait, and
+    /// whether later jobs of the same class still get their turns.
     pub(crate) fn hold_or_claim_quota(
         &mut self,
         job_id: JobId,

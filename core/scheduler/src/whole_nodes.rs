@@ -19,7 +19,7 @@ impl PlacementRequest<'_> {
     /// Removes the options in which even the smallest nodes exceed a quota.
     ///
     /// Of all such options, the one that needs the fewest GPUs is reported in `options.over_quota`.
-    /// The earlier value of that field counted only the requested amounts, and so would understate
+    /// It replaces the caller's value, which counts only the requested amounts, and so understates
     /// what the gang needs.
     pub(crate) fn retain_whole_nodes_within_quota(
         &self,
@@ -29,9 +29,9 @@ impl PlacementRequest<'_> {
         quotas: &QuotaTable,
     ) {
         let over_quota_in = |option: &PoolOption<'_>| {
-            let requested = self.min_whole_node_usage(view, kinds, option)?;
-            let excess = quotas.first_excess(&self.quota_subjects, &requested)?;
-            Some(OverQuota { excess, requested })
+            let whole_node_usage = self.min_whole_node_usage(view, kinds, option)?;
+            let excess = quotas.first_excess(&self.quota_subjects, &whole_node_usage)?;
+            Some(OverQuota { excess, requested: whole_node_usage })
         };
         options.allowed.retain(|option| over_quota_in(option).is_none());
         let no_quotas = QuotaTable::default();

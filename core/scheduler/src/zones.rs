@@ -38,8 +38,9 @@ pub(crate) fn needs_one_zone(state: &State, pool: PoolId, task_shape: &TaskShape
 }
 
 /// The zones that a gang may use in a pool, in order of preference. `Some(zone)` confines the gang
-/// to that [`Zone`], and `None` lets it span all zones. The pool's configured zones come first,
-/// followed by other zones in which `node_kinds` has schedulable nodes of the pool.
+/// to that [`Zone`], so `Some(None)` confines it to the default zone. A plain `None` lets it span
+/// all zones. The pool's configured zones come first, followed by other zones in which `node_kinds`
+/// has schedulable nodes of the pool.
 pub(crate) fn zone_choices(
     state: &State,
     node_kinds: &[NodeKind],
@@ -48,7 +49,7 @@ pub(crate) fn zone_choices(
 ) -> Vec<Option<Zone>> {
     let managed = state.managed_pools.get(&pool).filter(|_| zones_matter(state, pool, task_shape));
     let Some(managed) = managed else { return vec![None] };
-    let mut zones: Vec<Zone> = managed.settings.zones.iter().cloned().map(Some).collect();
+    let mut zones: Vec<Zone> = managed.settings.zones.iter().cloned().map(Zone::Some).collect();
     let present_kinds =
         node_kinds.iter().filter(|kind| kind.pool == pool && !kind.schedulable_nodes.is_empty());
     let unlisted_zones = present_kinds.map(|kind| &kind.zone).filter(|zone| !zones.contains(zone));

@@ -182,9 +182,9 @@ impl DryRun<'_> {
         let explained_job = None;
         let mut turn_order = TurnOrder::new(&classes, self.view, self.now_ms, explained_job);
         while let Some(turn) = turn_order.next_turn() {
-            // Skip the turns that may reclaim a guarantee: only a round can determine which tasks
-            // fit their guarantee. A task that fits gets a promised hold, whose turn is not
-            // skipped.
+            // A reclaim turn is only for a task that fits within its workspace's guarantee, and
+            // only a scheduling round can check that. So skip the turn, unless an earlier round has
+            // already given the task a promised hold.
             if turn.tier == Tier::Reclaim && !turn.is_promised() {
                 continue;
             }

@@ -40,8 +40,8 @@ pub(super) fn missing_capabilities(state: &State, job: &Job) -> Option<Constrain
     let mut entries: Vec<IncapableNodes> = Vec::new();
     for (id, node) in non_removed_nodes() {
         let failed_check = state.check_node_allowed(task_shape, pools, node).err();
-        // Reaching a volume is a capability too. A node that lacks only capabilities of that kind
-        // fails with `MissingPathOrVolume`, since an unreachable volume is a temporary problem.
+        // Access to a volume is a capability too. If a node lacks only volume capabilities, the
+        // check returns `MissingPathOrVolume`, since an unreachable volume is a temporary problem.
         let lacks_capability =
             matches!(failed_check, Some(Unfit::MissingCapability | Unfit::MissingPathOrVolume));
         if !lacks_capability || !is_large_enough(node) {

@@ -240,7 +240,8 @@ impl DryRun<'_> {
         occupants
     }
 
-    /// Counts the eligible nodes that are unreachable or have unreaped processes.
+    /// Counts the eligible nodes on which processes of earlier attempts may still run: nodes that
+    /// are unreachable, and nodes that have not confirmed that those processes have exited.
     pub(super) fn in_doubt_constraint(&self) -> Option<Constraint> {
         let mut unreachable_count = 0;
         let mut unreaped_count = 0;

@@ -1,4 +1,5 @@
-//! Where and when a task is expected to start, and the basis of that estimate.
+//! Where and when a task is expected to start, and the basis of that estimate. A *reservation* sets
+//! nodes aside for one workspace during a period.
 
 use super::DryRun;
 use crate::hold::{Hold, HoldKind};
@@ -106,6 +107,8 @@ impl DryRun<'_> {
         // task's own claim may have taken the rest of a quota.
         let options =
             request.pool_options(view, &round.ledger.node_kinds, &round.quota_used).allowed;
+        // `NoFurtherHolds` also means that the task does not fit now. `NeverFits` is included
+        // because the task may fit once a reservation ends, which is checked below.
         let waits_for_resources = matches!(
             wait_reason,
             None | Some(
@@ -119,7 +122,7 @@ impl DryRun<'_> {
         // let it start.
         if !options.iter().any(|option| round.could_start_on_idle_cluster(request, option)) {
             let earliest_at_ms =
-                self.estimate_start_after_reservations(round, request, &options)?;
+                self.estimate_start_after_foreign_reservations(round, request, &options)?;
             let known_at_ms = (earliest_at_ms < UNKNOWN_TIME_MS).then_some(earliest_at_ms);
             return build_estimate(known_at_ms, EstimateBasis::NoHoldYet, Vec::new());
         }
@@ -157,7 +160,7 @@ impl DryRun<'_> {
     /// The cluster time by which all attempts that a hold of the kind `Preemption` waits for will
     /// have released their resources.
     fn freed_at_ms(&self, round: &Round<'_>, hold: &Hold) -> u64 {
-        let is_awaited = |id: &AllocationId| {
+        let is_awaited_by_preemption = |id: &AllocationId| {
             let mut preemptions = self.view.preemptions_for(hold.job);
             preemptions.any(|preemption| preemption.stopping_attempts().any(|other| other == *id))
                 || round.preemptions.new_preemptions.iter().any(|preemption| {
@@ -166,12 +169,13 @@ impl DryRun<'_> {
                 })
         };
         let releases = hold.nodes().flat_map(|node| round.ledger.releases(node));
-        let awaited = releases.filter(|release| {
+        let blocking_releases = releases.filter(|release| {
             self.view.allocations.contains(release.allocation)
-                && (release.is_stopping_promptly(self.now_ms) || is_awaited(&release.allocation))
+                && (release.is_stopping_promptly(self.now_ms)
+                    || is_awaited_by_preemption(&release.allocation))
         });
-        let releases_ms =
-            awaited.map(|release| round.release_if_stopped_at(release.allocation, self.now_ms));
+        let releases_ms = blocking_releases
+            .map(|release| round.release_if_stopped_at(release.allocation, self.now_ms));
         releases_ms.fold(self.now_ms, u64::max)
     }
 
@@ -241,7 +245,7 @@ impl DryRun<'_> {
     /// Estimates the start, in cluster time, of a task that needs nodes that another workspace has
     /// reserved. Returns `None` if the task could not start even after a reservation ends. Removes
     /// the job's holds from the ledger, since they must not delay the job's own start.
-    fn estimate_start_after_reservations(
+    fn estimate_start_after_foreign_reservations(
         &self,
         round: &mut Round<'_>,
         request: &PlacementRequest<'_>,

@@ -82,7 +82,8 @@ fn possibly_fitting_shape_names(
     let assessments = assess_shapes(state, pool, managed_pool, task_shape).into_iter();
     let names = assessments.filter_map(|assessment| match assessment {
         Ok(suitable_shape) => Some(suitable_shape.name.into()),
-        // The provider has not answered yet, so the shape may still fit.
+        // The provider has reported neither the shape's resources nor an error (`None`), so the
+        // shape may still fit.
         Err(WaitCause::UnknownResources(name, None)) => Some(name),
         Err(WaitCause::ShapeMismatch(mismatch)) if !mismatch.failed_check.is_permanent() => {
             Some(mismatch.shape)

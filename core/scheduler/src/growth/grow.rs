@@ -5,8 +5,9 @@
 //! the round once it is chosen. An *option* is a pool, zone and GPU model that the task may use. A
 //! `shape` variable is a machine type, while `request.shape` is the task shape.
 //!
-//! An *existing machine* here is one that accepts no jobs now, because it is starting or is
-//! draining after being idle. Machines that accept jobs have ordinary nodes, not latent ones.
+//! Other latent nodes belong to *existing machines*: machines that need no order, but accept no
+//! jobs now, because they are starting or are draining after being idle. Once a machine accepts
+//! jobs, it has an ordinary node, and this module no longer deals with it.
 
 use super::supply::{self, SuitableShape};
 use super::turns::Forecaster;
@@ -271,7 +272,9 @@ impl Forecaster<'_> {
         let nodes_min = task.request.shape.nodes_min();
         let pool_blocker = supply::find_order_blocker(view, now_ms, task.request, pool);
         for assessment in supply::assess_shapes(view, pool, managed_pool, task.request.shape) {
-            // Use the fallback capacity type only if the primary one has no offering to try.
+            // A pool may order a second capacity type as a fallback, such as dedicated VMs instead
+            // of spot VMs. Use it only if the primary type (`fallback_capacity_type: None`) has no
+            // offering to try.
             if let Ok(shape @ SuitableShape { fallback_capacity_type: Some(_), .. }) = assessment
                 && self
                     .offerings_to_try(
@@ -444,7 +447,7 @@ impl Forecaster<'_> {
         Ok(OrderOutcome::AwaitingMeasurement)
     }
 
-    /// The next `count` unused latent nodes from an offering's stock.
+    /// The next `count` nodes of an offering's stock.
     fn next_stock_nodes(
         &self,
         pool: PoolId,
@@ -516,7 +519,9 @@ impl Forecaster<'_> {
         let pool = task.options[option_index].pool;
         let mut new_nodes = Vec::new();
         for node_id in nodes {
-            if self.unused_latent_nodes[&pool].iter().all(|latent| latent.node != *node_id) {
+            let is_from_stock =
+                self.unused_latent_nodes[&pool].iter().all(|latent| latent.node != *node_id);
+            if is_from_stock {
                 new_nodes.push(*node_id);
             } else if gang.assignments.iter().any(|assignment| assignment.node == *node_id) {
                 self.admit_existing_machine(pool, *node_id);

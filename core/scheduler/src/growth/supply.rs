@@ -259,9 +259,9 @@ pub(crate) fn can_order_for(
             .any(is_available)
 }
 
-/// The labels and capabilities that jobs require. A machine shape is assumed to have the
-/// capabilities while its own are unknown. Until it is measured, it is also assumed to have each
-/// label whose key its estimate lacks.
+/// The labels and capabilities that jobs require. If a machine shape's capabilities are unknown, it
+/// is assumed to have the required ones. An unmeasured shape is also assumed to have each required
+/// label, unless the provider's estimate gives that label another value.
 #[derive(Debug, Default)]
 pub(crate) struct Requirements {
     labels: BTreeSet<(String, String)>,

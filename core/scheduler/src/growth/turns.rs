@@ -1,5 +1,5 @@
-//! The turns of a forecast: repairs, then the queues, then spares, as in a scheduling round. In its
-//! **turn**, a job gets nodes or holds for its waiting tasks.
+//! The turns of a forecast: repairs, then the queues, then spares, as in a scheduling round. In a
+//! job's **turn**, each of its waiting tasks can get either nodes or a hold.
 //!
 //! A *shape* here is a task shape: the groups of a gang, with their node counts and per-node
 //! resources. An *option* is a pool, zone and GPU model that a gang could use. The *stock* of an
@@ -29,7 +29,8 @@ use yard_core::state::{QuotaTable, QuotaUsage, TaskPhase};
 pub(super) struct Forecaster<'a> {
     pub(super) round: Round<'a>,
     pub(super) world: &'a ForecastWorld,
-    /// The latent nodes of existing machines that are not in use yet.
+    /// The latent nodes that the forecast has not used yet, of machines that are already ordered.
+    /// Such a machine is still starting, for example, or its drain could be cancelled.
     pub(super) unused_latent_nodes: BTreeMap<PoolId, Vec<LatentNode>>,
     /// For each offering, how many machines the forecast has ordered: that many latent nodes of its
     /// stock are in use.
@@ -97,6 +98,7 @@ impl<'a> Forecaster<'a> {
             } else if should_continue_class {
                 self.round.turn_order.continue_class(turn);
             } else if !turn.is_early() {
+                // Only a job's regular turn counts. An early turn comes before it, for one task.
                 self.forecast.first_blocked_jobs.insert(turn.class, turn.job());
             }
             self.record_waits(turn.job());
@@ -155,6 +157,8 @@ impl<'a> Forecaster<'a> {
         if unplaced_count == 0 {
             return Ok(true);
         }
+        // The remaining tasks do not fit. Add the machines that are still starting to the round, so
+        // that these tasks can get holds on them too.
         self.admit_starting_machines(&request, &options);
         let hold_count_before = self.round.ledger.holds.len();
         let wait_reason =
@@ -166,8 +170,9 @@ impl<'a> Forecaster<'a> {
             self.block_orders_for_later_jobs(job_id);
         }
         // The next job of the class gets a turn in two cases. Either missing paths restrict this
-        // job, and may not restrict the next one. Or this job got all its holds, which the wait
-        // reason `NoFreeResources` indicates.
+        // job, and may not restrict the next one. Or each remaining task of this job got a hold. In
+        // that case the wait reason is `NoFreeResources`: the tasks only wait for the held
+        // resources to become free.
         let is_restricted_by_paths =
             request.recent_attempt_lacked_path || !request.nodes_lacking_paths.is_empty();
         Ok(is_restricted_by_paths || has_new_hold && wait_reason == WaitReason::NoFreeResources)
@@ -347,6 +352,8 @@ impl<'a> Forecaster<'a> {
             &job.compiled.shape,
             group_indexes.map(|group_index| u32::from(group_index == sizing.group_index)),
         );
+        // Each spare needs a node of its own. A scheduling round retries without `avoided_nodes` if
+        // a task does not fit. This function does not, so these nodes are never chosen.
         let nodes_with_ranks = allocation.assignments.iter().map(|assignment| assignment.node);
         let avoided_nodes =
             nodes_with_ranks.chain(allocation.spares().iter().map(|spare| spare.node)).collect();

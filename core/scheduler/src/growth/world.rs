@@ -88,7 +88,7 @@ impl ForecastWorld {
                 let offering_index =
                     || offerings.iter().position(|offering| *offering == machine.offering);
                 let latent_node =
-                    world.add_latent_node_for_machine(view, now_ms, managed_pool, id, machine);
+                    world.add_or_update_node_of_machine(view, now_ms, managed_pool, id, machine);
                 latent_nodes.extend(latent_node.map(|latent_node| (offering_index(), latent_node)));
             }
             latent_nodes.sort_by_key(|(offering_index, _)| *offering_index);
@@ -124,9 +124,12 @@ impl ForecastWorld {
         self.stock.insert(key, stock);
     }
 
-    /// Creates the latent node of a machine that accepts no jobs now but soon could; otherwise
-    /// returns `None`.
-    fn add_latent_node_for_machine(
+    /// Makes the copy of the state show a machine's node as it soon could be. Adds a node if the
+    /// machine has not joined yet, and otherwise may change its existing node.
+    ///
+    /// Returns a latent node if the machine accepts no jobs now, but soon could. The existing node
+    /// may have changed even if the result is `None`.
+    fn add_or_update_node_of_machine(
         &mut self,
         view: &State,
         now_ms: u64,

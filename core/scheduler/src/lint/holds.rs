@@ -86,8 +86,8 @@ impl Linter<'_> {
             .iter()
             .filter(|job_id| result.is_complete && !placed_by_job.contains_key(job_id))
         {
-            let withheld_nodes = nodes_withheld_from_preempting_job(view, *job_id, &result.plan);
-            self.check_unplaced_job(*job_id, &withheld_nodes);
+            let excluded_nodes = nodes_withheld_from_preempting_job(view, *job_id, &result.plan);
+            self.check_unplaced_job(*job_id, &excluded_nodes);
         }
         for addition in result.plan.node_additions.iter().flatten() {
             self.check_node_addition(addition);
@@ -95,8 +95,8 @@ impl Linter<'_> {
     }
 
     /// Checks that an unplaced job does not fit the resources that remain on nodes other than
-    /// `withheld_nodes`. Skips jobs that something other than a lack of nodes could block.
-    fn check_unplaced_job(&mut self, job_id: JobId, withheld_nodes: &BTreeSet<NodeId>) {
+    /// `excluded_nodes`. Skips jobs that something other than a lack of nodes could block.
+    fn check_unplaced_job(&mut self, job_id: JobId, excluded_nodes: &BTreeSet<NodeId>) {
         let view = self.view;
         let job = &view.jobs[job_id];
         let task_shape = self.task_shape(job);
@@ -112,7 +112,7 @@ impl Linter<'_> {
         for domain in self.placement_domains(task_shape).iter().filter(|_| only_nodes_can_block) {
             let demand = self.demand(task_shape, FIRST_GROUP, domain.pool);
             let free_nodes = view.nodes.iter().filter(|(node_id, node)| {
-                !withheld_nodes.contains(node_id)
+                !excluded_nodes.contains(node_id)
                     && self.could_fit_eventually(job, &demand, domain, node)
                     && self.fits_now(job, &demand, domain, *node_id)
             });
@@ -124,7 +124,8 @@ impl Linter<'_> {
 
     /// Applies the plan's holds that match `should_activate` to all later placements.
     pub(super) fn activate_holds(&mut self, should_activate: impl Fn(&Hold) -> bool) {
-        self.active_holds.extend(self.withheld.holds.iter().filter(|hold| should_activate(hold)));
+        let plan_holds = &self.withheld.holds;
+        self.active_holds.extend(plan_holds.iter().filter(|hold| should_activate(hold)));
     }
 
     /// The first job with an active hold on a node.

@@ -79,8 +79,8 @@ impl<'a> Linter<'a> {
     }
 
     /// Checks that a repaired gang with one group takes no new node in place of an equivalent
-    /// surviving one. Also checks its node count, which may exceed its target size only if that
-    /// many nodes survived.
+    /// surviving one. Also checks its node count, which may not exceed the larger of its target
+    /// size and the number of surviving nodes.
     fn check_keeps_survivors(&mut self, job: &Job, repair: &Repair, placement: &Placement) {
         let task_shape = self.task_shape(job);
         let view = self.view;
@@ -123,8 +123,9 @@ impl<'a> Linter<'a> {
         }
     }
 
-    /// Checks that a waiting repair holds its surviving nodes, and that too few nodes are free for
-    /// it to start. Skips gangs with several groups, and jobs to which a quota applies.
+    /// Checks that each eligible surviving node of a waiting repair is held, by this repair or by a
+    /// job ahead of it. Also checks that too few nodes are free for the repair to start. Skips
+    /// gangs with several groups, and jobs to which a quota applies.
     fn check_waiting_repair(&mut self, task: TaskId, job: &Job, repair: &Repair) {
         let quota_keys = State::quota_subjects(job).keys_scopes_and_reasons();
         if quota_keys.iter().any(|(_, scope, _)| self.quotas.quota(*scope).is_some()) {
@@ -134,6 +135,8 @@ impl<'a> Linter<'a> {
         let view = self.view;
         let [_] = &task_shape.groups[..] else { return };
         for (node_id, group_index) in repair.surviving_nodes(ONLY_GROUP) {
+            // `holding_job` sees only the holds that have been activated, and this repair's are not
+            // yet. So search for them among all holds of the round.
             let mut held_nodes = self
                 .withheld
                 .holds

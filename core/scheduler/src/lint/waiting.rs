@@ -97,6 +97,7 @@ impl<'a> Linter<'a> {
                 && unheld_nodes.len() >= needed_node_count
                 && unheld_nodes.iter().any(accepts_tasks)
             {
+                // The job should have a hold, but has none.
                 self.report(job_id, ViolationKind::WrongHoldSize(held_assignment_count));
             }
         }
@@ -106,6 +107,7 @@ impl<'a> Linter<'a> {
         let task_count =
             job.tasks.counts().in_state(TaskState::Queued) + super::gang_tasks_in_backoff(job);
         if held_assignment_count > needed_node_count * task_count as usize {
+            // The job holds more than its waiting tasks need.
             self.report(job_id, ViolationKind::WrongHoldSize(held_assignment_count));
         }
     }
@@ -143,15 +145,17 @@ impl<'a> Linter<'a> {
         }
     }
 
-    /// If a quota on tasks or GPUs is this job's only obstacle, checks that no later job uses that
-    /// quota. Jobs with several groups or with exclusive nodes are not checked.
+    /// If one quota on tasks or GPUs blocks this job in every domain that it could use, checks that
+    /// no later job uses that quota. Jobs with several groups or with exclusive nodes are not
+    /// checked.
     fn check_quota_claim(&mut self, job_id: JobId, job: &Job) {
         let shape = self.task_shape(job);
         let subjects = State::quota_subjects(job);
         let [group] = &shape.groups[..] else { return };
         // For each usable domain: the key of the narrowest quota that blocks the job there, and the
-        // excess that `first_excess` finds, which may be that of another quota. `None` if no quota
-        // blocks the job.
+        // result of `first_excess`; `None` if no quota blocks the job. `first_excess` checks the
+        // quotas in a different order, starting with the queue's. So if several quotas block the
+        // job, the key and the excess may belong to different ones.
         let mut blocking_quotas = Vec::new();
         for domain in self.placement_domains(shape) {
             let demands = [self.demand(shape, FIRST_GROUP, domain.pool)];
@@ -175,10 +179,10 @@ impl<'a> Linter<'a> {
             .keys_scopes_and_reasons()
             .iter()
             .any(|(other_key, scope, _)| (*other_key, *scope) == (key, excess.scope));
-        let is_only_obstacle = blocking_quotas.iter().all(|blocking_quota| {
+        let is_same_excess_in_all_domains = blocking_quotas.iter().all(|blocking_quota| {
             blocking_quota.is_some_and(|(_, other_excess)| other_excess == excess)
         });
-        if shape.is_exclusive || !is_only_obstacle || !is_excess_of_same_quota {
+        if shape.is_exclusive || !is_same_excess_in_all_domains || !is_excess_of_same_quota {
             return;
         }
         let takes_quota = |placement: &&Placement| {

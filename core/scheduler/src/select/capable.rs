@@ -183,13 +183,13 @@ impl Round<'_> {
                         .cloned()
                         .unwrap_or_else(|| FreeResources::when_empty(node));
                     let availability = NodeAvailability { node, free_override: Some(&available) };
-                    let Some(grant) = availability.choose_gpus_for_group(option, *group_index)
+                    let Some(gpus) = availability.choose_gpus_for_group(option, *group_index)
                     else {
                         continue;
                     };
                     let mut remaining = availability.clone_resources();
                     remaining
-                        .try_subtract(&option.demands[*group_index], node, &grant)
+                        .try_subtract(&option.demands[*group_index], node, &gpus)
                         .expect("the assignment was checked to fit");
                     remaining_by_node.insert(*node_id, remaining);
                     group_nodes.insert(*node_id);

@@ -49,8 +49,11 @@ impl<'a> Round<'a> {
         Some(fit)
     }
 
-    /// The first moment from `moment` on at which no reservation keeps a task off a node. Returns
-    /// `moment` unchecked if it is now or unknown.
+    /// The first moment from `moment` on at which no reservation keeps a task off a node.
+    ///
+    /// Only a known time in the future is checked; any other `moment` is returned unchanged. For a
+    /// start now, `suitable_kinds` has already excluded the reserved nodes. An unknown time cannot
+    /// be compared with a reservation's window.
     fn first_unreserved_moment(
         &self,
         request: &PlacementRequest<'_>,
@@ -245,8 +248,11 @@ impl<'a> Round<'a> {
     }
 
     /// The first moment from `not_before` on at which an assignment fits on a node; `None` if it
-    /// never does. Returns [`Moment::LAST`] if the node accepts no tasks now, or if a drain may
-    /// start before the assignment fits.
+    /// never does.
+    ///
+    /// If the node accepts no tasks now, or a drain may start before the assignment fits, the node
+    /// is only a last resort. The result is then [`Moment::LAST`], an unknown time that sorts after
+    /// all other moments.
     pub(crate) fn first_fitting_moment(
         &self,
         request: &PlacementRequest<'_>,
@@ -296,12 +302,12 @@ impl<'a> Round<'a> {
     ) -> Option<HeldAssignment> {
         let node = &self.view.nodes[node_id];
         let demand = &option.demands[group_index];
-        let availability_after_holds = NodeAvailability {
+        let unheld_availability_now = NodeAvailability {
             node,
             free_override: self.ledger.available_until(node_id, u64::MAX),
         };
         let is_preferred = |device_index: usize| {
-            let is_busy_or_held = availability_after_holds.free_parts(device_index)
+            let is_busy_or_held = unheld_availability_now.free_parts(device_index)
                 < available.gpu_parts[device_index];
             is_busy_or_held == has_known_start
         };

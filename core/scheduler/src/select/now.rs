@@ -119,6 +119,8 @@ impl<'a> Round<'a> {
             // Once a gang fits, further options are tried only if it strands GPUs, and only if they
             // are other GPU models of the same pool.
             if best_choice.as_ref().is_some_and(|(best_index, best_draft)| {
+                // The gang strands GPUs if stranding 0 parts would be better, rounding errors
+                // aside.
                 let strands_gpus = packing::strands_less(0, best_draft.stranded_gpu_parts);
                 !strands_gpus
                     || !request.accepts_any_gpu_model()
@@ -461,7 +463,8 @@ impl<'a> Round<'a> {
     /// They come in this order:
     ///
     /// 1. Nodes that are reserved for the job's workspace.
-    /// 2. Nodes that are free only until a hold starts, since longer jobs cannot use them.
+    /// 2. Nodes that are free only until a hold starts, since longer jobs cannot use them. Such a
+    ///    node comes here even if a workspace has reserved it.
     /// 3. Ordinary nodes, by best fit.
     /// 4. Nodes that another workspace has reserved for a time at which the attempt may still run.
     pub(crate) fn candidate_nodes<'r>(

@@ -18,7 +18,8 @@ use yard_core::fit::Demand;
 pub(super) struct NodeFit {
     pub(super) node: NodeId,
     pub(super) gpus: GpuGrant,
-    /// The GPU parts that the assignment would strand.
+    /// The GPU parts that the assignment would strand. Only `least_stranding_fit` computes this,
+    /// and only if it compares nodes. Otherwise the value is 0.
     pub(super) stranded_gpu_parts: u64,
 }
 
@@ -70,10 +71,11 @@ impl Round<'_> {
     /// How many more GPU parts would be stranded on a node after placing `demand` there; `None` if
     /// it has no free GPUs, or if fewer would be stranded.
     fn newly_stranded_parts(&self, node_id: NodeId, demand: &Demand<'_>) -> Option<u64> {
-        let (node_kind_index, free_resources_key) = self
+        let (node_kind_index, free_gpu_parts) = self
             .ledger
             .kind_and_free_key(node_id)
-            .filter(|(_, free_resources_key)| free_resources_key.gpu_parts > 0)?;
+            .map(|(kind_index, sort_key)| (kind_index, sort_key.gpu_parts))
+            .filter(|(_, free_gpu_parts)| *free_gpu_parts > 0)?;
         let node = &self.view.nodes[node_id];
         // A node kind is a set of similar nodes, which all have the same GPUs.
         let total_gpu_parts =
@@ -97,9 +99,9 @@ impl Round<'_> {
             .get(node_id)
             .map_or_else(|| node.free_amounts(), |entry| entry.free_resources.amounts);
         let stranded_after = stranded_parts(
-            free_resources_key.gpu_parts - demand.gpus.parts(),
+            free_gpu_parts - demand.gpus.parts(),
             free_amounts.checked_sub(&demand.amounts)?,
         );
-        stranded_after.checked_sub(stranded_parts(free_resources_key.gpu_parts, free_amounts))
+        stranded_after.checked_sub(stranded_parts(free_gpu_parts, free_amounts))
     }
 }

@@ -68,8 +68,9 @@ impl WorkspaceVictims {
     /// counting the smallest of them. If `next_victim` has GPUs, only a victim with GPUs can be the
     /// smallest.
     ///
-    /// The workspace must still exceed its guarantee after losing this much. Otherwise the smallest
-    /// victim would fit the guarantee again once it is requeued, and could itself preempt.
+    /// This is the workspace's net loss if its smallest victim starts again. The workspace must
+    /// exceed its guarantee even then. Otherwise that victim would be within the guarantee once it
+    /// is requeued, and could itself preempt.
     fn usage_without_smallest(&self, next_victim: &QuotaUsage) -> QuotaUsage {
         let key = |gpu_parts, cpu_milli| (gpu_parts, cpu_milli, AllocationId(0));
         let gpu_parts_min = u64::from(next_victim.gpu_parts > 0);
@@ -166,8 +167,8 @@ impl<'t> VictimSelector<'t> {
         self.request.shape.groups[group_index].nodes_min as usize
     }
 
-    /// Computes the costs of nodes, by topology domain, until the sample is large enough. Nodes
-    /// with free resources or stopping attempts come first, then those with the most recent
+    /// Computes the costs of nodes, by topology domain, until the sample is large enough. It first
+    /// examines nodes with free resources or stopping attempts, and then those with the most recent
     /// checkpoints.
     fn sample_node_costs(&mut self) -> BTreeMap<Option<&'t str>, Vec<NodeCost>> {
         let VictimSelector { round, request, option, rights, .. } = *self;
@@ -491,8 +492,8 @@ impl<'t> VictimSelector<'t> {
         })
     }
 
-    /// The resources of a node that would be available without the victims.
-    fn available_without_victims(&self, node_id: NodeId) -> FreeResources {
+    /// The resources of a node that will be available once the victims have stopped.
+    fn available_once_victims_stop(&self, node_id: NodeId) -> FreeResources {
         let is_stopped = |allocation_id| {
             self.victims.contains(&allocation_id)
                 || self.round.preemptions.victims.contains(&allocation_id)
@@ -502,7 +503,7 @@ impl<'t> VictimSelector<'t> {
 
     fn fits(&self, node_id: NodeId, group_index: usize) -> bool {
         let node = &self.round.view.nodes[node_id];
-        let available = self.available_without_victims(node_id);
+        let available = self.available_once_victims_stop(node_id);
         NodeAvailability { node, free_override: Some(&available) }
             .choose_gpus_for_group(self.option, group_index)
             .is_some()
@@ -541,7 +542,7 @@ impl<'t> VictimSelector<'t> {
             let group_assignments = self.fitting_nodes[group_index].iter().filter_map(|node_id| {
                 let remaining = remaining_by_node
                     .entry(*node_id)
-                    .or_insert_with(|| self.available_without_victims(*node_id));
+                    .or_insert_with(|| self.available_once_victims_stop(*node_id));
                 let assignment = self.round.choose_held_assignment(
                     self.option,
                     group_index,

@@ -2,6 +2,7 @@
 
 use crate::support::*;
 use yard_common::ExitCause;
+use yard_common::gpu::WHOLE_GPU_PARTS;
 use yard_common::id::*;
 use yard_core::command::{
     AssignmentChoice, Command, ConfigCommand, Placement, Plan, QuotaLimits, QuotaScope,
@@ -57,16 +58,17 @@ fn valid_plan_has_no_violations() {
 
 #[test]
 fn gang_with_a_missing_or_repeated_node_is_detected() {
+    let group_index = 0;
     let drop_node = |plan: &mut Plan| plan.placements[0].assignments.truncate(1);
     assert!(
         violations_after(&cluster_with_four_jobs(), drop_node)
-            .contains(&ViolationKind::InvalidGroup(0))
+            .contains(&ViolationKind::InvalidGroup(group_index))
     );
     let repeat_node =
         |plan: &mut Plan| plan.placements[0].assignments[1] = plan.placements[0].assignments[0];
     assert!(
         violations_after(&cluster_with_four_jobs(), repeat_node)
-            .contains(&ViolationKind::InvalidGroup(0))
+            .contains(&ViolationKind::InvalidGroup(group_index))
     );
 }
 
@@ -81,9 +83,10 @@ fn assignment_with_too_few_gpus_is_detected() {
 #[test]
 fn task_placed_twice_is_detected() {
     let repeat_placement = |plan: &mut Plan| plan.placements.push(plan.placements[3].clone());
+    let task_index = 0;
     assert!(
         violations_after(&cluster_with_four_jobs(), repeat_placement)
-            .contains(&ViolationKind::InvalidTask(0))
+            .contains(&ViolationKind::InvalidTask(task_index))
     );
 }
 
@@ -260,7 +263,8 @@ fn taking_the_quota_of_a_waiting_job_is_detected() {
     cluster.join_node("b", 8, &["h100"]);
     let running_job = cluster.submit(gang_of(1, 8));
     cluster.place(running_job, TaskRange::one(0), &[NodeId(0)]);
-    let quota = QuotaLimits { gpu_parts: Some(20_000), ..QuotaLimits::default() };
+    let two_gpus = 2 * u64::from(WHOLE_GPU_PARTS);
+    let quota = QuotaLimits { gpu_parts: Some(two_gpus), ..QuotaLimits::default() };
     let set_quota = ConfigCommand::SetQuota(QuotaScope::Queue(cluster.queue), Some(quota));
     cluster.apply_ok(cluster.admin_actor(), Command::Config(set_quota));
     // This job needs the busy node, and the whole quota of two GPUs.

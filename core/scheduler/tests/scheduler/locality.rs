@@ -28,8 +28,8 @@ impl Rng {
     }
 }
 
-/// The properties of a job, which are encoded in its name as
-/// `DATASET-GIB-SUBMITTED_MINUTE-DURATION_MINUTES`.
+/// The properties of a job, which are encoded in its name: these four fields in order, separated by
+/// hyphens.
 struct JobInfo {
     dataset: String,
     /// 0 for a whole-node job, which reads no dataset.

@@ -337,9 +337,10 @@ fn missing_path_fails_the_job_below_the_required_paths_feature_level() {
 }
 
 /// The second attempt runs long enough to reset the count of infrastructure retries. The count is
-/// kept nevertheless, because that attempt finishes the task.
+/// kept nevertheless, because that attempt finishes the task. This rule is the same at every
+/// feature level. The test checks it at the level before required paths were added.
 #[test]
-fn finished_task_keeps_its_retry_counts_at_an_older_feature_level() {
+fn finished_task_keeps_its_retry_counts() {
     let mut cluster = TestCluster::at_level(LEVEL_BEFORE_REQUIRED_PATHS);
     let node = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
     let job = cluster.submit(single_task_job());

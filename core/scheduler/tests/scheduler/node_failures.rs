@@ -160,8 +160,9 @@ fn a_requeue_or_an_expired_lease_blames_no_node() {
 }
 
 #[test]
-fn a_full_disk_cordons_a_node_immediately_only_if_it_cannot_report_disk_pressure() {
-    // From feature level 2 on, a node gets time to report disk pressure before it is cordoned.
+fn a_full_disk_does_not_cordon_a_node_that_still_has_time_to_report_disk_pressure() {
+    // From feature level 2 on, a node gets time to report disk pressure, and all failures below
+    // happen within that time. At level 1 it gets none, so repeated failures cordon it.
     for level in [1, 2] {
         let mut cluster = TestCluster::at_level(FeatureLevel(level));
         let node = cluster.join_node("n0", FOUR_CPUS, NO_GPUS);

@@ -56,9 +56,11 @@ impl Step {
         // `submit_command` selects the node count by `size_choice % 7`; 3 to 6 select gangs.
         let size_choice = &mut self.choices[0];
         let gang_remainder = 3 + *size_choice % 4;
-        // The multiple of 7 selects the submission's other options. Dividing by 8 keeps the sum
-        // from overflowing.
-        let multiple_of_7 = *size_choice / 8 / 7 * 7;
+        // Shrink the choice by an arbitrary factor, so that adding `gang_remainder` cannot
+        // overflow.
+        let small_choice = *size_choice / 8;
+        // The multiple of 7 selects the submission's other options.
+        let multiple_of_7 = small_choice / 7 * 7;
         *size_choice = multiple_of_7 + gang_remainder;
         Step { kind, ..self }
     }
@@ -411,8 +413,9 @@ impl ReasonOracle<'_> {
             let (placed_repairs, other_placements): (Vec<_>, Vec<_>) = placements
                 .map(|placement| placement.tasks[0].first)
                 .partition(|index| repairs.contains(index));
-            // A repair comes after the placed repairs with lower indexes. Any other task comes
-            // after all repairs, placed or not, and after the job's other placements.
+            // Count the gangs that use up the array's `running_max` ahead of this task. For a
+            // repair, these are the placed repairs with lower indexes. For any other task, they are
+            // all repairs, placed or not, and the job's other placements.
             let gangs_ahead_count = if repairs.contains(&task) {
                 placed_repairs.iter().filter(|index| **index < task).count()
             } else {

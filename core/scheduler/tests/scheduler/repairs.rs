@@ -109,7 +109,7 @@ fn repair_keeps_surviving_nodes_that_report_node_lost() {
 }
 
 #[test]
-fn gangs_are_not_repaired_below_the_feature_level() {
+fn repairs_and_spares_need_the_recovery_feature_level() {
     // `FILE_SERVERS` is a feature level below `RECOVERY`, which introduced repairs.
     let (mut cluster, [a, b, c, ..], job, allocation_id) =
         start_on_three_nodes(TestCluster::at_level(feature::FILE_SERVERS), three_node_gang());
@@ -149,11 +149,13 @@ fn a_gpu_fault_overrides_an_earlier_peer_exit_and_the_spare_is_kept() {
         cluster.state.jobs[job].tasks.get(0).and_then(|status| status.cause),
         Some(ExitCause::GpuFault(79))
     );
+    // During the retry backoff, the scheduler only holds the healthy node and the spare.
     assert_eq!(
         run_round(&cluster).withheld.holds.iter().flat_map(|hold| hold.nodes()).collect::<Vec<_>>(),
         [a, c]
     );
-    cluster.advance_time(10_000);
+    let retry_backoff_ms = 10_000;
+    cluster.advance_time(retry_backoff_ms);
     let assignments = &run_round(&cluster).plan.placements[0].assignments;
     assert_eq!(assignments.iter().map(|assignment| assignment.node).collect::<Vec<_>>(), [a, c]);
 }
@@ -190,6 +192,8 @@ fn concurrent_repairs_are_limited() {
         cluster.report_reaped(b, allocation_id);
         assert_eq!(cluster.state.repairs.len(), REPAIRS_MAX.min(index + 1));
     }
+    // There are no free nodes. Rather than deadlock, a repair takes the surviving node of a later
+    // one.
     assert_eq!(
         run_round(&cluster).plan.placements.len(),
         REPAIRS_MAX / 2,

@@ -26,6 +26,7 @@
 //!        labels=k:v after=JOB retry=2 reads=ITEM,.. spares=1 regrow=10m
 //!        grace=30s notice=1m max_grace=1h prepare=10m backoff=0s
 //!        [exclusive] [hold] [preemptible]
+//!        `notice` is how long a stop waits for a checkpoint; `max_grace` limits the extended wait
 //! submit NAME / ps cpus=2 / worker gpus=8      submits a job with several groups
 //! submit NAME .. | main nodes=2 gpus=a100:8    submits a job with an alternative task shape
 //! cancel JOB, hold JOB, release JOB
@@ -40,7 +41,8 @@
 //! unprepared ALLOCATION NODE             fails its preparation on the node
 //! exit ALLOCATION [NODES..] [code=1] [stuck]   ranks exit on NODES (default: all that are up);
 //!        with `stuck`, their processes remain until `reap`
-//! end ALLOCATION.. [code=1] [tasks=2]    runs its next tasks to completion
+//! end ALLOCATION.. [code=1] [tasks=2]    starts and finishes the tasks of each allocation;
+//!        with `tasks`, only that many tasks of its chain
 //!
 //! explain JOB [TASK]                     shows why the task waits
 //! reason JOB [TASK]                      shows only the first line of `explain`

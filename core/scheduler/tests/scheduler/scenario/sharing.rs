@@ -1,5 +1,5 @@
 //! The commands of scenario scripts that set queue policies and rules, fair shares and
-//! reservations, print a start estimate, act as a job's owner, or make a node's preparation fail.
+//! reservations, estimate a start time, act as a job's owner, or make a node's preparation fail.
 //! `script.rs` lists their syntax.
 
 use super::args::Args;
@@ -53,8 +53,8 @@ impl ScriptRunner {
         );
     }
 
-    /// Runs the script command `requeue`, `extend` or `throttle` as the job's owner. Prints
-    /// `refused` if the state refuses it.
+    /// Runs the script command `requeue`, `extend` or `throttle` as the job's owner. Returns the
+    /// text for the script's output: `refused` if the state refuses the command, or else nothing.
     pub(super) fn run_owner_command(&mut self, script_command: &str, args: &Args<'_>) -> String {
         let job = JobId(args.positional[0].parse().expect("a number"));
         let adjustment = JobAdjustment {
