@@ -18,10 +18,12 @@ impl<'a> PoolRound<'a> {
             self.active_machine_count.saturating_sub(self.min_machines) as usize;
         let mut machines_to_release = Vec::new();
         for (job, mut gang_machines) in self.unused_machines_by_waiting_job() {
-            // Consider only as many machines as the pool has above its minimum, starting with those
-            // that have made the least boot progress. The other machines may have been kept from an
-            // earlier, failed order to preserve the pool's minimum size. That order's failures must
-            // not count against the current order.
+            // The pool must keep its minimum size, so only `count_above_min` machines can be
+            // released. Choose those that have made the least boot progress.
+            //
+            // Only failures since the order of the oldest chosen machine count. The machines that
+            // are not chosen may have been kept from an earlier, failed order, whose failures must
+            // not count against the current one.
             gang_machines.sort_by_key(|pool_machine| {
                 (
                     pool_machine.machine.ready_at_ms.is_some(),

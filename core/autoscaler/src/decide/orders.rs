@@ -14,10 +14,12 @@ impl PoolRound<'_> {
     pub(super) fn adjust_order_requests(&mut self, requests: &mut Vec<OrderRequest>) {
         let pool_id = self.pool_id;
         let pool = self.pool;
+        // A pool is paused while its circuit breaker is open. The breaker stays open until a
+        // certain time, or until an operator resets it.
         let breaker_open_until_ms = pool.paused_until_ms;
-        let needs_breaker_reset = pool.is_paused_until_reset();
+        let is_breaker_open_until_reset = pool.is_paused_until_reset();
         let is_ordering_blocked = self.provider_connected_since_ms.is_none()
-            || needs_breaker_reset
+            || is_breaker_open_until_reset
             || self.is_pool_budget_exhausted;
         if is_ordering_blocked || !self.is_due_or_schedule_round(breaker_open_until_ms) {
             return requests.retain(|request| request.pool != pool_id);
@@ -44,9 +46,9 @@ impl PoolRound<'_> {
             });
         }
         if pool.is_breaker_tripped() {
-            // The circuit breaker has tripped and its open period has passed, so it is half-open.
-            // Only one machine, or one gang, is then ordered to test whether the pool works again,
-            // and only while no other machine is starting.
+            // A tripped breaker is open or half-open, and the open case has returned above. While
+            // the breaker is half-open, only one machine or one gang is ordered, to test whether
+            // the pool works again. That order waits until no other machine is starting.
             let mut may_order =
                 !self.machines.iter().any(|pool_machine| pool_machine.is_starting());
             requests.retain_mut(|request| {

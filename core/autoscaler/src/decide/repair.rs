@@ -1,6 +1,7 @@
-//! Machine repair: a broken machine is rebooted once, and then replaced. A machine that still runs
-//! jobs is replaced without a reboot. This is unrelated to the repair of a gang that has lost
-//! nodes.
+//! Machine repair: a broken machine is rebooted once, and then replaced. A machine that runs jobs
+//! is not rebooted. If its node accepts no new jobs, the repair waits until the running ones have
+//! finished. Otherwise the machine is drained, and then replaced. This is unrelated to the repair
+//! of a gang that has lost nodes.
 //!
 //! A machine that never became ready stores no results (outputs and logs). So its repair is limited
 //! only by its boot timeout, and by the pool's circuit breaker, which pauses orders after repeated

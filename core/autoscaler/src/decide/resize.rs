@@ -34,9 +34,9 @@ impl<'a> PoolRound<'a> {
         let candidates = self.undecided_machines(|pool_machine| {
             pool_machine.machine.is_active() && !self.is_file_server(pool_machine)
         });
-        // A machine whose evacuation has failed is chosen ahead of busy machines, even if it has
-        // taken new jobs since. Otherwise, while that machine waits to retry its evacuation, other
-        // machines would be drained in its place.
+        // A machine has unsaved data if its evacuation has failed. It is chosen ahead of busy
+        // machines, even if it has taken new jobs since. Otherwise, while that machine waits to
+        // retry its evacuation, other machines would be drained in its place.
         let (mut first_to_remove, busy_machines): (Vec<_>, Vec<_>) =
             candidates.into_iter().partition(|pool_machine| {
                 pool_machine.machine.unsaved_data.is_some()
@@ -128,12 +128,12 @@ fn lost_work(state: &State, allocation: &Allocation, now_ms: u64) -> u128 {
     let task_index = allocation.remaining_chain().tasks().next().map(|(index, _)| index);
     let checkpoint = task_index.and_then(|index| state.jobs[allocation.job].checkpoint_of(index));
     let started_at_ms = allocation.task_started_at_ms.unwrap_or(allocation.granted_at_ms);
-    let unsaved_since_ms =
+    let lost_work_start_ms =
         checkpoint.map_or(0, |checkpoint| checkpoint.committed_at.cluster_ms).max(started_at_ms);
     let permille_per_assignment = allocation
         .assignments
         .iter()
         .map(|assignment| state.nodes[assignment.node].permille_used_by(assignment));
-    u128::from(now_ms.saturating_sub(unsaved_since_ms))
+    u128::from(now_ms.saturating_sub(lost_work_start_ms))
         * u128::from(permille_per_assignment.sum::<u64>())
 }

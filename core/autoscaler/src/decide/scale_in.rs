@@ -75,9 +75,10 @@ impl PoolRound<'_> {
         }
     }
 
-    /// Drains the machines that the cloud is about to reclaim. The cloud's notice has its own drain
-    /// time. This drain starts one boot timeout earlier, which leaves time to boot a replacement
-    /// and to save the results. Jobs are stopped by the cloud's notice, not by this drain.
+    /// Drains the machines that the cloud is about to reclaim. The cloud's notice sets a time at
+    /// which the node stops accepting jobs. The drain starts one boot timeout before that time, in
+    /// order to boot a replacement and to save the results. The drain waits for running jobs; only
+    /// the notice stops them.
     pub(super) fn drain_before_reclaim(&mut self) {
         for pool_machine in self
             .undecided_machines(|pool_machine| pool_machine.machine.phase == MachinePhase::Joined)
@@ -108,15 +109,15 @@ impl PoolRound<'_> {
             return;
         }
         let starting_gang_orders = self.gang_orders_still_starting();
-        // The surviving nodes of a gang that lost nodes are reserved for its next attempt. Only the
-        // node ids are used below, so it does not matter to which group the gang's spares are
-        // assigned.
-        let spare_group_index = 0;
+        // The surviving nodes of a gang that lost nodes are reserved for its next attempt.
+        // `surviving_nodes` pairs each with a group index, and needs one for the spares. Only the
+        // node ids are used here, so any index will do.
+        let any_group_index = 0;
         let surviving_nodes = self
             .state
             .repairs
             .iter()
-            .flat_map(|(_, repair)| repair.surviving_nodes(spare_group_index));
+            .flat_map(|(_, repair)| repair.surviving_nodes(any_group_index));
         let reserved_nodes: BTreeSet<_> = surviving_nodes.map(|(node, _)| node).collect();
         let mut idle_machines = self.undecided_machines(|pool_machine| {
             let machine = pool_machine.machine;

@@ -270,7 +270,7 @@ fn the_healthy_machines_of_a_gang_wait_four_boot_timeouts_for_a_replacement() {
 }
 
 #[test]
-fn boots_time_out_only_while_the_provider_is_connected_and_then_one_probe_machine_is_ordered() {
+fn the_boot_timeout_applies_only_with_a_connected_provider_and_opens_the_circuit_breaker() {
     let mut pool = TestPool::with_min_and_max(3, 8);
     for id in pool.cluster.order_machines(pool.pool_id, 3) {
         pool.cluster.report_observation(id, Observation::Created);

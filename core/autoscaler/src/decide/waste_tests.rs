@@ -2,8 +2,9 @@
 //! and the cloud. A pool's *waste* is its failures and spending since one of its new machines last
 //! did work.
 //!
-//! Too much waste *opens* the pool's circuit breaker, which pauses its orders. The breaker counts
-//! as *tripped* until it closes again, even after the pause has expired.
+//! Too much waste *opens* the pool's circuit breaker, which pauses its orders. When the pause
+//! expires, orders resume, but the breaker is not yet *closed*: the waste must be cleared first.
+//! The breaker is *tripped* during the whole time from opening to closing.
 
 use crate::support::machines::{configure_pool_command, default_provisioning_settings};
 use crate::support::{TestCluster, gang_of};
@@ -412,6 +413,7 @@ fn a_machine_that_does_work_closes_the_circuit_breaker() {
         simulation.joined_machine_count() == 1 && simulation.managed_pool().is_breaker_tripped(),
         "the machine is on probation"
     );
+    // The machine has the job that was submitted above. Ten minutes with a job count as work.
     simulation.run(10 * MINUTE_MS, |_, _, _| VmBehavior::Healthy);
     assert!(!simulation.managed_pool().is_breaker_tripped());
 }

@@ -396,7 +396,7 @@ fn a_job_that_does_not_fit_its_first_machine_orders_no_second() {
 }
 
 #[test]
-fn unknown_labels_and_capabilities_are_probed_with_one_machine() {
+fn one_machine_is_ordered_to_measure_unknown_labels_and_capabilities() {
     let mut fixture = Fixture::with_max_machines(8);
     let mut job_needing_label = array_of(100);
     let mut job_needing_capability = array_of(100);

@@ -11,7 +11,8 @@
 //!
 //! **Invariants.**
 //! - Nothing here has to survive a crash: the intent list alone determines the remaining calls.
-//! - Only VMs in the intent list are deleted, and no call starts without a current intent list.
+//! - A VM is deleted only if the intent list has an action for it or lists its name.
+//! - No call starts without a current intent list.
 //! - The result of a `list` call is never trusted: it only triggers `get` calls.
 //! - At most one call runs for each VM.
 

@@ -23,8 +23,8 @@ const DELETE_RETRY_DELAY_MS: u64 = 15_000;
 const STUCK_DELETE_RETRY_DELAY_MS: u64 = 300_000;
 /// How long a VM from a `list` result may lack an intent before it counts as unknown.
 const UNKNOWN_VM_GRACE_MS: u64 = 5_000;
-/// The number of consecutive failures after which an error is reported. A permanent error is also
-/// reported if it is the first failure.
+/// An error is reported after this many consecutive failures, and again after each multiple of that
+/// number. A permanent error is also reported if it is the first failure.
 pub(super) const FAILURES_BEFORE_REPORT: u32 = 3;
 /// The number of consecutive failures to read a boot log after which it is skipped.
 const FAILURES_BEFORE_SKIPPING_BOOT_LOG: u32 = FAILURES_BEFORE_REPORT;
@@ -129,9 +129,10 @@ impl TrackedVm {
 
     /// Updates the intent after a new intent list has arrived.
     pub(super) fn set_intent(&mut self, intent: Intent, now_ms: u64, visibility_delay_ms: u64) {
-        // A VM may be new if its intent was to create it, or if it had no intent.
         let (is_same_action, may_be_new) = match (self.desired_action(), &intent.action) {
+            // A deletion continues unchanged, even if `should_save_boot_log` differs.
             (Some(DesiredAction::Delete { .. }), DesiredAction::Delete { .. }) => (true, false),
+            // A VM may be new if its intent was to create it, or if it had no intent.
             (Some(old_action), new_action) => {
                 (old_action == new_action, matches!(old_action, DesiredAction::Create { .. }))
             }
@@ -173,7 +174,8 @@ impl TrackedVm {
         matches!(self.desired_action(), Some(DesiredAction::Reboot(_))) && self.boot_log.is_some()
     }
 
-    /// Whether the VM has a running or a planned call.
+    /// Whether a call is planned, or its result is awaited. A running call whose result will be
+    /// ignored does not count.
     pub(super) fn has_pending_call(&self) -> bool {
         self.planned_call.is_some() || self.awaited_call.is_some()
     }
@@ -247,7 +249,9 @@ impl TrackedVm {
                 self.handle_vm_state(state, started_at_ms, now_ms)
             }
             (CallKind::BootLog, Reply::BootLog(text)) => self.handle_boot_log(Some(text), now_ms),
-            (CallKind::Delete, _) if mutant!("delete_unconfirmed") => self.report_deleted(),
+            (CallKind::Delete, _) if mutant!("delete_unconfirmed") => {
+                self.report_deleted_if_has_intent()
+            }
             (CallKind::Delete, _) => {
                 self.delete_accepted_at_ms = Some(now_ms);
                 self.planned_call = Some((CallKind::Get, now_ms));
@@ -337,8 +341,7 @@ impl TrackedVm {
         // A reboot also fails if the VM is stopped or gone, so get its state before the retry.
         let retry_kind = if kind == CallKind::Reboot { CallKind::Get } else { kind };
         self.planned_call = Some((retry_kind, now_ms + retry_delay_ms(failure_count)));
-        // The intent does not show whether the cluster has recorded the error, so report the error
-        // periodically.
+        // Nothing confirms that the cluster has recorded the error, so repeat the report.
         let is_report_due = failure_count.is_multiple_of(FAILURES_BEFORE_REPORT)
             || is_permanent && failure_count == 1;
         let should_report = is_report_due && self.desired_action().is_some();
@@ -376,7 +379,7 @@ impl TrackedVm {
             None | Some(DesiredAction::Delete { .. }) if exists => {
                 self.poll_or_delete(&state, now_ms)
             }
-            None | Some(DesiredAction::Delete { .. }) => self.report_deleted(),
+            None | Some(DesiredAction::Delete { .. }) => self.report_deleted_if_has_intent(),
             Some(&DesiredAction::Watch { is_reachable }) => {
                 // If the agent is reachable, the VM runs, even if the provider reports it as
                 // missing or failed.
@@ -450,7 +453,7 @@ impl TrackedVm {
         }
     }
 
-    fn report_deleted(&mut self) {
+    fn report_deleted_if_has_intent(&mut self) {
         if self.desired_action().is_some() {
             self.set_repeated_observations([Observation::Deleted(self.vm_ref.name.clone())]);
         }
