@@ -82,7 +82,7 @@ pub(crate) struct Counter {
     mentions_training: bool,
     /// Whether one of its values had a fractional part.
     #[n(8)]
-    has_fractions: bool,
+    has_decimal_values: bool,
 }
 
 /// A value of a counter, with the epoch in which the log showed that value.
@@ -148,7 +148,7 @@ impl Counter {
             has_reset: false,
             spans_epochs: false,
             mentions_training: false,
-            has_fractions: false,
+            has_decimal_values: false,
         }
     }
 
@@ -169,7 +169,7 @@ impl Counter {
             self.recent.clear();
         }
         self.spans_epochs |= is_next_epoch && !self.has_reset;
-        self.has_fractions |= position.millionths > 0;
+        self.has_decimal_values |= position.millionths > 0;
         if position > previous && !self.recent.contains(&position) {
             self.advance_count += 1;
             self.reached = position;
@@ -194,7 +194,7 @@ impl Counter {
         let exact = |number| Some(Step { number, is_exact: true });
         let is_per_epoch = self.has_reset || !self.spans_epochs && self.key.kind != Kind::Step;
         match (self.key.kind, epoch) {
-            (Kind::Epoch, _) => exact(value).filter(|_| !self.has_fractions),
+            (Kind::Epoch, _) => exact(value).filter(|_| !self.has_decimal_values),
             (_, Some(epoch)) if is_per_epoch => {
                 // Do not use an epoch length that this attempt has observed. The next attempt would
                 // not know that length, so the steps of the two could not be compared.
@@ -255,7 +255,8 @@ impl Counter {
             !self.key.is_nested || self.reached.epoch.is_some(),
             self.mentions_training || is_global_step || !self.is_finished(),
             self.step().is_some_and(|step| step.is_exact),
-            // A bar within the epoch does not count optimizer steps if gradients are accumulated.
+            // Prefer a counter that runs across epochs. One that counts within an epoch may count
+            // batches, which differ from optimizer steps if gradients are accumulated.
             is_global_step || self.reached.epoch.is_none() || self.spans_epochs,
             self.advance_count,
         )

@@ -108,8 +108,8 @@ fn absent_rank<'a>(
 }
 
 /// The rank whose call path differs from the others'. With two call paths, this is the first rank
-/// of the minority. With more call paths, a rank stands out only if it is the only one that is
-/// alone on its path. The rule is that strict because the stages of a healthy pipeline also have
+/// of the minority. With more call paths, exactly one path must have a single rank, and that rank
+/// is returned. The rule is that strict because the stages of a healthy pipeline also have
 /// different call paths.
 fn odd_one_out<'a>(summaries: &[&'a RankSummary]) -> Option<&'a RankSummary> {
     let mut groups: BTreeMap<u64, Vec<&RankSummary>> = BTreeMap::new();

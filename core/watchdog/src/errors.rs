@@ -18,9 +18,9 @@ use crate::stack::RankStacks;
 use std::collections::BTreeMap;
 use stream::LoggedError;
 
-/// A reserved value of `local_rank` in a request for a node's prepare log. The node then returns
-/// the stacks that it sampled when the gang failed, as an encoded [`crate::probe::Probe`]. Older
-/// agents return the prepare log.
+/// In a request for a node's prepare log, the field `local_rank` selects a file instead of a rank.
+/// This value selects the stacks that the node sampled when the gang failed, as an encoded
+/// [`crate::probe::Probe`]. Older agents return the prepare log.
 pub const FAILURE_STACKS_LOCAL_RANK: u32 = 2;
 
 const SIGABRT: i32 = 6;
@@ -72,7 +72,7 @@ pub struct LogTail<'a> {
     pub exit: Option<Exit>,
 }
 
-/// The error that ended an attempt.
+/// An error of one rank. [`Postmortem::root_cause`] chooses the one that ended the attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RootCause {
     /// The kind of error.
@@ -97,7 +97,7 @@ pub struct Postmortem {
     last_steps: BTreeMap<u32, Option<u64>>,
     /// The most workers that one launcher has reported.
     worker_count: u32,
-    /// The rank that a timeout's message names as missing.
+    /// The rank that the others waited for, if a timeout's message names it.
     named_rank: Option<u32>,
 }
 
@@ -246,7 +246,7 @@ impl Postmortem {
         self.worker_count == 0 || launcher::is_worker(stacks)
     }
 
-    /// The rank that a timeout's message names as missing.
+    /// The rank that the others waited for, if a timeout's message names it.
     #[must_use]
     pub fn named_rank(&self) -> Option<u32> {
         self.named_rank

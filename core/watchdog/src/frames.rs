@@ -34,7 +34,8 @@ const LOCAL_CALLS: [&str; 8] = [
     "mpi_comm_size",
     "<module>",
 ];
-/// Parts of the names of calls that involve only some ranks, or that do not block.
+/// Parts of the names of point-to-point calls, which involve only some ranks. `wait` and `test`
+/// count too: they complete an earlier non-blocking call, whose kind the stack does not show.
 const POINT_TO_POINT_CALLS: [&str; 5] = ["send", "recv", "probe", "wait", "test"];
 
 /// A call in which a thread waits for other ranks.
@@ -82,7 +83,8 @@ pub(crate) fn communication_call(stack: &SampledStack) -> Option<Call> {
     // On GPUs, other threads run the backward pass and its collectives, while this thread waits for
     // them on a lock.
     let waits_for_backward = is_backward && stack.state == ThreadState::Lock;
-    let library_frame = native_frames.iter().rev().find(|frame| is_waiting_library(frame));
+    let library_frame =
+        native_frames.iter().rev().find(|frame| is_in_communication_or_device_library(frame));
     if library_frame.is_none() && !waits_for_backward {
         return None;
     }
@@ -165,8 +167,8 @@ pub(crate) fn is_in_package(stack: &SampledStack) -> bool {
         || stack.native_frames.iter().any(|frame| is_package(&frame.object))
 }
 
-/// Whether the job's own code has called, directly or not, into a file whose path contains one of
-/// `path_parts`.
+/// Whether a stack is currently in a Python library file whose path contains one of `path_parts`.
+/// Searches from the innermost frame outward, and stops at the first frame of the job's own code.
 pub(crate) fn is_inside(stack: &SampledStack, path_parts: &[&str]) -> bool {
     let mut library_frames = stack.python_frames.iter().take_while(|frame| !is_own_python(frame));
     library_frames.any(|frame| path_parts.iter().any(|part| frame.file.contains(part)))
@@ -179,7 +181,8 @@ fn inner_native_frame_count(stack: &SampledStack) -> usize {
     if !stack.python_frames.is_empty() {
         return 0;
     }
-    let is_library = |frame: &Frame| mpi_name(frame).is_some() || is_waiting_library(frame);
+    let is_library =
+        |frame: &Frame| mpi_name(frame).is_some() || is_in_communication_or_device_library(frame);
     stack.native_frames.iter().rposition(is_library).map_or(0, |index| index + 1)
 }
 
@@ -206,7 +209,7 @@ fn mpi_name(frame: &Frame) -> Option<&str> {
 
 /// Whether a native frame is in a communication library or a device runtime, where a thread may
 /// wait for other ranks.
-fn is_waiting_library(frame: &Frame) -> bool {
+fn is_in_communication_or_device_library(frame: &Frame) -> bool {
     let library = file_name(&frame.object);
     COMMUNICATION_FUNCTIONS.iter().any(|prefix| frame.function.starts_with(prefix))
         || COMMUNICATION_LIBRARIES.iter().any(|prefix| library.starts_with(prefix))
@@ -244,7 +247,7 @@ fn is_own_native(frame: &Frame) -> bool {
         && !frame.object.starts_with('[')
         && !frame.function.is_empty()
         && frame.function != "_start"
-        && !is_waiting_library(frame)
+        && !is_in_communication_or_device_library(frame)
 }
 
 fn file_name(path: &str) -> &str {

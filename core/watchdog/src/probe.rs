@@ -30,7 +30,7 @@ pub struct ProbeRequest {
     pub collects_library_state: bool,
 }
 
-/// A node's observation of one assignment.
+/// A node's answer to a [`ProbeRequest`]: its observation of one assignment.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Probe {
     /// The stacks of the ranks that still have a process, sorted by job step and rank.

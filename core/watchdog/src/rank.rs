@@ -52,7 +52,8 @@ pub(crate) struct RankSummary {
     pub(crate) sample_count: u32,
     /// How many of those samples are in a communication call.
     pub(crate) communicating_sample_count: u32,
-    /// Where the main thread is most often when it does not communicate.
+    /// Where the main thread is most often when it does not communicate. This may be a sleep or a
+    /// poll.
     pub(crate) working_location: Location,
     /// The sum over all processes of the rank.
     pub(crate) io_bytes: u64,

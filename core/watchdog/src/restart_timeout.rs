@@ -34,11 +34,13 @@ pub(crate) fn is_certain_hang(
     let culprit = culprit::find(observation);
     match culprit {
         Some((_, Reason::Stopped)) => true,
+        // The culprit is alive, but does not join the communication of the other ranks.
         Some((summary, Reason::Absent)) => {
             remaining_sleep_ms(summary)
                 .is_some_and(|remaining_ms| remaining_ms > LONG_RESTART_TIMEOUT_MS)
                 && !working_ranks.contains(&summary.key())
         }
+        // No rank communicates, so none is blocked in a call that waits for the culprit.
         Some((_, Reason::Different)) => false,
         Some((_, Reason::Exited | Reason::Mismatched)) | None => {
             // Ranks that never leave their collectives are deadlocked if a rank has exited, or if

@@ -140,7 +140,8 @@ fn a_resumed_attempt_gives_the_same_step() {
 }
 
 #[test]
-fn preparation_and_finished_bars_outside_training_show_no_rhythm() {
+fn preparation_logs_and_finished_non_training_bars_show_no_rhythm() {
+    // Each bar finishes when `{N}` reaches its total of 20, although it still says 50%.
     for template in [
         "Loading checkpoint shards: 50%|█ | {N}/20 [00:03<00:06,  6.50it/s]",
         "Generating train split: {N}00 examples [00:03, 650 examples/s]",

@@ -13,6 +13,8 @@ const SURVIVED_STEPS_MIN: usize = 3;
 const SURVIVED_LINES_MIN: usize = 200;
 /// Only this many bytes of a line are examined.
 const LINE_BYTES_MAX: usize = 2_000;
+/// An error closely follows an earlier one if their offsets in the log differ by less than this.
+const CLOSE_ERROR_DISTANCE_BYTES: usize = LINE_BYTES_MAX;
 /// The most ranks whose errors are read from one stream.
 const STREAM_RANKS_MAX: usize = 1_024;
 
@@ -115,7 +117,7 @@ impl RankReader {
         }
         if let Some(location) = self.traceback.as_mut() {
             if line.starts_with(' ') {
-                if let Some(frame) = own_frame(line) {
+                if let Some(frame) = parse_job_code_frame(line) {
                     *location = frame;
                 }
                 return true;
@@ -178,7 +180,7 @@ impl RankReader {
             // A process often crashes, or loses its connections, while it exits after an error.
             // Ignore such an error, or one of the same kind, if it closely follows the earlier one.
             Some((earlier, earlier_offset))
-                if offset - *earlier_offset < LINE_BYTES_MAX
+                if offset - *earlier_offset < CLOSE_ERROR_DISTANCE_BYTES
                     && (earlier.kind == kind
                         || matches!(kind, ErrorKind::Network | ErrorKind::Crash)) => {}
             Some(_) | None => self.errors.push((error, offset)),
@@ -231,7 +233,7 @@ fn has_survived(later_text: &str, worker_count: u32) -> bool {
 }
 
 /// Parses `  File "/code/train.py", line 7, in main`, unless the file belongs to a library.
-fn own_frame(line: &str) -> Option<Location> {
+fn parse_job_code_frame(line: &str) -> Option<Location> {
     let (path, rest) = line.trim_start().strip_prefix("File \"")?.split_once("\", line ")?;
     let (line_number, function) = rest.split_once(", in ")?;
     if path.starts_with('<') || path.contains("-packages/") || path.contains("/lib/python3") {

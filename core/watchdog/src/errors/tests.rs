@@ -180,7 +180,8 @@ fn the_workers_of_torchrun_are_distinguished() {
     assert_eq!(kind_and_rank(&two_nodes).0, CollectiveTimeout);
     let timeout = gang(&[TORCHRUN_TIMEOUT], 0, Exit::Code(1));
     assert_eq!(kind_and_rank(&timeout), (CollectiveTimeout, 0));
-    assert_eq!((timeout.only_quiet_rank(1), timeout.log_rank_of(1)), (Some(1), 0));
+    let log_count = 1;
+    assert_eq!((timeout.only_quiet_rank(log_count), timeout.log_rank_of(1)), (Some(1), 0));
 }
 
 #[test]
@@ -199,9 +200,11 @@ fn the_awaited_rank_is_the_only_one_without_an_error_or_the_one_that_a_message_n
     let abort = Exit::Signal(SIGABRT);
     let postmortem = gang(&[NCCL_TIMEOUT, PEER_CLOSED, dump_signal, NCCL_TIMEOUT], 1, abort);
     assert_eq!(kind_and_rank(&postmortem).0, CollectiveTimeout);
-    assert_eq!(postmortem.only_quiet_rank(4), Some(2));
-    assert_eq!(postmortem.only_quiet_rank(5), None, "one log is missing");
-    assert_eq!(gang(&[NCCL_TIMEOUT, "", ""], 0, abort).only_quiet_rank(3), None);
+    let log_count = 4;
+    assert_eq!(postmortem.only_quiet_rank(log_count), Some(2));
+    assert_eq!(postmortem.only_quiet_rank(log_count + 1), None, "one log is missing");
+    let log_count = 3;
+    assert_eq!(gang(&[NCCL_TIMEOUT, "", ""], 0, abort).only_quiet_rank(log_count), None);
     for message in [
         "RuntimeError: [Rank 0]: Ranks 2, 3 failed to pass monitoredBarrier in 5000 ms",
         "RuntimeError: [Rank 0]: Rank 2 failed to pass monitoredBarrier in 5000 ms",

@@ -17,8 +17,8 @@ const GROUPS_WITH_THREADS_MAX: usize = 256;
 const GROUP_THREADS_MAX: usize = 32;
 /// The most distinct problems that are kept.
 const PROBLEMS_MAX: usize = 16;
-/// The most files with library state that the evidence lists.
-const KEPT_FILES_MAX: usize = 64;
+/// The most diagnostic files that the evidence lists.
+const DIAGNOSTIC_FILES_MAX: usize = 64;
 /// The function name that is shown as the location of a rank that has exited.
 const EXITED_FUNCTION: &str = "exit";
 
@@ -39,7 +39,8 @@ pub struct Observation {
     pub(crate) is_incomplete: bool,
     /// The example of each group: its lowest rank, and the threads of that rank.
     threads_by_group: BTreeMap<GroupKey, (u32, Vec<ThreadStack>)>,
-    /// The files in which the nodes have saved library state, named as for `yard files get`.
+    /// The diagnostic files that the nodes have saved with the logs, named as for `yard files get`:
+    /// NCCL's status, and the dumps of PyTorch's flight recorder.
     pub(crate) kept_files: BTreeSet<String>,
     /// For each problem, the alphabetically first node that has it, and the number of such nodes.
     problems: BTreeMap<String, (String, usize)>,
@@ -56,42 +57,42 @@ struct GroupKey {
 
 /// Folds the stacks of all ranks, and names the rank that the others wait for.
 #[must_use]
-pub fn evidence(probes: &[NodeProbe]) -> Evidence {
-    Observation::of(probes).evidence()
+pub fn evidence(answers: &[NodeProbe]) -> Evidence {
+    Observation::of(answers).evidence()
 }
 
 impl Observation {
-    /// The observation that consists of `probes`.
+    /// The observation that consists of `answers`.
     #[must_use]
-    pub fn of(probes: &[NodeProbe]) -> Observation {
+    pub fn of(answers: &[NodeProbe]) -> Observation {
         let mut observation = Observation::default();
-        probes.iter().for_each(|probe| observation.add(probe));
+        answers.iter().for_each(|answer| observation.add(answer));
         observation
     }
 
     /// Adds the answer of one node.
     pub fn add(&mut self, answer: &NodeProbe) {
         let node = &answer.node;
-        let probe = match &answer.probe {
-            Ok(probe) => probe,
+        let report = match &answer.probe {
+            Ok(report) => report,
             Err(problem) => {
                 self.is_incomplete = true;
                 return self.add_problem(node, problem);
             }
         };
-        probe.ranks.iter().for_each(|stacks| self.add_rank(node, stacks));
-        let processes = probe.ranks.iter().flat_map(|stacks| &stacks.processes);
+        report.ranks.iter().for_each(|stacks| self.add_rank(node, stacks));
+        let processes = report.ranks.iter().flat_map(|stacks| &stacks.processes);
         let process_problems = processes.filter_map(|process| process.problem.as_ref());
-        for problem in probe.problems.iter().chain(process_problems).collect::<BTreeSet<_>>() {
+        for problem in report.problems.iter().chain(process_problems).collect::<BTreeSet<_>>() {
             self.add_problem(node, problem);
         }
-        self.progress = self.progress.into_iter().chain(probe.progress).reduce(merge_progress);
+        self.progress = self.progress.into_iter().chain(report.progress).reduce(merge_progress);
         self.new_output_age_ms =
-            self.new_output_age_ms.into_iter().chain(probe.new_output_age_ms).min();
-        self.output_age_ms = self.output_age_ms.into_iter().chain(probe.output_age_ms).min();
-        self.lagging_nccl_ranks.extend(&probe.lagging_nccl_ranks);
-        let free_count = KEPT_FILES_MAX.saturating_sub(self.kept_files.len());
-        self.kept_files.extend(probe.kept_files.iter().take(free_count).cloned());
+            self.new_output_age_ms.into_iter().chain(report.new_output_age_ms).min();
+        self.output_age_ms = self.output_age_ms.into_iter().chain(report.output_age_ms).min();
+        self.lagging_nccl_ranks.extend(&report.lagging_nccl_ranks);
+        let free_count = DIAGNOSTIC_FILES_MAX.saturating_sub(self.kept_files.len());
+        self.kept_files.extend(report.kept_files.iter().take(free_count).cloned());
     }
 
     /// The folded stacks, and the rank that the others wait for.

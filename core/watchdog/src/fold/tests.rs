@@ -79,17 +79,18 @@ fn rank_that_waits_for_a_worker_is_located_in_that_worker() {
 }
 
 #[test]
-fn absent_ranks_that_wait_for_a_lock_are_treated_as_victims() {
+fn absent_ranks_that_wait_for_a_lock_are_not_named() {
     let waiting = || all_reduce(212);
-    let victim = || own_code("load", 5, Lock);
+    let lock_waiter = || own_code("load", 5, Lock);
     let lock_holder = || own_code("load", 9, Running);
-    assert_eq!(culprit_rank([waiting(), victim(), lock_holder(), waiting()]), Some(2));
-    assert_eq!(culprit_rank([waiting(), victim(), lock_holder(), victim()]), Some(2));
-    assert_eq!(culprit_rank([waiting(), victim(), victim(), victim()]), None);
+    assert_eq!(culprit_rank([waiting(), lock_waiter(), lock_holder(), waiting()]), Some(2));
+    assert_eq!(culprit_rank([waiting(), lock_waiter(), lock_holder(), lock_waiter()]), Some(2));
+    assert_eq!(culprit_rank([waiting(), lock_waiter(), lock_waiter(), lock_waiter()]), None);
 }
 
 #[test]
 fn exited_and_lagging_ranks_are_named() {
+    // Rank 2 has no processes, because it has exited.
     assert_eq!(culprit(&waiting_for(Vec::new())).unwrap(), "2 n2 exit :0");
     let mut probes = answers([gpu_wait(), gpu_wait(), gpu_wait()].map(frozen));
     probes[0].probe.as_mut().unwrap().lagging_nccl_ranks = vec![1];

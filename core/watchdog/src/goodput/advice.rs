@@ -20,7 +20,7 @@ const INTERVAL_MS_MIN: u64 = 1_000;
 pub struct CheckpointAdvice {
     /// The suggested working time between two saves.
     pub suggested_interval_ms: u64,
-    /// The present working time between two saves; `None` if no attempt has shown one.
+    /// The observed working time between two saves; `None` if no attempt has shown one.
     pub interval_ms: Option<u64>,
     /// How long a save blocks the training.
     pub save_ms: u64,
@@ -48,9 +48,10 @@ pub(super) fn advise(
 ) -> Option<CheckpointAdvice> {
     let wasted_ms = times[Phase::Saving] + times[Phase::Repeated];
     let working_ms = times[Phase::Training] + wasted_ms;
-    let has_unknown_interval =
+    // If a checkpoint was not reported, the reported ones do not show the actual interval.
+    let has_unreported_checkpoint =
         estimates.iter().any(|estimate| estimate.unreported_checkpoint_at_ms.is_some());
-    if scale(wasted_ms, MILLION, working_ms) < WASTE_PPM_MIN || has_unknown_interval {
+    if scale(wasted_ms, MILLION, working_ms) < WASTE_PPM_MIN || has_unreported_checkpoint {
         return None;
     }
     let interruption_count = interruption_count(task, estimates);
@@ -63,18 +64,19 @@ pub(super) fn advise(
         best_interval_ms(save_ms, time_between_interruptions_ms).max(INTERVAL_MS_MIN);
     let without_save = |period_ms: u64| period_ms.saturating_sub(measured_save_ms.unwrap_or(0));
     let observed_interval_ms = median_ms(checkpoint_periods_ms(estimates)).map(without_save);
-    // If no attempt has shown an interval, use the time until the first checkpoint. That is good
-    // enough to estimate the gain, but is not reported.
-    let present_interval_ms = observed_interval_ms
+    // The suggestion is compared with the observed interval or, if there is none, with the time
+    // until the first checkpoint. The latter is good enough to estimate the gain, but is not
+    // reported.
+    let baseline_interval_ms = observed_interval_ms
         .or_else(|| median_ms(first_checkpoint_delays_ms(estimates)).map(without_save));
     let efficiency_ppm =
         |interval_ms| efficiency_ppm(interval_ms, save_ms, time_between_interruptions_ms);
     let gain_ppm = efficiency_ppm(suggested_interval_ms)
-        .saturating_sub(present_interval_ms.map_or(0, efficiency_ppm));
+        .saturating_sub(baseline_interval_ms.map_or(0, efficiency_ppm));
     // Advice to save less often needs a measured save time, and advice to save more often needs an
     // actual interruption.
     let suggests_fewer_saves =
-        present_interval_ms.is_some_and(|present_ms| present_ms < suggested_interval_ms);
+        baseline_interval_ms.is_some_and(|baseline_ms| baseline_ms < suggested_interval_ms);
     let has_evidence =
         if suggests_fewer_saves { measured_save_ms.is_some() } else { interruption_count > 0 };
     (has_evidence && gain_ppm >= GAIN_PPM_MIN).then_some(CheckpointAdvice {

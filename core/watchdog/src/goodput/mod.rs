@@ -130,7 +130,8 @@ pub struct AttemptEnd {
     pub failed_at_ms: Option<u64>,
     /// Whether its unsaved steps have to be run again.
     pub loses_work: bool,
-    /// Whether it failed because it hung after its last step, as when a collective times out.
+    /// Whether a hang caused its failure, as when a collective times out. That hang began at the
+    /// last step that the attempt reached.
     pub is_caused_by_hang: bool,
 }
 

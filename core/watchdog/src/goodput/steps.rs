@@ -9,7 +9,8 @@ use super::{Attempt, Checkpoint, StepSource, StepSpan, StepTime, Task, scale};
 
 /// How long after a step the agent's samples show it, at most.
 pub(super) const SAMPLE_LAG_MS: u64 = 5_000;
-/// Within this time after an attempt starts, its node reports the checkpoint from which it resumes.
+/// If an attempt reports an old checkpoint within this time after its start, it is assumed to have
+/// resumed from that checkpoint, not to have saved it.
 const RESUME_REPORT_DELAY_MS: u64 = 3_000;
 
 /// The estimates for one attempt.
@@ -23,7 +24,7 @@ pub(super) struct AttemptSteps {
     pub(super) training_since_ms: Option<u64>,
     /// Its last published checkpoint that no later attempt has abandoned.
     pub(super) kept_checkpoint: Option<Checkpoint>,
-    /// Up to when its work was kept by a checkpoint that the cluster does not know of.
+    /// The estimated time of the last work that it saved in a checkpoint without reporting it.
     pub(super) unreported_checkpoint_at_ms: Option<u64>,
     /// The highest step from which it can have resumed, according to its first checkpoint.
     resume_step_max: Option<u64>,
@@ -105,7 +106,8 @@ fn find_unreported_checkpoints(task: &Task, estimates: &mut [AttemptSteps]) {
         let span_pairs = attempt.spans.iter().filter_map(|span| {
             Some((span, later_spans.iter().find(|later| later.source == span.source)?))
         });
-        // Use the most precise source that both attempts have, which sorts first.
+        // Use the most precise source that both attempts have. `StepSource` sorts the most precise
+        // one first.
         estimate.unreported_checkpoint_at_ms =
             span_pairs.min_by_key(|(span, _)| span.source).and_then(|(span, later_span)| {
                 let kept_step_count = later_span.first.step.checked_sub(span.first.step)?;

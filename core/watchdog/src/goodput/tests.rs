@@ -120,11 +120,13 @@ fn steps_count_as_repeated_if_the_next_attempt_does_not_resume_from_their_checkp
     let mut unpublished = task_that_fails_once(100);
     unpublished.attempts[0].checkpoints[1].is_published = false;
     let mut fallen_back = task_that_fails_once(100);
+    // A report just after the start names the checkpoint from which the attempt resumes.
     fallen_back.attempts[1].checkpoints = vec![checkpoint(100, 316)];
     for task in [unpublished, fallen_back] {
         assert_eq!([Starting, Repeated].map(|phase| seconds_in(&task, phase)), [40, 165]);
     }
     let mut not_resumed = task_that_fails_once(0);
+    // This report comes much later, so the attempt has trained to step 100 again, and saved it.
     not_resumed.attempts[1].checkpoints = vec![checkpoint(100, 435)];
     assert_eq!([Starting, Repeated].map(|phase| seconds_in(&not_resumed, phase)), [40, 265]);
 }
@@ -197,7 +199,8 @@ fn the_best_interval_matches_reference_values_for_large_clusters() {
 
 #[test]
 fn advice_is_given_only_if_the_checkpoint_interval_wastes_much_time() {
-    // Returns the observed and the suggested interval, in seconds, if there is advice.
+    // Returns the observed and the suggested interval, in seconds, if there is advice. The observed
+    // interval excludes the time of the save.
     let advice_for = |save_ms: u64, interval_s: u64, has_failure: bool| {
         let mut task = task_that_fails_once(264 / interval_s * interval_s);
         let first = &mut task.attempts[0];

@@ -5,7 +5,8 @@ use super::steps::{self, AttemptSteps};
 use super::{Attempt, Phase, PhaseTimes, StepSource, StepSpan, Task, scale};
 use std::ops::Range;
 
-/// The agent's samples of the logs may miss the first step of an attempt that runs for less time.
+/// How long an attempt must run for the agent's samples of its logs to be reliable. In a shorter
+/// run, they may miss the first step.
 const SAMPLED_RUN_MS_MIN: u64 = 2 * steps::SAMPLE_LAG_MS;
 
 /// The phases of a task.

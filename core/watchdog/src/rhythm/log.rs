@@ -68,7 +68,8 @@ impl Log {
         Some((counter, self.cadence_of(counter)?))
     }
 
-    /// The cadences of the counters that show a rhythm.
+    /// The cadences that have become *rhythms*: their counters have advanced often enough, and are
+    /// expected to advance further.
     pub(super) fn rhythms(&self) -> impl Iterator<Item = &Cadence> {
         let counters = self.counters.all.iter().filter(|counter| counter.shows_rhythm());
         counters.filter_map(|counter| self.cadence_of(counter))

@@ -51,7 +51,7 @@ fn progress_is_overdue_after_three_intervals_and_at_least_15_seconds() {
 }
 
 #[test]
-fn steps_within_one_observation_are_a_rhythm() {
+fn steps_within_one_log_chunk_are_a_rhythm() {
     let lines: String = (1..=20).map(|step| format!("step {step}\n")).collect();
     let bar = "\r 0%| | 0/60 [00:00<?, ?it/s]\r33%|█ | 20/60 [00:00<00:00, 190it/s]";
     for text in [&lines, bar] {
@@ -140,7 +140,7 @@ fn lines_that_differ_only_in_numbers_are_repeats() {
 }
 
 #[test]
-fn a_number_that_is_split_between_observations_is_read_whole() {
+fn a_number_that_is_split_between_log_chunks_is_read_whole() {
     let mut attempt = Attempt::default();
     attempt.print(1_000, "step 1200\nstep 1201\nstep 12");
     attempt.print(1_000, "02\n");

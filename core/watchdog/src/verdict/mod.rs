@@ -7,6 +7,9 @@
 //! An attempt has a *rhythm* if its progress so far shows when more is to be expected. The *library
 //! state* is NCCL's RAS status and PyTorch's flight recorder. The module `pause` defines *signs of
 //! life* and *certain* hangs.
+//!
+//! *New output* is a log line that differs from its rank's recent lines. *Silence* is time without
+//! progress and without new output. *Quiet* time is time without a sign of life.
 
 mod pause;
 
@@ -46,7 +49,8 @@ pub struct Attempt {
     pub is_gang: bool,
     /// Whether its job has `auto_resume`.
     pub auto_resumes: bool,
-    /// The time without new output after which a gang without a rhythm is probed.
+    /// The time without new output after which an attempt with several ranks and no rhythm is
+    /// probed.
     pub stall_warn_ms: u64,
     /// The job's `stall.kill`.
     pub stall_kill_ms: Option<u64>,
@@ -114,7 +118,7 @@ impl Attempt {
         warn_ms.into_iter().chain(self.evidence_deadline_ms()).min()
     }
 
-    /// The time without output after which evidence is collected, ahead of `stall.kill`.
+    /// The time without any output after which evidence is collected, ahead of `stall.kill`.
     fn evidence_deadline_ms(&self) -> Option<u64> {
         self.stall_kill_ms.map(|kill_ms| kill_ms.saturating_sub(KILL_LEAD_MS).max(kill_ms / 2))
     }
@@ -168,7 +172,7 @@ impl Watch {
         now_ms: u64,
     ) -> Verdict {
         let has_many_false_alarms = self.false_alarm_count >= FALSE_ALARMS_MAX;
-        let learned_quiet_ms =
+        let quiet_threshold_ms =
             if has_many_false_alarms { 2 * self.longest_false_alarm_ms } else { 0 };
         let Some(pause) = self.update_pause(observation, attempt, now_ms) else {
             return self.verdict_without_pause(observation, attempt, now_ms);
@@ -177,17 +181,17 @@ impl Watch {
             self.next_round_at_ms = now_ms;
             return Verdict::Undecided;
         }
-        let quiet_before_ms = now_ms.saturating_sub(pause.alive_at_ms());
+        let quiet_before_probe_ms = now_ms.saturating_sub(pause.alive_at_ms());
         pause.record(observation, now_ms);
         let length_ms = now_ms.saturating_sub(pause.since_ms);
         if pause.shows_life() || !is_reportable(pause, observation, attempt) {
             if std::mem::take(&mut pause.is_reported) {
-                self.record_false_alarm(quiet_before_ms);
+                self.record_false_alarm(quiet_before_probe_ms);
             }
             self.next_round_at_ms = now_ms + round_interval_ms(length_ms);
             return Verdict::Alive;
         }
-        let report_at_ms = pause.report_at_ms(attempt, learned_quiet_ms);
+        let report_at_ms = pause.report_at_ms(attempt, quiet_threshold_ms);
         let is_confirmed = pause.is_confirmed() || attempt.inactive_since_ms.is_some();
         if !is_confirmed || now_ms < report_at_ms && !pause.is_reported {
             let wait_ms = report_at_ms.saturating_sub(now_ms);

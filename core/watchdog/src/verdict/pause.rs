@@ -32,9 +32,10 @@ const WEAK_PAGE_FAULTS_PER_S: u64 = 200;
 /// Unless a hang is certain, it is observed for at least this long before a restart.
 const OBSERVATION_MS_MIN: u64 = 2 * 60_000;
 /// Unless a hang is certain, a restart waits for this multiple of the attempt's longest earlier
-/// pause, and for [`RESTART_INTERVALS_MIN`] usual intervals of progress.
-const RESTART_PAUSES_MIN: u64 = 3;
-const RESTART_INTERVALS_MIN: u64 = 30;
+/// pause.
+const RESTART_PAUSE_FACTOR: u64 = 3;
+/// Unless a hang is certain, a restart waits for this multiple of the usual interval of progress.
+const RESTART_INTERVAL_FACTOR: u64 = 30;
 /// The time that a rank gets after a sleep to make progress.
 const WAKE_UP_MS: u64 = 60_000;
 /// How often in a row a probe is repeated because a node did not answer, or was busy.
@@ -52,7 +53,7 @@ pub(super) struct Pause {
     /// flight recorder.
     pub(super) has_fresh_library_state: bool,
     /// Whether any request has asked for the state of libraries since the last clear sign of life.
-    has_library_state: bool,
+    was_library_state_requested: bool,
     /// The ranks that NCCL reported as missing or behind in the latest library state.
     lagging_nccl_ranks: BTreeSet<u32>,
     /// The files in which the nodes saved the latest library state.
@@ -158,8 +159,9 @@ impl Pause {
     pub(super) fn request_library_state(&mut self, attempt: &Attempt, now_ms: u64) -> bool {
         let may_report = !self.shows_life() || attempt.inactive_since_ms.is_some();
         let may_restart = self.restart_at_ms.is_some_and(|restart_at_ms| restart_at_ms <= now_ms);
-        self.has_fresh_library_state = may_restart || may_report && !self.has_library_state;
-        self.has_library_state |= self.has_fresh_library_state;
+        self.has_fresh_library_state =
+            may_restart || may_report && !self.was_library_state_requested;
+        self.was_library_state_requested |= self.has_fresh_library_state;
         self.has_fresh_library_state
     }
 
@@ -183,7 +185,7 @@ impl Pause {
         let should_repeat = (1..=PROBE_REPEATS_MAX).contains(&self.incomplete_probe_count);
         if should_repeat && self.has_fresh_library_state {
             // The library state is discarded with the observation, so request it again.
-            self.has_library_state = false;
+            self.was_library_state_requested = false;
         }
         should_repeat
     }
@@ -227,7 +229,7 @@ impl Pause {
             self.worked_at_ms = now_ms;
         }
         if (is_working || has_new_output) && !is_certain {
-            self.has_library_state = false;
+            self.was_library_state_requested = false;
             self.has_weak_sign_of_life = false;
             self.restart_at_ms = None;
         }
@@ -251,9 +253,10 @@ impl Pause {
         } else {
             self.uncertain_restart_at_ms(observation, attempt)
         };
-        let kill_at_ms = self.since_ms.saturating_add(attempt.stall_kill_ms.unwrap_or(0));
+        let earliest_restart_at_ms =
+            self.since_ms.saturating_add(attempt.stall_kill_ms.unwrap_or(0));
         self.restart_at_ms =
-            restart_at_ms.filter(|_| may_restart).map(|at_ms| at_ms.max(kill_at_ms));
+            restart_at_ms.filter(|_| may_restart).map(|at_ms| at_ms.max(earliest_restart_at_ms));
         Hang { since_ms: self.since_ms, step: self.step(), restart_at_ms: self.restart_at_ms }
     }
 
@@ -271,8 +274,9 @@ impl Pause {
         let first_sampled_at_ms = self.sample_times?.first_at_ms;
         let deadlines_ms = [
             self.alive_at_ms().max(self.moved_at_ms) + timeout_ms,
-            self.since_ms.saturating_add(longest_pause_ms.saturating_mul(RESTART_PAUSES_MIN)),
-            self.since_ms.saturating_add(self.interval_ms().saturating_mul(RESTART_INTERVALS_MIN)),
+            self.since_ms.saturating_add(longest_pause_ms.saturating_mul(RESTART_PAUSE_FACTOR)),
+            self.since_ms
+                .saturating_add(self.interval_ms().saturating_mul(RESTART_INTERVAL_FACTOR)),
             first_sampled_at_ms + OBSERVATION_MS_MIN,
             self.restart_not_before_ms,
         ];

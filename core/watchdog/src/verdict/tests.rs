@@ -2,7 +2,8 @@
 //!
 //! Most tests use `waiting_for`, which models a gang of four ranks. Rank 2 has the given processes,
 //! and the others wait for it in an `all_reduce` that is called from line 212. The numbers in
-//! `own_code`, `distributed` and `all_reduce` are line numbers.
+//! `own_code`, `distributed` and `all_reduce` are line numbers. `sampled` takes pairs of a number
+//! of samples and the stack that those samples show.
 
 use super::*;
 use crate::fixtures::*;
@@ -75,14 +76,14 @@ fn with_rhythm(mut probes: Vec<NodeProbe>, age_s: u64) -> Vec<NodeProbe> {
 }
 
 /// Like [`run`], with a new watch, for an attempt that made one step per second.
-fn watch(attempt: &Attempt, observe: impl Fn(u64) -> Vec<NodeProbe>) -> Outcome {
+fn run_with_rhythm(attempt: &Attempt, observe: impl Fn(u64) -> Vec<NodeProbe>) -> Outcome {
     run(Watch::new(attempt, None), attempt, |elapsed_s| with_rhythm(observe(elapsed_s), elapsed_s))
 }
 
-/// Watches a gang that waits for rank 2. `stack` takes the seconds since the last step, and returns
-/// the stack of that rank.
-fn watch_rank(attempt: &Attempt, stack: impl Fn(u64) -> SampledStack) -> Outcome {
-    watch(attempt, |elapsed_s| waiting_for(frozen(stack(elapsed_s))))
+/// Like [`run_with_rhythm`], for a gang that waits for rank 2. `stack` takes the seconds since the
+/// last step, and returns the stack of that rank.
+fn run_with_awaited_rank(attempt: &Attempt, stack: impl Fn(u64) -> SampledStack) -> Outcome {
+    run_with_rhythm(attempt, |elapsed_s| waiting_for(frozen(stack(elapsed_s))))
 }
 
 /// A stack that sleeps at `line` of the job's own code, and wakes up in `remaining_s`.
@@ -102,36 +103,36 @@ fn assert_restarted(outcome: &Outcome, earliest_s: u64) {
 #[test]
 fn certain_hangs_are_restarted_as_soon_as_they_are_reported() {
     for stack in [own_code("load", 8, Stopped), sleep(8, 3_600), distributed("barrier", 9)] {
-        assert_restarted(&watch_rank(&ATTEMPT, |_| stack.clone()), 30);
+        assert_restarted(&run_with_awaited_rank(&ATTEMPT, |_| stack.clone()), 30);
     }
     // A rank without processes has exited.
-    assert_restarted(&watch(&ATTEMPT, |_| waiting_for(Vec::new())), 30);
+    assert_restarted(&run_with_rhythm(&ATTEMPT, |_| waiting_for(Vec::new())), 30);
 }
 
 #[test]
 fn idle_and_spinning_ranks_get_three_minutes() {
     for stack in [own_code("load", 8, Lock), sleep(8, 1), all_reduce(212), all_reduce(9)] {
-        assert_restarted(&watch_rank(&ATTEMPT, |_| stack.clone()), 180);
+        assert_restarted(&run_with_awaited_rank(&ATTEMPT, |_| stack.clone()), 180);
     }
     assert_restarted(
-        &watch_rank(&ATTEMPT, |elapsed_s| own_code("spin", elapsed_s as u32, Running)),
+        &run_with_awaited_rank(&ATTEMPT, |elapsed_s| own_code("spin", elapsed_s as u32, Running)),
         180,
     );
 }
 
 #[test]
 fn doubtful_hangs_get_ten_minutes() {
-    assert_restarted(&watch_rank(&ATTEMPT, |_| own_code("upload", 8, Socket)), 600);
-    assert_restarted(&watch_rank(&ATTEMPT, |_| python(&[], Lock)), 600);
-    assert_restarted(&watch(&ATTEMPT, |_| answers([frozen(sleep(8, 3_600))])), 600);
+    assert_restarted(&run_with_awaited_rank(&ATTEMPT, |_| own_code("upload", 8, Socket)), 600);
+    assert_restarted(&run_with_awaited_rank(&ATTEMPT, |_| python(&[], Lock)), 600);
+    assert_restarted(&run_with_rhythm(&ATTEMPT, |_| answers([frozen(sleep(8, 3_600))])), 600);
     let repeated = Attempt { previous_hang_step: Some(20), ..ATTEMPT };
-    assert_restarted(&watch_rank(&repeated, |_| own_code("load", 8, Lock)), 600);
+    assert_restarted(&run_with_awaited_rank(&repeated, |_| own_code("load", 8, Lock)), 600);
     let repeats_a_line = |_| {
         let mut probes = waiting_for(frozen(own_code("load", 8, Lock)));
         first_probe(&mut probes).output_age_ms = Some(0);
         probes
     };
-    assert_restarted(&watch(&ATTEMPT, repeats_a_line), 600);
+    assert_restarted(&run_with_rhythm(&ATTEMPT, repeats_a_line), 600);
 }
 
 #[test]
@@ -139,27 +140,32 @@ fn work_in_other_threads_or_in_subprocesses_delays_the_restart() {
     let native_frames = vec![native("gomp_barrier_wait", &format!("{TORCH}/lib/libgomp.so.1"))];
     let mut solver = frozen(SampledStack { native_frames, ..own_code("solve", 8, Lock) });
     solver[0].threads.append(&mut frozen(python(&[], Running))[0].threads);
-    assert_restarted(&watch(&ATTEMPT, |_| waiting_for(solver.clone())), 600);
+    assert_restarted(&run_with_rhythm(&ATTEMPT, |_| waiting_for(solver.clone())), 600);
 
     let timer = python(&[], Sleeping { remaining_ms: Some(3_600_000) });
-    let command = [own_code("pack", 8, ThreadState::Child), python(&[], Running), timer];
-    let command: Vec<_> = command.into_iter().flat_map(frozen).collect();
-    assert_restarted(&watch(&ATTEMPT, |_| waiting_for(command.clone())), 600);
+    let rank_and_child_stacks =
+        [own_code("pack", 8, ThreadState::Child), python(&[], Running), timer];
+    let processes: Vec<_> = rank_and_child_stacks.into_iter().flat_map(frozen).collect();
+    assert_restarted(&run_with_rhythm(&ATTEMPT, |_| waiting_for(processes.clone())), 600);
 
     let future = format!("{STDLIB}/concurrent/futures/_base.py");
     let mut threads = frozen(python(&[("result", &future, 9), ("main", "/job/a.py", 9)], Lock));
     threads[0].threads.append(&mut frozen(sleep(8, 3_600))[0].threads);
-    assert_restarted(&watch(&ATTEMPT, |_| waiting_for(threads.clone())), 180);
+    assert_restarted(&run_with_rhythm(&ATTEMPT, |_| waiting_for(threads.clone())), 180);
 }
 
 #[test]
 fn restart_is_delayed_by_a_sleep_by_each_new_stack_location_and_by_stall_kill() {
-    assert_restarted(&watch_rank(&ATTEMPT, |elapsed_s| sleep(8, 400 - elapsed_s.min(400))), 460);
-    let outcome =
-        watch_rank(&ATTEMPT, |elapsed_s| own_code("load", elapsed_s.min(450) as u32 / 150, Lock));
+    assert_restarted(
+        &run_with_awaited_rank(&ATTEMPT, |elapsed_s| sleep(8, 400 - elapsed_s.min(400))),
+        460,
+    );
+    let outcome = run_with_awaited_rank(&ATTEMPT, |elapsed_s| {
+        own_code("load", elapsed_s.min(450) as u32 / 150, Lock)
+    });
     assert!(outcome.restarted_s.is_some_and(|at_s| at_s >= 450 + 180), "{outcome:?}");
     let with_kill = Attempt { stall_kill_ms: Some(900_000), ..ATTEMPT };
-    assert_restarted(&watch_rank(&with_kill, |_| sleep(8, 9_000)), 900);
+    assert_restarted(&run_with_awaited_rank(&with_kill, |_| sleep(8, 9_000)), 900);
 }
 
 #[test]
@@ -172,10 +178,10 @@ fn some_hangs_are_reported_but_never_restarted() {
     };
     let solver = format!("{TORCH}/linalg.py");
     for outcome in [
-        watch_rank(&Attempt { auto_resumes: false, ..ATTEMPT }, stopped),
-        watch_rank(&Attempt { is_reachable: false, ..ATTEMPT }, stopped),
-        watch(&ATTEMPT, has_unanswered_node),
-        watch(&ATTEMPT, |_| answers([frozen(python(&[("svd", &solver, 9)], Running))])),
+        run_with_awaited_rank(&Attempt { auto_resumes: false, ..ATTEMPT }, stopped),
+        run_with_awaited_rank(&Attempt { is_reachable: false, ..ATTEMPT }, stopped),
+        run_with_rhythm(&ATTEMPT, has_unanswered_node),
+        run_with_rhythm(&ATTEMPT, |_| answers([frozen(python(&[("svd", &solver, 9)], Running))])),
     ] {
         assert!(outcome.reported_s.is_some() && outcome.restarted_s.is_none(), "{outcome:?}");
         assert!(outcome.sampling_count < 20, "{outcome:?}");
@@ -197,14 +203,14 @@ fn work_during_a_pause_is_not_a_hang() {
         probes
     };
     for outcome in [
-        watch(&ATTEMPT, |_| {
+        run_with_rhythm(&ATTEMPT, |_| {
             waiting_for(sampled(functions.map(|name| (2, own_code(name, 8, Running)))))
         }),
-        watch(&ATTEMPT, |_| waiting_for(sampled([(9, sleep(8, 0)), (1, layer.clone())]))),
-        watch(&ATTEMPT, |_| waiting_for(sampled([(9, sleep(8, 0)), (1, all_reduce(9))]))),
-        watch(&ATTEMPT, saves),
-        watch(&ATTEMPT, prints),
-        watch_rank(&ATTEMPT, |_| own_code("load", 8, Debugged)),
+        run_with_rhythm(&ATTEMPT, |_| waiting_for(sampled([(9, sleep(8, 0)), (1, layer.clone())]))),
+        run_with_rhythm(&ATTEMPT, |_| waiting_for(sampled([(9, sleep(8, 0)), (1, all_reduce(9))]))),
+        run_with_rhythm(&ATTEMPT, saves),
+        run_with_rhythm(&ATTEMPT, prints),
+        run_with_awaited_rank(&ATTEMPT, |_| own_code("load", 8, Debugged)),
     ] {
         assert!(outcome.reported_s.is_none() && outcome.sampling_count < 40, "{outcome:?}");
     }
@@ -213,13 +219,13 @@ fn work_during_a_pause_is_not_a_hang() {
 #[test]
 fn polling_loops_and_output_while_a_rank_is_stopped_do_not_hide_a_hang() {
     let polls = ["poll", "exists", "backoff"].map(|name| (3, own_code(name, 8, Running)));
-    assert_restarted(&watch(&ATTEMPT, |_| waiting_for(sampled(polls.clone()))), 180);
+    assert_restarted(&run_with_rhythm(&ATTEMPT, |_| waiting_for(sampled(polls.clone()))), 180);
     let prints_while_stopped = |_| {
         let mut probes = waiting_for(frozen(own_code("load", 8, Stopped)));
         first_probe(&mut probes).new_output_age_ms = Some(0);
         probes
     };
-    assert_restarted(&watch(&ATTEMPT, prints_while_stopped), 30);
+    assert_restarted(&run_with_rhythm(&ATTEMPT, prints_while_stopped), 30);
 }
 
 #[test]
@@ -233,9 +239,9 @@ fn rank_of_another_job_step_with_the_same_number_does_not_hide_a_hang() {
         probes
     };
     let has_idle_server = |_| with_server(own_code("load", 8, Lock), 8 << 30);
-    assert_restarted(&watch(&ATTEMPT, has_idle_server), 180);
+    assert_restarted(&run_with_rhythm(&ATTEMPT, has_idle_server), 180);
     let has_busy_server = |elapsed_s: u64| with_server(sleep(8, 3_600), elapsed_s << 20);
-    assert_restarted(&watch(&ATTEMPT, has_busy_server), 30);
+    assert_restarted(&run_with_rhythm(&ATTEMPT, has_busy_server), 30);
 }
 
 #[test]
