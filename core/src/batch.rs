@@ -211,7 +211,7 @@ impl WorkQueue {
     }
 
     /// Records a worker's report. Its first report is also its request for work. Returns the
-    /// allocations whose grants have changed.
+    /// allocations whose grants may have changed, which always include the reporter's.
     pub(crate) fn record_report(
         &mut self,
         task: TaskIndex,

@@ -149,8 +149,9 @@ fn isolation(spec: &JobSpec) -> IsolationPolicy {
     }
 }
 
-/// The paths that must exist on the job's nodes. Omits paths that are uploaded with the job, are on
-/// one of its volumes, or depend on the task.
+/// The paths that must exist on the job's nodes. Omits paths that are on one of the job's volumes,
+/// or depend on the task. Also omits a relative working directory and relative inputs, which may be
+/// part of the uploaded code.
 fn required_paths(spec: &JobSpec) -> Option<RequiredPaths> {
     let is_mounted = |path: &str| spec.mounts.iter().any(|mount| mount.covers(path));
     let is_valid = |path: &str| !path.is_empty() && path.len() <= PATH_CHECK_PATH_BYTES_MAX;

@@ -48,6 +48,7 @@ pub(crate) fn decode_list_with_exact_capacity<'b, C, T: Decode<'b, C>>(
     decoder: &mut Decoder<'b>,
     context: &mut C,
 ) -> Result<Vec<T>, DecodeError> {
+    // CBOR allows lists without a declared length. The message states what is expected instead.
     let unknown_length_error = || DecodeError::message("a list has a length");
     let len = decoder.array()?.ok_or_else(unknown_length_error)?;
     // The declared length may be corrupt, so limit the preallocation.

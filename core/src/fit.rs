@@ -55,7 +55,7 @@ pub enum Unfit {
     /// The node has not completed the setup of its pool.
     Setup,
     /// The node cannot reach one of the job's volumes, or lacks a directory or program that the job
-    /// needs. The latter counts only if other nodes have that directory or program.
+    /// needs. A missing directory or program counts only if other nodes have it.
     MissingPathOrVolume,
     /// The node's agent is down for maintenance.
     Maintenance,
@@ -119,7 +119,8 @@ impl<'a> Demand<'a> {
 }
 
 impl State {
-    /// Checks that the job may use the node at all: [`check_spot`] and [`check_selector`] together.
+    /// Checks that the job may use the node at all. This is [`check_selector`] plus [`check_spot`],
+    /// which needs the node's capacity type from the state.
     ///
     /// # Errors
     /// The reason why the job may not use the node.
@@ -153,8 +154,9 @@ pub fn check_spot(shape: &TaskShape, capacity_type: CapacityType) -> Result<(), 
     }
 }
 
-/// Checks that the node's pool, name, labels and capabilities suit the job, and that the node can
-/// reach the job's volumes. All failures are permanent, except for an unreachable volume.
+/// Checks that the node's pool suits the job and its queue, that its name, labels and capabilities
+/// suit the job, and that it can reach the job's volumes. All failures are permanent, except for an
+/// unreachable volume. The selector's `spot` field is left to [`check_spot`].
 ///
 /// # Errors
 /// The reason why the job may not use the node.

@@ -43,8 +43,10 @@ pub const PREEMPTIONS_MAX: usize = 256;
 /// How long the scheduler reserves the resources that a preemption has freed for the preempting
 /// job. If the job has not started by then, they are released.
 pub const PREEMPTION_HOLD_MS: u64 = 30_000;
-/// The duration that is assumed for a job without a time limit. Unless it is preemptible, such a
-/// job does not start on a node where another workspace's reservation begins within this time.
+/// How far the scheduler looks ahead for reservations. Unless it is preemptible, a job without a
+/// time limit does not start on a node where another workspace's reservation begins within this
+/// time. A task that waits for a reservation to end gets a hold only if the end is within this
+/// time.
 pub const ASSUMED_JOB_DURATION_MS: u64 = 24 * 3_600_000;
 /// The time that backfill allows for staging a job's data, and again for saving its outputs.
 pub const TRANSFER_ALLOWANCE_MS: u64 = 60_000;
@@ -172,18 +174,19 @@ pub const SETUP_TIMEOUT_MS_MAX: u64 = 24 * 3_600 * 1_000;
 // --- Backups and restores --------------------------------------------------------------------
 
 /// The minimum number of job ids that a restore skips, so that ids assigned after the backup are
-/// not reused.
+/// not reused. [`RESTORE_SKIPPED_JOBS_PER_S`] adds to it.
 pub const RESTORE_SKIPPED_JOBS_MIN: u64 = 1_000_000;
-/// Job ids that a restore skips for each second since the backup. See [`RESTORE_SKIPPED_JOBS_MIN`].
+/// Further job ids that a restore skips for each second since the backup.
 pub const RESTORE_SKIPPED_JOBS_PER_S: u64 = 10_000;
-/// Attempt numbers that a restore skips, in addition to one for each second since the backup.
+/// The minimum number of attempt numbers that a restore skips. Each second since the backup adds
+/// one more.
 pub const RESTORE_SKIPPED_ATTEMPTS_MIN: u32 = 1_000;
 /// The highest attempt number that a restore skips to, so that numbers never overflow.
 pub const RESTORE_ATTEMPT_NUMBER_MAX: u32 = 1 << 30;
 /// The minimum number of user and node ids that a restore skips. Certificates issued after the
 /// backup stay valid, so their ids must not be reused.
 pub const RESTORE_SKIPPED_IDS_MIN: u64 = 10_000;
-/// User and node ids that a restore skips for each second since the backup.
+/// Further user and node ids that a restore skips for each second since the backup.
 pub const RESTORE_SKIPPED_IDS_PER_S: u64 = 4;
 /// The most node ids that one restore skips, since node tables are indexed by id.
 pub const RESTORE_SKIPPED_NODES_MAX: u64 = 1 << 20;
@@ -211,25 +214,27 @@ pub const CANCEL_RECORDS_MAX: usize = 8;
 
 // --- Checkpoints -----------------------------------------------------------------------------
 
-/// While a job has more checkpoint records than this, a task's record is removed when the task
-/// finishes.
+/// The state records the last checkpoint that each task has reported. While a job has more of these
+/// records than this, a task's record is removed when the task finishes.
 pub const FINISHED_TASK_CHECKPOINTS_MAX: usize = 16;
 /// Managed checkpoints of one task that are kept in durable storage. The oldest is dropped first. A
 /// task that has succeeded keeps only the newest.
 pub const DURABLE_CHECKPOINTS_MAX: usize = 3;
-/// If more than this many tasks of one job have managed checkpoints, a task loses its checkpoints
-/// when it finishes.
+/// If more than this many tasks of one job have managed checkpoints, those of a task are deleted
+/// when it finishes. This limits the stored files, whereas [`FINISHED_TASK_CHECKPOINTS_MAX`] limits
+/// only the records of reports.
 pub const JOB_CHECKPOINTED_TASKS_MAX: usize = 10_000;
 /// How long a node keeps an unconfirmed checkpoint replica after the leader has stopped asking for
 /// it. A replica is unconfirmed until the state records that the node has it. The node waits
-/// because its report of the replica may still be committed. If the report is committed even later,
-/// the node reports the replica as lost.
+/// because its `Replicated` event may still be committed. If that happens after the node has
+/// deleted the replica, the node reports the replica as lost.
 pub const UNCONFIRMED_REPLICA_RETENTION_MS: u64 = 10 * 60 * 1_000;
 
 // --- Fencing ---------------------------------------------------------------------------------
 
-/// The nodes that vote on whether one node keeps running without a lease: the node itself and its
-/// arbiters. If the fleet has more nodes than this, the arbiters are spread evenly over it.
+/// A node without a lease polls its arbiters, to learn whether it may keep running. This limits the
+/// participants of that poll: the node itself and its arbiters. If the fleet has more nodes than
+/// this, the arbiters are spread evenly over it.
 pub const POLL_PARTICIPANTS_MAX: usize = 15;
 /// Promises that an arbiter keeps; the oldest are dropped first. The limit is generous: an arbiter
 /// serves about fifteen nodes, and a promise matters only until the ranks of its node have exited.
@@ -239,9 +244,9 @@ pub const ARBITER_PROMISES_MAX: usize = 256;
 pub const SINGLE_VOTER_FENCE_MS: u64 = 3_600_000;
 /// The longest fence time.
 pub const FENCE_MS_MAX: u64 = SINGLE_VOTER_FENCE_MS;
-/// The longest grace period of fenced ranks, from their stop signal to their kill. The kill's
-/// deadline is fixed, so a longer period would send the signal earlier, and leave the network less
-/// time to recover.
+/// When a node that has lost its lease stops its ranks, this is the longest time from their stop
+/// signal to their kill. The kill's deadline is fixed, so a longer period would send the signal
+/// earlier, and leave the network less time to recover.
 pub const FENCE_GRACE_MS_MAX: u64 = 10_000;
 
 // --- Health ----------------------------------------------------------------------------------
@@ -368,8 +373,8 @@ pub const COST_DAYS_MAX: u32 = 400;
 pub const COST_ROWS_MAX: usize = 50_000;
 /// Budget alerts that await delivery; the oldest is dropped first.
 pub const BUDGET_ALERTS_MAX: usize = 256;
-/// How long the measured resources of a shape stay valid if one machine had fewer GPUs than
-/// expected, and no second machine has confirmed that count: 24 hours.
+/// How long a measurement of a shape is used if it found fewer GPUs than expected, and no second
+/// machine has confirmed that count: 24 hours.
 pub const UNCONFIRMED_SHAPE_RETENTION_MS: u64 = 24 * 3_600_000;
 /// How long the deletion of a drained machine waits for its node to stop being an arbiter of other
 /// nodes: 3 minutes.
@@ -412,7 +417,8 @@ pub const DIAGNOSIS_TIMEOUT_MS: u64 = 60_000;
 /// The most tasks of one job for which `auto_resume` keeps a record. The retry policy decides about
 /// the failures of further tasks.
 pub const RESUME_RECORDS_MAX: usize = 1_000;
-/// The record of a finished task is dropped if its job has more records than this.
+/// While a job has more `auto_resume` records than this, counting those of all its tasks, a task's
+/// record is dropped when the task finishes.
 pub const FINISHED_RESUME_RECORDS_MAX: usize = 100;
 /// A node is cordoned when the culprits of this many failures have run on it within
 /// [`CULPRIT_WINDOW_MS`]. The last of these failures must be of a job with `auto_resume`.

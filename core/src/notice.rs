@@ -90,7 +90,7 @@ pub struct NoticeReport {
     /// any moment.
     #[n(2)]
     pub starts_in_ms: u64,
-    /// How long before that start the node is drained.
+    /// How long before that start the node's drain begins.
     #[n(3)]
     pub drain_lead_ms: u64,
 }
@@ -129,7 +129,7 @@ pub struct NoticeResponse {
 }
 
 /// The response to the events that the cloud listed at `polled_at_ms`. `drain_lead_ms` is how long
-/// before an event the node is drained. Times are on the boot clock.
+/// before an event the node's drain begins. Times are on the boot clock.
 pub fn decide_response(
     events: &[PlannedEvent],
     polled_at_ms: u64,

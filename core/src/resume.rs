@@ -1,8 +1,9 @@
 //! `auto_resume`: whether a task restarts after a hang or an error that is probably transient
 //! (docs/adr/0098).
 //!
-//! A task restarts for as long as it makes progress between its failures, and spends none of its
-//! retries on that. If `auto_resume` declines, the job's `retry` policy decides as usual.
+//! A task restarts at most `RESUMES_MAX` times in all, and at most `RESUMES_WITHOUT_PROGRESS_MAX`
+//! times in a row without making progress. These restarts use none of its retries. If `auto_resume`
+//! declines, the job's `retry` policy decides as usual.
 //!
 //! A *step* in this module is a training step.
 
@@ -143,8 +144,8 @@ impl ResumeRecord {
         let has_new_checkpoint =
             checkpoint_step > self.checkpoint_step || checkpoint_step == Some(0);
         // If the checkpoint's step is higher than the step of the failure, the program evidently
-        // restarts its step count in each epoch, except for checkpoints. Two failures at the same
-        // step number may then be in different epochs.
+        // counts its steps per epoch, but numbers its checkpoints across epochs. Two failures at
+        // the same step number may then be in different epochs.
         let is_step_ambiguous = has_new_checkpoint && checkpoint_step > diagnosis.step;
         // A program may keep checkpoints that the cluster does not know of, so a failure at a later
         // step than all before it counts as progress too.

@@ -1,10 +1,19 @@
 //! Retry policy: whether a task gets another attempt after one has ended, and when.
 //!
 //! [`decide`] is a pure function of the exit cause, the job's policy and the retries used so far. A
-//! *budget* is a number of retries for one class of faults, or for one rule. Invariants:
-//! - an infrastructure fault never spends the user's budget, nor the reverse;
+//! *budget* is a number of retries for one rule, or for one class of faults:
+//! - `user` for `Fault::User`, the user's code or limits;
+//! - `infra` for `Fault::Infra`, a node, a disk, a network or Trainyard itself;
+//! - `preempted` for `Fault::Reclaim`, any stop by which the cluster takes resources back, such as
+//!   a preemption or a drain.
+//!
+//! A success (`Fault::None`) and a requested stop (`Fault::Request`) spend no budget.
+//!
+//! Invariants:
+//! - an infrastructure fault never spends `user`, and a user's fault never spends `infra`;
 //! - [`decide`] never raises a counter above its limit;
-//! - a success, a cancel and a failed dependency finish the task, regardless of the policy;
+//! - a success, a cancel, a failed dependency and the loss of the job's uploaded code finish the
+//!   task, regardless of the policy;
 //! - the backoff grows with the retries spent from one budget, from the policy's minimum to its
 //!   maximum. There is no backoff after a lost node or a preemption;
 //! - there is no jitter, since every coordinator must decide the same. Tasks that fail together

@@ -123,8 +123,8 @@ impl IdleTimer {
         self.last_counters = counters;
     }
 
-    /// If the timer is idle, makes the next sample ignore CPU time, I/O and traffic, because a
-    /// probe has caused them.
+    /// Keeps a probe from counting as activity. If the timer has counted any idle time, the next
+    /// sample ignores CPU time, I/O and traffic.
     pub fn ignore_next_usage(&mut self) {
         if self.idle_ms > 0 {
             let counters = &mut self.last_counters;

@@ -1,9 +1,9 @@
 //! The state machine of an agent: one input in, a list of actions out.
 //!
-//! An input only updates the agent's state. [`AgentAutomaton::advance`] then makes whichever
-//! transition is due for each assignment in its current state, so the order of the inputs does not
-//! matter. Times are on the **boot clock**, which counts from the node's boot and includes
-//! suspensions.
+//! The handler of an input mainly updates the agent's state. [`AgentAutomaton::advance`] then makes
+//! whichever transition is due for each assignment in its current state. So if a transition needs
+//! several inputs, they may arrive in any order. Times are on the **boot clock**, which counts from
+//! the node's boot and includes suspensions.
 
 use super::desired::{AssignmentId, DesiredPhase};
 use super::interface::{Action, Input, LeaseDeadlines, ShimEvent};
@@ -210,8 +210,8 @@ impl AgentAutomaton {
                 }
                 if record.instruction == ShimInstruction::Prepare && should_start {
                     record.instruction = ShimInstruction::Start;
-                    effects
-                        .instruct_shim(id, Action::Start { id, len: record.unrecalled_task_count });
+                    let chain_len = record.unrecalled_task_count;
+                    effects.instruct_shim(id, Action::Start { id, len: chain_len });
                 }
             }
         }
@@ -294,9 +294,10 @@ impl AgentAutomaton {
             ShimEvent::Exited { first_position, exits } => {
                 record.on_exited(*first_position, exits).into_iter().collect()
             }
-            // The reply to a recall may race with a failure that ended the whole chain.
-            ShimEvent::Truncated(len) if is_unfinished => {
-                record.recall_from(*len).into_iter().collect()
+            // The shim replies to a recall with the chain's new length. That reply may race with a
+            // failure that ended the whole chain.
+            ShimEvent::Truncated(chain_len) if is_unfinished => {
+                record.recall_from(*chain_len).into_iter().collect()
             }
             ShimEvent::Truncated(_) => Vec::new(),
             ShimEvent::Died { started_count } => {
@@ -318,9 +319,11 @@ impl AgentAutomaton {
         self.queue_reports(id, reports, effects);
     }
 
-    /// Handles an assignment that has no processes left, and whose data is not saved yet: reports
-    /// any exit that a dead shim could not record. Waiting for `Reaped` would deadlock. `Reaped`
-    /// follows the save, and a managed checkpoint is saved only after the whole gang has exited.
+    /// Handles an assignment that has no processes left, while the agent still stores its files,
+    /// such as outputs and a managed checkpoint. Reports any exit that a dead shim could not
+    /// record. That report cannot wait for `Reaped`, which follows once the files are stored. A
+    /// managed checkpoint is stored only after the whole gang has reported its exit, so the wait
+    /// would deadlock.
     fn on_saving(&mut self, id: AssignmentId, effects: &mut Effects) {
         let record = self.persistent.records.get_mut(&id);
         if let Some(report) = record.and_then(|record| record.record_unaccounted_exits()) {

@@ -1,7 +1,8 @@
 //! Chains: tasks of one array, with the same resource request, that run in turn on one allocation.
 //!
-//! A task's index within its chain is its *position*, in `0..len`. A chain is stored as ranges of
-//! tasks, but every position is one task with its own attempt number.
+//! In this file, a *position* counts from the start of the chain, in `0..len`. It is not a
+//! `TaskIndex`, which counts from the start of the job. A chain is stored as ranges of tasks, but
+//! every position is one task with its own attempt number.
 
 use minicbor::{Decode, Encode};
 use std::fmt;

@@ -50,11 +50,13 @@ impl AgentAutomaton {
     }
 
     /// The checkpoints to report again on a new control stream: each assignment's latest
-    /// checkpoint, if its report has a sequence number up to `last_received` and is still in the
-    /// outbox (the agent's queue of unacknowledged reports).
+    /// checkpoint, if the leader has received its report, but the report is still in the outbox
+    /// (the agent's queue of unacknowledged reports). `last_received` is the sequence number of the
+    /// last report that the leader has received.
     ///
     /// The agent cannot know whether the cluster accepted these reports. Only a desired set would
-    /// show a rejection, but the new stream acknowledges them before it delivers a desired set.
+    /// show a rejection. The leader normally sends one before each acknowledgment, but a new stream
+    /// is an exception: it acknowledges these reports first.
     pub(super) fn checkpoints_to_resend(
         &self,
         last_received: Sequence,

@@ -113,8 +113,8 @@ pub struct DesiredAssignment {
     /// enforce it.
     #[n(6)]
     pub time_limit_ms: Option<u64>,
-    /// The job's lease duration (`isolation.lease`) minus the node's; `None` if the job's is not
-    /// longer.
+    /// A job file may request a longer lease than the node's, with the key `isolation.lease`. This
+    /// is the difference, which postpones the kill deadline; `None` if the job's is not longer.
     #[n(7)]
     pub lease_excess_ms: Option<u64>,
     /// Set during a stop to request a checkpoint from the ranks. The stop signal is then delayed
@@ -135,7 +135,8 @@ pub enum Isolation {
     /// Until the lease expires, and no longer.
     #[n(0)]
     Strict,
-    /// Beyond the lease, so that an outage of the whole control plane affects no job.
+    /// For the fence time after the last renewal. The node's arbiters extend that deadline during
+    /// an outage of the whole control plane, so that the outage affects no job.
     #[n(1)]
     Fenced,
     /// For hours. This is meant for jobs that cannot be restarted elsewhere.

@@ -97,8 +97,8 @@ impl LeaseDeadlines {
     /// Merges these newly received deadlines with the previous ones:
     ///
     /// - The expiry of the lease never becomes earlier within one boot.
-    /// - A newer renewal may move the `fenced` and `tolerant` deadlines earlier, since they are
-    ///   shorter with several coordinators than with one.
+    /// - A newer renewal may move the `fenced` and `tolerant` deadlines earlier. For example, the
+    ///   default fence time becomes shorter when a cluster grows from one coordinator to several.
     /// - An older renewal, which arrives out of order, never moves them earlier.
     #[must_use]
     pub fn merged_with(self, previous: LeaseDeadlines) -> LeaseDeadlines {

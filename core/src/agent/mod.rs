@@ -32,10 +32,10 @@
 //! - **Incarnations.** After a restore from a backup, no assignment of the new incarnation is
 //!   prepared until those of all older ones are reaped: the restored cluster may not know them, and
 //!   may allocate their resources again.
-//! - **Stale state.** Only the record on disk distinguishes an unstarted task from a lost one. So
-//!   an agent first asks the leader which reports the leader has received from the node. If these
-//!   go beyond those on disk, the disk was rolled back, and the agent resets:
-//!   [`Action::ResetState`].
+//! - **Stale state.** Only the record on disk distinguishes an unstarted task from a lost one, but
+//!   the disk may have been rolled back. So before an agent trusts that record, it asks which
+//!   reports the leader has received from the node. If these go beyond those on disk, the disk was
+//!   rolled back, and the agent resets: [`Action::ResetState`].
 
 mod automaton;
 mod chain;

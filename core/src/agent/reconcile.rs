@@ -48,7 +48,8 @@ impl AgentAutomaton {
                     // had a record on this node and may have started. Treat it as lost, so that it
                     // never starts twice.
                     record.instruction = ShimInstruction::Start;
-                    // Assume that the whole chain has started: a new record has no recalled tasks.
+                    // Assume that the whole chain has started. In a new record,
+                    // `unrecalled_task_count` is the chain's length.
                     record.started_count = record.unrecalled_task_count;
                     record.stop_immediately(ExitCause::Lost(LostReason::Unknown), now_ms);
                 }
@@ -114,13 +115,16 @@ fn update_record(
         // The id now names different work, so stop the work that runs under it.
         return stop_undesired(record, now_ms, effects);
     }
+    // The leader *recalls* the last tasks of a chain to the queue by lowering
+    // `startable_task_count`. `unrecalled_task_count` follows later, once those tasks are known not
+    // to have started.
     let startable_count = assignment.startable_task_count;
     let unrecalled_task_count = record.unrecalled_task_count;
     if startable_count < unrecalled_task_count
         && startable_count < record.assignment.startable_task_count
         && record.instruction == ShimInstruction::Start
     {
-        // Recall the last tasks of the chain: the shim must no longer start them.
+        // The shim must no longer start the recalled tasks.
         effects
             .instruct_shim(record.id(), Action::Truncate { id: record.id(), len: startable_count });
     }

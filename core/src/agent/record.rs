@@ -70,8 +70,9 @@ pub struct AssignmentRecord {
     /// The latest instruction that was given to the shim.
     #[n(3)]
     pub instruction: ShimInstruction,
-    /// The number of tasks that have started or may still start: the length of the chain without
-    /// its recalled tasks.
+    /// The length of the chain without its recalled tasks. The leader requests a recall by lowering
+    /// `assignment.startable_task_count`. This count follows only once those tasks are known not to
+    /// have started.
     #[n(4)]
     pub unrecalled_task_count: u32,
     /// The number of tasks that have started, or may have.
@@ -171,7 +172,7 @@ impl AssignmentRecord {
             && self.stop.is_none()
     }
 
-    /// The tasks that are running or may still start.
+    /// The tasks that have not exited, without those whose recall is requested or done.
     #[must_use]
     pub fn remaining_tasks(&self) -> Chain {
         self.assignment.chain.slice(

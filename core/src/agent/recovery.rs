@@ -1,4 +1,7 @@
 //! Recovery when an agent starts: reconciles its persistent state with the shims on the node.
+//!
+//! An assignment may run a chain of several tasks in turn. The leader may *recall* tasks that have
+//! not started, which returns them to the queue.
 
 use super::automaton::{AgentAutomaton, Effects};
 use super::desired::AssignmentId;
@@ -167,9 +170,10 @@ fn repeat_instructions(
             }
         }
         (ShimInstruction::Start, None) => {
-            let startable_count = record.assignment.startable_task_count;
-            if startable_count < record.unrecalled_task_count {
-                effects.actions.push(Action::Truncate { id, len: startable_count });
+            // Repeat a recall that the desired set requests, but the shim has not carried out yet.
+            let desired_chain_len = record.assignment.startable_task_count;
+            if desired_chain_len < record.unrecalled_task_count {
+                effects.actions.push(Action::Truncate { id, len: desired_chain_len });
             }
         }
     }

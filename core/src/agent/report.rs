@@ -160,7 +160,8 @@ pub struct Exit {
     #[n(1)]
     pub cause: ExitCause,
     /// How the ranks actually exited, if `cause` overrides that. This status does not affect the
-    /// task's outcome. If it is a failure, however, a stop no longer waits for a checkpoint.
+    /// task's outcome. But if it is a failure, a planned stop of the gang no longer waits for a
+    /// checkpoint, because a failed rank cannot save its part.
     #[n(2)]
     pub overridden_status: Option<ExitCause>,
     /// The local rank (the index among this node's ranks) of the first process that failed, if the

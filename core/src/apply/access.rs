@@ -159,9 +159,8 @@ impl State {
         is_disabled: bool,
     ) -> Result<Reply, Rejection> {
         let old_user = self.user(id)?;
-        // Disabling or re-enabling a user revokes their certificates, but enabling a user who is
-        // already enabled does not. The feature level `USER_QUOTAS` introduced this revocation,
-        // together with quotas.
+        // From the feature level `USER_QUOTAS` on, disabling or re-enabling a user revokes their
+        // certificates. Enabling a user who is already enabled revokes nothing.
         let valid_from_wall_ms = if self.feature_level >= feature::USER_QUOTAS
             && (is_disabled || old_user.is_disabled)
         {

@@ -69,6 +69,7 @@ impl State {
             self.apply_time_limit_to_attempts(context, id, old_limit_ms);
         }
         if adjustment.running_max.is_some() {
+            // A recall takes back placed tasks that have not started. It stops no running task.
             self.recall_tasks_over_running_max(context, id);
         }
         context.emit_changed(Object::Job(id));

@@ -73,8 +73,8 @@ impl State {
     }
 
     /// Stops a range of tasks of one chain. If the chain's current task is in the range, it is
-    /// stopped. Otherwise the tasks that follow the current one are recalled, unless the cause is a
-    /// requeue.
+    /// stopped. Otherwise all tasks behind the current one are recalled, even those outside the
+    /// range. A requeue recalls nothing, since those tasks have not started.
     fn stop_tasks_in_chain(
         &mut self,
         context: &mut Context,
@@ -178,7 +178,7 @@ impl State {
         cause: ExitCause,
         allocation_id: AllocationId,
     ) {
-        let cause = self.cancel_if_drain_terminates(allocation_id, job_id, tasks, cause);
+        let cause = self.apply_drain_policy_to_cause(allocation_id, job_id, tasks, cause);
         context.events.push(Event::AttemptEnded {
             job: job_id,
             tasks,
@@ -217,10 +217,11 @@ impl State {
             self.apply_verdict(context, job_id, subrange, status, cause, verdict);
         }
         // Once the attempts that failed through a job's own fault have used up its time limit, the
-        // job's turn is over, and it moves to the back of its queue. Such a job gets no repair,
-        // because a repair would schedule it ahead of all queues.
-        let is_turn_over = is_retried && self.count_retried_attempt(job_id, cause, runtime_ms);
-        if !is_turn_over {
+        // job moves to the back of its queue. Such a job gets no repair, because a repair would
+        // schedule it ahead of all queues.
+        let has_lost_queue_position =
+            is_retried && self.count_retried_attempt(job_id, cause, runtime_ms);
+        if !has_lost_queue_position {
             self.begin_repair(context.now_ms, allocation_id, tasks.first, cause);
         }
         if let Some(hang) = hang {
@@ -264,6 +265,8 @@ impl State {
         }
         // Only consecutive relocations are limited, so any other outcome resets their count.
         counts.relocation_count = None;
+        // A failure costs no retry if it happened on a node that a resize had just added to the
+        // gang, or if a machine was scaled in or reclaimed.
         if self.has_failed_on_added_node(allocation_id, cause, runtime_ms)
             || self.try_grant_free_retry(allocation_id, task.job, tasks, cause, counts)
         {
@@ -325,7 +328,7 @@ impl State {
         let allocation = &self.allocations[id];
         let job_id = allocation.job;
         let remaining_chain = allocation.remaining_chain();
-        let reported_start_count =
+        let reported_running_count =
             allocation.started_task_count.saturating_sub(allocation.ended_task_count);
         // A stopped attempt may have started without reporting it, unless it is a gang that was
         // recalled before its nodes were instructed to start.
@@ -338,12 +341,12 @@ impl State {
             allocation.assignments.iter().any(|assignment| assignment.exit_cause.is_some());
         let counts_as_started =
             may_have_started || has_exit && self.feature_level >= feature::NODE_FAULTS;
-        let started_count =
-            if counts_as_started { reported_start_count.max(1) } else { reported_start_count };
+        let ending_attempt_count =
+            if counts_as_started { reported_running_count.max(1) } else { reported_running_count };
         let final_cause = allocation.final_cause(self.feature_level);
-        let unstarted_tasks =
-            remaining_chain.slice(started_count.min(remaining_chain.len()), remaining_chain.len());
-        for (index, attempt) in remaining_chain.slice(0, started_count).tasks() {
+        let unstarted_tasks = remaining_chain
+            .slice(ending_attempt_count.min(remaining_chain.len()), remaining_chain.len());
+        for (index, attempt) in remaining_chain.slice(0, ending_attempt_count).tasks() {
             let cause = self.allocations[id].task_exit_cause(index, final_cause);
             self.end_attempts_and_decide_retries(
                 context,
@@ -426,6 +429,7 @@ impl State {
             let job = allocation.job;
             let chain = allocation.chain.clone();
             let saving_ms = self.jobs.get(job).map_or(0, |job| job.compiled.saving_duration_ms());
+            // When the node is expected to report the assignment as reaped.
             let due_at_ms =
                 (self.feature_level >= feature::GUARANTEES).then(|| context.now_plus_ms(saving_ms));
             let leftover =

@@ -39,8 +39,8 @@ impl State {
                     record.on_report(state, node, &report.uri, report.step);
                 });
             }
-            // A stop may proceed before the checkpoint is copied, since the attempt ends only after
-            // the copies are made.
+            // The ranks may be stopped before the checkpoint is copied. After they have exited, the
+            // attempt still waits for the copies.
             return self.on_new_checkpoint(context, id, report);
         }
         // Ignore an older step of the same attempt: reports from two nodes of a gang may arrive out
@@ -94,12 +94,11 @@ impl State {
         id: AssignmentId,
         report: &CheckpointReport,
     ) {
-        let unreaped_assignment = self.nodes[node].leftover_assignments.get(&id);
-        let unreaped_assignment = unreaped_assignment
-            .filter(|unreaped_assignment| self.jobs.get(unreaped_assignment.job).is_some());
-        let ended_attempt = unreaped_assignment.and_then(|unreaped_assignment| {
-            Some((unreaped_assignment.job, unreaped_assignment.chain.tasks().next()?))
-        });
+        // A leftover is an assignment of an ended attempt whose processes may still exist.
+        let leftover = self.nodes[node].leftover_assignments.get(&id);
+        let leftover = leftover.filter(|leftover| self.jobs.get(leftover.job).is_some());
+        let ended_attempt =
+            leftover.and_then(|leftover| Some((leftover.job, leftover.chain.tasks().next()?)));
         if let Some((job, task_and_attempt)) =
             ended_attempt.filter(|_| mutant!("late_checkpoint_published"))
         {

@@ -153,6 +153,8 @@ impl State {
             // The new lease id must exceed any that the node received after the backup, or the node
             // would keep that lease.
             node.lease = LeaseId(first_id.max(node.lease.0 + 1));
+            // The node has already discarded reports that the backup lacks. Accept a gap in the
+            // sequence numbers before its next report.
             node.may_skip_reports = true;
             self.bump_generation(context, id);
         }

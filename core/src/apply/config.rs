@@ -1,8 +1,9 @@
 //! The cluster's configuration: workspaces, pools, queues, quotas, settings and volumes.
 //!
-//! An object cannot be removed while another one refers to it, and those named `default` can never
-//! be removed. Removing an object also removes its quotas and, for a workspace, the roles that
-//! users have in it.
+//! An object that is in use cannot be removed, and those named `default` never can. What counts as
+//! a use depends on the kind of object. For a pool or a workspace, it includes a *reservation*,
+//! which keeps nodes of a pool for one workspace during a period. Removing an object also removes
+//! its quotas, budgets and join tokens and, for a workspace, the roles that users have in it.
 //!
 //! Some changes *recall* tasks: they take back tasks that are placed on nodes but have not started.
 
@@ -155,8 +156,8 @@ impl State {
         self.pools[id].required_capabilities =
             self.capabilities_required_by(&self.pools[id].settings);
         let pool = self.pools[id].clone();
-        // A node counts as unhealthy until it has confirmed that each path in the pool's
-        // `required_mounts` exists.
+        // A node's health depends on its pool: the node is unhealthy until it has confirmed each
+        // mount and capability that the pool requires.
         let pool_nodes = self.nodes.iter().filter(|(_, node)| node.pool == id);
         let health_changes: Vec<_> = pool_nodes
             .filter_map(|(node_id, node)| {

@@ -27,8 +27,8 @@ pub(crate) struct Context {
     /// Tasks that reached a terminal state. At the end of the command, the tasks with the same
     /// indexes in dependent arrays (`after.each`) are re-evaluated.
     pub(crate) finished_tasks: Vec<(JobId, TaskRange)>,
-    /// Tasks with managed checkpoints whose assignments changed. Their checkpoints are advanced at
-    /// the end of the command.
+    /// Tasks that use managed checkpoints, and had a change in their assignments. At the end of the
+    /// command, their checkpoints make the state transitions that are now possible.
     pub(crate) checkpoint_tasks: Vec<TaskId>,
 }
 

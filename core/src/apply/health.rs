@@ -1,5 +1,5 @@
 //! Node health: reported conditions, drained GPUs, and the health checks that lift cordons. A
-//! cordon here is automatic: it follows from failures on the node.
+//! *cordon* keeps new attempts off a node. It is set automatically, after failures on the node.
 
 use super::Context;
 use crate::command::{Condition, Inventory, Object, Rejection, Reply};
@@ -130,8 +130,8 @@ impl State {
         let Some(cordon) = node.cordon_details.as_ref().filter(|_| node.is_cordoned) else {
             return;
         };
-        // Only a check that has just completed can lift the cordon. Its number must be that of the
-        // latest request, and the cordon's check must be due.
+        // A health check cannot lift the cordon before `check_at_ms`. It must also have just
+        // completed, and have the number of the latest request.
         let is_due = cordon.check_at_ms <= context.now_ms;
         let has_just_completed = node.inventory.completed_health_check_number
             == node.requested_health_check_number

@@ -1,4 +1,8 @@
 //! Commands that change jobs, and the end of a job's wait for its dependencies or for a back-off.
+//!
+//! An operator's hold or suspension may be *locked*, so that the job's owner cannot change or undo
+//! it. `check_unlocked` passes if there is no lock, or if the actor may override it: see
+//! `sharing/operator_locks.rs`.
 
 use super::Context;
 use super::validation::check_max_bytes;
@@ -81,15 +85,17 @@ impl State {
             let reason = reason.into();
             self.jobs[id].record_cancellation(CancelRecord { tasks: range, cancelled_by, reason });
         } else if affected_count > 0 {
-            self.end_turn_if_stopped_by_owner(context, id);
+            self.end_turn_if_actor_is_owner(context, id);
         }
         context.emit_changed(Object::Job(id));
         Ok(Reply::AffectedTaskCount(affected_count))
     }
 
-    /// If a job's owner has stopped the job, ends its turn: the job moves to the back of its queue.
-    /// Without this rule, owners could renew their time limits by restarting their own jobs.
-    fn end_turn_if_stopped_by_owner(&mut self, context: &Context, id: JobId) {
+    /// Called after a command has stopped tasks that may run again, as a requeue or a suspension
+    /// does. If the command came from the job's owner, ends the job's turn: the job moves to the
+    /// back of its queue. Without this rule, owners could renew their time limits by restarting
+    /// their own jobs.
+    fn end_turn_if_actor_is_owner(&mut self, context: &Context, id: JobId) {
         if context.actor == Actor::User(self.jobs[id].owner) {
             self.end_turn_in_queue(id);
         }
@@ -147,7 +153,7 @@ impl State {
         let range = self.jobs[id].tasks.range();
         let stopped_count = self.stop_tasks(context, id, range, ExitCause::Suspended);
         if stopped_count > 0 {
-            self.end_turn_if_stopped_by_owner(context, id);
+            self.end_turn_if_actor_is_owner(context, id);
         }
         context.emit_changed(Object::Job(id));
         Ok(Reply::AffectedTaskCount(blocked_count + stopped_count))

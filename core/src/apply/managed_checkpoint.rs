@@ -39,7 +39,7 @@ impl State {
         event: &CheckpointEvent,
     ) -> Reply {
         match event {
-            CheckpointEvent::Part(id, event) if self.may_read_checkpoints(node, id.task) => {
+            CheckpointEvent::Part(id, event) if self.is_node_involved_in_task(node, id.task) => {
                 self.update_checkpoints(context, id.task, |record, _| {
                     record.on_part_event(node, *id, event);
                 });
@@ -141,11 +141,11 @@ impl State {
         record.advance(self, task);
         let safe_number = record.newest_safe().map(|checkpoint| checkpoint.number);
         if safe_number != old_safe_number {
-            self.publish_safe_checkpoint(task, &record);
+            self.set_last_checkpoint_to_newest_safe(task, &record);
         }
         // Falling back to an older checkpoint is not progress.
         if safe_number > old_safe_number {
-            self.record_new_safe_checkpoint(context, task, &record);
+            self.report_checkpoint_as_progress(context, task, &record);
         }
         let has_content = !record.checkpoints.is_empty() || record.warning.is_some();
         let is_job_within_limit =
@@ -160,7 +160,7 @@ impl State {
     }
 
     /// Whether a node runs a task, holds one of its parts, or is one of its spares.
-    fn may_read_checkpoints(&self, node: NodeId, task: TaskId) -> bool {
+    fn is_node_involved_in_task(&self, node: NodeId, task: TaskId) -> bool {
         let mut spare_allocations = self.spares_on(node).map(|(allocation, _)| allocation);
         self.checkpoints.by_node.contains(&(node, task))
             || spare_allocations.any(|allocation| {
@@ -169,7 +169,7 @@ impl State {
     }
 
     /// Makes the newest safe checkpoint the task's last checkpoint, which clients show.
-    fn publish_safe_checkpoint(&mut self, task: TaskId, record: &TaskCheckpoints) {
+    fn set_last_checkpoint_to_newest_safe(&mut self, task: TaskId, record: &TaskCheckpoints) {
         let committed_at = self.clock;
         let last_checkpoints = self.jobs[task.job].checkpoints.get_or_insert_default();
         last_checkpoints.remove(&task.index);
@@ -190,7 +190,7 @@ impl State {
 
     /// Emits `CheckpointRecorded` for the newest safe checkpoint, and counts it as work done by the
     /// attempt's machines. Does nothing unless the current attempt saved that checkpoint.
-    fn record_new_safe_checkpoint(
+    fn report_checkpoint_as_progress(
         &mut self,
         context: &mut Context,
         task: TaskId,

@@ -45,8 +45,8 @@ impl State {
             let problem = detail::address_taken(id);
             return Err(Rejection::invalid("address", problem));
         }
-        // The founding coordinator has no record, so count one more. Agents reject a list of more
-        // than `MEMBERS_MAX` coordinators.
+        // Agents reject a list of more than `MEMBERS_MAX` coordinators. The `+ 1` is the founding
+        // coordinator, which has no record; `check_capacity` itself counts the joining one.
         check_capacity(detail::too_many_members, self.members.len() + 1, MEMBERS_MAX)?;
         let last_id = self.last_member_id.max(self.highest_voter_id());
         let id = last_id
@@ -157,14 +157,16 @@ impl State {
             let problem = detail::last_voter();
             return Err(Rejection::WrongState(object, problem));
         }
-        let new_founder_record = || Member {
+        // A founding coordinator gets a record only now, to mark it as leaving. A leaving
+        // coordinator is never promoted, so `is_promotion_requested` has no effect.
+        let leaving_founder_record = || Member {
             address: "".into(),
             join_record: None,
             is_promotion_requested: true,
             is_leaving: true,
         };
-        let member =
-            record.map_or_else(new_founder_record, |record| Member { is_leaving: true, ..record });
+        let member = record
+            .map_or_else(leaving_founder_record, |record| Member { is_leaving: true, ..record });
         self.members.insert(id, member);
         context.emit_changed(object);
         Ok(Reply::Done)

@@ -45,12 +45,14 @@ impl State {
             self.resend_path_check(context, path_index);
         }
         self.set_missing_path_timer(context.now_ms);
-        // Ask further nodes if too few were asked so far. Also ask whenever a node is blamed for
-        // the first time, because it may turn out that most nodes lack the path.
+        // Ask further nodes if too few have a status for the path. Also ask whenever a node is
+        // blamed for the first time, because most nodes may lack the path. Too few may then remain
+        // for the job's gang, in which case the job is at fault.
         let is_node_fault =
             self.blame_by_path_index(path_index, job_id, context.now_ms) == PathBlame::Node;
         if is_first_miss_on_node && is_node_fault
-            || self.count_checking_nodes(path_index, job_id, node) < MISSING_PATH_CHECK_NODE_COUNT
+            || self.count_other_nodes_with_status(path_index, job_id, node)
+                < MISSING_PATH_CHECK_NODE_COUNT
         {
             self.request_path_checks(context, job_id, node, path_index);
         }
@@ -72,16 +74,17 @@ impl State {
         self.blame_for_missing_path(&self.missing_paths[path_index], &self.jobs[job_id], now_ms)
     }
 
-    /// How many other nodes that the job could use were asked to check the path.
-    fn count_checking_nodes(
+    /// How many other nodes that the job could use have a status for the path. A node has one if it
+    /// was asked to check the path, or if a job did not find the path there.
+    fn count_other_nodes_with_status(
         &self,
         path_index: usize,
         job_id: JobId,
         failing_node: NodeId,
     ) -> usize {
-        let checking_nodes =
+        let nodes_with_status =
             self.missing_paths[path_index].node_statuses.iter().map(|(node_id, _)| *node_id);
-        checking_nodes
+        nodes_with_status
             .filter(|node_id| {
                 *node_id != failing_node && self.job_allows_node(&self.jobs[job_id], *node_id)
             })

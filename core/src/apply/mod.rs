@@ -164,8 +164,8 @@ impl State {
         if let Some(request_record) = self.dedup.get(context.actor, request_id) {
             let (first_reply, object) = match &request_record.outcome {
                 RequestOutcome::Job(job) => (Reply::Job(*job), Object::Job(*job)),
-                // `AlreadyExists` needs an `Object`, and requests have no variant of their own.
-                // `ConfigEntry` serves as a placeholder.
+                // The request created no job. `AlreadyExists` still needs an `Object`, and requests
+                // have no variant of their own, so `ConfigEntry` serves as a placeholder.
                 RequestOutcome::NoJob(_, reply) => (reply.clone(), Object::ConfigEntry),
             };
             return if request_record.command_hash == command_hash {

@@ -391,7 +391,8 @@ impl State {
         Ok(Reply::Node { node: id, lease: node.lease, generation: node.generation })
     }
 
-    /// Starts or extends a node's maintenance window. A `duration_ms` of 0 ends it.
+    /// Starts or extends a node's maintenance window. A `duration_ms` of 0 ends the window if the
+    /// node's agent sends it. From any other actor, 0 has the effect of `AgentReconnected`.
     fn set_maintenance(
         &mut self,
         context: &mut Context,
@@ -406,8 +407,8 @@ impl State {
             let problem = detail::duration_too_long(duration_ms, limits::MAINTENANCE_MS_MAX);
             return Err(Rejection::invalid("for_ms", problem));
         }
-        // Only the node's agent may end the window, since only the agent knows whether ranks still
-        // rely on the window.
+        // Only the agent knows whether ranks still rely on the window. So another actor can make
+        // the node available for work again, but cannot end the window.
         if duration_ms == 0 && context.actor != Actor::Node(id) {
             return self.mark_agent_reconnected(context, id);
         }
@@ -538,8 +539,9 @@ impl State {
             let problem = detail::not_drained();
             return Err(Rejection::WrongState(Object::Node(id), problem));
         }
-        // A node that was drained until it was empty may have been repaired, and so needs its
-        // burn-in test. No repair can have happened if the drain is cancelled earlier.
+        // An operator may have changed the hardware of a node that was drained until it was empty.
+        // So the node must pass its burn-in test before it gets work. That test runs as part of a
+        // health check. If the drain is cancelled earlier, the hardware cannot have been changed.
         let has_drained = node
             .drain
             .as_ref()

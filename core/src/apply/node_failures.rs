@@ -1,5 +1,6 @@
-//! Detects faulty nodes from how attempts end on them. A faulty node is cordoned before it harms
-//! many jobs, but never because of a fault of users or coordinators (docs/adr/0028).
+//! Detects faulty nodes from how attempts end on them. A faulty node is cordoned (it gets no new
+//! work) before it harms many jobs, but never because of a fault of users or coordinators
+//! (docs/adr/0028).
 
 use super::Context;
 use crate::agent::{Chain, ChainLink};
@@ -23,7 +24,8 @@ const DISK_REPORT_TIMEOUT_MS: u64 = 10_000;
 
 impl State {
     /// Records how an attempt exited on a node, and cordons any node that this shows to be faulty.
-    /// `link` names the tasks and their attempt number.
+    /// `link` is a part of a chain: consecutive tasks that ran in turn, each with the same attempt
+    /// number.
     pub(super) fn record_exit_on_node(
         &mut self,
         context: &mut Context,
@@ -40,15 +42,16 @@ impl State {
                 let failure_streak = self.nodes[node].failure_streak_times_ms;
                 let first_failure_at_ms =
                     failure_streak.map_or(context.now_ms, |(first_at_ms, _)| first_at_ms);
+                let last_failure_at_ms = context.now_ms;
                 self.nodes[node].failure_streak_times_ms =
-                    Some((first_failure_at_ms, context.now_ms));
+                    Some((first_failure_at_ms, last_failure_at_ms));
                 self.record_job_failure(context.now_ms, node, job, link, cause);
             }
         }
         if matches!(cause, ExitCause::GpuFault(_)) {
             self.record_incident(context, node, IncidentKind::Hardware, Some(job));
         }
-        self.update_node_failure_count(context, node, job, cause);
+        self.update_recent_faults(context, node, job, cause);
     }
 
     /// Adds a failure on `node` to the job's list of failures.
@@ -99,7 +102,7 @@ impl State {
         let feature_level = self.feature_level;
         for failure in node_specific_failures
             .iter()
-            .filter(|failure| !is_reported_by_node(feature_level, failure.cause))
+            .filter(|failure| !is_cause_that_nodes_handle(feature_level, failure.cause))
         {
             self.count_against_node(context, job_id, failure);
         }
@@ -205,10 +208,10 @@ impl State {
         }
     }
 
-    /// Records a node's previous boot, and cordons the node if it is cloned. A boot id never recurs
-    /// on one machine. So if the node reports its previous boot id again, a machine was copied
-    /// together with its agent's directory. Each copy's inventory then appears to be a reboot of
-    /// the node, which ends the other copy's attempts.
+    /// Records a node's previous boot, and cordons the node if it is cloned. One machine never
+    /// returns to an earlier boot id. So if the node reports the ids A, B and then A again, a
+    /// machine was copied together with its agent's directory. Each copy's inventory then appears
+    /// to be a reboot of the node, which ends the other copy's attempts.
     pub(super) fn record_boot(&mut self, context: &mut Context, id: NodeId, inventory: &Inventory) {
         let node = &mut self.nodes[id];
         let old_inventory = &node.inventory;
@@ -217,10 +220,10 @@ impl State {
         {
             return;
         }
-        let earlier_boot = node
+        let boot_before_last = node
             .previous_boot
             .replace((old_inventory.boot_id, old_inventory.address.as_str().into()));
-        if earlier_boot.is_none_or(|(boot, _)| !boot.is_same_boot(inventory.boot_id)) {
+        if boot_before_last.is_none_or(|(boot, _)| !boot.is_same_boot(inventory.boot_id)) {
             return;
         }
         let addresses: [Box<str>; 2] =
@@ -251,10 +254,10 @@ impl State {
             && (affected_other_count + 1) * WIDESPREAD_PROBLEM_ONE_IN > node_count
     }
 
-    /// Counts a failure whose cause is the node's fault; a success resets the count. Cordons a node
-    /// that has caused consecutive failures of several jobs, so that it cannot use up the retries
-    /// of all other jobs.
-    fn update_node_failure_count(
+    /// Adds a failure that is the node's fault to its `recent_faults`. A success clears that list.
+    /// Cordons a node that has caused consecutive failures of several jobs, so that it cannot use
+    /// up the retries of all other jobs.
+    fn update_recent_faults(
         &mut self,
         context: &mut Context,
         id: NodeId,
@@ -277,11 +280,11 @@ impl State {
         } else {
             cause.blames_node()
         };
-        let is_self_reported = is_reported_by_node(self.feature_level, cause)
+        let is_explained_by_disk_pressure = is_cause_that_nodes_handle(self.feature_level, cause)
             && self.nodes[id].has_reported_or_may_report_disk_pressure(now_ms);
         // The mutant also counts users' errors, such as a misspelled program name, against the
         // node.
-        if (!blames_node || is_self_reported) && !mutant!("user_error_blames_node") {
+        if (!blames_node || is_explained_by_disk_pressure) && !mutant!("user_error_blames_node") {
             return;
         }
         let node = &mut self.nodes[id];
@@ -358,7 +361,7 @@ fn is_local_failure(cause: ExitCause) -> bool {
 /// Whether the node handles this cause of failure itself: it reports a health condition, refuses
 /// new work, and reports its recovery. Attempts that failed just before that report are no reason
 /// to cordon it.
-fn is_reported_by_node(feature_level: FeatureLevel, cause: ExitCause) -> bool {
+fn is_cause_that_nodes_handle(feature_level: FeatureLevel, cause: ExitCause) -> bool {
     feature_level >= feature::REQUIRED_PATHS && cause == ExitCause::PrepareFailed(PrepareStep::Disk)
 }
 

@@ -18,8 +18,8 @@ use yard_common::state::NodeState;
 /// How long before the announced event the ranks are killed, so that their exit can still be
 /// reported.
 const EXIT_REPORT_MARGIN_MS: u64 = 2_000;
-/// The delay that agents report if the cloud announces no time. A longer delay in a repeated notice
-/// must therefore come from the cloud, and means that the event was postponed.
+/// The delay that agents report if the cloud announces no time. A delay above this value can only
+/// come from the cloud.
 const ASSUMED_EVENT_DELAY_MS: u64 = 30_000;
 /// The feature level from which a managed machine with an `AtRisk` notice is not drained. Budgets
 /// were introduced at the same level.
@@ -48,9 +48,10 @@ impl State {
         }
         let Some(announcement) = announcement else { return Ok(Reply::Done) };
         let event_at_ms = context.now_plus_ms(announcement.starts_in_ms);
-        // `Gone` announces that the machine will be reclaimed. If such a notice is repeated, keep
-        // the earlier time. Some clouds announce no time, so a restarted agent would otherwise
-        // postpone the event by reporting the assumed delay again.
+        // `Gone` announces that the machine will be reclaimed. Some clouds announce no time, so a
+        // restarted agent reports the assumed delay again. That must not postpone the event, so a
+        // repeated notice keeps the earlier time. The exception is a delay above the assumed one:
+        // then the cloud has announced the time, and may have postponed the event.
         let is_repeat = |old_notice: &&Notice| {
             old_notice.kind == NoticeKind::Gone && *old_notice.name == *announcement.name
         };

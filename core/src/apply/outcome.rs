@@ -60,7 +60,7 @@ impl Allocation {
     /// Whether the attempt is not stopping, and no longer needs a node: all ranks there have
     /// succeeded and, if `saves_results`, their results are saved.
     pub(super) fn is_done_with_node(&self, node: NodeId, saves_results: bool) -> bool {
-        // Check `is_over` too: while a chain runs, the assignment's recorded exit is that of the
+        // `has_succeeded` alone is not enough: while a chain runs, it reads the exit cause of the
         // previous task.
         let is_done = |assignment: &Assignment| {
             assignment.is_over()

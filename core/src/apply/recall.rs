@@ -165,9 +165,10 @@ impl State {
         self.recall_from_allocations(context, ids_over_quota, RecallScope::AllUnstarted);
     }
 
-    /// Applies a change of an array's limit on running tasks. Tasks that wait behind others in a
-    /// chain are recalled, to be placed again. If the array has more allocations than the limit,
-    /// the excess ones that have not started are recalled entirely.
+    /// Applies a change of an array's limit on running tasks. If the array has more allocations
+    /// than the limit, the excess ones that have not started are recalled entirely. From all other
+    /// allocations, the tasks that wait behind the current one are recalled, so that the scheduler
+    /// places them again under the new limit.
     pub(super) fn recall_tasks_over_running_max(&mut self, context: &mut Context, id: JobId) {
         if mutant!("lowered_throttle_ignored") {
             return;
@@ -205,6 +206,7 @@ impl State {
         let is_pending = |phase: TaskPhase| phase.state().is_pending();
         let cause = Some(ExitCause::Cancelled);
         self.move_tasks(context, id, range, is_pending, TaskPhase::Cancelled, cause);
+        // Unlike `recall_job_tasks`, this loop also runs below the feature level `NODE_FAULTS`.
         for allocation in self.allocations_of(id) {
             self.recall_tasks(context, allocation, RecallScope::AllUnstarted);
         }

@@ -45,8 +45,8 @@ impl State {
         let explains_stop = self.may_be_caused_by_node(allocation, node);
         let ends_attempt = was_running || explains_stop;
         // A node is recorded as lost only if its failure ends the attempt, or if it is unreachable.
-        // Any other node was already instructed to stop, and may merely be reporting the cause of
-        // that stop.
+        // Otherwise the node was already instructed to stop, and may merely be reporting the cause
+        // of that stop.
         if ends_attempt || cause == ExitCause::NodeLost {
             let lost_nodes = self.allocations[id].lost_nodes.get_or_insert_default();
             if !lost_nodes.contains(&node) {
@@ -266,9 +266,9 @@ impl Repair {
     }
 }
 
-/// Whether an exit cause means that the reporting node itself failed. `Lost`, an unknown exit
-/// status, counts as such a failure. `NodeLost` does not: a node that reports `NodeLost` only
-/// repeats the cause of the stop that it received.
+/// Whether an exit cause means that the reporting node itself failed. That includes an unknown exit
+/// status (`ExitCause::Lost`). It excludes `ExitCause::NodeLost`: a node that reports this cause
+/// only repeats why it was instructed to stop.
 pub(super) fn is_node_failure(cause: ExitCause) -> bool {
     matches!(cause, ExitCause::GpuFault(_) | ExitCause::NodeOutOfMemory | ExitCause::Lost(_))
 }

@@ -3,6 +3,10 @@
 //!
 //! A task is **recalled** when it is taken back from its node before it starts. A **link** of a
 //! chain is a range of its tasks, with their attempt number.
+//!
+//! A recall has two steps. The request lowers the allocation's `startable_task_count`: the number
+//! of tasks that the node may start, including those that it has started. The node's confirmation
+//! then lowers `unrecalled_chain_len`.
 
 use super::Context;
 use super::repair::is_node_failure;
@@ -247,6 +251,7 @@ impl State {
             return;
         }
         let old_stalled_since_ms = self.allocations[id].stalled_since_ms();
+        // Whether this exit ends the attempt, rather than following a stop that had another cause.
         let is_first_cause_of_end = if is_node_failure(exit.cause) {
             let node = self.allocations[id].assignments[assignment_index].node;
             self.blame_node(context, id, node, exit.cause)
@@ -264,22 +269,24 @@ impl State {
         let node = allocation.assignments[assignment_index].node;
         let job = allocation.job;
         let decides_outcome = allocation.first_rank_decides_outcome && assignment_index == 0;
-        let cause = if is_first_cause_of_end { exit.cause } else { ExitCause::StoppedWithGang };
+        let cause_for_node_record =
+            if is_first_cause_of_end { exit.cause } else { ExitCause::StoppedWithGang };
         if decides_outcome || !exit.cause.is_success() {
             self.begin_stop(context, id, exit.cause);
         }
+        // During a stop, `exit.cause` is the stop's cause instead of the ranks' exit status.
+        let actual_status = exit.overridden_status.unwrap_or(exit.cause);
         // A planned stop may be waiting for a checkpoint. None can follow once a rank has failed,
         // or the rank that decides the outcome has exited. After any other successful exit, keep
-        // waiting: the exited ranks may have saved their part of the checkpoint. During a stop,
-        // `exit.cause` is the stop's cause, and the actual exit status is in `overridden_status`.
-        if decides_outcome || !exit.overridden_status.unwrap_or(exit.cause).is_success() {
+        // waiting: the exited ranks may have saved their part of the checkpoint.
+        if decides_outcome || !actual_status.is_success() {
             self.end_checkpoint_wait(context, id);
         }
         if self.allocations[id].state != AttemptState::Stopping {
             // The attempt may now count as stalled, if all remaining assignments are stalled.
             self.update_stall(context, id, old_stalled_since_ms);
         }
-        self.record_exit_on_node(context, node, job, &exit.link, cause);
+        self.record_exit_on_node(context, node, job, &exit.link, cause_for_node_record);
         self.end_allocation_if_over(context, id);
     }
 

@@ -1,9 +1,9 @@
 //! Restarts the tasks of jobs with `auto_resume` (docs/adr/0098).
 //!
 //! Apply cannot read logs. So a task whose ranks failed waits in backoff until the leader has
-//! diagnosed the error, and only then is restarted or left to its retry policy. If its job is on
-//! hold or suspended, the task is blocked instead, and its wait has no time limit until the job is
-//! released.
+//! diagnosed the error, and only then is restarted or left to its retry policy. If a user has
+//! suspended the job or put it on hold, the task is blocked instead. Its wait then has no time
+//! limit until the job is released.
 
 use super::Context;
 use crate::command::Object;

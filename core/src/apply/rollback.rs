@@ -17,9 +17,9 @@ const TIMER_POSTPONEMENT_MS: u64 = 60_000;
 
 impl State {
     /// Applies a command like [`State::apply`], but catches the panic of a broken invariant, and
-    /// returns its message next to the result. After such a panic, the command is retried with due
-    /// timers postponed, and refused if it fails again. Each try runs on a copy-on-write clone of
-    /// the state, which a panic discards.
+    /// returns its message next to the result. After such a panic, the command is retried without
+    /// the work that accompanies every command (see `bypass_due_work`), and refused if it fails
+    /// again. Each try runs on a copy-on-write clone of the state, which a panic discards.
     pub fn apply_or_refuse(
         &mut self,
         index: LogIndex,
@@ -31,10 +31,10 @@ impl State {
             Ok(apply_result) => return (apply_result, None),
             Err(violation_message) => violation_message,
         };
-        // Retry without the due timers. Every command fires the timers that are due, so a faulty
-        // timer would cause all later commands to be refused.
+        // Every command fires the timers that are due, and advances the consistency check. So retry
+        // without that work: a fault in it would otherwise cause all later commands to be refused.
         let apply_result = self.try_change(|state| {
-            state.postpone_due_work(envelope.stamp.cluster_ms);
+            state.bypass_due_work(envelope.stamp.cluster_ms);
             state.apply(index, envelope, command)
         });
         let apply_result =
@@ -54,10 +54,10 @@ impl State {
         Ok(apply_result)
     }
 
-    /// Postpones the two kinds of work that run with every command. The due timers are delayed. The
-    /// consistency check's digest, which hashes a few more records with each command, skips the
+    /// Bypasses the two kinds of work that run with every command. The due timers are postponed.
+    /// The consistency check's digest, which hashes a few more records with each command, skips the
     /// rest of its current table.
-    fn postpone_due_work(&mut self, now_ms: u64) {
+    fn bypass_due_work(&mut self, now_ms: u64) {
         let now_ms = now_ms.max(self.now_ms());
         let due_timers: Vec<_> = std::iter::from_fn(|| self.timers.pop_due(now_ms)).collect();
         for timer in due_timers {

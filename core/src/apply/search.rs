@@ -46,9 +46,10 @@ impl State {
         for &task in policy.retried_trials.iter().flatten() {
             check_range("search.retry_trials", task, 0, array.tasks.first.saturating_sub(1))?;
         }
-        let count_field =
+        let blamed_field =
             if policy.retried_trials.is_some() { "search.retry_trials" } else { "search.samples" };
-        check_range(count_field, array.tasks.end(), 1, SEARCH_TRIALS_MAX)?;
+        let trial_count_with_base = array.tasks.end();
+        check_range(blamed_field, trial_count_with_base, 1, SEARCH_TRIALS_MAX)?;
         check_range("search.params", policy.trial_state_bytes, 0, SEARCH_BYTES_MAX)
     }
 

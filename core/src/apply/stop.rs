@@ -3,7 +3,8 @@
 //!
 //! The state machine decides when the wait for a checkpoint ends, because one rank reports the
 //! checkpoint for the whole gang. Nodes receive the maximum duration of the wait, and send the stop
-//! signal on their own after that.
+//! signal on their own after that. The durations that nodes receive are relative to
+//! `StopTimes::sent_at_ms`, which is updated whenever the nodes need new ones.
 
 use super::Context;
 use crate::command::{Object, Rejection, Reply, capability};
@@ -18,6 +19,7 @@ use yard_common::state::AssignmentState;
 
 /// Whether a stop is planned: the ranks are healthy, and the work resumes later.
 fn is_planned_stop(cause: ExitCause) -> bool {
+    // `Fault::Reclaim` covers drains, a cloud's notices, resizes and all preemptions.
     cause.fault() == Fault::Reclaim
         || matches!(cause, ExitCause::TimedOut | ExitCause::Suspended | ExitCause::Requeued)
 }
@@ -111,20 +113,21 @@ impl State {
         Reply::AffectedTaskCount(killed.count() as u32)
     }
 
-    /// Records when a stopping attempt is killed at the latest. Nodes never postpone a kill, so the
-    /// time only moves earlier.
+    /// Records the latest end of a stopping attempt's grace period in `kill_deadline_at_ms`. In
+    /// contrast, `StopTimes::kill_at_ms` is an optional limit, which may shorten that period. Nodes
+    /// never postpone a kill, so the recorded time only moves earlier.
     pub(super) fn record_kill_deadline(&mut self, id: AllocationId) {
         if self.feature_level < feature::GUARANTEES {
             return;
         }
         let allocation = &self.allocations[id];
         let grace_ms = allocation.grace_ms(self.jobs[allocation.job].compiled.grace_ms);
-        let kill_at_ms = match allocation.stop_times() {
+        let grace_end_at_ms = match allocation.stop_times() {
             Some(times) => times.signal_at_ms_max().saturating_add(times.grace_ms(grace_ms)),
             None => self.now_ms().saturating_add(grace_ms),
         };
         let kill_deadline_at_ms =
-            allocation.kill_deadline_at_ms.unwrap_or(u64::MAX).min(kill_at_ms);
+            allocation.kill_deadline_at_ms.unwrap_or(u64::MAX).min(grace_end_at_ms);
         self.allocations[id].kill_deadline_at_ms = Some(kill_deadline_at_ms);
     }
 
@@ -187,7 +190,8 @@ impl State {
     }
 
     /// Restarts the checkpoint wait after the job has reported that it is still writing the
-    /// checkpoint. The wait never lasts beyond `latest_expiry_at_ms`.
+    /// checkpoint. The wait never lasts beyond `latest_expiry_at_ms`. Nodes know only that maximum,
+    /// so they need no new durations.
     pub(super) fn extend_checkpoint_wait(&mut self, context: &Context, id: AllocationId) {
         let allocation = &self.allocations[id];
         let policy = self.jobs[allocation.job].compiled.checkpoint;

@@ -132,8 +132,8 @@ impl State {
         self.check_quota(Some(job), &new_quota_subjects, &new_quota_usage)?;
         let experiment = self.join_experiment(context, replacement)?;
         self.reset_wait_if_request_changes(id, replacement.queue, &compiled);
-        // The replacement is not suspended, and is held only if it sets `starts_held`. Remove the
-        // operator locks that no longer apply.
+        // The replacement is not suspended. It is on hold, as after `yard hold`, only if it sets
+        // `starts_held`. Remove the operator locks that no longer apply.
         self.unlock(id, Lockable::Suspension);
         if !compiled.starts_held {
             self.unlock(id, Lockable::Hold);
@@ -182,9 +182,9 @@ impl State {
         Ok(Reply::Job(id))
     }
 
-    /// If a replacement changes a job's queue or resource request, drops the job's promised holds.
-    /// If the new queue uses aging, also resets the job's waiting time. Without this, a job could
-    /// gain precedence by waiting with one request, and then use it for another.
+    /// If a replacement changes a job's queue or resource request, drops the scheduler's promises
+    /// to the job. If the new queue uses aging, also resets the job's waiting time. Without this, a
+    /// job could gain precedence by waiting with one request, and then use it for another.
     fn reset_wait_if_request_changes(&mut self, id: JobId, queue: QueueId, compiled: &CompiledJob) {
         let job = &self.jobs[id];
         if job.queue == queue && job.compiled.alternatives().eq(compiled.alternatives()) {

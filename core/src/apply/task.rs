@@ -1,5 +1,5 @@
-//! Task transitions, and their effects: on the job's queue position, state and completion, and on
-//! the arrays with a per-index dependency on that job.
+//! Task transitions, and their effects: on the job's state and completion, on the index of pending
+//! jobs, and on the arrays with a per-index dependency on that job.
 
 use super::Context;
 use crate::event::Event;
@@ -201,7 +201,7 @@ impl State {
         self.dependents.range(range).map(|((_, dependent), ())| *dependent).collect()
     }
 
-    /// Updates a job's queue position and state from its tasks.
+    /// Derives a job's state from its tasks. Lists the job as pending while it has a queued task.
     fn update_job_from_tasks(&mut self, context: &mut Context, id: JobId) {
         if self.jobs.get(id).is_some_and(|job| job.compiled.reports_progress()) {
             self.update_search(context, id);

@@ -37,9 +37,13 @@ impl State {
                 Timer::Stall(allocation) => self.on_stall_timer(context, allocation),
                 Timer::SlowChainTask(allocation) => self.on_chain_task_timer(context, allocation),
                 Timer::Repair(task) => self.on_repair_timer(context, task),
+                // A drained machine may now be deleted, even if it is still an arbiter. The
+                // autoscaler decides that, so the state only announces a change.
                 Timer::ArbiterRemovalTimeout(machine) => {
                     self.emit_changed_if_draining(context, machine)
                 }
+                // One machine has reported the resources of its machine type, and no second machine
+                // has confirmed them in time.
                 Timer::ShapeMeasurementExpiry(pool) => {
                     let should_discard_all = false;
                     self.discard_measurements(context, pool, should_discard_all);
@@ -175,8 +179,8 @@ impl State {
         }
     }
 
-    /// When a node's drain begins, takes back its unstarted tasks. At the drain's deadline, stops
-    /// its attempts.
+    /// When a node's drain begins, recalls the node's unstarted tasks, which return to their
+    /// queues. At the drain's deadline, stops the attempts on the node.
     fn on_drain_timer(&mut self, context: &mut Context, id: NodeId) {
         let Some(node) = self.nodes.get(id) else { return };
         let deadline_at_ms = node.drain.as_ref().and_then(|drain| drain.deadline_at_ms);

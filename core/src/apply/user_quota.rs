@@ -140,8 +140,9 @@ impl State {
         self.dependents.range((id, JobId(0))..=(id, JobId(u64::MAX))).next().is_some()
     }
 
-    /// Updates whether a finished job is in the list of evictable jobs: it is, unless an unfinished
-    /// job depends on it. Does nothing for an unfinished job.
+    /// Updates `evictable_jobs`, the candidates for eviction when finished jobs use too many bytes.
+    /// A finished job is a candidate unless an unfinished job depends on it. Does nothing for an
+    /// unfinished job, or below the feature level `USER_QUOTAS`, which introduced this limit.
     pub(super) fn update_job_evictability(&mut self, id: JobId) {
         let Some(job) = self.jobs.get(id).filter(|_| self.feature_level >= feature::USER_QUOTAS)
         else {
@@ -163,8 +164,8 @@ impl State {
         let surplus_count = if self.feature_level < feature::USER_QUOTAS {
             self.finished_jobs.len().saturating_sub(FINISHED_JOBS_MAX)
         } else {
-            // From the feature level `USER_QUOTAS` on, the number of finished jobs is not limited.
-            // The last loop below limits their bytes instead.
+            // From the feature level `USER_QUOTAS` on, `FINISHED_JOBS_MAX` does not apply. The last
+            // loop below limits the total weight of finished jobs instead.
             0
         };
         let oldest_jobs =

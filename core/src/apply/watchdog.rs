@@ -52,8 +52,11 @@ impl State {
             == Some((command.task, command.attempt))
     }
 
-    /// Records or clears a running attempt's hang. Users are notified when the attempt begins to
-    /// hang, and when its culprit is first known.
+    /// Records or clears a running attempt's hang.
+    ///
+    /// Hangs and stalls share the event `StallChanged`. It is emitted when a healthy attempt begins
+    /// to hang, when the attempt is healthy again, and when the culprit is first known. Healthy
+    /// here means neither hung nor stalled.
     fn set_hang(&mut self, context: &mut Context, id: AllocationId, hang: Option<Hang>) {
         let allocation = &mut self.allocations[id];
         let was_hung_or_stalled = allocation.hung_or_stalled_since_ms().is_some();
@@ -71,6 +74,7 @@ impl State {
     /// cannot report that the attempt makes progress again.
     fn stop_hung_attempt(&mut self, context: &mut Context, id: AllocationId) {
         if self.can_all_nodes_report(id, context.now_ms) {
+            // This cause covers both stalls and hangs.
             self.begin_stop(context, id, ExitCause::Stalled);
         }
     }

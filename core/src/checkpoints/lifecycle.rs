@@ -23,8 +23,9 @@ impl TaskCheckpoints {
         let resume_step = chosen.and_then(ManagedCheckpoint::step);
         let mut unavailable_step = self.lost_step;
         for checkpoint in &mut self.checkpoints {
-            let is_newer = checkpoint.was_bypassed || Some(checkpoint.number) > resume_number;
-            if checkpoint.is_safe && is_newer && checkpoint.step() > resume_step {
+            let is_bypassed_or_newer =
+                checkpoint.was_bypassed || Some(checkpoint.number) > resume_number;
+            if checkpoint.is_safe && is_bypassed_or_newer && checkpoint.step() > resume_step {
                 checkpoint.was_bypassed = true;
                 unavailable_step = unavailable_step.max(checkpoint.step());
             }
@@ -200,8 +201,8 @@ impl TaskCheckpoints {
         }
     }
 
-    /// Starts the capture of the latest report. Reports that arrive during a copy are skipped,
-    /// except for the last one.
+    /// Starts the capture of the latest report, unless a copy is in progress. Of the reports that
+    /// arrive during a copy, only the last is captured, once the copy has finished.
     fn start_capture(&mut self, state: &State) {
         let is_copy_in_progress = self.is_copy_in_progress(state);
         let Some(attempt) = &mut self.attempt else { return };

@@ -115,8 +115,8 @@ pub struct CurrentAttempt {
     /// nodes are notified only when it changes.
     #[n(9)]
     pub announced_status: SaveStatus,
-    /// The number of the checkpoint that the attempt starts from, if that checkpoint belongs to the
-    /// task that `checkpoint.from` names.
+    /// The number of another task's checkpoint that the attempt starts from. The job's
+    /// `checkpoint.from` names that task, the *source*.
     #[n(10)]
     pub source_number: Option<u64>,
 }
@@ -160,7 +160,8 @@ pub struct ManagedCheckpoint {
     /// Whether all parts are captured, and together have the files of every rank.
     #[n(4)]
     pub is_complete: bool,
-    /// Whether each part has had a second copy. This never becomes false again.
+    /// Whether the checkpoint has reached the state *safe*. This stays true even if a copy is lost
+    /// later.
     #[n(5)]
     pub is_safe: bool,
     /// Whether the last upload of one of its parts failed.
@@ -189,7 +190,8 @@ pub struct Part {
     /// The node that is fetching a replica.
     #[n(3)]
     pub replica_target: Option<NodeId>,
-    /// Whether the second copy is the durable one, because no other node could take a replica.
+    /// Whether the part gets no replica, because no other node could take one. Its upload to
+    /// durable storage then counts as the second copy.
     #[n(4)]
     pub skips_replica: bool,
     /// Where the durable copy is, if it exists.

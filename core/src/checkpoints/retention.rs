@@ -51,7 +51,8 @@ impl TaskCheckpoints {
         let newest_safe = self.newest_safe();
         let safe_step = newest_safe.and_then(ManagedCheckpoint::step);
         // A checkpoint was *bypassed* if it had no reachable copy, so that an attempt resumed from
-        // an older one. Its nodes may return before the job reaches its training step again.
+        // an older one. The nodes with its copies may return. So keep the most advanced bypassed
+        // checkpoint while its training step is ahead of the newest safe checkpoint's.
         let bypassed = self
             .checkpoints
             .iter()

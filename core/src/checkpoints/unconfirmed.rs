@@ -12,7 +12,7 @@ use std::collections::BTreeMap;
 use yard_common::image::Digest;
 
 /// The archives that a node was asked to replicate, but whose replicas the leader has not yet
-/// confirmed, with the duty `Keep` or `Upload`.
+/// confirmed. The leader confirms a replica by changing the archive's duty to `Keep` or `Upload`.
 #[derive(Debug, Default)]
 pub struct UnconfirmedReplicas {
     /// For each archive, since when the work has omitted it; `None` while it is listed.

@@ -40,7 +40,8 @@ pub struct ManagedAssignment {
     pub save_status: SaveStatus,
 }
 
-/// A request to capture a part. It stays in the list until the checkpoint is complete.
+/// A request to capture a part. It stays in the list until the checkpoint is *complete*: all parts
+/// are captured, and together have the files of every rank.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct CaptureRequest {
     /// The part.
@@ -145,17 +146,17 @@ pub struct Holder {
     pub port: u16,
 }
 
-/// Whether an assignment whose ranks have exited may delete its checkpoint directory.
+/// What an attempt still waits for before its assignments may delete their checkpoint directories.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub enum SaveStatus {
-    /// Some ranks of the attempt may still report a checkpoint.
+    /// Some ranks of the attempt still run, and may report a checkpoint.
     #[n(0)]
     Running,
     /// The last checkpoint is being copied.
     #[n(1)]
     Copying,
-    /// Nothing is left to wait for.
+    /// Nothing is left to wait for, so the directories may be deleted.
     #[n(2)]
     Done,
 }
@@ -166,7 +167,7 @@ pub struct ResumePlan {
     /// The checkpoint to resume from; `None` to start from the beginning.
     #[n(0)]
     pub checkpoint: Option<ResumePoint>,
-    /// The step of a newer checkpoint that was safe, but has no reachable copy.
+    /// The step of a newer checkpoint that was skipped: it was safe, but has no reachable copy.
     #[n(1)]
     pub unavailable_step: Option<u64>,
     /// Whether the chosen checkpoint has become unreadable since the attempt was placed. The

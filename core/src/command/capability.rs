@@ -29,8 +29,9 @@ pub fn is_volume_reachability(name: &str) -> bool {
     name.starts_with(VOLUME_PREFIX)
 }
 
-/// The name of the capability whose `details` list a node's extra addresses. A node reports one
-/// capability per subnet, which holds a single address. Any other address is an *extra* one.
+/// The name of the capability whose `details` list a node's *extra* addresses: those that are in
+/// none of its subnet capabilities. A subnet capability, such as `network.10.0.0.0/24`, holds only
+/// one of the node's addresses in that subnet.
 pub const EXTRA_ADDRESSES: &str = "network";
 
 /// Like [`EXTRA_ADDRESSES`], for a node with several interfaces in one subnet. Its `details` list
@@ -68,9 +69,10 @@ pub fn is_for_job_data(name: &str) -> bool {
 /// The feature level that a job needs if it requires this capability. Coordinators below that level
 /// cannot read the job fields that use the capability.
 ///
-/// The level is derived from the version that introduced the capability. Returns `None` for an
-/// unknown capability. Also returns `None` if that version is before 0.3.0 (the level `RESULTS`),
-/// because each of those versions introduced several levels.
+/// The level is derived from the version that introduced the capability. `None` means that no level
+/// can be derived, not that none is needed. That is so for an unknown capability. It is also so for
+/// a version before 0.3.0 (the level `RESULTS`): each of those introduced several levels, so the
+/// version does not identify one.
 pub(super) fn required_level(name: &str) -> Option<FeatureLevel> {
     let first_version = KNOWN_CAPABILITIES
         .iter()

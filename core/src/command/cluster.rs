@@ -54,8 +54,8 @@ pub enum ClusterCommand {
         #[n(1)]
         new_voters: Option<BTreeSet<MemberId>>,
     },
-    /// Requests to make a coordinator a voter. The coordinator must have joined. The request is
-    /// accepted even if the number of voters becomes even.
+    /// Requests to make a coordinator a voter. The coordinator must have joined. A cluster normally
+    /// has an odd number of voters, but this command does not enforce that.
     #[n(6)]
     PromoteToVoter(#[n(0)] MemberId),
     /// Marks a coordinator for permanent removal, which the leader carries out. The last voter

@@ -88,7 +88,8 @@ pub struct PoolConfig {
     /// the cluster's default. In a command, 0 restores the default.
     #[n(4)]
     pub fence_ms: Option<u64>,
-    /// The default isolation class of jobs; `None` for `fenced`.
+    /// The default isolation class of jobs. In the state, `None` means `fenced`. In a command, it
+    /// keeps the stored class.
     #[n(5)]
     pub isolation: Option<IsolationClass>,
     /// The default image of jobs. In a command, an empty string removes it.

@@ -176,7 +176,10 @@ pub struct JobAdjustment {
     #[n(2)]
     pub running_max: Option<u32>,
     /// `Some(true)` if the change may exceed the queue's maximums, and may delay the promised start
-    /// of another job. That requires an operator of the cluster. Never `Some(false)`.
+    /// of another job. That requires an operator of the cluster.
+    ///
+    /// This is a flag of the command, not a setting of the job. It is never `Some(false)`: the
+    /// `Option` only keeps the field out of the encoding of other adjustments.
     #[n(3)]
     pub force_marker: Option<bool>,
 }

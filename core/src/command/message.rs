@@ -13,9 +13,9 @@ impl Rejection {
 
     fn message(&self, name_of: impl Fn(Object) -> String) -> String {
         let display_name = |object: &Object| match object {
-            // `ConfigEntry` stands for any object without an id. Here it is a secret or a registry
-            // login, which is stored as a secret. The rejections in which it may be something else
-            // have their own messages below.
+            // `ConfigEntry` stands for any object without an id. `NotFound` and `AlreadyExists`
+            // have their own messages for it. In every other rejection, it is a secret or a
+            // registry login, which is stored as a secret.
             Object::ConfigEntry => "the secret".into(),
             Object::Member(id) => format!("coordinator {id}"),
             other_object => name_of(*other_object),

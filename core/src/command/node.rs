@@ -79,8 +79,9 @@ pub enum NodeCommand {
         /// The node. The actor is its agent or an operator.
         #[n(0)]
         node: NodeId,
-        /// The duration in milliseconds, at most `MAINTENANCE_MS_MAX`. If the agent sends 0, the
-        /// window ends. If an operator sends 0, the effect is that of
+        /// The duration in milliseconds, at most `MAINTENANCE_MS_MAX`. With 0, the agent ends the
+        /// window. An operator cannot end it, since only the agent knows whether ranks still rely
+        /// on it. An operator's 0 only lets work be placed on the node again, like
         /// [`NodeCommand::AgentReconnected`].
         #[n(1)]
         duration_ms: u64,
@@ -190,7 +191,8 @@ pub enum NodeCommand {
         /// Whether its incidents are forgotten.
         #[n(1)]
         forgets_incidents: bool,
-        /// Whether its agent accepts the present state of its network links as normal.
+        /// Whether its agent forgets the earlier state of its network links, and so accepts their
+        /// present state as normal.
         #[n(2)]
         forgets_links: bool,
     },

@@ -44,11 +44,11 @@ pub struct PathResult {
     pub since_wall_ms: u64,
 }
 
-/// A path that is absent on a node.
+/// The cause of a failed path check: a path that is absent on a node, or an empty directory.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct AbsentPath {
     /// The checked path, or an ancestor of it that is absent or empty. Everything below this path
-    /// is absent too.
+    /// counts as absent.
     #[n(0)]
     pub path: Box<str>,
     /// A human-readable explanation, such as `is empty`.

@@ -17,8 +17,8 @@ pub struct Plan {
     /// The attempts to stop.
     #[n(1)]
     pub stops: Vec<AttemptStop>,
-    /// Holds that replace those of all earlier plans. The scheduler does not use them: it leaves
-    /// this list empty, and puts the holds that must outlive a round in `promises`.
+    /// The scheduler always leaves this list empty, and uses `promises` instead. The field is part
+    /// of the log format: apply replaces `State::scheduler_holds` with it.
     #[n(2)]
     pub holds: Vec<SchedulerHold>,
     /// Additional nodes for running attempts; `None` if there are none.
@@ -106,7 +106,7 @@ pub struct AttemptStop {
     pub cause: ExitCause,
 }
 
-/// Nodes that the scheduler keeps for the later start of a waiting task.
+/// Nodes that are set aside for a waiting task. The scheduler creates none; see [`Plan::holds`].
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct SchedulerHold {
     /// The job.

@@ -60,8 +60,9 @@ pub struct Preconditions {
     /// The feature level that the command needs. If the command sets a field that older
     /// coordinators would ignore when decoding, this is the level that introduced the field.
     pub required_level: FeatureLevel,
-    /// Whether the command adds work or data, and so is refused while a coordinator's disk is
-    /// nearly full. Commands that only stop, remove or maintain something add none.
+    /// Whether the command counts as new work, and so is refused while a coordinator's disk is
+    /// nearly full. Commands that only stop, remove or maintain something do not count. Neither do
+    /// some that add a small record, such as a reservation, a budget or a session token.
     pub is_new_work: bool,
 }
 
@@ -353,6 +354,7 @@ fn required_level_of_volume(definition: &str) -> FeatureLevel {
     match Volume::read(definition) {
         Ok(volume) if volume.has_tuning_options() => feature::RESTORE_AND_ACCESS,
         Ok(volume) if volume.public || volume.kind == VolumeKind::Node => feature::FILE_SERVERS,
+        // `POOL_VOLUMES` is level 6.
         Ok(volume) if !volume.is_supported_before_level_6() => feature::POOL_VOLUMES,
         Ok(_) | Err(_) => feature::INITIAL,
     }
@@ -520,8 +522,8 @@ fn required_level_of_job(compiled: &CompiledJob) -> FeatureLevel {
     if compiled.has_image() {
         return feature::IMAGES;
     }
-    // An older leader would not wait for the job's own lease duration or for a checkpoint, and does
-    // not support spares or elastic sizes (`sizing`).
+    // An older leader would ignore the job's own lease duration, would stop the job without waiting
+    // for a checkpoint, and would ignore its spares and elastic size (`sizing`).
     if compiled.isolation.lease_ms.is_some()
         || compiled.checkpoint.is_some()
         || compiled.sizing.is_some()

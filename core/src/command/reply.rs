@@ -16,8 +16,9 @@ pub enum Reply {
     /// Success without a value.
     #[n(0)]
     Done,
-    /// The job that this request created, replaced or accessed. A retried submission gets the job
-    /// that its first try created.
+    /// The job that this request created or replaced, or that the user wants to interact with, as
+    /// in `yard exec`. A replaced job keeps its id. A retried submission gets the job that its
+    /// first try created.
     #[n(1)]
     Job(#[n(0)] JobId),
     /// The command created this object.

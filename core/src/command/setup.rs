@@ -37,15 +37,14 @@ pub struct SetupId {
     pub hash: u64,
 }
 
-/// The status of a setup on one node.
+/// The status of a setup on one node, which the API calls its *stage*.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 #[cbor(index_only)]
 pub enum SetupStage {
-    /// The script is running, or is rebooting the node. A retry after a failure is reported as
-    /// `Failed` while its script runs.
+    /// The script is running, or is rebooting the node.
     #[n(0)]
     Running,
-    /// The setup failed, and will be retried.
+    /// The setup failed, and will be retried. The status remains `Failed` while a retry runs.
     #[n(1)]
     Failed,
     /// The setup has succeeded since the node booted.

@@ -340,6 +340,7 @@ catalog! {
     maintenance_not_over()
         key "in maintenance: its ranks count on time that is not over"
         message "in maintenance, and cannot be marked Lost until the maintenance window ends";
+    // A node has announced its shutdown, and allows no time to stop its jobs first.
     zero_shutdown_time()
         key "0 ms; how long it may take to stop"
         message "the time to stop jobs must be more than 0s";

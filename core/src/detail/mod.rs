@@ -28,8 +28,8 @@ use yard_common::state::{JobState, NodeState, TaskState};
 /// text, so this value never changes.
 pub(crate) const QUOTED_CHARS_MAX: usize = 80;
 
-/// The hold reason of a job whose job file sets `hold`. It is part of the hashed state, so it must
-/// never change.
+/// The reason why a job is held from its submission: its job file sets `hold`. The text is part of
+/// the hashed state, so it must never change.
 pub(crate) const HOLD_REASON_SUBMITTED_HELD: &str = "submitted with hold";
 
 /// The drain reason of a node whose machine is being removed. It is part of the hashed state, so it

@@ -196,7 +196,7 @@ impl Group {
     }
 }
 
-/// `amount * numerator / denominator`, rounded down. The fraction is capped at one.
+/// `amount * numerator / denominator`, rounded down, but at most `amount`.
 fn fraction_of(amount: u64, numerator: u64, denominator: u64) -> u64 {
     let numerator = u128::from(numerator.min(denominator));
     let denominator = u128::from(denominator.max(1));

@@ -111,8 +111,8 @@ pub struct CompiledJob {
     /// `Some(true)` if the job has `auto_resume`, from its file or its queue. Never `Some(false)`.
     #[n(25)]
     pub auto_resume_marker: Option<bool>,
-    /// `Some(true)` if the job's own settings can make its preparation last until the timeout, as
-    /// a `prepare` command or an image can. Never `Some(false)`.
+    /// `Some(true)` if the job's preparation may be slow, as with a `prepare` command or an image.
+    /// Scheduling then allows it the whole `prepare_timeout_ms`. Never `Some(false)`.
     #[n(26)]
     pub slow_preparation_marker: Option<bool>,
 }
@@ -223,8 +223,8 @@ impl CompiledJob {
         self.shape.nodes_min() > 1
     }
 
-    /// Whether a task's outputs, and its writes to remote volumes, are saved before its exit is
-    /// reported.
+    /// Whether a task's exit is reported only after its outputs have been collected, and its writes
+    /// to remote volumes have been uploaded.
     #[must_use]
     pub fn saves_results(&self) -> bool {
         let mut required_capabilities = self.shape.selector.required_capabilities.iter().flatten();
@@ -487,7 +487,9 @@ pub struct IsolationPolicy {
     /// The isolation class.
     #[n(0)]
     pub class: IsolationClass,
-    /// The lease duration in milliseconds; `None` for the pool's.
+    /// The job's own lease duration (`isolation.lease`), in milliseconds; `None` for the pool's. It
+    /// does not change the node's lease. If it is longer, the job's ranks survive a partition for
+    /// longer, by the difference.
     #[n(1)]
     pub lease_ms: Option<u64>,
 }

@@ -15,7 +15,8 @@ impl TaskShape {
         self.groups.iter().any(|group| group.gpus.count != GpuQuantity::None)
     }
 
-    /// The GPUs of the smallest gang, in ten-thousandths of a GPU.
+    /// The task's GPUs when each group has its minimum number of nodes, in ten-thousandths of a
+    /// GPU.
     #[must_use]
     pub fn gpu_parts_min(&self) -> u64 {
         self.groups.iter().map(|group| group.gpus.parts() * u64::from(group.nodes_min)).sum()
@@ -78,7 +79,10 @@ impl CompiledJob {
         self.grace_ms.saturating_add(self.checkpoint_wait_ms_max() + self.saving_duration_ms())
     }
 
-    /// The time that is allowed from an attempt's placement to its start, in milliseconds.
+    /// The time that is allowed from an attempt's placement to its start, in milliseconds. A job
+    /// that may prepare slowly, such as one with an image or a `prepare` command, gets its whole
+    /// preparation timeout. A job that only has data to copy to its nodes gets time for that
+    /// transfer. Any other job gets none.
     fn preparation_ms(&self) -> u64 {
         if self.slow_preparation_marker.is_some() && !mutant!("preparation_not_counted") {
             self.prepare_timeout_ms.saturating_add(READY_TIMEOUT_SLACK_MS)
@@ -98,7 +102,7 @@ impl CompiledJob {
     }
 
     /// Like [`CompiledJob::occupancy_ms_max`], for clusters below the feature level `GUARANTEES`:
-    /// `checkpoint.max_grace` does not count.
+    /// the wait for a checkpoint counts as its `wait_ms`, even if `total_wait_ms_max` is longer.
     pub(crate) fn legacy_occupancy_ms_max(&self) -> Option<u64> {
         let first_wait_ms = self.checkpoint.map_or(0, |checkpoint| checkpoint.wait_ms);
         let without_wait_ms = self.occupancy_ms_max()? - self.checkpoint_wait_ms_max();

@@ -92,10 +92,10 @@ fn needs_params_variable(spec: &JobSpec) -> bool {
         && texts.any(|text| text.contains(yard_common::spec::parameter::PARAMS_VARIABLE))
 }
 
-/// Whether each task of an array gets its own directory below `checkpoint.dir`. This applies only
-/// with `checkpoint.mode: simple`. The field `checkpoint.per_task` then decides. Its default is
-/// true, unless the command builds a per-task path itself: such a job must keep finding its
-/// existing checkpoints.
+/// Whether an array with `checkpoint.mode: simple` gives each task its own directory below
+/// `checkpoint.dir`. The other modes do not need this capability, so the result is false for them.
+/// The field `checkpoint.per_task` decides. Its default is true, unless the command builds a
+/// per-task path itself: such a job must keep finding its existing checkpoints.
 fn has_task_directories(spec: &JobSpec) -> bool {
     let is_array = spec.is_array();
     let contains_task_path = |text: &str| {

@@ -76,8 +76,7 @@ pub fn compile(
     let gpu_settings = &gang.resources(spec).gpus;
     // If the job's own command starts the ranks of other nodes, it needs the network devices of the
     // whole gang.
-    let network_for_command =
-        gang.network.filter(|_| start_mode == StartMode::FirstRank && gang.nodes.len() > 1);
+    let starts_remote_ranks = start_mode == StartMode::FirstRank && gang.nodes.len() > 1;
     let stall_threshold = spec.stall.warn.or(spec.stall.kill);
     Ok(LaunchSpec {
         start_mode,
@@ -114,7 +113,7 @@ pub fn compile(
         locality: None,
         image: spec.container_image().map(|image| Box::new(image.into())),
         interface: spec.launch_options.interface.as_ref().map(|name| name.as_str().into()),
-        gang_devices: network_for_command.map(Network::devices),
+        gang_devices: gang.network.filter(|_| starts_remote_ranks).map(Network::devices),
         metrics: spec.metrics.as_ref().map(|metric_sources| Box::new(metric_sources.into())),
         tracker: spec.tracker.map(compile_tracker),
         trial: search_and_batch::trial_spec(spec),
@@ -158,9 +157,9 @@ fn compile_stop_settings(stop: &policy::Stop) -> StopSettings {
     }
 }
 
-/// The causes in the job's retry rules that are an exit code, a signal or a failure to start the
-/// process. Other causes are omitted: agents do not need them, and an older agent might not be able
-/// to decode a newer cause.
+/// The failures that the job expects, in that it has retry rules for them: exit codes, signals and
+/// failures to start the process. The other causes in those rules are omitted: agents do not need
+/// them, and an older agent might not be able to decode a newer cause.
 fn expected_exits(spec: &JobSpec) -> Vec<CausePattern> {
     let causes = spec.retry.on.rules().iter().map(|rule| CausePattern::from(rule.cause));
     let is_process_exit = |cause: &CausePattern| {

@@ -22,6 +22,9 @@ pub(super) const DEEPSPEED: Launcher = Launcher {
 ///
 /// - `$next`: the real `deepspeed` program
 /// - `$each`: the number of processes to start on this node
+///
+/// Each node's one rank is its `deepspeed` program. So `$YARD_WORLD_SIZE` is the number of nodes,
+/// and `$YARD_RANK` is this node's index.
 const WRAPPER_SCRIPT: &str = r#"hosts=$YARD_JOB_TEMP/deepspeed.hosts
 node=0
 while [ "$node" -lt "$YARD_WORLD_SIZE" ]; do

@@ -15,9 +15,9 @@ pub struct Finding {
 }
 
 impl Finding {
-    /// A special value for the local rank in a request for a node's prepare log: it requests the
-    /// findings file instead. An older agent ignores the rank, and answers with the prepare log,
-    /// which has no findings.
+    /// A prepare log belongs to no rank, so a request for it uses the local rank field to select a
+    /// file. This value selects the findings file instead of the log. An older agent ignores the
+    /// field, and answers with the prepare log, which has no findings.
     pub const FINDINGS_FILE_LOCAL_RANK: u32 = 1;
 
     /// The checkpoint signal was not sent: no process of the job has a handler for it, so it would

@@ -58,8 +58,9 @@ pub enum RegistryCredentialSource {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 #[cbor(index_only)]
 pub enum PullPolicy {
-    /// Query the registry, even if the node has the image. If the registry is unreachable, use the
-    /// digest that it returned last. A job file calls this `missing`.
+    /// Query the registry for the digest, even if the node has the image. If the registry is
+    /// unreachable, use the digest that it returned last. A job file calls this `missing`; only the
+    /// layers that the node lacks are downloaded.
     #[n(0)]
     PreferRegistry,
     /// Query the registry, and fail if it is unreachable.

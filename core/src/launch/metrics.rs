@@ -38,7 +38,7 @@ impl From<&metrics::Metrics> for MetricSources {
 /// An external experiment tracker. All attempts of a task report to the same run in it.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Tracker {
-    /// The tracker's name in the job file.
+    /// The kind of tracker, as the job file names it: `wandb` or `mlflow`.
     #[n(0)]
     pub name: Box<str>,
     /// An identifier of the cluster, which distinguishes its runs from those of other clusters.

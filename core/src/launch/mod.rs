@@ -261,8 +261,8 @@ impl LauncherSettings {
     }
 
     /// Sets `OMP_NUM_THREADS` for a command that starts one process per GPU, so that these
-    /// processes divide the node's allocated CPUs among them. The variable's default value would
-    /// give all of those CPUs to each process.
+    /// processes divide the node's allocated CPUs among them. Otherwise each would inherit the
+    /// value that the shim sets for the whole command, which covers all of those CPUs.
     fn with_threads_per_process(self, spec: &JobSpec, gang: &Gang<'_>) -> LauncherSettings {
         let process_count = match gang.resources(spec).gpu_request().count {
             GpuQuantity::Whole(gpus) | GpuQuantity::Mig(_, gpus) => gpus.max(1),

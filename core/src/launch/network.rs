@@ -272,7 +272,8 @@ impl<'a> SharedSubnet<'a> {
         (Reverse(has_rdma), Reverse(speed_mbit), Reverse(self.has_agent_addresses), first_address)
     }
 
-    /// Whether two subnets on different interfaces are equally good, apart from their addresses.
+    /// Whether two subnets are on different interfaces, and equally good: their sort keys are equal
+    /// except for the final tie-breaker, the first node's address.
     fn ties_with(&self, other: &SharedSubnet<'_>) -> bool {
         let interface_names = |subnet: &SharedSubnet<'_>| -> Vec<Box<str>> {
             subnet.interfaces.iter().map(|interface| interface.name.clone()).collect()

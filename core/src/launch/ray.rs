@@ -22,8 +22,8 @@ const HEAD_FLAGS_THEN_COMMAND: &str = "--head --node-ip-address \"$YARD_MASTER_A
 /// Flags for the worker nodes.
 const WORKER_FLAGS: &str = "--address \"$RAY_ADDRESS\" --block";
 
-/// The default size of Ray's object store, in thousandths of the job's memory. This value and the
-/// following limits are copied from Ray's `ray_constants.py`.
+/// The default size of Ray's object store, in thousandths of the assignment's memory. This value
+/// and the following limits are copied from Ray's `ray_constants.py`.
 const STORE_MEMORY_PERMILLE: u64 = 300;
 const STORE_BYTES_MIN: u64 = 75 << 20;
 const STORE_BYTES_MAX: u64 = 200_000_000_000;
@@ -57,9 +57,9 @@ fn build_settings(spec: &JobSpec, gang: &Gang<'_>) -> LauncherSettings {
     }
 }
 
-/// The shell commands that precede `ray start`, and the flags that limit Ray to the job's memory.
-/// By default, Ray assumes the node's whole memory, so the job would be killed before Ray spills
-/// objects to disk.
+/// The shell commands that precede `ray start`, and the flags that limit Ray to the assignment's
+/// memory. By default, Ray assumes the node's whole memory, so the job would be killed before Ray
+/// spills objects to disk.
 fn memory_settings(spec: &JobSpec, memory_bytes: u64) -> (String, String) {
     if memory_bytes == 0 {
         return (String::new(), String::new());

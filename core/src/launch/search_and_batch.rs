@@ -122,19 +122,21 @@ pub fn with_trial_parameters(
     launch.env.extend(json.map(|json| Variable::new(PARAMS_VARIABLE, json)));
     let templates = parameter_arguments(spec);
     let arguments = &mut launch.program.arguments;
-    // The arguments of the job's program end with one template per parameter. A template is
-    // replaced below if the type of its value matters. The templates are missing if this node runs
-    // a launcher's program instead of the job's.
+    // The arguments of the job's program end with one template per parameter. The templates are
+    // missing if this node runs a launcher's program instead of the job's.
     if arguments.ends_with(&templates) {
         arguments.truncate(arguments.len() - templates.len());
         for ((param, (name, value)), template) in
             search.params.iter().zip(&named_values).zip(templates)
         {
-            if param.typed_values.is_empty() && search.pass != Pass::Argparse {
-                arguments.push(template);
-            } else {
+            // A template passes the stored text unchanged. That is enough unless the parameter
+            // stores explicit types, or the arguments depend on the type, as for argparse.
+            let has_explicit_types = !param.typed_values.is_empty();
+            if has_explicit_types || search.pass == Pass::Argparse {
                 let words = value.to_arguments(name, search.pass);
                 arguments.extend(words.into_iter().map(|word| Argument::Text(word.into())));
+            } else {
+                arguments.push(template);
             }
         }
     }

@@ -114,7 +114,7 @@ pub struct LaunchSpec {
     #[n(30)]
     pub interface: Option<Box<str>>,
     /// The network devices of the whole gang, named as in UCX, the communication library that MPI
-    /// uses. Present only if the job's own command starts the ranks.
+    /// uses. Present only for a gang of several nodes with [`StartMode::FirstRank`].
     #[n(31)]
     pub gang_devices: Option<Vec<Box<str>>>,
     /// The logs and files from which the job's metrics are read.
@@ -424,7 +424,8 @@ pub struct CheckpointSettings {
     #[n(4)]
     #[cbor(default)]
     pub is_published_mode: bool,
-    /// Whether the cluster accepts checkpoint reports.
+    /// Whether the cluster accepts the job's checkpoint reports. It does unless the job was
+    /// submitted below the feature level `RECOVERY`.
     #[n(5)]
     #[cbor(default)]
     pub are_reports_accepted: bool,

@@ -16,10 +16,10 @@ pub fn workspace_volume(state: &State, workspace: WorkspaceId, name: &str) -> Op
     let volume = Volume::read(&state.volumes.get(volume_id)?.definition).ok()?;
     let mut mount_spec = to_mount_spec(workspace, &volume);
     if volume.kind == VolumeKind::Node {
-        // A node that can reach a volume reports the volume's *reachability capability*.
-        // `to_mount_spec` has derived that capability's name from the options, among other fields.
-        // The export name is added only now, so that volumes with the same definition share the
-        // capability.
+        // Add the name under which the file server exports the volume. This must follow
+        // `to_mount_spec`, which derives a capability from the options: the one that nodes report
+        // if they can reach the volume. Volumes with the same definition must share that
+        // capability, although their export names differ.
         mount_spec.options.push((EXPORT_OPTION.into(), export_name(name, volume_id)));
     }
     Some(mount_spec)

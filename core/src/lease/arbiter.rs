@@ -17,12 +17,11 @@
 //! ```
 //!
 //! A poll is a vote among the node and its arbiters, in which the node votes for itself. The node
-//! needs more than half of the votes to win ([`wins_poll`]), and is marked `Lost` only after half
-//! of the poll's participants have promised not to vouch
-//! ([`is_outvoted`](super::ArbiterSets::is_outvoted)). Those promises rule out a majority, so the
-//! node wins no poll that begins after its loss is committed. The ranks of a lost node are
-//! therefore killed within a fence time of that commit, whichever links and nodes have failed. No
-//! clocks are compared.
+//! needs more than half of the votes to win, so at least half of its arbiters must vouch
+//! ([`wins_poll`]). It is marked `Lost` only after more than half of its arbiters have promised not
+//! to vouch ([`is_outvoted`](super::ArbiterSets::is_outvoted)). So the node wins no poll that
+//! begins after its loss is committed. The ranks of a lost node are therefore killed within a fence
+//! time of that commit, whichever links and nodes have failed. No clocks are compared.
 
 use super::arbiter_set::{ArbiterSetId, choose_arbiters, wins_poll};
 use crate::limits::{ARBITER_PROMISES_MAX, LABEL_BYTES_MAX, POLL_PARTICIPANTS_MAX};

@@ -56,8 +56,8 @@ impl ArbiterTracker {
         }
     }
 
-    /// Whether so many of a node's arbiters have promised not to vouch for this lease that the
-    /// remaining ones are too few to vouch for the node, whichever arbiter set it uses.
+    /// Whether the lease's node would be outvoted in any poll of its arbiters, whichever arbiter
+    /// set it uses. An arbiter votes against the node if it has promised not to vouch for `lease`.
     pub(crate) fn is_outvoted(&self, state: &State, lease: NodeLease) -> bool {
         let (node, _) = lease;
         state.arbiter_sets.is_outvoted(node, |arbiter| {

@@ -7,9 +7,9 @@ use yard_common::heartbeat;
 use yard_common::id::PoolId;
 use yard_common::limits::LEASE_MS_DEFAULT;
 
-/// The longest lease that coordinators allow is computed for this multiple of the number of nodes
-/// that have joined. So they allow a longer lease well before any node requests it, and a
-/// coordinator that lags does not refuse that request.
+/// Even if their configured limit is lower, coordinators allow the lease that suits a fleet this
+/// many times as large as the number of nodes that have joined. So they allow a longer lease well
+/// before any node requests it, and a coordinator that lags does not refuse that request.
 const FLEET_GROWTH_FACTOR: usize = 2;
 
 impl State {

@@ -4,7 +4,7 @@
 //! A node without a lease *polls* its arbiters, and wins the poll if at least half of them vouch
 //! for it. Its arbiters are chosen from an *arbiter set*, which the leader replaces as the fleet
 //! changes. A job may have a *job lease* of its own, which is longer than its node's lease. A node
-//! is in *maintenance* during a planned stop of its agent.
+//! is in *maintenance* during a planned stop of its agent. To *evict* a node is to mark it `Lost`.
 
 use crate::command::{ClusterCommand, NodeCommand};
 use crate::lease::arbiter_tracker::ArbiterTracker;
@@ -297,8 +297,9 @@ impl FailureDetector {
         let is_reachable = |arbiter| {
             state.nodes.get(arbiter).is_some() && !self.unreachable_since_ms.contains_key(&arbiter)
         };
-        // Only reachable arbiters can promise. If the node could win its poll even with all of them
-        // against it, the unreachable ones may keep its ranks running, so the leader must wait.
+        // A node is *outvoted* if so many arbiters refuse to vouch that it cannot win its poll.
+        // Only reachable arbiters can promise to refuse. If even all of them would not outvote the
+        // node, the unreachable ones may keep its ranks running, so the leader must wait.
         if needs_arbiters && !state.arbiter_sets.is_outvoted(id, is_reachable) {
             expired_lease.arbiters_unreachable_at_ms = Some(now_ms);
             verdict.nodes_awaiting_arbiters.push(id);
@@ -314,10 +315,11 @@ impl FailureDetector {
         {
             return;
         }
-        let fence_started_at_ms =
+        let fence_time_started_at_ms =
             expired_lease.arbiters_unreachable_at_ms.unwrap_or(expired_lease.detected_at_ms);
         if needs_arbiters {
             ArbiterTracker::add_promise_requests(state, (id, lease), &mut verdict.arbiter_requests);
+            // Wait until enough arbiters have actually promised.
             if !self.arbiter_tracker.is_outvoted(state, (id, lease)) {
                 return;
             }
@@ -325,8 +327,8 @@ impl FailureDetector {
         // The eviction limit protects running ranks. They are dead one fence time after the last
         // renewal or won poll, so the limit no longer applies then.
         let fence_ms = state.fence_ms(node.pool, state.membership.has_single_voter());
-        let is_eviction_limited =
-            state.is_subject_to_eviction_limit(node) && now_ms < fence_started_at_ms + fence_ms;
+        let is_eviction_limited = state.is_subject_to_eviction_limit(node)
+            && now_ms < fence_time_started_at_ms + fence_ms;
         if is_eviction_limited && !self.try_admit_eviction(state, id, now_ms) {
             verdict.nodes_deferred_by_eviction_limit.push(id);
         } else {

@@ -372,9 +372,10 @@ impl LeaseGrantor {
                 remaining_wait_ms: (wait_ends_at_ms - now_ms).saturating_add(1),
             };
         }
-        // If the node's last renewal was refused, the node may be about to switch to the next
-        // lease. A promise before its first renewal of that lease would force yet another lease,
-        // and so on forever.
+        // A new promise also waits for `no_promise_until_ms`, which even a refused renewal extends.
+        // A node that is refused because of a promise switches to its next lease. If that lease got
+        // a promise before the node could renew it, the node would have to switch again, and so on
+        // forever.
         let no_new_promise_until_ms =
             wait_ends_at_ms.max(record.no_promise_until_ms).saturating_add(excused_ms);
         match record.promise {
@@ -458,10 +459,10 @@ impl LeaseGrantor {
         self.appended_membership == self.membership.id
     }
 
-    /// The time after which this coordinator may promise. By then, all acknowledgments on which the
-    /// node could rely have expired: recorded ones, those from before this coordinator's start, and
-    /// those under a replaced membership. The node has also had time to renew after this
-    /// coordinator's last stall.
+    /// No promise is sent until this time, and a new promise may have to wait longer. By this time,
+    /// all acknowledgments on which the node could rely have expired: recorded ones, those from
+    /// before this coordinator's start, and those under a replaced membership. The node has also
+    /// had time to renew after this coordinator's last stall.
     fn promise_wait_ends_at_ms(&self, node: NodeId) -> u64 {
         let record = self.nodes.get(&node);
         let relied_on_until_ms = record.and_then(|record| record.relied_on_until_ms);

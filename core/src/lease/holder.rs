@@ -1,8 +1,8 @@
 //! The lease holder of a node: computes until when the node may rely on its lease.
 //!
-//! There is one deadline for each kind of isolation ([`DeadlineKind`]). The *strict* deadline is
-//! the expiry of the lease itself. The `fenced` and `tolerant` deadlines are when the node kills
-//! ranks with that isolation.
+//! There is one deadline for each kind of isolation ([`DeadlineKind`]), at which the node kills the
+//! ranks with that isolation. The `strict` deadline is the expiry of the lease itself. The `fenced`
+//! and `tolerant` deadlines may be later.
 
 use crate::agent::LeaseDeadlines;
 use crate::lease::arbiter::{ArbiterPoll, ArbiterTerms};
@@ -246,9 +246,11 @@ impl LeaseHolder {
     }
 
     /// Changes the duration of the current lease. Acknowledgments of earlier renewals stop
-    /// counting, since coordinators granted those for the old duration. An acknowledgment
-    /// identifies its renewal only by the send time, so this call does nothing if a renewal was
-    /// sent in the same millisecond.
+    /// counting, since coordinators granted those for the old duration.
+    ///
+    /// Does nothing if a renewal was already sent at `now_ms`. An acknowledgment identifies its
+    /// renewal only by the send time, so one for the old duration could be mistaken for one for the
+    /// new duration. The agent calls this before each renewal, so the change is only delayed.
     pub fn set_times(&mut self, times: LeaseTimes, now_ms: u64) {
         if times != self.base_times && !self.send_times_ms.contains(&now_ms) {
             self.restart_tallies(times);

@@ -7,9 +7,11 @@ use crate::limits::{FENCE_MS_DEFAULT, SINGLE_VOTER_FENCE_MS, TOLERANT_ISOLATION_
 use crate::state::{Node, State};
 use yard_common::id::{PoolId, QueueId};
 
-/// The shortest fence time, as a multiple of the longest lease of any pool. An arbiter vouches for
-/// a node only once the arbiter's own lease has expired. The fence time must then still let the
-/// node poll its arbiters more than once before the node's ranks get their stop signal.
+/// The shortest fence time, as a multiple of the longest lease of any pool. When the coordinators
+/// are down, a node's ranks get their stop signal near the end of the fence time, unless its
+/// arbiters vouch for it first. An arbiter vouches only after its own lease has expired, which
+/// takes up to one lease. The other two leases leave time for more than one poll before the stop
+/// signal.
 const LEASES_PER_FENCE_MIN: u64 = 3;
 
 impl IsolationPolicy {
@@ -107,7 +109,8 @@ impl State {
         let excesses_ms =
             self.isolations_on(node).map(|isolation| isolation.lease_excess_ms(LEASE_MS_MIN));
         let excess_ms = excesses_ms.max().unwrap_or(0);
-        // Three times the drift covers both clocks, as in `LeaseTimes::promise_wait_ms_for`.
+        // Together, the two clocks can differ by slightly more than twice the drift. Round that
+        // factor up to 3, as in `LeaseTimes::promise_wait_ms_for`.
         let drift_slack_ms = (excess_ms * 3 * DRIFT_PPM).div_ceil(1_000_000);
         excess_ms + drift_slack_ms
     }

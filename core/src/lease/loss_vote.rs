@@ -37,8 +37,8 @@ pub enum VoteOutcome {
     Undecided,
     /// The node is lost.
     Lost(MarkLost),
-    /// Some coordinators have promised, but the node is alive. Their promises remain, but the node
-    /// gets a new lease, which they do not cover. So it can renew with all coordinators again.
+    /// Some coordinators have promised, but the node is alive. The node gets a new lease, which it
+    /// can renew with all coordinators, because their promises cover only the old lease.
     LiftPromises(LiftPromises),
 }
 
@@ -162,10 +162,10 @@ mod tests {
     }
 
     #[test]
-    fn a_promise_is_lifted_once_the_node_is_reachable() {
+    fn a_reachable_node_gets_a_new_lease_after_a_promise() {
         let mut vote = LossVote::new(NODE, LEASE, three_voters());
         vote.on_not_promised(MemberId(2), 400);
-        assert_eq!(vote.outcome(), VoteOutcome::Undecided, "nothing to lift");
+        assert_eq!(vote.outcome(), VoteOutcome::Undecided, "no coordinator has promised");
         vote.on_promise(&promise(1));
         assert_eq!(
             vote.outcome(),

@@ -77,7 +77,7 @@ impl State {
         Some(blocker)
     }
 
-    /// The nodes that are not `Up`, whether or not they are marked `Lost`.
+    /// The nodes that are `Suspect` or `Lost`. The state has no record of a `Removed` node.
     pub fn unreachable_nodes(&self) -> impl Iterator<Item = (NodeId, &Node)> {
         self.nodes.iter().filter(|(_, node)| node.state != NodeState::Up)
     }

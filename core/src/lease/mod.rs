@@ -4,10 +4,12 @@
 //! Each receives the time from the boot clock of its own machine. None compares the clocks of two
 //! machines; only their *rates* are trusted, to within [`DRIFT_PPM`](times::DRIFT_PPM).
 //!
-//! Below, L is the lease duration, K the time to kill a node's ranks, and e the clock drift. The
-//! *holder* is the node's side of the protocol. A *promise* is a coordinator's durable commitment
-//! never again to acknowledge a renewal of one particular lease. `strict` and `fenced` are
-//! isolation classes of jobs. The leader ends a lease with one of two commands, [`MarkLost`] or
+//! Below, L is the lease duration, K the time to kill a node's ranks, and e the largest relative
+//! error of a clock's rate.
+//!
+//! The *holder* is the node's side of the protocol. A *promise* is a coordinator's durable
+//! commitment never again to acknowledge a renewal of one particular lease. `strict` and `fenced`
+//! are isolation classes of jobs. The leader ends a lease with one of two commands, [`MarkLost`] or
 //! [`LiftPromises`]. ([`ArbiterTerms`] are a node's arbiter settings, and are unrelated to Raft's
 //! terms.)
 //!
@@ -24,9 +26,11 @@
 //!        |                                   |  writes and syncs the promise |
 //!        |--- Renewal ---------------------->|---- Promise(membership) ----->|  majority promised:
 //!        |<-- RenewalRefusal::Promised ------|                               |  commits MarkLost
-//!        |                                   |<--- either command applied ---|  node seen again:
-//!        |<-- the next lease ------------------------------------------------|  commits
+//!        |                                   |                               |  node seen again:
+//!        |                                   |                               |  commits
 //!        |                                   |                               |  LiftPromises
+//!        |                                   |<-- MarkLost or LiftPromises --|
+//!        |<-- the next lease ------------------------------------------------|
 //! ```
 //!
 //! Renewals do not involve the leader, so neither a leader change nor the failure of a minority of
@@ -109,8 +113,8 @@
 //!    as they are applied, in log order.
 //! 5. Commit the commands that `FailureDetector::evaluate` returns. Apply must call
 //!    [`MarkLost::next_lease`] and [`LiftPromises::next_lease`].
-//! 6. After a restart, request no promise from the grantor until it has been given the highest
-//!    lease limit that it may have had before (`LeaseGrantor::raise_lease_limit`).
+//! 6. After a restart, request no promise from the grantor until it has been given the longest
+//!    lease duration that it may have granted before (`LeaseGrantor::raise_lease_limit`).
 //!
 //! `core/tests/suite/lease_model` checks the rules in every state of small clusters, and
 //! `core/tests/suite/lease_random` under random schedules. Both also check that weakening any rule

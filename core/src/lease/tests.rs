@@ -293,13 +293,14 @@ fn the_wait_covers_the_lease_duration_that_the_holder_requested() {
 }
 
 #[test]
-fn no_promise_is_made_for_a_new_lease_before_the_node_can_renew_it() {
+fn a_refused_renewal_of_the_old_lease_delays_a_promise_for_the_new_one() {
     let mut grantor = grantor();
     let pending_promise =
         expect_pending_promise(grantor.on_promise_request(NODE, LEASE, PROMISE_WAIT_MS + 1));
     grantor.confirm_durable(pending_promise);
     assert_eq!(grantor.on_renewal(&renewal(9_000), 9_000), Err(RenewalRefusal::Promised));
     grantor.on_lease_applied(NODE, LeaseId(3));
+    // The grantor waits for one lease duration from the refused renewal at 9,000 ms.
     let response = grantor.on_promise_request(NODE, LeaseId(3), 12_000);
     assert_eq!(
         response,
@@ -424,7 +425,7 @@ fn a_coordinator_stall_does_not_make_an_unreachable_node_reachable() {
 }
 
 #[test]
-fn an_ack_after_the_lease_has_expired_extends_the_fenced_deadline_but_not_the_lease() {
+fn acks_of_an_old_renewal_extend_the_fenced_deadline_although_its_lease_has_expired() {
     let three_voters = membership(1, &[1, 2, 3]);
     let mut holder = holder_with_renewals(&[1_000, 9_000]);
     assert!(holder.on_ack(&ack(1, 1_000, &three_voters)));
@@ -461,7 +462,7 @@ fn overload_delays_a_promise_but_does_not_prevent_it() {
 }
 
 #[test]
-fn a_node_is_not_suspect_while_the_coordinator_is_overloaded() {
+fn the_adjusted_heartbeat_age_excludes_the_coordinators_overload() {
     let mut grantor = grantor();
     grantor.on_renewal(&renewal(0), 10_000).unwrap();
     grantor.record_own_delay(5_000, 15_500);

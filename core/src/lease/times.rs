@@ -1,10 +1,9 @@
 //! How long a lease lasts, and how long a coordinator waits before it promises not to renew it.
 //!
-//! Invariant of [`LeaseTimes`]: even if a coordinator's clock runs fast by [`DRIFT_PPM`] (`e`) and
-//! that of the node which holds the lease runs slow by as much, the coordinator's wait outlasts the
-//! lease and the time to kill the ranks: `wait / (1 + e) >= lease / (1 - e) + kill`. The
-//! constructor checks this in exact integers. The wait is `lease + kill` plus the *clock slack*,
-//! which is `3e * lease`.
+//! Invariant of [`LeaseTimes`]: a coordinator's wait outlasts the lease and the time to kill the
+//! ranks. This holds even if the coordinator's clock runs fast and the node's clock runs slow, each
+//! by [`DRIFT_PPM`] (`e`): `wait / (1 + e) >= lease / (1 - e) + kill`. The constructor checks this
+//! in exact integers. The wait is `lease + kill` plus the *clock slack*, which is `3e * lease`.
 
 use super::membership::Membership;
 use crate::limits::{
@@ -97,8 +96,9 @@ pub enum LeaseTimesError {
         out_of_range(*.value_ms, *.min_ms, DURATION_MS_MAX)
     )]
     SelfKillTime {
-        /// The invalid time: `fenced_ms` (the fence time), `fenced_alone_ms` (the fence time with a
-        /// single coordinator) or `tolerant_ms` (the self-kill time of `tolerant` ranks).
+        /// The label that the message uses for the invalid time: `fenced_ms` (the fence time),
+        /// `fenced_alone_ms` (the fence time with a single coordinator) or `tolerant_ms` (the
+        /// self-kill time of `tolerant` ranks).
         field: &'static str,
         /// The refused value.
         value_ms: u64,
@@ -187,7 +187,7 @@ impl LeaseTimes {
         single_voter_fence_ms: u64,
         tolerant_self_kill_ms: u64,
     ) -> Result<Self, LeaseTimesError> {
-        // Each entry is (the field's name in error messages, its value, its minimum).
+        // Each entry is (a time's label in error messages, its value, its minimum).
         let checks = [
             ("fenced_ms", fence_ms, self.lease_ms),
             ("fenced_alone_ms", single_voter_fence_ms, fence_ms),

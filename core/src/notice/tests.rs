@@ -1,7 +1,8 @@
 //! Tests of a node's response to the planned events that its cloud announces.
 //!
-//! The kinds of events are a deletion or power-off (`Gone`), a restart (`Down`), a possible reclaim
-//! (`AtRisk`), and a brief pause (`Freeze`).
+//! The kinds of events are a deletion or power-off (`Gone`), a restart (`Down`), a warning that the
+//! cloud may take the VM (`AtRisk`), and a brief pause (`Freeze`). A node *approves* an event to
+//! let the cloud start it early.
 
 use super::NoticeKind::{AtRisk, Down, Freeze, Gone};
 use super::*;
@@ -68,7 +69,7 @@ fn a_short_freeze_is_tolerated_and_a_long_one_drains_the_node() {
         current_response(&[freeze(FREEZE_LEAD_MS, Some(9_000))]).freeze_duration_ms,
         Some(9_000)
     );
-    // The longest freeze counts, and one of unknown duration is assumed to last the default.
+    // The longest freeze counts, and one of unknown duration gets the default duration.
     assert_eq!(
         current_response(&[freeze(0, Some(9)), freeze(0, None)]).freeze_duration_ms,
         Some(FREEZE_DEFAULT_DURATION_MS)

@@ -141,12 +141,12 @@ impl Meter {
     /// payers, the result is a single part with no workspace.
     pub(crate) fn divide_among_payers(
         &self,
-        time: MachineTime,
+        time_and_cost: MachineTime,
     ) -> Vec<(Option<WorkspaceId>, MachineTime)> {
         if self.payers.is_empty() {
-            return vec![(None, time)];
+            return vec![(None, time_and_cost)];
         }
-        let mut remaining_time = time;
+        let mut undivided = time_and_cost;
         let mut remaining_weight: u64 = self.payers.iter().map(|payer| payer.weight).sum();
         let mut parts = Vec::new();
         for payer in &self.payers {
@@ -158,11 +158,11 @@ impl Meter {
                 part
             };
             let part = MachineTime {
-                total_ms: take_part(&mut remaining_time.total_ms),
-                busy_ms: take_part(&mut remaining_time.busy_ms),
-                boot_ms: take_part(&mut remaining_time.boot_ms),
-                unpriced_ms: take_part(&mut remaining_time.unpriced_ms),
-                cost_micros: take_part(&mut remaining_time.cost_micros),
+                total_ms: take_part(&mut undivided.total_ms),
+                busy_ms: take_part(&mut undivided.busy_ms),
+                boot_ms: take_part(&mut undivided.boot_ms),
+                unpriced_ms: take_part(&mut undivided.unpriced_ms),
+                cost_micros: take_part(&mut undivided.cost_micros),
             };
             parts.push((Some(payer.workspace), part));
             remaining_weight -= payer.weight;

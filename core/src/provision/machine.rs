@@ -51,8 +51,8 @@ pub struct Machine {
     /// The reason for its drain, its deletion or its last reboot.
     #[n(12)]
     pub reason: Option<RebootOrRemovalReason>,
-    /// Its node, from the agent's join until the VM is deleted and the gangs that ran there have
-    /// stopped.
+    /// Its node. This is set when the agent joins, and stays set until the VM is deleted and the
+    /// gangs that ran there have stopped.
     #[n(13)]
     pub node: Option<NodeId>,
     /// When it was ordered.
@@ -251,7 +251,7 @@ pub enum DrainPolicy {
     /// The jobs run until they finish.
     #[n(1)]
     Wait,
-    /// The jobs get a checkpoint request, and are cancelled.
+    /// The jobs are terminated: they get a checkpoint request, and are cancelled.
     #[n(2)]
     Terminate,
 }

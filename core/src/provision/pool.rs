@@ -317,7 +317,8 @@ pub enum CapacityType {
     /// Already paid for. Nodes that were installed by hand count as reserved.
     #[n(0)]
     Reserved,
-    /// On demand: billed by use, and not reclaimed by the cloud.
+    /// Ordinary on-demand capacity, not single-tenant hardware: billed by use, and not reclaimed by
+    /// the cloud.
     #[default]
     #[n(1)]
     Dedicated,
@@ -330,7 +331,7 @@ pub enum CapacityType {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]
 pub enum CapacityOrder {
-    /// Reserved, then dedicated, then spot.
+    /// Dedicated before spot. Reserved capacity comes before both.
     #[default]
     #[n(0)]
     DedicatedFirst,

@@ -2,7 +2,7 @@
 
 use minicbor::{Decode, Encode};
 
-/// The role of a service, which determines the calls that it may make.
+/// The kind of a service, which determines the calls that it may make.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 #[cbor(index_only)]
 pub enum ServiceKind {
@@ -15,7 +15,7 @@ pub enum ServiceKind {
 }
 
 /// A service. Its name and certificates are stored in a *principal*, the same kind of record as a
-/// user's, but without roles.
+/// user's, but without access roles.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Service {
     /// The kind of service.

@@ -1,11 +1,12 @@
 //! A pool's spending that produced no work, and the circuit breaker that limits it (docs/adr/0081).
 //!
 //! **Invariant:** whatever the cloud does, the machine time that a pool spends without running a
-//! job is limited. Failed boots, early losses and time without a job each open the pool's circuit
-//! breaker, which pauses orders and raises an alarm. After the pause, the breaker is *half-open*:
-//! the pool orders again, but the alarm stays. The breaker closes when a machine does work (after
-//! failed boots, when one becomes ready), or when the pool has spent nothing for a long time. After
-//! [`BREAKER_PAUSES_MAX`] pauses, the pool orders nothing until an operator resets it.
+//! job is limited. Failed create calls, failed boots, early losses and time without a job each open
+//! the pool's circuit breaker, which pauses orders and raises an alarm. After the pause, the
+//! breaker is *half-open*: the pool orders again, but the alarm stays. The breaker closes when a
+//! machine does work (after failed calls or boots, when one becomes ready), or when the pool has
+//! spent nothing for a long time. After [`BREAKER_PAUSES_MAX`] pauses, the pool orders nothing
+//! until an operator resets it.
 
 use super::{ManagedPool, Offering, OrderId, ProvisioningSettings, RebootOrRemovalReason};
 use crate::limits::{
@@ -36,8 +37,8 @@ pub struct Waste {
     /// How long the pool has paid for machines while it ran no job.
     #[n(4)]
     pub jobless_ms: u64,
-    /// How many times the circuit breaker has opened. An opening that a failed create call caused
-    /// does not count, since such a call costs nothing.
+    /// How many times the circuit breaker has opened. It is not incremented if the cause is a
+    /// failed create call, since such a call costs nothing.
     #[n(5)]
     pub pause_count: u32,
     /// Why the circuit breaker is open or half-open; `None` if it is closed.
@@ -73,31 +74,32 @@ pub enum BreakerTripCause {
     NoJobs,
 }
 
-/// The failed orders for one gang. These failures pause only the orders for jobs with the same task
-/// shape, not those of the whole pool.
+/// The failed orders for the gang of one job. A pause applies to that job, and to other jobs with
+/// the same task shape. The pool's other orders continue.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct GangFailures {
-    /// The job.
+    /// The job that the machines were ordered for.
     #[n(0)]
     pub job: JobId,
-    /// Why its last machine failed.
+    /// Why the gang's last machine failed.
     #[n(1)]
     pub reason: RebootOrRemovalReason,
-    /// The number of its VMs that were created, but failed before the gang started.
+    /// The number of the gang's VMs that were created, but failed before it started.
     #[n(2)]
     pub failed_machines: u32,
-    /// How many times its healthy machines were released, that is, no longer kept for it, because
-    /// the others did not become ready.
+    /// How many times the gang's healthy machines were released, that is, no longer kept for it,
+    /// because the others did not become ready.
     #[n(3)]
     pub machine_release_count: u32,
     /// The newest order at the time of the last release. Releases of machines of this order or an
     /// older one do not count again.
     #[n(4)]
     pub newest_order_at_last_release: Option<OrderId>,
-    /// The cost of its failed and released machines, in millionths of the operator's currency.
+    /// The cost of the gang's failed and released machines, in millionths of the operator's
+    /// currency.
     #[n(5)]
     pub cost_micros: u64,
-    /// How many times its orders were paused.
+    /// How many times the gang's orders were paused.
     #[n(6)]
     pub pause_count: u32,
     /// When the last pause ends, in cluster time.

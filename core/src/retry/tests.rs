@@ -59,7 +59,7 @@ fn rule(pattern: CausePattern, limit: u16) -> RetryRule {
 }
 
 #[test]
-fn every_cause_is_charged_to_its_own_budget() {
+fn exit_cause_determines_which_budget_is_charged_if_any() {
     let first_backoff_ms = RetryPolicy::default().backoff_min_ms;
     for &(cause, effect) in CAUSES_WITH_EFFECTS {
         for (infra, user, preempted) in

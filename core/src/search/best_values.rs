@@ -20,7 +20,8 @@ pub struct BestValues {
     /// the same step, and not those at later steps.
     #[n(1)]
     first_step: Option<u64>,
-    /// The step of the first value after the attempt has resumed. From that step on, the values of
+    /// The step of the first value after the attempt has *resumed*: it has reached the step of its
+    /// checkpoint, or step 1 if it has no checkpoint. From that value's step on, the values of
     /// earlier attempts are discarded.
     #[n(2)]
     first_resumed_step: Option<u64>,
@@ -37,6 +38,7 @@ impl BestValues {
         resume_step: u64,
     ) -> bool {
         self.first_step.get_or_insert(observation.step);
+        // Step 0 never counts, because its value may be a baseline; see `first_step`.
         let has_just_resumed =
             self.first_resumed_step.is_none() && observation.step >= resume_step.max(1);
         if has_just_resumed {

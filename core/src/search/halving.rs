@@ -49,8 +49,12 @@ impl Trial {
 }
 
 impl Search {
-    /// Records a trial's report. Returns the trials that the report has promoted, paused or
-    /// stopped; read each decision from the trial's new status.
+    /// Records a trial's report. Returns no trials unless the search uses halving, and an active
+    /// trial has reached a new rung.
+    ///
+    /// In that case, returns the other trials that the report has promoted, followed by the
+    /// reporting trial. That trial's status shows whether it was promoted, paused or stopped. If
+    /// `report.is_finished`, it needs no decision, and its status is unchanged.
     pub fn record_report(
         &mut self,
         objective: &Objective,

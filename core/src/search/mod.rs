@@ -198,7 +198,7 @@ impl Trial {
             && self.result().is_some_and(|observation| observation.score.is_finite())
     }
 
-    /// A key that sorts the best trial first. Trials with a result come first, by score. The others
+    /// A key that sorts the best trial first. Completed trials come first, by score. The others
     /// follow by the number of rungs that they have reached, and then by score. Trials that failed
     /// or have no finite score come last.
     fn sort_key(&self, objective: &Objective) -> impl Ord + use<> {

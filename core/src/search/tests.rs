@@ -230,7 +230,10 @@ proptest! {
     }
 }
 
-/// A *baseline* is a value that the program measures before it loads its checkpoint.
+/// A *baseline* is a value that the program measures before it loads its checkpoint. Here it is at
+/// step 0. With a `resume_step` of 0, an attempt counts as resumed at its first step above 0, and
+/// replaces earlier attempts' values from that step on. So the second attempt of trial 0 resumes at
+/// step 300, and the value at step 100 remains.
 #[test]
 fn a_baseline_before_resuming_replaces_only_its_own_step() {
     let objective = Objective { halving: None, ranks_by_best: Some(true), ..default_objective() };

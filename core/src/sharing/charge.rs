@@ -240,10 +240,12 @@ impl State {
 /// done with CPUs. Like `auto` amounts, the result is the same on all nodes of a pool: the lowest
 /// among the node sizes that can run the group.
 fn extra_per_node(pool: &Pool, group: &Group, gpu_model: Option<&str>) -> GpusAndCpus {
-    let is_proportional = group.memory == RequestedAmount::Auto
+    // `auto` amounts follow the group's share of a node's GPUs, or of its CPUs if it has no GPUs.
+    // So a group that requests nothing else has no extra charge.
+    let are_other_amounts_auto = group.memory == RequestedAmount::Auto
         && (group.cpus == RequestedAmount::Auto || group.gpus.parts() == 0)
         && group.disk.0 == 0;
-    if is_proportional {
+    if are_other_amounts_auto {
         return GpusAndCpus::default();
     }
     let amounts = pool.per_node_amounts(group);

@@ -41,8 +41,8 @@ pub struct UsageAccount {
     average_fixed_point: u64,
     #[n(2)]
     updated_at_ms: u64,
-    /// For a user's account: the cluster time at which a job of the user last started through
-    /// aging. Aging promotes a job: it moves the job ahead in its queue after a long wait.
+    /// For a user's account: the cluster time at which a promoted job of the user last started. A
+    /// job is *promoted* when a long wait moves it ahead in its queue.
     #[n(3)]
     pub promoted_at_ms: u64,
 }

@@ -1,4 +1,6 @@
 //! Guarantees: the resources that a workspace may always use, and may reclaim from others.
+//!
+//! GPUs are counted in *GPU parts*: ten-thousandths of a GPU.
 
 use super::{GpuModelSlot, PartsByModel, Sharing};
 use crate::state::QuotaUsage;
@@ -41,18 +43,18 @@ impl Guarantee {
     }
 
     /// Whether one of the GPU guarantees, for a specific model or for any model, has at least
-    /// `gpu_parts` unused. If `gpu_parts` is 0, or no GPUs are guaranteed, returns whether any
-    /// guaranteed CPUs are unused instead.
+    /// `needed_gpu_parts` unused. If that amount is 0, or no GPUs are guaranteed, returns whether
+    /// any guaranteed CPUs are unused instead.
     #[must_use]
-    pub fn has_unused(&self, total_usage: &QuotaUsage, gpu_parts: u64) -> bool {
+    pub fn has_unused(&self, total_usage: &QuotaUsage, needed_gpu_parts: u64) -> bool {
         let has_at_least = |kind, amount: u64| {
             self.unused_amount(total_usage, kind).is_some_and(|unused| unused >= amount)
         };
-        if gpu_parts == 0 || !self.has_gpus() {
+        if needed_gpu_parts == 0 || !self.has_gpus() {
             return has_at_least(ResourceKind::Cpus, 1);
         }
         let mut models = self.gpu_parts_by_model.iter().map(|(slot, _)| Some(slot)).chain([None]);
-        models.any(|model| has_at_least(ResourceKind::Gpus(model), gpu_parts))
+        models.any(|model| has_at_least(ResourceKind::Gpus(model), needed_gpu_parts))
     }
 
     fn has_gpus(&self) -> bool {
@@ -72,9 +74,9 @@ impl Guarantee {
             }
             ResourceKind::Gpus(_) if self.has_gpus() => {
                 let guaranteed_models = self.gpu_parts_by_model.iter();
-                let counted_by_model: u64 =
+                let guaranteed_models_usage: u64 =
                     guaranteed_models.map(|(slot, _)| used_by_model.get(slot)).sum();
-                unused(self.gpu_parts, used.gpu_parts.saturating_sub(counted_by_model))
+                unused(self.gpu_parts, used.gpu_parts.saturating_sub(guaranteed_models_usage))
             }
             ResourceKind::Gpus(_) | ResourceKind::Cpus => unused(self.cpu_milli, used.cpu_milli),
         }
@@ -82,7 +84,8 @@ impl Guarantee {
 }
 
 impl Sharing {
-    /// The guarantee of a workspace.
+    /// The guarantee of a workspace. Its amounts for specific GPU models are stored separately from
+    /// the others, which are in the workspace's *entitlement*, next to its fair-share weight.
     #[must_use]
     pub fn guarantee(&self, workspace: WorkspaceId) -> Guarantee {
         let entitlement = self.entitlement(workspace);

@@ -51,7 +51,7 @@ pub struct Sharing {
     /// The usage of workspaces, and of the users in each.
     #[n(1)]
     pub accounts: OrderedMap<AccountKey, UsageAccount>,
-    /// The weight and guaranteed quota of each workspace that does not use the defaults.
+    /// The weight and guarantee of each workspace that does not use the defaults.
     #[n(2)]
     pub entitlements: OrderedMap<WorkspaceId, Entitlement>,
     /// Current and future reservations, by name.
@@ -64,7 +64,8 @@ pub struct Sharing {
     /// See [`Sharing::promises`]; `None` if there are none.
     #[n(5)]
     pub promises: Option<Shared<Vec<Promise>>>,
-    /// `Some(true)` if new queues get the recommended rules. Never `Some(false)`.
+    /// `Some(true)` if new queues get the recommended rules. Otherwise `None`, never `Some(false)`,
+    /// so that the encoding stays the same as in releases without this field.
     #[n(6)]
     pub recommended_rules_marker: Option<bool>,
     /// The GPU models that guarantees or quotas have named.
@@ -101,7 +102,7 @@ pub enum SharingCommand {
     /// Replaces the scheduler settings.
     #[n(0)]
     Configure(#[n(0)] SchedulerSettings),
-    /// Sets a workspace's weight and guaranteed quota.
+    /// Sets a workspace's weight and guarantee.
     #[n(1)]
     SetEntitlement(#[n(0)] WorkspaceId, #[n(1)] Entitlement),
     /// Creates a reservation.

@@ -29,7 +29,9 @@ pub struct QueuePolicy {
     /// What happens to jobs that leave their GPUs idle.
     #[n(6)]
     pub idle_gpus: IdleGpuPolicy,
-    /// `Some(true)` if new jobs get `auto_resume` by default. Never `Some(false)`.
+    /// `Some(true)` if new jobs get `auto_resume` by default, and otherwise `None`. It is never
+    /// `Some(false)`: `None` is not encoded, so a policy without this flag is encoded as it was
+    /// before the flag existed.
     #[n(7)]
     pub auto_resume_marker: Option<bool>,
 }

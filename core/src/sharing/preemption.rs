@@ -85,7 +85,8 @@ pub struct PreemptionProfile {
 pub struct VictimProfile {
     /// The profile of its job.
     pub job: PreemptionProfile,
-    /// The part of its workspace's guarantee that applies to it.
+    /// The kind of resource by which the attempt is compared with its workspace's guarantee: GPUs,
+    /// possibly of one model, or CPUs.
     pub resource_kind: ResourceKind,
     /// See [`State::is_preemptible`].
     pub is_preemptible: bool,
@@ -136,7 +137,8 @@ impl State {
     }
 
     /// The cluster time at which an attempt reaches its queue's minimum run time, and so may be
-    /// preempted. `None` if it is already stopping, or may not be preempted even for a guarantee.
+    /// preempted, at least for a guarantee. `None` if it is already stopping, or its job is not
+    /// [reclaimable](State::is_reclaimable).
     #[must_use]
     pub fn preemptible_at_ms(&self, allocation: &Allocation) -> Option<u64> {
         let job = &self.jobs[allocation.job];
@@ -189,9 +191,9 @@ impl State {
         let outranks_victim = victim.is_preemptible
             && (precedence(job) > precedence(victim.job) || mutant!("preempts_any_priority"));
         let is_entitled_to_resources = if job.workspace == victim.job.workspace {
-            let is_victim_outside_guarantee =
+            let victim_queue_ignores_guarantees =
                 !self.queues[victim.job.queue].settings.uses_guarantees();
-            outranks_victim || is_within_guarantee && is_victim_outside_guarantee
+            outranks_victim || is_within_guarantee && victim_queue_ignores_guarantees
         } else {
             let is_victim_protected =
                 self.is_within_guarantee(victim.job, victim.resource_kind, victim_workspace_usage)

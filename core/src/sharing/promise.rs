@@ -71,12 +71,17 @@ impl Sharing {
 
 impl State {
     /// Finds another job's promise that the attempt on allocation `id` would delay after a change
-    /// to the attempt's job, such as a longer time limit. `changed` is that job after the change.
+    /// to the attempt's job, such as a longer time limit. `new_definition` is that job after the
+    /// change.
     #[must_use]
-    pub fn promise_delayed_by(&self, id: AllocationId, changed: &CompiledJob) -> Option<&Promise> {
+    pub fn promise_delayed_by(
+        &self,
+        id: AllocationId,
+        new_definition: &CompiledJob,
+    ) -> Option<&Promise> {
         let allocation = &self.allocations[id];
         let old_release_at_ms = allocation.release_at_ms(&self.jobs[allocation.job].compiled);
-        let new_release_at_ms = allocation.release_at_ms(changed);
+        let new_release_at_ms = allocation.release_at_ms(new_definition);
         self.sharing.promises().iter().find(|promise| {
             let overruns_start = match promise.starts_at_ms {
                 Some(at_ms) => (old_release_at_ms..new_release_at_ms).contains(&at_ms),
@@ -84,7 +89,7 @@ impl State {
             };
             let is_blocked = |held: &AssignmentChoice| {
                 allocation.nodes().any(|node| node == held.node)
-                    && !self.fits_at_promised_start(promise, held, allocation.job, changed)
+                    && !self.fits_at_promised_start(promise, held, allocation.job, new_definition)
             };
             promise.job != allocation.job
                 && overruns_start
@@ -92,20 +97,20 @@ impl State {
         })
     }
 
-    /// Whether the promised assignment `held` fits on its node at the promised start, if
-    /// `changed_job` is replaced by `changed`.
+    /// Whether the promised assignment `held` fits on its node at the promised start, if the job
+    /// `changed_job_id` gets `new_definition`.
     fn fits_at_promised_start(
         &self,
         promise: &Promise,
         held: &AssignmentChoice,
-        changed_job: JobId,
-        changed: &CompiledJob,
+        changed_job_id: JobId,
+        new_definition: &CompiledJob,
     ) -> bool {
         let Some(node) = self.nodes.get(held.node) else { return true };
         let outlasts_start = |allocation: &Allocation| {
-            let is_changed = allocation.job == changed_job;
+            let is_changed = allocation.job == changed_job_id;
             let compiled: &CompiledJob =
-                if is_changed { changed } else { &self.jobs[allocation.job].compiled };
+                if is_changed { new_definition } else { &self.jobs[allocation.job].compiled };
             promise
                 .starts_at_ms
                 .map_or(is_changed, |at_ms| allocation.release_at_ms(compiled) > at_ms)

@@ -56,9 +56,10 @@ pub struct Reservation {
     /// Its nodes, sorted.
     #[n(2)]
     pub nodes: Vec<NodeId>,
-    /// Until this cluster time, newly chosen nodes may still be exchanged for idle ones. So jobs on
-    /// those nodes are not stopped before then, unless waiting would shorten their time to save a
-    /// checkpoint. Always `None` below `feature::GUARANTEES`.
+    /// Other workspaces' attempts are stopped to clear the reserved nodes, but not before this
+    /// cluster time: until then, a newly chosen busy node may still be exchanged for an idle one.
+    /// An attempt is stopped earlier if waiting would shorten its time to save a checkpoint. Always
+    /// `None` below `feature::GUARANTEES`.
     #[n(3)]
     pub settles_at_ms: Option<u64>,
 }

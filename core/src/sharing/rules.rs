@@ -28,8 +28,9 @@ pub struct QueueRules {
     /// a time limit beyond the promised start of another job.
     #[n(3)]
     pub restricts_owners: bool,
-    /// Whether guarantees and fair share count a job's largest share of a node; see
-    /// [`super::Charge`].
+    /// Whether guarantees and fair share charge a job for the resource of which it takes the
+    /// largest fraction. For example, a job with one GPU and half of a node's memory is charged
+    /// half of the node's GPUs. See [`super::Charge`].
     #[n(4)]
     pub charges_largest_share: bool,
     /// Whether jobs may request a fraction of a GPU.
@@ -146,8 +147,9 @@ impl CompiledJob {
     #[must_use]
     pub fn exceeds_limits_of(&self, queue: &QueueConfig) -> bool {
         let stop_ms = self.checkpoint_wait_ms_max().saturating_add(self.grace_ms);
-        let total_wait_ms = self.checkpoint.map_or(0, |checkpoint| checkpoint.total_wait_ms_max);
-        queue.stop_ms_max().is_some_and(|max_ms| stop_ms.max(total_wait_ms) > max_ms)
+        let total_checkpoint_wait_ms =
+            self.checkpoint.map_or(0, |checkpoint| checkpoint.total_wait_ms_max);
+        queue.stop_ms_max().is_some_and(|max_ms| stop_ms.max(total_checkpoint_wait_ms) > max_ms)
             || queue.prepare_ms_max().is_some_and(|max_ms| self.prepare_timeout_ms > max_ms)
     }
 
@@ -162,8 +164,9 @@ impl CompiledJob {
         let grace_ms_max = after_checkpoint_ms.max(stop_ms_max / GRACE_FRACTION_DIVISOR);
         self.grace_ms = self.grace_ms.min(grace_ms_max);
         let wait_ms_max = stop_ms_max - self.grace_ms;
-        // Shorten `total_wait_ms_max` even if the job has no checkpoint wait, because it is also
-        // the timeout for copying a managed checkpoint after the stop.
+        // `total_wait_ms_max` limits the checkpoint wait with all its extensions. Shorten it even
+        // if the job has no checkpoint wait, because it is also the timeout for copying a managed
+        // checkpoint after the stop.
         if let Some(checkpoint) = &mut self.checkpoint {
             checkpoint.wait_ms = checkpoint.wait_ms.min(wait_ms_max);
             checkpoint.total_wait_ms_max = checkpoint.total_wait_ms_max.min(wait_ms_max);

@@ -1,5 +1,9 @@
 //! How long a job has waited, which decides its position in the queue and its aging. Only time in
 //! which the job could have started counts.
+//!
+//! A job is *blocked* while it could not start even on an idle cluster: it is held or suspended, or
+//! waits for a dependency, its earliest start or a long backoff. Waiting for resources or for a
+//! quota does not count as blocked.
 
 use crate::state::Job;
 use minicbor::{Decode, Encode};

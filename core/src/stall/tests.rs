@@ -108,15 +108,15 @@ fn a_stall_and_its_end_are_each_reported_once() {
     for _ in 0..10 {
         take_sample(ActivityCounters::default(), &mut is_reported_stalled);
     }
-    // The rank writes one byte, and then stalls again.
+    // The rank writes one byte, and then stalls again: its cumulative counter stays at 1.
     for _ in 0..14 {
         take_sample(
             ActivityCounters { log_bytes: 1, ..ActivityCounters::default() },
             &mut is_reported_stalled,
         );
     }
-    // The second stall reaches the threshold at 75 s. Its report is delayed until 80 s, which is
-    // `STALL_REPORT_INTERVAL_MS` after the report of the first stall.
+    // The second stall has lasted `REPORT_AFTER_MS` at 75 s. Its report is delayed until 80 s,
+    // which is `STALL_REPORT_INTERVAL_MS` after the report of the first stall.
     let second_stall = (80_000, StallReport::Stalled(25_000));
     assert_eq!(
         reports,

@@ -1,8 +1,9 @@
 //! Allocations: the resources that attempts hold, and the state of those attempts.
 //!
-//! Every allocation has a chain, which usually consists of a single task. A task is *recalled* if
-//! its node returns it without having started it. A *group* is a set of a gang's nodes with the
-//! same command and resources: one of a job file's `roles`, or else the whole gang.
+//! Every allocation has a chain, which usually consists of a single task. The cluster can *recall*
+//! (take back) tasks that have not started. It asks their node, and the recall is complete once the
+//! node has returned them. A *group* is a set of a gang's nodes with the same command and
+//! resources: one of a job file's `roles`, or else the whole gang.
 
 use super::checkpoint::{CheckpointWait, StopTimes};
 use super::{QuotaUsage, RepairOutcome, Spare};
@@ -30,7 +31,7 @@ pub struct Allocation {
     /// The attempts in the order in which they run.
     #[n(2)]
     pub chain: Chain,
-    /// The length of the chain, without the tasks that were recalled.
+    /// The length of the chain, without the tasks that the node has returned after a recall.
     #[n(14)]
     pub unrecalled_chain_len: u32,
     /// How many tasks of the chain are known to have started.
@@ -40,7 +41,7 @@ pub struct Allocation {
     #[n(4)]
     pub ended_task_count: u32,
     /// How many tasks of the chain the node may start, including those that it has started. The
-    /// rest are being recalled.
+    /// remaining tasks up to `unrecalled_chain_len` are recalled, but not returned yet.
     #[n(5)]
     pub startable_task_count: u32,
     /// One assignment per node and group, in gang order.
@@ -105,8 +106,8 @@ pub struct Allocation {
     /// may vary.
     #[n(24)]
     pub may_grow_until_ms: Option<u64>,
-    /// When the attempt last reported a checkpoint, in cluster time. Always `None` below
-    /// `feature::SHARING`.
+    /// When the attempt last reported a complete checkpoint, in cluster time. Always `None` below
+    /// the feature level `SHARING`.
     #[n(25)]
     pub checkpoint_at_ms: Option<u64>,
     /// Since when the GPUs have been idle, in cluster time. Set once they have been idle for long
@@ -114,7 +115,7 @@ pub struct Allocation {
     #[n(26)]
     pub gpus_idle_since_ms: Option<u64>,
     /// The outcome of the repair that preceded the attempt, if there was one. Always `None` below
-    /// `feature::SHARING`.
+    /// the feature level `SHARING`.
     #[n(27)]
     pub repair_outcome: Option<Box<RepairOutcome>>,
     /// The current task's hang, while the leader's watchdog reports one. It remains while the hung
@@ -122,7 +123,7 @@ pub struct Allocation {
     #[n(28)]
     pub hang: Option<Box<Hang>>,
     /// When the ranks of a stopping attempt are killed at the latest, in cluster time. Always
-    /// `None` below `feature::GUARANTEES`.
+    /// `None` below the feature level `GUARANTEES`.
     #[n(29)]
     pub kill_deadline_at_ms: Option<u64>,
     /// See [`Allocation::charge`]; `None` for the default.
@@ -206,8 +207,9 @@ impl Allocation {
     }
 
     /// When the current attempt will have released its resources at the latest, in cluster time;
-    /// `u64::MAX` if it has no time limit. For a stopping attempt with neither a recorded kill
-    /// deadline nor a wait for a checkpoint, this is 0.
+    /// `u64::MAX` if it has no time limit. A stopping attempt has no known deadline if it has
+    /// neither a recorded kill deadline nor a wait for a checkpoint. The result is then 0, so that
+    /// its release counts as already due.
     #[must_use]
     pub fn release_at_ms(&self, compiled: &CompiledJob) -> u64 {
         if let Some(kill_deadline_at_ms) = self.kill_deadline_at_ms {

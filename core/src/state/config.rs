@@ -84,8 +84,8 @@ impl Pool {
     }
 
     /// Whether a node with this inventory has yet to complete its setup. For a node of a managed
-    /// pool (`is_managed`), setup includes the first connection of its agent: a job that was placed
-    /// before that might never start.
+    /// pool (`is_managed`), setup includes the first connection of its agent. The agent may never
+    /// connect, and a job that was placed on the node would then never start.
     #[must_use]
     pub fn is_setup_incomplete(&self, inventory: &Inventory, is_managed: bool) -> bool {
         let completion_report = inventory

@@ -74,9 +74,9 @@ impl State {
             startable_task_count: allocation.startable_task_count,
             phase,
             isolation: compiled.isolation.class,
-            // Below the feature level `NODE_FAULTS`, changing the time limit produces no new
-            // desired set, so a node would enforce an outdated limit. The limit is therefore not
-            // sent.
+            // The limit is sent only from the feature level `NODE_FAULTS` on. Below that level,
+            // changing the limit produces no new desired set, so a node would enforce an outdated
+            // limit.
             time_limit_ms: compiled.time_limit_ms.filter(|_| {
                 self.feature_level >= feature::NODE_FAULTS && !mutant!("time_limit_not_sent")
             }),

@@ -1,8 +1,11 @@
 //! The nodes on which a job's attempts have failed.
 //!
-//! Later attempts are placed on other nodes, as long as any are free. Failures are recorded per
-//! node, not per task, and only for a limited number of nodes. So a million failed tasks take no
-//! more memory than one.
+//! The scheduler uses these records in two ways. It prefers nodes without a recorded failure, as
+//! long as any are free. It also excludes the one node on which the job fails repeatedly
+//! (`node_to_avoid`), unless the job has no alternative.
+//!
+//! Failures are recorded per node, not per task, and only for a limited number of nodes. So the
+//! records stay small even if a million tasks fail.
 //!
 //! A node is blamed only once the job succeeds elsewhere. If the job fails repeatedly on several
 //! nodes, the job is considered to be at fault, and `node_to_avoid` selects none of them.
@@ -140,10 +143,10 @@ impl FailuresByNode {
                 continue;
             }
             record.has_succeeded_elsewhere = true;
-            let failed_these_tasks_recently =
+            let is_recent_failure_of_succeeded_task =
                 tasks.contains(record.task) && record.is_recent(now_ms);
             if !record.is_blamed_on_node
-                && (failed_these_tasks_recently || sole_failing_node == Some(record.node))
+                && (is_recent_failure_of_succeeded_task || sole_failing_node == Some(record.node))
             {
                 record.is_blamed_on_node = true;
                 blamed_failures.push(*record);

@@ -113,14 +113,16 @@ impl State {
         })
     }
 
-    /// The job whose gang needs all machines of this machine's order, if there is such a job and it
-    /// still has a queued task.
+    /// The job whose gang needs this machine and all others that were ordered with it. `None` if
+    /// there is no such job, or if it has no queued task any more.
     #[must_use]
     pub fn waiting_gang_job(&self, machine: &Machine) -> Option<JobId> {
         machine.gang_job.filter(|job| self.has_queued_tasks(*job))
     }
 
     /// The failure records of the queued gangs for which a pool has failed to provide machines.
+    /// Either some of a gang's VMs failed, or its healthy machines were no longer kept for it
+    /// because the others did not become ready.
     pub fn waiting_failed_gangs(&self, pool: PoolId) -> impl Iterator<Item = &GangFailures> {
         let gangs = self.managed_pools.get(&pool).into_iter().flat_map(ManagedPool::failed_gangs);
         gangs.filter(|gang| {
@@ -132,9 +134,10 @@ impl State {
         self.jobs.get(job).is_some_and(|job| job.tasks.counts().in_state(TaskState::Queued) > 0)
     }
 
-    /// Evidence that the VMs of a shape have fewer GPUs than expected: the machine on which the
-    /// shape was measured, if it had too few, or else a ready machine of that shape that has no
-    /// GPUs at all.
+    /// Evidence that the VMs of a shape have fewer GPUs than expected. The pool stores a
+    /// *measurement* of each shape: the resources that its latest healthy machine offered and, if
+    /// known, which machine that was. If the measurement has too few GPUs, it is the evidence.
+    /// Otherwise the evidence is a ready machine of that shape that has no GPUs at all.
     #[must_use]
     pub fn missing_gpus(&self, pool: PoolId, shape: &str) -> Option<MissingGpus> {
         let managed_pool = self.managed_pools.get(&pool)?;
@@ -174,8 +177,8 @@ impl State {
     ///
     /// - the machine never joined;
     /// - its node is lost;
-    /// - it has drained, has evacuated its outputs and logs, and is no longer an arbiter (or
-    ///   the wait for that has timed out).
+    /// - it has drained, and has evacuated its outputs and logs. If it is still an arbiter, it must
+    ///   also have been idle for `ARBITER_REMOVAL_TIMEOUT_MS`.
     #[must_use]
     pub fn may_delete(&self, machine: &Machine) -> bool {
         if machine.phase >= MachinePhase::Deleting {

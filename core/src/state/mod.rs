@@ -173,7 +173,9 @@ pub struct State {
     /// The resources that attempts hold.
     #[n(29)]
     pub allocations: Table<AllocationId, Allocation>,
-    /// Nodes that the scheduler has set aside for a pending task's later start.
+    /// Nodes that `Plan::holds` has set aside for a pending task. The scheduler always leaves that
+    /// list empty, and stores its promised holds in `sharing`. This field is part of the snapshot
+    /// format.
     #[n(30)]
     pub scheduler_holds: OrderedMap<(JobId, TaskIndex), SchedulerHold>,
     /// Deduplicates requests: records their outcomes, so that a retry has no second effect.

@@ -4,8 +4,8 @@ use super::State;
 use crate::command::{Actor, Object};
 
 impl State {
-    /// The display name of an object, such as `queue gpu`. Uses the id if the object has no name or
-    /// no longer exists.
+    /// The display name of an object, such as `queue gpu`. Uses the id for a job, for kinds of
+    /// objects that have no name, and for an object that no longer exists.
     #[must_use]
     pub fn name_of(&self, object: Object) -> String {
         let kind_and_name = match object {

@@ -127,8 +127,8 @@ pub struct Node {
     /// no work until it has completed that check.
     #[n(30)]
     pub burn_in_check_number: Option<u32>,
-    /// How many times operators have accepted the current state of the node's network links as
-    /// normal; `None` if they never have.
+    /// How many times operators have reset the monitoring of the node's network links; `None` if
+    /// they never have. A reset accepts the current state of the links as normal.
     #[n(31)]
     pub link_reset_number: Option<u32>,
     /// The cluster time at which the node was last lost or rebooted, even if it ran no job.

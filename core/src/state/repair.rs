@@ -33,7 +33,8 @@ pub struct Repair {
     /// The spare nodes of that attempt.
     #[n(3)]
     pub spares: Vec<NodeId>,
-    /// The target number of nodes for the gang's one resizable group.
+    /// The target number of nodes in the group that `GangSizing::group_index` selects. If the gang
+    /// is not elastic, this is the fixed size of that group.
     #[n(4)]
     pub target_size: u32,
     /// The earliest start of the next attempt, in cluster time.

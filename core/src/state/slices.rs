@@ -1,9 +1,10 @@
 //! Hashes of the state, slice by slice, for the consistency check between coordinators.
 //!
-//! `State::history_hash` detects when two coordinators decide differently, and `State::digest`
-//! scans the main tables, a few records per command. Neither quickly detects memory corruption in
-//! data that is never read. So coordinators also hash the whole state in parts, called *slices*,
-//! and compare them at equal log positions. Every field of the state is in some slice.
+//! The field `State::history_hash` differs when two coordinators decide differently, but misses
+//! memory corruption in data that is never read. The field `State::digest` covers only the main
+//! tables, and is slow to detect such corruption, since each command adds only a few records to it.
+//! So coordinators also hash the whole state in parts, called *slices*, and compare them at equal
+//! log positions. Every field of the state is in some slice.
 //!
 //! **Invariant.** The hashed data and its order depend only on the feature level, so coordinators
 //! of different versions compute equal hashes at the same level. Each hashing scheme is called a
@@ -98,7 +99,8 @@ fields! {
 }
 
 /// For each schema, the feature level that introduced it and the number of fields that it hashes.
-/// Fields are only ever appended, so each schema extends the previous one.
+/// Fields are only ever appended to `State`. A schema with the same count as the previous one
+/// hashes the same fields, but the records in them may have gained fields of their own.
 const SCHEMAS: &[(FeatureLevel, u16)] = &[
     (feature::INITIAL, 35),
     (feature::NODE_FAULTS, 35),

@@ -1,5 +1,8 @@
 //! The tasks of a job: their statuses, and counts by state.
 //!
+//! A task's [`TaskStatus`] is everything that is stored for it. One of its fields is the
+//! [`TaskPhase`], from which the [`TaskState`] that users see is derived.
+//!
 //! Statuses are run-length encoded: consecutive tasks with equal statuses are stored as one range.
 
 use crate::retry::RetryCounts;
@@ -216,7 +219,7 @@ impl Tasks {
     /// Sets the status of a range of tasks, which must currently have equal statuses.
     ///
     /// # Panics
-    /// If the transition from the old to the new state is invalid, or the tasks' statuses differ.
+    /// If the tasks' statuses differ, or if their [`TaskState`] may not change to the new one.
     pub fn set(&mut self, range: TaskRange, new_status: TaskStatus) {
         let mut old_ranges = self.statuses.within(range);
         let first_range = old_ranges.next().map(|(tasks, status)| (tasks, status.phase.state()));

@@ -68,9 +68,9 @@ pub enum Timer {
     /// no second machine has confirmed them.
     #[n(16)]
     ShapeMeasurementExpiry(#[n(0)] PoolId),
-    /// A reservation starts or expires, or an attempt must be stopped to clear a reserved node.
-    /// This timer also fires when a preempting job loses its hold on the resources that were freed
-    /// for it.
+    /// A reservation of nodes for a workspace starts or expires, or an attempt must be stopped to
+    /// clear such a node. This timer also has a second use: it fires when the resources that a
+    /// preemption has freed are no longer kept for the preempting job.
     #[n(17)]
     ReservationReview,
     /// The costs of machines are recorded. The budgets of pools and workspaces, and each pool's

@@ -151,7 +151,8 @@ fn apply_operation(world: &mut World, operation: Operation) {
             let Some(id) = pick_assignment(&desired_ids, target) else { return };
             world.edit_assignment(id, |assignment| {
                 assignment.phase = DesiredPhase::Stop { cause: ExitCause::Preempted, grace_ms };
-                // About a third of the stops request a checkpoint first.
+                // About a third of the stops request a checkpoint first. `target` is random, so it
+                // also chooses which ones.
                 assignment.checkpoint_timeout_ms = (target % 3 == 0).then_some(2_000);
             });
         }

@@ -21,6 +21,8 @@ fn checkpoint_report(number: u64) -> CheckpointReport {
     CheckpointReport { number, uri: "/c".into(), step: 10 * number, is_for_planned_stop: false }
 }
 
+/// Requests a stop whose signal is delayed by `checkpoint_timeout_ms`, so that the job can save.
+/// With `None`, the signal is due immediately.
 fn request_stop(world: &mut World, checkpoint_timeout_ms: Option<u64>) {
     update_desired(world, FIRST_ASSIGNMENT, |assignment| {
         assignment.phase = PREEMPTION_STOP;
@@ -49,7 +51,7 @@ fn published_checkpoint_number(world: &World) -> Option<u64> {
 }
 
 #[test]
-fn removing_the_checkpoint_timeout_sends_the_signal_and_starts_the_grace_period() {
+fn ending_the_checkpoint_wait_sends_the_signal_and_starts_the_grace_period() {
     let mut world = world_with_running_task(Isolation::Tolerant, 1);
     request_stop(&mut world, Some(CHECKPOINT_TIMEOUT_MS));
     assert_eq!(instructions_after(&mut world, 300), RUNNING);

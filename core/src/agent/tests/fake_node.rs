@@ -55,7 +55,7 @@ pub(super) struct FakeNode {
     pub(super) reported_reaped: BTreeSet<AssignmentId>,
     /// Assignments whose shims were destroyed together with their records.
     pub(super) destroyed_shims: BTreeSet<AssignmentId>,
-    /// Assignments that have no shim, and whose requested kill has not completed yet.
+    /// Assignments with a pending kill that was requested while they had no shim.
     kills_without_shim: BTreeSet<AssignmentId>,
     /// The time until which tasks may start: the lease's deadline under `strict` isolation, which
     /// the agent gives to real shims through shared memory.
@@ -124,8 +124,8 @@ impl FakeNode {
         self.events.push_back((id, ShimEvent::Truncated(len)));
     }
 
-    /// Makes a shim take a step. Returns whether the step was possible. If the assignment has no
-    /// shim and a kill is pending, that kill completes instead, whatever the step.
+    /// Makes a shim take a step. Returns whether the step was possible. If the assignment is in
+    /// `kills_without_shim`, its kill completes instead, whatever the step.
     pub(super) fn step_shim(&mut self, id: AssignmentId, step: ShimStep, now_ms: u64) -> bool {
         if self.kills_without_shim.remove(&id) {
             self.events.push_back((id, ShimEvent::Reaped));

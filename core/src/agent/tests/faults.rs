@@ -1,5 +1,5 @@
-//! Tests of GPU faults, full disks, kills and dead shims: which tasks are killed, and which exit
-//! cause is reported.
+//! Tests of GPU faults, exceeded disk limits, kills and dead shims: which tasks are killed, and
+//! which exit cause is reported.
 //!
 //! In a report such as `0: exited 2#1`, 0 is the assignment, 2 the task index, and 1 the attempt. A
 //! *recalled* task never started, and returns to the queue.
@@ -111,7 +111,7 @@ fn ranks_killed_by_the_agent_exit_with_the_stop_cause() {
 }
 
 #[test]
-fn a_full_disk_overrides_the_exit_status_that_the_shim_reports() {
+fn an_exceeded_disk_limit_overrides_the_exit_status_that_the_shim_reports() {
     let mut world = world_with_running_task(Isolation::Fenced, /* task_count */ 1);
     world.step(Input::DiskLimitExceeded(FIRST_ASSIGNMENT));
     assert!(world.node.shims[&FIRST_ASSIGNMENT].has_received_kill, "the kill is immediate");

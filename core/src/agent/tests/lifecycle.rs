@@ -2,7 +2,8 @@
 //! A *recall* takes a chain's unstarted tasks back from the node.
 //!
 //! The last argument of `world_with_assignment`, `world_with_running_task` and `add_assignment` is
-//! the number of tasks in the chain. A chain of more than two tasks gets an extra one, task 9.
+//! the number of consecutive tasks with which the chain begins, all in attempt 1. If that number is
+//! above two, task 9 follows in attempt 2, so that gaps and mixed attempt numbers are tested too.
 //!
 //! The expected report `0: started 2-3#1` means that assignment 0 has started attempt 1 of tasks 2
 //! and 3.
@@ -280,7 +281,7 @@ fn no_shim_is_created_under_an_expired_lease() {
 }
 
 #[test]
-fn a_new_lease_that_was_never_renewed_kills_nothing() {
+fn a_new_lease_that_was_never_renewed_does_not_kill_a_shim_that_has_started_no_task() {
     let mut world = World::new();
     world.connect();
     world.add_assignment(DesiredPhase::Run, Isolation::Strict, 1);

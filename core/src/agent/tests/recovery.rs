@@ -5,7 +5,11 @@
 //! queue of unacknowledged reports.
 //!
 //! The last argument of `world_with_assignment`, `world_with_running_task` and `add_assignment` is
-//! the number of tasks in the assignment's chain.
+//! a task count. If it is above two, the chain gets one more task, which is in its second attempt.
+//! In the phase `Run`, an assignment prepares and then starts without waiting for a gang.
+//!
+//! The agent requests a kill to clean up any assignment, even after a successful exit.
+//! `ShimStep::FinishKill` completes that kill.
 
 use super::fake_node::{FakeShim, ShimStep};
 use super::helpers::*;
@@ -150,8 +154,7 @@ fn the_ranks_of_a_dead_shim_are_reported_lost_only_once_killed() {
 
 #[test]
 fn after_a_reboot_recorded_exits_are_reported_and_the_running_task_is_lost() {
-    // To a chain of more than two tasks, the fixture appends task 9, which is in its second
-    // attempt.
+    // The chain has tasks 0 to 2, and task 9 in its second attempt.
     let mut world = world_with_running_task(Isolation::Fenced, 3);
     world.crash_agent();
     world.node.step_shim(FIRST_ASSIGNMENT, EXIT_SUCCESSFULLY, world.now_ms);
@@ -312,8 +315,8 @@ fn a_running_task_survives_the_recall_of_its_whole_chain() {
     update_desired(&mut world, FIRST_ASSIGNMENT, |assignment| assignment.startable_task_count = 0);
     world.deliver_all_events();
     assert_eq!(take_reports(&mut world), ["0: recalled 1#1"]);
-    // Simulate a rollback of the shim's files: the agent's record shows that the task has started,
-    // but the shim has no trace of it.
+    // Simulate a rollback of the shim's files: the agent's record shows that task 0 has started,
+    // but the shim has no trace of it. Even so, the agent must not recall that task.
     world.crash_agent();
     world.node.shims.insert(FIRST_ASSIGNMENT, FakeShim::default());
     restart_and_reconnect(&mut world);

@@ -114,8 +114,7 @@ impl State {
     }
 
     /// Counts one release of a gang's healthy machines, which happens when the rest of their order
-    /// fails. This is called for each released machine, so after the first one, machines of all
-    /// orders that exist by then are ignored. Pauses the gang's orders after too many releases.
+    /// fails. Pauses the gang's orders after too many releases.
     fn count_gang_release(&mut self, context: &mut Context, id: MachineId, job: JobId) {
         let machine = self.machines[id].clone();
         // An order's id is that of its first machine, so no existing order has a higher id.
@@ -124,15 +123,18 @@ impl State {
         let mut gangs = pool.waste.iter_mut().flat_map(|waste| &mut waste.failed_gangs);
         let Some(gang) = gangs.find(|gang| gang.job == job) else { return };
         let failure_kind = provider_failure_kind(&gang.reason);
-        // Do not count a machine that never joined, if the provider failed for a reason other than
-        // quota. A cloud that lacks capacity may fail all VMs of an order one by one, but that
-        // costs nothing, and users may wait for capacity for days.
-        let was_never_billed = failure_kind.is_some_and(|kind| kind != ProviderFailureKind::Quota)
+        // Do not count a machine that never joined, if the gang's last failure was a provider
+        // error. A cloud that lacks capacity may fail all VMs of an order one by one, but that
+        // costs nothing, and users may wait for capacity for days. Quota errors are not exempt: a
+        // gang that exceeds the quota fails on every order.
+        let is_exempt = failure_kind.is_some_and(|kind| kind != ProviderFailureKind::Quota)
             && machine.node.is_none();
+        // This function is called for each released machine, but the release must count only once.
+        // So the first call marks all existing orders as counted.
         let is_already_counted = gang
             .newest_order_at_last_release
             .is_some_and(|counted_order| machine.order <= counted_order);
-        if was_never_billed || is_already_counted || mutant!("waste_ignored") {
+        if is_exempt || is_already_counted || mutant!("waste_ignored") {
             return;
         }
         gang.newest_order_at_last_release = Some(order_id_max);

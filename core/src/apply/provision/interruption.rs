@@ -19,9 +19,10 @@ use yard_common::state::NodeState;
 
 impl State {
     /// Turns the cause `Drained` into `Cancelled`, and records the cancellation, if one of the
-    /// tasks' machines is drained with the policy `Terminate`. Otherwise returns `cause`. Such
-    /// tasks are first stopped as `Drained`, since a cancel would not wait for a checkpoint.
-    pub(in crate::apply) fn cancel_if_drain_terminates(
+    /// tasks' machines is drained with the policy `Terminate`. Such tasks are first stopped as
+    /// `Drained`, since a cancel would not wait for a checkpoint. In all other cases, returns
+    /// `cause` unchanged.
+    pub(in crate::apply) fn apply_drain_policy_to_cause(
         &mut self,
         allocation: AllocationId,
         job: JobId,

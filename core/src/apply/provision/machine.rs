@@ -139,6 +139,8 @@ impl State {
         machine.unsaved_data = None;
         let Some(node) = machine.node else { return };
         let machine = &self.machines[id];
+        // A machine that is being deleted counts toward its pool's maximum size only if its VM may
+        // still be running.
         let is_vm_running = self.nodes[node].state == NodeState::Up && machine.counts_toward_max();
         let drain_policy = match machine.last_drain_policy {
             Some(DrainPolicy::Terminate) if was_draining => DrainPolicy::Terminate,
@@ -290,9 +292,9 @@ impl State {
         machine
     }
 
-    /// Called when a machine stops counting toward its pool's size. Records whether that is an
-    /// early loss, and whether it is a failure for the gang that waits for the machine. Both must
-    /// be recorded before a replacement is ordered.
+    /// Called when a machine starts to drain, or is deleted without a drain. Records whether that
+    /// is an early loss, and whether it is a failure for the gang that waits for the machine. Both
+    /// must be recorded before a replacement is ordered.
     fn record_machine_departure(
         &mut self,
         context: &mut Context,

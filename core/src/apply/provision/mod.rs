@@ -8,7 +8,8 @@
 //! - `failures`: errors, back-offs and the circuit breaker
 //! - `waste`, `gang_failures`: the limits on spending that gets no work done
 //! - `metering`, `budget`: costs, and the limits that operators set
-//! - `interruption`: whether an attempt uses up a retry when its machine is scaled in or reclaimed
+//! - `interruption`: whether an attempt uses up a retry when its machine is scaled in, or taken
+//!   back by the cloud
 //! - `validation`: limits of the commands' fields
 
 mod budget;

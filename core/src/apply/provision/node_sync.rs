@@ -54,8 +54,9 @@ impl State {
     /// also measures its shape and, if it was never ready before, resets its pool's failure count.
     fn sync_machine_health(&mut self, context: &mut Context, id: MachineId, node: NodeId) {
         if self.nodes[node].state == NodeState::Up {
-            // The node is reachable, so the cloud has not reclaimed it. If it was lost earlier, the
-            // attempts that were lost with it now count against their tasks' retry limits.
+            // If the node was lost earlier, its tasks were retried for free, in case the cloud had
+            // taken the VM back. The node is reachable, so that was not the cause, and those
+            // retries now count against the tasks' limits.
             let should_charge = true;
             self.settle_provisional_retries(context, id, should_charge);
         }

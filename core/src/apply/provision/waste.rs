@@ -1,4 +1,6 @@
 //! Counts a pool's **waste**, its spending that gets no work done, and opens its circuit breaker.
+//! The breaker is *open* while orders are paused. After the pause it is still *tripped*, until the
+//! waste is cleared.
 //!
 //! A new machine is on **probation** until it has done work, which means one of:
 //!
@@ -8,7 +10,8 @@
 //!
 //! The end of a probation clears the pool's waste, unless the pool has early losses. Idle machines
 //! beyond the pool's minimum, and old machines that work, do not clear it: they would hide a loop
-//! of failing orders.
+//! of failing orders. There is one exception: if the breaker has tripped because the pool ran no
+//! jobs, the work of any machine clears the waste.
 //!
 //! The waste of a pool with early losses is cleared by a **survivor**: a machine that was ordered
 //! after the last of them, has done work, and lasts for [`PROBATION_MS`] or until the pool no
@@ -256,9 +259,9 @@ impl State {
         }
     }
 
-    /// Clears a pool's waste once `WASTE_RETENTION_MS` has passed since its last order, its last
-    /// wasted spending and the end of its last pause. Does nothing if the pool is paused until an
-    /// operator resets it.
+    /// Clears a pool's waste once `WASTE_RETENTION_MS` has passed since its last spending and the
+    /// end of its last pause. Every order counts as spending (see `pool.rs`), and so does wasted
+    /// machine time. Does nothing if the pool is paused until an operator resets it.
     fn forget_old_waste(&mut self, context: &mut Context, id: PoolId) {
         let pool = &self.managed_pools[id];
         let Some(waste) = pool.waste.as_ref().filter(|waste| waste.last_spending_at_ms > 0) else {

@@ -1,7 +1,7 @@
 //! Guarantees and quotas on specific GPU models, and the slots of those models.
 //!
 //! A *slot* is the index under which the state counts the GPUs of one model. There are at most
-//! `NAMED_GPU_MODELS_MAX` slots.
+//! `NAMED_GPU_MODELS_MAX` slots. Amounts are in *GPU parts*: ten-thousandths of a GPU.
 
 use crate::apply::Context;
 use crate::apply::validation::{check_range, limit_reached};

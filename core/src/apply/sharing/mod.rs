@@ -143,8 +143,8 @@ impl State {
     ) {
         self.quota_table.add(quota_subjects, added_usage);
         if self.feature_level >= feature::SHARING {
-            self.sharing.update_running_cost(quota_subjects, self.now_ms(), |running_cost| {
-                running_cost.wrapping_add(fair_share_cost(added_usage))
+            self.sharing.update_running_cost(quota_subjects, self.now_ms(), |cost_rate| {
+                cost_rate.wrapping_add(fair_share_cost(added_usage))
             });
         }
     }
@@ -157,8 +157,8 @@ impl State {
     ) {
         self.quota_table.subtract(quota_subjects, released_usage);
         if self.feature_level >= feature::SHARING {
-            self.sharing.update_running_cost(quota_subjects, self.now_ms(), |running_cost| {
-                running_cost.wrapping_sub(fair_share_cost(released_usage))
+            self.sharing.update_running_cost(quota_subjects, self.now_ms(), |cost_rate| {
+                cost_rate.wrapping_sub(fair_share_cost(released_usage))
             });
         }
     }
@@ -170,8 +170,8 @@ impl State {
         for (_, allocation) in self.allocations.iter() {
             let quota_subjects = State::quota_subjects(&self.jobs[allocation.job]);
             let quota_usage = allocation.quota_usage();
-            self.sharing.update_running_cost(&quota_subjects, now_ms, |running_cost| {
-                running_cost.wrapping_add(fair_share_cost(&quota_usage))
+            self.sharing.update_running_cost(&quota_subjects, now_ms, |cost_rate| {
+                cost_rate.wrapping_add(fair_share_cost(&quota_usage))
             });
         }
     }
@@ -189,8 +189,8 @@ impl State {
         }
     }
 
-    /// Records that a job was *promoted*: its long wait moved it ahead of other jobs (aging), and
-    /// it has started. This restarts the aging period of its owner.
+    /// Records that a promoted job has just been placed. A job is *promoted* when its long wait
+    /// moves it ahead of other jobs (aging). The placement restarts the aging period of its owner.
     pub(super) fn record_aging_promotion(&mut self, id: JobId) {
         let job = &self.jobs[id];
         let now_ms = self.now_ms();

@@ -1,7 +1,8 @@
 //! Preemption: stops running attempts (the victims), and holds the freed resources for the
-//! preempting job until it starts. Each [`Preemption`] in the state is such a *preemption hold*,
-//! for one task. In this file, "hold" always means a preemption hold, not one in the scheduler's
-//! ledger.
+//! preempting job until it starts.
+//!
+//! The scheduler proposes a [`Preemption`] for one task. When apply stops the victims, it stores
+//! that value in the state. From then on, this file calls it a *hold*.
 
 use crate::apply::Context;
 use crate::command::{AssignmentChoice, Object, Placement};
@@ -113,9 +114,9 @@ impl State {
     /// and `hold_index` is the number of the job's holds that precede this one. The job must also
     /// still have the revision for which the preemption was planned, and its queue must be allowed
     /// to start tasks.
-    fn has_task_for_hold(&self, preemption: &Preemption, hold_index: usize) -> bool {
-        self.jobs.get(preemption.job).is_some_and(|job| {
-            job.revision == preemption.revision
+    fn has_task_for_hold(&self, hold: &Preemption, hold_index: usize) -> bool {
+        self.jobs.get(hold.job).is_some_and(|job| {
+            job.revision == hold.revision
                 && job.tasks.counts().in_state(TaskState::Queued) as usize > hold_index
                 && self.queues[job.queue].settings.starts_tasks
         })
@@ -147,6 +148,7 @@ impl State {
                 .assignments
                 .first()
                 .is_some_and(|assignment| !hold.assignments.contains(assignment));
+            // A hold gets its expiry time only once all its victims have exited.
             let has_stopping_victims = hold.hold_expires_at_ms.is_none();
             (is_elsewhere, has_stopping_victims)
         };
@@ -171,11 +173,11 @@ impl State {
             let has_expired = hold
                 .hold_expires_at_ms
                 .is_some_and(|expires_at_ms| expires_at_ms <= context.now_ms);
-            let has_stopping_victims =
+            let is_any_victim_allocated =
                 || hold.stopping_attempts().any(|id| self.allocations.contains(id));
             if has_expired || !self.has_task_for_hold(hold, hold_index) {
                 self.sharing.preemptions.remove(key);
-            } else if hold.hold_expires_at_ms.is_none() && !has_stopping_victims() {
+            } else if hold.hold_expires_at_ms.is_none() && !is_any_victim_allocated() {
                 let expires_at_ms = context.now_plus_ms(PREEMPTION_HOLD_MS);
                 // Holds share this timer with reservations.
                 self.timers.set(expires_at_ms, Timer::ReservationReview);

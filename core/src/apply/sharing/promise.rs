@@ -35,7 +35,8 @@ impl State {
         }
     }
 
-    /// Whether a job's queue starts tasks, and the job has a task that is queued or in backoff.
+    /// A job may keep its promise while it has a task that is queued or in backoff, and its queue
+    /// is allowed to start tasks.
     pub(crate) fn may_keep_promise(&self, id: JobId) -> bool {
         self.jobs.get(id).is_some_and(|job| {
             let counts = job.tasks.counts();

@@ -13,13 +13,13 @@ use yard_common::id::{PrincipalId, QueueId, WorkspaceId};
 
 /// The lowest value that a queue may set for `prepare_ms_max`. No job could be prepared in less
 /// time.
-const PREPARE_MS_MAX_MIN: u64 = 1_000;
+const PREPARE_LIMIT_MS_MIN: u64 = 1_000;
 
 /// Validates a queue's rules.
 pub(in crate::apply) fn check_queue_rules(rules: &QueueRules) -> Result<(), Rejection> {
     check_duration_range("stop_max_ms", rules.stop_ms_max.unwrap_or(0), 0, DURATION_MS_MAX)?;
     let prepare_ms_max = rules.prepare_ms_max.unwrap_or(DURATION_MS_MAX);
-    check_duration_range("prepare_max_ms", prepare_ms_max, PREPARE_MS_MAX_MIN, DURATION_MS_MAX)?;
+    check_duration_range("prepare_max_ms", prepare_ms_max, PREPARE_LIMIT_MS_MIN, DURATION_MS_MAX)?;
     check_range("allowed_workspaces", rules.allowed_workspaces.len(), 0, QUEUE_ACCESS_LIST_MAX)?;
     check_range("allowed_users", rules.allowed_users.len(), 0, QUEUE_ACCESS_LIST_MAX)
 }
@@ -51,8 +51,8 @@ impl State {
     /// The rules for a queue that is created without any: the recommended ones if the cluster has
     /// enabled them, and otherwise `None`.
     pub(in crate::apply) fn default_queue_rules(&self) -> Option<Box<QueueRules>> {
-        let are_recommended = self.sharing.recommended_rules_marker.is_some();
-        are_recommended.then(|| QueueRules::NONE.with_recommended_values().into())
+        let are_recommended_rules_enabled = self.sharing.recommended_rules_marker.is_some();
+        are_recommended_rules_enabled.then(|| QueueRules::NONE.with_recommended_values().into())
     }
 
     /// Turns on the recommended rules in all existing queues, and makes them the default for new

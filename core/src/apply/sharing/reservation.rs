@@ -84,13 +84,13 @@ impl State {
             };
             let overlapping: Vec<_> = others.iter().copied().filter(overlaps).collect();
             let reserved_count: u32 = overlapping.iter().map(|other| other.node_count).sum();
-            // If the first occurrence overlaps only reservations that do not repeat, the caller
-            // detects a shortage when it chooses the nodes.
-            let involves_later_occurrence = |other: &&&NewReservation| {
+            // A shortage is reported here only if this is a later occurrence, or if `other`
+            // repeats. The caller detects any other shortage when it chooses the nodes.
+            let is_later_or_other_repeats = |other: &&&NewReservation| {
                 occurrence_number > 1 || other.later_starts_wall_ms.is_some()
             };
             if reserved_count + request.node_count > self.pools[request.pool].node_count
-                && let Some(other) = overlapping.iter().find(involves_later_occurrence)
+                && let Some(other) = overlapping.iter().find(is_later_or_other_repeats)
             {
                 let problem = detail::occurrence_lacks_nodes(occurrence_number, &other.name);
                 return Err(Rejection::invalid("nodes", problem));
@@ -102,8 +102,8 @@ impl State {
     /// The reservation for a request, with as many of its nodes as are available.
     fn new_reservation(&self, context: &Context, request: NewReservation) -> Reservation {
         let window = window_of(context, &request);
-        // Delay the stops of other workspaces' attempts for a while: idle nodes may become
-        // available, and replace the busy ones.
+        // The choice of nodes needs time to settle: idle nodes may become available, and replace
+        // the busy ones. Until then, the stops of other workspaces' attempts are delayed.
         let settle_ms = ((window.starts_at_ms - context.now_ms) / 2).min(RESERVATION_SETTLE_MS_MAX);
         let settles_at_ms =
             (self.feature_level >= feature::GUARANTEES).then(|| context.now_plus_ms(settle_ms));

@@ -47,9 +47,10 @@ impl State {
     }
 
     /// When an attempt of another workspace is stopped for a reservation, in cluster time: early
-    /// enough that its resources are free when the reservation starts. Newly chosen nodes may still
-    /// be exchanged, so the stop waits until `settles_at_ms`, unless that would shorten the job's
-    /// time to save a checkpoint (`checkpoint.notice`).
+    /// enough that its resources are free when the reservation starts. If nodes were chosen
+    /// recently, the stop waits until `reservation.settles_at_ms`, since idle nodes may be
+    /// available to replace them by then. It does not wait if that would shorten the job's time to
+    /// save a checkpoint (`checkpoint.notice`).
     #[must_use]
     pub fn reservation_stop_at_ms(
         &self,

@@ -2,7 +2,8 @@
 //!
 //! A job's *turn* is the time for which it keeps its position in the queue. The turn ends when the
 //! job's failed attempts have used up one time limit, or when its owner requeues or suspends it.
-//! The job then moves to the back of the queue.
+//! The job then moves to the back of the queue, unless it is an array with queued tasks that have
+//! yet to run.
 
 use crate::feature;
 use crate::sharing::WaitClock;
@@ -20,13 +21,14 @@ fn is_blocked(job: &Job, now_ms: u64) -> bool {
     if counts.in_state(TaskState::Queued) > 0 {
         return false;
     }
-    // If the job itself has no blocker, its blocked tasks wait for the tasks of other arrays. The
-    // exception is a search, which blocks its trials briefly while it chooses their parameters.
+    // If the job itself has no blocker, its blocked tasks wait for the tasks of other arrays. That
+    // does not block a job that has running tasks. Nor does it apply to a search, which blocks its
+    // trials briefly while it chooses their parameters.
     let awaits_other_arrays = job.allocation_count == 0 && job.search.is_none();
     if counts.in_state(TaskState::Blocked) > 0 {
         return job.blockers.is_blocking() || awaits_other_arrays;
     }
-    // A short backoff counts as waiting, since a gang keeps its holds during it.
+    // A short backoff does not block the job, since a gang keeps its holds during it.
     let short_backoff_until_ms = now_ms + RETRY_HOLD_LEAD_TIME_MS;
     let is_short_backoff =
         |phase| matches!(phase, TaskPhase::Backoff(at_ms) if at_ms <= short_backoff_until_ms);
@@ -86,9 +88,9 @@ impl State {
     }
 
     /// Counts the runtime of an attempt that failed through the job's own fault and will be
-    /// retried. Once such attempts have used up one time limit, ends the job's turn and returns
-    /// true. Without this rule, a job could keep its resources forever, by failing just before each
-    /// time limit.
+    /// retried. Once such attempts have used up one time limit, calls `end_turn_in_queue` and
+    /// returns true, even if an array keeps its position. Without this rule, a job could keep its
+    /// resources forever, by failing just before each time limit.
     pub(in crate::apply) fn count_retried_attempt(
         &mut self,
         id: JobId,

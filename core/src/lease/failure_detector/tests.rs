@@ -158,18 +158,15 @@ fn a_node_whose_lease_expired_during_maintenance_gets_the_next_lease() {
     cluster.commit(Actor::Leader, Command::Node(lift_promises));
     detector.sync_with_state(&cluster.state);
     assert_eq!(derive_commands(&mut detector, &cluster), []);
-    // The agent returns, and the node becomes unreachable again. Once the agent has had time to
-    // reconnect, the node is marked `Suspect`, but not `Lost` yet.
+    // The agent returns, which ends the maintenance, and the node becomes unreachable again. The
+    // detector waits briefly after any maintenance. It then marks the node `Suspect`, but not
+    // `Lost` yet.
     cluster.commit(Actor::Node(NODE), Command::Node(NodeCommand::AgentReconnected(NODE)));
     for member in [1, 2, 3] {
         cluster.send_promise(&mut detector, member, 9_000);
     }
     let lease = cluster.state.nodes[NODE].lease;
-    assert_eq!(
-        derive_commands(&mut detector, &cluster),
-        [],
-        "the agent has had no time to reconnect"
-    );
+    assert_eq!(derive_commands(&mut detector, &cluster), [], "the maintenance has only just ended");
     let suspect = NodeCommand::MarkSuspect { node: NODE, lease };
     assert_eq!(detector.evaluate(&cluster.state, |_| None, 14_000).commands, [suspect]);
 }
@@ -378,7 +375,7 @@ impl LeaseSimulation {
 }
 
 #[test]
-fn a_node_keeps_its_lease_if_it_reaches_a_majority_and_is_otherwise_lost_once() {
+fn a_node_keeps_its_lease_if_it_reaches_a_majority_and_is_otherwise_lost_exactly_once() {
     for link_mask in 0..8u8 {
         let mut simulation = LeaseSimulation::new();
         simulation.is_link_up = [0, 1, 2].map(|bit| link_mask >> bit & 1 == 1);

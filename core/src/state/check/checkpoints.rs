@@ -11,7 +11,7 @@ const RULE: Rule = Rule::Checkpoints;
 /// How many checkpoints a task may keep in addition to the durable ones: the newest, the newest
 /// resumable, the newest safe, one that an attempt bypassed because it had no reachable copy, the
 /// one being uploaded, and the one being restored.
-const NEEDED_COUNT_MAX: usize = 6;
+const EXTRA_CHECKPOINTS_MAX: usize = 6;
 
 pub(super) fn check(state: &State, checker: &mut Checker) {
     let catalog = &state.checkpoints;
@@ -41,15 +41,15 @@ pub(super) fn check(state: &State, checker: &mut Checker) {
 /// current attempt.
 fn check_attempt(state: &State, task: TaskId, record: &TaskCheckpoints, checker: &mut Checker) {
     let job = state.jobs.get(task.job).filter(|job| job.compiled.has_managed_checkpoints());
-    let status = job.and_then(|job| job.tasks.get(task.index));
-    checker.require(RULE, status.is_some(), || {
+    let task_status = job.and_then(|job| job.tasks.get(task.index));
+    checker.require(RULE, task_status.is_some(), || {
         format!("task {task} has a record, but no managed checkpoints")
     });
-    let recomputed = status.and_then(|status| {
-        let id = status.phase.allocation()?;
+    let recomputed = task_status.and_then(|task_status| {
+        let id = task_status.phase.allocation()?;
         let assignments = state.allocations.get(id)?.assignments.iter();
         let nodes = assignments.map(|assignment| assignment.node).collect();
-        Some((id, status.attempt, nodes, record.save_status(state)))
+        Some((id, task_status.attempt, nodes, record.save_status(state)))
     });
     let stored = record.attempt.as_ref().map(|attempt| {
         (attempt.allocation, attempt.number, attempt.nodes.clone(), Some(attempt.announced_status))
@@ -70,7 +70,7 @@ fn is_list_valid(record: &TaskCheckpoints) -> bool {
                 && attempt.nodes.iter().eq(checkpoint.parts.iter().map(|part| &part.origin))
         })
     };
-    checkpoints.len() <= DURABLE_CHECKPOINTS_MAX + NEEDED_COUNT_MAX
+    checkpoints.len() <= DURABLE_CHECKPOINTS_MAX + EXTRA_CHECKPOINTS_MAX
         && checkpoints.is_sorted_by(|newer, older| newer.number > older.number && older.is_complete)
         && checkpoints.first().is_none_or(|newest| {
             newest.number <= record.last_number && (newest.is_complete || is_being_captured(newest))

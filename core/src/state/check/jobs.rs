@@ -163,16 +163,20 @@ fn check_trials_and_batches(id: JobId, job: &Job, checker: &mut Checker) {
     checker.require(Rule::JobState, is_queue_consistent, || {
         format!("job {id} lost or repeated a batch")
     });
-    for (task_range, status) in job.tasks.iter().take_while(|_| job.compiled.reports_progress()) {
+    let is_search_or_batch_scoring = job.compiled.reports_progress();
+    if !is_search_or_batch_scoring {
+        return;
+    }
+    for (task_range, status) in job.tasks.iter() {
         let task_state = status.phase.state();
-        let may_await_search = task_state.is_terminal()
+        let state_allows_search_block = task_state.is_terminal()
             || matches!(task_state, TaskState::Blocked | TaskState::Stopping);
         for task in task_range.indices() {
             let has_batch = job
                 .work_queue
                 .as_ref()
                 .is_some_and(|work_queue| work_queue.grant_for(task).is_some());
-            let is_consistent = (may_await_search || !job.is_blocked_by_search(task))
+            let is_consistent = (state_allows_search_block || !job.is_blocked_by_search(task))
                 && (task_state.is_active() || !has_batch);
             checker.require(Rule::Blocked, is_consistent, || {
                 format!("task {id}[{task}] is {task_state}")

@@ -96,9 +96,10 @@ fn check_node(state: &State, id: MachineId, machine: &Machine, checker: &mut Che
     require(machine.ready_at_ms.is_some() || !is_ready, "not marked ready");
 }
 
-/// Services have principals without roles or a Unix login. Each managed pool has a provider, valid
-/// settings and no join token. If one machine had fewer GPUs than its shape should have, that
-/// measurement has an expiry timer until a second machine confirms it.
+/// Services have principals without roles or a Unix login. Each managed pool has a provider and
+/// valid settings. It has no pool-wide join token, since each machine gets its own. If one machine
+/// had fewer GPUs than its shape should have, that measurement has an expiry timer until a second
+/// machine confirms it.
 fn check_services_and_pools(state: &State, checker: &mut Checker) {
     for (&id, _) in state.services.iter() {
         let principal = state.principals.get(id);
