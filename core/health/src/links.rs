@@ -11,7 +11,7 @@ use yard_core::command::Condition;
 
 /// A link flaps if it goes down this many times within [`FLAP_WINDOW_MS`].
 const FLAP_COUNT_MIN: usize = 3;
-/// A link stops flapping once it has not gone down for this long.
+/// A link stops flapping when this much time has passed since it last went down.
 const FLAP_WINDOW_MS: u64 = 10 * 60_000;
 /// For this long after a boot, links are still being trained and configured, so no new condition is
 /// raised.

@@ -16,8 +16,9 @@ use yard_common::limits::XID_RULES_MAX;
 pub enum XidAction {
     /// The XID is logged. No attempt is killed, and the GPU stays in service.
     Note,
-    /// An attempt that fails because of the XID is retried, and the GPU stays in service. If the
-    /// XID recurs on the same GPU within a day, the GPU is taken out of service.
+    /// Nothing is killed or reset, and the GPU stays in service. An attempt restarts only if the
+    /// XID makes it fail. If the XID recurs on the same GPU within a day, the GPU is taken out of
+    /// service.
     Restart,
     /// Running work continues. The GPU is out of service until it has been reset and passes a
     /// health check.
@@ -77,8 +78,8 @@ type TableRow = (&'static [(u32, u32)], XidAction, XidBlame, &'static str);
 ///
 /// If NVIDIA's catalog recommends a reset, but the driver isolates running work from the error, the
 /// action is `Drain`, so that this work may finish. For some XIDs, the catalog names only a
-/// diagnostic procedure. The row of such an XID has the action that it needs in the mildest case.
-/// The driver's [`RecoveryAction`](super::RecoveryAction) may then call for a more severe action.
+/// diagnostic procedure. Such an XID gets the action for the mildest outcome of that procedure. The
+/// driver's [`RecoveryAction`](super::RecoveryAction) may then call for a more severe action.
 const DEFAULT_RULES: &[TableRow] = {
     use XidAction::{Drain, Note, Reboot, Reset, Restart};
     use XidBlame::{Node, Undetermined, User};

@@ -226,7 +226,8 @@ fn a_restored_cluster_reuses_no_id_of_an_earlier_incarnation() {
         let user = cluster.state.principals.find("eve").unwrap();
         FirstIds { job: job.0, allocation: allocation.0, node: node.0, user: user.0 }
     };
-    // The second restore of the backup is one minute after the first.
+    // The incarnation is the Unix time of the restore, in seconds. So the second restore is one
+    // minute after the first, and the backup is one minute older by then.
     let first_ids = ids_after_restore(&mut cluster, 1_700_000_000, 3_600_000);
     let second_ids = ids_after_restore(&mut cluster, 1_700_000_060, 3_660_000);
     assert_eq!(
@@ -513,7 +514,7 @@ fn a_token_needs_an_existing_scope_and_a_limited_lifetime() {
 }
 
 #[test]
-fn disabling_a_user_removes_their_tokens() {
+fn disabling_a_user_removes_tokens_issued_for_or_by_that_user() {
     let mut cluster = TestCluster::new();
     let eve = cluster.add_user("eve", cluster_wide_grants(Role::Admin));
     let bob = principal_id(cluster.add_user("bob", Vec::new()));
@@ -646,7 +647,8 @@ fn certificates_issued_before_a_revocation_are_invalid() {
         let expected = START_WALL_MS + valid_from_offset_s * 1_000;
         assert_eq!(valid_from_wall_ms(&cluster, bob), Some(expected), "disabled: {is_disabled}");
     }
-    // Even if the next leader's clock is behind, a revocation moves the time forward.
+    // A revocation advances the user's `valid_from_wall_ms`, even if the next leader's clock is
+    // behind.
     cluster.now_ms -= 2_000;
     apply_as_admin(&mut cluster, AccessCommand::RevokeUser(bob));
     assert_eq!(valid_from_wall_ms(&cluster, bob), Some(START_WALL_MS + 5_000));

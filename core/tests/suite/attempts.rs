@@ -135,7 +135,7 @@ fn the_next_attempt_waits_until_all_nodes_have_saved_their_results() {
     assert_eq!(
         cluster.task_states(job),
         "0:Stopping",
-        "the time limit does not stop an attempt whose node is still saving"
+        "the attempt must keep waiting for a node that is saving, even past its time limit"
     );
     cluster.report_reaped(nodes[0], failed_allocation);
     assert_eq!(cluster.task_states(job), "0:Queued");
@@ -301,6 +301,7 @@ fn a_chain_runs_in_order_and_its_unstarted_tasks_can_be_recalled() {
     cluster.report_started(node, allocation, ONE_TASK);
     assert_eq!(cluster.task_states(job), "0:Succeeded 1:Failed 2:Running 3-5:Preparing 6-9:Queued");
     cluster.cancel(job, Some(TaskRange { first: 4, len: 3 }));
+    // The count includes the three tasks that have started, so no further task may start.
     assert_eq!(cluster.state.desired_set(node).unwrap().assignments[0].startable_task_count, 3);
     // The tasks at the positions `3..6` of the chain.
     let unstarted_tasks = cluster.state.allocations[allocation].chain.slice(3, 6);
@@ -330,8 +331,8 @@ fn an_array_starts_no_more_tasks_after_too_many_failures() {
         cluster.report_started(node, chain_allocation, ONE_TASK);
         cluster.report_exited(node, chain_allocation, ExitCause::Exited(1));
     }
-    // Running tasks continue. The chain's next task also continues if its node has already started
-    // it.
+    // Running tasks continue. The chain is limited to the two tasks that have started. If its node
+    // has already started a third, that task continues too, and the count rises to include it.
     assert_eq!(cluster.state.desired_set(node).unwrap().assignments[1].startable_task_count, 2);
     let expected_states = "0-1:Failed 2-5:Preparing 6-9:Cancelled 10:Running 11-99:Cancelled";
     assert_eq!(cluster.task_states(job), expected_states);
@@ -591,7 +592,7 @@ fn a_report_is_ignored_until_an_earlier_refused_report_is_resent() {
 }
 
 #[test]
-fn an_attempt_that_its_agent_does_not_know_is_retried() {
+fn an_attempt_is_retried_if_its_agent_has_lost_its_record() {
     let mut cluster = TestCluster::new();
     let node = cluster.join_node("a", 4, &[]);
     let job = cluster.submit(single_task_job());

@@ -17,8 +17,7 @@ use yard_core::provision::{
 };
 use yard_core::sharing::SharingCommand;
 
-/// Identifies an actor of the fixture. The letters are arbitrary. User names are lowercase, so the
-/// key `a` gives the name `user-a`, and `A` gives `user-cluster-a`.
+/// Identifies an actor of the fixture. The letters are arbitrary.
 type ActorKey = char;
 
 const LEADER: ActorKey = 'L';
@@ -87,6 +86,8 @@ fn new_fixture() -> Fixture {
         (USER_WITHOUT_ROLES, Some(job_workspace), Role::User),
         (OTHER_WORKSPACE_ADMIN, Some(other_workspace), Role::Admin),
     ] {
+        // User names must be lowercase. The prefix `cluster-` keeps the keys `a` and `A` from
+        // giving the same name.
         let name = format!("user-{}{key}", if key.is_uppercase() { "cluster-" } else { "" });
         let name = name.to_lowercase();
         let grants = vec![RoleGrant { workspace, role }];
@@ -583,8 +584,10 @@ fn disabled_users_and_unknown_actors_are_rejected() {
     }
 }
 
+/// Unlike textbook Raft, openraft may elect two leaders in one term. The one with the higher member
+/// id is the newer one.
 #[test]
-fn a_second_leader_in_the_same_term_fences_the_first() {
+fn a_second_leader_in_the_same_term_makes_the_first_stale() {
     let mut cluster = TestCluster::new();
     let first_leader = cluster.leader;
     let second_leader = LeaderId { member: MemberId(first_leader.member.0 + 1), ..first_leader };

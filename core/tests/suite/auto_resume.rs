@@ -145,7 +145,7 @@ fn a_hang_is_reported_once_and_stops_no_job_without_auto_resume() {
     assert_eq!(training.stall_events(), [(false, None)]);
     training.cluster.end_all_ranks(allocation, FAILURE);
     assert_eq!(training.task_states(), "0:Failed");
-    assert_eq!(training.incidents(nodes[1]), [], "a pause is no incident");
+    assert_eq!(training.incidents(nodes[1]), [], "a hang that recovered is no incident");
 }
 
 #[test]
@@ -299,7 +299,7 @@ fn a_task_without_a_diagnosis_restarts_a_few_times() {
 }
 
 #[test]
-fn a_program_error_fails_a_held_task_since_the_held_diagnoses_feature_level() {
+fn a_program_error_fails_a_held_task_at_or_above_the_held_diagnoses_feature_level() {
     for (level, expected_states) in
         [(feature::FLEET_LEASES, "0:Blocked"), (feature::HELD_DIAGNOSES, "0:Failed")]
     {
@@ -372,7 +372,7 @@ fn a_repeated_culprit_is_cordoned_and_remembered_for_weeks() {
 }
 
 #[test]
-fn a_lost_node_has_an_incident_since_the_auto_resume_feature_level() {
+fn a_lost_node_has_an_incident_at_or_above_the_auto_resume_feature_level() {
     for (level, incident_count) in [(feature::EXPERIMENTS, 0), (feature::AUTO_RESUME, 1)] {
         let mut cluster = TestCluster::at_level(level);
         let node = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);

@@ -13,10 +13,10 @@ fn a_lost_task_does_not_inherit_the_success_of_the_previous_task() {
     let node = cluster.join_node("a", 4, &[]);
     let job = cluster.submit(array_of(2));
     let allocation = cluster.place(job, TaskRange { first: 0, len: 2 }, &[node]);
-    let task_count = 1;
-    cluster.report_started(node, allocation, task_count);
+    let tasks_per_report = 1;
+    cluster.report_started(node, allocation, tasks_per_report);
     cluster.report_exited(node, allocation, ExitCause::Exited(0));
-    cluster.report_started(node, allocation, task_count);
+    cluster.report_started(node, allocation, tasks_per_report);
     cluster.mark_lost(node);
     assert_eq!(cluster.task_states(job), "0:Succeeded 1:Queued");
     assert_eq!(cluster.state.jobs[job].tasks.get(1).unwrap().cause, Some(ExitCause::NodeLost));
@@ -28,8 +28,8 @@ fn a_recalled_task_does_not_inherit_the_success_of_the_previous_task() {
     let node = cluster.join_node("a", 4, &[]);
     let job = cluster.submit(array_of(3));
     let allocation = cluster.place(job, TaskRange { first: 0, len: 3 }, &[node]);
-    let task_count = 1;
-    cluster.report_started(node, allocation, task_count);
+    let tasks_per_report = 1;
+    cluster.report_started(node, allocation, tasks_per_report);
     cluster.report_exited(node, allocation, ExitCause::Exited(0));
     cluster.apply_job_command(JobCommand::Requeue { job, tasks: None });
     let unstarted_tasks = cluster.state.allocations[allocation].chain.slice(1, 3);

@@ -264,7 +264,8 @@ fn queue_settings_are_validated() {
 
 #[test]
 fn the_default_lease_follows_the_node_count_and_the_lease_limit_never_falls() {
-    // The limit is the longest lease that coordinators grant; `None` means the configured limit.
+    // The limit is the longest lease that coordinators grant. With `None`, the node count does not
+    // raise it, and each coordinator keeps the limit that it started with.
     let lease_and_limit_ms = |cluster: &TestCluster| {
         (cluster.state.lease_ms(cluster.pool), cluster.state.fleet_lease_ms_max())
     };
@@ -571,12 +572,13 @@ fn jobs_of_all_workspaces_get_the_same_capability_name_for_a_pool_volume() {
             "{volumes:?}"
         );
     }
-    // An equal volume of another workspace has its own capability, because its secret may differ.
-    let other_capability = workspace_volume(&cluster.state, default_workspace, "files")
+    // The pool mounts the volume of `team`. An equal volume in the default workspace has its own
+    // capability, because its secret may differ.
+    let default_workspace_capability = workspace_volume(&cluster.state, default_workspace, "files")
         .unwrap()
         .reachability_capability
         .unwrap();
-    assert!(!required_capabilities.contains(&other_capability));
+    assert!(!required_capabilities.contains(&default_workspace_capability));
 }
 
 /// Two mounts overlap if their paths are equal, or if one contains the other.

@@ -89,6 +89,7 @@ fn a_node_cannot_start_or_finish_tasks_that_were_recalled_from_it() {
         overridden_status: None,
         rank: None,
     };
+    // A single exit covers all four tasks. It is ignored, because three of them were recalled.
     let all_exits = cluster.state.allocations[allocation].chain.0.iter().map(to_exit).collect();
     cluster.report(node_a, allocation, ReportKind::Exited(all_exits));
     assert_eq!(cluster.task_states(job), states_before);

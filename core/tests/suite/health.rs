@@ -211,11 +211,11 @@ fn a_passed_health_check_ends_a_cordon_and_each_cordon_lasts_longer() {
     let mut cluster = TestCluster::new();
     let node = cluster.join_node("a", 4, &[]);
     let job_ids = cordon_by_failures(&mut cluster, node).join(", ");
-    // `reason_key` is a sentence whose wording is frozen, so that all versions store the same text.
-    let reason_key =
+    // The wording of the stored reason is frozen, so that all versions store the same text.
+    let stored_reason =
         cluster.state.nodes[node].cordon_details.as_ref().unwrap().reason_key.to_string();
     assert_eq!(
-        reason_key,
+        stored_reason,
         format!("attempts of jobs {job_ids} failed here, at last: {GPU_CHECK_FAILED}")
     );
     // A health check that an operator requests does not end the cordon early.
@@ -279,7 +279,7 @@ fn is_cordoned_by(level: FeatureLevel, cause: ExitCause) -> bool {
 }
 
 #[test]
-fn a_node_is_cordoned_only_for_node_faults_except_at_the_initial_level() {
+fn the_latest_feature_level_cordons_only_for_node_faults_unlike_the_initial_one() {
     let prepare_failed = ExitCause::PrepareFailed;
     for (cause, cordons_at_initial_level, cordons_at_latest_level) in [
         (ExitCause::GpuFault(79), true, true),
@@ -371,7 +371,7 @@ fn a_cordoned_node_that_fails_its_burn_in_test_waits_for_an_operator() {
 }
 
 #[test]
-fn at_an_older_level_link_conditions_are_dropped_and_a_burn_in_is_a_failed_check() {
+fn an_older_level_drops_link_conditions_and_stores_the_burn_in_condition_as_check_failed() {
     use ConditionKind::{BurnIn, CheckFailed, ClockSkew, LinkDown};
     let mut cluster = TestCluster::at_level(feature::EXPERIMENTS);
     let node = join_node_with_burn_in(&mut cluster);
@@ -384,6 +384,7 @@ fn at_an_older_level_link_conditions_are_dropped_and_a_burn_in_is_a_failed_check
     assert!(!cluster.state.nodes[node].is_unhealthy, "older coordinators must decide alike");
     update_inventory(&mut cluster, node, |inventory| {
         report(inventory);
+        // Convert the conditions to those that this level knows.
         *inventory = inventory.clone().restricted_to_level(feature::EXPERIMENTS);
     })
     .unwrap();

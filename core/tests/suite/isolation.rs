@@ -112,9 +112,8 @@ impl Fleet {
     }
 
     /// Advances time in steps of 500 ms. Each step runs the failure detector and commits its
-    /// commands. Then each reachable node acknowledges its `ArbiterTerms`. The terms hold the
-    /// promises that the detector requests from the node, and the id of an arbiter set. An *arbiter
-    /// set* is a list of nodes from which arbiters are chosen.
+    /// commands. Then each reachable node acknowledges its `ArbiterTerms`: the leader's
+    /// instructions to an arbiter, such as the promises that it must make.
     fn run_for(&mut self, duration_ms: u64) {
         for _ in 0..duration_ms / 500 {
             self.cluster.advance_time(500);
@@ -130,7 +129,9 @@ impl Fleet {
                 let terms = state
                     .arbiter_terms(id, arbiter_requests.get(&id).cloned().unwrap_or_default())
                     .unwrap();
-                self.detector.on_arbiter_terms_ack(id, terms.acknowledgment(&terms));
+                // The node stores exactly what it has received.
+                let stored_terms = &terms;
+                self.detector.on_arbiter_terms_ack(id, terms.acknowledgment(stored_terms));
             }
         }
     }
@@ -272,6 +273,7 @@ fn nodes_are_not_marked_lost_immediately_when_the_first_one_returns_from_a_parti
     fleet.run_for(9_000);
     fleet.unreachable_nodes.remove(&NodeId(1));
     fleet.run_for(2_000);
+    // Node 1 has returned 9 s after node 0, and was not marked `Lost` in the meantime.
     assert_eq!(fleet.lost_nodes(), [2]);
 }
 
@@ -354,12 +356,13 @@ fn a_pool_sets_the_fence_time_and_the_default_isolation() {
     );
 
     let mut cluster = fleet.cluster;
-    let default_pool = Some(PoolId(0));
+    let strict_pool = Some(PoolId(0));
     cluster.apply_ok(
         cluster.admin_actor(),
         Command::Config(ConfigCommand::AddPool("other".into(), PoolConfig::default())),
     );
-    let classes = [None, default_pool].map(|pool| cluster.state.default_isolation(pool, queue));
+    // The queue's pools now have different classes, so a job that names no pool gets `Fenced`.
+    let classes = [None, strict_pool].map(|pool| cluster.state.default_isolation(pool, queue));
     assert_eq!(classes, [IsolationClass::Fenced, IsolationClass::Strict]);
     let has_single_coordinator = false;
     assert_eq!(
@@ -420,6 +423,8 @@ fn a_node_that_is_undrained_is_an_arbiter_again() {
 
 #[test]
 fn drained_nodes_do_not_count_toward_the_eviction_limit() {
+    // In a fleet of 8, the limit applies once 3 nodes have failed together. Here 5 are unreachable,
+    // but the 3 drained ones do not count as failures.
     let mut fleet = Fleet::with_nodes(8);
     (0..3).for_each(|node| fleet.drain_and_shut_down(node));
     fleet.run_for(2_000);

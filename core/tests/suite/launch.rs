@@ -13,7 +13,7 @@ use yard_common::spec::JobSpec;
 use yard_core::compile::{CompileContext, compile as compile_job};
 use yard_core::launch::{
     Argument, DataSources, Gang, GangNode, LAUNCHERS, LaunchSpec, Network, Program, Route,
-    StartMode, StarterProgram, Variable, Wrapper, compile,
+    StartMode, StarterProgram, Variable, Wrapper, compile as compile_launch_spec,
 };
 
 const SEPARATOR: &str = "----\n";
@@ -54,7 +54,7 @@ fn render_job(yaml: &str, default_setting_lines: &[String]) -> String {
     let network = Network { subnet, routes: nodes.iter().map(route_to).collect() };
     let compile_for_node = |node_index| {
         let gang = Gang { network: Some(&network), ..Gang::new(&nodes, node_index, amounts) };
-        compile(&job_spec, &gang, &DataSources::NONE).unwrap()
+        compile_launch_spec(&job_spec, &gang, &DataSources::NONE).unwrap()
     };
     let specs_by_node: Vec<(usize, LaunchSpec)> =
         (0..nodes.len()).map(|node_index| (node_index, compile_for_node(node_index))).collect();
@@ -200,7 +200,7 @@ fn launch_specs_match_the_golden_files() {
     let nodes = [GangNode { group_index: 0, address: "a", rank_count: 1 }];
     let gang = Gang::new(&nodes, 0, Amounts::ZERO);
     let (_, default_settings) =
-        render_spec(&compile(&plain_job, &gang, &DataSources::NONE).unwrap());
+        render_spec(&compile_launch_spec(&plain_job, &gang, &DataSources::NONE).unwrap());
     for path in golden_files() {
         let default_settings =
             if path.ends_with("plain.txt") { &[][..] } else { &default_settings };

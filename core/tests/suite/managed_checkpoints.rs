@@ -19,9 +19,10 @@ const B: NodeId = NodeId(1);
 const C: NodeId = NodeId(2);
 const D: NodeId = NodeId(3);
 const SUCCESS: ExitCause = ExitCause::Exited(0);
-// For `Training::report_exit`: whether the node has files that no checkpoint contains.
-const NEW_FILES: bool = true;
-const NO_NEW_FILES: bool = false;
+// For `Training::report_exit`: whether the node has *final files*. These are files that no
+// checkpoint contains when the ranks exit, such as the final model.
+const FINAL_FILES: bool = true;
+const NO_FINAL_FILES: bool = false;
 
 /// A cluster with one task that has managed checkpoints.
 struct Training {
@@ -71,7 +72,8 @@ impl Training {
     }
 
     /// The step and state of each checkpoint, newest first. The label `files` replaces the step of
-    /// a checkpoint that has only *final files*: unreported files, such as the final model.
+    /// a checkpoint that has only final files. The state `reported` means that the checkpoint is
+    /// not completely captured yet.
     fn states(&self) -> String {
         let describe = |checkpoint: &ManagedCheckpoint| {
             let step = checkpoint.step().map_or("files".into(), |step| step.to_string());
@@ -281,7 +283,7 @@ fn missing_rank_files_block_neither_the_next_checkpoint_nor_the_end_of_the_attem
     training.report_part_event(A, 0, captured_rank_files(3));
     assert_eq!(training.states(), "20:reported");
     // The files are captured once more after the exit.
-    training.report_exit(A, ExitCause::Exited(1), NO_NEW_FILES);
+    training.report_exit(A, ExitCause::Exited(1), NO_FINAL_FILES);
     assert_eq!(training.save_status(A), SaveStatus::Copying);
     training.report_part_event(A, 0, captured_rank_files(3));
     assert_eq!((training.states(), training.save_status(A)), ("".into(), SaveStatus::Done));
@@ -364,7 +366,7 @@ fn the_newest_durable_checkpoints_are_kept_and_only_the_last_stays_on_nodes() {
     (1..=DURABLE_CHECKPOINTS_MAX as u64 + 2).for_each(|step| training.save_durable(step));
     assert_eq!(training.states(), "5:durable 4:durable 3:durable");
     assert_eq!([training.duties(A), training.duties(B)], [[ArchiveDuty::Keep]; 2]);
-    training.report_exit(A, SUCCESS, NO_NEW_FILES);
+    training.report_exit(A, SUCCESS, NO_FINAL_FILES);
     training.reap();
     assert_eq!(training.states(), "5:durable");
     assert!(training.cluster.state.checkpoints.by_node.is_empty());
@@ -397,9 +399,9 @@ fn a_stop_waits_until_the_last_checkpoint_is_safe() {
     training.report_step(10);
     training.requeue();
     training.report_step(20);
-    training.report_exit(A, ExitCause::Requeued, NO_NEW_FILES);
+    training.report_exit(A, ExitCause::Requeued, NO_FINAL_FILES);
     assert_eq!(training.save_status(A), SaveStatus::Running);
-    training.report_exit(B, ExitCause::Requeued, NO_NEW_FILES);
+    training.report_exit(B, ExitCause::Requeued, NO_FINAL_FILES);
     for _step in [10, 20] {
         training.capture();
         assert_eq!(training.save_status(A), SaveStatus::Copying);
@@ -415,7 +417,7 @@ fn a_stop_does_not_wait_for_a_copy_that_cannot_succeed() {
     let mut training = Training::new(1, &[A]);
     training.report_step(10);
     training.requeue();
-    training.report_exit(A, ExitCause::Requeued, NO_NEW_FILES);
+    training.report_exit(A, ExitCause::Requeued, NO_FINAL_FILES);
     training.capture();
     assert_eq!(training.save_status(A), SaveStatus::Copying);
     training.report_part_event(A, 0, storage_full());
@@ -433,7 +435,7 @@ fn a_cancel_waits_only_for_the_capture() {
     let mut training = Training::new(2, &[A]);
     training.report_step(10);
     training.requeue();
-    training.report_exit(A, ExitCause::Requeued, NO_NEW_FILES);
+    training.report_exit(A, ExitCause::Requeued, NO_FINAL_FILES);
     training.capture();
     training.cluster.cancel(training.task.job, None);
     assert_eq!(training.save_status(A), SaveStatus::Done);
@@ -456,7 +458,7 @@ fn most_events_of_a_gang_notify_only_the_nodes_of_one_part() {
     training.report_part_event(B, 0, PartEvent::Replicated);
     assert_eq!(notification_count(&training), 2);
     training.replicate();
-    gang.iter().for_each(|node| training.report_exit(*node, SUCCESS, NO_NEW_FILES));
+    gang.iter().for_each(|node| training.report_exit(*node, SUCCESS, NO_FINAL_FILES));
     training.cluster.report_reaped(A, training.allocation);
     assert_eq!(notification_count(&training), 1);
 }
@@ -510,12 +512,14 @@ fn a_node_that_is_not_involved_in_a_task_cannot_change_its_checkpoints() {
 
 #[test]
 fn files_that_appear_after_the_last_checkpoint_are_saved_only_after_a_success() {
+    // The final files are captured together with the last reported checkpoint. The result is a
+    // second checkpoint of step 10.
     for (cause, expected_states) in
         [(SUCCESS, "10:reported 10:safe"), (ExitCause::Exited(1), "10:safe")]
     {
         let mut training = Training::new(2, &[A]);
         training.save_safe(10);
-        training.report_exit(A, cause, NEW_FILES);
+        training.report_exit(A, cause, FINAL_FILES);
         assert_eq!(training.states(), expected_states);
     }
 }
@@ -524,7 +528,8 @@ fn files_that_appear_after_the_last_checkpoint_are_saved_only_after_a_success() 
 fn final_files_are_saved_if_the_job_has_deleted_its_checkpoint() {
     let mut training = Training::new(2, &[A]);
     training.save_durable(10);
-    training.report_exit(A, SUCCESS, NEW_FILES);
+    training.report_exit(A, SUCCESS, FINAL_FILES);
+    // The job has deleted the files of step 10, so only the final files can be captured.
     training.report_part_event(A, 0, PartEvent::Superseded);
     training.capture();
     training.replicate();
@@ -537,9 +542,9 @@ fn final_files_are_saved_if_the_job_has_deleted_its_checkpoint() {
 fn final_files_are_saved_if_another_node_has_finished_long_before() {
     let mut training = Training::new(2, &[A, B]);
     training.save_durable(10);
-    training.report_exit(B, SUCCESS, NO_NEW_FILES);
+    training.report_exit(B, SUCCESS, NO_FINAL_FILES);
     training.cluster.report_reaped(B, training.allocation);
-    training.report_exit(A, SUCCESS, NEW_FILES);
+    training.report_exit(A, SUCCESS, FINAL_FILES);
     assert_eq!(training.states(), "files:reported 10:durable");
     assert_eq!([A, B].map(|node| training.work(node).captures.len()), [1, 0]);
 }
@@ -549,7 +554,8 @@ fn the_last_checkpoint_is_uploaded_even_if_the_final_files_are_durable_first() {
     let mut training = Training::new(2, &[A]);
     training.save_safe(10);
     training.report_part_event(B, 0, storage_full());
-    training.report_exit(A, SUCCESS, NEW_FILES);
+    training.report_exit(A, SUCCESS, FINAL_FILES);
+    // The job has deleted the files of step 10, so only the final files can be captured.
     training.report_part_event(A, 0, PartEvent::Superseded);
     training.capture();
     training.replicate();
@@ -575,7 +581,7 @@ fn a_restored_cluster_resumes_from_its_durable_checkpoint_and_makes_replicas() {
 }
 
 #[test]
-fn a_replaced_job_does_not_inherit_managed_checkpoints() {
+fn a_replacement_without_managed_checkpoints_leaves_no_checkpoint_record() {
     let mut training = Training::queued(2, gang_of(2, 1));
     let job = training.task.job;
     let cluster = &mut training.cluster;
@@ -595,7 +601,7 @@ fn a_replaced_job_does_not_inherit_managed_checkpoints() {
 fn removing_a_job_releases_its_copies() {
     let mut training = Training::new(2, &[A]);
     training.save_safe(10);
-    training.report_exit(A, SUCCESS, NO_NEW_FILES);
+    training.report_exit(A, SUCCESS, NO_FINAL_FILES);
     training.reap();
     assert_eq!(training.duties(B), [ArchiveDuty::Upload]);
     training.cluster.apply_job_command(JobCommand::Remove(training.task.job));
@@ -629,7 +635,7 @@ fn a_finished_task_loses_its_checkpoints_if_its_job_has_too_many_checkpointed_ta
         let mut training = Training::queued(2, array_of(task_count_max + 1));
         training.start_attempt(&[A]);
         training.save_durable(10);
-        training.report_exit(A, SUCCESS, NO_NEW_FILES);
+        training.report_exit(A, SUCCESS, NO_FINAL_FILES);
         for index in 1..=other_task_count {
             let other_task = TaskId { index, ..training.task };
             training.cluster.state.checkpoints.tasks.insert(other_task, TaskCheckpoints::default());
@@ -640,7 +646,7 @@ fn a_finished_task_loses_its_checkpoints_if_its_job_has_too_many_checkpointed_ta
 }
 
 #[test]
-fn an_older_feature_does_not_lower_the_level_that_managed_checkpoints_need() {
+fn managed_checkpoints_need_their_level_even_if_the_job_also_uses_a_lower_level_feature() {
     let level_of = |compiled: CompiledJob| {
         let submission = TestCluster::at_level(feature::MANAGED_STORAGE).submission(compiled);
         required_level(&Command::Job(JobCommand::Submit(Box::new(submission))))

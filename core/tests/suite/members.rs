@@ -1,5 +1,8 @@
 //! Membership commands: coordinators (*members* in Raft) join the cluster, become voters, and
 //! leave.
+//!
+//! `State::members` lists only the coordinators that have joined or are leaving. So it omits
+//! coordinator 1, which founded the cluster, until that one is marked for removal.
 
 use crate::support::*;
 use std::collections::BTreeSet;

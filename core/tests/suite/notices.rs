@@ -1,6 +1,6 @@
-//! Cloud notices: how announced events affect nodes and their jobs. The kinds are `Gone` (the
-//! machine is reclaimed), `Down` (it is restarted), `AtRisk` (it may be reclaimed soon) and
-//! `Freeze` (it is paused for seconds).
+//! Cloud notices: how announced events affect nodes and their jobs. The kinds are `Gone` (the cloud
+//! takes the machine away), `Down` (it is restarted), `AtRisk` (it may be taken soon) and `Freeze`
+//! (it is paused for seconds).
 
 use crate::support::*;
 use yard_common::ExitCause;
@@ -101,7 +101,7 @@ fn a_drain_and_a_notice_are_cleared_independently() {
 }
 
 #[test]
-fn a_lost_node_counts_as_dead_after_its_announced_reclaim() {
+fn a_lost_node_counts_as_dead_once_the_cloud_is_due_to_take_it() {
     for (kind, is_lost_before_event) in
         [(NoticeKind::Gone, true), (NoticeKind::Gone, false), (NoticeKind::Down, true)]
     {
@@ -111,8 +111,9 @@ fn a_lost_node_counts_as_dead_after_its_announced_reclaim() {
             cluster.mark_lost(node);
         }
         cluster.advance_time(20_000);
-        // Agents report a delay of 30 s if the cloud announces no time. A restarted agent reports
-        // that delay again, which does not postpone a reclaim.
+        // If the cloud announces no time, agents report that the event starts in 30 s. A restarted
+        // agent reports the same 30 s again. So a repeated `Gone` notice postpones its event only
+        // if `starts_in_ms` is above 30 s.
         report_notice(&mut cluster, node, Some(new_notice(kind, 30_000)));
         assert_eq!(cluster.task_states(job), "0:Stopping", "the job may still be running");
         cluster.advance_time(10_000);
@@ -132,7 +133,7 @@ fn a_lost_node_counts_as_dead_after_its_announced_reclaim() {
 }
 
 #[test]
-fn a_longer_delay_postpones_a_reclaim_and_an_operator_can_withdraw_the_notice() {
+fn the_cloud_can_postpone_taking_a_machine_and_an_operator_can_withdraw_the_notice() {
     let (mut cluster, node, ..) = node_with_running_job();
     report_notice(&mut cluster, node, Some(new_notice(NoticeKind::Gone, 10_000)));
     report_notice(&mut cluster, node, Some(new_notice(NoticeKind::Gone, DRAIN_LEAD_MS)));

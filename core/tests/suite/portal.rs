@@ -211,7 +211,8 @@ fn the_portal_acts_as_an_existing_user_only_after_an_admin_has_linked_them() {
 
 #[test]
 fn sign_ins_match_users_by_name_only_at_old_feature_levels() {
-    // The feature level `BUDGETS` introduced links by subject. This is the level before it.
+    // From the feature level `BUDGETS` on, a user is linked to the subject id of an account at the
+    // identity provider. `TASK_DEADLINES` is the last level without such links.
     let mut cluster = TestCluster::at_level(feature::TASK_DEADLINES);
     let Reply::Created(Object::Service(portal_id)) =
         cluster.apply_ok(cluster.admin_actor(), add_portal_command("web"))

@@ -93,7 +93,8 @@ impl Scenario {
     }
 
     fn apply_operation(&mut self, operation: &Operation) {
-        // Each kind of command interprets the seeds differently.
+        // Each kind of command interprets the seeds differently. There are only six seeds, so one
+        // may decide several unrelated things. Each is named after its main use.
         let (selector, seeds) = *operation;
         // The highest 48 of the 256 selector values produce provisioning commands.
         if selector >= 208 && self.cluster.state.feature_level >= feature::PROVISIONING {
@@ -101,10 +102,11 @@ impl Scenario {
                 arbitrary_provisioning::provisioning_command(&self.cluster, first_seeds(seeds));
             return self.apply_ignoring_rejection(actor, command);
         }
-        let [variant_seed, time_seed, .., actor_seed] = seeds;
+        let [variant_seed, backup_age_seed, .., actor_seed] = seeds;
+        let [clock_seed, .., sharing_seed] = seeds;
         let command = match selector % 32 {
             0..=3 => return self.submit_job(first_seeds(seeds)),
-            9 | 30 if actor_seed >= 96 => {
+            9 | 30 if sharing_seed >= 96 => {
                 let (actor, command) =
                     arbitrary_sharing::sharing_command(&self.cluster, first_seeds(seeds));
                 return self.apply_ignoring_rejection(actor, command);
@@ -123,13 +125,13 @@ impl Scenario {
                 let incarnation = Incarnation(self.cluster.state.incarnation.0 + 1);
                 Command::Cluster(ClusterCommand::Restored {
                     incarnation,
-                    backup_age_ms: ordinary_or_extreme(time_seed),
+                    backup_age_ms: ordinary_or_extreme(backup_age_seed),
                 })
             }
             _ => {
                 // Advance the clock. The seed is capped, since the highest seeds would move the
                 // clock close to `u64::MAX`.
-                let elapsed_ms = ordinary_or_extreme(variant_seed.min(251));
+                let elapsed_ms = ordinary_or_extreme(clock_seed.min(251));
                 self.cluster.now_ms = self.cluster.now_ms.saturating_add(elapsed_ms);
                 Command::Cluster(ClusterCommand::Tick)
             }

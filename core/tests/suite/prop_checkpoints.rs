@@ -152,8 +152,8 @@ impl Scenario {
     }
 }
 
-/// Whether one command can have destroyed the last copy of one of a checkpoint's parts.
-fn could_be_lost(checkpoint: &ManagedCheckpoint) -> bool {
+/// Whether a part of the checkpoint has exactly one copy, so that one command could destroy it.
+fn has_single_copy_part(checkpoint: &ManagedCheckpoint) -> bool {
     let mut parts = checkpoint.parts_with_files();
     parts.any(|part| part.holders.len() + usize::from(part.durable.is_some()) == 1)
 }
@@ -171,7 +171,7 @@ proptest! {
             scenario.apply_operation(selector, seeds);
             if let Some(old_safe) = old_record.newest_safe() {
                 let number = scenario.record().newest_safe().map(|safe| safe.number);
-                prop_assert!(number >= Some(old_safe.number) || could_be_lost(old_safe));
+                prop_assert!(number >= Some(old_safe.number) || has_single_copy_part(old_safe));
             }
         }
         scenario.finish_work();

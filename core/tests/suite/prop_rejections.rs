@@ -1,5 +1,5 @@
-//! Random administrative commands from random actors: a rejected command changes nothing, an
-//! accepted one passes the audit (`State::check`), and none panics.
+//! Random administrative commands from random actors: a rejected command changes nothing, and none
+//! panics. `TestCluster::apply` also audits the state with `State::check` after each command.
 
 use crate::provisioning::arbitrary as random_provisioning;
 use crate::support::*;

@@ -26,7 +26,7 @@ const CPUS_PER_NODE: u64 = 4;
 #[derive(Clone, Debug)]
 enum Operation {
     Submit { kind_seed: u8, dependency_seed: u8 },
-    Place { job_seed: u8, node_seed: u8, chain_seed: u8 },
+    Place { job_seed: u8, node_seed: u8, chain_and_gpu_seed: u8 },
     Report { allocation_seed: u8, kind_seed: u8 },
     ChangeJob { job_seed: u8, variant_seed: u8, task_seed: u8 },
     ChangeNode { node_seed: u8, variant_seed: u8 },
@@ -43,8 +43,8 @@ fn any_operation() -> impl Strategy<Value = Operation> {
         3 => any::<(u8, u8)>().prop_map(|(kind_seed, dependency_seed)| {
             Operation::Submit { kind_seed, dependency_seed }
         }),
-        6 => any::<(u8, u8, u8)>().prop_map(|(job_seed, node_seed, chain_seed)| {
-            Operation::Place { job_seed, node_seed, chain_seed }
+        6 => any::<(u8, u8, u8)>().prop_map(|(job_seed, node_seed, chain_and_gpu_seed)| {
+            Operation::Place { job_seed, node_seed, chain_and_gpu_seed }
         }),
         12 => any::<(u8, u8)>().prop_map(|(allocation_seed, kind_seed)| {
             Operation::Report { allocation_seed, kind_seed }
@@ -144,8 +144,8 @@ impl Scenario {
             Operation::Submit { kind_seed, dependency_seed } => {
                 self.submit_job(kind_seed, dependency_seed)
             }
-            Operation::Place { job_seed, node_seed, chain_seed } => {
-                self.propose_placement(job_seed, node_seed, chain_seed)
+            Operation::Place { job_seed, node_seed, chain_and_gpu_seed } => {
+                self.propose_placement(job_seed, node_seed, chain_and_gpu_seed)
             }
             Operation::Report { allocation_seed, kind_seed } => {
                 if let Some(id) = pick(&self.allocations(), allocation_seed) {
@@ -240,13 +240,13 @@ impl Scenario {
 
     /// Proposes to add a node to every existing allocation, and then proposes a placement of a job.
     /// The state may reject any of these proposals.
-    fn propose_placement(&mut self, job_seed: u8, node_seed: u8, chain_seed: u8) {
+    fn propose_placement(&mut self, job_seed: u8, node_seed: u8, chain_and_gpu_seed: u8) {
         let Some(job) = pick(&self.jobs, job_seed) else { return };
         let Some(job_record) = self.cluster.state.jobs.get(job) else { return };
         let shape = job_record.compiled.shape.clone();
         let Some((queued_range, _)) = job_record.tasks.queued().next() else { return };
         let chain_len = if shape.is_single_node() {
-            queued_range.len.min(u32::from(chain_seed % 5) + 1)
+            queued_range.len.min(u32::from(chain_and_gpu_seed % 5) + 1)
         } else {
             1
         };
@@ -258,7 +258,7 @@ impl Scenario {
             node: *node,
             group_index: 0,
             gpus: if needs_gpus {
-                whole_gpus([usize::from(chain_seed) % 2])
+                whole_gpus([usize::from(chain_and_gpu_seed) % 2])
             } else {
                 whole_gpus([])
             },
@@ -305,6 +305,8 @@ impl Scenario {
             {
                 self.cluster.report_started(node, allocation, ONE_TASK)
             }
+            // Return the *recalled* tasks: those at the end of the chain that the node may no
+            // longer start, and that it has not returned to the queue yet.
             4 if is_single_node
                 && allocation_record.startable_task_count
                     < allocation_record.unrecalled_chain_len =>

@@ -251,7 +251,7 @@ fn place_four_chains(cluster: &mut TestCluster) -> (JobId, Vec<AllocationId>) {
     (job, allocations)
 }
 
-/// How many tasks of each allocation its node may start.
+/// How many tasks of each allocation its node may run, including those that it has already started.
 fn startable_counts(cluster: &TestCluster, allocations: &[AllocationId]) -> Vec<u32> {
     allocations.iter().map(|id| cluster.state.allocations[*id].startable_task_count).collect()
 }

@@ -245,6 +245,7 @@ fn an_arrays_indices_cannot_change_while_another_array_depends_on_them() {
         let command = Command::Job(JobCommand::Replace { job: dependency, revision, replacement });
         cluster.apply(cluster.admin_actor(), None, command).reply
     };
+    // A detail's key is a sentence too. Unlike its message, it never changes between versions.
     let detail_key = format!("job {dependent} waits for it index by index; keep its indices");
     let reason = Detail::from_key(&detail_key);
     let revision = 0;

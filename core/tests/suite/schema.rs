@@ -26,8 +26,8 @@ use yard_core::notice::{NoticeKind, NoticeReport};
 use yard_core::provision::*;
 use yard_core::state::{HashSchema, State, slice_name};
 
-/// A state with a record of every kind. The hashes cover only the types that have a record here, so
-/// a change to any other type would go undetected.
+/// A state with a record of every kind. Add a record for each new type: the hashes detect changes
+/// only in the types that have a record here.
 fn sample_state(level: FeatureLevel) -> State {
     let mut cluster = TestCluster::at_level(level);
     let voters = [MemberId(1), MemberId(2)].into();
@@ -183,9 +183,9 @@ fn current_holds(cluster: &TestCluster) -> Vec<SchedulerHold> {
     cluster.state.scheduler_holds.iter().map(|(_, hold)| hold.clone()).collect()
 }
 
-/// Places two gangs on the same three nodes, of which one is a spare, and marks another one
-/// `Lost`. The third node then reports only the first gang as reaped, so the two gangs are in
-/// different stages of their repair.
+/// Places two gangs on the same three nodes, one of which is a spare. Then marks node `r0` as
+/// `Lost`. Node `r1` reports only the first gang as reaped, so the two gangs are in different
+/// stages of their repair.
 fn add_repairs(cluster: &mut TestCluster) {
     let nodes = ["r0", "r1", "r2"].map(|name| cluster.join_node(name, NODE_CPU_COUNT, NO_GPUS));
     let sizing = Some(GangSizing { group_index: 0, spare_count: 1, regrow_after_ms: 9 });
@@ -511,7 +511,7 @@ fn assert_hashes_match_at(level: FeatureLevel) {
 }
 
 #[test]
-fn the_sample_state_fills_every_slice_but_the_incarnation() {
+fn the_sample_state_fills_every_slice_but_those_of_jobs_and_the_incarnation() {
     let state = sample_state(FEATURE_LEVEL_MAX);
     let empty_state = State::default();
     // The first slices hold the jobs, and the sample has too few to fill them all.

@@ -128,6 +128,8 @@ fn a_new_node_needs_the_setup_of_its_own_pool_only() {
     assert!(!try_running_job(&mut cluster, node_b));
 }
 
+/// The node's setup report decides whether the setup blocks the node, as in the tests above. The
+/// health condition only describes the setup's status.
 #[test]
 fn a_health_condition_of_the_kind_setup_does_not_block_a_node() {
     let mut cluster = TestCluster::new();

@@ -73,9 +73,9 @@ fn losing_a_node_before_its_exit_overrides_exit_code_0_of_the_first_rank() {
 
 #[test]
 fn ranks_that_exit_because_the_first_rank_has_finished_do_not_change_its_success() {
-    // When an agent stops ranks, it reports the cause of the stop instead of their own exit status.
-    // Here the cause is the successful exit of rank 0, so the other node may report `EXIT_SUCCESS`
-    // too.
+    // The other node reports `exit_cause`. If its agent stopped the ranks, that is the cause of the
+    // stop: the successful exit of rank 0. If the ranks failed before they were stopped, it is
+    // their own exit status.
     for exit_cause in [EXIT_SUCCESS, ExitCause::Exited(1), ExitCause::Signaled(6)] {
         for first_node_exits_first in [true, false] {
             let (mut cluster, [first_node, other_node], job, allocation) =

@@ -278,7 +278,8 @@ fn jobs_accepted_before_quotas_existed_stay_even_if_they_exceed_a_quota() {
         QuotaLimits { jobs: Some(1), job_bytes: Some(2_000), ..QuotaLimits::default() };
     set_quota(&mut cluster, owner_scope, tight_quota);
     assert!(try_submit(&mut cluster, admin, single_task_job(), 10).is_err());
-    // An existing job can be replaced by one that is no larger, and all jobs can finish.
+    // An existing job can be replaced by one that is no larger. The replacement's bytes then count,
+    // even though they exceed the quota.
     let replacement =
         JobSubmission { spec: "y".repeat(5_000).into(), ..cluster.submission(single_task_job()) };
     cluster.apply_job_command(JobCommand::Replace {

@@ -25,9 +25,13 @@ pub fn part_event_command(node: NodeId, part: PartId, event: PartEvent) -> Comma
     Command::Node(NodeCommand::ReportCheckpointEvent { node, event })
 }
 
-/// Each node's generation and checkpoint work. The map is empty if no task has managed checkpoints.
+/// Each node's generation and checkpoint work. The map is empty if no task uses managed
+/// checkpoints.
 pub(super) fn work_by_node(state: &State) -> BTreeMap<NodeId, (Generation, NodeWork)> {
-    let nodes = state.nodes.iter().filter(|_| !state.checkpoints.tasks.is_empty());
+    if state.checkpoints.tasks.is_empty() {
+        return BTreeMap::new();
+    }
+    let nodes = state.nodes.iter();
     nodes.map(|(id, node)| (id, (node.generation, state.checkpoint_work(id)))).collect()
 }
 
@@ -71,7 +75,8 @@ impl TestCluster {
     }
 
     /// Applies a checkpoint event that the seeds select. This is often one of the
-    /// `due_part_events`, and otherwise any event from any node that is involved in a task.
+    /// `due_part_events`, and otherwise any event from any node that is involved in a task's
+    /// managed checkpoints.
     pub fn report_arbitrary_checkpoint_event(&mut self, seeds: [u8; 4]) {
         let [kind_seed, part_seed, node_seed, detail_seed] = seeds;
         let due_event = pick(self.due_part_events(), part_seed).filter(|_| kind_seed < 140);

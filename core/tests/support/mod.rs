@@ -149,7 +149,9 @@ impl TestCluster {
         let stamp = Stamp { cluster_ms: self.now_ms, wall_ms: self.wall_offset_ms + self.now_ms };
         let envelope = Envelope { actor, leader: self.leader, stamp, request_id };
         let log_index = LogIndex(self.state.applied_index.0 + 1);
-        let old_work = self.should_check_invariants.then(|| checkpoints::work_by_node(&self.state));
+        // Remember each node's generation and checkpoint work, for the check below.
+        let old_checkpoint_work =
+            self.should_check_invariants.then(|| checkpoints::work_by_node(&self.state));
         let applied = self.state.apply(log_index, &envelope, command);
         if let Some(log) = &mut self.command_log {
             log.push((log_index, envelope, command.clone()));
@@ -158,7 +160,7 @@ impl TestCluster {
             let violations = self.state.check();
             assert!(violations.is_empty(), "after {command:?}:\n{violations:#?}");
         }
-        for (id, (generation, work)) in old_work.into_iter().flatten() {
+        for (id, (generation, work)) in old_checkpoint_work.into_iter().flatten() {
             // The leader sends a node its checkpoint work only when the node's generation changes.
             // So a command that keeps the generation must not change the work.
             if self.state.nodes.get(id).is_some_and(|node| node.generation == generation) {

@@ -113,7 +113,7 @@ fn a_link_flaps_until_it_has_been_stable_for_the_whole_window() {
 }
 
 #[test]
-fn a_link_is_slow_below_its_own_best_rate_or_below_all_of_its_siblings() {
+fn a_link_is_slow_below_its_own_best_rate_or_below_all_of_at_least_two_siblings() {
     let mut node = Node::new();
     node.poll(&[up("a", 400)]);
     let conditions = node.poll_twice(&[up("a", 100)]);

@@ -71,7 +71,11 @@ fn a_reboot_frees_the_node_and_requeues_its_tasks() {
         Command::Node(NodeCommand::UpdateInventory { node, inventory }),
     );
     assert!(cluster.state.nodes[node].is_idle());
-    assert_eq!(cluster.task_states(job), "0:Queued", "a backoff would not help");
+    assert_eq!(
+        cluster.task_states(job),
+        "0:Queued",
+        "requeued immediately: a backoff would not help"
+    );
 }
 
 /// A job that survives this many reboots is assumed to survive any number.

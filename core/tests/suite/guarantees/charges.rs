@@ -26,7 +26,7 @@ fn is_protected(cluster: &TestCluster, allocation: AllocationId) -> bool {
 }
 
 #[test]
-fn one_gpu_is_charged_as_the_largest_share_of_its_node() {
+fn a_job_with_one_gpu_is_charged_by_its_largest_fraction_of_a_node_resource() {
     for (charges_largest_share, cpu_milli, memory_gib, expected_gpu_parts) in [
         (true, 500, 2, GPU_PARTS),
         (true, 1_800, 1, 36_000),
@@ -36,8 +36,8 @@ fn one_gpu_is_charged_as_the_largest_share_of_its_node() {
         let mut cluster = TestCluster::new();
         set_rules(&mut cluster, QueueRules { charges_largest_share, ..QueueRules::NONE });
         guarantee_gpus(&mut cluster, 1);
-        // The node has 8 GiB of memory. A share of the node is charged as that share of its four
-        // GPUs: for example, 1.8 of its 2 CPUs count as 3.6 GPUs.
+        // The node has 8 GiB of memory. A fraction of the node is charged as that fraction of its
+        // four GPUs: for example, 1.8 of its 2 CPUs count as 3.6 GPUs.
         let node = cluster.join_node("a", 2, &["h100"; 4]);
         let mut compiled = job_with_gpus(1);
         compiled.shape.groups[0].cpus = RequestedAmount::Exactly(cpu_milli);
@@ -50,7 +50,8 @@ fn one_gpu_is_charged_as_the_largest_share_of_its_node() {
         assert_eq!(is_protected(&cluster, allocation), expected_gpu_parts == GPU_PARTS);
         let running_cost = cluster.state.sharing.account((cluster.workspace, None)).running_cost;
         assert!(running_cost >= expected_gpu_parts * FAIR_SHARE_COST_PER_GPU / GPU_PARTS);
-        // An attempt keeps the charge with which it was placed.
+        // The release subtracts the original charge even if the rules have changed, so the usage
+        // returns to zero.
         set_rules(&mut cluster, QueueRules::NONE);
         cluster.run_to_end(node, allocation, ExitCause::Exited(0));
         assert_eq!(workspace_usage(&cluster), QuotaUsage::default());

@@ -186,6 +186,7 @@ fn an_owner_may_restrict_a_locked_job_further_and_cancel_it() {
     let job = cluster.submit_as(ann, single_task_job());
     cluster.apply_ok(admin, adjust(job, priority(-5)));
     cluster.apply_ok(ann, adjust(job, priority(-9)));
+    // The admin has locked only the priority, so the owner may lower and raise the time limit.
     cluster.apply_ok(ann, adjust(job, time_limit(HOUR_MS)));
     cluster.apply_ok(ann, adjust(job, time_limit(DAY_MS)));
     assert_refused(&mut cluster, ann, adjust(job, priority(0)), "lowered its priority");

@@ -19,7 +19,8 @@ fn slow_job() -> CompiledJob {
 
 #[test]
 fn the_stop_limit_covers_the_checkpoint_wait_and_the_grace_period_together() {
-    // Each array is the checkpoint notice, the longest checkpoint wait and the grace period.
+    // Each array is `[wait_ms, total_wait_ms_max, grace_ms]`: one wait for a checkpoint, the limit
+    // on all such waits together, and the grace period.
     for (requested_ms, expected_ms) in [
         ([10_000, 30_000, 30_000], [10_000, 30_000, 30_000]),
         ([10_000, 30_000, 30_001], [10_000, 30_000, 30_000]),
@@ -40,7 +41,7 @@ fn the_stop_limit_covers_the_checkpoint_wait_and_the_grace_period_together() {
 }
 
 #[test]
-fn neither_a_stop_nor_a_preparation_outlasts_the_maximum_time_limit() {
+fn neither_a_stop_nor_a_preparation_outlasts_the_queues_maximum_time_limit() {
     let mut cluster = cluster_with_recommended_rules();
     change_queue(&mut cluster, |config| config.time_limit_max_ms = Some(4_000));
     let job = cluster.submit(CompiledJob { time_limit_ms: Some(4_000), ..slow_job() });

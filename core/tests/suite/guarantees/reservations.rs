@@ -109,7 +109,7 @@ fn a_job_is_stopped_early_enough_for_its_checkpoint_and_its_grace_period() {
 }
 
 #[test]
-fn a_job_that_is_placed_or_extended_after_the_reservation_is_stopped_early_too() {
+fn a_job_that_is_placed_or_extended_once_the_reservation_exists_is_stopped_early_too() {
     for is_extended in [false, true] {
         let mut cluster = TestCluster::new();
         let node = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
@@ -143,7 +143,8 @@ fn a_job_that_ends_in_time_is_not_stopped() {
 
 #[test]
 fn below_the_guarantees_feature_level_a_job_is_stopped_only_when_the_reservation_starts() {
-    let mut cluster = TestCluster::at_level(feature::AUTO_RESUME);
+    let level_before_guarantees = feature::AUTO_RESUME;
+    let mut cluster = TestCluster::at_level(level_before_guarantees);
     let node = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
     let allocation = start_new_job(&mut cluster, single_task_job(), node);
     reserve(&mut cluster, 1, HOUR_MS);

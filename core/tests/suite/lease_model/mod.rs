@@ -12,7 +12,8 @@
 //!
 //! The model is limited to three members, one membership change (through its joint phase), one
 //! loss, and one *lift* of the promises. A lift is the commit of a new lease, which voids the
-//! promises about the old one. A "lifted lease" is that new lease.
+//! promises about the old one. So "held under a lifted lease" is no violation: it means that the
+//! node holds the new, valid lease after a lift.
 //!
 //! The check takes about ten seconds without optimization. The automata run only once per distinct
 //! member state, so most of that time is spent on exploring states.

@@ -3,7 +3,7 @@
 //! An *age* is the number of time steps since an event. The *holder* is the node that holds the
 //! lease, and a [`World`] has the parameters of one exploration. A [`Weakening`] is a deliberately
 //! unsafe variant of a rule. The leader *lifts* the members' promises by giving a live node its
-//! next lease, which those promises do not cover.
+//! next lease, which those promises do not cover. That next lease is called the *lifted lease*.
 
 use super::decision_cache::{DecisionCache, ModelPromiseReply};
 use super::world::{
@@ -233,6 +233,8 @@ impl ModelState {
         if self.log.iter().any(|entry| matches!(entry, Entry::MarkLost(_)))
             && usize::from(self.committed_len) == self.log.len()
         {
+            // No lease is lost at this point. So a committed `MarkLost` has had no effect, because
+            // a membership change or a lift came before it.
             coverage_points.insert("a loss overtaken by a change");
         }
         false

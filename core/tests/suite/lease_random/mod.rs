@@ -4,8 +4,8 @@
 //! node's ranks are dead by the time it is marked `Lost`. The same schedules must find a violation
 //! for each deliberately weakened rule.
 //!
-//! A *member* is a coordinator. It *promises* not to renew a lease, and a new lease *lifts* that
-//! promise.
+//! A *member* is a coordinator. Its *promise* not to renew a lease applies to one lease id. The
+//! leader *lifts* the promise by committing a new lease id for the node.
 
 mod random;
 mod received_acks;

@@ -100,7 +100,7 @@ pub(crate) struct Summary {
     pub(crate) membership_change_count: u64,
     /// A majority acknowledged a renewal after a restart or a membership change.
     pub(crate) was_held_after_fault: bool,
-    /// The node's ranks could still run after its lease was lost.
+    /// The node's `strict` ranks could still run after `MarkLost` was committed for its lease.
     pub(crate) has_violation: bool,
     /// The node's acks came from a single-member cluster, and later from a larger one.
     pub(crate) has_cluster_grown: bool,

@@ -58,12 +58,14 @@ fn the_backoff_of_an_offering_doubles_once_per_round_of_capacity_errors() {
 }
 
 #[test]
-fn a_quota_error_backs_off_all_zones_of_a_shape_and_initial_machines_are_ordered_again() {
+fn a_quota_error_backs_off_all_zones_of_a_shape_and_leaves_the_initial_size_unmet() {
     let mut cloud = cloud_with_two_shapes_in_two_zones();
     let settings = cloud.managed_pool().settings.clone();
     let initial_count = 2;
     let reconfigure = reconfigure_command("gpu", settings, initial_count);
     cloud.cluster.apply_ok(cloud.cluster.admin_actor(), reconfigure);
+    // The first two machines make up the pool's initial size (`--initial`). The second and the
+    // third fail, so one initial machine remains to be ordered again.
     let ids = cloud.cluster.order_machines(cloud.pool, 3);
     assert_eq!(cloud.managed_pool().initial_machines_remaining, 0);
     fail_creation(&mut cloud, ids[1], ProviderFailureKind::Quota);

@@ -142,7 +142,8 @@ fn only_the_evacuation_report_for_the_current_drain_allows_a_deletion() {
     cloud.drain(id, DrainPolicy::Wait);
     cloud.cluster.report_evacuation(id, /* unsaved_data */ None);
     assert!(may_delete(&cloud));
-    let evacuated_inventory = (*cloud.cluster.state.nodes[node].inventory).clone();
+    // An agent sends its evacuation report as part of its inventory.
+    let inventory_with_old_report = (*cloud.cluster.state.nodes[node].inventory).clone();
     cloud.cluster.apply_provision_command(ProvisionCommand::CancelDrain(id));
     cloud.drain(id, DrainPolicy::Wait);
     assert!(!may_delete(&cloud));
@@ -157,7 +158,7 @@ fn only_the_evacuation_report_for_the_current_drain_allows_a_deletion() {
     commit_restore(&mut cloud.cluster);
     assert_eq!(cloud.cluster.state.services[cloud.provider].active_instance, None);
     cloud.drain(id, DrainPolicy::Wait);
-    cloud.cluster.update_inventory(node, |inventory| *inventory = evacuated_inventory);
+    cloud.cluster.update_inventory(node, |inventory| *inventory = inventory_with_old_report);
     assert!(!may_delete(&cloud), "the evacuation report is from before the restore");
 }
 
@@ -202,26 +203,31 @@ fn node_commands_cannot_leave_a_vm_without_its_machine_record() {
     let admin = cloud.cluster.admin_actor();
     let undrain = Command::Node(NodeCommand::Undrain(node));
     cloud.drain(id, DrainPolicy::Wait);
+    // The node cannot be removed without its machine.
     assert!(
         cloud
             .apply_refused_with_message(Command::Node(NodeCommand::Remove(node)))
             .contains("`yard machine rm")
     );
+    // A node command cannot postpone the machine's drain. Undraining the node cancels that drain.
     let schedule = DrainSchedule { delay_ms: 9, grace_ms: None, reason: String::new() };
     let postpone_drain = Command::Node(NodeCommand::Drain { node, schedule });
     assert!(cloud.apply_refused_with_message(postpone_drain).contains("already draining"));
     cloud.cluster.apply_ok(admin, undrain.clone());
     assert_eq!(cloud.machine(id).phase, MachinePhase::Joined);
+    // The record of a machine that is in use cannot be dropped.
     let confirm_deleted_command = Command::Provision(ProvisionCommand::ConfirmDeleted(id));
     assert!(
         cloud
             .apply_refused_with_message(confirm_deleted_command.clone())
             .contains("not being deleted")
     );
+    // Confirming that the node is dead starts the deletion of its VM, which cannot be undone.
     cloud.cluster.mark_lost(node);
     cloud.cluster.apply_ok(admin, Command::Node(NodeCommand::ConfirmDead(node)));
     assert_eq!(desired_action_text(&cloud), "Delete(boot_log: false)");
     assert!(cloud.apply_refused_with_message(undrain).contains("cannot be undone"));
+    // A reachable node proves that its VM exists, so the record stays until the node is lost.
     cloud.cluster.mark_reachable(node);
     assert!(
         cloud.apply_refused_with_message(confirm_deleted_command.clone()).contains("still running")

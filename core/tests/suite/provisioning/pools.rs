@@ -49,7 +49,7 @@ fn a_queue_keeps_its_capacity_order_if_a_change_omits_it() {
 }
 
 #[test]
-fn a_service_gets_no_roles_and_observes_only_its_own_machines() {
+fn a_service_gets_no_roles_and_records_observations_only_for_its_own_pools() {
     let mut cloud = CloudFixture::new();
     let id = cloud.order_machine();
     // The fixture's provider is a service named `cloud`.
@@ -69,6 +69,7 @@ fn a_service_gets_no_roles_and_observes_only_its_own_machines() {
         Command::Provision(ProvisionCommand::RecordObservations(vec![created_observation])),
     );
     assert!(matches!(rejection, Rejection::NotAllowed(_)));
+    // A shape description is accepted, but does not change the pool of another provider.
     let failed_shape_description = Observation::ShapeDescribed(
         "small".into(),
         Err(provider_error(ProviderFailureKind::Invalid)),

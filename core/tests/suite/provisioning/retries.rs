@@ -1,4 +1,5 @@
-//! Job retries after a machine is drained, reclaimed or lost.
+//! Job retries after a machine is drained, lost or *reclaimed*. Here that word means that the cloud
+//! takes back a spot VM.
 
 use super::*;
 use yard_common::ExitCause;

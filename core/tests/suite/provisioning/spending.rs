@@ -164,7 +164,7 @@ fn machine_time_during_an_outage_is_charged_and_the_order_time_is_unchanged() {
 }
 
 #[test]
-fn raising_the_feature_level_keeps_the_earlier_cost() {
+fn total_cost_includes_machine_time_from_before_the_feature_level_of_budgets() {
     let level_before_budgets = feature::TASK_DEADLINES;
     let mut cluster = TestCluster::at_level(level_before_budgets);
     let provider = cluster.add_provider("cloud");
