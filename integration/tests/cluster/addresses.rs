@@ -115,7 +115,7 @@ fn coordinators_find_each_other_after_all_addresses_change() {
         .run_ok();
     coordinators[2] = Some(spawn_daemon(cluster, &coordinator_process_name(3)));
     expected_addresses[2] = (3, coordinator_3_port.address());
-    await_true("the Raft log has the third address", || {
+    await_true("the Raft log has the latest address of coordinator 3", || {
         await_coordinator_addresses(cluster, &new_addresses[0]) == expected_addresses
     });
 
@@ -149,7 +149,7 @@ fn single_coordinator_keeps_its_nodes_after_its_address_changes() {
     // agents.
     assert_eq!(await_coordinator_addresses(&cluster, &new_address), [(1, old_address)]);
     let address_flag = ["--address", &new_address];
-    await_true("the node renews its lease at its configured address", || {
+    await_true("the node renews its lease at the address in its agent's configuration", || {
         let args = [&address_flag[..], &["node", "show", "n1", "-o", "json"]].concat();
         let node = cluster.yard(&args).run_ok().json();
         node["state"] == "Up"

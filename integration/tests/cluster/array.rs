@@ -213,6 +213,8 @@ fn dependencies_delay_or_fail_jobs() {
 fn a_running_attempt_is_listed_after_a_thousand_tasks_with_mixed_results() {
     let cluster = Cluster::start(1);
     let gate = Gate::new(&cluster, "exit");
+    // Consecutive tasks with the same status are stored as one range. Alternating exit codes put
+    // the running task beyond the first 1,000 ranges, where a truncated list would miss it.
     let last_task = 1_010;
     let script = format!(
         "[ $YARD_TASK_INDEX = {last_task} ] || exit $((YARD_TASK_INDEX % 2)); {}",

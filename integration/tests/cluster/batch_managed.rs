@@ -23,7 +23,7 @@ def wait_for(condition):
     while not condition(): time.sleep(0.02)
 def exists(name):
     return os.path.exists(f'{control}/{name}')
-def busy_task_count():
+def count_tasks_that_got_a_batch():
     return len({line.split()[0] for line in open(f'{control}/requests')})
 for line in sys.stdin:
     batch = json.loads(line)
@@ -34,7 +34,7 @@ for line in sys.stdin:
     print(json.dumps(reply), flush=True)";
 
 /// A hook that makes each of two workers score at least one batch.
-pub(crate) const USE_BOTH_WORKERS: &str = "wait_for(lambda: busy_task_count() == 2)";
+pub(crate) const USE_BOTH_WORKERS: &str = "wait_for(lambda: count_tasks_that_got_a_batch() == 2)";
 
 /// A batch that a worker's program has received.
 struct Request {
@@ -113,8 +113,8 @@ fn results_of_several_workers_are_one_output_of_the_job() {
     let fields = "exclusive: true\nbatch: {items: in.jsonl, workers: 2, size: 10}";
     let job = submit_doubling_job(&cluster, fields, &hook);
     await_request(&cluster, 50);
-    // Cancel the first task, so that another task stores the results. A read that names no task
-    // must still find them, although it would get the first task's outputs of an ordinary array.
+    // Cancel the first task, so that another task stores the results. For an ordinary array, a read
+    // that names no task returns the first task's outputs. Here it must still find the results.
     cluster.yard(&["cancel", &format!("{job}[0]")]).run_ok();
     fs::write(control_dir(&cluster).join("continue"), "").unwrap();
     let failure_warning = format!("1 item failed; see yard files cat {job}:results/failed.jsonl");

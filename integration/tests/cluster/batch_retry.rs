@@ -12,11 +12,11 @@ const ITEMS: Range<u64> = 0..12;
 /// control directory change what it does with the batch that contains the item `N`:
 ///
 /// - `block-N`: it waits until that file is removed.
-/// - `fail-N`: it replies with an error.
-/// - `kill-N`: it replies with an error to this and all later batches, until it is restarted.
+/// - `fail-N`: it replies with an error. The batch is retried in halves, so only `N` fails.
+/// - `break-N`: it replies with an error to this and all later batches, until it is restarted.
 const WORKER: &str = "import json, os, sys, time
 control = CONTROL
-is_dead = False
+is_broken = False
 def is_marked(action, items):
     return any(os.path.exists(f'{control}/{action}-{item}') for item in items)
 for line in sys.stdin:
@@ -25,11 +25,11 @@ for line in sys.stdin:
     while is_marked('block', items):
         open(f'{control}/blocked', 'w').close()
         time.sleep(0.02)
-    if is_marked('kill', items):
-        is_dead = True
-        os.remove(f'{control}/kill-{items[0]}')
+    if is_marked('break', items):
+        is_broken = True
+        os.remove(f'{control}/break-{items[0]}')
     reply = dict(id=batch['id'], results=[2 * item for item in items])
-    if is_dead or is_marked('fail', items):
+    if is_broken or is_marked('fail', items):
         reply['error'] = 'CUDA error'
     else:
         with open(f'{control}/scored', 'a') as file: print(*items, file=file)
@@ -228,7 +228,9 @@ fn a_retry_reports_changed_code_and_items_and_deleted_results() {
     let (last_job, messages) = scoring.retry(&[&expiring_job]);
     assert!(messages.contains("have expired"), "{messages}");
     scoring.assert_results(&last_job, changed_items(), None);
-    await_true("only the second job's list and two batches remain", || copy_count() == 3);
+    // The second job was cancelled before it merged its batches, so they are kept for a retry.
+    // Every other job has merged its batches, was removed, or has let them expire.
+    await_true("only the second job's list and its two batches remain", || copy_count() == 3);
 }
 
 #[test]
@@ -237,7 +239,7 @@ fn a_spreadsheet_is_scored_by_a_program_that_is_restarted_when_it_stops_working(
     let rows: String = ITEMS.map(|item| format!("{item};\"a\r\nb\"\r\n")).collect();
     let text = format!("\u{feff}n;text\r\n{rows};\r\n");
     scoring.write("in.CSV", Vec::from_iter(text.encode_utf16().flat_map(u16::to_le_bytes)));
-    scoring.set_control_files(&["kill-6"]);
+    scoring.set_control_files(&["break-6"]);
     let job = scoring.submit("", "in.CSV");
     scoring.assert_results(&job, ITEMS, None);
     let logs = scoring.cluster.yard(&["logs", &job]).run_ok();

@@ -136,8 +136,8 @@ const SLOW_SAVE_SCRIPT: &str = r#"
     if [ $YARD_RANK = 0 ]; then
     end=$((SECONDS + 5))
     until [ -e $SHARED_DIR/go -a $SECONDS -ge $end ]; do yard report --progress; sleep 0.1; done
-    echo weights > $YARD_CHECKPOINT_DIR/whole
-    yard report --checkpoint whole --step 7
+    echo weights > $YARD_CHECKPOINT_DIR/saved-model
+    yard report --checkpoint saved-model --step 7
     fi
     while :; do sleep 0.02; done"#;
 
@@ -166,7 +166,7 @@ fn gang_is_terminated_only_after_a_slow_checkpoint_is_reported() {
     fs::write(shared_dir.join("go"), "").expect("the disk has free space");
     assert_eq!(
         ["listing0", "listing1"].map(|name| await_complete_file(&shared_dir.join(name))),
-        ["whole\n"; 2]
+        ["saved-model\n"; 2]
     );
     cluster.yard(&["node", "undrain", "n2"]).run_ok();
     assert_eq!(cluster.wait(job), 0);

@@ -71,7 +71,7 @@ fn a_program_that_reports_nothing_resumes_from_its_last_complete_checkpoint() {
 }
 
 #[test]
-fn a_retry_gets_the_previous_checkpoint_or_the_reason_why_it_has_none() {
+fn a_retry_gets_the_last_two_checkpoints_or_the_reason_why_it_has_none() {
     let cluster = Cluster::start(1);
     let dir = cluster.home.path("ck");
     // With `mode: published`, the job reports each complete checkpoint itself.
@@ -108,7 +108,7 @@ fn sweep_tasks_share_a_checkpoint_directory_only_if_per_task_is_false() {
 
 /// The suffix `_as_root` marks a test that needs root.
 #[test]
-fn unshared_checkpoint_directory_is_detected_in_advance_as_root() {
+fn unshared_checkpoint_directory_is_detected_at_start_or_on_resume_as_root() {
     let mut hosts = MultiHostCluster::start_with_short_lease(2);
     // Each host has its own `/dev/shm`.
     let dir = Path::new("/dev/shm/ck");

@@ -104,7 +104,7 @@ fn outputs_can_be_downloaded_even_without_their_node() {
 }
 
 #[test]
-fn excluded_files_are_listed_and_explain_a_failure() {
+fn excluded_files_are_listed_and_reported_as_the_cause_of_a_failure() {
     let cluster = Cluster::start(1);
     write_files(&cluster, &[(".gitignore", "data/\n"), ("data/a.csv", "1"), ("t.py", "")]);
     let dry_run_args = ["submit", "--dry-run", "--code", ".", "--", "true"];

@@ -184,7 +184,7 @@ fn fill_disk(path: &Path) {
 }
 
 #[test]
-fn full_disk_rejects_new_jobs_loses_none_and_recovers_as_root() {
+fn full_disk_rejects_new_jobs_and_recovers_with_no_job_lost_as_root() {
     require_root();
     let coordinator = LoneCoordinator::new();
     let config_file = coordinator.config_path();

@@ -104,8 +104,8 @@ fn cheapest_task(trace: &str) -> Option<TaskCost> {
 fn a_task_of_an_array_costs_its_shim_few_system_calls_and_no_flush() {
     let cluster = Cluster::start(1);
     let trace = Trace::start(&cluster, &[]);
-    // One task runs at a time. Concurrent shims would wait for the one `strace`, and tasks that
-    // take half a second are not chained, so no shim would run a second task.
+    // One task runs at a time. Concurrent shims would wait for the one `strace`, which can slow a
+    // task to half a second. Such slow tasks are not chained, so no shim would run a second task.
     let task_range = "1-100%1";
     // On a busy machine a shim runs shorter chains of tasks, so even the cheapest task may include
     // the shim's start-up work. The array therefore runs up to four times.

@@ -58,7 +58,7 @@ fn await_recorded_diagnosis(cluster: &Cluster, job: &str) -> Value {
 }
 
 #[test]
-fn auto_resume_restarts_after_transient_errors_unless_they_repeat() {
+fn auto_resume_restarts_after_transient_errors_unless_they_repeat_without_progress() {
     let cluster = Cluster::start(1);
     let fields = "ranks_per_node: 2\nauto_resume: true";
     // Rank 1 fails in five attempts, each time at a later step. Without that progress, the job

@@ -15,9 +15,9 @@ fn events_are_filtered_and_name_the_preemptor() {
     let gate = Gate::new(&cluster, "victim");
     let victim = gate.submit(&cluster, &["--gpus=1", "--priority=low"]);
     let rank = 0;
-    gate.await_rank_starts(rank, 1);
+    gate.await_rank_starts(rank, /* count */ 1);
     let preemptor = cluster.submit(&["--gpus=1", "--", "true"]);
-    gate.await_rank_starts(rank, 2);
+    gate.await_rank_starts(rank, /* count */ 2);
     yard("reserve --nodes 1 --from now --for 1h --workspace course --name lab").run_ok();
     yard("run --workspace course --gpus 1 --cpus 0.1 -- true").run_ok();
 

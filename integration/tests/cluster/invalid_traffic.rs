@@ -184,7 +184,7 @@ fn garbage_after_the_handshake_closes_the_connection() {
             let response = read_until_closed(case, &mut stream);
             let text = String::from_utf8_lossy(&response);
             assert!(!text.contains("200 OK"), "{case}: {text}");
-            assert!(!stream.conn.is_handshaking(), "{case}: there was no handshake");
+            assert!(!stream.conn.is_handshaking(), "{case}: the TLS handshake should be complete");
         }
         assert_still_serving(&cluster);
     }

@@ -13,7 +13,7 @@ fn assert_stdout_contains(result: &CommandResult, parts: &[&str]) {
 }
 
 #[test]
-fn job_isolation_defaults_to_that_of_its_pool() {
+fn isolation_settings_are_inherited_from_the_pool_overridden_and_validated() {
     let cluster = Cluster::start_with_short_lease(1);
     // Submits a job, and returns its isolation class and its `cut_off_ms`: how long its ranks
     // outlive a partition.
@@ -41,12 +41,14 @@ fn job_isolation_defaults_to_that_of_its_pool() {
         &["fenced; on a partitioned node", "20s"],
     );
 
+    // With only one coordinator, a `strict` job is refused unless it sets its own lease duration.
     let run_strict_args = ["run", "--set", "isolation.class=strict"];
     let rejection = cluster.yard(&[&run_strict_args[..], &["--", "true"]].concat()).run();
     rejection.assert_stderr_has(&["this cluster has only one", "lease: 1m"]);
     cluster
         .yard(&[&run_strict_args[..], &["--set", "isolation.lease=1m", "--", "true"]].concat())
         .run_ok();
+    // A pool's fence time must be at least 10 s.
     cluster
         .yard(&["pool", "set", "default", "--fence", "1s"])
         .run()

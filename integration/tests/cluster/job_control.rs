@@ -13,7 +13,7 @@ fn yard(cluster: &Cluster, line: &str) -> YardCommand {
 }
 
 #[test]
-fn a_job_that_ignores_its_stop_signal_is_killed_by_force_or_after_the_queues_stop_max() {
+fn a_job_that_ignores_its_stop_signal_is_killed_by_force_or_by_the_stop_max_setting() {
     let cluster = Cluster::start(1);
     let gate = Gate::new(&cluster, "stubborn");
     let script = format!("trap '' TERM; {}", gate.script());
@@ -48,7 +48,8 @@ fn a_new_time_limit_reaches_array_tasks_that_are_preparing() {
     let gate = Gate::new(&cluster, "prepare");
     let directory = gate.directory().display();
     let prepare = format!("--set=prepare=until test -s {directory}/open; do sleep 0.1; done");
-    // The tasks sleep for 4 s. A node that kept the old limit would stop them 2 s after that limit.
+    // The tasks sleep for 4 s. A node that kept the old limit of 1 s would stop them after 3 s,
+    // since the shim adds a margin of 2 s to the limit.
     let job = cluster.submit(&["--array=0-1", "--time-limit=1s", &prepare, "--", "sleep", "4"]);
     await_true("the tasks are preparing", || cluster.job(job)["counts"]["preparing"] == 2);
     let result = yard(&cluster, &format!("set {job} --time-limit 1h")).run_ok();

@@ -15,6 +15,7 @@ fn nodes_that_never_connect_are_reported_by_run_show_and_why() {
     let cluster = Cluster::start(2);
     let result =
         yard_run_command(&cluster, &["--nodes", "2", "--launch", "torch", "--", "true"]).run_ok();
+    // The warning's advice includes the `num_nodes` argument of Lightning's `Trainer`.
     assert!(
         result.stderr.contains(NEVER_CONNECTED_WARNING) && result.stderr.contains("num_nodes"),
         "{result}"

@@ -54,6 +54,7 @@ fn a_checkpoint_that_exceeds_the_quota_is_reported_by_every_command() {
     let cluster = Cluster::start(1);
     let settings_path = cluster.dev_path("coordinator.toml");
     let settings = fs::read_to_string(&settings_path).expect("the path exists");
+    // The coordinators' copies of checkpoints count toward the quota for evacuated files.
     fs::write(settings_path, settings + "evacuated_mib = 1\n").expect("a file can be written");
     cluster.kill(COORDINATOR);
     cluster.start_stopped_daemons();

@@ -129,11 +129,12 @@ fn checkpoint_without_a_durable_copy_is_read_from_a_node_with_an_intact_copy_as_
     hosts.start_coordinator(1);
     hosts.await_coordinators();
     let home = &hosts.home;
-    let script = "seq 200000 > $YARD_CHECKPOINT_DIR/tail; save 1";
+    // `trailing-file` must be the last file in the archive, so that `flip_last_byte` damages it.
+    let script = "seq 200000 > $YARD_CHECKPOINT_DIR/trailing-file; save 1";
     let job = submit(home, PUBLISHED_MODE_FIELD, script);
     assert_eq!(wait(home, &job), 0);
     let expected: String = (1..=200_000).map(|number| format!("{number}\n")).collect();
-    let path = format!("{job}:checkpoint/tail");
+    let path = format!("{job}:checkpoint/trailing-file");
     let range = stdout_of(home, &["files", "cat", &path, "--offset", "4", "--len", "4"]);
     assert_eq!(range, "3\n4\n");
 

@@ -1,4 +1,6 @@
 //! Managed checkpoints: those of jobs without `checkpoint.dir`, which the cluster copies.
+//!
+//! The suffix `_as_root` marks a test that needs root.
 
 use crate::multi_host::hosts::MultiHostCluster;
 use crate::world::{COORDINATOR, Cluster, Home, await_some, await_true};
@@ -49,8 +51,8 @@ fn has_output_prefix(path: &Path) -> bool {
     path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("output-"))
 }
 
-/// Counts the checkpoint parts that coordinators store anywhere below `directory`. They are stored
-/// like output copies, as `output-*.pack`.
+/// Counts the copies of checkpoint parts that coordinators store anywhere below `directory`. They
+/// are stored like output copies, as `output-*.pack`.
 fn stored_copy_count(directory: &Path) -> usize {
     let copies = entries_in(directory).into_iter().filter(|path| has_output_prefix(path));
     let count = copies.filter(|path| path.extension().is_some_and(|end| end == "pack")).count();
@@ -158,6 +160,7 @@ fn a_stop_waits_for_the_requested_checkpoint_and_only_three_checkpoints_are_kept
         cluster.yard(&["requeue", &job]).run_ok();
     }
     await_safe_step(&cluster.home, &job, 5);
+    // Each checkpoint has one part, and the only coordinator stores one copy of it.
     await_true("older checkpoints are deleted", || stored_copy_count(&cluster.dev_path("")) == 3);
 }
 

@@ -1,7 +1,8 @@
 //! Runs the examples of the README, the tutorial and the guides, each page on its own cluster.
 //!
-//! STYLE.md describes how a page marks its examples. The argument parser also checks the `yard`
-//! commands that cannot run here, and those in prose and tables.
+//! STYLE.md describes how a page marks its examples. One more test passes all `yard` commands of
+//! `PAGES` to the argument parser. That covers the commands that cannot run here, and those in
+//! prose and tables.
 
 mod page;
 mod teams;

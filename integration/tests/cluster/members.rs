@@ -75,10 +75,7 @@ fn killing_leaders_disturbs_no_job_or_client() {
     let script = format!("echo before; {}; ", gate.script());
     let args = ["run", "--cpus", "0.1", "--memory", "32MiB", "--", "bash", "-c", &script];
     let attached_run = cluster.yard(&args).spawn();
-    let rank = await_some("the job runs", || {
-        (gate.await_rank_starts(/* rank */ 0, /* count */ 1).len() == 1)
-            .then(|| gate.await_process_of_rank(0))
-    });
+    let rank = gate.await_process_of_rank(0);
     let mut acked_jobs: Vec<u64> = (0..5).map(|_| cluster.submit(&["--", "true"])).collect();
     let mut killed_leaders = Vec::new();
     // Keep only the first address in the context, as if it dated from when there was one

@@ -14,6 +14,8 @@ const HIDE_SHARE_SCRIPT: &str = r#"mount -t tmpfs none "$SHARE" && exec "$0" "$@
 const PASSTHROUGH_SCRIPT: &str = r#"exec "$0" "$@""#;
 /// A node selector that allows every node: an empty list restricts nothing.
 const ANY_NODE: &str = "place.only_nodes=[]";
+/// The only subdirectory of the share.
+const EXISTING_SUBDIRECTORY: &str = "ann";
 
 /// A cluster whose node `n1` has its own mount namespace, and a directory that acts as a network
 /// share.
@@ -28,7 +30,7 @@ impl ShareFixture {
         require_root();
         let cluster = Cluster::start(node_count);
         let share = cluster.home.path("share");
-        fs::create_dir_all(share.join("ann")).expect("a directory can be created");
+        fs::create_dir_all(share.join(EXISTING_SUBDIRECTORY)).expect("a directory can be created");
         cluster.kill("n1");
         let unshare_wrapper =
             ["unshare", "--mount", "--propagation", "private", "sh", "-c", wrapper_script];
@@ -66,10 +68,10 @@ impl ShareFixture {
 }
 
 #[test]
-fn node_without_the_share_is_avoided_until_it_is_mounted_as_root() {
+fn node_is_avoided_only_while_its_share_is_missing_as_root() {
     let fixture = ShareFixture::new(3, HIDE_SHARE_SCRIPT);
     let cluster = &fixture.cluster;
-    let jobs: Vec<u64> = (0..24).map(|_| fixture.submit("ann", &[])).collect();
+    let jobs: Vec<u64> = (0..24).map(|_| fixture.submit(EXISTING_SUBDIRECTORY, &[])).collect();
     for job in &jobs {
         assert_eq!(cluster.wait(*job), 0, "job {job}");
     }
@@ -92,7 +94,7 @@ fn node_without_the_share_is_avoided_until_it_is_mounted_as_root() {
     // Unmounting the tmpfs reveals the share, as if the share had just been mounted.
     fixture.run_on_n1_with_share(&["umount"]);
     await_true("n1 has the share", || !fixture.show_n1().contains("Missing"));
-    let job_on_n1 = fixture.submit("ann", &["--set", "place.only_nodes=[n1]"]);
+    let job_on_n1 = fixture.submit(EXISTING_SUBDIRECTORY, &["--set", "place.only_nodes=[n1]"]);
     assert_eq!(cluster.wait(job_on_n1), 0);
 }
 
@@ -101,10 +103,10 @@ fn job_is_retried_on_a_node_that_has_its_input_as_root() {
     let fixture = ShareFixture::new(2, HIDE_SHARE_SCRIPT);
     let cluster = &fixture.cluster;
     let submit = |subdirectory: &str, node_selector: &str| {
-        let input = format!("inputs.sets={}/{subdirectory}", fixture.share_dir.display());
+        let input = format!("inputs.dataset={}/{subdirectory}", fixture.share_dir.display());
         cluster.submit(&["--set", &input, "--set", node_selector, "--", "true"])
     };
-    let jobs: Vec<u64> = (0..6).map(|_| submit("ann", ANY_NODE)).collect();
+    let jobs: Vec<u64> = (0..6).map(|_| submit(EXISTING_SUBDIRECTORY, ANY_NODE)).collect();
     for job in &jobs {
         assert_eq!(cluster.wait(*job), 0, "job {job}");
     }
@@ -129,7 +131,7 @@ fn job_in_an_image_is_retried_on_a_node_that_has_its_workdir_as_root() {
     let exclusive_on_n2 = ["--set", "place.only_nodes=[n2]", "--set", "exclusive=true"];
     let blocking_job = cluster.submit(&[&exclusive_on_n2[..], &["--", "sleep", "1000"]].concat());
     await_true("n2 is busy", || cluster.job(blocking_job)["state"] == "Running");
-    let job = submit("ann", ANY_NODE);
+    let job = submit(EXISTING_SUBDIRECTORY, ANY_NODE);
     await_true("the first attempt has failed", || {
         let attempts = cluster.yard(&["show", &job.to_string(), "--attempts"]).run_ok().stdout;
         attempts.contains("PrepareFailed(Workdir)")
@@ -144,7 +146,7 @@ fn job_in_an_image_is_retried_on_a_node_that_has_its_workdir_as_root() {
 }
 
 #[test]
-fn node_accepts_jobs_once_the_required_path_of_its_pool_is_mounted_as_root() {
+fn node_accepts_no_jobs_while_a_required_path_of_its_pool_is_missing_as_root() {
     let fixture = ShareFixture::new(1, PASSTHROUGH_SCRIPT);
     let cluster = &fixture.cluster;
     let share = fixture.share_dir.display().to_string();

@@ -220,7 +220,8 @@ fn a_hung_server_is_reported_and_blocks_only_its_own_jobs_as_root() {
             heartbeat_age_ms_max.max(node_details["silent_ms"].as_u64().unwrap_or(u64::MAX));
         (node_details["facts"]["mounts"][0]["problem"] == "does not answer").then_some(node_details)
     });
-    // The hung mount never delayed a heartbeat by as much as the lease of 3 seconds.
+    // The hung mount never delayed a heartbeat by as much as this cluster's short lease, which is
+    // the default of 3 seconds.
     assert!(
         heartbeat_age_ms_max < yard_common::limits::LEASE_MS_DEFAULT
             && node_details["state"] == "Up",
@@ -231,7 +232,7 @@ fn a_hung_server_is_reported_and_blocks_only_its_own_jobs_as_root() {
     let why = cluster.yard(&["why", &hanging_job.to_string()]).run_ok().stdout;
     assert!(why.contains(&format!("share: {source} does not answer on n1, for ")), "{why}");
     // Once the hang has lasted for a while, new jobs that need the volume wait. Other jobs still
-    // run.
+    // run. `--hold` keeps the new job from starting until the scheduler knows of the hang.
     let waiting_job = submit_with_share(&cluster, "rm started", &["--hold"]);
     await_true("`yard why` names the unresponsive server", || {
         let why = cluster.yard(&["why", &waiting_job.to_string()]).run_ok().stdout;
@@ -241,6 +242,7 @@ fn a_hung_server_is_reported_and_blocks_only_its_own_jobs_as_root() {
     assert_eq!(cluster.wait(cluster.submit(&["--", "true"])), 0);
     cluster.yard(&["cancel", &hanging_job.to_string()]).run_ok();
     assert_eq!(cluster.wait(hanging_job), exit_code::JOB_WITHOUT_EXIT_CODE);
+    // The job was released, so only the hung server keeps it waiting.
     assert_eq!(cluster.job(waiting_job)["state"], "Queued");
     server.thaw();
     assert_eq!(cluster.wait(waiting_job), 0);

@@ -284,7 +284,7 @@ impl SmallDiskCluster {
 }
 
 /// Must be run as root. Runs every seventh combination of scenario and shortage, or all of them in
-/// the slow test tier, which sets `YARD_ALL_MOMENTS`.
+/// the slow test tier.
 #[test]
 fn full_node_disk_loses_no_job_as_root() {
     require_root();
@@ -297,7 +297,8 @@ fn full_node_disk_loses_no_job_as_root() {
     let shortages = [Shortage::Bytes, Shortage::Inodes];
     let cases =
         SCENARIOS.iter().flat_map(|scenario| shortages.map(|shortage| (*scenario, shortage)));
-    let case_stride = if std::env::var_os("YARD_ALL_MOMENTS").is_some() { 1 } else { 7 };
+    let is_slow_tier = std::env::var_os("YARD_ALL_MOMENTS").is_some();
+    let case_stride = if is_slow_tier { 1 } else { 7 };
     for (case_index, (scenario, shortage)) in cases.enumerate().step_by(case_stride) {
         fixture.run_scenario(case_index, scenario, shortage);
         for job in &long_jobs {

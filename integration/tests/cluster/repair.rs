@@ -73,7 +73,8 @@ fn switch_off(cluster: &Cluster, node: &str, rank: Process) {
 /// node's lease to expire.
 pub(crate) fn lose_node(cluster: &Cluster, node: &str, rank: Process) {
     switch_off(cluster, node, rank);
-    await_true("the node has missed heartbeats", || {
+    // The command is refused until the node has missed heartbeats, and is no longer `Up`.
+    await_true("the cluster accepts the confirmation", || {
         cluster.yard(&["node", "confirm-dead", node, "--yes"]).run().exit_code == 0
     });
 }

@@ -287,8 +287,9 @@ fn run_search_with_kills(cluster: &Cluster, seed: usize) {
 #[test]
 fn search_neither_loses_nor_repeats_trials_when_daemons_are_killed() {
     let cluster = Cluster::start_with_flags(2, &["--coordinators=3"]);
-    // A precondition: the added coordinators have inherited `longest_lease_ms`. With a lower limit,
-    // they would refuse to renew the nodes' leases.
+    // `start_with_flags` gives the nodes a lease of one minute, and sets `longest_lease_ms` to
+    // match on the first coordinator. Check that `yard dev` has copied that setting to the other
+    // coordinators, which would otherwise refuse to renew the leases.
     assert!(
         fs::read_to_string(cluster.dev_path("coordinator-3.toml"))
             .unwrap()

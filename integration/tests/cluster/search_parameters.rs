@@ -80,7 +80,7 @@ fn parameters_that_would_not_reach_the_program_get_a_warning() {
         ("outer.sh", "exec bash drops.sh \"$@\""),
         ("forwards.sh", "python3 train.py \"$@\""),
         ("parses.sh", ". utils/parse_options.sh\npython3 train.py"),
-        ("reads.sh", "python3 importer.py"),
+        ("runs_importer.sh", "python3 importer.py"),
     ] {
         fs::write(cluster.home.work_dir().join(name), text).unwrap();
     }
@@ -93,7 +93,8 @@ fn parameters_that_would_not_reach_the_program_get_a_warning() {
         ("env", "", &["python3", "typo.py"], "write YARD_PARAM_LR"),
         ("env", "--code .", &["python3", "partial.py"], "YARD_PARAM_WD has no effect"),
         ("flags", "--code .", &["bash", "forwards.sh"], ""),
-        ("flags", "--code .", &["bash", "reads.sh"], ""),
+        // This script drops its arguments, but `settings.py` reads `YARD_PARAMS`.
+        ("flags", "--code .", &["bash", "runs_importer.sh"], ""),
         ("flags", "--code .", &["bash", "parses.sh"], ""),
         ("env", "", &["python3", "importer.py"], ""),
         ("env", "--code . --image ubuntu", &["/opt/bin/fit"], ""),

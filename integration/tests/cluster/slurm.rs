@@ -1,5 +1,5 @@
-//! Slurm's commands on a development cluster. `integration/slurm` compares them with real Slurm,
-//! and runs third-party clients; these tests cover what Slurm has no equivalent for.
+//! Tests of Slurm's commands on a development cluster, without a real Slurm. The comparison with
+//! real Slurm, and the tests of third-party clients, are in `integration/slurm`.
 
 use crate::world::gate::Gate;
 use crate::world::image::Image;
@@ -100,7 +100,7 @@ fn a_canceled_script_gives_its_programs_the_grace_period() {
 }
 
 #[test]
-fn an_allocation_and_status_commands_outlast_a_coordinator_restart() {
+fn salloc_and_squeue_outlast_a_coordinator_restart() {
     let user = SlurmUser::new(Cluster::start(2));
     let gate = Gate::new(&user.cluster, "salloc");
     let script =

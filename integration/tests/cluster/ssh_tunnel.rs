@@ -1,7 +1,7 @@
 //! Contexts that reach their cluster through `ssh`, with real SSH servers on loopback.
 //!
 //! `yard` runs in an empty network namespace, which only its `ssh` leaves. So a command that
-//! bypasses the tunnel fails.
+//! bypasses the tunnel fails. The suffix `_as_root` of each test means that this setup needs root.
 //!
 //! A *master* is the background `ssh` process whose connection later commands share
 //! (`ControlMaster`).
@@ -145,7 +145,7 @@ fn check_exec_and_forward(laptop: &Laptop<'_>) {
     let mut response = String::new();
     stream.read_to_string(&mut response).expect("the response can be read");
     assert_eq!(response, "ping");
-    assert_eq!(laptop.ssh_processes().len(), 2, "the master, and the connection");
+    assert_eq!(laptop.ssh_processes().len(), 2, "the master, and the `ssh` of `yard forward`");
 }
 
 /// Replaces the laptop's certificate with one that is due for renewal, and runs a command.

@@ -94,12 +94,12 @@ fn stalled_gang_is_flagged_and_its_outlier_rank_is_named() {
     });
     assert_eq!((&outliers["ranks"][0]["rank"], &outliers["ranks_known"]), (&1.into(), &2.into()));
     assert_eq!(outliers["ranks"][0]["node"], "n2", "{outliers}");
-    await_true("the rank's node is reported as stalled", || {
+    await_true("the rank's node is reported as inactive", || {
         job_activity(&cluster, job)["silent_nodes"] == serde_json::json!(["n2"])
     });
     assert_eq!(cluster.job(job)["silent_attempts"], 0);
 
-    // Now both ranks are inactive.
+    // Now both ranks are inactive, which makes the attempt stalled.
     fs::write(&stall_trigger, "").expect("a file can be written");
     await_true("the job is stalled", || cluster.job(job)["silent_attempts"] == 1);
     let assert_prints = |args: &[&str], expected: &str| {

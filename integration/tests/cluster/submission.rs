@@ -7,7 +7,7 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 
 #[test]
-fn literal_parameters_windows_scripts_and_relative_workdirs_work() {
+fn parameters_are_not_evaluated_and_a_crlf_script_and_a_relative_workdir_work() {
     let cluster = Cluster::start(1);
     let work_dir = cluster.home.work_dir();
     let write_file = |name: &str, text: &str| {
@@ -40,6 +40,7 @@ fn literal_parameters_windows_scripts_and_relative_workdirs_work() {
 fn unused_arguments_and_a_deleted_workdir_are_rejected_with_a_fix() {
     let cluster = Cluster::start(1);
     let work_dir = cluster.home.work_dir();
+    // The command has several lines, and none of them uses the arguments.
     let job_yaml = "command: |\n  cd /tmp\n  echo hello\n";
     fs::write(work_dir.join("job.yaml"), job_yaml).expect("the test's home is writable");
     let result =

@@ -15,7 +15,7 @@ fn top_shows_the_usage_of_running_jobs() {
         let items = top["items"].as_array().cloned().unwrap_or_default();
         items.into_iter().find(|item| item["job"] == job)
     };
-    let busy_usage = await_some("two samples of the busy job", || {
+    let busy_usage = await_some("the CPU usage of the busy job", || {
         usage_of(busy_job)
             .filter(|item| item["cpu_milli"].as_u64().is_some_and(|cpu_milli| cpu_milli > 10))
     });

@@ -1,5 +1,7 @@
 //! Unkillable processes: `yard node show` and `yard why` report them, and their resources stay
 //! allocated.
+//!
+//! A test whose name ends in `_as_root` needs root.
 
 use crate::exit_code;
 use crate::world::hung_filesystem::HungFilesystem;

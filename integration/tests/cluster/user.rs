@@ -8,14 +8,15 @@ use crate::world::yard::YardCommand;
 use crate::world::{Cluster, SMALL_JOB, create_private_dir};
 use std::path::PathBuf;
 
-/// A user of the command line, with a separate configuration directory.
+/// A command-line client with its own configuration directory. Several clients may log in as the
+/// same user of the cluster.
 pub(crate) struct User<'a> {
     cluster: &'a Cluster,
     config_dir: PathBuf,
 }
 
 impl User<'_> {
-    /// Creates a user who is not logged in yet. `name` only names the configuration directory.
+    /// Creates a client that is not logged in yet. `name` only names the configuration directory.
     pub(crate) fn new<'a>(cluster: &'a Cluster, name: &str) -> User<'a> {
         let config_dir = cluster.home.path(&format!("config-{name}"));
         create_private_dir(&config_dir);
@@ -251,25 +252,25 @@ fn coordinator_login_works_without_a_token_or_a_leader() {
     admin.yard(&["user", "add", "bo", "--role", "admin"]).run_ok();
 
     cluster.kill("coordinator");
-    let user_during_outage = User::new(&cluster, "during-outage");
-    user_during_outage
+    let client_during_outage = User::new(&cluster, "during-outage");
+    client_during_outage
         .yard(&login_args)
         .run_ok()
         .assert_stderr_has(&["no leader responds at 127.0.0.1:", "once there is a leader"]);
-    user_during_outage
+    client_during_outage
         .yard(&[&login_args[..], &["--user", "bo"]].concat())
         .run_expecting(UNREACHABLE);
     cluster.start_stopped_daemons();
-    user_during_outage.yard(&["user", "ls"]).run_ok();
+    client_during_outage.yard(&["user", "ls"]).run_ok();
 
     admin.yard(&["user", "disable", "admin"]).run_ok();
-    let user_after_admin_disabled = User::new(&cluster, "after-disable");
-    user_after_admin_disabled
+    let client_after_admin_disabled = User::new(&cluster, "after-disable");
+    client_after_admin_disabled
         .yard(&login_args)
         .run_ok()
         .assert_stderr_has(&["logged in as the administrator bo at"]);
-    user_after_admin_disabled
+    client_after_admin_disabled
         .yard(&[&login_args[..], &["--user", "admin"]].concat())
         .run_expecting(REJECTED);
-    user_after_admin_disabled.yard(&["user", "enable", "admin"]).run_ok();
+    client_after_admin_disabled.yard(&["user", "enable", "admin"]).run_ok();
 }

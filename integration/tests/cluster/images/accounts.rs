@@ -165,6 +165,7 @@ fn job_account_owns_the_files_of_the_image_user() {
     fs::write(&node_file, "").expect("a file can be written");
     chown(&node_file, Some(1_234), Some(1_234)).expect("the tests run as root");
     set_mode(&node_file, 0o600);
+    // The job ignores the image's `WorkingDir`, and so starts in the node's working directory.
     let node_workdir_field = format!("image: {{ref: '{reference}', use_workdir: false}}");
     assert_eq!(
         jobs.run(&node_workdir_field, "ls node-file; cat node-file || echo denied"),

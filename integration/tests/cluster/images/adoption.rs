@@ -13,7 +13,8 @@ use std::path::PathBuf;
 const LONG_RUNNING_JOB_COUNT: u8 = 10;
 /// How many times the agent is killed by default.
 const KILL_COUNT: u8 = 3;
-/// How many times the agent is killed under `scripts/test --all`, which sets `YARD_ALL_MOMENTS`.
+/// How many times the agent is killed in the slow tier of tests. `scripts/test --all` runs that
+/// tier, and signals it with the variable `YARD_ALL_MOMENTS`.
 const SLOW_TIER_KILL_COUNT: u8 = 50;
 
 /// Submits a job that runs until `gate` is opened with an exit code. The job exits with 1 instead

@@ -19,8 +19,8 @@ fn layers_are_applied_as_the_oci_specification_requires() {
         ["a/kept", "a/gone", "a/tree/deep", "a/back", "a/changed", "a/emptied/old", &long_path];
     let lowest_layer = files.iter().fold(Layer::new(), |layer, path| layer.text_file(path, "1\n"));
     let lowest_layer = lowest_layer.text_file("a/kind/below", "1\n").hard_link("a/twin", "a/kept");
-    // A whiteout `.wh.NAME` deletes `NAME` from the lower layers, and `.wh..wh..opq` deletes their
-    // entries in its directory.
+    // A whiteout `.wh.NAME` deletes `NAME` from the lower layers. The whiteout `DIR/.wh..wh..opq`
+    // deletes everything that the lower layers have in `DIR`.
     let whiteouts = ["a/.wh.gone", "a/.wh.tree", "a/.wh.back", "a/emptied/.wh..wh..opq"];
     // `a/kind` changes from a directory to a file.
     let middle_layer = Layer::new().text_file("a/emptied/new", "2\n").text_file("a/kind", "2\n");

@@ -42,7 +42,8 @@ fn ranks_have_no_privileges_and_see_only_the_required_parts_of_the_node() {
     assert_eq!(jobs.run(&image_field, print_mount_options).matches(" ro,").count(), 2);
     let layout = cluster.home.path("layout");
     let coordinator_dir = cluster.dev_path("coordinator");
-    for hidden_path in [layout, coordinator_dir, "/usr/bin/env".into()] {
+    let program_only_on_node = "/usr/bin/env";
+    for hidden_path in [layout, coordinator_dir, program_only_on_node.into()] {
         jobs.run(&image_field, &format!("test ! -e {}", hidden_path.display()));
     }
     let network_namespace =
@@ -105,8 +106,8 @@ fn volumes_are_mounted_at_the_requested_paths_in_an_image() {
          mounts: [{{name: runs, path: {runs_mount_point:?}}}, \
          {{name: sets, path: {sets_mount_point:?}}}]"
     );
-    let script = "cp /name $RUNS/a; cat $SETS/a; touch $SETS/b || echo closed";
-    assert_eq!(jobs.run(&fields, script), "inside\nclosed\n");
+    let script = "cp /name $RUNS/a; cat $SETS/a; touch $SETS/b || echo read-only";
+    assert_eq!(jobs.run(&fields, script), "inside\nread-only\n");
     assert_eq!(directory_entries(&volume_source), [volume_source.join("a")]);
 
     // The image itself may be stored on a volume.

@@ -85,9 +85,9 @@ fn an_agent_that_is_not_root_runs_images_and_their_cdi_hooks() {
     let script = format!(
         "id -u; {PRINT_PRIVILEGES_SCRIPT}; touch /a/new; find /a -type f | sort; cat /hooked"
     );
-    for (runs_as_image_root, uid) in [(false, NOBODY_ID), (true, 0)] {
+    for (runs_as_root_user, uid) in [(false, NOBODY_ID), (true, 0)] {
         let fields = format!(
-            "image: {{ref: '{reference}', root: {runs_as_image_root}}}\n\
+            "image: {{ref: '{reference}', root: {runs_as_root_user}}}\n\
              {OTHER_NODE_SELECTOR}\n{ONE_GPU_FIELD}"
         );
         let stdout = jobs.run(&fields, &script);

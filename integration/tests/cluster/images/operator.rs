@@ -172,7 +172,7 @@ fn pool_has_a_default_image_and_preloads_images() {
     ]);
 
     cluster.yard(&["pool", "set", "default", "--image", "", "--preload", ""]).run_ok();
-    await_true("the node reports no image", || {
+    await_true("the node no longer warns of the missing image", || {
         !cluster.json(&["node", "show", "n1"])["health"].to_string().contains(missing_file)
     });
     assert_eq!(jobs.run("", script), "none\n");

@@ -161,6 +161,8 @@ fn late_tasks_of_an_array_do_not_revert_the_cached_tag_to_their_pinned_image() {
     let gate = Gate::new(&cluster, "held");
     let reference = registry.put_image("app:1", &Image::busybox_with_name("old"));
     let directory = gate.directory().display();
+    // `%1` runs one task at a time, and only task 0 waits at the gate. So task 1 is the late one:
+    // it starts after the tag has moved, and must still get the old image.
     let fields = format!("{}\nworkdir: {directory}\narray: 0-1%1", private_image_field(&reference));
     let script = format!(
         "grep -q old /name || exit 1; [ $YARD_TASK_INDEX = 1 ] || {{ {}; }}",

@@ -58,6 +58,7 @@ fn files_are_listed_printed_and_downloaded_with_resumption() {
     let scratch_copy = cluster.home.work_dir().join("all");
     for _ in 0..2 {
         let result = cluster.yard(&["files", "get", &job, "scratch", "all"]).run_ok();
+        // The files are `d/big`, `f` and the symlink `l`.
         result.assert_stderr_has(&["3 files"]);
         assert!(!scratch_copy.join("scratch").exists(), "{result}");
     }

@@ -108,6 +108,8 @@ fn truncation_does_not_splice_lines_and_a_closed_pipe_is_no_error() {
     let script = format!("seq 1000000 1400000; {}", gate.script());
     let size_limit = "logs.max_per_rank=1MiB";
     let job = cluster.submit(&["--set", size_limit, "--", "bash", "-c", &script]);
+    // The gate records the start only after `seq` has finished, so this waits for all of its
+    // output.
     let rank = 0;
     let start_count = 1;
     gate.await_rank_starts(rank, start_count);

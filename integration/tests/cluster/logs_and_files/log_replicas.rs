@@ -107,6 +107,7 @@ fn head_and_tail_of_a_log_survive_the_loss_of_its_node() {
     await_true("the node is up", || cluster.json(&["node", "show", &node])["state"] == "Up");
 }
 
+/// The test needs root only to partition the network.
 #[test]
 fn every_coordinator_serves_the_replicas_of_a_partitioned_node_as_root() {
     let mut cluster = Trio::start(TrioOptions { has_node: true, ..TrioOptions::default() });

@@ -1,7 +1,7 @@
 //! Batched downloads, which read many files per call.
 //!
-//! Only a batched download skips the files that are already downloaded, and prints a note that
-//! counts them. The tests expect this note, so they fail if a download uses one call per file.
+//! A batched download skips the files that are already downloaded, and prints a note that counts
+//! them. A download with one call per file does neither, so the tests check for this note.
 
 use crate::world::{Cluster, SMALL_JOB, await_true};
 use std::fs;

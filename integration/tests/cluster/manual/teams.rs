@@ -76,14 +76,15 @@ fn check_stream_ends_when_role_is_revoked(cluster: &Cluster, job: u64) {
 /// The guide created `ci-new.credential` for the user `ci`. It then rotated that user's
 /// credentials, which revoked `ci-new.credential` and wrote a newer `ci.credential`.
 fn check_only_newest_credential_is_valid(cluster: &Cluster) {
-    yard_as_user(cluster, "ci-new", &["ls"])
+    let (revoked_credential, newest_credential) = ("ci-new", "ci");
+    yard_as_user(cluster, revoked_credential, &["ls"])
         .run_expecting(exit_code::DENIED)
         .assert_stderr_has(&["yard user credential"]);
-    yard_as_user(cluster, "ci", &["ls"]).run_ok();
+    yard_as_user(cluster, newest_credential, &["ls"]).run_ok();
     let revoke = |user| cluster.yard(&["user", "revoke", user, "--credential", "ci.credential"]);
     revoke("ann").run_expecting(exit_code::USAGE).assert_stderr_has(&["not a credential of ann"]);
     revoke("ci").run_ok();
-    yard_as_user(cluster, "ci", &["ls"]).run_expecting(exit_code::DENIED);
+    yard_as_user(cluster, newest_credential, &["ls"]).run_expecting(exit_code::DENIED);
 }
 
 fn check_sole_workspace_is_the_default(cluster: &Cluster) {

@@ -11,7 +11,7 @@ use crate::world::{Cluster, await_some, await_true};
 use serde_json::{Value, json};
 use std::fs;
 use yard_client::{Client, Options};
-use yard_common::id::Incarnation;
+use yard_common::id::{Incarnation, LogIndex};
 use yard_coordinator_history::Database;
 use yard_proto::convert::request_id_to_bytes;
 use yard_proto::v1::SubmitRequest;
@@ -67,7 +67,7 @@ fn assert_job_is_hidden_from(outsider: &User<'_>, job: &str) {
 }
 
 #[test]
-fn archived_job_is_listed_shown_and_removed_only_by_authorized_users() {
+fn an_archived_job_can_be_queried_and_removed() {
     let cluster = Cluster::start(1);
     yard_from_line(&cluster, "workspace create other").run_ok();
     let colleague = add_and_log_in_user(&cluster, "ann", "--role user");
@@ -124,6 +124,7 @@ fn archived_job_is_listed_shown_and_removed_only_by_authorized_users() {
         .run_expecting(exit_code::NOT_FOUND)
         .assert_stderr_has(&["only in the history"]);
 
+    // Permissions still apply to the archived job.
     assert!(
         !colleague.yard(&["show", &archived_job, "-o", "json"]).run_ok().stdout.contains("abc123")
     );
@@ -300,8 +301,7 @@ async fn crash_loses_no_record_before_or_after_the_recorder_checkpoint() {
         database.is_some_and(|database| {
             let checkpoint =
                 database.read(|reader| reader.last_processed_index(Incarnation(1))).unwrap();
-            let log_index = checkpoint.0;
-            log_index > 0
+            checkpoint != LogIndex(0)
         })
     });
     submit_held_jobs(10).await;

@@ -115,6 +115,7 @@ fn a_gang_trains_while_it_cannot_reach_a_denied_subnet() {
 
 #[test]
 fn a_node_that_cannot_enforce_the_restrictions_gets_no_jobs() {
+    // Enforcement needs cgroups, which the agents of this test cluster have disabled by default.
     let hosts = MultiHostCluster::start(1);
     let deny_networks =
         |networks| hosts.yard(&["pool", "set", "default", "--deny-networks", networks]);

@@ -139,11 +139,11 @@ fn examples_directory() -> String {
 #[ignore = "slow: needs JAX, TensorFlow and ChainerMN"]
 fn all_reduce_example_runs_with_each_framework() {
     require_python_modules(&["torch", "mpi4py"]);
-    let python_of =
+    let python_of_venv =
         |name| installed_path(&format!("frameworks/{name}/bin/python")).display().to_string();
-    // The virtual environment `today` has current releases of JAX and TensorFlow.
-    let jax_and_tf_python = python_of("today");
-    let chainer_python = python_of("chainer");
+    // The virtual environment named "today" has current releases of JAX and TensorFlow.
+    let jax_and_tf_python = python_of_venv("today");
+    let chainer_python = python_of_venv("chainer");
     let hosts = MultiHostCluster::start(2);
     for (launcher, python, script) in [
         ("torch", "/usr/bin/python3", "with_torch"),

@@ -366,7 +366,7 @@ impl MultiHostCluster {
         self.home.path(&format!("n{host}"))
     }
 
-    /// The path at which a host with a private disk sees that disk. It is the same on all hosts.
+    /// Where a host with a private disk sees that disk. The path is the same on all hosts.
     pub(crate) fn own_disk_path(&self) -> PathBuf {
         self.home.path("disk")
     }

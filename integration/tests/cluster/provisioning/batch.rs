@@ -15,6 +15,7 @@ fn results_outlive_the_vms_unless_the_job_writes_them_to_a_vm_disk() {
     let _provider = start_script_provider(&cluster);
     let create_pool = "pool create p --provider cloud --shape small --lease 1m --max 2 --idle 1s";
     cluster.yard(&create_pool.split(' ').collect::<Vec<_>>()).run_ok();
+    // Each worker runs the Python code `hook` before it replies to a batch.
     let run_until_pool_is_empty = |batch_fields: &str, hook: &str| {
         let fields =
             format!("pool: p\nexclusive: true\nbatch: {{items: in.jsonl, {batch_fields}}}");

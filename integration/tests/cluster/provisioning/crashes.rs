@@ -18,22 +18,22 @@ use std::path::PathBuf;
 
 /// The process that a crash kills.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Victim {
+enum KillTarget {
     Provider,
     Coordinator,
     /// `fake_cloud.py` itself, which the provider service runs for each call.
     CloudScript,
 }
 
-/// The parameters of one crash. Any 18 consecutive seeds cover each combination of `call`, `victim`
+/// The parameters of one crash. Any 18 consecutive seeds cover each combination of `call`, `target`
 /// and `dies_before_effect`.
 #[derive(Clone, Copy, Debug)]
 struct CrashSpec {
     seed: u64,
-    /// The provider call during which the victim dies: `create`, `delete` or `reboot`.
+    /// The provider call during which the target dies: `create`, `delete` or `reboot`.
     call: &'static str,
-    victim: Victim,
-    /// Whether the victim dies before the call takes effect.
+    target: KillTarget,
+    /// Whether the target dies before the call takes effect.
     dies_before_effect: bool,
     /// Whether the call's effect is delayed: the script keeps running after the provider is killed,
     /// and acts only once the cluster has deleted the call's machine.
@@ -47,19 +47,21 @@ impl CrashSpec {
     fn new(seed: u64) -> CrashSpec {
         let mut rng = SeededRng::new(seed, "provider crashes");
         let call = ["create", "delete", "reboot"][(seed % 3) as usize];
-        let victims = [Victim::Provider, Victim::Coordinator, Victim::CloudScript];
-        // Shift the victim by one every three seeds, so that nine seeds pair each call with each
-        // victim.
-        let victim = victims[((seed + seed / 3) % 3) as usize];
+        let targets = [KillTarget::Provider, KillTarget::Coordinator, KillTarget::CloudScript];
+        // Shift the target by one every three seeds, so that nine seeds pair each call with each
+        // target.
+        let target = targets[((seed + seed / 3) % 3) as usize];
         let dies_before_effect = seed % 18 >= 9;
         CrashSpec {
             seed,
             call,
-            victim,
+            target,
             dies_before_effect,
             // Effects are delayed only in every other cycle of 18 seeds, so that the same crash
             // also runs without a delay.
-            is_effect_delayed: victim == Victim::Provider && dies_before_effect && seed % 36 < 18,
+            is_effect_delayed: target == KillTarget::Provider
+                && dies_before_effect
+                && seed % 36 < 18,
             delay_ms: rng.in_range(0, 600),
             machine_count: if call == "reboot" { 1 } else { rng.in_range(1, 3) as usize },
         }
@@ -138,17 +140,17 @@ impl FakeCloudCluster {
     }
 
     /// Writes `crash` to `fault.json` for the fake cloud, runs the `yard` command that causes the
-    /// provider call, and restarts the victim. Returns false if the call never happens, because the
+    /// provider call, and restarts the target. Returns false if the call never happens, because the
     /// VM was deleted first.
     fn inject_crash(&mut self, crash: CrashSpec, command: &[&str]) -> bool {
-        let victim = match crash.victim {
-            Victim::Provider => Process::find(self.provider.pid().cast_signed()),
-            Victim::Coordinator => Some(self.cluster.daemon(COORDINATOR)),
-            Victim::CloudScript => None,
+        let target = match crash.target {
+            KillTarget::Provider => Process::find(self.provider.pid().cast_signed()),
+            KillTarget::Coordinator => Some(self.cluster.daemon(COORDINATOR)),
+            KillTarget::CloudScript => None,
         };
         assert_eq!(
-            victim.is_none(),
-            crash.victim == Victim::CloudScript,
+            target.is_none(),
+            crash.target == KillTarget::CloudScript,
             "the provider has exited"
         );
         // The fake cloud creates `fault.struck` at the kill and `fault.done` after the call. A
@@ -158,7 +160,7 @@ impl FakeCloudCluster {
         }
         let fault = json!({
             "call": crash.call, "before": crash.dies_before_effect, "late": crash.is_effect_delayed,
-            "delay_ms": crash.delay_ms, "pid": victim.map(|victim| victim.pid),
+            "delay_ms": crash.delay_ms, "pid": target.map(|target| target.pid),
         });
         fs::write(self.cloud_path("fault.new"), fault.to_string()).expect("a file can be written");
         fs::rename(self.cloud_path("fault.new"), self.cloud_path("fault.json"))
@@ -174,11 +176,11 @@ impl FakeCloudCluster {
         if fs::remove_file(self.cloud_path("fault.json")).is_ok() {
             return false;
         }
-        victim.into_iter().for_each(Process::await_exit);
-        match crash.victim {
-            Victim::Provider => self.provider = start_script_provider(&self.cluster),
-            Victim::Coordinator => self.cluster.start_stopped_daemons(),
-            Victim::CloudScript => {}
+        target.into_iter().for_each(Process::await_exit);
+        match crash.target {
+            KillTarget::Provider => self.provider = start_script_provider(&self.cluster),
+            KillTarget::Coordinator => self.cluster.start_stopped_daemons(),
+            KillTarget::CloudScript => {}
         }
         running_command.wait();
         true
@@ -189,7 +191,8 @@ impl FakeCloudCluster {
         self.cluster.yard(&["pool", "scale", pool, "0"]).run_ok();
         await_true("the pool is empty", || machines(&self.cluster, pool).is_empty());
         // An interrupted call that is still running could create its VM again at any time. So check
-        // immediately only if that call is blocked or has finished.
+        // immediately only if that call has finished, or if its effect is delayed until this test
+        // creates `fault.release` below.
         if crash.is_effect_delayed || self.cloud_path("fault.done").exists() {
             assert_eq!(self.live_vms(), [] as [String; 0], "reported as deleted, but they exist");
         }

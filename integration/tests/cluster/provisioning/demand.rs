@@ -2,7 +2,6 @@
 //! ls`.
 
 use super::{create_local_pool, machines};
-use crate::world::gate::Gate;
 use crate::world::yard::YardCommand;
 use crate::world::{Cluster, await_true};
 
@@ -24,10 +23,9 @@ fn assert_prints(cluster: &Cluster, line: &str, parts: &[&str]) {
 #[test]
 fn submit_why_and_ls_explain_pending_jobs_in_a_managed_pool() {
     let cluster = Cluster::start(1);
-    // The setup script keeps the machine from accepting jobs until the file `ready` exists. The
-    // gate only supplies a directory for both files.
-    let gate = Gate::new(&cluster, "setup");
-    let script_dir = gate.directory();
+    // The setup script keeps the machine from accepting jobs until `ready_file` exists.
+    let script_dir = cluster.home.path("setup-script");
+    std::fs::create_dir(&script_dir).unwrap();
     let setup_file = script_dir.join("setup.sh");
     let ready_file = script_dir.join("ready");
     let script = format!("#!/bin/sh\nuntil [ -e {} ]; do sleep 0.1; done\n", ready_file.display());

@@ -212,7 +212,7 @@ fn a_spot_machine_copies_a_large_output_right_after_the_job() {
 }
 
 #[test]
-fn a_spot_machine_copies_long_logs_and_undeclared_files_but_not_a_tiny_attempt() {
+fn a_spot_machine_evacuates_long_logs_and_undeclared_files_but_not_short_logs() {
     let cluster = Cluster::start(1);
     create_local_pool(&cluster, "p", &["--max", "1", "--idle", "1h", "--spot"]);
     fs::write(cluster.home.work_dir().join("README"), "code").expect("a file can be written");
@@ -227,6 +227,7 @@ fn a_spot_machine_copies_long_logs_and_undeclared_files_but_not_a_tiny_attempt()
     local_agent(&cluster, &await_machines(&cluster, "p", 1, "Idle")[0]).kill();
     await_empty_pool(&cluster);
     assert_eq!(stored_copies(&cluster, COORDINATOR, "pack").len(), 3);
+    // This log was not evacuated. It is read from its log replica.
     assert_eq!(cluster.yard(&["logs", &tiny_job]).run_ok().stdout, "tiny\n");
     let logs = cluster.yard(&["logs", &log_job, "--raw"]).run_ok();
     assert!(logs.stdout == seq_output(700_000), "{}", logs.stderr);

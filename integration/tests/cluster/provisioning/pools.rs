@@ -203,7 +203,9 @@ fn a_resize_requeues_terminates_or_awaits_running_jobs() {
     ]);
     gate.open_with_exit_code(0);
     assert_eq!(cluster.wait(job), 0);
-    assert_eq!((save_count(), gate.await_rank_starts(0, 3).len()), (2, 3));
+    // The job has finished without another save, and without a restart.
+    let total_start_count = || gate.await_rank_starts(0, 3).len();
+    assert_eq!((save_count(), total_start_count()), (2, 3));
     await_empty_pool(&cluster);
 }
 

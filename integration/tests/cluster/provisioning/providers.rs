@@ -93,7 +93,7 @@ fn local_machines_survive_restarts_and_leave_nothing_behind() {
 }
 
 #[test]
-#[ignore = "slow: needs a cluster of its own; the crash tests also run the example's calls"]
+#[ignore = "slow: needs a cluster of its own; `crashes.rs` also covers the example provider"]
 fn the_example_program_provides_a_pool() {
     let cluster = Cluster::start(1);
     add_script_provider(&cluster, &repository_root().join("examples/provider/provider.py"));

@@ -74,7 +74,7 @@ fn start_instance(home: &Home, server: &str, instance_name: &str, account: &str)
     assert_eq!(
         token_result.assert_stderr_has(&["yard provider", server, &token_file]).stdout,
         "",
-        "the token is printed"
+        "the token must not be printed"
     );
     home.yard(&[
         "provider",

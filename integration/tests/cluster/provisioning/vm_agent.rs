@@ -109,7 +109,7 @@ fn await_unsaved_data(cluster: &Cluster, is_expected: impl Fn(&Value) -> bool) -
 }
 
 #[test]
-fn jobs_on_a_pool_vm_lose_groups_that_are_equivalent_to_root_as_root() {
+fn a_pool_vm_drops_the_privileged_groups_of_a_user_as_root() {
     require_root();
     let passwd = "root:x:0:0::/root:/bin/sh\nann:x:4000:998::/:/bin/sh\n";
     let group = "root:x:0:ann\nvideo:x:44:ann\ndocker:x:998:\nlxd:x:997:\ncontainers:x:997:ann\n";
@@ -193,7 +193,7 @@ fn a_suspended_job_with_a_local_checkpoint_explains_why_its_vm_is_kept() {
 }
 
 #[test]
-fn one_user_may_fill_the_evacuation_space_and_machine_ls_names_the_jobs_that_do_not_fit() {
+fn only_jobs_that_exceed_the_whole_evacuation_space_are_listed_as_unsaved() {
     let cluster = Cluster::start(1);
     let settings =
         fs::read_to_string(cluster.dev_path("coordinator.toml")).expect("the path exists");

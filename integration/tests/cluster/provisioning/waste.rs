@@ -154,7 +154,7 @@ fn vm_with_an_at_risk_notice_still_runs_the_job() {
 }
 
 #[test]
-fn vm_image_without_gpus_is_reported_until_the_backoff_is_reset() {
+fn vm_image_without_gpus_is_reported_and_a_backoff_reset_orders_a_new_vm() {
     let fixture = Fixture::start("gpus", "--shape gpu --idle 1h --max 2 --lease 1m");
     let job = fixture.cluster.submit(&["--pool", "gpus", "--gpus", "2", "--", "true"]);
     let machine = await_machines(&fixture.cluster, "gpus", 1, "Idle").remove(0);

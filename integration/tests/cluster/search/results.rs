@@ -40,7 +40,8 @@ fn a_retry_runs_only_the_failed_trials_and_keeps_the_other_results() {
         assert_eq!(sorted_values(&cluster, "last"), sorted_values(&cluster, &job), "{space}");
     }
     cluster.yard(&["retry", "last", "--failed"]).run().assert_stderr_has(&["no failed trials"]);
-    // The retry repeated the failed trial 1 as trial 3, so the new job has no trial 1.
+    // A retry continues the numbering of trials. The new job has kept trials 0 and 2, and has
+    // replaced the failed trial 1 with trial 3.
     cluster
         .yard(&["retry", "last[1]"])
         .run_expecting(exit_code::NOT_FOUND)

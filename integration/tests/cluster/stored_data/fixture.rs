@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 
-/// Prints one upper-case line with the job's `id.txt` and its secret, and saves that line in the
-/// output `m`.
+/// Prints one upper-case line with the text of `id.txt` and the job's secret, and saves that line
+/// in the output `m`. `id.txt` is part of the job's code, and holds a text such as `code-of-3.`.
 const JOB_COMMAND: &str = r#"echo "$(cat id.txt) $TOKEN" | tr a-z A-Z | tee "$YARD_OUTPUT_M/m""#;
 
 /// A cluster with one node, and coordinators that the test starts and stops.
@@ -254,8 +254,8 @@ impl Fixture {
         });
     }
 
-    /// Submits a job with `--hold`. Its code includes a file of `shared_file_len` bytes, whose
-    /// content does not depend on the job.
+    /// Submits a job with `--hold`. Its code includes a file of `shared_file_len` bytes that is the
+    /// same for every job, so that the jobs' uploads have content in common.
     pub(super) fn submit_held_job(&mut self, shared_file_len: usize) -> u64 {
         let is_held = true;
         self.submit(is_held, shared_file_len)

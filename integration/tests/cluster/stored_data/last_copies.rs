@@ -52,7 +52,8 @@ fn nodes_resend_lost_copies_and_commands_warn_about_last_copies() {
     assert_eq!(fixture.cluster.wait(empty_job), 0);
     assert_ne!(fixture.cluster.wait(large_job), 0);
 
-    // The node replaces a damaged copy.
+    // Saving a backup discovers a damaged copy, and fails. The node then replaces that copy, so
+    // that everything is replicated again.
     damage_output_copy(&fixture);
     let damage_message = format!("output copies of job {small_job}: damaged");
     snapshot_command(&fixture, "save", "failed.backup", &[])
@@ -109,6 +110,7 @@ fn nodes_resend_lost_copies_and_commands_warn_about_last_copies() {
         .assert_stderr_has(&[&damage_message]);
     let status = fixture.yard(&["cluster", "status"]).run_ok();
     assert!(status.stdout.contains(&format!("lost: 1 output (job {small_job})")), "{status}");
+    // The backup below succeeds only if this command has removed the job.
     fixture.yard(&["rm", &small_job.to_string(), "--yes"]).run();
     snapshot_command(&fixture, "save", "complete.backup", &[]).run_ok();
 }

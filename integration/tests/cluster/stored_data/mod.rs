@@ -139,7 +139,7 @@ fn a_job_waits_for_a_lost_key_until_its_file_is_copied_back() {
 }
 
 #[test]
-fn a_coordinator_needs_a_working_store_to_vote_and_pulls_a_shared_file_once_after_an_outage() {
+fn a_coordinator_needs_its_code_store_to_vote_and_pulls_a_shared_file_once_after_an_outage() {
     let mut fixture = Fixture::start();
     fixture.submit_held_job(TINY_SHARED_FILE_BYTES);
 

@@ -147,7 +147,7 @@ impl Schedule {
         self.assert_trainer_resumes_after(attempt);
         self.fixture.yard(&["cancel", &self.trainer_job.to_string()]).run_ok();
         self.fixture.run_held_jobs_and_verify_without_node();
-        // Until now, the node could have sent lost copies again. Now that it is removed, only
+        // The cluster's only node is now removed, so it can no longer replace lost copies. Only
         // replication can bring the data to the one coordinator that remains.
         for _ in 0..2 {
             let id = self.random_coordinator();
@@ -162,7 +162,7 @@ impl Schedule {
 
     /// Waits for full replication, and chooses a coordinator that can safely lose its copies: the
     /// damaged one if there is one, and otherwise a random one.
-    fn choose_victim(&mut self) -> u64 {
+    fn choose_expendable_coordinator(&mut self) -> u64 {
         self.fixture.await_replicated();
         let random_id = self.random_coordinator();
         self.damaged_coordinator
@@ -246,7 +246,7 @@ impl Schedule {
     }
 
     fn replace_dead_coordinator(&mut self) {
-        let old_id = self.choose_victim();
+        let old_id = self.choose_expendable_coordinator();
         self.fixture.kill_coordinator(old_id);
         self.add_coordinator();
         self.remove_coordinator(old_id);
@@ -291,14 +291,14 @@ impl Schedule {
     }
 
     fn run_jobs_during_outage(&mut self) {
-        let id = self.choose_victim();
+        let id = self.choose_expendable_coordinator();
         self.fixture.kill_coordinator(id);
         self.create_data();
         self.fixture.start_coordinator_and_await_lease_renewal(id);
     }
 
     fn corrupt_random_file(&mut self) {
-        let id = self.choose_victim();
+        let id = self.choose_expendable_coordinator();
         let coordinator = &self.fixture.coordinators[&id];
         // Job code, output copies, sealing keys, log replicas and attempt records, in this order.
         let mut files = [

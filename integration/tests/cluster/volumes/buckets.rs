@@ -162,9 +162,9 @@ fn rclone_mounts_through_a_proxy_and_switches_to_a_rotated_key() {
         bucket.await_log(job, "the mount uses the new key");
     }
     bucket.revoke_old_key();
-    // A read-only mount must list each directory only once. By now the node has probed the reader's
-    // mount, and enough time has passed for a writable mount's cached listings to expire. Neither
-    // may cause a second listing.
+    // The reader's mount is read-only, so it must list each directory only once. Two things must
+    // not cause a second listing: the node has checked the mount's health by now, and the cached
+    // listings are old enough to have expired if the mount were writable.
     reader_gate.open_with_exit_code(EXIT_SUCCESS);
     hosts.yard(&["wait", &reader_job]).run_ok();
     // Count the listings of the bucket's root, and those of `set/`.

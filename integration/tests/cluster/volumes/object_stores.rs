@@ -252,6 +252,8 @@ fn two_nodes_read_and_write_azure_blobs() {
         "wrong-key",
         &["azure-blob", source, "--secret", "wrong-key", "-O", &endpoint_option],
     );
+    // This fails in the step `Mount`, since the node is at fault: its rclone is too old to use any
+    // account key with a custom endpoint.
     assert!(run_job_with_failing_mount(&hosts, "wrong-key", "Mount").contains("needs a SAS token"));
     let missing_source = "devstoreaccount1/missing";
     create_volume(
@@ -296,5 +298,6 @@ fn two_nodes_read_and_write_a_google_bucket() {
             .contains("there is no such bucket")
     );
     drop(server);
+    // An unreachable server is not a misconfiguration, so this fails in the step `Mount`.
     assert!(run_job_with_failing_mount(&hosts, "data", "Mount").contains("no server is listening"));
 }

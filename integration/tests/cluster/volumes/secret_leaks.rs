@@ -36,7 +36,7 @@ fn revealing_texts(key: &str) -> Vec<String> {
 }
 
 #[test]
-fn secret_appears_in_no_command_output_process_file_or_backup() {
+fn secret_does_not_leak_to_command_output_or_other_processes_or_disk() {
     let cluster = Cluster::start(1);
     let server = SshServer::start(&cluster);
     let served_dir = cluster.home.path("share");

@@ -108,6 +108,7 @@ fn two_nodes_read_and_write_an_ssh_volume() {
         run_job_with_failing_mount(&hosts, "no-dir", MISCONFIGURATION_STEP)
             .contains("the server has no such directory")
     );
+    // Host key verification fails for any key but the server's, including this truncated one.
     let wrong_host_key = "ssh-ed25519 AAAAC3NzaC1lZDI1NTE5AAAAIA";
     create_ssh_volume(&hosts, "bad-host", "key", &served_dir, wrong_host_key);
     assert!(

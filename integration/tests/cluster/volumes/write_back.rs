@@ -57,7 +57,8 @@ fn a_checkpoint_is_published_only_after_the_volume_has_uploaded_it() {
     let endpoint = format!("endpoint=http://{address}:9024");
     cluster.yard(&["mount", "create", "bucket", "gcs", "runs", "-O", &endpoint]).run_ok();
     // After each of its first two `yard report` calls, the job lists the objects that the server
-    // has received. The third call must fail, because its checkpoint file is still open.
+    // has received. The third call must fail, because its checkpoint file is still open. The open
+    // file `/data/log` belongs to no checkpoint, so it must not block the first two calls.
     let job_yaml = format!(
         "resources: {{cpus: 0.1, memory: 64MiB}}
 retry: none

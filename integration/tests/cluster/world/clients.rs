@@ -157,8 +157,9 @@ impl ClientLoad {
         }
         trio.await_caught_up();
         let history = self.shared.recorder.history();
-        // Refusals carry no log index, so make one more read. Its index is at least as high as that
-        // of any refusal.
+        // The logs are compared and replayed up to `last_index`, which must cover every answer.
+        // Refusals carry no log index, so take the index of one more read. It is at least as high
+        // as that of any refusal.
         let request = v1::GetJobRequest { job_id: 0 };
         let final_read =
             trio.runtime().block_on(async { trio.client_preferring(0).job(request).await });

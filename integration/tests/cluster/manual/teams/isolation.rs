@@ -16,8 +16,9 @@ const FOREIGN_NAMES: [&str; 2] = ["speech", "ben"];
 ///
 /// `job` is a running job of Ben in `speech`, with code and outputs.
 pub(super) fn check_isolation(cluster: &Cluster, job: u64) {
-    // The user `guest` has Ann's role, and is also a viewer of `speech`. A different answer for the
-    // guest proves that a request names an object that exists, and is only hidden from Ann.
+    // The *viewer*, the user `guest`, has Ann's role and may also view `speech`. A different answer
+    // for the viewer proves that a request names an object that exists, and is only hidden from
+    // Ann.
     cluster.yard(&["user", "add", "guest", "--workspace", "vision", "--role", "admin"]).run_ok();
     cluster.yard(&["user", "set", "guest", "--workspace", "speech", "--role", "viewer"]).run_ok();
     cluster.yard(&["user", "credential", "guest", "--file", "guest.credential"]).run_ok();
@@ -31,9 +32,9 @@ pub(super) fn check_isolation(cluster: &Cluster, job: u64) {
         let client_for =
             |user| RawClient::new(&cluster.home.work_dir().join(format!("{user}.credential")));
         let ann = client_for("ann");
-        let guest = client_for("guest");
-        check_every_rpc(&ann, &guest, job).await;
-        for (client, is_visible) in [(&ann, false), (&guest, true)] {
+        let viewer = client_for("guest");
+        check_every_rpc(&ann, &viewer, job).await;
+        for (client, is_visible) in [(&ann, false), (&viewer, true)] {
             assert_eq!(job_id_visibility(client, job, blocked_job).await, [is_visible; 4]);
         }
     };
@@ -42,9 +43,9 @@ pub(super) fn check_isolation(cluster: &Cluster, job: u64) {
     assert_eq!(cluster.job(job)["state"], "Running", "no call may change the job");
 }
 
-async fn check_every_rpc(ann: &RawClient, guest: &RawClient, job: u64) {
+async fn check_every_rpc(ann: &RawClient, viewer: &RawClient, job: u64) {
     let response: v1::GetJobResponse =
-        guest.call_and_decode("JobService/Get", v1::GetJobRequest { job_id: job }).await;
+        viewer.call_and_decode("JobService/Get", v1::GetJobRequest { job_id: job }).await;
     let uploaded_code = response.code.expect("the job has code");
     let nonexistent_code =
         v1::CodeRef { tree: vec![7; uploaded_code.tree.len()].into(), ..uploaded_code.clone() };
@@ -75,7 +76,7 @@ async fn check_every_rpc(ann: &RawClient, guest: &RawClient, job: u64) {
             ExpectedOutcome::Hidden | ExpectedOutcome::HiddenWithoutViewerCheck => {
                 let description_if_nonexistent =
                     describe_outcome(&ann.call(&method, nonexistent_case.request).await);
-                let description_for_viewer = describe_outcome(&guest.call(&method, request).await);
+                let description_for_viewer = describe_outcome(&viewer.call(&method, request).await);
                 outcome.is_err()
                     && normalize_target(&description)
                         == normalize_target(&description_if_nonexistent)

@@ -66,8 +66,9 @@ fn fresh_request_id() -> Bytes {
     request_id_to_bytes(yard_client::new_request_id())
 }
 
-/// All cases, in the same order for every target. An RPC that has no case in this file must be
-/// denied, so a new RPC needs one only if a workspace role permits it.
+/// All cases, in the same order for every target. For each public RPC that this file does not list,
+/// a case is generated that expects `Denied`. So list a new RPC only if a workspace role permits
+/// it.
 pub(super) fn cases(target: &Target) -> Vec<Case> {
     let case_groups = [
         job_cases(target),

@@ -125,8 +125,8 @@ fn finish_jobs(fleet: &Fleet, jobs: &[(u64, Vec<RankRecord>)]) -> DisturbanceRep
         Some(fleet.hosts.yard(&["events", "--from", "1"]).run())
             .filter(|result| result.exit_code == 0)
     });
-    // Skip the events before the first job: a node can also be `Suspect` between its join and the
-    // start of its agent.
+    // Skip the events before the first placement of a job, which is shown as "granted". A node can
+    // also be `Suspect` between its join and the start of its agent.
     let lines_since_first_job =
         || events.stdout.lines().skip_while(|line| !line.contains(" granted "));
     let count_events =
