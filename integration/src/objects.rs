@@ -132,8 +132,9 @@ fn merge_retries(history: &History) -> Result<Vec<CallInterval<JobStep>>, Object
         let Operation { request_id: request, call, started_at, ended_at, outcome: _, client: _ } =
             *operation;
         let answer = operation.answer_and_index().map(|(answer, _)| answer);
-        // A call ends without an answer only if it certainly had no effect (`Outcome::Failed`).
-        // Such a call is left out, unless it is a read.
+        // A call with an unknown outcome, such as a timeout, has no `ended_at`. So a call with
+        // `ended_at` but without an answer certainly had no effect (`Outcome::Failed`). Such a call
+        // is left out, unless it is a read.
         let had_no_effect = ended_at.is_some() && answer.is_none();
         let interval = CallInterval {
             step: JobStep { request, call, answer },
@@ -195,12 +196,15 @@ fn merge_call<'a>(
     Ok(())
 }
 
+/// The failure for an `operation` whose answer conflicts with the answer to `earlier_request`.
+/// Either two requests got the same job, or `operation` retried that request and got another
+/// answer.
 fn conflicting_answers_failure(
     object: String,
-    request: RequestNumber,
+    earlier_request: RequestNumber,
     operation: &Operation,
 ) -> ObjectFailure {
-    let description = format!("conflicting answers; the first was to request {request:x}");
+    let description = format!("conflicting answers; the first was to request {earlier_request:x}");
     let error = CheckError::Violation { call_index: 0, description };
     ObjectFailure { object_name: object, error, calls: vec![operation.to_string()] }
 }

@@ -208,7 +208,8 @@ fn compute_floors(
         else {
             continue;
         };
-        // An answer without a log index reveals at least the first entry that has this answer.
+        // If an answer has no log index, use the request's first entry with that answer. The log
+        // must have reached that entry before the answer arrived.
         let occurrences = operation.request_id.and_then(|request| logged_requests.get(&request));
         let first_index = || {
             occurrences?.iter().find(|logged| logged.answer == answer).map(|logged| logged.index)
@@ -245,7 +246,8 @@ fn first_call_positions(history: &History) -> BTreeMap<RequestNumber, usize> {
 }
 
 /// The model's answer to each answered read, at the read's log index, keyed by the read's position
-/// in the history. A `NotFound` answer has no index, so the job must be absent at the read's floor.
+/// in the history. A read that was answered with `NotFound` has no index, and is evaluated at its
+/// floor instead.
 fn expected_read_answers(
     history: &History,
     log: &[LogRecord],

@@ -28,9 +28,10 @@ const THROTTLED_PERIOD: Duration = Duration::from_secs(60);
 /// How long after the start of the throttling a node fails.
 const THROTTLED_FAILURE_DELAY: Duration = Duration::from_secs(5);
 /// The name of the job on the node that fails in the `throttled` scenario.
-const VICTIM_JOB_NAME: &str = "victim";
-// The leader's log messages that the benchmark counts.
-const SUSPECT_MESSAGE: &str = "node is missing heartbeats";
+const FAILING_NODE_JOB_NAME: &str = "victim";
+// The leader's log messages that the benchmark counts. A node that misses heartbeats becomes
+// `Suspect` before it is marked `Lost`.
+const SUSPECT_NODE_MESSAGE: &str = "node is missing heartbeats";
 const LOST_MESSAGE: &str = "marked Lost";
 const ELECTED_MESSAGE: &str = "this coordinator is now the leader";
 const REACHABLE_MESSAGE: &str = "node is reachable again";
@@ -58,12 +59,13 @@ pub(crate) fn run(node_count: usize) {
         let scenarios = selected_scenarios.as_deref().unwrap_or(all_scenarios).split(' ');
         // `grow` always runs first, because it completes the fleet.
         for name in ["grow"].into_iter().chain(scenarios) {
-            let suspect_count_before = fleet.count_in_logs(SUSPECT_MESSAGE);
+            let suspect_count_before = fleet.count_in_logs(SUSPECT_NODE_MESSAGE);
             let lost_count_before = fleet.count_in_logs(LOST_MESSAGE);
             let election_count_before = fleet.count_in_logs(ELECTED_MESSAGE);
-            let restart_count_before = fleet.count_restarts().await;
+            let job_restart_count_before = fleet.count_job_restarts().await;
             let paused_node_count = fleet.run_scenario(name).await;
-            let newly_suspect_count = fleet.count_in_logs(SUSPECT_MESSAGE) - suspect_count_before;
+            let newly_suspect_count =
+                fleet.count_in_logs(SUSPECT_NODE_MESSAGE) - suspect_count_before;
             let falsely_suspect_count = newly_suspect_count.saturating_sub(paused_node_count);
             println!("{name}_falsely_suspect {} nodes", falsely_suspect_count);
             let election_count = fleet.count_in_logs(ELECTED_MESSAGE) - election_count_before;
@@ -71,8 +73,8 @@ pub(crate) fn run(node_count: usize) {
             let falsely_lost_count =
                 fleet.count_in_logs(LOST_MESSAGE) - lost_count_before - paused_node_count;
             println!("{name}_falsely_lost {} nodes", falsely_lost_count);
-            let restart_count = fleet.count_restarts().await - restart_count_before;
-            println!("{name}_jobs_restarted {restart_count} jobs");
+            let job_restart_count = fleet.count_job_restarts().await - job_restart_count_before;
+            println!("{name}_jobs_restarted {job_restart_count} jobs");
         }
     });
 }
@@ -95,9 +97,10 @@ impl Fleet {
         // The nodes that the `lost` scenario pauses have a process of their own.
         let pausable_count = scenario_node_count(node_count) / 2;
         let mut agent_processes = vec![AgentsProcess::start(&cluster, 0..pausable_count).await];
-        let victim_nodes = pausable_count..pausable_count + 1;
-        agent_processes.push(AgentsProcess::start(&cluster, victim_nodes.clone()).await);
-        for first_node in (victim_nodes.end..initial_count).step_by(AGENTS_PER_PROCESS) {
+        let failing_node = pausable_count;
+        let next_node = failing_node + 1;
+        agent_processes.push(AgentsProcess::start(&cluster, failing_node..next_node).await);
+        for first_node in (next_node..initial_count).step_by(AGENTS_PER_PROCESS) {
             let node_numbers = first_node..initial_count.min(first_node + AGENTS_PER_PROCESS);
             agent_processes.push(AgentsProcess::start(&cluster, node_numbers).await);
         }
@@ -110,8 +113,8 @@ impl Fleet {
             lease_duration: Duration::from_millis(lease_ms),
         };
         println!("start_falsely_lost {} nodes", fleet.count_in_logs(LOST_MESSAGE));
-        let victim_place = json!({"only_nodes": [format!("sim{}", victim_nodes.start)]});
-        fleet.submit(json!({"name": VICTIM_JOB_NAME, "place": victim_place})).await;
+        let on_failing_node = json!({"only_nodes": [format!("sim{failing_node}")]});
+        fleet.submit(json!({"name": FAILING_NODE_JOB_NAME, "place": on_failing_node})).await;
         fleet
     }
 
@@ -193,9 +196,9 @@ impl Fleet {
     }
 
     /// How often jobs have restarted so far, except for the job of the node that is meant to fail.
-    async fn count_restarts(&self) -> u32 {
+    async fn count_job_restarts(&self) -> u32 {
         let jobs = list_jobs(&self.client).await;
-        let other_jobs = jobs.iter().filter(|job| job.name != VICTIM_JOB_NAME);
+        let other_jobs = jobs.iter().filter(|job| job.name != FAILING_NODE_JOB_NAME);
         other_jobs.map(|job| job.attempt.saturating_sub(1)).sum()
     }
 
@@ -327,19 +330,19 @@ impl Fleet {
             sleep(THROTTLED_PERIOD).await;
             drop(throttles);
         };
-        let victim_pid = self.agent_processes[1].pid();
+        let failing_agent_pid = self.agent_processes[1].pid();
         let detect_failure = async {
             sleep(THROTTLED_FAILURE_DELAY).await;
-            let victim_name = format!("sim{}", scenario_node_count(self.node_count) / 2);
-            let message = format!("{LOST_MESSAGE} node=\"{victim_name}\"");
+            let failing_node_name = format!("sim{}", scenario_node_count(self.node_count) / 2);
+            let message = format!("{LOST_MESSAGE} node=\"{failing_node_name}\"");
             let count_before = self.count_in_logs(&message);
             let failed_at = Instant::now();
-            self.cluster.signal(victim_pid, "STOP");
+            self.cluster.signal(failing_agent_pid, "STOP");
             wait_until(&message, async || self.count_in_logs(&message) > count_before).await;
             print_elapsed("throttled_lost_detected", failed_at);
         };
         tokio::join!(lift_throttles, detect_failure);
-        self.cluster.signal(victim_pid, "CONT");
+        self.cluster.signal(failing_agent_pid, "CONT");
         sleep(THROTTLED_PERIOD / 2).await;
         1
     }

@@ -208,7 +208,7 @@ fn print_rank_results(name: &str, directory: &Path) {
         file.and_then(|mut file| file.read_to_string(&mut text))
             .expect("the rank wrote its results");
         let mut numbers = text.split(' ').map(|number| number.parse::<f64>().expect("a number"));
-        lowest_block_rate = lowest_block_rate.min(numbers.next().expect("blocks"));
+        lowest_block_rate = lowest_block_rate.min(numbers.next().expect("blocks per second"));
         longest_write_seconds = longest_write_seconds.max(numbers.next().expect("seconds"));
     }
     println!("{name}_slowest_rank {:.1} MB/s", lowest_block_rate * BLOCK_BYTES as f64 / 1e6);

@@ -27,8 +27,8 @@ const COORDINATOR_COUNT: u16 = 3;
 /// The numbers of requests in flight that are measured.
 const CONCURRENCY_LEVELS: [usize; 4] = [1, 16, 64, 256];
 /// How many measurement periods (turns) Trainyard and etcd each get. They alternate, because the
-/// machine's speed drifts. Each turn connects to the next server, so that no result depends on
-/// which server is the leader.
+/// machine's speed drifts. A turn spreads its connections over the servers, and each turn starts
+/// with the next server. So no result depends on which server is the leader.
 const TURN_COUNT: usize = 6;
 const TURN_DURATION: Duration = Duration::from_secs(2);
 /// Lets the background work of one system finish before the other's turn.
@@ -48,7 +48,9 @@ const KILLS_PER_CLUSTER: usize = 30;
 /// leadership transfer.
 const HANDOVER_INTERVAL: Duration = Duration::from_secs(3);
 /// The minimum time until a stopped coordinator is restarted.
-const DOWNTIME: Duration = Duration::from_secs(1);
+const RESTART_DELAY: Duration = Duration::from_secs(1);
+/// An outage is attributed to a fault only if it overlaps this period after the fault.
+const FAULT_WINDOW: Duration = Duration::from_secs(1);
 /// The number of graceful stops, and also of leadership transfers.
 const HANDOVER_COUNT: usize = 20;
 
@@ -340,7 +342,7 @@ async fn signal_leaders(
         next_signal_at = tokio::time::Instant::now() + interval;
         signal_times.push(Instant::now());
         cluster.signal(pid, signal);
-        sleep(DOWNTIME).await;
+        sleep(RESTART_DELAY).await;
         await_exit(pid).await;
         let cluster = Arc::clone(cluster);
         let restart = tokio::task::spawn_blocking(move || cluster.start_stopped_daemons());
@@ -379,20 +381,22 @@ fn print_outages(name: &str, outages: &mut [Duration]) {
     outages.sort_unstable();
     let (p50, p99) = p50_and_p99_ms(outages);
     let longest_ms = outages.last().map_or(0.0, |outage| outage.as_secs_f64() * 1e3);
-    println!("{name}_times {} count", outages.len());
+    let fault_count = outages.len();
+    println!("{name}_times {fault_count} count");
     println!("{name}_outage_p50 {p50:.0} ms");
     println!("{name}_outage_p99 {p99:.0} ms");
     println!("{name}_outage_max {longest_ms:.0} ms");
 }
 
 /// The outage that a fault caused: the longest gap between two consecutive acknowledgements. A gap
-/// is considered only if it overlaps the `DOWNTIME` that follows `fault_at`.
+/// is considered only if it overlaps the `FAULT_WINDOW` that follows `fault_at`.
 fn outage_after(ack_times: &[Instant], fault_at: Instant) -> Duration {
     let last_before_fault =
         ack_times.partition_point(|acked_at| *acked_at < fault_at).saturating_sub(1);
-    let pairs =
-        ack_times[last_before_fault..].windows(2).take_while(|pair| pair[0] < fault_at + DOWNTIME);
-    pairs.map(|pair| pair[1].duration_since(pair[0])).max().unwrap_or(DOWNTIME)
+    let pairs = ack_times[last_before_fault..]
+        .windows(2)
+        .take_while(|pair| pair[0] < fault_at + FAULT_WINDOW);
+    pairs.map(|pair| pair[1].duration_since(pair[0])).max().unwrap_or(FAULT_WINDOW)
 }
 
 /// Adds to `results` the number of acknowledged jobs that the cluster has lost, and the number of

@@ -36,6 +36,7 @@ fn main() {
         ["latency"] => latency::run(),
         ["throughput"] => throughput::run(),
         ["follow"] => follow::run(),
+        // Measures how much a greedy user slows down another user.
         ["greedy"] => user_isolation::run(),
         ["idle"] => idle::run(),
         ["ha"] => high_availability::run(),

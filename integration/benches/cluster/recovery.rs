@@ -179,20 +179,23 @@ async fn measure_catch_up() {
         client.submit(held_job_request(&cluster, &array_field)).await.expect("the job is accepted");
     }
     let should_stop = Arc::new(AtomicBool::new(false));
-    let load_cluster = Arc::clone(&cluster);
+    let cluster_for_load = Arc::clone(&cluster);
     let load_should_stop = Arc::clone(&should_stop);
     let load_task = tokio::spawn(async move {
-        let client = load_cluster.client();
+        let client = cluster_for_load.client();
         let mut latencies = Vec::new();
         while !load_should_stop.load(Ordering::Relaxed) {
             let started_at = Instant::now();
-            client.submit(held_job_request(&load_cluster, "")).await.expect("the job is accepted");
+            client
+                .submit(held_job_request(&cluster_for_load, ""))
+                .await
+                .expect("the job is accepted");
             latencies.push(started_at.elapsed());
         }
         latencies
     });
-    let join_cluster = Arc::clone(&cluster);
-    let join_task = tokio::task::spawn_blocking(move || join_cluster.add_coordinator());
+    let cluster_for_join = Arc::clone(&cluster);
+    let join_task = tokio::task::spawn_blocking(move || cluster_for_join.add_coordinator());
     let started_at = Instant::now();
     let new_coordinator = join_task.await.expect("the coordinator joins");
     loop {

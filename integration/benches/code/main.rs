@@ -40,15 +40,16 @@ const WITHOUT_CODE: &str = "";
 const COORDINATOR_TRANSFERS_METRIC: &str = "yard_code_reads_total{from=\"coordinator\"}";
 
 fn main() {
-    // A plain `cargo bench` on the workspace must not start hosts, so the argument `code` is
-    // required.
+    // A plain `cargo bench` on the workspace must not start hosts. Without the argument `code`, the
+    // name of this benchmark, only print a hint to pass it.
     if !std::env::args().any(|arg| arg == "code") {
         println!("# give: code");
         return;
     }
     let default_agent_settings = "";
     measure("nodes", default_agent_settings, &GANG_SIZES);
-    // In this run the agents do not listen, so they cannot serve the code to each other.
+    // In the run `nodes_alone`, the agents do not listen, so each node must fetch the code from the
+    // coordinator.
     measure("nodes_alone", "listen = \"none\"\n", &GANG_SIZES[..2]);
 }
 

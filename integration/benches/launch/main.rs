@@ -63,7 +63,7 @@ fn main() {
     for run_index in 0..WARM_UP_COUNT + RUN_COUNT {
         for ((name, library, launch_command), times) in launchers.iter().zip(&mut times_by_launcher)
         {
-            let program = bench.program_built_with(library);
+            let program = bench.program_path(library);
             let launch_time = bench.time_launch(name, &program, *launch_command);
             if run_index >= WARM_UP_COUNT {
                 times.push(launch_time);
@@ -104,7 +104,7 @@ impl Bench {
             let mut compiler = Command::new(format!("mpicc.{library}"));
             compiler
                 .args(["-O2", "-o"])
-                .arg(bench.program_built_with(library))
+                .arg(bench.program_path(library))
                 .arg(source_dir.join("init.c"));
             run_successfully(&mut compiler);
         }
@@ -119,7 +119,7 @@ impl Bench {
         bench
     }
 
-    fn program_built_with(&self, mpi_library: &str) -> PathBuf {
+    fn program_path(&self, mpi_library: &str) -> PathBuf {
         self.path(mpi_library)
     }
 
@@ -146,7 +146,7 @@ impl Bench {
 
     /// Runs a program in which one rank is killed, and returns how long the other ranks outlive it.
     fn time_exit_after_kill(&self, library: &str) -> Duration {
-        let program = self.program_built_with(library);
+        let program = self.program_path(library);
         let mut command = self.submit_command(&program, &["dies"]);
         command.stdout(Stdio::null()).stderr(Stdio::null());
         let mut submit_process = command.spawn().expect("the process starts");

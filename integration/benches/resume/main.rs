@@ -57,8 +57,9 @@ const PARTITION_FAULTS: [Fault; 4] = [
 const PARTITIONED_HOST_COUNT: usize = 2;
 /// The number of hosts in the scenarios with network partitions.
 const PARTITION_FLEET_SIZE: u8 = 5;
-/// The name of the random stream that chooses when a fault or a stop occurs.
-const TIMING_RNG_NAME: &str = "phase";
+/// An arbitrary label that is mixed into the seed of the generator that chooses when a fault or a
+/// stop occurs.
+const TIMING_RNG_LABEL: &str = "phase";
 const TIMING_RNG_SEED: u64 = 1;
 /// A fault or a stop occurs after a random delay that is shorter than this.
 const RANDOM_DELAY_LIMIT_MS: u64 = 500;
@@ -89,7 +90,7 @@ fn run_trials(
     fleet: &mut Fleet,
     trials: impl Iterator<Item = FaultTrial>,
 ) -> Vec<(FaultTrial, TrialOutcome)> {
-    let mut rng = SeededRng::new(TIMING_RNG_SEED, TIMING_RNG_NAME);
+    let mut rng = SeededRng::new(TIMING_RNG_SEED, TIMING_RNG_LABEL);
     let mut results = Vec::new();
     for trial in trials {
         let trial = FaultTrial { fault_delay_ms: rng.in_range(0, RANDOM_DELAY_LIMIT_MS), ..trial };
@@ -167,7 +168,7 @@ fn measure_gang_repair() {
 /// Counts the training steps that planned stops lose.
 fn measure_planned_stops() {
     let fleet = Fleet::start(2);
-    let mut rng = SeededRng::new(TIMING_RNG_SEED, TIMING_RNG_NAME);
+    let mut rng = SeededRng::new(TIMING_RNG_SEED, TIMING_RNG_LABEL);
     for (name, stop_reason) in [("drain", StopReason::Drain), ("time_limit", StopReason::TimeLimit)]
     {
         let run_once = |_| {

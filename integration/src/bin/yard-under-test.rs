@@ -2,11 +2,11 @@
 //! tests cannot run a stale program.
 //!
 //! A copy of this binary with [`NEXT_VERSION_MARK`] appended acts as a later version, for upgrade
-//! tests: it supports one more feature level, and one more [`Command`] of the state machine. One
-//! binary serves as both versions because linking the program is slow.
+//! tests: it supports one more feature level, and one more cluster setting, `next`. One binary
+//! serves as both versions because linking the program is slow.
 //!
-//! The additional command sets the cluster setting `next`. Its encoding in the Raft log is one that
-//! only the later version can decode.
+//! The *new command* is an ordinary `SetClusterSetting` for `next`. In the Raft log, however, it is
+//! encoded as if it were a new variant of [`Command`], which only the later version can decode.
 #![forbid(unsafe_code)]
 
 use minicbor::decode::Error;

@@ -206,7 +206,8 @@ pub(crate) fn generate_trace(seed: u64, step_count: u64, are_jobs_schedulable: b
     for step in 0..step_count {
         if are_jobs_schedulable && rng.one_in(4) {
             let gpu_event = cluster.advance_random_job(&mut rng);
-            // GPUs are checked separately, so these sequence numbers only need to be increasing.
+            // GPU observations are checked separately from the clients' calls, so their sequence
+            // numbers only need to increase. The factor keeps consecutive intervals apart.
             let start = step * 1_000_000;
             observations.extend(gpu_event.map(|(gpu, event)| GpuObservation {
                 gpu,

@@ -87,7 +87,8 @@ fn choose_call(rng: &mut SeededRng, jobs: &[JobNumber], can_repeat: bool) -> Nex
     })
 }
 
-/// The refusal that an error code stands for. `None` if the error is unrelated to the job's state.
+/// The refusal that an error code stands for. `None` for an error that is not a definite answer to
+/// the call, such as a timeout or a full disk.
 pub(crate) fn refusal_for_code(code: &str) -> Option<Refusal> {
     let refusals = [
         (ErrorCode::NotFound, Refusal::NotFound),

@@ -40,6 +40,7 @@ fn a_timeout_names_the_awaited_rank_and_its_line() {
         assert!(shown["state"] == "Failed" && shown["attempt"] == 1, "{shown:#}");
         let why = cluster.yard(&["why", &job]).run_ok();
         assert!(why.stdout.contains("while it waited for rank 1 on"), "{shape}: {why}");
+        // The report must not blame the user ("yours"), since a node can cause a timeout too.
         assert!(!why.stdout.contains("yours"), "{shape}: {why}");
         assert!(why.stdout.contains("Timed out waiting"), "{shape}: {why}");
         // `torchrun` stops its workers before their stacks can be sampled.

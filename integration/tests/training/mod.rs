@@ -181,7 +181,7 @@ fn run_with_power_loss(
     let name = format!("power-loss{run_number}");
     let started_at = Instant::now();
     let checkpoint_dir = hosts.home.path(&name);
-    let stall_flag_file = hosts.home.path(&format!("{name}.stalled"));
+    let node_name_file = hosts.home.path(&format!("{name}.stalled"));
     let save_number = rng.in_range(2, CHECKPOINT_COUNT - 2);
     let checkpoint = (example.checkpoint_name)(save_number);
     let stalled_file =
@@ -195,14 +195,14 @@ fn run_with_power_loss(
         settings.push(format!("checkpoint.resume_flag={}", example.resume_flag));
     }
     // `stall.so` blocks the rank that writes `stalled_file`, and writes that rank's node name to
-    // `stall_flag_file`.
+    // `node_name_file`.
     if let Some(stalled_file) = &stalled_file {
         let rule_file = hosts.home.path(&format!("{name}.rule"));
         let rule = format!(
             "{}\n{}\n{}\n",
             checkpoint_dir.join(stalled_file).display(),
             checkpoint_dir.join(&checkpoint).display(),
-            stall_flag_file.display()
+            node_name_file.display()
         );
         fs::write(&rule_file, rule).expect("a file can be written");
         settings.extend([
@@ -213,7 +213,7 @@ fn run_with_power_loss(
     let run = TrainingRun::submit(hosts, example, &name, &settings);
     let host = if stalled_file.is_some() {
         let stalled_host =
-            || fs::read_to_string(&stall_flag_file).ok()?.strip_prefix('n')?.parse::<u8>().ok();
+            || fs::read_to_string(&node_name_file).ok()?.strip_prefix('n')?.parse::<u8>().ok();
         run.await_while_running(hosts, "a save is interrupted", || stalled_host().is_some());
         // Give the other rank time to finish its part of the save, and the node time to scan the
         // directory.

@@ -4,7 +4,7 @@ use super::{path_in_crate, python_bin_dir};
 use crate::world::{Cluster, await_true};
 use std::fs;
 
-/// The log text of the training step by which the nodes have recognized the rhythm of the job's
+/// When the logs show this training step, the nodes have recognized the rhythm of the job's
 /// progress.
 const SETTLED_STEP: &str = "step 70";
 

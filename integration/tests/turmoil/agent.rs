@@ -313,7 +313,7 @@ impl FakeAgent {
                 self.finish_assignment(id, cause)
             }
             (None, DesiredPhase::Prepare | DesiredPhase::Start) => {
-                panic!("no job of this test is a gang: {assignment:?}")
+                panic!("no job of this test has several nodes: {assignment:?}")
             }
             (Some(_), _) => (),
         }

@@ -176,6 +176,8 @@ impl Client {
         let id_bytes = || bytes::Bytes::from(request_id.unwrap_or(0).to_be_bytes().to_vec());
         let result = match call {
             Call::Submit(job_file_number) => {
+                // The number of the job file decides whether the job fits on a node, or requests
+                // too many GPUs to ever start.
                 let gpus = if can_job_start(job_file_number) { 1 } else { GPU_COUNT + 1 };
                 let resources = format!("resources: {{ gpus: {gpus} }}");
                 let spec = format!("name: job-{job_file_number}\ncommand: 'true'\n{resources}\n");

@@ -1,11 +1,11 @@
-//! Turns the commands of a documentation page into a script. One virtual machine takes the roles of
-//! all machines that the page mentions.
+//! Turns the commands of a Markdown page of the documentation into a script. One virtual machine
+//! takes the roles of all machines that the page mentions.
 
 use std::fmt::Write;
 use std::path::Path;
 
 /// The line that opens a block of shell commands.
-const SHELL_FENCE: &str = "```sh";
+const SHELL_BLOCK_START: &str = "```sh";
 /// The example node names, as the page lists them.
 const NODE_LIST: &str = "n1 n2 n3 n4 n5";
 /// The node that the page's examples use.
@@ -15,12 +15,12 @@ const VM_HOST_NAME: &str = "head";
 /// The shell function of `scenes/lib.sh` that runs commands as a given user.
 const RUN_AS_USER_FUNCTION: &str = "run_as_user";
 
-/// A fenced block of shell commands.
+/// A Markdown code block of shell commands.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct Block {
     /// The heading of the block's section.
     pub(crate) section: String,
-    /// The number of the first line inside the fence.
+    /// The number of the first line inside the block.
     line_number: usize,
     /// The user who runs the commands, from the block's `# as USER` comment.
     user: String,
@@ -39,9 +39,9 @@ fn parse_blocks(text: &str) -> Vec<Block> {
     let mut parsed_blocks = Vec::new();
     for (line_index, line) in text.lines().enumerate() {
         match (&mut open_block, line) {
-            (None, SHELL_FENCE) => {
+            (None, SHELL_BLOCK_START) => {
                 let section = section.clone();
-                // Lines are numbered from 1, and the commands start after the fence.
+                // Lines are numbered from 1, and the commands start after the opening line.
                 let line_number = line_index + 2;
                 open_block = Some(Block {
                     section,

@@ -17,8 +17,8 @@ use program::Program;
 use run::{Moment, Run};
 use std::fs;
 
-/// Ten power-offs of one host, and one of all hosts.
-const ALL_MOMENTS: [Moment; 11] = [
+/// The moment of each power-off in a run: ten of one host, and one of all hosts.
+const POWER_OFFS: [Moment; 11] = [
     Moment::DuringSave,
     Moment::DuringSave,
     Moment::DuringSave,
@@ -35,41 +35,41 @@ const ALL_MOMENTS: [Moment; 11] = [
 #[test]
 #[ignore = "slow: needs PyTorch 2 and transformers"]
 fn huggingface_survives_erased_hosts() {
-    compare_with_undisturbed_run(&mut start_hosts(), &program::HUGGINGFACE, &ALL_MOMENTS);
+    compare_with_undisturbed_run(&mut start_hosts(), &program::HUGGINGFACE, &POWER_OFFS);
 }
 
 #[test]
 #[ignore = "slow: needs PyTorch 2 and Lightning"]
 fn lightning_survives_erased_hosts() {
-    compare_with_undisturbed_run(&mut start_hosts(), &program::LIGHTNING, &ALL_MOMENTS);
+    compare_with_undisturbed_run(&mut start_hosts(), &program::LIGHTNING, &POWER_OFFS);
 }
 
 #[test]
 #[ignore = "slow: waits for eleven leases to expire"]
 fn reported_shards_survive_erased_hosts() {
-    compare_with_undisturbed_run(&mut start_hosts(), &program::REPORTED_SHARDS, &ALL_MOMENTS);
+    compare_with_undisturbed_run(&mut start_hosts(), &program::REPORTED_SHARDS, &POWER_OFFS);
 }
 
 #[test]
 #[ignore = "slow: waits for eleven leases to expire"]
 fn shards_with_a_marker_survive_erased_hosts() {
-    compare_with_undisturbed_run(&mut start_hosts(), &program::MARKED_SHARDS, &ALL_MOMENTS);
+    compare_with_undisturbed_run(&mut start_hosts(), &program::MARKED_SHARDS, &POWER_OFFS);
 }
 
 #[test]
 #[ignore = "slow: needs an S3 server"]
 fn shards_survive_erased_hosts_with_an_s3_bucket() {
-    compare_with_bucket(BucketKind::S3, &program::REPORTED_SHARDS);
+    run_in_cluster_with_bucket(BucketKind::S3, &program::REPORTED_SHARDS);
 }
 
 #[test]
 #[ignore = "slow: needs Azurite"]
 fn shards_survive_erased_hosts_with_an_azure_container() {
-    compare_with_bucket(BucketKind::Azure, &program::MARKED_SHARDS);
+    run_in_cluster_with_bucket(BucketKind::Azure, &program::MARKED_SHARDS);
 }
 
 /// Runs a few power-offs in a cluster whose durable storage is a bucket.
-fn compare_with_bucket(kind: BucketKind, program: &Program) {
+fn run_in_cluster_with_bucket(kind: BucketKind, program: &Program) {
     let mut hosts = start_hosts();
     let server =
         BucketServer::start(kind, &hosts.home.path("bucket"), &Network::address(USER_MACHINE));
@@ -97,6 +97,7 @@ fn compare_with_undisturbed_run(
 ) {
     let mut rng = seeded_rng(program.name);
     let save_count = run::SAVES_PER_POWER_OFF_MAX * moments.len() as u64 + 3;
+    // The library blocks a rank in the middle of a chosen save, the *stalled save*.
     super::build_stall_library(hosts);
     let undisturbed_run = Run::submit(hosts, program, save_count, /* stalled_save */ None);
     let expected = undisturbed_run.finish();

@@ -17,7 +17,8 @@ pub(super) struct Program {
     /// Maps a number of saves to the command that trains until it has saved that many times.
     pub(super) command: fn(u64) -> String,
     pub(super) steps_per_save: u64,
-    /// Maps the number of a save to the file or directory that it creates first.
+    /// Maps the number of a save to its checkpoint's file or directory. A save creates this before
+    /// any other file, such as Lightning's `last.ckpt`.
     pub(super) checkpoint_name: fn(u64) -> String,
     /// Files of a checkpoint. A test may interrupt a save while one of them is being written. `{}`
     /// stands for the checkpoint's name.

@@ -34,7 +34,7 @@ const RESUME_STEPS_FILE: &str = "resume-steps";
 const FIRST_WRITES_FILE: &str = "first-writes";
 /// The file on each host's disk from which `stall.c` reads where to stall.
 const STALL_RULE_FILE: &str = "stall-rule";
-/// A pattern for [`Run::stall_in`] that matches every file of the save's checkpoint.
+/// A pattern for [`Run::move_stall_to`] that matches every file of the save's checkpoint.
 const ANY_CHECKPOINT_FILE: &str = "{}";
 
 /// When a host is powered off.
@@ -96,7 +96,7 @@ impl<'a> Run<'a> {
         };
         run.prepare_disks();
         if let Some(save) = stalled_save {
-            run.stall_in(save, ANY_CHECKPOINT_FILE);
+            run.move_stall_to(save, ANY_CHECKPOINT_FILE);
         }
         let disk = run.hosts.own_disk_path().display().to_string();
         let script = format!(
@@ -134,7 +134,7 @@ impl<'a> Run<'a> {
         match moment {
             Moment::DuringSave => {
                 let file = rng.choose(self.program.files_to_interrupt).expect("it has files");
-                self.stall_in(self.stalled_save + 1, file);
+                self.move_stall_to(self.stalled_save + 1, file);
                 victims = vec![self.await_stall()];
                 std::thread::sleep(Duration::from_millis(rng.in_range(0, RANDOM_DELAY_MS_MAX)));
             }
@@ -148,7 +148,10 @@ impl<'a> Run<'a> {
                     self.await_steps("a checkpoint is durable", |steps| steps.durable > 0);
                     victims = self.hosts.host_numbers().collect();
                 }
-                self.stall_in(self.stalled_save + SAVES_PER_POWER_OFF_MAX - 1, ANY_CHECKPOINT_FILE);
+                self.move_stall_to(
+                    self.stalled_save + SAVES_PER_POWER_OFF_MAX - 1,
+                    ANY_CHECKPOINT_FILE,
+                );
                 std::thread::sleep(Duration::from_millis(rng.in_range(0, RANDOM_DELAY_MS_MAX)));
             }
         }
@@ -172,7 +175,7 @@ impl<'a> Run<'a> {
     /// Lets the job finish, and returns the directory of its downloaded weights.
     pub(super) fn finish(mut self) -> PathBuf {
         let unreachable_save = u64::from(u32::MAX);
-        self.stall_in(unreachable_save, ANY_CHECKPOINT_FILE);
+        self.move_stall_to(unreachable_save, ANY_CHECKPOINT_FILE);
         let has_succeeded = || self.details()["state"] == "Succeeded";
         wait_until("the job has succeeded", /* poll_interval_ms */ 1_000, has_succeeded);
         self.check_resume_step();
@@ -218,15 +221,16 @@ impl<'a> Run<'a> {
 
     /// Lets the job continue until it writes `file` in the save with the number `save`. In `file`,
     /// `{}` stands for the checkpoint's name.
-    fn stall_in(&mut self, save: u64, file: &str) {
+    fn move_stall_to(&mut self, save: u64, file: &str) {
         self.stalled_save = save;
         self.rule_count += 1;
         let checkpoint = (self.program.checkpoint_name)(save);
         // A name without `{}`, such as `last.ckpt`, is written by every save. The rule must then
         // apply only once the first file of the chosen save exists.
-        let required_name = if file.contains("{}") { "" } else { &checkpoint };
+        let name_that_must_exist = if file.contains("{}") { "" } else { &checkpoint };
+        // The top of `stall.c` describes the three lines of a rule.
         let rule = format!(
-            "{}\n{}/{required_name}\n{}\n",
+            "{}\n{}/{name_that_must_exist}\n{}\n",
             file.replace("{}", &checkpoint),
             Checkpoint::MANAGED_DIR,
             self.hosts.own_disk_path().join(self.stall_flag_name()).display()
@@ -291,7 +295,7 @@ impl<'a> Run<'a> {
         for host in self.hosts.host_numbers() {
             self.hosts.network.limit_bandwidth(self.hosts.host_machine(host), SLOW_LINK_MBIT_PER_S);
         }
-        self.stall_in(self.stalled_save + 1, ANY_CHECKPOINT_FILE);
+        self.move_stall_to(self.stalled_save + 1, ANY_CHECKPOINT_FILE);
         step
     }
 
@@ -358,7 +362,7 @@ impl<'a> Run<'a> {
             self.run_node_command("rm", &nodes);
         }
         self.prepare_disks();
-        self.stall_in(self.stalled_save + 1, ANY_CHECKPOINT_FILE);
+        self.move_stall_to(self.stalled_save + 1, ANY_CHECKPOINT_FILE);
         for host in self.hosts.host_numbers() {
             if victims.contains(&host) {
                 self.hosts.switch_erased_host_on(host);

@@ -14,8 +14,8 @@ use std::fs;
 use trial::Program::{Mpi, Stock, Torch, Torchrun};
 use trial::{ALL_RANKS, Bench, Program, Trial};
 
-/// The culprit of a hang must be named within this time after the last step.
-const NAMING_S_MAX: u64 = 60;
+/// The culprit of a hang must be reported within this time after the last step.
+const REPORTED_AFTER_S_MAX: u64 = 60;
 
 /// The hang trials. Each row has the program, its event, the rank that has the event, an
 /// environment variable that changes the program (empty for none), and the function in which the
@@ -94,7 +94,7 @@ fn stopped_rank_is_named_and_its_gang_is_restarted() {
 }
 
 #[test]
-fn awaited_rank_is_named_with_its_line_and_a_new_leader_sees_the_recovery() {
+fn culprit_is_named_with_its_line_and_a_new_leader_sees_the_recovery() {
     let bench = Bench::start();
     let trial = Trial::hang(Mpi, "poll_file", /* rank */ 2, /* env_variable */ "");
     let job = bench.submit_at_event(&trial, /* extra_job_fields */ "");
@@ -123,7 +123,7 @@ fn hangs_are_named_in_time_and_resumed() {
         let is_correct = outcome.culprit
             == Some((trial.rank.into(), trial.expected_function.to_string()))
             && outcome.first_report.contains(&format!("rank {} on", trial.rank))
-            && outcome.reported_after_s.is_some_and(|after_s| after_s <= NAMING_S_MAX)
+            && outcome.reported_after_s.is_some_and(|after_s| after_s <= REPORTED_AFTER_S_MAX)
             && outcome.restarted_after_s >= outcome.reported_after_s
             && outcome.has_succeeded
             && outcome.attempt_count == 2;

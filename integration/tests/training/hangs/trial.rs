@@ -69,7 +69,7 @@ pub(super) struct Outcome {
     pub(super) restarted_after_s: Option<u64>,
 }
 
-/// A cluster of two nodes, and the compiled MPI program.
+/// The two-node cluster on which trials run. The compiled MPI program is in its home directory.
 pub(super) struct Bench {
     pub(super) cluster: Cluster,
 }
@@ -229,14 +229,16 @@ impl Bench {
     fn outcome(&self, job: &Value, run: &Run<'_>) -> Outcome {
         let id = job["id"].as_u64().expect("a job has an id");
         let stdout = self.cluster.yard(&["events", "-o", "json"]).run_ok().stdout;
-        let mut events = stdout.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
+        let mut entries =
+            stdout.lines().filter_map(|line| serde_json::from_str::<Value>(line).ok());
         let attempt_prefix = format!("{id}[0] attempt 1 ");
-        let first_report = events.find(|event| {
-            event["event"] == "silence"
-                && event["text"].as_str().is_some_and(|text| text.starts_with(&attempt_prefix))
+        // `yard events` lists a hang report under the kind `silence`.
+        let first_report = entries.find(|entry| {
+            entry["event"] == "silence"
+                && entry["text"].as_str().is_some_and(|text| text.starts_with(&attempt_prefix))
         });
         let first_report = first_report.unwrap_or_default();
-        let named_at_ms = first_report["at"]["wall_ms"].as_u64();
+        let reported_at_ms = first_report["at"]["wall_ms"].as_u64();
         let has_succeeded = job["state"] == "Succeeded";
         if !has_succeeded || job["attempt"] != 1 && first_report.is_null() {
             let logs = self.cluster.yard(&["logs", &id.to_string(), "--attempt", "1"]).run();
@@ -247,7 +249,7 @@ impl Bench {
             attempt_count: job["attempt"].as_u64().expect("a job has an attempt number"),
             culprit: self.recorded_culprit(id),
             first_report: first_report["text"].as_str().unwrap_or_default().to_string(),
-            reported_after_s: run.seconds_from_last_step_to(named_at_ms),
+            reported_after_s: run.seconds_from_last_step_to(reported_at_ms),
             restarted_after_s: run.seconds_from_last_step_to(run.restarted_at_ms),
         }
     }
