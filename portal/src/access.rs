@@ -28,6 +28,7 @@ impl Access {
             Access::SignedIn => true,
             Access::AnyWorkspace(role) => grants.iter().any(|grant| grant.role() >= role),
             Access::Cluster(role) => {
+                // A grant without a workspace applies to the whole cluster.
                 grants.iter().any(|grant| grant.workspace.is_empty() && grant.role() >= role)
             }
         }

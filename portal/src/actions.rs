@@ -82,7 +82,8 @@ pub(crate) async fn cancel_job(
 async fn require_task(caller: &AuthenticatedUser, job_id: u64, task: u32) -> Result<()> {
     let tasks = Some(v1::TaskRange { first: task, len: 1 });
     let request = v1::ListTasksRequest { job_id, tasks, ..Default::default() };
-    if caller.client.tasks(request).await?.runs.is_empty() {
+    let matching_task_ranges = caller.client.tasks(request).await?.runs;
+    if matching_task_ranges.is_empty() {
         let message = format!("job {job_id} has no task {task}");
         return Err(WebError::new(StatusCode::NOT_FOUND, message, ""));
     }

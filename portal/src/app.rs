@@ -120,9 +120,9 @@ impl MultiUserPortal {
         let certificate = identity.certificate_info().clone();
         let is_same_cluster =
             identity.trust().fingerprint() == service_options.identity.trust().fingerprint();
-        // A service may not fetch the coordinator list, so `service_options` has the maximum
-        // `members_index`, with which no list appears newer. A user may fetch the list, so reset
-        // the index.
+        // `members_index` is the version of the client's coordinator list. A service is not allowed
+        // to fetch a newer list, so `service_options` has the maximum version. A user is allowed
+        // to, so reset the version.
         let client = Client::connect(&Options { identity, members_index: 0, ..service_options })
             .ok()
             .filter(|_| is_same_cluster);

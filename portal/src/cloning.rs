@@ -92,7 +92,7 @@ pub(crate) async fn load(
     let workspace = job_file::text(&original.workspace);
     job_file::merge(&mut job_file, job_file::mapping([("workspace", workspace)]));
     let comparison =
-        Comparison { cloned: &cloned, original: &original, spec: &spec, user: &user.user };
+        Comparison { cloned: &cloned, original_job: &original, spec: &spec, user: &user.user };
     user.add_warnings(comparison.warnings());
     if !user.has_role(Role::User, &original.workspace) {
         let workspace = &original.workspace;
@@ -148,14 +148,15 @@ async fn warn_of_expired_inputs(user: &AuthenticatedUser, spec: &JobSpec) {
 /// A clone, its original, and the user who will own the clone.
 struct Comparison<'a> {
     cloned: &'a ClonedJob,
-    original: &'a v1::Job,
+    /// The field `job` of the API response `cloned.original`.
+    original_job: &'a v1::Job,
     spec: &'a JobSpec,
     user: &'a v1::User,
 }
 
 impl Comparison<'_> {
     fn is_own_job(&self) -> bool {
-        self.original.owner == self.user.name
+        self.original_job.owner == self.user.name
     }
 
     fn confidential_names(&self) -> Option<String> {
@@ -163,11 +164,11 @@ impl Comparison<'_> {
     }
 
     fn has_failed_dependency(&self) -> bool {
-        self.original.cause.is_some_and(|cause| cause.kind() == v1::ExitKind::DependencyFailed)
+        self.original_job.cause.is_some_and(|cause| cause.kind() == v1::ExitKind::DependencyFailed)
     }
 
     fn notes(&self) -> Vec<String> {
-        let v1::Job { id, owner, .. } = self.original;
+        let v1::Job { id, owner, .. } = self.original_job;
         let user = &self.user.name;
         let mut notes = vec![self.describe_scope()];
         notes.push(if self.is_own_job() {
@@ -217,7 +218,7 @@ impl Comparison<'_> {
     /// A warning if the original's code cannot be kept. The clone can still use that code if the
     /// same files were uploaded for another job of this user.
     fn code_warning(&self) -> Option<String> {
-        let v1::Job { id, owner, archived, .. } = self.original;
+        let v1::Job { id, owner, archived, .. } = self.original_job;
         self.spec.code.as_ref()?;
         let problem = if !self.is_own_job() {
             format!("only {owner} can use the code of job {id}")
@@ -233,7 +234,7 @@ impl Comparison<'_> {
     }
 
     fn warnings(&self) -> Vec<String> {
-        let v1::Job { id, owner, .. } = self.original;
+        let v1::Job { id, owner, .. } = self.original_job;
         let mut warnings = Vec::from_iter(self.code_warning());
         warnings.extend(self.confidential_names().filter(|_| !self.is_own_job()).map(|names| {
             format!("only {owner} can use the values of {names}; replace `{HIDDEN}` with your own")
@@ -249,13 +250,13 @@ impl Comparison<'_> {
     }
 
     fn describe_scope(&self) -> String {
-        let id = self.original.id;
+        let id = self.original_job.id;
         match &self.cloned.scope {
             CloneScope::WholeJob if self.spec.batch.is_some() => {
                 format!("The new job scores all items of job {id} again.")
             }
-            CloneScope::WholeJob if self.original.is_array => {
-                let count = self.spec.task_count().unwrap_or(self.original.task_count);
+            CloneScope::WholeJob if self.original_job.is_array => {
+                let count = self.spec.task_count().unwrap_or(self.original_job.task_count);
                 format!(
                     "The new job runs the whole of job {id}: {}.",
                     text::count(count.into(), "task")
@@ -321,7 +322,7 @@ mod tests {
             dropped_dependencies: vec![7],
         };
         let user = v1::User::default();
-        Comparison { cloned: &cloned, original: &original, spec: &spec, user: &user }.warnings()
+        Comparison { cloned: &cloned, original_job: &original, spec: &spec, user: &user }.warnings()
     }
 
     #[test]

@@ -2,8 +2,9 @@
 //! since neither exists in the portal's pages or its REST API.
 //!
 //! No error code identifies these messages, so whole phrases are replaced. Only the display depends
-//! on this: a phrase that another version words differently is shown unchanged. Single flags are
-//! not replaced, because they also occur in users' commands and in `yard` commands to copy.
+//! on this: a phrase that another version words differently is shown unchanged. A flag on its own
+//! is replaced only at the start of a message, as in `--boot-timeout: ...`. Elsewhere it may belong
+//! to a user's command, or to a `yard` command to copy.
 
 use yard_present::cli_phrases;
 use yard_proto::convert::ConvertError;

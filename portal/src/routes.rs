@@ -120,7 +120,8 @@ async fn check_and_route(
         && !app.site.is_same_origin(headers, host)
     {
         let message = "the request did not come from a page of this portal";
-        return Err(WebError::new(StatusCode::FORBIDDEN, message, "programs use a bearer token"));
+        let fix = "programs use a bearer token";
+        return Err(WebError::new(StatusCode::FORBIDDEN, message, fix));
     }
     if let (Mode::Local { .. }, Some(token)) = (&app.mode, relative_url.strip_prefix("?token=")) {
         let next_url = "";

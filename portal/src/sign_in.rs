@@ -81,16 +81,17 @@ pub(crate) fn page(app: &App, next_url: &str, problem: &str) -> Response {
 /// polls the URL in `data-resume`, so the page continues to `next_url` once another tab has signed
 /// in.
 pub(crate) fn page_with_notice(app: &App, next_url: &str, notice: Markup) -> Response {
-    render_page(app, next_url, html! { (notice) div hidden data-resume=(resume_url(next_url)) {} })
+    render_form(app, next_url, html! { (notice) div hidden data-resume=(resume_url(next_url)) {} })
 }
 
 fn resume_url(next_url: &str) -> String {
     with_query("auth/resume", &[("next", next_url)])
 }
 
-/// A sign-in link has its token in the URL's fragment, and `portal.js` copies it into the form. So
-/// the token reaches neither a proxy's log nor a chat program's link preview.
-fn render_page(app: &App, next_url: &str, notice: Markup) -> Response {
+/// Renders a page with `notice` and the sign-in form. A sign-in link has its token in the URL's
+/// fragment, and `portal.js` copies it into the form. So the token reaches neither a proxy's log
+/// nor a chat program's link preview.
+fn render_form(app: &App, next_url: &str, notice: Markup) -> Response {
     let command =
         if matches!(app.mode, Mode::Local { .. }) { "yard ui" } else { "yard portal link" };
     let has_sso = require_sso(app).is_ok();
@@ -112,13 +113,18 @@ fn render_page(app: &App, next_url: &str, notice: Markup) -> Response {
 
 /// The sign-in page for a browser that may already have a session. Such a browser does not continue
 /// automatically: its user may want to read the notice, or to sign in as another user.
-fn page_for_browser(app: &App, headers: &HeaderMap, next_url: &str, notice: Markup) -> Response {
+fn page_depending_on_session(
+    app: &App,
+    headers: &HeaderMap,
+    next_url: &str,
+    notice: Markup,
+) -> Response {
     let session = app.session_cookie(headers).and_then(|secret| app.sessions.get_and_touch(secret));
     if session.is_none_or(|session| session.expires_wall_ms <= yard_sdk::now_wall_ms()) {
         return page_with_notice(app, next_url, notice);
     }
     let link = html! { a.button href=(resume_url(next_url)) { "Continue with your session" } };
-    render_page(app, next_url, html! { (notice) (link) })
+    render_form(app, next_url, html! { (notice) (link) })
 }
 
 /// Shows why a sign-in has failed. After a refusal (401) or a server error, the response is a
@@ -128,7 +134,7 @@ fn offer_retry(app: &App, headers: &HeaderMap, next_url: &str, error: WebError) 
         return error.into_response();
     }
     let notice = html::banner(Tone::Plain, &error.message_with_fix());
-    (error.status, page_for_browser(app, headers, next_url, notice)).into_response()
+    (error.status, page_depending_on_session(app, headers, next_url, notice)).into_response()
 }
 
 /// Redirects a browser that is signed in, and leaves any other on its current page.
@@ -147,7 +153,7 @@ async fn show_form(
     headers: HeaderMap,
     Query(parameters): Query<SignInParameters>,
 ) -> Response {
-    page_for_browser(&app, &headers, &parameters.next_url, html! {})
+    page_depending_on_session(&app, &headers, &parameters.next_url, html! {})
 }
 
 async fn handle_sign_in_form(
@@ -159,11 +165,13 @@ async fn handle_sign_in_form(
     // The user may have pasted a whole link, which ends with the token.
     let token = token.trim().rsplit(['#', '=']).next().unwrap_or_default();
     let result = match Token::parse_for(TokenKind::Sso, token) {
+        // An `Sso` token links an account at the identity provider to an existing user.
         Ok(_) => show_account_link_confirmation(&app, &headers, Flow::new(&next_url, token)).await,
         Err(error @ (TokenError::Parts(_) | TokenError::Damaged(_))) => {
             let no_fix = "";
             Err(WebError::unauthenticated(error.to_string(), no_fix))
         }
+        // Any other token is for an ordinary sign-in.
         Err(_) => sign_in_with_token(&app, token, &next_url, Vec::new()).await,
     };
     Ok(result.unwrap_or_else(|error| offer_retry(&app, &headers, &next_url, error)))
@@ -245,8 +253,8 @@ async fn start_sso(
     headers: HeaderMap,
     Query(parameters): Query<SignInParameters>,
 ) -> Response {
-    let no_link_token = "";
-    let flow = Flow::new(&parameters.next_url, no_link_token);
+    let no_account_link_token = "";
+    let flow = Flow::new(&parameters.next_url, no_account_link_token);
     match authorization_url(&app, &flow).await {
         Ok(url) => with_cookies(flow.store(&app.site, &headers), Redirect::to(&url)),
         Err(error) => offer_retry(&app, &headers, &parameters.next_url, error),
@@ -292,9 +300,9 @@ async fn redeem_callback(
         .into_result();
     }
     let request = oidc.redeem_code(&flow.secrets(), &parameters.code).await?;
-    let link_token =
+    let account_link_token =
         (!flow.link_token.is_empty()).then(|| v1::Secret { text: flow.link_token.clone() });
-    let request = v1::SignInRequest { link_token, ..request };
+    let request = v1::SignInRequest { link_token: account_link_token, ..request };
     let Approval { token, warnings, .. } =
         issue_token(portal, request, portal.session_lifetime_ms).await?;
     sign_in_with_token(app, &token, &flow.next_url, warnings).await

@@ -10,8 +10,8 @@ use std::str::FromStr;
 use url::Url;
 
 const URL_BYTES_MAX: usize = 512;
-/// The first path segments with which the portal's path prefix must not begin. A proxy may or may
-/// not remove the prefix, so such a prefix could not be distinguished from a route. Do not add to
+/// The names of routes with which the portal's path prefix must not begin. A proxy may or may not
+/// remove the prefix, so such a prefix could not be distinguished from the route. Do not add to
 /// this list: that would refuse configurations that released versions accept.
 const RESERVED_SEGMENTS: [&str; 12] = [
     "api",
@@ -28,8 +28,8 @@ const RESERVED_SEGMENTS: [&str; 12] = [
     "usage",
 ];
 
-/// The first path segments of the pages that are not in [`RESERVED_SEGMENTS`]. The path prefix may
-/// share one of these names, so [`Site::relative_url`] must distinguish the page from the prefix.
+/// The names of the pages that the path prefix may also use, unlike [`RESERVED_SEGMENTS`].
+/// [`Site::relative_url`] must then distinguish the page from the prefix.
 const SHARED_SEGMENTS: [&str; 10] = [
     "audit",
     "cluster",
@@ -108,8 +108,9 @@ fn is_loopback(host: &str) -> bool {
 /// prefix, and the requested page has the same name. `rest` is the path and query after the
 /// apparent prefix. There are two cases:
 ///
-/// - With the prefix `/cluster`, the start page is `/cluster/`, so `/cluster` is the cluster page.
-///   The exception is `/cluster?token=...`, which is a sign-in URL of `yard ui`.
+/// - With the prefix `/cluster`, the start page has a trailing slash. A request without that slash
+///   is therefore for the page named `cluster`. The exception is `/cluster?token=...`, which is a
+///   sign-in URL of `yard ui`.
 /// - With the prefix `/queues`, `/queues/gpu` is the page of a queue, since no page is named `gpu`.
 fn is_page_named_like_prefix(prefix: &str, rest: &str) -> bool {
     let segment = prefix.trim_start_matches('/');

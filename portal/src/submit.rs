@@ -274,7 +274,10 @@ mod tests {
             let problems = clone_request(original, has_code, text).unwrap_err().problems;
             problems.into_iter().map(|problem| problem.code).collect::<Vec<_>>()
         };
-        assert_eq!(codes(false, original), ["Y2016", "Y2003"]);
-        assert_eq!(codes(true, "command: a\ncode: src"), ["Y2006"]);
+        // The original's code is unavailable, and the value of `A_TOKEN` is hidden from this user.
+        let expected_codes = [ErrorCode::CodeMissing, ErrorCode::NotAllowed];
+        assert_eq!(codes(false, original), expected_codes.map(|code| code.to_string()));
+        // Another `code` directory would need an upload.
+        assert_eq!(codes(true, "command: a\ncode: src"), [ErrorCode::InvalidArgument.to_string()]);
     }
 }

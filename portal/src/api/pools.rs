@@ -1,5 +1,6 @@
-//! The REST operations on one pool. No form routes are registered here: the pool forms have their
-//! own pages, which keep the user's input if a change is refused.
+//! The REST operations on one pool. They use `register_post` instead of `register_post_and_form`,
+//! because the HTML forms for pools have their own handlers. Those keep the user's input if a
+//! change is refused.
 
 use super::ApiBuilder;
 use crate::actions::NoParameters;

@@ -53,8 +53,9 @@ impl FileQuery {
     ) -> Result<v1::FilePlace> {
         let FileQuery { path, mut node, task, attempt, .. } = self.clone();
         let path = path.trim_matches('/').to_string();
+        // For a batch scoring job, the default task is the one that has the merged results. The
+        // returned location need not name that task, since the coordinator has the same default.
         let task = match task {
-            // For a batch scoring job, the default task is the one that has the merged results.
             None => {
                 let details = user.client.job(v1::GetJobRequest { job_id }).await?;
                 details.batch.and_then(|status| status.results_task)
@@ -64,8 +65,8 @@ impl FileQuery {
         crate::queries::require_task_if_array(user, job_id, task).await?;
         let (output_name, path_in_output) = split_output_and_path(&path);
         if checkpoint::is_checkpoint(user, job_id, output_name).await? {
-            // Use the checkpoint's pinned name, so that all calls of a download read the same
-            // checkpoint even if the job saves a newer one.
+            // A *pinned name*, such as `checkpoint@40#7`, always refers to the same checkpoint. So
+            // all calls of a download read that one, even if the job saves a newer one.
             let root = self.output_place(job_id, &node, output_name);
             let pinned_name = checkpoint::describe(user, root).await?.pinned_name;
             let pinned_path = join_relative(&pinned_name, path_in_output);

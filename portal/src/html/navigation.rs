@@ -69,29 +69,29 @@ static SECTIONS: [Section; 7] = [
 ];
 
 impl Section {
-    fn is_current(&self, viewer: &AuthenticatedUser) -> bool {
-        self.pages.iter().any(|page| page.is_current(viewer))
+    fn is_current(&self, user: &AuthenticatedUser) -> bool {
+        self.pages.iter().any(|page| page.is_current(user))
     }
 
-    fn visible_pages(&self, viewer: &AuthenticatedUser) -> Vec<&PageLink> {
-        self.pages.iter().filter(|page| page.access.allows(&viewer.user.grants)).collect()
+    fn visible_pages(&self, user: &AuthenticatedUser) -> Vec<&PageLink> {
+        self.pages.iter().filter(|page| page.access.allows(&user.user.grants)).collect()
     }
 }
 
 impl PageLink {
-    fn is_current(&self, viewer: &AuthenticatedUser) -> bool {
-        viewer.relative_url.split(['/', '?']).next() == Some(self.url)
+    fn is_current(&self, user: &AuthenticatedUser) -> bool {
+        user.relative_url.split(['/', '?']).next() == Some(self.url)
     }
 }
 
-pub(super) fn sidebar(viewer: &AuthenticatedUser) -> Markup {
+pub(super) fn sidebar(user: &AuthenticatedUser) -> Markup {
     html! {
         aside {
             a.brand href="./" { img src=(assets::versioned_url("icon.svg")) alt=""; "Trainyard" }
             nav aria-label="Main" {
                 @for section in &SECTIONS {
-                    @if let Some(page) = section.visible_pages(viewer).first() {
-                        @let aria_current = section.is_current(viewer).then_some("page");
+                    @if let Some(page) = section.visible_pages(user).first() {
+                        @let aria_current = section.is_current(user).then_some("page");
                         a href={ "./" (page.url) } aria-current=[aria_current] {
                             svg viewBox="0 0 20 20" aria-hidden="true" { path d=(section.icon) {} }
                             (page.label)
@@ -99,21 +99,21 @@ pub(super) fn sidebar(viewer: &AuthenticatedUser) -> Markup {
                     }
                 }
             }
-            @if viewer.can_submit() { a.button.primary href="submit" { "New job" } }
-            form method="post" action="logout" { span { (viewer.user.name) } button { "Sign out" } }
+            @if user.can_submit() { a.button.primary href="submit" { "New job" } }
+            form method="post" action="logout" { span { (user.user.name) } button { "Sign out" } }
         }
     }
 }
 
 /// The tabs of the current section; empty unless the user may see at least two of its pages.
-pub(super) fn section_tabs(viewer: &AuthenticatedUser) -> Markup {
-    let section = SECTIONS.iter().find(|section| section.is_current(viewer));
-    let pages = section.map(|section| section.visible_pages(viewer)).unwrap_or_default();
+pub(super) fn section_tabs(user: &AuthenticatedUser) -> Markup {
+    let section = SECTIONS.iter().find(|section| section.is_current(user));
+    let pages = section.map(|section| section.visible_pages(user)).unwrap_or_default();
     html! {
         @if pages.len() > 1 {
             nav #section .tabs aria-label="Section" {
                 @for page in pages {
-                    a href=(page.url) aria-current=[page.is_current(viewer).then_some("page")] {
+                    a href=(page.url) aria-current=[page.is_current(user).then_some("page")] {
                         (page.label)
                     }
                 }

@@ -118,14 +118,15 @@ impl FormValues {
         for input in inputs() {
             let path: Vec<&str> = input.path.split('.').collect();
             let Some(field) = get_mut(&mut root, &path) else { continue };
-            let is_argument_list =
+            // A command that is a list of arguments runs without a shell.
+            let is_without_shell =
                 matches!((&input.kind, &field.value), (InputKind::Command, Value::List(_)));
-            let Some(value) = input.format_exactly(field, is_argument_list) else {
+            let Some(value) = input.format_exactly(field, is_without_shell) else {
                 values.extend(input.take_exact_entries(field).map(|value| (input.path, value)));
                 continue;
             };
             values.insert(input.path, value);
-            values.extend(is_argument_list.then(|| (WITHOUT_SHELL, "true".to_string())));
+            values.extend(is_without_shell.then(|| (WITHOUT_SHELL, "true".to_string())));
             take(&mut root, &path);
         }
         values.insert(OTHER_FIELDS, to_yaml(&root));
@@ -164,8 +165,11 @@ impl FormValues {
         if problems.is_empty() { Ok(root) } else { Err(WebError::invalid_job(problems)) }
     }
 
-    /// The name of the input at which a problem is shown. An input for the problem's field is
-    /// chosen if it is filled in, or if [`OTHER_FIELDS`] does not set the same top-level field.
+    /// The name of the input at which a problem is shown. The first of these applies:
+    ///
+    /// 1. A filled-in input for the problem's field.
+    /// 2. An empty input for that field, unless [`OTHER_FIELDS`] sets the same top-level field.
+    /// 3. [`OTHER_FIELDS`].
     pub(crate) fn input_of(&self, problem: &Problem) -> &'static str {
         let is_within = |path: &str, parent: &str| {
             path.strip_prefix(parent)
@@ -220,7 +224,7 @@ impl Input {
             InputKind::Command => Ok(text(value)),
             InputKind::SingleLine if value.trim().starts_with(YAML_PREFIXES) => {
                 let fix = "close all brackets and quotes";
-                super::parse_value(value).map_err(|_| syntax_problem("invalid YAML", fix))
+                super::parse_any_node(value).map_err(|_| syntax_problem("invalid YAML", fix))
             }
             InputKind::SingleLine => Ok(bare(value.trim())),
             // The message gives the line's number but not its text, which may contain a secret.

@@ -27,7 +27,7 @@ const PARAMETER_FIELDS: [&[&str]; 3] = [&["sweep"], &["search", "params"], &["ar
 
 /// Parses YAML or JSON, whose root must be a mapping.
 pub(crate) fn parse(text: &str) -> Result<Node> {
-    let root = parse_value(text)?;
+    let root = parse_any_node(text)?;
     if matches!(root.value, Value::Map(_)) {
         return Ok(root);
     }
@@ -59,7 +59,7 @@ pub(crate) fn from_canonical(json: &str) -> Result<Node> {
     Ok(root)
 }
 
-/// A scalar that is always read as a string. It is quoted if `text` is a keyword, such as `null`.
+/// Builds a scalar from `text`. A keyword such as `null` is quoted, so that it is read as a string.
 pub(crate) fn text(text: &str) -> Node {
     let style = if is_keyword(text) { Style::Quoted } else { Style::Bare };
     node(Value::Scalar(text.into(), style))
@@ -162,14 +162,15 @@ fn is_keyword(text: &str) -> bool {
     matches!(text, "null" | "none" | "true" | "false")
 }
 
-/// Parses a user's YAML, with the limits of a job file.
-fn parse_value(text: &str) -> Result<Node> {
+/// Parses a user's YAML, with the limits of a job file. Unlike [`parse`], also accepts a scalar or
+/// a list as the root.
+fn parse_any_node(text: &str) -> Result<Node> {
     let text =
         tree::decode_document(text.as_bytes()).map_err(|problems| WebError::from(&problems))?;
     parse_unchecked(&text)
 }
 
-/// Parses YAML or JSON without the checks and limits that [`parse_value`] applies first.
+/// Parses YAML or JSON without the checks and limits that [`parse_any_node`] applies first.
 fn parse_unchecked(text: &str) -> Result<Node> {
     match tree::parse_document(text) {
         (Some(root), problems) if problems.is_empty() => Ok(root),

@@ -15,7 +15,8 @@ pub(crate) fn rebase(edited: &mut Node, old: &Node, new: &Node) -> Vec<String> {
         if is_same_field(old_value, new_value) {
             continue;
         }
-        // A mapping without edits is replaced as a whole, so that it gets the new order of keys.
+        // Merge field by field only if the user has edited the mapping. Otherwise it is replaced as
+        // a whole below, so that it gets the new order of keys.
         if !is_same_field(edited.get(name), old_value) {
             if let Some(edited_value) = get_mut(edited, &[name]).filter(|value| is_mapping(value))
                 && let Some(old_value) = old_value.filter(|value| is_mapping(value))

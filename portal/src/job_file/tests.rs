@@ -69,7 +69,7 @@ fn only_fields_without_their_own_form_input_are_shown_as_yaml() {
 }
 
 #[test]
-fn only_a_variable_with_several_lines_is_shown_as_yaml() {
+fn a_multi_line_variable_is_shown_as_yaml_and_the_others_stay_in_the_env_input() {
     let values = FormValues::from_job_file(parse(r#"env: {A: a, B: "b\nX=x", C: c}"#).unwrap());
     assert_eq!(values.get("env"), "A=a\nC=c");
     assert_eq!(values.get(OTHER_FIELDS), "env:\n  B: |-\n    b\n    X=x\n");

@@ -20,6 +20,8 @@ pub(crate) fn to_yaml(root: &Node) -> String {
 pub(super) fn to_flow_style(node: &Node) -> String {
     match &node.value {
         _ if node.is_null() => "null".into(),
+        // `Plain` text was unquoted in YAML, and stays so. `Bare` text comes from elsewhere, such
+        // as a form, so it needs quotes if a YAML parser could misread it.
         Value::Scalar(text, Style::Plain) if has_plain_syntax(text) => text.clone(),
         Value::Scalar(text, Style::Bare) if has_plain_syntax(text) && !is_ambiguous(text) => {
             text.clone()
@@ -77,7 +79,9 @@ fn needs_several_lines(list: &Node, items: &[Node]) -> bool {
         || to_flow_style(list).len() > ONE_LINE_LIST_BYTES_MAX
 }
 
-/// Whether a text has several lines, and is read back unchanged from a `|` block.
+/// Whether a text has several lines, and is read back unchanged from a `|` block. A text with three
+/// backticks is excluded: if a file is pasted inside a Markdown code fence, the job file parser
+/// blanks every line that starts with them.
 fn fits_block_scalar(text: &str) -> bool {
     let last_line = text.strip_suffix('\n').unwrap_or(text).rsplit('\n').next().unwrap_or_default();
     text.contains('\n')

@@ -16,7 +16,7 @@ pub(crate) struct LogDownloadQuery {
     /// The index of a task; required for an array.
     task: Option<u32>,
     /// The attempt's number; by default, the latest attempt.
-    attempt: u32,
+    attempt: u32, // 0 means the latest attempt.
     rank: u32,
     /// `stdout`, `stderr` or `prepare`; by default stdout and stderr.
     stream: String,

@@ -132,12 +132,13 @@ impl Scan {
             [bytes @ .., b'\r'] if !is_at_end => bytes,
             bytes => bytes,
         };
-        // Skipping ahead searches the raw bytes, and so would miss a match that has an escape
-        // sequence inside it.
-        let may_skip = !bytes.contains(&ESCAPE) || !self.matcher.is_match(&strip_escapes(bytes));
+        // The loop skips to the next match with `skippable_len`, which searches the raw bytes. That
+        // would miss a match with an escape sequence inside it, so such bytes must not be skipped.
+        let has_escape_and_match =
+            bytes.contains(&ESCAPE) && self.matcher.is_match(&strip_escapes(bytes));
         let mut start = 0;
         while start < bytes.len() {
-            if may_skip {
+            if !has_escape_and_match {
                 start += skippable_len(&self.matcher, &bytes[start..]);
             }
             let rest = &bytes[start..];

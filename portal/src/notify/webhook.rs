@@ -121,6 +121,6 @@ fn parse_signing_key(secret: &str) -> Result<hmac::Key, String> {
         .decode(secret.trim_start_matches("whsec_").as_bytes())
         .ok()
         .filter(|bytes| bytes.len() >= SECRET_BYTES_MIN);
-    let fix = "secret_file needs at least 24 bytes in Base64: openssl rand -base64 32";
-    Ok(hmac::Key::new(hmac::HMAC_SHA256, &bytes.ok_or(fix)?))
+    let error_message = "secret_file needs at least 24 bytes in Base64: openssl rand -base64 32";
+    Ok(hmac::Key::new(hmac::HMAC_SHA256, &bytes.ok_or(error_message)?))
 }

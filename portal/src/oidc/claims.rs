@@ -32,7 +32,7 @@ pub(super) fn settings_with_editable_claims(
 ) -> impl Iterator<Item = (&'static str, &str)> {
     let unix_setting = config.unix_account_claim.as_deref().map(|name| ("oidc.unix_claim", name));
     // Do not yield the groups claim if it is `email`, because by default a sign-in then requires a
-    // verified address.
+    // verified address. That is also true of the Unix claim, which is yielded regardless.
     let groups_setting =
         Some(("oidc.groups_claim", &*config.groups_claim)).filter(|(_, name)| *name != EMAIL_CLAIM);
     unix_setting

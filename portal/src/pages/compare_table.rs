@@ -14,10 +14,10 @@ const METRIC_ROWS_MAX: usize = 50;
 /// The maximum number of significant digits that are shown to distinguish close numbers.
 const DIGITS_MAX: usize = 8;
 
-/// Renders a column for each run. `sides` and `values_by_run` both have one entry per run.
+/// Renders a column for each run. `runs` and `values_by_run` both have one entry per run.
 /// `metric_names` are the metrics to compare, in order.
 pub(super) fn render(
-    sides: &[ComparisonSide],
+    runs: &[ComparisonSide],
     metric_names: &[&str],
     values_by_run: &[LatestValues],
 ) -> Markup {
@@ -31,7 +31,7 @@ pub(super) fn render(
             numbers.iter().any(|number| number.map(f64::to_bits) != numbers[0].map(f64::to_bits))
         })
         .collect();
-    let fields = diff::differing_fields(sides);
+    let fields = diff::differing_fields(runs);
     if fields.is_empty() && metric_rows.is_empty() {
         return html::empty_state("No differences.");
     }
@@ -40,7 +40,7 @@ pub(super) fn render(
             table.differences {
                 thead { tr {
                     th { "Field" }
-                    @for (index, side) in sides.iter().enumerate() { (run_heading(index, side)) }
+                    @for (index, run) in runs.iter().enumerate() { (run_heading(index, run)) }
                 } }
                 tbody {
                     @for field in &fields { tr { td { (field.name) } (field_cells(field)) } }
@@ -59,12 +59,12 @@ pub(super) fn render(
     }
 }
 
-fn run_heading(index: usize, side: &ComparisonSide) -> Markup {
-    let job_id = side.details.job.as_ref().map_or(0, |job| job.id);
-    let task = side.task.as_ref().and_then(|task| task.tasks).map(|range| range.first);
+fn run_heading(index: usize, run: &ComparisonSide) -> Markup {
+    let job_id = run.details.job.as_ref().map_or(0, |job| job.id);
+    let task = run.task.as_ref().and_then(|task| task.tasks).map(|range| range.first);
     let summary_tab = "";
     let url = job_url(job_id, summary_tab, task);
-    html! { th { div.legend { span.(color_class(index)) { a href=(url) { (side.label) } } } } }
+    html! { th { div.legend { span.(color_class(index)) { a href=(url) { (run.label) } } } } }
 }
 
 fn field_cells(field: &diff::DifferingField) -> Markup {
@@ -76,6 +76,8 @@ fn field_cells(field: &diff::DifferingField) -> Markup {
     };
     let numbers: Vec<_> = field.values.iter().map(number_to_round).collect();
     html! {
+        // If exactly two runs are compared, a long value is shown as one unified diff across both
+        // columns.
         @if let Some(patch) = field.patch() {
             td colspan="2" { pre { (patch) } }
         } @else {

@@ -37,6 +37,7 @@ pub(super) async fn list_page(
             (experiment_row(experiment, latest_job.map_or("", |job| &job.name)))
         }
     };
+    // A leading `>` marks a right-aligned column of numbers.
     let titles = ["Experiment", "Workspace", ">Jobs", ">Unfinished", ">Failed", "Latest job"];
     let body = html! {
         section.card {

@@ -33,10 +33,12 @@ pub(super) fn render(job: &v1::Job, measured: &v1::Goodput) -> Markup {
         *next_offset += share.permille;
         Some(*next_offset - share.permille)
     });
-    let is_stopped = job.suspended.is_some()
+    let is_suspended_or_unsuccessful = job.suspended.is_some()
         || matches!(job.state(), v1::JobState::Failed | v1::JobState::Cancelled);
     // Show the advice only if the Status card does not: that card omits it for these jobs.
-    let advice = measured.checkpoint_advice.filter(|_| job.archived || job.is_array || is_stopped);
+    let advice = measured
+        .checkpoint_advice
+        .filter(|_| job.archived || job.is_array || is_suspended_or_unsuccessful);
     let body = html! {
         p.lead { (goodput::headline(measured, job)) }
         svg.timeline.goodput aria-hidden="true" {

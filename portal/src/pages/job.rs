@@ -52,7 +52,7 @@ pub(super) async fn summary_page(
             Ok(task_charts::render(&viewer, &frame).await)
         }
     };
-    let (status, history, steps, goodput, stacks, charts, ()) = tokio::join!(
+    let (status, priced_attempts, steps, goodput, stacks, charts, ()) = tokio::join!(
         status::render(&viewer, &frame, spec.as_ref()),
         usage::PricedAttempts::load(&viewer, &frame),
         progress::Steps::load(&viewer, &frame),
@@ -62,14 +62,14 @@ pub(super) async fn summary_page(
         outputs::add_output_warnings(&viewer, &frame)
     );
     let charts = charts?;
-    let history = history?;
+    let priced_attempts = priced_attempts?;
     let measurements = stats::Measurements {
-        history: &history,
+        history: &priced_attempts,
         steps,
         goodput: goodput.as_ref(),
         start_in_ms: status.start_in_ms,
     };
-    let attempts = if frame.is_whole_array() { &[] } else { &history.attempts[..] };
+    let attempts = if frame.is_whole_array() { &[] } else { &priced_attempts.attempts[..] };
     let connect_commands = connect::render(&frame, Permissions::of(&viewer, &frame));
     let body = html! {
         (status.warnings)

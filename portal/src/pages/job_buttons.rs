@@ -26,12 +26,12 @@ impl Permissions {
     pub(super) fn of(viewer: &AuthenticatedUser, frame: &JobFrame) -> Permissions {
         let JobFrame { job, details, .. } = frame;
         let may_submit = viewer.has_role(Role::User, &job.workspace);
-        let is_owner = may_submit && job.owner == viewer.user.name;
+        let is_owner = job.owner == viewer.user.name;
         Permissions {
             may_submit,
-            may_rerun: job.ended.is_some() && (is_owner || (may_submit && details.code.is_none())),
+            may_rerun: job.ended.is_some() && may_submit && (is_owner || details.code.is_none()),
             may_control: may_control(viewer, job),
-            may_exec: is_owner || viewer.has_role(Role::Admin, &job.workspace),
+            may_exec: (is_owner && may_submit) || viewer.has_role(Role::Admin, &job.workspace),
         }
     }
 }

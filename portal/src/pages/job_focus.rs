@@ -20,9 +20,14 @@ pub(super) struct Focus {
 }
 
 impl JobFrame {
-    /// Chooses the failed or hung task, attempt and rank; else the best trial or the task with a
-    /// batch scoring job's results; else the first task. If the frame has a task, the focus stays
-    /// within that task. A task that runs again after a failure opens on its latest attempt.
+    /// Chooses the first of these that exists:
+    ///
+    /// 1. A failed or hung task, with its attempt and rank.
+    /// 2. The best trial of a search, or the task that has the merged results of batch scoring.
+    /// 3. The first task.
+    ///
+    /// If the frame has a task, the focus stays within that task. A task that runs again after a
+    /// failure opens on its latest attempt.
     pub(super) async fn focus(&self, viewer: &AuthenticatedUser) -> Focus {
         match self.problem_focus(viewer).await {
             Some(focus) => focus,
@@ -72,7 +77,7 @@ impl JobFrame {
         }
         let page = Some(v1::Page { size: 1, ..Default::default() });
         let request = v1::ListTasksRequest { job_id: self.job.id, page, ..Default::default() };
-        // Ignore the error for an archived job: the page's own request reports the same error.
+        // Ignore any error here, since the page's own request reports a job that cannot be read.
         let ranges = viewer.client.tasks(request).await.unwrap_or_default().runs;
         let task = ranges.first().and_then(|range| range.tasks).map(|tasks| tasks.first);
         Focus { task, ..Focus::default() }

@@ -71,7 +71,7 @@ impl JobFrame {
         self.task.filter(|_| self.task_status.is_some() || self.job.archived)
     }
 
-    /// Whether the selected task, or else any task of the job, is running.
+    /// Whether the task that the URL selects, or else any task of the job, is running.
     pub(super) fn is_running(&self) -> bool {
         match &self.task_status {
             Some(status) => status.state() == TaskState::Running,
@@ -79,7 +79,7 @@ impl JobFrame {
         }
     }
 
-    /// Whether the selected task, or else the whole job, has finished.
+    /// Whether the task that the URL selects, or else the whole job, has finished.
     pub(super) fn has_finished(&self) -> bool {
         let state = self.task_status.as_ref().map(v1::TaskRun::state);
         self.job.ended.is_some()
@@ -89,12 +89,13 @@ impl JobFrame {
             )
     }
 
-    /// The latest attempt of the selected task, or else of any task; 0 before the first one.
+    /// The latest attempt of the task that the URL selects, or else of any task; 0 before the first
+    /// one.
     pub(super) fn latest_attempt_number(&self) -> u32 {
         self.task_status.as_ref().map_or(self.job.attempt, |status| status.attempt)
     }
 
-    /// The state of the selected trial or task, or else of the job.
+    /// The state of the trial or task that the URL selects, or else of the job.
     fn state_name(&self) -> String {
         let mut trials = self.details.search.iter().flat_map(|search| &search.trials);
         let trial = trials

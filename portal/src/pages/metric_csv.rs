@@ -5,7 +5,7 @@
 //! |---|---|
 //! | `run` | A job or a task, such as `812[3]`. Can be repeated. |
 //! | `rank` | A rank to read. Can be repeated. By default, the lowest rank of each metric. |
-//! | `name` | The name of one metric. By default, all but those of resource use. |
+//! | `name` | The name of one metric. By default, all metrics except resource usage. |
 //! | `contains` | Words that the name of each metric must contain. |
 
 use super::metric_curves::PlottedRun;

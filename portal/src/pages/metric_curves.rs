@@ -34,11 +34,12 @@ pub(super) async fn read_latest_values(
     viewer: &AuthenticatedUser,
     run: &PlottedRun,
 ) -> Result<LatestValues> {
-    let all_names = &[];
+    // An empty filter selects all metrics, except system metrics.
+    let name_filter = &[];
     // Downsampling always keeps the last point.
     let points_max = 1;
     let all_series =
-        queries::metric_series(viewer, run.job_id, run.task, all_names, points_max).await?;
+        queries::metric_series(viewer, run.job_id, run.task, name_filter, points_max).await?;
     // The series are sorted by attempt, so the value of the latest attempt wins.
     let last_value = |series: v1::MetricSeries| Some((series.name, series.points.last()?.value));
     Ok(all_series.into_iter().filter_map(last_value).collect())

@@ -41,15 +41,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn preferred_names_and_losses_come_before_numbered_families() {
+    fn names_sort_by_importance_and_numbered_names_come_last_in_each_category() {
         let expected = [
+            // The preferred name.
             "perplexity",
+            // The quality metrics.
             "loss",
             "train/loss",
             "val/loss",
             "accuracy",
             "layer1/loss",
             "acc/class1",
+            // The rest.
             "lr",
             "grad/layer2",
             "grad/layer10",

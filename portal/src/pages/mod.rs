@@ -5,6 +5,8 @@
 //! Charts: `task_charts` (the metrics and resource use of a task), `metric_browser` (a filtered
 //! page of charts), `metric_curves` (reads curves), `metric_names` (their order and groups),
 //! `metric_csv` (their export) and `compare_table` (the differences between runs).
+//!
+//! A *run* is one task of an array, or a job that is not an array.
 
 mod admin;
 mod checkpoint_card;

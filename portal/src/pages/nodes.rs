@@ -63,9 +63,9 @@ fn gpu_class(node: &v1::Node, gpu: &v1::GpuDevice) -> String {
     match job_ids_on_gpu(node, gpu).next() {
         _ if !gpu.healthy => "broken".into(),
         Some(job_id) => html::color_class(job_id as usize),
-        // `parts_used` is how much of the GPU is allocated, and `held_back` means that an operator
-        // has drained it.
+        // `parts_used` is how much of the GPU is allocated.
         None if gpu.parts_used > 0 => "taken".into(),
+        // The GPU accepts no new jobs: an operator has drained it, or its node accepts none.
         None if gpu.held_back || !node.conditions.is_empty() => "closed".into(),
         None => "free".into(),
     }

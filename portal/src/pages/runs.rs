@@ -63,7 +63,8 @@ pub(super) async fn render_array(
     frame: &JobFrame,
     query: &RunQuery,
 ) -> Result<Markup> {
-    let has_leaderboard = frame.details.search.is_some() || has_metrics(viewer, frame).await;
+    let has_leaderboard =
+        frame.details.search.is_some() || can_rank_by_metrics(viewer, frame).await;
     let view_switch = html! { @if has_leaderboard { (view_switch(viewer, query.view)) } };
     let content = if has_leaderboard && query.view == View::Leaderboard {
         let render_leaderboard = async {
@@ -102,7 +103,9 @@ impl RunQuery {
     }
 }
 
-async fn has_metrics(viewer: &AuthenticatedUser, frame: &JobFrame) -> bool {
+/// Whether an array's tasks can be ranked on a leaderboard: one of its first tasks has metrics, and
+/// it is not a batch scoring job.
+async fn can_rank_by_metrics(viewer: &AuthenticatedUser, frame: &JobFrame) -> bool {
     if frame.details.batch.is_some() {
         return false;
     }

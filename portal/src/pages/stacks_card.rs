@@ -15,10 +15,10 @@ const GROUPS_SHOWN_MAX: usize = 16;
 /// Renders the card; empty if no stacks were kept, or if the viewer may not run commands in the
 /// job. The card shows only kept stacks: otherwise, each automatic refresh of the page would sample
 /// the running ranks.
-pub(super) async fn render(viewer: &AuthenticatedUser, frame: &JobFrame) -> Markup {
-    let JobFrame { job, task, .. } = frame;
+pub(super) async fn render(viewer: &AuthenticatedUser, page_frame: &JobFrame) -> Markup {
+    let JobFrame { job, task, .. } = page_frame;
     let has_hung_or_failed = job.hang.is_some() || job.cause.is_some() || job.attempt > 1;
-    if !has_hung_or_failed || !Permissions::of(viewer, frame).may_exec {
+    if !has_hung_or_failed || !Permissions::of(viewer, page_frame).may_exec {
         return html! {};
     }
     let request =
@@ -27,7 +27,7 @@ pub(super) async fn render(viewer: &AuthenticatedUser, frame: &JobFrame) -> Mark
     let Ok(response) = viewer.client.call(request).await else { return html! {} };
     let title = format!("Stacks of attempt {}", response.attempt);
     let is_current = match job.state() {
-        v1::JobState::Failed => response.attempt == frame.latest_attempt_number(),
+        v1::JobState::Failed => response.attempt == page_frame.latest_attempt_number(),
         _ => job.hang.is_some(),
     };
     if is_current {

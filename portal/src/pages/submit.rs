@@ -137,7 +137,8 @@ impl EditorQuery {
         let Some(job_id) = self.clone else { return Ok(None) };
         let query = CloneQuery { task: self.task, failed: self.failed };
         match cloning::load(user, job_id, query).await {
-            // A job's page links to its failed tasks even if they can no longer be selected.
+            // A job's page offers to clone its failed tasks even if they cannot be selected, for
+            // example because the job is archived. Clone all tasks in that case.
             Err(error) if self.failed && error.status == StatusCode::CONFLICT => {
                 user.add_warnings([format!("{}; this clone has all tasks", error.message)]);
                 cloning::load(user, job_id, CloneQuery::default()).await.map(Some)

@@ -22,9 +22,9 @@ const RESOURCE_METRICS: [(&str, &str); 4] = [
 ];
 /// The number of points to which each curve of resource use is downsampled.
 const RESOURCE_POINTS_MAX: u32 = 500;
-/// The number of nodes whose resource use is shown together. It is limited because each node needs
-/// its own request, and its own color in the charts.
-const NODES_PER_PAGE: usize = COLOR_COUNT;
+/// The number of assignments whose resource use is shown together. It is limited because each needs
+/// its own request, and its own color in the charts. The page labels assignments as nodes.
+const ASSIGNMENTS_PER_PAGE: usize = COLOR_COUNT;
 /// The query parameter that selects a page of nodes. Pages are numbered from 1.
 const NODE_PAGE_PARAMETER: &str = "node_page";
 
@@ -60,26 +60,27 @@ async fn render_metrics(
     browser.render(viewer, std::slice::from_ref(run)).await
 }
 
-/// Renders the resource use of one page of the latest attempt's nodes.
+/// Renders the resource use of one page of the latest attempt's assignments.
 async fn render_resources(viewer: &AuthenticatedUser, run: &PlottedRun) -> Result<Markup> {
     let url = &viewer.relative_url;
-    let all_nodes = read_assignments(viewer, run).await?;
-    let page_count = all_nodes.len().div_ceil(NODES_PER_PAGE);
+    let all_assignments = read_assignments(viewer, run).await?;
+    let page_count = all_assignments.len().div_ceil(ASSIGNMENTS_PER_PAGE);
     let page = query_values(url, NODE_PAGE_PARAMETER).pop().and_then(|text| text.parse().ok());
     let page = page.unwrap_or(1).min(page_count).max(1);
-    let nodes = all_nodes.chunks(NODES_PER_PAGE).nth(page - 1).unwrap_or_default();
+    let assignments =
+        all_assignments.chunks(ASSIGNMENTS_PER_PAGE).nth(page - 1).unwrap_or_default();
     let mut requests = Vec::new();
-    for node in nodes {
-        requests.push(read_resource_use(viewer, run, node.first_rank));
+    for assignment in assignments {
+        requests.push(read_resource_use(viewer, run, assignment.first_rank));
     }
-    let charts = resource_charts(run, nodes, &try_join_all(requests).await?);
+    let charts = resource_charts(run, assignments, &try_join_all(requests).await?);
     let has_samples = !charts.is_empty();
     Ok(html! {
         @if has_samples || page > 1 {
             section #resource-use .stack aria-label="Resource use" {
                 div.chart-controls {
                     h2 { "Resource use" }
-                    @if page_count > 1 { (render_node_pager(url, &all_nodes, page)) }
+                    @if page_count > 1 { (render_node_pager(url, &all_assignments, page)) }
                 }
                 @if !has_samples { p.card.empty { "These nodes have reported no resource use." } }
                 div #resources .charts.small { @for chart in charts { (chart) } }
@@ -108,8 +109,8 @@ async fn read_assignments(
     Ok(assignments)
 }
 
-/// Reads the resource use of one node. A node reports its resource use as metrics of its first
-/// rank.
+/// Reads the resource use of one assignment, which is reported as metrics of its first rank.
+/// Returns one series for each metric and attempt.
 async fn read_resource_use(
     viewer: &AuthenticatedUser,
     run: &PlottedRun,
@@ -126,20 +127,23 @@ async fn read_resource_use(
     Ok(viewer.client.metrics(request).await?.series)
 }
 
-/// One chart for each resource that any node has reported, with a curve per node.
+/// One chart for each resource that any assignment has reported, with a curve per assignment.
 fn resource_charts(
     run: &PlottedRun,
-    nodes: &[v1::AttemptShare],
-    series_by_node: &[Vec<v1::MetricSeries>],
+    assignments: &[v1::AttemptShare],
+    series_by_assignment: &[Vec<v1::MetricSeries>],
 ) -> Vec<Chart> {
-    let ranks: Vec<String> = nodes.iter().map(|node| node.first_rank.to_string()).collect();
+    let ranks: Vec<String> =
+        assignments.iter().map(|assignment| assignment.first_rank.to_string()).collect();
     let is_reported =
-        |name: &str| series_by_node.iter().flatten().any(|series| series.name == name);
+        |name: &str| series_by_assignment.iter().flatten().any(|series| series.name == name);
     let chart_of_resource = |(name, title): (&str, &str)| {
-        let curves = nodes.iter().zip(series_by_node).map(|(node, node_series)| {
-            let attempts = node_series.iter().filter(|series| series.name == name);
-            Series::from_attempts(format!("{} (rank {})", node.node, node.first_rank), attempts)
-        });
+        let curves =
+            assignments.iter().zip(series_by_assignment).map(|(assignment, all_series)| {
+                let series_per_attempt = all_series.iter().filter(|series| series.name == name);
+                let label = format!("{} (rank {})", assignment.node, assignment.first_rank);
+                Series::from_attempts(label, series_per_attempt)
+            });
         let rank_parameters = ranks.iter().map(|rank| ("rank", rank.as_str()));
         let parameters: Vec<_> = rank_parameters.chain([("name", name)]).collect();
         Chart {
@@ -157,18 +161,22 @@ fn resource_charts(
 }
 
 /// A menu with a link to each page of nodes.
-fn render_node_pager(url: &str, all_nodes: &[v1::AttemptShare], current_page: usize) -> Markup {
-    let first = (current_page - 1) * NODES_PER_PAGE + 1;
-    let last = all_nodes.len().min(current_page * NODES_PER_PAGE);
+fn render_node_pager(
+    url: &str,
+    all_assignments: &[v1::AttemptShare],
+    current_page: usize,
+) -> Markup {
+    let first = (current_page - 1) * ASSIGNMENTS_PER_PAGE + 1;
+    let last = all_assignments.len().min(current_page * ASSIGNMENTS_PER_PAGE);
     let page_url = |page: usize| {
         with_query(url, &[(NODE_PAGE_PARAMETER, &page.to_string())]) + "#resource-use"
     };
     html! {
         details #node-pages {
-            summary { "Showing nodes " (first) "–" (last) " of " (all_nodes.len()) }
+            summary { "Showing nodes " (first) "–" (last) " of " (all_assignments.len()) }
             ul {
-                @for (page, nodes) in (1..).zip(all_nodes.chunks(NODES_PER_PAGE)) {
-                    @let names = Vec::from_iter(nodes.iter().map(|node| node.node.as_str()));
+                @for (page, chunk) in (1..).zip(all_assignments.chunks(ASSIGNMENTS_PER_PAGE)) {
+                    @let names = Vec::from_iter(chunk.iter().map(|assignment| &*assignment.node));
                     @let aria_current = (page == current_page).then_some("true");
                     li {
                         a href=(page_url(page)) aria-current=[aria_current] { (names.join(", ")) }

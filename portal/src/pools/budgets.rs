@@ -108,6 +108,7 @@ impl BudgetChanges {
 }
 
 fn parse_limit_micros(field: &str, text: &str) -> Result<u64> {
+    // The field's whole text is the amount.
     let micros = parse_micros(field, text, /* amount */ text)?;
     if money::may_separate_thousands(text, micros) {
         let fix = "omit the dot if it separates thousands, or write two decimal places";

@@ -1,7 +1,7 @@
 //! The requested changes to a pool, and the settings that result. These functions send no requests.
 //!
-//! **Invariant:** a setting that the request does not name keeps its value. The exception is
-//! `running`, which a request that sets `max` resets.
+//! **Invariant:** a setting that the request does not name keeps its value. There is one exception:
+//! setting `max` resets the [`ShrinkAction`], which applies to jobs on VMs above the maximum.
 
 use super::budgets::BudgetChanges;
 use crate::error::{Problem, Result, WebError};

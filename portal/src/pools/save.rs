@@ -35,7 +35,7 @@ pub(crate) async fn create(
     let request = v1::CreatePoolRequest { pool: name.into(), settings, ..Default::default() };
     caller.client.create_pool(request).await?;
     if let Some(settings) = &new_provisioning
-        && let Err(error) = add_provider(caller, name, settings, budget_requests).await
+        && let Err(error) = make_pool_managed(caller, name, settings, budget_requests).await
     {
         let request = v1::RemovePoolRequest { pool: name.into(), ..Default::default() };
         if caller.client.remove_pool(request).await.is_err() {
@@ -65,7 +65,7 @@ pub(crate) async fn edit(
     match (&pool.managed, &new_provisioning) {
         (_, None) => {}
         (None, Some(settings)) => {
-            let result = add_provider(caller, name, settings, budget_requests).await;
+            let result = make_pool_managed(caller, name, settings, budget_requests).await;
             result.map_err(|mut error| {
                 error.fix += "; the pool may now have a maximum of 0, so also set `max`";
                 error
@@ -76,8 +76,8 @@ pub(crate) async fn edit(
                 set_first_prices(caller, name, managed, settings).await?;
                 set_budgets(caller, budget_requests).await?;
             }
-            // Configuring a pool resets its circuit breaker, so skip that if only the budgets have
-            // changed.
+            // Configuring a pool always resets its back-offs and its circuit breaker. So skip it if
+            // only the budgets have changed, unless the user has requested that reset.
             if changes.reset_backoff || managed.settings.as_ref() != Some(settings) {
                 reconfigure(caller, name, managed, settings, &changes).await?;
             }
@@ -121,7 +121,7 @@ async fn start_dev_provider(caller: &AuthenticatedUser, changes: &PoolChanges) -
 }
 
 /// Makes a pool managed. Its maximum stays 0 until its budgets are set and its shapes are checked.
-async fn add_provider(
+async fn make_pool_managed(
     caller: &AuthenticatedUser,
     name: &str,
     settings: &v1::Provisioning,
@@ -145,6 +145,7 @@ async fn set_first_prices(
 ) -> Result<()> {
     let old_settings = managed.settings.clone().unwrap_or_default();
     if !budgets::has_any_price(&old_settings) && budgets::has_any_price(settings) {
+        // The setting `running` decides what happens to running jobs while the pool is above `max`.
         let v1::Provisioning { min, max, running, .. } = old_settings;
         let with_old_size = v1::Provisioning { min, max, running, ..settings.clone() };
         caller.client.configure_pool(configure_request(name, &with_old_size)).await?;
@@ -162,7 +163,10 @@ async fn reconfigure(
 ) -> Result<()> {
     let candidates = pools::removal_candidates(caller, name, managed, settings.max).await?;
     let request = v1::ConfigurePoolRequest {
+        // The request replaces the number of machines that the pool must still order to reach its
+        // initial size, so repeat that number.
         initial: managed.initial.min(settings.max),
+        // A requested reset also discards the resources that were measured for the shapes.
         remeasure: changes.reset_backoff,
         ..configure_request(name, settings)
     };

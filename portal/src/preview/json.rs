@@ -16,9 +16,11 @@ const VALUE_TITLE: &str = "value";
 /// The lines of the indented document. Returns up to one line beyond `LINES_MAX`, so that the
 /// caller can detect that lines are left out.
 pub(super) fn indent(source: &str, is_truncated: bool) -> Result<Vec<String>, String> {
-    // The last token of a truncated document may be incomplete, such as `1e`.
-    let last_token = tokens(source).last().filter(|_| is_truncated);
-    match validate(&source[..last_token.map_or(source.len(), |token| token.start)]) {
+    // The last token of a truncated document may be incomplete, such as `1e`, so do not validate
+    // it.
+    let possibly_incomplete_token = tokens(source).last().filter(|_| is_truncated);
+    let validated_len = possibly_incomplete_token.map_or(source.len(), |token| token.start);
+    match validate(&source[..validated_len]) {
         Err(error) if !(is_truncated && error.is_eof()) => {
             return Err(format!("it has invalid JSON in line {}", error.line()));
         }

@@ -22,8 +22,8 @@ pub(crate) struct Allowance {
     pub(crate) queues: Vec<v1::Queue>,
     /// The quotas that all users of the workspace share: those of the workspace and of the queues.
     pub(crate) team_quotas: Vec<Quota>,
-    /// `team_quotas` plus the viewer's own quotas; `None` if the viewer cannot submit to the
-    /// workspace.
+    /// All quotas that limit the viewer: `team_quotas` plus the viewer's per-user quotas. `None` if
+    /// the viewer cannot submit to the workspace.
     pub(crate) own_quotas: Option<Vec<Quota>>,
     /// The ways to get GPUs: each is a queue, and a GPU model that its pools have.
     pub(crate) routes: Vec<Route>,
@@ -35,8 +35,10 @@ impl Resources {
     pub(crate) async fn fetch(viewer: &AuthenticatedUser) -> Result<Resources> {
         let queues = queries::queues(viewer).await?;
         // Summing the viewer's usage is expensive, and only a queue's per-user quota needs it.
-        let has_per_user_quota =
-            |queue: &v1::Queue| !super::of_user_in_queue(queue, /* usage */ None).is_empty();
+        let has_per_user_quota = |queue: &v1::Queue| {
+            let per_user_quotas = super::of_user_in_queue(queue, /* usage */ None);
+            !per_user_quotas.is_empty()
+        };
         let needs_usage = viewer.user.held.is_some_and(|held| held.tasks > 0)
             && queues.iter().any(has_per_user_quota);
         let (pools, nodes, own_jobs) =
@@ -64,14 +66,19 @@ impl Allowance {
         team_quotas.extend(queues.iter().flat_map(super::of_queue));
         let can_submit = role_in(&viewer.grants, &workspace.name) >= v1::Role::User;
         let own_quotas = can_submit.then(|| {
-            let in_queues =
+            let quotas_in_queues =
                 queues.iter().flat_map(|queue| super::of_user_in_queue(queue, Some(&own_usage)));
-            team_quotas.iter().cloned().chain(super::of_user(viewer)).chain(in_queues).collect()
+            team_quotas
+                .iter()
+                .cloned()
+                .chain(super::of_user(viewer))
+                .chain(quotas_in_queues)
+                .collect()
         });
         Allowance { queues, team_quotas, own_quotas, routes, supplies }
     }
 
-    /// The team's quotas, and the viewer's own if they apply.
+    /// The team's quotas, plus the viewer's per-user quotas if the viewer can submit.
     pub(crate) fn all_quotas(&self) -> &[Quota] {
         self.own_quotas.as_ref().unwrap_or(&self.team_quotas)
     }

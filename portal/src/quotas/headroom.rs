@@ -1,4 +1,4 @@
-//! The number of GPUs that a set of quotas still allows.
+//! How much GPU capacity a set of quotas still allows.
 //!
 //! A job must fit all quotas of its workspace, owner, queue and GPU model, but a team can use
 //! several queues and models. So the total is a maximum flow from the models to the queues, which
@@ -27,7 +27,7 @@ pub(crate) fn gpus_left(quotas: &[Quota], routes: &[Route]) -> Option<u64> {
     let mut left_by_key: BTreeMap<Key<'_>, u64> = BTreeMap::new();
     for quota in quotas {
         let left = left_by_key.entry(Key::of(quota)).or_insert(UNLIMITED);
-        *left = gpus_allowed_by(quota).min(*left);
+        *left = gpu_parts_allowed_by(quota).min(*left);
     }
     let left = |queue, model| left_by_key.get(&Key { queue, model }).copied().unwrap_or(UNLIMITED);
     let models: BTreeSet<&str> = routes.iter().map(|route| &*route.model).collect();
@@ -58,7 +58,7 @@ pub(crate) fn gpus_left(quotas: &[Quota], routes: &[Route]) -> Option<u64> {
 
 /// The GPU parts that can still be allocated on one route; `None` if that is unlimited.
 pub(crate) fn gpus_left_on(quotas: &[Quota], route: &Route) -> Option<u64> {
-    tightest_quota(quotas, route).map(gpus_allowed_by)
+    tightest_quota(quotas, route).map(gpu_parts_allowed_by)
 }
 
 /// The quota that allows the fewest GPUs on a route.
@@ -67,9 +67,9 @@ pub(crate) fn tightest_quota<'a>(quotas: &'a [Quota], route: &Route) -> Option<&
         let key = Key::of(quota);
         key.queue.is_none_or(|queue| queue == route.queue)
             && key.model.is_none_or(|model| model == route.model)
-            && gpus_allowed_by(quota) != UNLIMITED
+            && gpu_parts_allowed_by(quota) != UNLIMITED
     };
-    quotas.iter().filter(applies).min_by_key(|quota| gpus_allowed_by(quota))
+    quotas.iter().filter(applies).min_by_key(|quota| gpu_parts_allowed_by(quota))
 }
 
 /// The queue and the model to which a quota is restricted; `None` stands for all.
@@ -97,7 +97,7 @@ impl Key<'_> {
 }
 
 /// The GPU parts that one quota still allows. An exhausted quota on running tasks allows none.
-fn gpus_allowed_by(quota: &Quota) -> u64 {
+fn gpu_parts_allowed_by(quota: &Quota) -> u64 {
     match quota.resource {
         Resource::Gpus | Resource::GpusOfModel(_) => quota.remaining(),
         Resource::RunningTasks if quota.remaining() == 0 => 0,
@@ -110,8 +110,8 @@ fn gpus_allowed_by(quota: &Quota) -> u64 {
 mod tests {
     use super::*;
 
-    /// A GPU quota. An empty `queue` stands for the whole workspace, and an empty `model` for all
-    /// models.
+    /// A quota of `limit` GPU parts. An empty `queue` stands for the whole workspace, and an empty
+    /// `model` for all models.
     fn quota(queue: &str, model: &str, limit: u64) -> Quota {
         let scope = if queue.is_empty() { Scope::Workspace } else { Scope::Queue(queue.into()) };
         let resource =

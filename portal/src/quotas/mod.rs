@@ -33,6 +33,7 @@ pub(crate) enum Resource {
     GpusOfModel(String),
     RunningTasks,
     UnfinishedJobs,
+    /// The memory that unfinished jobs take up in each coordinator's state.
     JobBytes,
 }
 
@@ -41,7 +42,8 @@ pub(crate) struct Quota {
     pub(crate) scope: Scope,
     pub(crate) resource: Resource,
     pub(crate) limit: u64,
-    /// `None` if the API does not report it. That happens only for quotas that limit no GPUs.
+    /// `None` only for a queue's per-user quotas, whose usage the API does not report; see
+    /// [`of_user_in_queue`].
     pub(crate) used: Option<u64>,
 }
 
@@ -69,7 +71,8 @@ pub(crate) fn of_user(user: &v1::User) -> Vec<Quota> {
     from_limits(Scope::User, user.limit, user.held, &user.model_limits)
 }
 
-/// A queue's per-user quotas. Without `usage`, the `used` field of each is `None`.
+/// A queue's per-user quotas. Their `used` field is computed from `usage`, which covers only GPUs
+/// and running tasks. For other resources, or without `usage`, the field is `None`.
 pub(crate) fn of_user_in_queue(queue: &v1::Queue, usage: Option<&OwnUsage>) -> Vec<Quota> {
     let scope = Scope::UserInQueue(queue.name.clone());
     let mut quotas =
@@ -98,6 +101,7 @@ pub(crate) fn is_queue_usable(queue: &v1::Queue, workspace: &str, user: &str) ->
         && queue.settings.as_ref().is_some_and(|settings| settings.accepts && settings.starts)
 }
 
+/// Converts the limits and usage of a workspace, queue or user, which the API calls a *holder*.
 fn from_limits(
     scope: Scope,
     limit: Option<v1::HolderLimit>,

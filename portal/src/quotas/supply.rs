@@ -105,7 +105,7 @@ impl OwnUsage {
     }
 
     /// How much of `resource` the user holds in `queue`; `None` for a resource that is not summed
-    /// here.
+    /// here. GPUs are counted in *parts*: ten-thousandths of a GPU.
     pub(super) fn amount(&self, queue: &str, resource: &Resource) -> Option<u64> {
         let gpu_parts = |wanted_model: Option<&String>| {
             let entries = self.gpu_parts_by_queue_and_model.iter().filter(|([name, model], _)| {

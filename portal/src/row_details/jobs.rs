@@ -12,10 +12,11 @@ use yard_present::view;
 use yard_proto::v1;
 
 const CONCURRENT_CALLS_MAX: usize = 8;
-const PROGRESS_LIFETIME: Duration = Duration::from_secs(1);
-/// Even a summary without progress expires, because a job that has not started can be replaced,
-/// which may change its name and kind.
-const NAME_LIFETIME: Duration = Duration::from_secs(60);
+/// How long a job's summary is cached if its progress can change.
+const CHANGING_SUMMARY_LIFETIME: Duration = Duration::from_secs(1);
+/// How long any other summary is cached. It must expire too, because a job that has not started can
+/// be replaced, which may change its name and kind.
+const STABLE_SUMMARY_LIFETIME: Duration = Duration::from_secs(60);
 
 #[derive(Clone)]
 pub(crate) struct JobSummary {
@@ -67,7 +68,7 @@ impl JobSummary {
 
     fn lifetime(&self) -> Duration {
         let can_progress = self.progress.is_some() && !self.has_finished;
-        if can_progress { PROGRESS_LIFETIME } else { NAME_LIFETIME }
+        if can_progress { CHANGING_SUMMARY_LIFETIME } else { STABLE_SUMMARY_LIFETIME }
     }
 }
 

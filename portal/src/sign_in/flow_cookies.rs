@@ -29,7 +29,8 @@ pub(super) struct Flow {
     started_wall_ms: u64,
     /// The relative URL to open after the sign-in.
     pub(super) next_url: String,
-    /// A token from `yard user sso`, or an empty string.
+    /// A token from `yard user sso`, which links the identity that signs in to an existing user.
+    /// Empty for an ordinary sign-in.
     pub(super) link_token: String,
 }
 

@@ -228,7 +228,7 @@ impl Perform for Controls<'_> {
         }
     }
 
-    fn esc_dispatch(&mut self, intermediates: &[u8], _is_overlong: bool, action: u8) {
+    fn esc_dispatch(&mut self, intermediates: &[u8], _has_too_many_fields: bool, action: u8) {
         *self.sequence_offset = None;
         match (intermediates, action) {
             ([], b'7') => self.screen.save_cursor(),
@@ -249,11 +249,11 @@ impl Perform for Controls<'_> {
         &mut self,
         params: &Params,
         intermediates: &[u8],
-        is_overlong: bool,
+        has_too_many_fields: bool,
         action: u8,
     ) {
         *self.sequence_offset = None;
-        if is_overlong || !intermediates.is_empty() {
+        if has_too_many_fields || !intermediates.is_empty() {
             return;
         }
         let screen = &mut *self.screen;

@@ -13,8 +13,8 @@ pub(super) const COLUMNS_MAX: usize = 4_096;
 /// could fill a whole row.
 const BLANK_COLUMNS_MAX: usize = 512;
 const TAB_COLUMNS: usize = 8;
-/// The write order of a *placeholder*: a row that precedes the first byte that was read, and whose
-/// text is therefore unknown.
+/// The [`Screen::write_order`] of a *placeholder*: a row that precedes the first byte that was
+/// read, and whose text is therefore unknown.
 const PLACEHOLDER_WRITE_ORDER: u64 = 0;
 
 /// The part of a row or a screen to erase, relative to the cursor.
@@ -36,7 +36,8 @@ pub(super) struct Screen {
     pub(super) style: Style,
     /// The current offset in the log stream. A new row records it as the offset at which it begins.
     pub(super) offset: u64,
-    /// The write order that a row gets when it is created or printed to; see [`StyledLine`].
+    /// A sequence number that a row records when it is created or printed to. It orders the lines
+    /// of several log streams by their last change. The caller sets it for each piece of input.
     pub(super) write_order: u64,
     /// The lines that have left the screen, oldest first.
     pub(super) scrollback: Vec<StyledLine>,

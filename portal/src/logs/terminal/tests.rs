@@ -6,6 +6,7 @@ use anstyle::{Effects, RgbColor};
 fn shown(log: impl AsRef<[u8]>) -> Vec<String> {
     let [whole, bytewise] = [usize::MAX, 1].map(|chunk_bytes| {
         let start_offset = 0;
+        // This sequence number orders the lines of several streams, so one stream needs only one.
         let write_order = 1;
         let mut terminal = Terminal::new(start_offset);
         log.as_ref().chunks(chunk_bytes).for_each(|chunk| terminal.feed(chunk, write_order));

@@ -43,7 +43,7 @@ pub(crate) struct Line {
 pub(super) enum Fill {
     /// The first lines. The positions are where reading starts.
     From(Vec<Position>),
-    /// The last lines before each stream's offset.
+    /// The last lines. The map has the offset at which each stream's lines end.
     Until(BTreeMap<Source, u64>),
     /// A few lines before the segment at this offset, that segment as a line of its own, and the
     /// following lines. That segment is thus shown even if a progress bar later overwrote it.
@@ -73,6 +73,13 @@ struct StreamLines {
     lines: VecDeque<Line>,
     /// The total size of the text in `lines`.
     text_bytes: usize,
+}
+
+impl Window {
+    /// Whether any stream has lines before the window.
+    pub(crate) fn has_earlier_lines(&self) -> bool {
+        !self.starts.is_empty()
+    }
 }
 
 impl WindowBuilder {
@@ -121,7 +128,8 @@ impl WindowBuilder {
             read_starts.push(source.at(stream.start_offset));
             window.ends.push(source.at(stream.terminal.resume_offset()));
             stream.flush();
-            // A line that changed late must still precede the later lines of its stream.
+            // Rewriting a line raises its `write_order`. Raise that of the lines below it too, so
+            // that sorting keeps the order within the stream.
             let mut write_order = 0;
             for mut line in stream.lines {
                 write_order = line.content.write_order.max(write_order);

@@ -57,18 +57,18 @@ impl AuditFilter {
 }
 
 pub(super) async fn page(
-    viewer: AuthenticatedUser,
+    user: AuthenticatedUser,
     Query(filter): Query<AuditFilter>,
 ) -> Result<Response> {
-    Access::VIEWER.require(&viewer, "show the audit log")?;
+    Access::VIEWER.require(&user, "show the audit log")?;
     // An invalid filter is reported below the form, which keeps what was typed.
     let records = match filter.to_request(yard_sdk::now_wall_ms()) {
-        Ok(request) => render_records(&viewer, viewer.client.audit(request).await?),
+        Ok(request) => render_records(&user, user.client.audit(request).await?),
         Err(error) => html::banner(Tone::Bad, &error.message_with_fix()),
     };
     let body = html! {
         form #filters .filters action="audit" {
-            @if viewer.is_operator() { (html::input("User", "user", &filter.user, "All")) }
+            @if user.is_operator() { (html::input("User", "user", &filter.user, "All")) }
             (html::input("Object", "object", &filter.object, "job 812, pool gpu"))
             (html::input("Since", "since", &filter.since, "7d, or a UTC date"))
             (html::input("Until", "until", &filter.until, "now"))
@@ -77,14 +77,14 @@ pub(super) async fn page(
         (records)
     };
     let subtitle = html! {
-        @if !viewer.is_operator() { span.muted { "Your own actions; operators see all" } }
+        @if !user.is_operator() { span.muted { "Your own actions; operators see all" } }
     };
     let refresh_interval = RefreshInterval::Slow;
-    Ok(Page { subtitle, refresh_interval, ..Page::new("Audit log", body) }.respond(&viewer))
+    Ok(Page { subtitle, refresh_interval, ..Page::new("Audit log", body) }.respond(&user))
 }
 
-fn render_records(viewer: &AuthenticatedUser, response: v1::AuditResponse) -> Markup {
-    viewer.add_warnings(response.warnings);
+fn render_records(user: &AuthenticatedUser, response: v1::AuditResponse) -> Markup {
+    user.add_warnings(response.warnings);
     let rows = html! {
         @for record in &response.records { tr {
             td { (html::timestamp(record.wall_ms)) }
@@ -107,7 +107,7 @@ fn render_records(viewer: &AuthenticatedUser, response: v1::AuditResponse) -> Ma
                 (html::table("Audit log", &["Time", "User", "Action", "Object", "Detail"], rows))
             }
         }
-        (html::pager(&viewer.relative_url, &response.page.unwrap_or_default().next_key))
+        (html::pager(&user.relative_url, &response.page.unwrap_or_default().next_key))
     }
 }
 

@@ -39,9 +39,10 @@ pub(super) struct EventFilter {
     search_text: String,
     kind: String,
     job: Option<u64>,
-    /// The position, as `INDEX.POSITION`, at which the previous page stopped. This page shows older
-    /// events.
-    after: String,
+    /// The position, as `INDEX.POSITION`, at which the previous page stopped. Empty on the first
+    /// page.
+    #[serde(rename = "after")]
+    older_than: String,
 }
 
 /// An event's place in the log.
@@ -90,7 +91,7 @@ pub(super) async fn page(
         (html::pager(&viewer.relative_url, &next_key.unwrap_or_default()))
     };
     let refresh_interval =
-        if filter.after.is_empty() { RefreshInterval::Slow } else { RefreshInterval::Never };
+        if filter.older_than.is_empty() { RefreshInterval::Slow } else { RefreshInterval::Never };
     Ok(Page { refresh_interval, ..Page::new("Events", body) }.respond(&viewer))
 }
 
@@ -103,7 +104,7 @@ async fn read_page(
     let applied_index =
         viewer.client.status(v1::StatusRequest { brief: true }).await?.applied_index;
     let log_end = Position { index: applied_index + 1, within_entry: 0 };
-    let mut end = parse_position(&filter.after)?.map_or(log_end, |end| end.min(log_end));
+    let mut end = parse_position(&filter.older_than)?.map_or(log_end, |end| end.min(log_end));
     let search_text = filter.search_text.trim().to_lowercase();
     let is_match = |row: &EventRow| {
         filter.job.is_none_or(|job_id| row.job_id == Some(job_id))

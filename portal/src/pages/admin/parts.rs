@@ -40,8 +40,7 @@ pub(super) fn finding_banner(problem: &str, fix: &str) -> Markup {
     banner(Tone::Plain, &format!("{problem}; {fix}"))
 }
 
-/// A label whose color does not follow from its text. `class` is `good`, `busy`, `warn`, `bad` or
-/// `dim`.
+/// A label in the color that `class` selects: `good`, `busy`, `warn`, `bad` or `dim`.
 pub(super) fn colored_badge(class: &str, label: &str) -> Markup {
     html! { span.badge.(class) { (label) } }
 }
@@ -103,9 +102,12 @@ pub(super) fn budget_meter(entry: &v1::Budget) -> Markup {
     }
 }
 
-/// The workspace with this name. If `name` is empty, the user's default workspace is chosen, unless
-/// that is `default` or the user has none. Then the candidates are a workspace in which the user
-/// has an explicit role, `default`, and the first of `workspaces`, in that order.
+/// The workspace with this name. If `name` is empty, the first of these is chosen:
+///
+/// 1. the user's default workspace, unless it is the one named `default`;
+/// 2. a workspace in which the user has an explicit role;
+/// 3. the workspace named `default`;
+/// 4. the first of `workspaces`.
 pub(super) fn choose_workspace<'a>(
     workspaces: &'a [v1::Workspace],
     grants: &[v1::Grant],

@@ -108,7 +108,7 @@ fn render_stop_step(pool: &v1::Pool, machines: &[v1::Machine]) -> Markup {
     let job_ids: BTreeSet<u64> =
         machines.iter().flat_map(|machine| &machine.job_ids).copied().collect();
     let obstacles = TeardownObstacles::from_pools(std::slice::from_ref(pool), machines);
-    let kept_vm_problems = machines.iter().filter_map(vm::unsaved_data_problem);
+    let unsaved_data_problems = machines.iter().filter_map(vm::unsaved_data_problem);
     let is_unhealthy = |machine: &v1::Machine| machine.state() == v1::MachineState::Unhealthy;
     html! {
         div #vms .stack {
@@ -124,7 +124,7 @@ fn render_stop_step(pool: &v1::Pool, machines: &[v1::Machine]) -> Markup {
                 p.muted { "To delete the VMs immediately, with their jobs and unsaved data:" }
                 (command(&["yard pool stop", &pool.name, "--force"]))
             }
-            @for (problem, fix) in kept_vm_problems.take(FINDINGS_SHOWN_MAX) {
+            @for (problem, fix) in unsaved_data_problems.take(FINDINGS_SHOWN_MAX) {
                 (finding_banner(&problem, &fix))
             }
             @if machines.iter().any(is_unhealthy) {

@@ -51,7 +51,7 @@ pub(super) fn render(
 /// The problems that keep a pool from getting VMs, or make it cost more than its page shows.
 pub(super) fn render_problems(name: &str, managed: &v1::ManagedPool) -> Markup {
     let price_warning = managed.settings.as_ref().and_then(pools::missing_price_warning);
-    let kept_vm_problems = managed.stuck.iter().filter_map(vm::unsaved_data_problem);
+    let unsaved_data_problems = managed.stuck.iter().filter_map(vm::unsaved_data_problem);
     let unknown_vms = access::abbreviated_list(managed.unknown_vms.iter());
     html! {
         @if let Some((shape, error)) = yard_sdk::pools::rejected_shape(managed) {
@@ -61,7 +61,7 @@ pub(super) fn render_problems(name: &str, managed: &v1::ManagedPool) -> Markup {
         @for (problem, fix) in managed_pool::problems_with_fixes(name, managed) {
             (finding_banner(&problem, &fix))
         }
-        @for (problem, fix) in kept_vm_problems { (finding_banner(&problem, &fix)) }
+        @for (problem, fix) in unsaved_data_problems { (finding_banner(&problem, &fix)) }
         @if !unknown_vms.is_empty() {
             @let problem = format!("the provider has unknown VMs: {unknown_vms}");
             (finding_banner(&problem, "delete each with `yard machine rm NAME --force`"))

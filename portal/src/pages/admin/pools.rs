@@ -33,6 +33,7 @@ pub(super) fn redirect_with_outcome(
     outcome: Outcome,
     url: &str,
 ) -> Response {
+    // Ignore the outcome's own next page, since the caller has chosen `url`.
     outcome.flash_and_get_next_page_url(&user.session);
     user.app.site.redirect(url)
 }

@@ -104,15 +104,15 @@ fn render_summary(workspace: &v1::Workspace, allowance: &Allowance) -> Markup {
             h2 {
                 "Workspace " (workspace.name)
                 @match team_left {
-                    Some(parts) => { " may still use " strong { (describe_gpus(parts)) } },
+                    Some(gpu_parts) => { " may still use " strong { (describe_gpus(gpu_parts)) } },
                     None => { " has " strong { "no limit" } " on its total GPUs" },
                 }
             }
             p { (explain_limit(team_quotas, routes)) }
-            @if let (Some(own_quotas), Some(Some(parts))) = (own_quotas, own_left) {
-                @if team_left != Some(parts) {
+            @if let (Some(own_quotas), Some(Some(gpu_parts))) = (own_quotas, own_left) {
+                @if team_left != Some(gpu_parts) {
                     p {
-                        "You may still use " strong { (describe_gpus(parts)) } ". "
+                        "You may still use " strong { (describe_gpus(gpu_parts)) } ". "
                         (explain_limit(own_quotas, routes))
                     }
                 }
@@ -156,6 +156,7 @@ fn explain_limit(quotas: &[Quota], routes: &[Route]) -> Markup {
 /// The GPUs that are left on each route.
 fn render_routes(allowance: &Allowance) -> Markup {
     let Allowance { team_quotas, own_quotas, routes, .. } = allowance;
+    // These are the own quotas, or only the team quotas if the viewer cannot submit.
     let all_quotas = allowance.all_quotas();
     let rows = html! {
         @for route in routes.iter().take(ROWS_SHOWN_MAX) { tr {

@@ -37,7 +37,8 @@ pub(super) async fn page(viewer: AuthenticatedUser) -> Result<Response> {
 }
 
 fn render(reservation: &v1::Reservation) -> Markup {
-    let v1::Reservation { name, workspace, nodes, later_from_wall_ms, .. } = reservation;
+    let v1::Reservation { name, workspace, nodes, .. } = reservation;
+    let later_starts_wall_ms = &reservation.later_from_wall_ms;
     let shown_nodes = &nodes[..nodes.len().min(NODES_SHOWN_MAX)];
     let node_links = html! {
         (link_list(shown_nodes, html::node_link))
@@ -62,11 +63,11 @@ fn render(reservation: &v1::Reservation) -> Markup {
                 ("Pool", &pool_link(&reservation.pool)),
                 ("Nodes", &node_links),
             ]))
-            @if !later_from_wall_ms.is_empty() {
+            @if !later_starts_wall_ms.is_empty() {
                 details {
-                    @let count = later_from_wall_ms.len() as u64;
+                    @let count = later_starts_wall_ms.len() as u64;
                     summary { "Repeats " (text::count(count, "more time")) }
-                    @for wall_ms in later_from_wall_ms { p { (html::timestamp(*wall_ms)) } }
+                    @for wall_ms in later_starts_wall_ms { p { (html::timestamp(*wall_ms)) } }
                 }
             }
         }

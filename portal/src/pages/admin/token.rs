@@ -1,8 +1,8 @@
 //! `/token`: creates a bearer token for the REST API, and shows it once.
 //!
-//! **Invariant:** a token is a second secret for the session that created it, and so expires with
-//! that session. It is not a certificate, and is not valid at the coordinators. Only `yard portal
-//! token`, with a renewable login, creates a token with a lifetime of its own.
+//! **Invariant:** a token has the same expiry time as the session that created it, although signing
+//! out does not revoke it. It is not a certificate, and is not valid at the coordinators. Only
+//! `yard portal token`, with a renewable login, creates a token with a lifetime of its own.
 
 use super::parts::command;
 use crate::app::{AuthenticatedUser, Mode};

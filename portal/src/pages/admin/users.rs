@@ -25,7 +25,7 @@ pub(super) struct NameFilter {
     search_text: String,
     /// Selects the users who have a role in this workspace.
     workspace: String,
-    /// The last name of the previous page.
+    /// The name in the final row of the previous page.
     after: String,
 }
 

@@ -37,6 +37,8 @@ pub(super) fn render(explained: &Explained<'_>, report: &v1::FailureReport) -> M
         ]))
         div.row {
             @if report.attempt > 0 { a.button href=(logs_url) { "Open the log here" } }
+            // The page of a single task has a clone button in its title. On the page of a whole
+            // array, this button clones only the task whose failure is shown.
             @if has_failed && frame.is_whole_array() && permissions.may_submit {
                 a.button href=(clone_url(&frame.details, explained.task())) { "Clone this task" }
             }
@@ -107,11 +109,12 @@ fn log_line_url(logs_url: &str, report: &v1::FailureReport, lines: &[String]) ->
     let url = with_query(logs_url, &[("attempt", &report.attempt.to_string())]);
     if report.is_stderr_of_waiting_rank {
         // The lines come from a rank that waited for the failed one. The report does not name that
-        // rank, so search all ranks.
+        // rank, so search the logs of all ranks (`q`).
         return with_query(&url, &[("q", &last_line)]);
     }
     let rank = report.rank.map(|rank| rank.to_string()).unwrap_or_default();
     let stream = if is_preparation { "prepare" } else { "" };
+    // `find` opens one log at the last occurrence of the text, and highlights it.
     with_query(&url, &[("rank", &rank), ("stream", stream), ("find", &last_line)])
 }
 

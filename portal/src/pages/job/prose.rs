@@ -200,8 +200,10 @@ impl Prose {
     }
 
     fn add_attempt_status(&mut self, status: &v1::ProgressReport) {
-        self.add_nodes(&status.silent_nodes);
-        self.add_nodes(status.unheard.iter().flat_map(|unreachable| &unreachable.nodes));
+        let nodes_with_stalled_ranks = &status.silent_nodes;
+        self.add_nodes(nodes_with_stalled_ranks);
+        let unreachable_nodes = status.unheard.iter().flat_map(|unheard| &unheard.nodes);
+        self.add_nodes(unreachable_nodes);
         self.add_nodes(status.preparing.iter().map(|step| &step.node));
         self.add_nodes(status.stuck.iter().map(|processes| &processes.node));
         self.add_nodes(status.late.iter().map(|export| &export.node));

@@ -187,7 +187,9 @@ fn usage_card(frame: &JobFrame, history: &PricedAttempts, usage: &Usage) -> Mark
     let has_gpus = frame.job.gpu_parts > 0;
     let label = if has_gpus { "GPU-hours" } else { "CPU-hours" };
     let search = frame.details.search.as_ref().filter(|_| has_gpus && frame.is_whole_array());
-    if search.is_none() && history.is_partial && history.attempts.is_empty() {
+    // Each task has its own attempts, so none are read for an array of over `ATTEMPTS_MAX` tasks.
+    let is_array_too_large = history.is_partial && history.attempts.is_empty();
+    if search.is_none() && is_array_too_large {
         return stat_card(label, UNKNOWN, format!("not added up above {ATTEMPTS_MAX} tasks"));
     }
     if usage.has_unknown_cpus && !has_gpus {

@@ -68,11 +68,12 @@ pub(super) async fn render(
     let prose = prose_with_dialogs(job, explanation, permissions);
     let now = response.now.unwrap_or_default();
     let explained = Explained { frame, explanation, now, prose, permissions };
-    let files_note =
+    // Which version of its code a waiting job will run, or how to edit a running job's code.
+    let code_note =
         spec.and_then(|spec| yard_sdk::hints::file_version_note(spec, explanation, job));
     let task_body = html! {
         @for section in &sections { (render_section(&explained, section, workspace.as_ref())) }
-        @if let Some(note) = files_note { p.muted { (explained.prose.sentence(&note)) } }
+        @if let Some(note) = code_note { p.muted { (explained.prose.sentence(&note)) } }
         (other_failures(&explained))
     };
     let body = if frame.is_whole_array() {

@@ -19,7 +19,7 @@ const HOUR_MS: f64 = 3_600_000.0;
 /// the array has more tasks than this.
 pub(super) const ATTEMPTS_MAX: u32 = 1_000;
 /// The maximum number of nodes whose price is read. Further nodes are assumed to cost as much as
-/// the first.
+/// the node whose name sorts first.
 const PRICED_NODES_MAX: usize = 8;
 
 /// The attempts of the job or the task that a page shows.
@@ -39,17 +39,19 @@ struct VmPrice {
     resources: v1::ShapeResources,
 }
 
-/// The sums over an [`PricedAttempts`].
+/// The sums over a [`PricedAttempts`].
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Usage {
-    /// The cluster time at which the first attempt got its resources.
+    /// The cluster time at which the first attempt got its resources. On the page of one task, it
+    /// is the time at which that attempt started, if it has.
     pub(super) first_granted_at_ms: Option<u64>,
     /// The time for which the attempts held resources.
     pub(super) held_ms: u64,
     pub(super) gpu_hours: f64,
     pub(super) cpu_hours: f64,
-    /// Whether the sums omit an assignment whose CPUs are unknown: the job requested no explicit
-    /// amount, and the node has been removed.
+    /// Whether the sums omit an assignment that has no GPUs, and whose CPUs are unknown. They are
+    /// unknown if the job requested no explicit amount, and the node has been removed. For an
+    /// assignment with GPUs, unknown CPUs count as 0 and do not set this flag.
     pub(super) has_unknown_cpus: bool,
     /// In millionths of the currency; `None` if no node has a known price.
     pub(super) cost_micros: Option<f64>,

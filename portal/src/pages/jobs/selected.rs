@@ -25,7 +25,7 @@ const JOBS_MAX: usize = 1_000;
 const CONCURRENT_CALLS_MAX: usize = 16;
 /// No further job is tried after this time, so that the results arrive before the request's
 /// timeout.
-const START_TIMEOUT: Duration = Duration::from_secs(30);
+const NEW_CALLS_CUTOFF: Duration = Duration::from_secs(30);
 /// The most failures that get a message of their own. The same limit applies to warnings.
 const MESSAGES_MAX: usize = 20;
 /// Passed to `WebError::invalid` if there is no fix to suggest.
@@ -62,7 +62,7 @@ pub(in crate::pages) async fn change_selected_jobs(
     body: Bytes,
 ) -> Result<Response> {
     let SelectionForm { operation, jobs, reason } = parse_form(&body)?;
-    let deadline = Instant::now() + START_TIMEOUT;
+    let deadline = Instant::now() + NEW_CALLS_CUTOFF;
     let change = async |job_id| {
         let result = if Instant::now() < deadline {
             operation.apply(&caller, job_id, reason.clone()).await

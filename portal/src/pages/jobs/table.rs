@@ -147,13 +147,14 @@ async fn render(
 }
 
 fn state_cell(job: &v1::Job) -> Markup {
-    // For a queued job, the Status column already shows that it is held.
+    // A job is *held* if a user or an operator has put it on hold. For a queued job, the Status
+    // column already shows that.
     let needs_held_badge =
         job.held.is_some() && job.ended.is_none() && job.state() != JobState::Queued;
     html! {
         (badge(&text::job_state(job.state)))
         @if needs_held_badge { " " (badge("Held")) }
-        @if job.hang.is_some() && view::job::is_stalled(job) { " " (badge("Hung")) }
+        @if job.hang.is_some() && job.state() == JobState::Running { " " (badge("Hung")) }
     }
 }
 

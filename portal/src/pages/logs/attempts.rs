@@ -26,8 +26,8 @@ impl AttemptSummary {
         AttemptSummary { number, rank_count: 1, first_ranks: vec![0], cause, ..Default::default() }
     }
 
-    /// Whether `number` selects this attempt. The number 0 selects every attempt, so it finds the
-    /// latest one in a list that is sorted newest first.
+    /// Whether `number` selects this attempt. The number 0 matches any attempt. In a list that is
+    /// sorted newest first, its first match is therefore the latest attempt.
     pub(super) fn is_selected_by(&self, number: u32) -> bool {
         number == 0 || number == self.number
     }

@@ -11,8 +11,8 @@ use std::collections::BTreeSet;
 use yard_present::text;
 use yard_proto::v1;
 
-/// A list has at most this many failed entries, plus at most this many around the selected one.
-const OPTIONS_MAX: u32 = 100;
+/// A list has up to two sections: the failed entries, and the entries around the selected one.
+const OPTIONS_PER_SECTION_MAX: u32 = 100;
 const STREAM_OPTIONS: [(&str, &str); 4] = [
     ("", "stdout and stderr"),
     ("stdout", "stdout"),
@@ -47,7 +47,7 @@ pub(super) async fn fetch_task_choices(
         return Vec::new();
     }
     let fetch = |tasks, states| async move {
-        let page = Some(v1::Page { size: OPTIONS_MAX, ..Default::default() });
+        let page = Some(v1::Page { size: OPTIONS_PER_SECTION_MAX, ..Default::default() });
         let request = v1::ListTasksRequest { job_id: job.id, page, tasks, states };
         // If the task does not exist, reading its log reports that.
         viewer.client.tasks(request).await.unwrap_or_default().runs
@@ -98,7 +98,7 @@ impl Filters<'_> {
             Choice::new(attempt.number, attempt.failure().is_some(), &cause)
         };
         let choices: Vec<_> = if self.attempts.is_empty() {
-            let numbers = (1..=self.job.attempt).rev().take(OPTIONS_MAX as usize);
+            let numbers = (1..=self.job.attempt).rev().take(OPTIONS_PER_SECTION_MAX as usize);
             numbers.map(|number| Choice::new(number, /* has_failed */ false, "")).collect()
         } else {
             self.attempts.iter().map(choice).collect()
@@ -180,24 +180,32 @@ fn number_field(label: &str, name: &str, count: u32) -> Markup {
 
 /// The first entry of a list that is centered on `selected`, or 0 if all entries fit.
 fn first_listed(selected: u32, count: u32) -> u32 {
-    if count <= OPTIONS_MAX { 0 } else { selected.saturating_sub(OPTIONS_MAX / 2) }
+    if count <= OPTIONS_PER_SECTION_MAX {
+        0
+    } else {
+        selected.saturating_sub(OPTIONS_PER_SECTION_MAX / 2)
+    }
 }
 
+/// The entries for the tasks in `ranges`. Each `TaskRun` is a range of tasks in the same state.
 fn task_choices(ranges: &[v1::TaskRun]) -> impl Iterator<Item = Choice> {
     let choices = ranges.iter().flat_map(|range| {
         let v1::TaskRange { first, len } = range.tasks.unwrap_or_default();
-        let has_failed = matches!(range.state(), v1::TaskState::Failed | v1::TaskState::Backoff);
-        let cause = range.cause.as_ref().filter(|_| has_failed);
+        let is_failed_or_awaits_retry =
+            matches!(range.state(), v1::TaskState::Failed | v1::TaskState::Backoff);
+        let cause = range.cause.as_ref().filter(|_| is_failed_or_awaits_retry);
         let detail = cause.map_or_else(|| text::task_state(range.state), text::cause);
-        (first..first.saturating_add(len)).map(move |task| Choice::new(task, has_failed, &detail))
+        (first..first.saturating_add(len))
+            .map(move |task| Choice::new(task, is_failed_or_awaits_retry, &detail))
     });
-    choices.take(OPTIONS_MAX as usize)
+    choices.take(OPTIONS_PER_SECTION_MAX as usize)
 }
 
 fn rank_choices(rank_count: u32, failed_ranks: &[u32], selected: u32) -> Vec<Choice> {
     let choice = |rank: u32| Choice::new(rank, failed_ranks.contains(&rank), "");
-    let failed = failed_ranks.iter().copied().take(OPTIONS_MAX as usize);
-    let nearby = (first_listed(selected, rank_count)..rank_count).take(OPTIONS_MAX as usize);
+    let failed = failed_ranks.iter().copied().take(OPTIONS_PER_SECTION_MAX as usize);
+    let nearby =
+        (first_listed(selected, rank_count)..rank_count).take(OPTIONS_PER_SECTION_MAX as usize);
     without_duplicates(failed.chain(nearby).map(choice))
 }
 

@@ -20,7 +20,7 @@ use yard_proto::v1;
 
 const CONCURRENT_LOGS_MAX: usize = 8;
 /// After this time, a page does not start to search another log.
-const START_TIMEOUT: Duration = Duration::from_secs(5);
+const PAGE_TIME_BUDGET: Duration = Duration::from_secs(5);
 /// With this many matches and problems, a page does not start to search another log.
 const PAGE_LINES_MAX: usize = 500;
 /// The most matches per log if a search covers several logs, so that no log fills the page alone.
@@ -75,8 +75,9 @@ async fn search<'a>(
     matcher: &AhoCorasick,
 ) -> Result<Results<'a>> {
     let reader = LogReader::new(viewer);
-    let start_deadline = Instant::now() + START_TIMEOUT;
-    let starts = if let Extent::From(starts) = query.extent()? { starts } else { Vec::new() };
+    let start_deadline = Instant::now() + PAGE_TIME_BUDGET;
+    let resume_positions =
+        if let Extent::From(positions) = query.extent()? { positions } else { Vec::new() };
     let mut results = Results { next_log: list.next().await?, ..Results::default() };
     let mut running = FuturesOrdered::new();
     let mut is_first = true;
@@ -94,7 +95,7 @@ async fn search<'a>(
                 ranks: vec![log.rank()],
                 ..logs::stream_request(log.address.job_id, log.address.stream)?
             };
-            let searching = reader.search(request, &starts, matcher, matches_max);
+            let searching = reader.search(request, &resume_positions, matcher, matches_max);
             running.push_back(async move { (log, searching.await) });
         } else if let Some((log, searched)) = running.next().await {
             results.add(log, searched);

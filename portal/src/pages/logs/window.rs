@@ -84,7 +84,7 @@ impl WindowView<'_> {
     fn render_bar(&self) -> Markup {
         let WindowView { query, log, read_log, window, .. } = self;
         let is_tail = matches!(self.extent, Extent::Tail);
-        let has_earlier_lines = !window.starts.is_empty();
+        let has_earlier_lines = window.has_earlier_lines();
         let line_count = window.lines.iter().filter(|line| !line.is_gap).count();
         let end_bytes = Position::total_bytes(&window.ends);
         let highlight = ("find", query.highlighted_text.as_str());
@@ -103,6 +103,7 @@ impl WindowView<'_> {
                 @if has_earlier_lines {
                     a.button href=(read_log.url(&[("from", "0"), highlight])) { "First lines" }
                 }
+                // `starts` lists only the streams that have earlier lines.
                 @for start in window.starts.iter().filter(|_| read_log.ranks != Ranks::All) {
                     @let offset = start.offset.to_string();
                     a.button href=(log.only(start.source).url(&[("before", &offset), highlight])) {
@@ -157,7 +158,7 @@ impl WindowView<'_> {
     }
 
     fn empty_text(&self) -> &'static str {
-        let is_whole_log = matches!(self.extent, Extent::Tail) && self.window.starts.is_empty();
+        let is_whole_log = matches!(self.extent, Extent::Tail) && !self.window.has_earlier_lines();
         match self.read_log.stream {
             _ if !is_whole_log => "This part of the log has no text.",
             "stdout" => "Nothing has been written to stdout.",

@@ -76,7 +76,8 @@ fn drain_buttons(node: &v1::Node) -> Markup {
 
 /// The page's warnings: the node's drain and notice, and its problems other than health conditions.
 fn warnings(details: &v1::GetNodeResponse, node: &v1::Node) -> Vec<String> {
-    let mut warnings = [&details.warnings[..], &details.leaving].concat();
+    let drain_and_notice_texts = &details.leaving[..];
+    let mut warnings = [&details.warnings[..], drain_and_notice_texts].concat();
     warnings.extend(view::node::describe_shortage(node).map(|text| format!("the node {text}")));
     let unsaved_data = details.machine.as_ref().and_then(view::vm::unsaved_data_problem);
     warnings.extend(unsaved_data.map(|(problem, fix)| format!("{problem}; {fix}")));
@@ -163,6 +164,7 @@ fn gpu_table(node: &v1::Node, node_facts: Option<&v1::NodeFacts>, jobs: &[v1::Jo
             }
         }
     };
+    // A leading `>` right-aligns a title.
     html! { div.compact { (html::table("GPUs", &["GPU", "Job", ">Load", "Health"], rows)) } }
 }
 

@@ -80,6 +80,7 @@ fn gpu_tables(node: &v1::Node, facts: &v1::NodeFacts) -> Markup {
             }
         }
     };
+    // A leading `>` right-aligns a title.
     let titles = [
         "GPU",
         "Model",

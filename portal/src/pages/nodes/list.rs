@@ -141,7 +141,7 @@ fn status_links(url: &str, nodes: &[v1::Node], chosen_status: Option<Status>) ->
 fn row(node: &v1::Node, jobs: &HashMap<u64, JobSummary>) -> Markup {
     let used = used(node);
     let capacity = node.amounts.unwrap_or_default();
-    let gpu_parts = node.gpus.len() as u64 * u64::from(yard_common::gpu::WHOLE_GPU_PARTS);
+    let total_gpu_parts = node.gpus.len() as u64 * u64::from(yard_common::gpu::WHOLE_GPU_PARTS);
     let reasons = condition_reasons(node);
     let other_job_count = node.job_ids.len().saturating_sub(JOBS_PER_NODE_MAX);
     html! {
@@ -153,7 +153,9 @@ fn row(node: &v1::Node, jobs: &HashMap<u64, JobSummary>) -> Markup {
             }
             td { (admin::pool_link(&node.pool)) }
             @if node.gpus.is_empty() { td { (text::NONE) } } @else {
-                (allocation_cell(used_gpu_parts(node), gpu_parts, text::gpus, gpu_model(node)))
+                (allocation_cell(
+                    used_gpu_parts(node), total_gpu_parts, text::gpus, gpu_model(node),
+                ))
             }
             (allocation_cell(used.cpu_milli, capacity.cpu_milli, text::cpus, ""))
             (allocation_cell(used.memory_bytes, capacity.memory_bytes, text::bytes, ""))
@@ -192,6 +194,7 @@ fn used(node: &v1::Node) -> v1::ResourceAmounts {
     node.used.unwrap_or_default()
 }
 
+/// The node's allocated GPUs, in *parts*: ten-thousandths of a GPU.
 fn used_gpu_parts(node: &v1::Node) -> u64 {
     node.gpus.iter().map(|gpu| u64::from(gpu.parts_used)).sum()
 }

@@ -44,8 +44,9 @@ pub(super) fn render(
 }
 
 fn is_image(entry: &v1::FileEntry) -> bool {
-    let has_content = entry.kind() == FileKind::File && entry.size_bytes > 0 && !entry.not_utf8;
-    has_content && image::has_image_name(&entry.name)
+    let has_content = entry.kind() == FileKind::File && entry.size_bytes > 0;
+    let has_utf8_name = !entry.not_utf8;
+    has_content && has_utf8_name && image::has_image_name(&entry.name)
 }
 
 fn thumbnail(entry: &v1::FileEntry, urls: &OutputUrls) -> Markup {

@@ -35,11 +35,11 @@ pub(super) async fn render(
         None => render_preview(&preview::build(Format::of(name), &bytes, size_bytes)),
     };
     let is_raster_image = image_type.is_some_and(|media_type| media_type != SVG_TYPE);
-    let has_text_form = image_type == Some(SVG_TYPE) || Format::of(name) != Format::Text;
+    let has_formatted_view = image_type == Some(SVG_TYPE) || Format::of(name) != Format::Text;
     let buttons = html! {
         @if as_text {
             a.button href=(urls.preview) { "Show formatted" }
-        } @else if has_text_form {
+        } @else if has_formatted_view {
             a.button href=(with_query(&urls.preview, &[("text", "true")])) { "Show as text" }
         }
         @if is_raster_image && size_bytes <= IMAGE_BYTES_MAX {

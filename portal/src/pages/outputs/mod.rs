@@ -77,6 +77,8 @@ pub(super) async fn page(
     let mut frame = JobFrame::load(&viewer, job_id, query.task).await?;
     let mut task_note = None;
     if frame.job.is_array && query.task.is_none() {
+        // Choose the task to show, such as the best trial. `reason` is a sentence that explains the
+        // choice to the user.
         let focus = frame.outputs_focus(&viewer).await;
         let first_task_note = focus.task.map(|task| format!("Task {task} is the first task."));
         task_note = focus.reason.or(first_task_note);

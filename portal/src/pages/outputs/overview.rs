@@ -117,7 +117,8 @@ impl Overview<'_> {
         }
     }
 
-    /// Why the cluster stores no files; `None` if another card says where they are.
+    /// Why the cluster stores no files. Returns `None` if another card says where they are, or if
+    /// the job's spec cannot be parsed.
     fn no_outputs_message(&self) -> Option<String> {
         let job = &self.frame.job;
         let spec = self.spec.as_ref().filter(|spec| spec.batch.is_none())?;

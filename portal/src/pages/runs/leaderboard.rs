@@ -63,7 +63,8 @@ pub(super) fn table(
         th { span.unseen { "Actions" } }
     };
     let best_run = ranking.best();
-    let summary_tab = "";
+    // The Summary tab adds nothing to the URL of the job.
+    let summary_tab_path = "";
     let rows = html! {
         @for run in shown_runs {
             @let is_best = best_run.is_some() && run.place == Some(1);
@@ -73,7 +74,7 @@ pub(super) fn table(
                 @else if has_metrics {
                     td.muted { (run.place.map_or(text::NONE.into(), ordinal)) }
                 }
-                td { a href=(job_url(run.job_id, summary_tab, run.task)) { (run.label) } }
+                td { a href=(job_url(run.job_id, summary_tab_path, run.task)) { (run.label) } }
                 td { (html::badge(&run.state)) }
                 @for name in &metrics {
                     @let value = run.metric_values.get(*name).copied();

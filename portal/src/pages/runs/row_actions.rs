@@ -11,7 +11,7 @@ pub(super) fn may_cancel(viewer: &AuthenticatedUser, job: &v1::Job) -> bool {
     job.ended.is_none() && may_control(viewer, job)
 }
 
-/// Links to the logs and the outputs of a run that has started.
+/// Links to the logs and the outputs of a job, or of one of its tasks, that has started.
 pub(super) fn log_and_output_links(job_id: u64, task: Option<u32>) -> Markup {
     html! {
         a href=(job_url(job_id, "/logs", task)) { "Log" }

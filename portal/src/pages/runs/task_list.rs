@@ -52,7 +52,8 @@ pub(super) async fn read_page(
         return read_trial_page(viewer, &frame.job, search, query).await;
     }
     let counts = counts_in_list_order(&frame.job);
-    let start = Position::parse(&query.after)?;
+    let page_key = &query.after;
+    let start = Position::parse(page_key)?;
     let mut tasks = Vec::new();
     for (state_position, (state, count)) in counts.into_iter().enumerate() {
         let is_listed = count > 0 && matches_filter(&state_name(state), query);
@@ -126,7 +127,8 @@ async fn read_trial_page(
 }
 
 impl Position {
-    /// Parses the key of a page. An empty key is the start of the list.
+    /// Parses the key of a page into the position of that page's first task. An empty key is the
+    /// start of the list.
     fn parse(key: &str) -> Result<Position> {
         // Earlier versions had a plain number as the key. Such a key now selects the first page.
         let Some((name, index)) = key.split_once('-') else { return Ok(Position::default()) };

@@ -15,7 +15,7 @@ use yard_present::{text, view};
 use yard_proto::v1::TaskState;
 
 const PARAMETER_COLUMNS_MAX: usize = 8;
-/// The number of failed tasks that are shown above a leaderboard.
+/// The maximum number of tasks that [`first_failures`] shows.
 const FIRST_FAILURES_MAX: usize = 5;
 
 /// The card with one page of the tasks.

@@ -210,6 +210,7 @@ async fn render_suggestions(user: &AuthenticatedUser) -> Markup {
 fn render_yaml_tab(text: &str, problems: &[Problem]) -> Markup {
     html! {
         div.card.yaml-tab {
+            // This class makes `completion.js` add auto-completion to the text area.
             div.completing {
                 label for="spec" { span { "Job file" } }
                 // HTML parsers drop one leading newline in a `textarea`. Add one, so that a leading
@@ -247,6 +248,7 @@ impl FormTab<'_> {
             }
             details.card open[self.has_value_or_problem(OTHER_FIELDS)] {
                 summary { "Other fields" }
+                // This class makes `completion.js` add auto-completion to the text area.
                 div.completing {
                     @let label = "Any other job fields, as YAML";
                     @let placeholder = "";

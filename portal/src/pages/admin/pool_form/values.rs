@@ -24,7 +24,8 @@ pub(super) fn of_pool(pool: &v1::Pool) -> Values {
         // Browsers remove the line breaks from the value of an input.
         ("description", general.description.replace(['\r', '\n'], " ")),
         ("image", general.image.unwrap_or_default()),
-        // The default choices of two drop-down lists.
+        // The default choices of two drop-down lists. `running` is what happens to the running jobs
+        // on VMs above the maximum.
         ("capacity", "dedicated".into()),
         ("running", "requeue".into()),
     ];
