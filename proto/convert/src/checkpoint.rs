@@ -67,7 +67,7 @@ pub(super) fn with_checkpoint_and_tracker(
     // Tasks that report checkpoints are never chained, so the chain's first task is its only one.
     let last_checkpoint =
         allocation.chain.tasks().next().and_then(|(task, _)| job.checkpoint_of(task));
-    let last_recorded_at =
+    let checkpointed_or_submitted_at =
         last_checkpoint.map_or(job.submitted_at, |checkpoint| checkpoint.committed_at);
     // The first incarnation has the number 1. Each later incarnation is numbered with the Unix time
     // of its restore, in seconds.
@@ -75,8 +75,8 @@ pub(super) fn with_checkpoint_and_tracker(
     let was_cluster_restored = restored_at_s > 1;
     // After a restore, the state may lack the latest checkpoint, until the task reports another
     // one.
-    settings.is_after_restore =
-        was_cluster_restored && last_recorded_at.wall_ms / 1_000 <= restored_at_s;
+    let has_no_report_since_restore = checkpointed_or_submitted_at.wall_ms / 1_000 <= restored_at_s;
+    settings.is_after_restore = was_cluster_restored && has_no_report_since_restore;
     if let Some(checkpoint) = last_checkpoint {
         settings.last_checkpoint = Some((checkpoint.uri.clone(), checkpoint.step));
         settings.previous_checkpoint = checkpoint.fallback.clone();

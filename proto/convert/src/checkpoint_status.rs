@@ -148,11 +148,12 @@ fn warnings(
 /// `None` if it skipped no step, or once the checkpoint that it did resume from has been dropped.
 fn skipped_step(record: &TaskCheckpoints) -> Option<(u64, v1::CheckpointFallback)> {
     let attempt = record.attempt.as_ref()?;
-    let step = match attempt.resume_number {
+    let resumed_step = match attempt.resume_number {
         Some(number) => record.checkpoint(number)?.step(),
         None => None,
     };
-    Some((attempt.unavailable_step?, v1::CheckpointFallback { attempt: attempt.number.0, step }))
+    let fallback = v1::CheckpointFallback { attempt: attempt.number.0, step: resumed_step };
+    Some((attempt.unavailable_step?, fallback))
 }
 
 fn recorded_warning(warning: &CheckpointWarning) -> v1::CheckpointWarning {

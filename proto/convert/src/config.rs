@@ -194,7 +194,8 @@ impl ToProto for PoolConfig {
             description: self.description.clone(),
             lease_ms: self.lease_ms,
             needs: self.required_mounts.clone().map(|paths| v1::PoolNeeds { paths }),
-            // Mounts need workspace names from the state, so `pool_to_proto` fills them in.
+            // `pool_to_proto` fills in the pool's volumes, since their workspace names come from
+            // the state.
             mounts: None,
             fence_ms: self.fence_ms,
             // 0 is the protobuf value for "unspecified".
@@ -227,7 +228,8 @@ impl FromProto<&v1::PoolSettings> for PoolConfig {
             description,
             lease_ms,
             required_mounts,
-            // Mounts need workspace ids from the state, so `pool_config_from_proto` fills them in.
+            // `pool_config_from_proto` fills in the volumes, since their workspace ids come from
+            // the state.
             volumes: None,
             fence_ms,
             isolation,

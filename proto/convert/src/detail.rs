@@ -1,6 +1,7 @@
 //! Builds the *detail* of an assignment: the data that its agent needs in addition to the desired
-//! set, such as the launch spec and the gang's nodes. One detail is one
-//! [`AssignmentDetailsMessage`].
+//! set, such as the launch spec and the gang's nodes. Each detail is encoded as one
+//! [`AssignmentDetailsMessage`]. A message to an agent, such as a [`DesiredSetUpdate`], can contain
+//! many details.
 
 use crate::task::{RankRange, TaskIndices, rank_ranges};
 use crate::wire::{Payload, PayloadError};
@@ -388,8 +389,8 @@ fn gang_node(
 }
 
 /// Lists the tasks of a chain in order. Consecutive tasks that differ only in their index form one
-/// entry. A task has a position within its job, and a user index that users see: see
-/// [`TaskIndices`].
+/// entry. A task has a position within its job, and an array index, which is called its *user
+/// index* here: see [`TaskIndices`].
 fn chain_tasks(job: &Job, spec: Option<&JobSpec>, chain: &Chain) -> Vec<ChainTaskRange> {
     let indices = TaskIndices::for_job(&job.compiled);
     let has_parameter_types = spec.is_some_and(JobSpec::needs_parameter_types);
@@ -423,7 +424,9 @@ fn chain_tasks(job: &Job, spec: Option<&JobSpec>, chain: &Chain) -> Vec<ChainTas
     entries
 }
 
-/// The parameters of a task. Each has a `json_value` only if the spec determines its type.
+/// The parameters of a task. They have a `json_value` only if the agent cannot infer their types
+/// from their text: if `has_parameter_types` is true, or if the task's entry in `array.each` has a
+/// capitalized Boolean, such as `False`.
 fn detail_parameters(
     job: &Job,
     spec: &JobSpec,

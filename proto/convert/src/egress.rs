@@ -6,8 +6,8 @@ use yard_core::launch::Interface;
 use yard_core::state::State;
 use yard_proto::internal::Egress;
 
-/// Returns the network restrictions of `node`'s pool, with every known IP address of the gang's
-/// nodes. Returns `None` if the pool has no restrictions.
+/// Returns the network restrictions of `node`'s pool, or `None` if it has none. All known IP
+/// addresses of the gang's nodes are exempt from the restrictions.
 pub(crate) fn egress_restrictions(state: &State, node: NodeId, gang: &[NodeId]) -> Option<Egress> {
     let egress_policy = state.pools.get(state.nodes.get(node)?.pool)?.settings.networks.clone()?;
     let mut addresses = BTreeSet::new();

@@ -58,7 +58,8 @@ macro_rules! same_variants {
 
 same_variants! {
     // What a cloud has announced for a machine. `Gone`: a power-off or deletion. `Down`: a restart,
-    // migration or long pause. `AtRisk`: a possible reclaim. `Freeze`: a brief pause.
+    // migration or long pause. `AtRisk`: the cloud may take the machine back soon. `Freeze`: a
+    // brief pause.
     NoticeKind = v1::NoticeKind { Gone, Down, AtRisk, Freeze }
     IsolationClass = v1::IsolationClass { Strict, Fenced, Tolerant }
     Role = v1::Role { Viewer, User, Operator, Admin }

@@ -11,23 +11,23 @@ use yard_core::state::State;
 use yard_proto::v1::{self, event::What as EventBody};
 
 /// Converts an event to the bodies of its API messages. An event about tasks gives one body per
-/// contiguous range of *user indices*, the task numbers that users see. In an array with gaps, user
-/// indices differ from the state's task *positions*. An internal event gives no body, and any other
-/// event gives one.
+/// contiguous range of array indices, the task numbers that users see. In an array with gaps, these
+/// differ from the state's task *positions*. An internal event gives no body, and any other event
+/// gives one.
 ///
-/// `state` is the state after the command. Only names and indices are read from it, so a later
-/// state gives the same result for objects that still exist.
+/// `state` is the state after the command. Only names, array indices and the nodes of an allocation
+/// are read from it, so a later state gives the same result for objects that still exist.
 #[must_use]
 pub fn event_to_proto(state: &State, event: &Event) -> Vec<EventBody> {
     let single_task_range = |job: &JobId, task_position: &u32| {
-        user_index_ranges(state, *job, TaskRange::one(*task_position)).pop().map(Into::into)
+        array_index_ranges(state, *job, TaskRange::one(*task_position)).pop().map(Into::into)
     };
     let body = match event {
         Event::ObjectChanged(object) => EventBody::Changed(object_changed(state, *object)),
         Event::JobStateChanged { job, state: job_state } => job_state_changed(*job, *job_state),
         Event::TaskStateChanged { job, tasks, state: task_state, cause } => {
             let to_body = |tasks| task_state_changed(*job, tasks, *task_state, *cause);
-            return user_index_ranges(state, *job, *tasks).into_iter().map(to_body).collect();
+            return array_index_ranges(state, *job, *tasks).into_iter().map(to_body).collect();
         }
         Event::AllocationGranted { allocation: allocation_id, job, tasks, attempt } => {
             let allocation = state.allocations.get(*allocation_id);
@@ -42,7 +42,7 @@ pub fn event_to_proto(state: &State, event: &Event) -> Vec<EventBody> {
                     nodes: nodes.clone().map(|node| crate::node_name(state, node)).collect(),
                 })
             };
-            return user_index_ranges(state, *job, *tasks).into_iter().map(to_body).collect();
+            return array_index_ranges(state, *job, *tasks).into_iter().map(to_body).collect();
         }
         Event::AttemptEnded { job, tasks, attempt, cause, allocation } => {
             let to_body = |tasks: TaskRange| {
@@ -56,7 +56,7 @@ pub fn event_to_proto(state: &State, event: &Event) -> Vec<EventBody> {
                     ..v1::AttemptEnded::default()
                 })
             };
-            return user_index_ranges(state, *job, *tasks).into_iter().map(to_body).collect();
+            return array_index_ranges(state, *job, *tasks).into_iter().map(to_body).collect();
         }
         Event::AllocationReleased(allocation) => {
             EventBody::Freed(v1::Freed { allocation_id: allocation.0 })
@@ -143,8 +143,8 @@ fn node_state_changed(state: &State, node: NodeId, node_state: NodeState) -> Eve
     EventBody::Node(message)
 }
 
-/// Converts task positions to ranges of user indices.
-fn user_index_ranges(state: &State, job: JobId, positions: TaskRange) -> Vec<TaskRange> {
+/// Converts task positions to ranges of array indices.
+fn array_index_ranges(state: &State, job: JobId, positions: TaskRange) -> Vec<TaskRange> {
     let indices =
         state.jobs.get(job).map(|job| TaskIndices::for_job(&job.compiled)).unwrap_or_default();
     indices.to_user_ranges(positions)

@@ -12,9 +12,8 @@ use yard_core::job::{CompiledJob, Group, RequestedAmount};
 use yard_core::state::{Job, State, TaskCounts, TaskPhase, TaskStatus};
 use yard_proto::v1;
 
-/// Converts a job. Its tasks are stored as ranges of consecutive tasks with the same status. The
-/// fields that summarize the tasks (cause, attempt, nodes) consider only the first
-/// `SUMMARY_TASK_RANGES_MAX` ranges.
+/// Converts a job. Its tasks are stored as ranges of consecutive tasks with the same status. All
+/// fields that come from `TaskSummary` consider only the first `SUMMARY_TASK_RANGES_MAX` ranges.
 #[must_use]
 pub fn job_to_proto(state: &State, id: JobId, job: &Job) -> v1::Job {
     let compiled = &job.compiled;
@@ -54,6 +53,7 @@ pub fn job_to_proto(state: &State, id: JobId, job: &Job) -> v1::Job {
         counts: Some(job.tasks.counts().to_proto()),
         running_max: compiled.array.as_ref().and_then(|array| array.running_max),
         attempt: summary.highest_attempt,
+        // `allocations` counts those that the job's tasks hold now.
         allocations: job.allocation_count,
         revision: job.revision,
         submitted: Some(job.submitted_at.to_proto()),

@@ -4,7 +4,7 @@
 //! - Most free functions take the [`State`](yard_core::state::State), to map between ids and names.
 //!   For example, [`pool_id`] and [`node_id`] resolve a name in a request to its id.
 //! - [`wire`] encodes core types as size-limited CBOR payloads of internal messages.
-//! - [`detail`] builds the description of an assignment that its agent receives.
+//! - [`detail`] builds what an agent needs to run an assignment, such as the launch spec.
 //! - [`instance`] defines the payloads of a service instance's stream.
 //! - [`GangLinkEnds`] identifies the two ends of a connection between the shims of a gang.
 //! - `limits` has the limits that this crate enforces.

@@ -78,6 +78,7 @@ pub fn managed_pool_to_proto(state: &State, id: PoolId, now_ms: u64) -> Option<v
         // The number of machines that have yet to be ordered for the pool's initial size.
         initial: pool.initial_machines_remaining,
         waste: Some(pool_waste_to_proto(pool, now_ms)),
+        // The waiting gangs for which the pool has failed to provide machines.
         failed_gangs: state
             .waiting_failed_gangs(id)
             .map(|gang| failed_orders_to_proto(gang, now_ms))

@@ -177,7 +177,7 @@ fn missing_requirement_conditions(state: &State, id: NodeId, node: &Node) -> Vec
         let since_wall_ms =
             result.as_ref().map_or(state.clock.wall_ms, |result| result.since_wall_ms);
         let reason = match result.and_then(|result| result.absent_path) {
-            Some(absent_path) => format!("{absent_path}, and the pool needs it"),
+            Some(path_problem) => format!("{path_problem}, and the pool needs it"),
             None => format!("{} has not been checked yet", check.path),
         };
         new_condition(ConditionKind::NotMounted, since_wall_ms, reason)
@@ -203,10 +203,11 @@ fn missing_requirement_conditions(state: &State, id: NodeId, node: &Node) -> Vec
         // does not record when it went missing; the time 0 means unknown.
         new_condition(ConditionKind::NotMounted, 0, reason)
     });
-    let missing_paths = state.common_paths_missing_on(id).map(|(absent_path, since_wall_ms, _)| {
-        let reason = format!("{absent_path}, and others have it");
-        new_condition(ConditionKind::MissingPath, since_wall_ms, reason)
-    });
+    let missing_paths =
+        state.common_paths_missing_on(id).map(|(path_problem, since_wall_ms, _)| {
+            let reason = format!("{path_problem}, and others have it");
+            new_condition(ConditionKind::MissingPath, since_wall_ms, reason)
+        });
     let mut conditions: Vec<Condition> =
         missing_mounts.chain(missing_capabilities).chain(missing_paths).collect();
     // Every directory on a missing file system gives the same condition. Keep only the oldest.
@@ -329,7 +330,7 @@ fn cordon_to_proto(cordon: &Cordon) -> v1::Cordon {
         reason: cordon.message(),
         since_wall_ms: cordon.since_wall_ms,
         check_at_cluster_ms: cordon.check_at_ms,
-        // The addresses of the machines that use this node's identity.
+        // If the node is cordoned because two hosts use its identity, these are their addresses.
         machines: cordon.duplicate_addresses.iter().flatten().map(ToString::to_string).collect(),
     }
 }

@@ -62,12 +62,13 @@ pub fn guarantee_to_proto(state: &State, workspace: WorkspaceId) -> v1::Guarante
     let models: Vec<v1::ModelGuarantee> =
         guarantee.gpu_parts_by_model.iter().map(model_to_proto).collect();
     let charged_to_models: u64 = models.iter().map(|model| model.charged_gpu_parts).sum();
-    let charged = usage.toward_guarantee();
+    let total_charge = usage.toward_guarantee();
     v1::Guarantee {
+        // The next two fields cover only the GPUs whose model is not in `models`.
         gpu_parts: guarantee.gpu_parts,
-        charged_gpu_parts: charged.gpu_parts.saturating_sub(charged_to_models),
+        charged_gpu_parts: total_charge.gpu_parts.saturating_sub(charged_to_models),
         cpu_milli: guarantee.cpu_milli,
-        charged_cpu_milli: charged.cpu_milli,
+        charged_cpu_milli: total_charge.cpu_milli,
         models,
     }
 }
@@ -112,6 +113,8 @@ fn access_list_to_proto<Id: Copy + Display>(
     name_of: impl Fn(Id) -> Option<String>,
 ) -> v1::AccessList {
     let entry_of = |id: &Id| name_of(*id).unwrap_or_else(|| format!("{REMOVED_PREFIX}{id}"));
+    // The list is still complete here. The coordinator later removes the names that the client may
+    // not see, and counts them in `hidden`.
     v1::AccessList { names: ids.iter().map(entry_of).collect(), hidden: 0 }
 }
 

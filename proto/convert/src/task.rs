@@ -106,7 +106,7 @@ pub fn task_parameters(job: &Job, spec: &JobSpec, user_index: TaskIndex) -> Vec<
 }
 
 /// Lists the runs within `positions` whose status `include_status` accepts. Each run yields one row
-/// per range of user indices, and no further run is added once there are `runs_max` rows. Also
+/// per range of user indices, and no further run is added once there are `rows_max` rows. Also
 /// returns the position at which the next page starts, or `None` if this is the last page.
 #[must_use]
 pub fn task_runs(
@@ -114,7 +114,7 @@ pub fn task_runs(
     job: &Job,
     positions: TaskRange,
     include_status: impl Fn(&TaskStatus) -> bool,
-    runs_max: usize,
+    rows_max: usize,
 ) -> (Vec<v1::TaskRun>, Option<TaskIndex>) {
     let indices = TaskIndices::for_job(&job.compiled);
     let spec = job.compiled.array.as_ref().and_then(|_| JobSpec::from_json(&job.spec).ok());
@@ -123,7 +123,7 @@ pub fn task_runs(
         if !include_status(status) {
             continue;
         }
-        if rows.len() >= runs_max {
+        if rows.len() >= rows_max {
             return (rows, Some(run.first));
         }
         for user_range in indices.to_user_ranges(run) {

@@ -260,8 +260,8 @@ impl ForwardedCommandReply {
     }
 }
 
-/// A *sweep* over all leases: the leader's periodic request to a coordinator to report the
-/// heartbeat age of every node, and to promise not to renew the listed leases.
+/// A *sweep*: the leader's periodic request to a coordinator for the heartbeat age of every node.
+/// It may also ask the coordinator to promise not to renew certain leases.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct LeaseSweep {
     /// The requesting leader. A coordinator that has voted for a later leader ignores the request.

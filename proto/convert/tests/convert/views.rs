@@ -2,9 +2,8 @@
 //! submission to its exit.
 //!
 //! - A *detail* is the message that describes an assignment to its agent.
-//! - A task's *user index* is the one in the job file, where an array may have gaps. In such an
-//!   array, the task also has a *position*, which counts from 0 without gaps. In any other array,
-//!   the position equals the user index.
+//! - A task's *user index* is its array index, as written in the job file. Its *position* counts
+//!   from 0 without gaps, so the two differ only if the array's indices have gaps.
 //! - If only one task of an array fits at a time, the scheduler places half of the queued tasks as
 //!   one chain.
 
@@ -420,7 +419,8 @@ fn the_detail_of_a_parameter_sweep_has_the_parameters_of_each_task() {
     let expected = [(0, "LR=0.1 SEED=0"), (1, "LR=0.1 SEED=1")];
     let expected: Vec<_> =
         expected.iter().map(|(index, text)| (*index, (*text).to_string())).collect();
-    assert_eq!(task_parameters, expected, "the chain has half of the tasks");
+    // Only two tasks are sent, since the chain has half of the tasks.
+    assert_eq!(task_parameters, expected);
     assert_eq!(cluster.job_message(id).task_count, 4);
 }
 
@@ -445,7 +445,8 @@ fn an_array_task_gets_the_row_of_its_user_index() {
         let spec = yard_common::spec::JobSpec::from_json(&detail.job_file_json).unwrap();
         assert_eq!(spec.task_count(), Some(2));
     }
-    assert_eq!(sent_tasks, [(0, 1, "b".to_string())], "the chain has half of the tasks");
+    // Only one task is sent, since the chain has half of the tasks.
+    assert_eq!(sent_tasks, [(0, 1, "b".to_string())], "user index 1 gets row `b`");
     assert_eq!(cluster.job_message(id).task_count, 2);
     let spec = yard_common::spec::JobSpec::from_yaml(yaml).unwrap();
     assert_eq!(yard_convert::task_parameters(&cluster.state.jobs[id], &spec, 3)[0].value, "d");
