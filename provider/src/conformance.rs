@@ -66,7 +66,7 @@ pub struct Options {
 /// # Errors
 /// If the configuration has no TOML table for the pool; the message names the fix.
 pub fn validate_pool_name(config: &Config, pool: &str) -> Result<(), String> {
-    // A driver without a list passes pool names to an external program, so any name may be valid.
+    // `None` means that the driver passes pool names to an external program, so any may be valid.
     let Some(pool_names) = config.driver_settings.configured_pool_names() else { return Ok(()) };
     if pool == DEFAULT_POOL || pool_names.contains(&pool) {
         return Ok(());

@@ -242,8 +242,8 @@ async fn run_cleanup(
 ) -> Result<LockedVm, ProviderError> {
     vm.run_blocking(move |vm| {
         let config_path = vm.directory().join(AGENT_CONFIG_FILE);
-        // Without the configuration file, either no agent was ever started or the cleanup has
-        // already run.
+        // Without the configuration file, there is nothing to clean up: either no agent was ever
+        // started, or an earlier deletion of the machine has already removed the agent.
         if config_path.exists() { cleanup(&config_path).map_err(transient_error) } else { Ok(()) }
     })
     .await

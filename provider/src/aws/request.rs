@@ -37,8 +37,8 @@ impl Form {
 
 /// Builds the parameters of the `RunInstances` call that creates `vm`.
 ///
-/// `settings` name the capacity reservation to use, if any. `reservation_details` is EC2's
-/// description of it: `None` for a group of reservations, or if the provider cannot read it.
+/// If the VM uses a capacity reservation, `reservation_details` is EC2's description of that
+/// reservation. It is `None` for a group of reservations, or if the provider cannot read it.
 pub(super) fn run_instances_form(
     vm: &NewVm,
     settings: &VmSettings,

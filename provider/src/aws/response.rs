@@ -195,8 +195,9 @@ impl Instance {
     pub(super) fn state(&self) -> VmState {
         let StateReason { code, message } = &self.state_reason;
         let was_reclaimed = code.starts_with("Server.SpotInstance");
-        // These reasons mean that the instance was launched successfully. Any other means that the
-        // launch failed.
+        // The launch succeeded if the instance has no state reason, was reclaimed, or was shut down
+        // (as with `Client.InstanceInitiatedShutdown` or `Server.ScheduledStop`). Any other reason
+        // means that the launch failed.
         let was_launched = was_reclaimed
             || code.is_empty()
             || code.contains("Initiated")

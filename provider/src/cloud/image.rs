@@ -55,14 +55,16 @@ pub(crate) struct Images {
 }
 
 impl Images {
-    /// Overrides these settings with the keys that are set in `section`.
+    /// Overrides these settings with the keys that are set in `section`. The provider's section of
+    /// the configuration is applied first, and then a pool's section.
     pub(crate) fn override_from(&mut self, section: &mut Section<'_>) {
         section.describe_next_key(
             "Image with cloud-init and a GPU driver, for pools without --vm-image",
         );
         if let Some(image) = section.optional::<String>("image", "the cloud's name for an image") {
             self.default = (!image.is_empty()).then(|| image.trim().into());
-            // A pool's own `image` takes precedence over the provider's `images`.
+            // `image` in a pool's section overrides the `images` of the provider's section. The
+            // `images` of the same section are added below, and override `image`.
             self.entries.clear();
         }
         section.describe_next_key("Images by shape, GPU model or architecture; override `image`");
@@ -117,9 +119,11 @@ pub(crate) fn check_image(
     };
     let architecture = hardware.architecture;
     if Architecture::parse(image_architecture).is_some_and(|found| found != architecture) {
-        let name = architecture.image_name();
-        let problem = format!("{shape} needs a Linux image for {name}, which {image_name} is not");
-        return report.add_failure("image", format!("{problem}; {}", fix(name)));
+        let architecture_name = architecture.image_name();
+        let problem = format!(
+            "{shape} needs a Linux image for {architecture_name}, which {image_name} is not"
+        );
+        return report.add_failure("image", format!("{problem}; {}", fix(architecture_name)));
     }
     if let Some(model) = hardware.gpu_model.as_deref() {
         if AMD_MODELS.contains(&model) {

@@ -81,7 +81,8 @@ impl RestClient {
         }
     }
 
-    /// Sends a request, and returns its JSON response or the classified error.
+    /// Sends a request, and returns its JSON response or the classified error. A `PUT` only creates
+    /// a resource, and never updates an existing one.
     pub(crate) async fn call(
         &self,
         operation: &'static str,

@@ -172,7 +172,9 @@ fn pack_scripts(scripts: impl Iterator<Item = Script>) -> String {
     data_encoding::BASE64.encode(&compressed.expect("writing to a vector cannot fail"))
 }
 
-/// One line of ASCII JSON, so that no character in it has a meaning for YAML or the shell.
+/// Encodes `value` as one line of JSON in printable ASCII, which cannot end a quoted here-document
+/// or a YAML block. Outside of those it is not safe: `$`, `#`, quotes and backticks are not escaped
+/// for the shell or YAML.
 fn to_ascii_json(value: &serde_json::Value) -> Zeroizing<String> {
     let mut ascii_json = Zeroizing::new(String::new());
     for code_unit in Zeroizing::new(value.to_string()).encode_utf16() {

@@ -133,8 +133,9 @@ fn only_blank_ephemeral_disks_are_formatted_as_root() {
 }
 
 #[test]
-fn a_disk_is_left_alone_if_it_is_small_or_the_operator_or_the_image_claims_it_as_root() {
-    let enable_image_unit = "mkdir etc/systemd/system/multi-user.target.wants
+fn a_small_disk_or_one_that_the_operator_or_vm_image_claims_is_left_alone_when_run_as_root() {
+    // Some VM images have a systemd unit, such as `dlami-nvme`, that sets up the local disks.
+    let enable_vm_image_unit = "mkdir etc/systemd/system/multi-user.target.wants
                              touch etc/systemd/system/multi-user.target.wants/dlami-nvme.service";
     let make_hard_disk =
         "mkdir sys/block/nvme1n1/queue; echo 1 >sys/block/nvme1n1/queue/rotational";
@@ -143,7 +144,7 @@ fn a_disk_is_left_alone_if_it_is_small_or_the_operator_or_the_image_claims_it_as
         (LocalDiskPolicy::Never, "", "", "local_disks is never"),
         (LocalDiskPolicy::Always, "directory = '/data'", "", "already set up"),
         (LocalDiskPolicy::Always, "", "mkdir -p var/lib/yard/agent/cache", "has files"),
-        (LocalDiskPolicy::Always, "", enable_image_unit, "has not mounted them; using the boot"),
+        (LocalDiskPolicy::Always, "", enable_vm_image_unit, "has not mounted them; using the boot"),
         (LocalDiskPolicy::Always, "", make_hard_disk, "this VM has none"),
     ] {
         let mut fixture = Fixture::new(policy, agent_toml);
@@ -155,7 +156,7 @@ fn a_disk_is_left_alone_if_it_is_small_or_the_operator_or_the_image_claims_it_as
 }
 
 #[test]
-fn an_existing_mount_is_reused_but_not_a_directory_that_a_user_owns_as_root() {
+fn an_existing_mount_is_reused_but_not_a_user_owned_directory_when_run_as_root() {
     let mut fixture = Fixture::new(LocalDiskPolicy::Always, "");
     fixture.add_disk("sdb", "Virtual Disk");
     fixture.vm.link("dev/disk/cloud/azure_resource", fixture.vm.path("sdb").to_str().unwrap());

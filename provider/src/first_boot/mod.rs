@@ -73,8 +73,9 @@ pub fn user_data(
     cloud_config.render()
 }
 
-/// The first-boot data of the VM of `yard provider test`. That VM joins no cluster. It prints a
-/// report, which includes whether it can connect to `coordinators` and `outbound_targets`.
+/// The first-boot data for the VM of the conformance test, `yard provider test`. That VM joins no
+/// cluster. It runs `report.py`, which prints a report. The report includes whether the VM can
+/// connect to `coordinators` and `outbound_targets`.
 ///
 /// # Errors
 /// Like [`user_data`].

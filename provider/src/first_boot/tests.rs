@@ -145,15 +145,16 @@ fn vm_rejects_a_wrong_digest_and_joins_only_once() {
     vm.write(instance_data_path, &vm.read(instance_data_path));
     let (code, console) = vm.boot();
     assert_eq!(code, Some(0), "{console}");
-    assert!(console.contains("wrong digest") && console.contains("agent: 2 WARN"), "{console}");
+    let agent_log_line = "agent: 2 WARN";
+    assert!(console.contains("wrong digest") && console.contains(agent_log_line), "{console}");
     // The console must not show the token's secret, the URL's signature, or the `INFO` line of the
     // fake agent log.
     assert!(!["secret", "hidden", "noise"].iter().any(|word| console.contains(word)), "{console}");
+    // `RECORDING_PROGRAM` records a call as its command line, then `<`, then its stdin.
     let start_call = "systemctl start --no-block yard-agent <\n";
     let join_call =
         format!("yard agent join 127.0.0.2:7100 - --name gpu-a --patience 15s <{TOKEN}\n");
-    // The calls of one boot that installs the agent and joins, in the format of
-    // `RECORDING_PROGRAM`.
+    // The calls of one boot that installs the agent and joins.
     let expected_calls = format!("yard --version <\nyard agent install <\n{join_call}{start_call}");
     assert_eq!(vm.read("calls"), expected_calls);
     let config: toml::Table = vm.read("etc/yard/agent.toml").parse().unwrap();

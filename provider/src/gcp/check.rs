@@ -42,6 +42,8 @@ impl GcpDriver {
         let cache = &mut ResourceCache::new();
         let common_vm_settings = &settings.vm_settings.for_pool(&pool_check.name).common;
         settings.vm_settings.check_pool_names(&pool_check.provider_pool_names, report);
+        // Compare the `reservation` setting with `--reserved`. That flag applies to the whole pool,
+        // so one VM is enough.
         common_vm_settings.check_reservation(&sample_vms[0], report);
         let project_path = format!("projects/{}", settings.project);
         match &settings.resource_manager_endpoint {

@@ -54,7 +54,8 @@ pub(super) fn vm_state(instance: &Value) -> VmState {
     }
 }
 
-/// Refines the state of an instance that is not running, using the operation that created it.
+/// Corrects `state` with the status of the operation that creates the instance. Only that operation
+/// shows whether an absent or stopped instance is still being created, or why its creation failed.
 pub(super) fn refine_with_operation(state: VmState, operation: &Value) -> VmState {
     let failure = operation
         .get("error")

@@ -115,10 +115,10 @@ impl VmStore {
     /// Waits for exclusive access to a machine.
     ///
     /// # Errors
-    /// If its name is not a DNS label, or the lock file cannot be created.
+    /// If its name has an invalid length or character, or the lock file cannot be created.
     pub async fn lock(&self, key: &VmKey) -> Result<LockedVm, ProviderError> {
         let name = &*key.name;
-        if !is_dns_label(name) {
+        if !has_valid_length_and_characters(name) {
             return Err(invalid_request_error(format!(
                 "invalid machine name {name:?}: not a DNS label"
             )));
@@ -352,15 +352,14 @@ fn try_lock(path: &Path) -> io::Result<Option<File>> {
     }
 }
 
-/// Checks only the length and the characters. A leading hyphen must stay valid, because the `qemu`
-/// driver uses one in the name of its address lock.
-fn is_dns_label(name: &str) -> bool {
+/// Checks the length and the characters by the rules for a DNS label. However, a leading hyphen
+/// must stay valid, because the `qemu` driver uses one in the name of its address lock.
+fn has_valid_length_and_characters(name: &str) -> bool {
     let is_valid = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
     (1..=63).contains(&name.len()) && name.bytes().all(is_valid)
 }
 
-/// The sorted names of the subdirectories that are DNS labels, as the names of machines and
-/// clusters are.
+/// The sorted names of the subdirectories that are valid as names of machines or clusters.
 fn subdirectories(parent: &Path) -> Result<Vec<String>, ProviderError> {
     let list_error = |error| file_error("list", parent, &error);
     let entries = match fs::read_dir(parent) {
@@ -371,7 +370,9 @@ fn subdirectories(parent: &Path) -> Result<Vec<String>, ProviderError> {
     for entry in entries {
         let entry = entry.map_err(list_error)?;
         let name = entry.file_name().into_string().ok();
-        names.extend(name.filter(|name| is_dns_label(name) && entry.path().is_dir()));
+        names.extend(
+            name.filter(|name| has_valid_length_and_characters(name) && entry.path().is_dir()),
+        );
     }
     names.sort();
     Ok(names)

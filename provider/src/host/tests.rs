@@ -32,7 +32,8 @@ async fn calls_can_be_repeated_by_another_provider_instance() {
     let first_store = VmStore::open(directory.path()).unwrap();
     let second_store = VmStore::open(directory.path()).unwrap();
     let key = vm_key(1, "a");
-    // Equal account names mean that the two instances see the same VMs.
+    // A store's account name takes the place of a cloud account: equal names mean that the two
+    // instances see the same VMs.
     assert_eq!(first_store.account_name(), second_store.account_name());
     let (first_process, second_process) =
         tokio::join!(create_vm(&first_store, &key), create_vm(&second_store, &key));

@@ -41,7 +41,8 @@ pub async fn run(
     let service = Service::open(service::Options { directory, coordinators, token_file })?;
     let driver = driver_settings.create_driver(context);
     let driver = driver.map_err(|error| ServiceError::Refused(error.message.into()))?;
-    // The portal uses this type too: `issuer` and `url` in the field names refer to its values.
+    // A provider reports its driver and account. In the same fields, a portal reports its issuer
+    // and URL.
     let instance = ServiceInstance {
         host: rustix::system::uname().nodename().to_string_lossy().into(),
         version: version.into(),
@@ -63,17 +64,17 @@ pub async fn run(
         delete_errors,
     });
     let reconciler = Reconciler::new(driver_settings.polling_settings());
-    let list_requested = Notify::new();
+    let vm_list_trigger = Notify::new();
     let (work_tx, work_rx) = watch::channel(None);
     tokio::select! {
         result = service.run(hello, &work_tx) => result,
-        result = reconcile(reconciler, executor.clone(), work_rx, &list_requested) => result,
-        () = answer_queries(&service, &executor, &list_requested) => Ok(()),
+        result = reconcile(reconciler, executor.clone(), work_rx, &vm_list_trigger) => result,
+        () = answer_queries(&service, &executor, &vm_list_trigger) => Ok(()),
     }
 }
 
 /// Answers the leader's queries: for the list of VMs, and for `yard pool check`.
-async fn answer_queries(service: &Service, executor: &Arc<CallExecutor>, list_requested: &Notify) {
+async fn answer_queries(service: &Service, executor: &Arc<CallExecutor>, vm_list_trigger: &Notify) {
     let mut queries = service.subscribe_to_queries();
     loop {
         // A lagging receiver misses queries. That needs no handling here: the leader reports an
@@ -83,7 +84,7 @@ async fn answer_queries(service: &Service, executor: &Arc<CallExecutor>, list_re
         if let Ok(VmQuery { cluster }) = VmQuery::from_payload(&query.payload) {
             // Make the reconciler list the VMs too, so that the state's record of unknown VMs does
             // not lag behind this answer.
-            list_requested.notify_one();
+            vm_list_trigger.notify_one();
             tokio::spawn(async move {
                 query.answer(vm_list::list(&executor, cluster).await.encode_to_vec().into());
             });
@@ -117,7 +118,7 @@ async fn reconcile(
     mut reconciler: Reconciler,
     executor: Arc<CallExecutor>,
     mut work_rx: watch::Receiver<Option<ActiveWork>>,
-    list_requested: &Notify,
+    vm_list_trigger: &Notify,
 ) -> Result<(), ServiceError> {
     let started_at = Instant::now();
     let now_ms = || u64::try_from(started_at.elapsed().as_millis()).unwrap_or(u64::MAX);
@@ -166,7 +167,7 @@ async fn reconcile(
                 })?;
                 reconciler.finish_call(id, result, now_ms());
             }
-            () = list_requested.notified() => reconciler.request_list(now_ms()),
+            () = vm_list_trigger.notified() => reconciler.request_list(now_ms()),
             () = sleep_until(wake_at.unwrap_or(started_at)), if wake_at.is_some() => {}
         }
     }
