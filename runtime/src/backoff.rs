@@ -65,9 +65,8 @@ mod tests {
     fn a_thousand_retries_do_not_overflow() {
         let mut backoff = Backoff::new(1, u64::MAX);
         for _ in 0..1_000 {
-            // An overflow would make the step zero. The first delay is exempt from the check,
-            // because a step of 1 ms permits a delay of zero.
-            assert!(backoff.next_delay(u64::MAX) > Duration::ZERO || backoff.retry_count() < 2);
+            // An overflow would make the step zero.
+            assert!(backoff.next_delay(u64::MAX) > Duration::ZERO);
         }
         assert_eq!(backoff.next_delay(u64::MAX).as_millis(), u128::from(u64::MAX));
     }

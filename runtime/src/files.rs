@@ -44,7 +44,8 @@ pub enum FileError {
     /// process.
     #[error("{} belongs to uid {}, but this process runs as uid {}", .0.display(), .1, .2)]
     NotOurs(PathBuf, u32, u32),
-    /// The path has no file name.
+    /// The path has no file name, for example `/` or `..`. A missing directory does not cause this
+    /// error.
     #[error("{} is not a file path", .0.display())]
     NoFolder(PathBuf),
     /// The new content could not be written.

@@ -4,7 +4,8 @@
 //! still compiles. New code uses the present names. `client/sdk/tests/released_names` checks that
 //! no released name disappears.
 //!
-//! The former names of other items are part of a module's path, so they stay in their modules.
+//! The former names of types, free functions and other constants are not here. Each must be
+//! declared in its original module, so that its old path still resolves.
 
 use crate::archive::Manifest;
 use crate::files::FileError;

@@ -25,7 +25,8 @@ pub struct KdfParams {
     salt: [u8; SALT_BYTES],
 }
 
-/// The key derivation parameters are malformed, or exceed the limits.
+/// The key derivation parameters are malformed, exceed the limits, or need more memory than is
+/// available.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Error)]
 #[error(
     "the key derivation parameters are missing or invalid, or need a newer version of \

@@ -2,8 +2,8 @@
 //!
 //! **Invariants.** No symlink below the local directory is followed: if a symlink exists where a
 //! file or directory is to be written, it is replaced. An existing file is replaced only by a
-//! complete one, and an interrupted download resumes. A new file gets its final name only when all
-//! of its data has arrived; see [`LocalTree::write_file`].
+//! complete one, and an interrupted download resumes. A new file gets its final name only when it
+//! is complete, with one exception that [`LocalTree::write_file`] describes.
 
 use super::progress::ProgressMeter;
 use super::scan::RemoteFile;
@@ -33,8 +33,8 @@ const SEPARATELY_FLUSHED_FILES_MAX: usize = 64;
 /// The largest read while a local file is hashed.
 const HASH_BUFFER_BYTES_MAX: usize = 256 * 1024;
 
-/// Downloads one file from the first node that has it. Returns the file's size, and the number of
-/// its bytes that an earlier, interrupted download had already stored.
+/// Downloads one file from the first of `file.nodes`; no other node is tried. Returns the file's
+/// size, and the number of its bytes that an earlier, interrupted download had already stored.
 ///
 /// # Errors
 /// If the remote file cannot be read, or the local disk cannot be written.
@@ -164,7 +164,8 @@ impl LocalTree {
         fs::rename(&partial_path, &local_path)
     }
 
-    /// Flushes files that [`LocalTree::write_file`] wrote, unless they are a job's input.
+    /// Flushes files that [`LocalTree::write_file`] wrote. A job's input is not flushed: it is a
+    /// temporary copy for one assignment, which does not survive a crash of its node either.
     pub(super) fn flush_files(&self, paths: &[String]) -> io::Result<()> {
         if self.options.is_job_input {
             return Ok(());

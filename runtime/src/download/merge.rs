@@ -76,7 +76,7 @@ pub async fn download_and_list<R: RemoteDirectory>(
         remote,
         local_tree,
         report,
-        downloaded_paths: BTreeSet::new(),
+        stored_paths: BTreeSet::new(),
         kept_file_count: 0,
     };
     writer.write_items(&merged_tree).await?;
@@ -147,9 +147,9 @@ struct TreeWriter<'a, R> {
     remote: &'a R,
     local_tree: LocalTree,
     report: DownloadReport,
-    /// The paths of the files that were downloaded.
-    downloaded_paths: BTreeSet<String>,
-    /// How many of those files an earlier download had stored.
+    /// The paths of the files that are now on the local disk, from this download or an earlier one.
+    stored_paths: BTreeSet<String>,
+    /// How many of those files were kept from an earlier download, and not transferred again.
     kept_file_count: usize,
 }
 
@@ -240,7 +240,7 @@ impl<R: RemoteDirectory> TreeWriter<'_, R> {
     fn record_file(&mut self, path: String, len: u64) {
         self.report.files += 1;
         self.report.bytes = self.report.bytes.saturating_add(len);
-        self.downloaded_paths.insert(path);
+        self.stored_paths.insert(path);
     }
 
     /// Compares the downloaded version of each small file with the other nodes' versions, in
@@ -263,7 +263,7 @@ impl<R: RemoteDirectory> TreeWriter<'_, R> {
                     && file.node == *node
                     && file.len == first_file.len
                     && file.len <= BATCHED_FILE_BYTES_MAX as u64
-                    && self.downloaded_paths.contains(path)
+                    && self.stored_paths.contains(path)
                 {
                     candidates.push(PlannedFile { local_path: path.clone(), remote: file.clone() });
                 }
@@ -291,7 +291,7 @@ impl<R: RemoteDirectory> TreeWriter<'_, R> {
                     let local_path = self.local_tree.local_path(path);
                     first_file.len == other_file.len
                         && first_file.is_executable == other_file.is_executable
-                        && self.downloaded_paths.contains(path)
+                        && self.stored_paths.contains(path)
                         && match comparisons.get(&(*node, path.to_string())) {
                             Some(is_equal) => *is_equal,
                             None => has_same_content(self.remote, other_file, &local_path).await?,
@@ -333,8 +333,8 @@ impl<R: RemoteDirectory> TreeWriter<'_, R> {
             let is_in_merged_tree = merged_tree.contains_key(path) && first_node == node;
             match item {
                 // This version could not be downloaded, which is already in the report.
-                DownloadItem::File(_)
-                    if is_in_merged_tree && !self.downloaded_paths.contains(path) => {}
+                DownloadItem::File(_) if is_in_merged_tree && !self.stored_paths.contains(path) => {
+                }
                 DownloadItem::File(_) if is_in_merged_tree => {
                     hard_links.push((path, per_node_path))
                 }

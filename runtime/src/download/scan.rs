@@ -82,6 +82,8 @@ pub(super) async fn scan<R: RemoteDirectory>(
                 Some(resolved_path) => {
                     resolve_link_item(remote, node, base_directory, &resolved_path, target).await
                 }
+                // The target is outside the remote root, or may be. A target that is only outside
+                // the downloaded directory is handled above.
                 None => {
                     let reason = format!("it is a symlink that points outside, to {target}");
                     report.notes.push(format!("{} is skipped: {reason}", display_path()));

@@ -159,7 +159,8 @@ async fn nodes_are_merged_and_equal_files_are_stored_once() {
 #[tokio::test]
 async fn every_version_of_a_colliding_name_is_kept() {
     let destination = tempfile::tempdir().unwrap();
-    // The job has a file named `n2`, so the versions of node `n2` are stored in `n2_`.
+    // Each node's version of a colliding path is stored in a directory named after the node. The
+    // job has a file named `n2`, so node `n2` gets the directory `n2_`.
     let remote = fake_nodes(&["log=a n2=job's x=file l>log", "log=b x/ x/in=c s=d l>s"]);
     let report = locate_and_download(&remote, "", destination.path()).await;
     let expected = "l>log log=a n1/l>log n1/log=a n1/x=file n2=job's n2_/l>../s n2_/log=b \
@@ -234,8 +235,9 @@ async fn a_file_named_like_a_partial_download_survives() {
 #[tokio::test]
 async fn colliding_entries_named_like_a_partial_download_survive() {
     let destination = tempfile::tempdir().unwrap();
-    // `n2/x` and `n2/l` are downloaded, whereas `n2/x.yard-part` is a hard link to the merged file,
-    // and `n2/l.yard-part` is a symlink.
+    // The downloads of `n2/x` and `n2/l` use the temporary names `n2/x.yard-part` and
+    // `n2/l.yard-part`. They must not replace the job's own entries with those names: a hard link
+    // to the top-level `x.yard-part`, and a symlink.
     let remote = fake_nodes(&[
         "x=1 l=1 l.yard-part>x",
         "x=2 x.yard-part=3 l=2 l.yard-part>l",

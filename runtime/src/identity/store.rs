@@ -104,8 +104,8 @@ pub struct Identity {
     certificate: CertificateDer<'static>,
     key: Arc<PrivateKeyDer<'static>>,
     /// The tunnel through which clients reach the cluster. It is not saved in the identity's files.
-    /// It is a field of the identity because every client has one, and the released struct of
-    /// client options cannot gain a field.
+    /// It is stored here because every client has an identity. The struct of client options cannot
+    /// hold it, since a new field would break that struct's public API.
     ssh_tunnel: Option<SshTunnel>,
 }
 

@@ -52,8 +52,8 @@ pub struct ListenerLimits {
     /// The most connections with a client certificate, in total.
     pub authenticated_max: usize,
     /// The most connections of one authenticated peer, which is identified by the principal in its
-    /// certificate. For an agent or a coordinator, the limit is at least
-    /// `CONNECTIONS_PER_DAEMON_MIN`.
+    /// certificate. Agents and coordinators may exceed it: their limit is this value or
+    /// `CONNECTIONS_PER_DAEMON_MIN`, whichever is larger.
     pub per_principal_max: usize,
     /// The most connections without a client certificate, in total.
     pub unauthenticated_max: usize,

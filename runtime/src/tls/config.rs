@@ -18,9 +18,11 @@ use std::time::Duration;
 /// Why an identity cannot be used for connections.
 #[derive(Debug, thiserror::Error)]
 pub enum TlsError {
-    /// The certificate has expired. The string names its principal.
+    /// The certificate fails verification, usually because it has expired. The string names its
+    /// principal.
     ///
-    /// Despite the message, a certificate that is not valid yet does not cause this error.
+    /// Despite the message, a certificate that is not valid yet is accepted, since that only shows
+    /// that the issuer's clock or the local clock is wrong.
     #[error("the certificate of {0} has expired or is not valid yet; check the system clock")]
     NotCurrent(String),
     /// rustls rejects the certificate or key.
@@ -33,8 +35,8 @@ pub enum TlsError {
 pub enum ClientPolicy {
     /// Only clients that present a certificate.
     AuthenticatedOnly,
-    /// Also clients without a certificate, for a short time: to join, to log in, or to download the
-    /// `yard` program. Only these clients may use HTTP/1.1.
+    /// Also clients without a certificate. They get a short-lived connection to join, to log in, or
+    /// to download the `yard` program. Only these clients may use HTTP/1.1.
     AllowUnauthenticated,
 }
 
@@ -170,8 +172,9 @@ impl fmt::Debug for ClientTls {
     }
 }
 
-/// Fails if the certificate has expired, since peers would reject it.
-fn check_unexpired(identity: &Identity) -> Result<(), TlsError> {
+/// Verifies the identity's certificate as a peer would. Any failure is reported as `NotCurrent`,
+/// since expiry is the usual cause.
+fn verify_own_certificate(identity: &Identity) -> Result<(), TlsError> {
     // `verify_client` works for a server's certificate too, since that is also valid for client
     // authentication.
     let verification = identity.trust().verify_client(identity.certificate(), UnixTime::now());
@@ -184,7 +187,7 @@ fn server_config(
     identity: &Identity,
     client_policy: ClientPolicy,
 ) -> Result<Arc<ServerConfig>, TlsError> {
-    check_unexpired(identity)?;
+    verify_own_certificate(identity)?;
     let trust = identity.trust().clone();
     // Include the CAs, for clients that know only their fingerprint (`ClientTls::pinned`).
     let mut chain = vec![identity.certificate().clone()];
@@ -209,7 +212,7 @@ fn server_config(
 }
 
 fn client_config(identity: &Identity) -> Result<Arc<ClientConfig>, TlsError> {
-    check_unexpired(identity)?;
+    verify_own_certificate(identity)?;
     let verifier = ClusterServerVerifier { trust: identity.trust().clone() };
     let chain = vec![identity.certificate().clone()];
     let config =

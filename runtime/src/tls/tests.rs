@@ -128,6 +128,7 @@ async fn a_deferral_policy_refuses_only_deferrable_connections() {
             .unwrap();
     let is_admitting = Arc::new(AtomicBool::new(false));
     let policy_flag = Arc::clone(&is_admitting);
+    // A policy admits a connection by returning the runtime for its handshake. `None` refuses it.
     let policy = move || policy_flag.load(Ordering::Relaxed).then(tokio::runtime::Handle::current);
     let (incoming, address) = listen(&server_tls, ListenerLimits::default()).await;
     let accepted = incoming.with_deferral_policy(Arc::new(policy)).take(2);

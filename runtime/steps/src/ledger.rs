@@ -8,7 +8,7 @@ use std::collections::BTreeSet;
 use thiserror::Error;
 use yard_common::limits::RANKS_PER_NODE_MAX;
 
-/// Resources on one node.
+/// Amounts of resources on one node: those that the job has there, or that a step reserves.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct NodeCapacity {
     /// Whole CPUs.
@@ -109,7 +109,7 @@ struct FreeResources {
     cpus: BTreeSet<u32>,
     gpus: BTreeSet<u32>,
     memory_bytes: u64,
-    /// The number of steps that have a share of the node.
+    /// The number of steps that use the node.
     step_count: u32,
 }
 
@@ -172,7 +172,7 @@ impl Ledger {
         for node_demand in &demand.nodes {
             let fits = |node: &u32| self.nodes[*node as usize].has(node_demand.reserved);
             let node = candidates.remove(candidates.iter().position(fits)?);
-            shares.push(self.nodes[node as usize].first_share(node, node_demand));
+            shares.push(self.nodes[node as usize].choose_first_free(node, node_demand));
         }
         if candidates.iter().any(|node| required_nodes.contains(node)) {
             return None;
@@ -211,8 +211,8 @@ impl FreeResources {
             && self.memory_bytes >= amounts.memory_bytes
     }
 
-    /// The share that consists of the first free CPUs and GPUs.
-    fn first_share(&self, node: u32, demand: &NodeDemand) -> Share {
+    /// Chooses the first free CPUs and GPUs for `demand`, without reserving them yet.
+    fn choose_first_free(&self, node: u32, demand: &NodeDemand) -> Share {
         Share {
             node,
             rank_count: demand.rank_count,

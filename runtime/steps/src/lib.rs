@@ -1,13 +1,14 @@
 //! Steps: groups of ranks that a running job starts on its own nodes (docs/adr/0101).
 //!
 //! ```text
-//!   client --socket--> its node's shim ===gang=== first node's shim: ledger and records
-//!                                      ===gang=== the step's shims --> ranks
+//!   client --socket--> its node's shim --+--> first node's shim: ledger and records
+//!                                        +--> the step's shims --> ranks
 //! ```
 //!
 //! A *client*, such as `yard step`, runs one step over one connection. It reserves resources on the
 //! job's first node, prepares all nodes of the step, starts their ranks, and relays their standard
-//! streams. No coordinator takes part.
+//! streams. The client's shim forwards its messages to the other nodes, over the connections
+//! between the job's shims. No coordinator takes part.
 //!
 //! - [`protocol`] has the messages between a client and the shims.
 //! - [`ledger`] decides which nodes, CPUs and GPUs a step gets.

@@ -24,6 +24,6 @@ pub const GANG_BACKLOG_BYTES_MAX: usize = 32 << 20;
 pub const LINE_BYTES_MAX: usize = 64 * 1024;
 /// Size of the file of step records. Later records are not written.
 pub const RECORDS_BYTES_MAX: usize = 64 << 20;
-/// Aliases of the `yard` program, which are symlinks on a step's `PATH`, that the steps of an
-/// attempt may request. A step that requests a further alias fails.
+/// Number of different aliases that the steps of one attempt may request. An alias is a symlink on
+/// a step's `PATH` that runs `yard` under another name. A step that requests a further alias fails.
 pub const PROGRAM_ALIASES_MAX: usize = 32;

@@ -1,7 +1,8 @@
 //! The messages between a step's client and the shims.
 //!
-//! A running job keeps its shim when the agent is upgraded, but then starts clients of the new
-//! version. So fields and variants are only added, and unknown ones are skipped.
+//! A new client may talk to an old shim: after an agent upgrade, a running job keeps its shim, but
+//! its later steps use the new client. So fields and variants are only added, and unknown ones are
+//! skipped.
 
 use crate::ledger::{Demand, NodeCapacity, Share};
 use minicbor::bytes::ByteVec;
@@ -67,7 +68,9 @@ pub enum Request {
     /// Resizes the terminal.
     #[n(8)]
     Resize(#[n(0)] TerminalSize),
-    /// The client has written this many bytes of the node's output.
+    /// Acknowledges this many more bytes of the node's output, which the client has written to its
+    /// streams or files. The node may then send that many more: see
+    /// [`NodeLaunch::output_window_bytes`].
     #[n(9)]
     OutputWritten(#[n(0)] u64),
     /// Sends a signal to all processes of the step.
@@ -211,7 +214,8 @@ pub struct NodeLaunch {
     /// differ between nodes.
     #[n(2)]
     pub directory: String,
-    /// Variables that are added to the node's variables. An image's variables override both.
+    /// Variables that are added to the node's variables. An image's variables override both, except
+    /// for the names in [`Image::kept_variables`].
     #[n(3)]
     pub variables: Variables,
     /// The node's ranks.

@@ -7,8 +7,8 @@ use std::collections::BTreeMap;
 
 /// The name of the file.
 pub const RECORDS_FILE: &str = "steps";
-/// A special value for the local rank in a request for a node's prepare log. With this value, the
-/// node returns [`RECORDS_FILE`] instead of the log.
+/// In a request for a node's prepare log, the field for the local rank selects a file instead of a
+/// rank. This value selects [`RECORDS_FILE`].
 pub const RECORDS_LOCAL_RANK: u32 = 3;
 
 /// The state of one step.

@@ -102,8 +102,8 @@ impl SshTunnel {
     }
 
     /// The indices of the routes, in the order in which to try them: routes with an open shared
-    /// login first, and failed routes last. In the configured order, each run of `yard` could first
-    /// wait for an SSH host that is down.
+    /// login first, and failed routes last. If the configured order were used instead, each run of
+    /// `yard` might first wait for an SSH host that is down.
     fn route_order(&self) -> Vec<usize> {
         let failures = self.lock_failures();
         let mut indices: Vec<usize> = (0..self.routes.len()).collect();

@@ -1,4 +1,5 @@
-//! A client's connection to a shim, and the requests that are answered by a single event.
+//! A client's connection to a shim, and its simple requests, which wait for an answer. Also the
+//! relay program, through which a client outside of the job reaches the shim.
 
 use super::StepError;
 use crate::SOCKET_VARIABLE;

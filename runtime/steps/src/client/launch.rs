@@ -27,8 +27,9 @@ pub struct Launch {
     pub arguments: Vec<String>,
     /// The working directory.
     pub directory: String,
-    /// The environment. Each node also sets variables for the job. If such a variable is unchanged
-    /// here, each rank gets the value that its own node sets.
+    /// The environment. Each node also sets variables for the job. For such a variable, the value
+    /// here is ignored if it equals the one that the client's node sets, or if the name starts with
+    /// `YARD_`. Each rank then gets the value from its own node.
     pub variables: Variables,
     /// Variables that the nodes set for the job, and that the ranks do not get.
     pub unset_variables: Vec<String>,

@@ -1,8 +1,8 @@
-//! The client of a step. Call [`Connection::describe`], [`Connection::reserve`] and [`run`] in
-//! turn.
+//! The client of a step. Call [`Connection::describe`] to get the attempt's description from the
+//! shim, [`Connection::reserve`] to reserve the step's resources, and then [`run`].
 //!
 //! - `connection` exchanges messages with a shim.
-//! - `launch` describes a step, and derives each node's part.
+//! - `launch` has the settings of a step, and derives each node's part from them.
 //! - `supervise` follows a running step.
 //! - `output` writes the ranks' output, and `input` reads stdin and controls the terminal.
 //! - `mpi` routes the messages of the nodes' MPI servers.

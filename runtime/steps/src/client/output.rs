@@ -18,6 +18,7 @@ pub struct Output {
     /// The destinations of each rank.
     pub ranks: Vec<RankOutput>,
     /// Whether incomplete lines are written immediately, even if other ranks may interrupt them.
+    /// The lines of a rank with a label are always buffered.
     pub is_unbuffered: bool,
 }
 

@@ -182,7 +182,7 @@ impl Step<'_> {
             };
             match event {
                 Event::Prepared(result) => drop(prepared.insert(node, result)),
-                Event::Failed(reason) => return Err(self.prepare_error(node, reason)),
+                Event::Failed(reason) => return Err(self.cannot_start_error(node, reason)),
                 Event::Note(text) => self.notify_note(node, &text),
                 Event::Command(StepCommand::Cancel) => return Err(StepError::Canceled),
                 _ => {}
@@ -193,7 +193,7 @@ impl Step<'_> {
             prepared.iter().find(|(_, other)| other.image_digest != first.image_digest);
         if let Some((node, _)) = other_image {
             let reason = "its image differs from the first node's; name the image by its digest";
-            return Err(self.prepare_error(*node, reason.into()));
+            return Err(self.cannot_start_error(*node, reason.into()));
         }
         Ok(first.free_port)
     }
@@ -261,7 +261,7 @@ impl Step<'_> {
             // The termination after a failure may reach a node before its ranks have started. The
             // step must still exit with the code of that failure.
             Event::Failed(_) if self.first_failure.is_some() => self.abandon_ranks(node, launch),
-            Event::Failed(reason) => return Err(self.prepare_error(node, reason)),
+            Event::Failed(reason) => return Err(self.cannot_start_error(node, reason)),
             Event::Job(_)
             | Event::Waiting
             | Event::Granted(_)
@@ -385,6 +385,7 @@ impl Step<'_> {
 
     /// Records the outcome, and waits until the step's resources are free for the next one.
     async fn finish(&mut self, outcome: Outcome) {
+        // The job's first node keeps the ledger, even if it is not one of the step's nodes.
         self.connection.send(FIRST_NODE, Request::Finish(outcome));
         while self.connection.receive().await.is_ok_and(|reply| reply.event != Event::Finished) {}
         self.wait_for_queued_output().await;
@@ -428,7 +429,7 @@ impl Step<'_> {
         self.job.nodes.get(node as usize).map_or("", |node| &node.name)
     }
 
-    fn prepare_error(&self, node: u32, reason: String) -> StepError {
+    fn cannot_start_error(&self, node: u32, reason: String) -> StepError {
         StepError::Prepare { node: self.node_name(node).into(), reason }
     }
 }
