@@ -1,8 +1,8 @@
 //! The simulated arbiter protocol. A node without a lease polls its arbiters. An arbiter *vouches*
 //! for that node if the arbiter has no lease either, which indicates an outage of the coordinators.
 //!
-//! The leader sends each node its *terms*: its arbiters, its fence times, and the leases of other
-//! nodes for which it must promise not to vouch.
+//! The leader sends each node its *terms*: the node's arbiters, its fence times, and the promises
+//! that it must make as an arbiter. Each promise is not to vouch for one lease of another node.
 //!
 //! A *machine* is the simulated host of a node. Its index equals the node's id.
 
@@ -23,16 +23,17 @@ impl World {
         let node_id = NodeId(machine_index as u32);
         let arbiter_set_id = self.members[member_index].state.arbiter_set_id();
         let leadership = self.members[member_index].leadership_mut()?;
-        let promises = leadership.arbiter_requests.get(&node_id).cloned().unwrap_or_default();
+        let requested_promises =
+            leadership.arbiter_requests.get(&node_id).cloned().unwrap_or_default();
         let terms_ack = leadership.sessions.get(&machine_index)?.arbiter_terms_ack.as_ref();
         if terms_ack.is_some_and(|terms_ack| {
-            terms_ack.arbiter_set == arbiter_set_id && terms_ack.promises == promises
+            terms_ack.arbiter_set == arbiter_set_id && terms_ack.promises == requested_promises
         }) {
             return None;
         }
         let state = &self.members[member_index].state;
         state.nodes.get(node_id).filter(|node| node.supports_arbiters())?;
-        state.arbiter_terms(node_id, promises).map(Rc::new)
+        state.arbiter_terms(node_id, requested_promises).map(Rc::new)
     }
 
     /// Stores the terms that an agent has received. The agent acknowledges them in its next hello.

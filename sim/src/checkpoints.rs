@@ -18,10 +18,11 @@ impl World {
         let running_assignments: Vec<_> = records
             .filter(|record| record.state == AssignmentState::Running)
             .filter(|record| has_checkpoint_policy(record.assignment.job))
-            // `stop_signal_due_at_ms` is set only while a stop waits for the checkpoint that it
-            // requested.
             .map(|record| {
-                (record.id(), record.last_checkpoint, record.stop_signal_due_at_ms.is_some())
+                // The stop signal is delayed only while a stop waits for the checkpoint that it
+                // requested.
+                let is_checkpoint_requested = record.stop_signal_due_at_ms.is_some();
+                (record.id(), record.last_checkpoint, is_checkpoint_requested)
             })
             .collect();
         for (id, last_checkpoint, is_checkpoint_requested) in running_assignments {

@@ -253,8 +253,8 @@ impl World {
         Some((Command::Job(JobCommand::Submit(Box::new(submission))), Some(behavior)))
     }
 
-    /// Chooses a random operator command. The operator never lifts a cordon, because the cluster
-    /// must lift its own cordons automatically.
+    /// Chooses a random operator command. Unlike a drain, a cordon is set by the cluster, not by an
+    /// operator. The operator never lifts one, because the cluster must do so automatically.
     fn choose_operator_command(&mut self) -> Command {
         if let Some(command) = self.next_job_release_command() {
             return command;

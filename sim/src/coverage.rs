@@ -17,6 +17,7 @@ pub const GENERAL_POINTS: &[&str] = &[
     "stalled attempt stopped",
     "eviction limit delayed a node loss",
     "cancel raced with the exit",
+    // Tasks that were placed on a node were taken back before they started.
     "chain recalled",
     "queue closed with placed, unstarted tasks",
     "cluster grew",
@@ -35,6 +36,7 @@ pub const GENERAL_POINTS: &[&str] = &[
     "job held with placed, unstarted tasks",
     "in-doubt assignment reaped",
     "leader lost with uncommitted entries",
+    // A partitioned agent connected to the leader through another coordinator.
     "leader reached through a relay",
     "quota set below current usage",
     "node loss waited for arbiters",
@@ -44,7 +46,9 @@ pub const GENERAL_POINTS: &[&str] = &[
     "node lost",
     "node returned",
     "node switched to new lease terms",
+    // An attempt started while an earlier attempt of its task was still running.
     "overlap of a fenced attempt",
+    // The leader lifted the promises not to renew a node's lease.
     "promise released",
     "retry budget exhausted",
     "shim died while its ranks ran",
@@ -56,9 +60,11 @@ pub const GENERAL_POINTS: &[&str] = &[
     "stop waited for a checkpoint",
     "strict attempt killed at its deadline",
     "node killed a task at its time limit",
+    // This is safe: as in openraft, votes are ordered by (term, member).
     "two leaders in one term",
     "uncommitted entries of a lost leader truncated",
     "unsynced entries lost",
+    // A coordinator voted again in the same term, for a candidate with a higher id.
     "vote moved within a term",
     "wall clock jumped",
 ];
@@ -67,12 +73,14 @@ pub const GENERAL_POINTS: &[&str] = &[
 /// [`CI_CHECKPOINT_SEED_COUNT`] of those seeds must reach all of them.
 pub const CHECKPOINT_POINTS: &[&str] = &[
     "attempt waited for the copy of a checkpoint",
+    // An attempt resumed from an older checkpoint, because a newer one had no reachable copy.
     "checkpoint bypassed",
     "checkpoint lost",
     "checkpoint restored from a replica",
     "checkpoint restored from durable storage",
     "checkpoint upload failed",
     "disk with checkpoints lost",
+    // A node captured files that belong to no reported checkpoint, such as a final model.
     "final files captured",
     "rank files missing",
     "restore of a checkpoint failed",
@@ -97,14 +105,18 @@ pub const WATCHDOG_POINTS: &[&str] = &[
 pub const CI_WATCHDOG_SEED_COUNT: u64 = 20;
 
 /// The points that the first [`CI_PREEMPTION_SEED_COUNT`] seeds with preemption must reach.
-pub const PREEMPTION_POINTS: &[&str] =
-    &["attempt preempted", "leader changed during a preemption", "leader changed during a promise"];
+pub const PREEMPTION_POINTS: &[&str] = &[
+    "attempt preempted",
+    "leader changed during a preemption",
+    // This promise is a hold that the scheduler has stored for a waiting gang.
+    "leader changed during a promise",
+];
 
 /// CI runs this many seeds from [`FIRST_PREEMPTION_SEED`] on.
 pub const CI_PREEMPTION_SEED_COUNT: u64 = 20;
 
-/// The points that more than a third of the seeds must reach. Each is reached when a common command
-/// of an operator or a user affects tasks that are already placed.
+/// The subset of [`GENERAL_POINTS`] that more than a third of the seeds must reach. Each is reached
+/// when a common command of an operator or a user affects tasks that are already placed.
 pub const COMMON_POINTS: &[&str] = &[
     "job held with placed, unstarted tasks",
     "node drained with placed, unstarted tasks",

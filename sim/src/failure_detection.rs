@@ -52,7 +52,7 @@ impl World {
         let heartbeat_ages_ms = nodes
             .map(|(id, _)| (id, member.grantor.adjusted_heartbeat_age_ms(id, local_now_ms)))
             .collect();
-        let mut votes = Vec::new();
+        let mut lease_votes = Vec::new();
         let mut writes = Vec::new();
         for (node, lease) in promise_requests {
             match member.grantor.on_promise_request(*node, *lease, local_now_ms) {
@@ -61,9 +61,11 @@ impl World {
                     let promise_count = member.disk.promises.len();
                     writes.push(PendingWrite::Promise { promise_count, pending_promise });
                 }
-                PromiseResponse::Promised(promise) => votes.push(LeaseVote::Promised(promise)),
+                PromiseResponse::Promised(promise) => {
+                    lease_votes.push(LeaseVote::Promised(promise));
+                }
                 PromiseResponse::Waiting { heartbeat_age_ms, .. } => {
-                    votes.push(LeaseVote::NotPromised { node: *node, heartbeat_age_ms });
+                    lease_votes.push(LeaseVote::NotPromised { node: *node, heartbeat_age_ms });
                 }
                 PromiseResponse::Persisting | PromiseResponse::OtherLease { .. } => {}
             }
@@ -72,7 +74,7 @@ impl World {
             leader: querying_leader,
             member: member.id,
             heartbeat_ages_ms,
-            promise_responses: votes,
+            promise_responses: lease_votes,
         };
         for write in writes {
             self.start_flush(member_index, write);
@@ -87,7 +89,7 @@ impl World {
         leader: LeaderId,
         responder: MemberId,
         heartbeat_ages_ms: Vec<(NodeId, u64)>,
-        votes: &[LeaseVote],
+        lease_votes: &[LeaseVote],
     ) {
         let local_now_ms = self.members[member_index].local_now_ms(self.now_us);
         let Some(leadership) = self.members[member_index]
@@ -96,7 +98,7 @@ impl World {
         else {
             return;
         };
-        leadership.detector.record_reply(responder, &heartbeat_ages_ms, votes, local_now_ms);
+        leadership.detector.record_reply(responder, &heartbeat_ages_ms, lease_votes, local_now_ms);
     }
 
     /// Proposes the commands that the failure detector derives from the responses so far.

@@ -17,7 +17,8 @@ use crate::net::NORMAL_DELAY_RANGE_US;
 use crate::scenario::GROWN_VOTER_COUNT;
 use crate::world::{Phase, World};
 
-/// The longest duration of the partition between two rival candidates in an election.
+/// The longest duration of each partition in a `RivalCampaigns` fault: first between the two
+/// candidates, and then between the winner and all other coordinators.
 const RIVAL_PARTITION_MS_MAX: u64 = 800;
 
 /// A kind of fault.
@@ -158,9 +159,9 @@ impl World {
         self.fault_rng.log_uniform(min_ms, max_ms) * US_PER_MS
     }
 
-    /// Continues a `RivalCampaigns` fault once its first candidate, `winner_index`, has won:
-    /// partitions the winner, and starts the second candidate's election before the voters receive
-    /// the winner's first log entry.
+    /// Called whenever a coordinator wins an election. If the winner is the first candidate of a
+    /// `RivalCampaigns` fault, continues that fault: partitions the winner, and starts the second
+    /// candidate's election before the voters receive the winner's first log entry.
     ///
     /// Leaders are ordered by (term, coordinator id), so the second candidate can then win the same
     /// term. Random timing alone rarely produces that.

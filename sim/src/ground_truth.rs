@@ -293,7 +293,8 @@ impl GroundTruth {
             .map(|(_, id)| *id)
     }
 
-    /// Records that a machine has frozen, and marks its running executions.
+    /// Records that a machine has frozen, and marks its running executions. If the freeze is
+    /// specific to this machine, the caller must also call `record_local_fault`.
     pub fn record_freeze(&mut self, machine_index: usize, now_us: Micros) {
         self.record_fault(machine_index, now_us);
         let entries_of_machine = self

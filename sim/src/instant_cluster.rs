@@ -196,6 +196,7 @@ impl InstantCluster {
     }
 
     pub(crate) fn report_exit_with(&mut self, id: AllocationId, cause: ExitCause) {
+        // A link of a chain is a range of its tasks with the same attempt number.
         let first_chain_link = self.state.allocations[id].chain.0[0];
         let nodes = self.nodes_of(id);
         let exit = Exit { link: first_chain_link, cause, overridden_status: None, rank: None };

@@ -60,13 +60,14 @@ pub struct Leadership {
     pub sessions: BTreeMap<usize, Session>,
     /// Decides which nodes to mark `Lost`.
     pub detector: FailureDetector,
-    /// The lease that each agent last reported as valid in a hello, and when, by the leader's boot
-    /// clock. A `Lost` node can return only by reporting its lease in a hello: its assignment
-    /// reports are rejected, and each rejection closes its stream.
+    /// The lease that each agent's last hello named as valid, and when, by the leader's boot clock.
+    /// The failure detector needs it to let a `Lost` node return. Only a hello can carry that
+    /// lease: the assignment reports of a `Lost` node are rejected, and each rejection closes its
+    /// stream.
     pub reported_leases: BTreeMap<NodeId, (LeaseId, u64)>,
-    /// For each arbiter, the leases for which it must promise not to vouch. To vouch is to confirm
-    /// to a node without a lease that the coordinators are unavailable, so that its ranks may keep
-    /// running.
+    /// The promises that the leader requests from each arbiter. An arbiter can keep the ranks of a
+    /// node running after the node's lease has expired, by confirming that the coordinators are
+    /// unavailable. For the leases listed here, it must promise not to do so.
     pub arbiter_requests: BTreeMap<NodeId, Vec<NodeLease>>,
     /// The cache contents that the nodes last reported.
     pub locality: LocalityIndex,
@@ -320,8 +321,10 @@ impl World {
         if is_new_cluster {
             let leader_id = leadership.id;
             let (commands, voters) = self.bootstrap_commands(member_index, leader_id);
-            let next_voters = None;
-            self.append_entry(member_index, commands, Some((voters, next_voters)));
+            // A new cluster needs no joint consensus, so it has only one set of voters.
+            let second_voter_set = None;
+            let new_voter_sets = Some((voters, second_voter_set));
+            self.append_entry(member_index, commands, new_voter_sets);
         }
         self.schedule_leader_work(
             member_index,
@@ -561,10 +564,13 @@ impl World {
 
     /// Whether a coordinator may answer an agent's hello as the leader.
     ///
-    /// An agent detects that its disk was rolled back when the answer names a committed report that
-    /// the disk lacks. A deposed leader may not know of that report, so a real leader confirms its
-    /// leadership before it answers. The simulated leader does so only after a rollback, so that
-    /// all other cases are also tested against deposed leaders.
+    /// The answer has the sequence number of the node's last committed assignment report. If the
+    /// agent's disk lacks that report, the agent knows that the disk was rolled back. A deposed
+    /// leader may have an outdated number, so a real leader confirms its leadership before it
+    /// answers.
+    ///
+    /// The simulated leader deliberately skips that confirmation unless the disk was rolled back.
+    /// This tests agents against answers from deposed leaders.
     fn may_answer_hello(&self, member_index: usize, machine_index: usize) -> bool {
         let needs_confirmation = self.machines[machine_index].has_rolled_back_disk;
         self.members[member_index].is_active_leader()
@@ -622,9 +628,10 @@ impl World {
             self.end_session(member_index, machine_index, stream_id);
             return self.send_stream_closed(member_index, machine_index, stream_id, None);
         }
-        // The first hello of a session may be a delayed message from an earlier boot, even if the
-        // state still has that boot's id. Committing its inventory would end the attempts of the
-        // current boot, so the agent must confirm the session first.
+        // The first hello of a session may be a delayed message from an earlier boot. Committing
+        // its inventory would end the attempts of the current boot, so the agent must confirm the
+        // session first. Comparing boot ids is not enough: the state keeps the earlier id until the
+        // current boot's inventory is applied.
         if has_inventory_changed && !session.is_confirmed && !mutant!("delayed_hello_trusted") {
             let message = Message::SessionOpened { stream_id, session_id: session.id };
             return self.send(Party::Member(member_index), Party::Machine(machine_index), message);

@@ -56,9 +56,9 @@ pub struct Machine {
     pub has_old_agent: bool,
     /// Whether an agent of the current version reports that it supports managed checkpoints.
     pub supports_managed_checkpoints: bool,
-    /// The node's generation in the latest `CheckpointWork` message. Older messages are ignored,
-    /// because a real agent cannot receive them: its control stream is ordered, and the leader
-    /// confirms its leadership when the stream opens.
+    /// The generation of the node's desired set, as of the latest `CheckpointWork` message. Older
+    /// messages are ignored, because a real agent cannot receive them: its control stream is
+    /// ordered, and the leader confirms its leadership when the stream opens.
     pub checkpoint_generation: Generation,
     /// How the current inventory differs from the original hardware.
     pub inventory_change: InventoryChange,

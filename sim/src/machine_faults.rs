@@ -207,8 +207,9 @@ impl World {
     /// Whether a machine counts as able to reach a coordinator. Its agent must count as running,
     /// the coordinator must know its node, and the network must not endanger leases. In addition,
     /// either the agent's current route must work, or another route must have been available for
-    /// `REROUTE_TIMEOUT_US`. In the second case, the agent is to blame for not using that route. As
-    /// a side effect, records when the current route failed.
+    /// `REROUTE_TIMEOUT_US`. In the second case, the agent should have switched routes, so the
+    /// broken route no longer excuses a lost attempt. As a side effect, records since when the
+    /// agent has had a working alternative to a broken route.
     fn probe_reachability(&mut self, machine_index: usize, member_index: usize) -> bool {
         let machine = &self.machines[machine_index];
         // During its maintenance window, a stopped agent counts as running.
@@ -232,11 +233,11 @@ impl World {
             return route_works;
         }
         let now_us = self.now_us;
-        let route_failed_at_us = *self
+        let could_reroute_since_us = *self
             .ground_truth
             .route_failed_at_us
             .entry((machine_index, member_index))
             .or_insert(now_us);
-        route_failed_at_us + REROUTE_TIMEOUT_US < now_us
+        could_reroute_since_us + REROUTE_TIMEOUT_US < now_us
     }
 }

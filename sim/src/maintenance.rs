@@ -47,8 +47,8 @@ impl World {
                 && (acts_like_old_agent || agent.lease_holder.has_valid_lease(now_ms))
         };
         let Some(agent) = machine.agent.as_ref().filter(should_report) else { return };
-        // The window can end now unless running ranks rely on the rest of it. If they do, the
-        // machine's lease deadlines have a `maintenance_until_ms` in the future.
+        // The window must not end early while the machine's lease deadlines still let its ranks run
+        // without a lease until `maintenance_until_ms`.
         let ends_window = machine
             .lease_deadlines
             .is_none_or(|lease_deadlines| lease_deadlines.maintenance_until_ms <= now_ms);

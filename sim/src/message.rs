@@ -174,7 +174,7 @@ pub enum Message {
     /// A coordinator refuses a renewal.
     LeaseRefusal(RenewalRefusal),
     /// The leader asks a coordinator for the nodes' heartbeat ages, and for promises not to renew
-    /// the leases in `promise_requests`. A real leader sends a `LeaseSweep` for this.
+    /// the leases in `promise_requests`. In the production code, this message is `LeaseSweep`.
     LivenessQuery { leader: LeaderId, promise_requests: Vec<(NodeId, LeaseId)> },
     /// A coordinator's response to a liveness query and to its requests for promises.
     LivenessResponse {
@@ -219,10 +219,16 @@ pub enum Message {
     Reports { stream_id: u64, batch_number: u64, reports: Vec<Report> },
     /// The reports up to `last_sequence` are committed.
     ReportsCommitted { stream_id: u64, last_sequence: Sequence },
-    /// An agent requests a maintenance window of `duration_ms`. A duration of 0 instead reports
-    /// that the agent has returned, and `ends_window` then says whether the current window can end
-    /// now, because no rank relies on the rest of it.
-    MaintenanceRequest { stream_id: u64, duration_ms: u64, ends_window: bool },
+    /// An agent requests or leaves a *maintenance window*: a time during which the agent may be
+    /// stopped without its node being marked `Lost`.
+    MaintenanceRequest {
+        stream_id: u64,
+        /// The length of the requested window, or 0 to report that the agent has returned.
+        duration_ms: u64,
+        /// Whether the agent's return also ends the window. This is false while the node's ranks
+        /// are still allowed to run without a lease until the window's end.
+        ends_window: bool,
+    },
     /// The maintenance request is committed.
     MaintenanceGranted { stream_id: u64, duration_ms: u64 },
     /// A node's work for managed checkpoints, as of this generation of the node.

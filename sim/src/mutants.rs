@@ -84,6 +84,7 @@ pub const MUTANTS: &[Mutant] = &[
         "a repeated request is applied again",
         "requests_idempotent",
     ),
+    // The "connection message" is an agent's hello.
     mutant(
         "delayed_hello_trusted",
         "a delayed connection message is recorded as a reboot",
@@ -203,6 +204,7 @@ pub const MUTANTS: &[Mutant] = &[
         "attempt_numbers_increase",
     ),
     mutant("rolled_back_disk_trusted", "an agent trusts a disk that was rolled back", "start_once"),
+    // The ranks are killed at their deadline, although the node's arbiters vouch for it.
     mutant(
         "outage_kills_fenced_ranks",
         "arbiters' confirmation of an outage does not extend the fence time",
@@ -261,6 +263,7 @@ pub const MUTANTS: &[Mutant] = &[
     mutant("unknown_vm_deleted", "a VM without an intent is deleted", "only_own_vms_deleted"),
     mutant("boot_timeout_ignored", "a VM may boot for ever", "every_job_finishes"),
     mutant("deadline_not_awaited", "the leader sleeps through deadlines", "wakes_on_time"),
+    // The node should be rebooted instead, so that it can save its results.
     mutant("drained_not_rebooted", "a draining node that is lost is deleted", "results_kept"),
     mutant("idle_machine_kept", "idle machines are never removed", "pool_settles"),
     mutant("partition_ignored", "nodes behind a partition are replaced", "partition_survived"),
@@ -278,6 +281,7 @@ pub const MUTANTS: &[Mutant] = &[
         "dead_machine_powered_off",
     ),
     mutant("waste_ignored", "VMs that do no work are replaced without an alarm", "waste_bounded"),
+    // Orders resume after every pause: the breaker never waits for an operator's reset.
     mutant("pool_never_stops", "the circuit breaker half-opens for ever", "waste_bounded"),
     mutant("budget_ignored", "an exhausted budget stops no order", "budget_respected"),
     // Managed checkpoints.
@@ -351,10 +355,13 @@ pub const MUTANTS: &[Mutant] = &[
         "a job that can be passed gets a firm estimate",
         "firm_estimate_kept",
     ),
+    // In the next four, a "promise" is a promised hold. `idling_hold_kept` requires that a hold
+    // which keeps a GPU idle remains until its task starts.
     mutant("extension_delays_promise", "owners extend time limits at will", "idling_hold_kept"),
     mutant("preparation_not_counted", "backfill ignores preparation", "idling_hold_kept"),
     mutant("promise_loses_its_place", "fair share reorders promised tasks", "idling_hold_kept"),
     mutant("unpromised_hold_idles", "a hold idles GPUs without a promise", "idling_hold_kept"),
+    // The stop should begin earlier, so that the jobs have exited when the reservation begins.
     mutant(
         "reservation_stops_late",
         "jobs are stopped when a reservation begins",

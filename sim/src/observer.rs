@@ -136,8 +136,8 @@ impl World {
         }
     }
 
-    /// Passes a coordinator's state to the invariants, which compare it with other replicas at the
-    /// same entry.
+    /// Passes a coordinator's state to the invariants, which compare it with the other
+    /// coordinators' states at the same entry.
     pub fn observe_replica(&mut self, member_index: usize) {
         self.check_invariants(|world, invariants| {
             let member = &world.members[member_index];
@@ -253,6 +253,7 @@ impl World {
             Event::AttemptEnded { job, .. }
                 if self.members[member_index].state.repairs_of(*job).next().is_some() =>
             {
+                // The label means that a repair has begun, not that it has succeeded.
                 self.record_coverage("gang repaired");
             }
             Event::NodeStateChanged { state: NodeState::Lost, .. } => {
@@ -274,6 +275,7 @@ impl World {
                 self.record_coverage("spare replaced")
             }
             Command::Node(NodeCommand::LiftLeasePromises(_)) if apply_result.reply.is_ok() => {
+                // The label refers to the promises not to renew a lease, not to promised holds.
                 self.record_coverage("promise released");
             }
             Command::Node(NodeCommand::MarkReachable { .. }) if apply_result.reply.is_ok() => {

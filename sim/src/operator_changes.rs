@@ -9,9 +9,10 @@ use yard_core::state::{Allocation, QuotaUsageKey, State};
 
 /// Whether a task of an allocation has started, or may have.
 ///
-/// A `Running` gang on several nodes counts as started even before any node has reported the start,
-/// because the gang's ranks start together. An allocation whose tasks all returned to the queue
-/// during its preparation never starts, even though it passes through `Stopping`.
+/// A gang on several nodes becomes `Running` once all of its nodes are ready, which instructs them
+/// to start. So its ranks may run before any node has reported the start. An allocation whose tasks
+/// all returned to the queue during its preparation never starts, even though it passes through
+/// `Stopping`.
 #[must_use]
 pub fn may_have_started(allocation: &Allocation) -> bool {
     allocation.started_task_count > 0

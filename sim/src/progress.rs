@@ -59,8 +59,8 @@ impl World {
             let node_count = self.rng.pick(&[1, 1, 1, 2]);
             group.nodes_min = node_count;
             group.nodes_max = node_count;
-            // Odd seeds and seeds with managed checkpoints are excluded, so that they still
-            // reproduce the same runs.
+            // This call draws random numbers, which changes the rest of a run. So only some seeds
+            // make it, and the others still produce the same runs as before the call was added.
             if self.scenario.seed.is_multiple_of(2) && self.scenario.seed < FIRST_CHECKPOINT_SEED {
                 self.maybe_rank_by_best_or_retry(compiled);
             }

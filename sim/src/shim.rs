@@ -49,9 +49,6 @@ pub struct Shim {
     pub exits: Vec<ObservedExit>,
     /// Whether the ranks of the last started task are running.
     pub is_running: bool,
-    /// Whether any process of the assignment exists, even one that has exited but is not reaped
-    /// yet.
-    pub has_processes: bool,
     /// How long a task may run.
     pub time_limit_ms: Option<u64>,
     /// When the last task started, by the machine's boot clock.
@@ -87,7 +84,6 @@ impl Shim {
             started_count: 0,
             exits: Vec::new(),
             is_running: false,
-            has_processes: true,
             time_limit_ms: assignment.time_limit_ms,
             task_started_at_ms: 0,
             is_timed_out: false,
@@ -208,14 +204,13 @@ impl World {
         shim.generation += 1;
         let job = shim.job;
         let started_count = shim.started_count;
-        let boot_count = machine.boot_count;
         let task = shim.last_started_task();
         let (run_duration_us, _) =
             self.ground_truth.natural_outcome(machine_index, job, id.group_index, task);
         self.observe_ranks_started(machine_index, id, job, task);
         self.schedule_shim_work(machine_index, id, run_duration_us, ShimWork::RanksFinished);
         self.schedule_time_limit_check(machine_index, id);
-        self.send_shim_event(machine_index, boot_count, id, ShimEvent::Started(started_count));
+        self.send_shim_event(machine_index, id, ShimEvent::Started(started_count));
     }
 
     /// Passes changed time limits from a machine's agent to its shims.
@@ -276,11 +271,10 @@ impl World {
     /// Lowers the number of tasks that may start, but not below the number that have started.
     pub fn truncate_chain(&mut self, machine_index: usize, id: AssignmentId, requested_count: u32) {
         let machine = &mut self.machines[machine_index];
-        let boot_count = machine.boot_count;
         let Some(shim) = machine.shims.get_mut(&id).filter(|shim| !shim.is_dead) else { return };
         shim.startable_count = shim.startable_count.min(requested_count.max(shim.started_count));
         let startable_count = shim.startable_count;
-        self.send_shim_event(machine_index, boot_count, id, ShimEvent::Truncated(startable_count));
+        self.send_shim_event(machine_index, id, ShimEvent::Truncated(startable_count));
     }
 
     /// Sends the stop signal to a shim's ranks, and lets no further task start.
@@ -334,12 +328,11 @@ impl World {
 
     /// Kills all processes of an assignment. If it has none, reports it as reaped immediately.
     pub fn kill_assignment(&mut self, machine_index: usize, id: AssignmentId) {
-        let boot_count = self.machines[machine_index].boot_count;
         let Some(shim) = self.machines[machine_index].shims.get_mut(&id) else {
-            return self.send_shim_event(machine_index, boot_count, id, ShimEvent::Reaped);
+            return self.send_shim_event(machine_index, id, ShimEvent::Reaped);
         };
         if shim.is_reaped {
-            return self.send_shim_event(machine_index, boot_count, id, ShimEvent::Reaped);
+            return self.send_shim_event(machine_index, id, ShimEvent::Reaped);
         }
         if !shim.is_kill_requested {
             shim.is_kill_requested = true;
@@ -351,11 +344,10 @@ impl World {
     /// Sends a new agent the `Reaped` event of each live shim whose processes are already reaped.
     pub fn report_reaped_shims(&mut self, machine_index: usize) {
         let machine = &self.machines[machine_index];
-        let boot_count = machine.boot_count;
         let reaped_shims = machine.shims.iter().filter(|(_, shim)| shim.is_reaped && !shim.is_dead);
         let reaped_ids: Vec<AssignmentId> = reaped_shims.map(|(id, _)| *id).collect();
         for id in reaped_ids {
-            self.send_shim_event(machine_index, boot_count, id, ShimEvent::Reaped);
+            self.send_shim_event(machine_index, id, ShimEvent::Reaped);
         }
     }
 
@@ -372,7 +364,6 @@ impl World {
     /// Crashes a shim. Its ranks die with it, and their exit status is not recorded.
     pub fn crash_shim(&mut self, machine_index: usize, id: AssignmentId) {
         let machine = &mut self.machines[machine_index];
-        let boot_count = machine.boot_count;
         let Some(shim) = machine.shims.get_mut(&id).filter(|shim| !shim.is_dead) else { return };
         shim.is_dead = true;
         self.ground_truth.record_momentary_fault(machine_index, MachineFaultKind::ShimCrash);
@@ -381,7 +372,7 @@ impl World {
             self.record_coverage("shim died while its ranks ran");
         }
         self.end_ranks(machine_index, id, None);
-        self.send_shim_event(machine_index, boot_count, id, ShimEvent::Died { started_count });
+        self.send_shim_event(machine_index, id, ShimEvent::Died { started_count });
     }
 
     /// Handles a shim's scheduled work. Work that no longer applies is ignored.
@@ -396,7 +387,6 @@ impl World {
             return;
         }
         let machine = &mut self.machines[machine_index];
-        let boot_count = machine.boot_count;
         let Some(shim) = machine.shims.get_mut(&id) else { return };
         match work {
             ShimWork::PreparationFinished
@@ -408,7 +398,7 @@ impl World {
                     self.fail_preparation(machine_index, id, ExitCause::PrepareFailed(step));
                 } else {
                     shim.is_prepared = true;
-                    self.send_shim_event(machine_index, boot_count, id, ShimEvent::Prepared);
+                    self.send_shim_event(machine_index, id, ShimEvent::Prepared);
                     self.start_next_task(machine_index, id);
                 }
             }
@@ -438,9 +428,8 @@ impl World {
             ShimWork::Reaped if !shim.is_reaped => {
                 shim.is_reaped = true;
                 shim.is_dead |= !self.scenario.do_shims_await_release;
-                shim.has_processes = false;
                 self.ground_truth.processes.remove(&(machine_index, id));
-                self.send_shim_event(machine_index, boot_count, id, ShimEvent::Reaped);
+                self.send_shim_event(machine_index, id, ShimEvent::Reaped);
             }
             ShimWork::PreparationFinished
             | ShimWork::RanksFinished
@@ -455,10 +444,9 @@ impl World {
     /// Records that a shim's prepare steps have failed, and reports it to the agent.
     pub fn fail_preparation(&mut self, machine_index: usize, id: AssignmentId, cause: ExitCause) {
         let machine = &mut self.machines[machine_index];
-        let boot_count = machine.boot_count;
         let Some(shim) = machine.shims.get_mut(&id) else { return };
         shim.prepare_failure = Some(cause);
-        self.send_shim_event(machine_index, boot_count, id, ShimEvent::Failed(cause));
+        self.send_shim_event(machine_index, id, ShimEvent::Failed(cause));
     }
 
     /// Ends the running task for the reason that `work` gives, and starts the next one.
@@ -491,13 +479,12 @@ impl World {
 
     /// Ends the running ranks, records their exit, and reports it to the agent.
     fn end_ranks_and_report(&mut self, machine_index: usize, id: AssignmentId, exit: ObservedExit) {
-        let boot_count = self.machines[machine_index].boot_count;
         self.end_ranks(machine_index, id, Some(exit));
         let Some(shim) = self.machines[machine_index].shims.get_mut(&id) else { return };
         shim.exits.push(exit);
         let position = shim.started_count - 1;
         let event = ShimEvent::Exited { first_position: position, exits: vec![exit] };
-        self.send_shim_event(machine_index, boot_count, id, event);
+        self.send_shim_event(machine_index, id, event);
     }
 
     /// Marks the running ranks as exited, in the shim and in the ground truth. `exit` is `None` if
@@ -523,23 +510,16 @@ impl World {
         exit: Option<ObservedExit>,
     ) {
         self.end_ranks(machine_index, id, exit);
-        if let Some(shim) = self.machines[machine_index].shims.get_mut(&id) {
-            shim.has_processes = false;
+        if self.machines[machine_index].shims.contains_key(&id) {
             self.ground_truth.processes.remove(&(machine_index, id));
         }
     }
 
-    /// Sends a shim's event to the agent, unless the agent is down or the machine has rebooted
-    /// since `boot_count`. Events arrive in order, a millisecond later.
-    fn send_shim_event(
-        &mut self,
-        machine_index: usize,
-        boot_count: u64,
-        id: AssignmentId,
-        event: ShimEvent,
-    ) {
+    /// Sends a shim's event to the agent, unless the agent is down. Events arrive in order, a
+    /// millisecond later.
+    fn send_shim_event(&mut self, machine_index: usize, id: AssignmentId, event: ShimEvent) {
         let machine = &self.machines[machine_index];
-        if machine.boot_count != boot_count || machine.agent.is_none() {
+        if machine.agent.is_none() {
             return;
         }
         let agent_start_count = machine.agent_start_count;

@@ -287,9 +287,9 @@ impl World {
 
     /// Handles `SessionOpened`: the leader has created a *session*, its state for this stream.
     /// Confirms the session with a second hello, which proves that the first one was not a delayed
-    /// message from an earlier boot. A real agent sends a second message on every stream. The
-    /// simulated leader needs the proof only if the inventory has changed, and requests it only
-    /// then.
+    /// message from an earlier boot. A real agent gives this proof on every stream, with its second
+    /// message. The simulated leader needs the proof only if the inventory has changed, so it sends
+    /// `SessionOpened` only then.
     pub fn on_session_opened(&mut self, machine_index: usize, stream_id: u64, session_id: u64) {
         let Some(agent) = self.machines[machine_index]
             .agent

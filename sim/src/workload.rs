@@ -30,7 +30,7 @@ pub struct Workload {
     strict_permille: u64,
     tolerant_permille: u64,
     /// The shortest and the longest run time of the tasks of [`Workload::draw_submission`]. Each
-    /// job draws its own maximum within this range.
+    /// job has this minimum, and a random maximum that is within this range.
     run_time_range_ms: (u64, u64),
     array_len_max: u64,
 }
@@ -123,10 +123,10 @@ impl Workload {
             prepare_permille: self.rng.pick(&[0, 10, 100]),
         };
         let is_program_missing = self.rng.chance_permille(50);
-        let (run_min_ms, longest_run_ms) = self.run_time_range_ms;
-        let run_max_ms = self.rng.log_uniform(200, longest_run_ms).max(run_min_ms);
+        let (run_min_ms, run_max_ms) = self.run_time_range_ms;
+        let job_run_max_ms = self.rng.log_uniform(200, run_max_ms).max(run_min_ms);
         let behavior = JobBehavior {
-            run_time_range_ms: (run_min_ms, run_max_ms),
+            run_time_range_ms: (run_min_ms, job_run_max_ms),
             failure_rates,
             is_program_missing,
         };
@@ -367,7 +367,8 @@ impl Workload {
 }
 
 /// Depending on `request_number`, makes one of a gang's nodes a spare, lets the gang grow, does
-/// both, or does neither.
+/// both, or does neither. A group's node counts include its spares, so a spare leaves one node
+/// fewer for ranks.
 fn add_spares_or_elasticity(compiled: &mut CompiledJob, request_number: u64) {
     let (spares, extra_nodes) = match request_number % 6 {
         2 => (1, 0),

@@ -78,8 +78,8 @@ impl PoissonFaults {
     /// Draws the faults of one run by *stratified sampling*: the exponential distribution is
     /// divided into as many equally likely ranges as there are failures, and each range gives one
     /// gap between failures. Each kind of fault occurs with exactly its percentage. The gaps and
-    /// the kinds are then shuffled. So each gap is still exponential, but the error of the goodput
-    /// shrinks with the number of failures, instead of with its square root.
+    /// the kinds are then shuffled. So each gap is still exponential, but with n failures, the
+    /// error of the goodput shrinks as 1/n instead of 1/sqrt(n).
     pub(super) fn draw(&self, seed: u64) -> FaultSchedule {
         let rng_stream = 1;
         let mut rng = Rng::new(seed, rng_stream);

@@ -121,6 +121,7 @@ impl Options {
             hang_restart_ms: self.hang_restart.ms(),
             collective_timeout_ms: self.collective_timeout.ms(),
             resubmit_delay_ms: self.resubmit_after.ms(),
+            // This also enables all the mechanisms that precede it.
             last_mechanism: Mechanism::HangDetection,
         }
     }

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 /// How long the program takes for its activities.
 #[derive(Clone, Copy, Debug)]
 pub(super) struct ProgramTiming {
-    /// From the start of the ranks to the first step.
+    /// From the start of the ranks to the start of training.
     pub(super) start_ms: u64,
     /// The time for which a save blocks.
     pub(super) save_ms: u64,
@@ -25,7 +25,7 @@ pub(super) enum Activity {
     Saving,
     /// Work and saves that a fault has destroyed.
     Repeated,
-    /// From the start of the ranks to the first step.
+    /// From the start of the ranks to the start of training.
     Starting,
     /// From a hang to the end of its attempt.
     Hung,

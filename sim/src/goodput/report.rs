@@ -16,9 +16,9 @@ pub struct Report {
 #[derive(Debug, Serialize)]
 pub(super) struct Row {
     pub(super) name: String,
-    /// The work in the last checkpoint, divided by the wall time.
+    /// The duration of all work up to the last checkpoint, divided by the wall time.
     pub(super) goodput: Estimate,
-    /// The exact goodput, if it is known.
+    /// The goodput that a closed formula predicts, if there is one for the scenario.
     pub(super) formula: Option<f64>,
     /// The difference from the previous row's goodput, in a comparison.
     pub(super) gain: Option<Estimate>,

@@ -131,7 +131,7 @@ pub(super) fn run(scenario: &Scenario, schedule: &FaultSchedule, seed: u64) -> O
 enum Event {
     Fault(Target, FaultKind),
     OutageDetected(NodeId),
-    Repaired(NodeId),
+    NodeRepaired(NodeId),
     /// An attempt's ranks exit, because their work is done or their grace period has expired.
     RanksExit(AllocationId),
     HangRestartDue(HungAttempt),
@@ -292,7 +292,7 @@ impl Run<'_> {
                 self.cluster.detect_outage(node);
                 self.start_grace_periods();
             }
-            Event::Repaired(node) => self.cluster.repair(node),
+            Event::NodeRepaired(node) => self.cluster.repair(node),
             Event::RanksExit(id) => self.cluster.report_exit(id),
             Event::Diagnosed(hang) => self.cluster.commit_conclusion(hang.timeout_diagnosis()),
             Event::HangRestartDue(hang) => {
@@ -320,7 +320,7 @@ impl Run<'_> {
                 if self.cluster.break_node(node, symptom) {
                     self.schedule_after(OUTAGE_DETECTION_MS, Event::OutageDetected(node));
                 }
-                self.schedule_after(repair_ms, Event::Repaired(node));
+                self.schedule_after(repair_ms, Event::NodeRepaired(node));
                 if interrupted_rank.is_some() {
                     self.program.switch_to(Activity::Stopping, self.now_ms());
                 }

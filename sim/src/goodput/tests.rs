@@ -25,9 +25,10 @@ fn simulate_with(arguments: &str) -> Report {
 fn run_with_faults(arguments: &str, last_mechanism: Mechanism, kinds: &[FaultKind]) -> Outcome {
     let options = parse_options(&format!("--spares 1 {arguments}"));
     let scenario = Scenario { last_mechanism, ..options.scenario(4, 6, TIMING) };
-    let to_fault = |(number, kind): (u64, &FaultKind)| Fault {
-        at_ms: number * 2 * MS_PER_HOUR,
-        target: Target::NodeOfJob(number),
+    let to_fault = |(fault_number, kind): (u64, &FaultKind)| Fault {
+        at_ms: fault_number * 2 * MS_PER_HOUR,
+        // The number selects one of the job's nodes.
+        target: Target::NodeOfJob(fault_number),
         kind: *kind,
     };
     let faults = (1..).zip(kinds).map(to_fault).collect();
@@ -144,6 +145,7 @@ fn a_trace_is_replayed_with_each_mechanism() {
     assert!(gain_of(Mechanism::AutoResume) > Some(0.0), "{json:#}");
     assert!(gain_of(Mechanism::HangDetection) > Some(0.0), "{json:#}");
     let table = report.to_table();
+    // No formula predicts the goodput of a trace, so the table omits that column.
     assert!(table.contains("\n+ hang detection ") && !table.contains("FORMULA"), "{table}");
 }
 

@@ -1,5 +1,6 @@
 //! An acknowledged submission is never lost, creates one job, and reaches a terminal state. No job
-//! exists without a request. This is part of the property that the parent module lists as P1.
+//! exists without a request. This is part of property P1 in the parent module: an acknowledged job
+//! is never lost, and ends in exactly one terminal state.
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;

@@ -21,11 +21,13 @@ impl Invariant for BootsInOrder {
     }
 
     fn observe(&mut self, observation: &Observation<'_>, _: &GroundTruth) -> Result<(), String> {
-        let Observation::CommandApplied(step) = observation else { return Ok(()) };
-        let Command::Node(NodeCommand::UpdateInventory { node, inventory }) = step.command else {
+        let Observation::CommandApplied(applied_command) = observation else { return Ok(()) };
+        let Command::Node(NodeCommand::UpdateInventory { node, inventory }) =
+            applied_command.command
+        else {
             return Ok(());
         };
-        let was_rejected = step.result.reply.is_err();
+        let was_rejected = applied_command.result.reply.is_err();
         if was_rejected {
             return Ok(());
         }

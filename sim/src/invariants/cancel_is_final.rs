@@ -25,9 +25,9 @@ impl Invariant for CancelIsFinal {
 
     fn observe(&mut self, observation: &Observation<'_>, _: &GroundTruth) -> Result<(), String> {
         match observation {
-            Observation::CommandApplied(step) => {
-                let cancellation = match (step.command, &step.result.reply) {
-                    (Command::Job(JobCommand::Cancel { job, tasks, .. }), Ok(_)) => step
+            Observation::CommandApplied(applied_command) => {
+                let cancellation = match (applied_command.command, &applied_command.result.reply) {
+                    (Command::Job(JobCommand::Cancel { job, tasks, .. }), Ok(_)) => applied_command
                         .state
                         .jobs
                         .get(*job)
@@ -41,7 +41,7 @@ impl Invariant for CancelIsFinal {
                         self.cancelled_tasks.insert((job, task));
                     }
                 }
-                for event in &step.result.events {
+                for event in &applied_command.result.events {
                     match event {
                         Event::AllocationGranted { job, tasks, .. } => {
                             for task in tasks.indices() {

@@ -2,9 +2,10 @@
 //! sends the work only when the generation changes, so any other change would never reach the node.
 //! Part of property P10 (see the parent module).
 //!
-//! There is one exception: the `has_succeeded` flag of a pending capture may become false, for
-//! example if another node of the attempt is lost. That is harmless. A node that does not learn of
-//! the change captures the same files as if it had started just before the change.
+//! There is one exception. A pending capture has the flag `has_succeeded` if its attempt has
+//! succeeded, and then includes more files. That flag may become false, for example if another node
+//! of the attempt is lost. That is harmless. A node that does not learn of the change captures the
+//! same files as if it had started just before the change.
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;

@@ -11,9 +11,8 @@ use crate::ground_truth::GroundTruth;
 /// leader receives the other coordinators' time with a delay.
 const LOSS_PER_STAMP_MS_MAX: u64 = 1_500;
 
-/// The total lag that a run may have, in addition to clock drift and to the time lost without a
-/// majority.
-const LAG_MS_MAX: u64 = 5_000;
+/// The part of the total lag that neither clock drift nor time without a majority has to explain.
+const UNEXPLAINED_LAG_MS_MAX: u64 = 5_000;
 
 /// Tracks the lag of the cluster time behind true time.
 #[derive(Debug, Default)]
@@ -53,7 +52,7 @@ impl Invariant for ClusterTimeAdvances {
             self.lost_without_majority_ms += lag_ms.saturating_sub(self.lag_ms);
         }
         let total_drift_ms = true_now_ms / 500;
-        if lag_ms > self.lost_without_majority_ms + total_drift_ms + LAG_MS_MAX {
+        if lag_ms > self.lost_without_majority_ms + total_drift_ms + UNEXPLAINED_LAG_MS_MAX {
             let lost_without_majority_ms = self.lost_without_majority_ms;
             return Err(format!(
                 "{lag_ms} ms behind, of which {lost_without_majority_ms} ms are explained"

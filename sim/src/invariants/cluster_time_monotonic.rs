@@ -26,8 +26,8 @@ impl Invariant for ClusterTimeMonotonic {
         if now_ms < self.latest_cluster_ms {
             return Err(format!("time fell from {} to {now_ms} ms", self.latest_cluster_ms));
         }
-        // A leader adds the time that its own boot clock has counted, which can exceed true time
-        // only by the clock's drift and by rounding.
+        // A leader advances the cluster time at the rate of its own boot clock. So the cluster time
+        // can exceed true time only by that clock's drift and by rounding.
         let true_now_ms = truth.now_us / 1_000;
         // A clock drifts by at most 1/1000. Allow twice that.
         let drift_allowance_ms = true_now_ms / 500;

@@ -1,8 +1,9 @@
 //! The reported exit of an attempt matches the ground truth. A success is reported only if ranks
 //! exited with 0 on at least the job's minimum number of nodes, or on one node if the first rank
 //! alone decides the job's success. Any other exit code, a signal or an OOM kill is reported only
-//! if some rank ended that way. If no shim recorded an exit status, the cluster may fail to report
-//! that status, but must not invent one. Part of property P4 (see the parent module).
+//! if some rank ended that way. If no shim recorded how a rank exited, the cluster is allowed to
+//! report the exit as unknown, but must not invent a status. Part of property P4 (see the parent
+//! module).
 
 use super::{Invariant, Observation};
 use crate::ground_truth::{Execution, GroundTruth};

@@ -1,5 +1,6 @@
 //! A partitioned attempt of a `fenced` job runs concurrently with its successor for at most the
-//! fence time plus the duration of the kill. Part of property P2 (see the parent module).
+//! fence time plus the duration of the kill. This is part of the parent module's property P2: only
+//! one attempt of a task has any effect.
 //!
 //! The fence time is 60 s from the node's last lease renewal, or one hour in a cluster with a
 //! single coordinator. After more coordinators join, a machine keeps that longer limit until a
@@ -40,8 +41,8 @@ impl Invariant for FencedOverlapBounded {
         let successor = truth.executions_of(execution.job, execution.task).find(is_newer);
         let overlap_us =
             successor.map_or(0, |other| truth.now_us.saturating_sub(other.started_at_us));
-        // The shorter limit applies only from the machine's first renewal by a majority of several
-        // voters.
+        // The shorter limit covers only the time since the machine's lease was first renewed in a
+        // cluster with several voters. Without such a renewal, that time is 0.
         let multi_voter_renewal_at_us =
             truth.first_multi_voter_renewal_at_us.get(&execution.machine_index);
         let since_multi_voter_renewal_us =

@@ -1,6 +1,9 @@
 //! A gang that loses a node is not blamed for it, and no queued job takes its resources on the
 //! surviving nodes while it waits for its repair. An elastic gang runs for a minimum time before it
-//! is restarted to grow. Part of properties P3 and P9 (see the parent module).
+//! is restarted to grow.
+//!
+//! This is part of two properties that the parent module lists: resources are granted correctly
+//! (P3), and a machine's fault is never charged to a job (P9).
 
 use super::{ApplyStep, Invariant, Observation};
 use crate::ground_truth::GroundTruth;

@@ -1,6 +1,6 @@
 //! No GPU is oversubscribed: the fractions ("parts") of one GPU that running ranks use never add up
-//! to more than the whole GPU, and neither do the fractions that the state has granted. This
-//! invariant belongs to property P3, which the parent module defines.
+//! to more than the whole GPU, and neither do the fractions that the state has granted. This is
+//! part of the property that no resource is granted twice (P3 in the parent module).
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;

@@ -3,7 +3,8 @@
 //! property P9 in the parent module: a machine's fault is never charged to a job.
 //!
 //! Two losses are always violations: a node that is marked `Lost` only because the coordinators are
-//! overloaded, and an attempt that is killed because its shim was created after the kill deadline.
+//! overloaded, and an attempt that is killed because its shim was created when the node's lease had
+//! already expired.
 
 use super::{Invariant, Observation};
 use crate::clock::{Micros, US_PER_SECOND};
@@ -84,8 +85,8 @@ fn is_only_fault_an_overload(machine_index: usize, truth: &GroundTruth) -> bool 
         let faults = truth.machine_faults.get(&machine_index).into_iter().flatten();
         faults
             .filter(|fault| fault.ended_at_us.saturating_add(RECENT_FAULT_US) >= truth.now_us)
-            // A node with this fault still sends heartbeats, so the fault cannot explain why the
-            // node is marked `Lost`.
+            // A node with this fault has lost only its control stream, and still sends heartbeats.
+            // So the fault cannot explain why the node is marked `Lost`.
             .filter(|fault| fault.kind != MachineFaultKind::LeaseReplacedWhileDisconnected)
     };
     let is_overload = |fault: &MachineFault| fault.kind == MachineFaultKind::Overload;
@@ -117,9 +118,10 @@ impl Invariant for LossesExplained {
                 Event::AttemptEnded {
                     cause: ExitCause::PrepareFailed(PrepareStep::Mount), ..
                 } => {}
-                // While the feature level is below `TASK_DEADLINES`, taking an array's unstarted
-                // tasks back from a node replaces the current task's preparation deadline by its
-                // time limit. The preparation may then time out without any fault of a machine.
+                // `Barrier` is the cause of a preparation that times out. Below the feature level
+                // `TASK_DEADLINES`, that can happen without any fault of a machine. The leader may
+                // take an array's unstarted tasks back from a node. The task that the node is
+                // preparing then has only its time limit to get ready.
                 Event::AttemptEnded {
                     job,
                     cause: ExitCause::PrepareFailed(PrepareStep::Barrier),

@@ -337,11 +337,10 @@ impl Oracle<'_> {
     /// Whether the job `other` may be served before the job `id`.
     fn may_go_first(&self, other: JobId, id: JobId) -> bool {
         let state = self.state;
-        let is_favored_by_policy =
-            state.queues[state.jobs[id].queue].settings.policy().uses_fair_share
-                || state.preemptions_for(other).next().is_some()
-                || state.sharing.promises().iter().any(|promise| promise.job == other);
-        precedence(state, other) < precedence(state, id) || other != id && is_favored_by_policy
+        let may_overtake = state.queues[state.jobs[id].queue].settings.policy().uses_fair_share
+            || state.preemptions_for(other).next().is_some()
+            || state.sharing.promises().iter().any(|promise| promise.job == other);
+        precedence(state, other) < precedence(state, id) || other != id && may_overtake
     }
 }
 
@@ -354,8 +353,8 @@ fn precedence(state: &State, id: JobId) -> (Reverse<i32>, Reverse<i32>, QueuePos
 
 /// The nodes and resources that a task waits for. Repairs and retries do not wait for their spares.
 ///
-/// A job's tasks start by ascending index, except for repairs. So a task really waits for whatever
-/// the job's first unplaced task needs, and counts as a retry if that task is a retry.
+/// A job's tasks start by ascending index, except for repairs. So `task` cannot start before the
+/// job's first unplaced task. If that first task is a retry, `task` counts as a retry too.
 fn required_task_shape(state: &State, plan: &Plan, task: TaskId) -> TaskShape {
     let job = &state.jobs[task.job];
     let is_repair = |index| state.repairs.contains(&TaskId { job: task.job, index });

@@ -31,14 +31,14 @@ struct NodeStatus {
 
 impl NodeStatus {
     fn from_node(id: NodeId, node: &Node, now_ms: u64) -> NodeStatus {
-        let unreaped_assignments = &node.leftover_assignments;
         NodeStatus {
             id,
             accepts_work_now: node.accepts_work(now_ms),
             is_in_service: is_in_service(node),
             amounts: node.inventory.amounts,
             healthy_gpu_count: node.grantable_devices().count(),
-            in_doubt_assignment_count: unreaped_assignments
+            in_doubt_assignment_count: node
+                .leftover_assignments
                 .iter()
                 .filter(|(_, assignment)| assignment.may_still_run)
                 .count(),
@@ -164,8 +164,8 @@ fn check_capacity_left(
     ))
 }
 
-/// The number of nodes that a job's next task waits for. From the feature level `SHARING` on, only
-/// a first attempt needs its spares.
+/// The number of nodes that a job's next task waits for. `nodes_min` includes the spares. From the
+/// feature level `SHARING` on, only a first attempt waits for those.
 fn needed_node_count(state: &State, job: &Job) -> u32 {
     let has_run = job.tasks.queued().next().is_some_and(|(_, status)| status.attempt.0 > 0);
     let skips_spares = has_run && state.feature_level >= feature::SHARING;

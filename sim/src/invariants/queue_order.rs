@@ -10,8 +10,8 @@ use yard_scheduler::{Cache, WorkBudget, lint, plan};
 /// Only one in this many plans is checked, because the check costs more than the plan.
 const PLANS_PER_CHECK: u64 = 5;
 
-/// Checks a sample of the plans: computes each again without the cache, and runs the scheduler's
-/// linter on it.
+/// Checks a sample of the plans against all of the scheduler's rules, of which queue order is one.
+/// Computes each plan again without the cache, and runs the scheduler's linter on it.
 #[derive(Debug, Default)]
 pub struct QueueOrder {
     plan_count: u64,

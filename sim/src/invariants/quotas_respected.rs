@@ -142,9 +142,9 @@ impl Invariant for QuotasRespected {
             }
         }
         match applied.command {
-            // A repeated request is not checked again. The original request recalled the tasks
-            // above the new limit, but such a task may have started before the recall reached its
-            // node.
+            // A repeated request is not checked again. The original request asked the nodes to
+            // return the unstarted tasks above the new limit to the queue. Such a task may have
+            // started before its node received that instruction.
             _ if applied.result.reply.is_err() || applied.is_repeated_request => Ok(()),
             Command::Config(ConfigCommand::SetQuota(scope, _)) => check_quota(state, *scope),
             Command::Job(JobCommand::Adjust { job, adjustment })

@@ -1,6 +1,5 @@
 //! A request takes effect once: however often it is repeated, it gets the same reply and creates at
-//! most one job. The parent module lists this under its property P1: an acknowledged job is never
-//! lost, and ends in exactly one terminal state.
+//! most one job.
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;

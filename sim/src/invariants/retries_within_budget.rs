@@ -4,9 +4,9 @@
 //!
 //! A fault is *excusable* if the cluster need not charge it to the budget. A *growth fault* is
 //! excusable: it is a user fault that begins on a new node, in the first attempt after an elastic
-//! gang has grown. A node counts as new if it has a new assignment, or lost its old one while the
-//! gang was stopping. With `auto_resume`, more faults are excusable; the module `resumes` limits
-//! their number.
+//! gang has grown. A node counts as new if it runs a group that it did not run before, or if it
+//! lost its assignment while the gang was stopping. With `auto_resume`, more faults are excusable;
+//! the module `resumes` limits their number.
 
 mod resumes;
 
@@ -121,6 +121,7 @@ impl RetriesWithinBudget {
     ) {
         let history = self.histories.entry(task).or_default();
         if self.checkpointed_allocations.contains(&allocation) {
+            // A saved checkpoint excuses all infrastructure faults so far.
             history.resumes.record_saving_attempt(history.infra_fault_count);
         }
         if cause.fault() == Fault::User {

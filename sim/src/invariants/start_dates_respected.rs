@@ -1,6 +1,5 @@
 //! A job's `not_before` date is enforced by the leader's wall clock: no job starts before its date,
-//! and none waits for a date that has passed, even after a long time without a leader. Part of
-//! property P8, which the parent module defines.
+//! and none waits for a date that has passed, even after a long time without a leader.
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;

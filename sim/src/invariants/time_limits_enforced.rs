@@ -28,13 +28,13 @@ impl Invariant for TimeLimitsEnforced {
         truth: &GroundTruth,
     ) -> Result<(), String> {
         match observation {
-            Observation::CommandApplied(step) => {
-                let id = match (step.command, &step.result.reply) {
+            Observation::CommandApplied(applied_command) => {
+                let id = match (applied_command.command, &applied_command.result.reply) {
                     (_, Ok(Reply::Job(id))) => *id,
                     (Command::Job(JobCommand::Adjust { job, .. }), Ok(_)) => *job,
                     _ => return Ok(()),
                 };
-                let Some(job) = step.state.jobs.get(id) else { return Ok(()) };
+                let Some(job) = applied_command.state.jobs.get(id) else { return Ok(()) };
                 let limit_ms = job.compiled.time_limit_ms.unwrap_or(u64::MAX);
                 let longest_ms = self.longest_limits_ms.entry(id).or_insert(limit_ms);
                 *longest_ms = limit_ms.max(*longest_ms);

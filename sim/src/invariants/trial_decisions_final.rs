@@ -2,8 +2,8 @@
 //! at a rung never change. A trial starts only once it has parameters and has passed every rung at
 //! which it has a score. A search that is not cancelled or aborted runs all its trials.
 //!
-//! These rules extend the parent module's property P1 to trials: an acknowledged job is never lost,
-//! and ends in exactly one terminal state.
+//! Property P1 in the parent module says that an acknowledged job is never lost, and ends in
+//! exactly one terminal state. The rules above extend that property to trials.
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;

@@ -2,10 +2,14 @@
 //! while it has an unmet dependency, or while its queue is *closed*, that is, set not to start
 //! tasks. No job gets a node that is drained or not up.
 //!
-//! If such a restriction begins after an allocation was granted, the allocation is *recalled*: its
-//! tasks that have not started are withdrawn. A node *obeys* a desired set once its agent has put
-//! that set into effect. No withdrawn task starts after its node obeys the desired set with the
-//! recall. Part of property P3 (see the parent module).
+//! To *recall* an allocation is to withdraw its tasks that have not started. An allocation is
+//! recalled if its job is held or suspended, if its queue is closed, or if one of its nodes is
+//! drained, cordoned or unhealthy. A new quota or array limit may recall it too. A gang that has
+//! started is never recalled.
+//!
+//! A node *obeys* a desired set once its agent has put that set into effect. No withdrawn task
+//! starts after its node obeys the desired set with the recall. Part of property P3 (see the parent
+//! module).
 
 use super::{ApplyStep, Invariant, Observation};
 use crate::clock::Micros;
@@ -110,10 +114,10 @@ impl WaitsRespected {
         for (id, allocation) in
             state.allocations.iter().filter(|(_, allocation)| !is_started_gang(allocation))
         {
-            let may_start_no_more_tasks =
+            let has_reached_startable_count =
                 allocation.startable_task_count <= allocation.started_task_count;
             let is_recalled = held_or_suspended_job == Some(allocation.job)
-                || changes_limit && may_start_no_more_tasks
+                || changes_limit && has_reached_startable_count
                 || closed_queue == Some(state.jobs[allocation.job].queue)
                 || allocation
                     .assignments

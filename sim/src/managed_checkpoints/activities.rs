@@ -93,8 +93,8 @@ impl World {
         work: &Rc<NodeWork>,
     ) {
         let machine = &mut self.machines[machine_index];
-        let Some(host) = &mut machine.agent else { return };
-        let worker = &mut host.checkpoint_worker;
+        let Some(agent) = &mut machine.agent else { return };
+        let worker = &mut agent.checkpoint_worker;
         let is_repetition = generation == machine.checkpoint_generation && worker.work.is_some();
         if generation < machine.checkpoint_generation || is_repetition {
             return;
@@ -120,17 +120,17 @@ impl World {
         let is_needed = |archive: &ArchiveKey| {
             listed.contains(&Activity::Capture(archive.part))
                 || worker.retains(archive)
-                || work.archives.iter().any(|listed| ArchiveKey::from(&listed.location) == *archive)
+                || work.archives.iter().any(|entry| ArchiveKey::from(&entry.location) == *archive)
         };
         self.ground_truth.checkpoint_copies.delete_unless(Place::Machine(machine_index), is_needed);
     }
 
     /// Finishes the tries of an agent's activities that are due, and sends their events.
     pub(crate) fn advance_checkpoint_activities(&mut self, machine_index: usize) {
-        let Some(host) = &mut self.machines[machine_index].agent else { return };
-        let work = host.checkpoint_worker.work.clone().unwrap_or_default();
-        let (_, recipient) = host.connection();
-        let mut activities = std::mem::take(&mut host.checkpoint_worker.activities);
+        let Some(agent) = &mut self.machines[machine_index].agent else { return };
+        let work = agent.checkpoint_worker.work.clone().unwrap_or_default();
+        let (_, recipient) = agent.connection();
+        let mut activities = std::mem::take(&mut agent.checkpoint_worker.activities);
         for (activity, activity_state) in &mut activities {
             let is_due = activity_state.due_at_us.is_some_and(|due_at_us| due_at_us <= self.now_us);
             if is_due
@@ -155,16 +155,16 @@ impl World {
                 self.send(Party::Machine(machine_index), recipient, message);
             }
         }
-        if let Some(host) = &mut self.machines[machine_index].agent {
-            host.checkpoint_worker.activities = activities;
+        if let Some(agent) = &mut self.machines[machine_index].agent {
+            agent.checkpoint_worker.activities = activities;
         }
         self.maybe_damage_archive(machine_index);
     }
 
     /// Handles the leader's confirmation that an event is committed.
     pub(crate) fn on_checkpoint_event_committed(&mut self, machine_index: usize, event_id: u64) {
-        let Some(host) = &mut self.machines[machine_index].agent else { return };
-        for activity_state in host.checkpoint_worker.activities.values_mut() {
+        let Some(agent) = &mut self.machines[machine_index].agent else { return };
+        for activity_state in agent.checkpoint_worker.activities.values_mut() {
             if activity_state.sent.take_if(|sent| sent.id == event_id).is_some() {
                 activity_state.events.pop_front();
             }

@@ -118,6 +118,8 @@ impl World {
             let mut warnings = catalog.tasks.iter().flat_map(|(_, record)| &record.warning);
             warnings.any(|warning| warning.problem == problem)
         };
+        // A checkpoint was *bypassed* if it had no reachable copy, so that an attempt resumed from
+        // an older one.
         let has_bypassed = catalog
             .tasks
             .iter()

@@ -11,7 +11,7 @@
 //! |---|---|
 //! | `strict_partition` | `strict` ranks are dead when their node is marked `Lost` |
 //! | `fenced_partition` | `fenced` ranks are dead one fence time after their node became `Lost` |
-//! | `outage` | `fenced` ranks keep running while the coordinators are unreachable for all nodes |
+//! | `outage` | `fenced` ranks survive if coordinators stop, or are partitioned from all nodes |
 //! | `lone_cut` | a single partitioned node is soon `Lost`, and kills its ranks in time |
 
 mod cluster;
@@ -36,8 +36,9 @@ pub struct RunTotals {
     /// Outages of a majority of the coordinators.
     pub outage_count: u64,
     pub lost_node_count: u64,
-    /// The longest time that `fenced` ranks kept running after their node was marked `Lost`. If
-    /// their job has a longer lease than the default, the difference is subtracted.
+    /// The longest time that `fenced` ranks kept running after their node was marked `Lost`. A job
+    /// may request a longer lease than its node's, which lets its ranks run that much longer. That
+    /// extra time is not counted.
     pub overlap_ms_max: u64,
 }
 

@@ -1,5 +1,5 @@
-//! A node of the partition simulation: its lease, its arbiter settings ("terms", unrelated to
-//! Raft's), and ranks that run until their kill deadline.
+//! A node of the partition simulation: its lease, its [`ArbiterTerms`], and ranks that run until
+//! their kill deadline.
 
 use crate::clock::{Clock, Micros, US_PER_MS};
 use yard_common::id::{LeaseId, NodeId};
@@ -100,9 +100,11 @@ impl Node {
         for ranks in self.job_ranks.iter_mut().filter(|ranks| ranks.dead_at_us.is_none()) {
             let class = ranks.isolation.class;
             let lease_excess_ms = ranks.lease_excess_ms();
-            let unlimited_grace_ms = u64::MAX;
+            // Request the longest grace period, so that the signal comes as early as the deadlines
+            // allow. The time of the kill does not depend on the grace period.
+            let requested_grace_ms = u64::MAX;
             if self.clock.boot_ms(now_us)
-                >= deadlines.signal_at_ms(class, lease_excess_ms, unlimited_grace_ms)
+                >= deadlines.signal_at_ms(class, lease_excess_ms, requested_grace_ms)
             {
                 let kill_at_us =
                     self.clock.true_time_us(deadlines.kill_at_ms(class, lease_excess_ms));

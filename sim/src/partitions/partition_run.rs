@@ -434,6 +434,7 @@ impl PartitionRun<'_> {
             _ => None,
         });
         for ranks in node.running_ranks(now_us) {
+            // How much longer the job's own lease is than the default lease.
             let lease_excess_us = ranks.lease_excess_ms() * US_PER_MS;
             let limit_us = FENCE_TIME_MS * US_PER_MS + lease_excess_us + FENCE_SLACK_US;
             // The rule `lone_cut` applies to a node that is the only one to be partitioned.

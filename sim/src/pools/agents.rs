@@ -306,7 +306,8 @@ impl World {
         let assignment = allocation.and_then(|allocation| {
             allocation.assignments.iter().find(|assignment| assignment.node == node)
         });
-        // A link is a range of consecutive tasks in the assignment's chain.
+        // A link is a range of consecutive tasks in the assignment's chain. This model treats the
+        // first link as a single run: one exit report covers all of its tasks.
         let link = *desired.chain.0.first()?;
         let exit_report = |cause| {
             ReportKind::Exited(vec![Exit { link, cause, overridden_status: None, rank: None }])

@@ -15,7 +15,7 @@ use yard_core::provision::{BudgetScope, MachinePhase, MachineTime, Order, UNDATE
 /// job. The cluster checks only periodically, so it can miss short idle periods.
 const DETECTION_SLACK_MS: u64 = 30 * MINUTE_MS;
 /// A pool must stop creating VMs once it has finished no task for this long.
-const NO_FINISHED_TASK_TIMEOUT_MS: u64 = 24 * 60 * MINUTE_MS;
+const WITHOUT_FINISHED_TASK_MS_MAX: u64 = 24 * 60 * MINUTE_MS;
 
 /// The machine time that each pool has wasted since it last finished a task.
 #[derive(Default)]
@@ -78,13 +78,13 @@ impl World {
     }
 
     /// Records that the cloud has created a VM. That is a violation if its pool has finished no
-    /// task for `NO_FINISHED_TASK_TIMEOUT_MS`.
+    /// task for `WITHOUT_FINISHED_TASK_MS_MAX`.
     pub(super) fn on_vm_created(&mut self, vm_name: &str) {
         self.waste.last_vm_created_at_ms = self.now_ms;
         let pool_index = pool_index_of(vm_name);
         if self.now_ms
             > self.waste.pools[pool_index].last_task_finished_at_ms.max(FAULTS_END_AT_MS)
-                + NO_FINISHED_TASK_TIMEOUT_MS
+                + WITHOUT_FINISHED_TASK_MS_MAX
         {
             self.record_violation(
                 "waste_bounded",
@@ -145,8 +145,9 @@ impl World {
         }
     }
 
-    /// Counts a pool's billed VMs above its minimum size, or returns 0 if any of its VMs runs a
-    /// job. Records a violation if an overdue deletion has raised no alarm.
+    /// If any of a pool's VMs runs a job, returns 0 and checks nothing. Otherwise counts the pool's
+    /// billed VMs above its minimum size, and records a violation if an overdue deletion has raised
+    /// no alarm.
     ///
     /// VMs that a restore removed from the state, or that are being deleted, do not count. If the
     /// cluster does not know a VM or cannot delete it, it can do no more than report that VM.

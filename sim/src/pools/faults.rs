@@ -189,6 +189,7 @@ impl World {
 
     /// Commits new settings for a pool, unless there is no leader. If `should_remeasure` is
     /// `Some(true)`, the cluster discards the resources that it has measured on the pool's shapes.
+    /// `None` does not request that.
     pub(super) fn configure_pool(
         &mut self,
         pool_index: usize,

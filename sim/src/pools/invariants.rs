@@ -33,8 +33,8 @@ pub const INVARIANTS: &[&str] = &[
     "max_respected",
     // A machine is recorded as stopped or deleted only when its VM no longer runs.
     "dead_machine_powered_off",
-    // A running VM with the only copy of outputs is deleted only if it is unreachable even after a
-    // reboot.
+    // A running VM with the only copy of outputs is deleted only if it has a reclaim notice, or is
+    // unreachable even after a reboot.
     "results_kept",
     // No machine is deleted because of a network partition of less than an hour.
     "partition_survived",
@@ -70,9 +70,9 @@ pub(super) struct RunHistory {
     lost_in_restore: BTreeSet<Box<str>>,
     /// The indexes of the VMs that had a fault other than a reclaim.
     faulted_vms: BTreeSet<usize>,
-    /// The jobs that may have used retries: they ran on one of `faulted_vms`, during a partition,
-    /// or across a restore.
-    faulted_jobs: BTreeSet<JobId>,
+    /// The jobs that are allowed to use retries: they ran on one of `faulted_vms`, during a
+    /// partition, or across a restore.
+    jobs_allowed_to_retry: BTreeSet<JobId>,
 }
 
 impl World {
@@ -88,7 +88,7 @@ impl World {
         let names = self.state.machines.iter().map(|(_, machine)| &machine.name);
         let lost_names = names.filter(|name| backup.machine_named(name).is_none());
         self.history.lost_in_restore.extend(lost_names.cloned());
-        self.history.faulted_jobs.extend(backup.jobs.iter().map(|(id, _)| id));
+        self.history.jobs_allowed_to_retry.extend(backup.jobs.iter().map(|(id, _)| id));
         self.cloud.vms.iter_mut().for_each(|vm| vm.guest.has_unsaved_outputs = false);
     }
 
@@ -277,7 +277,7 @@ impl World {
             }
             let retry_counts = job.tasks.iter().map(|(_, status)| status.retry_counts);
             let retries_used: u16 = retry_counts.map(|counts| counts.infra + counts.user).sum();
-            if retries_used > 0 && !self.history.faulted_jobs.contains(&id) {
+            if retries_used > 0 && !self.history.jobs_allowed_to_retry.contains(&id) {
                 self.record_violation(
                     "reclaim_is_free",
                     format!("job {id} has used {retries_used} retries"),
@@ -302,13 +302,13 @@ impl World {
             let is_faulted = is_partitioned || self.history.faulted_vms.contains(&vm_index);
             if let Some(node) = node.filter(|_| is_faulted) {
                 let jobs = node.allocations.iter().map(|(id, ())| self.state.allocations[*id].job);
-                self.history.faulted_jobs.extend(jobs);
+                self.history.jobs_allowed_to_retry.extend(jobs);
             }
         }
     }
 
-    /// Whether a machine counts toward its pool's maximum: its VM runs or is about to, and has no
-    /// reclaim notice.
+    /// Whether a machine counts toward its pool's maximum when an order is checked. It does if its
+    /// phase is `Booting` or earlier, or if its node's VM runs and has no reclaim notice.
     fn counts_toward_max(&self, machine: &Machine) -> bool {
         let runs_without_notice = |vm: &Vm| {
             vm.is_running() && vm.guest.node.is_some() && vm.guest.reclaim_at_ms.is_none()
@@ -360,8 +360,9 @@ impl World {
         }
     }
 
-    /// Records that a provider has reported a VM's creation. For a reported stop or deletion,
-    /// checks that the VM no longer runs.
+    /// Handles a provider's observation. If it reports the creation of a `Requested` machine, marks
+    /// the VM as acknowledged. If it reports a stop or a deletion, checks that the VM no longer
+    /// runs.
     fn record_and_check_observation(&mut self, previous_state: &State, observation: &Observation) {
         if let Observation::Created(name) = observation {
             let was_requested = previous_state

@@ -135,6 +135,7 @@ impl World {
         if self.now_ms < self.waste.last_vm_created_at_ms + QUIET_PERIOD_MS {
             return self.schedule_after(15 * MINUTE_MS, Event::FixPersistentFault);
         }
+        // In these coverage names, "stopped" means paused until the pool is reset.
         if self.state.managed_pools.iter().any(|(_, pool)| pool.is_paused_until_reset()) {
             self.count_coverage("pool_stopped");
         }
@@ -146,6 +147,7 @@ impl World {
         }
         self.persistent_fault = None;
         // Setting a pool's configuration again resets its backoffs and its circuit breaker.
+        // With `should_remeasure`, the pool also discards the measured resources of its shapes.
         for pool_index in 0..self.pool_ids.len() {
             let should_remeasure = Some(true);
             self.configure_pool(

@@ -117,8 +117,8 @@ impl World {
         self.step_provider(instance_index);
     }
 
-    /// Connects the first running instance if none is active. With `has_two_active_instances`,
-    /// connects every running instance. Records the first active instance in the state.
+    /// Connects the first running instance if none is active. If the scenario allows two active
+    /// instances, connects every running instance. Records the first active instance in the state.
     pub(super) fn connect_providers(&mut self) {
         if !self.leader.is_up {
             return;

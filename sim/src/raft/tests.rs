@@ -39,6 +39,7 @@ fn follower_acknowledges_only_durable_entries() {
         Message::AppendResponse { is_success: true, index, .. } => Some(index),
         _ => None,
     });
-    // Both entries are applied, but their flush has not finished, so neither is acknowledged.
+    // Both entries are applied, but their flush has not finished. So the only acknowledgment, the
+    // reply to the snapshot, has index 0: no entry is durable.
     assert_eq!(acknowledged_indexes.collect::<Vec<_>>(), [0]);
 }

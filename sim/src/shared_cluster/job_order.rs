@@ -141,12 +141,13 @@ impl OrderChecker {
             (has_reached_guarantee, Reverse(job.compiled.priority))
         };
         let best_key = jobs.iter().map(|(_, job)| sort_key(job)).min()?;
-        // A job's *tier* says whether its workspace is within its guarantee. A job with a promised
-        // hold keeps the tier that it had when it got the hold, and is first among the jobs with
-        // the same tier and priority.
+        // For a job with a promised hold, `has_reached_guarantee` keeps the value from when the job
+        // got the hold. The promise's tier records that value. Such a job is first among the jobs
+        // with the same sort key.
         let promise_key = |promise: &Promise| {
             let priority = state.jobs[promise.job].compiled.priority;
-            (promise.tier != PromiseTier::Guaranteed, Reverse(priority))
+            let had_reached_guarantee = promise.tier != PromiseTier::Guaranteed;
+            (had_reached_guarantee, Reverse(priority))
         };
         let best_promise = promises.into_iter().min_by_key(|promise| promise_key(promise));
         if let Some(promise) = best_promise.filter(|promise| promise_key(promise) <= best_key) {

@@ -21,7 +21,9 @@ use std::collections::BTreeMap;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use yard_scheduler::{Cache, SchedulerInputs, WorkBudget, lint, plan};
 
-/// The names of the invariants.
+/// The names of the invariants about sharing. A mutant that one of them catches is run in this
+/// simulation. The simulation also checks general invariants, such as `plan_lint`, which are not
+/// listed.
 pub const INVARIANTS: &[&str] = &[
     // Job order and preemption follow the priorities.
     "priority_respected",

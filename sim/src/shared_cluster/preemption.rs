@@ -1,7 +1,7 @@
 //! Invariants of preemption: only eligible and necessary victims are preempted, the freed GPUs are
-//! kept for the preempting job, each workspace keeps its guaranteed GPUs (its *guarantee*), and
-//! reserved nodes run no other workspace's jobs. GPUs are counted in *parts*, fixed fractions of a
-//! GPU.
+//! kept for the preempting job, a workspace is preempted for another only while it uses more than
+//! its guaranteed GPUs (its *guarantee*), and reserved nodes run no other workspace's jobs. GPUs
+//! are counted in *parts*, fixed fractions of a GPU.
 
 use super::oracle::{Round, task_gpu_parts};
 use super::require;
@@ -89,8 +89,8 @@ fn check_victims(round: &Round<'_>, preemption: &Preemption) -> Result<(), Viola
             "priority_respected",
             message,
         )?;
-        // Only the last of a workspace's victims may take the workspace below its guarantee. So
-        // it must still be above its guarantee once all victims but the smallest are preempted.
+        // A workspace must be above its guarantee before each of its victims is preempted, in any
+        // order. Check the strictest case: all of its victims but the smallest are already gone.
         let victim_jobs = victims().map(|allocation| &state.jobs[allocation.job]);
         let victim_sizes: Vec<u64> = victim_jobs
             .filter(|other| other.workspace == victim.workspace)

@@ -58,6 +58,7 @@ impl EstimateErrors {
     }
 
     pub(super) fn metrics(mut self) -> Vec<Metric> {
+        // In the names of the metrics, `late` describes the job: it started later than estimated.
         let late_count = self.errors_s.iter().filter(|error_s| **error_s > 0.0).count();
         let mut absolute_errors_s: Vec<f64> =
             self.errors_s.iter().map(|error| error.abs()).collect();

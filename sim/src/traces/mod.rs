@@ -9,6 +9,9 @@ mod table;
 use clap::{Args, ValueEnum, value_parser};
 use std::path::PathBuf;
 
+// Two flags use the word "estimates" in unrelated senses. `--estimates` selects the estimated run
+// times, which become the time limits. `--check-estimates` checks the estimated start times.
+
 /// The cluster and the policy of a replay.
 #[derive(Clone, Debug, Args)]
 pub struct Options {

@@ -147,7 +147,7 @@ impl Oracle<'_> {
     }
 
     /// Checks that, in some pool, one more task would exceed the limit that `reported_reason`
-    /// names.
+    /// names. An exclusive job with a quota always passes, because its usage is not known yet.
     pub(super) fn check_limit_reason(
         &self,
         job: &Job,

@@ -1,8 +1,8 @@
 //! Counts the *excusable* faults: those that `auto_resume` need not charge to a task's retry
 //! budgets.
 //!
-//! - A hang or an error counts as *transient*, unless a diagnosis blames the error on the program
-//!   while the task still waits for that diagnosis.
+//! - A hang or an error counts as *transient*. The exception is an error whose diagnosis blames the
+//!   program, and arrives before the task has stopped waiting for it.
 //! - Each sign of progress excuses one transient fault. Such a sign is an attempt that saved a
 //!   checkpoint, or a new training step at which an attempt hung or failed. Without progress, at
 //!   most [`RESUMES_WITHOUT_PROGRESS_MAX`] transient faults in a row are excusable.

@@ -1,9 +1,14 @@
 //! The invariant `guaranteed_start_bounded`, as docs/reference/scheduling-rules.md states it.
 //!
-//! A task is *entitled* while two conditions hold:
+//! A task is *entitled* while all of these conditions hold:
 //!
-//! - The running and waiting tasks of its workspace together fit the workspace's guarantee.
+//! - The task counts toward its workspace's guarantee.
+//! - The running and waiting tasks of its workspace together fit that guarantee.
 //! - The task fits next to the attempts that are protected by guarantees or reservations.
+//! - The task's array, if any, is below its limit on running tasks.
+//! - No gang is being repaired, since repairs are scheduled ahead of guarantees.
+//!
+//! Only tasks that request GPUs, and have no alternative shapes (`any_of`), are checked.
 //!
 //! The *reclaim time* is the longest time that it takes to preempt an attempt. An entitled task
 //! waits for at most one reclaim time, plus one more for each task that is ahead of it.

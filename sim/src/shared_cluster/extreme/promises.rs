@@ -4,9 +4,9 @@
 //! - `idling_hold_kept`: once a hold keeps a GPU idle, the hold remains until its task starts. Its
 //!   start may be delayed only in favor of a job that comes first in the documented order.
 //!
-//! The checks of a job start again when its owner changes it, and when a reservation is made or
-//! its nodes change. They are suspended while failures keep the job off a node, or while any node
-//! accepts no work.
+//! The checks of a job start again when its owner changes it. The parent module restarts all checks
+//! when nodes are reserved for a workspace, or when such a reservation gets other nodes. The checks
+//! of a job are suspended while failures keep it off a node, or while any node accepts no work.
 
 use crate::invariants::Violation;
 use crate::shared_cluster::oracle::Round;
@@ -80,8 +80,8 @@ impl PromiseChecker {
             state.jobs.iter().filter(|(_, job)| job.failing_node(round.now_ms).is_some());
         failing_jobs.for_each(|(id, _)| self.forget(id));
         for (job, starts_at_ms) in &self.firm_starts_ms {
-            // At the estimated time, the task may still wait if more rounds follow at that instant.
-            // They follow until a plan is empty.
+            // A plan that is not empty is followed by another round at the same instant. That round
+            // can still start the task on time.
             let is_on_time =
                 round.now_ms < *starts_at_ms || round.now_ms == *starts_at_ms && !plan.is_empty();
             require(is_on_time, "firm_estimate_kept", || {

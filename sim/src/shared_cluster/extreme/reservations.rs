@@ -12,10 +12,11 @@ use yard_core::state::State;
 
 #[derive(Default)]
 pub(super) struct ReservationChecker {
-    /// The occurrences of reservations, by name and start.
+    /// The occurrences, by the reservation's name and the start of the time window.
     occurrences: BTreeMap<(Box<str>, u64), Occurrence>,
 }
 
+/// One time window of a reservation. A reservation that repeats has several.
 struct Occurrence {
     /// Since when it has had all its nodes: the start of its lead time.
     has_nodes_since_ms: u64,

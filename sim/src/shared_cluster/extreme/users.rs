@@ -91,7 +91,8 @@ impl Users {
             let wait_ms = rng.pick(&[MINUTE_MS, HOUR_MS]);
             compiled.checkpoint = Some(CheckpointPolicy { wait_ms, total_wait_ms_max: HOUR_MS });
         }
-        compiled.retry.user = rng.pick(&[0, 1_000]);
+        let retries_after_user_fault = rng.pick(&[0, 1_000]);
+        compiled.retry.user = retries_after_user_fault;
         compiled.retry.backoff_min_ms = rng.pick(&[0, 0, 10 * SECOND_MS, HOUR_MS]);
         compiled.retry.backoff_max_ms = compiled.retry.backoff_min_ms;
         if rng.chance_permille(50) {

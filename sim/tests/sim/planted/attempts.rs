@@ -133,11 +133,14 @@ fn detects_gang_blamed_for_a_lost_node() -> DetectedViolation {
     Checkers::with_leader().observe_events(events, &cluster.state)
 }
 
-/// A task exits with 1 while its job allows `applied_retries` user retries. The checkers then
-/// observe a state in which the job allows `observed_retries`.
-fn observe_failure_with_retries(applied_retries: u16, observed_retries: u16) -> DetectedViolation {
+/// A task exits with 1 while its job allows `retry_limit_in_apply` user retries. The checkers then
+/// observe a state in which the job allows `retry_limit_for_checkers`.
+fn observe_failure_with_retry_limits(
+    retry_limit_in_apply: u16,
+    retry_limit_for_checkers: u16,
+) -> DetectedViolation {
     let mut cluster = TestCluster::new();
-    let job = cluster.submit(ONE_NODE, |compiled| compiled.retry.user = applied_retries);
+    let job = cluster.submit(ONE_NODE, |compiled| compiled.retry.user = retry_limit_in_apply);
     let mut events = cluster.commit_plan();
     let allocation_id = cluster.first_allocation();
     let node = cluster.state.allocations[cluster.first_allocation()].assignments[0].node;
@@ -150,26 +153,26 @@ fn observe_failure_with_retries(applied_retries: u16, observed_retries: u16) -> 
     let (_, exit_events) = cluster.apply(Actor::Node(node), report);
     events.extend(exit_events);
     let job_record = cluster.state.jobs.get_mut(job).expect("the job was submitted");
-    job_record.compiled.make_mut().retry.user = observed_retries;
+    job_record.compiled.make_mut().retry.user = retry_limit_for_checkers;
     Checkers::with_leader().observe_events(events, &cluster.state)
 }
 
 fn detects_retry_beyond_the_budget() -> DetectedViolation {
-    let applied_retries = 1;
-    let observed_retries = 0;
-    observe_failure_with_retries(applied_retries, observed_retries)
+    let retry_limit_in_apply = 1;
+    let retry_limit_for_checkers = 0;
+    observe_failure_with_retry_limits(retry_limit_in_apply, retry_limit_for_checkers)
 }
 
 fn detects_final_failure_with_retries_remaining() -> DetectedViolation {
-    let applied_retries = 0;
-    let observed_retries = 1;
-    observe_failure_with_retries(applied_retries, observed_retries)
+    let retry_limit_in_apply = 0;
+    let retry_limit_for_checkers = 1;
+    observe_failure_with_retry_limits(retry_limit_in_apply, retry_limit_for_checkers)
 }
 
 #[test]
 fn accepts_outcomes_that_match_the_retry_budget() {
     assert_eq!(
-        (observe_failure_with_retries(1, 1), observe_failure_with_retries(0, 0)),
+        (observe_failure_with_retry_limits(1, 1), observe_failure_with_retry_limits(0, 0)),
         (None, None)
     );
 }

@@ -95,6 +95,7 @@ fn detects_forgotten_checkpoint_with_a_surviving_copy() -> DetectedViolation {
 fn detects_changed_work_without_a_new_generation() -> DetectedViolation {
     let (mut state, mut checkers) = safe_checkpoint(2);
     assert_eq!(checkers.observe_events(vec![], &state), None);
+    // This flag is part of the checkpoint work that the leader sends to the nodes.
     state.checkpoints.tasks.get_mut(&TASK).expect("a record").checkpoints[0].has_failed_upload =
         true;
     checkers.observe_events(vec![], &state)

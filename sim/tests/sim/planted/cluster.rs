@@ -29,8 +29,8 @@ fn detects_accepted_command_of_a_stale_leader() -> DetectedViolation {
     let new_leader = LeaderId { term: 1, member: MemberId(2) };
     let leader_started = (new_leader, Command::Cluster(ClusterCommand::LeaderStarted));
     assert_eq!(checkers.observe_command(leader_started, Ok(Reply::Done), vec![], &state), None);
-    // The cluster still accepts a command from the previous leader, `LEADER`.
-    checkers.observe_events(vec![], &state)
+    // The cluster still accepts a tick from the previous leader, `LEADER`.
+    checkers.observe_command(tick_command(), Ok(Reply::Done), vec![], &state)
 }
 
 #[test]

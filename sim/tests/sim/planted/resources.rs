@@ -78,8 +78,9 @@ fn detects_overtaking_despite_a_change_of_an_ineligible_node() {
 
 #[test]
 fn accepts_overtaking_after_a_node_gains_disk_or_reaps_a_lost_assignment() {
-    let remove_disk = |node: &mut Node| node.inventory.make_mut().amounts.disk_bytes = 0;
-    assert_eq!(observe_overtaken_gang(NodeId(1), remove_disk), None);
+    // Each closure sets the node's state before the change.
+    let had_no_disk = |node: &mut Node| node.inventory.make_mut().amounts.disk_bytes = 0;
+    assert_eq!(observe_overtaken_gang(NodeId(1), had_no_disk), None);
     let id = AssignmentId { allocation: AllocationId(99), group_index: 0 };
     let leftover = Leftover {
         amounts: Default::default(),
@@ -89,11 +90,8 @@ fn accepts_overtaking_after_a_node_gains_disk_or_reaps_a_lost_assignment() {
         chain: Default::default(),
         due_at_ms: None,
     };
-    assert_eq!(
-        observe_overtaken_gang(NodeId(1), |node| _ =
-            node.leftover_assignments.insert(id, leftover)),
-        None
-    );
+    let had_leftover = |node: &mut Node| _ = node.leftover_assignments.insert(id, leftover);
+    assert_eq!(observe_overtaken_gang(NodeId(1), had_leftover), None);
 }
 
 /// A gang waits for nodes 0 and 1, and then a later job overtakes it on node 1. Node 2 has no GPUs,
