@@ -206,10 +206,6 @@ fn write_field_values(gpu: &Gpu, count: c_int, out: *mut nvmlFieldValue_t) -> Re
     OK
 }
 
-// Exported functions share these helpers, and never call each other. Tests load copies of the
-// library that lack some exports, and such a copy could not be loaded if a remaining export called
-// a missing one.
-
 fn list_compute_processes(
     device: nvmlDevice_t,
     count: *mut c_uint,
@@ -262,6 +258,9 @@ macro_rules! exports {
     };
 }
 
+// Exported functions never call each other, so their shared code is in the helpers above. Tests
+// load copies of the library that lack some exports, and such a copy could not be loaded if a
+// remaining export called a missing one.
 exports! {
     fn nvmlInit_v2() { init_library() }
     fn nvmlInitWithFlags(_flags: c_uint) { init_library() }
