@@ -42,7 +42,8 @@ pub enum Conclusion {
     /// The running attempt no longer hangs.
     #[n(1)]
     Recovered,
-    /// The hung attempt is to be stopped as `Stalled`. Ignored unless its job has `auto_resume`.
+    /// The hung attempt is to be stopped. Its exit cause will be `Stalled`, which covers both
+    /// stalls and hangs. Ignored unless its job has `auto_resume`.
     #[n(2)]
     Restart,
     /// The attempt has ended, and this is why.
@@ -142,8 +143,8 @@ impl Diagnosis {
     pub const UNKNOWN: Diagnosis =
         Diagnosis { kind: ErrorKind::Unknown, signature: 0, step: None, culprit: None };
 
-    /// The diagnosis of an attempt that was stopped as stalled. `hang` is `None` if `stall.kill`
-    /// stopped it before the watchdog had examined it.
+    /// The diagnosis of an attempt that was stopped for a hang or a stall. `hang` is `None` if
+    /// `stall.kill` stopped it before the watchdog had examined it.
     #[must_use]
     pub fn of_hang(hang: Option<&Hang>) -> Diagnosis {
         let culprit = hang.and_then(|hang| hang.culprit.clone());

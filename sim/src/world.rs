@@ -117,9 +117,10 @@ pub struct World {
     pub violation: Option<Violation>,
     /// The highest log index that any coordinator has applied.
     pub highest_applied_index: u64,
-    /// Each coordinator's start count when a leader last gave an entry its timestamp; 0 if the
-    /// coordinator was down then, or its cluster time was far behind. An unchanged count shows that
-    /// the coordinator has stayed up since.
+    /// How often each coordinator had started when a leader last gave an entry its timestamp. An
+    /// unchanged count shows that the coordinator has stayed up since. The count is 0 for a
+    /// coordinator that was down. One whose cluster time was far behind counts as down too, because
+    /// it could not pass the time on to a new leader.
     pub start_counts_at_last_stamp: Vec<u32>,
     /// The number of control streams that agents have opened, and so the id of the latest.
     pub opened_stream_count: u64,
@@ -158,9 +159,9 @@ impl World {
         let members = create_members(&scenario, &mut rng);
         let mut truth = GroundTruth::new(seed);
         let machines = create_machines(&scenario, &mut rng, &mut truth);
-        // Client 0 is the operator. Clients 2 and above share one user.
+        // Client 0 is the operator, and client 1 has its own user. All other clients share user 2.
         let clients: Vec<_> = (0..scenario.client_count as u32)
-            .map(|client_index| Client::new(client_index.min(2)))
+            .map(|client_index| Client::new(/* principal_id */ client_index.min(2)))
             .collect();
         World {
             now_us: 0,
@@ -340,8 +341,8 @@ impl World {
             Message::VoteRequest { candidate, last_position } => {
                 self.on_vote_request(member_index, from, candidate, last_position)
             }
-            Message::VoteResponse { candidate, is_granted, voted_for: vote } => {
-                self.record_seen_term(member_index, vote);
+            Message::VoteResponse { candidate, is_granted, voted_for } => {
+                self.record_seen_term(member_index, voted_for);
                 self.on_vote_response(member_index, sender_index, candidate, is_granted);
             }
             Message::AppendEntries { leader, previous_position, entries, commit_index } => {
@@ -358,6 +359,7 @@ impl World {
                 self.on_install_snapshot(member_index, leader, &snapshot)
             }
             Message::AppendResponse { is_success, index, voted_for: vote, leader } => {
+                // If `vote > leader`, the sender knows of a later leader.
                 if self.is_leading_as(member_index, leader) || vote > leader {
                     self.on_append_response(member_index, sender_index, is_success, index, vote);
                 }
@@ -417,9 +419,9 @@ impl World {
         leadership.is_some_and(|leadership| leadership.id == leader)
     }
 
-    fn record_seen_term(&mut self, member_index: usize, vote: LeaderId) {
+    fn record_seen_term(&mut self, member_index: usize, voted_for: LeaderId) {
         let member = &mut self.members[member_index];
-        member.highest_seen_term = member.highest_seen_term.max(vote.term);
+        member.highest_seen_term = member.highest_seen_term.max(voted_for.term);
     }
 
     /// Passes the sender's cluster time to a coordinator, if the sender is a coordinator too: every
@@ -610,12 +612,12 @@ impl World {
             return;
         }
         // A job may need a node that was cordoned repeatedly, and whose cordon therefore lasts for
-        // hours. The timeout then restarts when that cordon is due to end, but only once.
+        // hours. A second timeout then starts when that cordon is due to end. There is no third.
         let cordon_wait_us = self.cordon_wait_us.unwrap_or_else(|| self.longest_cordon_wait_us());
         self.cordon_wait_us = Some(cordon_wait_us);
-        let restarted_after_us = timeout_us + cordon_wait_us;
-        let has_restarted_timeout_passed = elapsed_us > restarted_after_us + timeout_us;
-        if cordon_wait_us == 0 || has_restarted_timeout_passed {
+        let second_timeout_start_us = timeout_us + cordon_wait_us;
+        let has_second_timeout_passed = elapsed_us > second_timeout_start_us + timeout_us;
+        if cordon_wait_us == 0 || has_second_timeout_passed {
             self.record_violation("all_jobs_finish", unfinished_work);
             if self.invariants.should_dump
                 && let Some(member_index) = self.most_advanced_member_index()

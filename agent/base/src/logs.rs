@@ -1,8 +1,8 @@
 //! The logs of ranks: lists an attempt's streams on this node, and reads them by offset. A *stream*
 //! is the stdout or stderr of one writer, such as a rank. The shim, which receives the ranks'
 //! writes, only appends to the files. So an offset stays valid for the lifetime of the file, even
-//! across agent restarts. If the job truncates a file, later bytes continue at the last known
-//! offset.
+//! across agent restarts. The job owns the files, so it can truncate one. Later bytes then continue
+//! at the last known offset.
 //!
 //! A file's size is limited by punching a hole in its middle (`size_limit`), and a sidecar file
 //! records the missing range (`stream_layout`). On file systems without holes, a stream starts in

@@ -192,8 +192,8 @@ pub(crate) struct Supervisor {
     last_failure: Option<String>,
     /// The delays between restarts of the server.
     restart_backoff: Backoff,
-    /// The earliest time at which the server may be restarted. When this agent starts the server,
-    /// it sets this to the time of that start.
+    /// Normally the time at which this agent last started the server. After a failure, the earliest
+    /// time of the next start.
     restart_at: Instant,
     /// When the server last read its configuration.
     reloaded_at: Instant,
@@ -322,8 +322,8 @@ impl Supervisor {
     /// Records that the server exited or failed to start, and schedules a restart.
     fn record_failure(&mut self, reason: String) {
         tracing::warn!(why = reason, "the file server is not running");
-        // If the server ran for longer than `CHECK_INTERVAL`, its restart delay starts again from
-        // the minimum.
+        // `restart_at` still refers to the last start. If the server ran for longer than
+        // `CHECK_INTERVAL`, its restart delay starts again from the minimum.
         if self.restart_at.elapsed() > CHECK_INTERVAL {
             self.restart_backoff.reset();
         }

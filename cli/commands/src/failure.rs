@@ -108,6 +108,7 @@ impl From<Error> for Failure {
             ErrorKind::NotFound => exit::NOT_FOUND,
             ErrorKind::Unreachable => exit::UNREACHABLE,
             ErrorKind::Denied => exit::DENIED,
+            // A download that lacks files (`Incomplete`) exits with `FAILED`, not `INCOMPLETE`.
             ErrorKind::Refused
             | ErrorKind::Local
             | ErrorKind::Incomplete

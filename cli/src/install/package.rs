@@ -23,8 +23,8 @@ const CONFIGURED_MARKER_PATH: &str = "/var/lib/yard/package-configured";
 pub(crate) fn run(arguments: &[OsString], version: &'static str) -> Result<(), Failure> {
     match arguments {
         [action, directory] if action == "files" => write_files(Path::new(directory), version),
-        [action] if action == "configure" => check_is_packaged().and_then(|()| configure()),
-        [action] if action == "remove" => check_is_packaged().and_then(|()| remove_daemons()),
+        [action] if action == "configure" => check_packaged_and_root().and_then(|()| configure()),
+        [action] if action == "remove" => check_packaged_and_root().and_then(|()| remove_daemons()),
         _ => Err(Failure::usage(
             "usage: yard package files DIRECTORY | configure | remove",
             "only the scripts of the .deb and .rpm packages need this command",
@@ -92,7 +92,7 @@ fn write_file(path: &Path, text: &str) -> Result<(), Failure> {
     result.map_err(|error| super::plan::io_failure("write", path, &error))
 }
 
-fn check_is_packaged() -> Result<(), Failure> {
+fn check_packaged_and_root() -> Result<(), Failure> {
     match Layout::detect(Path::new("/")) {
         Layout::Package => super::check_privileges(Path::new("/")),
         Layout::Standalone => {

@@ -31,7 +31,7 @@ pub enum Format {
     Name,
 }
 
-/// The color of a cell on a terminal, named after its meaning.
+/// The color of a cell on a terminal, named after its main use.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Tone {
     /// No color.
@@ -39,7 +39,7 @@ pub enum Tone {
     Plain,
     /// Succeeded or healthy.
     Good,
-    /// In progress. Warnings and the bars of tables also use this color.
+    /// In progress, or a warning. Also the color of the bar graphs in tables.
     Busy,
     /// Failed or unhealthy.
     Bad,
@@ -71,7 +71,8 @@ pub struct Column {
     is_user_named: bool,
     /// The title in CSV, for a column that was released under another name.
     csv_title: Option<&'static str>,
-    /// For a column of bars: the path of their values in the JSON of a row.
+    /// For a column of bar graphs: the path of the number that each bar shows, in the JSON of its
+    /// row.
     pub(crate) bar_value_path: Option<&'static str>,
 }
 
@@ -114,7 +115,8 @@ impl Column {
         Column { csv_title: Some(title), ..self }
     }
 
-    /// Marks the cells as bars, which CSV replaces by the value at this path of the row's JSON.
+    /// Marks the cells as bar graphs. For CSV, [`Listing::render_with_numbers`] replaces each bar
+    /// by the value at this path of the row's JSON.
     pub(crate) fn with_bars_of(self, path: &'static str) -> Column {
         Column { bar_value_path: Some(path), ..self }
     }

@@ -144,7 +144,7 @@ pub async fn retry_with_request_id(
             let code = response.code.clone();
             submit_retry(cluster, request_id, spec, code, new_bundle.as_ref(), &job, range_chunk)
         };
-        on_submitted(submit_from_checkpoint(cluster, &job, spec, submit).await?);
+        on_submitted(submit_resuming_if_possible(cluster, &job, spec, submit).await?);
     }
     Ok(())
 }
@@ -178,7 +178,7 @@ fn note_partial_outputs(cluster: &Cluster, job: &v1::Job, spec: &str) {
 /// Submits `spec` with `submit`. If the original job uses managed checkpoints and did not succeed,
 /// the new job continues from its newest checkpoint, and the user gets a note. If that is not
 /// possible, because the job is a search or has no checkpoint, the user gets an explanation.
-async fn submit_from_checkpoint<F: Future<Output = Result<SubmittedRetry, Error>>>(
+async fn submit_resuming_if_possible<F: Future<Output = Result<SubmittedRetry, Error>>>(
     cluster: &Cluster,
     original_job: &v1::Job,
     spec: String,

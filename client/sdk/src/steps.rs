@@ -54,23 +54,23 @@ pub async fn connect(
         ..v1::ExecStart::default()
     };
     let exec = cluster.client.exec(start).await?;
-    let (client_end, relay_end) = tokio::io::duplex(CHUNK_BYTES_MAX);
-    let relay_task = tokio::spawn(relay(exec, relay_end));
+    let (client_end, forwarder_end) = tokio::io::duplex(CHUNK_BYTES_MAX);
+    let forwarding_task = tokio::spawn(forward_to_relay(exec, forwarder_end));
     let mut connection = Connection::over(client_end);
     let error = match connection.describe().await {
         Ok(job) => return Ok((connection, job)),
         Err(error) => error,
     };
     drop(connection);
-    match relay_task.await {
-        Ok(Err(relay_error)) => Err(relay_error),
+    match forwarding_task.await {
+        Ok(Err(exec_error)) => Err(exec_error),
         Ok(Ok(())) | Err(_) => Err(error.into()),
     }
 }
 
 /// Copies bytes in both directions between `stream` and `exec`, until that exec session closes. The
 /// session runs the relay program, which connects its standard streams to the shim's socket.
-async fn relay(mut exec: Exec, stream: DuplexStream) -> Result<(), Error> {
+async fn forward_to_relay(mut exec: Exec, stream: DuplexStream) -> Result<(), Error> {
     let (mut reader, mut writer) = tokio::io::split(stream);
     let inputs = exec.inputs();
     let send_requests = async {

@@ -35,7 +35,7 @@ fn capitalized_booleans_are_typed_but_keep_their_text() {
     let json = params_variable_value(&spec.row_with_booleans(0).unwrap());
     assert_eq!(json.unwrap(), r#"{"a":false,"b":true,"c":1}"#);
     assert_eq!(spec.parameters(0)[0].1, "False");
-    assert_eq!(spec.row_with_booleans(1), None);
+    assert_eq!(spec.row_with_booleans(1), None, "only capitalized booleans need a conversion");
     assert!(!spec.needs_parameter_types());
 }
 

@@ -6,13 +6,13 @@ use std::collections::BTreeSet;
 use yard_coordinator_history::metrics::TaskKey;
 use yard_core::state::Job;
 
-/// The last step of the attempt's metrics, or else the result of [`resumed_step`].
+/// The last step of the attempt's metrics, or else the result of [`repeated_failure_step`].
 pub(super) async fn without_logs(
     coordinator: &LocalCoordinator,
     job: &Job,
     attempt: FailedAttempt,
 ) -> Option<u64> {
-    last_metric_step(coordinator, attempt).await.or_else(|| resumed_step(job, attempt))
+    last_metric_step(coordinator, attempt).await.or_else(|| repeated_failure_step(job, attempt))
 }
 
 async fn last_metric_step(coordinator: &LocalCoordinator, attempt: FailedAttempt) -> Option<u64> {
@@ -35,7 +35,7 @@ async fn last_metric_step(coordinator: &LocalCoordinator, attempt: FailedAttempt
 ///
 /// Otherwise returns `None`. Using the checkpoint's step instead would make two different failures
 /// after the same checkpoint look like one repeated failure.
-fn resumed_step(job: &Job, attempt: FailedAttempt) -> Option<u64> {
+fn repeated_failure_step(job: &Job, attempt: FailedAttempt) -> Option<u64> {
     let record = job.resume_record(attempt.task)?;
     let has_saved_checkpoint = record.undiagnosed?.checkpoint_step.is_some();
     let previous_step = record.last_failure.as_ref()?.diagnosis.step?;

@@ -115,12 +115,12 @@ impl Options {
         }
     }
 
-    /// Replaces the data directory. If `keys_dir` was the default for the old data directory, it is
-    /// replaced by the default for the new one.
+    /// Replaces the data directory. If `keys_dir` is the default for the current data directory, it
+    /// becomes the default for `data_dir`.
     ///
-    /// There is one exception, for clusters from before feature level 6, whose keys are in the old
-    /// `keys_dir`. The old `keys_dir` is kept if both it and the new data directory exist, but the
-    /// new default key directory does not.
+    /// There is one exception. In clusters from before feature level 6, the keys did not follow
+    /// such a replacement, and are still in the current `keys_dir`. So `keys_dir` is kept if both
+    /// it and `data_dir` exist, but the default key directory for `data_dir` does not.
     #[must_use]
     pub fn with_data_dir(self, data_dir: PathBuf) -> Options {
         let is_default = self.keys_dir == sealing_keys::default_keys_dir(&self.data_dir);

@@ -51,7 +51,7 @@ use yard_runtime::identity::CertificateInfo;
 /// The shortest time between two updates of a file server's configuration.
 const FILE_SERVER_UPDATE_INTERVAL: Duration = Duration::from_secs(1);
 /// A stream stays open without a message for at least this many heartbeat intervals.
-const IDLE_HEARTBEATS_MAX: u64 = 4;
+const IDLE_TIMEOUT_HEARTBEATS_MIN: u64 = 4;
 
 /// Serves the control stream of a node whose agent is authenticated.
 pub(crate) fn serve_control_stream(
@@ -84,7 +84,7 @@ pub(crate) fn serve_control_stream(
         is_confirmed: false,
         reported_inventory: None,
         supports_packed_gang_layout: false,
-        inventory_level: feature::INITIAL,
+        last_seen_level: feature::INITIAL,
         queued_inventory: None,
         inventory_proposal: None,
         highest_fence: Fence::NONE,
@@ -116,7 +116,7 @@ fn wrap_message(payload: CoordinatorPayload) -> CoordinatorMessage {
 
 /// How long a control stream may go without a message, in a fleet of `node_count` nodes.
 pub(super) fn idle_timeout(node_count: usize) -> Duration {
-    let heartbeats_ms = IDLE_HEARTBEATS_MAX * heartbeat::proposed_interval_ms(node_count);
+    let heartbeats_ms = IDLE_TIMEOUT_HEARTBEATS_MIN * heartbeat::proposed_interval_ms(node_count);
     Duration::from_millis(CONTROL_STREAM_IDLE_TIMEOUT_MS.max(heartbeats_ms))
 }
 
@@ -188,9 +188,10 @@ struct ControlStream {
     reported_inventory: Option<Inventory>,
     /// Whether the agent understands the compact encoding of a gang's layout.
     supports_packed_gang_layout: bool,
-    /// The feature level for which `reported_inventory` was proposed. Lower levels omit newer
-    /// fields.
-    inventory_level: FeatureLevel,
+    /// The cluster's feature level at the last call of `sync_inventory`. When the level rises above
+    /// it, the inventory is proposed again, because lower levels omit newer fields. `send_setup`
+    /// then also sends the new level to the agent.
+    last_seen_level: FeatureLevel,
     /// An inventory that waits for `inventory_proposal` to finish before it is proposed.
     queued_inventory: Option<Inventory>,
     /// The proposal of an inventory that is in progress.
@@ -273,7 +274,7 @@ impl ControlStream {
                 if let Some(committed_sequence) = result.map_err(|error| error.to_string())? {
                     // Send the desired set before the acknowledgment, because the set shows the
                     // agent which of its reported checkpoints were refused.
-                    self.send_desired_set()?;
+                    self.send_node_work()?;
                     let ack = ReportAck { sequence: committed_sequence.0 };
                     self.enqueue(CoordinatorPayload::ReportAck(ack));
                 }
@@ -447,7 +448,7 @@ impl ControlStream {
         self.supports_packed_gang_layout = hello.reads_packed_gang;
         self.reported_inventory = Some(inventory);
         self.sync_inventory(&state, node);
-        self.send_desired_set()
+        self.send_node_work()
     }
 
     /// Handles the fields that hellos and pings have in common.
@@ -475,7 +476,7 @@ impl ControlStream {
     /// Proposes the agent's inventory, reduced to the cluster's feature level, unless the state
     /// already has it.
     fn sync_inventory(&mut self, state: &State, node: &Node) {
-        self.inventory_level = state.feature_level;
+        self.last_seen_level = state.feature_level;
         // A first hello may be a delayed message from an earlier boot, and committing its inventory
         // would end the attempts of the current boot. A boot id that matches the state does not
         // rule this out: the state keeps the earlier id until the reboot is committed.
@@ -483,7 +484,7 @@ impl ControlStream {
             return;
         }
         let Some(inventory) = self.reported_inventory.clone() else { return };
-        let inventory = inventory.restricted_to_level(self.inventory_level);
+        let inventory = inventory.restricted_to_level(self.last_seen_level);
         // While a proposal is in progress, queue even an inventory that the state has now, because
         // that proposal is about to replace it.
         if *node.inventory != inventory || self.inventory_proposal.is_some() {
@@ -514,7 +515,7 @@ impl ControlStream {
         match outcome {
             Ok(Ok(_)) => {
                 self.propose_inventory();
-                self.send_desired_set()
+                self.send_node_work()
             }
             Ok(Err(rejection)) => Err(format!("the inventory was rejected: {rejection}")),
             Err(error) => Err(format!("the inventory was not committed: {error}")),
@@ -539,17 +540,18 @@ impl ControlStream {
             let is_new_stream = false;
             self.send_setup(&state, node, is_new_stream)?;
             self.send_file_server_config();
-            if self.inventory_level < state.feature_level {
+            if self.last_seen_level < state.feature_level {
                 self.sync_inventory(&state, node);
             }
         }
-        self.send_desired_set()
+        self.send_node_work()
     }
 
-    /// Sends the pool's setup, path checks and images, if they have changed. With `is_new_stream`,
-    /// sends them even if they are unchanged, because the agent runs no setup until it has received
-    /// a setup message on the current stream. The setup's text is included only if the agent has a
-    /// different setup.
+    /// Sends the pool's setup, path checks and images, if they have changed. A new stream gets them
+    /// even if they are unchanged, because the agent runs no setup until it has received a setup
+    /// message on the current stream. That first message is omitted if there is no setup, no path
+    /// check and no image support. The setup's text is included only if the agent has a different
+    /// setup.
     fn send_setup(
         &mut self,
         state: &State,
@@ -565,12 +567,13 @@ impl ControlStream {
             || path_checks != self.sent_path_checks
             || default_image != self.sent_default_image;
         let supports_images = self.sent_preload_images.is_some();
-        // An agent with image support may still be checking an image from its previous stream.
+        // An agent with image support keeps checking the default image from its previous stream
+        // until a setup message replaces that image.
         let needs_initial_message =
             pool_setup_id.has_setup() || !path_checks.is_empty() || supports_images;
         // The message also carries the feature level. The agent must learn when that rises, because
         // it may report expired registry credentials only from a certain level on.
-        let has_level_risen = supports_images && self.inventory_level < state.feature_level;
+        let has_level_risen = supports_images && self.last_seen_level < state.feature_level;
         if has_changed || has_level_risen || (is_new_stream && needs_initial_message) {
             self.sent_default_image = default_image.into();
             let encoded_path_checks =
@@ -693,8 +696,9 @@ impl ControlStream {
         }
     }
 
-    /// Sends the desired set, if it is newer than the agent's.
-    fn send_desired_set(&mut self) -> Result<(), CloseReason> {
+    /// Sends any changes to the node's arbiter terms, checkpoint work, spare assignments and
+    /// evacuation request. Then sends the desired set, if it is newer than the agent's.
+    fn send_node_work(&mut self) -> Result<(), CloseReason> {
         let (_, state) = self.coordinator.raft.state();
         // Send the arbiter terms first: a node that was lost must not run jobs under an obsolete
         // arbiter set.

@@ -207,6 +207,8 @@ impl ConditionTracker {
         previous_by_key: &BTreeMap<ConditionKey, &Condition>,
         now_ms: u64,
     ) -> BTreeMap<ConditionKey, ConditionDetails> {
+        // A previous GPU fault may come from an XID rather than a poll, so it is left out here.
+        // `record_poll` keeps it active if it is sticky.
         let previous_polled_keys =
             previous_by_key.keys().filter(|(kind, _)| !is_sticky_after_restart(*kind));
         let keys: BTreeSet<ConditionKey> =
@@ -296,9 +298,9 @@ fn condition_to_report(
     Condition { kind, device_index, since_wall_ms, reason, persists_until_reboot }
 }
 
-/// Whether a restarted agent restores a reported condition of this kind as sticky, even if a poll
-/// raised it rather than an XID. Without a restart, one that only a poll raised is cleared by the
-/// first poll that does not detect it.
+/// Whether a restarted agent treats all reported conditions of this kind as sticky. That includes
+/// those that a poll raised, which would otherwise be cleared by the first poll that does not
+/// detect them.
 fn is_sticky_after_restart(kind: ConditionKind) -> bool {
     matches!(kind, ConditionKind::GpuFault)
 }

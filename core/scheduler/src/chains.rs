@@ -25,7 +25,8 @@ pub(crate) fn chain_len(queued_count: u32, slot_count: u32, len_max: u32) -> u32
 
 /// The maximum number of tasks in one of the job's chains.
 pub(crate) fn chain_len_max(state: &State, job: &Job, inputs: &SchedulerInputs) -> u32 {
-    // Task durations are recorded only from the feature level `NODE_FAULTS` on.
+    // The feature level `NODE_FAULTS` also introduced task durations. Below it, no duration limits
+    // a chain, not even before the first task has finished.
     let lacks_durations = state.feature_level < feature::NODE_FAULTS;
     let len_max_by_duration =
         job.task_duration.map_or(1, |task_duration| task_duration.chain_len_max());

@@ -9,9 +9,9 @@
 //!   that reclaim a guarantee, or that set [`NewHold::is_required`] are exempt.
 //!
 //! A *line* is the waiting tasks of one pool and GPU model. A promise of an earlier round is
-//! *served* once this round has handled its task, usually with a placement, a hold or a preemption.
-//! A promised start time is *firm* if only an operator or a failure can delay it. A task's *tier*
-//! is the reason for its precedence: see [`PromiseTier`].
+//! *handled* once this round has processed its task, usually with a placement, a hold or a
+//! preemption. A promised start time is *firm* if only an operator or a failure can delay it. A
+//! task's *tier* is the reason for its precedence: see [`PromiseTier`].
 
 use crate::hold::{HeldAssignment, Hold};
 use crate::ledger::{HoldId, Ledger};
@@ -37,8 +37,8 @@ pub(crate) type Line = (PoolId, Option<String>);
 
 /// The promises of one round.
 pub(crate) struct RoundPromises<'a> {
-    /// The stored promises that have not been served, by job.
-    unserved: BTreeMap<JobId, VecDeque<&'a Promise>>,
+    /// The stored promises that have not been handled, by job.
+    unhandled: BTreeMap<JobId, VecDeque<&'a Promise>>,
     /// The waiting tasks that have got a hold, or have kept their promise without one, in the order
     /// of their turns.
     pub(crate) candidates: Vec<Candidate>,
@@ -80,28 +80,29 @@ impl NewHold {
 
 impl<'a> RoundPromises<'a> {
     pub(crate) fn new(view: &'a State) -> RoundPromises<'a> {
-        let mut unserved = BTreeMap::<JobId, VecDeque<_>>::new();
+        let mut unhandled = BTreeMap::<JobId, VecDeque<_>>::new();
         for promise in view.sharing.promises() {
-            unserved.entry(promise.job).or_default().push_back(promise);
+            unhandled.entry(promise.job).or_default().push_back(promise);
         }
-        RoundPromises { unserved, candidates: Vec::new(), turn_tier: PromiseTier::Normal }
+        RoundPromises { unhandled, candidates: Vec::new(), turn_tier: PromiseTier::Normal }
     }
 
     /// The stored promise of the job's next task.
     pub(crate) fn next_of(&self, job_id: JobId) -> Option<&'a Promise> {
-        self.unserved.get(&job_id)?.front().copied()
+        self.unhandled.get(&job_id)?.front().copied()
     }
 
     pub(crate) fn unserved_count(&self, job_id: JobId) -> usize {
-        self.unserved.get(&job_id).map_or(0, VecDeque::len)
+        self.unhandled.get(&job_id).map_or(0, VecDeque::len)
     }
 
-    /// Marks the promise of the job's next task as served, and returns it.
+    /// Marks the promise of the job's next task as handled, and returns it.
     pub(crate) fn serve(&mut self, job_id: JobId) -> Option<&'a Promise> {
-        self.unserved.get_mut(&job_id)?.pop_front()
+        self.unhandled.get_mut(&job_id)?.pop_front()
     }
 
-    /// Serves the promise of a task that got no hold. The promise is dropped unless `is_kept`.
+    /// Marks the promise of a task that got no hold as handled. The promise is dropped unless
+    /// `is_kept`.
     pub(crate) fn serve_without_hold(&mut self, job_id: JobId, is_kept: bool) {
         let Some(stored) = self.serve(job_id).filter(|_| is_kept) else { return };
         let promise = promise_without_resources(job_id, stored.tier);
@@ -225,13 +226,13 @@ impl Round<'_> {
             promises.push(Promise { assignments, ..candidate.promise.clone() });
         }
         promises.reverse();
-        // Keep the stored promises that the round has not served, as happens when it stops early.
+        // Keep the stored promises that the round has not handled, as happens when it stops early.
         let stored_promises = self.view.sharing.promises();
-        let is_unserved = |stored: &&Promise| {
-            let mut unserved = self.promises.unserved.get(&stored.job).into_iter().flatten();
-            unserved.any(|unserved| std::ptr::eq(*unserved, *stored))
+        let is_unhandled = |stored: &&Promise| {
+            let mut unhandled = self.promises.unhandled.get(&stored.job).into_iter().flatten();
+            unhandled.any(|unhandled| std::ptr::eq(*unhandled, *stored))
         };
-        promises.extend(stored_promises.iter().filter(is_unserved).cloned());
+        promises.extend(stored_promises.iter().filter(is_unhandled).cloned());
         let is_unchanged = promises.len() == stored_promises.len()
             && promises.iter().zip(stored_promises).all(|(new, stored)| is_close_to(new, stored));
         (!is_unchanged).then_some(promises)

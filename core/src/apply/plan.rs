@@ -242,10 +242,10 @@ impl State {
         let repair = self.repairs.get(&task);
         // From the feature level `SHARING` on, any retry may start without its spares, and an
         // attempt records the outcome of the repair that preceded it.
-        let tracks_earlier_attempts = self.feature_level >= feature::SHARING;
-        let has_run = tracks_earlier_attempts
+        let has_sharing_level = self.feature_level >= feature::SHARING;
+        let is_retry_with_optional_spares = has_sharing_level
             && job.tasks.get(task.index).is_some_and(|status| status.attempt.0 > 0);
-        let is_later_attempt = repair.is_some() || has_run;
+        let is_later_attempt = repair.is_some() || is_retry_with_optional_spares;
         check_groups(&job.compiled, is_later_attempt, &placement.assignments)?;
         let mut assignments =
             self.validated_assignments(now_ms, job, shape, &placement.assignments)?;
@@ -266,7 +266,7 @@ impl State {
             quota_usage = self.validated_quota_usage(job, charge, &assignments, task_count)?;
         }
         let repair_outcome = repair
-            .filter(|_| tracks_earlier_attempts)
+            .filter(|_| has_sharing_level)
             .map(|repair| repair.outcome_for_attempt(&assignments).into());
         Ok(ValidatedPlacement { chain, assignments, spares, quota_usage, charge, repair_outcome })
     }

@@ -48,7 +48,8 @@ pub enum CheckpointEvent {
 /// cause of a failure to users.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum PartEvent {
-    /// The origin has written the archive. Until the checkpoint is complete, it may write another.
+    /// The origin has written the archive. The origin may replace that archive until the checkpoint
+    /// is *complete*: all its parts are captured, and together have the files of every rank.
     #[n(0)]
     Captured(#[n(0)] Archive),
     /// The job has deleted or overwritten the files before the origin could capture them.
@@ -172,7 +173,9 @@ impl TaskCheckpoints {
             self.warn(index, CheckpointProblem::KeepsBeingReplaced);
         }
         let checkpoint = self.checkpoints.remove(index);
-        // A job may delete its checkpoints before it exits. Its other files must still be saved.
+        // This capture started after the ranks had exited, and found that the job had deleted its
+        // reported checkpoint. The job's other files must still be saved, so forget the report and
+        // request another capture.
         if let Some(attempt) = &mut self.attempt
             && checkpoint.is_after_exit
             && checkpoint.report.is_some()

@@ -240,7 +240,8 @@ fn checkpoint_progress_reports_extend_the_wait_up_to_the_maximum() {
     assert_eq!(reporting_gang.stop_timing(), WAITS_FOR_CHECKPOINT);
     reporting_gang.cluster.advance_time(1);
     assert_eq!(reporting_gang.stop_timing(), SIGNALS_IMMEDIATELY);
-    // The cluster's limit overrides the job's policy.
+    // The cluster's limit overrides the job's policy. The total of 0 has no effect, because the
+    // whole wait may always last at least `wait_ms`.
     let policy = CheckpointPolicy { wait_ms: CHECKPOINT_WAIT_MS_MAX + 1, total_wait_ms_max: 0 };
     let mut over_limit_gang = RunningGang::in_cluster(
         TestCluster::new(),
@@ -323,6 +324,7 @@ fn at_the_time_limit_only_an_attempt_with_checkpoint_reports_gets_more_time() {
 
 #[test]
 fn an_announced_shutdown_shortens_the_checkpoint_wait_and_the_grace_period() {
+    // A job that has sent no report keeps its grace period, since it may save on its stop signal.
     let mut gang_without_reports = RunningGang::new();
     gang_without_reports.announce_shutdown(GRACE_MS + 5_000);
     assert_eq!(
@@ -330,6 +332,7 @@ fn an_announced_shutdown_shortens_the_checkpoint_wait_and_the_grace_period() {
         StopTiming::with_wait(5_000, GRACE_MS),
         "the job may save on its stop signal"
     );
+    // A job that has sent a report gets most of the time for the checkpoint wait instead.
     let mut gang = RunningGang::new();
     gang.report(0, ReportKind::CheckpointProgress);
     gang.announce_shutdown(20_000);

@@ -21,8 +21,8 @@ command: |
   yard report --checkpoint weights --step 7
   exec sleep 1000
 "#;
-/// Writes an output that is copied to the bucket because it exceeds 256 MiB. It consists of hard
-/// links to one file, so its archive has only 6.9 MB.
+/// Writes 41 hard links to one file of 6.9 MB. Each link counts at full size, so the output exceeds
+/// 256 MiB and is copied to the bucket. Its archive stores the file only once.
 const LARGE_OUTPUT_SCRIPT: &str =
     "cd $YARD_OUTPUT_MODEL; seq 1000000 > weights; for n in $(seq 40); do ln weights $n; done";
 /// Shortens the time until unused objects are deleted. Tests apply this setting only after their

@@ -193,14 +193,14 @@ fn the_carrier_of_a_real_interface_is_monitored_as_root() {
         ip.args(["-n", &namespace, "link"]).args(arguments.split(' '));
         assert!(ip.status().unwrap().success(), "{arguments}");
     };
-    ip_link("add port up type veth peer name peer");
+    ip_link("add nic up type veth peer name peer");
     ip_link("set peer up");
     // Start a child process that has the namespace's sysfs mounted. It exits when its stdin is
     // closed.
     let mut ip = Command::new("ip");
     let mut sysfs_process =
         ip.args(["netns", "exec", &namespace, "cat"]).stdin(Stdio::piped()).spawn().unwrap();
-    let real_interface_dir = format!("/proc/{}/root/sys/class/net/port", sysfs_process.id());
+    let real_interface_dir = format!("/proc/{}/root/sys/class/net/nic", sysfs_process.id());
     // The agent ignores virtual interfaces, such as a veth. So fake a physical adapter, whose
     // attributes are symlinks to those of the veth.
     let fixture = Fixture::new(/* has_burn_in_test */ false);
@@ -220,7 +220,7 @@ fn the_carrier_of_a_real_interface_is_monitored_as_root() {
         ip_link("set peer up");
     }
     fixture.await_in_node_show("real0 went down 3 times in 10 minutes\n");
-    ip_link("set port down");
+    ip_link("set nic down");
     fixture.await_healthy();
     sysfs_process.wait().unwrap();
 }

@@ -106,6 +106,7 @@ fn wrappers_and_exec_sessions_are_omitted() {
     assert!(stacks.starts_with(summary) && stacks.matches("process ").count() == 1, "{stacks}");
 }
 
+/// The test needs root to mount the hung file system.
 #[test]
 fn rank_that_waits_for_a_hung_file_system_has_a_stack_as_root() {
     let cluster = Cluster::start(1);
@@ -121,6 +122,7 @@ fn rank_that_waits_for_a_hung_file_system_has_a_stack_as_root() {
 
 #[test]
 fn node_without_py_spy_downloads_it_from_a_coordinator() {
+    // An upgradable cluster has its own `bin/`, so py-spy can be put next to its `yard`.
     let cluster = Cluster::start_upgradable(1);
     let home = &cluster.home;
     let py_spy = run_tool("sh", &["-c", "command -v py-spy"]);

@@ -27,7 +27,8 @@ pub(crate) async fn download(
     let location = query.locate(&user, job_id).await?;
     let client = user.client.clone();
     let name = query.file_name().to_string();
-    let listing = list_if_directory(&client, &location, /* after_key */ "", /* size */ 1).await?;
+    let entries_max = 1;
+    let listing = list_if_directory(&client, &location, /* after_key */ "", entries_max).await?;
     if listing.is_none() {
         return download_file(&client, &location, &name, &headers).await;
     }

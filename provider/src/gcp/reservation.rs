@@ -40,9 +40,9 @@ fn first_segment(path: &str) -> &str {
     path.split('/').next().unwrap_or(path)
 }
 
-/// Whether a reserved VM needs the provisioning model `RESERVATION_BOUND`. The VMs of dense and
-/// calendar-mode reservations need it. `reservation` is `None` if it could not be read; the answer
-/// then follows from the shape.
+/// Whether a reserved VM needs the provisioning model `RESERVATION_BOUND`. The VMs of reservations
+/// with the deployment type `DENSE` need it, which includes calendar-mode reservations.
+/// `reservation` is `None` if it could not be read; the answer then follows from the shape.
 pub(super) fn is_reservation_bound(shape: &str, reservation: Option<&Value>) -> bool {
     match reservation {
         Some(reservation) => reservation["deploymentType"] == "DENSE",

@@ -32,9 +32,9 @@ use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use world::World;
 
-/// The coverage points: faults and events. A simulation of at least `COVERAGE_SEEDS_MIN` seeds must
-/// reach every one of them. The prefix `trouble_` marks persistent faults, and `removed_` the
-/// reasons for removing a machine.
+/// The coverage points: the simulated clouds, faults and events. A simulation of at least
+/// `COVERAGE_SEEDS_MIN` seeds must reach every one of them. The points `trouble_*` are the faults
+/// of the module `persistent_faults`, and `removed_*` are the reasons for removing a machine.
 pub const COVERAGE_POINTS: &[&str] = &[
     "azure",
     "ec2",

@@ -49,8 +49,9 @@ pub(super) enum Event {
     SubmitAffectedJob,
     FixPersistentFault,
     InjectFault,
-    /// An operator restores the original settings of the pool with this index. After the last
-    /// fault, the operator also removes the budget.
+    /// An operator restores the original settings of the pool with this index. This happens some
+    /// time after each resize, and once more after all faults have stopped. That last reset also
+    /// removes the budget.
     ResetPoolSettings(usize),
     /// Ends the run if the cluster has settled. The value is the deadline for settling: until then,
     /// an invariant about the end of the run may be *unsettled*, that is, not hold yet.

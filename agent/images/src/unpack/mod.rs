@@ -73,9 +73,9 @@ struct Attributes {
 struct LayerUnpacker<'a> {
     destination: &'a Path,
     root_fd: OwnedFd,
-    /// Whether the agent is root, and so can give files the owners that the archive names.
+    /// Whether the agent runs as root, and so can give files the owners that the archive names.
     /// Otherwise the agent owns all files, and sets the mode bits that it needs to read them.
-    is_agent_root: bool,
+    runs_as_root: bool,
     /// The parent directory of the previous entry: its path as the archive names it, and the open
     /// directory. The next entry usually has the same parent.
     last_parent: Option<(PathBuf, OpenDirectory)>,
@@ -143,7 +143,7 @@ pub(crate) fn unpack(archive: impl Read, destination: &Path) -> Result<(), Image
     let mut unpacker = LayerUnpacker {
         destination,
         root_fd: open(destination, DIRECTORY_FLAGS, Mode::empty()).map_err(io::Error::from)?,
-        is_agent_root: rustix::process::geteuid().is_root(),
+        runs_as_root: rustix::process::geteuid().is_root(),
         last_parent: None,
         deferred_attributes: BTreeMap::from([(PathBuf::new(), (root_mode, root_mtime_s))]),
         gaps: LayerGaps::default(),
@@ -425,13 +425,13 @@ impl LayerUnpacker<'_> {
         }
         // Set the owner first, since `chown` clears the setuid bits.
         self.set_owner_and_xattrs(&file, attributes)?;
-        let agent_access_bits = if self.is_agent_root { 0 } else { 0o400 };
+        let agent_access_bits = if self.runs_as_root { 0 } else { 0o400 };
         fchmod(&file, Mode::from_raw_mode(attributes.mode | agent_access_bits))?;
         Ok(futimens(&file, &timestamps_from_mtime(attributes.mtime_s))?)
     }
 
     fn set_owner_and_xattrs(&self, file: impl AsFd, attributes: &Attributes) -> Result<(), Errno> {
-        if self.is_agent_root {
+        if self.runs_as_root {
             fchown(
                 &file,
                 Some(Uid::from_raw(attributes.uid)),
@@ -453,7 +453,7 @@ impl LayerUnpacker<'_> {
         name: &OsStr,
         attributes: &Attributes,
     ) -> Result<(), Errno> {
-        if self.is_agent_root {
+        if self.runs_as_root {
             let uid = Uid::from_raw(attributes.uid);
             let gid = Gid::from_raw(attributes.gid);
             chownat(dir_fd, name, Some(uid), Some(gid), AtFlags::SYMLINK_NOFOLLOW)?;
@@ -513,7 +513,7 @@ impl LayerUnpacker<'_> {
         for (path, (mode, mtime_s)) in &self.deferred_attributes {
             // A later entry may have replaced the directory.
             let Ok(directory) = self.open_resolved_directory(path) else { continue };
-            let agent_access_bits = if self.is_agent_root { 0 } else { 0o700 };
+            let agent_access_bits = if self.runs_as_root { 0 } else { 0o700 };
             let mode = Mode::from_raw_mode(mode | agent_access_bits);
             let _ = fchmod(&directory, mode)
                 .and(futimens(&directory, &timestamps_from_mtime(*mtime_s)));

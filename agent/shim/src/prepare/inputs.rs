@@ -164,17 +164,16 @@ impl Step for UseCachedCopies {
                 inputs.iter().zip(responses).filter(|(_, response)| cache::is_entry_key(response));
             for (input, cache_key) in copied_inputs {
                 let cache_entry = cache_directory.join(cache_key);
-                let is_shared_cache = cache_kind == CacheKind::PublicInputs;
-                let public_path = input.public_path.as_ref().filter(|_| is_shared_cache);
+                let is_shared_copy = cache_kind == CacheKind::PublicInputs;
+                let public_path = input.public_path.as_ref().filter(|_| is_shared_copy);
                 let source_path =
                     public_path.map_or(&*input.path, |public_path| &*public_path.path);
                 let copy_path = cache_entry.join(cached_file_name(Path::new(source_path)));
                 set_input_variables(sandbox, input, &copy_path.to_string_lossy());
                 // For an input on a public volume, only the shared copy gets the locality key. For
                 // any other input, the account's copy does.
-                let is_public = is_on_public_volume(sandbox, input);
-                let key =
-                    locality_key(sandbox, &input.spec.id).filter(|_| is_public == is_shared_cache);
+                let gets_key = is_on_public_volume(sandbox, input) == is_shared_copy;
+                let key = locality_key(sandbox, &input.spec.id).filter(|_| gets_key);
                 super::record_cache_locality(sandbox, key, &cache_entry);
             }
         }
@@ -259,7 +258,8 @@ fn resolve_inputs(sandbox: &Sandbox) -> Vec<Input> {
 }
 
 /// Resolves the location of an input. A relative path refers to a volume if it begins with the
-/// target of one of the job's mounts, and otherwise to the job's code.
+/// target of one of the job's mounts, and otherwise to the job's code. A path on a volume may also
+/// exist in the code, at `alternative_path`; the input check then rejects it as ambiguous.
 fn resolve_input(sandbox: &Sandbox, spec: &InputSpec) -> Input {
     let declared_path = Path::new(&*spec.path);
     let mounted_path = sandbox.scratch_dir.join(JOB_MOUNT_ROOT_DIR).join(declared_path);
@@ -321,6 +321,8 @@ fn source_id_on_volume(sandbox: &Sandbox, path: &Path) -> String {
     description.unwrap_or_default()
 }
 
+/// Whether the input's mount is public. Such an input may still lack a `public_path`, for example
+/// if the bind list cannot be read.
 fn is_on_public_volume(sandbox: &Sandbox, input: &Input) -> bool {
     let mount_location = locate_on_volume(sandbox, Path::new(&input.path));
     mount_location.is_some_and(|(mount_index, _)| sandbox.launch.mounts[mount_index].is_public)

@@ -5,8 +5,9 @@
 use std::path::PathBuf;
 use yard_agent_base::logs::{StreamKind, WriteOrder, WriteTurn, WriterId};
 
-/// How far the timestamps of turns may run ahead of the clock, in milliseconds.
-const CLOCK_LEAD_MS_MAX: u64 = 1_000;
+/// Each finished turn takes a one-millisecond slot of the boot clock. A slot may be at most this
+/// far in the future.
+const SLOT_LEAD_MS_MAX: u64 = 1_000;
 
 /// Records the write order for one log directory.
 #[derive(Debug)]
@@ -53,7 +54,7 @@ impl WriteOrderRecorder {
             // timestamps would run too far ahead of the clock. A turn whose slot would be too far
             // ahead is therefore merged into a later turn.
             let slot_boot_ms = self.last_slot_boot_ms.max(boot_ms) + 1;
-            if slot_boot_ms <= boot_ms + CLOCK_LEAD_MS_MAX {
+            if slot_boot_ms <= boot_ms + SLOT_LEAD_MS_MAX {
                 self.last_slot_boot_ms = slot_boot_ms;
                 self.last_turn_wall_ms = finished_turn.end_wall_ms;
                 self.finished_turns.push(finished_turn);
@@ -134,7 +135,7 @@ mod tests {
         recorder.finish();
         let last_wall_ms = WriteOrder::read(directory.path()).last_turn_end_wall_ms();
         assert!(
-            (1_005_000..=1_005_000 + CLOCK_LEAD_MS_MAX).contains(&last_wall_ms),
+            (1_005_000..=1_005_000 + SLOT_LEAD_MS_MAX).contains(&last_wall_ms),
             "{last_wall_ms}"
         );
     }

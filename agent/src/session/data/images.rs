@@ -17,6 +17,8 @@ pub(super) async fn handle_request(
 ) -> Result<(), ServeError> {
     let to_data_error = |subject: &str, failure: ImageFailure| {
         let ImageFailure { blame, message: reason } = failure;
+        // After a refusal, the image is unavailable to the caller: it is missing or invalid, or its
+        // registry denies access. `not_allowed` is for invalid requests.
         let build_error = if blame.is_refusal() { DataError::not_found } else { DataError::io };
         build_error(format!("{subject}: {reason}"))
     };

@@ -4,7 +4,8 @@
 //! Clap derives flags and arguments from the field names, so these keep their released spelling:
 //! `life` is a lifetime, `member` a coordinator's id, and `needs` a list of required mount points.
 //! The flag `--in` has the field `after`, because `in` is a Rust keyword. A file server is named by
-//! the `volume` that it serves.
+//! the `volume` that it serves. `cluster add` promotes a coordinator that has already joined, and
+//! `cluster snapshot` handles backups, not Raft snapshots.
 
 use super::{ProvisioningArgs, ScaleArgs, StopPoolsArgs};
 use clap::{Args, Subcommand};

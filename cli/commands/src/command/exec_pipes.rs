@@ -5,8 +5,8 @@
 //! Ctrl-Z can suspend the parent indefinitely, as in `yard exec 8 -- cat big | less`. A suspended
 //! process would not answer keepalive pings, and would lose its connection. The child is in its own
 //! process group, so the terminal does not suspend it. The child blocks while its output is not
-//! read, and exits with the parent. The hidden flag `--behind` marks the child, and carries the
-//! parent's PID.
+//! read, and exits with the parent. The child gets the parent's PID in the hidden flag `--behind`
+//! (`ExecArgs::parent_pid`).
 
 use crate::args::ExecArgs;
 use crate::failure::Failure;

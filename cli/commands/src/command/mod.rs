@@ -89,7 +89,7 @@ pub struct ProgramHooks {
 /// If the command fails, or is one that only the package `yard` implements.
 pub async fn run(cli: Cli, hooks: ProgramHooks) -> Result<u8, Failure> {
     let global = cli.global;
-    // These commands need no session, or open their own.
+    // These commands need no `Session` (a connection to a cluster), or open their own.
     match &cli.command {
         Command::Login(login) => return local::login(login).await,
         Command::Deploy(args) => return deploy::deploy(&global, args),

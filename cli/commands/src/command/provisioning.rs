@@ -29,6 +29,7 @@ pub(super) fn apply_provisioning_flags(
     let capacity_flags = [
         (args.spot, v1::Capacity::Spot),
         (args.reserved, v1::Capacity::Reserved),
+        // "Dedicated" is the API's name for on-demand VMs.
         (args.dedicated, v1::Capacity::Dedicated),
     ];
     let capacity = capacity_flags.into_iter().find(|(is_given, _)| *is_given);

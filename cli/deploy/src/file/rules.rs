@@ -11,8 +11,9 @@ use yard_common::spec::tree::Value;
 const COORDINATOR_COUNTS: [usize; 3] = [1, 3, 5];
 const COUNT_FIX: &str = "use 1, 3 or 5 coordinators; 3 tolerate the failure of one, and 5 of two";
 
-/// Checks the rules, applies the key `coordinators`, and sets the portal's default URL. `cluster`
-/// has at least one host.
+/// Checks that the roles of the hosts match the other sections, and sets the portal's default URL.
+/// Also reads the key `coordinators`, which gives either the number of coordinators or the hosts
+/// that get that role. `cluster` has at least one host.
 pub(super) fn apply(reader: &mut Reader<'_>, root: &Field<'_>, cluster: &mut ClusterFile) {
     let Some(hosts_field) = root.get("hosts") else { return };
     let coordinator_host_count = hosts_with(cluster, Role::Coordinator).len();

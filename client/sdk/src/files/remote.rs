@@ -35,8 +35,8 @@ pub struct TaskFiles<'a> {
 #[derive(Debug)]
 pub struct RemoteFiles<'a> {
     cluster: &'a Cluster,
-    /// The location of the root directory. Its `path` is the name of an output, or empty for any
-    /// other root.
+    /// The location of the root directory. Its `path` is the name of an output or of a managed
+    /// checkpoint, which the API addresses like an output. For any other root, `path` is empty.
     root_location: v1::FilePlace,
     /// The names of the nodes, in rank order. An empty name lets the coordinator choose the node.
     nodes: Vec<String>,

@@ -73,8 +73,7 @@ impl ValueList {
     }
 }
 
-/// Writes the values of a parameter. `detail` selects the canonical form (`NonDefaultFields`) or
-/// the list that users would write (`AllFields`). `texts` is used only if `typed_values` is empty.
+/// Writes the values of a parameter. `texts` is used only if `typed_values` is empty.
 pub(in crate::spec) fn write_values(
     texts: &[Text],
     typed_values: &[ParamValue],
@@ -86,6 +85,7 @@ pub(in crate::spec) fn write_values(
     };
     let literals = typed_values.iter().map(to_literal);
     let untyped_item = |text: &Text| match (detail, ParamValue::infer(text.as_str())) {
+        // Users would write such a value without quotes.
         (JsonDetail::AllFields, ParamValue::Bool(_) | ParamValue::Number(_)) => {
             Json::Literal(text.to_string())
         }
@@ -93,7 +93,9 @@ pub(in crate::spec) fn write_values(
     };
     match detail {
         _ if typed_values.is_empty() => Json::List(texts.iter().map(untyped_item).collect()),
+        // The list as users would write it.
         JsonDetail::AllFields => Json::List(literals.map(Json::Literal).collect()),
+        // The canonical form.
         JsonDetail::NonDefaultFields => {
             Json::Map(vec![(TYPED_KEY.into(), Json::List(literals.map(Json::Text).collect()))])
         }

@@ -234,8 +234,8 @@ impl IncomingBundle {
                 let file_list = Bytes::copy_from_slice(&self.file_list);
                 // The first entry is the file list itself.
                 let contents = contents.split_off(1);
-                // Store the bundle as a replica, because that evicts nothing: the items that were
-                // restored earlier must stay.
+                // Store the bundle as if it were copied from another coordinator, because that
+                // evicts nothing: the items that were restored earlier must stay.
                 store
                     .begin_replica(
                         owner,

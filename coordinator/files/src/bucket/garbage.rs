@@ -6,8 +6,9 @@
 //!
 //! A garbage collection lists the objects, then the stubs, then the pins. That order makes it safe:
 //!
-//! - An object that gets its stub after the stubs were listed is not deleted. Either it had a
-//!   recent chunk when the objects were listed, or `verify_upload` refuses it and it gets no stub.
+//! - An object that gets its stub after the stubs were listed is not deleted. A collection deletes
+//!   only objects that had no recent chunk when they were listed. [`Bucket::verify_upload`] refuses
+//!   an upload with such a long pause, so that object never gets a stub.
 //! - A backup writes its pin before it reads a stub. So if a stub is in a backup but was removed
 //!   before the stubs were listed, the collection sees the backup's pin.
 
@@ -171,7 +172,9 @@ impl Bucket {
     }
 }
 
-/// The longest interval between two consecutive times.
+/// The longest interval between two consecutive values of `times_ms`. [`Bucket::verify_upload`]
+/// passes the write times of an object's chunks, to find a pause in which a garbage collection
+/// could have selected the object.
 pub(super) fn longest_gap_ms(mut times_ms: Vec<u64>) -> u64 {
     times_ms.sort_unstable();
     times_ms.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap_or(0)

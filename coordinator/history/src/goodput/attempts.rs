@@ -37,6 +37,7 @@ impl ReadTransaction<'_> {
         ];
         let checkpoints = activity.checkpoints.iter().map(|checkpoint| Checkpoint {
             reported: StepTime { step: checkpoint.step, at_ms: checkpoint.wall_ms },
+            // A checkpoint is *published* if a later attempt can resume from it.
             is_published: Some(checkpoint.step) <= activity.published_step,
             is_for_planned_stop: checkpoint.is_for_planned_stop,
         });
@@ -66,6 +67,8 @@ impl ReadTransaction<'_> {
         attempt: u32,
         source: StepSource,
     ) -> Result<Option<StepTimes>> {
+        // The agent's samples are stored as system recordings. They include the step counters that
+        // the agent finds in the job's logs.
         let is_system = source == StepSource::Samples;
         let key = params![task.job.0, task.index, attempt, is_system];
         for order in ["ASC", "DESC"] {

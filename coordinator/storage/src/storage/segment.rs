@@ -12,8 +12,9 @@ use crate::limits::{LOG_PREALLOCATION_STEP_BYTES, LOG_SEGMENT_BYTES};
 use std::sync::Arc;
 
 /// Bytes that stay free between a frame's end and the end of its file. The segment's end frame fits
-/// into them, and so does the header of any other frame. So if a file that has grown is truncated
-/// to its earlier length, the header of the first lost frame is still readable.
+/// into them, and so does the header of any other frame. That helps recovery detect a file that has
+/// grown and was then truncated to its earlier length: the file ends inside a frame, whose header
+/// is still readable.
 const TAIL_PADDING_BYTES: u64 = 512;
 /// An upper limit on the size of a segment's first frame.
 const HEADER_FRAME_BYTES_MAX: usize = 512;

@@ -159,9 +159,8 @@ async fn cluster_can_be_initialized_only_once() {
     let (index, state) = member.handle.state();
     assert_eq!(state.cluster, Some(ClusterId::from_u128(7)));
     assert_eq!(member.handle.read_barrier().await, Ok(index));
-    // A membership's id is the index of its log entry. The test does not rely on the order of the
-    // first entries (a blank one, the membership and `LeaderStarted`), so it checks only that this
-    // index is not 0.
+    // A membership's id is the index of its log entry, which is never the log's first. So an index
+    // above 0 shows that the id was set.
     let membership_index = state.membership.id.0;
     assert!(state.membership.has_single_voter() && membership_index > LogIndex(0));
 }

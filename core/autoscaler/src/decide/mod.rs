@@ -77,11 +77,11 @@ pub fn decide(state: &State, now_ms: u64) -> Decisions {
         };
         round.finish_drains();
         round.drain_before_reclaim();
-        let has_released_gang = round.release_failed_gangs();
+        let has_released_machines = round.release_failed_gangs();
         round.remove_excess_machines();
         round.repair_broken_machines();
         round.drain_idle_machines();
-        if has_released_gang || round.has_removed_failed_machine {
+        if has_released_machines || round.has_removed_failed_machine {
             // The demand relied on the removed machines, and their failures may open the circuit
             // breaker, so order nothing now. Applying the commands triggers the next round, which
             // orders the machines.

@@ -30,8 +30,8 @@ impl Linter<'_> {
         // Each cache entry that the job can use, with its size in bytes; 0 if no node has it.
         let mut entry_sizes: Vec<(LocalityKey, u64)> = Vec::new();
         for key in job.compiled.locality_keys() {
-            let first_node = NodeId(0);
-            let nodes_with_entry: Vec<_> = locality.nodes_with(key, first_node).collect();
+            let lowest_node_id = NodeId(0);
+            let nodes_with_entry: Vec<_> = locality.nodes_with(key, lowest_node_id).collect();
             if nodes_with_entry.len() > LOCALITY_CANDIDATES_MAX {
                 // The scheduler examines only a sample of these nodes, so it may miss a better one.
                 return;

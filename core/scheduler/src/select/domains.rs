@@ -96,7 +96,8 @@ impl<'a> DomainQueue<'a> {
     /// Removes and returns the next domain, with its nodes sorted so that a gang spans few
     /// **subdomains**: domains of the next smaller level. `current_nodes` are the gang's nodes so
     /// far, which were chosen without regard to topology. `None` if no domain is left, or if the
-    /// next one is on the level of the smallest domains and already contains all `current_nodes`.
+    /// search cannot improve on `current_nodes`: the next domain already contains them all, and no
+    /// level has smaller domains.
     pub(super) fn next_domain(
         &mut self,
         round: &Round<'a>,

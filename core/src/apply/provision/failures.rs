@@ -196,8 +196,9 @@ impl ManagedPool {
             .filter(|old_backoff| now_ms < old_backoff.until_ms + OFFERING_BACKOFF_MS_MAX);
         let previous_failures =
             recent_backoff.map_or(0, |old_backoff| old_backoff.consecutive_failures);
-        // The two values differ only if the pool has a fallback and this offering is a primary one,
-        // whose `fallback_capacity_type` is `None`.
+        // A primary offering has no `fallback_capacity_type`, and a fallback offering has that of
+        // its pool. So an offering differs from its pool only if it is primary and the pool has a
+        // fallback.
         let is_primary_with_fallback =
             self.settings.fallback_capacity_type != offering.fallback_capacity_type;
         let extra_doublings = if is_primary_with_fallback { PRIMARY_EXTRA_DOUBLINGS } else { 0 };
@@ -250,7 +251,7 @@ impl ManagedPool {
         if let Some(waste) = &mut self.waste {
             waste.breaker_cause.take_if(|cause| matches!(cause, BreakerTripCause::Failures(_)));
         }
-        // The breaker counts as tripped while it is open or half-open.
+        // After these resets, the breaker is still tripped only if it has another cause.
         if !self.is_breaker_tripped() {
             self.paused_until_ms = 0;
         }

@@ -173,7 +173,7 @@ impl State {
         // Pools track their waste, the spending that gets no work done, only from the feature level
         // `BUDGETS` on.
         if let Some(waste) = &mut self.managed_pools[order.pool].waste {
-            // At least 1, because 0 means that the pool has had no activity.
+            // At least 1, because 0 means that the pool has no recorded spending.
             waste.last_spending_at_ms = context.now_ms.max(1);
             self.schedule_spending_review(context);
         }

@@ -21,7 +21,7 @@ pub(crate) enum BucketKind {
     Azure,
 }
 
-/// A server with the bucket `sets`. It runs in the network namespace of the calling thread.
+/// A server with a bucket named `sets`. It runs in the network namespace of the calling thread.
 pub(crate) struct BucketServer {
     kind: BucketKind,
     directory: PathBuf,

@@ -79,6 +79,7 @@ async fn fetch_replication(viewer: &AuthenticatedUser) -> Part<v1::ReplicationSt
         return Part::Missing("You need a role in the whole cluster to see this.".into());
     }
     let survey = viewer.client.replication_status(v1::ReplicationStatusRequest::default());
+    // Only an open page that polls for an update sends the version of its content.
     let is_poll = viewer.page_version.is_some();
     if is_poll {
         return Part::new(survey.await);
@@ -124,10 +125,14 @@ fn service_findings(service: &v1::Service) -> Vec<Finding> {
     findings
 }
 
+fn is_reachable(member: &v1::Member) -> bool {
+    let unreachable_reason = &member.unreachable;
+    unreachable_reason.is_empty()
+}
+
 fn render_stats(status: &v1::StatusResponse) -> Markup {
     let counts = status.counts.unwrap_or_default();
-    let reachable_count =
-        status.members.iter().filter(|member| member.unreachable.is_empty()).count();
+    let reachable_count = status.members.iter().filter(|member| is_reachable(member)).count();
     let coordinators = html! { (reachable_count) small { " / " (status.members.len()) } };
     let nodes = html! { (counts.nodes_up) small { " / " (counts.nodes) } };
     let leader = status.leader.map_or("no leader".into(), |leader| {
@@ -153,7 +158,7 @@ fn render_coordinators(status: &v1::StatusResponse) -> Markup {
         @for member in &status.members { tr {
             td { (member.id) }
             td {
-                @if !member.unreachable.is_empty() { (colored_badge("bad", "Unreachable")) }
+                @if !is_reachable(member) { (colored_badge("bad", "Unreachable")) }
                 @else if member.leaves { (colored_badge("warn", "Leaving")) }
                 @else { (colored_badge("good", "Up")) }
             }
@@ -206,6 +211,7 @@ fn render_replication(status: &v1::ReplicationStatusResponse) -> Markup {
         @if let Some(uncopied) = status.uncopied.as_ref().filter(|affected| affected.jobs > 0) {
             p.muted {
                 "No coordinator has a copy of some outputs of "
+                // Outputs belong to jobs, so this lists no secrets.
                 (replication::describe_affected_secrets_and_jobs(uncopied))
                 ": they are too large, empty, evicted or lost."
             }

@@ -15,8 +15,11 @@ const NAMED_CELLS_MAX: usize = 48;
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(super) enum Status {
+    /// The node is unreachable, has a bad GPU or a health problem, or is cordoned. The cluster
+    /// cordons only nodes that seem to be faulty.
     Unhealthy,
-    /// The node accepts no new jobs, or only some, for example because it is drained.
+    /// The node is healthy but accepts no new jobs, or only some, for example because it is
+    /// drained.
     Closed,
     Full,
     Partial,
@@ -32,9 +35,10 @@ impl Status {
         let capacity = node.amounts.unwrap_or_default();
         let is_unreachable = matches!(node.state(), v1::NodeState::Suspect | v1::NodeState::Lost);
         let has_no_free_gpu = !node.gpus.is_empty() && node.gpus_free == 0;
+        let accepts_all_jobs = node.conditions.is_empty();
         if is_unreachable || node.cordoned || node.gpus_bad > 0 || !node.health.is_empty() {
             Status::Unhealthy
-        } else if !node.conditions.is_empty() {
+        } else if !accepts_all_jobs {
             Status::Closed
         } else if used.cpu_milli == 0 {
             Status::Idle

@@ -1,7 +1,9 @@
 //! Delivers the stop signal, and keeps the grace period open for the processes that got it.
 //!
-//! Here a *worker* is a child process of a launcher such as `torchrun`. A launcher is *deferred* if
-//! it gets the signal only after its workers have exited.
+//! Here a *launcher* is a program such as `torchrun` that a rank runs, and a *worker* is one of its
+//! child processes. A launcher is *deferred* if it gets the signal only after its workers have
+//! exited. This does not concern `NodeRole::StartsLauncher`, where the shim starts a program such
+//! as `mpirun` for the whole gang, and simply signals it.
 
 use super::targets::{self, Launcher, StopTargets, Target};
 use super::tree;
@@ -16,10 +18,10 @@ const POLL_INTERVAL_MS: u64 = 50;
 /// How long a launcher, or a log filter such as `tee`, has to write its last output after the
 /// workers have exited.
 const LOG_FLUSH_GRACE_MS: u64 = 1_000;
-/// How long after a worker's exit its launcher is paused with SIGSTOP. `torchrun` and DeepSpeed
-/// kill all workers 30 s after one of them has failed, and a worker that exits on the signal counts
-/// as failed. The launcher is not paused much earlier, because `torchrun` serves the workers'
-/// key-value store.
+/// A launcher is paused with SIGSTOP this long after its first worker exits or, if it is not
+/// deferred, after the stop signal. `torchrun` and DeepSpeed kill all workers 30 s after one of
+/// them has failed, and a worker that exits on the signal counts as failed. The launcher is not
+/// paused much earlier, because `torchrun` serves the workers' key-value store.
 const LAUNCHER_PAUSE_DELAY_MS: u64 = 25_000;
 
 /// The state of one task's graceful stop.
@@ -102,9 +104,9 @@ impl Target {
 }
 
 impl GracefulStop {
-    /// Sends the stop signal to a task. `main_pids` are its *main processes*: the ranks or the
-    /// launcher that the shim has started for it. Of the shim's other descendants, only those that
-    /// `is_included` accepts may get the signal.
+    /// Sends the stop signal to a task. `main_pids` are its *main processes*: those that the shim
+    /// has started for it, such as the ranks or `mpirun`. Of the shim's other descendants, only
+    /// those that `is_included` accepts may get the signal.
     pub(in crate::shim) fn begin(
         &mut self,
         sandbox: &Sandbox,

@@ -14,8 +14,8 @@ const UPLOAD_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
 /// Why a checkpoint part, or a directory of a batch worker, was not uploaded.
 pub(crate) struct UploadFailure {
-    /// Whether the storage or the owner's quota is full. Any failure that is not temporary counts
-    /// as such.
+    /// Whether the failure is permanent. Callers handle every permanent failure as if the storage
+    /// or the owner's quota were full.
     pub(crate) is_full: bool,
     pub(crate) cause: String,
 }

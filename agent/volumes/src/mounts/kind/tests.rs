@@ -242,7 +242,7 @@ fn client_errors_are_quoted_without_tokens() {
 }
 
 #[test]
-fn errors_of_a_starting_nfs_server_do_not_blame_the_volume() {
+fn errors_of_a_starting_nfs_server_are_not_the_jobs_fault() {
     let known_errors = find_client("nfs", "mount.nfs").known_errors;
     for output in [
         "requested NFS version or transport protocol is not supported",

@@ -19,7 +19,7 @@ use yard_proto::v1;
 use yard_scheduler::Explanation;
 
 /// The explanation of a job that was not submitted.
-pub(crate) struct JobPlan {
+pub(crate) struct DryRunExplanation {
     /// The copy of the state that has the job.
     pub(crate) state: Arc<State>,
     /// The scheduler's explanation.
@@ -35,7 +35,7 @@ impl Api {
         &self,
         view: &View,
         submission: JobSubmission,
-    ) -> Result<Option<JobPlan>, Refusal> {
+    ) -> Result<Option<DryRunExplanation>, Refusal> {
         let Some(leader) = view.state.leader else { return Ok(None) };
         let random_bits = u128::from(self.env.random()) << 64 | u128::from(self.env.random());
         let envelope = Envelope {
@@ -71,7 +71,7 @@ impl Api {
         for remark in drain_notes.chain(policies::policy_remarks(&view, job, task, status)) {
             remark::append(&mut message, remark);
         }
-        Ok(Some(JobPlan { state: view.state, explanation, message }))
+        Ok(Some(DryRunExplanation { state: view.state, explanation, message }))
     }
 }
 

@@ -1,4 +1,5 @@
-//! Warns about a search that has more trials than its space has unused combinations.
+//! Warns about a search that has more trials than its space has unused points. A *point* is one
+//! combination of parameter values.
 
 use crate::leader::search::finite_space;
 use std::collections::BTreeSet;
@@ -9,8 +10,8 @@ use yard_present::text;
 use yard_proto::v1::Warning;
 
 /// A warning if some trials will repeat others. It covers only the cases in which the validation of
-/// the job file cannot count the combinations: a search that extends another, and a space that is
-/// finite but not a grid.
+/// the job file cannot count the points: a search that extends another, and a space that is finite
+/// but not a grid.
 pub(super) fn warning(
     state: &State,
     submission: &JobSubmission,
