@@ -67,8 +67,8 @@ pub const JOB_VARIABLES: &[VariableGroup] = &[
             (
                 "PATH",
                 "The agent's `job_path`, preceded by an active [virtual \
-                 environment](../python.md#which-environment). A job with `checkpoint` finds \
-                 `yard` first, and any other job last.",
+                 environment](../python.md#which-environment). The directory of `yard` comes \
+                 first in a job with `checkpoint`, and last in any other job.",
             ),
             (
                 "TMPDIR",
@@ -234,7 +234,8 @@ pub const JOB_VARIABLES: &[VariableGroup] = &[
             ),
             (
                 "YARD_SOCKET YARD_ASSIGNMENT",
-                "Internal. The first is set with `mpi`, `custom` and `checkpoint`.",
+                "Internal. The first is set if the launcher is `mpi` or `custom`, or if the job \
+                 has `checkpoint`.",
             ),
         ],
     },
@@ -394,7 +395,8 @@ pub const CLI_AND_OPERATOR_VARIABLES: &[VariableGroup] = &[
             ),
             (
                 "YARD_EXEC_SESSION YARD_PY_SPY_PATH",
-                "Internal. The first marks the processes of `yard exec`, which stacks omit.",
+                "Internal. The first marks the processes of `yard exec`, which stack sampling \
+                 skips.",
             ),
             ("NO_COLOR", "Disables colored output."),
             (

@@ -228,7 +228,7 @@ fn reject_pasted_non_reference(text: &str) -> Result<(), BadReference> {
     if let Some((_, rest)) = text.split_once("://") {
         return invalid_reference(
             Defect::UrlScheme(rest),
-            "an image reference has no URL scheme",
+            "an image reference must not have a URL scheme",
             format!("write {rest}"),
         );
     }

@@ -117,7 +117,7 @@ record! {
         count: GpuQuantity = GpuQuantity::None,
         /// Acceptable GPU models, in order of preference. An empty list allows any model.
         model: Vec<Model> = Vec::new(),
-        /// Minimum memory per GPU. An 80 GB H100 has less than `80GiB`.
+        /// Minimum memory per GPU. An 80 GB H100 has less than `80GiB`, so that value excludes it.
         memory: GpuMemory = GpuMemory::ANY,
         /// GPUs in `CUDA_VISIBLE_DEVICES`: all of the job's GPUs on the node, or only the rank's
         /// share.

@@ -229,7 +229,7 @@ record! {
         /// the same values as `stop.signal`.
         signal: Option<Signal> = None,
         /// How long a stop waits for a checkpoint, and how long before the time limit one is
-        /// requested. With `format`, stops do not wait by default.
+        /// requested. With `format` but neither `signal` nor `every`, stops do not wait by default.
         notice: DurationMs = Checkpoint::NOTICE_DEFAULT,
         /// Interval between periodic checkpoint requests, at least one second.
         every: Option<DurationMs> = None,

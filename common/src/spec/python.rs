@@ -179,8 +179,11 @@ fn split_file_and_extras(text: &str) -> Option<(&str, &str)> {
 fn check_python(python: &Python, map: &MapView<'_>, walk: &mut Walk<'_>) {
     // `move_extras_to_own_field` leaves `[a,b]` in the file name only if `extras` is also set.
     if split_file_and_extras(python.file.as_str()).is_some() {
-        let issue =
-            Issue::new(ErrorCode::Conflict, "extras is set too", "list all of them in extras");
+        let issue = Issue::new(
+            ErrorCode::Conflict,
+            "file lists extras in brackets, and extras is set too",
+            "list all of them in extras",
+        );
         walk.within("file", |walk| walk.report(map.location, python.file.to_string(), issue));
     }
     for (key, names) in [("extras", &python.extras), ("groups", &python.groups)] {

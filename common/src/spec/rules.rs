@@ -129,7 +129,7 @@ impl<'tree> RuleChecker<'_, '_, 'tree> {
         for (key, _) in
             gang_fields.into_iter().filter(|(_, is_set)| *is_set && !job.roles.is_empty())
         {
-            let fix = format!("put {key} into the roles, or drop them");
+            let fix = format!("put {key} into the roles, or remove the roles");
             self.report_conflict(key, format!("{key} cannot be combined with roles"), fix);
         }
         // The first choice is the top-level `nodes` and `resources`. Without them, it would be the
