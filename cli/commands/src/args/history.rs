@@ -42,7 +42,7 @@ impl FromStr for PastTime {
 
 #[derive(Debug, Args)]
 pub struct MetricsArgs {
-    /// Job id, name, `last` or `@N`, or tasks such as '812[3-7]'
+    /// Job id, name, `last` or `@N` (Nth most recent), or tasks such as '812[3-7]'
     #[arg(value_name = "JOB")]
     pub job: String,
     /// Metric names, or prefixes such as 'val/*' [default: all that the job reported]
@@ -80,7 +80,7 @@ pub struct SortArgs {
 
 #[derive(Debug, Args)]
 pub struct DiffArgs {
-    /// Job id, name, `last` or `@N`, or one task such as '812[3]'
+    /// Job id, name, `last` or `@N` (Nth most recent), or one task such as '812[3]'
     #[arg(value_name = "JOB")]
     pub first: String,
     /// Job or task to compare it with

@@ -226,7 +226,7 @@ pub struct ExecArgs {
     /// Use pipes even if stdin and stdout are a terminal
     #[arg(long, short = 'T')]
     pub no_pty: bool,
-    /// Internal: id of the process whose standard streams and signals to use
+    /// Internal: pid of the parent `yard exec`; this process runs as its child, and exits with it
     #[arg(long = "behind", value_name = "BEHIND", hide = true)]
     pub parent_pid: Option<u32>,
     /// Command to run. Runs without a shell, unless it is one quoted argument that contains spaces
@@ -360,7 +360,7 @@ pub struct LsArgs {
 
 #[derive(Debug, Args)]
 pub struct ShowArgs {
-    /// Job id, name, `last` or `@N`
+    /// Job id, name, `last` or `@N` (Nth most recent)
     #[arg(value_name = "JOB")]
     pub job: String,
     /// List the job's attempts, newest first
@@ -420,7 +420,7 @@ pub struct LogsArgs {
 
 #[derive(Debug, Args)]
 pub struct JobSelectionArgs {
-    /// Job ids, names, `last` or `@N`; `-` reads a list from stdin
+    /// Job ids, names, `last` or `@N` (Nth most recent); `-` reads a list from stdin
     #[arg(value_name = "JOB", required = true)]
     pub jobs: Vec<String>,
     /// Do not ask for confirmation
@@ -445,12 +445,12 @@ pub struct ReportArgs {
     /// Step at which the training will finish, for the progress in `yard show`
     #[arg(long, value_name = "N")]
     pub total_steps: Option<u64>,
-    /// Wait until the checkpoint is published, so that older ones can be deleted. With --progress,
-    /// wait until this node's volumes have uploaded all closed files
+    /// Wait until the cluster has recorded the checkpoint, so that older ones can be deleted. With
+    /// --progress, wait until this node's volumes have uploaded all closed files
     #[arg(long)]
     pub wait: bool,
-    /// Report that a checkpoint is still being written, so that a stop waits for another
-    /// checkpoint.notice period
+    /// Report that a checkpoint is still being written (not training progress), so that a stop
+    /// waits for another checkpoint.notice period
     #[arg(long)]
     pub progress: bool,
 }
@@ -489,7 +489,7 @@ pub struct HoldOrSuspendArgs {
 #[command(group = ArgGroup::new("change").required(true).multiple(true)
     .args(["time_limit", "priority", "max_running"]))]
 pub struct SetArgs {
-    /// Job id, name, `last` or `@N`
+    /// Job id, name, `last` or `@N` (Nth most recent)
     #[arg(value_name = "JOB")]
     pub job: String,
     /// New time limit per attempt (2d), a change to the limit (+12h, -1h), or `none`
@@ -534,7 +534,7 @@ pub struct RetryArgs {
 
 #[derive(Debug, Args)]
 pub struct WaitArgs {
-    /// Job ids, names, `last` or `@N`; `-` reads a list from stdin
+    /// Job ids, names, `last` or `@N` (Nth most recent); `-` reads a list from stdin
     #[arg(value_name = "JOB", required = true)]
     pub jobs: Vec<String>,
     /// Return as soon as one of the jobs finishes
@@ -547,7 +547,7 @@ pub struct WaitArgs {
 
 #[derive(Debug, Args)]
 pub struct ResultsArgs {
-    /// Job id, name, `last` or `@N`
+    /// Job id, name, `last` or `@N` (Nth most recent)
     #[arg(value_name = "JOB")]
     pub job: String,
     #[command(flatten)]

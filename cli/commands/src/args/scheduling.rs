@@ -34,7 +34,8 @@ pub struct QueuePolicyArgs {
     /// Idle time until a warning, or none [default: half of --idle-gpu-stop]
     #[arg(long, value_name = "DURATION", value_parser = parse_positive_duration_ms_or_none)]
     pub idle_gpu_warn: Option<u64>,
-    /// Idle time until the job is checkpointed, stopped and held, or none [default: none]
+    /// Idle time until the job is checkpointed, stopped and held for `yard release`, or none
+    /// [default: none]
     #[arg(long, value_name = "DURATION", value_parser = parse_positive_duration_ms_or_none)]
     pub idle_gpu_stop: Option<u64>,
     /// Restart new jobs after hangs and transient errors, unless they opt out [default: false]
@@ -45,15 +46,15 @@ pub struct QueuePolicyArgs {
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Rules")]
 pub struct QueueRulesArgs {
-    /// Limit on a job's checkpoint wait plus its grace period, or unlimited; a limit is also capped
-    /// by --time-limit-max [recommended: 15m]
+    /// Limit on a job's checkpoint wait plus its grace period, or unlimited; unless unlimited, this
+    /// value is capped by --time-limit-max [recommended: 15m]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration_limit)]
     pub stop_max: Option<DurationLimit>,
-    /// Limit on a job's prepare_timeout, or unlimited; a limit is also capped by --time-limit-max
-    /// [recommended: 2h]
+    /// Limit on a job's prepare_timeout, or unlimited; unless unlimited, this value is capped by
+    /// --time-limit-max [recommended: 2h]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration_limit)]
     pub prepare_max: Option<DurationLimit>,
-    /// When jobs are preemptible even if they opt out; with always, they use up no guarantee
+    /// When jobs are preemptible even if they opt out; with `always`, they use up no guarantee
     /// [recommended: beyond-guarantee]
     #[arg(long, value_name = "WHEN", value_parser = ["never", "beyond-guarantee", "always"])]
     pub force_preemptible: Option<String>,

@@ -15,7 +15,7 @@ pub struct StepArgs {
     /// Comma-separated nodes, by name or by index in the job, e.g. 0 or 1-3
     #[arg(long, value_name = "NODES", value_delimiter = ',')]
     pub on: Vec<String>,
-    /// Processes per node [default: 1, or one per GPU with a launcher]
+    /// Processes per node [default: 1, or one per GPU unless --launch is plain]
     #[arg(long, value_name = "N", value_parser = value_parser!(u32).range(1..))]
     pub ranks_per_node: Option<u32>,
     /// CPUs to reserve per node [default: share all of the job's]
@@ -30,7 +30,7 @@ pub struct StepArgs {
     /// Container image to run in
     #[arg(long, value_name = "REF")]
     pub image: Option<String>,
-    /// Path of the nodes to mount in the image; repeatable
+    /// Path on the nodes to mount in the image; repeatable
     #[arg(long, value_name = "SOURCE[:TARGET][:ro]", requires = "image")]
     pub mount: Vec<String>,
     /// Environment variable; repeatable

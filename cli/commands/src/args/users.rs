@@ -89,7 +89,7 @@ pub struct SsoArgs {
     /// Replace the user's roles by those of their groups at each sign-in
     #[arg(long)]
     pub groups: bool,
-    /// Unlink the user, and withdraw any unused link
+    /// Unlink the user from the identity provider's account, and revoke any unused single-use URL
     #[arg(long, conflicts_with_all = ["groups", "subject", "life"])]
     pub off: bool,
 }

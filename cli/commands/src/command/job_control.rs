@@ -146,7 +146,7 @@ async fn kill_stopping_tasks(session: &Session, selected: &SelectedJob) -> Resul
         let response = session.client.call(request).await.map_err(|error| {
             let mut failure = Failure::from(error);
             failure.message =
-                format!("the job was stopped, and only the kill failed: {}", failure.message);
+                format!("the stop was requested, but the kill failed: {}", failure.message);
             failure
         })?;
         task_count += response.tasks;
@@ -240,8 +240,8 @@ pub(crate) async fn requeue(session: &Session, args: &RequeueArgs) -> Result<u8,
         } else if was_stopping {
             print_message(&format!("{selected}: requeue requested for {tasks}"));
             print_message(
-                "note: a task was already stopping; a requeue undoes no failure, cancellation or \
-                 suspension",
+                "note: a task was already stopping; a requeue does not undo its failure, \
+                 cancellation or suspension",
             );
         } else {
             print_message(&format!("{selected}: {tasks} stopped and requeued"));

@@ -100,7 +100,7 @@ async fn fetch_finished_job(
     let has_completed_trial = response.search.is_some_and(|search| search.has_best);
     if has_completed_trial {
         print_message(&format!(
-            "note: a search that extends job {job_id} also loses the files of its trials"
+            "note: a search that extends job {job_id} also loses the files of job {job_id}'s trials"
         ));
     }
     Ok(JobToRemove::new(&job, &response.spec))

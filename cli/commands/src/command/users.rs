@@ -31,8 +31,8 @@ pub(crate) async fn user(session: &Session, command: &UserCommand) -> Result<u8,
             let request = v1::RevokeRequest { user: user.clone(), ..Default::default() };
             session.client.revoke(request).await?;
             print_message(&format!(
-                "credentials of {user} revoked; create a new login token with `yard user \
-                 invite {user}`"
+                "all certificates and unused tokens of {user} revoked; create a new login token \
+                 with `yard user invite {user}`"
             ));
             owned_jobs::note_unaffected_jobs(session, user).await;
         }

@@ -182,7 +182,8 @@ fn recognize_other_yaml(root: &Node) -> Option<Mistake> {
         let fix = format!("submit a job with `yard run FILE`; to deploy, {LIST_FIX}");
         Some(Mistake::new("this is a job file, not a cluster file", fix))
     } else if has_any(&["all"]) || entries.iter().any(|(_, group)| group.get("hosts").is_some()) {
-        let message = "`hosts` is not at the top level, as in an Ansible inventory in YAML";
+        let message =
+            "this looks like an Ansible inventory in YAML; `hosts` must be at the top level";
         Some(Mistake::new(message, LIST_FIX))
     } else {
         None

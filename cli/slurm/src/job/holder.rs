@@ -37,7 +37,7 @@ pub(super) async fn hold(settings: &Settings) -> Result<Exit, Failure> {
 /// Runs in the exec session. Holds the lock until stdin closes, or until a line with the job's exit
 /// status arrives on it.
 pub(super) fn attach() -> Result<u8, Failure> {
-    let failure = |error: std::io::Error| Failure::io("hold the job", &error);
+    let failure = |error: std::io::Error| Failure::io("attach to or release the job", &error);
     let directory = state_directory()?;
     let lock = File::create(directory.join(LOCK_FILE)).map_err(failure)?;
     lock.lock_shared().map_err(failure)?;
