@@ -76,7 +76,7 @@ impl From<&v1::StatusResponse> for Cluster {
 /// A cluster as `yard cluster status` prints it.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct ClusterWithReplication {
-    /// The status of the coordinators.
+    /// The status of the whole cluster.
     #[serde(flatten)]
     pub cluster: Cluster,
     /// The replication of stored data; null if it is unknown.

@@ -15,7 +15,7 @@ pub struct Event {
     pub position: u32,
     /// When it happened.
     pub at: Option<Stamp>,
-    /// The kind of object that changed, such as `node`.
+    /// The kind of event, such as `job`, `node`, `changed`, `granted` or `freed`.
     pub event: &'static str,
     /// A description for people.
     pub text: String,
@@ -60,7 +60,7 @@ impl From<&v1::AuditRecord> for AuditRecord {
 /// The resources that a group of jobs used, on one GPU model.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct Usage {
-    /// The group, such as a user or a workspace. The names of several keys are joined by `/`.
+    /// The group, such as a user or a workspace. With several keys, their values are joined by `/`.
     pub name: String,
     /// The name or date for each key by which the report is grouped, such as `owner` or `day`.
     pub keys: BTreeMap<String, String>,
@@ -70,8 +70,8 @@ pub struct Usage {
     pub until_wall_ms: u64,
     /// The time zone of the days, and of requested times without an offset.
     pub time_zone: String,
-    /// Whether the period was rounded to the nearest midnight in UTC for usage that a version
-    /// before 0.17.0 recorded.
+    /// Whether the period's start and end were rounded to the nearest midnight in UTC. This applies
+    /// only to usage that a version before 0.17.0 recorded.
     pub is_rounded: bool,
     /// The GPU model; empty for jobs without GPUs.
     pub gpu_model: String,

@@ -273,7 +273,7 @@ pub struct Budget {
     pub stops_jobs: bool,
     /// The webhook that is notified.
     pub webhook: Option<String>,
-    /// The level that spending has reached: below the warning, the warning, or the limit.
+    /// The level that spending has reached: `ok`, `warning` or `exhausted`.
     pub state: String,
     /// The time and cost in the current period.
     pub spent: Option<MachineTime>,
@@ -303,7 +303,7 @@ pub struct BudgetChange {
     /// The spending that it limits.
     #[serde(flatten)]
     pub scope: BudgetScope,
-    /// The level that spending has reached: below the warning, the warning, or the limit.
+    /// The level that spending has reached: `ok`, `warning` or `exhausted`.
     pub state: String,
     /// The cost in the current period, in millionths of the currency.
     pub spent_micros: u64,

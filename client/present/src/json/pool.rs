@@ -25,11 +25,11 @@ pub struct Pool {
     /// How long fenced ranks keep running after the last lease renewal; 0 for the cluster's
     /// default.
     pub fence_ms: Option<u64>,
-    /// `lease_ms`, or else the default for the cluster's size. A coordinator grants at most its
-    /// `longest_lease_ms`. Null if the coordinator is too old to report it.
+    /// `lease_ms`, or else the default for the cluster's size. A coordinator grants no lease longer
+    /// than its own setting `longest_lease_ms`. Null if the coordinator is too old to report it.
     pub effective_lease_ms: Option<u64>,
-    /// The fence time in effect, which a long lease of any pool extends. Null if the coordinator is
-    /// too old to report it.
+    /// The fence time in effect: `fence_ms` or the default, but at least three times the longest
+    /// lease of any pool. Null if the coordinator is too old to report it.
     pub effective_fence_ms: Option<u64>,
     /// The default isolation class of its jobs.
     pub isolation: Option<String>,

@@ -44,7 +44,7 @@ pub struct Hang {
     pub culprit: Option<Culprit>,
     /// When `auto_resume` restarts the attempt, unless it recovers.
     pub restart_cluster_ms: Option<u64>,
-    /// Where the ranks are, for people. Only in an explanation.
+    /// Where the ranks are in the code, for people. Only in the explanation from `yard why`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub summary: Option<String>,
 }
@@ -102,9 +102,9 @@ pub struct Stacks {
     pub is_kept: bool,
     /// When the stacks were sampled or kept.
     pub at_wall_ms: u64,
-    /// Where the ranks are, for people.
+    /// Where the ranks are in the code, for people.
     pub summary: String,
-    /// The odd rank, if one stands out.
+    /// The rank that differs from the others, if one stands out.
     pub culprit: Option<Culprit>,
     /// The ranks, grouped by equal stacks; the largest group comes first.
     pub groups: Vec<StackGroup>,

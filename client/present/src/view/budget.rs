@@ -109,8 +109,9 @@ pub fn findings(budget: &v1::Budget, now_wall_ms: u64) -> Vec<Finding> {
                 text::duration(unpriced_ms)
             ),
             format!(
-                "a VM keeps the price of its order, so give pool {} all its prices, and replace \
-                 older VMs with `yard machine rm`; this warning ends with the budget's period",
+                "a VM keeps the price from the time of its order, so set a price for each shape \
+                 of pool {}, and replace older VMs with `yard machine rm`; this warning ends \
+                 with the budget's period",
                 key.pool
             ),
         ));

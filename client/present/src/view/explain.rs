@@ -246,11 +246,10 @@ fn push_attempt_status(blocks: &mut Vec<Block>, progress: &v1::ProgressReport, n
         )));
     }
     let delayed_log_exports = &progress.late;
-    // In this message, "output" means the logs that are exported to `logs.dir`.
     for delayed_export in delayed_log_exports {
         let description = text::sanitize(&delayed_export.text);
         blocks.push(Block::Detail(format!(
-            "output does not arrive from {}: {description}",
+            "logs do not reach logs.dir from {}: {description}",
             delayed_export.node
         )));
     }

@@ -24,7 +24,7 @@ pub fn user_lines(user: &User) -> String {
     }
     if user.sso_needs_link {
         text += &format!(
-            "single sign-on needs a new link: {}\n",
+            "single sign-on needs the account to be linked again: {}\n",
             relink_command(&user.name, user.sso())
         );
     }
@@ -74,7 +74,7 @@ pub fn findings(users: &[User]) -> Vec<Finding> {
         (!names.is_empty()).then(|| {
             let problem = format!(
                 "single sign-on does not work for {names}: no account of the portal's issuer is \
-                 linked, and a name is not enough"
+                 linked, and a matching user name does not link one"
             );
             let fix = format!(
                 "send each user the link from `{}`, or run `yard user sso NAME --off`",

@@ -58,7 +58,7 @@ touch /tmp/gate/flood
 ends "$flood" 0
 [ "$(yard logs "$flood" --tail 1)" = 3000000 ] || fail "its output cannot be read on the node"
 scene "it is told, and nobody else is in its way"
-says "output does not arrive from head: $dir: the file system does not respond" yard why "$tick"
+says "logs do not reach logs.dir from head: $dir: the file system does not respond" yard why "$tick"
 says "logs are not being delivered: job $flood, $dir: the file system does not respond" \
   yard node show head
 says "cannot write logs to $dir: the file system does not respond" yard logs "$flood" --prepare
@@ -73,10 +73,10 @@ scene "the agent is started again, and killed"
 began=$SECONDS
 systemctl restart yard-agent
 [ $((SECONDS - began)) -lt 60 ] || fail "it took $((SECONDS - began)) s"
-says "output does not arrive" yard why "$tick"
+says "logs do not reach logs.dir" yard why "$tick"
 systemctl kill --kill-whom=main --signal=KILL yard-agent
 await "the agent is back" systemctl is-active yard-agent
-says "output does not arrive" yard why "$tick"
+says "logs do not reach logs.dir" yard why "$tick"
 [ "$(yard run --workdir /tmp --cpus 1 -- echo ran)" = ran ] || fail "no other job runs"
 
 scene "the server is back"
@@ -95,10 +95,10 @@ scene "the share is full, and has room again"
 fill="$(df --output=avail -k /srv/share | tail -n 1)"
 head -c "$((fill - 3000))k" /dev/zero >/srv/share/fill
 full="$(submit "seq 3000000; $(until_there /tmp/gate/full)")"
-says "output does not arrive from head: $dir: No space left on device" yard why "$full"
+says "logs do not reach logs.dir from head: $dir: No space left on device" yard why "$full"
 systemctl kill --kill-whom=main --signal=KILL yard-agent
 await "the agent is back" systemctl is-active yard-agent
-says "output does not arrive from head: $dir: No space left on device" yard why "$full"
+says "logs do not reach logs.dir from head: $dir: No space left on device" yard why "$full"
 touch /tmp/gate/full
 ends "$full" 0
 rm /srv/share/fill
