@@ -166,8 +166,9 @@ fn prepare_environment(
     // Resolve symlinks, as installers do in the paths that they record. Otherwise `snapshot` would
     // not recognize the recorded paths.
     let code_directory = Path::new(&request.code_directory);
-    let code_directory =
-        code_directory.canonicalize().map_err(PackageFailure::write_error_at(code_directory))?;
+    let code_directory = code_directory.canonicalize().map_err(|error| {
+        PackageFailure::node_error(format!("cannot resolve {}: {error}", code_directory.display()))
+    })?;
     let to_string = |text: std::ffi::OsString| text.to_string_lossy().into_owned();
     let inherited_variables =
         std::env::vars_os().map(|(name, value)| (to_string(name), to_string(value)));

@@ -27,7 +27,7 @@ const CAUSE_UPLOAD_RETRYING: &str =
     "an upload keeps failing, and is retried until the final flush times out";
 /// S3 limits a multipart upload to 10,000 parts.
 const CAUSE_FILE_TOO_LARGE: &str =
-    "a file has more than 10,000 parts: raise the volume's option part_size";
+    "a file's multipart upload exceeds 10,000 parts: raise the volume's option part_size";
 
 /// Each entry has the name of a mount client, a substring of a line in its log, and the cause to
 /// report.
