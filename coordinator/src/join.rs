@@ -87,7 +87,7 @@ pub enum JoinError {
     File(#[from] FileError),
     /// The local key cannot be created or saved, or a key or certificate from the cluster is
     /// invalid or cannot be saved.
-    #[error("the cluster sent invalid credentials")]
+    #[error("cannot set up the new coordinator's key and certificate")]
     Identity(#[from] IdentityError),
     /// The server belongs to another cluster than the token does, so the token's secret was
     /// withheld.

@@ -72,7 +72,9 @@ impl BucketSettings {
         let allows_http = section.flag("allow_http", false);
         section.describe_next_key("Region of an S3 bucket");
         let region = section.value_or("region", "us-east-1".to_string(), "the name of a region");
-        section.describe_next_key("Space, in MiB, that this coordinator's copies may use in it");
+        section.describe_next_key(
+            "Space, in MiB, that this coordinator's copies may use in the bucket",
+        );
         let size_mib = section.number("size_mib", SIZE_MIB_DEFAULT, 0..=SIZE_MIB_MAX);
         section.describe_next_key("Age at which objects that are no longer needed are deleted");
         let delete_after_ms = section.duration_ms("delete_after", HOUR_MS, 10_000..=720 * HOUR_MS);

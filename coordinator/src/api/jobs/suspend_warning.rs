@@ -34,10 +34,9 @@ pub(super) fn local_checkpoint_warning(state: &State, id: JobId) -> Option<Warni
         if !path.starts_with('/') || is_mounted || !is_on_vm_disk(state, node.pool, path) {
             return None;
         }
-        // In this message, a "reclaim" means that the cloud takes the VM back.
         let consequence = if has_reported_checkpoint {
-            "the machine is kept, and billed, while the job is suspended, and a reclaim fails the \
-             job"
+            "the machine is kept, and billed, while the job is suspended, and the job fails if \
+             the cloud takes the VM back"
         } else {
             "the machine is kept, and billed, if the job reports a checkpoint before it stops. \
              Otherwise the machine is deleted with these files when it is idle"

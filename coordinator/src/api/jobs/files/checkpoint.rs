@@ -242,7 +242,7 @@ fn select_checkpoint(
     } else if steps.is_empty() {
         // A checkpoint without a step holds only files that the job left unreported, such as a
         // final model.
-        format!("{owner} has no {name}; it has only the files that it left: omit the step")
+        format!("{owner} has no {name}; its saved files belong to no step: omit the step")
     } else {
         format!("{owner} does not keep {name}; the kept steps are {}", steps.join(", "))
     };

@@ -77,7 +77,8 @@ pub(super) fn check_outputs(spec: &JobSpec) -> Result<(), Refusal> {
                     continue;
                 }
                 format!(
-                    "{path} is on a volume, where it stays; write {name}: {{path: {full_path}}}"
+                    "{path} is on a volume, so a node cannot collect it; to keep it there, write \
+                     {name}: {{path: {full_path}}}"
                 )
             }
             Output::Default | Output::Under { .. } | Output::Path(_) | Output::Workdir(_) => {

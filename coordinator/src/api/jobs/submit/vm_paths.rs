@@ -101,13 +101,12 @@ fn ephemeral_checkpoint_warning(
     }
     let pool = &pool_with_path_on_vm_disk(state, submission.queue, &submission.compiled, dir)?.name;
     // If `checkpoint.format` is set or `checkpoint.mode` is `published`, the cluster records the
-    // job's checkpoints. The next attempt then fails if the recorded checkpoint is missing. In
-    // these messages, a "reclaim" means that the cloud takes a VM back.
+    // job's checkpoints. The next attempt then fails if the recorded checkpoint is missing.
     let (consequence, required_settings) =
         if checkpoint.format.is_some() || checkpoint.mode == CheckpointMode::Published {
-            ("a reclaim fails the job", "")
+            ("the job fails if the cloud takes a VM back", "")
         } else {
-            ("a reclaim loses the job's progress", " and set checkpoint.format")
+            ("progress is lost if the cloud takes a VM back", " and set checkpoint.format")
         };
     Some(Warning {
         field: "checkpoint.dir".into(),
