@@ -48,8 +48,8 @@ pub(crate) fn decode_list_with_exact_capacity<'b, C, T: Decode<'b, C>>(
     decoder: &mut Decoder<'b>,
     context: &mut C,
 ) -> Result<Vec<T>, DecodeError> {
-    // CBOR allows lists without a declared length. The message states what is expected instead.
-    let unknown_length_error = || DecodeError::message("a list has a length");
+    // CBOR allows lists without a declared length.
+    let unknown_length_error = || DecodeError::message("a list must have a length");
     let len = decoder.array()?.ok_or_else(unknown_length_error)?;
     // The declared length may be corrupt, so limit the preallocation.
     let preallocated_max = 16;

@@ -129,7 +129,10 @@ impl PersistentState {
             StateChange::ReportQueued(report) => {
                 let sequence = report.sequence;
                 let last_sequence = self.last_sequence;
-                assert!(sequence > last_sequence, "report {sequence} comes after {last_sequence}");
+                assert!(
+                    sequence > last_sequence,
+                    "report {sequence} must have a higher number than report {last_sequence}"
+                );
                 self.last_sequence = sequence;
                 self.outbox.push_back(report);
             }

@@ -265,7 +265,7 @@ where
     fn decode(decoder: &mut Decoder<'b>, ctx: &mut C) -> Result<Self, DecodeError> {
         // `array` returns `None` for an array of indefinite length, which `encode` never writes.
         let item_count =
-            decoder.array()?.ok_or_else(|| DecodeError::message("a map has a length"))?;
+            decoder.array()?.ok_or_else(|| DecodeError::message("a map must have a length"))?;
         let mut map = OrderedMap::default();
         for _ in 0..item_count / 2 {
             let key = K::decode(decoder, ctx)?;

@@ -358,7 +358,8 @@ impl<'b, C, K: DenseId, T: Clone + Decode<'b, C>> Decode<'b, C> for Table<K, T> 
             return Err(decode_error("a table is an array of two"));
         }
         let next_index = decoder.u64()? as usize;
-        let item_count = decoder.array()?.ok_or_else(|| decode_error("a table has a length"))?;
+        let item_count =
+            decoder.array()?.ok_or_else(|| decode_error("a table must have a length"))?;
         for _ in 0..item_count / 2 {
             let index = decoder.u64()? as usize;
             if index < table.next_index || index >= next_index {

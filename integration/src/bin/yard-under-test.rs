@@ -85,7 +85,7 @@ fn encode_command(command: &Command) -> Vec<u8> {
 /// Decodes a log entry's list of envelopes and commands.
 fn decode_commands(bytes: &[u8]) -> Result<Commands, Error> {
     let mut decoder = Decoder::new(bytes);
-    let count = decoder.array()?.ok_or_else(|| Error::message("a list has a length"))?;
+    let count = decoder.array()?.ok_or_else(|| Error::message("a list must have a length"))?;
     let pairs = (0..count).map(|_| {
         // Skips the header of the (envelope, command) pair.
         decoder.array()?;
