@@ -43,7 +43,7 @@ pub(super) async fn download(viewer: AuthenticatedUser) -> Result<Response> {
     let ranks = parse_ranks(&query_values(url, "rank"))?;
     let curve_count = selectors.len() * ranks.len();
     if !(1..=CURVES_MAX).contains(&curve_count) {
-        let message = format!("cannot export the metrics of {curve_count} runs or ranks");
+        let message = format!("cannot export {curve_count} combinations of run and rank");
         let fix = format!("give 1 to {CURVES_MAX} of them, such as run=812[3]");
         return Err(WebError::invalid(message, &fix));
     }
