@@ -295,7 +295,9 @@ pub(crate) fn read_credentials<T>(
 ) -> Option<T> {
     let [(first_name, read_first), (second_name, _)] = kinds;
     let expected = format!("\"{first_name}\" or \"{second_name}\"");
-    section.describe_next_key("How the provider authenticates; the second kind has other settings");
+    section.describe_next_key(
+        "How the provider authenticates; each value has its own further settings",
+    );
     let Some(name) = section.required::<String>("credentials", &expected) else {
         // The key is missing. Read the first kind's settings anyway, so that a generated
         // configuration template lists them.

@@ -146,7 +146,8 @@ pub(super) fn check_disks(
     let ssd_count = bundled_ssd_count(machine_type).max(attached_ssds.count() as u64);
     if ssd_count < settings.local_ssd_count {
         warn(format!(
-            "`local_ssds` has no effect: its type, reservation or patch sets {ssd_count}"
+            "`local_ssds` has no effect: the shape's machine type, reservation or patch sets \
+             the count to {ssd_count}"
         ));
     }
     let size_gib = body["disks"][0]["initializeParams"]["diskSizeGb"].number_or_zero();
