@@ -21,9 +21,9 @@ pub enum TlsError {
     /// The certificate fails verification, usually because it has expired. The string names its
     /// principal.
     ///
-    /// Despite the message, a certificate that is not valid yet is accepted, since that only shows
-    /// that the issuer's clock or the local clock is wrong.
-    #[error("the certificate of {0} has expired or is not valid yet; check the system clock")]
+    /// A certificate that is not valid yet is accepted, since that only shows that the issuer's
+    /// clock or the local clock is wrong.
+    #[error("the certificate of {0} has expired or is invalid; check the system clock")]
     NotCurrent(String),
     /// rustls rejects the certificate or key.
     #[error("cannot use the certificate")]
