@@ -10,16 +10,17 @@ use super::{Scope, error_at};
 use crate::checkpoints::integrity::open_nonblocking;
 use std::collections::HashSet;
 use std::fs::{self, File, Metadata};
-use std::io::{self, ErrorKind, Read, Write};
+use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
 use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
-use yard_common::limits::EVACUATED_LIST_BYTES_MAX;
 use yard_runtime::archive::Manifest;
 
 /// The file that lists the paths in the parts that this node owns. Each path ends with a NUL byte.
 const OWNED_LIST: &str = ".yard-owned";
 /// The file that lists the foreign files, each as its [`versioned_path`] and a NUL byte.
 const FOREIGN_LIST: &str = ".yard-foreign";
+/// The most bytes that are read as one entry of a list. This exceeds `PATH_MAX` plus a version.
+const ENTRY_BYTES_MAX: u64 = 8 * 1024;
 
 /// Records that this node owns a part that it restores into `directory`.
 pub(super) fn record_owned_part(directory: &Path, manifest: &Manifest) -> io::Result<()> {
@@ -30,10 +31,12 @@ pub(super) fn record_owned_part(directory: &Path, manifest: &Manifest) -> io::Re
 
 /// Records each restored file as foreign, unless it is in a part that this node owns.
 pub(super) fn record_foreign_files(scope: &Scope) -> io::Result<()> {
-    let owned_paths = read_list(&scope.directory.join(OWNED_LIST))?;
+    let files = select::list_all_files(&scope.directory)?;
+    let paths = files.iter().map(|(path, _)| path.as_os_str().as_bytes().to_vec()).collect();
+    let foreign_paths = without_listed(paths, &scope.directory.join(OWNED_LIST))?;
     let mut list = Vec::new();
-    for (path, metadata) in select::list_all_files(&scope.directory)? {
-        if !owned_paths.contains(path.as_os_str().as_bytes()) {
+    for (path, metadata) in files {
+        if foreign_paths.contains(path.as_os_str().as_bytes()) {
             list.extend(versioned_path(&path, &metadata));
             list.push(0);
         }
@@ -44,9 +47,10 @@ pub(super) fn record_foreign_files(scope: &Scope) -> io::Result<()> {
 
 /// Removes from `selection` the foreign files that are unchanged since the restore.
 pub(super) fn omit_foreign_files(scope: &Scope, selection: &mut Selection) -> io::Result<()> {
-    let foreign_files = read_list(&scope.directory.join(FOREIGN_LIST))?;
     let entries = &mut selection.entries;
-    entries.retain(|path, entry| !foreign_files.contains(&versioned_path(path, &entry.metadata)));
+    let versions = entries.iter().map(|(path, entry)| versioned_path(path, &entry.metadata));
+    let kept_versions = without_listed(versions.collect(), &scope.directory.join(FOREIGN_LIST))?;
+    entries.retain(|path, entry| kept_versions.contains(&versioned_path(path, &entry.metadata)));
     Ok(())
 }
 
@@ -57,15 +61,31 @@ fn versioned_path(path: &Path, metadata: &Metadata) -> Vec<u8> {
     [version.as_bytes(), path.as_os_str().as_bytes()].concat()
 }
 
-/// Reads the NUL-terminated entries of a list file. A missing file counts as an empty list.
-fn read_list(path: &Path) -> io::Result<HashSet<Vec<u8>>> {
+/// Removes from `items` the NUL-terminated entries of a list file. A missing file counts as an
+/// empty list.
+///
+/// A list covers any number of parts, and the job can replace it. So only one entry at a time is
+/// kept in memory.
+fn without_listed(mut items: HashSet<Vec<u8>>, path: &Path) -> io::Result<HashSet<Vec<u8>>> {
     let file = match open_nonblocking(path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(HashSet::new()),
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(items),
         file => file.map_err(error_at(path))?,
     };
-    let mut bytes = Vec::new();
-    // The paths come from the manifests of parts, so use the size limit of a manifest. That limit
-    // is the one for evacuated outputs, because parts are uploaded in the same way.
-    file.take(EVACUATED_LIST_BYTES_MAX as u64).read_to_end(&mut bytes).map_err(error_at(path))?;
-    Ok(bytes.split(|byte| *byte == 0).map(Vec::from).collect())
+    // Stop at the file's size, since a link to a device such as `/dev/zero` has no end.
+    let list_bytes = file.metadata().map_err(error_at(path))?.len();
+    let mut list = BufReader::new(file.take(list_bytes));
+    let mut entry = Vec::new();
+    loop {
+        entry.clear();
+        list.by_ref().take(ENTRY_BYTES_MAX).read_until(0, &mut entry).map_err(error_at(path))?;
+        match entry.pop() {
+            None => return Ok(items),
+            Some(0) => {
+                items.remove(&entry);
+            }
+            // The entry has no terminator, so `record_owned_part` or `record_foreign_files` did not
+            // write it.
+            Some(_) => {}
+        }
+    }
 }

@@ -308,3 +308,24 @@ fn a_node_does_not_capture_the_restored_files_of_another_node() {
     next_node.unpack(&capture_part(&input(&node)));
     assert_eq!(next_node.files(), ["notes", "state/rank1"]);
 }
+
+#[test]
+fn the_lists_of_restored_files_may_be_longer_than_one_manifest() {
+    let input = |node: &Node| node.input(None, ("state", 1));
+    let own_part = capture_part(&input(&Node::with_files(&["state/rank1"])));
+    let other_part = capture_part(&input(&Node::with_files(&["state/rank0"])));
+    // These entries stand for the files of many other parts.
+    let entry = [&[b'x'; 1023][..], b"\0"].concat();
+    let padding = entry.repeat(yard_common::limits::EVACUATED_LIST_BYTES_MAX / entry.len());
+    let node = Node::with_files(&[]);
+    node.write(".yard-owned", &padding);
+    node.unpack_for(PartOwner::ThisNode, &own_part);
+    node.unpack_for(PartOwner::OtherNode, &other_part);
+    foreign::record_foreign_files(&input(&node).scope).unwrap();
+    let foreign_list = fs::read(node.path(".yard-foreign")).unwrap();
+    node.write(".yard-foreign", &[padding, foreign_list].concat());
+
+    let next_node = Node::with_files(&[]);
+    next_node.unpack(&capture_part(&input(&node)));
+    assert_eq!(next_node.files(), ["state/rank1"]);
+}
