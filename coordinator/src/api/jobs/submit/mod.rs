@@ -496,28 +496,20 @@ impl Api {
         let Some(plan) = self.plan_job(&view, submission).await? else { return Ok(response) };
         response.plan = Some(plan.message);
         if let Some(warning) = unsatisfiable::dry_run_warning(&plan.state, &plan.explanation) {
-            // The job can never start. This warning replaces the less precise one of
-            // `capacity_warning`, and all others except those about the following fields.
-            let retained_fields = [
-                GPUS_FIELD,
-                "checkpoint.dir",
-                "workdir",
-                "exclusive",
-                "place.within",
-                "preemptible",
-                "prepare_timeout",
-                "checkpoint.notice",
-                "checkpoint.max_grace",
-                "stop.grace",
-                quota_warning::QUOTA_FIELD,
-            ];
-            response.warnings.retain(|existing_warning| {
-                retained_fields.contains(&existing_warning.field.as_str())
-            });
-            response.warnings.insert(0, warning);
+            replace_capacity_warning(&mut response.warnings, warning);
         }
         Ok(response)
     }
+}
+
+/// Puts first a dry run's warning that the job can never start. It replaces the less precise one of
+/// [`unsatisfiable::capacity_warning`].
+fn replace_capacity_warning(warnings: &mut Vec<Warning>, warning: Warning) {
+    // Only the capacity warning is about the job as a whole, about a role, or about `spot`.
+    let is_about_capacity =
+        |field: &str| matches!(field, "" | "spot") || field.starts_with("roles.");
+    warnings.retain(|existing_warning| !is_about_capacity(&existing_warning.field));
+    warnings.insert(0, warning);
 }
 
 /// Resolves a job's workspace, its queue and, if it names one, its pool. The error reports all
@@ -688,4 +680,27 @@ fn secret_in_env_warning(spec: &JobSpec) -> Option<Warning> {
          {{secret: NAME, as: env}}}}"
     );
     Some(Warning { field: "env".into(), message, fix })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Warning, replace_capacity_warning};
+
+    #[test]
+    fn a_dry_run_replaces_only_the_capacity_warning() {
+        let warning = |field: &str, message: &str| Warning {
+            field: field.into(),
+            message: message.into(),
+            fix: String::new(),
+        };
+        let unrelated_warnings = ["env", "auto_resume", "search.samples", "outputs.model", "quota"]
+            .map(|field| warning(field, "unrelated"));
+        for capacity_field in ["", "roles.trainer", "spot"] {
+            let mut warnings = vec![warning(capacity_field, "too few nodes")];
+            warnings.extend_from_slice(&unrelated_warnings);
+            replace_capacity_warning(&mut warnings, warning("", "can never start"));
+            assert_eq!(warnings[0].message, "can never start");
+            assert_eq!(warnings[1..], unrelated_warnings);
+        }
+    }
 }

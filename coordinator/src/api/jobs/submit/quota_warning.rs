@@ -11,7 +11,7 @@ use yard_present::view::constraint;
 use yard_proto::v1;
 
 /// The `field` value of the warning.
-pub(super) const QUOTA_FIELD: &str = "quota";
+const QUOTA_FIELD: &str = "quota";
 
 /// A warning if a single task of the job exceeds a quota, even at the task's smallest size. If the
 /// job has alternative task shapes (resource requests), all of them must exceed a quota.
