@@ -186,3 +186,20 @@ fn pyxis_options_run_a_step_in_an_image_as_root() {
     ));
     assert_eq!(stdout, "pyxis 0 /code here");
 }
+
+#[test]
+fn the_filter_for_own_jobs_also_applies_to_job_ids() {
+    let user = SlurmUser::new(Cluster::start(1));
+    let job = user.run_script("sbatch --parsable --hold --wrap true");
+    user.cluster.yard(&["user", "add", "ann", "--role", "admin"]).run_ok();
+    user.cluster.yard(&["user", "credential", "ann", "--file", "ann.credential"]).run_ok();
+    let run_as_ann = |command: &str| {
+        user.run_script(&format!("USER=ann YARD_CREDENTIAL_FILE=ann.credential {command}"))
+    };
+    assert_eq!(run_as_ann(&format!("squeue -h -o %i -j {job}")), job);
+    assert_eq!(run_as_ann(&format!("squeue -h -o %i -u ann -j {job}")), "");
+    assert_eq!(run_as_ann(&format!("sacct -nP -o JobID -u ann -j {job}")), "");
+    run_as_ann(&format!("scancel --me {job}"));
+    // The owner finds the job even under a Unix login that the cluster does not know.
+    assert_eq!(user.run_script(&format!("USER=other squeue -h -o %T --me -j {job}")), "PENDING");
+}

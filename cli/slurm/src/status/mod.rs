@@ -117,13 +117,13 @@ impl Query {
 
 /// Reads the rows, ordered by job id. A job that does not exist has none.
 pub(crate) async fn read(session: &Session, query: &Query) -> Result<Vec<Record>, Failure> {
-    // The coordinator selects the caller's own jobs, because the caller's name in Trainyard may
+    // The caller's own jobs are selected by their owner, because the caller's name in Trainyard may
     // differ from their Unix login.
     let only_own_jobs = query.users == [unix_login()];
     let mut jobs = if query.jobs.is_empty() {
         list_jobs(session, query, only_own_jobs).await?
     } else {
-        get_jobs(session, query).await?
+        get_jobs(session, query, only_own_jobs).await?
     };
     jobs.retain(|data| query.matches_job(data, /* skips_user_filter */ only_own_jobs));
     jobs.sort_by_key(|data| data.job.id);
@@ -171,11 +171,21 @@ pub(crate) async fn get_job(session: &Session, job_id: u64) -> Result<Option<Job
     }
 }
 
-async fn get_jobs(session: &Session, query: &Query) -> Result<Vec<JobData>, Error> {
+async fn get_jobs(
+    session: &Session,
+    query: &Query,
+    only_own_jobs: bool,
+) -> Result<Vec<JobData>, Error> {
     let job_ids: BTreeSet<u64> = query.jobs.iter().map(|reference| reference.job).collect();
     let jobs = stream::iter(job_ids).map(|job_id| get_job(session, job_id));
     let jobs: Vec<Option<JobData>> = jobs.buffered(CONCURRENT_CALLS_MAX).try_collect().await?;
-    Ok(jobs.into_iter().flatten().collect())
+    let mut jobs: Vec<JobData> = jobs.into_iter().flatten().collect();
+    if only_own_jobs {
+        let response = session.cluster.client.who_am_i(v1::WhoAmIRequest {}).await?;
+        let caller = response.user.unwrap_or_default();
+        jobs.retain(|data| data.job.owner == caller.name);
+    }
+    Ok(jobs)
 }
 
 async fn list_jobs(
