@@ -24,13 +24,8 @@ pub(crate) async fn pull_shared_image(
         return Err(ImageFailure::job_error("not a registry image reference"));
     };
     let credentials = shared_credentials(image_manager, cluster, &registry_image).await?;
-    yard_agent_images::pull_for_all_jobs(
-        image_manager,
-        registry_image,
-        credentials,
-        report_progress,
-    )
-    .await
+    yard_agent_images::pull_into_cache(image_manager, registry_image, credentials, report_progress)
+        .await
 }
 
 /// The registry credentials for an image that all workspaces may use: those of the node's

@@ -68,8 +68,8 @@ pub const NODES_MAX: usize = 20_000;
 pub const NODE_ASSIGNMENTS_MAX: usize = 1_024;
 /// A node is cordoned (gets no new jobs) once it is blamed for consecutive failures of this many
 /// different jobs.
-pub const NODE_FAILED_JOBS_MAX: usize = 2;
-/// How long a failure counts toward [`NODE_FAILED_JOBS_MAX`]: 10 minutes.
+pub const FAILED_JOBS_TO_CORDON: usize = 2;
+/// How long a failure counts toward [`FAILED_JOBS_TO_CORDON`]: 10 minutes.
 pub const NODE_FAILURE_WINDOW_MS: u64 = 10 * 60 * 1_000;
 /// Voting coordinators.
 pub const VOTERS_MAX: usize = 9;
@@ -224,7 +224,7 @@ pub const CONNECTIONS_MAX: usize = 40_000;
 pub const CONNECTIONS_PER_PEER_MAX: usize = 1_000;
 /// The lowest limit that a listener may put on the connections from one agent or coordinator. It
 /// applies even if the listening process has a low limit on open files.
-pub const CONNECTIONS_PER_DAEMON_MIN: usize = 256;
+pub const DAEMON_CONNECTION_LIMIT_MIN: usize = 256;
 /// How long a connection without a client certificate may stay open: long enough to join or to log
 /// in.
 pub const UNAUTHENTICATED_CONNECTION_TIMEOUT_MS: u64 = 30_000;
@@ -319,7 +319,7 @@ pub const XID_RULES_MAX: usize = 256;
 /// through Raft; larger details are dropped.
 pub const NODE_DETAILS_BYTES_MAX: usize = 256 * 1024;
 /// Assignments with stuck processes that a node reports; further assignments are omitted.
-pub const REPORTED_STUCK_ASSIGNMENTS_MAX: usize = 32;
+pub const REPORTED_DELAYED_ASSIGNMENTS_MAX: usize = 32;
 /// Attempts with a delayed log export that a node reports; further attempts are omitted.
 pub const REPORTED_DELAYED_EXPORTS_MAX: usize = 32;
 
@@ -396,7 +396,7 @@ const _: () = assert!(CONNECTIONS_PER_PEER_MAX < CONNECTIONS_MAX / 8);
 const _: () = assert!(RELAYS_PER_NODE_MAX < CONNECTIONS_PER_PEER_MAX);
 // Log reads must leave a node enough connections to renew its lease.
 const _: () = assert!(
-    DATA_CALLS_MAX + DATA_REFUSALS_MAX < CONNECTIONS_PER_DAEMON_MIN,
+    DATA_CALLS_MAX + DATA_REFUSALS_MAX < DAEMON_CONNECTION_LIMIT_MIN,
     "data calls must leave connections for lease renewals"
 );
 const _: () = assert!(UNAUTHENTICATED_CALL_TIMEOUT_MS < UNAUTHENTICATED_CONNECTION_TIMEOUT_MS);

@@ -49,7 +49,7 @@ pub(crate) struct TrackedChange {
 /// connections that were created earlier still use the old address.
 type TrackedChanges = BTreeMap<MemberId, TrackedChange>;
 /// All coordinators, including this one, with their addresses according to the Raft log.
-pub(crate) type Peers = BTreeMap<MemberId, Peer>;
+pub(crate) type CoordinatorsById = BTreeMap<MemberId, Peer>;
 
 /// Reads the address changes in a file. Returns an empty map if the file is missing or unreadable.
 pub(crate) fn read(path: &Path) -> BTreeMap<MemberId, AddressChange> {
@@ -86,7 +86,7 @@ pub(crate) fn write(
 }
 
 /// Whether a change is not committed yet, that is, the log still has its old address.
-fn is_pending(id: MemberId, change: &AddressChange, peers: &Peers) -> bool {
+fn is_pending(id: MemberId, change: &AddressChange, peers: &CoordinatorsById) -> bool {
     peers.get(&id).is_some_and(|peer| peer.address == change.from)
 }
 
@@ -97,7 +97,7 @@ fn merge_reported_change(
     own_id: MemberId,
     id: MemberId,
     change: AddressChange,
-    peers: &Peers,
+    peers: &CoordinatorsById,
 ) {
     // If this coordinator is the one that moved, the reporting peer has just reached it at the new
     // address.
@@ -120,7 +120,7 @@ fn merge_reported_change(
 
 /// Updates `is_committed` from the addresses in the log, and drops each change that a newer address
 /// in the log has superseded.
-fn reconcile_with_log(changes: &mut TrackedChanges, peers: &Peers) {
+fn reconcile_with_log(changes: &mut TrackedChanges, peers: &CoordinatorsById) {
     changes.retain(|id, tracked| {
         let log_address = peers.get(id).map(|peer| &peer.address);
         tracked.is_committed |= log_address == Some(&tracked.change.to);
@@ -177,7 +177,7 @@ impl AddressChanges {
         &self,
         own_id: MemberId,
         reports: &[MemberAddressChange],
-        peers: &Peers,
+        peers: &CoordinatorsById,
     ) {
         let is_valid = |report: &&MemberAddressChange| endpoint(&report.to).is_ok();
         for report in reports.iter().take(MEMBERS_MAX).filter(is_valid) {
@@ -196,7 +196,7 @@ impl AddressChanges {
     }
 
     /// Drops superseded changes, and returns the remaining ones that are not committed yet.
-    pub(crate) fn prune_and_list_pending(&self, peers: &Peers) -> TrackedChanges {
+    pub(crate) fn prune_and_list_pending(&self, peers: &CoordinatorsById) -> TrackedChanges {
         self.changes.send_if_modified(|changes| {
             reconcile_with_log(changes, peers);
             // Subscribers need no notification, since no change was added.
@@ -241,9 +241,9 @@ mod tests {
         AddressChange { from: from.into(), to: to.into() }
     }
 
-    fn peers(own_address: &str, other_address: &str) -> Peers {
+    fn peers(own_address: &str, other_address: &str) -> CoordinatorsById {
         let peer = |address: &str| Peer { address: address.into() };
-        Peers::from([(OWN_ID, peer(own_address)), (OTHER_ID, peer(other_address))])
+        CoordinatorsById::from([(OWN_ID, peer(own_address)), (OTHER_ID, peer(other_address))])
     }
 
     #[test]

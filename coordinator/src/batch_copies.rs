@@ -21,7 +21,10 @@ pub(crate) fn is_of_finished_job(state: &State, label: &CopyLabel) -> bool {
 }
 
 /// Whether this Raft log entry changed the state of a batch scoring job that is now finished.
-pub(crate) fn has_finished_batch_job(coordinator: &LocalCoordinator, entry: &AppliedEntry) -> bool {
+pub(crate) fn entry_finishes_batch_job(
+    coordinator: &LocalCoordinator,
+    entry: &AppliedEntry,
+) -> bool {
     let mut events = entry.commands.iter().flat_map(|(_, _, result)| &result.events);
     events.any(|event| {
         let Event::JobStateChanged { job, .. } = event else { return false };

@@ -140,7 +140,7 @@ pub const BACKUP_ERROR_BYTES_MAX: usize = 2_000;
 pub const EVACUATED_BYTES_DEFAULT: u64 = 256 << 30;
 /// Bytes of the file that lists the log streams in an attempt's evacuated logs. If that file is
 /// longer, the log replicas are read instead.
-pub const LOG_INDEX_BYTES_MAX: u64 = 160 << 20;
+pub const EVACUATED_LOG_INDEX_BYTES_MAX: u64 = 160 << 20;
 /// How far back from its end an evacuated log is searched for its last lines, in bytes.
 pub const EVACUATED_TAIL_SCAN_BYTES_MAX: u64 = 16 << 20;
 /// Checkpoints on a draining node that the node is asked to locate, because waiting tasks still
@@ -174,7 +174,7 @@ pub const AFFECTED_NAMES_MAX: usize = 50;
 /// Nodes in each list of affected nodes for one job; further ones are only counted. One such list
 /// has the nodes with a drain or a notice. Another has those that have a bad link or have not
 /// passed a burn-in test.
-pub const DESCRIBED_DRAINS_MAX: usize = 8;
+pub const DESCRIBED_NODES_MAX: usize = 8;
 
 // --- Volumes ---------------------------------------------------------------------------------
 

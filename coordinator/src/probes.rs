@@ -15,7 +15,7 @@ use yard_core::state::State;
 use yard_proto::internal::agent_data_message::Payload as AgentPayload;
 use yard_proto::internal::{ProbeAssignmentRequest, coordinator_data_message};
 use yard_watchdog::fold::Observation;
-use yard_watchdog::probe::{NodeProbe, Probe, ProbeRequest};
+use yard_watchdog::probe::{NodeProbeAnswer, ProbeAnswer, ProbeRequest};
 use yard_watchdog::stack::{Process, RankStacks};
 
 /// How long a node may take to answer a probe without stacks.
@@ -44,7 +44,7 @@ pub(crate) async fn for_each_answer_within(
     id: AllocationId,
     request: ProbeRequest,
     time_limit: Duration,
-    mut consume: impl FnMut(NodeProbe),
+    mut consume: impl FnMut(NodeProbeAnswer),
 ) {
     let assignments = state.allocations.get(id).into_iter().flat_map(|found| &found.assignments);
     let mut pending_nodes: BTreeSet<String> =
@@ -55,7 +55,7 @@ pub(crate) async fn for_each_answer_within(
     });
     if timeout(time_limit, answers).await.is_err() {
         for node in pending_nodes {
-            consume(NodeProbe { node, probe: Err("the node does not answer".into()) });
+            consume(NodeProbeAnswer { node, probe: Err("the node does not answer".into()) });
         }
     }
 }
@@ -65,7 +65,7 @@ async fn for_each_answer(
     state: &State,
     id: AllocationId,
     request: ProbeRequest,
-    mut consume: impl FnMut(NodeProbe),
+    mut consume: impl FnMut(NodeProbeAnswer),
 ) {
     let Some(allocation) = state.allocations.get(id) else { return };
     let Some((task, attempt)) = allocation.remaining_chain().tasks().next() else { return };
@@ -79,7 +79,7 @@ async fn for_each_answer(
     let answers =
         stream::iter(locations.into_iter().enumerate()).map(|(index, location)| async move {
             let mut probe = if allocation.assignments[index].is_over() {
-                Ok(Probe::default())
+                Ok(ProbeAnswer::default())
             } else {
                 probe_node(coordinator, state, &location, request).await
             };
@@ -90,7 +90,7 @@ async fn for_each_answer(
             {
                 add_missing_ranks(probe, location.first_rank, location.rank_count);
             }
-            NodeProbe { node: yard_convert::node_name(state, location.node), probe }
+            NodeProbeAnswer { node: yard_convert::node_name(state, location.node), probe }
         });
     let mut answers = answers.buffer_unordered(CONCURRENT_PROBES_PER_ATTEMPT_MAX);
     while let Some(answer) = answers.next().await {
@@ -103,7 +103,7 @@ async fn probe_node(
     state: &State,
     location: &AssignmentLocation,
     request: ProbeRequest,
-) -> Result<Probe, String> {
+) -> Result<ProbeAnswer, String> {
     let node = state.nodes.get(location.node).ok_or("the node has left the cluster")?;
     if !node.inventory.has_capability(capability::PROBE) {
         return Err("the agent is too old to report stacks; upgrade it to 0.15.0 or later".into());
@@ -117,7 +117,7 @@ async fn probe_node(
         let call = call_agent(coordinator, location.node, charged_user, payload).await;
         let mut replies = call.map_err(|error| error.to_string())?;
         match replies.next().await.map_err(|status| status.message().to_string())? {
-            Some(AgentPayload::Probe(reply)) => minicbor::decode::<Probe>(&reply.probe)
+            Some(AgentPayload::Probe(reply)) => minicbor::decode::<ProbeAnswer>(&reply.probe)
                 .map_err(|error| format!("cannot decode the agent's answer: {error}")),
             Some(AgentPayload::Error(error)) => Err(agent_error_message(&error)),
             _ => Err("unexpected response from the agent".to_string()),
@@ -139,7 +139,7 @@ async fn probe_node(
 ///
 /// Adds nothing if a reported rank is outside the expected range, because a launcher then numbers
 /// the ranks in its own way.
-fn add_missing_ranks(probe: &mut Probe, first_rank: u32, rank_count: u32) {
+fn add_missing_ranks(probe: &mut ProbeAnswer, first_rank: u32, rank_count: u32) {
     let expected_ranks = first_rank..first_rank.saturating_add(rank_count);
     if probe.ranks.iter().any(|stacks| !expected_ranks.contains(&stacks.rank)) {
         return;

@@ -47,7 +47,7 @@ impl StragglerCache {
 
     /// The cell for an attempt's measurement, which is created empty if there is none. Returns
     /// `None` if that would exceed the cache's limit.
-    pub(crate) fn cell(
+    pub(crate) fn get_or_insert_cell(
         &self,
         key: (AllocationId, TaskIndex),
         now_ms: u64,
@@ -70,11 +70,17 @@ mod tests {
         let cache = StragglerCache::default();
         let key = |number: usize| (AllocationId(number as u64), 0);
         for number in 0..CACHED_STRAGGLERS_MAX {
-            assert!(cache.cell(key(number), 0).unwrap().set(Measurement::default()).is_ok());
+            assert!(
+                cache
+                    .get_or_insert_cell(key(number), 0)
+                    .unwrap()
+                    .set(Measurement::default())
+                    .is_ok()
+            );
         }
-        assert!(cache.cell(key(CACHED_STRAGGLERS_MAX), 1).is_none());
+        assert!(cache.get_or_insert_cell(key(CACHED_STRAGGLERS_MAX), 1).is_none());
         assert!(cache.get(key(0), STRAGGLER_CACHE_MS - 1).is_some());
         assert!(cache.get(key(0), STRAGGLER_CACHE_MS).is_none());
-        assert!(cache.cell(key(CACHED_STRAGGLERS_MAX), STRAGGLER_CACHE_MS).is_some());
+        assert!(cache.get_or_insert_cell(key(CACHED_STRAGGLERS_MAX), STRAGGLER_CACHE_MS).is_some());
     }
 }

@@ -118,7 +118,7 @@ fn run_chain(
                 tasks: TaskRange { first: exit_first_task, len: tasks_per_exit },
                 ..link
             };
-            Exit { link, cause, overridden_status: None, rank: None }
+            Exit { link, cause, actual_status: None, rank: None }
         },
     );
     cluster.report(node, allocation, ReportKind::Exited(exits.collect()));
@@ -199,7 +199,7 @@ fn run_batch(cluster: &mut TestCluster, jobs: &[JobId], node: NodeId) {
     let plan = Plan { placements: jobs.iter().map(placement).collect(), ..Plan::default() };
     cluster.apply_ok(Actor::Leader, Command::Plan(plan));
     let link = ChainLink { tasks: TaskRange::one(0), attempt: AttemptNumber(1) };
-    let exit = Exit { link, cause: ExitCause::Exited(0), overridden_status: None, rank: None };
+    let exit = Exit { link, cause: ExitCause::Exited(0), actual_status: None, rank: None };
     let mut reports = Vec::with_capacity(3 * jobs.len());
     for allocation in (first_allocation..).take(jobs.len()) {
         let assignment = AssignmentId { allocation: AllocationId(allocation), group_index: 0 };

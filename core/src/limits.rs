@@ -47,7 +47,7 @@ pub const PREEMPTION_HOLD_MS: u64 = 30_000;
 /// time limit does not start on a node where another workspace's reservation begins within this
 /// time. A task that waits for a reservation to end gets a hold only if the end is within this
 /// time.
-pub const ASSUMED_JOB_DURATION_MS: u64 = 24 * 3_600_000;
+pub const RESERVATION_LOOKAHEAD_MS: u64 = 24 * 3_600_000;
 /// The time that backfill allows for staging a job's data, and again for saving its outputs.
 pub const TRANSFER_ALLOWANCE_MS: u64 = 60_000;
 /// For this long after an elastic gang has grown, a failure on one of its new nodes does not count
@@ -216,13 +216,13 @@ pub const CANCEL_RECORDS_MAX: usize = 8;
 
 /// The state records the last checkpoint that each task has reported. While a job has more of these
 /// records than this, a task's record is removed when the task finishes.
-pub const FINISHED_TASK_CHECKPOINTS_MAX: usize = 16;
+pub const JOB_CHECKPOINT_RECORDS_SOFT_MAX: usize = 16;
 /// Managed checkpoints of one task that are kept in durable storage. The oldest is dropped first. A
 /// task that has succeeded keeps only the newest.
 pub const DURABLE_CHECKPOINTS_MAX: usize = 3;
 /// If more than this many tasks of one job have managed checkpoints, those of a task are deleted
-/// when it finishes. This limits the stored files, whereas [`FINISHED_TASK_CHECKPOINTS_MAX`] limits
-/// only the records of reports.
+/// when it finishes. This limits the stored files, whereas [`JOB_CHECKPOINT_RECORDS_SOFT_MAX`]
+/// limits only the records of reports.
 pub const JOB_CHECKPOINTED_TASKS_MAX: usize = 10_000;
 /// How long a node keeps an unconfirmed checkpoint replica after the leader has stopped asking for
 /// it. A replica is unconfirmed until the state records that the node has it. The node waits
@@ -419,7 +419,7 @@ pub const DIAGNOSIS_TIMEOUT_MS: u64 = 60_000;
 pub const RESUME_RECORDS_MAX: usize = 1_000;
 /// While a job has more `auto_resume` records than this, counting those of all its tasks, a task's
 /// record is dropped when the task finishes.
-pub const FINISHED_RESUME_RECORDS_MAX: usize = 100;
+pub const RESUME_RECORDS_SOFT_MAX: usize = 100;
 /// A node is cordoned when the culprits of this many failures have run on it within
 /// [`CULPRIT_WINDOW_MS`]. The last of these failures must be of a job with `auto_resume`.
 pub const CULPRITS_TO_CORDON: usize = 3;

@@ -71,7 +71,7 @@ impl std::fmt::Debug for LinkToken {
 /// Splits [`SignIn::subject`] into the issuer and the `sub` claim. A trailing slash is removed from
 /// the issuer, since some providers send one and people omit it.
 #[must_use]
-pub fn split_subject(text: &str) -> (&str, &str) {
+pub fn split_and_normalize_subject(text: &str) -> (&str, &str) {
     let (issuer, sub_claim) = text.split_once(' ').unwrap_or(("", text));
     (issuer.trim_end_matches('/'), sub_claim)
 }

@@ -125,7 +125,7 @@ impl IdleTimer {
 
     /// Keeps a probe from counting as activity. If the timer has counted any idle time, the next
     /// sample ignores CPU time, I/O and traffic.
-    pub fn ignore_next_usage(&mut self) {
+    pub fn discount_probe_activity(&mut self) {
         if self.idle_ms > 0 {
             let counters = &mut self.last_counters;
             // The next sample then appears to decrease these counters, which is not activity.

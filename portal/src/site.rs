@@ -30,7 +30,7 @@ const RESERVED_SEGMENTS: [&str; 12] = [
 
 /// The names of the pages that the path prefix may also use, unlike [`RESERVED_SEGMENTS`].
 /// [`Site::relative_url`] must then distinguish the page from the prefix.
-const SHARED_SEGMENTS: [&str; 10] = [
+const UNRESERVED_SEGMENTS: [&str; 10] = [
     "audit",
     "cluster",
     "events",
@@ -116,11 +116,11 @@ fn is_page_named_like_prefix(prefix: &str, rest: &str) -> bool {
     let segment = prefix.trim_start_matches('/');
     let path = rest.split('?').next().unwrap_or_default();
     let is_queue_name = |name: &str| {
-        let is_page = RESERVED_SEGMENTS.contains(&name) || SHARED_SEGMENTS.contains(&name);
+        let is_page = RESERVED_SEGMENTS.contains(&name) || UNRESERVED_SEGMENTS.contains(&name);
         yard_common::name::is_name(name) && !is_page && name != "healthz"
     };
     match path.strip_prefix('/') {
-        None => SHARED_SEGMENTS.contains(&segment) && !rest.starts_with("?token="),
+        None => UNRESERVED_SEGMENTS.contains(&segment) && !rest.starts_with("?token="),
         Some(name) => segment == "queues" && is_queue_name(name),
     }
 }

@@ -73,7 +73,7 @@ impl Architecture {
     }
 
     /// The name that the clouds' image catalogs use.
-    pub(crate) fn image_name(self) -> &'static str {
+    pub(crate) fn catalog_name(self) -> &'static str {
         match self {
             Architecture::X86 => "x86_64",
             Architecture::Arm => "arm64",

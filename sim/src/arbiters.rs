@@ -24,7 +24,7 @@ impl World {
         let arbiter_set_id = self.members[member_index].state.arbiter_set_id();
         let leadership = self.members[member_index].leadership_mut()?;
         let requested_promises =
-            leadership.arbiter_requests.get(&node_id).cloned().unwrap_or_default();
+            leadership.requests_to_arbiters.get(&node_id).cloned().unwrap_or_default();
         let terms_ack = leadership.sessions.get(&machine_index)?.arbiter_terms_ack.as_ref();
         if terms_ack.is_some_and(|terms_ack| {
             terms_ack.arbiter_set == arbiter_set_id && terms_ack.promises == requested_promises

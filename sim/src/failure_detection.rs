@@ -74,7 +74,7 @@ impl World {
             leader: querying_leader,
             member: member.id,
             heartbeat_ages_ms,
-            promise_responses: lease_votes,
+            lease_votes,
         };
         for write in writes {
             self.start_flush(member_index, write);
@@ -112,11 +112,11 @@ impl World {
             commands,
             nodes_deferred_by_eviction_limit,
             nodes_awaiting_arbiters,
-            arbiter_requests,
+            requests_to_arbiters,
             next_arbiter_set_command,
             is_loss_imminent: _,
         } = leadership.detector.evaluate(&member.state, reported_lease, local_now_ms);
-        leadership.arbiter_requests = arbiter_requests;
+        leadership.requests_to_arbiters = requests_to_arbiters;
         if !nodes_awaiting_arbiters.is_empty() {
             self.record_coverage("node loss waited for arbiters");
         }

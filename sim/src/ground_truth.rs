@@ -116,7 +116,7 @@ pub struct GroundTruth {
     pub last_unreachable_at_us: BTreeMap<(usize, usize), Micros>,
     /// When an agent's current route to a coordinator failed, by (machine, coordinator) index. An
     /// entry exists only while another route, direct or through a relay, would work.
-    pub route_failed_at_us: BTreeMap<(usize, usize), Micros>,
+    pub could_reroute_since_us: BTreeMap<(usize, usize), Micros>,
     /// For each machine: the send time of its most recently acknowledged renewal, and the
     /// coordinators that have acknowledged that renewal.
     renewal_acks: BTreeMap<usize, (u64, BTreeSet<MemberId>)>,
@@ -124,10 +124,10 @@ pub struct GroundTruth {
     /// one voter.
     pub first_multi_voter_renewal_at_us: BTreeMap<usize, Micros>,
     /// The periods of the faults that may cost a task its attempt, by machine index.
-    pub machine_faults: BTreeMap<usize, Vec<MachineFault>>,
+    pub fault_periods: BTreeMap<usize, Vec<MachineFault>>,
     /// The times of all faults that affected a machine, by its index, including faults of the
     /// network.
-    pub faults_at_us: BTreeMap<usize, Vec<Micros>>,
+    pub all_faults_at_us: BTreeMap<usize, Vec<Micros>>,
     /// The archives of managed checkpoints.
     pub checkpoint_copies: CheckpointCopies,
 }
@@ -152,11 +152,11 @@ impl GroundTruth {
             old_agent_machines: BTreeSet::new(),
             local_faults_at_us: BTreeMap::new(),
             last_unreachable_at_us: BTreeMap::new(),
-            route_failed_at_us: BTreeMap::new(),
+            could_reroute_since_us: BTreeMap::new(),
             renewal_acks: BTreeMap::new(),
             first_multi_voter_renewal_at_us: BTreeMap::new(),
-            machine_faults: BTreeMap::new(),
-            faults_at_us: BTreeMap::new(),
+            fault_periods: BTreeMap::new(),
+            all_faults_at_us: BTreeMap::new(),
             checkpoint_copies: CheckpointCopies::default(),
         }
     }
@@ -324,7 +324,7 @@ impl GroundTruth {
 
     /// Records a fault that affects a machine.
     pub fn record_fault(&mut self, machine_index: usize, now_us: Micros) {
-        self.faults_at_us.entry(machine_index).or_default().push(now_us);
+        self.all_faults_at_us.entry(machine_index).or_default().push(now_us);
     }
 
     /// Records a fault that is specific to one machine.

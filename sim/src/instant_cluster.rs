@@ -157,13 +157,13 @@ impl InstantCluster {
 
     /// Commits a plan, starts its attempts, and returns their allocations.
     pub(crate) fn commit_plan_and_start(&mut self, plan: Plan) -> Vec<AllocationId> {
-        let ids = self.place(plan);
+        let ids = self.commit_plan(plan);
         ids.iter().for_each(|id| self.report_start(*id));
         ids
     }
 
     /// Commits a plan, and returns its allocations, which are then preparing.
-    pub(crate) fn place(&mut self, plan: Plan) -> Vec<AllocationId> {
+    pub(crate) fn commit_plan(&mut self, plan: Plan) -> Vec<AllocationId> {
         let reply = self.apply(Actor::Leader, &Command::Plan(plan));
         let Reply::PlanApplied { placements } = reply else { return Vec::new() };
         let ids: Result<_, Rejection> = placements.into_iter().collect();
@@ -199,7 +199,7 @@ impl InstantCluster {
         // A link of a chain is a range of its tasks with the same attempt number.
         let first_chain_link = self.state.allocations[id].chain.0[0];
         let nodes = self.nodes_of(id);
-        let exit = Exit { link: first_chain_link, cause, overridden_status: None, rank: None };
+        let exit = Exit { link: first_chain_link, cause, actual_status: None, rank: None };
         self.report_from_nodes(id, &nodes, &ReportKind::Exited(vec![exit]));
         self.report_from_nodes(id, &nodes, &ReportKind::Reaped);
     }

@@ -68,7 +68,7 @@ pub struct Leadership {
     /// The promises that the leader requests from each arbiter. An arbiter can keep the ranks of a
     /// node running after the node's lease has expired, by confirming that the coordinators are
     /// unavailable. For the leases listed here, it must promise not to do so.
-    pub arbiter_requests: BTreeMap<NodeId, Vec<NodeLease>>,
+    pub requests_to_arbiters: BTreeMap<NodeId, Vec<NodeLease>>,
     /// The cache contents that the nodes last reported.
     pub locality: LocalityIndex,
 }
@@ -176,7 +176,7 @@ impl Leadership {
             sessions: BTreeMap::new(),
             detector: FailureDetector::default(),
             reported_leases: BTreeMap::new(),
-            arbiter_requests: BTreeMap::new(),
+            requests_to_arbiters: BTreeMap::new(),
             locality: LocalityIndex::default(),
         }
     }
@@ -226,7 +226,7 @@ impl World {
                 leadership.is_plan_scheduled = false;
                 self.run_scheduler(member_index);
             }
-            LeaderWork::DetectFailures => {
+            LeaderWork::RunPeriodicChecks => {
                 self.run_failure_detection(member_index);
                 // Searches and the watchdog have no timers of their own, and share this one.
                 self.advance_searches(member_index);
@@ -329,7 +329,7 @@ impl World {
         self.schedule_leader_work(
             member_index,
             FAILURE_DETECTION_INTERVAL_US,
-            LeaderWork::DetectFailures,
+            LeaderWork::RunPeriodicChecks,
         );
         self.tick_if_due(member_index);
         self.schedule_plan_if_needed(member_index);

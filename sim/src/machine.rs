@@ -59,7 +59,7 @@ pub struct Machine {
     /// The generation of the node's desired set, as of the latest `CheckpointWork` message. Older
     /// messages are ignored, because a real agent cannot receive them: its control stream is
     /// ordered, and the leader confirms its leadership when the stream opens.
-    pub checkpoint_generation: Generation,
+    pub checkpoint_work_generation: Generation,
     /// How the current inventory differs from the original hardware.
     pub inventory_change: InventoryChange,
     /// The status of the agent's health checks.
@@ -120,7 +120,7 @@ impl Machine {
             gpu_models,
             has_old_agent: false,
             supports_managed_checkpoints: false,
-            checkpoint_generation: Generation(0),
+            checkpoint_work_generation: Generation(0),
             inventory_change: InventoryChange::NONE,
             health_checks: HealthChecks::default(),
             flushed_state: PersistentState::new(BootId::from_u128(1), Fence::NONE, Sequence(0)),

@@ -31,7 +31,7 @@ pub enum MachineFaultKind {
     Overload,
     /// The leader replaced the lease while the agent had no control stream, and the old lease
     /// expired before the agent reconnected. Only that stream delivers a new lease.
-    LeaseReplacedWhileDisconnected,
+    LeaseReplacedWithoutControlStream,
 }
 
 /// A period in which one machine had a fault.
@@ -64,7 +64,7 @@ impl GroundTruth {
     /// `MachineFault`.
     fn set_fault_active(&mut self, machine_index: usize, kind: MachineFaultKind, is_active: bool) {
         let now_us = self.now_us;
-        let faults = self.machine_faults.entry(machine_index).or_default();
+        let faults = self.fault_periods.entry(machine_index).or_default();
         let last_fault = faults.iter_mut().rev().find(|fault| fault.kind == kind);
         let series_started_at_us = match last_fault {
             Some(last_fault) if last_fault.ended_at_us == Micros::MAX => {
@@ -91,7 +91,7 @@ impl GroundTruth {
     /// Sets the start of a machine's latest series of `Unreachable` faults to an earlier time, so
     /// that the series includes a maintenance window.
     fn backdate_unreachable_series(&mut self, machine_index: usize, series_started_at_us: Micros) {
-        let faults = self.machine_faults.entry(machine_index).or_default();
+        let faults = self.fault_periods.entry(machine_index).or_default();
         if let Some(last_fault) =
             faults.iter_mut().rev().find(|fault| fault.kind == MachineFaultKind::Unreachable)
         {
@@ -219,7 +219,7 @@ impl World {
             || self.net.endangers_leases()
             || !self.member_knows_node(machine_index, member_index)
         {
-            self.ground_truth.route_failed_at_us.remove(&(machine_index, member_index));
+            self.ground_truth.could_reroute_since_us.remove(&(machine_index, member_index));
             return false;
         }
         let from = Party::Machine(machine_index);
@@ -229,13 +229,13 @@ impl World {
             None => self.are_linked(from, to),
         };
         if route_works || !self.has_route(machine_index, member_index) {
-            self.ground_truth.route_failed_at_us.remove(&(machine_index, member_index));
+            self.ground_truth.could_reroute_since_us.remove(&(machine_index, member_index));
             return route_works;
         }
         let now_us = self.now_us;
         let could_reroute_since_us = *self
             .ground_truth
-            .route_failed_at_us
+            .could_reroute_since_us
             .entry((machine_index, member_index))
             .or_insert(now_us);
         could_reroute_since_us + REROUTE_TIMEOUT_US < now_us

@@ -92,12 +92,7 @@ impl World {
 
     /// Handles the leader's confirmation of a maintenance request, and stops the agent. With a
     /// duration of 0, the leader confirms the agent's return instead.
-    pub fn on_maintenance_granted(
-        &mut self,
-        machine_index: usize,
-        stream_id: u64,
-        duration_ms: u64,
-    ) {
+    pub fn on_maintenance_reply(&mut self, machine_index: usize, stream_id: u64, duration_ms: u64) {
         let machine = &mut self.machines[machine_index];
         let is_same_stream = |agent: &&mut SimulatedAgent| {
             let (current_stream_id, _) = agent.connection();

@@ -71,7 +71,7 @@ pub enum LeaderWork {
     /// Runs the scheduler.
     Plan,
     /// Runs the failure detector, advances searches, and runs the watchdog.
-    DetectFailures,
+    RunPeriodicChecks,
     /// Fires the state's timers that are due.
     Tick,
 }
@@ -181,7 +181,7 @@ pub enum Message {
         leader: LeaderId,
         member: MemberId,
         heartbeat_ages_ms: Vec<(NodeId, u64)>,
-        promise_responses: Vec<LeaseVote>,
+        lease_votes: Vec<LeaseVote>,
     },
     /// A client requests a command.
     ClientRequest { request: RequestId, actor: Actor, command: Rc<Command> },

@@ -72,7 +72,7 @@ impl World {
         let now_us = self.now_us;
         member.last_applied = entry.position;
         member.advance_cluster_clock(member.state.now_ms(), now_us);
-        self.observe_replica(member_index);
+        self.observe_member_state(member_index);
         self.on_entry_applied(member_index, log_index, &results);
     }
 
@@ -138,7 +138,7 @@ impl World {
 
     /// Passes a coordinator's state to the invariants, which compare it with the other
     /// coordinators' states at the same entry.
-    pub fn observe_replica(&mut self, member_index: usize) {
+    pub fn observe_member_state(&mut self, member_index: usize) {
         self.check_invariants(|world, invariants| {
             let member = &world.members[member_index];
             let log_index = member.last_applied.index;
@@ -532,9 +532,9 @@ fn report_coverage_points(
             ReportKind::Exited(exits)
                 if allocation_exists
                     && !was_cancelled
-                    && exits.iter().any(|exit| {
-                        exit.overridden_status.is_some() && !exit.cause.is_success()
-                    }) =>
+                    && exits
+                        .iter()
+                        .any(|exit| exit.actual_status.is_some() && !exit.cause.is_success()) =>
             {
                 points.push("gang stopped by one failure");
             }

@@ -127,13 +127,13 @@ impl World {
     /// repeat a rung, or skip one.
     pub(crate) fn report_progress(&mut self, machine_index: usize) {
         let Some(agent) = &self.machines[machine_index].agent else { return };
-        let reports_progress = |job_id| {
-            self.ground_truth.jobs.get(&job_id).is_some_and(|job| job.compiled.reports_progress())
+        let is_search_or_batch = |job_id| {
+            self.ground_truth.jobs.get(&job_id).is_some_and(|job| job.compiled.is_search_or_batch())
         };
         let records = agent.automaton.persistent_state().records.values();
         let running_assignments: Vec<_> = records
             .filter(|record| record.state == AssignmentState::Running)
-            .filter(|record| reports_progress(record.assignment.job))
+            .filter(|record| is_search_or_batch(record.assignment.job))
             .map(|record| (record.id(), record.assignment.job, record.assignment.permit.clone()))
             .collect();
         for (id, job_id, permit) in running_assignments {

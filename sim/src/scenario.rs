@@ -52,7 +52,7 @@ pub struct Scenario {
     pub has_preemption: bool,
     /// Whether a shim keeps running after it has reaped its processes, until the agent releases it,
     /// as a real shim does. Otherwise it exits, and a restarted agent finds it dead.
-    pub do_shims_await_release: bool,
+    pub should_shims_await_release: bool,
 }
 
 /// The number of coordinators to which a smaller cluster grows.
@@ -134,7 +134,7 @@ impl Scenario {
             has_watchdog: seed >= FIRST_WATCHDOG_SEED && may_need_latest_level,
             // With overloads, shims must stay alive until their release: the invariants accept an
             // overload as the cause of an expired lease, but not of a dead shim.
-            do_shims_await_release: seed >= FIRST_OVERLOAD_SEED,
+            should_shims_await_release: seed >= FIRST_OVERLOAD_SEED,
         }
     }
 }

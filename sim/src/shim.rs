@@ -383,7 +383,7 @@ impl World {
         shim_generation: u64,
         work: ShimWork,
     ) {
-        if self.waits_for_checkpoint_stage(machine_index, id, work) {
+        if self.try_defer_for_checkpoint_stage(machine_index, id, work) {
             return;
         }
         let machine = &mut self.machines[machine_index];
@@ -427,7 +427,7 @@ impl World {
             }
             ShimWork::Reaped if !shim.is_reaped => {
                 shim.is_reaped = true;
-                shim.is_dead |= !self.scenario.do_shims_await_release;
+                shim.is_dead |= !self.scenario.should_shims_await_release;
                 self.ground_truth.processes.remove(&(machine_index, id));
                 self.send_shim_event(machine_index, id, ShimEvent::Reaped);
             }

@@ -369,7 +369,7 @@ impl World {
         };
         if lease_id > agent.lease_holder.lease() {
             if is_first_welcome && agent.lease_holder.state(now_ms) == LeaseState::Expired {
-                let kind = MachineFaultKind::LeaseReplacedWhileDisconnected;
+                let kind = MachineFaultKind::LeaseReplacedWithoutControlStream;
                 self.ground_truth.record_momentary_fault(machine_index, kind);
             }
             agent.lease_holder.switch_lease(lease_id, LeaseTimes::DEFAULT);

@@ -368,13 +368,13 @@ impl World {
             Message::LivenessQuery { leader, promise_requests } => {
                 self.on_liveness_query(member_index, from, leader, &promise_requests)
             }
-            Message::LivenessResponse { leader, member, heartbeat_ages_ms, promise_responses } => {
+            Message::LivenessResponse { leader, member, heartbeat_ages_ms, lease_votes } => {
                 self.on_liveness_response(
                     member_index,
                     leader,
                     member,
                     heartbeat_ages_ms,
-                    &promise_responses,
+                    &lease_votes,
                 );
             }
             Message::ClientRequest { request, actor, command } => {
@@ -486,7 +486,7 @@ impl World {
                 self.on_reports_committed(machine_index, stream_id, last_sequence)
             }
             Message::MaintenanceGranted { stream_id, duration_ms } => {
-                self.on_maintenance_granted(machine_index, stream_id, duration_ms)
+                self.on_maintenance_reply(machine_index, stream_id, duration_ms)
             }
             Message::CheckpointWork { generation, work } => {
                 self.on_checkpoint_work(machine_index, generation, &work)

@@ -20,7 +20,7 @@ const LOCK_RETRY_INTERVAL: Duration = Duration::from_millis(10);
 pub struct OutputRecord {
     /// Until when the attempt's directory is guaranteed to stay, in milliseconds since 1970.
     #[n(0)]
-    pub guaranteed_until_wall_ms: u64,
+    pub kept_until_wall_ms: u64,
     /// The assignment that ran the attempt.
     #[n(1)]
     pub assignment: AssignmentId,

@@ -49,7 +49,7 @@ pub use credentials::{RegistryCredentials, check_credentials};
 pub use helpers::CredentialHelper;
 pub use manifest::ImageConfig;
 pub use operator::{
-    ImageInfo, check_image_file_exists, check_registry_has_image, list_images, pull_for_all_jobs,
+    ImageInfo, check_image_file_exists, check_registry_has_image, list_images, pull_into_cache,
     remove_image,
 };
 pub use pull::ImagePull;

@@ -44,7 +44,7 @@ pub struct ImageInfo {
 /// Pulls an image into the node's cache, where any job may use it. The pull belongs to no job, and
 /// uses the cluster's credentials for the registry. `report_progress` receives the completed and
 /// the total bytes.
-pub async fn pull_for_all_jobs(
+pub async fn pull_into_cache(
     images: &Arc<ImageManager>,
     registry_image: RegistryImage,
     credentials: Option<RegistryCredentials>,

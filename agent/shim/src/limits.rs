@@ -48,7 +48,7 @@ pub(crate) const ASSIGNMENT_PIDS_MIN: u32 = 1_024;
 // --- Log export ------------------------------------------------------------------------------
 
 /// How many files one log export process keeps open. It closes the least recently used ones.
-pub(crate) const LOG_EXPORT_FILES_MAX: usize = 64;
+pub(crate) const LOG_EXPORT_OPEN_FILES_MAX: usize = 64;
 /// How long creating a job's log export directory may take before the attempt fails, in
 /// milliseconds.
 pub(crate) const LOG_EXPORT_DIR_TIMEOUT_MS: u64 = 30 * 1_000;
@@ -109,7 +109,7 @@ pub(crate) const METRIC_DIRECTORY_ENTRIES_MAX: usize = 10_000;
 pub(crate) const PROGRESS_LOG_BYTES_MAX: u64 = 256 << 10;
 /// How many step reports of an attempt may wait for the next sampling round. Each report covers the
 /// training steps in one of the attempt's metric files. A further report replaces the newest one.
-pub(crate) const PENDING_METRIC_STEPS_MAX: usize = 64;
+pub(crate) const PENDING_STEP_REPORTS_MAX: usize = 64;
 /// The maximum size of a saved progress tracker. A restarted agent ignores a larger one, and reads
 /// the end of the logs instead.
 pub(crate) const PROGRESS_TRACKER_BYTES_MAX: usize = 8 << 20;

@@ -13,7 +13,7 @@ mod sockets;
 
 pub use fake_load::FakeGpuLoad;
 pub use progress::ProbeTarget;
-pub use yard_watchdog::probe::ProgressHistory;
+pub use yard_watchdog::probe::ProgressSpan;
 
 use crate::launch::{ShimInput, assignment_marker};
 use crate::limits::{ASSIGNMENT_DETAIL_BYTES_MAX, SAMPLED_ASSIGNMENTS_MAX};
@@ -196,7 +196,7 @@ pub struct UsageReport {
     pub idle_ms_by_rank: Vec<(u32, u64)>,
     /// The progress in the attempt's logs; `None` if they show none. Always `None`, except in the
     /// results of [`UsageSampler::latest_reports`].
-    pub progress: Option<ProgressHistory>,
+    pub progress: Option<ProgressSpan>,
 }
 
 /// Usage rates between two samples.
@@ -244,7 +244,7 @@ impl UsageSampler {
             if let Some(history) = &mut old_history
                 && progress.was_probed_after(assignment.id, history.latest_sample.taken_at_ms)
             {
-                history.ignore_next_usage();
+                history.discount_probe_activity();
             }
             let known_info = old_history.as_ref().map(|history| history.info.clone());
             let read_info = || read_assignment_info(paths, assignment.id, self.fake_gpu_load);
@@ -356,9 +356,9 @@ impl AssignmentInfo {
 impl SampleHistory {
     /// Keeps a probe from counting as activity: each timer that currently shows idle time ignores
     /// the next sample's CPU time, I/O and traffic. New logs and a busy GPU still count.
-    fn ignore_next_usage(&mut self) {
-        self.idle_timer.ignore_next_usage();
-        self.rank_idle_timers.values_mut().for_each(IdleTimer::ignore_next_usage);
+    fn discount_probe_activity(&mut self) {
+        self.idle_timer.discount_probe_activity();
+        self.rank_idle_timers.values_mut().for_each(IdleTimer::discount_probe_activity);
     }
 
     /// Takes a new sample, and appends it to `old_history` if there is one.

@@ -85,13 +85,13 @@ impl CheckpointDirectory {
 
     /// The scope of a request on the directory to which the job saves. `checkpoint` is the relative
     /// path and the step of the checkpoint that the request concerns, if any.
-    pub(crate) fn save_scope(&self, checkpoint: Option<(&str, u64)>) -> Scope {
+    pub(crate) fn scope_of_save_directory(&self, checkpoint: Option<(&str, u64)>) -> Scope {
         self.scope(&self.on_node.save, &self.in_job.save, checkpoint)
     }
 
     /// The scope of a request on the restore directory. `checkpoint` is the relative path and the
     /// step of the restored checkpoint.
-    pub(crate) fn restore_scope(&self, checkpoint: (&str, u64)) -> Scope {
+    pub(crate) fn scope_of_restore_directory(&self, checkpoint: (&str, u64)) -> Scope {
         self.scope(&self.on_node.restore, &self.in_job.restore, Some(checkpoint))
     }
 
@@ -119,7 +119,8 @@ impl CheckpointDirectory {
         let record: Option<(SystemTime, Option<(String, u64)>)> =
             serde_json::from_slice(&bytes).ok();
         let (since, checkpoint) = record.unwrap_or((SystemTime::UNIX_EPOCH, None));
-        let scope = self.save_scope(checkpoint.as_ref().map(|(path, step)| (&**path, *step)));
+        let scope =
+            self.scope_of_save_directory(checkpoint.as_ref().map(|(path, step)| (&**path, *step)));
         let archive = None;
         self.run(&Request::Survey(Scope { has_succeeded: true, ..scope }, since), archive).await
     }

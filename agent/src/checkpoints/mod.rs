@@ -48,7 +48,7 @@ impl NodeCheckpoints {
     /// A part that has no durable copy yet, and for which this machine must not be deleted.
     pub(crate) fn part_blocking_deletion(&self) -> Option<PartLocation> {
         let work = self.work.borrow();
-        let archive = work.as_ref()?.archives.iter().find(|archive| archive.blocks_deletion)?;
+        let archive = work.as_ref()?.archives.iter().find(|archive| archive.blocks_vm_deletion)?;
         Some(archive.location.clone())
     }
 
@@ -87,7 +87,7 @@ pub(crate) async fn report(cluster: &Cluster, event: CheckpointEvent) {
         let request = ReportCheckpointEventRequest { event: event.clone() };
         async move { client.report_checkpoint_event(request).await }
     };
-    while let Err(cause) = link::call_on_control_connection(cluster, &call).await {
+    while let Err(cause) = link::call_any_coordinator_leader_first(cluster, &call).await {
         tracing::warn!(cause, "cannot report an event of a checkpoint");
         sleep(REPORT_RETRY_DELAY).await;
     }

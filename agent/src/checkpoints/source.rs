@@ -136,13 +136,16 @@ impl<'a> PartReader<'a> {
     /// Skips the current source, so that the next piece is the first one of the next source. If
     /// `error` is `Lost`, also reports the loss of that source's copy.
     pub(crate) async fn skip_source(&mut self, error: SourceError) {
-        if let Some(event) = self.abandon_source(error) {
+        if let Some(event) = self.skip_source_without_reporting(error) {
             report_part_event(self.cluster, self.location.id, event).await;
         }
     }
 
     /// Like [`Self::skip_source`], but returns the event instead of reporting it.
-    pub(crate) fn abandon_source(&mut self, error: SourceError) -> Option<PartEvent> {
+    pub(crate) fn skip_source_without_reporting(
+        &mut self,
+        error: SourceError,
+    ) -> Option<PartEvent> {
         self.pieces = None;
         self.offset = 0;
         self.reopen_count = 0;

@@ -162,7 +162,7 @@ impl<'a> NoticeRelay<'a> {
         // call is lost, the node gets no jobs until the window expires.
         let _ = maintenance::request_maintenance(
             self.context.cluster,
-            MaintenanceAction::ResumeAndKeepWindow,
+            MaintenanceAction::AnnounceReturnAndKeepWindow,
             CLUSTER_TIMEOUT,
         )
         .await;

@@ -190,7 +190,7 @@ where
 
 /// Like [`call_any_coordinator`], but tries the connection of the control stream first, which saves
 /// a handshake. Use it only for small requests.
-pub(crate) async fn call_on_control_connection<T, F>(
+pub(crate) async fn call_any_coordinator_leader_first<T, F>(
     cluster: &Cluster,
     call: impl Fn(Client) -> F,
 ) -> Result<T, String>

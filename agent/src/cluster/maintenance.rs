@@ -5,7 +5,7 @@
 //! The restarted agent ends the maintenance in one of two ways. If no rank was running at the stop,
 //! it requests `CancelWindow`. If ranks were running, their shims have received the granted window
 //! and rely on its deadline, so the window must stay in effect. The agent then requests
-//! `ResumeAndKeepWindow`, which only lets the node get new jobs again.
+//! `AnnounceReturnAndKeepWindow`, which only lets the node get new jobs again.
 
 use crate::cluster::Cluster;
 use std::time::Duration;
@@ -71,7 +71,7 @@ pub(crate) enum MaintenanceAction<'a> {
         window_ms: u64,
     },
     /// Lets the node get new jobs again, and keeps the granted window.
-    ResumeAndKeepWindow,
+    AnnounceReturnAndKeepWindow,
     /// Cancels the window.
     CancelWindow,
     /// Reports a notice of the cloud provider; `None` clears it.
@@ -125,7 +125,9 @@ async fn send_to_coordinator(
                 MaintenanceRequest { for_ms: window_ms, goes_down: true, ..defaults }
             }
             // `back` means that the agent has restarted, and the node accepts jobs again.
-            MaintenanceAction::ResumeAndKeepWindow => MaintenanceRequest { back: true, ..defaults },
+            MaintenanceAction::AnnounceReturnAndKeepWindow => {
+                MaintenanceRequest { back: true, ..defaults }
+            }
             // A window of length 0 cancels the current one.
             MaintenanceAction::CancelWindow => MaintenanceRequest { for_ms: 0, ..defaults },
             MaintenanceAction::SetNotice(notice) => {

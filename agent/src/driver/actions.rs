@@ -77,9 +77,10 @@ impl EventLoop {
         }
         // An unreadable shim input is reported later, when the shim is started.
         let shim_input = self.read_shim_input(id);
-        let is_staging =
-            shim_input.as_ref().is_some_and(|shim_input| self.request_fetch(id, shim_input));
-        let must_wait = is_staging || self.request_preflight(id, shim_input.as_ref());
+        let is_staging = shim_input
+            .as_ref()
+            .is_some_and(|shim_input| self.start_fetch_if_needed(id, shim_input));
+        let must_wait = is_staging || self.start_health_check_if_needed(id, shim_input.as_ref());
         if !must_wait {
             self.start_shim(id);
         }
@@ -197,7 +198,7 @@ impl EventLoop {
         }
         // The shim directory is removed last: while it exists, a restarted agent repeats this
         // cleanup.
-        let is_releasing_stages = self.request_stage_release(id, shim_input.as_ref());
+        let is_releasing_stages = self.start_stage_release_if_needed(id, shim_input.as_ref());
         if !is_releasing_stages {
             self.cleaner.remove(&self.paths.shim_dir(id));
         }

@@ -122,7 +122,7 @@ impl EventLoop {
 
     /// Kills the assignments that exceed their disk quota.
     pub(super) fn enforce_disk_quotas(&mut self) {
-        for id in self.quota_monitor.take_over_quota_ids() {
+        for id in self.quota_monitor.take_ids_exceeding_quota() {
             if let Some(shim) = self.shims.get_mut(&id).filter(|shim| !shim.is_dead) {
                 tracing::warn!(assignment = %id, "job exceeded its disk quota");
                 shim.send_quota_exceeded();

@@ -165,7 +165,7 @@ impl CleanupWorker {
             CleanupRequest::RemoveCgroup(cgroup) => return remove_cgroup_with_retries(&cgroup),
             CleanupRequest::RetryAll => {
                 self.retry_failed_removals();
-                self.sweeper.retry_all();
+                self.sweeper.clear_quarantine_and_sweep();
             }
         }
         self.sweeper.set_failures_outside_trash(&self.failed_removals);

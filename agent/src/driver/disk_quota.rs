@@ -104,7 +104,7 @@ impl QuotaMonitor {
     }
 
     /// The assignments that were found over their quota since the last call.
-    pub(super) fn take_over_quota_ids(&mut self) -> Vec<AssignmentId> {
+    pub(super) fn take_ids_exceeding_quota(&mut self) -> Vec<AssignmentId> {
         let mut wake_bytes = [0; 64];
         while self.wake_rx.read(&mut wake_bytes).is_ok_and(|count| count > 0) {}
         std::mem::take(&mut self.shared.lock_state().over_quota_ids)
@@ -246,8 +246,8 @@ mod tests {
         quota_monitor.watch(id(2), quota_for_new_directory("b", 40_000));
         let mut fds = [PollFd::new(quota_monitor.wake_fd(), PollFlags::POLLIN)];
         assert_eq!(poll(&mut fds, PollTimeout::from(20_000u16)), Ok(1));
-        assert_eq!(quota_monitor.take_over_quota_ids(), [id(2)]);
+        assert_eq!(quota_monitor.take_ids_exceeding_quota(), [id(2)]);
         quota_monitor.unwatch(id(2));
-        assert_eq!(quota_monitor.take_over_quota_ids(), []);
+        assert_eq!(quota_monitor.take_ids_exceeding_quota(), []);
     }
 }

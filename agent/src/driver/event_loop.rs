@@ -403,7 +403,9 @@ impl EventLoop {
                 Ok(Request::Stall(id, position, report)) => {
                     self.automaton_inputs.push_back(Input::Stall { id, position, report });
                 }
-                Ok(Request::PreflightResult(id, result)) => self.on_preflight_result(id, result),
+                Ok(Request::HealthCheckResult(id, result)) => {
+                    self.on_health_check_result(id, result)
+                }
                 Ok(Request::SlowStage(id, stage, started_wall_ms)) => {
                     self.on_slow_stage(id, stage, started_wall_ms);
                 }

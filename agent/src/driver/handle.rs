@@ -170,7 +170,7 @@ pub(super) enum Request {
     /// The ranks of the task at this chain position have stalled, or are active again.
     Stall(AssignmentId, u32, StallReport),
     /// The result of the health check before an assignment starts.
-    PreflightResult(AssignmentId, Result<(), StartFailure>),
+    HealthCheckResult(AssignmentId, Result<(), StartFailure>),
     /// The named stage is slow; it started at this time, in UTC milliseconds.
     SlowStage(AssignmentId, &'static str, u64),
     /// The stages have fetched everything that an assignment needs, or one has failed.
@@ -411,12 +411,12 @@ impl DriverHandle {
     ///
     /// # Errors
     /// If the driver has stopped.
-    pub async fn report_preflight_result(
+    pub async fn report_health_check_result(
         &self,
         id: AssignmentId,
         result: Result<(), StartFailure>,
     ) -> Result<(), DriverError> {
-        self.send(Request::PreflightResult(id, result)).await
+        self.send(Request::HealthCheckResult(id, result)).await
     }
 
     /// Reports a fault of these GPUs; `xid` is the error number of NVIDIA's driver. If the fault is

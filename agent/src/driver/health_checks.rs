@@ -31,7 +31,7 @@ pub struct HealthCheckOptions {
     /// Whether all assignments are checked, rather than only those with GPUs.
     pub checks_all_jobs: bool,
     /// The queue of the Tokio task that runs the checks. It answers preflight checks with
-    /// `DriverHandle::report_preflight_result`.
+    /// `DriverHandle::report_health_check_result`.
     pub queue: mpsc::Sender<HealthCheckRequest>,
 }
 
@@ -73,7 +73,7 @@ impl EventLoop {
     }
 
     /// Requests a preflight check, if one applies. Returns whether the assignment must wait for it.
-    pub(super) fn request_preflight(
+    pub(super) fn start_health_check_if_needed(
         &mut self,
         id: AssignmentId,
         shim_input: Option<&ShimInput>,
@@ -127,7 +127,7 @@ impl EventLoop {
     }
 
     /// Handles the result of a preflight check.
-    pub(super) fn on_preflight_result(
+    pub(super) fn on_health_check_result(
         &mut self,
         id: AssignmentId,
         result: Result<(), StartFailure>,

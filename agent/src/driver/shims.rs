@@ -264,7 +264,7 @@ impl ShimHandle {
 
     pub(super) fn send_signal_stop(&mut self) {
         self.is_stop_requested = true;
-        self.send(&ToShim::SignalStop);
+        self.send(&ToShim::SendStopSignal);
     }
 
     pub(super) fn send_kill(&mut self) {
@@ -311,7 +311,7 @@ impl ShimHandle {
 
     pub(super) fn send_published_checkpoint(&mut self, number: u64) {
         if self.published_checkpoint_number.replace(number) != Some(number) {
-            self.send(&ToShim::CheckpointPublished(number));
+            self.send(&ToShim::CheckpointReportCommitted(number));
         }
     }
 
@@ -339,9 +339,9 @@ impl ShimHandle {
             self.truncated_chain_len.map(ToShim::TruncateChain),
             self.checkpoint_before_stop
                 .map(|(cause, signal_at_ms)| ToShim::CheckpointBeforeStop(cause, signal_at_ms)),
-            self.published_checkpoint_number.map(ToShim::CheckpointPublished),
+            self.published_checkpoint_number.map(ToShim::CheckpointReportCommitted),
             self.permit.clone().map(ToShim::Permit),
-            self.is_stop_requested.then_some(ToShim::SignalStop),
+            self.is_stop_requested.then_some(ToShim::SendStopSignal),
             self.is_kill_requested.then_some(ToShim::Kill),
             (self.durable_exit_count > 0).then_some(ToShim::ExitsSaved(self.durable_exit_count)),
             self.time_limit_ms.map(|limit_ms| ToShim::TimeLimit(Some(limit_ms))),

@@ -117,7 +117,11 @@ impl EventLoop {
     }
 
     /// Requests the fetch of an assignment's data. Returns false if it has no stages.
-    pub(super) fn request_fetch(&mut self, id: AssignmentId, shim_input: &ShimInput) -> bool {
+    pub(super) fn start_fetch_if_needed(
+        &mut self,
+        id: AssignmentId,
+        shim_input: &ShimInput,
+    ) -> bool {
         if !self.track_stages(id, shim_input) {
             return false;
         }
@@ -147,7 +151,7 @@ impl EventLoop {
         match result {
             Ok(()) => {
                 let shim_input = self.read_shim_input(id);
-                if !self.request_preflight(id, shim_input.as_ref()) {
+                if !self.start_health_check_if_needed(id, shim_input.as_ref()) {
                     self.start_shim(id);
                 }
             }
@@ -270,7 +274,7 @@ impl EventLoop {
     /// Requests the release of an assignment's staged data. Returns false if it has no stages.
     /// Otherwise the shim directory must remain until the release has finished, so that the next
     /// agent can repeat the release.
-    pub(super) fn request_stage_release(
+    pub(super) fn start_stage_release_if_needed(
         &self,
         id: AssignmentId,
         shim_input: Option<&ShimInput>,

@@ -21,7 +21,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use yard_agent_base::tree::{
-    IN_PROGRESS_SUFFIX, QUARANTINE_SUFFIX, RETRY_SUFFIX, is_pending_removal,
+    IN_PROGRESS_SUFFIX, INTERRUPTED_ONCE_SUFFIX, QUARANTINE_SUFFIX, is_pending_removal,
 };
 use yard_agent_sys::wall_ms;
 use yard_common::format_duration;
@@ -90,7 +90,7 @@ impl Sweeper {
     }
 
     /// Handles an operator's retry: requests a sweep that also includes the quarantined entries.
-    pub(super) fn retry_all(&self) {
+    pub(super) fn clear_quarantine_and_sweep(&self) {
         self.send_command(CLEAR_QUARANTINE_COMMAND);
     }
 
@@ -332,10 +332,10 @@ impl Supervisor {
     fn mark_first_interruptions(&self) {
         for name in self.names_with_suffix(IN_PROGRESS_SUFFIX) {
             let unmarked_name = name.strip_suffix(IN_PROGRESS_SUFFIX).unwrap_or(&name);
-            if !unmarked_name.ends_with(RETRY_SUFFIX) {
+            if !unmarked_name.ends_with(INTERRUPTED_ONCE_SUFFIX) {
                 let _ = rename(
                     self.trash_directory.join(&name),
-                    self.trash_directory.join(format!("{unmarked_name}{RETRY_SUFFIX}")),
+                    self.trash_directory.join(format!("{unmarked_name}{INTERRUPTED_ONCE_SUFFIX}")),
                 );
             }
         }
@@ -477,7 +477,7 @@ fn name_without_suffixes(name: &str) -> &str {
         .strip_suffix(IN_PROGRESS_SUFFIX)
         .or_else(|| name.strip_suffix(QUARANTINE_SUFFIX))
         .unwrap_or(name);
-    name.strip_suffix(RETRY_SUFFIX).unwrap_or(name)
+    name.strip_suffix(INTERRUPTED_ONCE_SUFFIX).unwrap_or(name)
 }
 
 /// Whether the process was terminated by SIGHUP, SIGINT or SIGTERM. Such an exit is not the fault
@@ -499,8 +499,8 @@ mod tests {
 
     /// A fake sweep program. The name of the file in an entry selects what the script does with
     /// that entry: see the constants below. The script also checks that it has its own process
-    /// group. The suffixes `.now`, `.again` and `.aside` are `IN_PROGRESS_SUFFIX`, `RETRY_SUFFIX`
-    /// and `QUARANTINE_SUFFIX`.
+    /// group. The suffixes `.now`, `.again` and `.aside` are `IN_PROGRESS_SUFFIX`,
+    /// `INTERRUPTED_ONCE_SUFFIX` and `QUARANTINE_SUFFIX`.
     const FAKE_SWEEP_SCRIPT: &str = "#!/bin/sh
 read -r _ _ _ _ group _ </proc/$$/stat
 [ $group = $$ ] || exit 1
@@ -620,7 +620,7 @@ done
             reason.contains("trash/1.aside") && reason.contains(INTERRUPTED_REASON)
         });
         fs::write(fixture.root.path().join(CRASH_DISABLED_FILE), "").unwrap();
-        sweeper.retry_all();
+        sweeper.clear_quarantine_and_sweep();
         fixture.wait_for_entries(&[]);
         wait_for_report(&mut status_rx, str::is_empty);
     }

@@ -50,7 +50,7 @@ fn read_port(device_dir: &Path, device: &str, port: &str) -> Option<LinkReading>
     Some(LinkReading {
         name: format!("{device}/{port}"),
         model: read_model(device_dir, &link_layer),
-        is_critical: true,
+        is_needed_by_gangs: true,
         state,
         rate_mbit: read("rate").and_then(|text| parse_rate_mbit(&text)),
         down_count: read("counters/link_downed").and_then(|text| text.parse().ok()),
@@ -86,7 +86,7 @@ fn read_interface(directory: &Path, name: &str) -> Option<LinkReading> {
     Some(LinkReading {
         name: name.into(),
         model: read_model(directory, "Ethernet"),
-        is_critical: has_rdma && !is_redundant,
+        is_needed_by_gangs: has_rdma && !is_redundant,
         state,
         rate_mbit: rate_mbit.and_then(|rate| u64::try_from(rate).ok()).filter(|rate| *rate > 0),
         down_count: read("carrier_down_count").and_then(|text| text.parse().ok()),
@@ -130,8 +130,8 @@ mod tests {
 
     fn summaries(sysfs_root: &Path) -> Vec<String> {
         let summarize = |link: LinkReading| {
-            let LinkReading { name, state, is_critical, rate_mbit, down_count, .. } = link;
-            format!("{name} {state:?} {is_critical} {rate_mbit:?} {down_count:?}")
+            let LinkReading { name, state, is_needed_by_gangs, rate_mbit, down_count, .. } = link;
+            format!("{name} {state:?} {is_needed_by_gangs} {rate_mbit:?} {down_count:?}")
         };
         read_links(sysfs_root).into_iter().map(summarize).collect()
     }

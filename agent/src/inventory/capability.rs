@@ -136,8 +136,8 @@ pub(super) fn mount_capabilities(
     };
     let built_in_kinds =
         VOLUME_KINDS.iter().filter(|kind| kind.name != capability::CUSTOM_VOLUME_KIND);
-    let built_in_kinds =
-        built_in_kinds.map(move |kind| detect_kind(kind.name, &|| kind.find_writing_client_path()));
+    let built_in_kinds = built_in_kinds
+        .map(move |kind| detect_kind(kind.name, &|| kind.find_read_write_mount_program()));
     let custom_kinds = custom_programs.iter().map(move |(name, path)| {
         let find_program = || {
             if Path::new(path).is_file() {

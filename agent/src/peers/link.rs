@@ -53,7 +53,7 @@ impl ParentNode {
         // Links between agents only serve gangs that span several hosts, so assume that case.
         let is_single_host = false;
         let node_rank = parent_node_rank(assignment.node_rank)
-            .filter(|_| assignment.needs_gang_link(is_single_host))?;
+            .filter(|_| assignment.uses_gang_link(is_single_host))?;
         let parent = assignment.nodes.get(node_rank as usize)?;
         let parent_assignment_id = AssignmentId { allocation, group_index: parent.group_index };
         // Older coordinators send no agent address.

@@ -91,7 +91,7 @@ fn gang_assignment(node_rank: u32, ports: &[u16]) -> AssignmentDetails {
         legacy_code_dir: None,
         submit_dir: None,
         last_exit_cause: None,
-        display_indexes: Vec::new(),
+        array_indexes: Vec::new(),
         time_limit_ms: None,
         gpu_parts: 0,
         feature_level: FeatureLevel(0),

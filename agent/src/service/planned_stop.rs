@@ -189,7 +189,7 @@ async fn announce_return(
     let do_ranks_need_window = session.driver.recovered_maintenance_until_ms() > boot_clock_ms();
     // Either action announces the agent's return, and lets the node get new jobs again.
     let action = if do_ranks_need_window {
-        MaintenanceAction::ResumeAndKeepWindow
+        MaintenanceAction::AnnounceReturnAndKeepWindow
     } else {
         MaintenanceAction::CancelWindow
     };

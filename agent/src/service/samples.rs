@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 use yard_agent_shim::samples::{GpuSample, GpuSamples, RunningAssignment};
-use yard_common::limits::REPORTED_STUCK_ASSIGNMENTS_MAX;
+use yard_common::limits::REPORTED_DELAYED_ASSIGNMENTS_MAX;
 use yard_common::state::AssignmentState;
 use yard_core::agent::AssignmentId;
 use yard_core::stall::StallReport;
@@ -131,9 +131,9 @@ fn publish_assignment_delays(session: &SessionState, statuses: &[AssignmentStatu
     let stuck_processes = statuses.iter().filter_map(stuck_processes_of);
     let slow_prepare_steps = statuses.iter().filter_map(slow_step_of);
     update_delays(session, |delays| {
-        delays.stuck_processes = stuck_processes.take(REPORTED_STUCK_ASSIGNMENTS_MAX).collect();
+        delays.stuck_processes = stuck_processes.take(REPORTED_DELAYED_ASSIGNMENTS_MAX).collect();
         delays.slow_prepare_steps =
-            slow_prepare_steps.take(REPORTED_STUCK_ASSIGNMENTS_MAX).collect();
+            slow_prepare_steps.take(REPORTED_DELAYED_ASSIGNMENTS_MAX).collect();
     });
 }
 

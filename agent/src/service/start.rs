@@ -344,7 +344,7 @@ impl Startup {
         options: &Options,
         setup_state: &SetupState,
         status_channels: &StatusChannels,
-        check_requests: mpsc::Receiver<HealthCheckRequest>,
+        driver_check_requests: mpsc::Receiver<HealthCheckRequest>,
         requested_check_number_rx: watch::Receiver<u32>,
     ) -> Result<HealthMonitorParts, ServiceError> {
         // If the agent had to reset its state without a reboot, it reports a replacement for the
@@ -447,7 +447,7 @@ impl Startup {
             probe,
             xid_events: xid_stream,
             condition_tracker,
-            check_requests,
+            driver_check_requests,
             should_probe_around_jobs: options.health.checks_gpus_before_jobs,
             custom_check: Arc::new(CustomCheck::new(options.health.custom_check_argv.clone())),
             burn_in,

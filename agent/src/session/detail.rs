@@ -9,7 +9,7 @@ use crate::accounts::default_login;
 use crate::limits::NODE_ASSIGNMENTS_MAX;
 use thiserror::Error;
 use yard_agent_base::cgroup::GrantedGpu;
-use yard_agent_shim::launch::{AssignmentDetails, DisplayIndexRange, GangNode, TaskParams};
+use yard_agent_shim::launch::{ArrayIndexRange, AssignmentDetails, GangNode, TaskParams};
 use yard_common::ExitCause;
 use yard_common::egress::Policy as EgressPolicy;
 use yard_common::gpu::WHOLE_GPU_PARTS;
@@ -124,7 +124,7 @@ pub(crate) fn to_assignment_details(
         job: JobId(message.job_id),
         amounts: amounts.into(),
         last_exit_cause: common_last_exit_cause(&message.tasks)?,
-        display_indexes: display_index_ranges(&message.tasks)?,
+        array_indexes: array_index_ranges(&message.tasks)?,
         params: parse_task_params(message.tasks)?,
         gpus: resolve_gpus(message.gpu_uuids, inventory)?,
         group_index,
@@ -250,19 +250,16 @@ fn common_last_exit_cause(chain_ranges: &[ChainTaskRange]) -> Result<Option<Exit
 
 /// The ranges of tasks whose array index, the one that is displayed to users, differs from their
 /// position. The difference is constant within a range.
-fn display_index_ranges(chain_ranges: &[ChainTaskRange]) -> Result<Vec<DisplayIndexRange>> {
-    let mut display_ranges = Vec::new();
+fn array_index_ranges(chain_ranges: &[ChainTaskRange]) -> Result<Vec<ArrayIndexRange>> {
+    let mut array_ranges = Vec::new();
     for chain_range in chain_ranges {
         let range = parse_task_range(chain_range)?;
         let first_array_index = chain_range.first_user_index;
         if first_array_index != range.first {
-            display_ranges.push(DisplayIndexRange {
-                positions: range,
-                first_display_index: first_array_index,
-            });
+            array_ranges.push(ArrayIndexRange { positions: range, first_array_index });
         }
     }
-    Ok(display_ranges)
+    Ok(array_ranges)
 }
 
 fn parse_task_range(chain_range: &ChainTaskRange) -> Result<TaskRange> {
@@ -399,17 +396,17 @@ mod tests {
     fn tasks_of_an_array_with_gaps_keep_their_index() {
         // The tasks of `array: 0-3,8-9,12`, starting at position 3.
         let mut message = sample_message();
-        let chain_range = |first, len, first_display_index| ChainTaskRange {
+        let chain_range = |first, len, first_array_index| ChainTaskRange {
             tasks: Some(v1::TaskRange { first, len }),
-            first_user_index: first_display_index,
+            first_user_index: first_array_index,
             ..Default::default()
         };
         message.tasks = vec![chain_range(3, 1, 3), chain_range(4, 2, 8), chain_range(6, 1, 12)];
         let details = to_assignment_details(message, &sample_inventory()).unwrap();
-        let display_indexes: Vec<u32> = (3..7).map(|task| details.display_index(task)).collect();
-        assert_eq!(display_indexes, [3, 8, 9, 12]);
+        let array_indexes: Vec<u32> = (3..7).map(|task| details.array_index(task)).collect();
+        assert_eq!(array_indexes, [3, 8, 9, 12]);
         assert_eq!(
-            details.display_indexes.len(),
+            details.array_indexes.len(),
             2,
             "indexes that equal their position are not stored"
         );

@@ -69,7 +69,7 @@ pub(crate) struct HealthMonitor {
     pub(crate) xid_events: XidStream,
     pub(crate) condition_tracker: ConditionTracker,
     /// Requests from the agent's driver for preflight checks, and for checks after a failure.
-    pub(crate) check_requests: mpsc::Receiver<HealthCheckRequest>,
+    pub(crate) driver_check_requests: mpsc::Receiver<HealthCheckRequest>,
     /// Whether GPUs are probed before each assignment starts, and after a task has failed.
     pub(crate) should_probe_around_jobs: bool,
     /// The custom health check that the operator has configured.
@@ -146,7 +146,7 @@ impl HealthMonitor {
             let result = tokio::select! {
                 () = stop.cancelled() => return Ok(()),
                 xid = self.xid_events.next() => self.on_xid(&xid).await,
-                Some(check) = self.check_requests.recv() => {
+                Some(check) = self.driver_check_requests.recv() => {
                     self.start_check(check);
                     continue;
                 }
@@ -351,7 +351,7 @@ impl HealthMonitor {
                     Ok(()) => self.record_custom_check(Ok(&())),
                     Err(_) => {}
                 }
-                self.agent_driver.report_preflight_result(id, outcome).await?;
+                self.agent_driver.report_health_check_result(id, outcome).await?;
             }
             CheckResult::AfterFailure(id, outcome) => {
                 if let Err(reason) = &outcome {

@@ -69,7 +69,7 @@ mod tests {
     fn exit_report(task_count: u32, cause: ExitCause) -> ReportKind {
         let link =
             ChainLink { tasks: TaskRange::between(0, task_count), attempt: AttemptNumber(1) };
-        ReportKind::Exited(vec![Exit { link, cause, overridden_status: None, rank: None }])
+        ReportKind::Exited(vec![Exit { link, cause, actual_status: None, rank: None }])
     }
 
     #[tokio::test(start_paused = true)]

@@ -744,7 +744,7 @@ async fn apply_desired_set(
     let ids_needing_gang_link: Vec<AssignmentId> = details
         .iter()
         .filter(|(_, assignment_details)| {
-            assignment_details.needs_gang_link(/* is_single_host */ false)
+            assignment_details.uses_gang_link(/* is_single_host */ false)
         })
         .map(|(id, _)| *id)
         .collect();

@@ -254,7 +254,7 @@ impl Worker {
         };
         let timeout_error = |_| other_error("no coordinator responds");
         // The call fails only if the copy is missing or damaged. It retries after all other errors.
-        let response = link::call_on_control_connection(&self.session.cluster, call);
+        let response = link::call_any_coordinator_leader_first(&self.session.cluster, call);
         let response = timeout(PIECE_TIMEOUT, response).await.map_err(timeout_error)?;
         let mut pieces = response.map_err(RequestError::Missing)?;
         loop {

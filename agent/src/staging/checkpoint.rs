@@ -109,7 +109,7 @@ impl Stage for CheckpointStage {
             };
             let mut work_rx = context.checkpoints.work.subscribe();
             let has_gang_exited = |work: &Option<NodeWork>| {
-                status_in(work).is_some_and(|status| status != SaveStatus::Running)
+                status_in(work).is_some_and(|status| status != SaveStatus::RanksRunning)
             };
             if timeout(GANG_EXIT_TIMEOUT, work_rx.wait_for(has_gang_exited)).await.is_ok() {
                 let _ = work_rx.wait_for(|work| status_in(work) == Some(SaveStatus::Done)).await;
@@ -174,7 +174,7 @@ async fn restore(staged: &StagedAssignment, directory: &CheckpointDirectory) -> 
         if let Some(problem) = plan.source_problem {
             return Err(io::Error::other(CheckpointFromError(problem)));
         }
-        if plan.is_unavailable || Instant::now() > deadline {
+        if plan.is_chosen_unavailable || Instant::now() > deadline {
             return Err(io::Error::other(format!("cannot restore the checkpoint: {last_cause}")));
         }
         let Some(point) = &plan.checkpoint else { break plan };
@@ -198,7 +198,7 @@ async fn restore(staged: &StagedAssignment, directory: &CheckpointDirectory) -> 
     let checkpoint = plan.checkpoint.as_ref().map(|point| (&*point.path, point.step));
     let mut resume_from = None;
     if let Some((path, step)) = checkpoint {
-        let request = Request::FinishRestore(directory.restore_scope((path, step)));
+        let request = Request::FinishRestore(directory.scope_of_restore_directory((path, step)));
         resume_from = Some((directory.run(&request, /* archive */ None).await?, step));
     }
     // The restored files are in an archive already. Mark them as captured, so that they do not
@@ -223,7 +223,7 @@ async fn companion_note(
     let is_published_mode = directory.on_node.restore != directory.on_node.save;
     let checkpoint = checkpoint.filter(|_| is_published_mode)?;
     let changed_after = SystemTime::UNIX_EPOCH;
-    let request = Request::Survey(directory.restore_scope(checkpoint), changed_after);
+    let request = Request::Survey(directory.scope_of_restore_directory(checkpoint), changed_after);
     let survey: Survey = directory.run(&request, /* archive */ None).await.ok()?;
     Some(format!(
         "other files of the earlier attempt, such as {}, are next to $YARD_RESUME_FROM; later \
@@ -235,7 +235,7 @@ async fn companion_note(
 async fn request_plan(staged: &StagedAssignment) -> io::Result<ResumePlan> {
     let request = GetResumePlanRequest { allocation_id: staged.shim_input.id.allocation.0 };
     let call = |mut client: link::Client| async move { client.get_resume_plan(request).await };
-    let response = link::call_on_control_connection(&staged.context.cluster, call).await;
+    let response = link::call_any_coordinator_leader_first(&staged.context.cluster, call).await;
     ResumePlan::from_payload(&response.map_err(io::Error::other)?.plan).map_err(io::Error::other)
 }
 

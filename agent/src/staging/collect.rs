@@ -87,7 +87,7 @@ async fn collect_outputs(staged: &StagedAssignment) {
             let _ = fs::remove_dir(&undeclared_dir);
         } else {
             let expires_at_wall_ms =
-                record.guaranteed_until_wall_ms.min(wall_ms() + UNDECLARED_OUTPUT_RETENTION_MS);
+                record.kept_until_wall_ms.min(wall_ms() + UNDECLARED_OUTPUT_RETENTION_MS);
             record.undeclared_files = Some(UndeclaredFiles {
                 name: collection_plan.undeclared_output_name,
                 collection_error: undeclared_warning,
@@ -150,7 +150,7 @@ pub(super) fn new_record(staged: &StagedAssignment) -> OutputRecord {
     let to_output =
         |spec: &OutputSpec| DeclaredOutput { name: spec.id.to_string(), ..Default::default() };
     OutputRecord {
-        guaranteed_until_wall_ms: wall_ms()
+        kept_until_wall_ms: wall_ms()
             .saturating_add(staged.launch.logs.retention_ms.min(FINISHED_JOB_RETENTION_MS)),
         assignment: staged.shim_input.id,
         login: staged.shim_input.assignment.login.clone(),

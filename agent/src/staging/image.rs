@@ -276,7 +276,7 @@ async fn pin_at_coordinator(
         async move { client.pin_image(request).await }
     };
     for _ in 0..PIN_REQUESTS_MAX {
-        let response = link::call_on_control_connection(&staged.context.cluster, &call)
+        let response = link::call_any_coordinator_leader_first(&staged.context.cluster, &call)
             .await
             .map_err(ImageFailure::node_error)?;
         // `is_resolver_pending` means that another node is still resolving the tag.

@@ -60,5 +60,8 @@ async fn fetch_secrets(cluster: &Cluster, id: AssignmentId) -> Option<Vec<NamedS
     let group_index = id.group_index.into();
     let request = SecretsRequest { allocation_id, group_index, volumes_only: true };
     let call = |mut client: link::Client| async move { client.secrets(request).await };
-    link::call_on_control_connection(cluster, call).await.ok().map(|response| response.secrets)
+    link::call_any_coordinator_leader_first(cluster, call)
+        .await
+        .ok()
+        .map(|response| response.secrets)
 }

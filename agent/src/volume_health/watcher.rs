@@ -583,7 +583,8 @@ fn can_abort_mount(directory: &str, unresponsive_duration: Duration) -> bool {
     let mount_point = Path::new(directory).join(MOUNT_POINT_DIR);
     let Some(entry) = mount_table::find(&mount_point).ok().flatten() else { return false };
     // If in doubt, assume that another mount shares the connection.
-    let is_shared = mount_table::is_mounted_elsewhere(&entry, &mount_point).unwrap_or(true);
+    let is_shared =
+        mount_table::has_other_mount_in_this_namespace(&entry, &mount_point).unwrap_or(true);
     is_abortable(&entry.fs_type, unresponsive_duration, is_shared)
 }
 

@@ -54,7 +54,7 @@ pub(crate) struct CodeAddress {
 pub(crate) struct UnwindEntry<'a> {
     pub(crate) section: &'a EhFrame<Bytes>,
     pub(crate) bases: &'a BaseAddresses,
-    pub(crate) description: FrameDescriptionEntry<Bytes>,
+    pub(crate) frame_description: FrameDescriptionEntry<Bytes>,
 }
 
 struct Contents {
@@ -84,13 +84,13 @@ impl Objects {
 impl Object {
     pub(crate) fn unwind_entry(&self, address: u64) -> Option<UnwindEntry<'_>> {
         let Contents { eh_frame, eh_frame_header, bases, .. } = self.contents.get()?.as_ref()?;
-        let description = match eh_frame_header.as_ref().and_then(|header| header.table()) {
+        let frame_description = match eh_frame_header.as_ref().and_then(|header| header.table()) {
             Some(index) => {
                 index.fde_for_address(eh_frame, bases, address, EhFrame::cie_from_offset)
             }
             None => eh_frame.fde_for_address(bases, address, EhFrame::cie_from_offset),
         };
-        Some(UnwindEntry { section: eh_frame, bases, description: description.ok()? })
+        Some(UnwindEntry { section: eh_frame, bases, frame_description: frame_description.ok()? })
     }
 
     /// A frame of which only the object is known.

@@ -99,7 +99,7 @@ impl Unwinder<'_> {
             let Some(entry) = code.object.unwind_entry(address) else { break };
             // The frame that a signal has interrupted continues at its program counter, which is
             // therefore not a return address.
-            is_return_address = !entry.description.is_signal_trampoline();
+            is_return_address = !entry.frame_description.is_signal_trampoline();
             let step = UnwindStep { entry, registers: &registers, stack };
             match step.caller_registers(&mut context, address) {
                 Ok(caller_registers) if caller_registers == registers => break,
@@ -136,7 +136,7 @@ impl UnwindStep<'_> {
         context: &mut UnwindContext<usize>,
         address: u64,
     ) -> Result<Registers, StackEnd> {
-        let UnwindEntry { section, bases, description: frame_description } = &self.entry;
+        let UnwindEntry { section, bases, frame_description } = &self.entry;
         let rules = frame_description.unwind_info_for_address(*section, bases, context, address)?;
         // The canonical frame address (CFA) is the caller's stack pointer.
         let frame_address = match rules.cfa() {
@@ -180,7 +180,7 @@ impl UnwindStep<'_> {
         expression: gimli::Expression<Bytes>,
         initial_value: Option<u64>,
     ) -> Result<u64, StackEnd> {
-        let mut evaluation = expression.evaluation(self.entry.description.cie().encoding());
+        let mut evaluation = expression.evaluation(self.entry.frame_description.cie().encoding());
         evaluation.set_max_iterations(EXPRESSION_STEPS_MAX);
         if let Some(initial_value) = initial_value {
             evaluation.set_initial_value(initial_value);

@@ -5,7 +5,7 @@ use nix::libc;
 
 /// The CPU binding of one process: how the CPUs are divided, and which shares the process gets.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct CpuShare {
+pub struct CpuBinding {
     /// The indices of the process's shares, from 0.
     pub indices: Vec<u32>,
     /// The total number of shares into which the CPUs are divided.
@@ -26,7 +26,7 @@ pub(crate) fn to_cpu_set(numbers: &[u32]) -> libc::cpu_set_t {
     set
 }
 
-/// Selects the CPUs of these shares, and those of their groups; see [`CpuShare`]. Returns
+/// Selects the CPUs of these shares, and those of their groups; see [`CpuBinding`]. Returns
 /// `None` if `groups` is empty and there are fewer CPUs than shares; the process then keeps all
 /// CPUs. Does not allocate, since it runs in a child that uses the parent's memory.
 pub(crate) fn select_cpus(

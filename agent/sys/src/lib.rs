@@ -24,7 +24,7 @@ mod trace;
 
 pub use addresses::block_addresses;
 pub use command_lines::command_lines;
-pub use cpu_share::CpuShare;
+pub use cpu_share::CpuBinding;
 pub use devices::{DeviceRule, attach_device_filter, can_filter_devices};
 pub use egress::EgressFilter;
 pub use file_mapping::map_file_permanently;

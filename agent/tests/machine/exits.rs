@@ -103,11 +103,11 @@ async fn the_first_failing_rank_is_blamed_and_the_others_are_killed() {
     let yaml = "ranks_per_node: 3\ncommand: if [ $YARD_RANK = 1 ]; then exit 7; fi; sleep 1000";
     assert_eq!(node.run_to_exit(1, yaml).await, ExitCause::Exited(7));
     // This would be the rank's own exit status if another cause, such as a stop, had replaced it.
-    let overridden_status = None;
+    let actual_status = None;
     let blamed_rank = Some(1);
     assert_eq!(
         node.report_log.exits(assignment_id(1)),
-        [(ExitCause::Exited(7), overridden_status, blamed_rank)]
+        [(ExitCause::Exited(7), actual_status, blamed_rank)]
     );
 }
 

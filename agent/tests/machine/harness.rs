@@ -83,7 +83,7 @@ pub(crate) fn details_from_yaml(yaml: &str) -> AssignmentDetails {
         legacy_code_dir: None,
         submit_dir: None,
         last_exit_cause: None,
-        display_indexes: Vec::new(),
+        array_indexes: Vec::new(),
         time_limit_ms: None,
         gpu_parts: 0,
         feature_level: yard_core::command::FEATURE_LEVEL_MAX,
@@ -308,7 +308,7 @@ impl ReportLog {
             _ => None,
         });
         let outcome_per_task = |exit: &Exit| {
-            let outcome = (exit.cause, exit.overridden_status, exit.rank);
+            let outcome = (exit.cause, exit.actual_status, exit.rank);
             vec![outcome; exit.link.tasks.len as usize]
         };
         exits.flatten().flat_map(outcome_per_task).collect()

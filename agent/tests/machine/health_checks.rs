@@ -61,7 +61,7 @@ async fn a_check_that_an_agent_restart_interrupts_is_repeated() {
     );
     let shim_record_path = shim_directory(new_node.data_dir.path(), 1).join("record");
     assert!(!shim_record_path.exists(), "the assignment has no shim yet");
-    new_node.driver.report_preflight_result(assignment_id(1), Ok(())).await.unwrap();
+    new_node.driver.report_health_check_result(assignment_id(1), Ok(())).await.unwrap();
     new_node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     assert_eq!(new_node.report_log.exit_causes(assignment_id(1)), [ExitCause::Exited(0)]);
     new_node.driver.shutdown().await.unwrap();
@@ -78,7 +78,7 @@ async fn a_job_that_fails_its_check_after_a_restart_never_starts() {
     next_preflight_check(&mut check_rx).await;
     let failure =
         yard_agent::driver::StartFailure { step: PrepareStep::NodeCheck, reason: "no".into() };
-    new_node.driver.report_preflight_result(assignment_id(1), Err(failure)).await.unwrap();
+    new_node.driver.report_health_check_result(assignment_id(1), Err(failure)).await.unwrap();
     new_node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
     assert_eq!(
         new_node.report_log.exit_causes(assignment_id(1)),
@@ -93,7 +93,7 @@ async fn consecutive_failures_share_one_health_check_and_a_cancellation_triggers
     let (mut node, mut check_rx) = start_node_with_health_checks(DataDirectory::new()).await;
     node.start_job(1, "command: 'exec sleep 1000'").await;
     assert_eq!(next_preflight_check(&mut check_rx).await, assignment_id(1));
-    node.driver.report_preflight_result(assignment_id(1), Ok(())).await.unwrap();
+    node.driver.report_health_check_result(assignment_id(1), Ok(())).await.unwrap();
     node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;
     let stop = DesiredPhase::Stop { cause: ExitCause::Cancelled, grace_ms: 0 };
     node.send_desired_set(vec![desired_entry(1, single_task_chain(), stop)], Vec::new()).await;
@@ -105,7 +105,7 @@ async fn consecutive_failures_share_one_health_check_and_a_cancellation_triggers
             assignment_id(allocation),
             "no other check is pending"
         );
-        node.driver.report_preflight_result(assignment_id(allocation), Ok(())).await.unwrap();
+        node.driver.report_health_check_result(assignment_id(allocation), Ok(())).await.unwrap();
         node.wait_until(|reports| reports.is_reaped(assignment_id(allocation))).await;
         if allocation == 2 {
             assert_eq!(

@@ -232,7 +232,7 @@ async fn a_job_cannot_reach_blocked_addresses_as_root() {
     cgroups.block_addresses(&[]);
     cgroups.block_addresses(&[blocked_listener.local_addr().unwrap().ip()]);
     assert_eq!(initial_cgroups, cgroups);
-    assert!(cgroups.blocks_addresses, "this test needs cgroup v2 with BPF programs");
+    assert!(cgroups.enforces_blocklist, "this test needs cgroup v2 with BPF programs");
     let mut node = TestNode::start_with(data_dir, "n1", |options| options.cgroups = cgroups).await;
     assert_eq!(node.run_to_exit(1, &yaml).await, ExitCause::Exited(0));
     let stdout = node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout);

@@ -8,7 +8,7 @@ use std::fs::Permissions;
 use std::os::unix::fs::{MetadataExt, PermissionsExt};
 use yard_agent_base::cgroup::GrantedGpu;
 use yard_agent_base::logs::{StreamKind, WriterId};
-use yard_agent_shim::launch::DisplayIndexRange;
+use yard_agent_shim::launch::ArrayIndexRange;
 use yard_common::ExitCause;
 use yard_common::cause::PrepareStep;
 use yard_common::id::{AttemptNumber, TaskRange};
@@ -104,11 +104,11 @@ async fn a_task_of_an_array_with_gaps_receives_its_user_visible_index() {
     let mut node = TestNode::start().await;
     let command = "['/bin/sh', -c, 'echo $0 $YARD_TASK_INDEX', '${YARD_TASK_INDEX}']";
     let mut details = details_from_yaml(&format!("array: 5,10\ncommand: {command}"));
-    let index_mapping = |position, display_index| DisplayIndexRange {
+    let index_mapping = |position, array_index| ArrayIndexRange {
         positions: TaskRange::one(position),
-        first_display_index: display_index,
+        first_array_index: array_index,
     };
-    details.display_indexes = vec![index_mapping(0, 5), index_mapping(1, 10)];
+    details.array_indexes = vec![index_mapping(0, 5), index_mapping(1, 10)];
     let tasks = TaskRange { first: 0, len: 2 };
     let chain = Chain(vec![ChainLink { tasks, attempt: AttemptNumber(1) }]);
     node.send_desired_set(

@@ -40,7 +40,7 @@ async fn a_failed_replication_is_reported_again_while_the_work_still_lists_the_p
     let archive = ArchiveWork {
         location,
         duty: ArchiveDuty::Replicate,
-        blocks_deletion: false,
+        blocks_vm_deletion: false,
         has_failed_upload: false,
     };
     let work = NodeWork { archives: vec![archive], ..NodeWork::default() };

@@ -68,7 +68,7 @@ pub(crate) enum Event {
     ControlStreamClosed,
     RelayOpened,
     DataResponse(Box<AgentDataMessage>),
-    CertificateIssued,
+    CertificateRenewed,
     LogReplicas(Vec<LogReplicaChunk>),
     Checkpoint(CheckpointEvent),
 }
@@ -541,7 +541,7 @@ impl AgentService for FakeCoordinator {
         self.shared.lock().unwrap().certificate_lifetime_ms =
             crate::session::cluster::LONG_CERTIFICATE_LIFETIME_MS;
         let certificate = self.issue_certificate(&request.into_inner().csr_der, node_id)?;
-        self.emit(Event::CertificateIssued);
+        self.emit(Event::CertificateRenewed);
         Ok(Response::new(certificate))
     }
 

@@ -142,7 +142,7 @@ async fn a_running_agent_renews_its_certificate_and_reconnects_with_it() {
     let identity_dir = data_dir.path().join("identity");
     let old_serial = Identity::load(&identity_dir).unwrap().certificate_info().serial.clone();
     let agent = start_agent(&data_dir).await;
-    cluster.wait_for_event(|event| matches!(event, Event::CertificateIssued).then_some(())).await;
+    cluster.wait_for_event(|event| matches!(event, Event::CertificateRenewed).then_some(())).await;
     // The agent reconnects with the new certificate.
     let new_serial = cluster
         .wait_for_event(|event| match event {
@@ -172,7 +172,7 @@ async fn a_certificate_that_is_not_yet_valid_is_discarded() {
     // The coordinator's clock is ten days ahead, so its certificates are not yet valid on the node.
     cluster.shared_state.lock().unwrap().clock_ahead_ms = 10 * 24 * 3_600_000;
     let agent = start_agent(&data_dir).await;
-    let match_issued_certificate = |event| matches!(event, Event::CertificateIssued).then_some(());
+    let match_issued_certificate = |event| matches!(event, Event::CertificateRenewed).then_some(());
     cluster.wait_for_event(match_issued_certificate).await;
     // A second certificate is issued, which shows that the agent discarded the first one.
     cluster.wait_for_event(match_issued_certificate).await;

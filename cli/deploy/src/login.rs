@@ -124,7 +124,7 @@ fn tunnel_flags(deployment: &Deployment<'_>, plan: &Plan) -> Vec<String> {
     let mut flags = Vec::new();
     for host_index in plan.coordinator_addresses.keys() {
         flags.push(format!("--ssh={}", deployment.connections[*host_index].destination()));
-        let arguments = deployment.connections[*host_index].file_arguments().iter();
+        let arguments = deployment.connections[*host_index].cluster_file_arguments().iter();
         // Cluster files set `ConnectionAttempts` to wait for a new VM to boot. In a tunnel, that
         // option would delay the fallback to the next host.
         let is_kept =

@@ -6,7 +6,7 @@ use crate::file::{ClusterFile, Role};
 use crate::host::HostState;
 use crate::plan::pools::{self, PoolChange};
 use crate::plan::{self, HostChoices, Plan, PlanInputs, membership, roles, rollout, users};
-use crate::preflight::{self, Endpoint, HostCheck, HostFacts};
+use crate::preflight::{self, ConnectedHost, HostCheck, HostFacts};
 use crate::program::Program;
 use crate::ssh::Connection;
 use crate::{Deployment, Problem, local, parallel};
@@ -149,7 +149,7 @@ pub(crate) fn prepare(
             let port = port_of(file, &states[index], Role::Coordinator).unwrap_or_default();
             plan.coordinator_addresses.insert(index, plan::with_port(&address, port));
         }
-        plan.choices.push(HostChoices { program_sha256, address, node_name });
+        plan.choices_by_host.push(HostChoices { program_sha256, address, node_name });
     }
     problems.extend(plan_daemons(deployment, plan, files));
     problems.extend(check_coordinators_are_listed(deployment, &prepared));
@@ -239,7 +239,7 @@ fn check_hosts(
 ) -> (BTreeMap<String, String>, Vec<Problem>) {
     let Deployment { file, states, connections, .. } = deployment;
     let installed_roles: Vec<BTreeSet<Role>> =
-        states.iter().map(|state| state.active_roles().collect()).collect();
+        states.iter().map(|state| state.installed_roles().collect()).collect();
     let known_addresses: Vec<_> = states.iter().map(|state| known_address(state, view)).collect();
     let mut checks = Vec::new();
     let mut endpoints = Vec::new();
@@ -252,7 +252,7 @@ fn check_hosts(
             installed_roles: installed_roles[index].clone(),
             ports: state.host.roles.iter().filter_map(|role| Some((*role, port(*role)?))).collect(),
         });
-        endpoints.push(Endpoint {
+        endpoints.push(ConnectedHost {
             host: &state.host,
             facts: &facts[index],
             connection: &connections[index],
@@ -278,7 +278,7 @@ fn plan_daemons(deployment: &Deployment<'_>, plan: &mut Plan, files: &LocalFiles
     };
     let mut problems = Vec::new();
     for (index, state) in deployment.states.iter().enumerate() {
-        match plan::plan_host(&inputs, index, state, &plan.choices[index]) {
+        match plan::plan_host(&inputs, index, state, &plan.choices_by_host[index]) {
             Ok(changes) => plan.daemons.extend(changes),
             Err(problem) => problems.push(problem),
         }

@@ -60,5 +60,5 @@ fn recovery_commands(state: &HostState) -> Vec<RecoveryCommand> {
             None
         }
     };
-    state.active_roles().filter_map(command_for).collect()
+    state.installed_roles().filter_map(command_for).collect()
 }

@@ -13,29 +13,33 @@ pub(crate) fn host_listing(
     plan: &Plan,
     view: Option<&ClusterView>,
 ) -> Listing {
-    let rows = deployment.states.iter().zip(&plan.choices).map(|(host_state, host_choices)| {
-        let joined_node = view.and_then(|view| view.node(host_state.membership(Role::Agent)?.id));
-        let node_name = joined_node.map_or(&host_choices.node_name, |node| &node.name);
-        let node_name = host_state.host.roles.contains(&Role::Agent).then(|| node_name.clone());
-        let up_node = view.and_then(|view| {
-            view.nodes.iter().find(|node| Some(&node.name) == node_name.as_ref() && node.is_up())
+    let rows =
+        deployment.states.iter().zip(&plan.choices_by_host).map(|(host_state, host_choices)| {
+            let joined_node =
+                view.and_then(|view| view.node(host_state.membership(Role::Agent)?.id));
+            let node_name = joined_node.map_or(&host_choices.node_name, |node| &node.name);
+            let node_name = host_state.host.roles.contains(&Role::Agent).then(|| node_name.clone());
+            let up_node = view.and_then(|view| {
+                view.nodes
+                    .iter()
+                    .find(|node| Some(&node.name) == node_name.as_ref() && node.is_up())
+            });
+            let host = json::DeployedHost {
+                name: host_state.display_name().into(),
+                address: host_choices.address.clone(),
+                roles: host_state.host.roles.iter().map(|role| role.name().into()).collect(),
+                node: node_name,
+                gpus: up_node.map(|node| node.gpus.len() as u32),
+            };
+            let cells = vec![
+                host.name.clone(),
+                host.address.clone(),
+                host.roles.join(","),
+                host.node.clone().unwrap_or_default(),
+                host.gpus.map(|count| count.to_string()).unwrap_or_default(),
+            ];
+            Row { cells, name: host.name.clone(), value: to_value(host), tones: Vec::new() }
         });
-        let host = json::DeployedHost {
-            name: host_state.display_name().into(),
-            address: host_choices.address.clone(),
-            roles: host_state.host.roles.iter().map(|role| role.name().into()).collect(),
-            node: node_name,
-            gpus: up_node.map(|node| node.gpus.len() as u32),
-        };
-        let cells = vec![
-            host.name.clone(),
-            host.address.clone(),
-            host.roles.join(","),
-            host.node.clone().unwrap_or_default(),
-            host.gpus.map(|count| count.to_string()).unwrap_or_default(),
-        ];
-        Row { cells, name: host.name.clone(), value: to_value(host), tones: Vec::new() }
-    });
     let columns = ["HOST", "ADDRESS", "ROLES", "NODE", "GPUS"].map(column).to_vec();
     Listing { kind: "DeployedHost", columns, rows: rows.collect() }
 }

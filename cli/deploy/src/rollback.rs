@@ -1,6 +1,6 @@
 //! `yard deploy --rollback`: gives each host the program that it had before the last upgrade.
 
-use crate::apply::{BACKUP_DIR, Rollout, start_coordinators};
+use crate::apply::{BACKUP_DIR, Rollout, start_or_update_coordinators};
 use crate::cluster::{Admin, ClusterView};
 use crate::file::Role;
 use crate::host::HostState;
@@ -30,7 +30,7 @@ pub(crate) fn roll_back(deployment: &Deployment<'_>) -> Result<(), Error> {
     let coordinators: Vec<&DaemonChange> = of_role(Role::Coordinator).collect();
     // Start the stopped coordinators first. If one fails to start, this call rolls it back and
     // returns its host, which the loop below skips.
-    let rolled_back_hosts = start_coordinators(deployment, &coordinators)?;
+    let rolled_back_hosts = start_or_update_coordinators(deployment, &coordinators)?;
     let (admin_host, view) = deployment.wait_for_cluster(&deployment.coordinator_hosts())?;
     let admin = Admin::new(&deployment.connections[admin_host]);
     let rollout = Rollout { deployment, admin, view: &view, test_user: None };
@@ -65,7 +65,7 @@ fn plan_rollback(states: &[HostState], view: Option<&ClusterView>) -> (Plan, Vec
         // `rollback_program` is from an earlier upgrade, and must not be installed.
         let is_untouched =
             !installation.is_upgrading && programs_before_upgrade.contains(&&installation.program);
-        if is_untouched || state.active_roles().next().is_none() {
+        if is_untouched || state.installed_roles().next().is_none() {
             continue;
         }
         let Some(previous) = &installation.rollback_program else {
@@ -82,7 +82,7 @@ fn plan_rollback(states: &[HostState], view: Option<&ClusterView>) -> (Plan, Vec
             let fix = format!("deploy a newer program, or restore a backup from {BACKUP_DIR}");
             problems.push(Problem::error(state.display_name(), message, fix));
         }
-        for role in state.active_roles() {
+        for role in state.installed_roles() {
             let mut change = DaemonChange::of_program(index, role, &previous.sha256);
             change.changes_program = installation.program_sha256_of(role) != Some(&previous.sha256);
             if change.changes_program {

@@ -11,7 +11,7 @@ pub(crate) fn join<S: AsRef<str>>(words: impl IntoIterator<Item = S>) -> String 
 
 /// A command that prints `bytes`. `printf` is built into the shell, so the bytes never appear in
 /// `ps`.
-pub(crate) fn print_command(bytes: &[u8]) -> String {
+pub(crate) fn command_that_prints(bytes: &[u8]) -> String {
     let mut format = String::new();
     for byte in bytes {
         if byte.is_ascii_alphabetic() {
@@ -43,6 +43,6 @@ mod tests {
     #[test]
     fn every_byte_can_be_printed() {
         let bytes: Vec<u8> = (0..=u8::MAX).rev().collect();
-        assert_eq!(output_of(&print_command(&bytes)), bytes);
+        assert_eq!(output_of(&command_that_prints(&bytes)), bytes);
     }
 }

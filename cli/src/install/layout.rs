@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 /// The program of a standalone installation.
 const STANDALONE_PROGRAM_PATH: &str = "/usr/local/bin/yard";
 /// The package's link to its program.
-pub(super) const PACKAGE_PROGRAM_PATH: &str = "/usr/bin/yard";
+pub(super) const PACKAGE_LINK_PATH: &str = "/usr/bin/yard";
 /// The package's program. The package is detected by this path and not by the link, because Ruby's
 /// YARD also installs `/usr/bin/yard`.
 const PACKAGE_EXECUTABLE_PATH: &str = "/usr/libexec/trainyard/yard";
@@ -43,7 +43,7 @@ impl Layout {
     pub(super) fn program(self) -> &'static Path {
         Path::new(match self {
             Layout::Standalone => STANDALONE_PROGRAM_PATH,
-            Layout::Package => PACKAGE_PROGRAM_PATH,
+            Layout::Package => PACKAGE_LINK_PATH,
         })
     }
 
@@ -81,7 +81,7 @@ pub(super) fn shadowing_warning(root: &Path) -> Option<String> {
     (resolve(PACKAGE_EXECUTABLE_PATH)? != resolve(STANDALONE_PROGRAM_PATH)?).then(|| {
         format!(
             "warning: {STANDALONE_PROGRAM_PATH} takes precedence over the package trainyard, and \
-             package upgrades do not replace it; to use the package, run `{PACKAGE_PROGRAM_PATH} \
+             package upgrades do not replace it; to use the package, run `{PACKAGE_LINK_PATH} \
              DAEMON install --start` for each daemon, and delete {STANDALONE_PROGRAM_PATH} when \
              the running jobs have finished"
         )

@@ -4,7 +4,7 @@
 //! **Invariant.** The command never changes a daemon whose unit runs a program other than the
 //! package's.
 
-use super::layout::{self, Layout, PACKAGE_PROGRAM_PATH};
+use super::layout::{self, Layout, PACKAGE_LINK_PATH};
 use super::unit::{self, UnitPaths};
 use super::{DEFAULT_COORDINATOR_USER, Daemon, provider, remove, systemd};
 use crate::daemon;
@@ -153,7 +153,7 @@ fn remove_daemons() -> Result<(), Failure> {
 fn uninstall_args(daemon: Daemon) -> Option<UninstallArgs> {
     let override_unit_text = fs::read_to_string(daemon.unit_file()).unwrap_or_default();
     let config = match unit_command(&override_unit_text) {
-        Some(command) if command.program == PACKAGE_PROGRAM_PATH => command.config_path,
+        Some(command) if command.program == PACKAGE_LINK_PATH => command.config_path,
         Some(_) => return None,
         // No unit overrides that of the package.
         None => {

@@ -37,7 +37,7 @@ mod source;
 mod terminal;
 mod timeouts;
 
-pub(crate) use rows::NO_CODE_DIRECTORY;
+pub(crate) use rows::IN_MEMORY_CODE;
 pub use rows::ROWS_DIRECTORY;
 pub use source::{JobFields, JobSource};
 
@@ -343,7 +343,7 @@ impl UncheckedJob {
     /// job file is relative to that file. Returns `None` if no local directory is uploaded.
     fn code_root(&self, spec: &JobSpec) -> Result<Option<PathBuf>, Error> {
         let path = spec.code.as_ref().map(|path| path.as_str());
-        let Some(path) = path.filter(|path| *path != NO_CODE_DIRECTORY) else { return Ok(None) };
+        let Some(path) = path.filter(|path| *path != IN_MEMORY_CODE) else { return Ok(None) };
         if let Cow::Owned(path) = expand_tilde(path) {
             return Ok(Some(path.into()));
         }

@@ -6,7 +6,7 @@
 
 use crate::cluster::Cluster;
 use crate::code::UploadRecord;
-use crate::draft::NO_CODE_DIRECTORY;
+use crate::draft::IN_MEMORY_CODE;
 use std::path::{Path, PathBuf};
 use yard_common::spec::JobSpec;
 use yard_present::text::shell_quote;
@@ -93,7 +93,7 @@ fn parse_missing_program_of_older_coordinator(facts: &[String]) -> Option<&str> 
 
 /// Whether the job has uploaded a local directory, and not only generated files.
 fn has_uploaded_code(spec: &JobSpec) -> bool {
-    spec.code.as_ref().is_some_and(|code| code.as_str() != NO_CODE_DIRECTORY)
+    spec.code.as_ref().is_some_and(|code| code.as_str() != IN_MEMORY_CODE)
 }
 
 /// For a waiting job, which version of its files it will run. For a running job, how to edit them.

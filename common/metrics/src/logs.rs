@@ -2,7 +2,7 @@
 
 use crate::limits::UNPAIRED_LINES_MAX;
 use crate::number::{self, NumberFinder};
-use crate::report::{EXAMPLE_SEPARATOR, Report, STEP_KEYS, excerpt, not_a_number_warning};
+use crate::report::{QUOTED_INPUT_SEPARATOR, Report, STEP_KEYS, excerpt, not_a_number_warning};
 use regex_lite::{Captures, Match, Regex};
 use std::collections::VecDeque;
 use std::ops::Range;
@@ -109,7 +109,7 @@ fn read_group<'a>(
     let text = &line[number_range.clone()];
     let partial_warning = |whole_text: &str| {
         let example = excerpt(whole_text);
-        format!("{} is only a part of a number{EXAMPLE_SEPARATOR}{example}", excerpt(name))
+        format!("{} is only a part of a number{QUOTED_INPUT_SEPARATOR}{example}", excerpt(name))
     };
     // A suffix as in `1.2k` may be a factor or a unit, so it is not applied, and causes a warning.
     let after_suffix = line[number_range.end..].strip_prefix(['k', 'K', 'M']);

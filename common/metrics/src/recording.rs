@@ -9,7 +9,7 @@ use crate::limits::{
     BATCH_RANGES_MAX, METRIC_NAME_BYTES_MAX, PACKAGE_NAMES_MAX, RECORDING_POINTS_MAX, SERIES_MAX,
     SERIES_POINTS_MAX, WARNING_BYTES_MAX, WARNINGS_MAX,
 };
-use crate::report::{EXAMPLE_SEPARATOR, Report};
+use crate::report::{QUOTED_INPUT_SEPARATOR, Report};
 use crate::series::{Point, Series};
 use crate::steps::{StepTime, StepTimer, StepTimes};
 use minicbor::{Decode, Encode};
@@ -151,7 +151,8 @@ impl Recording {
     fn add_warning(&mut self, text: &str) -> bool {
         let text = text[..text.floor_char_boundary(WARNING_BYTES_MAX)].to_string();
         let is_duplicate = |warning: &String| {
-            warning.split(EXAMPLE_SEPARATOR).next() == text.split(EXAMPLE_SEPARATOR).next()
+            warning.split(QUOTED_INPUT_SEPARATOR).next()
+                == text.split(QUOTED_INPUT_SEPARATOR).next()
         };
         let should_add =
             self.warnings.len() < WARNINGS_MAX && !self.warnings.iter().any(is_duplicate);

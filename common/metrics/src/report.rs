@@ -11,7 +11,7 @@ use serde_json::{Map, Value};
 pub(crate) const STEP_KEYS: [&str; 5] = ["step", "global_step", "_step", "iteration", "iter"];
 const FORMAT_HINT: &str = r#"write one JSON object per line, such as {"step": 400, "loss": 0.31}"#;
 /// Separates the fixed part of a warning from the quoted input, which differs from line to line.
-pub(crate) const EXAMPLE_SEPARATOR: &str = "; the text was ";
+pub(crate) const QUOTED_INPUT_SEPARATOR: &str = "; the text was ";
 /// The length of the longest value that a warning quotes. A longer string could be a credential.
 const QUOTED_VALUE_BYTES_MAX: usize = 20;
 
@@ -166,7 +166,7 @@ pub(crate) fn not_a_number_warning(name: &str, text: Option<&str>) -> String {
     } else {
         "is not a number"
     };
-    let quoted_input = text.map(|text| format!("{EXAMPLE_SEPARATOR}{}", excerpt(text)));
+    let quoted_input = text.map(|text| format!("{QUOTED_INPUT_SEPARATOR}{}", excerpt(text)));
     format!("{} {problem}, and is not recorded{}", excerpt(name), quoted_input.unwrap_or_default())
 }
 

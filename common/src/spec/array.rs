@@ -354,7 +354,7 @@ impl SpecValue for ParamValuesWithTypes {
         };
         // Omit the types if they can be inferred from the texts, even in a row of `array.each`. A
         // retry of single tasks converts the sweep to such rows, and must not change any type.
-        if sweep_values.typed_values.iter().all(ParamValue::is_inferable_in_row) {
+        if sweep_values.typed_values.iter().all(ParamValue::survives_inference_in_row) {
             sweep_values.typed_values.clear();
         }
         Some(sweep_values)

@@ -92,7 +92,7 @@ impl Draft {
     }
 
     /// Reads the stored canonical form of a job, which must be strict JSON.
-    pub(crate) fn read_json(text: &str) -> Draft {
+    pub(crate) fn read_stored(text: &str) -> Draft {
         let mut problems = Problems::default();
         let root = decode_text(text.as_bytes(), &mut problems)
             .and_then(|text| parse_json(&text, &mut problems));

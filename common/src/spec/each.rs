@@ -46,7 +46,7 @@ impl SpecValue for Cell {
             return Some(Cell { text: Text::read(node, walk)?, typed_value: None });
         };
         let ValueList { mut texts, mut typed_values } = ValueList::read_typed(typed_node, walk)?;
-        let typed_value = typed_values.pop().filter(|value| !value.is_inferable_in_row());
+        let typed_value = typed_values.pop().filter(|value| !value.survives_inference_in_row());
         Some(Cell { text: texts.pop()?, typed_value })
     }
 

@@ -118,7 +118,7 @@ impl JobSpec {
     /// # Errors
     /// All problems, if the text is not a valid job.
     pub fn from_json(text: &str) -> Result<JobSpec, Problems> {
-        Draft::read_json(text).validate(&Features::all())
+        Draft::read_stored(text).validate(&Features::all())
     }
 
     /// Creates a job from `fields`, with the same validation as for a file.

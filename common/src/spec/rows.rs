@@ -58,7 +58,7 @@ fn string_type_note(row: &Node) -> Option<String> {
     let Value::Map(entries) = &row.value else { return None };
     entries.iter().find_map(|(key, node)| {
         let Value::Scalar(text, Style::Quoted) = &node.value else { return None };
-        (!ParamValue::Text(text.clone()).is_inferable_in_row()).then(|| {
+        (!ParamValue::Text(text.clone()).survives_inference_in_row()).then(|| {
             format!(
                 "the string \"{}\" in line {} becomes a number or a Boolean in YARD_PARAMS; read \
                  YARD_PARAM_{} for its text",

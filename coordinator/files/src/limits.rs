@@ -3,7 +3,7 @@
 //! A *bundle* is the file that stores one upload: job code, or the copy of an output.
 
 pub(crate) use yard_common::limits::*;
-pub(crate) use yard_coordinator_storage::limits::LOG_FLUSH_BYTES_MAX;
+pub(crate) use yard_coordinator_storage::limits::RAFT_LOG_FLUSH_BYTES_MAX;
 
 // --- Log replicas ----------------------------------------------------------------------------
 
@@ -96,7 +96,7 @@ pub const BUNDLE_RETENTION_MS: u64 = 14 * 24 * 3_600 * 1_000;
 /// Bytes of one read from a bundle: the same as from a rank's log.
 pub const BUNDLE_READ_BYTES_MAX: usize = LOG_READ_BYTES_MAX;
 /// Bytes that are written to a bundle between two flushes: the same as to the Raft log.
-pub const BUNDLE_UNFLUSHED_BYTES_MAX: usize = LOG_FLUSH_BYTES_MAX;
+pub const BUNDLE_UNFLUSHED_BYTES_MAX: usize = RAFT_LOG_FLUSH_BYTES_MAX;
 /// Size of any file list in a backup. Evacuated copies have the longest lists.
 pub const BACKUP_MANIFEST_BYTES_MAX: usize = EVACUATED_LIST_BYTES_MAX;
 
@@ -127,7 +127,7 @@ pub const BUCKET_CACHED_BLOCKS_MAX: usize = 16;
 pub const BUCKET_ERROR_BYTES_MAX: usize = 300;
 /// Number of backups whose objects are protected from deletion. The oldest backups lose their
 /// protection first.
-pub const BUCKET_PINS_MAX: usize = 1_000;
+pub const BUCKET_PROTECTED_BACKUPS_MAX: usize = 1_000;
 /// How long objects that predate a restore are kept after that restore, even if no stub refers to
 /// them, in milliseconds: 30 days.
 pub const BUCKET_RESTORE_GRACE_MS: u64 = 30 * 24 * 3_600 * 1_000;

@@ -95,7 +95,8 @@ impl ReadTransaction<'_> {
         request: &FetchHistoryRequest,
     ) -> Result<Vec<HistoryRecord>> {
         let keyed_records = request.keys.iter().map(|key| self.record(key));
-        let recordings = request.recordings.iter().map(|identity| self.merged_recording(identity));
+        let recordings =
+            request.recordings.iter().map(|identity| self.merge_recording_into_record(identity));
         let mut records = Vec::new();
         let mut page_bytes = 0;
         for record in keyed_records.chain(recordings) {

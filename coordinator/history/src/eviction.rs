@@ -62,7 +62,7 @@ fn tombstone(key: String, payload: Payload, cluster_ms: u64) -> HistoryRecord {
 
 impl ReadTransaction<'_> {
     /// Whether [`WriteTransaction::evict`] has work to do.
-    pub fn needs_eviction(&self, bytes_max: u64) -> Result<bool> {
+    pub fn has_evictable_excess(&self, bytes_max: u64) -> Result<bool> {
         if self.used_bytes()? <= bytes_max {
             return Ok(false);
         }
@@ -147,7 +147,7 @@ impl WriteTransaction<'_> {
             format!("SELECT owner FROM {EVICTABLE_BYTES_SQL} GROUP BY 1 ORDER BY sum(bytes) DESC");
         let mut counts_by_owner: BTreeMap<String, EvictionCounts> = BTreeMap::new();
         for _ in 0..EVICTIONS_PER_TRANSACTION_MAX {
-            if !self.needs_eviction(bytes_max)? {
+            if !self.has_evictable_excess(bytes_max)? {
                 break;
             }
             let Some(owner) = self.query_value::<String>(&largest_owner_sql, [])? else { break };

@@ -64,4 +64,4 @@ pub const GOODPUT_TASKS_MAX: usize = 256;
 pub const GOODPUT_ATTEMPTS_MAX: usize = 2_000;
 /// Attempts whose goodput one usage report measures, in all unfinished jobs together. Further jobs
 /// are left out, with a warning.
-pub const GOODPUT_RUNNING_ATTEMPTS_MAX: usize = 10_000;
+pub const GOODPUT_UNFINISHED_JOB_ATTEMPTS_MAX: usize = 10_000;

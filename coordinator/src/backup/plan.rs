@@ -12,7 +12,7 @@
 
 use super::{BackupPlan, code_bundles_by_priority, undecryptable_secrets};
 use crate::attempts::AttemptPage;
-use crate::bundles::{CopyLabel, EvacuationRetention};
+use crate::bundles::{CopyLabel, EvacuationMetadata};
 use crate::member::LocalCoordinator;
 use crate::replication::{
     self, Chunk, EVACUATED_COPY_VERSION, Item, ReplicationError, RetentionCache, Survey,
@@ -23,7 +23,7 @@ use std::io;
 use std::sync::Arc;
 use yard_common::id::{AllocationId, MemberId};
 use yard_coordinator_files::backup::{
-    BackupSummary, DataKind, FORMAT_CURRENT, FORMAT_WITH_CODE, FORMAT_WITH_KEYS,
+    BackupSummary, DataKind, FORMAT_CURRENT, FORMAT_WITH_CODE_ONLY, FORMAT_WITH_SEALING_KEYS,
     FORMAT_WITHOUT_CODE, FetchError, FetchedChunk, ItemKey, PlannedItem,
 };
 use yard_core::state::State;
@@ -71,11 +71,11 @@ pub(crate) async fn plan_backup(
     plan.format = if !scope.is_legacy {
         FORMAT_CURRENT
     } else if scope.key_ids.is_some() {
-        FORMAT_WITH_KEYS
+        FORMAT_WITH_SEALING_KEYS
     } else if plan.code.is_empty() {
         FORMAT_WITHOUT_CODE
     } else {
-        FORMAT_WITH_CODE
+        FORMAT_WITH_CODE_ONLY
     };
     if scope.is_legacy {
         return Ok(plan);
@@ -94,7 +94,7 @@ pub(crate) async fn plan_backup(
     }
     plan.attempt_pages = attempt_pages(coordinator, state);
     let history = &coordinator.history;
-    let backlog_warning = history.flush().await;
+    let backlog_warning = history.wait_until_recorded().await;
     plan.history_database_pages = Some(crate::history::backup::database_pages(history));
     let health = history.health();
     // Report the gaps of the history database, however old they are.
@@ -191,7 +191,7 @@ async fn sources_matching(
     coordinator: &LocalCoordinator,
     cache: &mut RetentionCache,
     label: &CopyLabel,
-    retention: &EvacuationRetention,
+    retention: &EvacuationMetadata,
     sources: Vec<MemberId>,
 ) -> Result<Vec<MemberId>, ReplicationError> {
     let expected_hash = retention.object.as_ref().map(|object| object.manifest_hash);

@@ -4,7 +4,7 @@ use futures_util::FutureExt;
 use std::path::{Path, PathBuf};
 use yard_common::id::{ClusterId, FeatureLevel, Incarnation, LeaderId, LogIndex, MemberId};
 use yard_coordinator_files::backup::{
-    FORMAT_CURRENT, FORMAT_WITH_KEYS, FORMAT_WITHOUT_CODE, MAGIC,
+    FORMAT_CURRENT, FORMAT_WITH_SEALING_KEYS, FORMAT_WITHOUT_CODE, MAGIC,
 };
 use yard_core::state::State;
 use yard_runtime::identity::Authority;
@@ -129,12 +129,12 @@ fn sealing_keys_are_readable_only_with_the_passphrase() {
     let encrypted_keys =
         EncryptedSealingKeys::encrypt(&passphrase_key, &kdf_params, cluster_id(), &keys_text);
     let bytes = encode_backup_in_format(
-        FORMAT_WITH_KEYS,
+        FORMAT_WITH_SEALING_KEYS,
         &sample_header(),
         &state_with_settings(1),
         Some(&encrypted_keys),
     );
-    assert_eq!(bytes[MAGIC.len()], FORMAT_WITH_KEYS);
+    assert_eq!(bytes[MAGIC.len()], FORMAT_WITH_SEALING_KEYS);
     let plaintext_key = keys[0].to_text();
     assert!(!bytes.windows(16).any(|window| window == &plaintext_key.as_bytes()[..16]));
     let contents = open_from_file(&bytes).unwrap();

@@ -13,7 +13,7 @@ use yard_proto::internal::agent_data_message::Payload as AgentPayload;
 use yard_proto::internal::{LogData, LogSource, ReadLogsRequest, coordinator_data_message};
 use yard_proto::v1::LogStream;
 use yard_watchdog::errors::{Exit, FAILURE_STACKS_LOCAL_RANK, LogTail, Postmortem};
-use yard_watchdog::probe::Probe;
+use yard_watchdog::probe::ProbeAnswer;
 
 /// How long a node may take to answer.
 const READ_TIMEOUT: Duration = Duration::from_secs(5);
@@ -101,7 +101,7 @@ impl AssignmentLogs {
 pub(super) async fn read_failure_stacks(
     coordinator: &LocalCoordinator,
     location: &AssignmentLocation,
-) -> Option<Probe> {
+) -> Option<ProbeAnswer> {
     // In a request for the prepare log, the special rank `FAILURE_STACKS_LOCAL_RANK` selects the
     // stacks.
     let stream = LogStream::Stderr.into();

@@ -33,7 +33,7 @@ use yard_core::watchdog::{Culprit, Diagnosis, ErrorKind};
 use yard_watchdog::errors::{self, Exit, Postmortem};
 use yard_watchdog::evidence::{Evidence, Location};
 use yard_watchdog::fold::Observation;
-use yard_watchdog::probe::NodeProbe;
+use yard_watchdog::probe::NodeProbeAnswer;
 
 /// The number of lines that are read from the end of each stream. It is large because a launcher's
 /// stream has the tracebacks of all its workers.
@@ -275,7 +275,7 @@ impl DiagnosisContext<'_> {
             probe.ranks.retain(|stacks| {
                 postmortem.is_rank(stacks) && !waiting_ranks.contains(&stacks.rank)
             });
-            observation.add(&NodeProbe { node: self.name_of(node), probe: Ok(probe) });
+            observation.add(&NodeProbeAnswer { node: self.name_of(node), probe: Ok(probe) });
         }
         observation.evidence()
     }
@@ -306,7 +306,7 @@ impl DiagnosisContext<'_> {
             let node = nodes.find(|node| self.name_of(*node) == culprit.node)?;
             Some(LocatedRank { rank: culprit.rank, node, location: culprit.location.clone() })
         });
-        let rank_in_logs = postmortem.named_rank().or(quiet_rank);
+        let rank_in_logs = postmortem.awaited_rank().or(quiet_rank);
         let mut candidates = [from_stacks, self.culprit_of_hang(postmortem)].into_iter().flatten();
         candidates
             .find(|candidate| rank_in_logs.is_none_or(|rank| rank == candidate.rank))
@@ -316,7 +316,7 @@ impl DiagnosisContext<'_> {
     /// The culprit of the attempt's hang, unless later steps in the logs show that the attempt
     /// recovered from that hang.
     fn culprit_of_hang(&self, postmortem: &Postmortem) -> Option<LocatedRank> {
-        let hang = self.record.finding_of(self.attempt.task)?.hang.as_ref()?;
+        let hang = self.record.watchdog_finding_of(self.attempt.task)?.hang.as_ref()?;
         let steps = hang.step.zip(postmortem.step(None));
         let has_recovered =
             steps.is_some_and(|(hang_step, last_step)| last_step > hang_step.saturating_add(1));

@@ -105,11 +105,11 @@ impl Sweeper {
             commands,
             nodes_deferred_by_eviction_limit,
             nodes_awaiting_arbiters,
-            arbiter_requests,
+            requests_to_arbiters,
             next_arbiter_set_command,
             is_loss_imminent,
         } = verdict;
-        for arbiter in sessions.arbiters.set_requested_promises(arbiter_requests) {
+        for arbiter in sessions.arbiters.set_requested_promises(requests_to_arbiters) {
             sessions.wake(arbiter);
         }
         self.is_loss_imminent = is_loss_imminent;

@@ -2,7 +2,7 @@
 //! commits those addresses. See [`crate::address_changes`] for the invariants.
 
 use super::certificate_renewal;
-use crate::address_changes::{Peers, TrackedChange};
+use crate::address_changes::{CoordinatorsById, TrackedChange};
 use crate::member::LocalCoordinator;
 use crate::storage::Peer;
 use futures_util::future::join_all;
@@ -88,7 +88,7 @@ async fn probe_and_commit(coordinator: &LocalCoordinator) {
         .prune_and_list_pending(&peers)
         .into_iter()
         .filter(|(_, tracked)| tracked.is_verified);
-    let verified_peers: Peers =
+    let verified_peers: CoordinatorsById =
         verified_changes.map(|(id, tracked)| (id, Peer { address: tracked.change.to })).collect();
     if verified_peers.is_empty() {
         return;

@@ -67,7 +67,7 @@ fn record_new_allocations(coordinator: &LocalCoordinator, entry: &AppliedEntry) 
             state
         });
         if state.jobs.get(*job).is_some_and(|job| job.compiled.saves_results()) {
-            coordinator.attempts.mark_as_saving_results(*allocation);
+            coordinator.attempts.mark_as_saving_files(*allocation);
         }
         coordinator.attempts.record_node_names(*allocation, state);
         coordinator.attempts.record_network(*allocation, state);
@@ -153,7 +153,7 @@ fn dispatch_entry(coordinator: &LocalCoordinator, entry: &AppliedEntry) {
     if effects.removes_jobs || effects.may_drop_checkpoints {
         coordinator.copy_cleanup_wakeup.notify_one();
     }
-    if batch_copies::has_finished_batch_job(coordinator, entry) {
+    if batch_copies::entry_finishes_batch_job(coordinator, entry) {
         coordinator.copy_cleanup_wakeup.notify_one();
     }
     if effects.affects_nfs_exports || effects.affects_node_addresses {

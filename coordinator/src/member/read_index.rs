@@ -115,7 +115,7 @@ impl ReadIndexFetcher {
                 // Stop waiting for the old leader as soon as there is a new one.
                 Leadership::Follower { leader: Some(leader) } => tokio::select! {
                     read_index = self.request_from_leader(leader) => read_index,
-                    _ = leader_change_rx.wait_for(|latest| latest.has_replaced_leader(leader)) => {
+                    _ = leader_change_rx.wait_for(|latest| latest.shows_replacement_of(leader)) => {
                         None
                     }
                 },

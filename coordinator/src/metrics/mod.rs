@@ -180,7 +180,7 @@ fn register_health_gauges(coordinator: &LocalCoordinator, state: &State, registr
     let mut power_mw_sum = 0_u64;
     let mut used_bytes_sum = 0_u64;
     let mut reported_gpu_count = 0;
-    coordinator.sessions.for_each_node_details(|_, details| {
+    coordinator.sessions.for_each_node_facts(|_, details| {
         for gpu in &details.gpus {
             reported_gpu_count += 1;
             busy_percent_sum += u64::from(gpu.busy_percent);

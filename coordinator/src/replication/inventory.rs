@@ -99,7 +99,10 @@ impl InventoryEntry {
     /// The entry for the record of an allocation's attempts. A record's lists only grow, so their
     /// total length serves as the version. The store evicts the records with the lowest ids first,
     /// so the id stands in for the time of last use.
-    pub(super) fn for_attempt(id: AllocationId, record: &AllocationRecord) -> InventoryEntry {
+    pub(super) fn for_allocation_record(
+        id: AllocationId,
+        record: &AllocationRecord,
+    ) -> InventoryEntry {
         let list_lens = [
             // A link is a range of tasks that was granted on the allocation.
             record.links.len(),
@@ -294,7 +297,9 @@ async fn list_local(
     let shared_coordinator = Arc::clone(coordinator);
     let build_entries = move || {
         if scope == Scope::All {
-            entries.extend(shared_coordinator.attempts.map_records(InventoryEntry::for_attempt));
+            entries.extend(
+                shared_coordinator.attempts.map_records(InventoryEntry::for_allocation_record),
+            );
         }
         entries.extend(complete_code_trees.into_iter().map(
             |((owner, manifest_hash), last_used_wall_ms)| InventoryEntry {

@@ -29,11 +29,9 @@ pub(super) async fn assemble_inventory(
         while let Some(page_start) = cursor {
             let (records, next_page_start) =
                 pull::fetch_attempt_page(coordinator, peer_id, page_start).await?;
-            entries.extend(
-                records
-                    .iter()
-                    .map(|(allocation, record)| InventoryEntry::for_attempt(*allocation, record)),
-            );
+            entries.extend(records.iter().map(|(allocation, record)| {
+                InventoryEntry::for_allocation_record(*allocation, record)
+            }));
             cursor = next_page_start;
         }
         let mut after_label = None;

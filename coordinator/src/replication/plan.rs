@@ -114,7 +114,7 @@ pub(super) struct Departure {
     pub(super) id: MemberId,
     /// Whether it is an unreachable voter. Such a coordinator must be assumed to have every
     /// required item.
-    pub(super) may_have_required_items: bool,
+    pub(super) is_unreachable_voter: bool,
     /// The remaining coordinators whose copies count as safe, for example because they have
     /// verified them.
     pub(super) trusted_holders: BTreeSet<MemberId>,
@@ -124,7 +124,7 @@ pub(super) struct Departure {
 pub(super) fn is_last_copy(surveyed: &SurveyedItem, departure: &Departure) -> bool {
     let may_have_copy = surveyed.holders.contains(&departure.id)
         || surveyed.unreachable_holders.contains(&departure.id)
-        || (departure.may_have_required_items && surveyed.usage.is_required);
+        || (departure.is_unreachable_voter && surveyed.usage.is_required);
     // A damaged copy counts if there is no other, because parts of it are readable.
     let has_only_damaged_copy =
         surveyed.holders.is_empty() && surveyed.damaged_holders == [departure.id];
@@ -296,7 +296,7 @@ mod tests {
     fn a_copy_is_the_last_one_unless_a_trusted_coordinator_has_the_newest_version() {
         let trusted = [MemberId(2)].into();
         let mut departure =
-            Departure { id: MemberId(1), may_have_required_items: false, trusted_holders: trusted };
+            Departure { id: MemberId(1), is_unreachable_voter: false, trusted_holders: trusted };
         assert!(is_last_copy(&surveyed_code(1, &[1]), &departure));
         assert!(
             is_last_copy(&surveyed_code(1, &[1, 3]), &departure),
@@ -320,7 +320,7 @@ mod tests {
         ));
         assert!(!is_last_copy(&surveyed_code(1, &[1, 2]), &departure));
         assert!(!is_last_copy(&surveyed_key(&[]), &departure), "it is lost already");
-        departure.may_have_required_items = true;
+        departure.is_unreachable_voter = true;
         assert!(is_last_copy(&surveyed_key(&[]), &departure));
         assert!(!is_last_copy(&surveyed_key(&[2]), &departure));
     }

@@ -255,7 +255,7 @@ async fn pull_attempt(
     let local_version = local
         .attempts
         .get_record(id)
-        .map(|record| InventoryEntry::for_attempt(id, &record).version);
+        .map(|record| InventoryEntry::for_allocation_record(id, &record).version);
     if local_version.is_none_or(|local_version| local_version < version)
         && !sources.merged_sources.contains(&from)
     {

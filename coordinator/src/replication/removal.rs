@@ -307,9 +307,9 @@ fn build_departure(
     id: MemberId,
     trusted_holders: BTreeSet<MemberId>,
 ) -> Departure {
-    let may_have_required_items =
+    let is_unreachable_voter =
         !has_answered_survey(survey, id) && survey.state.membership.is_voter(id);
-    Departure { id, may_have_required_items, trusted_holders }
+    Departure { id, is_unreachable_voter, trusted_holders }
 }
 
 fn build_outcome(

@@ -82,7 +82,7 @@ async fn repair_loop(local: &Arc<LocalCoordinator>) {
     let output_damaged = local.output_copies.damage_signal();
     let log_damaged = local.log_replicas.damage_signal();
     // Signals that this coordinator has missed log entries, and so may lack attempt records.
-    let mut attempt_gaps_rx = local.attempts.watch_gaps();
+    let mut attempt_gaps_rx = local.attempts.watch_missed_data();
     let mut backoff = RETRY_BACKOFF;
     let mut should_wake_others = true;
     loop {

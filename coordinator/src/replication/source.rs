@@ -3,7 +3,7 @@
 //! here.
 
 use super::{Item, ReplicationError};
-use crate::bundles::{CopyLabel, EvacuatedCopy, EvacuationRetention, Upload};
+use crate::bundles::{CopyLabel, EvacuatedCopy, EvacuationMetadata, Upload};
 use crate::env::run_blocking;
 use crate::limits::EVACUATED_LIST_BYTES_MAX;
 use crate::log_replicas::StreamEnd;
@@ -267,7 +267,7 @@ impl RetentionCache {
         local: &LocalCoordinator,
         from: MemberId,
         label: &CopyLabel,
-    ) -> Result<Option<EvacuationRetention>, ReplicationError> {
+    ) -> Result<Option<EvacuationMetadata>, ReplicationError> {
         // No output has an empty name, so this cursor sorts just before all labels of the same
         // attempt and node.
         let mut cursor = CopyLabel { name: String::new(), ..label.clone() };

@@ -81,7 +81,7 @@ pub(super) async fn restore_stored_data(
         let scanned_files = scan_stored_files(source_dir);
         scanned_files.send_code(&mut receiver, &code_bundle_ids).await;
         let should_restore_job = |job| state.jobs.contains(job) || lost_jobs.contains(job);
-        scanned_files.send_copies(&mut receiver, should_restore_job).await;
+        scanned_files.send_logs_and_output_copies(&mut receiver, should_restore_job).await;
         offline_database_pages(&DataDir::new(source_dir).history)
             .for_each(|page| receiver.receive_database_page(page));
         let path = DataDir::new(source_dir).attempts;

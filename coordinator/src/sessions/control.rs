@@ -376,7 +376,7 @@ impl ControlStream {
                 let details = report.details.unwrap_or_default();
                 // Node details are informational, so oversized ones are ignored rather than fatal.
                 if node_details_encoded_len(&details) <= NODE_DETAILS_BYTES_MAX {
-                    self.coordinator.sessions.set_node_details(self.node, details);
+                    self.coordinator.sessions.set_node_facts(self.node, details);
                 }
                 Ok(())
             }

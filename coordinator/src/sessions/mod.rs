@@ -77,7 +77,7 @@ struct StreamRegistry {
     held_leases: BTreeMap<NodeId, (LeaseId, u64)>,
     /// The latest details that each connected node has reported about itself, such as GPU readings.
     /// The API calls them *facts*.
-    node_details: BTreeMap<NodeId, NodeFacts>,
+    node_facts: BTreeMap<NodeId, NodeFacts>,
     /// The data that connected nodes have cached, and that jobs would otherwise copy there.
     locality: LocalityIndex,
 }
@@ -124,7 +124,7 @@ impl Sessions {
     pub(crate) fn close_all(&self) {
         let mut registry = lock(&self.registry);
         registry.leader = None;
-        registry.node_details.clear();
+        registry.node_facts.clear();
         registry.locality = LocalityIndex::default();
         for entry in std::mem::take(&mut registry.streams).into_values() {
             entry.closed.cancel();
@@ -210,10 +210,10 @@ impl Sessions {
     }
 
     /// Records the details that a node has reported, if it has a stream.
-    pub(crate) fn set_node_details(&self, node: NodeId, details: NodeFacts) {
+    pub(crate) fn set_node_facts(&self, node: NodeId, details: NodeFacts) {
         let mut registry = lock(&self.registry);
         if registry.streams.contains_key(&node) {
-            registry.node_details.insert(node, details);
+            registry.node_facts.insert(node, details);
         }
     }
 
@@ -231,22 +231,22 @@ impl Sessions {
     }
 
     /// The details that a node reported last.
-    pub(crate) fn node_details(&self, node: NodeId) -> Option<NodeFacts> {
-        lock(&self.registry).node_details.get(&node).cloned()
+    pub(crate) fn node_facts(&self, node: NodeId) -> Option<NodeFacts> {
+        lock(&self.registry).node_facts.get(&node).cloned()
     }
 
     /// The health conditions in a node's last details, which supplement those in the state.
     pub(crate) fn conditions(&self, node: NodeId) -> Vec<HealthCondition> {
         lock(&self.registry)
-            .node_details
+            .node_facts
             .get(&node)
             .map(|details| details.conditions.clone())
             .unwrap_or_default()
     }
 
     /// Calls `callback` with the details of each node, while the registry is locked.
-    pub(crate) fn for_each_node_details(&self, mut callback: impl FnMut(NodeId, &NodeFacts)) {
-        for (node, details) in &lock(&self.registry).node_details {
+    pub(crate) fn for_each_node_facts(&self, mut callback: impl FnMut(NodeId, &NodeFacts)) {
+        for (node, details) in &lock(&self.registry).node_facts {
             callback(*node, details);
         }
     }
@@ -262,7 +262,7 @@ impl Drop for StreamHandle {
         let mut registry = lock(&self.registry);
         if registry.streams.get(&self.node).is_some_and(|entry| entry.serial == self.serial) {
             registry.streams.remove(&self.node);
-            registry.node_details.remove(&self.node);
+            registry.node_facts.remove(&self.node);
             registry.locality.set_node_entries(self.node, Vec::new());
         }
     }

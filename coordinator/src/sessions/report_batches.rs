@@ -132,7 +132,7 @@ mod tests {
 
     fn report_with_ranges(range_count: usize) -> Report {
         let link = ChainLink { tasks: TaskRange::one(0), attempt: AttemptNumber(1) };
-        let exit = Exit { link, cause: ExitCause::Exited(1), overridden_status: None, rank: None };
+        let exit = Exit { link, cause: ExitCause::Exited(1), actual_status: None, rank: None };
         let assignment = AssignmentId { allocation: AllocationId(1), group_index: 0 };
         let kind = ReportKind::Exited(vec![exit; range_count]);
         Report { sequence: Sequence(1), assignment, kind }

@@ -8,7 +8,7 @@ pub const LOG_SEGMENT_BYTES: u64 = 16 << 20;
 pub const LOG_PREALLOCATION_STEP_BYTES: u64 = 1 << 20;
 /// The size at which a batch of log writes that share one flush is complete. The batch's last write
 /// may exceed this size. Further writes wait for the next flush.
-pub const LOG_FLUSH_BYTES_MAX: usize = 8 << 20;
+pub const RAFT_LOG_FLUSH_BYTES_MAX: usize = 8 << 20;
 /// The maximum number of log writes that are queued for the disk. When the queue is full, callers
 /// wait.
 pub const LOG_QUEUED_WRITES_MAX: usize = 1_024;

@@ -33,7 +33,7 @@ pub struct LinkReading {
     pub model: String,
     /// Whether multi-node jobs depend on the link: it is an RDMA link that no other link can
     /// replace.
-    pub is_critical: bool,
+    pub is_needed_by_gangs: bool,
     /// Whether the link can carry traffic.
     pub state: LinkState,
     /// The negotiated rate in Mbit/s, if the driver reports one.
@@ -72,7 +72,7 @@ struct KnownLink {
     #[n(0)]
     model: String,
     #[n(1)]
-    is_critical: bool,
+    is_needed_by_gangs: bool,
     /// The highest rate at which the link has run.
     #[n(2)]
     best_rate_mbit: u64,
@@ -162,7 +162,7 @@ impl LinkTracker {
         // Non-critical interfaces may disappear: clouds detach them, and containers take them.
         links.retain(|name, link| match find_reading(readings, name) {
             Some(reading) => reading.state != LinkState::Disabled && reading.model == link.model,
-            None => link.is_critical,
+            None => link.is_needed_by_gangs,
         });
         for reading in readings.iter().filter(|reading| reading.state == LinkState::Up) {
             if !links.contains_key(&reading.name) {
@@ -178,7 +178,7 @@ impl LinkTracker {
             }
             if let Some(link) = links.get_mut(&reading.name) {
                 link.model.clone_from(&reading.model);
-                link.is_critical = reading.is_critical;
+                link.is_needed_by_gangs = reading.is_needed_by_gangs;
                 link.best_rate_mbit = link.best_rate_mbit.max(reading.rate_mbit.unwrap_or(0));
             }
         }
@@ -198,7 +198,7 @@ impl KnownLink {
         let minutes = FLAP_WINDOW_MS / 60_000;
         self.is_flapping.then(|| {
             let reason = format!("{name} went down {FLAP_COUNT_MIN} times in {minutes} minutes");
-            (condition_kind_for(self.is_critical, ConditionKind::LinkFlapping), reason)
+            (condition_kind_for(self.is_needed_by_gangs, ConditionKind::LinkFlapping), reason)
         })
     }
 
@@ -210,7 +210,7 @@ impl KnownLink {
         match &reading.state {
             LinkState::Disabled => None,
             LinkState::Down(state) => {
-                let kind = condition_kind_for(reading.is_critical, ConditionKind::LinkDown);
+                let kind = condition_kind_for(reading.is_needed_by_gangs, ConditionKind::LinkDown);
                 Some((kind, format!("{name} is down ({state})")))
             }
             LinkState::Up => {
@@ -232,8 +232,8 @@ impl KnownLink {
 }
 
 /// Returns `blocking_kind` for a critical link. Any other link only gets a warning.
-fn condition_kind_for(is_critical: bool, blocking_kind: ConditionKind) -> ConditionKind {
-    if is_critical { blocking_kind } else { ConditionKind::LinkDegraded }
+fn condition_kind_for(is_needed_by_gangs: bool, blocking_kind: ConditionKind) -> ConditionKind {
+    if is_needed_by_gangs { blocking_kind } else { ConditionKind::LinkDegraded }
 }
 
 fn find_reading<'a>(readings: &'a [LinkReading], name: &str) -> Option<&'a LinkReading> {

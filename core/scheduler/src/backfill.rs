@@ -24,7 +24,7 @@ use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use yard_common::gpu::GpuGrant;
 use yard_common::id::{JobId, NodeId};
-use yard_core::limits::{ASSUMED_JOB_DURATION_MS, BACKFILL_DEPTH_MAX};
+use yard_core::limits::{BACKFILL_DEPTH_MAX, RESERVATION_LOOKAHEAD_MS};
 use yard_core::mutant;
 use yard_core::sharing::{Backfill, PromiseTier};
 use yard_core::state::QuotaUsage;
@@ -39,7 +39,7 @@ pub(crate) enum HoldOutcome {
     /// (its limit on holds) is reached, the holds of jobs ahead leave too few resources, fair share
     /// forbids another hold that keeps resources idle, or the job waits for new machines or for the
     /// end of a reservation.
-    PartlyHeld,
+    NotAllHeld,
     /// The remaining tasks get no hold, since they would exceed a quota once the tasks with holds
     /// have started.
     HeldUpToQuota,
@@ -94,7 +94,7 @@ impl Round<'_> {
             // A task with a firm promise keeps the promised resources, unless the earliest fit is
             // as early and as firm.
             let is_held = self
-                .firm_fit_instead_of(job_id, request, &viable_options, earliest_fit)
+                .promised_fit_to_keep(job_id, request, &viable_options, earliest_fit)
                 .or(earliest_choice)
                 .is_some_and(|(option, fit)| self.try_hold(job_id, request, options, option, fit));
             if policy.backfill == Backfill::Off {
@@ -106,7 +106,7 @@ impl Round<'_> {
                 return if viable_options.len() < initial_option_count {
                     HoldOutcome::HeldUpToQuota
                 } else {
-                    HoldOutcome::PartlyHeld
+                    HoldOutcome::NotAllHeld
                 };
             }
         }
@@ -117,7 +117,8 @@ impl Round<'_> {
     /// have holds.
     pub(crate) fn is_within_backfill_depth(&self, job_id: JobId, option: &PoolOption<'_>) -> bool {
         let policy = self.view.queues[self.view.jobs[job_id].queue].settings.policy();
-        self.hold_count(option) < policy.backfill_depth || self.promises.next_of(job_id).is_some()
+        self.hold_count(option) < policy.backfill_depth
+            || self.promises.of_next_task(job_id).is_some()
     }
 
     /// How many tasks have holds in the pool and on the GPU model of `option`.
@@ -180,7 +181,7 @@ impl Round<'_> {
         usage: &QuotaUsage,
     ) -> bool {
         let job_id = new_hold.hold.job;
-        let has_promise = self.promises.next_of(job_id).is_some();
+        let has_promise = self.promises.of_next_task(job_id).is_some();
         let is_held = self.try_add_and_count_hold(request, option, new_hold);
         if is_held && has_promise {
             self.claim_task_quota_unconditionally(job_id, &request.quota_subjects, usage);
@@ -247,7 +248,7 @@ impl Round<'_> {
             }
         };
         let assignments = nodes.into_iter().filter_map(|candidate| {
-            self.choose_assignment_for_unknown_start(option, group_index, candidate)
+            self.choose_assignment_for_untimed_hold(option, group_index, candidate)
         });
         // If the start is known, jobs that finish before it may still run on these nodes.
         let extension = Hold {
@@ -317,7 +318,7 @@ impl Round<'_> {
 
     /// Chooses the resources on one node for a hold whose start time is unknown. An assignment of
     /// the group fits on that node from `moment` on.
-    pub(crate) fn choose_assignment_for_unknown_start(
+    pub(crate) fn choose_assignment_for_untimed_hold(
         &self,
         option: &PoolOption<'_>,
         group_index: usize,
@@ -388,7 +389,7 @@ impl Round<'_> {
                 *index < needed_busy_node_count || *moment == Moment::NOW
             });
             let assignments = nodes.filter_map(|(_, candidate)| {
-                self.choose_assignment_for_unknown_start(option, group_index, candidate)
+                self.choose_assignment_for_untimed_hold(option, group_index, candidate)
             });
             (option, assignments.collect::<Vec<_>>())
         });
@@ -403,7 +404,7 @@ impl Round<'_> {
             NewHold::new(Hold::new(job_id, HoldKind::Waiting, assignments), promisable_start_ms);
         let required_hold = NewHold { is_required: true, ..new_hold };
         self.try_hold_with_quota(request, option, required_hold, &option.min_usage);
-        HoldOutcome::PartlyHeld
+        HoldOutcome::NotAllHeld
     }
 
     /// For a task that cannot start until another workspace's reservation ends: holds the
@@ -423,7 +424,7 @@ impl Round<'_> {
             }
             let later_fit = self.earliest_fit_after_reservations(job_id, request, option);
             let later_fit = later_fit.filter(|(reserved_until_ms, _)| {
-                *reserved_until_ms <= self.now_ms + ASSUMED_JOB_DURATION_MS
+                *reserved_until_ms <= self.now_ms + RESERVATION_LOOKAHEAD_MS
             });
             let Some((reserved_until_ms, mut fit)) = later_fit else { continue };
             let usage = self.quota_needed_on(request, option, &fit.assignments);
@@ -440,7 +441,7 @@ impl Round<'_> {
             // The hold omits the reserved nodes, so it does not promise a start time.
             let promisable_start_ms = None;
             self.try_add_and_count_hold(request, option, NewHold::new(hold, promisable_start_ms));
-            return HoldOutcome::PartlyHeld;
+            return HoldOutcome::NotAllHeld;
         }
         HoldOutcome::NeverFits
     }

@@ -67,7 +67,8 @@ impl Round<'_> {
         request: &PlacementRequest<'_>,
         options: &[PoolOption<'_>],
     ) -> bool {
-        let has_firm_start = self.promises.next_of(job_id).is_some_and(|stored| stored.is_firm);
+        let has_firm_start =
+            self.promises.of_next_task(job_id).is_some_and(|stored| stored.is_firm);
         // Consider every attempt as a victim, however late it reaches its minimum run time.
         let horizon_ms = u64::MAX;
         if has_firm_start
@@ -118,7 +119,7 @@ impl Round<'_> {
             // This job's *family* is the job classes that differ from its own only in duration.
             // None of them fits the guarantee either, so skip them all, from the shortest up.
             let shortest_duration = JobDuration::default();
-            return self.turn_order.skip_classes_from(shortest_duration);
+            return self.turn_order.skip_family_classes_at_least_as_long(shortest_duration);
         }
         if self.try_skip(turn) {
             return;
@@ -138,7 +139,7 @@ impl Round<'_> {
                 | TurnEnd::Waiting(WaitReason::ArrayThrottle | WaitReason::NoFreeResources)
         );
         if is_served && remaining_count > 0 {
-            self.turn_order.repeat_turn(turn);
+            self.turn_order.enqueue_turn(turn);
         } else if is_served || may_serve_next_job {
             self.turn_order.continue_class(turn);
         }

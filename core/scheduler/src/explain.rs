@@ -258,7 +258,7 @@ pub fn explain(
         start_estimate = result.start_estimate.clone().map(|estimate| {
             let estimate =
                 dry_run.estimate_start_by_future_preemption(&estimate).unwrap_or(estimate);
-            dry_run.estimate_start_by_reservation(&estimate).unwrap_or(estimate)
+            dry_run.estimate_start_in_own_reservation(&estimate).unwrap_or(estimate)
         });
         // If the estimate is for another of the job's alternative task shapes (`any_of`), explain
         // the wait for that task shape.

@@ -26,7 +26,7 @@ impl Round<'_> {
     pub(crate) fn is_start_firm(&self, pool: PoolId, hold: &Hold, starts_at_ms: u64) -> bool {
         // Until the held resources are free, only a stored promise keeps other jobs from claiming
         // them. So a hold without one is not firm.
-        let Some(stored) = self.promises.next_of(hold.job) else { return false };
+        let Some(stored) = self.promises.of_next_task(hold.job) else { return false };
         let job = &self.view.jobs[hold.job];
         let may_use_pool = |job_id: JobId| {
             let other = &self.view.jobs[job_id];
@@ -99,14 +99,14 @@ impl Round<'_> {
     ///
     /// Returns `None` if the job has no firm promise, if `best_fit` is as early and as firm, or if
     /// the promised resources will not be free in time after all.
-    pub(crate) fn firm_fit_instead_of<'o, 'r>(
+    pub(crate) fn promised_fit_to_keep<'o, 'r>(
         &self,
         job_id: JobId,
         request: &PlacementRequest<'_>,
         options: &[&'o PoolOption<'r>],
         best_fit: Option<&EarliestFit>,
     ) -> Option<(&'o PoolOption<'r>, EarliestFit)> {
-        let promise = self.promises.next_of(job_id).filter(|promise| promise.is_firm)?;
+        let promise = self.promises.of_next_task(job_id).filter(|promise| promise.is_firm)?;
         let start_moment = Moment::at(promise.starts_at_ms?);
         let is_as_good = |fit: &EarliestFit| {
             let nodes = fit.assignments.iter().map(|assignment| assignment.node);

@@ -141,10 +141,10 @@ impl Family {
     }
 
     /// The family's entry in its lane, given the key of any of its classes; `None` without jobs.
-    fn lane_entry(&self, key: ClassKey) -> Option<(LanePosition, FamilyHead)> {
+    fn lane_entry(&self, key: ClassKey) -> Option<(LanePosition, FamilyEntry)> {
         let (&first_job, &duration) = self.heads.first_key_value()?;
         let class = ClassKey { duration, ..key };
-        let head = FamilyHead { class, has_more_classes: self.heads.len() > 1 };
+        let head = FamilyEntry { class, has_more_classes: self.heads.len() > 1 };
         Some((key.lane_position(first_job), head))
     }
 
@@ -160,7 +160,7 @@ impl Family {
 
 /// The class that contains a family's first job: the family's entry in its lane.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct FamilyHead {
+pub(crate) struct FamilyEntry {
     pub(crate) class: ClassKey,
     /// Whether further classes of the family follow it.
     pub(crate) has_more_classes: bool,
@@ -173,7 +173,7 @@ pub(crate) struct JobClasses {
     families: BTreeMap<ClassKey, Family>,
     /// For each lane, one entry per family: from the position of the family's first job to that
     /// job's class.
-    pub(crate) family_heads_by_lane: BTreeMap<LaneKey, BTreeMap<LanePosition, FamilyHead>>,
+    pub(crate) family_entries_by_lane: BTreeMap<LaneKey, BTreeMap<LanePosition, FamilyEntry>>,
 }
 
 impl JobClasses {
@@ -199,7 +199,7 @@ impl JobClasses {
         let mut classes = JobClasses::default();
         for (family_key, jobs) in jobs_by_family {
             let family = Family::new(jobs);
-            let lane_heads = classes.family_heads_by_lane.entry(family_key.lane).or_default();
+            let lane_heads = classes.family_entries_by_lane.entry(family_key.lane).or_default();
             lane_heads.extend(family.lane_entry(family_key));
             classes.families.insert(family_key, family);
         }
@@ -247,7 +247,7 @@ impl JobClasses {
     fn change_class(&mut self, key: ClassKey, change: impl FnOnce(&mut BTreeSet<QueuePosition>)) {
         let family = self.families.entry(key.family_key()).or_default();
         let Family { classes, heads } = family;
-        let lane_heads = self.family_heads_by_lane.entry(key.lane).or_default();
+        let lane_heads = self.family_entries_by_lane.entry(key.lane).or_default();
         if let Some((first_job, _)) = heads.first_key_value() {
             lane_heads.remove(&key.lane_position(*first_job));
         }
@@ -266,7 +266,7 @@ impl JobClasses {
             self.families.remove(&key.family_key());
         }
         if lane_heads.is_empty() {
-            self.family_heads_by_lane.remove(&key.lane);
+            self.family_entries_by_lane.remove(&key.lane);
         }
     }
 }

@@ -127,7 +127,10 @@ impl<'a> Ledger<'a> {
     }
 
     /// The kind index of a schedulable node, and the key of its currently free resources.
-    pub(crate) fn kind_and_free_key(&self, node_id: NodeId) -> Option<(usize, FreeResourcesKey)> {
+    pub(crate) fn kind_and_free_resources_key(
+        &self,
+        node_id: NodeId,
+    ) -> Option<(usize, FreeResourcesKey)> {
         let indexed = self.cache.node_index.get(node_id)?;
         Some((
             indexed.kind_index,
@@ -198,7 +201,9 @@ impl<'a> Ledger<'a> {
     /// When a node's free resources reach `minimum_free`, ignoring its holds. If they never do,
     /// returns the moment of the node's last release, or [`Moment::NOW`] if it has none.
     pub(crate) fn moment_when_free(&self, node_id: NodeId, minimum_free: MinimumFree) -> Moment {
-        let Some((_, mut free_key)) = self.kind_and_free_key(node_id) else { return Moment::LAST };
+        let Some((_, mut free_key)) = self.kind_and_free_resources_key(node_id) else {
+            return Moment::LAST;
+        };
         let mut running_releases = self.cache.timelines.releases(node_id).iter().peekable();
         let mut placement_releases = self.placement_releases(node_id).iter().peekable();
         let mut moment = Moment::NOW;
@@ -263,7 +268,7 @@ impl<'a> Ledger<'a> {
     /// have exited, as have the allocations that are already stopping and will exit soon. All holds
     /// are subtracted, even distant ones: the task that gets these resources must wait for the
     /// victims to stop, and so also finishes later.
-    pub(crate) fn available_without(
+    pub(crate) fn available_without_victims(
         &self,
         node_id: NodeId,
         is_victim: impl Fn(AllocationId) -> bool,

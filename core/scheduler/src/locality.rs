@@ -94,7 +94,7 @@ impl Round<'_> {
         self.spend_work_budget(examined_count);
         nodes.retain(|node_id| self.fits_any_group(*node_id, request, &options.allowed));
         let ranked_nodes = nodes.into_iter().filter_map(|node_id| {
-            let (_, free_key) = self.ledger.kind_and_free_key(node_id)?;
+            let (_, free_key) = self.ledger.kind_and_free_resources_key(node_id)?;
             Some((Reverse(savings.saved_bytes_on(node_id, locality)), free_key))
         });
         let mut ranked_nodes: Vec<_> = ranked_nodes.collect();
@@ -162,8 +162,10 @@ impl Round<'_> {
         chosen_node_count: usize,
         uses_gpus: bool,
     ) -> bool {
-        let Some(((kind_index, free_key), (best_fit_kind_index, best_fit_key))) =
-            self.ledger.kind_and_free_key(node_id).zip(self.ledger.kind_and_free_key(best_fit))
+        let Some(((kind_index, free_key), (best_fit_kind_index, best_fit_key))) = self
+            .ledger
+            .kind_and_free_resources_key(node_id)
+            .zip(self.ledger.kind_and_free_resources_key(best_fit))
         else {
             return false;
         };

@@ -16,12 +16,13 @@ impl Round<'_> {
     /// precedence.
     pub(crate) fn add_nodes_to_running_attempts(&mut self) {
         let view = self.view;
-        let expansions = view.expandable_allocations.iter().filter_map(|(allocation_id, ())| {
-            let allocation = &view.allocations[*allocation_id];
-            let node_count = self.addable_node_count(allocation) as usize;
-            let precedence = || Precedence::without_policies(view, allocation.job);
-            (node_count > 0).then(|| (precedence(), *allocation_id, node_count))
-        });
+        let expansions =
+            view.spare_or_elastic_allocations.iter().filter_map(|(allocation_id, ())| {
+                let allocation = &view.allocations[*allocation_id];
+                let node_count = self.addable_node_count(allocation) as usize;
+                let precedence = || Precedence::without_policies(view, allocation.job);
+                (node_count > 0).then(|| (precedence(), *allocation_id, node_count))
+            });
         let mut expansions: Vec<_> = expansions.collect();
         expansions.sort_unstable();
         expansions.truncate(PLAN_PLACEMENTS_MAX);
@@ -100,13 +101,13 @@ impl Round<'_> {
             .assignments
             .iter()
             .map(|assignment| (assignment.node, assignment.group_index));
-        let excluded_nodes = current_nodes
+        let nodes_taken_by_group = current_nodes
             .chain(allocation.spares().iter().map(|spare| (spare.node, group_index)))
             .collect();
         let groups_hardest_first = vec![group_index.into()];
         let mut request = PlacementRequest {
             shape: &additional_shape,
-            excluded_nodes,
+            nodes_taken_by_group,
             groups_hardest_first,
             quota_task_count: 0,
             ..base_request

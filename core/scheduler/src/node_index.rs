@@ -59,7 +59,7 @@ pub(crate) struct NodeKind {
     /// The healthy GPUs, without their UUIDs.
     pub(crate) gpus: Vec<GpuDevice>,
     /// `gpus`, run-length encoded: each sequence of equal devices, with its length.
-    pub(crate) gpu_type_counts: Vec<(GpuDevice, usize)>,
+    pub(crate) gpu_runs: Vec<(GpuDevice, usize)>,
     /// The **schedulable** nodes: those that accept tasks now, or are expected to within minutes.
     pub(crate) schedulable_nodes: OrderedMap<NodeId, ()>,
     /// The **open** nodes: those that accept tasks now. Sorted by their free resources; the
@@ -83,13 +83,13 @@ impl NodeKind {
         let is_accepted = |(device, _): &(&GpuDevice, usize)| {
             demand.gpus.accepts(device) && model.is_none_or(|model| model == device.model)
         };
-        self.gpu_types_with_counts().filter(is_accepted).map(|(_, count)| count).sum::<usize>()
+        self.gpu_runs_with_lengths().filter(is_accepted).map(|(_, count)| count).sum::<usize>()
             >= requested_count
     }
 
     /// Each sequence of equal GPUs, with its length.
-    pub(crate) fn gpu_types_with_counts(&self) -> impl Iterator<Item = (&GpuDevice, usize)> {
-        self.gpu_type_counts.iter().map(|(device, count)| (device, *count))
+    pub(crate) fn gpu_runs_with_lengths(&self) -> impl Iterator<Item = (&GpuDevice, usize)> {
+        self.gpu_runs.iter().map(|(device, count)| (device, *count))
     }
 
     /// Whether no drain begins before `ends_at_ms`. `None` stands for an attempt without a time
@@ -195,7 +195,7 @@ impl NodeIndex {
             zone,
             drain_at_ms: node.drain_at_ms(),
             reservation_windows,
-            gpu_type_counts: gpus
+            gpu_runs: gpus
                 .chunk_by(is_same_gpu_type)
                 .map(|equal_gpus| (equal_gpus[0].clone(), equal_gpus.len()))
                 .collect(),

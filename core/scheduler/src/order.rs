@@ -7,7 +7,7 @@
 //! Each placement adds to the fair-share usage of its workspace and user, which can change the
 //! order. So the next turn is chosen only after the previous one has finished.
 
-use crate::job_classes::{ClassKey, FamilyHead, JobClasses, JobDuration, LaneKey, LanePosition};
+use crate::job_classes::{ClassKey, FamilyEntry, JobClasses, JobDuration, LaneKey, LanePosition};
 use crate::precedence::{Precedence, Stage, Standing, Tier, without_reclaim};
 use crate::shares::{ShareId, Shares};
 use std::cmp::Reverse;
@@ -42,13 +42,13 @@ impl Turn {
     }
 
     /// Whether the turn is for a single task, ahead of the job's regular turn.
-    pub(crate) fn is_early(&self) -> bool {
+    pub(crate) fn precedes_regular_turn(&self) -> bool {
         self.is_promised() || matches!(self.tier, Tier::Reclaim | Tier::Promoted)
     }
 
     /// How many of the job's tasks the turn may serve.
     pub(crate) fn tasks_max(&self) -> u32 {
-        if self.is_early() { 1 } else { u32::MAX }
+        if self.precedes_regular_turn() { 1 } else { u32::MAX }
     }
 }
 
@@ -59,29 +59,29 @@ struct Lane<'a> {
     share_id: ShareId,
     queue_priority: i32,
     uses_fair_share: bool,
-    uses_guarantees: bool,
+    counts_toward_guarantees: bool,
     /// Whether these are the early turns of the lane's jobs, in which they reclaim their guarantee.
     is_reclaim: bool,
     /// The first family that has had no turn yet: the position of its first job, and that job's
     /// class.
-    next_family: Option<(&'a LanePosition, &'a FamilyHead)>,
+    next_family: Option<(&'a LanePosition, &'a FamilyEntry)>,
     /// The families after `next_family`.
-    later_families: btree_map::Iter<'a, LanePosition, FamilyHead>,
+    later_families: btree_map::Iter<'a, LanePosition, FamilyEntry>,
     /// Turns that were added during the round: for the next class of a family, for the next job of
     /// a class, or for the same job again.
-    added_turns: BTreeMap<LanePosition, FamilyHead>,
+    added_turns: BTreeMap<LanePosition, FamilyEntry>,
 }
 
 impl Lane<'_> {
     /// The lane's next turn: the earlier of `next_family` and the first added turn.
-    fn peek(&self) -> Option<(&LanePosition, &FamilyHead)> {
+    fn peek(&self) -> Option<(&LanePosition, &FamilyEntry)> {
         self.next_family
             .into_iter()
             .chain(self.added_turns.first_key_value())
             .min_by_key(|(position, _)| **position)
     }
 
-    fn pop(&mut self) -> Option<FamilyHead> {
+    fn pop(&mut self) -> Option<FamilyEntry> {
         let (&position, &family_head) = self.peek()?;
         if self.next_family.is_some_and(|(next_position, _)| *next_position == position) {
             self.next_family = self.later_families.next();
@@ -92,7 +92,8 @@ impl Lane<'_> {
 
     /// Whether any of the guarantee that applies to the lane's jobs is unused.
     fn is_below_guarantee(&self, shares: &Shares) -> bool {
-        self.uses_guarantees && shares.is_below_guarantee(self.share_id, self.key.uses_gpus)
+        self.counts_toward_guarantees
+            && shares.is_below_guarantee(self.share_id, self.key.uses_gpus)
     }
 
     /// The current precedence of the lane's first job; `None` if the lane has no more turns.
@@ -186,7 +187,7 @@ impl<'a> TurnOrder<'a> {
             next_promotion_at_ms: None,
         };
         let explained_job = explained_job.map(|id| (id, ClassKey::for_job(id, &state.jobs[id])));
-        for (key, family_heads) in &classes.family_heads_by_lane {
+        for (key, family_heads) in &classes.family_entries_by_lane {
             let queue = &state.queues[key.queue].settings;
             if !queue.starts_tasks {
                 continue;
@@ -197,7 +198,7 @@ impl<'a> TurnOrder<'a> {
             let explained_in_lane = explained_job.iter().filter(|(_, class)| class.lane == *key);
             let added_turns = explained_in_lane.map(|&(id, class)| {
                 let position = class.lane_position(state.jobs[id].queue_position(id));
-                (position, FamilyHead { class, has_more_classes: false })
+                (position, FamilyEntry { class, has_more_classes: false })
             });
             let mut later_families = family_heads.iter();
             let lane = Lane {
@@ -205,7 +206,7 @@ impl<'a> TurnOrder<'a> {
                 share_id: turn_order.shares.add_lane(state, key, now_ms),
                 queue_priority: queue.priority,
                 uses_fair_share,
-                uses_guarantees: queue.uses_guarantees(),
+                counts_toward_guarantees: queue.counts_toward_guarantees(),
                 is_reclaim: false,
                 next_family: later_families.next(),
                 later_families,
@@ -239,7 +240,7 @@ impl<'a> TurnOrder<'a> {
     fn add_promoted_turns(
         &mut self,
         lane: &LaneKey,
-        family_heads: &BTreeMap<LanePosition, FamilyHead>,
+        family_heads: &BTreeMap<LanePosition, FamilyEntry>,
         now_ms: u64,
     ) {
         let period_ms = self.state.queues[lane.queue].settings.policy().effective_aging_ms();
@@ -258,7 +259,7 @@ impl<'a> TurnOrder<'a> {
             self.record_next_promotion(first_due_at_ms);
             return;
         }
-        for FamilyHead { class, .. } in family_heads.values() {
+        for FamilyEntry { class, .. } in family_heads.values() {
             for (&position, &duration) in
                 classes.family(class).iter().flat_map(|family| &family.heads)
             {
@@ -304,7 +305,7 @@ impl<'a> TurnOrder<'a> {
         let class = ClassKey { duration, ..remainder.previous_class };
         self.lanes[lane_index]
             .added_turns
-            .insert(class.lane_position(position), FamilyHead { class, has_more_classes: true });
+            .insert(class.lane_position(position), FamilyEntry { class, has_more_classes: true });
         Some(())
     }
 
@@ -331,7 +332,7 @@ impl<'a> TurnOrder<'a> {
     }
 
     /// Skips the classes of the last turn's family that have at least this duration.
-    pub(crate) fn skip_classes_from(&mut self, duration: JobDuration) {
+    pub(crate) fn skip_family_classes_at_least_as_long(&mut self, duration: JobDuration) {
         self.family_remainder = self.family_remainder.map(|remainder| FamilyRemainder {
             skipped_from_duration: Some(duration),
             ..remainder
@@ -377,7 +378,7 @@ impl<'a> TurnOrder<'a> {
             self.current_lane = Some(lane_index);
             let lane = &mut self.lanes[lane_index];
             let Precedence { position, tier, .. } = precedence;
-            let FamilyHead { class, has_more_classes } = lane.pop()?;
+            let FamilyEntry { class, has_more_classes } = lane.pop()?;
             self.family_remainder = has_more_classes.then_some(FamilyRemainder {
                 previous_class: class,
                 after_job: position,
@@ -417,17 +418,17 @@ impl<'a> TurnOrder<'a> {
 
     /// Queues a turn for the job of `turn`, in the lane or tier of the last turn. Does nothing
     /// after the turn of a promise or a promotion.
-    pub(crate) fn repeat_turn(&mut self, turn: Turn) {
+    pub(crate) fn enqueue_turn(&mut self, turn: Turn) {
         match self.current_lane {
             Some(lane_index) => {
-                let head = FamilyHead { class: turn.class, has_more_classes: false };
+                let head = FamilyEntry { class: turn.class, has_more_classes: false };
                 self.lanes[lane_index]
                     .added_turns
                     .insert(turn.class.lane_position(turn.position), head);
             }
             // The turn of a promise or a promotion is not repeated, since the job's regular turn is
             // still to come.
-            None if turn.is_early() => {}
+            None if turn.precedes_regular_turn() => {}
             None => self.push_extra_turn(turn.job(), turn.class, turn.tier, None),
         }
     }
@@ -444,7 +445,7 @@ impl<'a> TurnOrder<'a> {
     /// Gives the next job of the last turn's class a turn.
     pub(crate) fn continue_class(&mut self, turn: Turn) {
         if let Some(position) = self.classes.next_job(&turn.class, turn.position) {
-            self.repeat_turn(Turn { position, ..turn });
+            self.enqueue_turn(Turn { position, ..turn });
         }
     }
 

@@ -49,13 +49,13 @@ pub(crate) struct PlacementRequest<'a> {
     /// How long after the attempt's start a node must stay free of other workspaces' reservations;
     /// see [`State::required_free_time_ms`]. This period may end before `release_at_ms`, for
     /// example if the job can be preempted.
-    pub(crate) reservation_clearance_ms: u64,
+    pub(crate) required_unreserved_ms: u64,
     /// How many tasks the request counts as in quotas: 1, or 0 for additional nodes of a running
     /// attempt.
     pub(crate) quota_task_count: u64,
     /// Nodes that a group already runs on or that are set aside for it, each with the index of that
     /// group. The group cannot get such a node a second time.
-    pub(crate) excluded_nodes: BTreeSet<(NodeId, u8)>,
+    pub(crate) nodes_taken_by_group: BTreeSet<(NodeId, u8)>,
     /// The queue, workspace and owner whose quotas apply.
     pub(crate) quota_subjects: QuotaSubjects,
     /// Whether the job restricts its nodes: by labels, names, capabilities, topology or spot
@@ -156,9 +156,9 @@ impl<'a> PlacementRequest<'a> {
             release_at_ms: now_ms
                 .saturating_add(job.compiled.occupancy_ms_max().unwrap_or(u64::MAX).max(1)),
             now_ms,
-            reservation_clearance_ms: view.required_free_time_ms(job),
+            required_unreserved_ms: view.required_free_time_ms(job),
             quota_task_count: 1,
-            excluded_nodes: BTreeSet::new(),
+            nodes_taken_by_group: BTreeSet::new(),
             quota_subjects: State::quota_subjects(job),
             has_node_selector: !(selector.labels.is_empty()
                 && selector.exclude_nodes.is_empty()
@@ -255,14 +255,10 @@ impl<'a> PlacementRequest<'a> {
     }
 
     /// Whether nodes of a kind belong to an option, have no drain before the attempt's time limit,
-    /// and are not reserved for others within `reservation_clearance_ms`.
+    /// and are not reserved for others within `required_unreserved_ms`.
     pub(crate) fn may_use_kind(&self, kind: &NodeKind, option: &PoolOption<'_>) -> bool {
         let excludes_job = |window: &ReservationWindow| {
-            window.excludes(
-                self.quota_subjects.workspace,
-                self.now_ms,
-                self.reservation_clearance_ms,
-            )
+            window.excludes(self.quota_subjects.workspace, self.now_ms, self.required_unreserved_ms)
         };
         option.includes(kind)
             && kind.has_no_drain_before(self.time_limit_at_ms)
@@ -271,7 +267,7 @@ impl<'a> PlacementRequest<'a> {
 
     /// Whether another workspace's reservation of a kind's nodes may begin before `release_at_ms`.
     /// This can be true of a usable kind, because `may_use_kind` may check a shorter period.
-    pub(crate) fn may_meet_reservation(&self, kind: &NodeKind) -> bool {
+    pub(crate) fn may_overlap_foreign_reservation(&self, kind: &NodeKind) -> bool {
         kind.reservation_windows.iter().any(|window| {
             window.workspace != self.quota_subjects.workspace
                 && window.overlaps(self.now_ms, self.release_at_ms)
@@ -286,7 +282,7 @@ impl<'a> PlacementRequest<'a> {
     }
 
     pub(crate) fn is_excluded(&self, node_id: NodeId, group_index: usize) -> bool {
-        self.excluded_nodes.contains(&(node_id, group_index as u8))
+        self.nodes_taken_by_group.contains(&(node_id, group_index as u8))
     }
 
     /// The index of the group that is hardest to place.
@@ -336,7 +332,7 @@ impl<'a> PlacementRequest<'a> {
         }
         let present_kinds = kinds.iter().filter(|kind| !kind.schedulable_nodes.is_empty());
         let present_models = present_kinds
-            .flat_map(|kind| kind.gpu_types_with_counts().map(|(device, _)| device.model.as_str()));
+            .flat_map(|kind| kind.gpu_runs_with_lengths().map(|(device, _)| device.model.as_str()));
         let machine_resources =
             self.view.managed_pools.iter().flat_map(|(_, pool)| pool.known_resources());
         let orderable_models = machine_resources

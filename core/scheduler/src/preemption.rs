@@ -119,7 +119,7 @@ impl Round<'_> {
     /// must be firm too. Returns true if the task has no promised start time, or if that time is
     /// overdue.
     fn is_no_worse_than_promise(&self, job_id: JobId, victim_set: &VictimSet) -> bool {
-        let Some(promise) = self.promises.next_of(job_id) else { return true };
+        let Some(promise) = self.promises.of_next_task(job_id) else { return true };
         let is_known_and_not_overdue = |at_ms: &u64| overdue_at_ms(*at_ms) > Some(self.now_ms);
         let Some(starts_at_ms) = promise.starts_at_ms.filter(is_known_and_not_overdue) else {
             return true;
@@ -153,7 +153,7 @@ impl Round<'_> {
             // A switch to another task shape increments the job's revision before the preemption is
             // stored.
             revision: self.view.jobs[job_id].revision + u32::from(switches_shape),
-            assignments: assignments.iter().map(HeldAssignment::choice).collect(),
+            assignments: assignments.iter().map(HeldAssignment::to_assignment_choice).collect(),
             victims,
             hold_expires_at_ms: None,
             awaited: Some(awaited).filter(|awaited| can_store_awaited && !awaited.is_empty()),
@@ -192,7 +192,8 @@ impl Round<'_> {
         // First try the preemption time that an earlier round has planned. Otherwise each round
         // could choose newer attempts as victims, and so postpone the preemption. If that finds no
         // victims, try `u64::MAX`, by which all attempts have reached their minimum run time.
-        let planned_at_ms = self.promises.next_of(job_id).and_then(|stored| stored.preempts_at_ms);
+        let planned_at_ms =
+            self.promises.of_next_task(job_id).and_then(|stored| stored.preempts_at_ms);
         let mut horizons_ms =
             planned_at_ms.filter(|at_ms| *at_ms > self.now_ms).into_iter().chain([u64::MAX]);
         let found =
@@ -293,7 +294,7 @@ impl Round<'_> {
         };
         // A lane is a set of waiting jobs with the same queue, workspace and owner, which all use
         // GPUs or all use none. Guarantees treat them alike, so one job represents its lane.
-        let lanes = self.cache.job_classes.family_heads_by_lane.values();
+        let lanes = self.cache.job_classes.family_entries_by_lane.values();
         let first_jobs = lanes.filter_map(|lane| lane.values().next());
         let waiting_profiles = first_jobs.map(|first_job| first_job.class.preemption_profile());
         view.is_reclaimable(job)
@@ -383,7 +384,7 @@ impl Round<'_> {
         let usage = quotas.usage(QuotaUsageKey::Workspace(profile.workspace));
         let guarantee = self.view.sharing.guarantee(profile.workspace);
         let gpu_parts_min = u64::from(profile.uses_gpus);
-        self.view.queues[profile.queue].settings.uses_guarantees()
+        self.view.queues[profile.queue].settings.counts_toward_guarantees()
             && guarantee.has_unused(&usage, gpu_parts_min)
     }
 

@@ -88,7 +88,7 @@ impl<'a> RoundPromises<'a> {
     }
 
     /// The stored promise of the job's next task.
-    pub(crate) fn next_of(&self, job_id: JobId) -> Option<&'a Promise> {
+    pub(crate) fn of_next_task(&self, job_id: JobId) -> Option<&'a Promise> {
         self.unhandled.get(&job_id)?.front().copied()
     }
 
@@ -113,7 +113,7 @@ impl<'a> RoundPromises<'a> {
     /// The tier for the hold of the job's next task: that of the current turn or that of the stored
     /// promise, whichever has precedence. Only the current turn can give the tier `Reclaim`.
     pub(crate) fn tier_of(&self, job_id: JobId) -> PromiseTier {
-        let Some(stored) = self.next_of(job_id) else { return self.turn_tier };
+        let Some(stored) = self.of_next_task(job_id) else { return self.turn_tier };
         without_reclaim(stored.tier).min(self.turn_tier)
     }
 
@@ -222,7 +222,7 @@ impl Round<'_> {
             lines_with_later_promise.insert(line);
             let held =
                 candidate.hold.iter().flat_map(|(id, _)| &self.ledger.holds[*id].assignments);
-            let assignments = held.map(HeldAssignment::choice).collect();
+            let assignments = held.map(HeldAssignment::to_assignment_choice).collect();
             promises.push(Promise { assignments, ..candidate.promise.clone() });
         }
         promises.reverse();

@@ -16,7 +16,7 @@ use yard_core::state::{QuotaSubjects, QuotaTable, QuotaUsage, QuotaUsageKey};
 
 /// Whether any of `quotas` applies to a job.
 pub(crate) fn has_quota(quotas: &QuotaTable, subjects: &QuotaSubjects) -> bool {
-    subjects.keys_scopes_and_reasons().iter().any(|(_, scope, _)| quotas.quota(*scope).is_some())
+    subjects.applicable_quotas().iter().any(|(_, scope, _)| quotas.quota(*scope).is_some())
 }
 
 impl Round<'_> {
@@ -27,7 +27,7 @@ impl Round<'_> {
 
     /// Whether any quota that applies to a job is still unclaimed.
     pub(crate) fn has_unclaimed_quota(&self, subjects: &QuotaSubjects) -> bool {
-        subjects.keys_scopes_and_reasons().iter().any(|(key, scope, _)| {
+        subjects.applicable_quotas().iter().any(|(key, scope, _)| {
             self.quota_used.quota(*scope).is_some() && !self.quota_claims.contains_key(key)
         })
     }
@@ -103,7 +103,7 @@ impl Round<'_> {
         min_usage: &QuotaUsage,
     ) {
         self.quota_projected.add(subjects, min_usage);
-        let keys = subjects.keys_scopes_and_reasons().into_iter();
+        let keys = subjects.applicable_quotas().into_iter();
         let keys_with_quota =
             keys.filter(|(_, scope, _)| self.quota_used_or_claimed.quota(*scope).is_some());
         self.claim_quota(job_id, keys_with_quota.map(|(key, ..)| key).collect(), min_usage);
@@ -118,7 +118,7 @@ impl Round<'_> {
         subjects: &QuotaSubjects,
         min_usage: &QuotaUsage,
     ) {
-        for (key, ..) in subjects.keys_scopes_and_reasons() {
+        for (key, ..) in subjects.applicable_quotas() {
             if self.quota_claims.contains_key(&key) {
                 self.quota_used_or_claimed.add_to(key, min_usage);
             }

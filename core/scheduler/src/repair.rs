@@ -427,7 +427,7 @@ impl Round<'_> {
                 let moment =
                     self.first_fitting_moment(request, option, group_index, node_id, Moment::NOW)?;
                 // This node has capacity from `moment` on, but the gang's start is unknown.
-                self.choose_assignment_for_unknown_start(option, group_index, (moment, node_id))
+                self.choose_assignment_for_untimed_hold(option, group_index, (moment, node_id))
             });
             let hold = Hold::new(task.job, HoldKind::Survivors(task.index), assignments.collect());
             self.ledger.add_hold(hold);
@@ -454,7 +454,7 @@ impl Round<'_> {
         let base_request = PlacementRequest::new(view, job, self.now_ms);
         let request = PlacementRequest {
             shape: &shape,
-            excluded_nodes: shortage.held_nodes().collect(),
+            nodes_taken_by_group: shortage.held_nodes().collect(),
             ..base_request.with_required_paths(view, job)
         };
         let options =

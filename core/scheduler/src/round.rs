@@ -55,7 +55,7 @@ pub(crate) struct JobDecisions {
     /// The number of tasks that have a hold.
     pub(crate) held_task_count: u32,
     /// How many more tasks would have fit if the round had not stopped early.
-    pub(crate) free_slots_at_round_end: u32,
+    pub(crate) unplaced_fitting_task_count: u32,
     /// The index of the alternative task shape that the job switches to.
     pub(crate) new_shape_index: Option<u8>,
 }
@@ -181,7 +181,7 @@ impl<'a> Round<'a> {
             {
                 break;
             }
-            if turn.is_early() {
+            if turn.precedes_regular_turn() {
                 self.take_early_turn(turn);
                 if self.explained_job == Some(turn.job()) && self.backlog(turn.job()).is_empty() {
                     break;
@@ -193,7 +193,7 @@ impl<'a> Round<'a> {
             }
             let counts_before = self.decision_counts();
             match self.take_turn(turn) {
-                TurnEnd::Yielded => self.turn_order.repeat_turn(turn),
+                TurnEnd::Yielded => self.turn_order.enqueue_turn(turn),
                 turn_end if self.explained_job == Some(turn.job()) => return turn_end,
                 TurnEnd::Done
                 | TurnEnd::Waiting(WaitReason::ArrayThrottle | WaitReason::NoFreeResources) => {
@@ -264,7 +264,7 @@ impl<'a> Round<'a> {
             // are at least as long. They can be skipped together if no quota remains for them to
             // claim.
             Some(duration) if !self.has_unclaimed_quota(&class.quota_subjects()) => {
-                self.turn_order.skip_classes_from(duration)
+                self.turn_order.skip_family_classes_at_least_as_long(duration)
             }
             Some(_) => {}
             // The job is stuck only because some nodes lack its paths. Other jobs of the class
@@ -351,7 +351,7 @@ impl<'a> Round<'a> {
         demands: &[Demand<'_>],
         gang: &Gang,
     ) {
-        for (key, scope, _) in request.quota_subjects.keys_scopes_and_reasons() {
+        for (key, scope, _) in request.quota_subjects.applicable_quotas() {
             // Skip the totals that the round never reads. Quotas read their own totals, and
             // guarantees read those of workspaces.
             let has_quota = self.quota_used.quota(scope).is_some();

@@ -45,7 +45,7 @@ impl Round<'_> {
                 let slot_count = job
                     .allocation_count
                     .saturating_add(gang_count)
-                    .saturating_add(decisions.free_slots_at_round_end);
+                    .saturating_add(decisions.unplaced_fitting_task_count);
                 chains::chain_len(
                     queued_count,
                     slot_count,
@@ -63,7 +63,9 @@ impl Round<'_> {
     /// failed and not succeeded since, and in a pool with writable volumes, where each task must
     /// save its outputs.
     pub(crate) fn may_chain_on(&self, job: &Job, node_id: NodeId) -> bool {
-        let Some((kind_index, _)) = self.ledger.kind_and_free_key(node_id) else { return false };
+        let Some((kind_index, _)) = self.ledger.kind_and_free_resources_key(node_id) else {
+            return false;
+        };
         let node_kind = &self.ledger.node_kinds[kind_index];
         let mut failures = job.failures_by_node.iter().flat_map(FailuresByNode::records);
         node_kind.drain_at_ms.is_none()

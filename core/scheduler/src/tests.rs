@@ -29,7 +29,7 @@ fn node_kind(
         open_node_map.insert(free_key, ());
     }
     NodeKind {
-        gpu_type_counts: Vec::new(),
+        gpu_runs: Vec::new(),
         pool: PoolId(0),
         zone: None,
         drain_at_ms: None,
@@ -78,7 +78,7 @@ fn node_with_gpus(models: &[&str], used_parts: &[u16]) -> Node {
         is_cordoned: false,
         maintenance_until_ms: 0,
         has_returned_from_maintenance: false,
-        may_skip_reports: false,
+        accepts_report_sequence_gap: false,
         recent_faults: Vec::new(),
         drained_gpus: Vec::new(),
         cordon_details: None,
@@ -89,7 +89,7 @@ fn node_with_gpus(models: &[&str], used_parts: &[u16]) -> Node {
         last_loss_at_ms: None,
         is_unhealthy: false,
         is_setup_incomplete: false,
-        failure_streak_times_ms: None,
+        failure_streak_first_and_last_ms: None,
         loss_times_ms: None,
         previous_boot: None,
         notice: None,

@@ -147,7 +147,7 @@ pub(crate) fn releases_of(state: &State, node_id: NodeId) -> Vec<Release> {
         moment: if leftover.may_still_run {
             Moment::LAST
         } else {
-            leftover.due_at_ms.map_or(Moment::SOON, Moment::at)
+            leftover.reap_expected_at_ms.map_or(Moment::SOON, Moment::at)
         },
         allocation: assignment_id.allocation,
         is_stopping: !leftover.may_still_run,

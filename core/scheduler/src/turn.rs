@@ -113,7 +113,7 @@ impl<'a> Round<'a> {
             startable_count -= 1;
             if startable_count > 0 && self.must_stop() {
                 let free_slot_count = self.count_free_slots(&request, &options, startable_count);
-                self.job_decisions.entry(job_id).or_default().free_slots_at_round_end =
+                self.job_decisions.entry(job_id).or_default().unplaced_fitting_task_count =
                     free_slot_count;
                 return TurnEnd::Yielded;
             }
@@ -205,12 +205,12 @@ impl<'a> Round<'a> {
             | (HoldOutcome::NodesOverQuota(over_quota), _) => {
                 return self.claim_blocking_quota(job_id, request, &over_quota);
             }
-            (HoldOutcome::PartlyHeld | HoldOutcome::NeverFits, None)
+            (HoldOutcome::NotAllHeld | HoldOutcome::NeverFits, None)
                 if !self.might_similar_job_fit(class, request) =>
             {
                 self.mark_stuck(job_id, class)
             }
-            (HoldOutcome::PartlyHeld | HoldOutcome::NeverFits | HoldOutcome::HeldUpToQuota, _) => {}
+            (HoldOutcome::NotAllHeld | HoldOutcome::NeverFits | HoldOutcome::HeldUpToQuota, _) => {}
         }
         if request.failing_node_name.is_some() || !request.nodes_lacking_paths.is_empty() {
             // Other jobs of the class may use the nodes that this job excludes. With this wait

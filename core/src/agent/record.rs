@@ -108,14 +108,14 @@ pub struct AssignmentRecord {
 #[derive(Clone, Copy)]
 struct ExitDetails {
     cause: ExitCause,
-    overridden_status: Option<ExitCause>,
+    actual_status: Option<ExitCause>,
     rank: Option<u32>,
 }
 
 impl ExitDetails {
     /// The exit of a task for which no wait status is known.
     fn without_status(cause: ExitCause) -> ExitDetails {
-        ExitDetails { cause, overridden_status: None, rank: None }
+        ExitDetails { cause, actual_status: None, rank: None }
     }
 }
 
@@ -292,7 +292,7 @@ impl AssignmentRecord {
             };
             ExitDetails {
                 cause: overriding_cause.unwrap_or(exit.cause),
-                overridden_status: overriding_cause.map(|_| exit.cause),
+                actual_status: overriding_cause.map(|_| exit.cause),
                 rank: exit.rank,
             }
         };
@@ -306,11 +306,10 @@ impl AssignmentRecord {
         let tasks = self.assignment.chain.tasks().skip(self.exited_count as usize);
         let mut exits: Vec<Exit> = Vec::new();
         let mut exited_count = self.exited_count;
-        for ((task, attempt), ExitDetails { cause, overridden_status, rank }) in tasks.zip(details)
-        {
+        for ((task, attempt), ExitDetails { cause, actual_status, rank }) in tasks.zip(details) {
             exited_count += 1;
             let link = ChainLink { tasks: TaskRange::one(task), attempt };
-            let exit = Exit { link, cause, overridden_status, rank };
+            let exit = Exit { link, cause, actual_status, rank };
             match exits.last_mut() {
                 Some(previous_exit) if previous_exit.can_merge_with(&exit) => {
                     previous_exit.link.tasks.len += 1
@@ -412,7 +411,7 @@ impl Exit {
     fn can_merge_with(&self, next: &Exit) -> bool {
         self.link.tasks.end() == next.link.tasks.first
             && self.link.attempt == next.link.attempt
-            && (self.cause, self.overridden_status, self.rank)
-                == (next.cause, next.overridden_status, next.rank)
+            && (self.cause, self.actual_status, self.rank)
+                == (next.cause, next.actual_status, next.rank)
     }
 }

@@ -83,7 +83,7 @@ impl Report {
             };
             for exit in exits {
                 downgrade(&mut exit.cause);
-                exit.overridden_status.iter_mut().for_each(downgrade);
+                exit.actual_status.iter_mut().for_each(downgrade);
             }
         }
         self
@@ -94,8 +94,7 @@ impl Report {
     pub fn required_feature_level(&self) -> FeatureLevel {
         match &self.kind {
             ReportKind::Exited(exits) => {
-                let causes =
-                    exits.iter().flat_map(|exit| [Some(exit.cause), exit.overridden_status]);
+                let causes = exits.iter().flat_map(|exit| [Some(exit.cause), exit.actual_status]);
                 causes.flatten().map(feature_level_of_cause).max().unwrap_or(feature::INITIAL)
             }
             ReportKind::Ready
@@ -163,7 +162,7 @@ pub struct Exit {
     /// task's outcome. But if it is a failure, a planned stop of the gang no longer waits for a
     /// checkpoint, because a failed rank cannot save its part.
     #[n(2)]
-    pub overridden_status: Option<ExitCause>,
+    pub actual_status: Option<ExitCause>,
     /// The local rank (the index among this node's ranks) of the first process that failed, if the
     /// failure is attributed to one.
     #[n(3)]
@@ -178,7 +177,7 @@ mod tests {
     #[test]
     fn causes_are_downgraded_for_older_feature_levels() {
         let link = ChainLink { tasks: TaskRange::one(0), attempt: AttemptNumber(1) };
-        let exit = |cause, overridden_status| Exit { link, cause, overridden_status, rank: None };
+        let exit = |cause, actual_status| Exit { link, cause, actual_status, rank: None };
         let report = |exit| Report {
             sequence: Sequence(1),
             assignment: AssignmentId { allocation: AllocationId(1), group_index: 0 },

@@ -502,7 +502,7 @@ impl State {
                 limits::CONFIG_ENTRIES_MAX,
             )?;
             if key.workspace != SecretName::CLUSTER_WORKSPACE {
-                self.workspaces[key.workspace].object_count += 1;
+                self.workspaces[key.workspace].non_job_object_count += 1;
             }
         }
         let secret =
@@ -526,7 +526,7 @@ impl State {
             return Err(Rejection::InUse(object, detail::secret_used_by_pool(pool_name)));
         }
         self.secrets.remove(key).ok_or(Rejection::NotFound(object))?;
-        self.workspaces[key.workspace].object_count -= 1;
+        self.workspaces[key.workspace].non_job_object_count -= 1;
         context.emit_changed(Object::ConfigEntry);
         Ok(Reply::Done)
     }

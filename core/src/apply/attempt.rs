@@ -220,7 +220,7 @@ impl State {
         // job moves to the back of its queue. Such a job gets no repair, because a repair would
         // schedule it ahead of all queues.
         let has_lost_queue_position =
-            is_retried && self.count_retried_attempt(job_id, cause, runtime_ms);
+            is_retried && self.end_turn_if_time_limit_is_used_up(job_id, cause, runtime_ms);
         if !has_lost_queue_position {
             self.begin_repair(context.now_ms, allocation_id, tasks.first, cause);
         }
@@ -378,8 +378,9 @@ impl State {
         if let Some(wait) = allocation.checkpoint_wait() {
             self.timers.cancel(wait.expires_at_ms, Timer::Checkpoint(id));
         }
-        if let Some(current_task_since_ms) = allocation.current_task_since_ms {
-            self.timers.cancel(current_task_since_ms + CHAIN_DURATION_MS, Timer::SlowChainTask(id));
+        if let Some(at_chain_front_since_ms) = allocation.at_chain_front_since_ms {
+            self.timers
+                .cancel(at_chain_front_since_ms + CHAIN_DURATION_MS, Timer::SlowChainTask(id));
         }
         for assignment in &allocation.assignments {
             self.release_assignment(context, id, &allocation, assignment);
@@ -430,10 +431,16 @@ impl State {
             let chain = allocation.chain.clone();
             let saving_ms = self.jobs.get(job).map_or(0, |job| job.compiled.saving_duration_ms());
             // When the node is expected to report the assignment as reaped.
-            let due_at_ms =
+            let reap_expected_at_ms =
                 (self.feature_level >= feature::GUARANTEES).then(|| context.now_plus_ms(saving_ms));
-            let leftover =
-                Leftover { amounts, gpus, may_still_run: is_in_doubt, job, chain, due_at_ms };
+            let leftover = Leftover {
+                amounts,
+                gpus,
+                may_still_run: is_in_doubt,
+                job,
+                chain,
+                reap_expected_at_ms,
+            };
             node.leftover_assignments.insert(assignment_id, leftover);
         }
         context.bump_generation(assignment.node, node);

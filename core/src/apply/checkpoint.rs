@@ -8,7 +8,7 @@ use super::Context;
 use crate::agent::{AssignmentId, CheckpointReport};
 use crate::event::Event;
 use crate::feature;
-use crate::limits::{CHECKPOINT_URI_BYTES_MAX, FINISHED_TASK_CHECKPOINTS_MAX};
+use crate::limits::{CHECKPOINT_URI_BYTES_MAX, JOB_CHECKPOINT_RECORDS_SOFT_MAX};
 use crate::mutant;
 use crate::state::{Checkpoint, State};
 use yard_common::id::{AllocationId, AttemptNumber, JobId, NodeId, TaskIndex, TaskRange};
@@ -136,12 +136,12 @@ impl State {
     }
 
     /// Drops checkpoints of these finished tasks, until the job has at most
-    /// `FINISHED_TASK_CHECKPOINTS_MAX` checkpoints. A finished task never resumes, and a large
+    /// `JOB_CHECKPOINT_RECORDS_SOFT_MAX` checkpoints. A finished task never resumes, and a large
     /// array must not keep one checkpoint per task.
     pub(super) fn prune_checkpoints(&mut self, job: JobId, tasks: TaskRange) {
         let Some(checkpoints) = &mut self.jobs[job].checkpoints else { return };
         let finished_tasks = checkpoints.range(tasks.first..tasks.end()).map(|(task, _)| *task);
-        let excess_count = checkpoints.len().saturating_sub(FINISHED_TASK_CHECKPOINTS_MAX);
+        let excess_count = checkpoints.len().saturating_sub(JOB_CHECKPOINT_RECORDS_SOFT_MAX);
         let tasks_to_prune: Vec<_> = finished_tasks.take(excess_count).collect();
         for task in tasks_to_prune {
             checkpoints.remove(&task);

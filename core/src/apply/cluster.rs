@@ -155,7 +155,7 @@ impl State {
             node.lease = LeaseId(first_id.max(node.lease.0 + 1));
             // The node has already discarded reports that the backup lacks. Accept a gap in the
             // sequence numbers before its next report.
-            node.may_skip_reports = true;
+            node.accepts_report_sequence_gap = true;
             self.bump_generation(context, id);
         }
         if self.feature_level >= feature::RESTORE_AND_ACCESS {
@@ -241,7 +241,7 @@ impl State {
             self.begin_metering(context);
         }
         if old_level < feature::GUARANTEES && feature::GUARANTEES <= *level {
-            self.begin_wait_clocks();
+            self.pause_waiting_time_of_blocked_jobs();
         }
         let pool_ids: Vec<PoolId> = self.pools.iter().map(|(id, _)| id).collect();
         for pool in pool_ids {

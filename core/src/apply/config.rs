@@ -76,7 +76,7 @@ impl State {
             self.workspaces.len(),
             POOLS_QUEUES_WORKSPACES_MAX,
         )?;
-        let workspace = Workspace { name: name.into(), job_count: 0, object_count: 0 };
+        let workspace = Workspace { name: name.into(), job_count: 0, non_job_object_count: 0 };
         Ok(emit_created(context, Object::Workspace(self.workspaces.push(name, workspace))))
     }
 
@@ -87,10 +87,10 @@ impl State {
     ) -> Result<Reply, Rejection> {
         let object = Object::Workspace(id);
         let workspace = self.workspaces.get(id).ok_or(Rejection::NotFound(object))?;
-        let Workspace { name, job_count, object_count } = workspace.clone();
+        let Workspace { name, job_count, non_job_object_count } = workspace.clone();
         check_not_default(object, &name)?;
-        if job_count + object_count > 0 {
-            let problem = detail::workspace_not_empty(job_count, object_count);
+        if job_count + non_job_object_count > 0 {
+            let problem = detail::workspace_not_empty(job_count, non_job_object_count);
             return Err(Rejection::InUse(object, problem));
         }
         self.check_no_reservations(object)?;
@@ -530,8 +530,8 @@ impl State {
         let volume = VolumeRecord { workspace, name: name.into(), definition: definition.into() };
         let id = self.volumes.push(volume);
         self.volume_names.insert(key, id);
-        self.workspaces[workspace].object_count += 1;
-        self.require_volume_capabilities(context, id);
+        self.workspaces[workspace].non_job_object_count += 1;
+        self.add_volume_requirements_to_jobs(context, id);
         Ok(emit_created(context, Object::Volume(id)))
     }
 
@@ -552,7 +552,7 @@ impl State {
         }
         self.volumes[id].definition = definition.into();
         context.emit_changed(Object::Volume(id));
-        self.require_volume_capabilities(context, id);
+        self.add_volume_requirements_to_jobs(context, id);
         for pool in pools {
             self.update_pool_requirements(context, pool);
         }
@@ -568,7 +568,7 @@ impl State {
         }
         let volume = self.volumes.remove(id).ok_or(Rejection::NotFound(object))?;
         self.volume_names.remove(&(volume.workspace, volume.name));
-        self.workspaces[volume.workspace].object_count -= 1;
+        self.workspaces[volume.workspace].non_job_object_count -= 1;
         context.emit_changed(Object::Volume(id));
         Ok(Reply::Done)
     }

@@ -46,7 +46,7 @@ impl State {
             JobCommand::Resume(job) => self.resume_job(context, *job),
             JobCommand::Interact { job, task, .. } => self.check_interaction(*job, *task),
             JobCommand::AdvanceSearch { job, revision, trial_parameters } => {
-                self.advance_search(context, *job, *revision, trial_parameters)
+                self.assign_trial_parameters(context, *job, *revision, trial_parameters)
             }
             JobCommand::Remove(job) => self.remove_job(context, *job),
             JobCommand::Kill { job, tasks } => self.kill_attempts_of_tasks(context, *job, *tasks),
@@ -97,7 +97,7 @@ impl State {
     /// their own jobs.
     fn end_turn_if_actor_is_owner(&mut self, context: &Context, id: JobId) {
         if context.actor == Actor::User(self.jobs[id].owner) {
-            self.end_turn_in_queue(id);
+            self.move_to_back_if_all_tasks_ran(id);
         }
     }
 

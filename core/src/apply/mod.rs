@@ -166,7 +166,7 @@ impl State {
                 RequestOutcome::Job(job) => (Reply::Job(*job), Object::Job(*job)),
                 // The request created no job. `AlreadyExists` still needs an `Object`, and requests
                 // have no variant of their own, so `ConfigEntry` serves as a placeholder.
-                RequestOutcome::NoJob(_, reply) => (reply.clone(), Object::ConfigEntry),
+                RequestOutcome::NoNewJob(_, reply) => (reply.clone(), Object::ConfigEntry),
             };
             return if request_record.command_hash == command_hash {
                 Ok(first_reply)
@@ -177,11 +177,11 @@ impl State {
         let reply = self.run_command(context, command)?;
         let outcome = match &reply {
             // Only the request that created a job is recorded as `Job`. Requests that change a job
-            // get the same reply, but are recorded as `NoJob`.
+            // get the same reply, but are recorded as `NoNewJob`.
             Reply::Job(job) if self.jobs[*job].request_id == request_id => {
                 RequestOutcome::Job(*job)
             }
-            other_reply => RequestOutcome::NoJob(context.now_ms, other_reply.clone()),
+            other_reply => RequestOutcome::NoNewJob(context.now_ms, other_reply.clone()),
         };
         if !mutant!("duplicate_request_applied") {
             self.dedup.insert(context.actor, request_id, RequestRecord { command_hash, outcome });

@@ -165,7 +165,7 @@ impl State {
             is_cordoned: false,
             maintenance_until_ms: 0,
             has_returned_from_maintenance: false,
-            may_skip_reports: false,
+            accepts_report_sequence_gap: false,
             recent_faults: Vec::new(),
             drained_gpus: Vec::new(),
             cordon_details: None,
@@ -176,7 +176,7 @@ impl State {
             last_loss_at_ms: None,
             is_unhealthy,
             is_setup_incomplete,
-            failure_streak_times_ms: None,
+            failure_streak_first_and_last_ms: None,
             loss_times_ms: None,
             previous_boot: None,
             notice: None,
@@ -348,7 +348,7 @@ impl State {
             |state: &State, allocation: &Allocation| !is_tolerant(state, allocation.job);
         self.record_node_loss(context, id, is_abandoned);
         self.abandon_assignments(context, id, is_abandoned);
-        self.free_resources_if_reclaimed(context, id);
+        self.free_resources_if_taken_by_cloud(context, id);
         self.require_burn_in_after_loss(context, id);
         // The remaining allocations are those of `tolerant` jobs.
         if !self.nodes[id].allocations.is_empty() {
@@ -443,7 +443,7 @@ impl State {
         // The maintenance window must end by the time the cloud reclaims the machine, so that
         // missed heartbeats then mark the node `Lost` as usual.
         let reclaim_delay_ms =
-            self.node(id)?.reclaim_at_ms().map(|at_ms| at_ms.saturating_sub(context.now_ms));
+            self.node(id)?.cloud_reclaim_at_ms().map(|at_ms| at_ms.saturating_sub(context.now_ms));
         let maintenance_ms = reclaim_delay_ms
             .map_or(shutdown_window_ms, |delay_ms| delay_ms.clamp(1, shutdown_window_ms));
         self.set_maintenance(context, id, maintenance_ms)?;

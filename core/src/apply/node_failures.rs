@@ -9,7 +9,7 @@ use crate::detail::cordon;
 use crate::feature;
 use crate::incidents::IncidentKind;
 use crate::limits::{
-    NODE_FAILED_JOBS_MAX, NODE_FAILURE_WINDOW_MS, NODE_LOSSES_MAX, WIDESPREAD_PROBLEM_ONE_IN,
+    FAILED_JOBS_TO_CORDON, NODE_FAILURE_WINDOW_MS, NODE_LOSSES_MAX, WIDESPREAD_PROBLEM_ONE_IN,
 };
 use crate::mutant;
 use crate::state::{Allocation, Cordon, FailureOnNode, Node, State};
@@ -36,14 +36,14 @@ impl State {
     ) {
         if self.feature_level >= feature::NODE_FAULTS {
             if cause.is_success() {
-                self.nodes[node].failure_streak_times_ms = None;
+                self.nodes[node].failure_streak_first_and_last_ms = None;
                 self.record_job_success(context, node, job, link);
             } else if is_local_failure(cause) {
-                let failure_streak = self.nodes[node].failure_streak_times_ms;
+                let failure_streak = self.nodes[node].failure_streak_first_and_last_ms;
                 let first_failure_at_ms =
                     failure_streak.map_or(context.now_ms, |(first_at_ms, _)| first_at_ms);
                 let last_failure_at_ms = context.now_ms;
-                self.nodes[node].failure_streak_times_ms =
+                self.nodes[node].failure_streak_first_and_last_ms =
                     Some((first_failure_at_ms, last_failure_at_ms));
                 self.record_job_failure(context.now_ms, node, job, link, cause);
             }
@@ -119,7 +119,7 @@ impl State {
     fn count_against_node(&mut self, context: &mut Context, job: JobId, failure: &FailureOnNode) {
         let Some(node) = self.nodes.get(failure.node) else { return };
         let is_still_failing = node
-            .failure_streak_times_ms
+            .failure_streak_first_and_last_ms
             .is_some_and(|(since_ms, _)| since_ms <= failure.failed_at_ms);
         // A missing path does not count against the node: only the jobs that need that path avoid
         // it.
@@ -141,13 +141,13 @@ impl State {
             !is_same_job_or_owner(*other_job) && is_recent(*at_ms, context.now_ms)
         });
         recent_faults.push((job, context.now_ms));
-        let has_enough_failures = recent_faults.len() >= NODE_FAILED_JOBS_MAX;
+        let has_enough_failures = recent_faults.len() >= FAILED_JOBS_TO_CORDON;
         let jobs: Vec<JobId> = recent_faults.iter().map(|(job, _)| *job).collect();
         self.nodes[failure.node].recent_faults = recent_faults;
         let has_failed_recently =
             |(_, last_failure_at_ms)| is_recent(last_failure_at_ms, context.now_ms);
         let is_failing =
-            |node: &Node| node.failure_streak_times_ms.is_some_and(has_failed_recently);
+            |node: &Node| node.failure_streak_first_and_last_ms.is_some_and(has_failed_recently);
         if has_enough_failures && !self.is_widespread(failure.node, is_failing) {
             let reason_key = cordon::jobs_failed_only_here_key(&jobs, failure.cause);
             self.cordon_node(context, failure.node, reason_key);
@@ -170,7 +170,7 @@ impl State {
         for allocation_id in self.allocations_on(id) {
             let allocation = &self.allocations[allocation_id];
             let is_ended_by_loss =
-                allocation.stop_cause.is_none() || self.may_be_caused_by_node(allocation, id);
+                allocation.stop_cause.is_none() || self.stop_may_be_caused_by_node(allocation, id);
             if is_ended_by_loss && is_affected(self, allocation) {
                 // Only the current task has failed, not those that wait behind it in the chain.
                 let to_first_task = |link: &ChainLink| ChainLink {
@@ -291,7 +291,7 @@ impl State {
         node.recent_faults
             .retain(|(other_job, at_ms)| *other_job != job && is_recent(*at_ms, now_ms));
         node.recent_faults.push((job, now_ms));
-        if node.recent_faults.len() < NODE_FAILED_JOBS_MAX {
+        if node.recent_faults.len() < FAILED_JOBS_TO_CORDON {
             return;
         }
         let jobs: Vec<JobId> = node.recent_faults.iter().map(|(job, _)| *job).collect();
@@ -330,7 +330,7 @@ impl Node {
         let is_disk_pressure =
             |condition: &Condition| condition.kind == ConditionKind::DiskPressure;
         let failing_since_ms = self
-            .failure_streak_times_ms
+            .failure_streak_first_and_last_ms
             .map_or(now_ms, |(first_failure_at_ms, _)| first_failure_at_ms);
         self.inventory.conditions.iter().any(is_disk_pressure)
             || now_ms < failing_since_ms + DISK_REPORT_TIMEOUT_MS

@@ -119,14 +119,14 @@ impl State {
                 }
             }
         }
-        self.free_resources_if_reclaimed(context, id);
+        self.free_resources_if_taken_by_cloud(context, id);
     }
 
     /// Frees the resources of a `Lost` node whose announced reclaim time has passed: the node is
     /// dead.
-    pub(super) fn free_resources_if_reclaimed(&mut self, context: &mut Context, id: NodeId) {
+    pub(super) fn free_resources_if_taken_by_cloud(&mut self, context: &mut Context, id: NodeId) {
         let node = &self.nodes[id];
-        if node.state == NodeState::Lost && node.is_reclaimed(context.now_ms) {
+        if node.state == NodeState::Lost && node.is_reclaimed_by_cloud(context.now_ms) {
             self.end_work_of_dead_node(context, id);
         }
     }

@@ -171,7 +171,7 @@ impl State {
             first_rank_decides_outcome: first_rank_decides,
             ends_when_reaped,
             stall_stop_at_ms: None,
-            current_task_since_ms: None,
+            at_chain_front_since_ms: None,
             task_started_at_ms: None,
             saves_results: saves_results_override,
             stop_times: None,

@@ -66,7 +66,7 @@ impl Job {
     /// Updates the trials and the work queue after tasks have moved to `state`. Does nothing while
     /// the tasks hold resources.
     pub(super) fn update_trials_and_workers(&mut self, tasks: TaskRange, state: TaskState) {
-        if !self.compiled.reports_progress() || state.is_active() {
+        if !self.compiled.is_search_or_batch() || state.is_active() {
             return;
         }
         for task in tasks.indices() {

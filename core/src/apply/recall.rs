@@ -120,7 +120,7 @@ impl State {
     /// Recalls the unstarted tasks that would exceed a changed quota. Running tasks continue, and
     /// allocations that were granted earlier take precedence.
     pub(super) fn recall_tasks_over_quota(&mut self, context: &mut Context, scope: QuotaScope) {
-        let Some(mut usage_table) = self.quota_table.only_quotas_of(scope) else { return };
+        let Some(mut usage_table) = self.quota_table.empty_table_for(scope) else { return };
         // Quotas count unstarted tasks only from the feature level `REQUIRED_PATHS` on.
         if self.feature_level < feature::REQUIRED_PATHS || mutant!("lowered_quota_ignored") {
             return;
@@ -133,10 +133,7 @@ impl State {
             (id, quota_subjects, quota_usage, has_started)
         });
         let allocations = allocations.filter(|(_, quota_subjects, ..)| {
-            quota_subjects
-                .keys_scopes_and_reasons()
-                .iter()
-                .any(|(_, key_scope, _)| *key_scope == scope)
+            quota_subjects.applicable_quotas().iter().any(|(_, key_scope, _)| *key_scope == scope)
         });
         let (started_allocations, unstarted_allocations): (Vec<_>, Vec<_>) =
             allocations.partition(|(.., has_started)| *has_started);
@@ -223,7 +220,7 @@ impl State {
             return;
         }
         let has_tasks_behind = allocation.has_waiting_tasks();
-        let previous_since_ms = self.allocations[id].current_task_since_ms.replace(now_ms);
+        let previous_since_ms = self.allocations[id].at_chain_front_since_ms.replace(now_ms);
         if let Some(previous_since_ms) = previous_since_ms {
             self.timers.cancel(previous_since_ms + CHAIN_DURATION_MS, Timer::SlowChainTask(id));
         }
@@ -242,7 +239,7 @@ impl State {
     ) {
         let allocation = &self.allocations[id];
         let Some(since_ms) =
-            allocation.current_task_since_ms.filter(|_| allocation.stop_cause.is_none())
+            allocation.at_chain_front_since_ms.filter(|_| allocation.stop_cause.is_none())
         else {
             return;
         };
@@ -256,7 +253,8 @@ impl State {
     /// can start elsewhere.
     pub(super) fn on_chain_task_timer(&mut self, context: &mut Context, id: AllocationId) {
         let Some(allocation) = self.allocations.get(id) else { return };
-        let since_ms = allocation.current_task_since_ms.filter(|_| allocation.has_waiting_tasks());
+        let since_ms =
+            allocation.at_chain_front_since_ms.filter(|_| allocation.has_waiting_tasks());
         if since_ms.is_some_and(|since_ms| since_ms + CHAIN_DURATION_MS <= context.now_ms) {
             // If the task is running, its time so far counts toward the job's average task
             // duration.

@@ -15,7 +15,7 @@ use yard_common::id::{AllocationId, JobId, NodeId, TaskId, TaskIndex, TaskRange}
 impl State {
     /// Whether the loss of `node` may explain why an attempt is stopping. Ranks that lose a peer
     /// fail or hang seconds before the peer's node can be marked `Lost`.
-    pub(super) fn may_be_caused_by_node(&self, allocation: &Allocation, node: NodeId) -> bool {
+    pub(super) fn stop_may_be_caused_by_node(&self, allocation: &Allocation, node: NodeId) -> bool {
         let is_active_on_node =
             |assignment: &Assignment| assignment.node == node && !assignment.is_over();
         self.feature_level >= feature::RECOVERY
@@ -42,7 +42,7 @@ impl State {
         {
             return was_running;
         }
-        let explains_stop = self.may_be_caused_by_node(allocation, node);
+        let explains_stop = self.stop_may_be_caused_by_node(allocation, node);
         let ends_attempt = was_running || explains_stop;
         // A node is recorded as lost only if its failure ends the attempt, or if it is unreachable.
         // Otherwise the node was already instructed to stop, and may merely be reporting the cause
@@ -76,8 +76,8 @@ impl State {
             if let Some(node) = self.nodes.get_mut(failure.node) {
                 // If the node's failure streak began with this failure or later, the streak is
                 // discarded too.
-                node.failure_streak_times_ms = node
-                    .failure_streak_times_ms
+                node.failure_streak_first_and_last_ms = node
+                    .failure_streak_first_and_last_ms
                     .filter(|(first_failure_at_ms, _)| *first_failure_at_ms < failure.failed_at_ms);
             }
         }
@@ -95,7 +95,7 @@ impl State {
     ) {
         let is_planned =
             matches!(cause, ExitCause::Drained | ExitCause::PlannedEvent | ExitCause::Resized);
-        let has_node_failed = cause == ExitCause::NodeLost || is_node_failure(cause);
+        let has_node_failed = cause == ExitCause::NodeLost || is_failure_of_reporting_node(cause);
         // A repair lasts until the next attempt has started, so it begins again if that attempt
         // fails to prepare.
         let has_prepare_failed = matches!(cause, ExitCause::PrepareFailed(_));
@@ -269,7 +269,7 @@ impl Repair {
 /// Whether an exit cause means that the reporting node itself failed. That includes an unknown exit
 /// status (`ExitCause::Lost`). It excludes `ExitCause::NodeLost`: a node that reports this cause
 /// only repeats why it was instructed to stop.
-pub(super) fn is_node_failure(cause: ExitCause) -> bool {
+pub(super) fn is_failure_of_reporting_node(cause: ExitCause) -> bool {
     matches!(cause, ExitCause::GpuFault(_) | ExitCause::NodeOutOfMemory | ExitCause::Lost(_))
 }
 

@@ -9,7 +9,7 @@
 //! then lowers `unrecalled_chain_len`.
 
 use super::Context;
-use super::repair::is_node_failure;
+use super::repair::is_failure_of_reporting_node;
 use crate::agent::{Chain, Exit, Report, ReportKind};
 use crate::command::{NodeReportBatch, Object, Rejection, Reply};
 use crate::detail;
@@ -46,10 +46,10 @@ impl State {
             // no gap, because it resends the reports that were refused in the meantime.
             let is_next = report.sequence.0 == node.last_report_sequence.0.saturating_add(1);
             let is_gap_after_restore =
-                node.may_skip_reports && report.sequence > node.last_report_sequence;
+                node.accepts_report_sequence_gap && report.sequence > node.last_report_sequence;
             if is_next || is_gap_after_restore {
                 node.last_report_sequence = report.sequence;
-                node.may_skip_reports = false;
+                node.accepts_report_sequence_gap = false;
                 self.apply_report(context, batch.node, report);
             }
         }
@@ -252,7 +252,7 @@ impl State {
         }
         let old_stalled_since_ms = self.allocations[id].stalled_since_ms();
         // Whether this exit ends the attempt, rather than following a stop that had another cause.
-        let is_first_cause_of_end = if is_node_failure(exit.cause) {
+        let is_first_cause_of_end = if is_failure_of_reporting_node(exit.cause) {
             let node = self.allocations[id].assignments[assignment_index].node;
             self.blame_node(context, id, node, exit.cause)
         } else {
@@ -275,7 +275,7 @@ impl State {
             self.begin_stop(context, id, exit.cause);
         }
         // During a stop, `exit.cause` is the stop's cause instead of the ranks' exit status.
-        let actual_status = exit.overridden_status.unwrap_or(exit.cause);
+        let actual_status = exit.actual_status.unwrap_or(exit.cause);
         // A planned stop may be waiting for a checkpoint. None can follow once a rank has failed,
         // or the rank that decides the outcome has exited. After any other successful exit, keep
         // waiting: the exited ranks may have saved their part of the checkpoint.
@@ -303,7 +303,7 @@ impl State {
         self.clear_stall(id);
         self.record_chain_task_durations(context.now_ms, id, exit.link.tasks.len);
         let node = self.allocations[id].assignments[0].node;
-        if is_node_failure(exit.cause) {
+        if is_failure_of_reporting_node(exit.cause) {
             self.blame_node(context, id, node, exit.cause);
         }
         let allocation = &mut self.allocations[id];

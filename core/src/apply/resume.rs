@@ -9,7 +9,7 @@ use super::Context;
 use crate::command::Object;
 use crate::feature;
 use crate::limits::{
-    DIAGNOSIS_TIMEOUT_MS, FINISHED_RESUME_RECORDS_MAX, PROGRESS_RUNTIME_MS_MIN, RESUME_RECORDS_MAX,
+    DIAGNOSIS_TIMEOUT_MS, PROGRESS_RUNTIME_MS_MIN, RESUME_RECORDS_MAX, RESUME_RECORDS_SOFT_MAX,
 };
 use crate::resume::{ResumeDecision, ResumeRecord, UndiagnosedAttempt, needs_diagnosis};
 use crate::retry::{self, RetryCounts, RetryVerdict};
@@ -152,7 +152,7 @@ impl State {
 
     /// Moves blocked tasks that still wait for a diagnosis into backoff, so that they do not start
     /// without one. Returns the number of tasks moved.
-    pub(super) fn unblock_undiagnosed_tasks(
+    pub(super) fn move_undiagnosed_tasks_to_backoff(
         &mut self,
         context: &mut Context,
         job: JobId,
@@ -216,8 +216,13 @@ impl State {
 
     /// Updates the records of tasks that have entered `state`. A task stops waiting for a diagnosis
     /// unless it is blocked or in backoff. The record of a finished task is dropped if the job has
-    /// more than `FINISHED_RESUME_RECORDS_MAX` records.
-    pub(super) fn prune_resume_records(&mut self, job: JobId, tasks: TaskRange, state: TaskState) {
+    /// more than `RESUME_RECORDS_SOFT_MAX` records.
+    pub(super) fn update_resume_records_for_state(
+        &mut self,
+        job: JobId,
+        tasks: TaskRange,
+        state: TaskState,
+    ) {
         let Some(records) = &mut self.jobs[job].resumes else { return };
         let may_await_diagnosis = state == TaskState::Backoff
             || state == TaskState::Blocked && self.feature_level >= feature::HELD_DIAGNOSES;
@@ -227,7 +232,7 @@ impl State {
         let affected_tasks: Vec<TaskIndex> =
             records.range(tasks.first..tasks.end()).map(|(index, _)| *index).collect();
         for index in affected_tasks {
-            let is_excess = state.is_terminal() && records.len() > FINISHED_RESUME_RECORDS_MAX;
+            let is_excess = state.is_terminal() && records.len() > RESUME_RECORDS_SOFT_MAX;
             if let Some(record) = records.remove(&index).filter(|_| !is_excess) {
                 records.insert(index, ResumeRecord { undiagnosed: None, ..record });
             }

@@ -63,7 +63,7 @@ impl State {
 
     /// Gives trials the parameters that the leader has sampled, and queues them. Trials that no
     /// longer need parameters are skipped.
-    pub(super) fn advance_search(
+    pub(super) fn assign_trial_parameters(
         &mut self,
         context: &mut Context,
         id: JobId,
@@ -143,7 +143,7 @@ impl State {
 
     /// Promotes paused trials in place of trials that have been disqualified, for example by a
     /// failure. Cancels the remaining trials if the search is aborted or exhausted.
-    pub(super) fn update_search(&mut self, context: &mut Context, id: JobId) {
+    pub(super) fn promote_or_cancel_trials(&mut self, context: &mut Context, id: JobId) {
         let Job { compiled, search, .. } = &mut self.jobs[id];
         let (Some(policy), Some(search)) = (&compiled.search, search) else { return };
         let promoted_trials = search.fill_freed_slots(&policy.objective);

@@ -48,7 +48,7 @@ pub(super) fn split_off_spares(
 
 impl State {
     /// If the job of a new allocation has spares or an elastic size, adds the allocation to
-    /// `expandable_allocations`, and allocates the spares that were placed with it.
+    /// `spare_or_elastic_allocations`, and allocates the spares that were placed with it.
     pub(super) fn init_spares(
         &mut self,
         context: &mut Context,
@@ -56,7 +56,7 @@ impl State {
         spares: &[Assignment],
     ) {
         let Some(sizing) = self.jobs[self.allocations[id].job].compiled.sizing else { return };
-        self.expandable_allocations.insert(id, ());
+        self.spare_or_elastic_allocations.insert(id, ());
         if !spares.is_empty() {
             self.allocate_spares(context, id, spares);
             let nodes = spares.iter().map(|spare| spare.node).collect();
@@ -79,7 +79,7 @@ impl State {
         let id = addition.allocation;
         let proposed_assignments = &addition.assignments;
         let allocation =
-            self.allocations.get(id).filter(|_| self.expandable_allocations.contains(&id));
+            self.allocations.get(id).filter(|_| self.spare_or_elastic_allocations.contains(&id));
         let allocation = allocation.ok_or(Rejection::NotFound(Object::Allocation(id)))?;
         let job = &self.jobs[allocation.job];
         let sizing = job.compiled.sizing();
@@ -175,9 +175,9 @@ impl State {
     }
 
     /// Releases the spares of an allocation that is about to end, and removes the allocation from
-    /// `expandable_allocations`.
+    /// `spare_or_elastic_allocations`.
     pub(super) fn release_all_spares(&mut self, context: &mut Context, id: AllocationId) {
-        if self.expandable_allocations.remove(&id).is_some() {
+        if self.spare_or_elastic_allocations.remove(&id).is_some() {
             for spare in self.allocations[id].spares().to_vec() {
                 self.release_spare(context, id, spare);
             }
@@ -195,7 +195,7 @@ impl State {
     /// Releases the spares that have become unusable on the nodes that this command changed. The
     /// scheduler finds replacements.
     pub(super) fn release_unusable_spares(&mut self, context: &mut Context) {
-        if self.expandable_allocations.is_empty() {
+        if self.spare_or_elastic_allocations.is_empty() {
             return;
         }
         let changed_nodes = context.events.iter().filter_map(|event| match event {

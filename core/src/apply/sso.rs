@@ -13,7 +13,7 @@ use super::Context;
 use super::validation::check_range;
 use crate::command::{Object, Rejection, Reply, Role, RoleGrant, TokenScope};
 use crate::limits::SUBJECT_BYTES_MAX;
-use crate::portal::{RoleSource, SignIn, SsoIdentity, split_subject};
+use crate::portal::{RoleSource, SignIn, SsoIdentity, split_and_normalize_subject};
 use crate::state::{Principal, State};
 use crate::{detail, feature};
 use yard_common::id::{FeatureLevel, PrincipalId};
@@ -34,7 +34,7 @@ impl State {
     #[must_use]
     pub fn has_other_issuer(&self, user: &Principal) -> bool {
         let Some(subject) = user.sso_subject() else { return false };
-        let (user_issuer, _) = split_subject(subject);
+        let (user_issuer, _) = split_and_normalize_subject(subject);
         self.sso_issuer().is_some_and(|portal_issuer| user_issuer != portal_issuer)
     }
 
@@ -47,9 +47,10 @@ impl State {
         let exact_match = linked_users().find(|(_, linked_subject)| *linked_subject == subject);
         let best_match = exact_match.or_else(|| {
             let ignores_trailing_slash = self.feature_level >= LINKS_BY_SUBJECT_LEVEL;
-            let normalized_subject = split_subject(subject);
+            let normalized_subject = split_and_normalize_subject(subject);
             linked_users().find(|(_, linked_subject)| {
-                ignores_trailing_slash && split_subject(linked_subject) == normalized_subject
+                ignores_trailing_slash
+                    && split_and_normalize_subject(linked_subject) == normalized_subject
             })
         });
         best_match.map(|(id, _)| id)

@@ -295,7 +295,7 @@ impl State {
         let (workspace, name) = key.clone();
         let id = self.experiments.push(Experiment { workspace, name, job_count: 1 });
         self.experiment_names.insert(key, id);
-        self.workspaces[workspace].object_count += 1;
+        self.workspaces[workspace].non_job_object_count += 1;
         context.emit_changed(Object::Experiment(id));
         Ok(Some(id))
     }
@@ -310,7 +310,7 @@ impl State {
             let name = experiment.name.clone();
             self.experiments.remove(id);
             self.experiment_names.remove(&(workspace, name));
-            self.workspaces[workspace].object_count -= 1;
+            self.workspaces[workspace].non_job_object_count -= 1;
             context.emit_changed(Object::Experiment(id));
         }
     }

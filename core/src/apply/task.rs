@@ -45,7 +45,7 @@ impl State {
         if !matches!(new_state, TaskState::Queued | TaskState::Backoff) {
             self.end_repairs(id, tasks);
         }
-        self.prune_resume_records(id, tasks, new_state);
+        self.update_resume_records_for_state(id, tasks, new_state);
         if new_state.is_terminal() {
             context.finished_tasks.push((id, tasks));
             self.drop_holds(id, tasks);
@@ -133,7 +133,7 @@ impl State {
         id: JobId,
         range: TaskRange,
     ) -> u32 {
-        let undiagnosed_count = self.unblock_undiagnosed_tasks(context, id, range);
+        let undiagnosed_count = self.move_undiagnosed_tasks_to_backoff(context, id, range);
         let is_blocked = |phase| phase == TaskPhase::Blocked;
         undiagnosed_count + self.move_tasks(context, id, range, is_blocked, TaskPhase::Queued, None)
     }
@@ -203,8 +203,8 @@ impl State {
 
     /// Derives a job's state from its tasks. Lists the job as pending while it has a queued task.
     fn update_job_from_tasks(&mut self, context: &mut Context, id: JobId) {
-        if self.jobs.get(id).is_some_and(|job| job.compiled.reports_progress()) {
-            self.update_search(context, id);
+        if self.jobs.get(id).is_some_and(|job| job.compiled.is_search_or_batch()) {
+            self.promote_or_cancel_trials(context, id);
             self.update_batch_scoring(context, id);
         }
         if !self.jobs.contains(id) {

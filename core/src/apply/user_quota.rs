@@ -89,7 +89,7 @@ impl State {
             return excess.map_or(Ok(()), reject);
         }
         let replaced_job_quotas =
-            replaced_job.map(|job| State::quota_subjects(job).keys_scopes_and_reasons());
+            replaced_job.map(|job| State::quota_subjects(job).applicable_quotas());
         // A job that was submitted below `USER_QUOTAS` has no recorded size, but still uses memory.
         let replaced_bytes =
             replaced_job.map_or(0, |job| job.quota_bytes.unwrap_or_else(|| job.memory_bytes()));
@@ -98,7 +98,7 @@ impl State {
         let usage_to_add = |is_already_charged: bool| {
             if is_already_charged { &usage_increase } else { requested_usage }
         };
-        let mut applicable_quotas = quota_subjects.keys_scopes_and_reasons().into_iter();
+        let mut applicable_quotas = quota_subjects.applicable_quotas().into_iter();
         let excess = applicable_quotas.find_map(|quota| {
             let is_already_charged = replaced_job_quotas
                 .as_ref()

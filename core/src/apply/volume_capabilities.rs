@@ -16,7 +16,7 @@ use yard_common::id::{AllocationId, JobId, VolumeId};
 impl State {
     /// Makes the unfinished jobs that mount a volume require the capabilities for its current
     /// definition. No requirement is removed, since a job may need it for another volume.
-    pub(super) fn require_volume_capabilities(
+    pub(super) fn add_volume_requirements_to_jobs(
         &mut self,
         context: &mut Context,
         volume_id: VolumeId,

@@ -41,7 +41,7 @@ impl TaskCheckpoints {
             is_capture_due: false,
             exited_positions: BTreeSet::new(),
             has_new_files: false,
-            announced_status: SaveStatus::Running,
+            announced_status: SaveStatus::RanksRunning,
             source_number: None,
         });
     }

@@ -75,7 +75,7 @@ mod tests {
         let archive = duty.map(|duty| ArchiveWork {
             location,
             duty,
-            blocks_deletion: false,
+            blocks_vm_deletion: false,
             has_failed_upload: false,
         });
         let work = NodeWork { archives: Vec::from_iter(archive), ..NodeWork::default() };

@@ -76,7 +76,7 @@ pub struct ArchiveWork {
     pub duty: ArchiveDuty,
     /// Whether the node's VM must not be deleted, because the part has no durable copy yet.
     #[n(2)]
-    pub blocks_deletion: bool,
+    pub blocks_vm_deletion: bool,
     /// Whether the checkpoint's last upload, of this part or of another one, failed.
     #[n(3)]
     pub has_failed_upload: bool,
@@ -152,7 +152,7 @@ pub struct Holder {
 pub enum SaveStatus {
     /// Some ranks of the attempt still run, and may report a checkpoint.
     #[n(0)]
-    Running,
+    RanksRunning,
     /// The last checkpoint is being copied.
     #[n(1)]
     Copying,
@@ -173,7 +173,7 @@ pub struct ResumePlan {
     /// Whether the chosen checkpoint has become unreadable since the attempt was placed. The
     /// attempt then fails, because other nodes may have restored it already.
     #[n(2)]
-    pub is_unavailable: bool,
+    pub is_chosen_unavailable: bool,
     /// The task that `checkpoint.from` names, such as `job 5[3]`, if the attempt has no checkpoint
     /// of its own.
     #[n(3)]
@@ -220,7 +220,7 @@ impl State {
                 ArchiveWork {
                     location,
                     duty: ArchiveDuty::Prefetch,
-                    blocks_deletion: false,
+                    blocks_vm_deletion: false,
                     has_failed_upload: false,
                 }
             }));
@@ -239,7 +239,7 @@ impl State {
         Some(ResumePlan {
             checkpoint: available.and_then(|checkpoint| self.resume_point(task, checkpoint)),
             unavailable_step: attempt.unavailable_step,
-            is_unavailable: attempt.resume_number.is_some() && available.is_none(),
+            is_chosen_unavailable: attempt.resume_number.is_some() && available.is_none(),
             ..ResumePlan::default()
         })
     }
@@ -294,7 +294,7 @@ impl State {
                 report: report.cloned(),
                 is_reporter: is_only_assignment_on_node
                     && report.is_some_and(|report| report.reporter == node),
-                have_ranks_exited: save_status != SaveStatus::Running,
+                have_ranks_exited: save_status != SaveStatus::RanksRunning,
                 has_succeeded: checkpoint.is_after_exit
                     && allocation.final_cause(self.feature_level).is_success(),
             });
@@ -327,11 +327,12 @@ impl State {
         };
         // While uploads fail, only the uploader's machine is kept from deletion, instead of the
         // machines of all holders.
-        let blocks_deletion = lacks_durable_copy && (is_uploader || !checkpoint.has_failed_upload);
+        let blocks_vm_deletion =
+            lacks_durable_copy && (is_uploader || !checkpoint.has_failed_upload);
         Some(ArchiveWork {
             location: self.part_location(id, part)?,
             duty,
-            blocks_deletion,
+            blocks_vm_deletion,
             has_failed_upload: checkpoint.has_failed_upload,
         })
     }
@@ -393,7 +394,7 @@ impl TaskCheckpoints {
         let must_wait_for_copy =
             newest_of_attempt.is_some_and(|newest| !is_cancelled || !newest.is_complete);
         Some(if !attempt.have_ranks_exited(allocation) {
-            SaveStatus::Running
+            SaveStatus::RanksRunning
         } else if attempt.is_capture_due || must_wait_for_copy && self.is_copy_in_progress(state) {
             SaveStatus::Copying
         } else {

@@ -514,7 +514,7 @@ fn required_level_of_job(compiled: &CompiledJob) -> FeatureLevel {
         return feature::PORTAL;
     }
     let spot_level = compiled.shape.selector.spot.map(|_| feature::PROVISIONING);
-    let search_level = compiled.reports_progress().then_some(feature::SEARCH);
+    let search_level = compiled.is_search_or_batch().then_some(feature::SEARCH);
     if let Some(level) = capability_level.max(spot_level).max(search_level) {
         return level;
     }

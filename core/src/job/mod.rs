@@ -248,7 +248,7 @@ impl CompiledJob {
 
     /// Whether the job's tasks report progress to the leader: they are trials or batch workers.
     #[must_use]
-    pub fn reports_progress(&self) -> bool {
+    pub fn is_search_or_batch(&self) -> bool {
         self.search.is_some() || self.batch_size.is_some()
     }
 
@@ -304,7 +304,7 @@ impl CompiledJob {
             && !self.saves_results()
             && self.checkpoint.is_none()
             && !self.has_image()
-            && !self.reports_progress()
+            && !self.is_search_or_batch()
             && !self.has_steps()
             && !has_metric_sources
     }

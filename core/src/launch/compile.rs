@@ -96,7 +96,7 @@ pub fn compile(
             uses_indices: gpu_settings.ids == GpuIds::Index,
         },
         rendezvous_port: has_rendezvous_port.then_some(RendezvousPort { fixed_port }),
-        expected_exits: expected_exits(spec),
+        exits_with_retry_rule: exits_with_retry_rule(spec),
         stall_threshold_ms: stall_threshold.map(|threshold| threshold.ms()),
         exec_shell: exec_shell(spec).into(),
         has_preflight_check: spec.preflight || gang.forces_preflight,
@@ -160,7 +160,7 @@ fn compile_stop_settings(stop: &policy::Stop) -> StopSettings {
 /// The failures that the job expects, in that it has retry rules for them: exit codes, signals and
 /// failures to start the process. The other causes in those rules are omitted: agents do not need
 /// them, and an older agent might not be able to decode a newer cause.
-fn expected_exits(spec: &JobSpec) -> Vec<CausePattern> {
+fn exits_with_retry_rule(spec: &JobSpec) -> Vec<CausePattern> {
     let causes = spec.retry.on.rules().iter().map(|rule| CausePattern::from(rule.cause));
     let is_process_exit = |cause: &CausePattern| {
         let (CausePattern::Exactly(cause) | CausePattern::Kind(cause)) = cause;
@@ -213,7 +213,7 @@ fn compile_checkpoint_settings(checkpoint: &policy::Checkpoint) -> CheckpointSet
         reporting_node: None,
         has_task_directories: false,
         should_check_dir_is_shared: false,
-        is_after_restore: false,
+        is_after_cluster_restore: false,
     }
 }
 
@@ -228,7 +228,7 @@ fn compile_log_settings(spec: &JobSpec) -> LogSettings {
         rank_bytes_max: logs.max_per_rank.0,
         retention_ms: logs.keep.ms(),
         export_dir: logs.dir.as_ref().map(|dir| dir.as_str().into()),
-        has_export_dir_per_task: spec.is_array(),
+        is_array: spec.is_array(),
     }
 }
 
@@ -285,7 +285,7 @@ mod tests {
     #[test]
     fn expected_exits_include_only_process_exits() {
         let yaml = "command: a\nretry: {on: {exited: {75: 5}, node_lost: 1, signaled: 2}}";
-        let compiled_patterns = compile_yaml(yaml, 0).unwrap().expected_exits;
+        let compiled_patterns = compile_yaml(yaml, 0).unwrap().exits_with_retry_rule;
         let expected_patterns = [
             CausePattern::Exactly(ExitCause::Exited(75)),
             CausePattern::Kind(ExitCause::Signaled(1)),

@@ -60,7 +60,7 @@ pub struct LaunchSpec {
     pub rendezvous_port: Option<RendezvousPort>,
     /// The process exits that count as expected, because the job has a retry rule for them.
     #[n(13)]
-    pub expected_exits: Vec<CausePattern>,
+    pub exits_with_retry_rule: Vec<CausePattern>,
     /// How long the ranks may be inactive before a stall is reported; `None` if stalls are not
     /// reported.
     #[n(14)]
@@ -460,7 +460,7 @@ pub struct CheckpointSettings {
     /// since. `dir` may then hold a newer checkpoint than `last_checkpoint`.
     #[n(13)]
     #[cbor(default)]
-    pub is_after_restore: bool,
+    pub is_after_cluster_restore: bool,
     /// Present if the cluster manages the checkpoints. `dir` is then only the path at which the
     /// job sees a directory on its node's own disk.
     #[n(14)]
@@ -487,9 +487,9 @@ pub struct LogSettings {
     /// The user's directory for the log export.
     #[n(2)]
     pub export_dir: Option<Box<str>>,
-    /// Whether the export has a directory per task, because the job is an array.
+    /// Whether the job is an array. The export then has a directory per task.
     #[n(3)]
-    pub has_export_dir_per_task: bool,
+    pub is_array: bool,
 }
 
 /// How ranks see their GPUs.

@@ -157,7 +157,7 @@ impl State {
     pub fn is_expected_to_disconnect(&self, node: &Node) -> bool {
         self.is_out_of_service(node)
             || self.machine_of(node).is_some_and(|machine| {
-                machine.phase >= MachinePhase::Deleting || node.is_reclaimed(self.now_ms())
+                machine.phase >= MachinePhase::Deleting || node.is_reclaimed_by_cloud(self.now_ms())
             })
     }
 }

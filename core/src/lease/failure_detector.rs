@@ -94,7 +94,7 @@ pub struct DetectorVerdict {
     pub nodes_awaiting_arbiters: Vec<NodeId>,
     /// For each arbiter, the leases that it must promise not to vouch for. This replaces earlier
     /// requests.
-    pub arbiter_requests: BTreeMap<NodeId, Vec<NodeLease>>,
+    pub requests_to_arbiters: BTreeMap<NodeId, Vec<NodeLease>>,
     /// The command that starts the next arbiter set, which must be proposed too.
     pub next_arbiter_set_command: Option<ClusterCommand>,
     /// Whether a node with jobs is about to be lost. The caller should then evaluate again soon,
@@ -282,11 +282,11 @@ impl FailureDetector {
         let newly_expired =
             ExpiredLease { detected_at_ms: now_ms, arbiters_unreachable_at_ms: None };
         let expired_lease = self.expired_leases.entry((id, lease)).or_insert(newly_expired);
-        if node.is_reclaimed(state.now_ms()) {
+        if node.is_reclaimed_by_cloud(state.now_ms()) {
             // The cloud announced this shutdown, so the network is not the cause: neither the
             // arbiters nor the eviction limit apply.
             let have_job_leases_expired = now_ms.saturating_sub(expired_lease.detected_at_ms)
-                >= state.job_lease_excess_ms(node);
+                >= state.extra_wait_for_job_leases_ms(node);
             if have_job_leases_expired {
                 verdict.commands.push(NodeCommand::MarkLost(mark_lost));
             }
@@ -308,8 +308,8 @@ impl FailureDetector {
         let is_in_reconnect_grace = expired_lease
             .arbiters_unreachable_at_ms
             .is_some_and(|at_ms| now_ms < at_ms + RECONNECT_GRACE_MS);
-        let may_job_lease_be_valid =
-            now_ms.saturating_sub(expired_lease.detected_at_ms) < state.job_lease_excess_ms(node);
+        let may_job_lease_be_valid = now_ms.saturating_sub(expired_lease.detected_at_ms)
+            < state.extra_wait_for_job_leases_ms(node);
         if is_in_reconnect_grace && !mutant!("no_grace_after_partition")
             || may_job_lease_be_valid && !mutant!("job_lease_ignored")
         {
@@ -318,7 +318,11 @@ impl FailureDetector {
         let fence_time_started_at_ms =
             expired_lease.arbiters_unreachable_at_ms.unwrap_or(expired_lease.detected_at_ms);
         if needs_arbiters {
-            ArbiterTracker::add_promise_requests(state, (id, lease), &mut verdict.arbiter_requests);
+            ArbiterTracker::add_promise_requests(
+                state,
+                (id, lease),
+                &mut verdict.requests_to_arbiters,
+            );
             // Wait until enough arbiters have actually promised.
             if !self.arbiter_tracker.is_outvoted(state, (id, lease)) {
                 return;

@@ -105,7 +105,7 @@ impl State {
     /// lease may have been different when the jobs started. The result includes slack for a fast
     /// clock on the leader and a slow one on the node.
     #[must_use]
-    pub fn job_lease_excess_ms(&self, node: &Node) -> u64 {
+    pub fn extra_wait_for_job_leases_ms(&self, node: &Node) -> u64 {
         let excesses_ms =
             self.isolations_on(node).map(|isolation| isolation.lease_excess_ms(LEASE_MS_MIN));
         let excess_ms = excesses_ms.max().unwrap_or(0);

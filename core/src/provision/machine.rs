@@ -76,7 +76,7 @@ pub struct Machine {
     /// Since when its node has been unusable after it was first ready: unreachable, cordoned,
     /// unhealthy, or lacking its setup or a GPU.
     #[n(20)]
-    pub unhealthy_since_ms: Option<u64>,
+    pub unusable_since_ms: Option<u64>,
     /// The number of reboots that were requested.
     #[n(21)]
     pub reboots_requested: u32,
@@ -109,7 +109,7 @@ pub struct Machine {
     /// Tasks that were not charged a retry when they lost this spot machine, on the assumption that
     /// the cloud reclaimed it. They are charged if the loss turns out to have another cause.
     #[n(30)]
-    pub tasks_with_free_retry: Vec<(JobId, TaskRange)>,
+    pub provisionally_free_retries: Vec<(JobId, TaskRange)>,
     /// Its cost so far, and the workspaces that pay; `None` below the feature level `BUDGETS`.
     #[n(31)]
     pub meter: Option<Meter>,

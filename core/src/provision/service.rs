@@ -26,7 +26,7 @@ pub struct Service {
     pub active_instance: Option<ServiceInstance>,
     /// When `active_instance` last changed, in milliseconds since 1970. For display.
     #[n(2)]
-    pub changed_wall_ms: u64,
+    pub active_instance_changed_wall_ms: u64,
     /// The [`ServiceInstance::account_or_url`] of the last active instance. While a provider has
     /// machines, an instance with another account is refused: it would not find their VMs, and
     /// would create them again.
@@ -37,7 +37,7 @@ pub struct Service {
     pub unknown_vms: Vec<Box<str>>,
     /// When `active_instance` last changed, in cluster time.
     #[n(5)]
-    pub changed_at_ms: u64,
+    pub active_instance_changed_at_ms: u64,
     /// The unknown VMs whose deletion an operator has requested, sorted; `None` instead of an empty
     /// list.
     #[n(6)]

@@ -86,7 +86,7 @@ pub struct GangFailures {
     pub reason: RebootOrRemovalReason,
     /// The number of the gang's VMs that were created, but failed before it started.
     #[n(2)]
-    pub failed_machines: u32,
+    pub failed_machine_count: u32,
     /// How many times the gang's healthy machines were released, that is, no longer kept for it,
     /// because the others did not become ready.
     #[n(3)]

@@ -41,7 +41,7 @@ impl Trial {
     fn is_disqualified(&self) -> bool {
         match self.status {
             TrialStatus::Failed | TrialStatus::Cancelled => true,
-            TrialStatus::Completed => !self.has_result(),
+            TrialStatus::Completed => !self.is_completed_with_score(),
             TrialStatus::Stopped => self.rung_scores.last().is_some_and(|score| !score.is_finite()),
             TrialStatus::Active | TrialStatus::Paused => false,
         }

@@ -193,7 +193,7 @@ impl Trial {
 
     /// Whether the trial has completed with a finite score.
     #[must_use]
-    pub fn has_result(&self) -> bool {
+    pub fn is_completed_with_score(&self) -> bool {
         self.status == TrialStatus::Completed
             && self.result().is_some_and(|observation| observation.score.is_finite())
     }
@@ -206,7 +206,8 @@ impl Trial {
             observation.score.is_finite() && self.status != TrialStatus::Failed
         };
         let result = self.result().filter(is_usable);
-        let rungs_reached = if self.has_result() { usize::MAX } else { self.rung_scores.len() };
+        let rungs_reached =
+            if self.is_completed_with_score() { usize::MAX } else { self.rung_scores.len() };
         Reverse(
             result
                 .map(|observation| (rungs_reached, Reverse(objective.sort_key(observation.score)))),
@@ -230,7 +231,8 @@ impl Search {
     pub fn add_trial(&mut self, task: TaskIndex, trial: Trial, retried_task: Option<TaskIndex>) {
         let is_replaceable = |retried_task: &TaskIndex| {
             self.trials.get(retried_task).is_some_and(|retried_trial| {
-                !retried_trial.has_result() && retried_trial.status != TrialStatus::Stopped
+                !retried_trial.is_completed_with_score()
+                    && retried_trial.status != TrialStatus::Stopped
             })
         };
         if let Some(replaced_task) = retried_task.filter(is_replaceable) {
@@ -270,7 +272,11 @@ impl Job {
     #[must_use]
     pub fn best_trial(&self) -> Option<(TaskIndex, &Trial)> {
         let (policy, search) = self.as_search()?;
-        search.ranking(&policy.objective).into_iter().next().filter(|(_, trial)| trial.has_result())
+        search
+            .ranking(&policy.objective)
+            .into_iter()
+            .next()
+            .filter(|(_, trial)| trial.is_completed_with_score())
     }
 
     /// Whether the search blocks a task, because its trial has no parameters yet or awaits a

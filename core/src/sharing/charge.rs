@@ -205,7 +205,7 @@ impl State {
         }
         Charge {
             gpu_model: gpu_model.and_then(|model| self.sharing.gpu_model_slot(model)),
-            is_outside_guarantee: !queue.uses_guarantees(),
+            is_outside_guarantee: !queue.counts_toward_guarantees(),
             extra,
         }
     }

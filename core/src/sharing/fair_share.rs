@@ -35,8 +35,8 @@ pub fn fair_share_cost(usage: &QuotaUsage) -> u64 {
 pub struct UsageAccount {
     /// The fair-share cost of the account's running attempts.
     #[n(0)]
-    pub running_cost: u64,
-    /// The moving average of `running_cost` at `updated_at_ms`, in fixed point.
+    pub cost_rate: u64,
+    /// The moving average of `cost_rate` at `updated_at_ms`, in fixed point.
     #[n(1)]
     average_fixed_point: u64,
     #[n(2)]
@@ -58,7 +58,7 @@ impl UsageAccount {
     pub(crate) fn advanced_to(&self, now_ms: u64, half_life_ms: u64) -> UsageAccount {
         let decay_factor = decay(now_ms.saturating_sub(self.updated_at_ms), half_life_ms);
         let running_fixed_point =
-            u128::from(self.running_cost.saturating_mul(1 << AVERAGE_FRACTION_BITS));
+            u128::from(self.cost_rate.saturating_mul(1 << AVERAGE_FRACTION_BITS));
         let weighted_sum = u128::from(self.average_fixed_point) * decay_factor
             + running_fixed_point * ((1 << FACTOR_FRACTION_BITS) - decay_factor);
         let rounded_average =
@@ -105,14 +105,12 @@ impl Sharing {
     #[must_use]
     pub fn usage_score(&self, key: AccountKey, now_ms: u64) -> u64 {
         let account = self.account(key);
-        account
-            .average_cost(now_ms, self.settings.half_life_ms)
-            .saturating_add(account.running_cost)
+        account.average_cost(now_ms, self.settings.half_life_ms).saturating_add(account.cost_rate)
     }
 
     /// Updates the running cost of a job's two accounts: that of its workspace and that of its
     /// owner.
-    pub(crate) fn update_running_cost(
+    pub(crate) fn update_cost_rate(
         &mut self,
         subjects: &QuotaSubjects,
         now_ms: u64,
@@ -120,10 +118,8 @@ impl Sharing {
     ) {
         for key in [(subjects.workspace, None), (subjects.workspace, Some(subjects.owner))] {
             let account = self.account(key).advanced_to(now_ms, self.settings.half_life_ms);
-            self.accounts.insert(
-                key,
-                UsageAccount { running_cost: update(account.running_cost), ..account },
-            );
+            self.accounts
+                .insert(key, UsageAccount { cost_rate: update(account.cost_rate), ..account });
         }
     }
 }
@@ -151,18 +147,18 @@ mod tests {
 
     #[test]
     fn usage_approaches_the_running_cost_and_then_halves() {
-        let busy_account = UsageAccount { running_cost: 1_000_000, ..UsageAccount::default() };
+        let busy_account = UsageAccount { cost_rate: 1_000_000, ..UsageAccount::default() };
         assert_eq!(busy_account.average_cost(WEEK_MS / 2, WEEK_MS), 292_893);
         assert_eq!(busy_account.average_cost(u64::MAX, WEEK_MS), 1_000_000);
         let idle_account =
-            UsageAccount { running_cost: 0, ..busy_account.advanced_to(WEEK_MS, WEEK_MS) };
+            UsageAccount { cost_rate: 0, ..busy_account.advanced_to(WEEK_MS, WEEK_MS) };
         assert_eq!(idle_account.average_cost(3 * WEEK_MS, WEEK_MS), 125_000);
     }
 
     #[test]
     fn frequent_updates_accumulate_no_rounding_error() {
         let busy_account =
-            UsageAccount { running_cost: 8 * FAIR_SHARE_COST_PER_GPU, ..UsageAccount::default() };
+            UsageAccount { cost_rate: 8 * FAIR_SHARE_COST_PER_GPU, ..UsageAccount::default() };
         let updated_account =
             (0..100_000).fold(busy_account, |account, now_ms| account.advanced_to(now_ms, WEEK_MS));
         assert_eq!(

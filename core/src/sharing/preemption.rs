@@ -169,7 +169,7 @@ impl State {
         resource_kind: ResourceKind,
         total_usage: &QuotaUsage,
     ) -> bool {
-        self.queues[job.queue].settings.uses_guarantees()
+        self.queues[job.queue].settings.counts_toward_guarantees()
             && self.sharing.guarantee(job.workspace).covers(total_usage, resource_kind)
     }
 
@@ -192,7 +192,7 @@ impl State {
             && (precedence(job) > precedence(victim.job) || mutant!("preempts_any_priority"));
         let is_entitled_to_resources = if job.workspace == victim.job.workspace {
             let victim_queue_ignores_guarantees =
-                !self.queues[victim.job.queue].settings.uses_guarantees();
+                !self.queues[victim.job.queue].settings.counts_toward_guarantees();
             outranks_victim || is_within_guarantee && victim_queue_ignores_guarantees
         } else {
             let is_victim_protected =

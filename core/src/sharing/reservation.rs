@@ -1,6 +1,6 @@
 //! Reservations: nodes on which only the jobs of one workspace run for a period.
 
-use crate::limits::{ASSUMED_JOB_DURATION_MS, RESERVATION_STOP_MARGIN_MS};
+use crate::limits::{RESERVATION_LOOKAHEAD_MS, RESERVATION_STOP_MARGIN_MS};
 use crate::state::{Job, State};
 use crate::{feature, mutant};
 use minicbor::{Decode, Encode};
@@ -104,7 +104,7 @@ impl ReservationWindow {
 impl State {
     /// How long a node must stay free of other workspaces' reservations for the job to start on it.
     /// This is the job's longest possible duration, or less if it can be preempted and stop sooner.
-    /// Without a time limit, the duration is taken to be `ASSUMED_JOB_DURATION_MS`.
+    /// Without a time limit, the duration is taken to be `RESERVATION_LOOKAHEAD_MS`.
     #[must_use]
     pub fn required_free_time_ms(&self, job: &Job) -> u64 {
         let compiled = &job.compiled;
@@ -116,7 +116,7 @@ impl State {
                 compiled.stop_duration_ms() + RESERVATION_STOP_MARGIN_MS + 1;
             compiled.occupancy_ms_max()
         };
-        let duration_ms_max = duration_ms_max.unwrap_or(ASSUMED_JOB_DURATION_MS);
+        let duration_ms_max = duration_ms_max.unwrap_or(RESERVATION_LOOKAHEAD_MS);
         if self.is_preemptible(job) {
             duration_ms_max.min(duration_if_preempted_ms)
         } else {

@@ -122,7 +122,7 @@ impl QueueConfig {
 
     /// Whether the queue's jobs count toward their workspace's guarantee.
     #[must_use]
-    pub fn uses_guarantees(&self) -> bool {
+    pub fn counts_toward_guarantees(&self) -> bool {
         self.rules().forced_preemption != ForcedPreemption::Always
     }
 

@@ -79,7 +79,7 @@ pub struct Allocation {
     /// When the first unfinished task reached the front of the chain, in cluster time. Only for
     /// arrays.
     #[n(17)]
-    pub current_task_since_ms: Option<u64>,
+    pub at_chain_front_since_ms: Option<u64>,
     /// When the current task started, in cluster time. Its time limit counts from this time.
     #[n(18)]
     pub task_started_at_ms: Option<u64>,

@@ -20,7 +20,7 @@ pub struct Workspace {
     pub job_count: u64,
     /// The number of experiments, volumes and secrets in the workspace.
     #[n(2)]
-    pub object_count: u64,
+    pub non_job_object_count: u64,
 }
 
 /// A named group of jobs.

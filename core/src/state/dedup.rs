@@ -52,7 +52,7 @@ pub enum RequestOutcome {
     /// The request created no job. The fields are the cluster time at which it was applied, and its
     /// reply.
     #[n(1)]
-    NoJob(#[n(0)] u64, #[n(1)] Reply),
+    NoNewJob(#[n(0)] u64, #[n(1)] Reply),
 }
 
 impl DedupTable {
@@ -100,7 +100,7 @@ impl DedupTable {
 
     /// Stores the record of a request.
     pub(crate) fn insert(&mut self, actor: Actor, request: RequestId, record: RequestRecord) {
-        if let RequestOutcome::NoJob(at_ms, _) = record.outcome {
+        if let RequestOutcome::NoNewJob(at_ms, _) = record.outcome {
             self.by_age.insert((at_ms, actor, request), ());
             if let Some(by_actor) = &mut self.by_actor {
                 by_actor.insert(actor, at_ms, request, REQUEST_WEIGHT);
@@ -158,7 +158,7 @@ mod tests {
                 dedup.enable_actor_index();
             }
             let mut record_request = |actor, request_number: usize| {
-                let outcome = RequestOutcome::NoJob(request_number as u64, Reply::Done);
+                let outcome = RequestOutcome::NoNewJob(request_number as u64, Reply::Done);
                 let request = RequestId::from_u128(request_number as u128);
                 dedup.insert(actor, request, RequestRecord { command_hash: 0, outcome });
                 dedup.evict_due(request_number as u64);

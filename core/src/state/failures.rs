@@ -2,13 +2,13 @@
 //!
 //! The scheduler uses these records in two ways. It prefers nodes without a recorded failure, as
 //! long as any are free. It also excludes the one node on which the job fails repeatedly
-//! (`node_to_avoid`), unless the job has no alternative.
+//! (`node_to_exclude`), unless the job has no alternative.
 //!
 //! Failures are recorded per node, not per task, and only for a limited number of nodes. So the
 //! records stay small even if a million tasks fail.
 //!
 //! A node is blamed only once the job succeeds elsewhere. If the job fails repeatedly on several
-//! nodes, the job is considered to be at fault, and `node_to_avoid` selects none of them.
+//! nodes, the job is considered to be at fault, and `node_to_exclude` selects none of them.
 
 use crate::limits::{
     AVOIDED_NODES_MAX, CONSECUTIVE_FAILURES_TO_AVOID_NODE, NODE_FAILURE_WINDOW_MS,
@@ -80,7 +80,7 @@ impl FailuresByNode {
     /// job must also have succeeded elsewhere, or have running tasks. Running tasks will settle the
     /// blame: they either succeed, or fail and so show that the job is at fault.
     #[must_use]
-    pub fn node_to_avoid(&self, now_ms: u64, has_running_tasks: bool) -> Option<NodeId> {
+    pub fn node_to_exclude(&self, now_ms: u64, has_running_tasks: bool) -> Option<NodeId> {
         self.sole_failing_node(now_ms)
             .filter(|record| record.has_succeeded_elsewhere || has_running_tasks)
             .map(|record| record.node)

@@ -213,7 +213,7 @@ impl Job {
         let counts = self.tasks.counts();
         let has_task_in = |state| counts.in_state(state) > 0;
         if counts.finished_count() == self.tasks.range().len {
-            let is_search_or_batch_scoring = self.compiled.reports_progress();
+            let is_search_or_batch_scoring = self.compiled.is_search_or_batch();
             return if is_search_or_batch_scoring {
                 self.final_state_of_search_or_scoring()
             } else if has_task_in(TaskState::Failed) {
@@ -300,7 +300,7 @@ impl Job {
     #[must_use]
     pub fn failing_node(&self, now_ms: u64) -> Option<NodeId> {
         let has_running_tasks = self.allocation_count > 0;
-        self.failures_by_node.as_ref()?.node_to_avoid(now_ms, has_running_tasks)
+        self.failures_by_node.as_ref()?.node_to_exclude(now_ms, has_running_tasks)
     }
 
     /// The job's key in the [`PendingIndex`].

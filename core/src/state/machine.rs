@@ -126,7 +126,8 @@ impl State {
     pub fn waiting_failed_gangs(&self, pool: PoolId) -> impl Iterator<Item = &GangFailures> {
         let gangs = self.managed_pools.get(&pool).into_iter().flat_map(ManagedPool::failed_gangs);
         gangs.filter(|gang| {
-            gang.failed_machines + gang.machine_release_count > 0 && self.has_queued_tasks(gang.job)
+            gang.failed_machine_count + gang.machine_release_count > 0
+                && self.has_queued_tasks(gang.job)
         })
     }
 

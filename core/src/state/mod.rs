@@ -220,7 +220,7 @@ pub struct State {
     /// The allocations that may get more nodes, because their jobs have spares or are elastic.
     #[n(41)]
     #[cbor(default)]
-    pub expandable_allocations: OrderedMap<AllocationId, ()>,
+    pub spare_or_elastic_allocations: OrderedMap<AllocationId, ()>,
     /// Services, by their principals.
     #[n(42)]
     #[cbor(default)]
@@ -304,7 +304,7 @@ impl Default for State {
             evictable_jobs: OwnerIndex::default(),
             arbiter_sets: ArbiterSets::default(),
             repairs: OrderedMap::default(),
-            expandable_allocations: OrderedMap::default(),
+            spare_or_elastic_allocations: OrderedMap::default(),
             services: OrderedMap::default(),
             managed_pools: OrderedMap::default(),
             machines: OrderedMap::default(),

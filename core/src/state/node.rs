@@ -70,7 +70,7 @@ pub struct Node {
     /// Whether the next report may skip sequence numbers. Set after a restore from a backup,
     /// because the node has already discarded reports that the restored state lacks.
     #[n(15)]
-    pub may_skip_reports: bool,
+    pub accepts_report_sequence_gap: bool,
     /// The job and the cluster time of each recent failure that was the node's fault. A success
     /// clears the list.
     #[n(14)]
@@ -104,7 +104,7 @@ pub struct Node {
     /// The cluster times of the first and the last failure in the current streak of failures. A
     /// success ends the streak. Only failures that originate on this node count.
     #[n(23)]
-    pub failure_streak_times_ms: Option<(u64, u64)>,
+    pub failure_streak_first_and_last_ms: Option<(u64, u64)>,
     /// The cluster times at which the node was recently lost while it ran jobs.
     #[n(24)]
     pub loss_times_ms: Option<Vec<u64>>,
@@ -206,7 +206,7 @@ pub struct Leftover {
     /// When the node should have reported the assignment as reaped, in cluster time. Always `None`
     /// below `feature::GUARANTEES`.
     #[n(5)]
-    pub due_at_ms: Option<u64>,
+    pub reap_expected_at_ms: Option<u64>,
 }
 
 /// A current or planned drain of a node.
@@ -261,16 +261,16 @@ impl Node {
 
     /// When the cloud takes the machine away permanently, if it has announced that.
     #[must_use]
-    pub fn reclaim_at_ms(&self) -> Option<u64> {
+    pub fn cloud_reclaim_at_ms(&self) -> Option<u64> {
         let reclaim_notice = self.notice.as_ref().filter(|notice| notice.kind == NoticeKind::Gone);
         reclaim_notice.map(|notice| notice.starts_at_ms)
     }
 
-    /// Whether [`Node::reclaim_at_ms`] has passed. Missed heartbeats then mean that the machine is
+    /// Whether [`Node::cloud_reclaim_at_ms`] has passed. Missed heartbeats then mean that the machine is
     /// powered off.
     #[must_use]
-    pub fn is_reclaimed(&self, now_ms: u64) -> bool {
-        self.reclaim_at_ms().is_some_and(|at_ms| at_ms <= now_ms)
+    pub fn is_reclaimed_by_cloud(&self, now_ms: u64) -> bool {
+        self.cloud_reclaim_at_ms().is_some_and(|at_ms| at_ms <= now_ms)
     }
 
     /// CPU, memory and disk that are free.

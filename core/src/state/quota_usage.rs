@@ -106,7 +106,7 @@ impl QuotaSubjects {
     /// The totals that the job counts against. Each item is the key of a total, the scope of its
     /// quota, and the pending reason that users see if that quota blocks the job.
     #[must_use]
-    pub fn keys_scopes_and_reasons(&self) -> [(QuotaUsageKey, QuotaScope, PendingReason); 4] {
+    pub fn applicable_quotas(&self) -> [(QuotaUsageKey, QuotaScope, PendingReason); 4] {
         let QuotaSubjects { queue, workspace, owner } = *self;
         [
             (QuotaUsageKey::Queue(queue), QuotaScope::Queue(queue), PendingReason::QueueLimit),
@@ -190,7 +190,7 @@ impl QuotaTable {
     }
 
     /// Whether any scope has a quota on this GPU model.
-    pub(crate) fn limits_gpu_model(&self, slot: GpuModelSlot) -> bool {
+    pub(crate) fn has_quota_on_gpu_model(&self, slot: GpuModelSlot) -> bool {
         self.model_quotas.iter().any(|((_, limited_slot), _)| *limited_slot == slot)
     }
 
@@ -207,13 +207,13 @@ impl QuotaTable {
             return None;
         }
         subjects
-            .keys_scopes_and_reasons()
+            .applicable_quotas()
             .into_iter()
             .find_map(|key_scope_and_reason| self.excess_of(key_scope_and_reason, requested))
     }
 
     /// Like [`QuotaTable::first_excess`], for a single item of
-    /// [`QuotaSubjects::keys_scopes_and_reasons`].
+    /// [`QuotaSubjects::applicable_quotas`].
     pub(crate) fn excess_of(
         &self,
         (key, scope, reason): (QuotaUsageKey, QuotaScope, PendingReason),
@@ -315,7 +315,7 @@ impl QuotaTable {
         subjects: &QuotaSubjects,
         requested: &QuotaUsage,
     ) -> Vec<QuotaUsageKey> {
-        let [queue, owner_in_queue, owner, workspace] = subjects.keys_scopes_and_reasons();
+        let [queue, owner_in_queue, owner, workspace] = subjects.applicable_quotas();
         let mut keys = Vec::new();
         for key_scope_and_reason @ (key, _, _) in [owner_in_queue, owner, workspace, queue] {
             keys.push(key);
@@ -328,7 +328,7 @@ impl QuotaTable {
 
     /// A table without usage that enforces only the quotas of `scope`; `None` if `scope` has no
     /// quota.
-    pub(crate) fn only_quotas_of(&self, scope: QuotaScope) -> Option<QuotaTable> {
+    pub(crate) fn empty_table_for(&self, scope: QuotaScope) -> Option<QuotaTable> {
         let mut table = QuotaTable { model_quotas: self.model_quotas.clone(), ..Self::default() };
         table.quotas.insert(scope, *self.quota(scope)?);
         Some(table)
@@ -371,7 +371,7 @@ impl QuotaTable {
     /// amounts so large that their sum over a thousand nodes overflows.
     #[must_use]
     pub fn can_add(&self, subjects: &QuotaSubjects, added: &QuotaUsage) -> bool {
-        subjects.keys_scopes_and_reasons().iter().all(|(key, _, _)| {
+        subjects.applicable_quotas().iter().all(|(key, _, _)| {
             self.totals
                 .get(key)
                 .is_none_or(|used| used.amounts.checked_add(&added.amounts).is_some())
@@ -383,7 +383,7 @@ impl QuotaTable {
     /// # Panics
     /// If a total overflows; check with [`QuotaTable::can_add`] first.
     pub fn add(&mut self, subjects: &QuotaSubjects, added: &QuotaUsage) {
-        for (key, _, _) in subjects.keys_scopes_and_reasons() {
+        for (key, _, _) in subjects.applicable_quotas() {
             self.add_to(key, added);
         }
     }
@@ -411,7 +411,7 @@ impl QuotaTable {
     /// # Panics
     /// If more is subtracted than was added.
     pub(crate) fn subtract(&mut self, subjects: &QuotaSubjects, removed: &QuotaUsage) {
-        for (key, _, _) in subjects.keys_scopes_and_reasons() {
+        for (key, _, _) in subjects.applicable_quotas() {
             let total = self.totals.get_mut(&key);
             let remaining_usage =
                 total.as_deref().copied().unwrap_or_default().checked_sub(removed);

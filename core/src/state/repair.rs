@@ -186,7 +186,7 @@ impl State {
         let can_use_more_nodes =
             |id: &AllocationId| self.usable_extra_node_count(&self.allocations[*id], now_ms) > 0;
         !self.pending_jobs.is_empty()
-            || self.expandable_allocations.iter().any(|(id, ())| can_use_more_nodes(id))
+            || self.spare_or_elastic_allocations.iter().any(|(id, ())| can_use_more_nodes(id))
     }
 
     /// Whether a node can join an allocation's gang with these `gpus`. The node must match the

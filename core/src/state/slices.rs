@@ -86,7 +86,7 @@ fields! {
     evictable_jobs => "past",
     arbiter_sets => "rolls",
     repairs => "repairs",
-    expandable_allocations => "flexible",
+    spare_or_elastic_allocations => "flexible",
     services => "services",
     managed_pools => "managed_pools",
     machines => "machines",

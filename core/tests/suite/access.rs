@@ -723,11 +723,11 @@ fn a_secret_is_stored_only_with_the_next_version() {
     let secret = &cluster.state.secrets.get(&key).unwrap();
     assert_eq!((secret.version, secret.ciphertext[0]), (2, 2));
     // The secret is the workspace's only object.
-    assert_eq!(cluster.state.workspaces[workspace].object_count, 1);
+    assert_eq!(cluster.state.workspaces[workspace].non_job_object_count, 1);
     let drop_secret = |name: &str| AccessCommand::DropSecret { workspace, name: name.into() };
     assert_eq!(rejection_code(&mut cluster, drop_secret("other")), ErrorCode::NotFound);
     apply_as_admin(&mut cluster, drop_secret("wandb"));
-    assert_eq!(cluster.state.workspaces[workspace].object_count, 0);
+    assert_eq!(cluster.state.workspaces[workspace].non_job_object_count, 0);
 }
 
 #[test]

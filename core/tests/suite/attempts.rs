@@ -558,7 +558,7 @@ fn duplicate_and_late_reports_change_nothing() {
     let allocation = cluster.place(job, FIRST_TASK, &[node]);
     cluster.report_started(node, allocation, ONE_TASK);
     let link = cluster.state.allocations[allocation].chain.0[0];
-    let exit = Exit { link, cause: ExitCause::Exited(5), overridden_status: None, rank: Some(0) };
+    let exit = Exit { link, cause: ExitCause::Exited(5), actual_status: None, rank: Some(0) };
     let command = cluster.report_command(node, allocation, ReportKind::Exited(vec![exit]));
     cluster.apply_ok(Actor::Node(node), command.clone());
     let status_after_exit = cluster.state.jobs[job].tasks.get(0).copied();
@@ -577,7 +577,7 @@ fn a_report_is_ignored_until_an_earlier_refused_report_is_resent() {
     let allocation = cluster.place(job, FIRST_TASK, &[node]);
     cluster.report_started(node, allocation, ONE_TASK);
     let link = cluster.state.allocations[allocation].chain.0[0];
-    let exit = Exit { link, cause: ExitCause::Exited(0), overridden_status: None, rank: None };
+    let exit = Exit { link, cause: ExitCause::Exited(0), actual_status: None, rank: None };
     let exit_report = cluster.report_command(node, allocation, ReportKind::Exited(vec![exit]));
     let reap_report = cluster.report_command(node, allocation, ReportKind::Reaped);
     cluster.mark_lost(node);
@@ -631,7 +631,7 @@ fn cancelling_some_tasks_in_backoff_keeps_the_timer_of_the_others() {
     let allocation = cluster.place(job, all_tasks, &[node]);
     cluster.report_started(node, allocation, all_tasks.len);
     let link = ChainLink { tasks: all_tasks, attempt: AttemptNumber(1) };
-    let exit = Exit { link, cause: ExitCause::Exited(1), overridden_status: None, rank: None };
+    let exit = Exit { link, cause: ExitCause::Exited(1), actual_status: None, rank: None };
     cluster.report(node, allocation, ReportKind::Exited(vec![exit]));
     assert_eq!(cluster.task_states(job), "0-3:Backoff", "the tasks failed in one report");
     cluster.cancel(job, Some(TaskRange { first: 0, len: 2 }));

@@ -113,7 +113,7 @@ pub(crate) fn add_sample_records(cluster: &mut TestCluster) {
         allocation
     };
     let first = start(cluster, job);
-    cluster.hang_and_restart(first, 20, nodes[1]);
+    cluster.hang_and_stop_for_restart(first, 20, nodes[1]);
     let second = start(cluster, job);
     cluster.end_all_ranks(second, FAILURE);
     let hung_job = cluster.submit(gang_of(2, 1));
@@ -155,12 +155,12 @@ fn a_hung_gang_restarts_on_its_nodes_until_it_hangs_twice_at_one_step() {
     for step in [20, 35] {
         let allocation = training.start();
         let culprit_node = nodes[step as usize % 2];
-        training.cluster.hang_and_restart(allocation, step, culprit_node);
+        training.cluster.hang_and_stop_for_restart(allocation, step, culprit_node);
         assert_eq!(training.task_states(), "0:Queued");
         assert_eq!(training.cluster.state.repairs_of(job).count(), 1);
     }
     let allocation = training.start();
-    training.cluster.hang_and_restart(allocation, 35, nodes[1]);
+    training.cluster.hang_and_stop_for_restart(allocation, 35, nodes[1]);
     assert_eq!(
         (&*training.task_states(), training.decision()),
         ("0:Failed", ResumeDecision::Repeated)
@@ -173,7 +173,7 @@ fn a_restart_needs_a_hang_of_the_current_attempt_and_reachable_nodes() {
     let mut training = Training::with_auto_resume();
     let Training { job, nodes, .. } = training;
     let first = training.start();
-    training.cluster.hang_and_restart(first, 20, nodes[1]);
+    training.cluster.hang_and_stop_for_restart(first, 20, nodes[1]);
     let second = training.start();
     training.cluster.conclude(job, second, Conclusion::Restart);
     training.cluster.conclude(job, first, hang_at(20, nodes[1]));
@@ -400,7 +400,7 @@ fn an_array_keeps_a_limited_number_of_resume_records() {
     assert_eq!(cluster.task_states(job), "0-999:Backoff 1000:Failed");
     cluster.cancel(job, None);
     let records = cluster.state.jobs[job].resumes.as_ref().unwrap();
-    assert_eq!(records.len(), FINISHED_RESUME_RECORDS_MAX);
+    assert_eq!(records.len(), RESUME_RECORDS_SOFT_MAX);
 }
 
 #[test]

@@ -110,7 +110,7 @@ impl RunningGang {
         let link = allocation.chain.0[0];
         let cause = allocation.stop_cause.unwrap();
         let exit =
-            Exit { link, cause, overridden_status: Some(ExitCause::Exited(exit_code)), rank: None };
+            Exit { link, cause, actual_status: Some(ExitCause::Exited(exit_code)), rank: None };
         self.report(node_index, ReportKind::Exited(vec![exit]));
     }
 
@@ -412,7 +412,7 @@ fn checkpoints_of_a_replaced_attempt_are_ignored() {
 fn each_array_task_has_a_checkpoint_and_only_some_are_kept_after_the_tasks_finish() {
     let mut cluster = TestCluster::new();
     let node = join_with_checkpoint_support(&mut cluster, "a");
-    let task_count = FINISHED_TASK_CHECKPOINTS_MAX as u32 + 2;
+    let task_count = JOB_CHECKPOINT_RECORDS_SOFT_MAX as u32 + 2;
     let job = cluster.submit(with_checkpoint_policy(array_of(task_count)));
     assert!(!cluster.state.jobs[job].compiled.can_chain());
     let allocations: Vec<_> =
@@ -431,7 +431,7 @@ fn each_array_task_has_a_checkpoint_and_only_some_are_kept_after_the_tasks_finis
         .iter()
         .for_each(|allocation| cluster.report_exited(node, *allocation, ExitCause::Exited(0)));
     assert_eq!(cluster.state.jobs[job].state, JobState::Succeeded);
-    assert_eq!(checkpoint_steps(&cluster).len(), FINISHED_TASK_CHECKPOINTS_MAX);
+    assert_eq!(checkpoint_steps(&cluster).len(), JOB_CHECKPOINT_RECORDS_SOFT_MAX);
 }
 
 #[test]

@@ -370,7 +370,7 @@ fn settings_and_volume_definitions_have_a_size_limit() {
     apply_as_admin(&mut cluster, ConfigCommand::SetVolume(id, "smb".into()));
     assert_eq!(&*cluster.state.volumes[id].definition, "smb");
     apply_as_admin(&mut cluster, ConfigCommand::RemoveVolume(id));
-    assert_eq!(cluster.state.workspaces[workspace].object_count, 0);
+    assert_eq!(cluster.state.workspaces[workspace].non_job_object_count, 0);
 }
 
 /// Reports a node's capabilities. Each is a name and, if it is unavailable, the reason.

@@ -86,7 +86,7 @@ fn a_node_cannot_start_or_finish_tasks_that_were_recalled_from_it() {
     let to_exit = |link: &ChainLink| Exit {
         link: *link,
         cause: ExitCause::Exited(0),
-        overridden_status: None,
+        actual_status: None,
         rank: None,
     };
     // A single exit covers all four tasks. It is ignored, because three of them were recalled.

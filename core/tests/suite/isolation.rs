@@ -117,8 +117,9 @@ impl Fleet {
     fn run_for(&mut self, duration_ms: u64) {
         for _ in 0..duration_ms / 500 {
             self.cluster.advance_time(500);
-            let DetectorVerdict { commands, arbiter_requests, next_arbiter_set_command, .. } =
-                self.run_failure_detector();
+            let DetectorVerdict {
+                commands, requests_to_arbiters, next_arbiter_set_command, ..
+            } = self.run_failure_detector();
             let commands = commands.into_iter().map(Command::Node);
             for command in commands.chain(next_arbiter_set_command.map(Command::Cluster)) {
                 self.cluster.apply_ok(Actor::Leader, command);
@@ -127,7 +128,7 @@ impl Fleet {
             for (id, _) in state.nodes.iter().filter(|(id, _)| !self.unreachable_nodes.contains(id))
             {
                 let terms = state
-                    .arbiter_terms(id, arbiter_requests.get(&id).cloned().unwrap_or_default())
+                    .arbiter_terms(id, requests_to_arbiters.get(&id).cloned().unwrap_or_default())
                     .unwrap();
                 // The node stores exactly what it has received.
                 let stored_terms = &terms;

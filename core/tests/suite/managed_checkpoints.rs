@@ -382,8 +382,8 @@ fn full_storage_drops_older_checkpoints_but_never_the_last_durable_one() {
     training.report_part_event(B, 0, storage_full());
     assert_eq!(training.states(), "30:safe 20:durable");
     assert_eq!(training.problem(), Some(CheckpointProblem::UploadFailed("full".into())));
-    let blocks_deletion = [A, B].map(|node| training.work(node).archives[0].blocks_deletion);
-    assert_eq!(blocks_deletion, [false, true]);
+    let blocks_vm_deletion = [A, B].map(|node| training.work(node).archives[0].blocks_vm_deletion);
+    assert_eq!(blocks_vm_deletion, [false, true]);
 
     // While uploads fail, a lost copy is replaced by another replica.
     training.cluster.mark_lost(B);
@@ -400,7 +400,7 @@ fn a_stop_waits_until_the_last_checkpoint_is_safe() {
     training.requeue();
     training.report_step(20);
     training.report_exit(A, ExitCause::Requeued, NO_FINAL_FILES);
-    assert_eq!(training.save_status(A), SaveStatus::Running);
+    assert_eq!(training.save_status(A), SaveStatus::RanksRunning);
     training.report_exit(B, ExitCause::Requeued, NO_FINAL_FILES);
     for _step in [10, 20] {
         training.capture();
@@ -498,7 +498,7 @@ fn a_checkpoint_without_any_copy_of_a_part_is_reported_as_lost() {
     assert_eq!(resume_and_unavailable_steps(&training.start_attempt(&[C])), (Some(10), Some(20)));
     // An attempt must not start from the beginning if its checkpoint disappears meanwhile.
     training.report_part_event(C, 0, copy_lost(None));
-    assert!(training.cluster.state.resume_plan(training.allocation).unwrap().is_unavailable);
+    assert!(training.cluster.state.resume_plan(training.allocation).unwrap().is_chosen_unavailable);
 }
 
 #[test]

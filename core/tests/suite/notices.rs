@@ -138,7 +138,7 @@ fn the_cloud_can_postpone_taking_a_machine_and_an_operator_can_withdraw_the_noti
     report_notice(&mut cluster, node, Some(new_notice(NoticeKind::Gone, 10_000)));
     report_notice(&mut cluster, node, Some(new_notice(NoticeKind::Gone, DRAIN_LEAD_MS)));
     cluster.advance_time(20_000);
-    assert!(!cluster.state.nodes[node].is_reclaimed(cluster.now_ms));
+    assert!(!cluster.state.nodes[node].is_reclaimed_by_cloud(cluster.now_ms));
     // On a node that is neither drained nor cordoned, `Undrain` withdraws the notice instead.
     cluster.apply_ok(cluster.admin_actor(), Command::Node(NodeCommand::Undrain(node)));
     assert_eq!(cluster.state.nodes[node].notice, None);

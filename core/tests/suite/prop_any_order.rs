@@ -300,7 +300,7 @@ impl Scenario {
                 let to_exit = |link: &ChainLink| Exit {
                     link: *link,
                     cause: exit_cause_from(detail_seed),
-                    overridden_status: None,
+                    actual_status: None,
                     rank: None,
                 };
                 ReportKind::Exited(reported_tasks.0.iter().map(to_exit).collect())

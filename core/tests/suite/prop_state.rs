@@ -182,7 +182,13 @@ impl Scenario {
                 };
                 self.cluster.apply_ok(Actor::Leader, Command::Cluster(restore_command));
                 // After a restore, every node's next report may skip sequence numbers.
-                assert!(self.cluster.state.nodes.iter().all(|(_, node)| node.may_skip_reports));
+                assert!(
+                    self.cluster
+                        .state
+                        .nodes
+                        .iter()
+                        .all(|(_, node)| node.accepts_report_sequence_gap)
+                );
             }
         }
     }

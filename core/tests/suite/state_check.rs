@@ -213,7 +213,7 @@ fn index_and_reference_corruptions() -> Vec<(Rule, Corruption)> {
         (Rule::Names, |state| state.queues[QueueId(0)].name = "c".into()),
         (Rule::Names, |state| state.volume_names = OrderedMap::default()),
         (Rule::ContentCounts, |state| state.workspaces[WorkspaceId(0)].job_count = 0),
-        (Rule::ContentCounts, |state| state.workspaces[WorkspaceId(0)].object_count = 0),
+        (Rule::ContentCounts, |state| state.workspaces[WorkspaceId(0)].non_job_object_count = 0),
         (Rule::ContentCounts, |state| state.queues[QueueId(0)].job_count = 0),
         (Rule::References, |state| state.jobs[QUEUED_JOB].owner = PrincipalId(404)),
         (Rule::References, |state| state.queues[QueueId(0)].settings.pools = vec![PoolId(404)]),

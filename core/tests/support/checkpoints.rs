@@ -27,7 +27,7 @@ pub fn part_event_command(node: NodeId, part: PartId, event: PartEvent) -> Comma
 
 /// Each node's generation and checkpoint work. The map is empty if no task uses managed
 /// checkpoints.
-pub(super) fn work_by_node(state: &State) -> BTreeMap<NodeId, (Generation, NodeWork)> {
+pub(super) fn checkpoint_work_by_node(state: &State) -> BTreeMap<NodeId, (Generation, NodeWork)> {
     if state.checkpoints.tasks.is_empty() {
         return BTreeMap::new();
     }
@@ -57,7 +57,7 @@ impl TestCluster {
     /// succeeded.
     pub fn due_part_events(&self) -> Vec<(NodeId, PartId, PartEvent)> {
         let mut events = Vec::new();
-        for (node, (_, work)) in work_by_node(&self.state) {
+        for (node, (_, work)) in checkpoint_work_by_node(&self.state) {
             let is_uncaptured =
                 |id: &PartId| self.state.checkpoints.part(*id).unwrap().archive.is_none();
             let captures = work.captures.iter().map(|request| request.part).filter(is_uncaptured);

@@ -151,7 +151,7 @@ impl TestCluster {
         let log_index = LogIndex(self.state.applied_index.0 + 1);
         // Remember each node's generation and checkpoint work, for the check below.
         let old_checkpoint_work =
-            self.should_check_invariants.then(|| checkpoints::work_by_node(&self.state));
+            self.should_check_invariants.then(|| checkpoints::checkpoint_work_by_node(&self.state));
         let applied = self.state.apply(log_index, &envelope, command);
         if let Some(log) = &mut self.command_log {
             log.push((log_index, envelope, command.clone()));
@@ -352,7 +352,7 @@ impl TestCluster {
         let (task_index, attempt) =
             self.state.allocations[allocation].remaining_chain().tasks().next().unwrap();
         let link = ChainLink { tasks: TaskRange::one(task_index), attempt };
-        let exit = Exit { link, cause, overridden_status: None, rank: None };
+        let exit = Exit { link, cause, actual_status: None, rank: None };
         self.report(node, allocation, ReportKind::Exited(vec![exit]));
     }
 

@@ -64,7 +64,7 @@ impl TestCluster {
 
     /// Commits that a running gang hangs at `step` because of `node` and must restart. Then reports
     /// that all its ranks have exited. The next attempt is not placed.
-    pub fn hang_and_restart(&mut self, allocation: AllocationId, step: u64, node: NodeId) {
+    pub fn hang_and_stop_for_restart(&mut self, allocation: AllocationId, step: u64, node: NodeId) {
         let job = self.state.allocations[allocation].job;
         self.conclude(job, allocation, hang_at(step, node));
         self.conclude(job, allocation, Conclusion::Restart);

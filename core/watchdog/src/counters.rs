@@ -106,7 +106,7 @@ impl Counters {
             let epoch = match reading.key.kind {
                 Kind::Epoch => None,
                 Kind::Step => line.epoch,
-                Kind::Fraction | Kind::Bar | Kind::Batch => line.epoch.or(self.announced_epoch),
+                Kind::CountOfTotal | Kind::Bar | Kind::Batch => line.epoch.or(self.announced_epoch),
             };
             self.record(reading, epoch, line.mentions_training);
         }
@@ -203,7 +203,7 @@ impl Counter {
                 Some(Step { number, is_exact: self.key.total.is_some() })
             }
             (Kind::Step, _) => exact(value),
-            (Kind::Fraction | Kind::Bar | Kind::Batch, _) => {
+            (Kind::CountOfTotal | Kind::Bar | Kind::Batch, _) => {
                 exact(value).filter(|_| !self.has_reset)
             }
         }

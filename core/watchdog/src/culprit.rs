@@ -23,7 +23,7 @@ pub(crate) enum Reason {
 
 /// The culprit, if one stands out.
 pub(crate) fn find(observation: &Observation) -> Option<(&RankSummary, Reason)> {
-    let ranks = ranks_of_main_step(observation);
+    let ranks = ranks_of_main_job_step(observation);
     let select = |predicate: fn(&RankSummary) -> bool| -> Vec<&RankSummary> {
         ranks.iter().copied().filter(|summary| predicate(summary)).collect()
     };
@@ -75,7 +75,7 @@ pub(crate) fn find(observation: &Observation) -> Option<(&RankSummary, Reason)> 
 /// tie, a step that communicates in any sample wins, and then the largest one. Other steps run
 /// other programs, such as a server, so their stacks are not comparable. For a job without steps,
 /// returns all ranks.
-pub(crate) fn ranks_of_main_step(observation: &Observation) -> Vec<&RankSummary> {
+pub(crate) fn ranks_of_main_job_step(observation: &Observation) -> Vec<&RankSummary> {
     let all_ranks: Vec<&RankSummary> = observation.ranks.values().collect();
     let steps = all_ranks.chunk_by(|first, second| first.step == second.step);
     let main_step = steps.max_by_key(|ranks| {

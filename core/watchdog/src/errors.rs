@@ -20,7 +20,7 @@ use stream::LoggedError;
 
 /// In a request for a node's prepare log, the field `local_rank` selects a file instead of a rank.
 /// This value selects the stacks that the node sampled when the gang failed, as an encoded
-/// [`crate::probe::Probe`]. Older agents return the prepare log.
+/// [`crate::probe::ProbeAnswer`]. Older agents return the prepare log.
 pub const FAILURE_STACKS_LOCAL_RANK: u32 = 2;
 
 const SIGABRT: i32 = 6;
@@ -74,7 +74,7 @@ pub struct LogTail<'a> {
 
 /// An error of one rank. [`Postmortem::root_cause`] chooses the one that ended the attempt.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct RootCause {
+pub struct RankError {
     /// The kind of error.
     pub kind: ErrorKind,
     /// The rank that had the error. For a timeout or a network error, this rank only reported the
@@ -92,13 +92,13 @@ pub struct RootCause {
 #[derive(Clone, Debug, Default)]
 pub struct Postmortem {
     /// The errors, in the order in which their logs were added.
-    errors: Vec<RootCause>,
+    errors: Vec<RankError>,
     /// The last training step of each log rank that was added.
     last_steps: BTreeMap<u32, Option<u64>>,
     /// The most workers that one launcher has reported.
     worker_count: u32,
     /// The rank that the others waited for, if a timeout's message names it.
-    named_rank: Option<u32>,
+    awaited_rank: Option<u32>,
 }
 
 /// Whether a log contains the failure summary of `torchrun`. The summary follows the workers' own
@@ -157,7 +157,7 @@ impl Exit {
     }
 }
 
-impl RootCause {
+impl RankError {
     /// A hash that is equal for the same error in different attempts. It omits addresses, process
     /// ids, times, ranks and hosts. For a timeout, `awaited` is the source location of the rank
     /// that the others waited for.
@@ -186,7 +186,7 @@ impl Postmortem {
         let stderr = stream::read(tail.stderr);
         let ordinary_text = [stdout.ordinary_text, stderr.ordinary_text].concat();
         self.last_steps.insert(tail.log_rank, last_step(&ordinary_text));
-        self.named_rank = self.named_rank.or(stderr.awaited_rank).or(stdout.awaited_rank);
+        self.awaited_rank = self.awaited_rank.or(stderr.awaited_rank).or(stdout.awaited_rank);
         let launcher =
             if stderr.launcher.worker_count() > 0 { stderr.launcher } else { stdout.launcher };
         self.worker_count = self.worker_count.max(launcher.worker_count());
@@ -214,7 +214,7 @@ impl Postmortem {
             }
         }
         errors.sort_by_key(|(rank, _)| *rank != first_failed_rank);
-        self.errors.extend(errors.into_iter().map(|(rank, error)| RootCause {
+        self.errors.extend(errors.into_iter().map(|(rank, error)| RankError {
             kind: error.kind,
             rank,
             log_rank: tail.log_rank,
@@ -225,7 +225,7 @@ impl Postmortem {
 
     /// The error that ended the attempt; `None` if no log has an error, and no exit is known.
     #[must_use]
-    pub fn root_cause(&self) -> Option<&RootCause> {
+    pub fn root_cause(&self) -> Option<&RankError> {
         // A rank's own error takes precedence over those that may be its consequences.
         self.errors.iter().min_by_key(|error| match error.kind {
             ErrorKind::Program | ErrorKind::Gpu | ErrorKind::Storage | ErrorKind::Crash => 0,
@@ -248,8 +248,8 @@ impl Postmortem {
 
     /// The rank that the others waited for, if a timeout's message names it.
     #[must_use]
-    pub fn named_rank(&self) -> Option<u32> {
-        self.named_rank
+    pub fn awaited_rank(&self) -> Option<u32> {
+        self.awaited_rank
     }
 
     /// The rank that has reported no timeout or lost connection, if all other ranks have. `None`

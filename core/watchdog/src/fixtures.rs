@@ -1,6 +1,6 @@
 //! Stacks for tests, modeled on those of PyTorch and Open MPI.
 
-use crate::probe::{NodeProbe, Probe};
+use crate::probe::{NodeProbeAnswer, ProbeAnswer};
 use crate::stack::{Frame, Process, RankStacks, SampledStack, Thread, ThreadState};
 
 pub(crate) const TORCH: &str = "/env/lib/python3.11/site-packages/torch";
@@ -69,19 +69,19 @@ pub(crate) fn frozen(stack: SampledStack) -> Vec<Process> {
 
 /// The nodes' answers to a probe, given the processes of each rank. Each rank has its own node:
 /// rank 0 is on `n0`, rank 1 on `n1`, and so on.
-pub(crate) fn answers(ranks: impl IntoIterator<Item = Vec<Process>>) -> Vec<NodeProbe> {
-    let answer = |(processes, rank)| NodeProbe {
+pub(crate) fn answers(ranks: impl IntoIterator<Item = Vec<Process>>) -> Vec<NodeProbeAnswer> {
+    let answer = |(processes, rank)| NodeProbeAnswer {
         node: format!("n{rank}"),
-        probe: Ok(Probe {
+        probe: Ok(ProbeAnswer {
             ranks: vec![RankStacks { rank, processes, step: None }],
-            ..Probe::default()
+            ..ProbeAnswer::default()
         }),
     };
     ranks.into_iter().zip(0..).map(answer).collect()
 }
 
 /// The answers for four ranks: rank 2 has `processes`, and the others wait in `all_reduce`.
-pub(crate) fn waiting_for(processes: Vec<Process>) -> Vec<NodeProbe> {
+pub(crate) fn answers_with_rank_2(processes: Vec<Process>) -> Vec<NodeProbeAnswer> {
     let waiting = || frozen(all_reduce(212));
     answers([waiting(), waiting(), processes, waiting()])
 }

@@ -32,7 +32,7 @@ pub struct ProbeRequest {
 
 /// A node's answer to a [`ProbeRequest`]: its observation of one assignment.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Probe {
+pub struct ProbeAnswer {
     /// The stacks of the ranks that still have a process, sorted by job step and rank.
     #[n(0)]
     pub ranks: Vec<RankStacks>,
@@ -43,7 +43,7 @@ pub struct Probe {
     /// The time since a rank last wrote a log line that differs from its recent lines; `None` if
     /// none has.
     #[n(2)]
-    pub new_output_age_ms: Option<u64>,
+    pub novel_output_age_ms: Option<u64>,
     /// The time since a rank last wrote anything to its logs; `None` if none has.
     #[n(3)]
     pub output_age_ms: Option<u64>,
@@ -102,7 +102,7 @@ impl Progress {
 /// The first and the last advance of an attempt's *main counter*, for computing goodput. Of the
 /// counters in the attempt's logs, that is the one that most probably counts training steps.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct ProgressHistory {
+pub struct ProgressSpan {
     /// The training step at the first advance; `None` if the counter does not show it.
     pub first_step: Option<u64>,
     /// The last training step.
@@ -115,10 +115,10 @@ pub struct ProgressHistory {
 
 /// One node's answer to a probe, or the reason why there is none.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct NodeProbe {
+pub struct NodeProbeAnswer {
     /// The name of the node.
     pub node: String,
     /// The answer. The coordinator may add the ranks that the node did not report. A rank that is
     /// listed without processes has exited.
-    pub probe: Result<Probe, String>,
+    pub probe: Result<ProbeAnswer, String>,
 }

@@ -54,7 +54,7 @@ pub(crate) struct RankSummary {
     pub(crate) communicating_sample_count: u32,
     /// Where the main thread is most often when it does not communicate. This may be a sleep or a
     /// poll.
-    pub(crate) working_location: Location,
+    pub(crate) non_communicating_location: Location,
     /// The sum over all processes of the rank.
     pub(crate) io_bytes: u64,
     /// The sum over all processes of the rank.
@@ -120,17 +120,17 @@ impl RankSummary {
         self.is_in_package_or_subprocess && self.has_running_thread
     }
 
-    /// Sets the sample counts and `working_location`.
+    /// Sets the sample counts and `non_communicating_location`.
     fn summarize_samples(&mut self, thread: &Thread) {
         // `thread.stacks` has the most frequent stack first. Iterate in reverse, so that the most
-        // frequent non-communicating one is the last to set `working_location`.
+        // frequent non-communicating one is the last to set `non_communicating_location`.
         for stack in thread.stacks.iter().rev().filter(|stack| has_frames(stack)) {
             self.sample_count = self.sample_count.saturating_add(stack.sample_count);
             if frames::communication_call(stack).is_some() {
                 self.communicating_sample_count =
                     self.communicating_sample_count.saturating_add(stack.sample_count);
             } else {
-                self.working_location = frames::locate(stack, None);
+                self.non_communicating_location = frames::locate(stack, None);
             }
         }
     }

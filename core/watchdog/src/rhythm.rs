@@ -9,7 +9,7 @@ mod cadence;
 mod log;
 
 use crate::counters::{Counter, RHYTHM_ADVANCE_COUNT};
-use crate::probe::{Progress, ProgressHistory};
+use crate::probe::{Progress, ProgressSpan};
 use cadence::Cadence;
 use log::Log;
 use minicbor::{Decode, Encode};
@@ -56,9 +56,9 @@ pub struct Tracker {
     /// When a log was last written.
     #[n(5)]
     output_at_ms: Option<u64>,
-    /// When a log last got a new kind of line; see [`Tracker::new_output_age_ms`].
+    /// When a log last got a new kind of line; see [`Tracker::novel_output_age_ms`].
     #[n(6)]
-    new_output_at_ms: Option<u64>,
+    novel_output_at_ms: Option<u64>,
     /// The end of the last period in which the job was not observed.
     #[n(7)]
     unobserved_until_ms: u64,
@@ -82,7 +82,7 @@ impl Tracker {
         let change = self.logs.entry(id).or_default().append(bytes, follows_gap, at_ms);
         self.output_at_ms = self.output_at_ms.max(Some(at_ms));
         if change.has_unseen_line {
-            self.new_output_at_ms = self.new_output_at_ms.max(Some(at_ms));
+            self.novel_output_at_ms = self.novel_output_at_ms.max(Some(at_ms));
         }
         if change.has_advanced {
             self.record_progress(at_ms, had_rhythm);
@@ -128,11 +128,11 @@ impl Tracker {
     /// training steps; `None` if it has not advanced. Metrics and checkpoints are left out, because
     /// the coordinators already have their exact times.
     #[must_use]
-    pub fn history(&self, now_ms: u64) -> Option<ProgressHistory> {
+    pub fn history(&self, now_ms: u64) -> Option<ProgressSpan> {
         let (counter, cadence) = self.main_counter()?;
         let first_advance = cadence.first_advance?;
         let (first_step, step) = first_advance.step.zip(counter.exact_step()).unzip();
-        Some(ProgressHistory {
+        Some(ProgressSpan {
             first_step,
             step,
             first_progress_age_ms: now_ms.saturating_sub(first_advance.at_ms),
@@ -149,8 +149,8 @@ impl Tracker {
     /// The time since a line was written that differs from the recent lines of its log in more than
     /// its numbers.
     #[must_use]
-    pub fn new_output_age_ms(&self, now_ms: u64) -> Option<u64> {
-        Some(now_ms.saturating_sub(self.new_output_at_ms?))
+    pub fn novel_output_age_ms(&self, now_ms: u64) -> Option<u64> {
+        Some(now_ms.saturating_sub(self.novel_output_at_ms?))
     }
 
     fn record_progress(&mut self, at_ms: u64, had_rhythm: bool) {

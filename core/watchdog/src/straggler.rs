@@ -1,9 +1,9 @@
 //! Finds the straggler of a synchronous gang: the rank that waits least for the others.
 
-use crate::culprit::ranks_of_main_step;
+use crate::culprit::ranks_of_main_job_step;
 use crate::evidence::Location;
 use crate::fold::Observation;
-use crate::probe::{NodeProbe, ProbeRequest};
+use crate::probe::{NodeProbeAnswer, ProbeRequest};
 use crate::rank::{RankSummary, Status};
 
 /// The probe whose answers [`find`] needs. The interval is prime, so that the samples do not keep
@@ -35,14 +35,14 @@ pub struct Straggler {
 
 /// The straggler, if one rank waits significantly less than the others.
 #[must_use]
-pub fn find(probes: &[NodeProbe]) -> Option<Straggler> {
+pub fn find(probes: &[NodeProbeAnswer]) -> Option<Straggler> {
     find_in(&Observation::of(probes))
 }
 
 /// Like [`find`], for answers that are already merged into an [`Observation`].
 #[must_use]
 pub fn find_in(observation: &Observation) -> Option<Straggler> {
-    let mut ranks = ranks_of_main_step(observation);
+    let mut ranks = ranks_of_main_job_step(observation);
     ranks.retain(|summary| summary.status != Status::Exited);
     if observation.is_incomplete || ranks.iter().any(|summary| summary.sample_count < SAMPLES_MIN) {
         return None;
@@ -62,7 +62,7 @@ pub fn find_in(observation: &Observation) -> Option<Straggler> {
     (gap_percent >= GAP_PERCENT_MIN && is_significant && is_apart_from_next).then(|| Straggler {
         rank: slowest.rank,
         node: slowest.node.clone(),
-        location: slowest.working_location.clone(),
+        location: slowest.non_communicating_location.clone(),
         waiting_percent: lowest_percent,
         others_waiting_percent: median_percent,
     })

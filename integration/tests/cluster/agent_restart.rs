@@ -55,7 +55,7 @@ fn first_job_after_a_graceful_restart_is_not_lost() {
 /// Installs a fake `systemctl` that reports that the machine is powering off. It comes first on
 /// `PATH`.
 pub(crate) fn fake_power_off_in_progress(cluster: &Cluster) {
-    let directory = cluster.home.override_programs_dir();
+    let directory = cluster.home.program_overrides_dir();
     fs::create_dir_all(&directory).expect("a directory can be created");
     let systemd_jobs = "20 shutdown.target start waiting\n17 poweroff.target start waiting";
     let file = directory.join("systemctl");
@@ -90,7 +90,7 @@ fn gang_moves_immediately_when_its_node_powers_off() {
     assert_eq!(cluster.wait(job), 0);
     assert_eq!(attempt_cause_kinds(&cluster, job), ["PlannedEvent", "Exited"]);
     // After the next boot, the node accepts jobs again.
-    fs::remove_dir_all(cluster.home.override_programs_dir()).expect("a directory can be removed");
+    fs::remove_dir_all(cluster.home.program_overrides_dir()).expect("a directory can be removed");
     cluster.start_stopped_daemons();
     let node_flags = only_on_node_flags(&node);
     let job = cluster.submit(&[&node_flags[0], &node_flags[1], "--", "true"]);

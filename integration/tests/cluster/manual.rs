@@ -89,36 +89,36 @@ fn read_page(page: &str) -> String {
 }
 
 /// A user who follows a page on a local cluster.
-struct ManualReader {
+struct SimulatedUser {
     cluster: Cluster,
     /// The Python environment that is active in the user's shell.
     python_environment: Option<PathBuf>,
 }
 
-impl ManualReader {
-    fn new(cluster: Cluster) -> ManualReader {
+impl SimulatedUser {
+    fn new(cluster: Cluster) -> SimulatedUser {
         let home = &cluster.home;
-        fs::create_dir_all(home.override_programs_dir()).expect("a directory can be created");
-        symlink(yard::program(), home.override_programs_dir().join("yard"))
+        fs::create_dir_all(home.program_overrides_dir()).expect("a directory can be created");
+        symlink(yard::program(), home.program_overrides_dir().join("yard"))
             .expect("a symlink can be created");
         // Pages refer to the development cluster by its default path, below `~/.local/share`.
         fs::create_dir_all(home.path(".local")).expect("a directory can be created");
         symlink(home.path("data"), home.path(".local/share")).expect("a symlink can be created");
-        ManualReader { cluster, python_environment: None }
+        SimulatedUser { cluster, python_environment: None }
     }
 
     /// Starts two nodes. They have the tests' usual long lease, so that a busy test host does not
     /// cause a second attempt.
-    fn with_two_nodes() -> ManualReader {
-        ManualReader::new(Cluster::start(2))
+    fn with_two_nodes() -> SimulatedUser {
+        SimulatedUser::new(Cluster::start(2))
     }
 
-    fn with_python_environment(self, environment: &Path) -> ManualReader {
-        ManualReader { python_environment: Some(environment.to_path_buf()), ..self }
+    fn with_python_environment(self, environment: &Path) -> SimulatedUser {
+        SimulatedUser { python_environment: Some(environment.to_path_buf()), ..self }
     }
 
     /// Copies `examples/`, for pages whose commands start in the root of the repository.
-    fn with_examples(self) -> ManualReader {
+    fn with_examples(self) -> SimulatedUser {
         let mut copy = Command::new("cp");
         copy.arg("-r").arg(repository_root().join("examples")).arg(self.cluster.home.work_dir());
         assert!(copy.status().expect("cp is installed").success());
@@ -148,7 +148,7 @@ impl ManualReader {
 
     fn run_script(&self, page: &str, script: &Script) {
         let home = &self.cluster.home;
-        let mut search_path = format!("{}:{SYSTEM_PATH}", home.override_programs_dir().display());
+        let mut search_path = format!("{}:{SYSTEM_PATH}", home.program_overrides_dir().display());
         let mut prelude = String::from("set -euo pipefail\nunset VIRTUAL_ENV CONDA_PREFIX\n");
         if let Some(environment) = &self.python_environment {
             search_path = format!("{}/bin:{search_path}", environment.display());
@@ -190,7 +190,7 @@ fn usage_error(home: &Home, arguments: &[String]) -> Option<String> {
 #[test]
 fn readme() {
     require_python_modules(&["mpi4py", "numpy", "sklearn"]);
-    ManualReader::new(Cluster::start_with_short_lease(4))
+    SimulatedUser::new(Cluster::start_with_short_lease(4))
         .with_examples()
         .run_page_examples("README.md");
 }
@@ -198,7 +198,7 @@ fn readme() {
 #[test]
 fn tutorial() {
     require_python_modules(&["torch"]);
-    let user = ManualReader::new(Cluster::start_with_short_lease(2));
+    let user = SimulatedUser::new(Cluster::start_with_short_lease(2));
     user.run_page_examples("docs/tutorial.md");
     let attempts = user.cluster.yard(&["show", "adder", "--attempts"]).run_ok();
     assert!(attempts.stdout.contains("NodeLost"), "{attempts}");
@@ -207,12 +207,12 @@ fn tutorial() {
 #[test]
 fn pytorch() {
     require_python_modules(&["torch"]);
-    ManualReader::with_two_nodes().with_examples().run_page_examples("docs/pytorch.md");
+    SimulatedUser::with_two_nodes().with_examples().run_page_examples("docs/pytorch.md");
 }
 
 #[test]
 fn steps() {
-    ManualReader::with_two_nodes().with_examples().run_page_examples("docs/steps.md");
+    SimulatedUser::with_two_nodes().with_examples().run_page_examples("docs/steps.md");
 }
 
 #[test]
@@ -221,7 +221,8 @@ fn huggingface_and_lightning() {
     let configured_environment = std::env::var_os("YARD_TRAINING");
     let environment =
         configured_environment.map_or_else(|| installed_path("training"), PathBuf::from);
-    let user = ManualReader::with_two_nodes().with_examples().with_python_environment(&environment);
+    let user =
+        SimulatedUser::with_two_nodes().with_examples().with_python_environment(&environment);
     user.run_page_examples("docs/huggingface-lightning.md");
 }
 
@@ -229,13 +230,13 @@ fn huggingface_and_lightning() {
 #[ignore = "slow: needs JAX"]
 fn jax() {
     let jax_environment = installed_path("frameworks/today");
-    ManualReader::with_two_nodes()
+    SimulatedUser::with_two_nodes()
         .with_python_environment(&jax_environment)
         .run_page_examples("docs/jax.md");
 }
 
 fn run_guide_examples(page: &str) {
-    ManualReader::with_two_nodes().run_page_examples(page);
+    SimulatedUser::with_two_nodes().run_page_examples(page);
 }
 
 /// Defines a test for each page that needs nothing but two nodes.
@@ -310,7 +311,7 @@ fn the_argument_parser_rejects_a_wrong_command() {
 #[test]
 #[should_panic(expected = "page:1 failed")]
 fn a_failing_command_fails_its_page() {
-    ManualReader::new(Cluster::start(1))
+    SimulatedUser::new(Cluster::start(1))
         .run_markdown_examples("page", "```sh\nyard run -- false\ntrue\n```\n");
 }
 
@@ -318,5 +319,5 @@ fn a_failing_command_fails_its_page() {
 #[should_panic(expected = "page:1 did not print \"b\"")]
 fn missing_output_fails_its_page() {
     let text = "```sh\necho a\n```\n<!-- expect -->\n```text\na\nb\n```\n";
-    ManualReader::new(Cluster::start(1)).run_markdown_examples("page", text);
+    SimulatedUser::new(Cluster::start(1)).run_markdown_examples("page", text);
 }

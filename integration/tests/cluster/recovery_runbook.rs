@@ -63,7 +63,7 @@ impl Runbook<'_> {
         replacements.extend(
             example_addresses.map(String::from).into_iter().zip(ports.iter().map(Port::address)),
         );
-        let programs_dir = cluster.home.override_programs_dir();
+        let programs_dir = cluster.home.program_overrides_dir();
         fs::create_dir_all(&programs_dir).expect("a directory can be created");
         let systemctl = programs_dir.join("systemctl");
         fs::write(&systemctl, FAKE_SYSTEMCTL).expect("a file can be written");
@@ -100,7 +100,7 @@ impl Runbook<'_> {
             program().parent().expect("the program has a parent directory").to_path_buf();
         let path = std::env::var("PATH").unwrap_or_default();
         let path =
-            format!("{}:{}:{path}", home.override_programs_dir().display(), yard_dir.display());
+            format!("{}:{}:{path}", home.program_overrides_dir().display(), yard_dir.display());
         let result = Command::new("bash")
             .args(["-euc", &script])
             .current_dir(home.work_dir())

@@ -357,7 +357,7 @@ impl FakeAgent {
         else {
             return;
         };
-        let exit_of = |link| Exit { link, cause, overridden_status: None, rank: Some(0) };
+        let exit_of = |link| Exit { link, cause, actual_status: None, rank: Some(0) };
         self.queue_report(id, ReportKind::Exited(chain.0.into_iter().map(exit_of).collect()));
         self.record_gpu_events(&gpus, GpuEvent::Freed(id.allocation.0));
         self.queue_report(id, ReportKind::Reaped);

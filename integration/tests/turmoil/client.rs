@@ -70,7 +70,7 @@ impl Client {
 
     /// Makes calls until enough of them were answered after the last fault.
     pub(crate) async fn run(mut self) -> turmoil::Result {
-        while !self.shared.is_formed() {
+        while !self.shared.is_cluster_formed() {
             sleep(Duration::from_millis(10)).await;
         }
         let mut answer_count_after_faults = 0;

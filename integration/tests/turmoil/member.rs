@@ -46,7 +46,7 @@ impl Member {
         let (_, _, updates) = handle.raft().subscribe();
         shared.register_running(id, handle.clone());
         let form_cluster = async {
-            if id == 1 && !shared.is_formed() {
+            if id == 1 && !shared.is_cluster_formed() {
                 add_other_voters(&handle).await;
                 shared.mark_formed();
             }

@@ -206,7 +206,7 @@ impl Simulation<'_> {
     /// Injects the faults, and runs until all clients have finished. Returns how long that took
     /// after the last fault.
     fn run_faults(&mut self) -> u64 {
-        while !self.shared.is_formed() {
+        while !self.shared.is_cluster_formed() {
             self.step();
             assert!(self.now_ms() < 60_000, "the cluster does not form");
         }

@@ -34,7 +34,7 @@ struct Inner {
     gpu_observations: Vec<GpuObservation>,
     /// The coordinators that may exit on their own, because a disk failure was injected.
     coordinators_allowed_to_exit: BTreeSet<u64>,
-    is_formed: bool,
+    is_cluster_formed: bool,
     /// The first safety violation.
     violation: Option<String>,
     /// When the last fault ended.
@@ -85,12 +85,12 @@ impl SharedState {
     }
 
     /// Whether the cluster has formed: all coordinators are voters.
-    pub(crate) fn is_formed(&self) -> bool {
-        self.lock().is_formed
+    pub(crate) fn is_cluster_formed(&self) -> bool {
+        self.lock().is_cluster_formed
     }
 
     pub(crate) fn mark_formed(&self) {
-        self.lock().is_formed = true;
+        self.lock().is_cluster_formed = true;
     }
 
     /// Records that all faults have ended.

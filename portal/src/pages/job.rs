@@ -55,7 +55,7 @@ pub(super) async fn summary_page(
     let (status, priced_attempts, steps, goodput, stacks, charts, ()) = tokio::join!(
         status::render(&viewer, &frame, spec.as_ref()),
         usage::PricedAttempts::load(&viewer, &frame),
-        progress::Steps::load(&viewer, &frame),
+        progress::StepProgress::load(&viewer, &frame),
         goodput_card::load(&viewer, &frame),
         stacks_card::render(&viewer, &frame),
         charts,
@@ -64,7 +64,7 @@ pub(super) async fn summary_page(
     let charts = charts?;
     let priced_attempts = priced_attempts?;
     let measurements = stats::Measurements {
-        history: &priced_attempts,
+        priced_attempts: &priced_attempts,
         steps,
         goodput: goodput.as_ref(),
         start_in_ms: status.start_in_ms,

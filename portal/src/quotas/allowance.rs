@@ -24,7 +24,7 @@ pub(crate) struct Allowance {
     pub(crate) team_quotas: Vec<Quota>,
     /// All quotas that limit the viewer: `team_quotas` plus the viewer's per-user quotas. `None` if
     /// the viewer cannot submit to the workspace.
-    pub(crate) own_quotas: Option<Vec<Quota>>,
+    pub(crate) team_and_user_quotas: Option<Vec<Quota>>,
     /// The ways to get GPUs: each is a queue, and a GPU model that its pools have.
     pub(crate) routes: Vec<Route>,
     /// The GPUs in the pools that `queues` use, by pool and model.
@@ -36,7 +36,7 @@ impl Resources {
         let queues = queries::queues(viewer).await?;
         // Summing the viewer's usage is expensive, and only a queue's per-user quota needs it.
         let has_per_user_quota = |queue: &v1::Queue| {
-            let per_user_quotas = super::of_user_in_queue(queue, /* usage */ None);
+            let per_user_quotas = super::quotas_of_user_in_queue(queue, /* usage */ None);
             !per_user_quotas.is_empty()
         };
         let needs_usage = viewer.user.held.is_some_and(|held| held.tasks > 0)
@@ -62,25 +62,26 @@ impl Allowance {
         supplies.retain(|supply| {
             queues.iter().any(|queue| super::queue_uses_pool(queue, &supply.pool))
         });
-        let mut team_quotas = super::of_workspace(workspace);
-        team_quotas.extend(queues.iter().flat_map(super::of_queue));
+        let mut team_quotas = super::quotas_of_workspace(workspace);
+        team_quotas.extend(queues.iter().flat_map(super::quotas_of_queue));
         let can_submit = role_in(&viewer.grants, &workspace.name) >= v1::Role::User;
-        let own_quotas = can_submit.then(|| {
-            let quotas_in_queues =
-                queues.iter().flat_map(|queue| super::of_user_in_queue(queue, Some(&own_usage)));
+        let team_and_user_quotas = can_submit.then(|| {
+            let quotas_in_queues = queues
+                .iter()
+                .flat_map(|queue| super::quotas_of_user_in_queue(queue, Some(&own_usage)));
             team_quotas
                 .iter()
                 .cloned()
-                .chain(super::of_user(viewer))
+                .chain(super::quotas_of_user(viewer))
                 .chain(quotas_in_queues)
                 .collect()
         });
-        Allowance { queues, team_quotas, own_quotas, routes, supplies }
+        Allowance { queues, team_quotas, team_and_user_quotas, routes, supplies }
     }
 
     /// The team's quotas, plus the viewer's per-user quotas if the viewer can submit.
     pub(crate) fn all_quotas(&self) -> &[Quota] {
-        self.own_quotas.as_ref().unwrap_or(&self.team_quotas)
+        self.team_and_user_quotas.as_ref().unwrap_or(&self.team_quotas)
     }
 }
 

@@ -43,7 +43,7 @@ pub(crate) struct Quota {
     pub(crate) resource: Resource,
     pub(crate) limit: u64,
     /// `None` only for a queue's per-user quotas, whose usage the API does not report; see
-    /// [`of_user_in_queue`].
+    /// [`quotas_of_user_in_queue`].
     pub(crate) used: Option<u64>,
 }
 
@@ -59,21 +59,21 @@ impl Quota {
     }
 }
 
-pub(crate) fn of_workspace(workspace: &v1::Workspace) -> Vec<Quota> {
+pub(crate) fn quotas_of_workspace(workspace: &v1::Workspace) -> Vec<Quota> {
     from_limits(Scope::Workspace, workspace.limit, workspace.held, &workspace.model_limits)
 }
 
-pub(crate) fn of_queue(queue: &v1::Queue) -> Vec<Quota> {
+pub(crate) fn quotas_of_queue(queue: &v1::Queue) -> Vec<Quota> {
     from_limits(Scope::Queue(queue.name.clone()), queue.limit, queue.held, &queue.model_limits)
 }
 
-pub(crate) fn of_user(user: &v1::User) -> Vec<Quota> {
+pub(crate) fn quotas_of_user(user: &v1::User) -> Vec<Quota> {
     from_limits(Scope::User, user.limit, user.held, &user.model_limits)
 }
 
 /// A queue's per-user quotas. Their `used` field is computed from `usage`, which covers only GPUs
 /// and running tasks. For other resources, or without `usage`, the field is `None`.
-pub(crate) fn of_user_in_queue(queue: &v1::Queue, usage: Option<&OwnUsage>) -> Vec<Quota> {
+pub(crate) fn quotas_of_user_in_queue(queue: &v1::Queue, usage: Option<&OwnUsage>) -> Vec<Quota> {
     let scope = Scope::UserInQueue(queue.name.clone());
     let mut quotas =
         from_limits(scope, queue.limit_each_owner, None, &queue.model_limits_each_owner);

@@ -76,7 +76,7 @@ pub(super) fn with_checkpoint_and_tracker(
     // After a restore, the state may lack the latest checkpoint, until the task reports another
     // one.
     let has_no_report_since_restore = checkpointed_or_submitted_at.wall_ms / 1_000 <= restored_at_s;
-    settings.is_after_restore = was_cluster_restored && has_no_report_since_restore;
+    settings.is_after_cluster_restore = was_cluster_restored && has_no_report_since_restore;
     if let Some(checkpoint) = last_checkpoint {
         settings.last_checkpoint = Some((checkpoint.uri.clone(), checkpoint.step));
         settings.previous_checkpoint = checkpoint.fallback.clone();

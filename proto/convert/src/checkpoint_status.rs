@@ -247,7 +247,7 @@ mod tests {
             is_capture_due: false,
             exited_positions: BTreeSet::new(),
             has_new_files: false,
-            announced_status: yard_core::checkpoints::SaveStatus::Running,
+            announced_status: yard_core::checkpoints::SaveStatus::RanksRunning,
             source_number: None,
         });
         let lost = v1::CheckpointWarning {

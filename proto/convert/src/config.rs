@@ -161,7 +161,7 @@ pub fn workspace_to_proto(state: &State, id: WorkspaceId, workspace: &Workspace)
         id: id.0,
         name: workspace.name.to_string(),
         jobs: workspace.job_count,
-        holds: workspace.object_count,
+        holds: workspace.non_job_object_count,
         held: Some(state.quota_table.usage(QuotaUsageKey::Workspace(id)).to_proto()),
         limit: state.quota_table.quota(QuotaScope::Workspace(id)).map(ToProto::to_proto),
         model_limits: model_quotas_to_proto(state, QuotaScope::Workspace(id)),

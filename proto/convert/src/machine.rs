@@ -112,7 +112,7 @@ fn is_rebooting(machine: &Machine, node: Option<&Node>) -> bool {
     let is_down = node.is_none_or(|node| node.state != NodeState::Up || !node.has_connected());
     let has_recovered = machine.ready_at_ms.is_some()
         && machine
-            .unhealthy_since_ms
+            .unusable_since_ms
             .is_none_or(|since_ms| Some(since_ms) > machine.reboot_requested_at_ms);
     machine.reboots_requested > machine.reboots_done
         || (machine.reboots_requested > 0 && is_down && !has_recovered)

@@ -36,7 +36,7 @@ pub fn managed_pool_to_proto(state: &State, id: PoolId, now_ms: u64) -> Option<v
             host: instance.host.to_string(),
             version: instance.version.to_string(),
             driver: instance.driver_or_issuer.to_string(),
-            since_wall_ms: service.changed_wall_ms,
+            since_wall_ms: service.active_instance_changed_wall_ms,
         })
     });
     let backoff_to_proto = |backoff: &OfferingBackoff| {

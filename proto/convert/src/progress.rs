@@ -51,7 +51,7 @@ pub fn search_status(state: &State, job: &Job, now_ms: u64) -> Option<v1::Search
         maximizes: policy.objective.maximizes,
         parameters: policy.parameter_names.iter().map(ToString::to_string).collect(),
         trials: trials.collect(),
-        has_best: ranking.first().is_some_and(|(_, trial)| trial.has_result()),
+        has_best: ranking.first().is_some_and(|(_, trial)| trial.is_completed_with_score()),
         // GPU time is counted in milliseconds multiplied by parts (fixed fractions) of a GPU.
         gpu_hours: state.search_gpu_time(job, now_ms) as f64 / GPU_PART_MS_PER_GPU_HOUR as f64,
         over_budget: search.abort_reason == Some(AbortReason::GpuTimeExhausted),

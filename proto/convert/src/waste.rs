@@ -55,7 +55,7 @@ pub fn failed_orders_to_proto(failures: &GangFailures, now_ms: u64) -> v1::Faile
         job_id: None,
         reason: reason.into(),
         error,
-        failed_machines: failures.failed_machines,
+        failed_machines: failures.failed_machine_count,
         // How often the gang's ready machines were released because the rest did not become ready.
         releases: failures.machine_release_count,
         cost_micros: failures.cost_micros,

@@ -32,7 +32,7 @@ impl AwsDriver {
         self.settings.vm_settings.check_pool_names(&pool.provider_pool_names, report);
         // The first offering has the pool's own capacity type, rather than its fallback type.
         let first_vm = &sample_vms[0];
-        settings.common.check_reservation(first_vm, report);
+        settings.common.check_reservation_setting(first_vm, report);
         let reservation = self.fetch_reservation_or_report(first_vm, report).await;
         let mut shapes = BTreeMap::new();
         for vm in sample_vms {

@@ -50,7 +50,7 @@ impl AzureDriver {
         self.settings.vm_settings.check_pool_names(&pool.provider_pool_names, report);
         // The first offering has the pool's own capacity type, rather than its fallback type.
         let first_vm = &sample_vms[0];
-        settings.common.check_reservation(first_vm, report);
+        settings.common.check_reservation_setting(first_vm, report);
         self.check_permissions(settings, first_vm, report).await;
         if sample_vms.iter().any(|vm| vm.capacity_type == CapacityType::Spot) {
             self.check_spot_is_offered(report).await;

@@ -119,7 +119,7 @@ pub(crate) fn check_image(
     };
     let architecture = hardware.architecture;
     if Architecture::parse(image_architecture).is_some_and(|found| found != architecture) {
-        let architecture_name = architecture.image_name();
+        let architecture_name = architecture.catalog_name();
         let problem = format!(
             "{shape} needs a Linux image for {architecture_name}, which {image_name} is not"
         );

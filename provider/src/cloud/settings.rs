@@ -212,7 +212,7 @@ impl CommonVmSettings {
     }
 
     /// Warns of a reservation that the pool does not use, and of a `--reserved` pool without one.
-    pub(crate) fn check_reservation(&self, vm: &NewVm, report: &mut CheckReport) {
+    pub(crate) fn check_reservation_setting(&self, vm: &NewVm, report: &mut CheckReport) {
         let is_reserved = vm.capacity_type == CapacityType::Reserved;
         let problem = match (&self.reservation, is_reserved) {
             (Some(name), false) => {

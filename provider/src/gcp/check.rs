@@ -44,7 +44,7 @@ impl GcpDriver {
         settings.vm_settings.check_pool_names(&pool_check.provider_pool_names, report);
         // Compare the `reservation` setting with `--reserved`. That flag applies to the whole pool,
         // so one VM is enough.
-        common_vm_settings.check_reservation(&sample_vms[0], report);
+        common_vm_settings.check_reservation_setting(&sample_vms[0], report);
         let project_path = format!("projects/{}", settings.project);
         match &settings.resource_manager_endpoint {
             Some(endpoint) => {

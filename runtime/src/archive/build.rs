@@ -52,7 +52,7 @@ pub fn build_manifest(
             if entries.len() >= entries_max {
                 let root = root.display();
                 let message = format!("{root}: more than {entries_max} files");
-                return Err(ArchiveError::TooMuch(message));
+                return Err(ArchiveError::LimitExceeded(message));
             }
             let relative_path = path.strip_prefix(root).unwrap_or(&path);
             entries.push(Entry { path: relative_path.as_os_str().as_bytes().to_vec(), kind });

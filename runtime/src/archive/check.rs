@@ -66,7 +66,7 @@ impl StreamChecker {
                 return Ok(());
             }
             let Some(content) = contents.as_slice().first() else {
-                let excess_data_error = ArchiveError::TooMuch(
+                let excess_data_error = ArchiveError::LimitExceeded(
                     "the archive has more data than its manifest lists".into(),
                 );
                 return Err(excess_data_error);

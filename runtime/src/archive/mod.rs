@@ -47,7 +47,7 @@ pub enum ArchiveError {
     Stream(#[source] io::Error),
     /// The header is invalid: it has the wrong magic number, or announces an oversized manifest.
     #[error("the data is not an archive, or needs a newer version of Trainyard")]
-    Magic,
+    InvalidHeader,
     /// The manifest is invalid.
     #[error(transparent)]
     Manifest(#[from] ManifestError),
@@ -60,7 +60,7 @@ pub enum ArchiveError {
     /// A limit is exceeded: the directory has too many entries, or the stream has more data than
     /// its manifest lists.
     #[error("{}", .0)]
-    TooMuch(String),
+    LimitExceeded(String),
 }
 
 #[cfg(test)]

@@ -12,8 +12,8 @@ use std::ops::Range;
 /// `prefix` is shorter than the header.
 ///
 /// # Errors
-/// [`ArchiveError::Magic`] if the stream is not an archive, and also if its manifest is larger than
-/// `manifest_bytes_max`.
+/// [`ArchiveError::InvalidHeader`] if the stream is not an archive, and also if its manifest is
+/// larger than `manifest_bytes_max`.
 pub fn manifest_byte_range(
     prefix: &[u8],
     manifest_bytes_max: usize,
@@ -23,7 +23,7 @@ pub fn manifest_byte_range(
     // The length is little-endian.
     let manifest_len = len_bytes.iter().rev().fold(0, |len, byte| len << 8 | usize::from(*byte));
     if magic != MAGIC || manifest_len > manifest_bytes_max {
-        return Err(ArchiveError::Magic);
+        return Err(ArchiveError::InvalidHeader);
     }
     Ok(Some(HEADER_BYTES..HEADER_BYTES + manifest_len))
 }
@@ -46,7 +46,7 @@ impl<R: Read> StreamReader<R> {
         let mut header = [0; HEADER_BYTES];
         reader.read_exact(&mut header).map_err(ArchiveError::Stream)?;
         let manifest_range =
-            manifest_byte_range(&header, manifest_bytes_max)?.ok_or(ArchiveError::Magic)?;
+            manifest_byte_range(&header, manifest_bytes_max)?.ok_or(ArchiveError::InvalidHeader)?;
         let mut manifest_bytes = vec![0; manifest_range.len()];
         reader.read_exact(&mut manifest_bytes).map_err(ArchiveError::Stream)?;
         let manifest = Manifest::from_bytes(&manifest_bytes)?;

@@ -114,7 +114,7 @@ fn a_stream_is_verified_incrementally() {
     let with_trailing_byte = [&bytes[..], b"x"].concat();
     assert!(matches!(
         verify_in_chunks(&with_trailing_byte, chunk_len),
-        Err(ArchiveError::TooMuch(_))
+        Err(ArchiveError::LimitExceeded(_))
     ));
 }
 
@@ -129,7 +129,7 @@ fn a_changed_file_or_too_many_entries_is_an_error() {
     let entries_max = 3;
     assert!(matches!(
         build_manifest(source.path(), entries_max, hash_file),
-        Err(ArchiveError::TooMuch(_))
+        Err(ArchiveError::LimitExceeded(_))
     ));
 }
 

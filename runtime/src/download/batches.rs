@@ -25,7 +25,7 @@ const HASHED_BYTES_PER_BLOCKING_TASK: u64 = 64 << 20;
 /// A remote file, and its path in the local tree.
 #[derive(Clone, Debug)]
 pub(super) struct PlannedFile {
-    pub(super) local_path: String,
+    pub(super) relative_path: String,
     pub(super) remote: RemoteFile,
 }
 
@@ -60,7 +60,7 @@ pub(super) async fn download_in_batches<R: RemoteDirectory>(
         results.kept.extend(batch_results.kept);
         results.remaining.extend(batch_results.remaining);
     }
-    results.remaining.sort_by(|left, right| left.local_path.cmp(&right.local_path));
+    results.remaining.sort_by(|left, right| left.relative_path.cmp(&right.relative_path));
     Ok(results)
 }
 
@@ -81,7 +81,7 @@ pub(super) async fn compare_in_batches<R: RemoteDirectory>(
                     FileContent::Data(_) => false,
                     FileContent::Omitted => continue,
                 };
-                comparisons.insert((file.remote.node, file.local_path), is_equal);
+                comparisons.insert((file.remote.node, file.relative_path), is_equal);
             }
             Ok(())
         };
@@ -139,7 +139,7 @@ async fn download_batch<R: RemoteDirectory>(
                 FileContent::Data(data) => received_files.push((file, data)),
                 FileContent::Unchanged => {
                     meter.add_kept(/* files */ 1, file.remote.len);
-                    results.kept.push((file.local_path, file.remote.len));
+                    results.kept.push((file.relative_path, file.remote.len));
                 }
                 FileContent::Omitted => results.remaining.push(file),
             }
@@ -210,7 +210,7 @@ async fn with_local_hashes(local_tree: &LocalTree, files: Vec<PlannedFile>) -> V
                 && let Some(file) = files.next()
             {
                 hashed_bytes = file.remote.len.saturating_add(hashed_bytes);
-                let hash = local_tree.hash_if_metadata_matches(&file.local_path, &file.remote);
+                let hash = local_tree.hash_if_metadata_matches(&file.relative_path, &file.remote);
                 hashed_files.push((file, hash));
             }
             (files, hashed_files)
@@ -228,12 +228,12 @@ async fn write_files<E>(
     let local_tree = local_tree.clone();
     let write_all = move || {
         let write = |(file, data): (PlannedFile, Bytes)| match local_tree.write_file(
-            &file.local_path,
+            &file.relative_path,
             &data,
             file.remote.is_executable,
         ) {
-            Ok(()) => Ok((file.local_path, data.len() as u64)),
-            Err(error) => Err((local_tree.local_path(&file.local_path), error)),
+            Ok(()) => Ok((file.relative_path, data.len() as u64)),
+            Err(error) => Err((local_tree.local_path(&file.relative_path), error)),
         };
         files.into_iter().map(write).collect::<Result<Vec<_>, _>>()
     };

@@ -164,7 +164,7 @@ impl<R: RemoteDirectory> TreeWriter<'_, R> {
             match item {
                 DownloadItem::Directory => self.local_tree.create_directory(path)?,
                 DownloadItem::File(file) => {
-                    files.push(PlannedFile { local_path: path.clone(), remote: file.clone() });
+                    files.push(PlannedFile { relative_path: path.clone(), remote: file.clone() });
                 }
                 DownloadItem::Link { .. } => {}
             }
@@ -189,7 +189,7 @@ impl<R: RemoteDirectory> TreeWriter<'_, R> {
         // A job's file named `x.yard-part` has the name that the download of `x` uses temporarily.
         // So such files are written last, one at a time and in sorted order.
         let (files_with_partial_suffix, other_files): (Vec<_>, Vec<_>) =
-            files.into_iter().partition(|file| file.local_path.ends_with(PARTIAL_SUFFIX));
+            files.into_iter().partition(|file| file.relative_path.ends_with(PARTIAL_SUFFIX));
         let BatchResults { written, kept, remaining } =
             download_in_batches(self.remote, &self.local_tree, other_files, &meter).await?;
         self.kept_file_count += kept.len();
@@ -219,16 +219,16 @@ impl<R: RemoteDirectory> TreeWriter<'_, R> {
         let mut results = stream::iter(files)
             .map(|file| async move {
                 let result =
-                    local_tree.fetch_file(remote, &file.remote, &file.local_path, meter).await;
+                    local_tree.fetch_file(remote, &file.remote, &file.relative_path, meter).await;
                 (file, result)
             })
             .buffer_unordered(concurrency);
         while let Some((file, result)) = results.next().await {
             match result {
-                Ok(len) => self.record_file(file.local_path, len),
+                Ok(len) => self.record_file(file.relative_path, len),
                 Err(DownloadError::Remote(error)) if !error.is_unreachable() => {
                     let node_suffix = node_suffix(remote, file.remote.node);
-                    let message = format!("{}{node_suffix}: {}", file.local_path, error.cause());
+                    let message = format!("{}{node_suffix}: {}", file.relative_path, error.cause());
                     self.report.missing.push(message);
                 }
                 Err(error) => return Err(error),
@@ -265,7 +265,8 @@ impl<R: RemoteDirectory> TreeWriter<'_, R> {
                     && file.len <= BATCHED_FILE_BYTES_MAX as u64
                     && self.stored_paths.contains(path)
                 {
-                    candidates.push(PlannedFile { local_path: path.clone(), remote: file.clone() });
+                    candidates
+                        .push(PlannedFile { relative_path: path.clone(), remote: file.clone() });
                 }
             }
         }

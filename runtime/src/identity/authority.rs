@@ -218,7 +218,7 @@ impl Authority {
     ///
     /// # Errors
     /// As [`Authority::issue`].
-    pub fn issue_credential(
+    pub fn issue_non_renewable(
         &self,
         csr: &[u8],
         user: PrincipalId,

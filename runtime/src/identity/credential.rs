@@ -93,7 +93,7 @@ mod tests {
         let authority = Authority::create(ClusterId::from_u128(1), NOW_WALL_MS).unwrap();
         let key_with_csr = KeyWithCsr::new().unwrap();
         let issued_certificate = authority
-            .issue_credential(key_with_csr.der(), PrincipalId(3), NOW_WALL_MS, 60_000)
+            .issue_non_renewable(key_with_csr.der(), PrincipalId(3), NOW_WALL_MS, 60_000)
             .unwrap();
         let identity = key_with_csr
             .into_identity(&issued_certificate.certificate, authority.trust().clone())

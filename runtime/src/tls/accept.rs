@@ -53,7 +53,7 @@ pub struct ListenerLimits {
     pub authenticated_max: usize,
     /// The most connections of one authenticated peer, which is identified by the principal in its
     /// certificate. Agents and coordinators may exceed it: their limit is this value or
-    /// `CONNECTIONS_PER_DAEMON_MIN`, whichever is larger.
+    /// `DAEMON_CONNECTION_LIMIT_MIN`, whichever is larger.
     pub per_principal_max: usize,
     /// The most connections without a client certificate, in total.
     pub unauthenticated_max: usize,

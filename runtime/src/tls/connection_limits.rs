@@ -11,7 +11,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use thiserror::Error;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use yard_common::limits::CONNECTIONS_PER_DAEMON_MIN;
+use yard_common::limits::DAEMON_CONNECTION_LIMIT_MIN;
 
 /// Identifies the connections that count towards one per-peer limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -94,7 +94,7 @@ impl ConnectionLimiter {
                 ],
             ),
             Some(Principal::Member(_) | Principal::Node(_)) => (
-                limits.per_principal_max.max(CONNECTIONS_PER_DAEMON_MIN),
+                limits.per_principal_max.max(DAEMON_CONNECTION_LIMIT_MIN),
                 [None, Some((authenticated_permits, authenticated_max))],
             ),
             None => (
@@ -209,7 +209,7 @@ mod tests {
         let acquire = |principal| limiter.try_acquire(Some(&peer(principal)), loopback(1));
         let connect_node = || acquire(Principal::Node(NodeId(1)));
         let node_permits: Vec<_> =
-            (0..CONNECTIONS_PER_DAEMON_MIN).map(|_| connect_node().unwrap()).collect();
+            (0..DAEMON_CONNECTION_LIMIT_MIN).map(|_| connect_node().unwrap()).collect();
         assert_eq!(connect_node().unwrap_err(), LimitReached::PerPeer(node_permits.len()));
         let connect_user = || acquire(Principal::User(PrincipalId(1)));
         let _user_permits = [connect_user().unwrap(), connect_user().unwrap()];

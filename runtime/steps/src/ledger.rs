@@ -10,7 +10,7 @@ use yard_common::limits::RANKS_PER_NODE_MAX;
 
 /// Amounts of resources on one node: those that the job has there, or that a step reserves.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct NodeCapacity {
+pub struct NodeResources {
     /// Whole CPUs.
     #[n(0)]
     pub cpus: u32,
@@ -30,7 +30,7 @@ pub struct NodeDemand {
     pub rank_count: u32,
     /// The resources that no other step may reserve meanwhile. An amount of 0 reserves nothing.
     #[n(1)]
-    pub reserved: NodeCapacity,
+    pub reserved: NodeResources,
 }
 
 /// What a step needs.
@@ -49,7 +49,7 @@ pub struct Demand {
 
 /// A step's resources on one node.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
-pub struct Share {
+pub struct StepReservation {
     /// The node rank in the job.
     #[n(0)]
     pub node: u32,
@@ -100,7 +100,7 @@ pub enum Unsatisfiable {
 /// The free resources of a job's nodes.
 #[derive(Clone, Debug)]
 pub struct Ledger {
-    capacity: NodeCapacity,
+    capacity: NodeResources,
     nodes: Vec<FreeResources>,
 }
 
@@ -116,7 +116,7 @@ struct FreeResources {
 impl Ledger {
     /// A ledger in which all resources are free. Each node has the same `capacity`.
     #[must_use]
-    pub fn new(node_count: usize, capacity: NodeCapacity) -> Ledger {
+    pub fn new(node_count: usize, capacity: NodeResources) -> Ledger {
         let idle_node = FreeResources {
             cpus: (0..capacity.cpus).collect(),
             gpus: (0..capacity.gpus).collect(),
@@ -162,7 +162,7 @@ impl Ledger {
     /// Reserves the resources of a demand that has passed [`Ledger::check`]. Chooses the required
     /// nodes first, and then those with the fewest steps. Returns `None`, and reserves nothing,
     /// while other steps hold the needed resources.
-    pub fn reserve(&mut self, demand: &Demand) -> Option<Vec<Share>> {
+    pub fn reserve(&mut self, demand: &Demand) -> Option<Vec<StepReservation>> {
         let required_nodes: BTreeSet<u32> = demand.required_nodes.iter().copied().collect();
         let mut candidates = Vec::from_iter(self.usable_nodes(demand));
         candidates.sort_by_key(|node| {
@@ -185,7 +185,7 @@ impl Ledger {
     }
 
     /// Frees the resources that [`Ledger::reserve`] has returned.
-    pub fn release(&mut self, shares: &[Share]) {
+    pub fn release(&mut self, shares: &[StepReservation]) {
         for share in shares {
             let free = &mut self.nodes[share.node as usize];
             free.cpus.extend(&share.cpus);
@@ -205,15 +205,15 @@ impl Ledger {
 }
 
 impl FreeResources {
-    fn has(&self, amounts: NodeCapacity) -> bool {
+    fn has(&self, amounts: NodeResources) -> bool {
         self.cpus.len() >= amounts.cpus as usize
             && self.gpus.len() >= amounts.gpus as usize
             && self.memory_bytes >= amounts.memory_bytes
     }
 
     /// Chooses the first free CPUs and GPUs for `demand`, without reserving them yet.
-    fn choose_first_free(&self, node: u32, demand: &NodeDemand) -> Share {
-        Share {
+    fn choose_first_free(&self, node: u32, demand: &NodeDemand) -> StepReservation {
+        StepReservation {
             node,
             rank_count: demand.rank_count,
             cpus: self.cpus.iter().copied().take(demand.reserved.cpus as usize).collect(),
@@ -222,7 +222,7 @@ impl FreeResources {
         }
     }
 
-    fn take(&mut self, share: &Share) {
+    fn take(&mut self, share: &StepReservation) {
         self.cpus.retain(|cpu| !share.cpus.contains(cpu));
         self.gpus.retain(|gpu| !share.gpus.contains(gpu));
         self.memory_bytes -= share.memory_bytes;
@@ -235,18 +235,18 @@ mod tests {
     use super::*;
 
     fn ledger() -> Ledger {
-        Ledger::new(2, NodeCapacity { cpus: 3, gpus: 2, memory_bytes: 100 })
+        Ledger::new(2, NodeResources { cpus: 3, gpus: 2, memory_bytes: 100 })
     }
 
     fn demand(cpus_by_node: &[u32]) -> Demand {
         let node_demand = |cpus: &u32| NodeDemand {
             rank_count: 1,
-            reserved: NodeCapacity { cpus: *cpus, ..NodeCapacity::default() },
+            reserved: NodeResources { cpus: *cpus, ..NodeResources::default() },
         };
         Demand { nodes: cpus_by_node.iter().map(node_demand).collect(), ..Demand::default() }
     }
 
-    fn cpus_by_node(shares: &[Share]) -> Vec<(u32, &[u32])> {
+    fn cpus_by_node(shares: &[StepReservation]) -> Vec<(u32, &[u32])> {
         shares.iter().map(|share| (share.node, &share.cpus[..])).collect()
     }
 

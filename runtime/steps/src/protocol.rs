@@ -4,7 +4,7 @@
 //! its later steps use the new client. So fields and variants are only added, and unknown ones are
 //! skipped.
 
-use crate::ledger::{Demand, NodeCapacity, Share};
+use crate::ledger::{Demand, NodeResources, StepReservation};
 use minicbor::bytes::ByteVec;
 use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
@@ -14,7 +14,7 @@ use std::collections::BTreeMap;
 pub type Variables = BTreeMap<String, String>;
 
 /// The node rank of the job's first node, which keeps the ledger.
-pub const FIRST_NODE: u32 = 0;
+pub const JOB_FIRST_NODE: u32 = 0;
 
 /// A client's request to a node.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -160,7 +160,7 @@ pub struct JobInfo {
     pub nodes: Vec<JobNode>,
     /// The resources of the job on each node.
     #[n(1)]
-    pub capacity: NodeCapacity,
+    pub capacity: NodeResources,
     /// The variables that this node sets for the job. The client does not pass them on to a step,
     /// since each rank gets the variables of its own node.
     #[n(2)]
@@ -198,7 +198,7 @@ pub struct Grant {
     pub number: u32,
     /// Its share of each of its nodes, in the order of the job's nodes.
     #[n(1)]
-    pub shares: Vec<Share>,
+    pub shares: Vec<StepReservation>,
 }
 
 /// One node's part of a step.

@@ -142,7 +142,7 @@ impl FaultyCluster {
     }
 
     /// Repairs one fault of a node. After its last one, the node reboots and returns.
-    pub(super) fn repair(&mut self, node: NodeId) {
+    pub(super) fn repair_node(&mut self, node: NodeId) {
         let outage = self.outages.get_mut(&node).expect("each repair follows its fault");
         outage.fault_count -= 1;
         if outage.fault_count > 0 {
@@ -167,7 +167,7 @@ impl FaultyCluster {
     pub(super) fn report_exit_on(&mut self, id: AllocationId, nodes: &[NodeId], cause: ExitCause) {
         let link = self.instant.state.allocations[id].chain.0[0];
         let nodes: Vec<_> = nodes.iter().copied().filter(|node| self.is_reachable(*node)).collect();
-        let exit = Exit { link, cause, overridden_status: None, rank: None };
+        let exit = Exit { link, cause, actual_status: None, rank: None };
         self.instant.report_from_nodes(id, &nodes, &ReportKind::Exited(vec![exit]));
         self.instant.report_from_nodes(id, &nodes, &ReportKind::Reaped);
     }

@@ -292,7 +292,7 @@ impl Run<'_> {
                 self.cluster.detect_outage(node);
                 self.start_grace_periods();
             }
-            Event::NodeRepaired(node) => self.cluster.repair(node),
+            Event::NodeRepaired(node) => self.cluster.repair_node(node),
             Event::RanksExit(id) => self.cluster.report_exit(id),
             Event::Diagnosed(hang) => self.cluster.commit_conclusion(hang.timeout_diagnosis()),
             Event::HangRestartDue(hang) => {

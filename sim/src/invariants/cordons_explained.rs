@@ -4,7 +4,7 @@
 //! nor a job's to a machine.
 //!
 //! A node without a fault may still be cordoned in three cases:
-//! - [`NODE_FAILED_JOBS_MAX`] jobs have failed on its machine by chance, and succeeded on another.
+//! - [`FAILED_JOBS_TO_CORDON`] jobs have failed on its machine by chance, and succeeded on another.
 //!   That makes the machine appear broken.
 //! - The watchdog has named a culprit on the node [`CULPRITS_TO_CORDON`] times.
 //! - Below the feature level `FLEET_LEASES`, a busy node is repeatedly lost together with idle
@@ -16,7 +16,7 @@ use crate::ground_truth::GroundTruth;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::ExitCause;
 use yard_common::id::{JobId, NodeId};
-use yard_common::limits::{NODE_FAILED_JOBS_MAX, NODE_FAILURE_WINDOW_MS};
+use yard_common::limits::{FAILED_JOBS_TO_CORDON, NODE_FAILURE_WINDOW_MS};
 use yard_core::command::Command;
 use yard_core::event::Event;
 use yard_core::feature;
@@ -64,7 +64,7 @@ impl CordonsExplained {
         let suspicious_failures = failures.filter(|((_, job), failed_at_us)| {
             **failed_at_us >= window_starts_at_us && succeeded_elsewhere(job)
         });
-        suspicious_failures.count() >= NODE_FAILED_JOBS_MAX
+        suspicious_failures.count() >= FAILED_JOBS_TO_CORDON
     }
 }
 

@@ -169,7 +169,7 @@ fn check_survivors_are_reserved(
     let Some(job) = state.jobs.get(task.job) else { return Ok(()) };
     let shape = &job.compiled.shape;
     let queue = &state.queues[job.queue].settings;
-    let quota_keys = State::quota_subjects(job).keys_scopes_and_reasons();
+    let quota_keys = State::quota_subjects(job).applicable_quotas();
     let may_be_blocked = !queue.starts_tasks
         || job.tasks.get(task.index).is_none_or(|status| status.phase != TaskPhase::Queued)
         || job.compiled.array.as_ref().is_some_and(|array| array.running_max.is_some())

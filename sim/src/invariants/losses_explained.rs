@@ -57,7 +57,7 @@ fn lost_attempts_max(fault: &MachineFault, now_us: Micros) -> usize {
         | MachineFaultKind::ShimCrash
         | MachineFaultKind::InvalidInventory
         | MachineFaultKind::Maintenance
-        | MachineFaultKind::LeaseReplacedWhileDisconnected => 1,
+        | MachineFaultKind::LeaseReplacedWithoutControlStream => 1,
         // A broken machine is still used when all others are full. The first retries follow each
         // other quickly, and a user who holds and releases a job shortens its backoff.
         MachineFaultKind::PrepareFailure => 6 + repeat_count,
@@ -71,7 +71,7 @@ fn may_cause(kind: MachineFaultKind, cause: ExitCause) -> bool {
         MachineFaultKind::PrepareFailure => is_prepare_failure,
         MachineFaultKind::Maintenance
         | MachineFaultKind::Overload
-        | MachineFaultKind::LeaseReplacedWhileDisconnected => cause == LEASE_EXPIRED,
+        | MachineFaultKind::LeaseReplacedWithoutControlStream => cause == LEASE_EXPIRED,
         MachineFaultKind::Unreachable
         | MachineFaultKind::Reboot
         | MachineFaultKind::ShimCrash
@@ -82,12 +82,12 @@ fn may_cause(kind: MachineFaultKind, cause: ExitCause) -> bool {
 /// Whether the coordinators' overload is the only fault that has recently affected a machine.
 fn is_only_fault_an_overload(machine_index: usize, truth: &GroundTruth) -> bool {
     let recent_faults = || {
-        let faults = truth.machine_faults.get(&machine_index).into_iter().flatten();
+        let faults = truth.fault_periods.get(&machine_index).into_iter().flatten();
         faults
             .filter(|fault| fault.ended_at_us.saturating_add(RECENT_FAULT_US) >= truth.now_us)
             // A node with this fault has lost only its control stream, and still sends heartbeats.
             // So the fault cannot explain why the node is marked `Lost`.
-            .filter(|fault| fault.kind != MachineFaultKind::LeaseReplacedWhileDisconnected)
+            .filter(|fault| fault.kind != MachineFaultKind::LeaseReplacedWithoutControlStream)
     };
     let is_overload = |fault: &MachineFault| fault.kind == MachineFaultKind::Overload;
     recent_faults().any(is_overload) && recent_faults().all(is_overload)
@@ -182,12 +182,8 @@ impl LossesExplained {
                 && fault.ended_at_us.saturating_add(DETECTION_DELAY_US_MAX) >= granted_at_us
         };
         let faults_of = |machine_index: usize| {
-            let faults = truth
-                .machine_faults
-                .get(&machine_index)
-                .into_iter()
-                .flatten()
-                .filter(explains_loss);
+            let faults =
+                truth.fault_periods.get(&machine_index).into_iter().flatten().filter(explains_loss);
             faults.map(move |fault| (machine_index, fault))
         };
         let candidates = truth.machine_indexes_of(allocation).flat_map(faults_of).filter(

@@ -202,7 +202,7 @@ fn is_exempt(state: &State, job: &Job) -> bool {
     is_throttled
         || shape.groups.len() > 1
         || State::quota_subjects(job)
-            .keys_scopes_and_reasons()
+            .applicable_quotas()
             .iter()
             .any(|(_, scope, _)| has_quota(*scope))
 }

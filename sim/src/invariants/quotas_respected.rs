@@ -26,7 +26,7 @@ fn sum_usage(
     for (_, allocation) in state.allocations.iter().filter(|(_, allocation)| filter(allocation)) {
         let Some(job) = state.jobs.get(allocation.job) else { continue };
         let counts_against_key = State::quota_subjects(job)
-            .keys_scopes_and_reasons()
+            .applicable_quotas()
             .iter()
             .any(|(quota_key, _, _)| *quota_key == key);
         if counts_against_key {
@@ -123,7 +123,7 @@ impl Invariant for QuotasRespected {
                     "{running_count} tasks of array {id} run, but its throttle is {running_max:?}"
                 ));
             }
-            for (key, scope, _) in State::quota_subjects(job).keys_scopes_and_reasons() {
+            for (key, scope, _) in State::quota_subjects(job).applicable_quotas() {
                 let Some(quota) = state.quota_table.quota(scope) else { continue };
                 let usage = sum_usage(state, key, |_| true);
                 let exceeds_tasks = quota.tasks.is_some_and(|max| usage.task_count > max);

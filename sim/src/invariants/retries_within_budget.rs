@@ -122,7 +122,7 @@ impl RetriesWithinBudget {
         let history = self.histories.entry(task).or_default();
         if self.checkpointed_allocations.contains(&allocation) {
             // A saved checkpoint excuses all infrastructure faults so far.
-            history.resumes.record_saving_attempt(history.infra_fault_count);
+            history.resumes.record_checkpointed_attempt(history.infra_fault_count);
         }
         if cause.fault() == Fault::User {
             history.resumes.record_user_fault(attempt, cause);

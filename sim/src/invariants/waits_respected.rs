@@ -143,7 +143,7 @@ impl WaitsRespected {
         // If the agent has crashed since it obeyed the desired set, it may not have passed the
         // recall on to its shims.
         let last_fault_at_us =
-            truth.faults_at_us.get(&execution.machine_index).and_then(|times| times.last());
+            truth.all_faults_at_us.get(&execution.machine_index).and_then(|times| times.last());
         if obeyed_generation < recall_generation
             || last_fault_at_us.is_some_and(|at_us| at_us >= obeyed_at_us)
         {

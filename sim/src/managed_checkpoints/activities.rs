@@ -3,8 +3,8 @@
 //! lists it. Until then, replications and uploads are repeated, a prefetch is retried until it
 //! succeeds, and the other activities run once. Events are sent again until they are committed.
 //!
-//! `Restore` and `Save` activities are not items of the work. They only send an assignment's
-//! events, and are dropped when new work arrives after the assignment's shim is gone.
+//! `ReportLostCopies` and `ReportRanksExited` are not items of the work. They only send an
+//! assignment's events, and are dropped when new work arrives after its shim is gone.
 
 use super::{ArchiveKey, Place, StorageCondition};
 use crate::clock::{Micros, US_PER_MS, US_PER_SECOND};
@@ -50,9 +50,9 @@ pub(super) enum Activity {
     Capture(PartId),
     Copy(ArchiveKey, ArchiveDuty),
     /// Reports the copies that an assignment's restore has found to be lost.
-    Restore(AssignmentId),
+    ReportLostCopies(AssignmentId),
     /// Reports that an assignment's ranks have exited.
-    Save(AssignmentId),
+    ReportRanksExited(AssignmentId),
 }
 
 #[derive(Debug, Default)]
@@ -95,11 +95,12 @@ impl World {
         let machine = &mut self.machines[machine_index];
         let Some(agent) = &mut machine.agent else { return };
         let worker = &mut agent.checkpoint_worker;
-        let is_repetition = generation == machine.checkpoint_generation && worker.work.is_some();
-        if generation < machine.checkpoint_generation || is_repetition {
+        let is_repetition =
+            generation == machine.checkpoint_work_generation && worker.work.is_some();
+        if generation < machine.checkpoint_work_generation || is_repetition {
             return;
         }
-        machine.checkpoint_generation = generation;
+        machine.checkpoint_work_generation = generation;
         worker.work = Some(Rc::clone(work));
         let captures = work.captures.iter().map(|request| Activity::Capture(request.part));
         let archives = work.archives.iter();
@@ -108,7 +109,9 @@ impl World {
         let listed: BTreeSet<Activity> = captures.chain(copies).collect();
         worker.activities.retain(|activity, _| match activity {
             Activity::Capture(_) | Activity::Copy(..) => listed.contains(activity),
-            Activity::Restore(id) | Activity::Save(id) => machine.shims.contains_key(id),
+            Activity::ReportLostCopies(id) | Activity::ReportRanksExited(id) => {
+                machine.shims.contains_key(id)
+            }
         });
         for activity in &listed {
             worker.activities.entry(*activity).or_insert_with(|| {
@@ -217,7 +220,7 @@ impl World {
                 let location = locations.find(|location| location.id == key.part)?;
                 Some((key.part, self.perform_duty(machine_index, location, duty)))
             }
-            Activity::Restore(_) | Activity::Save(_) => None,
+            Activity::ReportLostCopies(_) | Activity::ReportRanksExited(_) => None,
         }
     }
 

@@ -20,7 +20,7 @@ const RESTORE_TIMEOUT_MS: u64 = 15_000;
 impl World {
     /// Runs the stage that must finish before a shim's next step. Returns whether that step must
     /// wait, in which case it is scheduled again.
-    pub(crate) fn waits_for_checkpoint_stage(
+    pub(crate) fn try_defer_for_checkpoint_stage(
         &mut self,
         machine_index: usize,
         id: AssignmentId,
@@ -51,11 +51,12 @@ impl World {
         let member_index = self.up_to_date_member_index();
         let plan =
             member_index.and_then(|index| self.members[index].state.resume_plan(id.allocation));
-        let restored_step = plan.as_ref().filter(|plan| !plan.is_unavailable).and_then(|plan| {
-            // Without a checkpoint, the ranks start at step 0.
-            let Some(point) = &plan.checkpoint else { return Some(0) };
-            self.read_all_parts(machine_index, id, point).then_some(point.step)
-        });
+        let restored_step =
+            plan.as_ref().filter(|plan| !plan.is_chosen_unavailable).and_then(|plan| {
+                // Without a checkpoint, the ranks start at step 0.
+                let Some(point) = &plan.checkpoint else { return Some(0) };
+                self.read_all_parts(machine_index, id, point).then_some(point.step)
+            });
         let machine = &mut self.machines[machine_index];
         let now_ms = machine.clock.boot_ms(self.now_us);
         let Some(shim) = machine.shims.get_mut(&id) else { return true };
@@ -63,7 +64,7 @@ impl World {
             shim.resumed_step = step;
             return true;
         }
-        let has_failed = plan.is_some_and(|plan| plan.is_unavailable)
+        let has_failed = plan.is_some_and(|plan| plan.is_chosen_unavailable)
             || now_ms > shim.created_at_ms + RESTORE_TIMEOUT_MS;
         if has_failed {
             self.fail_preparation(machine_index, id, ExitCause::PrepareFailed(PrepareStep::Mount));
@@ -83,7 +84,7 @@ impl World {
             let (source, losses) = self.read_archive(machine_index, location);
             let Some(host) = &mut self.machines[machine_index].agent else { return false };
             let activities = &mut host.checkpoint_worker.activities;
-            let events = &mut activities.entry(Activity::Restore(id)).or_default().events;
+            let events = &mut activities.entry(Activity::ReportLostCopies(id)).or_default().events;
             if events.is_empty() {
                 events.extend(
                     losses.into_iter().map(|loss| CheckpointEvent::Part(location.id, loss)),
@@ -110,14 +111,15 @@ impl World {
         self.step_agent(machine_index, Input::Saving(id));
         let Some(host) = &mut self.machines[machine_index].agent else { return false };
         let worker = &mut host.checkpoint_worker;
-        let activity_state = worker.activities.entry(Activity::Save(id)).or_insert_with(|| {
-            let has_new_files = self.rng.chance_permille(300);
-            let mut activity_state = ActivityState::default();
-            activity_state
-                .events
-                .push_back(CheckpointEvent::RanksExited { assignment: id, has_new_files });
-            activity_state
-        });
+        let activity_state =
+            worker.activities.entry(Activity::ReportRanksExited(id)).or_insert_with(|| {
+                let has_new_files = self.rng.chance_permille(300);
+                let mut activity_state = ActivityState::default();
+                activity_state
+                    .events
+                    .push_back(CheckpointEvent::RanksExited { assignment: id, has_new_files });
+                activity_state
+            });
         let Some(work) = worker.work.as_ref().filter(|_| activity_state.events.is_empty()) else {
             return false;
         };

@@ -46,7 +46,7 @@ pub(super) struct Leadership {
     /// For each arbiter, the leases for which it must promise not to vouch. An arbiter *vouches*
     /// when a node without a lease polls it, and it replies that it has no lease either. That lets
     /// the node's ranks keep running.
-    pub(super) arbiter_requests: BTreeMap<NodeId, Vec<NodeLease>>,
+    pub(super) requests_to_arbiters: BTreeMap<NodeId, Vec<NodeLease>>,
 }
 
 /// The replicated state and the coordinators that share it.

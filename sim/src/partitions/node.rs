@@ -36,7 +36,7 @@ pub(super) struct Node {
     pub(super) lease_id: LeaseId,
     /// The arbiter set, and the node's own promises as an arbiter. They survive an agent restart
     /// too.
-    pub(super) terms: Option<ArbiterTerms>,
+    pub(super) arbiter_terms: Option<ArbiterTerms>,
     /// The deadlines that the shims read. `None` until the node has its first lease and terms; no
     /// rank runs before then.
     deadlines: Option<LeaseDeadlines>,
@@ -57,7 +57,7 @@ impl Node {
             lease_holder: None,
             arbiter_poll: None,
             lease_id,
-            terms: None,
+            arbiter_terms: None,
             deadlines: None,
             job_ranks: ranks,
             lost_at_us: None,
@@ -67,7 +67,7 @@ impl Node {
     /// Starts an agent from the stored lease id and terms.
     pub(super) fn start_agent(&mut self, id: NodeId) {
         let mut holder = LeaseHolder::new(id, self.lease_id, LeaseTimes::DEFAULT);
-        self.terms.iter().for_each(|terms| holder.on_terms(terms));
+        self.arbiter_terms.iter().for_each(|terms| holder.on_terms(terms));
         self.lease_holder = Some(holder);
         self.arbiter_poll = None;
     }
@@ -82,8 +82,8 @@ impl Node {
             .deadlines
             .map_or(new_deadlines, |old_deadlines| new_deadlines.merged_with(old_deadlines));
         // `expires_at_ms` is 0 until the node has its first lease.
-        self.deadlines =
-            Some(deadlines).filter(|deadlines| deadlines.expires_at_ms > 0 && self.terms.is_some());
+        self.deadlines = Some(deadlines)
+            .filter(|deadlines| deadlines.expires_at_ms > 0 && self.arbiter_terms.is_some());
     }
 
     /// The ranks that have started, and are not dead at `now_us`.

@@ -282,7 +282,9 @@ impl PartitionRun<'_> {
             .arbiter_poll
             .as_ref()
             .is_none_or(|poll| now_ms >= poll.sent_at_ms + poll_interval_ms);
-        if let Some(terms) = node.terms.as_ref().filter(|_| held_lease.is_none() && is_poll_due) {
+        if let Some(terms) =
+            node.arbiter_terms.as_ref().filter(|_| held_lease.is_none() && is_poll_due)
+        {
             let query =
                 node.arbiter_poll.insert(ArbiterPoll::new(terms, renewal.lease, now_ms)).query;
             let arbiter_ids: Vec<NodeId> =
@@ -320,7 +322,7 @@ impl PartitionRun<'_> {
                     .reported_leases
                     .extend(held_lease.map(|lease| (node_id, (lease, now_ms))));
                 let requested_promises =
-                    leadership.arbiter_requests.get(&node_id).cloned().unwrap_or_default();
+                    leadership.requests_to_arbiters.get(&node_id).cloned().unwrap_or_default();
                 let node = &cluster.state.nodes[node_id];
                 let has_work = !node.allocations.is_empty();
                 let pong = |terms| Message::Pong { terms, lease: node.lease, has_work };
@@ -345,11 +347,11 @@ impl PartitionRun<'_> {
         match (message, from) {
             (Message::RenewalAck(ack), _) => drop(holder.on_ack(&ack)),
             (Message::Pong { terms, lease, has_work }, _) => {
-                let merged_terms = terms.merged_with(node.terms.as_ref());
+                let merged_terms = terms.merged_with(node.arbiter_terms.as_ref());
                 response = Some(Message::TermsAck(terms.acknowledgment(&merged_terms)));
                 holder.on_terms(&merged_terms);
                 holder.switch_lease(lease, LeaseTimes::DEFAULT);
-                node.terms = Some(merged_terms);
+                node.arbiter_terms = Some(merged_terms);
                 node.lease_id = holder.lease();
                 if !has_work {
                     node.kill_ranks(self.now_us);
@@ -361,7 +363,7 @@ impl PartitionRun<'_> {
                 let vouches =
                     |terms: &ArbiterTerms| terms.vouches_for(requester, query, holds_lease);
                 response = node
-                    .terms
+                    .arbiter_terms
                     .as_ref()
                     .is_some_and(vouches)
                     .then_some(Message::Vouch { sent_at_ms });
@@ -397,7 +399,7 @@ impl PartitionRun<'_> {
             |node_id| leadership.reported_leases.get(&node_id).copied(),
             now_ms,
         );
-        leadership.arbiter_requests = verdict.arbiter_requests;
+        leadership.requests_to_arbiters = verdict.requests_to_arbiters;
         let commands = verdict.commands.into_iter().map(Command::Node);
         for command in commands.chain(verdict.next_arbiter_set_command.map(Command::Cluster)) {
             if cluster.commit(Actor::Leader, &command).is_some()

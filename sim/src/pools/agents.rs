@@ -204,7 +204,7 @@ impl World {
         let idle_draining_machine =
             machine.filter(|machine| machine.phase == MachinePhase::Draining && node.is_idle());
         let evacuation_number = idle_draining_machine.map(|machine| machine.evacuation_number);
-        let has_reclaim_notice = node.reclaim_at_ms().is_some();
+        let has_reclaim_notice = node.cloud_reclaim_at_ms().is_some();
         let needs_at_risk_notice =
             self.has_persistent_fault(PersistentFault::AtRisk) && node.notice.is_none();
         self.evacuate(vm_index, evacuation_number);
@@ -309,9 +309,8 @@ impl World {
         // A link is a range of consecutive tasks in the assignment's chain. This model treats the
         // first link as a single run: one exit report covers all of its tasks.
         let link = *desired.chain.0.first()?;
-        let exit_report = |cause| {
-            ReportKind::Exited(vec![Exit { link, cause, overridden_status: None, rank: None }])
-        };
+        let exit_report =
+            |cause| ReportKind::Exited(vec![Exit { link, cause, actual_status: None, rank: None }]);
         let guest = &mut self.cloud.vms[vm_index].guest;
         match (
             assignment.map_or(AssignmentState::Gone, |assignment| assignment.state),

@@ -169,7 +169,7 @@ impl World {
         let size = self.rng.below(6) as u32;
         let drain_policies = [DrainPolicy::Requeue, DrainPolicy::Wait, DrainPolicy::Terminate];
         let drain_policy = self.rng.pick(&drain_policies);
-        self.history.allows_cancelled_jobs |= drain_policy == DrainPolicy::Terminate;
+        self.run_facts.allows_cancelled_jobs |= drain_policy == DrainPolicy::Terminate;
         let original_settings = self.scenario.pools[pool_index].clone();
         self.count_coverage("resize");
         let should_remeasure = None;
@@ -229,7 +229,7 @@ impl World {
     fn cancel_newest_job(&mut self) {
         let unfinished_jobs = self.state.jobs.iter().filter(|(_, job)| job.finished_at.is_none());
         let Some((job, _)) = unfinished_jobs.last() else { return };
-        self.history.allows_cancelled_jobs = true;
+        self.run_facts.allows_cancelled_jobs = true;
         let cancel = JobCommand::Cancel { job, tasks: None, reason: String::new() };
         let _ = self.apply(ADMIN, &Command::Job(cancel));
     }

@@ -59,7 +59,7 @@ pub const INVARIANTS: &[&str] = &[
 
 /// The facts about a run that the invariants need, and that a restore does not undo.
 #[derive(Default)]
-pub(super) struct RunHistory {
+pub(super) struct RunFacts {
     /// Whether a user or an operator did something that can cancel jobs.
     pub(super) allows_cancelled_jobs: bool,
     /// The first create call of each VM, by name.
@@ -78,7 +78,7 @@ pub(super) struct RunHistory {
 impl World {
     /// Records that a VM had a fault for which its jobs may use a retry.
     pub(super) fn record_vm_fault(&mut self, vm_index: usize) {
-        self.history.faulted_vms.insert(vm_index);
+        self.run_facts.faulted_vms.insert(vm_index);
         self.record_jobs_on_faulted_vms();
     }
 
@@ -87,8 +87,8 @@ impl World {
     pub(super) fn record_restore(&mut self, backup: &State) {
         let names = self.state.machines.iter().map(|(_, machine)| &machine.name);
         let lost_names = names.filter(|name| backup.machine_named(name).is_none());
-        self.history.lost_in_restore.extend(lost_names.cloned());
-        self.history.jobs_allowed_to_retry.extend(backup.jobs.iter().map(|(id, _)| id));
+        self.run_facts.lost_in_restore.extend(lost_names.cloned());
+        self.run_facts.jobs_allowed_to_retry.extend(backup.jobs.iter().map(|(id, _)| id));
         self.cloud.vms.iter_mut().for_each(|vm| vm.guest.has_unsaved_outputs = false);
     }
 
@@ -96,15 +96,15 @@ impl World {
     /// call of each VM.
     pub(super) fn check_call(&mut self, call: &Call) {
         if let Action::Create(create) = &call.action {
-            let entry = self.history.first_create_calls.entry(create.vm.name.clone());
+            let entry = self.run_facts.first_create_calls.entry(create.vm.name.clone());
             let first_call = entry.or_insert_with(|| (**create).clone());
             if *first_call != **create {
                 self.record_violation("vm_unique", format!("{} has changed", call.action));
             }
         } else if let Action::Delete(vm) | Action::Reboot(vm) = &call.action {
             let is_allowed = match call.action {
-                Action::Delete(_) => self.history.committed_deletions.contains(&vm.name),
-                _ => self.history.first_create_calls.contains_key(&vm.name),
+                Action::Delete(_) => self.run_facts.committed_deletions.contains(&vm.name),
+                _ => self.run_facts.first_create_calls.contains_key(&vm.name),
             };
             if !is_allowed || call.cluster != self.cluster_id {
                 self.record_violation(
@@ -197,7 +197,7 @@ impl World {
                 .get(id)
                 .is_some_and(|previous| previous.phase < MachinePhase::Deleting);
             if was_not_deleting && machine.phase >= MachinePhase::Deleting {
-                self.history.committed_deletions.insert(machine.name.clone());
+                self.run_facts.committed_deletions.insert(machine.name.clone());
                 coverage_points.extend(machine.reason.as_ref().map(removal_coverage_point));
             }
         }
@@ -252,7 +252,7 @@ impl World {
             cluster_vms.map(|vm| &vm.vm_ref.name).filter(|name| !has_live_machine(name)).collect();
         let reported_names = &self.state.services.get(&self.provider_service)?.unknown_vms;
         let is_settled = stray_names.iter().copied().eq(reported_names)
-            && stray_names.iter().all(|name| self.history.lost_in_restore.contains(*name));
+            && stray_names.iter().all(|name| self.run_facts.lost_in_restore.contains(*name));
         let message =
             || format!("VMs without a machine: {stray_names:?}; reported: {reported_names:?}");
         (!is_settled).then(|| ("no_vm_leaked", message()))
@@ -271,13 +271,13 @@ impl World {
         let state = self.state.clone();
         for (id, job) in state.jobs.iter() {
             let is_cancelled =
-                job.state == JobState::Cancelled && self.history.allows_cancelled_jobs;
+                job.state == JobState::Cancelled && self.run_facts.allows_cancelled_jobs;
             if job.state != JobState::Succeeded && !is_cancelled {
                 self.record_violation("every_job_finishes", format!("job {id} is {:?}", job.state));
             }
             let retry_counts = job.tasks.iter().map(|(_, status)| status.retry_counts);
             let retries_used: u16 = retry_counts.map(|counts| counts.infra + counts.user).sum();
-            if retries_used > 0 && !self.history.jobs_allowed_to_retry.contains(&id) {
+            if retries_used > 0 && !self.run_facts.jobs_allowed_to_retry.contains(&id) {
                 self.record_violation(
                     "reclaim_is_free",
                     format!("job {id} has used {retries_used} retries"),
@@ -299,10 +299,10 @@ impl World {
         let is_partitioned = self.now_ms < self.partition_ends_at_ms;
         for (vm_index, vm) in self.cloud.vms.iter().enumerate() {
             let node = vm.guest.node.and_then(|node| self.state.nodes.get(node));
-            let is_faulted = is_partitioned || self.history.faulted_vms.contains(&vm_index);
+            let is_faulted = is_partitioned || self.run_facts.faulted_vms.contains(&vm_index);
             if let Some(node) = node.filter(|_| is_faulted) {
                 let jobs = node.allocations.iter().map(|(id, ())| self.state.allocations[*id].job);
-                self.history.jobs_allowed_to_retry.extend(jobs);
+                self.run_facts.jobs_allowed_to_retry.extend(jobs);
             }
         }
     }

@@ -2,7 +2,7 @@
 
 use super::bill::WasteTracker;
 use super::cloud::Cloud;
-use super::invariants::RunHistory;
+use super::invariants::RunFacts;
 use super::leader::Leader;
 use super::persistent_faults::PersistentFault;
 use super::providers::{ProviderEvent, ProviderInstance};
@@ -78,7 +78,7 @@ pub(super) struct World {
     /// The time of the agents' next step.
     pub(super) agents_wake_at_ms: Option<u64>,
     /// The facts that the invariants need, and that a restore does not undo.
-    pub(super) history: RunHistory,
+    pub(super) run_facts: RunFacts,
     /// The scenario's persistent fault, until the operator fixes it.
     pub(super) persistent_fault: Option<PersistentFault>,
     /// The machine time that each pool has spent since it last finished a task.
@@ -116,7 +116,7 @@ impl World {
             partition_ends_at_ms: 0,
             disk_full_ends_at_ms: 0,
             agents_wake_at_ms: None,
-            history: RunHistory::default(),
+            run_facts: RunFacts::default(),
             counts: BTreeMap::new(),
             violation: None,
             trace: should_trace.then(String::new),

@@ -602,7 +602,7 @@ impl World {
                 member.grantor.on_lease_applied(id, node.lease);
             }
             self.record_coverage("snapshot installed");
-            self.observe_replica(member_index);
+            self.observe_member_state(member_index);
         }
         let index = self.members[member_index].last_applied.index;
         self.acknowledge_entries(member_index, index);

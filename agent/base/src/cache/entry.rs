@@ -116,7 +116,7 @@ impl LockedEntry {
 
     /// Postpones the entry's eviction, by setting the modification time of its completion marker to
     /// now. Creates the marker if it is missing, so the entry then counts as complete.
-    pub fn touch(&self) -> io::Result<()> {
+    pub fn mark_used_and_complete(&self) -> io::Result<()> {
         File::create(self.path.join(COMPLETE_MARKER))?.set_modified(SystemTime::now())
     }
 

@@ -125,7 +125,7 @@ impl Cgroup {
     /// Whether the cgroup supports `memory.oom.group`, which makes the OOM killer kill all its
     /// processes together.
     #[must_use]
-    pub fn has_oom_group(&self) -> bool {
+    pub fn supports_oom_group(&self) -> bool {
         self.v2_file("memory.oom.group").is_some()
     }
 

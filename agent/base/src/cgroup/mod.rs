@@ -59,7 +59,7 @@ pub struct CgroupSupport {
     pub has_device_bpf: bool,
     /// Whether the blocklist of [`CgroupSupport::block_addresses`] is enforced. An empty list
     /// always counts as enforced.
-    pub blocks_addresses: bool,
+    pub enforces_blocklist: bool,
 }
 
 /// One cgroup, such as that of an assignment's ranks, with its directories in all hierarchies.
@@ -164,7 +164,7 @@ impl CgroupSupport {
                 "cannot block jobs from reaching these addresses"
             );
         }
-        self.blocks_addresses = result.is_ok() || addresses.is_empty();
+        self.enforces_blocklist = result.is_ok() || addresses.is_empty();
     }
 
     /// Whether a job can get exclusive CPUs.
@@ -182,7 +182,7 @@ impl CgroupSupport {
     #[must_use]
     pub fn describe(&self) -> String {
         let gpu_note = if self.isolates_gpus() { "" } else { "; GPUs not isolated" };
-        let address_note = if self.blocks_addresses { "" } else { "; no addresses blocked" };
+        let address_note = if self.enforces_blocklist { "" } else { "; no addresses blocked" };
         format!("{}{gpu_note}{address_note}", self.describe_controllers())
     }
 
@@ -489,7 +489,7 @@ mod tests {
             (
                 CgroupSupport {
                     v1_roots: v1_roots.clone(),
-                    blocks_addresses: true,
+                    enforces_blocklist: true,
                     ..CgroupSupport::none()
                 },
                 "v1 (memory, pids); GPUs not isolated",
@@ -508,7 +508,7 @@ mod tests {
                     v2_root: Some("/c".into()),
                     v2_controllers: vec!["memory".into()],
                     has_device_bpf: true,
-                    blocks_addresses: true,
+                    enforces_blocklist: true,
                     ..CgroupSupport::none()
                 },
                 "v2 (memory)",

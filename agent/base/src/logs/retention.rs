@@ -113,7 +113,7 @@ impl Retention {
                 read_retention_ms(&job_dir).saturating_sub(FINISHED_JOB_RETENTION_MS);
             for attempt_dir in attempt_dirs_of(&job_dir) {
                 let record = OutputRecord::read(&attempt_dir);
-                let guarantee_end_wall_ms = guaranteed_until_wall_ms(&attempt_dir, record.as_ref());
+                let guarantee_end_wall_ms = kept_until_wall_ms(&attempt_dir, record.as_ref());
                 if guarantee_end_wall_ms.saturating_add(extra_retention_ms) < wall_ms(now) {
                     self.remove_attempt(&scan_attempt(attempt_dir), &mut freed);
                 } else if let Some(undeclared) = record.and_then(|record| record.undeclared_files)
@@ -261,14 +261,9 @@ impl Retention {
     }
 
     /// Until when an attempt's outputs are guaranteed to stay, in milliseconds since 1970.
-    pub fn guaranteed_until_wall_ms(
-        &self,
-        job: JobId,
-        task: TaskIndex,
-        attempt: AttemptNumber,
-    ) -> u64 {
+    pub fn kept_until_wall_ms(&self, job: JobId, task: TaskIndex, attempt: AttemptNumber) -> u64 {
         let path = self.paths.attempt_logs(job, task, attempt);
-        guaranteed_until_wall_ms(&path, OutputRecord::read(&path).as_ref())
+        kept_until_wall_ms(&path, OutputRecord::read(&path).as_ref())
     }
 
     /// The finished jobs that have outputs here, with their total size in bytes, largest first.
@@ -414,20 +409,20 @@ fn removable_attempts(job_dir: &Path) -> impl Iterator<Item = FinishedAttempt> {
     let now_wall_ms = wall_ms(SystemTime::now());
     let is_removable = move |attempt_dir: &PathBuf| {
         !has_outputs(attempt_dir)
-            || guaranteed_until_wall_ms(attempt_dir, OutputRecord::read(attempt_dir).as_ref())
+            || kept_until_wall_ms(attempt_dir, OutputRecord::read(attempt_dir).as_ref())
                 < now_wall_ms
     };
     attempt_dirs_of(job_dir).filter(is_removable).map(scan_attempt)
 }
 
 /// Until when an attempt's outputs are guaranteed to stay, in milliseconds since 1970.
-fn guaranteed_until_wall_ms(attempt_dir: &Path, record: Option<&OutputRecord>) -> u64 {
+fn kept_until_wall_ms(attempt_dir: &Path, record: Option<&OutputRecord>) -> u64 {
     let from_last_write = || {
         let guaranteed_ms =
             attempt_dir.parent().map_or(0, read_retention_ms).min(FINISHED_JOB_RETENTION_MS);
         wall_ms(scan_attempt(attempt_dir.into()).last_write_at).saturating_add(guaranteed_ms)
     };
-    record.map_or_else(from_last_write, |record| record.guaranteed_until_wall_ms)
+    record.map_or_else(from_last_write, |record| record.kept_until_wall_ms)
 }
 
 fn wall_ms(time: SystemTime) -> u64 {
@@ -607,7 +602,7 @@ mod tests {
         [&model, &workdir].iter().for_each(|path| fs::create_dir_all(path.join("a")).unwrap());
         let in_days = |days: u32| node.now + days * DAY;
         let record = OutputRecord {
-            guaranteed_until_wall_ms: wall_ms(in_days(20)),
+            kept_until_wall_ms: wall_ms(in_days(20)),
             assignment: AssignmentId { allocation: AllocationId(7), group_index: 0 },
             login: None,
             outputs: Vec::new(),
@@ -619,7 +614,7 @@ mod tests {
         };
         OutputRecord::update(&path, |_| record).unwrap();
         assert_eq!(
-            node.retention.guaranteed_until_wall_ms(JobId(8), 0, AttemptNumber(1)),
+            node.retention.kept_until_wall_ms(JobId(8), 0, AttemptNumber(1)),
             wall_ms(in_days(20))
         );
         let exist_after_days = |days| {

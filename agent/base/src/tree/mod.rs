@@ -13,7 +13,8 @@ mod tests;
 
 pub use remove::{RemoveError, RemoveOutcome, remove, remove_data_directory};
 pub use sweep::{
-    IN_PROGRESS_SUFFIX, QUARANTINE_SUFFIX, RETRY_SUFFIX, is_pending_removal, sweeper_main,
+    IN_PROGRESS_SUFFIX, INTERRUPTED_ONCE_SUFFIX, QUARANTINE_SUFFIX, is_pending_removal,
+    sweeper_main,
 };
 
 use rustix::fs::{

@@ -21,7 +21,7 @@ pub const IN_PROGRESS_SUFFIX: &str = ".now";
 /// The suffix that the agent gives an entry whose removal was interrupted by a stop of the agent or
 /// the machine. Such an entry gets one more try before it is quarantined, since it is usually just
 /// a large tree. The sweeper treats it like any other pending entry.
-pub const RETRY_SUFFIX: &str = ".again";
+pub const INTERRUPTED_ONCE_SUFFIX: &str = ".again";
 /// The suffix of an entry that is quarantined, because removing it hung or crashed the sweeper.
 pub const QUARANTINE_SUFFIX: &str = ".aside";
 /// The maximum number of entries in one listing of the trash directory, which may be large and may

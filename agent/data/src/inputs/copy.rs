@@ -127,7 +127,7 @@ pub(super) fn find_or_create_copy(
     let source = Path::new(&input.path);
     let cache_directory = Path::new(&request.cache_directory);
     let fingerprint = Fingerprint::default();
-    let is_public = input.public_path.is_some();
+    let is_public = input.public_volume_location.is_some();
     walk_tree(source, &|path, metadata| {
         if is_public && !is_world_readable(metadata) {
             Err(io::ErrorKind::PermissionDenied.into())
@@ -160,7 +160,7 @@ pub(super) fn find_or_create_copy(
         },
     )?;
     if entry.is_complete() {
-        entry.touch()?;
+        entry.mark_used_and_complete()?;
         println!("inputs.{id}: already cached on node {}", request.node);
         *locked_entry = Some(entry);
         return Ok(key);
@@ -418,7 +418,7 @@ mod tests {
             location: Location::OnNode,
             alternative_path: None,
             source_id,
-            public_path: None,
+            public_volume_location: None,
         };
         let request = InputsRequest {
             node: "n1".into(),

@@ -204,7 +204,7 @@ mod tests {
             location,
             alternative_path: None,
             source_id: String::new(),
-            public_path: None,
+            public_volume_location: None,
         }
     }
 

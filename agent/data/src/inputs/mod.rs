@@ -44,7 +44,7 @@ pub struct Input {
     /// setting lets all Unix accounts share the cached copies of world-readable files. If `None`, a
     /// copy is private to the job's account.
     #[n(5)]
-    pub public_path: Option<PublicVolumePath>,
+    pub public_volume_location: Option<PublicVolumePath>,
 }
 
 /// A path on a public volume.

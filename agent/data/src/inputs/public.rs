@@ -52,7 +52,9 @@ fn copy_and_respond(
     deadline: Instant,
     response: &mut ResponseWriter,
 ) -> io::Result<()> {
-    let Some(volume_path) = input.public_path.as_ref().filter(|_| input.spec.should_cache) else {
+    let Some(volume_path) =
+        input.public_volume_location.as_ref().filter(|_| input.spec.should_cache)
+    else {
         return response.write_line(RESPONSE_PRIVATE);
     };
     // Use a separate thread, whose root directory and file system ids disappear when it exits.
@@ -173,7 +175,7 @@ mod tests {
                 location: Location::OnVolume,
                 alternative_path: None,
                 source_id: path.into(),
-                public_path: Some(volume_path.clone()),
+                public_volume_location: Some(volume_path.clone()),
             };
             let request = InputsRequest {
                 node: "n1".into(),

@@ -86,7 +86,9 @@ impl EnvironmentBuilder<'_> {
             response.write_line(&cache_key).map_err(PackageFailure::write_error_at(cache))?;
             let entry_path = entry.path().to_path_buf();
             let (record, job_fingerprint) = if entry.is_complete() {
-                entry.touch().map_err(PackageFailure::write_error_at(&entry_path))?;
+                entry
+                    .mark_used_and_complete()
+                    .map_err(PackageFailure::write_error_at(&entry_path))?;
                 // Unlock the entry, so that other jobs need not wait while this job builds its
                 // projects. The key was reported to the shim, so the entry cannot be evicted.
                 drop(entry);
@@ -217,7 +219,7 @@ impl EnvironmentBuilder<'_> {
         let to_write_failure = PackageFailure::write_error_at(entry.path());
         if entry.is_complete() {
             CodeSnapshot::restore_build(entry.path(), code_directory)
-                .and_then(|()| entry.touch())
+                .and_then(|()| entry.mark_used_and_complete())
                 .map_err(to_write_failure)?;
             return Ok(state.overlay.installed_projects_fingerprint(projects));
         }
@@ -263,7 +265,7 @@ impl EnvironmentRecord {
 fn lock_downloads(cache: &Path) -> Result<LockedEntry, PackageFailure> {
     let downloads = LockedEntry::lock_shared(cache, DOWNLOADS_KEY)
         .map_err(PackageFailure::write_error_at(cache))?;
-    downloads.touch().map_err(PackageFailure::write_error_at(cache))?;
+    downloads.mark_used_and_complete().map_err(PackageFailure::write_error_at(cache))?;
     Ok(downloads)
 }
 

@@ -61,7 +61,7 @@ impl HostPaths {
         let workdir_path = Path::new(&request.workdir);
         // A home directory is mounted only on request, or as the directory in which ranks start.
         let starts_in_image_workdir =
-            matches!(request.image_workdir_if_default, Some(ImageWorkdir(Some(_))));
+            matches!(request.image_workdir_if_job_sets_none, Some(ImageWorkdir(Some(_))));
         let is_skipped = belongs_to_image(workdir_path)
             || starts_in_image_workdir && Path::new(&request.user.home).starts_with(workdir_path);
         let mut mapped_targets = request.mapped_paths.iter().map(|path| &path.target);
@@ -117,7 +117,7 @@ impl WorkdirMount {
     ) -> Result<String, SetupError> {
         let workdir = &request.workdir;
         let is_in_workdir = |bind: &Bind| bind.target.starts_with(workdir);
-        match (&request.image_workdir_if_default, self) {
+        match (&request.image_workdir_if_job_sets_none, self) {
             // The job sets no working directory, and the image has a `WORKDIR`.
             (Some(ImageWorkdir(Some(image_workdir))), _) => {
                 tree.make_directory(Path::new(image_workdir))?;

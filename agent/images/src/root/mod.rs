@@ -122,7 +122,7 @@ pub struct RootFsRequest {
     /// `WORKDIR` takes precedence over `workdir`. If the image has none, ranks start in `workdir`
     /// if that is mounted, and otherwise in `/`.
     #[n(10)]
-    pub image_workdir_if_default: Option<ImageWorkdir>,
+    pub image_workdir_if_job_sets_none: Option<ImageWorkdir>,
     /// The GPUs of the assignment, if it has any.
     #[n(11)]
     pub gpus: Option<ContainerGpus>,

@@ -141,7 +141,7 @@ fn chown_home_and_work_directories(
     owner_uid: u32,
 ) -> Result<(), ImageFailure> {
     // The image's `WORKDIR` applies only if the job sets no working directory.
-    let workdir = match &request.image_workdir_if_default {
+    let workdir = match &request.image_workdir_if_job_sets_none {
         Some(ImageWorkdir(Some(image_workdir))) => image_workdir,
         Some(ImageWorkdir(None)) | None => &request.workdir,
     };

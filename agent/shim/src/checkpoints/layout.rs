@@ -31,9 +31,9 @@ pub(super) struct Candidate {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Visibility {
     /// The directory has the files of all ranks of the attempt.
-    AllNodes,
+    FilesOfAllNodes,
     /// The attempt has several nodes, and the directory has only the files of this node's ranks.
-    ThisNode,
+    FilesOfThisNode,
 }
 
 /// A checkpoint that training can resume from.
@@ -78,7 +78,7 @@ pub(super) fn scan(format: &CheckpointFormat, directory: &Path) -> io::Result<Sc
         if is_older_than_best && scan.complete_checkpoints.len() > 1 {
             break;
         }
-        match examine_candidate(format, &candidate, Visibility::AllNodes) {
+        match examine_candidate(format, &candidate, Visibility::FilesOfAllNodes) {
             Ok(checkpoint) => scan.complete_checkpoints.extend(checkpoint),
             Err(_) if is_older_than_best => {}
             Err(defect) => scan.incomplete_checkpoints.push((candidate.path, defect)),
@@ -324,7 +324,7 @@ fn check_trainer_files(checkpoint: &Path, visibility: Visibility) -> Result<(), 
         has_name_containing("optimizer").then_some(()).ok_or("optimizer.pt is missing")?;
     }
     // The rank files of other nodes are not visible here, so the coordinators check their number.
-    if visibility == Visibility::ThisNode {
+    if visibility == Visibility::FilesOfThisNode {
         return Ok(());
     }
     let node_count = 1;

@@ -88,7 +88,7 @@ pub(crate) struct CheckpointFilesInput {
     /// a newer checkpoint may exist.
     #[n(12)]
     #[cbor(default)]
-    pub(crate) is_after_restore: bool,
+    pub(crate) is_after_cluster_restore: bool,
     /// The task as users see it: `$YARD_JOB_ID.$YARD_TASK_INDEX`. The index may differ from the
     /// position in `task_id`: `array: 5,10` has the indexes 5 and 10, at positions 0 and 1.
     #[n(13)]
@@ -132,9 +132,9 @@ impl CheckpointFilesInput {
 
     fn visibility(&self) -> layout::Visibility {
         if self.is_managed && self.node_names.len() > 1 {
-            layout::Visibility::ThisNode
+            layout::Visibility::FilesOfThisNode
         } else {
-            layout::Visibility::AllNodes
+            layout::Visibility::FilesOfAllNodes
         }
     }
 

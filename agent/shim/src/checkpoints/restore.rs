@@ -151,7 +151,7 @@ mod tests {
                 display_task_id: "7.3".into(),
                 attempt: 1_002,
                 allocation_id: 9_000,
-                is_after_restore: true,
+                is_after_cluster_restore: true,
                 node_names: vec!["n1".into()],
                 last_checkpoint: Some(task.save_and_report(1, 10)),
                 ..CheckpointFilesInput::default()
@@ -220,7 +220,7 @@ mod tests {
         task.input.display_task_id = "7.4".into();
         assert_eq!(task.chosen_steps(), [Some(10), None], "the records of another task");
         task.input.display_task_id = "7.3".into();
-        task.input.is_after_restore = false;
+        task.input.is_after_cluster_restore = false;
         assert_eq!(task.chosen_steps(), [Some(10), None], "without a restore, the cluster decides");
     }
 
@@ -240,7 +240,7 @@ mod tests {
         let ResumeChoice { resume_from, notes, .. } = choose_and_prepare(&task.input).unwrap();
         assert_eq!(resume_from, None);
         assert!(notes[0].contains("restored from a backup") && notes[0].contains("attempt-1"));
-        task.input.is_after_restore = false;
+        task.input.is_after_cluster_restore = false;
         assert!(
             choose_and_prepare(&task.input).unwrap().notes[0].contains("reported no checkpoint")
         );

@@ -66,7 +66,7 @@ fn shared_files_note(input: &CheckpointFilesInput) -> Option<String> {
 
 /// Chooses the checkpoint for a job that reports its checkpoints itself.
 fn choose_from_reports(input: &CheckpointFilesInput) -> Result<ResumeChoice, ResumeFailure> {
-    if input.is_after_restore
+    if input.is_after_cluster_restore
         && let Some(choice) = restore::choose_after_restore(input)
     {
         return Ok(choice);
@@ -134,7 +134,7 @@ fn unreported_checkpoints_note(input: &CheckpointFilesInput) -> Option<String> {
     let has_files =
         |path: &Path| fs::read_dir(path).is_ok_and(|mut entries| entries.next().is_some());
     let (attempt, path) = earlier_attempts.into_iter().rfind(|(_, path)| has_files(path))?;
-    if input.is_after_restore {
+    if input.is_after_cluster_restore {
         return Some(format!(
             "attempt {} starts from the beginning: the cluster was restored from a backup that \
              has no checkpoint of this task, and no report was recorded next to the files in {}. \

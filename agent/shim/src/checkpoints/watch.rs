@@ -82,7 +82,7 @@ pub(super) fn run(input: &CheckpointFilesInput) -> ExitCode {
         is_final_scan = wait_for_signal(&finish_signal_fd, pause);
     }
     // A node that sees only its own files cannot know whether other nodes have found a checkpoint.
-    let sees_all_files = input.visibility() == layout::Visibility::AllNodes;
+    let sees_all_files = input.visibility() == layout::Visibility::FilesOfAllNodes;
     let has_checkpoint = watcher.last_handled_step.is_some() || input.last_checkpoint.is_some();
     if is_final_scan && !has_checkpoint && sees_all_files {
         let directory = &input.directory;

@@ -78,7 +78,7 @@ impl Sandbox {
     fn python_process(&self, arguments: &[&str]) -> Result<Process, PrepareError> {
         let argv: Vec<String> =
             ["python3"].iter().chain(arguments).map(|argument| (*argument).into()).collect();
-        let context = self.first_task_context()?;
+        let context = self.create_first_task_context()?;
         let local_rank = None;
         new_process(
             local_rank,

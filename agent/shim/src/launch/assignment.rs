@@ -72,11 +72,11 @@ pub struct AssignmentDetails {
     #[n(18)]
     pub last_exit_cause: Option<ExitCause>,
     /// The user-visible indexes of the tasks that this assignment runs; see
-    /// [`AssignmentDetails::display_index`]. A task is omitted if that index equals its position in
+    /// [`AssignmentDetails::array_index`]. A task is omitted if that index equals its position in
     /// the job.
     #[n(19)]
     #[cbor(default)]
-    pub display_indexes: Vec<DisplayIndexRange>,
+    pub array_indexes: Vec<ArrayIndexRange>,
     /// The attempt's time limit, from the job or its queue; `None` if unlimited.
     #[n(20)]
     pub time_limit_ms: Option<u64>,
@@ -157,26 +157,24 @@ impl TaskParams {
 
 /// A range of tasks with consecutive user-visible indexes, in an array whose indexes have gaps.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct DisplayIndexRange {
+pub struct ArrayIndexRange {
     /// The tasks' positions within the job.
     #[n(0)]
     pub positions: TaskRange,
     /// The user-visible index of the first task.
     #[n(1)]
-    pub first_display_index: TaskIndex,
+    pub first_array_index: TaskIndex,
 }
 
 impl AssignmentDetails {
     /// The user-visible index of the task at a position: `array: 5,10` has the tasks 5 and 10, at
     /// positions 0 and 1.
     #[must_use]
-    pub fn display_index(&self, position: TaskIndex) -> TaskIndex {
-        let index_range = self
-            .display_indexes
-            .iter()
-            .find(|index_range| index_range.positions.contains(position));
+    pub fn array_index(&self, position: TaskIndex) -> TaskIndex {
+        let index_range =
+            self.array_indexes.iter().find(|index_range| index_range.positions.contains(position));
         index_range.map_or(position, |index_range| {
-            index_range.first_display_index.saturating_add(position - index_range.positions.first)
+            index_range.first_array_index.saturating_add(position - index_range.positions.first)
         })
     }
 
@@ -187,12 +185,12 @@ impl AssignmentDetails {
         self.nodes.get(self.node_rank as usize).filter(|node| node.group_index == self.group_index)
     }
 
-    /// Whether this shim needs a gang link, a connection to the shims of the other nodes.
+    /// Whether this shim uses a gang link, a connection to the shims of the other nodes.
     /// `is_single_host` means that all nodes run on this host, as in `yard dev`.
-    pub fn needs_gang_link(&self, is_single_host: bool) -> bool {
+    pub fn uses_gang_link(&self, is_single_host: bool) -> bool {
         // The preflight check, in which the nodes test that they can reach each other, needs the
         // link.
-        let needs_link = |launch: LaunchSpec| match launch.start_mode {
+        let uses_link = |launch: LaunchSpec| match launch.start_mode {
             // A program such as `mpirun` starts the ranks of all nodes through the link.
             StartMode::Program(_) => true,
             // The first rank starts the others, and may reach their nodes without the link. So
@@ -205,7 +203,7 @@ impl AssignmentDetails {
             }
             StartMode::Ranks => launch.has_preflight_check,
         };
-        self.nodes.len() > 1 && self.launch_spec().is_ok_and(needs_link)
+        self.nodes.len() > 1 && self.launch_spec().is_ok_and(uses_link)
     }
 
     /// Finds a node that would prevent a gang link: it is a parent in the gang's tree, but its
@@ -216,7 +214,7 @@ impl AssignmentDetails {
         // Nodes connect to their parents. The tree is filled in order of node rank, so every node
         // up to the last node's parent is a parent, and no later node is.
         let last_parent =
-            parent_node_rank(last_node_rank).filter(|_| self.needs_gang_link(is_single_host))?;
+            parent_node_rank(last_node_rank).filter(|_| self.uses_gang_link(is_single_host))?;
         self.nodes.iter().take(last_parent as usize + 1).find(|node| node.agent_port == 0)
     }
 

@@ -56,7 +56,7 @@ impl Sandbox {
                 // different parameters in another search job.
                 root.join(format!("search-{}/task-{task}", self.shim_input.assignment.job))
             } else {
-                root.join(format!("task-{}", self.shim_input.assignment.display_index(task)))
+                root.join(format!("task-{}", self.shim_input.assignment.array_index(task)))
             }
         })
     }
@@ -120,7 +120,8 @@ impl Sandbox {
             settings.format.is_some()
                 || settings.has_task_directories
                 || settings.should_check_dir_is_shared
-                || settings.are_reports_accepted && (attempt > 1 || settings.is_after_restore)
+                || settings.are_reports_accepted
+                    && (attempt > 1 || settings.is_after_cluster_restore)
         };
         let checkpoint = self.launch.checkpoint.as_ref().filter(is_needed);
         // Managed checkpoints need no such program: the agent has already restored the checkpoint,
@@ -202,8 +203,8 @@ impl Sandbox {
             last_checkpoint: checkpoint_settings.last_checkpoint.clone(),
             previous_checkpoint: checkpoint_settings.previous_checkpoint.clone(),
             reporting_node: checkpoint_settings.reporting_node.clone(),
-            is_after_restore: checkpoint_settings.is_after_restore,
-            display_task_id: format!("{}.{}", assignment.job, assignment.display_index(task)),
+            is_after_cluster_restore: checkpoint_settings.is_after_cluster_restore,
+            display_task_id: format!("{}.{}", assignment.job, assignment.array_index(task)),
             allocation_id: self.shim_input.id.allocation.0,
             is_managed: checkpoint_settings.managed.is_some(),
             restored_at: checkpoint_settings.managed.map(|_| managed::restored_at(&self.shim_dir)),

@@ -2,7 +2,7 @@
 
 use std::path::Path;
 use yard_agent_base::cgroup::CpuList;
-use yard_agent_sys::CpuShare;
+use yard_agent_sys::CpuBinding;
 use yard_core::launch::{CpuTopologyLevel, MpiOptions};
 
 /// The sysfs directory that describes the CPU topology.
@@ -14,7 +14,7 @@ pub(super) fn rank_cpu_binding(
     mpi: &MpiOptions,
     local_rank: u32,
     rank_count: u32,
-) -> Option<CpuShare> {
+) -> Option<CpuBinding> {
     // A *group* is the CPUs of one socket or NUMA node. The allowed CPUs are divided into equal
     // parts, one per rank. A rank is bound to its part, extended by the group that contains the
     // part's first CPU.
@@ -32,7 +32,7 @@ pub(super) fn rank_cpu_binding(
         (None, false) => return None,
     };
     let cpu_groups = cpu_groups.iter().map(|group| group.numbers().collect()).collect();
-    Some(CpuShare { indices: vec![local_rank], share_count: rank_count, cpu_groups })
+    Some(CpuBinding { indices: vec![local_rank], share_count: rank_count, cpu_groups })
 }
 
 /// The CPUs of each socket, or of each NUMA node.

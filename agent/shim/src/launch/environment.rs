@@ -141,7 +141,7 @@ impl Sandbox {
         set_variable(env, "YARD_WORKSPACE", &assignment.workspace);
         set_variable(env, "YARD_EXPERIMENT", assignment.experiment.as_deref().unwrap_or_default());
         set_variable(env, "YARD_OWNER", &assignment.owner);
-        set_variable(env, "YARD_TASK_INDEX", assignment.display_index(context.task));
+        set_variable(env, "YARD_TASK_INDEX", assignment.array_index(context.task));
         set_variable(env, "YARD_TASK_COUNT", assignment.task_count);
         set_variable(env, "YARD_ATTEMPT", context.attempt);
         let last_cause =

@@ -32,7 +32,7 @@ impl Sandbox {
     /// Writes the metric reader's configuration file, if this node runs a reader.
     pub(crate) fn write_metric_reader_config(&self) -> Result<(), PrepareError> {
         let Some(mut sources) = self.local_metric_sources().cloned() else { return Ok(()) };
-        let context = self.first_task_context()?;
+        let context = self.create_first_task_context()?;
         let assignment = &self.shim_input.assignment;
         let variables = self.environment(&context, Some(sources.rank - assignment.first_rank()));
         let mut problems = Vec::new();

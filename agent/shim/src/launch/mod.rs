@@ -44,7 +44,7 @@ mod tracker;
 mod virtual_env;
 mod worker;
 
-pub use assignment::{AssignmentDetails, DisplayIndexRange, GangNode, TaskParams};
+pub use assignment::{ArrayIndexRange, AssignmentDetails, GangNode, TaskParams};
 pub(crate) use checkpoint::CheckpointRequester;
 pub(crate) use container::Container;
 pub use environment::{assignment_marker, assignment_marker_prefix};
@@ -54,4 +54,4 @@ pub(crate) use port::ReservedPort;
 pub(crate) use sandbox::Sandbox;
 pub use shim_input::{NodeSettings, ShimInput};
 pub(crate) use step::{StepContainer, image_spec};
-pub(crate) use task::{LogPipe, NodeRole, Process, TaskLaunch, c_string};
+pub(crate) use task::{LogPipe, Process, ShimDuty, TaskLaunch, c_string};

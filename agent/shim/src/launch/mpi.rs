@@ -18,7 +18,7 @@ use std::fs::File;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use yard_agent_base::prepare_error::PrepareError;
-use yard_agent_sys::{CpuShare, EXTRA_FD, FsIdentityGuard, PmixNamespace};
+use yard_agent_sys::{CpuBinding, EXTRA_FD, FsIdentityGuard, PmixNamespace};
 use yard_common::id::{AttemptNumber, TaskIndex};
 use yard_core::launch::{MpiKind, MpiOptions, StartMode};
 
@@ -209,7 +209,7 @@ impl Sandbox {
     }
 
     /// The CPUs that a rank is bound to; `None` if it may use all.
-    pub(super) fn rank_cpu_binding(&self, local_rank: u32) -> Option<CpuShare> {
+    pub(super) fn rank_cpu_binding(&self, local_rank: u32) -> Option<CpuBinding> {
         let rank_count = self.shim_input.assignment.this_node().map_or(1, |node| node.rank_count);
         cpus::rank_cpu_binding(self.mpi_options()?, local_rank, rank_count)
     }

@@ -28,7 +28,7 @@ impl Sandbox {
                 let mut path = PathBuf::from(&**prefix);
                 path.extend([assignment.workspace.as_str(), experiment, job_directory.as_str()]);
                 if assignment.task_count > 1 {
-                    path.push(assignment.display_index(task).to_string());
+                    path.push(assignment.array_index(task).to_string());
                 }
                 path.push(&*output.id);
                 path.extend(suffix.as_deref());

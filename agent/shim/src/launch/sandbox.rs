@@ -374,9 +374,9 @@ impl Sandbox {
     pub(super) fn attempt_subdirectory(&self, task: TaskIndex, attempt: AttemptNumber) -> String {
         let assignment = &self.shim_input.assignment;
         let job = assignment.job;
-        let is_array = self.launch.logs.has_export_dir_per_task;
+        let is_array = self.launch.logs.is_array;
         if is_array {
-            format!("{job}/task-{}/attempt-{attempt}", assignment.display_index(task))
+            format!("{job}/task-{}/attempt-{attempt}", assignment.array_index(task))
         } else {
             format!("{job}/attempt-{attempt}")
         }
@@ -384,7 +384,7 @@ impl Sandbox {
 
     /// Whether the job has its own retry rule for this exit cause, and so expects it.
     pub(crate) fn expects_cause(&self, cause: ExitCause) -> bool {
-        self.launch.expected_exits.iter().any(|pattern| pattern.matches(cause))
+        self.launch.exits_with_retry_rule.iter().any(|pattern| pattern.matches(cause))
     }
 
     /// The exit cause of an OOM kill, depending on whether the node or the job ran out of memory.

@@ -139,7 +139,7 @@ impl NodeSettings {
             has_device_bpf: self.has_device_bpf,
             // Not stored in the settings: the agent, not the shim, blocks the addresses that jobs
             // must not reach.
-            blocks_addresses: false,
+            enforces_blocklist: false,
         }
     }
 }

@@ -17,9 +17,9 @@ use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::python_package;
-use yard_agent_sys::{CpuShare, FsIdentityGuard, PmixNamespace, ProcessLimit};
+use yard_agent_sys::{CpuBinding, FsIdentityGuard, PmixNamespace, ProcessLimit};
 use yard_core::launch::{ImageSpec, MpiKind, PullPolicy};
-use yard_steps::ledger::NodeCapacity;
+use yard_steps::ledger::NodeResources;
 use yard_steps::limits::PROGRAM_ALIASES_MAX;
 use yard_steps::protocol::{Image, MpiLaunch, MpiProtocol, NodeLaunch, RankLaunch};
 
@@ -44,9 +44,9 @@ pub(crate) fn image_spec(image: &Image) -> ImageSpec {
 
 impl Sandbox {
     /// The job's resources on this node. A fraction of a CPU counts as a whole one.
-    pub(crate) fn step_capacity(&self) -> NodeCapacity {
+    pub(crate) fn step_capacity(&self) -> NodeResources {
         let assignment = &self.shim_input.assignment;
-        NodeCapacity {
+        NodeResources {
             cpus: (assignment.amounts.cpu_milli / 1_000).max(1) as u32,
             gpus: assignment.gpus.len() as u32,
             memory_bytes: assignment.amounts.memory_bytes,
@@ -54,7 +54,7 @@ impl Sandbox {
     }
 
     /// The directory in which a step with an image finds a program named `yard`.
-    pub(crate) fn step_helper_directory(&self) -> PathBuf {
+    pub(crate) fn job_step_helper_directory(&self) -> PathBuf {
         self.shim_dir.join("step-bin")
     }
 
@@ -132,7 +132,7 @@ impl TaskLaunch {
         let job_cpu_count = sandbox.step_capacity().cpus;
         // The ranks are bound to CPUs only if the step gets a part of the job's CPUs on this node.
         let is_bound = !launch.cpus.is_empty() && launch.cpus.len() < job_cpu_count as usize;
-        let cpu_binding = is_bound.then(|| CpuShare {
+        let cpu_binding = is_bound.then(|| CpuBinding {
             indices: launch.cpus.clone(),
             share_count: job_cpu_count,
             cpu_groups: Vec::new(),
@@ -228,7 +228,7 @@ impl TaskLaunch {
         variables.insert("TMPDIR".into(), "/tmp".into());
         variables.extend(kept_variables);
         container.add_cuda_compat_library_path(keeps_library_path, &mut variables);
-        let helper_directory = sandbox.step_helper_directory();
+        let helper_directory = sandbox.job_step_helper_directory();
         let package_directory = python_package::python_path_entry(&helper_directory);
         append_to_search_path("PATH", &helper_directory, &mut variables);
         append_to_search_path("PYTHONPATH", &package_directory, &mut variables);

@@ -21,13 +21,13 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::search_path;
 use yard_agent_base::task_files::{self, TaskLogFiles};
-use yard_agent_sys::{CpuShare, ProcessLimit};
+use yard_agent_sys::{CpuBinding, ProcessLimit};
 use yard_common::id::{AttemptNumber, TaskIndex};
 use yard_core::launch::{RANK_PIPES_DIR, StartMode, default_port};
 
-/// Which of a task's processes this node's shim starts. This is unrelated to a job's `roles`.
+/// Which of a task's processes this node's shim starts.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum NodeRole {
+pub(crate) enum ShimDuty {
     /// The shim starts this node's ranks.
     StartsRanks,
     /// The shim starts a launcher, which starts the ranks of the whole gang.
@@ -51,7 +51,7 @@ pub(crate) struct Process {
     /// The log files for stdout and stderr.
     pub(crate) log_files: [PathBuf; 2],
     /// The CPUs that it is bound to; `None` if it may use all.
-    pub(crate) cpu_binding: Option<CpuShare>,
+    pub(crate) cpu_binding: Option<CpuBinding>,
     /// Text to write at the start of its stderr, such as a warning about a missing virtual
     /// environment.
     pub(crate) stderr_preamble: Option<String>,
@@ -97,7 +97,7 @@ pub(super) struct TaskContext {
 #[derive(Debug)]
 pub(crate) struct TaskLaunch {
     /// Which processes this node's shim starts.
-    pub(crate) role: NodeRole,
+    pub(crate) duty: ShimDuty,
     /// The processes to start immediately.
     pub(crate) processes: Vec<Process>,
     /// The MPI of the ranks; `None` if they use none.
@@ -207,9 +207,9 @@ impl Sandbox {
         let context = self.create_task_context(task, attempt)?;
         let mpi = self.detect_mpi(&context)?;
         let protocol = self.bootstrap_protocol(mpi.as_ref());
-        let role = self.node_role(protocol);
+        let duty = self.shim_duty(protocol);
         let mut launcher_variables =
-            (role != NodeRole::StartsRanks).then(|| self.environment(&context, None));
+            (duty != ShimDuty::StartsRanks).then(|| self.environment(&context, None));
         if let (StartMode::FirstRank, Some(variables)) =
             (&self.launch.start_mode, &mut launcher_variables)
         {
@@ -228,7 +228,7 @@ impl Sandbox {
             self.exclude_bridge_interfaces(variables);
             log_pipes = self.prepare_log_pipes(&context.log_files)?;
             exit_pipes = self.exit_pipes();
-            if role == NodeRole::StartsLauncher {
+            if duty == ShimDuty::StartsLauncher {
                 let no_script_path = "";
                 let mut argv =
                     expand_arguments(&launcher_program.arguments, no_script_path, variables);
@@ -241,7 +241,7 @@ impl Sandbox {
                 )?);
             }
         }
-        for local_rank in self.local_ranks().filter(|_| role == NodeRole::StartsRanks) {
+        for local_rank in self.local_ranks().filter(|_| duty == ShimDuty::StartsRanks) {
             let mut variables = self.environment(&context, Some(local_rank));
             if let (Some(protocol), StartMode::Program(launcher_program)) =
                 (protocol, &self.launch.start_mode)
@@ -260,7 +260,7 @@ impl Sandbox {
             first_process.stderr_preamble = self.stderr_preamble();
         }
         Ok(TaskLaunch {
-            role,
+            duty,
             processes,
             mpi,
             protocol,
@@ -294,14 +294,14 @@ impl Sandbox {
     }
 
     /// Which processes this node's shim starts, given the MPI bootstrap protocol that it serves.
-    fn node_role(&self, protocol: Option<MpiBootstrapProtocol>) -> NodeRole {
+    fn shim_duty(&self, protocol: Option<MpiBootstrapProtocol>) -> ShimDuty {
         let is_first_node = self.shim_input.assignment.node_rank == 0;
         match &self.launch.start_mode {
-            StartMode::Ranks => NodeRole::StartsRanks,
-            StartMode::Program(_) if protocol.is_some() => NodeRole::StartsRanks,
-            StartMode::FirstRank if is_first_node => NodeRole::StartsRanks,
-            StartMode::Program(_) if is_first_node => NodeRole::StartsLauncher,
-            StartMode::FirstRank | StartMode::Program(_) => NodeRole::RunsRemoteCommands,
+            StartMode::Ranks => ShimDuty::StartsRanks,
+            StartMode::Program(_) if protocol.is_some() => ShimDuty::StartsRanks,
+            StartMode::FirstRank if is_first_node => ShimDuty::StartsRanks,
+            StartMode::Program(_) if is_first_node => ShimDuty::StartsLauncher,
+            StartMode::FirstRank | StartMode::Program(_) => ShimDuty::RunsRemoteCommands,
         }
     }
 
@@ -361,7 +361,7 @@ impl Sandbox {
 
     /// The context of the first task, for programs that run before it starts. Creates the task's
     /// log directory, and writes the records of its log export and its result paths.
-    pub(super) fn first_task_context(&self) -> Result<TaskContext, PrepareError> {
+    pub(super) fn create_first_task_context(&self) -> Result<TaskContext, PrepareError> {
         let (task, attempt) = self.first_task()?;
         self.create_pre_start_context(task, attempt)
     }
@@ -387,7 +387,7 @@ impl Sandbox {
     /// variables.
     pub(crate) fn process_for_prepare_command(&self) -> Result<Option<Process>, PrepareError> {
         let Some(program) = self.prepare_program() else { return Ok(None) };
-        let context = self.first_task_context()?;
+        let context = self.create_first_task_context()?;
         let variables = self.environment(&context, None);
         let argv = self.program_arguments(program, &variables);
         new_process(None, &argv, &variables, context.log_files.stream_paths("prepare")).map(Some)
@@ -444,13 +444,13 @@ impl Sandbox {
 
     /// A `yard` subcommand that runs with the job's environment, inside the job's image if it has
     /// one.
-    pub(crate) fn job_helper_process(
+    pub(crate) fn yard_process_in_job_environment(
         &self,
         subcommand: &str,
         stdin: File,
         workdir: CString,
     ) -> Result<Process, PrepareError> {
-        let context = self.first_task_context()?;
+        let context = self.create_first_task_context()?;
         let variables = self.environment(&context, None);
         let argv = ["yard".to_string(), subcommand.to_string()];
         let base_process =
@@ -474,7 +474,7 @@ impl Sandbox {
 
     /// The process for a program of the node, which runs as the job's user before the first task,
     /// outside any image. `argv[0]` is the program's path.
-    pub(crate) fn node_program_process(&self, argv: &[&str]) -> Result<Process, PrepareError> {
+    pub(crate) fn process_outside_image(&self, argv: &[&str]) -> Result<Process, PrepareError> {
         let (task, attempt) = self.first_task()?;
         let argv: Vec<String> = argv.iter().map(ToString::to_string).collect();
         let log_files = self.create_task_files(task, attempt)?.stream_paths("prepare");
@@ -484,17 +484,17 @@ impl Sandbox {
         })
     }
 
-    /// Like `node_program_process`, but runs the `yard` executable, also outside any image.
+    /// Like `process_outside_image`, but runs the `yard` executable, also outside any image.
     pub(crate) fn yard_program_process(&self, argv: &[&str]) -> Result<Process, PrepareError> {
         Ok(Process {
             executable_paths: vec![c"/proc/self/exe".into()],
-            ..self.node_program_process(argv)?
+            ..self.process_outside_image(argv)?
         })
     }
 
     /// The log directory of the first task. Creates it if necessary.
     pub(crate) fn ensure_first_log_directory(&self) -> Result<PathBuf, PrepareError> {
-        Ok(self.first_task_context()?.log_files.directory)
+        Ok(self.create_first_task_context()?.log_files.directory)
     }
 
     /// The first task of the chain, and its attempt.

@@ -28,10 +28,10 @@ impl Sandbox {
         let mut set_variable =
             |name: &str, value: &str| drop(env.insert(name.into(), value.into()));
         let job = assignment.job;
-        let task_index = assignment.display_index(task_index);
+        let task_index = assignment.array_index(task_index);
         let run_id = format!("yard-{}-{job}-{task_index}", tracker.cluster);
-        // Only arrays have a log directory per task.
-        let is_array = self.launch.logs.has_export_dir_per_task;
+        // The tasks of an array need distinct run names.
+        let is_array = self.launch.logs.is_array;
         let run_name = if is_array {
             format!("{}-{job}-{task_index}", assignment.job_name)
         } else {

@@ -11,7 +11,7 @@
 use super::ExportTarget;
 use super::directory::ExportDirectory;
 use super::message::{WriterReply, WriterRequest, read_frame, write_frame};
-use crate::limits::LOG_EXPORT_FILES_MAX;
+use crate::limits::LOG_EXPORT_OPEN_FILES_MAX;
 use nix::errno::Errno;
 use nix::sys::stat::{Mode, umask};
 use nix::unistd::{Pid, getppid};
@@ -190,7 +190,7 @@ impl ExportFiles {
         if let Some(open_file) = self.open_files.get_mut(path) {
             open_file.last_access_tick = self.access_clock;
         }
-        while self.open_files.len() > LOG_EXPORT_FILES_MAX {
+        while self.open_files.len() > LOG_EXPORT_OPEN_FILES_MAX {
             let oldest =
                 self.open_files.iter().min_by_key(|(_, open_file)| open_file.last_access_tick);
             let Some(oldest_path) = oldest.map(|(path, _)| path.clone()) else { break };

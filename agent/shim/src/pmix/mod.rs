@@ -90,7 +90,7 @@ mod tests {
             node_index: 2,
             directory: "/t".into(),
         };
-        assert_eq!(namespace.local_ranks(), 2..3);
+        assert_eq!(namespace.ranks_on_this_node(), 2..3);
         assert_eq!(
             [0, 1, 2, 3].map(|rank| namespace.node_index_of(rank)),
             [Some(0), Some(0), Some(2), None]

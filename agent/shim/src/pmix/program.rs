@@ -101,7 +101,7 @@ fn start_server(
     namespace: &PmixNamespace,
     shim: &Arc<ShimConnection>,
 ) -> Result<PmixLibraryServer, PmixError> {
-    let ranks = namespace.local_ranks();
+    let ranks = namespace.ranks_on_this_node();
     let shim_for_events = shim.clone();
     let first_rank = ranks.start;
     let server = PmixLibraryServer::start(library_path, namespace, move |event| {

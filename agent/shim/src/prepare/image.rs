@@ -120,13 +120,13 @@ fn install_standalone_helper(sandbox: &Sandbox, directory: PathBuf) -> Result<()
 
 /// Builds the mount helper's input for the image of a job step. `writable_layer_name` names the
 /// subdirectory for the step's writable layer, and must be unique in the assignment.
-pub(crate) fn build_step_root_fs_request(
+pub(crate) fn build_job_step_root_fs_request(
     sandbox: &Sandbox,
     (image, staged_image): (&protocol::Image, StagedImage),
     workdir: &str,
     writable_layer_name: &str,
 ) -> Result<RootFsRequest, PrepareError> {
-    let helper_directory = sandbox.step_helper_directory();
+    let helper_directory = sandbox.job_step_helper_directory();
     if !helper_directory.exists() {
         install_standalone_helper(sandbox, helper_directory)?;
     }
@@ -185,7 +185,7 @@ fn build_root_fs_request(
             .collect(),
         has_job_mounts: sandbox.mount_namespace.is_some(),
         workdir: sandbox.workdir.to_string_lossy().into(),
-        image_workdir_if_default: image
+        image_workdir_if_job_sets_none: image
             .uses_image_workdir
             .then(|| ImageWorkdir(staged_image.image.config.workdir.clone())),
         devices: staged_image.devices,

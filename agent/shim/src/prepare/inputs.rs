@@ -103,7 +103,7 @@ impl Step for CopyToSharedCache {
 
     fn build_program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
         let needs_shared_copy =
-            |input: &Input| input.spec.should_cache && input.public_path.is_some();
+            |input: &Input| input.spec.should_cache && input.public_volume_location.is_some();
         if !resolve_inputs(sandbox).iter().any(needs_shared_copy) {
             return Ok(None);
         }
@@ -130,7 +130,7 @@ impl Step for CopyToAccountCache {
         for (input, response) in inputs.iter_mut().zip(responses) {
             input.spec.should_cache &= response == RESPONSE_PRIVATE;
         }
-        inputs.iter_mut().for_each(|input| input.public_path = None);
+        inputs.iter_mut().for_each(|input| input.public_volume_location = None);
         if !inputs.iter().any(|input| input.spec.should_cache) {
             return Ok(None);
         }
@@ -165,9 +165,8 @@ impl Step for UseCachedCopies {
             for (input, cache_key) in copied_inputs {
                 let cache_entry = cache_directory.join(cache_key);
                 let is_shared_copy = cache_kind == CacheKind::PublicInputs;
-                let public_path = input.public_path.as_ref().filter(|_| is_shared_copy);
-                let source_path =
-                    public_path.map_or(&*input.path, |public_path| &*public_path.path);
+                let location = input.public_volume_location.as_ref().filter(|_| is_shared_copy);
+                let source_path = location.map_or(&*input.path, |location| &*location.path);
                 let copy_path = cache_entry.join(cached_file_name(Path::new(source_path)));
                 set_input_variables(sandbox, input, &copy_path.to_string_lossy());
                 // For an input on a public volume, only the shared copy gets the locality key. For
@@ -288,14 +287,14 @@ fn resolve_input(sandbox: &Sandbox, spec: &InputSpec) -> Input {
     // The job's code and other jobs' outputs are already on the node's disk, so they are not
     // cached.
     let should_cache = spec.should_cache && location != Location::InStagedFiles;
-    let public_path = (location == Location::OnVolume && should_cache)
+    let public_volume_location = (location == Location::OnVolume && should_cache)
         .then(|| public_volume_path(sandbox, &path))
         .flatten();
     Input {
         spec: InputSpec { should_cache, ..spec.clone() },
         path: path.to_string_lossy().into_owned(),
         location,
-        public_path,
+        public_volume_location,
         alternative_path: alternative_path.map(|path| path.to_string_lossy().into_owned()),
         source_id,
     }

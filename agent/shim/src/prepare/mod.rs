@@ -36,7 +36,7 @@ mod shared_temp;
 mod workdir;
 mod wrappers;
 
-pub(crate) use image::build_step_root_fs_request;
+pub(crate) use image::build_job_step_root_fs_request;
 pub use namespaces::can_create_job_mount_namespace;
 
 use crate::launch::{Process, Sandbox, ShimInput};
@@ -189,7 +189,7 @@ fn mkdir_program(sandbox: &Sandbox, field: &str, path: &str) -> Result<StepProgr
     let hint = format!("yard: {field} must be writable by the user who runs the job");
     let script = format!("mkdir -p -- \"$0\" || {{ echo '{hint}' >&2; exit {EXIT_JOB_ERROR}; }}");
     Ok(StepProgram {
-        process: sandbox.node_program_process(&["/bin/sh", "-c", &script, path])?,
+        process: sandbox.process_outside_image(&["/bin/sh", "-c", &script, path])?,
         name: "mkdir",
         timeout_ms: JOB_DIRECTORY_TIMEOUT_MS,
         timeout_message: format!(

@@ -111,7 +111,7 @@ impl Step for CreateOutputDirectories {
         let argv = ["/bin/sh", "-c", MKDIR_SCRIPT, "/bin/mkdir", job_error_code.as_str()];
         let argv = argv.into_iter().chain(output_arguments.iter().map(String::as_str));
         Ok(Some(StepProgram {
-            process: sandbox.node_program_process(&argv.collect::<Vec<_>>())?,
+            process: sandbox.process_outside_image(&argv.collect::<Vec<_>>())?,
             name: "mkdir for the output directories",
             timeout_ms: MKDIR_TIMEOUT_MS,
             timeout_message: format!(

@@ -39,7 +39,7 @@ impl Step for InstallPackages {
         let request_file = cache::write_request(&sandbox.shim_dir, CacheKind::Packages, &request)?;
         let timeout_text = format_duration(sandbox.launch.prepare_timeout_ms.unwrap_or(0));
         Ok(Some(StepProgram {
-            process: sandbox.job_helper_process(
+            process: sandbox.yard_process_in_job_environment(
                 "python-packages",
                 request_file,
                 c_string(&code_directory)?,

@@ -55,7 +55,7 @@ impl Step for CreateSharedTemp {
         let Some(directory) = shared_temp_path(sandbox) else { return Ok(None) };
         let node_rank = sandbox.shim_input.assignment.node_rank.to_string();
         Ok(Some(StepProgram {
-            process: sandbox.node_program_process(&[
+            process: sandbox.process_outside_image(&[
                 "/bin/sh",
                 "-c",
                 CREATE_SCRIPT,

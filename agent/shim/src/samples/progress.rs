@@ -25,7 +25,7 @@ use yard_agent_sys::{boot_clock_ms, wall_ms};
 use yard_common::id::{AttemptNumber, JobId, TaskIndex};
 use yard_core::agent::AssignmentId;
 use yard_runtime::files;
-use yard_watchdog::probe::{Probe, ProgressHistory};
+use yard_watchdog::probe::{ProbeAnswer, ProgressSpan};
 use yard_watchdog::rhythm::{LogId, ReportKind, ReportedSteps, Tracker};
 
 /// The file that stores a `TaskTracker`, in the shim's directory.
@@ -126,26 +126,26 @@ impl UsageSampler {
         })
     }
 
-    /// Observes a running task now. Returns a `Probe` in which only the progress and the output
-    /// ages are set.
-    pub fn probe_progress(&self, paths: &Paths, running: RunningAssignment) -> Probe {
+    /// Observes a running task now. Returns a `ProbeAnswer` in which only the progress and the
+    /// output ages are set.
+    pub fn probe_progress(&self, paths: &Paths, running: RunningAssignment) -> ProbeAnswer {
         let Some(info) = read_assignment_info(paths, running.id, self.fake_gpu_load) else {
-            return Probe::default();
+            return ProbeAnswer::default();
         };
         let mut trackers = lock(&self.state.progress.by_assignment);
         let task_tracker = self.state.progress.observe_locked(&mut trackers, paths, &info, running);
         let now_ms = task_tracker.observed_at_ms.unwrap_or_default();
-        Probe {
+        ProbeAnswer {
             progress: task_tracker.tracker.progress(now_ms),
-            new_output_age_ms: task_tracker.tracker.new_output_age_ms(now_ms),
+            novel_output_age_ms: task_tracker.tracker.novel_output_age_ms(now_ms),
             output_age_ms: task_tracker.tracker.output_age_ms(now_ms),
-            ..Probe::default()
+            ..ProbeAnswer::default()
         }
     }
 
     /// Records that a probe is about to make the ranks of an assignment compute and write, so that
     /// stall detection does not count that usage as activity.
-    pub fn expect_probe_activity(&self, id: AssignmentId) {
+    pub fn discount_probe_activity(&self, id: AssignmentId) {
         let until_ms = boot_clock_ms() + PROBE_AFTEREFFECT_MS;
         lock(&self.state.progress.probed_until_ms).insert(id, until_ms);
     }
@@ -170,7 +170,7 @@ impl ProgressTrackers {
     }
 
     /// The progress of the running tasks, as of their last observations.
-    pub(super) fn histories(&self) -> BTreeMap<AssignmentId, ProgressHistory> {
+    pub(super) fn histories(&self) -> BTreeMap<AssignmentId, ProgressSpan> {
         let history_of = |(id, task_tracker): (&AssignmentId, &TaskTracker)| {
             Some((*id, task_tracker.tracker.history(task_tracker.observed_at_ms?)?))
         };
@@ -195,7 +195,7 @@ impl ProgressTrackers {
             .remove(&running.id)
             .filter(|task_tracker| task_tracker.chain_position == running.chain_position);
         let mut task_tracker = match known_tracker {
-            Some(task_tracker) => task_tracker.without_suspended_time(now_boot_ms),
+            Some(task_tracker) => task_tracker.with_suspension_recorded(now_boot_ms),
             None => TaskTracker::load(&shim_dir, running.chain_position, now_boot_ms),
         };
         if let Some(&(task, attempt)) = info.tasks.get(running.chain_position as usize) {
@@ -231,7 +231,7 @@ impl TaskTracker {
 
     /// If the gap since the last observation exceeds `OBSERVATION_GAP_MS_MAX`, adds the excess to
     /// `suspended_ms`.
-    fn without_suspended_time(mut self, now_boot_ms: u64) -> TaskTracker {
+    fn with_suspension_recorded(mut self, now_boot_ms: u64) -> TaskTracker {
         let now_ms = now_boot_ms.saturating_sub(self.suspended_ms);
         let gap_ms = now_ms.saturating_sub(self.observed_at_ms.unwrap_or(now_ms));
         self.suspended_ms += gap_ms.saturating_sub(OBSERVATION_GAP_MS_MAX);

@@ -39,7 +39,7 @@ impl Shim {
                 Ok(())
             }
             ToShim::TruncateChain(task_count) => self.truncate_chain(*task_count),
-            ToShim::SignalStop => self.begin_stop(/* should_sample_stacks */ false),
+            ToShim::SendStopSignal => self.begin_stop(/* should_sample_stacks */ false),
             ToShim::SampleAndStop => self.begin_stop(/* should_sample_stacks */ true),
             ToShim::Kill => {
                 if self.journal.recorded_state.is_reaped {
@@ -66,7 +66,7 @@ impl Shim {
                 self.request_checkpoint_before_stop(*cause, *stop_signal_at_ms);
                 Ok(())
             }
-            ToShim::CheckpointPublished(checkpoint_number) => {
+            ToShim::CheckpointReportCommitted(checkpoint_number) => {
                 self.checkpoint_reports.published_number = *checkpoint_number;
                 Ok(())
             }

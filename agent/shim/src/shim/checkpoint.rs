@@ -3,7 +3,7 @@
 
 use super::run::Shim;
 use super::task::RunningTask;
-use crate::launch::{NodeRole, Sandbox};
+use crate::launch::{Sandbox, ShimDuty};
 use crate::limits::CHECKPOINT_INTERVAL_MS_MIN;
 use std::io::Write;
 use yard_agent_base::logs::last_file_of_stream;
@@ -171,11 +171,11 @@ impl Shim {
             .map_err(|error| format!("cannot write the checkpoint request file: {error}"))?;
         let main_process_count = running_task.main_processes.len() as u32;
         let has_signal = requester.signal.is_some();
-        let top_level_pids = match running_task.task_launch.role {
-            NodeRole::StartsRanks | NodeRole::StartsLauncher => {
+        let top_level_pids = match running_task.task_launch.duty {
+            ShimDuty::StartsRanks | ShimDuty::StartsLauncher => {
                 [running_task.live_main_pids(), running_task.step_pids.clone()].concat()
             }
-            NodeRole::RunsRemoteCommands => self.non_auxiliary_child_pids(),
+            ShimDuty::RunsRemoteCommands => self.non_auxiliary_child_pids(),
         };
         if let Some(running_task) =
             self.running_task.as_mut().filter(|_| has_signal && !top_level_pids.is_empty())

@@ -67,7 +67,7 @@ impl ScannerState {
 
 impl Shim {
     /// Starts the watcher once the ranks run, if the job needs one on this node.
-    pub(super) fn start_checkpoint_watcher(&mut self) {
+    pub(super) fn start_checkpoint_watcher_if_due(&mut self) {
         let (Some(sandbox), Some(running_task)) = (&self.sandbox, &self.running_task) else {
             return;
         };

@@ -24,7 +24,7 @@ use yard_agent_stacks::StackRequest;
 use yard_agent_sys as sys;
 use yard_common::id::{AttemptNumber, JobId, TaskIndex};
 use yard_watchdog::errors::{ErrorKind, LogTail, Postmortem};
-use yard_watchdog::probe::Probe;
+use yard_watchdog::probe::ProbeAnswer;
 
 /// The name of the sub-program of `yard` that must call [`main`].
 pub const SUBPROGRAM: &str = "keep-stacks";
@@ -155,7 +155,7 @@ impl Shim {
     }
 
     /// Cancels the sampling and sends the stop signal, if the sampling has exceeded its time limit.
-    pub(super) fn enforce_sampling_deadline(&mut self) {
+    pub(super) fn enforce_stack_sampling_deadline(&mut self) {
         let task = self.running_task.as_ref();
         let signal_at_ms = task.and_then(|task| task.failure_sampling.signal_at_ms);
         if signal_at_ms.is_some_and(|at_ms| sys::boot_clock_ms() >= at_ms) {
@@ -196,7 +196,8 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
         return ExitCode::SUCCESS;
     }
     let stacks = yard_agent_stacks::collect(&request.stacks);
-    let probe = Probe { ranks: stacks.ranks, problems: stacks.problems, ..Probe::default() };
+    let probe =
+        ProbeAnswer { ranks: stacks.ranks, problems: stacks.problems, ..ProbeAnswer::default() };
     let bytes = minicbor::to_vec(probe).expect("writing to a vector cannot fail");
     let file = logs.create_failure_stacks(request.group_index);
     match file.and_then(|mut file| file.write_all(&bytes)) {

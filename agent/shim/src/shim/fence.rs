@@ -87,7 +87,7 @@ impl Shim {
         let responsible_rank = None;
         running_task.failure = Some((ExitCause::Lost(LostReason::LeaseExpired), responsible_rank));
         running_task.send_stop_signal(sandbox);
-        running_task.is_fenced = true;
+        running_task.is_stopped_for_lost_lease = true;
         running_task.kill_at_ms = Some(kill_at_ms);
     }
 }

@@ -19,7 +19,7 @@ pub enum ToShim {
     TruncateChain(#[n(0)] u32),
     /// Send the stop signal, and start no further task.
     #[n(2)]
-    SignalStop,
+    SendStopSignal,
     /// Kill all processes.
     #[n(3)]
     Kill,
@@ -47,11 +47,11 @@ pub enum ToShim {
     /// The coordinators have committed the checkpoint report with this sequence number
     /// ([`CheckpointReport::number`]).
     #[n(10)]
-    CheckpointPublished(#[n(0)] u64),
+    CheckpointReportCommitted(#[n(0)] u64),
     /// Allows a trial or a batch worker to continue.
     #[n(11)]
     Permit(#[n(0)] Permit),
-    /// A rank on another node has failed: sample the ranks' stacks, then act as for `SignalStop`.
+    /// A rank on another node failed: sample the ranks' stacks, then act as for `SendStopSignal`.
     /// That command always follows, because older shims skip this one.
     #[n(12)]
     SampleAndStop,

@@ -82,9 +82,9 @@ impl Shim {
             return;
         }
         running_task.mpi_watch.start_at_ms = None;
-        let have_all_ranks_connected =
-            self.rank_server.as_ref().is_some_and(RankServer::have_all_ranks_connected);
-        if have_all_ranks_connected || running_task.failure.is_some() {
+        let have_local_ranks_connected =
+            self.rank_server.as_ref().is_some_and(RankServer::have_local_ranks_connected);
+        if have_local_ranks_connected || running_task.failure.is_some() {
             return;
         }
         let lease_expires_at_ms = self
@@ -108,9 +108,9 @@ impl Shim {
         running_task.mpi_watch.pid = None;
         // A rank can load a different Open MPI installation and still connect to the server. The
         // task does not fail if all ranks have connected.
-        let have_all_ranks_connected =
-            self.rank_server.as_ref().is_some_and(RankServer::have_all_ranks_connected);
-        if status == WaitStatus::Exited(EXIT_MISMATCH.into()) && !have_all_ranks_connected {
+        let have_local_ranks_connected =
+            self.rank_server.as_ref().is_some_and(RankServer::have_local_ranks_connected);
+        if status == WaitStatus::Exited(EXIT_MISMATCH.into()) && !have_local_ranks_connected {
             self.on_rank_failed(ExitCause::PrepareFailed(PrepareStep::Setup), /* rank */ None);
         }
         true

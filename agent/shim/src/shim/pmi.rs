@@ -127,7 +127,7 @@ impl PmiService {
     }
 
     /// Whether every rank of this node has connected to the server, by sending `init`.
-    pub(super) fn have_all_ranks_connected(&self) -> bool {
+    pub(super) fn have_local_ranks_connected(&self) -> bool {
         self.server.have_all_ranks_initialized()
     }
 

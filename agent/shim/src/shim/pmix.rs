@@ -92,7 +92,7 @@ impl PmixServer {
         PmixServer {
             pid: Some(pid),
             connection: Some(connection),
-            rank_tracker: RankTracker::new(namespace.local_ranks().len() as u32),
+            rank_tracker: RankTracker::new(namespace.ranks_on_this_node().len() as u32),
             namespace,
             state: ServerState::Starting,
             kill_at_ms: Some(sys::boot_clock_ms() + READY_TIMEOUT_MS),
@@ -135,7 +135,7 @@ impl PmixServer {
         self.namespace.nodes.len() > 1 && !self.have_all_ranks_exited
     }
 
-    pub(super) fn have_all_ranks_connected(&self) -> bool {
+    pub(super) fn have_local_ranks_connected(&self) -> bool {
         self.rank_tracker.have_all_ranks_initialized()
     }
 
@@ -330,7 +330,7 @@ impl PmixServer {
     ///
     /// # Errors
     /// Why the server has failed to start.
-    pub(super) fn is_ready(&mut self) -> Result<bool, String> {
+    pub(super) fn poll_startup(&mut self) -> Result<bool, String> {
         self.fail_if_overdue();
         match &self.state {
             ServerState::Starting => Ok(false),

@@ -120,10 +120,10 @@ impl RankServer {
     }
 
     /// Whether every rank of this node has connected to the server.
-    pub(super) fn have_all_ranks_connected(&self) -> bool {
+    pub(super) fn have_local_ranks_connected(&self) -> bool {
         match self {
-            RankServer::Pmi(pmi) => pmi.have_all_ranks_connected(),
-            RankServer::Pmix(pmix) => pmix.have_all_ranks_connected(),
+            RankServer::Pmi(pmi) => pmi.have_local_ranks_connected(),
+            RankServer::Pmix(pmix) => pmix.have_local_ranks_connected(),
         }
     }
 
@@ -178,7 +178,7 @@ impl Shim {
     }
 
     /// Answers the ranks' requests, and performs the pending actions.
-    pub(super) fn serve_ranks_and_perform_actions(&mut self) -> Result<(), ShimError> {
+    pub(super) fn serve_mpi_ranks(&mut self) -> Result<(), ShimError> {
         self.answer_rank_requests();
         if let Some(pmi) = self.rank_server.as_mut().and_then(RankServer::as_pmi_mut) {
             pmi.release_barrier_if_due();

@@ -12,7 +12,7 @@ use super::rank_server::RankServer;
 use super::record::{Entry, KillReason};
 use super::run::Shim;
 use super::task::{RunningTask, exit_cause_of};
-use crate::launch::NodeRole;
+use crate::launch::ShimDuty;
 use yard_agent_base::process;
 use yard_agent_base::shim_dir::log;
 use yard_agent_sys as sys;
@@ -169,18 +169,18 @@ impl Shim {
         let Some(running_task) = &self.running_task else { return Ok(()) };
         let start_mode = self.sandbox.as_ref().map(|sandbox| &sandbox.launch.start_mode);
         let is_launched_by_script = start_mode == Some(&StartMode::FirstRank);
-        let is_finished = match running_task.task_launch.role {
+        let is_finished = match running_task.task_launch.duty {
             // A node that runs remote commands is finished when all of their processes have exited.
             // If the job's own script is the launcher, it may send further commands, so the node
             // finishes only once the assignment is being stopped.
-            NodeRole::RunsRemoteCommands => {
+            ShimDuty::RunsRemoteCommands => {
                 let expects_no_more_commands =
                     running_task.has_run_remote_command && !is_launched_by_script;
                 (expects_no_more_commands || is_stopping) && !self.has_remote_command_processes()
             }
             // The whole attempt finishes when the node of rank 0 does, so wait for ranks on other
             // nodes, which may still be writing.
-            NodeRole::StartsRanks | NodeRole::StartsLauncher => {
+            ShimDuty::StartsRanks | ShimDuty::StartsLauncher => {
                 running_task.have_main_processes_exited()
                     && (is_stopping || !self.waits_for_remote_ranks(running_task))
             }
@@ -223,7 +223,7 @@ impl Shim {
         // killed afterwards, at the agent's command or when the task's `kill_at_ms` expires.
         let has_agent_requested_stop = self.journal.recorded_state.has_sent_stop_signal;
         let have_all_received_stop_signal = running_task.has_signalled_all_processes
-            && (has_agent_requested_stop || running_task.is_fenced);
+            && (has_agent_requested_stop || running_task.is_stopped_for_lost_lease);
         let has_stopping_steps =
             running_task.has_sent_stop_signal && !running_task.step_pids.is_empty();
         let is_in_grace_period = (have_all_received_stop_signal

@@ -11,7 +11,7 @@
 use super::ShimError;
 use super::run::Shim;
 use super::task::{operation_name, start_with_log_files};
-use crate::launch::NodeRole;
+use crate::launch::ShimDuty;
 use crate::limits::{
     REMOTE_COMMAND_ARGUMENTS_MAX, REMOTE_COMMAND_BYTES_MAX, REMOTE_COMMANDS_BUFFERED_MAX,
     REMOTE_COMMANDS_MAX,
@@ -399,7 +399,7 @@ impl Shim {
                 // The flag matters only on a node that runs nothing but remote commands. There, the
                 // task finishes when those commands have exited.
                 running_task.has_run_remote_command |=
-                    running_task.task_launch.role == NodeRole::RunsRemoteCommands;
+                    running_task.task_launch.duty == ShimDuty::RunsRemoteCommands;
                 client.state = ClientState::Running(pid);
             }
             Err(error) => {

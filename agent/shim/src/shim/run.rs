@@ -16,7 +16,7 @@ use super::record::Entry;
 use super::remote_exec::RemoteExec;
 use super::reports::CheckpointReports;
 use super::reuse::SandboxSnapshot;
-use super::startup::AssignmentResources;
+use super::startup::SandboxAndSockets;
 use super::steps::Steps;
 use super::task::RunningTask;
 use super::trial::Trial;
@@ -157,8 +157,11 @@ impl Shim {
     }
 
     /// Takes over an assignment whose input is valid, and starts preparing it.
-    pub(super) fn on_assigned(&mut self, resources: AssignmentResources) -> Result<(), ShimError> {
-        let AssignmentResources {
+    pub(super) fn on_assigned(
+        &mut self,
+        sandbox_and_sockets: SandboxAndSockets,
+    ) -> Result<(), ShimError> {
+        let SandboxAndSockets {
             sandbox,
             job_listener,
             gang,
@@ -166,7 +169,7 @@ impl Shim {
             metrics_listener,
             work_listener,
             step_listener,
-        } = resources;
+        } = sandbox_and_sockets;
         self.steps = step_listener.map(|listener| Steps::new(listener, &sandbox));
         self.work_socket.listener = work_listener;
         self.metrics = MetricsCollector::new(metrics_listener);
@@ -197,13 +200,13 @@ impl Shim {
             self.serve_agents()?;
             self.serve_gang()?;
             self.serve_remote_exec()?;
-            self.serve_ranks_and_perform_actions()?;
+            self.serve_mpi_ranks()?;
             self.poll_rank_exit_pipes();
             self.start_mpi_watcher_if_due();
             self.serve_exec_sessions();
             self.enforce_fencing_deadlines()?;
             self.enforce_time_limit();
-            self.enforce_sampling_deadline();
+            self.enforce_stack_sampling_deadline();
             self.request_due_checkpoint();
             self.deliver_checkpoint_signal();
             let has_task_exited = false;
@@ -211,8 +214,8 @@ impl Shim {
             self.send_due_reports_and_replies();
             self.advance_assignment()?;
             self.serve_steps();
-            self.start_checkpoint_watcher();
-            self.start_metric_reader();
+            self.start_checkpoint_watcher_if_due();
+            self.start_metric_reader_if_due();
             self.serve_metrics();
             self.serve_batch_worker();
             self.enforce_log_limits();
@@ -368,7 +371,7 @@ impl Shim {
             self.time_limit_due_at_ms(),
             self.journal.flush_at_ms,
             self.gang.as_ref().and_then(GangNetwork::dial_due_at_ms),
-            self.barrier.as_ref().and_then(Barrier::due_at_ms),
+            self.barrier.as_ref().and_then(Barrier::slow_report_due_at_ms),
             self.rank_server.as_ref().and_then(RankServer::due_at_ms),
             task.and_then(|task| task.mpi_watch.start_at_ms),
             task.and_then(|task| task.graceful_stop.due_at_ms()),

@@ -145,7 +145,7 @@ fn create_shim(startup: Startup) -> Result<Shim, ShimError> {
 }
 
 /// The sandbox and the sockets of an assignment whose input is valid.
-pub(super) struct AssignmentResources {
+pub(super) struct SandboxAndSockets {
     pub(super) sandbox: Sandbox,
     /// Listens for the job's processes, which report checkpoints or start commands on other nodes;
     /// `None` if the job does neither.
@@ -176,7 +176,7 @@ fn create_sandbox_and_sockets_or_log_error(
     directory: &Path,
     directory_fd: &File,
     cgroup_entry_result: Result<(), CgroupError>,
-) -> Result<AssignmentResources, PrepareError> {
+) -> Result<SandboxAndSockets, PrepareError> {
     let log_directory = input.chain.tasks().next().map(|(task, attempt)| {
         Paths::new(&input.settings.data_directory).attempt_logs(input.assignment.job, task, attempt)
     });
@@ -195,7 +195,7 @@ fn create_sandbox_and_sockets(
     input: ShimInput,
     directory: &Path,
     directory_fd: &File,
-) -> Result<AssignmentResources, PrepareError> {
+) -> Result<SandboxAndSockets, PrepareError> {
     let sandbox = Sandbox::new(input, directory)?;
     let input = &sandbox.shim_input;
     let mut job_listener = None;
@@ -205,8 +205,8 @@ fn create_sandbox_and_sockets(
         job_listener = Some(listen(directory_fd, directory, name).map_err(path_error)?);
         sandbox.account.chown(&path)?;
     }
-    let needs_gang_link = input.assignment.needs_gang_link(input.settings.gang_dir.is_some());
-    let gang = needs_gang_link.then(|| join_gang(input, directory_fd, directory)).transpose()?;
+    let uses_gang_link = input.assignment.uses_gang_link(input.settings.gang_dir.is_some());
+    let gang = uses_gang_link.then(|| join_gang(input, directory_fd, directory)).transpose()?;
     let path_error =
         |source| PrepareError::FileAccess { path: directory.join(EXEC_SOCKET), source };
     let exec_listener = listen(directory_fd, directory, EXEC_SOCKET).map_err(path_error)?;
@@ -221,7 +221,7 @@ fn create_sandbox_and_sockets(
         sandbox.launch.worker.as_ref().map(|_| listen_for_job(WORK_SOCKET)).transpose()?;
     let step_listener =
         sandbox.launch.has_steps().then(|| listen_for_job(STEP_SOCKET)).transpose()?;
-    Ok(AssignmentResources {
+    Ok(SandboxAndSockets {
         sandbox,
         job_listener,
         gang,

@@ -18,7 +18,7 @@ use super::record::{Entry, KillReason, MainProcessRecord};
 use super::reuse::SandboxSnapshot;
 use super::run::Shim;
 use super::signals::{CheckpointSignal, GracefulStop};
-use crate::launch::{CheckpointRequester, NodeRole, Process, Sandbox, TaskLaunch};
+use crate::launch::{CheckpointRequester, Process, Sandbox, ShimDuty, TaskLaunch};
 use crate::limits::{FAILURE_SAMPLING_MS_MAX, SHIM_STARTS_AHEAD_MAX, SIBLING_RANK_GRACE_MS};
 use nix::libc;
 use std::collections::BTreeSet;
@@ -81,7 +81,7 @@ pub(super) struct RunningTask {
     pub(super) graceful_stop: GracefulStop,
     /// Whether the task was stopped because the node lost its lease. It is killed at the fencing
     /// deadline.
-    pub(super) is_fenced: bool,
+    pub(super) is_stopped_for_lost_lease: bool,
     /// The processes that outlive the main processes; `None` until there are any.
     pub(super) background_processes: Option<BackgroundProcesses>,
     /// The process ids of the daemons that remote commands left behind to serve the launcher.
@@ -133,7 +133,7 @@ impl RunningTask {
             failure: None,
             failure_sampling: FailureSampling::default(),
             kill_at_ms: None,
-            is_fenced: false,
+            is_stopped_for_lost_lease: false,
             has_run_remote_command: false,
             step_pids: Vec::new(),
             has_sent_stop_signal: false,
@@ -150,7 +150,7 @@ impl RunningTask {
     /// Whether every main process has exited. Always false on a node that only runs remote
     /// commands: there, the task finishes when those commands have exited (see `reap`).
     pub(super) fn have_main_processes_exited(&self) -> bool {
-        self.task_launch.role != NodeRole::RunsRemoteCommands
+        self.task_launch.duty != ShimDuty::RunsRemoteCommands
             && self.main_processes.iter().all(|main_process| main_process.status.is_some())
     }
 
@@ -171,7 +171,7 @@ impl RunningTask {
         let step_processes = process::with_descendants(&self.step_pids);
         let is_outside_steps = |pid| !step_processes.contains(&pid);
         let main_pids = self.live_main_pids();
-        self.graceful_stop.begin(sandbox, self.task_launch.role, &main_pids, is_outside_steps);
+        self.graceful_stop.begin(sandbox, self.task_launch.duty, &main_pids, is_outside_steps);
     }
 
     /// Writes a warning to the first process's stderr if background processes had to be terminated.
@@ -427,7 +427,7 @@ impl Shim {
             // If the OOM killer kills the whole cgroup together, the first rank to exit is
             // arbitrary, so blame none.
             failed_local_rank = failed_local_rank.filter(|_| {
-                running_task.main_processes.len() == 1 || !sandbox.cgroup.has_oom_group()
+                running_task.main_processes.len() == 1 || !sandbox.cgroup.supports_oom_group()
             });
         }
         match self.journal.recorded_state.kill_reason {

@@ -106,7 +106,10 @@ async fn capture_once(
     let own_report = report.filter(|_| request.is_reporter);
     let accepted_at = own_report.and_then(|report| directory.report_accepted_at(report.step));
     let input = CaptureInput {
-        scope: Scope { has_succeeded: request.has_succeeded, ..directory.save_scope(checkpoint) },
+        scope: Scope {
+            has_succeeded: request.has_succeeded,
+            ..directory.scope_of_save_directory(checkpoint)
+        },
         is_reporter: request.is_reporter,
         node_count: directory.node_count(),
         reported_at: accepted_at.unwrap_or(committed_at),

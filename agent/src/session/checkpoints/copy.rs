@@ -94,7 +94,7 @@ async fn missing_copy_event(
         return None;
     }
     let mut reader = PartReader::new(cluster, checkpoints, &location);
-    reader.abandon_source(SourceError::Lost("it has no copy".into()))
+    reader.skip_source_without_reporting(SourceError::Lost("it has no copy".into()))
 }
 
 async fn prefetch(session: &SessionState, location: &PartLocation) {
@@ -285,7 +285,7 @@ mod tests {
         let archives = vec![ArchiveWork {
             location: location.clone(),
             duty: ArchiveDuty::Keep,
-            blocks_deletion: false,
+            blocks_vm_deletion: false,
             has_failed_upload: false,
         }];
         checkpoints.work.send_replace(Some(NodeWork { archives, ..NodeWork::default() }));

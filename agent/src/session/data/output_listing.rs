@@ -28,7 +28,7 @@ pub(crate) fn list_for_attempt(
     let record = OutputRecord::read(&paths.attempt_logs(job, task, attempt));
     let mut listing = build_rows(paths, job, (task, attempt), record.as_ref(), RowFilter::All);
     listing.has_assignment = has_assignment;
-    listing.expires_wall_ms = retention.guaranteed_until_wall_ms(job, task, attempt);
+    listing.expires_wall_ms = retention.kept_until_wall_ms(job, task, attempt);
     listing
 }
 

@@ -18,7 +18,7 @@ use yard_agent_stacks::StackRequest;
 use yard_common::state::AssignmentState;
 use yard_core::agent::AssignmentId;
 use yard_proto::internal::{ProbeAssignmentReply, ProbeAssignmentRequest};
-use yard_watchdog::probe::{Probe, ProbeRequest};
+use yard_watchdog::probe::{ProbeAnswer, ProbeRequest};
 
 /// How long a probe waits while `STACK_COLLECTIONS_MAX` other probes are collecting stacks.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -77,7 +77,7 @@ fn collect_probe(
     session: &SessionState,
     running: RunningAssignment,
     request: ProbeRequest,
-) -> Result<Probe, DataError> {
+) -> Result<ProbeAnswer, DataError> {
     let sampler = &session.usage_sampler;
     let target = sampler.probe_target(&session.paths, running).ok_or_else(not_running_error)?;
     let sampling_ms = request.sample_interval_ms.saturating_mul(request.sample_count.into());
@@ -95,11 +95,11 @@ fn collect_probe(
     // Collect the state of the libraries after the stacks. Collecting that state makes the ranks
     // write dumps, and the stacks should not show the threads that write them.
     let libraries = request.collects_library_state.then(|| {
-        sampler.expect_probe_activity(running.id);
+        sampler.discount_probe_activity(running.id);
         library_state::collect(&session.paths, running.id, &target)
     });
     let libraries = libraries.unwrap_or_default();
-    Ok(Probe {
+    Ok(ProbeAnswer {
         ranks: stacks.ranks,
         lagging_nccl_ranks: libraries.lagging_nccl_ranks,
         kept_files: libraries.kept_files,

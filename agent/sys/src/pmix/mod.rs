@@ -157,11 +157,11 @@ impl PmixLibraryServer {
             (c"pmix.tmpdir", AttributeValue::Text(&directory)),
             (c"pmix.nsdir", AttributeValue::Text(&directory)),
         ])?;
-        let local_ranks = namespace.local_ranks();
+        let ranks_on_this_node = namespace.ranks_on_this_node();
         // SAFETY: without a callback, the library reads the name and attributes before it returns.
         check_status("PMIx_server_register_nspace", unsafe {
             let name = self.namespace_name.as_ptr();
-            let local_rank_count = local_ranks.len() as i32;
+            let local_rank_count = ranks_on_this_node.len() as i32;
             (library.register_namespace)(
                 name,
                 local_rank_count,
@@ -171,7 +171,7 @@ impl PmixLibraryServer {
                 ptr::null_mut(),
             )
         })?;
-        for rank in local_ranks {
+        for rank in ranks_on_this_node {
             let uid = getuid().as_raw();
             let gid = getgid().as_raw();
             // SAFETY: as above.
@@ -453,6 +453,6 @@ mod tests {
         let namespace =
             PmixNamespace { name: "x".into(), nodes, node_index: 1, directory: "/tmp".into() };
         assert_eq!(format_ranks_by_node(&namespace), "0,1;2;3,4,5");
-        assert_eq!(namespace.local_ranks(), 2..3);
+        assert_eq!(namespace.ranks_on_this_node(), 2..3);
     }
 }

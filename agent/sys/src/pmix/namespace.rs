@@ -23,7 +23,7 @@ pub struct PmixNamespace {
 
 impl PmixNamespace {
     /// The global numbers of the ranks that run on this node.
-    pub fn local_ranks(&self) -> std::ops::Range<u32> {
+    pub fn ranks_on_this_node(&self) -> std::ops::Range<u32> {
         let rank_count_of = |(_, rank_count): &(String, u32)| *rank_count;
         let first_rank = self.nodes.iter().take(self.node_index as usize).map(rank_count_of).sum();
         first_rank..first_rank + self.nodes.get(self.node_index as usize).map_or(0, rank_count_of)

@@ -6,7 +6,7 @@
 
 pub(crate) mod child;
 
-use crate::cpu_share::{CpuShare, to_cpu_set};
+use crate::cpu_share::{CpuBinding, to_cpu_set};
 use crate::spawn::{self, Stack};
 use child::{ChildFailure, child_main};
 use nix::errno::Errno;
@@ -75,7 +75,7 @@ pub struct Program<'a> {
     /// An extra descriptor that the program inherits as [`EXTRA_FD`].
     pub extra_fd: Option<BorrowedFd<'a>>,
     /// The subset of CPUs to bind to; `None` means all allowed CPUs.
-    pub cpu_binding: Option<&'a CpuShare>,
+    pub cpu_binding: Option<&'a CpuBinding>,
     /// The process group, session and terminal.
     pub session_kind: SessionKind,
     /// The cgroup to start in.
@@ -136,9 +136,9 @@ pub(crate) struct ChildArgs {
     pub(crate) stdio: [RawFd; 3],
     pub(crate) extra_fd: Option<RawFd>,
     /// The available CPUs are divided into equal subsets. These are the indices of the process's
-    /// subsets, and the total number of subsets; see [`CpuShare`].
+    /// subsets, and the total number of subsets; see [`CpuBinding`].
     pub(crate) cpu_binding: Option<(Vec<u32>, u32)>,
-    /// The groups of CPUs, such as NUMA nodes; see [`CpuShare`].
+    /// The groups of CPUs, such as NUMA nodes; see [`CpuBinding`].
     pub(crate) cpu_groups: Vec<libc::cpu_set_t>,
     pub(crate) session_kind: SessionKind,
     /// The `cgroup.procs` file that the child must write to, if the kernel did not start it in its

@@ -38,7 +38,7 @@ pub(super) fn detach(mount_point: &Path, entry: &MountEntry, is_used: bool) -> R
     let mut command = Command::new("umount");
     command.args(["--no-canonicalize", "--lazy"]);
     if !is_used
-        && !mount_table::is_mounted_elsewhere(entry, mount_point)
+        && !mount_table::has_other_mount_in_this_namespace(entry, mount_point)
             .map_err(io_error_formatter("read", mount_point))?
     {
         if entry.fs_type.starts_with("nfs") {

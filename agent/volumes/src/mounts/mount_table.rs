@@ -48,7 +48,10 @@ pub(super) fn mount_id_of(directory: &OwnedFd) -> io::Result<Option<u32>> {
 /// Whether this process's mount namespace has the same file system at a path other than
 /// `mount_point`. The kernel keeps one state for all mounts of a file system, so a forced unmount
 /// affects them all.
-pub fn is_mounted_elsewhere(entry: &MountEntry, mount_point: &Path) -> io::Result<bool> {
+pub fn has_other_mount_in_this_namespace(
+    entry: &MountEntry,
+    mount_point: &Path,
+) -> io::Result<bool> {
     Ok(has_other_mount(&fs::read_to_string("/proc/self/mountinfo")?, entry, mount_point))
 }
 

@@ -192,7 +192,7 @@ fn a_volume_stays_mounted_when_its_pending_io_is_made_to_fail_as_root() {
     assert!(mount_status.success());
     let entry = mount_table::find(&mount_point).unwrap().unwrap();
     assert!(
-        !mount_table::is_mounted_elsewhere(&entry, &mount_point).unwrap()
+        !mount_table::has_other_mount_in_this_namespace(&entry, &mount_point).unwrap()
             && !mount_table::is_mounted_in_other_namespace(&entry, &mount_point)
     );
     let mut job_command = Command::new("unshare");
@@ -209,7 +209,7 @@ fn a_volume_stays_mounted_when_its_pending_io_is_made_to_fail_as_root() {
         force_unmount::fail_pending_io(&mount_point).unwrap();
         assert_eq!(mount_table::find(&mount_point).unwrap().as_ref(), Some(&entry));
         assert!(
-            !mount_table::is_mounted_elsewhere(&entry, &mount_point).unwrap()
+            !mount_table::has_other_mount_in_this_namespace(&entry, &mount_point).unwrap()
                 && mount_table::is_mounted_in_other_namespace(&entry, &mount_point)
         );
     }

@@ -358,9 +358,9 @@ impl<'a> VolumeDirectory<'a> {
                 // exit is then a success if the volume is mounted.
                 Some(status) => {
                     break status.success()
-                        && (!client.stays_in_foreground() || self.is_mounted()?);
+                        && (!client.may_stay_in_foreground() || self.is_mounted()?);
                 }
-                None if client.stays_in_foreground()
+                None if client.may_stay_in_foreground()
                     && self.is_mounted()?
                     && self.check_client_alive().is_ok() =>
                 {

@@ -162,7 +162,7 @@ async fn print_logs_of_task(
         };
         let result = print_attempt(session, &mut printer, request, retries).await;
         // Flush the logs received so far, so that they precede any error message.
-        printer.finish();
+        printer.finish_attempt_logs();
         printer.flush().await?;
         let Some(printed_attempt) = result? else { return Ok(ReaderState::Closed) };
         if !follows_new_attempts {

@@ -300,7 +300,7 @@ impl LogPrinter {
     }
 
     /// Finishes an attempt's logs: writes all unfinished lines, and erases the progress text.
-    pub(crate) fn finish(&mut self) {
+    pub(crate) fn finish_attempt_logs(&mut self) {
         for stream in BOTH_STREAMS {
             self.write_formatted(stream, |format, buffer| {
                 if let StreamFormat::Lines(lines) = format {

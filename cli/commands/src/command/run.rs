@@ -252,7 +252,7 @@ impl<'a> JobFollower<'a> {
                 print_message(&format!("note: for the remaining logs: yard logs {}", self.job_id));
             }
         }
-        self.printer.finish();
+        self.printer.finish_attempt_logs();
         let summary = self.progress.summary.take().unwrap_or_else(|| view::job::summary(&job));
         self.printer.print_message(&format!("job {} is {summary}", self.job_id));
         if self.is_array {
@@ -578,7 +578,7 @@ impl<'a> JobFollower<'a> {
     fn close_logs(&mut self, completeness: LogCompleteness) {
         self.logs = None;
         self.are_logs_complete = matches!(completeness, LogCompleteness::Complete);
-        self.printer.finish();
+        self.printer.finish_attempt_logs();
     }
 
     fn print_log_item(&mut self, item: &LogItem) {
@@ -737,7 +737,7 @@ impl<'a> JobFollower<'a> {
 
     /// Waits until all queued logs and messages are written.
     async fn finish_printing(&mut self) -> Result<(), Failure> {
-        self.printer.finish();
+        self.printer.finish_attempt_logs();
         self.printer.flush().await
     }
 }

@@ -10,8 +10,8 @@ use yard_common::limits::GANG_NODES_MAX;
 use yard_present::text;
 use yard_sdk::Error;
 use yard_sdk::select::resolve_one;
-use yard_steps::client::{self, Connection, Input, Launch, Notice, Output, RankPlan};
-use yard_steps::ledger::{Demand, NodeCapacity, NodeDemand};
+use yard_steps::client::{self, Connection, Input, Launch, Output, RankPlan, StepNotification};
+use yard_steps::ledger::{Demand, NodeDemand, NodeResources};
 use yard_steps::protocol::{Exit, Grant, Image, JobInfo, MpiProtocol, Variables};
 
 /// As in a shell, a process that a signal killed has this exit code plus the signal's number.
@@ -39,19 +39,19 @@ pub(super) async fn step(global: &GlobalArgs, args: &StepArgs) -> Result<u8, Fai
     }
     let title = format!("step {} ({name})", grant.number);
     let rank_count_text = text::count(launch.ranks.len() as u64, "rank");
-    let describe = |notice: Notice<'_>| match notice {
-        Notice::Started if args.quiet => None,
-        Notice::Started => {
+    let describe = |notice: StepNotification<'_>| match notice {
+        StepNotification::Started if args.quiet => None,
+        StepNotification::Started => {
             Some(format!("{title}: starts {rank_count_text} on {}", describe_nodes(&job, &grant)))
         }
-        Notice::Exited { exit: Exit::Code(0) | Exit::NotStarted(_), .. } => None,
-        Notice::Exited { rank, node, exit } => {
+        StepNotification::Exited { exit: Exit::Code(0) | Exit::NotStarted(_), .. } => None,
+        StepNotification::Exited { rank, node, exit } => {
             Some(format!("{title}: rank {rank} on {node}: {}", describe_exit(exit)))
         }
-        Notice::Note { node, text } => {
+        StepNotification::Note { node, text } => {
             Some(format!("{title}: {node}: {}", text::single_line(text)))
         }
-        Notice::TimedOut | Notice::WaitExpired { .. } => None,
+        StepNotification::TimedOut | StepNotification::WaitExpired { .. } => None,
     };
     let result = client::run(connection, (&job, &grant), launch, output, describe).await;
     Ok(result.map_err(Error::from)?.outcome.exit.map_or(exit::NO_STATUS, exit_code))
@@ -96,7 +96,7 @@ fn build_demand(args: &StepArgs, job: &JobInfo) -> Result<Demand, Failure> {
     };
     let per_node = NodeDemand {
         rank_count: args.ranks_per_node.unwrap_or(default_rank_count),
-        reserved: NodeCapacity {
+        reserved: NodeResources {
             cpus: args.cpus.unwrap_or(0),
             gpus: args.gpus.unwrap_or(0),
             memory_bytes: 0,

@@ -5,7 +5,7 @@ use crate::cluster::{Admin, Node, poll};
 use crate::error::RERUN_FIX;
 use crate::file::Role;
 use crate::plan::{Action, DaemonChange, Plan};
-use crate::shell::{self, print_command};
+use crate::shell::{self, command_that_prints};
 use crate::ssh::RemoteError;
 use crate::{Deployment, Error};
 use std::time::Duration;
@@ -93,7 +93,8 @@ pub(super) fn agents(
     }
     deployment.console.step(&format!("adding {}", deployment.describe_daemons("node", &changes)));
     let addresses = admin.status().map_err(cluster_unresponsive_error)?.addresses().join(",");
-    let node_name = |change: &DaemonChange| plan.choices[change.host_index].node_name.as_str();
+    let node_name =
+        |change: &DaemonChange| plan.choices_by_host[change.host_index].node_name.as_str();
     // Tokens are created one at a time. They all use the connection of `admin`, and by default an
     // SSH server allows only ten sessions on a connection.
     let invite_lock = std::sync::Mutex::new(());
@@ -142,7 +143,7 @@ pub(super) fn service(
                 admin.create_token(&["service", "add", name, "--kind", kind])?
             };
             let write_token =
-                format!("{} | write_file ./token 600", print_command(token.as_bytes()));
+                format!("{} | write_file ./token 600", command_that_prints(token.as_bytes()));
             let create = scripts::create_with_flags(change, "--token-file ./token");
             deployment.change(index, &format!("{write_token}\n{create}"))?;
             wait_for_service(admin, role).map_err(|error| {
@@ -177,5 +178,5 @@ pub(super) fn cluster_unresponsive_error(error: RemoteError) -> Error {
 /// passed on stdin.
 fn join_command(change: &DaemonChange, token: &str, addresses: &str, flag: &str) -> String {
     let arguments = shell::join([change.role.name(), "join", addresses, "-", flag]);
-    format!("{} | quietly yard {arguments}", print_command(token.as_bytes()))
+    format!("{} | quietly yard {arguments}", command_that_prints(token.as_bytes()))
 }

@@ -12,7 +12,7 @@ mod update;
 mod verify;
 
 pub(crate) use scripts::file_path;
-pub(crate) use update::{Rollout, start_coordinators};
+pub(crate) use update::{Rollout, start_or_update_coordinators};
 pub(crate) use verify::verify;
 
 use crate::cluster::{Admin, ClusterView};
@@ -34,14 +34,14 @@ pub(crate) fn apply(deployment: &Deployment<'_>, prepared: &Prepared) -> Result<
     if plan.is_upgrade() {
         keep_previous_programs(deployment, plan)?;
     }
-    objects::create_accounts(deployment, plan)?;
+    objects::create_unix_accounts(deployment, plan)?;
 
     let mut new_coordinators = plan.changes(Role::Coordinator, Action::Create);
     let mut outdated_coordinators = plan.changes(Role::Coordinator, Action::Update);
     let stopped_coordinators = plan.changes(Role::Coordinator, Action::Start);
     // Start the coordinators of both lists that are not running. An outdated one that fails to
     // start is updated now, and so is left out of the rollout below.
-    let updated_hosts = start_coordinators(
+    let updated_hosts = start_or_update_coordinators(
         deployment,
         &[&outdated_coordinators[..], &stopped_coordinators].concat(),
     )?;
@@ -58,21 +58,24 @@ pub(crate) fn apply(deployment: &Deployment<'_>, prepared: &Prepared) -> Result<
 
     if let Some(version) = version.filter(|_| plan.is_upgrade() && deployment.options.saves_backup)
     {
-        back_up(deployment, admin_host, version, &plan.choices[admin_host].program_sha256)?;
+        back_up(deployment, admin_host, version, &plan.choices_by_host[admin_host].program_sha256)?;
     }
     let rollout = Rollout { deployment, admin, view: &view, test_user: Some(&plan.users[0].name) };
     update_daemons(&rollout, plan, outdated_coordinators)?;
     create::coordinators(deployment, plan, admin, &new_coordinators)?;
     add_nodes_and_services(deployment, prepared, admin, &view)?;
 
-    let changed_hosts: Vec<usize> = (0..plan.choices.len())
+    let changed_hosts: Vec<usize> = (0..plan.choices_by_host.len())
         .filter(|index| {
             deployment.states[*index].installation.is_upgrading
                 || plan.daemons.iter().any(|change| change.host_index == *index)
         })
         .collect();
     deployment.on_hosts("delete old programs", &changed_hosts, |index| {
-        deployment.change(index, &format!("finish_upgrade {}", plan.choices[index].program_sha256))
+        deployment.change(
+            index,
+            &format!("finish_upgrade {}", plan.choices_by_host[index].program_sha256),
+        )
     })?;
     Ok(admin_host)
 }
@@ -173,7 +176,7 @@ fn add_nodes_and_services(
     create::service(deployment, &prepared.plan, admin, Role::Portal)?;
     create::service(deployment, &prepared.plan, admin, Role::Provider)?;
     apply_pools(/* is_managed */ true)?;
-    objects::copy_pool_records(deployment, prepared, &pool_changes)?;
+    objects::copy_pool_flags_to_coordinators(deployment, prepared, &pool_changes)?;
     let provider_updates = prepared.plan.changes(Role::Provider, Action::Update);
     if provider_updates.iter().any(|change| change.changes_settings()) {
         objects::reset_managed_pools(deployment, admin, view)?;

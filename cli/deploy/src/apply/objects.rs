@@ -9,10 +9,10 @@ use crate::plan::pools::PoolChange;
 use crate::plan::{Plan, users};
 use crate::preflight::create_accounts_script;
 use crate::prepare::Prepared;
-use crate::shell::{self, print_command};
+use crate::shell::{self, command_that_prints};
 use crate::{Deployment, Error};
 
-pub(super) fn create_accounts(deployment: &Deployment<'_>, plan: &Plan) -> Result<(), Error> {
+pub(super) fn create_unix_accounts(deployment: &Deployment<'_>, plan: &Plan) -> Result<(), Error> {
     let accounts_of = |index: usize| plan.accounts.get(deployment.states[index].display_name());
     let hosts: Vec<usize> =
         (0..deployment.states.len()).filter(|index| accounts_of(*index).is_some()).collect();
@@ -57,7 +57,7 @@ pub(super) fn apply_pool(
         Some(script) => {
             format!(
                 "{} >setup.sh\nquietly {command} --setup=setup.sh\ncat messages\n",
-                print_command(script)
+                command_that_prints(script)
             )
         }
         // The cluster file no longer has any settings for this pool, so only the record changes.
@@ -96,7 +96,7 @@ pub(super) fn reset_managed_pools(
 }
 
 /// Copies the pool records to each coordinator's host, so that they survive the loss of any host.
-pub(super) fn copy_pool_records(
+pub(super) fn copy_pool_flags_to_coordinators(
     deployment: &Deployment<'_>,
     prepared: &Prepared,
     changes: &[PoolChange],
@@ -113,6 +113,6 @@ pub(super) fn copy_pool_records(
 }
 
 fn write_record_command(pool: &str, flags: &[String]) -> String {
-    let print_json = print_command(serde_json::json!(flags).to_string().as_bytes());
+    let print_json = command_that_prints(serde_json::json!(flags).to_string().as_bytes());
     format!("{print_json} | write_file \"$state\"/pools/{} 600\n", shell::quote(pool))
 }

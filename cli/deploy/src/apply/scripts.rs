@@ -1,7 +1,7 @@
 //! Builds the shell scripts that change one daemon. They call the functions of `host/change.sh`.
 
 use crate::plan::DaemonChange;
-use crate::shell::{self, print_command, quote};
+use crate::shell::{self, command_that_prints, quote};
 
 const NO_INSTALL_FLAGS: &str = "";
 
@@ -41,7 +41,7 @@ fn create(change: &DaemonChange, install_flags: &str, enroll_command: &str) -> S
 fn install(change: &DaemonChange, flags: &str) -> String {
     let role = change.role.name();
     let write = |path: &str, mode: &str, contents: &[u8]| {
-        format!("{} | write_file {} {mode}\n", print_command(contents), quote(path))
+        format!("{} | write_file {} {mode}\n", command_that_prints(contents), quote(path))
     };
     let mut script = String::new();
     for (name, contents) in &change.files {

@@ -201,7 +201,7 @@ impl Rollout<'_> {
 /// Starts the stopped coordinators, without which the cluster may have no leader. If a coordinator
 /// fails to start and has a planned update, that update is applied immediately. Returns the indices
 /// of the hosts that were updated in this way.
-pub(crate) fn start_coordinators(
+pub(crate) fn start_or_update_coordinators(
     deployment: &Deployment<'_>,
     changes: &[&DaemonChange],
 ) -> Result<Vec<usize>, Error> {

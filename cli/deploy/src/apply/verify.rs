@@ -26,7 +26,7 @@ pub(crate) fn verify(
     let new_agents = plan.changes(Role::Agent, Action::Create);
     let new_names: Vec<&str> = new_agents
         .iter()
-        .map(|change| plan.choices[change.host_index].node_name.as_str())
+        .map(|change| plan.choices_by_host[change.host_index].node_name.as_str())
         .collect();
     let nodes = choose_test_nodes(view, &new_names);
     if !nodes.is_empty() {

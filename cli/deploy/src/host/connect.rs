@@ -39,7 +39,7 @@ pub(crate) fn connect_all(
     console.step(&format!("connecting to {}", count(file.hosts.len() as u64, "host")));
     let hosts: Vec<_> = file.hosts.iter().enumerate().collect();
     let outcomes = parallel::map(&hosts, parallel_max, |(index, host)| {
-        Connection::configure(host, &socket_dir.join(index.to_string()))
+        Connection::from_ssh_config(host, &socket_dir.join(index.to_string()))
     });
     let mut outcomes = open_all(outcomes, parallel_max.min(CONCURRENT_CONNECTS_MAX), console);
     if console.is_interactive {

@@ -39,7 +39,7 @@ impl HostState {
     }
 
     /// The roles whose daemons have joined a cluster, and have not been uninstalled.
-    pub(crate) fn active_roles(&self) -> impl Iterator<Item = Role> {
+    pub(crate) fn installed_roles(&self) -> impl Iterator<Item = Role> {
         let is_active = |role: &Role| {
             self.membership(*role).is_some() && self.installation.daemon(*role).has_unit
         };

@@ -102,13 +102,13 @@ pub(crate) fn plan_host(
         |role: Role| installation.program_sha256_of(role) == Some(program_sha256);
     // If all daemons run the wanted program but `/usr/local/bin/yard` is another one, their next
     // restart would change their version. Updating any one daemon replaces that file.
-    let mut is_installed_program_stale = state.active_roles().all(runs_wanted_program)
+    let mut is_installed_program_stale = state.installed_roles().all(runs_wanted_program)
         && installation.program.as_ref().is_none_or(|program| program.sha256 != program_sha256);
     let mut changes = Vec::new();
     for role in Role::ALL {
         let daemon = installation.daemon(role);
         let is_listed = state.host.roles.contains(&role);
-        if !is_listed && !state.active_roles().any(|active| active == role) {
+        if !is_listed && !state.installed_roles().any(|active| active == role) {
             continue;
         }
         let mut change = DaemonChange::of_program(host_index, role, program_sha256);

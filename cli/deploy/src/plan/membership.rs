@@ -85,7 +85,7 @@ pub(crate) fn compare(states: &[HostState], view: &ClusterView) -> Vec<Problem> 
 
 fn compare_host(state: &HostState, view: &ClusterView) -> Vec<Problem> {
     let mut problems = Vec::new();
-    for role in state.active_roles().filter(|role| !state.host.roles.contains(role)) {
+    for role in state.installed_roles().filter(|role| !state.host.roles.contains(role)) {
         let name = role.name();
         let message = format!("its {name} is kept, although the file does not list that role");
         let fix = format!("add the role, or run `sudo yard {name} uninstall` on the host");

@@ -27,7 +27,7 @@ use std::collections::BTreeMap;
 #[derive(Debug, Default)]
 pub(crate) struct Plan {
     /// The program, address and node name that were chosen for each host.
-    pub(crate) choices: Vec<HostChoices>,
+    pub(crate) choices_by_host: Vec<HostChoices>,
     /// The `HOST:PORT` of the coordinators, by the index of their host.
     pub(crate) coordinator_addresses: BTreeMap<usize, String>,
     pub(crate) daemons: Vec<DaemonChange>,

@@ -42,7 +42,7 @@ pub(crate) fn agent_batches<'a>(
             !node.is_some_and(|node| node.is_up()),
             !node.is_some_and(|node| node.accepts_jobs()),
             node.map(|node| node.job_ids.len()),
-            state.active_roles().count(),
+            state.installed_roles().count(),
         )
     });
     let Some((canary, others)) = changes.split_first() else { return Vec::new() };
@@ -75,7 +75,7 @@ pub(crate) fn check_recovered(
 /// Refuses to install `version` over a newer one.
 pub(crate) fn check_not_older(states: &[HostState], version: Version) -> Vec<Problem> {
     let check_host = |state: &HostState| {
-        state.active_roles().next()?;
+        state.installed_roles().next()?;
         let installed = state.installation.program.as_ref()?.version?;
         let message = format!("it has version {installed}, and this program is only {version}");
         let fix = "upgrade your own `yard`, or pass --program; to undo an upgrade, use --rollback";

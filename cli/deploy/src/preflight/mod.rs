@@ -20,7 +20,7 @@ mod probes;
 pub(crate) use accounts::{NewAccount, create_accounts_script, plan_accounts};
 pub(crate) use checks::{HostCheck, check_hosts};
 pub(crate) use facts::{HostFacts, facts_script};
-pub(crate) use network::{Endpoint, check_network};
+pub(crate) use network::{ConnectedHost, check_network};
 
 /// Returns a script that runs `script` with these positional parameters.
 fn with_arguments(script: &str, arguments: impl IntoIterator<Item = String>) -> String {

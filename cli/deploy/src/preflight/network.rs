@@ -22,7 +22,7 @@ use std::collections::{BTreeMap, BTreeSet};
 const LISTENER_GRACE_S: usize = 30;
 
 /// A host, and the connection to it.
-pub(crate) struct Endpoint<'a> {
+pub(crate) struct ConnectedHost<'a> {
     /// The host, with the roles that it will have after the deployment.
     pub(crate) host: &'a Host,
     pub(crate) facts: &'a HostFacts,
@@ -48,12 +48,12 @@ pub(crate) struct NetworkResult {
 }
 
 /// Chooses and verifies the addresses, on at most `parallel_max` hosts concurrently.
-pub(crate) fn check_network(endpoints: &[Endpoint<'_>], parallel_max: usize) -> NetworkResult {
+pub(crate) fn check_network(endpoints: &[ConnectedHost<'_>], parallel_max: usize) -> NetworkResult {
     let mut ssh_hostname_counts: BTreeMap<&str, usize> = BTreeMap::new();
     for endpoint in endpoints {
         *ssh_hostname_counts.entry(endpoint.ssh_hostname).or_default() += 1;
     }
-    let to_target = |endpoint: &Endpoint<'_>| {
+    let to_target = |endpoint: &ConnectedHost<'_>| {
         let ports =
             [(Role::Coordinator, endpoint.coordinator_port), (Role::Agent, endpoint.agent_port)];
         let mut target =
@@ -142,7 +142,10 @@ impl Runner<'_> {
             let target = &mut targets[*index];
             for port in target.ports.iter_mut().filter(|port| port.needs_listener) {
                 let number = port.number;
-                match output.clone().and_then(|output| probes::parse_listener(&output, number)) {
+                match output
+                    .clone()
+                    .and_then(|output| probes::check_listener_started(&output, number))
+                {
                     Ok(()) => port.nonce = Some(nonce(*index)),
                     Err(cause) => {
                         port.sources.clear();

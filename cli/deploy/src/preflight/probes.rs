@@ -37,7 +37,7 @@ pub(super) fn listen_script(
 }
 
 /// Reads from the output of [`listen_script`] whether the listener on a port has started.
-pub(super) fn parse_listener(output: &str, port: u16) -> Result<(), String> {
+pub(super) fn check_listener_started(output: &str, port: u16) -> Result<(), String> {
     parse_result(output, "listening", port.into()).map(|_| ())
 }
 

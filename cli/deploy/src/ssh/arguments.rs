@@ -23,7 +23,7 @@ impl EffectiveConfig {
 }
 
 /// The arguments that the cluster file asks for, without the destination.
-pub(super) fn from_file(target: &SshTarget) -> Vec<String> {
+pub(super) fn for_target(target: &SshTarget) -> Vec<String> {
     let mut arguments = shared_with_jump_host(target);
     arguments.extend(target.user.iter().map(|user| format!("-oUser={user}")));
     arguments.extend(target.port.iter().map(|port| format!("-oPort={port}")));
@@ -111,6 +111,6 @@ mod tests {
         };
         let proxy =
             "-oProxyCommand=ssh -W '[%h]:%p' '-i/my keys/100%%' -Jgate ssh://ann@bastion:22";
-        assert_eq!(from_file(&target), ["-i/my keys/100%", "-oPort=2222", proxy]);
+        assert_eq!(for_target(&target), ["-i/my keys/100%", "-oPort=2222", proxy]);
     }
 }

@@ -47,7 +47,7 @@ pub(crate) struct Connection {
     display_name: String,
     target: SshTarget,
     /// The arguments of `ssh` that the cluster file asks for.
-    file_arguments: Vec<String>,
+    cluster_file_arguments: Vec<String>,
     default_arguments: Vec<String>,
     config: EffectiveConfig,
     control_path: PathBuf,
@@ -59,10 +59,10 @@ pub(crate) struct Connection {
 impl Connection {
     /// Reads the SSH configuration for `host`, without connecting. `control_path` is an unused path
     /// in a private directory.
-    pub(crate) fn configure(host: &Host, control_path: &Path) -> Result<Connection, Problem> {
-        let file_arguments = arguments::from_file(&host.ssh);
+    pub(crate) fn from_ssh_config(host: &Host, control_path: &Path) -> Result<Connection, Problem> {
+        let cluster_file_arguments = arguments::for_target(&host.ssh);
         let mut command = Command::new("ssh");
-        command.args(&file_arguments).args(["-G", "--", &host.ssh.host]);
+        command.args(&cluster_file_arguments).args(["-G", "--", &host.ssh.host]);
         let output = process::run(&mut command, io::empty(), CONNECT_TIMEOUT).map_err(|error| {
             Problem::error(
                 &host.display_name,
@@ -83,7 +83,7 @@ impl Connection {
             display_name: host.display_name.clone(),
             target: host.ssh.clone(),
             default_arguments: arguments::defaults(&config, control_path),
-            file_arguments,
+            cluster_file_arguments,
             config,
             control_path: control_path.into(),
             privilege: Privilege::Sudo,
@@ -209,8 +209,8 @@ impl Connection {
 
     /// The `ssh` options that the cluster file sets for this host. Another `ssh` command needs them
     /// in addition to the destination.
-    pub(crate) fn file_arguments(&self) -> &[String] {
-        &self.file_arguments
+    pub(crate) fn cluster_file_arguments(&self) -> &[String] {
+        &self.cluster_file_arguments
     }
 
     /// Runs `script` as root. `call` is the shell command that invokes `run_main` of `run.sh`.
@@ -249,7 +249,10 @@ impl Connection {
 
     fn ssh_command(&self, extra_arguments: &[&str]) -> Command {
         let mut command = Command::new("ssh");
-        command.args(&self.file_arguments).args(&self.default_arguments).args(extra_arguments);
+        command
+            .args(&self.cluster_file_arguments)
+            .args(&self.default_arguments)
+            .args(extra_arguments);
         command.args(["--", &self.target.host]);
         command
     }

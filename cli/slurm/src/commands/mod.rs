@@ -39,7 +39,7 @@ pub(crate) async fn run(program: Program, arguments: &[String]) -> Result<u8, Fa
     };
     let option_declarations: Vec<&str> =
         option_declarations.split_whitespace().chain(COMMON_OPTIONS.split(' ')).collect();
-    let line = getopt::parse(&option_declarations, arguments, OptionsEnd::Last)
+    let line = getopt::parse(&option_declarations, arguments, OptionsEnd::LastArgument)
         .map_err(|error| usage_failure(program, &error))?;
     if print_help_or_version(program, |name| line.has(name), &option_declarations) {
         return Ok(0);

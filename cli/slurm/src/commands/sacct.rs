@@ -5,7 +5,7 @@ use crate::failure::Failure;
 use crate::program::{Program, print, unix_login};
 use crate::session::Session;
 use crate::status::accounting_fields::{self, Column, Entry, Style};
-use crate::status::{self, CONCURRENT_CALLS_MAX, Finished, Query, Record, RowChoice, State};
+use crate::status::{self, CONCURRENT_CALLS_MAX, Finished, Query, RowChoice, State, StatusRow};
 use crate::syntax::getopt::CommandLine;
 use crate::syntax::job_id::JobRef;
 use crate::syntax::list;
@@ -57,7 +57,7 @@ pub(super) async fn run(line: &CommandLine) -> Result<u8, Failure> {
         }
     };
     print(&accounting_fields::render(&columns, &entries, style, !line.has("noheader")));
-    let unrecorded_fields: Vec<&str> = columns.iter().filter_map(Column::unsampled_name).collect();
+    let unrecorded_fields: Vec<&str> = columns.iter().filter_map(Column::unrecorded_name).collect();
     // Warn only on a terminal, because some tools merge stderr into the output that they parse.
     if !unrecorded_fields.is_empty() && std::io::stderr().is_terminal() {
         PROGRAM.warn(&format!(
@@ -101,8 +101,8 @@ fn build_query(line: &CommandLine, period: &Period) -> Result<Query, Failure> {
         states: line.has("state").then_some(states),
         finished: Finished::Since(period.start_wall_ms),
         row_choice: RowChoice {
-            unfolds_pending: line.has("array"),
-            has_earlier_attempts: line.has("duplicates"),
+            lists_each_pending_task: line.has("array"),
+            lists_earlier_attempts: line.has("duplicates"),
         },
         ..Query::from_filters(line)?
     };
@@ -136,16 +136,16 @@ impl Period {
         })
     }
 
-    fn overlaps(&self, row: &Record) -> bool {
+    fn overlaps(&self, row: &StatusRow) -> bool {
         row.submit_wall_ms() <= self.end_wall_ms
             && row.end_wall_ms.is_none_or(|end_ms| end_ms >= self.start_wall_ms)
     }
 }
 
 /// The rows of the jobs, each followed by those of its steps.
-async fn with_steps(session: &Session, query: &Query, rows: Vec<Record>) -> Vec<Entry> {
+async fn with_steps(session: &Session, query: &Query, rows: Vec<StatusRow>) -> Vec<Entry> {
     let deadline = Instant::now() + STEPS_TIMEOUT;
-    let read_steps = async |row: &Record| {
+    let read_steps = async |row: &StatusRow| {
         if row.first_assignment.is_none() || row.job().archived {
             return Some(Vec::new());
         }

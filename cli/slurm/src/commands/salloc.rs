@@ -93,7 +93,7 @@ async fn wait_for_command(
                 let status = status.map_err(|error| Failure::io("wait for the command", &error))?;
                 return Ok(exit_of(status));
             }
-            () = allocation.hold(), if is_job_running => {
+            () = allocation.keep_alive_until_stopped(), if is_job_running => {
                 is_job_running = false;
                 PROGRAM.report(&format!("Job allocation {} has been revoked.", allocation.job.id));
                 continue;

@@ -5,7 +5,7 @@ use crate::failure::Failure;
 use crate::options::{Options, Resources, directives};
 use crate::program::{Program, print};
 use crate::session::Session;
-use crate::status::{self, Query, Record, State};
+use crate::status::{self, Query, State, StatusRow};
 use crate::submit::{Script, Submission, submit};
 use crate::syntax::job_id::JobRef;
 use crate::variables;
@@ -175,7 +175,7 @@ async fn wait(session: &Session, job_id: u64) -> Result<u8, Failure> {
     let rows = status::read(session, &query).await?;
     // A failure such as a lost node has no exit status. The job's output file does not explain it,
     // and may not even exist.
-    let is_unexplained = |row: &&Record| {
+    let is_unexplained = |row: &&StatusRow| {
         let has_exit_status = matches!(row.cause.kind(), ExitKind::Exited | ExitKind::Signaled);
         !has_exit_status && !matches!(row.state, State::Completed | State::Timeout)
     };
@@ -186,7 +186,7 @@ async fn wait(session: &Session, job_id: u64) -> Result<u8, Failure> {
             row.state.name()
         ));
     }
-    let exit_code = |row: &Record| match (row.state, row.cause.kind()) {
+    let exit_code = |row: &StatusRow| match (row.state, row.cause.kind()) {
         (State::Completed, _) => 0,
         (State::Failed, ExitKind::Exited) => row.cause.number as u8,
         _ => 1,

@@ -1,13 +1,13 @@
 //! `scancel`: cancels jobs and steps, or sends them a signal.
 //!
-//! A *row* ([`Record`]) is a line of `squeue`: a job, or one or more tasks of an array.
+//! A *row* ([`StatusRow`]) is a line of `squeue`: a job, or one or more tasks of an array.
 
 use super::refuse_options;
 use crate::failure::Failure;
 use crate::job::{self, Action};
 use crate::program::Program;
 use crate::session::Session;
-use crate::status::{self, CONCURRENT_CALLS_MAX, Query, Record, State};
+use crate::status::{self, CONCURRENT_CALLS_MAX, Query, State, StatusRow};
 use crate::syntax::getopt::CommandLine;
 use crate::syntax::job_id::JobRef;
 use crate::syntax::{indices, list, number, signal};
@@ -113,7 +113,8 @@ fn build_query(line: &CommandLine) -> Result<Query, Failure> {
     }
     // If a step is named, give each pending task its own row. Otherwise one row could contain both
     // a task to cancel and a task of which only a step is named.
-    query.row_choice.unfolds_pending = query.jobs.iter().any(|reference| reference.step.is_some());
+    query.row_choice.lists_each_pending_task =
+        query.jobs.iter().any(|reference| reference.step.is_some());
     Ok(query)
 }
 
@@ -121,14 +122,14 @@ fn build_query(line: &CommandLine) -> Result<Query, Failure> {
 async fn apply_to_job(
     session: &Session,
     query: &Query,
-    rows: &[Record],
+    rows: &[StatusRow],
     request: Request,
 ) -> Vec<Failure> {
     let job_id = rows[0].job().id;
     let cancels_whole_row =
-        |row: &&Record| request.signal.is_none() && query.selected_steps(row).is_empty();
+        |row: &&StatusRow| request.signal.is_none() && query.selected_steps(row).is_empty();
     // A row is canceled as a whole, unless the request sends a signal or names steps of the row.
-    let (canceled_rows, signal_or_step_rows): (Vec<&Record>, Vec<&Record>) =
+    let (canceled_rows, signal_or_step_rows): (Vec<&StatusRow>, Vec<&StatusRow>) =
         rows.iter().partition(cancels_whole_row);
     let mut failures = Vec::new();
     if !canceled_rows.is_empty() {
@@ -141,7 +142,7 @@ async fn apply_to_job(
             failures.push(kill_failure(&job_id.to_string(), &error.message));
         }
     }
-    let non_pending_rows: Vec<&Record> =
+    let non_pending_rows: Vec<&StatusRow> =
         signal_or_step_rows.iter().copied().filter(|row| row.state != State::Pending).collect();
     if non_pending_rows.is_empty() && !signal_or_step_rows.is_empty() {
         failures.push(kill_failure(&signal_or_step_rows[0].id(), "Job is pending execution"));
@@ -155,7 +156,7 @@ async fn apply_to_job(
     failures
 }
 
-async fn cancel(session: &Session, rows: &[&Record], is_whole_job: bool) -> Result<(), Error> {
+async fn cancel(session: &Session, rows: &[&StatusRow], is_whole_job: bool) -> Result<(), Error> {
     let mut task_indices: Vec<u32> =
         rows.iter().flat_map(|row| row.indices.iter().copied()).collect();
     task_indices.sort_unstable();
@@ -181,7 +182,7 @@ async fn cancel(session: &Session, rows: &[&Record], is_whole_job: bool) -> Resu
 /// Signals a running task, or signals or cancels some of its steps.
 async fn signal_task_or_control_steps(
     session: &Session,
-    row: &Record,
+    row: &StatusRow,
     request: Request,
     steps: &[&str],
 ) -> Result<(), Error> {
@@ -214,7 +215,7 @@ async fn signal_task_or_control_steps(
     Ok(())
 }
 
-async fn signal_script(session: &Session, row: &Record, action: Action) -> Result<(), Error> {
+async fn signal_script(session: &Session, row: &StatusRow, action: Action) -> Result<(), Error> {
     let failure = || Error::new(ErrorKind::Refused, "the job runs no batch script", "");
     if !row.description().is_batch {
         return Err(failure());

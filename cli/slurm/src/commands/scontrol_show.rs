@@ -6,7 +6,7 @@ use crate::program::Program;
 use crate::session::{Inventory, Session};
 use crate::status::nodes::{self, NodeGroup, NodeState};
 use crate::status::queue_fields::value;
-use crate::status::{self, Finished, Query, RECENT_JOB_AGE_MS, Record, RowChoice};
+use crate::status::{self, Finished, Query, RECENT_JOB_AGE_MS, RowChoice, StatusRow};
 use crate::syntax::getopt::CommandLine;
 use crate::syntax::indices::ARRAY_SIZE_MAX;
 use crate::syntax::job_id::JobRef;
@@ -180,7 +180,7 @@ async fn jobs(session: &Session, id: &str) -> Result<Vec<Paragraph>, Failure> {
     status::resolve_raw_ids(session, &mut jobs).await?;
     let row_choice = RowChoice {
         // If the id names tasks of an array, each pending task gets its own row.
-        unfolds_pending: jobs.iter().any(|job| job.tasks.is_some()),
+        lists_each_pending_task: jobs.iter().any(|job| job.tasks.is_some()),
         ..RowChoice::default()
     };
     let query = Query {
@@ -198,7 +198,7 @@ async fn jobs(session: &Session, id: &str) -> Result<Vec<Paragraph>, Failure> {
     }
 }
 
-fn describe_job(row: &Record) -> Paragraph {
+fn describe_job(row: &StatusRow) -> Paragraph {
     // Each pair is a key to print, and the name of the `squeue` field that has its value.
     let format_pairs = |pairs: &[(&str, &str)]| {
         Vec::from_iter(pairs.iter().map(|(key, field)| format!("{key}={}", value(row, field))))

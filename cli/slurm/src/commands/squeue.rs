@@ -6,7 +6,7 @@ use crate::program::{Program, print};
 use crate::session::Session;
 use crate::status::format::Format;
 use crate::status::queue_fields::{ATTEMPT_FIELDS, FIELDS};
-use crate::status::{self, Finished, Query, Record, RowChoice, State};
+use crate::status::{self, Finished, Query, RowChoice, State, StatusRow};
 use crate::syntax::getopt::CommandLine;
 use crate::syntax::job_id::JobRef;
 use crate::syntax::list;
@@ -42,7 +42,10 @@ pub(super) async fn run(line: &CommandLine) -> Result<u8, Failure> {
         states: None,
         needs_attempts: sort_keys.is_some()
             || format.fields().any(|field| ATTEMPT_FIELDS.contains(&field.name)),
-        row_choice: RowChoice { unfolds_pending: line.has("array"), has_earlier_attempts: false },
+        row_choice: RowChoice {
+            lists_each_pending_task: line.has("array"),
+            lists_earlier_attempts: false,
+        },
         ..Query::from_filters(line)?
     };
     let session = Session::open(Program::Squeue, line.value("clusters")).await?;
@@ -84,7 +87,7 @@ fn states(line: &CommandLine) -> Result<Vec<State>, Failure> {
     })
 }
 
-fn output_format(line: &CommandLine) -> Result<Format<Record>, Failure> {
+fn output_format(line: &CommandLine) -> Result<Format<StatusRow>, Failure> {
     let from_environment = std::env::var("SQUEUE_FORMAT").ok();
     let format = match (line.value("Format"), line.value("format")) {
         (Some(text), _) => Format::parse_long(text, FIELDS),
@@ -107,13 +110,13 @@ fn unknown_field_failure(field: String) -> Failure {
 }
 
 /// Sorts by keys such as `P,-t`. Rows with equal keys stay in the order of their ids.
-fn sort(rows: &mut [Record], keys: &str) -> Result<(), Failure> {
+fn sort(rows: &mut [StatusRow], keys: &str) -> Result<(), Failure> {
     // Each pass is a stable sort, so the most significant key is applied last.
     for key in Vec::from_iter(list(keys)).into_iter().rev() {
         let letter = key.trim_start_matches(['+', '-']);
         let field = FIELDS.iter().find(|field| letter == field.letter.to_string());
         let field = field.ok_or_else(|| unknown_field_failure(key.into()))?;
-        let compare = |a: &Record, b: &Record| match field.letter {
+        let compare = |a: &StatusRow, b: &StatusRow| match field.letter {
             'i' | 'A' => (a.job().id, &a.indices).cmp(&(b.job().id, &b.indices)),
             'M' => a.elapsed_ms().cmp(&b.elapsed_ms()),
             'l' => a

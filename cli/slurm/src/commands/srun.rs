@@ -49,7 +49,7 @@ pub(super) async fn run(arguments: &[String]) -> Result<u8, Failure> {
     // equal `YARD_JOB_ID`, or be a raw id (the numeric id of one task of an array), which `salloc`
     // never sets.
     let runs_in_job = has_job_variables
-        && (reference.has_raw_id()
+        && (reference.is_raw_task_id()
             || variables.get("YARD_JOB_ID") == Some(&reference.job.to_string()));
     let exit = match runs_in_job.then(Connection::to_own_job).transpose()?.flatten() {
         Some(mut connection) => {
@@ -93,7 +93,7 @@ async fn run_in_new_job(
     let remote_step = RemoteStep { session: &session, options: &step_options, command };
     let has_job_variables = false;
     let keep_job_running = async {
-        allocation.hold().await;
+        allocation.keep_alive_until_stopped().await;
         // The job has been stopped. Keep waiting for the step, which reports how it has exited.
         std::future::pending().await
     };

@@ -152,7 +152,7 @@ impl Options {
     }
 
     /// Parses an option's value as a positive number.
-    pub(crate) fn count(&self, name: &str) -> Result<Option<u32>, Failure> {
+    pub(crate) fn positive_number(&self, name: &str) -> Result<Option<u32>, Failure> {
         let Some(text) = self.text(name) else { return Ok(None) };
         let failure = || Failure::error(format!("Invalid numeric value \"{text}\" for --{name}."));
         number(text).filter(|count| *count > 0).ok_or_else(failure).map(Some)

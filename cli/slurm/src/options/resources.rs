@@ -55,13 +55,13 @@ pub(crate) enum Memory {
 impl Resources {
     pub(crate) fn parse(options: &Options) -> Result<Resources, Failure> {
         Ok(Resources {
-            tasks: options.count("ntasks")?,
+            tasks: options.positive_number("ntasks")?,
             nodes: options.text("nodes").map(parse_node_range).transpose()?,
-            tasks_per_node: options.count("ntasks-per-node")?,
-            tasks_per_gpu: options.count("ntasks-per-gpu")?,
-            cpus_per_task: options.count("cpus-per-task")?,
-            cpus_per_gpu: options.count("cpus-per-gpu")?,
-            cpus_per_node_min: options.count("mincpus")?,
+            tasks_per_node: options.positive_number("ntasks-per-node")?,
+            tasks_per_gpu: options.positive_number("ntasks-per-gpu")?,
+            cpus_per_task: options.positive_number("cpus-per-task")?,
+            cpus_per_gpu: options.positive_number("cpus-per-gpu")?,
+            cpus_per_node_min: options.positive_number("mincpus")?,
             gpus: options.parse("gpus", GpuRequest::parse)?,
             gpus_per_node: match options.parse("gpus-per-node", GpuRequest::parse)? {
                 Some(request) => Some(request),

@@ -1,7 +1,7 @@
 //! The rows and the columns of `sacct`. No I/O.
 
 use super::format::WIDTH_MAX;
-use super::{Record, State, format_exit};
+use super::{State, StatusRow, format_exit};
 use crate::syntax::{hostlist, memory, time};
 use yard_present::text::single_line;
 use yard_proto::v1::{self, ExitKind, StepState};
@@ -10,7 +10,7 @@ use yard_proto::v1::{self, ExitKind, StepState};
 #[derive(Clone, Debug)]
 pub(crate) struct Entry {
     /// For a step, the job's row with the step's state, nodes and times.
-    pub(crate) record: Record,
+    pub(crate) record: StatusRow,
     /// `None` in the job's own row.
     pub(crate) step: Option<StepFacts>,
 }
@@ -58,7 +58,7 @@ const fn field(name: &'static str, width: i32, value: fn(&Entry) -> String) -> F
 
 /// A usage field that is always empty: Trainyard reports usage in `yard top` and `yard usage`, but
 /// not per step. Slurm also leaves such a field empty on a cluster that does not sample usage.
-const fn unsampled(name: &'static str) -> Field {
+const fn unrecorded(name: &'static str) -> Field {
     field(name, 10, |_| String::new())
 }
 
@@ -66,7 +66,7 @@ const FIELDS: &[Field] = &[
     field("Account", 10, |entry| entry.record.job().workspace.clone()),
     field("AllocCPUS", 10, |entry| entry.cpu_count().to_string()),
     field("AllocNodes", 10, |entry| entry.node_count().to_string()),
-    field("AllocTRES", 10, |entry| entry.job_only(Record::resources_text)),
+    field("AllocTRES", 10, |entry| entry.job_only(StatusRow::resources_text)),
     field("Cluster", 10, |entry| entry.variable("SLURM_CLUSTER_NAME")),
     field("Comment", 14, |entry| {
         entry.job_only(|row| row.description().comment.clone().unwrap_or_default())
@@ -95,20 +95,20 @@ const FIELDS: &[Field] = &[
     field("ReqCPUS", 8, |entry| entry.cpu_count().to_string()),
     field("ReqMem", 10, |entry| entry.job_only(requested_memory)),
     field("ReqNodes", 8, |entry| entry.node_count().to_string()),
-    field("ReqTRES", 10, |entry| entry.job_only(Record::resources_text)),
+    field("ReqTRES", 10, |entry| entry.job_only(StatusRow::resources_text)),
     field("Start", 19, |entry| time_or_unknown(entry.record.start_wall_ms)),
     field("State", 10, |entry| entry.state().name().into()),
     field("Submit", 19, |entry| time::format_local(entry.record.submit_wall_ms())),
     field("Timelimit", 10, |entry| entry.job_only(time_limit)),
     field("User", 9, |entry| entry.job_only(|row| row.description().user.clone())),
     field("WorkDir", 20, |entry| entry.job_only(|row| row.description().directory.clone())),
-    unsampled("AveCPU"),
-    unsampled("AveRSS"),
-    unsampled("AveVMSize"),
-    unsampled("MaxDiskRead"),
-    unsampled("MaxDiskWrite"),
-    unsampled("MaxRSS"),
-    unsampled("MaxVMSize"),
+    unrecorded("AveCPU"),
+    unrecorded("AveRSS"),
+    unrecorded("AveVMSize"),
+    unrecorded("MaxDiskRead"),
+    unrecorded("MaxDiskWrite"),
+    unrecorded("MaxRSS"),
+    unrecorded("MaxVMSize"),
     // These are not sampled either. They are zero, not empty, because clients parse them as
     // durations.
     field("SystemCPU", 10, |_| time::format_long(0)),
@@ -139,7 +139,7 @@ impl Column {
     }
 
     /// The field's name if Trainyard does not sample its values, which are then empty or zero.
-    pub(crate) fn unsampled_name(&self) -> Option<&'static str> {
+    pub(crate) fn unrecorded_name(&self) -> Option<&'static str> {
         let name = self.field.name;
         (name.starts_with("Ave") || name.starts_with("Max") || name.ends_with("CPU"))
             .then_some(name)
@@ -191,7 +191,7 @@ fn cell_width(signed_width: i32) -> usize {
 
 impl Entry {
     /// The row of the batch script; `None` if the job has none, or has not started.
-    pub(crate) fn of_batch_script(job: &Record) -> Option<Entry> {
+    pub(crate) fn of_batch_script(job: &StatusRow) -> Option<Entry> {
         let assignment = job.first_assignment.as_ref().filter(|_| job.description().is_batch)?;
         let cause = assignment.exit.filter(|_| !job.state.is_active()).unwrap_or_default();
         let state = match (job.state, cause.kind()) {
@@ -206,12 +206,13 @@ impl Entry {
             task_count: 1,
             cpu_count: job.cpus_per_node(),
         };
-        let record = Record { state, cause, nodes: vec![assignment.node.clone()], ..job.clone() };
+        let record =
+            StatusRow { state, cause, nodes: vec![assignment.node.clone()], ..job.clone() };
         Some(Entry { record, step: Some(step) })
     }
 
     /// The row of a step; `None` if it has not started.
-    pub(crate) fn of_step(job: &Record, step: v1::Step) -> Option<Entry> {
+    pub(crate) fn of_step(job: &StatusRow, step: v1::Step) -> Option<Entry> {
         let cause = step.cause.unwrap_or_default();
         let state = match step.state() {
             StepState::Unspecified | StepState::Waiting | StepState::Running => State::Running,
@@ -230,7 +231,7 @@ impl Entry {
             cpu_count,
         };
         let end_wall_ms = step.finished_wall_ms.or(job.end_wall_ms);
-        let record = Record {
+        let record = StatusRow {
             state,
             cause,
             nodes: step.nodes,
@@ -247,7 +248,7 @@ impl Entry {
     }
 
     /// The value in a job's row; empty in the row of a step.
-    fn job_only(&self, value: fn(&Record) -> String) -> String {
+    fn job_only(&self, value: fn(&StatusRow) -> String) -> String {
         if self.step.is_some() { String::new() } else { value(&self.record) }
     }
 
@@ -288,10 +289,10 @@ fn node_list(entry: &Entry) -> String {
     }
 }
 
-fn requested_memory(row: &Record) -> String {
+fn requested_memory(row: &StatusRow) -> String {
     memory::format_mib(row.memory_per_node_mib() * u64::from(row.node_count()))
 }
 
-fn time_limit(row: &Record) -> String {
+fn time_limit(row: &StatusRow) -> String {
     row.job().time_limit_ms.map_or_else(|| "UNLIMITED".into(), time::format_long)
 }

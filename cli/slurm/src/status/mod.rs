@@ -13,7 +13,7 @@ pub(crate) mod queue_fields;
 mod record;
 mod state;
 
-pub(crate) use record::{Record, RowChoice};
+pub(crate) use record::{RowChoice, StatusRow};
 pub(crate) use state::{State, format_exit};
 
 use crate::description::{Description, native_name};
@@ -93,7 +93,7 @@ impl Query {
             && allows(&self.accounts, &data.job.workspace)
     }
 
-    fn matches_row(&self, row: &Record) -> bool {
+    fn matches_row(&self, row: &StatusRow) -> bool {
         self.states.as_ref().is_none_or(|states| states.contains(&row.state))
             && (self.nodes.is_empty() || row.nodes.iter().any(|node| self.nodes.contains(node)))
     }
@@ -104,7 +104,7 @@ impl Query {
     }
 
     /// The steps that `self.jobs` selects in a row; empty if the whole row is selected.
-    pub(crate) fn selected_steps(&self, row: &Record) -> Vec<&str> {
+    pub(crate) fn selected_steps(&self, row: &StatusRow) -> Vec<&str> {
         let references = self.references_to(row.job().id).filter(|reference| {
             row.indices.is_empty()
                 || row.indices.iter().any(|index| reference.includes_task(*index))
@@ -116,7 +116,7 @@ impl Query {
 }
 
 /// Reads the rows, ordered by job id. A job that does not exist has none.
-pub(crate) async fn read(session: &Session, query: &Query) -> Result<Vec<Record>, Failure> {
+pub(crate) async fn read(session: &Session, query: &Query) -> Result<Vec<StatusRow>, Failure> {
     // The caller's own jobs are selected by their owner, because the caller's name in Trainyard may
     // differ from their Unix login.
     let only_own_jobs = query.users == [unix_login()];
@@ -147,7 +147,7 @@ pub(crate) async fn resolve_raw_ids(
     session: &Session,
     references: &mut [JobRef],
 ) -> Result<(), Error> {
-    if !references.iter().any(JobRef::has_raw_id) {
+    if !references.iter().any(JobRef::is_raw_task_id) {
         return Ok(());
     }
     let query = Query { finished: Finished::Unarchived, ..Query::default() };

@@ -1,7 +1,7 @@
 //! The columns of `squeue`. No I/O.
 
 use super::format::Field;
-use super::{Record, State, format_exit};
+use super::{State, StatusRow, format_exit};
 use crate::syntax::{hostlist, memory, time};
 
 /// The text for a value that is not set.
@@ -26,12 +26,12 @@ const fn field(
     letter: char,
     name: &'static str,
     header: &'static str,
-    value: fn(&Record) -> String,
-) -> Field<Record> {
+    value: fn(&StatusRow) -> String,
+) -> Field<StatusRow> {
     Field { letter, name, header, value }
 }
 
-pub(crate) const FIELDS: &[Field<Record>] = &[
+pub(crate) const FIELDS: &[Field<StatusRow>] = &[
     field('a', "Account", "ACCOUNT", |row| row.job().workspace.clone()),
     field('A', "JobID", "JOBID", |row| row.raw_id().to_string()),
     field('b', "tres-per-node", "TRES_PER_NODE", gpus_per_node),
@@ -42,7 +42,7 @@ pub(crate) const FIELDS: &[Field<Record>] = &[
     field('e', "EndTime", "END_TIME", end_time),
     field('E', "Dependency", "DEPENDENCY", |row| or_null(row.dependencies_text())),
     field('F', "ArrayJobID", "ARRAY_JOB_ID", |row| row.job().id.to_string()),
-    field('i', "JobArrayID", "JOBID", Record::id),
+    field('i', "JobArrayID", "JOBID", StatusRow::id),
     field('j', "Name", "NAME", |row| row.description().name.clone()),
     field('k', "Comment", "COMMENT", |row| or_null(row.description().comment.clone())),
     field('K', "ArrayTaskID", "ARRAY_TASK_ID", |row| {
@@ -75,11 +75,11 @@ pub(crate) const FIELDS: &[Field<Record>] = &[
         or_null(row.output_path(row.description().stderr_pattern.as_ref()))
     }),
     field(NO_LETTER, "STDOUT", "STDOUT", |row| or_null(row.output_path(None))),
-    field(NO_LETTER, "tres-alloc", "TRES_ALLOC", Record::resources_text),
+    field(NO_LETTER, "tres-alloc", "TRES_ALLOC", StatusRow::resources_text),
 ];
 
 /// The value of the field with this name.
-pub(crate) fn value(row: &Record, name: &str) -> String {
+pub(crate) fn value(row: &StatusRow, name: &str) -> String {
     let field =
         FIELDS.iter().find(|field| field.name == name).expect("the name is one of the table");
     (field.value)(row)
@@ -93,27 +93,27 @@ fn duration_or_unlimited(duration_ms: Option<u64>) -> String {
     duration_ms.map_or_else(|| "UNLIMITED".into(), time::format_short)
 }
 
-fn gpus_per_node(row: &Record) -> String {
+fn gpus_per_node(row: &StatusRow) -> String {
     match row.gpu_count() / u64::from(row.node_count().max(1)) {
         0 => NOT_AVAILABLE.into(),
         count => format!("gres:gpu:{count}"),
     }
 }
 
-fn time_left(row: &Record) -> String {
+fn time_left(row: &StatusRow) -> String {
     duration_or_unlimited(
         row.job().time_limit_ms.map(|limit_ms| limit_ms.saturating_sub(row.elapsed_ms())),
     )
 }
 
-fn start_time(row: &Record) -> String {
+fn start_time(row: &StatusRow) -> String {
     let not_before = row.job().not_before_cluster_ms.filter(|_| row.reason == "BeginTime");
     let start_wall_ms =
         row.start_wall_ms.or(not_before.map(|cluster_ms| row.data.to_wall_ms(cluster_ms)));
     start_wall_ms.map_or_else(|| NOT_AVAILABLE.into(), time::format_local)
 }
 
-fn end_time(row: &Record) -> String {
+fn end_time(row: &StatusRow) -> String {
     let deadline = row
         .start_wall_ms
         .zip(row.job().time_limit_ms)
@@ -121,7 +121,7 @@ fn end_time(row: &Record) -> String {
     row.end_wall_ms.or(deadline).map_or_else(|| NOT_AVAILABLE.into(), time::format_local)
 }
 
-fn nodes_or_reason(row: &Record) -> String {
+fn nodes_or_reason(row: &StatusRow) -> String {
     match row.state {
         State::Pending | State::Failed | State::Timeout => format!("({})", row.reason),
         _ => hostlist::compress(&row.nodes),

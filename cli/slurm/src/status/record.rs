@@ -25,7 +25,7 @@ pub(crate) struct JobData {
 
 /// A row.
 #[derive(Clone, Debug)]
-pub(crate) struct Record {
+pub(crate) struct StatusRow {
     pub(crate) data: Rc<JobData>,
     /// The indices of the row's array tasks, ascending; empty if the job is not an array.
     pub(crate) indices: Vec<u32>,
@@ -47,9 +47,9 @@ pub(crate) struct Record {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct RowChoice {
     /// Whether each pending task gets its own row, even if it has never started.
-    pub(crate) unfolds_pending: bool,
+    pub(crate) lists_each_pending_task: bool,
     /// Whether to add a row for each earlier attempt (`sacct --duplicates`).
-    pub(crate) has_earlier_attempts: bool,
+    pub(crate) lists_earlier_attempts: bool,
 }
 
 /// The rows of a job. `includes_task` selects the tasks of an array.
@@ -57,7 +57,7 @@ pub(super) fn records(
     data: JobData,
     choice: RowChoice,
     includes_task: impl Fn(u32) -> bool,
-) -> Vec<Record> {
+) -> Vec<StatusRow> {
     let data = Rc::new(data);
     let job = &data.job;
     // The key is the task's index and the attempt's number.
@@ -77,24 +77,24 @@ pub(super) fn records(
     // The history database does not store the tasks of an array, so an archived array has one row.
     let has_array_tasks = !data.task_ranges.is_empty();
     let mut rows = Vec::new();
-    let mut folded_row: Option<Record> = None;
+    let mut folded_row: Option<StatusRow> = None;
     for range in if has_array_tasks { &data.task_ranges[..] } else { &whole_job } {
-        let template = Record::new(&data, range);
+        let template = StatusRow::new(&data, range);
         for index in
             range_indices(range.tasks).filter(|index| !has_array_tasks || includes_task(*index))
         {
             if has_array_tasks
                 && template.state == State::Pending
                 && range.attempt == 0
-                && !choice.unfolds_pending
+                && !choice.lists_each_pending_task
             {
                 folded_row
-                    .get_or_insert_with(|| Record { is_folded: true, ..template.clone() })
+                    .get_or_insert_with(|| StatusRow { is_folded: true, ..template.clone() })
                     .indices
                     .push(index);
                 continue;
             }
-            let row = Record {
+            let row = StatusRow {
                 indices: Vec::from_iter(has_array_tasks.then_some(index)),
                 ..template.clone()
             };
@@ -106,10 +106,10 @@ pub(super) fn records(
             rows.extend(
                 earlier
                     .into_iter()
-                    .filter(|_| choice.has_earlier_attempts)
+                    .filter(|_| choice.lists_earlier_attempts)
                     .map(|attempt| row.for_earlier_attempt(attempt)),
             );
-            rows.push(current.into_iter().fold(row, Record::with_attempt));
+            rows.push(current.into_iter().fold(row, StatusRow::with_attempt));
         }
     }
     rows.extend(folded_row);
@@ -120,13 +120,13 @@ fn range_indices(range: Option<v1::TaskRange>) -> std::ops::Range<u32> {
     range.map_or(0..1, |range| range.first..range.first + range.len)
 }
 
-impl Record {
-    fn new(data: &Rc<JobData>, range: &v1::TaskRun) -> Record {
+impl StatusRow {
+    fn new(data: &Rc<JobData>, range: &v1::TaskRun) -> StatusRow {
         let job = &data.job;
         let state = State::of_task(range.state(), range.cause);
         let cause = range.cause.filter(|_| !state.is_active()).unwrap_or_default();
         let granted_wall_ms = job.granted_cluster_ms.map(|cluster_ms| data.to_wall_ms(cluster_ms));
-        Record {
+        StatusRow {
             data: Rc::clone(data),
             indices: Vec::new(),
             is_folded: false,
@@ -145,10 +145,10 @@ impl Record {
         }
     }
 
-    fn with_attempt(self, attempt: &v1::Attempt) -> Record {
+    fn with_attempt(self, attempt: &v1::Attempt) -> StatusRow {
         let started = attempt.started.or(attempt.granted).map(|stamp| stamp.wall_ms);
         let ended = attempt.ended.filter(|_| !self.state.is_active()).map(|stamp| stamp.wall_ms);
-        Record {
+        StatusRow {
             attempt_number: attempt.attempt,
             nodes: attempt.shares.iter().map(|share| share.node.clone()).collect(),
             start_wall_ms: started.or(self.start_wall_ms),
@@ -158,10 +158,10 @@ impl Record {
         }
     }
 
-    fn for_earlier_attempt(&self, attempt: &v1::Attempt) -> Record {
+    fn for_earlier_attempt(&self, attempt: &v1::Attempt) -> StatusRow {
         let cause = attempt.cause.unwrap_or_default();
         let state = State::of_failure(cause);
-        Record { state, reason: non_pending_reason(state, cause), cause, ..self.clone() }
+        StatusRow { state, reason: non_pending_reason(state, cause), cause, ..self.clone() }
             .with_attempt(attempt)
     }
 

@@ -26,7 +26,7 @@ use crate::variables::{self, REMOTE_SHELL_VARIABLES};
 use plan::{StepPlan, StepRequest, step_failure};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
-use yard_steps::client::{self, Connection, Launch, Notice, RankPlan, StepError};
+use yard_steps::client::{self, Connection, Launch, RankPlan, StepError, StepNotification};
 use yard_steps::protocol::{Exit, Grant, JobInfo, TerminalSize, Variables};
 
 /// As in a shell, a process that a signal killed has this exit code plus the signal's number.
@@ -105,7 +105,7 @@ impl Step<'_> {
         launch.input = streams::input(&options, &values_by_task[0], &directory)?;
         let output = streams::output(&options, &values_by_task, &directory)?;
         let step_id = format!("{raw_job_id}.{}", grant.number);
-        let describe = |notice: Notice<'_>| describe_notice(notice, &step_id);
+        let describe = |notice: StepNotification<'_>| describe_notice(notice, &step_id);
         let result = client::run(connection, (self.job, &grant), launch, output, describe).await;
         let result = result.map_err(|error| match error {
             StepError::Disconnected => {
@@ -240,7 +240,7 @@ impl Step<'_> {
             step: Some(grant.number),
             node_name: &self.job.nodes[grant.shares[task.position].node as usize].name,
             node_index: task.position,
-            task: task_id,
+            rank: task_id,
         };
         tasks.iter().enumerate().map(values).collect()
     }
@@ -250,23 +250,29 @@ impl Step<'_> {
     }
 }
 
-fn describe_notice(notice: Notice<'_>, step_id: &str) -> Option<String> {
+fn describe_notice(notice: StepNotification<'_>, step_id: &str) -> Option<String> {
     Some(match notice {
-        Notice::Started | Notice::Exited { exit: Exit::Code(0), .. } => return None,
-        Notice::Exited { rank, node, exit: Exit::Code(code) | Exit::NotStarted(code) } => {
+        StepNotification::Started | StepNotification::Exited { exit: Exit::Code(0), .. } => {
+            return None;
+        }
+        StepNotification::Exited {
+            rank,
+            node,
+            exit: Exit::Code(code) | Exit::NotStarted(code),
+        } => {
             format!("srun: error: {node}: task {rank}: Exited with exit code {code}")
         }
-        Notice::Exited { rank, node, exit: Exit::Signal(number) } => {
+        StepNotification::Exited { rank, node, exit: Exit::Signal(number) } => {
             format!("srun: error: {node}: task {rank}: {}", signal::describe(number))
         }
-        Notice::Note { node, text } => {
+        StepNotification::Note { node, text } => {
             format!("slurmstepd-{node}: {}", yard_present::text::single_line(text))
         }
-        Notice::TimedOut => {
+        StepNotification::TimedOut => {
             let now = format_local(yard_sdk::now_wall_ms());
             format!("srun: error: *** STEP {step_id} CANCELLED AT {now} DUE TO TIME LIMIT ***")
         }
-        Notice::WaitExpired { exits } => {
+        StepNotification::WaitExpired { exits } => {
             let running_count = exits.iter().filter(|exit| exit.is_none()).count();
             format!(
                 "srun: StepId={step_id}: killing {running_count} of {} tasks after --wait",

@@ -11,7 +11,7 @@ use crate::syntax::number;
 use crate::variables::distribute;
 use yard_common::limits::RANKS_PER_NODE_MAX;
 use yard_steps::client::RankPlan;
-use yard_steps::ledger::{Demand, NodeCapacity, NodeDemand};
+use yard_steps::ledger::{Demand, NodeDemand, NodeResources};
 use yard_steps::protocol::{Grant, JobInfo};
 
 /// The options that request GPUs.
@@ -76,7 +76,7 @@ pub(super) fn plan(
     }
     let shared_gpu_count = Some(nodes[0].reserved.gpus).filter(|count| *count < job.capacity.gpus);
     if overlaps {
-        nodes.iter_mut().for_each(|node| node.reserved = NodeCapacity::default());
+        nodes.iter_mut().for_each(|node| node.reserved = NodeResources::default());
     }
     // If `--nodelist` has more nodes than the step, the step chooses among them.
     let demand = if required_nodes.len() > nodes.len() {
@@ -233,7 +233,7 @@ fn node_needs(
     explicit: &Resources,
     task_count: u32,
     node_count: u32,
-) -> Result<NodeCapacity, Failure> {
+) -> Result<NodeResources, Failure> {
     let capacity = request.job.capacity;
     let failure = |reason: &str, hint: String| step_failure(request.raw_job_id, reason).hint(hint);
     let gpus = resources.gpus_on_node(task_count, node_count).unwrap_or(capacity.gpus);
@@ -267,7 +267,7 @@ fn node_needs(
         );
         return Err(failure("Memory required by task is not available", hint));
     }
-    Ok(NodeCapacity {
+    Ok(NodeResources {
         cpus: if is_exact { cpus } else { capacity.cpus },
         gpus,
         memory_bytes: memory_mib * MIB_BYTES,
@@ -326,7 +326,7 @@ mod tests {
     /// and the task's GPUs.
     fn place(text: &str) -> String {
         let node = |name: &str| JobNode { name: name.into(), ..JobNode::default() };
-        let capacity = NodeCapacity { cpus: 4, gpus: 2, memory_bytes: 1 << 30 };
+        let capacity = NodeResources { cpus: 4, gpus: 2, memory_bytes: 1 << 30 };
         let job =
             JobInfo { nodes: ["a", "b", "c"].map(node).into(), capacity, ..JobInfo::default() };
         let mut options = Options::new(Program::Srun);

@@ -32,7 +32,7 @@ pub(super) fn input(
         _ => expand(pattern, values),
     };
     // If the name depends on the task or the node, the pattern asks for one file per task.
-    let other_task = PatternValues { task: 1, node_index: 1, node_name: "", ..*values };
+    let other_task = PatternValues { rank: 1, node_index: 1, node_name: "", ..*values };
     if name != expand(pattern, &other_task) {
         let hint = "redirect stdin in the task: sh -c 'program <in.$SLURM_PROCID'";
         return Err(
@@ -101,7 +101,7 @@ impl Files<'_> {
         let pattern = pattern.unwrap_or("all");
         let path = match (pattern, number::<usize>(pattern)) {
             ("all", _) => return Ok(standard_stream),
-            (_, Some(task)) if task == values.task => return Ok(standard_stream),
+            (_, Some(task)) if task == values.rank => return Ok(standard_stream),
             ("none", _) | (_, Some(_)) => PathBuf::from("/dev/null"),
             (_, None) => self.directory.join(expand(pattern, values)),
         };

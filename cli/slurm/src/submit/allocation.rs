@@ -61,7 +61,7 @@ impl<'a> Allocation<'a> {
     }
 
     /// Keeps the job running. Returns only once the job has stopped. This method is cancel safe.
-    pub(crate) async fn hold(&mut self) {
+    pub(crate) async fn keep_alive_until_stopped(&mut self) {
         loop {
             if let Some(exec_session) = self.attach().await {
                 while let Ok(Some(_)) = exec_session.next().await {}

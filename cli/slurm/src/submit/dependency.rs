@@ -58,7 +58,7 @@ pub(super) fn parse(text: &str) -> Result<Dependencies, Rejection> {
         for id in ids.split(':') {
             match JobRef::parse(id) {
                 Some(reference @ JobRef { tasks: None, step: None, .. })
-                    if !reference.has_raw_id() =>
+                    if !reference.is_raw_task_id() =>
                 {
                     jobs.push(reference.job)
                 }

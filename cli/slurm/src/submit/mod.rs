@@ -97,8 +97,9 @@ pub(crate) async fn submit(
         drop_unknown_exclusions(program, &inventory, &mut resources);
     }
     let queue = find_queue(program, &inventory, options.text("partition")).map_err(reject)?;
-    let placement = placement::place(&inventory, queue, &resources, options.text("constraint"))
-        .map_err(reject)?;
+    let placement =
+        placement::find_allowed_nodes(&inventory, queue, &resources, options.text("constraint"))
+            .map_err(reject)?;
     let layout = layout::plan(&resources, &placement.sizes);
     let layout = layout.map_err(|error| reject(layout_rejection(error, &placement.sizes)))?;
     layout.warnings.iter().for_each(|warning| program.report(warning));

@@ -10,7 +10,7 @@ use yard_proto::v1;
 
 /// The nodes that a job may use.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Placement {
+pub(super) struct AllowedNodes {
     pub(super) labels: BTreeMap<String, String>,
     /// The acceptable GPU models; empty for any.
     pub(super) gpu_models: Vec<String>,
@@ -19,15 +19,15 @@ pub(super) struct Placement {
     pub(super) sizes: Vec<NodeSize>,
 }
 
-pub(super) fn place(
+pub(super) fn find_allowed_nodes(
     inventory: &Inventory,
     queue: &v1::Queue,
     resources: &Resources,
     constraint: Option<&str>,
-) -> Result<Placement, Rejection> {
+) -> Result<AllowedNodes, Rejection> {
     check_node_names(inventory, resources)?;
     let candidates = candidates(inventory, queue);
-    let mut placement = Placement::default();
+    let mut placement = AllowedNodes::default();
     placement.gpu_models.extend(resources.gpu_requests().find_map(|gpus| gpus.model.clone()));
     for feature in constraint.unwrap_or_default().split(['&', ',']).filter(|text| !text.is_empty())
     {
@@ -53,7 +53,10 @@ pub(super) fn place(
     let sizes: BTreeSet<NodeSize> = sizes.collect();
     // A pool whose provider has not described its machines yet may have any size.
     let has_unknown_sizes = shapes(inventory, queue).any(|shape| shape.is_none());
-    Ok(Placement { sizes: sizes.into_iter().filter(|_| !has_unknown_sizes).collect(), ..placement })
+    Ok(AllowedNodes {
+        sizes: sizes.into_iter().filter(|_| !has_unknown_sizes).collect(),
+        ..placement
+    })
 }
 
 /// A node, or a machine that a pool can create.
@@ -130,7 +133,7 @@ fn add_feature(
     feature: &str,
     candidates: &[Candidate<'_>],
     resources: &Resources,
-    placement: &mut Placement,
+    placement: &mut AllowedNodes,
 ) -> Result<(), Rejection> {
     let rejection = |hint: String| Rejection::new("Invalid feature specification", hint);
     let known_models: BTreeSet<&str> =
@@ -181,7 +184,7 @@ mod tests {
     use crate::options::Options;
     use crate::program::Program;
 
-    fn place_text(text: &str) -> Result<Placement, Rejection> {
+    fn place_text(text: &str) -> Result<AllowedNodes, Rejection> {
         let node = |name: &str, model: &str, key: &str, value: &str| v1::Node {
             name: name.into(),
             gpus: vec![v1::GpuDevice { model: model.into(), ..Default::default() }],
@@ -192,7 +195,12 @@ mod tests {
         let options = Options::from_text(Program::Sbatch, text);
         let resources = Resources::parse(&options).unwrap();
         let inventory = Inventory { nodes, ..Inventory::default() };
-        place(&inventory, &v1::Queue::default(), &resources, options.text("constraint"))
+        find_allowed_nodes(
+            &inventory,
+            &v1::Queue::default(),
+            &resources,
+            options.text("constraint"),
+        )
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use super::Rejection;
 use super::dependency::Dependencies;
 use super::layout::Layout;
-use super::placement::Placement;
+use super::placement::AllowedNodes;
 use crate::description::{self, Description, native_name};
 use crate::failure::Failure;
 use crate::job::{self, Payload, Settings};
@@ -57,7 +57,7 @@ pub(super) struct ResolvedJob<'a> {
     pub(super) name: &'a str,
     pub(super) queue: &'a str,
     pub(super) resources: Resources,
-    pub(super) placement: Placement,
+    pub(super) placement: AllowedNodes,
     pub(super) layout: Layout,
     pub(super) dependencies: Dependencies,
 }

@@ -21,7 +21,7 @@ pub(crate) struct PatternValues<'a> {
     pub(crate) node_name: &'a str,
     pub(crate) node_index: usize,
     /// The rank within the step. Slurm calls a rank a task.
-    pub(crate) task: usize,
+    pub(crate) rank: usize,
 }
 
 /// Expands a pattern. As in Slurm, a backslash anywhere disables the expansion.
@@ -67,7 +67,7 @@ impl PatternValues<'_> {
             ('s', Some(step)) => padded(step.into()),
             ('N', _) => self.node_name.into(),
             ('n', _) => padded(self.node_index as u64),
-            ('t', _) => padded(self.task as u64),
+            ('t', _) => padded(self.rank as u64),
             ('u', _) => self.user.into(),
             ('x', _) => self.job_name.into(),
             _ => return None,

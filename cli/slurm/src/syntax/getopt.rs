@@ -13,7 +13,7 @@ pub(crate) enum OptionsEnd {
     /// At the first operand, which begins a command with its own options.
     FirstOperand,
     /// At the end of the command line.
-    Last,
+    LastArgument,
 }
 
 /// A parsed command line.
@@ -235,7 +235,7 @@ mod tests {
             ("--nodes", "option '--nodes' requires an argument"),
             ("-né", "invalid option -- 'é'"),
         ] {
-            assert_eq!(parse_text(text, OptionsEnd::Last), expected);
+            assert_eq!(parse_text(text, OptionsEnd::LastArgument), expected);
         }
         assert_eq!(parse_text("-n ls -l", OptionsEnd::FirstOperand), "noheader= ls -l");
     }

@@ -44,7 +44,7 @@ impl JobRef {
     }
 
     /// Whether `job` is a computed raw id, rather than the id of a job.
-    pub(crate) fn has_raw_id(&self) -> bool {
+    pub(crate) fn is_raw_task_id(&self) -> bool {
         (RAW_ID_MIN..2 * RAW_ID_MIN).contains(&self.job) && self.tasks.is_none()
     }
 
@@ -52,7 +52,7 @@ impl JobRef {
     /// that job and task. `last_index` is the array's highest index.
     pub(crate) fn resolve_in(&mut self, array: u64, last_index: u32) {
         let index = (self.job % RAW_ID_MIN + RAW_ID_MIN - raw_id_offset(array)) % RAW_ID_MIN;
-        if self.has_raw_id() && index < u64::from(last_index) {
+        if self.is_raw_task_id() && index < u64::from(last_index) {
             self.job = array;
             self.tasks = Some(vec![index as u32]);
         }

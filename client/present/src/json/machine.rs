@@ -217,7 +217,7 @@ impl From<&v1::MachineTime> for MachineTime {
         Self {
             total_ms: time.total_ms,
             busy_ms: time.busy_ms,
-            idle_ms: view::vm::idle_ms(time),
+            idle_ms: view::vm::total_idle_ms(time),
             boot_ms: time.boot_ms,
             unpriced_ms: time.unpriced_ms,
             cost_micros: time.cost_micros,

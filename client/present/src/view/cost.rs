@@ -23,7 +23,7 @@ pub fn listing(groups: &[CostGroup], rows: &[v1::CostRow], format: Format) -> Li
         let label_cell =
             |label: &String| if label.is_empty() && !is_csv { NONE.into() } else { label.clone() };
         let mut cells: Vec<String> = labels.iter().map(label_cell).collect();
-        let durations_ms = [time.total_ms, time.busy_ms, vm::idle_ms(&time), time.boot_ms];
+        let durations_ms = [time.total_ms, time.busy_ms, vm::total_idle_ms(&time), time.boot_ms];
         if is_csv {
             // Spreadsheets sum the rows, and rounding errors would add up. So CSV keeps six
             // decimals. `text::price` formats any amount of money without rounding it.

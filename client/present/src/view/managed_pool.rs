@@ -196,7 +196,7 @@ fn describe_usage(time: &v1::MachineTime) -> String {
         "{} machine-hours: {}% busy, {}% idle, {}% booting",
         format_hours(time.total_ms),
         percent(time.busy_ms),
-        percent(vm::idle_ms(time)),
+        percent(vm::total_idle_ms(time)),
         percent(time.boot_ms)
     )
 }

@@ -317,7 +317,7 @@ pub fn json_value(machine: &v1::Machine) -> Value {
 }
 
 /// The total time in which machines were ready and ran no job.
-pub(crate) fn idle_ms(time: &v1::MachineTime) -> u64 {
+pub(crate) fn total_idle_ms(time: &v1::MachineTime) -> u64 {
     time.total_ms.saturating_sub(time.busy_ms).saturating_sub(time.boot_ms)
 }
 

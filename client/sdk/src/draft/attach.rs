@@ -1,6 +1,6 @@
 //! `--attach`: files from outside of the job's code that are uploaded with it.
 
-use super::{NO_CODE_DIRECTORY, UncheckedJob};
+use super::{IN_MEMORY_CODE, UncheckedJob};
 use crate::error::Error;
 use crate::input;
 use std::path::{Path, PathBuf};
@@ -24,7 +24,7 @@ impl UncheckedJob {
             // Attachments are uploaded as part of the code, so the job needs a `code` field. This
             // special value uploads them without any local directory.
             if !self.draft.has("code") {
-                self.draft.set_text("code", NO_CODE_DIRECTORY, "--attach");
+                self.draft.set_text("code", IN_MEMORY_CODE, "--attach");
             }
         }
         Ok(self)

@@ -18,7 +18,7 @@ use yard_common::spec::{Draft, JobSpec};
 pub const ROWS_DIRECTORY: &str = ".yard-rows";
 /// The special value of a job's `code` if only in-memory files are uploaded. The text equals
 /// [`ROWS_DIRECTORY`], but no local directory of that name is read.
-pub(crate) const NO_CODE_DIRECTORY: &str = ROWS_DIRECTORY;
+pub(crate) const IN_MEMORY_CODE: &str = ROWS_DIRECTORY;
 /// The flag's name. Error messages show it as the origin of the fields that this module sets.
 pub(super) const ROWS_PER_TASK_FLAG: &str = "--rows-per-task";
 
@@ -78,7 +78,7 @@ impl UncheckedJob {
     /// Makes the row files the only code of a job that had no `code`. The job keeps the working
     /// directory that it would have without an upload.
     pub(super) fn use_row_files_as_code(&mut self) {
-        self.draft.set_text("code", NO_CODE_DIRECTORY, ROWS_PER_TASK_FLAG);
+        self.draft.set_text("code", IN_MEMORY_CODE, ROWS_PER_TASK_FLAG);
         if self.submit_dir.is_empty() {
             return;
         }

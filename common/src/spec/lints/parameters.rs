@@ -1,7 +1,7 @@
 //! Warns about values of a search's parameters that the program would probably misread.
 
 use super::variables::LintWarning;
-use crate::spec::parameter::{ParamValue, is_hydra_syntax, is_quoted_by_habit};
+use crate::spec::parameter::{ParamValue, is_hydra_syntax, looks_like_number_or_keyword};
 use crate::spec::problem::escaped_excerpt;
 use crate::spec::search::{Distribution, Parameter, Pass, Search};
 use crate::spec::tree::{Node, Style, Value};
@@ -63,7 +63,7 @@ fn lint_value(param: &Parameter, value: &ParamValue, pass: Pass) -> Option<LintW
                  quote the values: ['true', 'false']"
             ),
         )),
-        (Pass::Hydra, ParamValue::Text(text)) if is_quoted_by_habit(text) => Some((
+        (Pass::Hydra, ParamValue::Text(text)) if looks_like_number_or_keyword(text) => Some((
             format!("Hydra reads the string {shown_value} as a number, a Boolean or null"),
             format!(
                 "write it like 1000, 1e-4, true or null, without quotes; or write \

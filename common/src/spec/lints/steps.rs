@@ -134,7 +134,7 @@ pub(super) fn is_posix_shell(program: &str) -> bool {
 }
 
 /// Whether a program is one of `HARMLESS_PROGRAMS`, or is an arithmetic command, `((...))`.
-pub(super) fn is_builtin_or_utility(program: &str) -> bool {
+pub(super) fn is_harmless_program(program: &str) -> bool {
     list_contains(HARMLESS_PROGRAMS, program) || program.starts_with("((")
 }
 
@@ -398,7 +398,7 @@ impl ShellState<'_, '_> {
                     .any(|argument| list_contains(QUERY_SUBCOMMANDS, &argument.text));
         // The name starts with a dash if `strip_command_prefixes` has turned `command -v NAME` into
         // `-v NAME`.
-        if is_builtin_or_utility(name) || is_query || name.starts_with('-') {
+        if is_harmless_program(name) || is_query || name.starts_with('-') {
             return None;
         }
         self.finder.analyze_called_script(words, self.file);

@@ -4,7 +4,7 @@
 //! as outputs.
 
 use super::shell::{self, Token};
-use super::steps::{is_builtin_or_utility, strip_command_prefixes};
+use super::steps::{is_harmless_program, strip_command_prefixes};
 use crate::spec::interpreter;
 use crate::spec::job::JobFields;
 use crate::spec::nearest::closest_match;
@@ -84,7 +84,7 @@ fn lint_single_quotes(words: &[Token]) -> Option<LintWarning> {
     };
     let texts: Vec<&str> = words.iter().map(|word| word.text.as_str()).collect();
     let is_exempt =
-        is_builtin_or_utility(&program.text) || !interpreter::find_inline_code(&texts).is_empty();
+        is_harmless_program(&program.text) || !interpreter::find_inline_code(&texts).is_empty();
     let word = arguments.iter().find(is_quoted_variable).filter(|_| !is_exempt)?;
     let message =
         format!("the shell does not expand {} in single quotes", escaped_excerpt(&word.raw));

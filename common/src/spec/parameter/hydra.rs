@@ -11,7 +11,9 @@ const ESCAPED_IN_KEYS: &str = "\\()[]{}:=, \t";
 /// The text after `NAME=` in an override.
 pub(super) fn override_value(value: &ParamValue) -> String {
     match value {
-        ParamValue::Text(text) if is_hydra_syntax(text) || is_quoted_by_habit(text) => text.clone(),
+        ParamValue::Text(text) if is_hydra_syntax(text) || looks_like_number_or_keyword(text) => {
+            text.clone()
+        }
         _ => format_value(value),
     }
 }
@@ -45,7 +47,7 @@ pub(in crate::spec) fn is_hydra_syntax(text: &str) -> bool {
 /// users quote `1e-4`, which PyYAML reads as a string anyway. `'10'` and `'3.10'` do not count,
 /// because they are usually ids and versions. If the result is true, the override has the bare
 /// text, so that Hydra infers its type.
-pub(in crate::spec) fn is_quoted_by_habit(text: &str) -> bool {
+pub(in crate::spec) fn looks_like_number_or_keyword(text: &str) -> bool {
     let is_number = |text: &str| matches!(ParamValue::infer(text), ParamValue::Number(_));
     is_keyword(text)
         || is_number(text) && (text.starts_with("0.") || text.contains("e-"))

@@ -7,7 +7,7 @@
 mod hydra;
 mod list;
 
-pub(super) use hydra::{is_hydra_syntax, is_quoted_by_habit};
+pub(super) use hydra::{is_hydra_syntax, looks_like_number_or_keyword};
 pub(super) use list::{TYPED_KEY, ValueList, write_values};
 
 use super::json::{Json, parse_json};
@@ -122,7 +122,7 @@ impl ParamValue {
 
     /// Like [`ParamValue::is_inferable`], for a row of `array.each`. A row reads untyped text such
     /// as `False` as a Boolean, so the string `False` is not inferable there.
-    pub(super) fn is_inferable_in_row(&self) -> bool {
+    pub(super) fn survives_inference_in_row(&self) -> bool {
         self.is_inferable(Pass::Env) && self.capitalized_boolean().is_none()
     }
 
@@ -176,7 +176,8 @@ impl JobSpec {
         // Add types only if the job already needs support for them. Otherwise its cluster may be
         // too old to accept them.
         let may_add_types = self.needs_parameter_types();
-        let is_plain_text = |value: &ParamValue| !may_add_types || value.is_inferable_in_row();
+        let is_plain_text =
+            |value: &ParamValue| !may_add_types || value.survives_inference_in_row();
         let to_cell = |(name, value): (String, ParamValue)| {
             if is_plain_text(&value) {
                 (name, Json::Text(value.to_text()))

@@ -1,6 +1,6 @@
 //! Distinguishes the settings of `search` from the parameters that are written next to them.
 
-use super::spelling::is_domain;
+use super::spelling::has_form_of_parameter_values;
 use crate::ErrorCode;
 use crate::spec::nearest::closest_match;
 use crate::spec::problem::{Issue, escaped_excerpt};
@@ -18,7 +18,7 @@ pub(super) fn check_entry(
     let is_setting = setting_keys.contains(&key);
     let is_set_to_scalar =
         matches!(&node.value, Value::Scalar(text, _) if text != "none") && !node.is_null();
-    let looks_like_parameter_values = is_domain(node);
+    let looks_like_parameter_values = has_form_of_parameter_values(node);
     let issue = match (is_setting, looks_like_parameter_values) {
         // These two settings can look like a parameter's values. `params` looks like a range `{min,
         // max}` if it has a parameter named `max`. `metric` may have the form of a call, such as

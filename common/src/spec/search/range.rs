@@ -1,6 +1,6 @@
 //! Ranges of numbers: `2..8`, `log 1e-5..1e-1` and `16..128 by 16`.
 
-use super::space::{Distribution, Domain, PARAMETER_FORMS_FIX, Real};
+use super::space::{Distribution, PARAMETER_FORMS_FIX, Real, TypedDistribution};
 use crate::ErrorCode;
 use crate::limits::SPEC_ENTRIES_MAX;
 use crate::spec::parameter::{ParamValue, ValueList};
@@ -15,7 +15,7 @@ pub(super) enum UpperEnd {
 }
 
 /// Parses `LOW..HIGH`. A keyword such as `log` or `int` may precede it, and `by STEP` may follow.
-pub(super) fn parse_range(text: &str) -> Result<Domain, Issue> {
+pub(super) fn parse_range(text: &str) -> Result<TypedDistribution, Issue> {
     let not_a_range_issue =
         || Issue::new(ErrorCode::WrongType, "this is not a list or range", PARAMETER_FORMS_FIX);
     let text = text.trim().to_ascii_lowercase();
@@ -61,7 +61,10 @@ pub(super) fn parse_range(text: &str) -> Result<Domain, Issue> {
 
 /// The values of a range with a step. `texts` has the lower end, the upper end and the step. The
 /// values are integers if all three are integers.
-pub(super) fn stepped_range(texts: [&str; 3], upper_end: UpperEnd) -> Result<Domain, Issue> {
+pub(super) fn stepped_range(
+    texts: [&str; 3],
+    upper_end: UpperEnd,
+) -> Result<TypedDistribution, Issue> {
     let are_integers = texts.iter().all(|text| parses_as_integer(text));
     let [low, high, step] = texts.map(|text| Real::parse(text).map(Real::get));
     let [low, high, step] = [low?, high?, step?];
@@ -91,7 +94,7 @@ pub(super) fn stepped_range(texts: [&str; 3], upper_end: UpperEnd) -> Result<Dom
     let to_value = |number: f64| {
         ParamValue::Number(if are_integers { number.to_string() } else { format!("{number:?}") })
     };
-    ValueList::new(numbers.into_iter().map(to_value).collect()).map(Domain::from)
+    ValueList::new(numbers.into_iter().map(to_value).collect()).map(TypedDistribution::from)
 }
 
 fn parses_as_integer(text: &str) -> bool {

@@ -59,7 +59,7 @@ pub struct Parameter {
 }
 
 /// A [`Distribution`] together with the types of its choices: a [`Parameter`] without its names.
-pub(in crate::spec) struct Domain {
+pub(in crate::spec) struct TypedDistribution {
     pub(in crate::spec) distribution: Distribution,
     pub(in crate::spec) typed_values: Vec<ParamValue>,
 }
@@ -113,15 +113,15 @@ impl Distribution {
     }
 }
 
-impl From<Distribution> for Domain {
-    fn from(distribution: Distribution) -> Domain {
-        Domain { distribution, typed_values: Vec::new() }
+impl From<Distribution> for TypedDistribution {
+    fn from(distribution: Distribution) -> TypedDistribution {
+        TypedDistribution { distribution, typed_values: Vec::new() }
     }
 }
 
-impl From<ValueList> for Domain {
-    fn from(ValueList { texts, typed_values }: ValueList) -> Domain {
-        Domain { distribution: Distribution::Choice(texts), typed_values }
+impl From<ValueList> for TypedDistribution {
+    fn from(ValueList { texts, typed_values }: ValueList) -> TypedDistribution {
+        TypedDistribution { distribution: Distribution::Choice(texts), typed_values }
     }
 }
 
@@ -221,7 +221,7 @@ impl SpecValue for Space {
                 let variable =
                     Ident::parse(&unprefixed.unwrap_or(&key.text).replace(['.', '-', '/'], "_"));
                 let variable = walk.ok_or_reject(value, variable)?;
-                let Domain { distribution, typed_values } = read_domain(value, walk)?;
+                let TypedDistribution { distribution, typed_values } = read_domain(value, walk)?;
                 let name = key.text.clone();
                 Some(
                     Parameter { name, variable, distribution, typed_values }

@@ -3,7 +3,7 @@
 //! on the tool is rejected, and the suggested fix shows how to write it unambiguously.
 
 use super::range::{UpperEnd, parse_range, stepped_range};
-use super::space::{Domain, PARAMETER_FORMS_FIX};
+use super::space::{PARAMETER_FORMS_FIX, TypedDistribution};
 use crate::ErrorCode;
 use crate::spec::parameter::{TYPED_KEY, ValueList};
 use crate::spec::problem::{Issue, Problems, escaped_excerpt};
@@ -17,9 +17,9 @@ const LIST_KEYS: [&str; 4] = ["values", "choices", "value", TYPED_KEY];
 const OTHER_RANGE_KEYS: [&str; 3] = ["step", "q", "log"];
 
 /// Reads the values of a parameter.
-pub(in crate::spec) fn read_domain(node: &Node, walk: &mut Walk<'_>) -> Option<Domain> {
+pub(in crate::spec) fn read_domain(node: &Node, walk: &mut Walk<'_>) -> Option<TypedDistribution> {
     match &node.value {
-        Value::List(_) => ValueList::read(node, walk).map(Domain::from),
+        Value::List(_) => ValueList::read(node, walk).map(TypedDistribution::from),
         Value::Map(entries) => read_mapping(node, entries, walk),
         Value::Scalar(text, _) if is_range_or_call(text) => {
             let text = walk.read_text(node, "a list or a range", ReadMode::Structured)?;
@@ -35,14 +35,14 @@ pub(in crate::spec) fn read_domain(node: &Node, walk: &mut Walk<'_>) -> Option<D
                 walk.reject(node, wrong_type("this is not a list or range", fix));
                 return None;
             }
-            ValueList::read_constant(node, walk).map(Domain::from)
+            ValueList::read_constant(node, walk).map(TypedDistribution::from)
         }
     }
 }
 
 /// Whether `node` has the form of a parameter's values, rather than that of a setting or a
 /// constant.
-pub(super) fn is_domain(node: &Node) -> bool {
+pub(super) fn has_form_of_parameter_values(node: &Node) -> bool {
     match &node.value {
         Value::Scalar(text, _) => is_range_or_call(text),
         Value::List(_) => true,
@@ -78,7 +78,12 @@ fn resembles_several_values(text: &str) -> bool {
 }
 
 /// Reads a call such as `loguniform(1e-5, 1e-1)`.
-fn read_call(node: &Node, function: &str, arguments: &str, walk: &mut Walk<'_>) -> Option<Domain> {
+fn read_call(
+    node: &Node,
+    function: &str,
+    arguments: &str,
+    walk: &mut Walk<'_>,
+) -> Option<TypedDistribution> {
     let function = function.strip_prefix("tune.").unwrap_or(function).to_ascii_lowercase();
     let mut syntax_problems = Problems::default();
     let list = parse_yaml(&format!("[{arguments}]"), &node.at.origin, &mut syntax_problems);
@@ -95,7 +100,8 @@ fn read_call(node: &Node, function: &str, arguments: &str, walk: &mut Walk<'_>) 
         let with_location_of_call =
             |item: &Node| Node { value: item.value.clone(), at: node.at.clone() };
         let value = Value::List(choices.iter().map(with_location_of_call).collect());
-        return ValueList::read(&Node { value, at: node.at.clone() }, walk).map(Domain::from);
+        return ValueList::read(&Node { value, at: node.at.clone() }, walk)
+            .map(TypedDistribution::from);
     }
     let arguments: Vec<&str> = arguments.split(',').map(str::trim).collect();
     let domain = match (function.as_str(), arguments.as_slice()) {
@@ -111,7 +117,11 @@ fn read_call(node: &Node, function: &str, arguments: &str, walk: &mut Walk<'_>) 
 }
 
 /// Reads a mapping such as `{min: 1, max: 8}` or `{values: [a, b]}`.
-fn read_mapping(node: &Node, entries: &[(Key, Node)], walk: &mut Walk<'_>) -> Option<Domain> {
+fn read_mapping(
+    node: &Node,
+    entries: &[(Key, Node)],
+    walk: &mut Walk<'_>,
+) -> Option<TypedDistribution> {
     let list_entry = entries.iter().find(|(key, _)| LIST_KEYS.contains(&key.text.as_str()));
     let allowed_keys = match list_entry {
         Some((list_key, _)) => [&[list_key.text.as_str()][..], &KIND_KEYS].concat(),
@@ -130,11 +140,11 @@ fn read_mapping(node: &Node, entries: &[(Key, Node)], walk: &mut Walk<'_>) -> Op
         TYPED_KEY => ValueList::read_typed(values, walk),
         _ => ValueList::read(values, walk),
     });
-    list.map(Domain::from)
+    list.map(TypedDistribution::from)
 }
 
 /// The range that a mapping describes.
-fn read_range(node: &Node) -> Result<Domain, Issue> {
+fn read_range(node: &Node) -> Result<TypedDistribution, Issue> {
     let text_of = |keys: &[&str]| match find(node, keys).map(|value| &value.value) {
         Some(Value::Scalar(text, _)) => Ok(Some(text.to_ascii_lowercase())),
         Some(_) => Err(wrong_type(&format!("{} is not a single value", keys[0]), "write one")),
@@ -163,7 +173,12 @@ fn read_range(node: &Node) -> Result<Domain, Issue> {
 }
 
 /// Builds a range from the name of its distribution, `kind`, which is empty if the user gave none.
-fn range_of_kind(kind: &str, low: &str, high: &str, step: Option<&str>) -> Result<Domain, Issue> {
+fn range_of_kind(
+    kind: &str,
+    low: &str,
+    high: &str,
+    step: Option<&str>,
+) -> Result<TypedDistribution, Issue> {
     let keyword = match kind {
         "" | "log" => kind,
         "uniform" | "float" | "interval" => "uniform",
@@ -183,7 +198,7 @@ fn range_of_kind(kind: &str, low: &str, high: &str, step: Option<&str>) -> Resul
 
 /// The multiples of `step` from `low` to `high`. Fails unless `low` is such a multiple, because
 /// tools disagree about the values otherwise.
-fn quantized_range(low: &str, high: &str, step: &str) -> Result<Domain, Issue> {
+fn quantized_range(low: &str, high: &str, step: &str) -> Result<TypedDistribution, Issue> {
     let domain = parse_range(&format!("{low} .. {high} by {step}"))?;
     let low_in_steps = low.parse().unwrap_or(0.0_f64) / step.parse().unwrap_or(1.0_f64);
     if (low_in_steps - low_in_steps.round()).abs() > 1e-9 {

@@ -263,8 +263,8 @@ impl RaftHandle {
     /// Speeds up the start of a member, which applies its log again. Subscribers receive the
     /// entries up to `index` in batches, and those updates omit the copies of the state before and
     /// after each entry. Call this method at most once.
-    pub fn batch_updates_through(&self, index: LogIndex) {
-        self.0.shared_state.batch_updates_through(index);
+    pub fn replay_in_bulk_through(&self, index: LogIndex) {
+        self.0.shared_state.replay_in_bulk_through(index);
     }
 
     /// A replay of the log from its beginning, for a subscriber that has missed entries.

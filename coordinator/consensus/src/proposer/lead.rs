@@ -52,7 +52,7 @@ impl Leadership {
     /// Whether `leader`, which is another member, is known to have lost the leadership. Requests
     /// that were sent to that member may then never be answered.
     #[must_use]
-    pub fn has_replaced_leader(&self, leader: MemberId) -> bool {
+    pub fn shows_replacement_of(&self, leader: MemberId) -> bool {
         match self {
             Leadership::Leader { .. } => true,
             Leadership::Follower { leader: Some(current_leader) } => *current_leader != leader,

@@ -6,7 +6,7 @@ use super::disk_monitor::DiskMonitor;
 use super::handle::{HandleInner, RaftHandle};
 use super::lead::{Leadership, Proposer};
 use super::read_index;
-use super::watchdog::Watchdog;
+use super::watchdog::DiskWatchdog;
 use crate::consistency::{self, ConsistencyChecker};
 use crate::disk_space::DiskSpace;
 use crate::env::{Env, FileLockGuard};
@@ -112,7 +112,7 @@ impl Service {
         transport: Arc<dyn Transport>,
     ) -> Result<(Service, Subscription), StartError> {
         let shared_state = SharedState::new();
-        shared_state.compaction_delay.block_all_entries();
+        shared_state.compaction_delay.block_all_compaction();
         let (_, _, update_rx) = shared_state.subscribe();
         let subscription = Subscription(update_rx);
         Ok((Service::start_with_state(options, env, transport, shared_state).await?, subscription))
@@ -279,7 +279,7 @@ fn spawn_monitoring_tasks(
         stop,
         ..
     } = &*handle.0;
-    let disk_watchdog = Watchdog {
+    let disk_watchdog = DiskWatchdog {
         consensus: consensus.clone(),
         log,
         shared_state: shared_state.clone(),

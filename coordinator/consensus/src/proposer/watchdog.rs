@@ -52,7 +52,7 @@ impl StuckFlushDetector {
 }
 
 /// The components that the watchdog's Tokio task uses.
-pub(super) struct Watchdog {
+pub(super) struct DiskWatchdog {
     pub(super) consensus: Consensus,
     pub(super) log: Log,
     pub(super) shared_state: SharedState,
@@ -64,7 +64,7 @@ pub(super) struct Watchdog {
     pub(super) stop: CancellationToken,
 }
 
-impl Watchdog {
+impl DiskWatchdog {
     /// Runs until `stop` is cancelled, Raft stops, or the disk is fatally stuck.
     pub(super) async fn run(self) {
         let mut ticks = interval(Duration::from_millis(CHECK_INTERVAL_MS));

@@ -209,7 +209,7 @@ impl SharedState {
     /// entry is missed in between.
     pub(crate) fn subscribe(&self) -> (LogIndex, State, broadcast::Receiver<Update>) {
         let mut locked = self.lock();
-        self.publish_batch(&mut locked);
+        self.publish_deferred_entries(&mut locked);
         let update_rx = self.update_tx.subscribe();
         (
             locked.last_applied.map_or(LogIndex(0), |position| position.index),
@@ -278,12 +278,12 @@ impl SharedState {
 
     /// From now on, publishes the entries up to and including `index` in batches, without their
     /// [`StateTransition`].
-    pub(crate) fn batch_updates_through(&self, index: LogIndex) {
+    pub(crate) fn replay_in_bulk_through(&self, index: LogIndex) {
         self.lock().batched_through = index;
     }
 
-    /// Publishes the entry that was just applied, or adds it to the current batch.
-    pub(super) fn publish_entry(&self, locked: &mut LockedState, entry: AppliedEntry) {
+    /// Publishes the entry that was just applied, or defers it until batching ends.
+    pub(super) fn publish_or_defer_entry(&self, locked: &mut LockedState, entry: AppliedEntry) {
         if entry.index > locked.batched_through {
             return self.publish(locked, |states| {
                 AppliedEntry { states: Some(states), ..entry }.into_update()
@@ -292,12 +292,12 @@ impl SharedState {
         let is_end_of_batching = entry.index == locked.batched_through;
         locked.unpublished_entries.push(entry);
         if is_end_of_batching {
-            self.publish_batch(locked);
+            self.publish_deferred_entries(locked);
         }
     }
 
-    /// Publishes the entries of the current batch, if there are any.
-    pub(super) fn publish_batch(&self, locked: &mut LockedState) {
+    /// Publishes the deferred entries, if there are any.
+    pub(super) fn publish_deferred_entries(&self, locked: &mut LockedState) {
         let batch = std::mem::take(&mut locked.unpublished_entries);
         if !batch.is_empty() {
             self.publish(locked, |_| batch.into_iter().filter_map(AppliedEntry::into_update));

@@ -28,7 +28,7 @@ impl DelayState {
 }
 
 impl CompactionDelay {
-    /// Creates a delay that has no effect until `block_all_entries` is called.
+    /// Creates a delay that has no effect until `block_all_compaction` is called.
     pub(super) fn new() -> CompactionDelay {
         let state =
             DelayState { released_through: LogIndex(u64::MAX), newest_snapshot_index: LogIndex(0) };
@@ -36,7 +36,7 @@ impl CompactionDelay {
     }
 
     /// Blocks the compaction of all entries, until [`Self::release_through`] allows it.
-    pub(crate) fn block_all_entries(&self) {
+    pub(crate) fn block_all_compaction(&self) {
         self.0.send_modify(|state| state.released_through = LogIndex(0));
     }
 

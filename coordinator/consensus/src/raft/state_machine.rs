@@ -237,7 +237,7 @@ impl StateMachine {
         }
         self.shared_state
             .observe_applied_time(locked_state.state.now_ms(), self.snapshots.env().monotonic_ms());
-        self.shared_state.publish_entry(
+        self.shared_state.publish_or_defer_entry(
             &mut locked_state,
             AppliedEntry { index, commands: outcomes, states: None },
         );
@@ -316,16 +316,16 @@ impl RaftStateMachine<Config> for StateMachine {
                 .apply_entry(entry)
                 .map_err(|error| record_fatal_error(&self.fatal_error, error))?;
             if let Some(responder) = responder {
-                self.shared_state.publish_batch(&mut self.shared_state.lock());
+                self.shared_state.publish_deferred_entries(&mut self.shared_state.lock());
                 responder.send(replies);
             }
             applied_count += 1;
             if applied_count % ENTRIES_PER_YIELD == 0 {
-                self.shared_state.publish_batch(&mut self.shared_state.lock());
+                self.shared_state.publish_deferred_entries(&mut self.shared_state.lock());
                 tokio::task::yield_now().await;
             }
         }
-        self.shared_state.publish_batch(&mut self.shared_state.lock());
+        self.shared_state.publish_deferred_entries(&mut self.shared_state.lock());
         Ok(())
     }
 

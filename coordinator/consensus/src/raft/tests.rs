@@ -245,7 +245,7 @@ async fn updates_of_batched_entries_are_delivered_without_states() {
     let (_, _, early_subscriber_rx) = state_machine.shared_state.subscribe();
     // As during a replay of the log, publish entries 1 to 4 to subscribers in batches, without the
     // states before and after each entry.
-    state_machine.shared_state.batch_updates_through(LogIndex(4));
+    state_machine.shared_state.replay_in_bulk_through(LogIndex(4));
     (1..=2).for_each(apply);
     let (published_index, _) = state_machine.shared_state.state();
     assert_eq!(published_index, LogIndex(0));

@@ -31,7 +31,7 @@ pub struct WatchdogFinding {
 impl AllocationRecord {
     /// The watchdog's finding about the task's attempt. `None` if there is none, if the attempt
     /// succeeded, or if it only had a hang from which it recovered.
-    pub fn finding_of(&self, task: TaskIndex) -> Option<&WatchdogFinding> {
+    pub fn watchdog_finding_of(&self, task: TaskIndex) -> Option<&WatchdogFinding> {
         let finding = self.findings.get(&task)?;
         let has_succeeded = self.end_of(task).is_some_and(|end| end.cause.is_success());
         (!has_succeeded && (finding.hang.is_some() || finding.diagnosis.is_some()))
@@ -134,7 +134,7 @@ mod tests {
     }
 
     fn finding(history: &AttemptHistory, id: u64) -> Option<WatchdogFinding> {
-        history.get_record(AllocationId(id)).unwrap().finding_of(0).cloned()
+        history.get_record(AllocationId(id)).unwrap().watchdog_finding_of(0).cloned()
     }
 
     #[test]

@@ -118,7 +118,7 @@ impl AttemptHistory {
 
     /// Watches how often this coordinator may have missed data. After each increase, the missing
     /// records should be fetched from the other coordinators.
-    pub fn watch_gaps(&self) -> watch::Receiver<u64> {
+    pub fn watch_missed_data(&self) -> watch::Receiver<u64> {
         self.missed_data_count_tx.subscribe()
     }
 
@@ -184,7 +184,7 @@ impl AttemptHistory {
 
     /// Marks an allocation whose job saves result files (outputs, or writes to remote volumes), so
     /// that its record is retained longer.
-    pub fn mark_as_saving_results(&self, id: AllocationId) {
+    pub fn mark_as_saving_files(&self, id: AllocationId) {
         let mut tables = self.lock();
         if let Some(record) = tables.records.get(&id).filter(|record| !record.saves_files).cloned()
         {

@@ -51,7 +51,7 @@ pub struct AllocationRecord {
     /// The network of a multi-node job, as `yard show` prints it.
     #[n(9)]
     pub network: Option<String>,
-    /// The watchdog's findings, by task. Read them with [`AllocationRecord::finding_of`].
+    /// The watchdog's findings, by task. Read them with [`AllocationRecord::watchdog_finding_of`].
     #[n(10)]
     #[cbor(default)]
     pub findings: BTreeMap<TaskIndex, WatchdogFinding>,

@@ -64,7 +64,7 @@ fn finished_attempt_records_its_first_failure() {
     let exit = |task, code, rank| Exit {
         link: link(task),
         cause: ExitCause::Exited(code),
-        overridden_status: None,
+        actual_status: None,
         rank,
     };
     let successful_exit = exit(/* task */ 0, /* code */ 0, /* rank */ None);
@@ -120,7 +120,7 @@ fn lost_node_is_the_root_failure_and_not_the_ranks_stopped_after_it() {
     let exit = Exit {
         link: ChainLink { tasks, attempt: AttemptNumber(1) },
         cause: ExitCause::Signaled(15),
-        overridden_status: None,
+        actual_status: None,
         rank: Some(1),
     };
     let report = Report {
@@ -251,7 +251,7 @@ fn records_with_saved_files_are_evicted_last() {
     let entry =
         |id: u64| (AllocationId(id), AllocationRecord { job: JobId(id), ..record_with_nodes(1) });
     history.load_entries(vec![entry(1), entry(2)]);
-    history.mark_as_saving_results(AllocationId(1));
+    history.mark_as_saving_files(AllocationId(1));
     history.load_entries((3..=ATTEMPT_RECORDS_MAX as u64 + 1).map(entry).collect());
     let is_known = |id| history.job_of(AllocationId(id)).is_some();
     assert_eq!([1, 2, 3].map(is_known), [true, false, true]);

@@ -92,7 +92,7 @@ impl ScannedDirectory {
 
     /// Sends all log replicas, and the output copies that the receiver lacks, of the jobs that
     /// `is_wanted` selects.
-    pub async fn send_copies(
+    pub async fn send_logs_and_output_copies(
         &self,
         receiver: &mut ItemReceiver,
         is_wanted: impl Fn(JobId) -> bool,

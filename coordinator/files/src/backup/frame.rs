@@ -14,9 +14,9 @@ pub const MAGIC: [u8; 7] = *b"YARDBAK";
 /// The oldest format, which contains neither job code nor sealing keys.
 pub const FORMAT_WITHOUT_CODE: u8 = 1;
 /// The format that adds job code.
-pub const FORMAT_WITH_CODE: u8 = 2;
+pub const FORMAT_WITH_CODE_ONLY: u8 = 2;
 /// The format that adds sealing keys.
-pub const FORMAT_WITH_KEYS: u8 = 3;
+pub const FORMAT_WITH_SEALING_KEYS: u8 = 3;
 /// The current format, which adds marks, a summary, output copies, logs, the attempt history and
 /// the history database.
 pub const FORMAT_CURRENT: u8 = 4;

@@ -2,7 +2,7 @@
 //! A *copy* holds an output, a part of a checkpoint, batch scoring data, or evacuated logs.
 
 use super::losses::{DataKind, Losses};
-use crate::bundles::{CopyLabel, EvacuationRetention};
+use crate::bundles::{CopyLabel, EvacuationMetadata};
 use crate::log_replicas::StreamEnd;
 use minicbor::bytes::ByteVec;
 use minicbor::{Decode, Encode};
@@ -96,7 +96,7 @@ pub(super) struct BundleHeader {
     pub(super) label: Option<CopyLabel>,
     /// Present for an evacuated copy, which must not be evicted.
     #[n(3)]
-    pub(super) retention: Option<EvacuationRetention>,
+    pub(super) retention: Option<EvacuationMetadata>,
 }
 
 /// The replica of one log stream, as it is stored in a backup.

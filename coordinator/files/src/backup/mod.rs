@@ -39,7 +39,9 @@ mod write;
 pub use database::{DatabasePage, DatabasePages, DatabaseSink};
 pub use directory::ScannedDirectory;
 pub use extract::ExtractionReport;
-pub use frame::{FORMAT_CURRENT, FORMAT_WITH_CODE, FORMAT_WITH_KEYS, FORMAT_WITHOUT_CODE, MAGIC};
+pub use frame::{
+    FORMAT_CURRENT, FORMAT_WITH_CODE_ONLY, FORMAT_WITH_SEALING_KEYS, FORMAT_WITHOUT_CODE, MAGIC,
+};
 pub use header::{BackupError, BackupHeader, EncryptedSealingKeys};
 pub use item::{BackupSummary, ItemKey};
 pub use losses::{DataKind, Loss, Losses, format_job_list};

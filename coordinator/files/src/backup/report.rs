@@ -1,7 +1,7 @@
 //! Compares the items (code bundles, output copies and log replicas) of a backup or a restore with
 //! those that the state needs.
 
-use super::frame::{FORMAT_CURRENT, FORMAT_WITH_KEYS, FORMAT_WITHOUT_CODE};
+use super::frame::{FORMAT_CURRENT, FORMAT_WITH_SEALING_KEYS, FORMAT_WITHOUT_CODE};
 use super::item::{BackupSummary, ItemKey};
 use super::losses::{DataKind, Losses};
 use super::receive::ItemOutcomes;
@@ -193,7 +193,7 @@ impl Report {
             Some(FORMAT_WITHOUT_CODE) => true,
             // This older format may include code, but does not record whether code was requested.
             // If an intact backup has none, assume that it was left out.
-            Some(FORMAT_WITH_KEYS) => has_no_code && self.is_intact(),
+            Some(FORMAT_WITH_SEALING_KEYS) => has_no_code && self.is_intact(),
             _ => summary.omits_code,
         };
         let absence_cause = match read_result.format {

@@ -8,7 +8,7 @@
 use super::frame::{FORMAT_CURRENT, PartKind, Writer};
 use super::item::{BackedUpLogReplica, BackupSummary, BundleHeader, ContentVerifier, ItemKey};
 use super::losses::DataKind;
-use crate::bundles::EvacuationRetention;
+use crate::bundles::EvacuationMetadata;
 use crate::limits::{
     BACKUP_MANIFEST_BYTES_MAX, BUNDLE_READ_BYTES_MAX, LOG_REPLICA_HEAD_BYTES,
     LOG_REPLICA_TAIL_BYTES,
@@ -34,7 +34,7 @@ pub struct PlannedItem {
     /// The item's owner. Unused for log replicas.
     pub owner: PrincipalId,
     /// Present for an evacuated copy, which must not be evicted.
-    pub retention: Option<EvacuationRetention>,
+    pub retention: Option<EvacuationMetadata>,
     /// The jobs that are affected if the item is missing.
     pub jobs: Vec<JobId>,
     /// The coordinators that have the item, in the order in which they are tried.

@@ -1,7 +1,7 @@
 use super::frame::{PartKind, ReadOutcome, Reader, Writer};
 use super::send::ItemWriter;
 use super::*;
-use crate::bundles::{self, BundleStore, CopyLabel, EvacuationRetention};
+use crate::bundles::{self, BundleStore, CopyLabel, EvacuationMetadata};
 use crate::env::{Env, SystemEnv};
 use crate::log_replicas::{LogReplicas, ReplicaPiece, StreamEnd, StreamId};
 use bytes::Bytes;
@@ -57,8 +57,8 @@ fn log_stream(job: u64) -> StreamId {
     StreamId { job: JobId(job), task: 0, attempt: AttemptNumber(1), rank: 0, is_stderr: false }
 }
 
-fn evacuation_retention() -> EvacuationRetention {
-    EvacuationRetention {
+fn evacuation_retention() -> EvacuationMetadata {
+    EvacuationMetadata {
         expires_wall_ms: u64::MAX,
         version: [1; 32],
         output_listing: Vec::new(),
@@ -196,7 +196,8 @@ async fn damaged_copy_is_read_from_another_coordinator() {
     cluster.damage_copy(2, COORDINATORS[0]);
     cluster.streams.remove(&(cluster.keys[1].clone(), COORDINATORS[0]));
     let code_item_count = 2;
-    for (format, item_count) in [(FORMAT_CURRENT, ITEM_COUNT), (FORMAT_WITH_CODE, code_item_count)]
+    for (format, item_count) in
+        [(FORMAT_CURRENT, ITEM_COUNT), (FORMAT_WITH_CODE_ONLY, code_item_count)]
     {
         let (bytes, summary) = cluster.write_backup(format, item_count);
         assert!(summary.unreadable.is_empty() && summary.omitted.is_empty(), "{summary:?}");
@@ -301,7 +302,7 @@ async fn directory_is_restored_and_extracted_despite_damaged_files() {
     let scanned_old_dir = scan_data_directory(&old_dir);
     let mut receiver = ItemReceiver::with_stores(open_stores(&new_dir));
     scanned_old_dir.send_code(&mut receiver, &code_ids).await;
-    scanned_old_dir.send_copies(&mut receiver, |_| true).await;
+    scanned_old_dir.send_logs_and_output_copies(&mut receiver, |_| true).await;
     let ItemOutcomes { intact_items, failed_items, unidentified_losses, .. } = receiver.outcomes;
     assert_eq!(intact_items, cluster.keys[1..].iter().cloned().collect());
     assert_eq!(failed_items.into_keys().collect::<Vec<_>>(), cluster.keys[..1]);
@@ -336,7 +337,9 @@ async fn log_end_survives_a_restore_from_a_file_or_a_directory() {
     read_backup(&backup, ItemReceiver::with_stores(open_stores(&old_dir))).await;
     assert_eq!(open_stores(&old_dir).logs.stream_end(log_stream(3)).await, Some(LOG_END));
     scan_data_directory(&old_dir)
-        .send_copies(&mut ItemReceiver::with_stores(open_stores(&new_dir)), |_| true)
+        .send_logs_and_output_copies(&mut ItemReceiver::with_stores(open_stores(&new_dir)), |_| {
+            true
+        })
         .await;
     assert_eq!(open_stores(&new_dir).logs.stream_end(log_stream(3)).await, Some(LOG_END));
 }
@@ -356,7 +359,7 @@ fn backup_limited_by_an_older_version_is_intact_but_not_complete() {
         FORMAT_CURRENT,
         BackupSummary { has_incomplete_inventory: true, ..BackupSummary::default() },
     );
-    let older_format_report = report_for(FORMAT_WITH_CODE, BackupSummary::default());
+    let older_format_report = report_for(FORMAT_WITH_CODE_ONLY, BackupSummary::default());
     for report in [&incomplete_inventory_report, &older_format_report] {
         assert!(report.is_intact() && !report.is_complete());
     }

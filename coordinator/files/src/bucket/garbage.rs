@@ -13,7 +13,7 @@
 //!   before the stubs were listed, the collection sees the backup's pin.
 
 use super::{Bucket, BucketError, modified_wall_ms};
-use crate::limits::{BUCKET_PINS_MAX, BUCKET_RESTORE_GRACE_MS};
+use crate::limits::{BUCKET_PROTECTED_BACKUPS_MAX, BUCKET_RESTORE_GRACE_MS};
 use futures_util::{StreamExt, TryStreamExt, stream};
 use object_store::path::Path;
 use object_store::{ObjectMeta, ObjectStoreExt};
@@ -138,13 +138,13 @@ impl Bucket {
     }
 
     /// Deletes the pins that are older than `backup_days`, and the oldest ones beyond
-    /// `BUCKET_PINS_MAX`. Returns the remaining pins.
+    /// `BUCKET_PROTECTED_BACKUPS_MAX`. Returns the remaining pins.
     async fn delete_expired_pins(&self) -> Result<Vec<ObjectMeta>, BucketError> {
         let mut pins = self.list(&self.path("backups")).await?;
         pins.sort_by_key(|pin| Reverse(pin.last_modified));
         let cutoff_wall_ms = self.env.wall_ms().saturating_sub(self.settings.backup_days * DAY_MS);
         let unexpired_count = pins.partition_point(|pin| modified_wall_ms(pin) > cutoff_wall_ms);
-        self.delete(pins.split_off(unexpired_count.min(BUCKET_PINS_MAX))).await?;
+        self.delete(pins.split_off(unexpired_count.min(BUCKET_PROTECTED_BACKUPS_MAX))).await?;
         Ok(pins)
     }
 

@@ -106,7 +106,7 @@ impl BucketError {
     /// The bucket error that caused a failed read of a copy. `None` if the cause is no bucket
     /// error, or if the data is damaged.
     #[must_use]
-    pub fn temporary_cause_of(read_error: &std::io::Error) -> Option<&BucketError> {
+    pub fn access_error_of(read_error: &std::io::Error) -> Option<&BucketError> {
         let cause = read_error.get_ref()?.downcast_ref::<BucketError>()?;
         (!matches!(cause, BucketError::Damaged(_))).then_some(cause)
     }

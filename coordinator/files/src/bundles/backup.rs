@@ -1,7 +1,7 @@
 //! Access to bundles (the files that store job code and output copies) for recovery: lists damaged
 //! copies for replication, and reads a bundle's file directly for a restore.
 
-use super::format::{self, CopyLabel, EvacuationRetention};
+use super::format::{self, CopyLabel, EvacuationMetadata};
 use super::{BundleError, BundleStore};
 use crate::env::File;
 use std::io;
@@ -30,7 +30,7 @@ pub(crate) struct BundleSummary {
     /// Identifies an output copy. `None` for code.
     pub(crate) label: Option<CopyLabel>,
     /// Present for an evacuated copy, which must not be evicted.
-    pub(crate) retention: Option<EvacuationRetention>,
+    pub(crate) retention: Option<EvacuationMetadata>,
     /// The hash and length of each stored file, with its offset in the bundle.
     pub(crate) content_offsets: Vec<(ContentId, u64)>,
 }

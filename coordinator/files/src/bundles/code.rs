@@ -79,8 +79,8 @@ impl BundleStore {
         self.on_blocking_thread(move |store| {
             let mut complete_trees = Vec::new();
             for tree in trees {
-                if let Some(used_at_ms) = store.last_use_if_complete(tree)? {
-                    complete_trees.push((tree, used_at_ms));
+                if let Some(used_wall_ms) = store.last_use_if_complete(tree)? {
+                    complete_trees.push((tree, used_wall_ms));
                 }
             }
             Ok(complete_trees)
@@ -228,22 +228,22 @@ impl BundleStore {
     /// The time of a tree's last use, if the tree is complete. Caches which trees are complete.
     fn last_use_if_complete(&self, tree: TreeId) -> io::Result<Option<u64>> {
         let (owner, list_hash) = tree;
-        let (used_at_ms, is_known_complete) = self.with_index(|index, _| {
-            let used_at_ms =
-                index.content_entries(owner, list_hash).map(|(_, entry)| entry.used_at_ms).max();
+        let (used_wall_ms, is_known_complete) = self.with_index(|index, _| {
+            let used_wall_ms =
+                index.content_entries(owner, list_hash).map(|(_, entry)| entry.used_wall_ms).max();
             let is_known_complete = index.complete_trees.get(&tree).is_some_and(|bundle_numbers| {
                 bundle_numbers.iter().all(|number| index.bundles.contains_key(number))
             });
-            (used_at_ms, is_known_complete)
+            (used_wall_ms, is_known_complete)
         })?;
-        if is_known_complete || used_at_ms.is_none() {
-            return Ok(used_at_ms);
+        if is_known_complete || used_wall_ms.is_none() {
+            return Ok(used_wall_ms);
         }
         let Some((_, contents)) = self.read_file_list_of_tree(tree)? else { return Ok(None) };
         self.with_index(|index, _| {
             let bundle_numbers = bundles_of_tree(index, tree, &contents)?;
             index.complete_trees.insert(tree, bundle_numbers);
-            used_at_ms
+            used_wall_ms
         })
     }
 

@@ -3,10 +3,10 @@
 //!
 //! Each copy is one bundle, which shares no data with other bundles. A copy is identified by its
 //! *label*: job, task, attempt, node and name. Its *file list* is an encoded [`Manifest`]. The
-//! `used_at_ms` of its bundle is the time at which the copy was first stored, not of its last use.
+//! `used_wall_ms` of its bundle is the time when the copy was first stored, not of its last use.
 //!
 //! An *evacuated* copy comes from a node that is deleted or about to be. Its
-//! [`EvacuationRetention`] protects it from eviction, and holds its expiry and its *version*: the
+//! [`EvacuationMetadata`] protects it from eviction, and holds its expiry and its *version*: the
 //! agent's fingerprint of the files.
 
 use super::bundle_file::BundleFile;
@@ -15,7 +15,7 @@ use super::index::{Bundle, CopyInfo, Index};
 use super::reader::{ContentReader, StreamLayout};
 use super::space::{EvacuationQuota, SpaceUsage};
 use super::stub::{MANIFEST_FILE, read_stub_file};
-use super::{BundleError, BundleStore, CopyLabel, EvacuatedCopy, EvacuationRetention};
+use super::{BundleError, BundleStore, CopyLabel, EvacuatedCopy, EvacuationMetadata};
 use crate::limits::{BUNDLE_RETENTION_MS, EVACUATED_PAGE_BYTES, OUTPUT_ROWS_MAX};
 use bytes::Bytes;
 use minicbor::{Decode, Encode};
@@ -188,13 +188,13 @@ impl BundleStore {
     pub async fn describe_copy(
         &self,
         label: CopyLabel,
-    ) -> Result<Option<(PrincipalId, Option<EvacuationRetention>, u64)>, BundleError> {
+    ) -> Result<Option<(PrincipalId, Option<EvacuationMetadata>, u64)>, BundleError> {
         self.on_blocking_thread(move |store| {
             Ok(store.with_index(|index, _| {
                 let (bundle, copy) = index.find_intact_copy(&label)?;
                 // For a copy, the bundle's time of last use is the time at which it was first
                 // stored.
-                Some((bundle.owner, copy.retention.clone(), bundle.used_at_ms))
+                Some((bundle.owner, copy.retention.clone(), bundle.used_wall_ms))
             })?)
         })
         .await
@@ -349,7 +349,7 @@ impl BundleStore {
             index
                 .copies_from(Bound::Unbounded)
                 .filter(|(_, copy)| copy.label.checkpoint_part().is_some())
-                .map(|(bundle, copy)| (copy.label.clone(), bundle.used_at_ms))
+                .map(|(bundle, copy)| (copy.label.clone(), bundle.used_wall_ms))
                 .collect()
         };
         self.on_blocking_thread(move |store| Ok(store.with_index(|index, _| list_parts(index))?))
@@ -437,10 +437,10 @@ fn inventory_entry(bundle: &Bundle, copy: &CopyInfo) -> StoredCopy {
         owner: bundle.owner,
         list_hash: copy.file_list.sha256,
         disk_bytes: bundle.usage.bytes,
-        stored_wall_ms: bundle.used_at_ms,
+        stored_wall_ms: bundle.used_wall_ms,
         is_evacuated: evacuated_expires_wall_ms.is_some(),
         expires_wall_ms: evacuated_expires_wall_ms
-            .unwrap_or(bundle.used_at_ms.saturating_add(BUNDLE_RETENTION_MS)),
+            .unwrap_or(bundle.used_wall_ms.saturating_add(BUNDLE_RETENTION_MS)),
     }
 }
 

@@ -28,7 +28,7 @@ pub(super) fn encode(bundle: &Bundle, copy: &CopyInfo) -> io::Result<Vec<u8>> {
         label: Some(copy.label.clone()),
         retention: copy.retention.clone(),
     };
-    let record: DamageRecord = (table, bundle.used_at_ms, bundle.file.has_block_checksums);
+    let record: DamageRecord = (table, bundle.used_wall_ms, bundle.file.has_block_checksums);
     let mut bytes = minicbor::to_vec(record).map_err(io::Error::other)?;
     let checksum = crc32fast::hash(&bytes);
     bytes.extend_from_slice(&checksum.to_le_bytes());

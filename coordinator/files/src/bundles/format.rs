@@ -67,13 +67,13 @@ pub(super) struct TableOfContents {
     pub(super) label: Option<CopyLabel>,
     /// Present if the bundle is an evacuated copy.
     #[n(3)]
-    pub(super) retention: Option<EvacuationRetention>,
+    pub(super) retention: Option<EvacuationMetadata>,
 }
 
 /// The metadata that only an evacuated copy has. Such a copy is protected from eviction, because
 /// its node is deleted or about to be.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct EvacuationRetention {
+pub struct EvacuationMetadata {
     /// When the copy expires, in milliseconds since 1970.
     #[n(0)]
     pub expires_wall_ms: u64,
@@ -123,7 +123,7 @@ pub struct EvacuatedCopy {
     pub owner: PrincipalId,
     /// The copy's version and time of expiry.
     #[n(2)]
-    pub retention: EvacuationRetention,
+    pub retention: EvacuationMetadata,
 }
 
 /// A range of bytes in a bundle file.

@@ -7,7 +7,7 @@
 
 use super::bundle_file::{BundleFile, ReadFault};
 use super::format::{
-    self, ByteRange, CopyLabel, EvacuationRetention, Metadata, TableOfContents, Writer,
+    self, ByteRange, CopyLabel, EvacuationMetadata, Metadata, TableOfContents, Writer,
 };
 use super::reader::StreamLayout;
 use super::space::{EvacuationQuota, SpaceUsage};
@@ -33,7 +33,7 @@ pub(super) struct Bundle {
     pub(super) usage: SpaceUsage,
     /// The wall-clock time of the latest use of any of its contents. For an output copy, the time
     /// at which it was first stored.
-    pub(super) used_at_ms: u64,
+    pub(super) used_wall_ms: u64,
     /// The time of last use that is recorded in the file.
     persisted_used_wall_ms: u64,
     pub(super) file: Arc<BundleFile>,
@@ -50,7 +50,7 @@ pub(super) struct CopyInfo {
     /// The hash and length of the file list, which is the first content in the bundle.
     pub(super) file_list: ContentId,
     /// Present for an evacuated copy, which must not be evicted before it expires.
-    pub(super) retention: Option<EvacuationRetention>,
+    pub(super) retention: Option<EvacuationMetadata>,
     /// A damaged copy is not deleted, since it may be the last one. It no longer counts as stored,
     /// but its intact files can be read until it is replaced.
     pub(super) is_damaged: bool,
@@ -60,7 +60,7 @@ pub(super) struct CopyInfo {
 #[derive(Clone, Copy)]
 pub(super) struct ContentEntry {
     pub(super) range: ByteRange,
-    pub(super) used_at_ms: u64,
+    pub(super) used_wall_ms: u64,
 }
 
 /// The space usage of one owner, including bundles that are being written.
@@ -112,19 +112,19 @@ pub(super) struct Index {
     /// The files of copies that are too damaged to be identified, each with its time of expiry.
     unidentified_copies: BTreeMap<String, u64>,
     /// The wall-clock time at which the directory was scanned.
-    pub(super) opened_at_ms: u64,
+    pub(super) opened_wall_ms: u64,
     /// The code trees of unfinished jobs.
     pub(super) needed_trees: BTreeSet<TreeId>,
     /// The wall-clock time at which all of `needed_trees` were last marked as used; 0 if they never
     /// were.
-    pub(super) needed_trees_touched_at_ms: u64,
+    pub(super) needed_trees_touched_wall_ms: u64,
     /// The nodes that still serve their outputs. A copy of any other node's output may be the last
     /// one.
     pub(super) serving_nodes: BTreeSet<NodeId>,
 }
 
 impl Bundle {
-    pub(super) fn evacuation_retention(&self) -> Option<&EvacuationRetention> {
+    pub(super) fn evacuation_retention(&self) -> Option<&EvacuationMetadata> {
         self.copy.as_ref()?.retention.as_ref()
     }
 }
@@ -159,9 +159,9 @@ impl Index {
             next_bundle_number: 1,
             files_to_delete: Vec::new(),
             unidentified_copies: BTreeMap::new(),
-            opened_at_ms: 0,
+            opened_wall_ms: 0,
             needed_trees: BTreeSet::new(),
-            needed_trees_touched_at_ms: 0,
+            needed_trees_touched_wall_ms: 0,
             serving_nodes: BTreeSet::new(),
         }
     }
@@ -185,7 +185,7 @@ impl Index {
         }
         let directory = env.open_directory(&self.path)?;
         let prefix = format!("{}-", self.settings.file_prefix);
-        self.opened_at_ms = env.wall_ms();
+        self.opened_wall_ms = env.wall_ms();
         for name in directory.list()? {
             // Ignore files that do not belong to this store.
             let Some((number, extension @ ("pack" | "new" | damage_record::EXTENSION))) =
@@ -245,8 +245,9 @@ impl Index {
         let modified_at_ns = directory.open(&name).ok().and_then(|file| file.modified_ns());
         let modified_wall_ms =
             modified_at_ns.and_then(|time_ns| u64::try_from(time_ns / 1_000_000).ok());
-        let expires_wall_ms =
-            modified_wall_ms.unwrap_or(self.opened_at_ms).saturating_add(FINISHED_JOB_RETENTION_MS);
+        let expires_wall_ms = modified_wall_ms
+            .unwrap_or(self.opened_wall_ms)
+            .saturating_add(FINISHED_JOB_RETENTION_MS);
         self.unidentified_copies.insert(name, expires_wall_ms);
     }
 
@@ -255,7 +256,7 @@ impl Index {
         &mut self,
         directory: &dyn DirectoryHandle,
         table: TableOfContents,
-        used_at_ms: u64,
+        used_wall_ms: u64,
     ) -> Result<(u64, Writer), BundleError> {
         let required_usage = SpaceUsage::from_table(&table);
         match table.retention {
@@ -267,7 +268,7 @@ impl Index {
             )?,
             None => self.check_fits(directory, table.owner, required_usage)?,
         }
-        self.begin_bundle(directory, table, used_at_ms)
+        self.begin_bundle(directory, table, used_wall_ms)
     }
 
     /// Begins to write a bundle, regardless of the limits. Returns its number and writer.
@@ -275,7 +276,7 @@ impl Index {
         &mut self,
         directory: &dyn DirectoryHandle,
         table: TableOfContents,
-        used_at_ms: u64,
+        used_wall_ms: u64,
     ) -> Result<(u64, Writer), BundleError> {
         let owner = table.owner;
         let is_evacuated = table.retention.is_some();
@@ -283,8 +284,9 @@ impl Index {
         let number = self.next_bundle_number;
         self.next_bundle_number += 1;
         let [_, temporary_name] = self.file_names(number);
-        let writer =
-            directory.create(&temporary_name).and_then(|file| Writer::new(file, table, used_at_ms));
+        let writer = directory
+            .create(&temporary_name)
+            .and_then(|file| Writer::new(file, table, used_wall_ms));
         let writer = writer.inspect_err(|_| self.files_to_delete.push(temporary_name))?;
         *self.accounts.entry(owner).or_default().usage_mut(is_evacuated) += usage;
         self.reservations.insert(number, Reservation { owner, is_evacuated, usage });
@@ -292,12 +294,12 @@ impl Index {
     }
 
     /// Adds a bundle that was just written, in place of its reservation.
-    pub(super) fn commit_bundle(&mut self, number: u64, table: TableOfContents, used_at_ms: u64) {
+    pub(super) fn commit_bundle(&mut self, number: u64, table: TableOfContents, used_wall_ms: u64) {
         self.release_reservation(number);
         let Some(directory) = self.directory.clone() else { return };
         let metadata = Metadata {
             table,
-            last_use_wall_ms: Some(used_at_ms),
+            last_use_wall_ms: Some(used_wall_ms),
             has_block_checksums: true,
             is_marked_damaged: false,
         };
@@ -323,7 +325,7 @@ impl Index {
         let Metadata { table, last_use_wall_ms, has_block_checksums, is_marked_damaged } = metadata;
         let owner = table.owner;
         let usage = SpaceUsage::from_table(&table);
-        let used_at_ms = last_use_wall_ms.unwrap_or(self.opened_at_ms);
+        let used_wall_ms = last_use_wall_ms.unwrap_or(self.opened_wall_ms);
         let [name, _] = self.file_names(number);
         let file = BundleFile::new(
             Arc::clone(directory),
@@ -334,7 +336,7 @@ impl Index {
         let mut content_hashes = Vec::new();
         for (hash, range) in table.content_ranges().filter(|_| table.label.is_none()) {
             self.content_entries_by_key
-                .insert((owner, hash, number), ContentEntry { range, used_at_ms });
+                .insert((owner, hash, number), ContentEntry { range, used_wall_ms });
             content_hashes.push(hash);
         }
         let label_and_file_list = table.label.zip(table.contents.first().copied());
@@ -349,8 +351,8 @@ impl Index {
         let bundle = Bundle {
             owner,
             usage,
-            used_at_ms,
-            persisted_used_wall_ms: used_at_ms,
+            used_wall_ms,
+            persisted_used_wall_ms: used_wall_ms,
             file,
             content_hashes,
             copy,
@@ -361,7 +363,7 @@ impl Index {
             Some(retention) => self.expiry_queue.insert((retention.expires_wall_ms, number)),
             None => account
                 .eviction_order
-                .insert((used_at_ms / self.settings.use_granularity_ms, Reverse(number))),
+                .insert((used_wall_ms / self.settings.use_granularity_ms, Reverse(number))),
         };
         self.bundles.insert(number, bundle);
         if let Some(label) = label {
@@ -401,7 +403,7 @@ impl Index {
         *account.usage_mut(bundle.evacuation_retention().is_some()) -= bundle.usage;
         account
             .eviction_order
-            .remove(&(bundle.used_at_ms / self.settings.use_granularity_ms, Reverse(number)));
+            .remove(&(bundle.used_wall_ms / self.settings.use_granularity_ms, Reverse(number)));
         if let Some(retention) = bundle.evacuation_retention() {
             self.expiry_queue.remove(&(retention.expires_wall_ms, number));
         }
@@ -477,7 +479,7 @@ impl Index {
                 .content_entries_by_key
                 .range_mut((owner, *sha256, 0)..=(owner, *sha256, u64::MAX));
             if let Some(((_, _, number), entry)) = entries.next() {
-                entry.used_at_ms = entry.used_at_ms.max(now_wall_ms);
+                entry.used_wall_ms = entry.used_wall_ms.max(now_wall_ms);
                 used_bundles.insert(*number);
             }
         }
@@ -485,11 +487,11 @@ impl Index {
         let granularity_ms = self.settings.use_granularity_ms;
         for number in used_bundles {
             let Some(bundle) = self.bundles.get_mut(&number) else { continue };
-            eviction_order.remove(&(bundle.used_at_ms / granularity_ms, Reverse(number)));
-            bundle.used_at_ms = bundle.used_at_ms.max(now_wall_ms);
-            eviction_order.insert((bundle.used_at_ms / granularity_ms, Reverse(number)));
-            if bundle.used_at_ms - bundle.persisted_used_wall_ms >= LAST_USE_WRITE_INTERVAL_MS {
-                bundle.persisted_used_wall_ms = bundle.used_at_ms;
+            eviction_order.remove(&(bundle.used_wall_ms / granularity_ms, Reverse(number)));
+            bundle.used_wall_ms = bundle.used_wall_ms.max(now_wall_ms);
+            eviction_order.insert((bundle.used_wall_ms / granularity_ms, Reverse(number)));
+            if bundle.used_wall_ms - bundle.persisted_used_wall_ms >= LAST_USE_WRITE_INTERVAL_MS {
+                bundle.persisted_used_wall_ms = bundle.used_wall_ms;
                 // Ignore errors: at worst, the bundle expires earlier after a restart.
                 let _ =
                     bundle.file.open().and_then(|file| format::write_last_use(&*file, now_wall_ms));

@@ -51,7 +51,7 @@ use crate::limits::{
 pub(crate) use backup::BundleSummary;
 pub use copies::StoredCopy;
 pub use file_list::{FileList, FileListCache};
-pub use format::{CopyLabel, EvacuatedCopy, EvacuationRetention};
+pub use format::{CopyLabel, EvacuatedCopy, EvacuationMetadata};
 use index::Index;
 pub use reader::ContentReader;
 pub use sources::{DownloadGuard, DownloadSources, RequestingNode};

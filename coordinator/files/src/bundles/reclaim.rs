@@ -23,7 +23,7 @@ const COMPACTION_ROUNDS_MAX: usize = 4;
 /// A code bundle that is being rewritten.
 struct RewriteSource {
     file: Arc<BundleFile>,
-    used_at_ms: u64,
+    used_wall_ms: u64,
     /// The contents to copy to the new bundle.
     live_contents: Vec<(Hash, ByteRange)>,
 }
@@ -44,8 +44,8 @@ impl BundleStore {
     fn refresh_needed_trees(&self, needed_trees: BTreeSet<TreeId>) -> io::Result<()> {
         let now_wall_ms = self.env.wall_ms();
         let (is_full_refresh_due, trees_to_touch) = self.with_index(|index, _| {
-            let is_full_refresh_due = index.needed_trees_touched_at_ms == 0
-                || index.needed_trees_touched_at_ms.abs_diff(now_wall_ms)
+            let is_full_refresh_due = index.needed_trees_touched_wall_ms == 0
+                || index.needed_trees_touched_wall_ms.abs_diff(now_wall_ms)
                     >= LAST_USE_WRITE_INTERVAL_MS;
             let trees_to_touch = needed_trees
                 .iter()
@@ -58,7 +58,7 @@ impl BundleStore {
         self.with_index(|index, _| {
             index.needed_trees = needed_trees;
             if is_full_refresh_due {
-                index.needed_trees_touched_at_ms = now_wall_ms;
+                index.needed_trees_touched_wall_ms = now_wall_ms;
             }
         })
     }
@@ -73,7 +73,7 @@ impl BundleStore {
             // All other bundles expire `BUNDLE_RETENTION_MS` after their last use.
             let expired_bundles = index.bundles.iter().filter(|(_, bundle)| {
                 bundle.evacuation_retention().is_none()
-                    && bundle.used_at_ms.saturating_add(BUNDLE_RETENTION_MS) < now_wall_ms
+                    && bundle.used_wall_ms.saturating_add(BUNDLE_RETENTION_MS) < now_wall_ms
             });
             let expired_numbers: Vec<u64> = expired_bundles.map(|(number, _)| *number).collect();
             expired_numbers.into_iter().for_each(|number| index.remove_bundle(number));
@@ -183,11 +183,11 @@ impl BundleStore {
             .map(|(sha256, range)| ContentId { sha256: *sha256, len: range.len })
             .collect();
         if !contents.is_empty() {
-            let used_at_ms =
-                sources.iter().map(|source| source.used_at_ms).max().unwrap_or_default();
+            let used_wall_ms =
+                sources.iter().map(|source| source.used_wall_ms).max().unwrap_or_default();
             let table = TableOfContents { owner, contents, label: None, retention: None };
             let (number, mut writer) = self.with_index(|index, directory| {
-                index.begin_bundle(&**directory, table, used_at_ms)
+                index.begin_bundle(&**directory, table, used_wall_ms)
             })??;
             if let Err(error) =
                 sources.iter().try_for_each(|source| copy_live_contents(source, &mut writer))
@@ -195,7 +195,7 @@ impl BundleStore {
                 self.with_index(|index, _| index.remove_bundle(number))?;
                 return Err(error);
             }
-            self.finish_bundle(number, writer, used_at_ms)?;
+            self.finish_bundle(number, writer, used_wall_ms)?;
         }
         self.with_index(|index, _| {
             for number in sources.iter().map(|source| source.file.number) {
@@ -311,7 +311,7 @@ fn rewrite_source(
     let bundle = index.bundles.get(&number)?;
     let file = Arc::clone(&bundle.file);
     let live_contents = index.live_contents(bundle, cutoff_wall_ms).collect();
-    Some((bundle.owner, RewriteSource { file, used_at_ms: bundle.used_at_ms, live_contents }))
+    Some((bundle.owner, RewriteSource { file, used_wall_ms: bundle.used_wall_ms, live_contents }))
 }
 
 /// Drops the live contents that do not match their hashes, and returns how many there were.

@@ -253,19 +253,19 @@ impl Index {
     ///
     /// The cutoff is normally `eviction_grace_ms` before now. Two rules adjust it:
     ///
-    /// - The cutoff is not before `opened_at_ms`, when the store was opened. In memory, each
+    /// - The cutoff is not before `opened_wall_ms`, when the store was opened. In memory, each
     ///   content has its own time of last use, but a bundle's file records only one. After a
     ///   restart, that one time would otherwise protect all of the bundle's contents.
-    /// - For code, the cutoff is at most `needed_trees_touched_at_ms`, when the code trees of
+    /// - For code, the cutoff is at most `needed_trees_touched_wall_ms`, when the code trees of
     ///   unfinished jobs were last marked as used. This always protects that code. The rule
     ///   overrides the first.
     pub(super) fn eviction_cutoff_wall_ms(&self, now_wall_ms: u64) -> u64 {
         let cutoff_wall_ms = now_wall_ms
             .saturating_sub(self.settings.eviction_grace_ms)
-            .max(self.opened_at_ms)
+            .max(self.opened_wall_ms)
             .min(now_wall_ms);
         if self.settings.is_code {
-            cutoff_wall_ms.min(self.needed_trees_touched_at_ms)
+            cutoff_wall_ms.min(self.needed_trees_touched_wall_ms)
         } else {
             cutoff_wall_ms
         }
@@ -346,7 +346,8 @@ impl Index {
             // An output copy counts as unused only while its node still serves the output.
             // Otherwise it may be the last copy.
             Some(copy) => {
-                bundle.used_at_ms < cutoff_wall_ms && self.serving_nodes.contains(&copy.label.node)
+                bundle.used_wall_ms < cutoff_wall_ms
+                    && self.serving_nodes.contains(&copy.label.node)
             }
             None => self.live_contents(bundle, cutoff_wall_ms).next().is_none(),
         };
@@ -391,8 +392,8 @@ impl Index {
             let mut entries = self.content_entries(bundle.owner, *hash);
             let (_, first_entry) =
                 entries.next().filter(|(number, _)| *number == bundle.file.number)?;
-            let is_used = first_entry.used_at_ms >= cutoff_wall_ms
-                || entries.any(|(_, other_entry)| other_entry.used_at_ms >= cutoff_wall_ms);
+            let is_used = first_entry.used_wall_ms >= cutoff_wall_ms
+                || entries.any(|(_, other_entry)| other_entry.used_wall_ms >= cutoff_wall_ms);
             is_used.then_some((*hash, first_entry.range))
         })
     }

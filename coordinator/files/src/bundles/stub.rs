@@ -11,7 +11,7 @@ use super::bundle_file::{BundleFile, ReadFault};
 use super::format::{ByteRange, DATA_OFFSET};
 use super::reader::{ContentReader, StreamLayout};
 use super::space::{EvacuationQuota, Shortage};
-use super::{BundleError, BundleStore, CopyLabel, EvacuationRetention, FileList};
+use super::{BundleError, BundleStore, CopyLabel, EvacuationMetadata, FileList};
 use crate::bucket::{Bucket, BucketError, BucketObject};
 use bytes::Bytes;
 use std::collections::{BTreeMap, BTreeSet};
@@ -97,7 +97,7 @@ impl BundleStore {
         &self,
         owner: PrincipalId,
         files: StubFiles,
-        (label, retention): (CopyLabel, EvacuationRetention),
+        (label, retention): (CopyLabel, EvacuationMetadata),
         quota: EvacuationQuota,
     ) -> Result<(), BundleError> {
         let object = retention.object.as_ref().expect("a stub has an object");

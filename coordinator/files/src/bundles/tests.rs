@@ -279,7 +279,7 @@ async fn store_copy(
     let manifest_bytes = manifest_of(&[file_name]).to_bytes().into();
     let contents = vec![content_of(file_name)];
     let version = content_of(file_name).sha256;
-    let retention = expires_wall_ms.map(|expires_wall_ms| EvacuationRetention {
+    let retention = expires_wall_ms.map(|expires_wall_ms| EvacuationMetadata {
         expires_wall_ms,
         version,
         output_listing: Vec::new(),

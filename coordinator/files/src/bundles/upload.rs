@@ -3,7 +3,7 @@
 
 use super::format::{TableOfContents, Writer};
 use super::space::{EvacuationQuota, SpaceUsage};
-use super::{BundleError, BundleStore, CopyLabel, EvacuationRetention};
+use super::{BundleError, BundleStore, CopyLabel, EvacuationMetadata};
 use crate::env::run_blocking;
 use bytes::Bytes;
 use yard_common::id::PrincipalId;
@@ -53,7 +53,7 @@ impl BundleStore {
         owner: PrincipalId,
         file_list: Bytes,
         content_ids: Vec<ContentId>,
-        (label, retention): (CopyLabel, EvacuationRetention),
+        (label, retention): (CopyLabel, EvacuationMetadata),
         quota: EvacuationQuota,
     ) -> Result<Upload, BundleError> {
         let table = TableOfContents {
@@ -74,7 +74,7 @@ impl BundleStore {
         file_list: Bytes,
         content_ids: Vec<ContentId>,
         label: Option<CopyLabel>,
-        retention: Option<EvacuationRetention>,
+        retention: Option<EvacuationMetadata>,
         last_use_wall_ms: u64,
     ) -> Result<Upload, BundleError> {
         let table = TableOfContents { owner, contents: content_ids, label, retention };

@@ -77,7 +77,8 @@ impl ReadTransaction<'_> {
                  WHERE job = ? AND task = ? AND attempt = ? AND is_system = ?
                  ORDER BY rank {order} LIMIT 1"
             );
-            let Some(recording) = self.query_rows(&sql, key, |row| self.latest_points(row))?.pop()
+            let Some(recording) =
+                self.query_rows(&sql, key, |row| self.recording_summary(row))?.pop()
             else {
                 break;
             };
@@ -108,7 +109,8 @@ fn attempt_end(
     } else {
         !end.cause.is_success()
     };
-    let diagnosis = record.finding_of(position).and_then(|finding| finding.diagnosis.as_ref());
+    let diagnosis =
+        record.watchdog_finding_of(position).and_then(|finding| finding.diagnosis.as_ref());
     Some(AttemptEnd {
         at_ms,
         failed_at_ms: is_failure.then(|| activity.failed_wall_ms.unwrap_or(at_ms)),

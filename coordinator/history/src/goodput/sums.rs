@@ -11,7 +11,7 @@ use super::{GoodputSources, MeasuredTask, phase_fields};
 use crate::DAY_MS;
 use crate::database::{ReadTransaction, Result, WriteTransaction, saturating_i64};
 use crate::jobs::{WorkspaceScopes, workspace_scope};
-use crate::limits::{GOODPUT_LINES_MAX, GOODPUT_RUNNING_ATTEMPTS_MAX};
+use crate::limits::{GOODPUT_LINES_MAX, GOODPUT_UNFINISHED_JOB_ATTEMPTS_MAX};
 use crate::usage::{self, GROUPINGS, HOUR_MS, LineKey, LostWork, group_name, split_days};
 use rusqlite::{ToSql, params};
 use std::collections::BTreeMap;
@@ -27,7 +27,7 @@ use yard_watchdog::goodput::{Phase, Segment};
 pub struct RunningGoodput {
     /// A provisional record for each job.
     pub records: Vec<HistoryRecord>,
-    /// Whether jobs were left out because of [`GOODPUT_RUNNING_ATTEMPTS_MAX`].
+    /// Whether jobs were left out because of [`GOODPUT_UNFINISHED_JOB_ATTEMPTS_MAX`].
     pub is_incomplete: bool,
 }
 
@@ -53,7 +53,7 @@ impl ReadTransaction<'_> {
             if !is_selected {
                 continue;
             }
-            running.is_incomplete = attempt_count >= GOODPUT_RUNNING_ATTEMPTS_MAX;
+            running.is_incomplete = attempt_count >= GOODPUT_UNFINISHED_JOB_ATTEMPTS_MAX;
             if running.is_incomplete {
                 break;
             }

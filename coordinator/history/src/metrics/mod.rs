@@ -69,7 +69,7 @@ impl ReadTransaction<'_> {
     /// The latest point of each series of a recording. `row` must start with the columns `latest`
     /// and `id` of the table `recordings`. If `latest` is damaged, recomputes the points from the
     /// batches.
-    pub(crate) fn latest_points(&self, row: &Row<'_>) -> Result<Recording> {
+    pub(crate) fn recording_summary(&self, row: &Row<'_>) -> Result<Recording> {
         if let Some(latest_points) = verified_blob(row).and_then(Recording::from_bytes) {
             return Ok(latest_points);
         }
@@ -84,7 +84,7 @@ impl ReadTransaction<'_> {
                    WHERE (job, task, attempt, rank, is_system) = (?, ?, ?, ?, ?)";
         let key =
             params![batch.job_id, batch.task, batch.attempt, batch.first_rank, batch.is_system];
-        Ok(self.query_rows(sql, key, |row| Ok((self.latest_points(row)?, row.get(1)?)))?.pop())
+        Ok(self.query_rows(sql, key, |row| Ok((self.recording_summary(row)?, row.get(1)?)))?.pop())
     }
 }
 

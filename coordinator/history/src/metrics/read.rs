@@ -162,7 +162,7 @@ impl ReadTransaction<'_> {
             sql,
             params![key.job, key.task, request.attempt, includes_system_metrics],
             |row| {
-                let recording_summary = self.latest_points(row)?;
+                let recording_summary = self.recording_summary(row)?;
                 let recording_id = row.get(1)?;
                 let attempt = row.get(2)?;
                 for (series_key, series) in recording_summary.series {

@@ -31,7 +31,10 @@ impl ReadTransaction<'_> {
 
     /// Merges all intact batches of a recording into one record. Another coordinator passes that
     /// record to `replace_damaged_batches`, to repair the recording.
-    pub(crate) fn merged_recording(&self, identity: &MetricBatch) -> Result<Option<HistoryRecord>> {
+    pub(crate) fn merge_recording_into_record(
+        &self,
+        identity: &MetricBatch,
+    ) -> Result<Option<HistoryRecord>> {
         let Some((_, recording_id)) = self.find_recording(identity)? else { return Ok(None) };
         let MergedBatches { mut recording, last_batch, .. } =
             self.merge_batches(recording_id, BEFORE_FIRST_SEQ)?;

@@ -14,7 +14,7 @@ use yard_core::command::Stamp;
 use yard_proto::internal::LogRange;
 
 /// The result of one step of the feed.
-pub(super) enum FeedStep {
+pub(super) enum FeedItem {
     Entry(Arc<AppliedEntry>),
     Gap(Gap),
     /// The step produced neither an entry nor a gap. Later steps may.
@@ -61,21 +61,21 @@ impl Feed {
     }
 
     /// Takes one step. Returns `None` if all applied entries were delivered. May block the thread.
-    pub(super) fn advance(&mut self) -> Result<Option<FeedStep>, FatalError> {
+    pub(super) fn advance(&mut self) -> Result<Option<FeedItem>, FatalError> {
         match self.source {
             Source::Subscription | Source::Overflowed => Ok(self.receive_update()),
             Source::Replay(last_index) => self.replay_next(last_index).map(Some),
         }
     }
 
-    fn receive_update(&mut self) -> Option<FeedStep> {
+    fn receive_update(&mut self) -> Option<FeedItem> {
         // Read the applied index first: all updates up to it were sent before it was published.
         let applied_index = *self.raft.watch_applied_index().borrow();
         let update = match self.updates.try_next() {
             Some(Ok(update)) => update,
             Some(Err(SubscriptionError::Lagged(_))) => {
                 self.source = Source::Overflowed;
-                return Some(FeedStep::Empty);
+                return Some(FeedItem::Empty);
             }
             Some(Err(SubscriptionError::Stopped)) => return None,
             None => {
@@ -94,15 +94,15 @@ impl Feed {
                 if let Some(states) = &entry.states {
                     self.replay.seek(entry.index, Arc::clone(&states.after));
                 }
-                return Some(FeedStep::Entry(entry));
+                return Some(FeedItem::Entry(entry));
             }
             Update::Entry(entry) => self.source = Source::Replay(entry.index),
             Update::SnapshotInstalled(index) => self.source = Source::Replay(index),
         }
-        Some(FeedStep::Empty)
+        Some(FeedItem::Empty)
     }
 
-    fn replay_next(&mut self, last_index: LogIndex) -> Result<FeedStep, FatalError> {
+    fn replay_next(&mut self, last_index: LogIndex) -> Result<FeedItem, FatalError> {
         let update = self.replay.advance(last_index)?;
         if self.replay.index() >= last_index {
             self.source = Source::Subscription;
@@ -111,13 +111,13 @@ impl Feed {
         self.delivered_index = previous_index.max(self.replay.index());
         let state = self.replay.state();
         Ok(match update {
-            Update::Entry(entry) if entry.index > previous_index => FeedStep::Entry(entry),
+            Update::Entry(entry) if entry.index > previous_index => FeedItem::Entry(entry),
             // The log of a restored cluster starts with a snapshot of the previous incarnation,
             // which is not a gap.
             Update::SnapshotInstalled(index)
                 if index > previous_index && state.incarnation == self.incarnation =>
             {
-                FeedStep::Gap(Gap {
+                FeedItem::Gap(Gap {
                     log_range: LogRange { after: previous_index.0, through: index.0 },
                     last_entry_at: Stamp {
                         cluster_ms: state.now_ms(),
@@ -125,7 +125,7 @@ impl Feed {
                     },
                 })
             }
-            Update::Entry(_) | Update::SnapshotInstalled(_) => FeedStep::Empty,
+            Update::Entry(_) | Update::SnapshotInstalled(_) => FeedItem::Empty,
         })
     }
 }

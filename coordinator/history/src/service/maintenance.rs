@@ -33,7 +33,7 @@ pub(super) async fn refresh_health(history: &History) -> bool {
     let incarnation = history.incarnation;
     let query = history.read(move |db| {
         let bytes_max = store.update_size_limit(db)?;
-        let has_evictable_excess = db.needs_eviction(bytes_max)?;
+        let has_evictable_excess = db.has_evictable_excess(bytes_max)?;
         let used_bytes = db.used_bytes()?;
         let evictions = db.eviction_totals()?;
         let gaps = db.gaps(incarnation)?;

@@ -10,7 +10,7 @@
 //! nothing, unless the log grows by `COMPACTION_DELAY_LOG_BYTES_MAX` or the disk fills up in the
 //! meantime (docs/adr/0084).
 
-use super::feed::{Feed, FeedStep};
+use super::feed::{Feed, FeedItem};
 use super::health::Concern;
 use super::{History, HostCoordinator, lock};
 use crate::goodput::GoodputSources;
@@ -47,13 +47,13 @@ const JOBS_PER_SCAN_STEP: usize = 1_000;
 /// checkpoint costs a disk flush.
 const CHECKPOINT_INTERVAL_ENTRIES: u64 = 256;
 
-/// How far the recorder has come, and how often it has failed. [`History::flush`] waits for it to
-/// change.
+/// How far the recorder has come, and how often it has failed. A change wakes
+/// [`History::wait_until_recorded`].
 #[derive(Clone, Copy)]
 pub(super) struct RecorderStatus {
     /// The index up to which the records of all entries are stored.
     recorded_index: LogIndex,
-    /// Counts failed steps, so that a flush does not wait for a failing database.
+    /// Counts failed steps, so that a caller does not wait for a failing database.
     failure_count: u64,
 }
 
@@ -100,7 +100,7 @@ pub(super) async fn run(
     };
     // The entries up to the checkpoint are already recorded, so Raft may replay them in bulk,
     // without a copy of the state before and after each.
-    history.store.raft.batch_updates_through(checkpoint);
+    history.store.raft.replay_in_bulk_through(checkpoint);
     // Keep Raft from compacting entries that are not recorded yet.
     let compaction_delay = history.store.raft.compaction_delay();
     compaction_delay.release_through(checkpoint);
@@ -144,7 +144,7 @@ pub(super) async fn run(
 impl History {
     /// Waits until all entries that are applied so far are recorded. Returns a warning if the
     /// recorder fails or times out.
-    pub async fn flush(&self) -> Option<String> {
+    pub async fn wait_until_recorded(&self) -> Option<String> {
         let applied_index = *self.store.raft.watch_applied_index().borrow();
         let mut status_rx = self.recorder_status.subscribe();
         let initial_failure_count = status_rx.borrow().failure_count;
@@ -278,7 +278,7 @@ fn next_batch(
             break;
         }
         match feed.advance() {
-            Ok(Some(FeedStep::Entry(entry))) => {
+            Ok(Some(FeedItem::Entry(entry))) => {
                 let first_new_record = records.len();
                 records.extend(derive_records(host, &entry));
                 if let Some(states) = &entry.states {
@@ -287,8 +287,8 @@ fn next_batch(
                 batch_bytes +=
                     records[first_new_record..].iter().map(Message::encoded_len).sum::<usize>();
             }
-            Ok(Some(FeedStep::Gap(new_gap))) => gap = Some(new_gap),
-            Ok(Some(FeedStep::Empty)) => {}
+            Ok(Some(FeedItem::Gap(new_gap))) => gap = Some(new_gap),
+            Ok(Some(FeedItem::Empty)) => {}
             Err(error) if read_entry_count == 0 => return Err(io::Error::other(error.to_string())),
             // After an error, store the records so far. The next batch reports the error.
             Ok(None) | Err(_) => break,

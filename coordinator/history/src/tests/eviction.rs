@@ -79,7 +79,9 @@ fn audit_and_usage_are_never_evicted_and_jobs_keep_a_minimum_of_space() {
     let database = database_with(/* database_id */ 1, &records);
     database.write(|db| db.evict(300_000, NOW_MS)).unwrap();
     assert!(
-        database.read(|db| Ok(db.used_bytes()? > 300_000 && !db.needs_eviction(300_000)?)).unwrap()
+        database
+            .read(|db| Ok(db.used_bytes()? > 300_000 && !db.has_evictable_excess(300_000)?))
+            .unwrap()
     );
     assert_eq!(stored_job_ids(&database), [5]);
     assert_eq!(audit_numbers(&database, usize::MAX).len(), 5_000);

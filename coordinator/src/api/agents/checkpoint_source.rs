@@ -29,7 +29,7 @@ struct SourceTask {
 impl Api {
     /// Adds the source's checkpoint to the resume plan of an attempt that has no checkpoint of its
     /// own. The plan is unchanged if the job has no `checkpoint.from`.
-    pub(super) async fn resume_from_source(
+    pub(super) async fn add_checkpoint_of_source_job(
         &self,
         mut state: Arc<State>,
         node: NodeId,
@@ -72,7 +72,7 @@ impl Api {
         let readable_job = |id| -> Result<&Job, String> {
             let removed = || format!("job {id} was removed, together with its checkpoints");
             let source_job = state.jobs.get(id).ok_or_else(removed)?;
-            if !view.has_role_for_job(source_job, Role::Operator) {
+            if !view.is_owner_or_has_role(source_job, Role::Operator) {
                 return Err(format!("only the owner of job {id} and operators may read its files"));
             }
             Ok(source_job)
@@ -94,7 +94,7 @@ impl Api {
         let own_index = TaskIndices::for_job(&job.compiled).to_user_index(task.index);
         let user_index = producer.task.or(is_matched_by_index.then_some(own_index));
         // Without a `user_index`, this selects the source job's first task.
-        let index = task_position(source_job, user_index, /* index_or_zero */ 0)
+        let index = task_position(source_job, user_index, /* legacy_index */ 0)
             .map_err(|_| format!("job {id} has no task {}", user_index.unwrap_or(0)))?;
         Ok(SourceTask { id: TaskId { job: id, index }, is_matched_by_index })
     }
@@ -135,7 +135,7 @@ fn plan_from_source(
     let newer_unavailable_step =
         unreadable_step.max(record.lost_step).filter(|step| Some(*step) > source_step);
     ResumePlan {
-        is_unavailable: point.is_none(),
+        is_chosen_unavailable: point.is_none(),
         checkpoint: point,
         unavailable_step: plan.unavailable_step.or(newer_unavailable_step),
         source: Some(name),

@@ -42,9 +42,9 @@ impl Api {
             state.nodes.get(node).is_some_and(|node| node.allocations.contains(&allocation));
         let plan = state.resume_plan(allocation).filter(|_| is_assigned);
         let mut plan = plan.ok_or_else(|| Refusal::not_found("assignment", allocation))?;
-        if plan.checkpoint.is_none() && !plan.is_unavailable {
+        if plan.checkpoint.is_none() && !plan.is_chosen_unavailable {
             // The task has no checkpoint of its own, but `checkpoint.from` may name another job's.
-            plan = self.resume_from_source(state, node, allocation, plan).await?;
+            plan = self.add_checkpoint_of_source_job(state, node, allocation, plan).await?;
         }
         Ok(GetResumePlanResponse { plan: plan.to_payload()? })
     }

@@ -81,7 +81,7 @@ impl AgentService for Api {
     ) -> Result<Response<Self::ControlStream>, Status> {
         let caller = ApiCaller::from_request(&request);
         let node = caller.node()?;
-        let peer = caller.peer()?;
+        let peer = caller.certificate()?;
         let coordinator = Arc::clone(self);
         let serve = move || serve_control_stream(coordinator, node, peer, request.into_inner());
         Ok(Response::new(serve_when_admitted(Arc::clone(self), node, serve)))

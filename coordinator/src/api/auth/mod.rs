@@ -43,7 +43,7 @@ const PLAIN_TEXT: &str = "text/plain";
 /// The authenticated caller. Stored in the extensions of every request.
 #[derive(Clone, Debug)]
 pub(crate) struct ApiCaller {
-    peer: Option<Arc<CertificateInfo>>,
+    certificate: Option<Arc<CertificateInfo>>,
     /// The permission that the called RPC requires, kept so that it can be checked again.
     required_permission: Permission,
 }
@@ -54,7 +54,7 @@ impl ApiCaller {
     pub(crate) fn from_request<T>(request: &Request<T>) -> ApiCaller {
         let caller = request.extensions().get::<ApiCaller>().cloned();
         caller.unwrap_or(ApiCaller {
-            peer: None,
+            certificate: None,
             required_permission: Permission::AuthenticatedNonService,
         })
     }
@@ -92,16 +92,18 @@ impl ApiCaller {
 
     /// Checks the caller's certificate and permission again, for a long-running call.
     pub(crate) fn reauthorize(&self, coordinator: &LocalCoordinator) -> Result<(), Refusal> {
-        check_permission(coordinator, self.required_permission, self.peer.as_deref())
+        check_permission(coordinator, self.required_permission, self.certificate.as_deref())
     }
 
     /// The identity from the caller's certificate. Fails if the caller has no certificate.
-    pub(crate) fn peer(&self) -> Result<Arc<CertificateInfo>, Refusal> {
-        self.peer.clone().ok_or_else(|| wrong_caller_kind("authenticated with a certificate"))
+    pub(crate) fn certificate(&self) -> Result<Arc<CertificateInfo>, Refusal> {
+        self.certificate
+            .clone()
+            .ok_or_else(|| wrong_caller_kind("authenticated with a certificate"))
     }
 
     fn principal(&self) -> Option<Principal> {
-        self.peer.as_ref().map(|peer| peer.principal)
+        self.certificate.as_ref().map(|certificate| certificate.principal)
     }
 }
 
@@ -190,7 +192,7 @@ where
             Principal::User(id) => Some(id).filter(|_| counts_toward_limit),
             Principal::Member(_) | Principal::Node(_) => None,
         });
-        let api_caller = ApiCaller { peer, required_permission: required };
+        let api_caller = ApiCaller { certificate: peer, required_permission: required };
         request.extensions_mut().insert(api_caller.clone());
         let coordinator = Arc::clone(coordinator);
         // Use the service that `poll_ready` was called on, and leave its clone for the next call.
@@ -387,8 +389,8 @@ fn check_permission(
             has_role_in_any_workspace(&state, id, role)
         }
         // The handler checks that the request is about the agent's own node.
-        (Permission::AgentOrCluster(_), Principal::Node(_)) => true,
-        (Permission::Cluster(role) | Permission::AgentOrCluster(role), Principal::User(id)) => {
+        (Permission::AgentOrClusterRole(_), Principal::Node(_)) => true,
+        (Permission::Cluster(role) | Permission::AgentOrClusterRole(role), Principal::User(id)) => {
             state
                 .principals
                 .get(id)
@@ -416,7 +418,7 @@ fn describe_permission(required: Permission) -> String {
         Permission::UserOrService => "a user or a service".into(),
         Permission::AnyWorkspace(role) => format!("{} in a workspace", user_with_role(role)),
         Permission::Cluster(role) => format!("{} in the cluster", user_with_role(role)),
-        Permission::AgentOrCluster(role) => {
+        Permission::AgentOrClusterRole(role) => {
             format!("the agent of the node, or {} in the cluster", user_with_role(role))
         }
         Permission::Agent => "the agent of a node".into(),

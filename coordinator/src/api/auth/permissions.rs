@@ -19,7 +19,7 @@ pub(crate) enum Permission {
     Cluster(Role),
     /// The agent of the node that the request is about, or a user with this role in the whole
     /// cluster.
-    AgentOrCluster(Role),
+    AgentOrClusterRole(Role),
     /// The agent of a node.
     Agent,
     /// A coordinator.
@@ -33,7 +33,7 @@ pub(crate) enum Permission {
 }
 
 use Permission::{
-    Agent, AgentOrCluster, Anonymous, AnyUser, AnyWorkspace, AuthenticatedNonService, Cluster,
+    Agent, AgentOrClusterRole, Anonymous, AnyUser, AnyWorkspace, AuthenticatedNonService, Cluster,
     Coordinator, Service, UserOrService,
 };
 use Role::{Admin, Operator, Viewer};
@@ -205,9 +205,9 @@ pub(crate) const PERMISSIONS: &[(&str, Permission)] = &[
     ("/yard.v1.NodeService/Get", AnyWorkspace(Viewer)),
     ("/yard.v1.NodeService/KillAttempts", Cluster(Operator)),
     ("/yard.v1.NodeService/List", AnyWorkspace(Viewer)),
-    ("/yard.v1.NodeService/Maintenance", AgentOrCluster(Operator)),
+    ("/yard.v1.NodeService/Maintenance", AgentOrClusterRole(Operator)),
     ("/yard.v1.NodeService/Remove", Cluster(Operator)),
-    ("/yard.v1.NodeService/SetNotice", AgentOrCluster(Operator)),
+    ("/yard.v1.NodeService/SetNotice", AgentOrClusterRole(Operator)),
     ("/yard.v1.NodeService/SetupLog", Cluster(Operator)),
     ("/yard.v1.NodeService/Undrain", Cluster(Operator)),
     ("/yard.v1.SampleService/Latest", AnyWorkspace(Viewer)),
@@ -321,7 +321,7 @@ mod tests {
                 | Permission::UserOrService
                 | Permission::AnyWorkspace(_)
                 | Permission::Cluster(_)
-                | Permission::AgentOrCluster(_) => rpc.is_public(),
+                | Permission::AgentOrClusterRole(_) => rpc.is_public(),
                 Permission::Service if rpc.path == "/yard.v1.UserService/SignIn" => true,
                 Permission::Agent | Permission::Coordinator | Permission::Service => {
                     !rpc.is_public()

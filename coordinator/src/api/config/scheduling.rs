@@ -271,7 +271,7 @@ fn fair_share_message(view: &View, key @ (workspace, user): AccountKey) -> v1::F
         guaranteed_gpu_parts: entitlement.map_or(0, |entitlement| entitlement.gpu_parts),
         guaranteed_cpu_milli: entitlement.map_or(0, |entitlement| entitlement.cpu_milli),
         guarantee: entitlement.map(|_| yard_convert::guarantee_to_proto(state, workspace)),
-        running_milli: to_milli_gpus(account.running_cost),
+        running_milli: to_milli_gpus(account.cost_rate),
         average_milli: to_milli_gpus(
             account.average_cost(view.now_ms(), sharing.settings.half_life_ms),
         ),

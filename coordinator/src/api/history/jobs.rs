@@ -28,7 +28,7 @@ impl Api {
         if yard_convert::job_id(&view.state, id).is_ok() {
             return Ok(None);
         }
-        self.history.flush().await;
+        self.history.wait_until_recorded().await;
         let scopes = view.history_scopes(ALL_WORKSPACES)?;
         let record_or_absence_reason =
             self.history.read(move |db| match db.job(JobId(id), &scopes)? {
@@ -101,7 +101,7 @@ impl Api {
             rows_max,
         };
         // Wait for the database to record the latest log entries. Warn if it remains behind.
-        let backlog_warning = self.history.flush().await;
+        let backlog_warning = self.history.wait_until_recorded().await;
         let pending_read = self.history.read(move |db| {
             let JobQuery { scopes, request, .. } = &job_query;
             let until_wall_ms = request.ended_until_wall_ms.unwrap_or(u64::MAX);

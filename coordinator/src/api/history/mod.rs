@@ -17,7 +17,9 @@ use tonic::Code;
 use yard_common::ErrorCode;
 use yard_coordinator_history::goodput::GoodputSources;
 use yard_coordinator_history::jobs::{WorkspaceScopes, workspace_name, workspace_scope};
-use yard_coordinator_history::limits::{GOODPUT_RUNNING_ATTEMPTS_MAX, USAGE_REPORT_ROWS_MAX};
+use yard_coordinator_history::limits::{
+    GOODPUT_UNFINISHED_JOB_ATTEMPTS_MAX, USAGE_REPORT_ROWS_MAX,
+};
 use yard_coordinator_history::{DAY_MS, HistoryError, usage};
 use yard_core::command::{Actor, Role};
 use yard_present::text::timestamp;
@@ -127,7 +129,7 @@ impl Api {
             }
             request.user = view.user_name();
         }
-        let backlog_warning = self.history.flush().await;
+        let backlog_warning = self.history.wait_until_recorded().await;
         let since_wall_ms = request.since_wall_ms;
         let page = request.page.clone();
         let rows_max = page::rows_max(request.page.as_ref());
@@ -153,7 +155,7 @@ impl Api {
             .map_err(|error| Refusal::invalid(error.field, &error.problem))?;
         let period = usage_query.effective_period();
         let groups = usage_query.groups.iter().map(|group| *group as i32).collect();
-        let backlog_warning = self.history.flush().await;
+        let backlog_warning = self.history.wait_until_recorded().await;
         let coordinator = Arc::clone(&self.0);
         let query = self.history.read(move |db| {
             let state = &view.state;
@@ -174,8 +176,8 @@ impl Api {
         }
         if is_goodput_incomplete {
             warnings.push(format!(
-                "goodput covers only {GOODPUT_RUNNING_ATTEMPTS_MAX} attempts of unfinished jobs; \
-                 choose a workspace"
+                "goodput covers only {GOODPUT_UNFINISHED_JOB_ATTEMPTS_MAX} attempts of unfinished \
+                 jobs; choose a workspace"
             ));
         }
         if rows.len() > USAGE_REPORT_ROWS_MAX {
@@ -203,7 +205,7 @@ impl Api {
         let state = view.state.clone();
         let rows_max = page::rows_max(request.page.as_ref());
         let after_name = request.page.unwrap_or_default().after_key;
-        let backlog_warning = self.history.flush().await;
+        let backlog_warning = self.history.wait_until_recorded().await;
         let query = self.history.read(move |db| {
             let mut summaries = db.experiments(&scopes, &after_name, rows_max)?;
             // Add the unfinished jobs, which the database has not recorded yet.

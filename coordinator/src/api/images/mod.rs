@@ -118,7 +118,7 @@ impl Api {
         if statuses.is_empty() {
             return statuses;
         }
-        self.sessions.for_each_node_details(|node, report| {
+        self.sessions.for_each_node_facts(|node, report| {
             let Some(node) = state.nodes.get(node).filter(|node| node.pool == id) else { return };
             for image_report in &report.pool_images {
                 let status =

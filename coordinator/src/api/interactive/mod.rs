@@ -228,7 +228,7 @@ impl View {
     /// workspace.
     pub(crate) fn authorize_session(&self, id: JobId) -> Result<&Job, Refusal> {
         let (_, job) = self.job(id.0)?;
-        if self.has_role_for_job(job, Role::Admin) {
+        if self.is_owner_or_has_role(job, Role::Admin) {
             return Ok(job);
         }
         let message = "only the owner of the job, or an admin of its workspace, may do this: the \

@@ -75,7 +75,7 @@ impl<'a> ExclusiveNodes<'a> {
 
     /// If the task would exceed one of `quotas` on every GPU model, returns the excess with the
     /// smallest requested amount. `None` if the task stays within the quotas on some model.
-    pub(super) fn smallest_excess(
+    pub(super) fn unavoidable_excess(
         &self,
         quotas: &QuotaTable,
         subjects: &QuotaSubjects,

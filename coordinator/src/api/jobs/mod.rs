@@ -342,14 +342,14 @@ pub(crate) fn task_positions(
 }
 
 /// The position of the task that a request refers to. A request can give the user index in two
-/// fields: `optional_index`, which takes precedence, and `index_or_zero`, which is 0 if unset.
+/// fields: `optional_index`, which takes precedence, and `legacy_index`, which is 0 if unset.
 /// Since 0 may thus mean "unset", it selects the first task if the array has no index 0.
 pub(crate) fn task_position(
     job: &Job,
     optional_index: Option<u32>,
-    index_or_zero: u32,
+    legacy_index: u32,
 ) -> Result<TaskIndex, Refusal> {
-    let user_index = optional_index.unwrap_or(index_or_zero);
+    let user_index = optional_index.unwrap_or(legacy_index);
     let tasks = job.tasks.range();
     let range = TaskIndices::for_job(&job.compiled).to_positions(TaskRange::one(user_index));
     match range.filter(|range| tasks.contains(range.first)) {

@@ -101,7 +101,7 @@ impl<'a> PendingReasonFinder<'a> {
         let subjects = State::quota_subjects(job);
         let excess_of = |shape| quotas.first_excess(&subjects, &minimum_resources(shape));
         let excess = excess_of(&job.compiled.shape)
-            .or_else(|| self.exclusive_nodes(job)?.smallest_excess(quotas, &subjects))?;
+            .or_else(|| self.exclusive_nodes(job)?.unavoidable_excess(quotas, &subjects))?;
         let other_shapes = &job.compiled.other_shapes;
         other_shapes.iter().all(|shape| excess_of(shape).is_some()).then_some(excess.reason)
     }

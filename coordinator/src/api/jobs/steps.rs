@@ -36,7 +36,7 @@ impl Api {
         let view = self.view(caller, request.page.as_ref()).await?;
         self.check_not_archived(&view, request.job_id).await?;
         let (id, job) = view.job(request.job_id)?;
-        let task = task_position(job, request.task, /* index_or_zero */ 0)?;
+        let task = task_position(job, request.task, /* legacy_index */ 0)?;
         let steps = self.read_steps(&view, (id, job), task, AttemptNumber(request.attempt)).await?;
         // The page key is the number of steps on earlier pages.
         let skipped_count = page::after_number::<usize>(request.page.as_ref())?.unwrap_or(0);

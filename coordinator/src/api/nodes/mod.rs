@@ -115,7 +115,7 @@ impl Api {
             view.redact_node(self.with_control_stream_status(node))
         });
         // The facts are the inventory and status that the node's agent reported last.
-        let mut facts = node.as_ref().and_then(|_| self.sessions.node_details(id));
+        let mut facts = node.as_ref().and_then(|_| self.sessions.node_facts(id));
         if let Some(facts) = &mut facts {
             view.redact_node_facts(facts);
         }

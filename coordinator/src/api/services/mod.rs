@@ -136,7 +136,7 @@ impl Api {
             name: state.principals[id].name.to_string(),
             kind: kind.into(),
             active: service.active_instance.as_ref().map(instance_to_proto),
-            changed_wall_ms: service.changed_wall_ms,
+            changed_wall_ms: service.active_instance_changed_wall_ms,
             standby: self
                 .service_instances
                 .standby_instances(id)

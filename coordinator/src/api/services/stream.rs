@@ -323,7 +323,11 @@ impl Session {
     }
 
     fn check_caller(&self) -> Result<(), CloseReason> {
-        if !self.caller.peer().is_ok_and(|peer| peer.is_unexpired(self.api.env.wall_ms())) {
+        if !self
+            .caller
+            .certificate()
+            .is_ok_and(|certificate| certificate.is_unexpired(self.api.env.wall_ms()))
+        {
             // Let the instance reconnect: it has probably renewed its certificate in the meantime.
             return Err(CloseReason::Reconnect(
                 "the certificate of this stream has expired".into(),

@@ -5,14 +5,14 @@
 //! *blocks*, and each block has one checksum.
 //!
 //! **Invariant.** The name of an object is derived from its copy's *label*, which identifies the
-//! copy. The coordinator has checked that the node may store that copy (see [`Admission`]), so a
+//! copy. The coordinator has checked that the node may store that copy (see [`AcceptedCopy`]), so a
 //! node can neither write nor claim the object of another copy.
 
-use super::evacuated::{Admission, parse_evacuated_manifest, storage_refusal};
+use super::evacuated::{AcceptedCopy, parse_evacuated_manifest, storage_refusal};
 use super::refusal::Refusal;
 use super::stored_files::next_data;
 use crate::api::Api;
-use crate::bundles::{EvacuationQuota, EvacuationRetention, StubFiles};
+use crate::bundles::{EvacuationMetadata, EvacuationQuota, StubFiles};
 use crate::limits::BUCKET_COPY_BYTES_MIN;
 use bytes::{Bytes, BytesMut};
 use tonic::{Code, Streaming};
@@ -28,9 +28,9 @@ use yard_runtime::digest::Sha256;
 impl Api {
     /// Reports whether a copy is already stored and, if not, where it must go. Fails if there is no
     /// space for it.
-    pub(super) async fn answer_probe(
+    pub(super) async fn answer_upload_probe(
         &self,
-        Admission { owner, label, retention }: Admission,
+        AcceptedCopy { owner, label, retention }: AcceptedCopy,
         header: &EvacuatedCopyHeader,
         quota: EvacuationQuota,
     ) -> Result<PutOutputResponse, Refusal> {
@@ -69,7 +69,7 @@ impl Api {
     /// Presigns the upload of one chunk.
     pub(super) async fn presign_chunk_upload(
         &self,
-        admission: &Admission,
+        admission: &AcceptedCopy,
         upload: &BucketUpload,
     ) -> Result<PutOutputResponse, Refusal> {
         let bucket = self.writable_bucket()?;
@@ -86,7 +86,7 @@ impl Api {
     /// and continue in `messages`.
     pub(super) async fn receive_stub(
         &self,
-        (admission, quota): (Admission, EvacuationQuota),
+        (admission, quota): (AcceptedCopy, EvacuationQuota),
         upload: &BucketUpload,
         (manifest_bytes, initial_data): (Bytes, Bytes),
         mut messages: Streaming<PutOutputRequest>,
@@ -100,7 +100,7 @@ impl Api {
             size_bytes: content_lens.fold(prefix_bytes, u64::saturating_add),
             manifest_hash: Manifest::hash_of(&manifest_bytes),
         };
-        let Admission { owner, label, retention } = admission;
+        let AcceptedCopy { owner, label, retention } = admission;
         let store = &self.output_copies;
         let copy = (owner, label.clone());
         let bytes_max = bucket.settings.bytes_max;
@@ -120,7 +120,7 @@ impl Api {
             return Err(Refusal::invalid("data", "must have one checksum for each block"));
         }
         let files = StubFiles { manifest: manifest_bytes, checksums: checksums.freeze() };
-        let retention = EvacuationRetention { object: Some(object), ..retention };
+        let retention = EvacuationMetadata { object: Some(object), ..retention };
         store.store_stub(owner, files, (label, retention), quota).await.map_err(storage_refusal)?;
         Ok(PutOutputResponse { is_stored: true, uses_bucket: true, ..Default::default() })
     }
@@ -138,7 +138,7 @@ impl Api {
 
     fn name_of_object(
         &self,
-        admission: &Admission,
+        admission: &AcceptedCopy,
         upload: &BucketUpload,
     ) -> Result<String, Refusal> {
         let label = &admission.label;

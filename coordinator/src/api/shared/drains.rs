@@ -3,7 +3,7 @@
 
 use super::read::View;
 use crate::api::Api;
-use crate::limits::DESCRIBED_DRAINS_MAX;
+use crate::limits::DESCRIBED_NODES_MAX;
 use std::collections::BTreeSet;
 use yard_common::ExitCause;
 use yard_common::id::{AllocationId, JobId, NodeId, TaskIndex};
@@ -86,7 +86,7 @@ fn allocation_nodes(
 }
 
 /// Describes the drains and notices of these nodes, in the given order. Beyond
-/// [`DESCRIBED_DRAINS_MAX`] affected nodes, the rest are only counted.
+/// [`DESCRIBED_NODES_MAX`] affected nodes, the rest are only counted.
 pub(crate) fn describe_for_nodes(
     view: &View,
     nodes: impl IntoIterator<Item = NodeId>,
@@ -97,7 +97,7 @@ pub(crate) fn describe_for_nodes(
     let nodes = nodes.filter_map(|id| view.state.nodes.get(id));
     let mut nodes = nodes.filter(|node| node.drain.is_some() || node.notice.is_some());
     let mut lines = Vec::new();
-    for node in nodes.by_ref().take(DESCRIBED_DRAINS_MAX) {
+    for node in nodes.by_ref().take(DESCRIBED_NODES_MAX) {
         lines.extend(
             node.notice
                 .as_ref()

@@ -5,9 +5,9 @@
 
 use super::batch_copies::is_batch_results;
 use super::refusal::Refusal;
-use super::stored_files::{next_data, read_file_list};
+use super::stored_files::{next_data, read_manifest_bytes};
 use crate::api::Api;
-use crate::bundles::{BundleError, CopyLabel, EvacuationQuota, EvacuationRetention};
+use crate::bundles::{BundleError, CopyLabel, EvacuationMetadata, EvacuationQuota};
 use crate::checkpoint_copies;
 use crate::env::run_blocking;
 use crate::limits::{
@@ -26,10 +26,10 @@ use yard_proto::internal::{EvacuatedCopyHeader, PutOutputRequest, PutOutputRespo
 use yard_runtime::archive::Manifest;
 
 /// How an accepted copy is stored.
-pub(super) struct Admission {
+pub(super) struct AcceptedCopy {
     pub(super) owner: PrincipalId,
     pub(super) label: CopyLabel,
-    pub(super) retention: EvacuationRetention,
+    pub(super) retention: EvacuationMetadata,
 }
 
 impl Api {
@@ -68,11 +68,11 @@ impl Api {
         if header.is_probe {
             return match &header.bucket_upload {
                 Some(upload) => self.presign_chunk_upload(&admission, upload).await,
-                None => self.answer_probe(admission, &header, user_quota).await,
+                None => self.answer_upload_probe(admission, &header, user_quota).await,
             };
         }
         let (file_list_bytes, initial_data) =
-            read_file_list(&mut messages, EVACUATED_LIST_BYTES_MAX).await?;
+            read_manifest_bytes(&mut messages, EVACUATED_LIST_BYTES_MAX).await?;
         // The version of a checkpoint's part is the hash of its file list.
         let version = admission.retention.version;
         if admission.label.checkpoint_part().is_some()
@@ -86,7 +86,7 @@ impl Api {
                 .receive_stub((admission, user_quota), upload, received_data, messages)
                 .await;
         }
-        let Admission { owner, label, retention } = admission;
+        let AcceptedCopy { owner, label, retention } = admission;
         let manifest = parse_evacuated_manifest(self, file_list_bytes.clone()).await?;
         let upload_start = self.output_copies.begin_evacuated(
             owner,
@@ -110,14 +110,14 @@ impl Api {
         &self,
         label: CopyLabel,
         header: &EvacuatedCopyHeader,
-    ) -> Result<Admission, Refusal> {
+    ) -> Result<AcceptedCopy, Refusal> {
         let worker = TaskId { job: label.job, index: label.task };
         let owner = self.authorize_batch_copy(label.node, worker, &label.name).await?;
         let retention = retention_from_header(header, self.env.wall_ms())?;
-        Ok(Admission {
+        Ok(AcceptedCopy {
             owner,
             label: CopyLabel::of_batch_copy(label.job, label.name),
-            retention: EvacuationRetention { expires_wall_ms: u64::MAX, ..retention },
+            retention: EvacuationMetadata { expires_wall_ms: u64::MAX, ..retention },
         })
     }
 
@@ -129,7 +129,7 @@ impl Api {
         label: CopyLabel,
         allocation_id: u64,
         header: &EvacuatedCopyHeader,
-    ) -> Result<Option<Admission>, Refusal> {
+    ) -> Result<Option<AcceptedCopy>, Refusal> {
         let (_, state) = self.raft.state();
         let has_bucket = self.output_copies.bucket().is_ok();
         let is_machine = state.nodes.get(label.node).is_some_and(|node| node.machine.is_some());
@@ -148,7 +148,7 @@ impl Api {
         }
         let owner = self.validate_label_and_get_owner(&label)?;
         let retention = retention_from_header(header, self.env.wall_ms())?;
-        Ok(Some(Admission { owner, label, retention }))
+        Ok(Some(AcceptedCopy { owner, label, retention }))
     }
 
     /// Admits a part of a managed checkpoint from a node that holds it. The part is stored under
@@ -158,7 +158,7 @@ impl Api {
         uploader: NodeId,
         id: PartId,
         header: &EvacuatedCopyHeader,
-    ) -> Result<Admission, Refusal> {
+    ) -> Result<AcceptedCopy, Refusal> {
         let state = self.fresh_state(/* min_index */ LogIndex(0)).await?;
         let part = state.checkpoints.part(id).filter(|part| part.holders.contains(&uploader));
         let (part, archive) =
@@ -171,10 +171,10 @@ impl Api {
             // copies before the probe checks the free space.
             checkpoint_copies::delete_dropped(self).await;
         }
-        Ok(Admission {
+        Ok(AcceptedCopy {
             owner: state.jobs[id.task.job].owner,
             label: CopyLabel::of_checkpoint_part(id, part.origin),
-            retention: EvacuationRetention {
+            retention: EvacuationMetadata {
                 expires_wall_ms: u64::MAX,
                 version: archive.hash.0,
                 output_listing: Vec::new(),
@@ -216,7 +216,7 @@ fn has_several_submitters(state: &State) -> bool {
 fn retention_from_header(
     header: &EvacuatedCopyHeader,
     now_wall_ms: u64,
-) -> Result<EvacuationRetention, Refusal> {
+) -> Result<EvacuationMetadata, Refusal> {
     let version = header.version[..].try_into();
     let version = version.map_err(|_| Refusal::invalid("version", "must have 32 bytes"))?;
     let output_listing = header.listing.as_ref().map(Message::encode_to_vec).unwrap_or_default();
@@ -227,7 +227,7 @@ fn retention_from_header(
         ));
     }
     let until_wall_ms = header.expires_wall_ms.max(now_wall_ms.saturating_add(header.remaining_ms));
-    Ok(EvacuationRetention {
+    Ok(EvacuationMetadata {
         expires_wall_ms: until_wall_ms.min(now_wall_ms + FINISHED_JOB_RETENTION_MS),
         version,
         output_listing,

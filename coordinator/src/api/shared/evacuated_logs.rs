@@ -11,7 +11,9 @@ use super::log_replicas::{last_lines_offset, may_have_evacuated_copies};
 use super::refusal::Refusal;
 use super::stored_files::{StoredTreeReader, output_request};
 use crate::api::Api;
-use crate::limits::{EVACUATED_TAIL_SCAN_BYTES_MAX, LOG_INDEX_BYTES_MAX, LOG_READ_BYTES_MAX};
+use crate::limits::{
+    EVACUATED_LOG_INDEX_BYTES_MAX, EVACUATED_TAIL_SCAN_BYTES_MAX, LOG_READ_BYTES_MAX,
+};
 use bytes::Bytes;
 use prost::Message;
 use yard_common::id::NodeId;
@@ -62,7 +64,7 @@ impl EvacuatedLogs {
         let files = reader.file_list().await?;
         let index_range = files
             .byte_range(EVACUATED_LOG_INDEX_FILE)
-            .filter(|range| range.end - range.start <= LOG_INDEX_BYTES_MAX)?;
+            .filter(|range| range.end - range.start <= EVACUATED_LOG_INDEX_BYTES_MAX)?;
         let index = EvacuatedLogIndex::decode(reader.read_range(index_range).await?).ok()?;
         let mut cursors = Vec::new();
         for source in &log_request.sources {

@@ -2,7 +2,7 @@
 //! burn-in test, for `yard why`.
 
 use super::read::View;
-use crate::limits::DESCRIBED_DRAINS_MAX;
+use crate::limits::DESCRIBED_NODES_MAX;
 use yard_common::condition::ConditionKind;
 use yard_core::fit;
 use yard_core::state::{Job, Node};
@@ -15,13 +15,13 @@ const DESCRIBED_KINDS: [ConditionKind; 4] = [
 ];
 
 /// A line for each node that matches the job's selector, but has a bad link or has not passed a
-/// burn-in test. Beyond [`DESCRIBED_DRAINS_MAX`] nodes, the rest are only counted.
+/// burn-in test. Beyond [`DESCRIBED_NODES_MAX`] nodes, the rest are only counted.
 pub(super) fn describe_for_job(view: &View, job: &Job) -> Vec<String> {
     let pools = view.state.queues.get(job.queue).map_or(&[][..], |queue| &queue.settings.pools);
     let nodes = view.state.nodes.iter().map(|(_, node)| node).filter(|node| node.is_unhealthy);
     let nodes = nodes.filter(|node| fit::check_selector(&job.compiled.shape, pools, node).is_ok());
     let mut descriptions = nodes.filter_map(describe);
-    let mut lines: Vec<String> = descriptions.by_ref().take(DESCRIBED_DRAINS_MAX).collect();
+    let mut lines: Vec<String> = descriptions.by_ref().take(DESCRIBED_NODES_MAX).collect();
     let other_count = descriptions.count();
     if other_count > 0 {
         lines.push(format!("{other_count} more have a bad link or need a test: yard node ls"));

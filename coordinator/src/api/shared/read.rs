@@ -88,7 +88,7 @@ impl View {
 
     /// Whether the user has `role` in the job's workspace. The job's owner needs only `Role::User`
     /// instead.
-    pub(crate) fn has_role_for_job(&self, job: &Job, role: Role) -> bool {
+    pub(crate) fn is_owner_or_has_role(&self, job: &Job, role: Role) -> bool {
         let required_role = if job.owner == self.user { Role::User } else { role };
         self.has_role(required_role, job.workspace)
     }

@@ -162,7 +162,7 @@ impl Api {
         let (_, state) = self.raft.state();
         // The manifest of an output copy has the same size limit as that of a code bundle.
         let (manifest_bytes, initial_data) =
-            read_file_list(&mut messages, CODE_MANIFEST_BYTES_MAX).await?;
+            read_manifest_bytes(&mut messages, CODE_MANIFEST_BYTES_MAX).await?;
         let contents = self.parse_manifest(manifest_bytes.clone()).await?.contents();
         // To make space, the upload may evict copies of outputs that are still available on their
         // nodes.
@@ -248,7 +248,7 @@ impl Api {
             return ReadOutputResponse::default();
         };
         let piece = reader.read_piece(&*self.env, request.offset).await;
-        let bucket_problem = piece.as_ref().err().and_then(BucketError::temporary_cause_of);
+        let bucket_problem = piece.as_ref().err().and_then(BucketError::access_error_of);
         ReadOutputResponse {
             bucket_problem: bucket_problem.map(ToString::to_string).unwrap_or_default(),
             data: piece.unwrap_or_default(),
@@ -559,7 +559,7 @@ pub(super) fn describe_stored_entry(entry: &Entry) -> FileEntry {
 
 /// Reads the manifest at the start of an upload. Returns its unparsed bytes, and the data that was
 /// received after them.
-pub(super) async fn read_file_list(
+pub(super) async fn read_manifest_bytes(
     messages: &mut Streaming<PutOutputRequest>,
     bytes_max: usize,
 ) -> Result<(Bytes, Bytes), Refusal> {

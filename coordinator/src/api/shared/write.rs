@@ -138,7 +138,7 @@ impl Api {
                     result = timeout_at(deadline, self.forward_to_leader(leader, &forwarded)) => {
                         result.unwrap_or(TryOutcome::Unknown)
                     }
-                    _ = leadership_changes.wait_for(|new| new.has_replaced_leader(leader)) => {
+                    _ = leadership_changes.wait_for(|new| new.shows_replacement_of(leader)) => {
                         TryOutcome::Unknown
                     }
                 },

@@ -59,7 +59,7 @@ impl Api {
         Ok(v1::WhoAmIResponse {
             user: user.map(|user| yard_convert::user_to_proto(&view.state, view.user, user)),
             cluster_id: convert::cluster_id_to_bytes(self.cluster),
-            certificate_expires_wall_ms: caller.peer()?.not_after_wall_ms,
+            certificate_expires_wall_ms: caller.certificate()?.not_after_wall_ms,
         })
     }
 
@@ -180,7 +180,7 @@ impl Api {
         let authority = self.authority()?;
         let issued_wall_ms = state.certificate_issue_wall_ms(user);
         let certificate =
-            authority.issue_credential(&request.csr_der, id, issued_wall_ms, request.life_ms)?;
+            authority.issue_non_renewable(&request.csr_der, id, issued_wall_ms, request.life_ms)?;
         self.user_certificate_response(certificate, user.name.to_string())
     }
 
@@ -252,7 +252,7 @@ impl Api {
         caller: &ApiCaller,
         request: v1::RenewCertificateRequest,
     ) -> Result<v1::CertificateResponse, Refusal> {
-        if !caller.peer()?.is_renewable() {
+        if !caller.certificate()?.is_renewable() {
             let message = "a credential cannot be renewed; an admin creates a new one with `yard \
                            user credential`";
             return Err(Refusal::new(Code::PermissionDenied, ErrorCode::NotAllowed, message));
@@ -285,7 +285,7 @@ impl Api {
         let certificate = match session_lifetime_ms {
             None => self.issue_certificate_at(csr, Principal::User(id), &[], issued_wall_ms)?,
             Some(lifetime_ms) => {
-                self.authority()?.issue_credential(csr, id, issued_wall_ms, lifetime_ms)?
+                self.authority()?.issue_non_renewable(csr, id, issued_wall_ms, lifetime_ms)?
             }
         };
         self.user_certificate_response(certificate, user.name.to_string())

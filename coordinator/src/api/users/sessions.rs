@@ -25,7 +25,7 @@ impl Api {
     ) -> Result<v1::SessionToken, Refusal> {
         // Refuse a non-renewable certificate, since the session would stay valid after that
         // certificate has expired or been revoked.
-        if !caller.peer()?.is_renewable() {
+        if !caller.certificate()?.is_renewable() {
             let message = "a credential or a single sign-on login cannot create a session; sign in \
                            on the portal's own page";
             return Err(Refusal::new(Code::PermissionDenied, ErrorCode::NotAllowed, message));

@@ -50,7 +50,7 @@ impl Api {
     /// do not name the file server can have it mounted, if it was among their pool's volumes when
     /// they started. This check needs the leader, since no other coordinator receives the nodes'
     /// reports.
-    pub(crate) fn check_file_server_unmounted(
+    pub(crate) fn check_no_node_reports_mount(
         &self,
         view: &View,
         workspace: WorkspaceId,
@@ -66,7 +66,7 @@ impl Api {
         }
         let source_suffix = format!(":/{export_name}");
         let mut client_nodes = Vec::new();
-        self.sessions.for_each_node_details(|node, details| {
+        self.sessions.for_each_node_facts(|node, details| {
             let is_in_use = |mount: &v1::MountFacts| {
                 mount.source.ends_with(&source_suffix) && !mount.uses.is_empty()
             };
@@ -298,7 +298,7 @@ fn jobs_per_file_server(state: &State, servers: &[FileServer]) -> Vec<Vec<JobId>
 
 /// Refuses to remove or move a file server that unfinished jobs use, since they would wait for it
 /// forever.
-pub(crate) fn check_file_server_unused(
+pub(crate) fn check_no_job_needs_file_server(
     view: &View,
     workspace: WorkspaceId,
     name: &str,

@@ -11,7 +11,7 @@ use crate::api::auth::ApiCaller;
 use crate::api::shared::read::{View, collect_page};
 use crate::api::shared::refusal::Refusal;
 use crate::api::shared::serve::serve;
-use file_servers::check_file_server_unused;
+use file_servers::check_no_job_needs_file_server;
 use tonic::Code;
 use yard_common::ErrorCode;
 use yard_common::id::{VolumeId, WorkspaceId};
@@ -80,7 +80,11 @@ impl Api {
         let old_server = old_volume.as_ref().and_then(Volume::server);
         let is_server_changed = old_server != volume.server();
         if is_server_changed {
-            check_file_server_unused(&view, view.workspace(&request.workspace)?, &request.name)?;
+            check_no_job_needs_file_server(
+                &view,
+                view.workspace(&request.workspace)?,
+                &request.name,
+            )?;
         }
         if let (Some((old_node, _)), Some((new_node, _))) = (old_server, volume.server())
             && is_server_changed
@@ -135,8 +139,8 @@ impl Api {
         let view = self.view(caller, None).await?;
         let id = resolve_volume_id(&view, &request.workspace, &request.name)?;
         let workspace = view.workspace(&request.workspace)?;
-        check_file_server_unused(&view, workspace, &request.name)?;
-        self.check_file_server_unmounted(&view, workspace, &request.name)?;
+        check_no_job_needs_file_server(&view, workspace, &request.name)?;
+        self.check_no_node_reports_mount(&view, workspace, &request.name)?;
         let command = Command::Config(ConfigCommand::RemoveVolume(id));
         self.write_and_acknowledge(caller, &request.request_id, command).await
     }

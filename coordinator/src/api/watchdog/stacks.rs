@@ -139,7 +139,7 @@ impl Api {
 }
 
 fn evidence_in(record: &AllocationRecord, task: TaskIndex) -> Option<AttemptEvidence> {
-    let watchdog_conclusion = record.finding_of(task)?;
+    let watchdog_conclusion = record.watchdog_finding_of(task)?;
     let since_grant_ms =
         watchdog_conclusion.concluded_at_ms.saturating_sub(record.granted_at.cluster_ms);
     Some(AttemptEvidence {

@@ -43,7 +43,7 @@ impl Api {
         request: v1::GetStragglerRequest,
     ) -> Result<v1::GetStragglerResponse, Refusal> {
         let (_, job) = view.job(request.job_id)?;
-        if !view.has_role_for_job(job, Role::Operator) {
+        if !view.is_owner_or_has_role(job, Role::Operator) {
             let message = "only the owner of the job, or an operator of its workspace, may compare \
                  its ranks: that pauses its processes";
             return Err(Refusal::new(Code::PermissionDenied, ErrorCode::NotAllowed, message));
@@ -57,7 +57,7 @@ impl Api {
         }
         // Concurrent requests share one cell of the cache, and so one measurement. A full cache
         // returns `None`.
-        let Some(cell) = self.stragglers.cell((id, task), view.now_ms()) else {
+        let Some(cell) = self.stragglers.get_or_insert_cell((id, task), view.now_ms()) else {
             let problem = "too many jobs were measured in the last minute; try again".into();
             return Ok(v1::GetStragglerResponse { straggler: None, problem });
         };
@@ -81,7 +81,7 @@ impl Api {
         progress_report.straggler =
             cached.and_then(|measurement| self.straggler_to_proto(view, id, measurement));
         progress_report.can_get_straggler =
-            progress_report.straggler.is_none() && view.has_role_for_job(job, Role::Operator);
+            progress_report.straggler.is_none() && view.is_owner_or_has_role(job, Role::Operator);
     }
 
     /// Whether the attempt makes progress at a regular rhythm, and is not overdue. The probe pauses

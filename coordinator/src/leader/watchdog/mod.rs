@@ -65,7 +65,7 @@ fn take_due_attempts(
         return Vec::new();
     }
     let mut suspects = BTreeSet::new();
-    coordinator.sessions.for_each_node_details(|_, details| {
+    coordinator.sessions.for_each_node_facts(|_, details| {
         suspects.extend(details.suspects.iter().map(|suspect| AllocationId(suspect.allocation_id)));
     });
     watchlist.retain(|_, entry| {
@@ -101,6 +101,6 @@ fn needs_watch(state: &State, allocation: &Allocation, now_ms: u64) -> bool {
     let is_old = |started_at_ms: u64| started_at_ms + WATCHED_AGE_MS_MIN <= now_ms;
     allocation.task_started_at_ms.is_some_and(is_old) && {
         let compiled = &state.jobs[allocation.job].compiled;
-        round::is_gang(allocation, compiled) || compiled.stall_timeout_ms.is_some()
+        round::has_several_ranks(allocation, compiled) || compiled.stall_timeout_ms.is_some()
     }
 }

@@ -55,7 +55,7 @@ impl WatchedAttempt {
         let stall = JobSpec::from_json(&job.spec).map_or(Stall::DEFAULT, |spec| spec.stall.clone());
         let attempt = Attempt {
             started_at_ms: allocation.task_started_at_ms.unwrap_or(allocation.granted_at_ms),
-            is_gang: is_gang(allocation, &job.compiled),
+            has_several_ranks: has_several_ranks(allocation, &job.compiled),
             auto_resumes: job.compiled.auto_resumes(),
             stall_warn_ms: silence_limit_ms(&stall, job.compiled.auto_resumes()),
             stall_kill_ms: job.compiled.stall_timeout_ms,
@@ -114,7 +114,7 @@ impl WatchedAttempt {
                     node.state == NodeState::Up && !node.is_away_for_maintenance(now_ms)
                 })
         });
-        self.attempt.inactive_since_ms = allocation.stalled_since_ms();
+        self.attempt.stalled_since_ms = allocation.stalled_since_ms();
         Some(now_ms)
     }
 }
@@ -139,7 +139,7 @@ pub(super) async fn run(
 }
 
 /// Whether the attempt has more than one rank.
-pub(super) fn is_gang(allocation: &Allocation, compiled: &CompiledJob) -> bool {
+pub(super) fn has_several_ranks(allocation: &Allocation, compiled: &CompiledJob) -> bool {
     allocation.assignments.len() > 1
         || compiled.shape.groups.iter().any(|group| group.ranks_per_node > 1)
 }

@@ -12,7 +12,7 @@ use super::reserved_space::{self, ReserveFile};
 use super::segment::{Segment, SegmentSizes, encode_record, end_frame_crc};
 use super::{StorageError, frame::FRAME_OVERHEAD_BYTES};
 use crate::env::{DirectoryHandle, Env};
-use crate::limits::LOG_FLUSH_BYTES_MAX;
+use crate::limits::RAFT_LOG_FLUSH_BYTES_MAX;
 use std::collections::VecDeque;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -90,7 +90,7 @@ impl Writer {
         while let Some(request) = write_rx.recv().await {
             let mut batch_bytes = request.operation.estimated_bytes();
             let mut batch = vec![request];
-            while batch_bytes < LOG_FLUSH_BYTES_MAX
+            while batch_bytes < RAFT_LOG_FLUSH_BYTES_MAX
                 && let Ok(request) = write_rx.try_recv()
             {
                 batch_bytes += request.operation.estimated_bytes();

@@ -20,7 +20,7 @@ pub(crate) async fn start_three_members(net: &TestNetwork) -> Vec<Member> {
     let leader = &members[0];
     leader.init_cluster().await.unwrap();
     for member in &members[1..] {
-        leader.handle.add_learner_and_wait(member.id, member.peer_address()).await.unwrap();
+        leader.handle.add_learner_and_wait(member.id, member.own_peer_record()).await.unwrap();
     }
     leader.handle.change_voters(member_ids(&[1, 2, 3])).await.unwrap();
     members
@@ -290,7 +290,7 @@ async fn late_joiner_receives_a_snapshot() {
     let net = TestNetwork::default();
     let leader = start_member_with_purged_log(&net).await;
     let joiner = Member::start(&net, 2, &MemoryDisk::default()).await;
-    leader.handle.add_learner_and_wait(joiner.id, joiner.peer_address()).await.unwrap();
+    leader.handle.add_learner_and_wait(joiner.id, joiner.own_peer_record()).await.unwrap();
     assert!(
         joiner.handle.latest_snapshot().is_some(),
         "the joiner needs a snapshot, since the leader has purged the earliest entries"
@@ -320,7 +320,7 @@ async fn snapshot_installation_survives_a_crash_at_any_disk_step() {
         let joiner = Member::start(&net, id, &disk).await;
         disk.fail_from_step(failing_step);
         let handle = leader.handle.clone();
-        let peer = joiner.peer_address();
+        let peer = joiner.own_peer_record();
         let add_learner_call =
             tokio::spawn(async move { handle.add_learner_and_wait(MemberId(id), peer).await });
         tokio::time::sleep(Duration::from_secs(3)).await;

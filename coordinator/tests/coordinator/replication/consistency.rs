@@ -107,7 +107,7 @@ async fn follower_stops_when_the_only_two_members_disagree() {
     let leader = Member::start(&net, 1, &MemoryDisk::default()).await;
     leader.init_cluster().await.unwrap();
     let follower = Member::start(&net, 2, &MemoryDisk::default()).await;
-    leader.handle.add_learner_and_wait(follower.id, follower.peer_address()).await.unwrap();
+    leader.handle.add_learner_and_wait(follower.id, follower.own_peer_record()).await.unwrap();
     leader.handle.change_voters(member_ids(&[1, 2])).await.unwrap();
     commit_user(&leader, "first").await;
     net.corrupt_entries(follower.id, "right", NAME_THAT_CHANGES_REPLY);

@@ -189,7 +189,7 @@ async fn start_three_gated_members(net: &TestNetwork) -> (Vec<Member>, GatedDisk
     let leader = &members[0];
     leader.init_cluster().await.unwrap();
     for member in &members[1..] {
-        leader.handle.add_learner_and_wait(member.id, member.peer_address()).await.unwrap();
+        leader.handle.add_learner_and_wait(member.id, member.own_peer_record()).await.unwrap();
     }
     leader.handle.change_voters(member_ids(&[1, 2, 3])).await.unwrap();
     leader.wait_until_leader().await;

@@ -228,7 +228,7 @@ impl Member {
     }
 
     /// This member's own address, at which the other members reach it.
-    pub(crate) fn peer_address(&self) -> Peer {
+    pub(crate) fn own_peer_record(&self) -> Peer {
         Peer { address: format!("m{}:1", self.id) }
     }
 
@@ -240,7 +240,10 @@ impl Member {
             admin_name: "root-admin".into(),
             unix_login: None,
         };
-        self.handle.init_cluster(self.peer_address(), &Command::Cluster(initialize)).await.unwrap()
+        self.handle
+            .init_cluster(self.own_peer_record(), &Command::Cluster(initialize))
+            .await
+            .unwrap()
     }
 
     /// Shuts the member down cleanly.

@@ -219,7 +219,7 @@ impl FakeAgent {
     ) -> Vec<Report> {
         assert_eq!(assignment.phase, DesiredPhase::Run);
         // Each link of the assignment's chain is a range of tasks, and gets its own exit.
-        let exit_of_link = |link| Exit { link, cause, overridden_status: None, rank: Some(0) };
+        let exit_of_link = |link| Exit { link, cause, actual_status: None, rank: Some(0) };
         let exits = assignment.chain.0.iter().copied().map(exit_of_link).collect();
         vec![
             self.next_report(assignment, ReportKind::Started(assignment.chain.clone())),
@@ -237,7 +237,7 @@ impl ControlStream {
     /// Makes the coordinator store the inventory of the `Hello`. The coordinator does that only
     /// once a second message arrives, which a real agent sends after the `Welcome`. This function
     /// simply repeats the `Hello`.
-    pub(crate) async fn confirm(&mut self, agent: &FakeAgent) {
+    pub(crate) async fn confirm_inventory(&mut self, agent: &FakeAgent) {
         self.send(agent.hello(SetupId::default())).await;
     }
 

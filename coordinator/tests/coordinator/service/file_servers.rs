@@ -36,7 +36,7 @@ async fn connect_agent(
     agent.inventory.address = address.into();
     let mut stream = agent.connect(cluster).await;
     stream.expect_welcome().await;
-    stream.confirm(&agent).await;
+    stream.confirm_inventory(&agent).await;
     (agent, stream)
 }
 

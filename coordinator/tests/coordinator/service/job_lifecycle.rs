@@ -226,7 +226,7 @@ async fn rebooted_node_gets_no_assignment_from_before_its_reboot() {
     stream.expect_welcome().await;
     // A single `Hello` with another boot id could be a delayed one from an earlier boot. So the
     // coordinator trusts the new boot id only after a second message on the same stream.
-    stream.confirm(&agent).await;
+    stream.confirm_inventory(&agent).await;
     let (desired_after_reboot, _) = stream.wait_for_assignments().await;
     assert!(desired_after_reboot.fence > desired_before_reboot.fence);
     let old_assignment_id = desired_before_reboot.assignments[0].id;
@@ -466,7 +466,7 @@ async fn report_batch_with_many_task_ranges_is_committed_in_parts() {
     let exit_of_task = |task| Exit {
         link: ChainLink { tasks: TaskRange::one(task), attempt: AttemptNumber(1) },
         cause: ExitCause::Exited(i32::try_from(task % 7).unwrap()),
-        overridden_status: None,
+        actual_status: None,
         rank: Some(0),
     };
     let exits: Vec<Exit> = (0..CHAIN_TASKS_MAX).map(exit_of_task).collect();

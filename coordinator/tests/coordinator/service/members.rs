@@ -663,7 +663,7 @@ async fn joiner_decrypts_secrets_even_if_it_cannot_store_the_sealing_key() {
     agent.inventory.capabilities = Some([capability].into());
     let mut stream = agent.connect(&cluster).await;
     stream.expect_welcome().await;
-    stream.confirm(&agent).await;
+    stream.confirm_inventory(&agent).await;
     admin.submit("name: a\ncommand: 'true'\nsecrets: { KEY: hub }\n").await.unwrap();
     let (_, details) = stream.wait_for_assignments().await;
 

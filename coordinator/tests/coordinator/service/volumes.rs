@@ -41,7 +41,7 @@ async fn named_volume_is_resolved_into_the_launch_spec() {
     agent.inventory.capabilities = Some([capability].into());
     let mut stream = agent.connect(&cluster).await;
     stream.expect_welcome().await;
-    stream.confirm(&agent).await;
+    stream.confirm_inventory(&agent).await;
     admin.submit(spec).await.unwrap();
     let (_, assignment_details) = stream.wait_for_assignments().await;
     let launch = LaunchSpec::from_payload(&assignment_details[0].launch_spec).unwrap();

@@ -51,8 +51,10 @@ impl<'a> PoolRound<'a> {
             let should_release = has_create_failure
                 || is_ordering_paused
                 || self.is_job_over_budget(job)
-                || self
-                    .has_timed_out_or_schedule_round(oldest_machine.ordered_at_ms, wait_timeout_ms);
+                || self.has_timed_out_else_schedule_round(
+                    oldest_machine.ordered_at_ms,
+                    wait_timeout_ms,
+                );
             if should_release {
                 count_above_min -= gang_machines.len();
                 machines_to_release.extend(gang_machines);

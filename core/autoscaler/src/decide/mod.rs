@@ -10,7 +10,7 @@
 //! 5. `scale_in`: idle machines are drained.
 //! 6. `orders`: machines are ordered for waiting jobs, and up to the minimum.
 //!
-//! **Invariant:** every deadline is checked with `PoolRound::is_due_or_schedule_round`, which
+//! **Invariant:** every deadline is checked with `PoolRound::is_due_else_schedule_round`, which
 //! schedules another round if the deadline is in the future. So [`Decisions::wake_at_ms`] is no
 //! later than the first deadline that could change a decision.
 
@@ -65,7 +65,7 @@ pub fn decide(state: &State, now_ms: u64) -> Decisions {
             demand: &demand,
             file_servers: &file_servers,
             provider_connected_since_ms: provider.and_then(|provider| {
-                provider.active_instance.as_ref().map(|_| provider.changed_at_ms)
+                provider.active_instance.as_ref().map(|_| provider.active_instance_changed_at_ms)
             }),
             active_machine_count: machines
                 .iter()
@@ -163,7 +163,7 @@ impl<'a> PoolRound<'a> {
     }
 
     /// Whether `at_ms` has been reached. If not, another round is scheduled for that time.
-    fn is_due_or_schedule_round(&mut self, at_ms: u64) -> bool {
+    fn is_due_else_schedule_round(&mut self, at_ms: u64) -> bool {
         self.schedule_round(at_ms);
         at_ms <= self.now_ms
     }
@@ -173,9 +173,9 @@ impl<'a> PoolRound<'a> {
     ///
     /// Nothing times out without a provider: a VM is then neither created nor rebooted, and a
     /// reclaim cannot be detected.
-    fn has_timed_out_or_schedule_round(&mut self, since_ms: u64, timeout_ms: u64) -> bool {
+    fn has_timed_out_else_schedule_round(&mut self, since_ms: u64, timeout_ms: u64) -> bool {
         let Some(connected_since_ms) = self.provider_connected_since_ms else { return false };
-        self.is_due_or_schedule_round(since_ms.max(connected_since_ms).saturating_add(timeout_ms))
+        self.is_due_else_schedule_round(since_ms.max(connected_since_ms).saturating_add(timeout_ms))
     }
 
     /// The machines that match `predicate` and for which this round has not proposed a command yet,

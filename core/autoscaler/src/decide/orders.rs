@@ -21,7 +21,7 @@ impl PoolRound<'_> {
         let is_ordering_blocked = self.provider_connected_since_ms.is_none()
             || is_breaker_open_until_reset
             || self.is_pool_budget_exhausted;
-        if is_ordering_blocked || !self.is_due_or_schedule_round(breaker_open_until_ms) {
+        if is_ordering_blocked || !self.is_due_else_schedule_round(breaker_open_until_ms) {
             return requests.retain(|request| request.pool != pool_id);
         }
         let pool_requests = requests.iter().filter(|request| request.pool == pool_id);
@@ -81,7 +81,7 @@ impl PoolRound<'_> {
                 continue;
             }
             let backoff = pool.backoffs.iter().find(|backoff| backoff.offering == offering);
-            if backoff.is_none_or(|backoff| self.is_due_or_schedule_round(backoff.until_ms)) {
+            if backoff.is_none_or(|backoff| self.is_due_else_schedule_round(backoff.until_ms)) {
                 return Some(offering);
             }
         }

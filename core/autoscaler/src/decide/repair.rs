@@ -53,14 +53,13 @@ impl PoolRound<'_> {
                 MachinePhase::Requested | MachinePhase::Booting => true,
                 MachinePhase::Joined => {
                     // A node that an operator drained is not broken.
-                    (pool_machine.is_starting()
-                        || pool_machine.machine.unhealthy_since_ms.is_some())
+                    (pool_machine.is_starting() || pool_machine.machine.unusable_since_ms.is_some())
                         && pool_machine.node.is_some_and(|node| node.drain.is_none())
                 }
                 MachinePhase::Draining => pool_machine.is_unreachable(),
                 MachinePhase::Deleting | MachinePhase::Deleted => false,
             });
-        repair_candidates.sort_by_key(|pool_machine| pool_machine.machine.unhealthy_since_ms);
+        repair_candidates.sort_by_key(|pool_machine| pool_machine.machine.unusable_since_ms);
         let is_partition_likely =
             repair_candidates.iter().any(|pool_machine| pool_machine.is_unreachable())
                 && self.is_partition_likely();
@@ -75,7 +74,7 @@ impl PoolRound<'_> {
                     !node.allocations.is_empty() && !node.accepts_work(self.now_ms);
                 is_finishing_jobs
                     || (node.is_away_for_maintenance(self.now_ms)
-                        && !self.is_due_or_schedule_round(node.maintenance_until_ms))
+                        && !self.is_due_else_schedule_round(node.maintenance_until_ms))
             });
             if should_defer_repair {
                 continue;
@@ -104,7 +103,7 @@ impl PoolRound<'_> {
             .filter(|_| !is_gang_waiting)
             .unwrap_or(machine.ordered_at_ms);
         let has_boot_timed_out = self
-            .has_timed_out_or_schedule_round(boot_started_at_ms, boot_timeout_ms)
+            .has_timed_out_else_schedule_round(boot_started_at_ms, boot_timeout_ms)
             && !mutant!("boot_timeout_ignored");
         let may_reboot = machine.reboots_requested == 0 && machine.phase != MachinePhase::Requested;
         if has_boot_timed_out && (is_gang_waiting || !may_reboot) {
@@ -114,7 +113,7 @@ impl PoolRound<'_> {
             return self.propose_deletion(pool_machine, reason, force);
         }
         let has_setup_timed_out = pool_machine.node.is_some_and(has_failed_setup)
-            && self.has_timed_out_or_schedule_round(
+            && self.has_timed_out_else_schedule_round(
                 machine.phase_since_ms,
                 SETUP_RETRY_TIMEOUT_MS.min(boot_timeout_ms),
             );
@@ -132,7 +131,7 @@ impl PoolRound<'_> {
     ) {
         let machine = pool_machine.machine;
         let boot_timeout_ms = self.pool.settings.boot_timeout_ms;
-        let Some(unhealthy_since_ms) = machine.unhealthy_since_ms else { return };
+        let Some(unusable_since_ms) = machine.unusable_since_ms else { return };
         let reason = repair_reason(pool_machine);
         let is_unreachable = pool_machine.is_unreachable();
         let (fault_timeout_ms, reboot_timeout_ms) = if is_unreachable && is_partition_likely {
@@ -150,13 +149,14 @@ impl PoolRound<'_> {
         let relapse_window_ms = if is_unreachable { 0 } else { RELAPSE_WINDOW_MS };
         let recent_reboot_at_ms = machine
             .reboot_requested_at_ms
-            .filter(|at_ms| at_ms + relapse_window_ms >= unhealthy_since_ms);
+            .filter(|at_ms| at_ms + relapse_window_ms >= unusable_since_ms);
         let breaker_open_until_ms = self.pool.paused_until_ms;
         let is_repair_due = self
-            .has_timed_out_or_schedule_round(unhealthy_since_ms, fault_timeout_ms)
-            && recent_reboot_at_ms
-                .is_none_or(|at_ms| self.has_timed_out_or_schedule_round(at_ms, reboot_timeout_ms))
-            && self.is_due_or_schedule_round(breaker_open_until_ms);
+            .has_timed_out_else_schedule_round(unusable_since_ms, fault_timeout_ms)
+            && recent_reboot_at_ms.is_none_or(|at_ms| {
+                self.has_timed_out_else_schedule_round(at_ms, reboot_timeout_ms)
+            })
+            && self.is_due_else_schedule_round(breaker_open_until_ms);
         if !is_repair_due {
             return;
         }

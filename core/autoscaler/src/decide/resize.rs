@@ -46,7 +46,7 @@ impl<'a> PoolRound<'a> {
         // machines come first, and among those the newest.
         first_to_remove.sort_by_key(|pool_machine| {
             let machine = pool_machine.machine;
-            let is_healthy = machine.unhealthy_since_ms.is_none();
+            let is_healthy = machine.unusable_since_ms.is_none();
             let readiness = (machine.phase, machine.ready_at_ms.is_some(), is_healthy);
             (machine.unsaved_data.is_some(), readiness, Reverse(pool_machine.id))
         });

@@ -40,9 +40,9 @@ impl PoolRound<'_> {
             if pool_machine.is_unreachable() {
                 let is_expendable = has_saved_results
                     || pool_machine.has_never_run_jobs()
-                    || node
-                        .reclaim_at_ms()
-                        .is_some_and(|reclaim_at_ms| self.is_due_or_schedule_round(reclaim_at_ms))
+                    || node.cloud_reclaim_at_ms().is_some_and(|reclaim_at_ms| {
+                        self.is_due_else_schedule_round(reclaim_at_ms)
+                    })
                     || mutant!("drained_not_rebooted");
                 if is_expendable && self.state.may_delete(pool_machine.machine) {
                     self.propose_deletion(pool_machine, reason, /* force */ false);
@@ -62,7 +62,7 @@ impl PoolRound<'_> {
                     RebootOrRemovalReason::KeptTooLong,
                     /* force */ true,
                 );
-            } else if has_unsaved_results && node.reclaim_at_ms().is_none() {
+            } else if has_unsaved_results && node.cloud_reclaim_at_ms().is_none() {
                 self.cancel_drain(pool_machine);
             } else if reason == RebootOrRemovalReason::Resized
                 && settings.drain_policy != DrainPolicy::Wait
@@ -87,7 +87,7 @@ impl PoolRound<'_> {
                 continue;
             };
             if !self.is_file_server(pool_machine)
-                && self.is_due_or_schedule_round(
+                && self.is_due_else_schedule_round(
                     notice_drain_at_ms.saturating_sub(self.pool.settings.boot_timeout_ms),
                 )
                 && !self.awaits_evacuation_retry(pool_machine)
@@ -137,7 +137,7 @@ impl PoolRound<'_> {
         });
         // Drain unhealthy machines first, then those at risk of a reclaim, then the longest idle.
         idle_machines.sort_by_key(|pool_machine| {
-            let is_healthy = pool_machine.machine.unhealthy_since_ms.is_none();
+            let is_healthy = pool_machine.machine.unusable_since_ms.is_none();
             (
                 is_healthy,
                 !pool_machine.node.is_some_and(Node::is_at_risk),
@@ -159,7 +159,7 @@ impl PoolRound<'_> {
                 idle_since_ms.saturating_add(idle_timeout_ms)
             };
             if self.active_machine_count > self.min_machines
-                && self.is_due_or_schedule_round(drain_at_ms)
+                && self.is_due_else_schedule_round(drain_at_ms)
                 && !self.awaits_evacuation_retry(pool_machine)
             {
                 self.drain_or_delete(pool_machine, RebootOrRemovalReason::Idle, DrainPolicy::Wait);
@@ -181,7 +181,7 @@ impl PoolRound<'_> {
     pub(super) fn awaits_evacuation_retry(&mut self, pool_machine: PoolMachine<'_>) -> bool {
         pool_machine.machine.unsaved_data.is_some()
             && current_evacuation(pool_machine).is_none_or(|report| report.unsaved_data.is_some())
-            && !self.is_due_or_schedule_round(
+            && !self.is_due_else_schedule_round(
                 pool_machine.machine.phase_since_ms + EVACUATION_RETRY_DELAY_MS,
             )
             && !self.has_unsaved_data_timed_out(pool_machine)
@@ -195,7 +195,7 @@ impl PoolRound<'_> {
             return false;
         };
         let Some(timeout_ms) = self.pool.settings.unsaved_data_timeout_ms else { return false };
-        self.is_due_or_schedule_round(postponed_since_ms.saturating_add(timeout_ms))
+        self.is_due_else_schedule_round(postponed_since_ms.saturating_add(timeout_ms))
     }
 
     /// Whether the reason for a drain no longer applies.

@@ -8,7 +8,7 @@ fn up(name: &str, rate_gbit: u64) -> LinkReading {
     LinkReading {
         name: name.into(),
         model: "cx7".into(),
-        is_critical: true,
+        is_needed_by_gangs: true,
         state: LinkState::Up,
         rate_mbit: Some(rate_gbit * 1_000),
         down_count: Some(0),
@@ -69,8 +69,8 @@ fn only_a_link_that_was_up_and_is_enabled_can_be_down() {
 #[test]
 fn a_link_that_jobs_do_not_depend_on_only_warns_and_may_disappear() {
     let mut node = Node::new();
-    node.poll(&[LinkReading { is_critical: false, ..up("a", 25) }]);
-    let conditions = node.poll_twice(&[LinkReading { is_critical: false, ..down("a") }]);
+    node.poll(&[LinkReading { is_needed_by_gangs: false, ..up("a", 25) }]);
+    let conditions = node.poll_twice(&[LinkReading { is_needed_by_gangs: false, ..down("a") }]);
     assert_eq!(conditions, ["LinkDegraded: a is down (Polling)"]);
     assert_eq!(node.poll_twice(&[]), NO_CONDITIONS);
 }

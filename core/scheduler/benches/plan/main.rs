@@ -304,7 +304,7 @@ fn measure_large_array() {
         let successful_exit = |link: &yard_core::agent::ChainLink| yard_core::agent::Exit {
             link: *link,
             cause: yard_common::ExitCause::Exited(0),
-            overridden_status: None,
+            actual_status: None,
             rank: None,
         };
         cluster.report(

@@ -175,13 +175,13 @@ impl DryRun<'_> {
                     || is_awaited_by_preemption(&release.allocation))
         });
         let releases_ms = blocking_releases
-            .map(|release| round.release_if_stopped_at(release.allocation, self.now_ms));
+            .map(|release| round.release_at_ms_if_stopped(release.allocation, self.now_ms));
         releases_ms.fold(self.now_ms, u64::max)
     }
 
     /// Returns an estimate that is earlier than `current_estimate`, if a future reservation of the
     /// task's workspace has enough nodes that could run the task when they are empty.
-    pub(super) fn estimate_start_by_reservation(
+    pub(super) fn estimate_start_in_own_reservation(
         &self,
         current_estimate: &StartEstimate,
     ) -> Option<StartEstimate> {

@@ -113,7 +113,7 @@ impl Forecaster<'_> {
 
     /// Adds the latent nodes of the starting machines that suit a waiting task to the round, so
     /// that the task can get a hold on them.
-    pub(super) fn admit_starting_machines(
+    pub(super) fn add_starting_machines_to_round(
         &mut self,
         request: &PlacementRequest<'_>,
         options: &PoolOptions<'_>,

@@ -215,6 +215,6 @@ fn is_nothing_waiting(view: &State) -> bool {
     view.pending_jobs.is_empty()
         && view.sharing.reservations.is_empty()
         && view.repairs.is_empty()
-        && view.expandable_allocations.is_empty()
+        && view.spare_or_elastic_allocations.is_empty()
         && !view.timers.iter().any(|(_, timer)| matches!(timer, Timer::Backoff(..)))
 }

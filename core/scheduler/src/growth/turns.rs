@@ -85,7 +85,7 @@ impl<'a> Forecaster<'a> {
             // other turns, skip those that reclaim a guarantee: they change which jobs run, but not
             // how many machines are needed.
             let is_skipped = if turn.is_promised() {
-                self.round.promises.next_of(turn.job()).is_none()
+                self.round.promises.of_next_task(turn.job()).is_none()
             } else {
                 turn.tier == Tier::Reclaim
             };
@@ -97,19 +97,22 @@ impl<'a> Forecaster<'a> {
                 self.round.turn_order.use_up_promotion(turn);
             } else if should_continue_class {
                 self.round.turn_order.continue_class(turn);
-            } else if !turn.is_early() {
+            } else if !turn.precedes_regular_turn() {
                 // Only a job's regular turn counts. An early turn comes before it, for one task.
                 self.forecast.first_blocked_jobs.insert(turn.class, turn.job());
             }
             self.record_waits(turn.job());
         }
         // Expandable allocations are those that have spares or can grow.
-        let mut expandable_allocations: Vec<_> =
-            view.expandable_allocations.iter().map(|(allocation_id, ())| *allocation_id).collect();
-        expandable_allocations.sort_by_key(|allocation_id| {
+        let mut spare_or_elastic_allocations: Vec<_> = view
+            .spare_or_elastic_allocations
+            .iter()
+            .map(|(allocation_id, ())| *allocation_id)
+            .collect();
+        spare_or_elastic_allocations.sort_by_key(|allocation_id| {
             Precedence::without_policies(view, view.allocations[*allocation_id].job)
         });
-        for allocation_id in expandable_allocations {
+        for allocation_id in spare_or_elastic_allocations {
             self.replace_spares(allocation_id)?;
         }
         let reserved_nodes = view
@@ -159,7 +162,7 @@ impl<'a> Forecaster<'a> {
         }
         // The remaining tasks do not fit. Add the machines that are still starting to the round, so
         // that these tasks can get holds on them too.
-        self.admit_starting_machines(&request, &options);
+        self.add_starting_machines_to_round(&request, &options);
         let hold_count_before = self.round.ledger.holds.len();
         let wait_reason =
             self.round.hold_or_claim_quota(job_id, unplaced_count, &turn.class, &request, &options);
@@ -306,7 +309,7 @@ impl<'a> Forecaster<'a> {
             let base_request = PlacementRequest::new(view, job, now_ms);
             PlacementRequest {
                 shape,
-                excluded_nodes: shortage.held_nodes().collect(),
+                nodes_taken_by_group: shortage.held_nodes().collect(),
                 ..base_request.with_required_paths(view, job)
             }
         };

@@ -56,7 +56,7 @@ impl ForecastWorld {
     pub(super) fn new(view: &State, now_ms: u64, classes: &JobClasses) -> ForecastWorld {
         // Expandable allocations are those that have spares or can grow.
         let expandable_jobs =
-            view.expandable_allocations.iter().map(|(id, ())| view.allocations[*id].job);
+            view.spare_or_elastic_allocations.iter().map(|(id, ())| view.allocations[*id].job);
         // The first job of each class, its head, represents all jobs of that class.
         let jobs = classes.heads().chain(expandable_jobs);
         let mut world = ForecastWorld {
@@ -272,7 +272,7 @@ fn placeholder_machine(
         idle_since_ms: None,
         busy_since_ms: None,
         past_busy_ms: 0,
-        unhealthy_since_ms: None,
+        unusable_since_ms: None,
         reboots_requested: 0,
         reboots_done: 0,
         reboot_requested_at_ms: None,
@@ -282,7 +282,7 @@ fn placeholder_machine(
         token_secret_sha256: [0; 32],
         last_drain_policy: None,
         is_initial: false,
-        tasks_with_free_retry: Vec::new(),
+        provisionally_free_retries: Vec::new(),
         meter: None,
         deletion_postponed_since_ms: None,
     }

@@ -13,7 +13,7 @@ impl Linter<'_> {
     pub(super) fn check_capacity_order(&mut self, job: &Job, placement: &Placement) {
         let state = self.view;
         let task_shape = self.task_shape(job);
-        let quota_keys = State::quota_subjects(job).keys_scopes_and_reasons();
+        let quota_keys = State::quota_subjects(job).applicable_quotas();
         let has_quota = quota_keys.iter().any(|(_, scope, _)| self.quotas.quota(*scope).is_some());
         let has_failed_on_nodes = job.failures_by_node.is_some();
         let should_check = task_shape.is_single_node() && !has_failed_on_nodes && !has_quota;

@@ -100,7 +100,7 @@ impl Linter<'_> {
         let view = self.view;
         let job = &view.jobs[job_id];
         let task_shape = self.task_shape(job);
-        let quota_keys = State::quota_subjects(job).keys_scopes_and_reasons();
+        let quota_keys = State::quota_subjects(job).applicable_quotas();
         let placed_gang_count = 0;
         let only_nodes_can_block = task_shape.groups.len() == 1
             && job.tasks.counts().in_state(TaskState::Queued) > 0

@@ -127,7 +127,7 @@ impl<'a> Linter<'a> {
     /// job ahead of it. Also checks that too few nodes are free for the repair to start. Skips
     /// gangs with several groups, and jobs to which a quota applies.
     fn check_waiting_repair(&mut self, task: TaskId, job: &Job, repair: &Repair) {
-        let quota_keys = State::quota_subjects(job).keys_scopes_and_reasons();
+        let quota_keys = State::quota_subjects(job).applicable_quotas();
         if quota_keys.iter().any(|(_, scope, _)| self.quotas.quota(*scope).is_some()) {
             return;
         }

@@ -39,7 +39,7 @@ impl<'a> Linter<'a> {
         let shape = self.task_shape(job);
         let needed_node_count: usize =
             shape.groups.iter().map(|group| group.nodes_min as usize).sum();
-        let quota_keys = State::quota_subjects(job).keys_scopes_and_reasons();
+        let quota_keys = State::quota_subjects(job).applicable_quotas();
         let claiming_job_of =
             |(key, _, _): &(QuotaUsageKey, _, _)| self.withheld.quota_claims.get(key).copied();
         let is_ahead = |claimant| {
@@ -176,7 +176,7 @@ impl<'a> Linter<'a> {
         }
         let Some(Some((key, excess))) = blocking_quotas.first().copied() else { return };
         let is_excess_of_same_quota = subjects
-            .keys_scopes_and_reasons()
+            .applicable_quotas()
             .iter()
             .any(|(other_key, scope, _)| (*other_key, *scope) == (key, excess.scope));
         let is_same_excess_in_all_domains = blocking_quotas.iter().all(|blocking_quota| {
@@ -187,7 +187,7 @@ impl<'a> Linter<'a> {
         }
         let takes_quota = |placement: &&Placement| {
             let quota_keys =
-                State::quota_subjects(&self.view.jobs[placement.job]).keys_scopes_and_reasons();
+                State::quota_subjects(&self.view.jobs[placement.job]).applicable_quotas();
             let uses_resource = match excess.resource {
                 "tasks" => true,
                 "gpus" => {

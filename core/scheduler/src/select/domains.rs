@@ -117,7 +117,7 @@ impl<'a> DomainQueue<'a> {
                 return None;
             }
             let indexed_nodes =
-                domain.nodes.iter().filter_map(|id| round.ledger.kind_and_free_key(*id));
+                domain.nodes.iter().filter_map(|id| round.ledger.kind_and_free_resources_key(*id));
             let free_keys = indexed_nodes.map(|(_, free_key)| free_key).filter(|free_key| {
                 self.has_several_groups || self.minimum_free.is_met_by(free_key)
             });

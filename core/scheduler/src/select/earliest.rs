@@ -70,9 +70,7 @@ impl<'a> Round<'a> {
         let mut windows =
             self.ledger.node_kinds[indexed_node.kind_index].reservation_windows.iter();
         windows
-            .find(|window| {
-                window.excludes(workspace, starts_at_ms, request.reservation_clearance_ms)
-            })
+            .find(|window| window.excludes(workspace, starts_at_ms, request.required_unreserved_ms))
             .map_or(moment, |window| {
                 self.first_unreserved_moment(request, node_id, Moment::at(window.ends_at_ms))
             })

@@ -247,7 +247,7 @@ impl<'a> Round<'a> {
         let is_preferred_or_reserved = |node_id: &NodeId| {
             let kind = self
                 .ledger
-                .kind_and_free_key(*node_id)
+                .kind_and_free_resources_key(*node_id)
                 .map(|(kind_index, _)| &self.ledger.node_kinds[kind_index]);
             request.is_preferred(*node_id)
                 || kind.is_some_and(|kind| request.is_reserved_for_job(kind))
@@ -480,9 +480,10 @@ impl<'a> Round<'a> {
         let (reserved_kinds, other_kinds): (Vec<usize>, Vec<usize>) = self
             .suitable_kinds(request, option, group_index)
             .partition(|kind_index| request.is_reserved_for_job(&ledger.node_kinds[*kind_index]));
-        let (kinds_reserved_for_others, other_kinds): (Vec<usize>, Vec<usize>) = other_kinds
-            .into_iter()
-            .partition(|kind_index| request.may_meet_reservation(&ledger.node_kinds[*kind_index]));
+        let (kinds_reserved_for_others, other_kinds): (Vec<usize>, Vec<usize>) =
+            other_kinds.into_iter().partition(|kind_index| {
+                request.may_overlap_foreign_reservation(&ledger.node_kinds[*kind_index])
+            });
         // A node has a *gap* if it is free until a hold starts, and the task would finish before
         // then. A `free_key` sorts nodes by best fit.
         let backfill_nodes = reserved_kinds
@@ -514,7 +515,9 @@ impl<'a> Round<'a> {
         option: &PoolOption<'_>,
         group_index: usize,
     ) -> bool {
-        let Some((kind_index, _)) = self.ledger.kind_and_free_key(node_id) else { return false };
+        let Some((kind_index, _)) = self.ledger.kind_and_free_resources_key(node_id) else {
+            return false;
+        };
         self.kind_suits_group(request, option, group_index, &self.ledger.node_kinds[kind_index])
             && self.ledger.accepts_allocation(node_id)
     }

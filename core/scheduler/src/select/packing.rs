@@ -73,7 +73,7 @@ impl Round<'_> {
     fn newly_stranded_parts(&self, node_id: NodeId, demand: &Demand<'_>) -> Option<u64> {
         let (node_kind_index, free_gpu_parts) = self
             .ledger
-            .kind_and_free_key(node_id)
+            .kind_and_free_resources_key(node_id)
             .map(|(kind_index, sort_key)| (kind_index, sort_key.gpu_parts))
             .filter(|(_, free_gpu_parts)| *free_gpu_parts > 0)?;
         let node = &self.view.nodes[node_id];

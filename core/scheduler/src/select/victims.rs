@@ -105,7 +105,7 @@ struct VictimSelector<'t> {
 impl Round<'_> {
     /// When an attempt has released its resources at the latest, if it is stopped at `stop_at_ms`
     /// or is already stopping.
-    pub(crate) fn release_if_stopped_at(&self, id: AllocationId, stop_at_ms: u64) -> u64 {
+    pub(crate) fn release_at_ms_if_stopped(&self, id: AllocationId, stop_at_ms: u64) -> u64 {
         let allocation = &self.view.allocations[id];
         let job = &self.view.jobs[allocation.job];
         match allocation.stop_cause {
@@ -285,7 +285,7 @@ impl<'t> VictimSelector<'t> {
         let releases_ms = victims
             .iter()
             .chain(&awaited)
-            .map(|id| round.release_if_stopped_at(*id, preemptible_at_ms));
+            .map(|id| round.release_at_ms_if_stopped(*id, preemptible_at_ms));
         VictimSet {
             preemptible_at_ms,
             freed_at_ms: releases_ms.max().unwrap_or(0),
@@ -387,7 +387,7 @@ impl<'t> VictimSelector<'t> {
         let lost_ms_since = |at_ms: u64| u128::from(now_ms.saturating_sub(at_ms) + RESTART_COST_MS);
         match self.round.inputs.victim_choice {
             VictimChoice::LeastLostWork => {
-                let stop_ms = self.round.release_if_stopped_at(allocation_id, now_ms) - now_ms;
+                let stop_ms = self.round.release_at_ms_if_stopped(allocation_id, now_ms) - now_ms;
                 let mut lost_ms = u128::from(stop_ms);
                 if allocation.stop_cause.is_none() {
                     let view = self.round.view;
@@ -412,7 +412,7 @@ impl<'t> VictimSelector<'t> {
         if allocation.stop_cause.is_some() {
             // Only an attempt that is stopping slowly counts as a victim. One that is stopping
             // promptly frees its resources anyway, and an overdue one may never free them.
-            let release_at_ms = round.release_if_stopped_at(allocation_id, round.now_ms);
+            let release_at_ms = round.release_at_ms_if_stopped(allocation_id, round.now_ms);
             return release_at_ms > round.now_ms + PROMPT_STOP_MS_MAX;
         }
         let profile = round.view.victim_profile(allocation);
@@ -476,7 +476,7 @@ impl<'t> VictimSelector<'t> {
         let mut due_times_ms = round.promises.firm_starts_on(node_id, &round.ledger);
         due_times_ms.any(|due_at_ms| {
             let mut attempts = round.view.nodes[node_id].allocations.iter();
-            attempts.any(|(id, ())| round.release_if_stopped_at(*id, round.now_ms) > due_at_ms)
+            attempts.any(|(id, ())| round.release_at_ms_if_stopped(*id, round.now_ms) > due_at_ms)
         })
     }
 
@@ -487,7 +487,7 @@ impl<'t> VictimSelector<'t> {
         let profile = self.rights.profile;
         view.reservations_of(node_id).any(|reservation| {
             let stop_ms = view.queues[profile.queue].settings.stop_ms_max().unwrap_or(0);
-            let clearance_ms = self.request.reservation_clearance_ms.saturating_add(stop_ms);
+            let clearance_ms = self.request.required_unreserved_ms.saturating_add(stop_ms);
             reservation.window.excludes(profile.workspace, self.round.now_ms, clearance_ms)
         })
     }
@@ -498,7 +498,7 @@ impl<'t> VictimSelector<'t> {
             self.victims.contains(&allocation_id)
                 || self.round.preemptions.victims.contains(&allocation_id)
         };
-        self.round.ledger.available_without(node_id, is_stopped)
+        self.round.ledger.available_without_victims(node_id, is_stopped)
     }
 
     fn fits(&self, node_id: NodeId, group_index: usize) -> bool {

@@ -32,7 +32,7 @@ fn add_incident(cluster: &mut TestCluster, node: NodeId, other_node: NodeId) {
     let allocation = cluster.place(job, TaskRange::one(0), &[node, other_node]);
     cluster.start_all_ranks(allocation);
     let hang_step = 1;
-    cluster.hang_and_restart(allocation, hang_step, node);
+    cluster.hang_and_stop_for_restart(allocation, hang_step, node);
     cluster.cancel(job, None);
 }
 
@@ -64,10 +64,10 @@ fn a_gang_replaces_a_node_after_its_second_hang_if_another_node_is_free() {
         let (mut cluster, _) = cluster_of(node_count);
         cluster.submit(with_auto_resume(gang_of(2, CPU_COUNT)));
         let (first, first_nodes) = start_gang(&mut cluster);
-        cluster.hang_and_restart(first, FIRST_HANG_STEP, first_nodes[1]);
+        cluster.hang_and_stop_for_restart(first, FIRST_HANG_STEP, first_nodes[1]);
         let (second, second_nodes) = start_gang(&mut cluster);
         assert_eq!(second_nodes, first_nodes);
-        cluster.hang_and_restart(second, SECOND_HANG_STEP, first_nodes[1]);
+        cluster.hang_and_stop_for_restart(second, SECOND_HANG_STEP, first_nodes[1]);
         let (_, third_nodes) = start_gang(&mut cluster);
         assert_eq!(third_nodes[0], first_nodes[0]);
         assert_eq!(third_nodes[1] != first_nodes[1], is_replaced);
@@ -83,6 +83,6 @@ fn a_spare_replaces_a_node_after_its_first_hang() {
     cluster.submit(compiled);
     let (first, first_nodes) = start_gang(&mut cluster);
     let spare = cluster.state.allocations[first].spares()[0].node;
-    cluster.hang_and_restart(first, FIRST_HANG_STEP, first_nodes[1]);
+    cluster.hang_and_stop_for_restart(first, FIRST_HANG_STEP, first_nodes[1]);
     assert_eq!(start_gang(&mut cluster).1, [first_nodes[0], spare]);
 }

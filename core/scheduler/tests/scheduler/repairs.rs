@@ -92,7 +92,7 @@ fn ranks_that_fail_because_a_peer_was_lost_cost_no_user_retry_or_backoff() {
         .flat_map(|failures| failures.records())
         .map(|failure| failure.node);
     assert_eq!(blamed_nodes.collect::<Vec<_>>(), [c], "only the lost node is blamed");
-    assert_eq!(cluster.state.nodes[a].failure_streak_times_ms, None);
+    assert_eq!(cluster.state.nodes[a].failure_streak_first_and_last_ms, None);
 }
 
 #[test]

@@ -73,7 +73,7 @@ const KILLED_EXIT: ObservedExit =
 fn exits_in_outbox(agent: &AgentAutomaton) -> Vec<(ExitCause, Option<ExitCause>)> {
     let first_exits =
         agent.persistent_state().outbox.iter().filter_map(|report| match &report.kind {
-            ReportKind::Exited(exits) => Some((exits[0].cause, exits[0].overridden_status)),
+            ReportKind::Exited(exits) => Some((exits[0].cause, exits[0].actual_status)),
             _ => None,
         });
     first_exits.collect()

@@ -70,10 +70,8 @@ pub(super) fn take_reports(world: &mut World) -> Vec<String> {
             ReportKind::Exited(exits) => lines.extend(exits.iter().map(|exit| {
                 // Wrap the exit's tasks in a chain, so that they are formatted as in other reports.
                 let tasks = Chain(vec![exit.link]);
-                let status_suffix = exit
-                    .overridden_status
-                    .map(|status| format!(" (was {status})"))
-                    .unwrap_or_default();
+                let status_suffix =
+                    exit.actual_status.map(|status| format!(" (was {status})")).unwrap_or_default();
                 format!("{id}: exited {tasks} {}{status_suffix}", exit.cause)
             })),
             ReportKind::Recalled(tasks) => lines.push(format!("{id}: recalled {tasks}")),

@@ -603,18 +603,18 @@ fn check_exit(node: &FakeNode, id: AssignmentId, position: u32, exit: &Exit) {
     }
     match recorded_exit {
         Some(observed_exit) if matches!(exit.cause, ExitCause::GpuFault(_)) => {
-            assert_eq!(exit.overridden_status, Some(observed_exit.cause), "{id}: {exit:?}");
+            assert_eq!(exit.actual_status, Some(observed_exit.cause), "{id}: {exit:?}");
         }
         Some(observed_exit) if !observed_exit.was_stopped => {
             assert_eq!(exit.cause, observed_exit.cause, "{id}")
         }
         Some(observed_exit) => {
-            assert_eq!(exit.overridden_status, Some(observed_exit.cause), "{id}: {exit:?}")
+            assert_eq!(exit.actual_status, Some(observed_exit.cause), "{id}: {exit:?}")
         }
         None => {
             let is_invented = matches!(exit.cause, ExitCause::Exited(_) | ExitCause::Signaled(_));
             assert!(
-                !is_invented && exit.overridden_status.is_none(),
+                !is_invented && exit.actual_status.is_none(),
                 "{id}: {exit:?} was never observed"
             );
         }

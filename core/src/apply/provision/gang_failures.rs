@@ -22,7 +22,7 @@ impl State {
     /// Updates a gang's record before one of its machines is drained or deleted: counts a release
     /// if the order is incomplete, and otherwise a failure if the removal is involuntary. Does
     /// nothing unless the gang was waiting for the machine, and the machine has never run a job.
-    pub(super) fn record_gang_failure(
+    pub(super) fn record_gang_machine_removal(
         &mut self,
         context: &mut Context,
         id: MachineId,
@@ -96,7 +96,7 @@ impl State {
                 waste.failed_gangs.push(GangFailures {
                     job,
                     reason: reason.clone(),
-                    failed_machines: 0,
+                    failed_machine_count: 0,
                     machine_release_count: 0,
                     newest_order_at_last_release: None,
                     cost_micros: 0,
@@ -109,7 +109,7 @@ impl State {
         gang.reason = reason.clone();
         let was_vm_created = provider_failure_kind(reason).is_none();
         if was_vm_created {
-            gang.failed_machines = gang.failed_machines.saturating_add(1);
+            gang.failed_machine_count = gang.failed_machine_count.saturating_add(1);
         }
     }
 

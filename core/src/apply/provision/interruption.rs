@@ -73,7 +73,7 @@ impl State {
             let is_spot = machine.capacity_type == CapacityType::Spot;
             let is_lost = node.state == NodeState::Lost;
             let is_reclaimed = machine.reason == Some(RebootOrRemovalReason::Reclaimed)
-                || node.reclaim_at_ms().is_some();
+                || node.cloud_reclaim_at_ms().is_some();
             let was_drained_for_removal = machine.last_drain_policy.is_some();
             let is_retry_free = if cause == ExitCause::Drained {
                 was_drained_for_removal
@@ -95,7 +95,7 @@ impl State {
         let Some(id) = lost_spot_machine.filter(|_| !is_planned && !has_exceeded_retries) else {
             return false;
         };
-        self.machines[id].tasks_with_free_retry.push((job, tasks));
+        self.machines[id].provisionally_free_retries.push((job, tasks));
         true
     }
 
@@ -108,10 +108,10 @@ impl State {
         id: MachineId,
         should_charge: bool,
     ) {
-        if self.machines[id].tasks_with_free_retry.is_empty() {
+        if self.machines[id].provisionally_free_retries.is_empty() {
             return;
         }
-        let provisional_retries = std::mem::take(&mut self.machines[id].tasks_with_free_retry);
+        let provisional_retries = std::mem::take(&mut self.machines[id].provisionally_free_retries);
         for (job_id, tasks) in
             provisional_retries.into_iter().filter(|_| should_charge || mutant!("reclaim_charged"))
         {

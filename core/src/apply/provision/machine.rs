@@ -302,7 +302,7 @@ impl State {
         reason: &RebootOrRemovalReason,
     ) {
         self.record_early_loss_or_survival(context, id, reason);
-        self.record_gang_failure(context, id, reason);
+        self.record_gang_machine_removal(context, id, reason);
     }
 
     /// Counts a drain, reboot or deletion toward the pool's rate limit for repairs of machines, if

@@ -67,13 +67,13 @@ impl State {
             return;
         }
         let is_healthy = self.is_machine_healthy(id, node);
-        let was_healthy = machine.unhealthy_since_ms.is_none();
+        let was_healthy = machine.unusable_since_ms.is_none();
         if !was_never_ready && is_healthy == was_healthy {
             return;
         }
         let machine = self.machine_mut_and_notify(context, id);
         machine.ready_at_ms.get_or_insert(context.now_ms);
-        machine.unhealthy_since_ms = (!is_healthy).then_some(context.now_ms);
+        machine.unusable_since_ms = (!is_healthy).then_some(context.now_ms);
         if is_healthy {
             // Cancel any pending reboot: it would only kill the machine's next jobs.
             machine.reboots_done = machine.reboots_requested;

@@ -260,7 +260,7 @@ fn new_machine(
         idle_since_ms: None,
         busy_since_ms: None,
         past_busy_ms: 0,
-        unhealthy_since_ms: None,
+        unusable_since_ms: None,
         reboots_requested: 0,
         reboots_done: 0,
         reboot_requested_at_ms: None,
@@ -269,7 +269,7 @@ fn new_machine(
         last_retried_error: None,
         last_drain_policy: None,
         is_initial: pool.initial_machines_remaining > 0,
-        tasks_with_free_retry: Vec::new(),
+        provisionally_free_retries: Vec::new(),
         // Machines are metered from the feature level `BUDGETS` on, when pools also count `waste`.
         meter: pool.waste.is_some().then(new_meter),
         deletion_postponed_since_ms: None,

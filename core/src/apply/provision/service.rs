@@ -31,8 +31,8 @@ impl State {
         let service = Service {
             kind,
             active_instance: None,
-            changed_wall_ms: context.wall_ms,
-            changed_at_ms: context.now_ms,
+            active_instance_changed_wall_ms: context.wall_ms,
+            active_instance_changed_at_ms: context.now_ms,
             account_or_url: None,
             unknown_vms: Vec::new(),
             unknown_vms_to_delete: None,
@@ -149,8 +149,8 @@ impl State {
     ) {
         let service = &mut self.services[id];
         service.active_instance = instance.cloned();
-        service.changed_at_ms = context.now_ms;
-        service.changed_wall_ms = context.wall_ms;
+        service.active_instance_changed_at_ms = context.now_ms;
+        service.active_instance_changed_wall_ms = context.wall_ms;
         if let Some(instance) = instance {
             service.account_or_url = Some(instance.account_or_url.clone());
         }

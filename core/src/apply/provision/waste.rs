@@ -205,7 +205,7 @@ impl State {
             if machine.created_at_ms.is_none() || machine.phase == MachinePhase::Deleting {
                 continue;
             }
-            let is_healthy = machine.ready_at_ms.is_some() && machine.unhealthy_since_ms.is_none();
+            let is_healthy = machine.ready_at_ms.is_some() && machine.unusable_since_ms.is_none();
             let is_long_ready =
                 machine.ready_at_ms.is_some_and(|at_ms| at_ms + PROBATION_MS <= now_ms);
             if is_healthy && is_long_ready && machine.is_active() {
@@ -374,7 +374,7 @@ fn is_early_loss(machine: &Machine, reason: &RebootOrRemovalReason, now_ms: u64)
         | RebootOrRemovalReason::NotJoined
         | RebootOrRemovalReason::KeptTooLong => false,
     };
-    let lost_at_ms = machine.unhealthy_since_ms.unwrap_or(now_ms);
+    let lost_at_ms = machine.unusable_since_ms.unwrap_or(now_ms);
     is_lost
         && machine.meter.is_some()
         && machine.ready_at_ms.is_none_or(|ready_at_ms| lost_at_ms < ready_at_ms + PROBATION_MS)

@@ -64,7 +64,7 @@ impl State {
         }
         let is_in_use = |slot: GpuModelSlot| {
             let mut guarantees = self.sharing.model_guarantees.iter();
-            self.quota_table.limits_gpu_model(slot)
+            self.quota_table.has_quota_on_gpu_model(slot)
                 || guarantees.any(|(_, parts_by_model)| parts_by_model.get(slot) > 0)
         };
         let mut slots = (0u8..).take(NAMED_GPU_MODELS_MAX).map(GpuModelSlot);

@@ -143,7 +143,7 @@ impl State {
     ) {
         self.quota_table.add(quota_subjects, added_usage);
         if self.feature_level >= feature::SHARING {
-            self.sharing.update_running_cost(quota_subjects, self.now_ms(), |cost_rate| {
+            self.sharing.update_cost_rate(quota_subjects, self.now_ms(), |cost_rate| {
                 cost_rate.wrapping_add(fair_share_cost(added_usage))
             });
         }
@@ -157,7 +157,7 @@ impl State {
     ) {
         self.quota_table.subtract(quota_subjects, released_usage);
         if self.feature_level >= feature::SHARING {
-            self.sharing.update_running_cost(quota_subjects, self.now_ms(), |cost_rate| {
+            self.sharing.update_cost_rate(quota_subjects, self.now_ms(), |cost_rate| {
                 cost_rate.wrapping_sub(fair_share_cost(released_usage))
             });
         }
@@ -170,7 +170,7 @@ impl State {
         for (_, allocation) in self.allocations.iter() {
             let quota_subjects = State::quota_subjects(&self.jobs[allocation.job]);
             let quota_usage = allocation.quota_usage();
-            self.sharing.update_running_cost(&quota_subjects, now_ms, |cost_rate| {
+            self.sharing.update_cost_rate(&quota_subjects, now_ms, |cost_rate| {
                 cost_rate.wrapping_add(fair_share_cost(&quota_usage))
             });
         }

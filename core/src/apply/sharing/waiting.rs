@@ -59,7 +59,7 @@ impl State {
 
     /// Pauses the waiting time of the blocked jobs, when the feature level is raised to
     /// `GUARANTEES`. They count as blocked since their submission.
-    pub(in crate::apply) fn begin_wait_clocks(&mut self) {
+    pub(in crate::apply) fn pause_waiting_time_of_blocked_jobs(&mut self) {
         let blocked_jobs = self.jobs.iter().filter(|(_, job)| is_blocked(job, self.now_ms()));
         for id in blocked_jobs.map(|(id, _)| id).collect::<Vec<_>>() {
             let clock = self.jobs[id].wait_clock_mut();
@@ -81,17 +81,17 @@ impl State {
 
     /// Moves a job whose tasks have had their turn to the back of the queue. An array keeps its
     /// position while any queued task has yet to run.
-    pub(in crate::apply) fn end_turn_in_queue(&mut self, id: JobId) {
+    pub(in crate::apply) fn move_to_back_if_all_tasks_ran(&mut self, id: JobId) {
         if self.jobs[id].tasks.queued().all(|(_, status)| status.attempt.0 > 0) {
             self.move_to_back_of_queue(id);
         }
     }
 
     /// Counts the runtime of an attempt that failed through the job's own fault and will be
-    /// retried. Once such attempts have used up one time limit, calls `end_turn_in_queue` and
+    /// retried. Once such attempts have used up one time limit, ends the job's turn and
     /// returns true, even if an array keeps its position. Without this rule, a job could keep its
     /// resources forever, by failing just before each time limit.
-    pub(in crate::apply) fn count_retried_attempt(
+    pub(in crate::apply) fn end_turn_if_time_limit_is_used_up(
         &mut self,
         id: JobId,
         cause: ExitCause,
@@ -104,7 +104,7 @@ impl State {
         clock.failed_run_ms = clock.failed_run_ms.saturating_add(runtime_ms);
         let is_turn_over = cause == ExitCause::TimedOut || clock.failed_run_ms >= time_limit_ms;
         if is_turn_over {
-            self.end_turn_in_queue(id);
+            self.move_to_back_if_all_tasks_ran(id);
         }
         is_turn_over
     }

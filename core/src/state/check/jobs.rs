@@ -163,7 +163,7 @@ fn check_trials_and_batches(id: JobId, job: &Job, checker: &mut Checker) {
     checker.require(Rule::JobState, is_queue_consistent, || {
         format!("job {id} lost or repeated a batch")
     });
-    let is_search_or_batch_scoring = job.compiled.reports_progress();
+    let is_search_or_batch_scoring = job.compiled.is_search_or_batch();
     if !is_search_or_batch_scoring {
         return;
     }
@@ -275,7 +275,7 @@ fn check_dedup(state: &State, checker: &mut Checker) {
                     format!("request {request} of {actor:?} maps to the missing job {job}")
                 });
             }
-            RequestOutcome::NoJob(at_ms, _) => {
+            RequestOutcome::NoNewJob(at_ms, _) => {
                 recomputed.insert((*at_ms, *actor, *request));
             }
         }

@@ -78,12 +78,12 @@ fn check_stored_counts(state: &State, checker: &mut Checker) {
         let volume_count =
             state.volumes.iter().filter(|(_, volume)| volume.workspace == id).count();
         let secret_count = state.secrets.iter().filter(|(key, _)| key.workspace == id).count();
-        let object_count = (experiment_count + volume_count + secret_count) as u64;
+        let non_job_object_count = (experiment_count + volume_count + secret_count) as u64;
         checker.require_eq(
             rule,
             || format!("workspace {id}, objects"),
-            &workspace.object_count,
-            &object_count,
+            &workspace.non_job_object_count,
+            &non_job_object_count,
         );
     }
     for (id, queue) in state.queues.iter() {

@@ -68,7 +68,7 @@ fn check_spares(state: &State, checker: &mut Checker) {
         }
     }
     let stored_expandable: BTreeSet<AllocationId> =
-        state.expandable_allocations.iter().map(|(id, ())| *id).collect();
+        state.spare_or_elastic_allocations.iter().map(|(id, ())| *id).collect();
     checker.require_eq(
         Rule::Gang,
         || "allocations that may get more nodes".into(),

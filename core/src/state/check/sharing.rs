@@ -17,16 +17,16 @@ pub(super) fn check(state: &State, checker: &mut Checker) {
         let workspace_account = (job.workspace, None);
         let owner_account = (job.workspace, Some(job.owner));
         for key in [workspace_account, owner_account] {
-            let running_cost: &mut u64 = recomputed_costs.entry(key).or_default();
-            *running_cost = running_cost.wrapping_add(fair_share_cost(&allocation.quota_usage()));
+            let cost_rate: &mut u64 = recomputed_costs.entry(key).or_default();
+            *cost_rate = cost_rate.wrapping_add(fair_share_cost(&allocation.quota_usage()));
         }
     }
     // Below the feature level `SHARING`, the accounts record no costs.
     recomputed_costs
-        .retain(|_, running_cost| *running_cost > 0 && state.feature_level >= feature::SHARING);
-    let stored_costs = sharing.accounts.iter().map(|(key, account)| (*key, account.running_cost));
+        .retain(|_, cost_rate| *cost_rate > 0 && state.feature_level >= feature::SHARING);
+    let stored_costs = sharing.accounts.iter().map(|(key, account)| (*key, account.cost_rate));
     let stored_costs: BTreeMap<_, _> =
-        stored_costs.filter(|(_, running_cost)| *running_cost > 0).collect();
+        stored_costs.filter(|(_, cost_rate)| *cost_rate > 0).collect();
     checker.require_eq(rule, || "fair-share accounts".into(), &stored_costs, &recomputed_costs);
     for ((job, _), _) in sharing.preemptions.iter() {
         let has_queued_task =

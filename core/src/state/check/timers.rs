@@ -26,7 +26,7 @@ pub(super) fn check(state: &State, checker: &mut Checker) {
             require_timer(state, at_ms, Timer::Deadline(id), checker);
         }
         if let Some(since_ms) =
-            allocation.current_task_since_ms.filter(|_| allocation.has_waiting_tasks())
+            allocation.at_chain_front_since_ms.filter(|_| allocation.has_waiting_tasks())
         {
             require_timer(state, since_ms + CHAIN_DURATION_MS, Timer::SlowChainTask(id), checker);
         }

@@ -30,7 +30,7 @@ pub(crate) fn sharing_command(cluster: &TestCluster, seeds: [u8; 4]) -> (Actor, 
         5 => {
             let course = cluster.state.workspaces.find("course").unwrap();
             let mut request =
-                weekly_reservation(cluster, course, amount_ms, /* repeat_count */ 0);
+                reservation_request(cluster, course, amount_ms, /* weekly_repeat_count */ 0);
             let gap_ms = u64::from(variant_seed) * 2_000;
             request.duration_ms = MINUTE_MS;
             request.later_starts_wall_ms = Some(vec![request.start_wall_ms + gap_ms]);

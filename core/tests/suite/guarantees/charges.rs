@@ -48,8 +48,8 @@ fn a_job_with_one_gpu_is_charged_by_its_largest_fraction_of_a_node_resource() {
         assert_eq!(usage.gpu_parts, GPU_PARTS, "quotas count the allocated GPUs");
         assert_eq!(usage.charged_total().gpu_parts, expected_gpu_parts);
         assert_eq!(is_protected(&cluster, allocation), expected_gpu_parts == GPU_PARTS);
-        let running_cost = cluster.state.sharing.account((cluster.workspace, None)).running_cost;
-        assert!(running_cost >= expected_gpu_parts * FAIR_SHARE_COST_PER_GPU / GPU_PARTS);
+        let cost_rate = cluster.state.sharing.account((cluster.workspace, None)).cost_rate;
+        assert!(cost_rate >= expected_gpu_parts * FAIR_SHARE_COST_PER_GPU / GPU_PARTS);
         // The release subtracts the original charge even if the rules have changed, so the usage
         // returns to zero.
         set_rules(&mut cluster, QueueRules::NONE);

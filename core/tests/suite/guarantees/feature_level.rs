@@ -17,7 +17,8 @@ fn the_new_commands_are_refused_until_the_level_is_raised() {
     let node = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
     let job = cluster.submit(single_task_job());
     let config = QueueConfig { rules: Some(QueueRules::NONE.into()), ..QueueConfig::default() };
-    let weekly = weekly_reservation(&cluster, workspace, HOUR_MS, /* repeat_count */ 1);
+    let weekly =
+        reservation_request(&cluster, workspace, HOUR_MS, /* weekly_repeat_count */ 1);
     let preempt = |awaited, replaces| {
         let preemption = Preemption {
             job,
@@ -77,7 +78,7 @@ fn old_commands_store_no_new_fields_below_the_level() {
     let stopping = try_place_on_gpu(&mut cluster, requeued_job, node, 0).unwrap();
     cluster.apply_ok(ann, Command::Job(JobCommand::Requeue { job: requeued_job, tasks: None }));
     let request =
-        weekly_reservation(&cluster, cluster.workspace, HOUR_MS, /* repeat_count */ 0);
+        reservation_request(&cluster, cluster.workspace, HOUR_MS, /* weekly_repeat_count */ 0);
     apply_sharing_command(&mut cluster, SharingCommand::Reserve(request.into()));
     let queue = add_queue(&mut cluster, "new", None);
     let state = &cluster.state;

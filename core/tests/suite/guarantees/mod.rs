@@ -42,7 +42,8 @@ pub(crate) fn add_sample_records(cluster: &mut TestCluster) {
     change_queue(cluster, |config| config.policy = policy);
     let node = cluster.join_node("guaranteed", NODE_CPU_COUNT, &["L40"; 4]);
     let starts_in_ms = 2 * HOUR_MS;
-    let weekly = weekly_reservation(cluster, workspace, starts_in_ms, /* repeat_count */ 2);
+    let weekly =
+        reservation_request(cluster, workspace, starts_in_ms, /* weekly_repeat_count */ 2);
     for command in [
         SharingCommand::EnableRecommendedRules,
         model_guarantee(workspace, "L40", 2),
@@ -171,7 +172,7 @@ fn try_place_on_gpu(
 }
 
 /// The grace period that an attempt's node receives; `None` if the node is not asked to stop it.
-fn grace_sent_ms(cluster: &TestCluster, allocation: AllocationId) -> Option<u64> {
+fn stop_grace_period_ms(cluster: &TestCluster, allocation: AllocationId) -> Option<u64> {
     let node = cluster.state.allocations[allocation].assignments[0].node;
     let assignments = cluster.state.desired_set(node).unwrap().assignments;
     let desired = assignments.iter().find(|desired| desired.id.allocation == allocation).unwrap();
@@ -227,15 +228,15 @@ fn plan_with_promise(promise: Promise) -> Command {
 }
 
 /// A request for a reservation named `class`, of one node for an hour. The reservation repeats
-/// weekly, `repeat_count` times after its first occurrence.
-fn weekly_reservation(
+/// weekly, `weekly_repeat_count` times after its first occurrence.
+fn reservation_request(
     cluster: &TestCluster,
     workspace: WorkspaceId,
     starts_in_ms: u64,
-    repeat_count: u64,
+    weekly_repeat_count: u64,
 ) -> NewReservation {
     let start_wall_ms = cluster.wall_offset_ms + cluster.now_ms + starts_in_ms;
-    let later_starts = (1..=repeat_count).map(|week| start_wall_ms + week * WEEK_MS);
+    let later_starts = (1..=weekly_repeat_count).map(|week| start_wall_ms + week * WEEK_MS);
     NewReservation {
         name: "class".into(),
         workspace,
@@ -244,6 +245,6 @@ fn weekly_reservation(
         node_count: 1,
         start_wall_ms,
         duration_ms: HOUR_MS,
-        later_starts_wall_ms: (repeat_count > 0).then(|| later_starts.collect()),
+        later_starts_wall_ms: (weekly_repeat_count > 0).then(|| later_starts.collect()),
     }
 }

@@ -48,7 +48,7 @@ fn a_kill_ends_the_grace_period_of_the_selected_stopping_tasks() {
     let reply = cluster.apply_job_command(JobCommand::Kill { job, tasks });
     assert_eq!(reply, Reply::AffectedTaskCount(1));
     assert_ne!(cluster.state.nodes[node].generation, old_generation);
-    let graces_ms = allocations.map(|allocation| grace_sent_ms(&cluster, allocation));
+    let graces_ms = allocations.map(|allocation| stop_grace_period_ms(&cluster, allocation));
     assert_eq!(graces_ms, [Some(30 * DAY_MS), Some(0), None]);
     assert_eq!(cluster.state.allocations[allocations[1]].kill_deadline_at_ms, Some(cluster.now_ms));
 }
@@ -66,7 +66,7 @@ fn a_kill_ends_the_checkpoint_wait_and_keeps_the_cause_of_the_stop() {
     assert_eq!(kill_deadline_at_ms, Some(cluster.now_ms + HOUR_MS + 2_000));
     cluster.apply_job_command(JobCommand::Kill { job, tasks: None });
     assert_eq!(cluster.state.allocations[allocation].checkpoint_wait(), None);
-    assert_eq!(grace_sent_ms(&cluster, allocation), Some(0));
+    assert_eq!(stop_grace_period_ms(&cluster, allocation), Some(0));
     finish(&mut cluster, allocation, ExitCause::Requeued);
     assert_eq!(cluster.task_states(job), "0:Queued");
 }
@@ -94,7 +94,7 @@ fn a_kill_on_a_node_affects_only_the_attempts_that_are_stopping_there() {
     }
     let kill_on = |node| Command::Node(NodeCommand::KillStoppingAttempts(node));
     assert_eq!(cluster.apply_ok(admin, kill_on(node)), Reply::AffectedTaskCount(1));
-    let graces_ms = allocations.map(|allocation| grace_sent_ms(&cluster, allocation));
+    let graces_ms = allocations.map(|allocation| stop_grace_period_ms(&cluster, allocation));
     assert_eq!(graces_ms, [None, Some(0), Some(30 * DAY_MS)]);
     let rejection = cluster.apply_refused(admin, kill_on(NodeId(404)));
     assert_eq!(rejection, Rejection::NotFound(Object::Node(NodeId(404))));

@@ -57,9 +57,9 @@ fn a_preparation_is_stopped_at_the_limit_of_the_queue() {
     let job = cluster.submit(slow_job());
     let allocation = cluster.place(job, TaskRange::one(0), &[node]);
     cluster.advance_time(10 * MINUTE_MS - 1);
-    assert_eq!(grace_sent_ms(&cluster, allocation), None);
+    assert_eq!(stop_grace_period_ms(&cluster, allocation), None);
     cluster.advance_time(1 + yard_core::limits::READY_TIMEOUT_SLACK_MS);
-    assert_eq!(grace_sent_ms(&cluster, allocation), Some(MINUTE_MS));
+    assert_eq!(stop_grace_period_ms(&cluster, allocation), Some(MINUTE_MS));
 }
 
 #[test]
@@ -79,9 +79,9 @@ fn new_limits_apply_to_the_unfinished_jobs_of_that_queue() {
     };
     assert_eq!(limits_ms(queued_job), [MINUTE_MS, HOUR_MS]);
     assert_eq!(limits_ms(other_job), [30 * DAY_MS, DAY_MS]);
-    assert_eq!(grace_sent_ms(&cluster, allocation), None, "a running job keeps running");
+    assert_eq!(stop_grace_period_ms(&cluster, allocation), None, "a running job keeps running");
     cluster.cancel(running_job, /* tasks */ None);
-    assert_eq!(grace_sent_ms(&cluster, allocation), Some(MINUTE_MS));
+    assert_eq!(stop_grace_period_ms(&cluster, allocation), Some(MINUTE_MS));
 }
 
 #[test]
@@ -97,7 +97,7 @@ fn a_new_limit_shortens_a_stop_in_progress() {
     let old_generation = cluster.state.nodes[node].generation;
     set_rules(&mut cluster, rules_with_limits(MINUTE_MS, HOUR_MS));
     assert_ne!(cluster.state.nodes[node].generation, old_generation);
-    assert_eq!(grace_sent_ms(&cluster, allocation), Some(MINUTE_MS));
+    assert_eq!(stop_grace_period_ms(&cluster, allocation), Some(MINUTE_MS));
     let kill_deadline_at_ms = cluster.state.allocations[allocation].kill_deadline_at_ms;
     assert_eq!(kill_deadline_at_ms, Some(cluster.now_ms + MINUTE_MS));
 }

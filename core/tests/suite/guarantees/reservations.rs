@@ -6,7 +6,7 @@ use yard_core::limits::{
     RESERVATION_STOP_MARGIN_MS,
 };
 
-/// The `repeat_count` of a reservation that has a single occurrence.
+/// The `weekly_repeat_count` of a reservation that has a single occurrence.
 const NO_REPEATS: u64 = 0;
 
 /// Creates a workspace, and reserves nodes for it. The reservation lasts for an hour.
@@ -14,7 +14,7 @@ fn reserve(cluster: &mut TestCluster, node_count: u32, starts_in_ms: u64) {
     let course = add_workspace(cluster, "course");
     let request = NewReservation {
         node_count,
-        ..weekly_reservation(cluster, course, starts_in_ms, NO_REPEATS)
+        ..reservation_request(cluster, course, starts_in_ms, NO_REPEATS)
     };
     apply_sharing_command(cluster, SharingCommand::Reserve(request.into()));
 }
@@ -157,7 +157,7 @@ fn a_weekly_reservation_repeats_skips_missed_weeks_and_ends() {
     let mut cluster = TestCluster::new();
     let node = cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
     let course = add_workspace(&mut cluster, "course");
-    let request = weekly_reservation(&cluster, course, HOUR_MS, 3);
+    let request = reservation_request(&cluster, course, HOUR_MS, 3);
     apply_sharing_command(&mut cluster, SharingCommand::Reserve(request.into()));
     let first_start_ms = cluster.now_ms + HOUR_MS;
     cluster.advance_time(2 * HOUR_MS);
@@ -179,12 +179,12 @@ fn occurrences_must_be_in_order_and_not_too_many() {
     let admin = cluster.admin_actor();
     cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
     let repeat_count_max = RESERVATION_OCCURRENCES_MAX as u64 - 1;
-    let most_repeats = weekly_reservation(&cluster, cluster.workspace, HOUR_MS, repeat_count_max);
+    let most_repeats = reservation_request(&cluster, cluster.workspace, HOUR_MS, repeat_count_max);
     let start_ms = most_repeats.start_wall_ms;
     let with_later_start =
         |at_ms| NewReservation { later_starts_wall_ms: Some(vec![at_ms]), ..most_repeats.clone() };
     let too_many_repeats =
-        weekly_reservation(&cluster, cluster.workspace, HOUR_MS, repeat_count_max + 1);
+        reservation_request(&cluster, cluster.workspace, HOUR_MS, repeat_count_max + 1);
     let initial_state = cluster.state.clone();
     for (request, is_valid) in [
         (most_repeats.clone(), true),
@@ -207,10 +207,10 @@ fn a_later_occurrence_and_another_reservation_cannot_both_have_the_only_node() {
         let mut cluster = TestCluster::new();
         let admin = cluster.admin_actor();
         cluster.join_node("a", NODE_CPU_COUNT, NO_GPUS);
-        let weekly = weekly_reservation(&cluster, cluster.workspace, HOUR_MS, 3);
+        let weekly = reservation_request(&cluster, cluster.workspace, HOUR_MS, 3);
         let exam = NewReservation {
             name: "exam".into(),
-            ..weekly_reservation(&cluster, cluster.workspace, HOUR_MS + 2 * WEEK_MS, NO_REPEATS)
+            ..reservation_request(&cluster, cluster.workspace, HOUR_MS + 2 * WEEK_MS, NO_REPEATS)
         };
         let [first, second] = if is_weekly_first { [weekly, exam] } else { [exam, weekly] };
         let expected_text = format!("overlaps reservation {}", first.name);

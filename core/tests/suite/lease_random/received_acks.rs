@@ -43,7 +43,7 @@ impl ReceivedAcks {
     }
 
     /// The time by which the ranks must be killed, if the node is partitioned at `now_ms`.
-    pub(crate) fn latest_kill_at_ms(&self, now_ms: u64) -> u64 {
+    pub(crate) fn permitted_kill_deadline_ms(&self, now_ms: u64) -> u64 {
         let has_several_voters = self
             .latest_membership
             .as_ref()

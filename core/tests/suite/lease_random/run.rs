@@ -271,8 +271,8 @@ impl Run {
     fn update_summary(&mut self) {
         let node_now_ms = self.node_clock.reading_at(self.now_ms);
         let fenced_deadline_at_ms = self.holder.deadline_ms(DeadlineKind::Fenced);
-        self.summary.has_late_fence_deadline |=
-            fenced_deadline_at_ms > Some(self.received_acks.latest_kill_at_ms(node_now_ms));
+        self.summary.has_late_fence_deadline |= fenced_deadline_at_ms
+            > Some(self.received_acks.permitted_kill_deadline_ms(node_now_ms));
         if self.holder.has_valid_lease(node_now_ms) {
             self.summary.was_lease_held = true;
             // More than 2 s of the 3 s lease remain only if a renewal of the last second was

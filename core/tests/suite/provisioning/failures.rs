@@ -119,7 +119,7 @@ fn a_reboot_is_requested_once_and_dropped_if_the_machine_recovers() {
     let (id, node) = cloud.add_ready_machine();
     let reboot = ProvisionCommand::Reboot(id, RebootOrRemovalReason::Unhealthy);
     cloud.cluster.update_inventory(node, |inventory| inventory.devices[0].healthy = false);
-    assert_eq!(cloud.machine(id).unhealthy_since_ms, Some(cloud.cluster.now_ms));
+    assert_eq!(cloud.machine(id).unusable_since_ms, Some(cloud.cluster.now_ms));
     cloud.cluster.apply_provision_command(reboot.clone());
     cloud.cluster.apply_refused(Actor::Leader, Command::Provision(reboot.clone()));
     // The number in `Reboot` and `Rebooted` counts the machine's reboots.
@@ -130,7 +130,7 @@ fn a_reboot_is_requested_once_and_dropped_if_the_machine_recovers() {
     assert_eq!(cloud.intent_list().intents[0].action, DesiredAction::Watch { is_reachable: true });
     // Each of the two reboots counts as a repair of a machine.
     assert_eq!(
-        (cloud.machine(id).unhealthy_since_ms, cloud.managed_pool().repair_times_ms.len()),
+        (cloud.machine(id).unusable_since_ms, cloud.managed_pool().repair_times_ms.len()),
         (None, 2)
     );
 }

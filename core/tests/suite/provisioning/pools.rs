@@ -353,7 +353,7 @@ fn one_machine_with_a_missing_gpu_does_not_shrink_its_shape_permanently() {
     boot_with_gpus(&mut cloud, 2);
     let defective_machine = boot_with_gpus(&mut cloud, 1);
     assert_eq!(shape_gpu_count(&cloud), 2);
-    assert!(cloud.machine(defective_machine).unhealthy_since_ms.is_some());
+    assert!(cloud.machine(defective_machine).unusable_since_ms.is_some());
 }
 
 #[test]

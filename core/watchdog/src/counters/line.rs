@@ -72,7 +72,7 @@ pub(crate) enum Kind {
     Bar,
     /// `[12/60]`.
     #[n(4)]
-    Fraction,
+    CountOfTotal,
 }
 
 /// The kind of work that a counter counts, judged by the words in its line.
@@ -169,19 +169,21 @@ fn read_counter(text: &str, tokens: &[Token<'_>], index: usize) -> Option<Readin
     let kind = match name {
         Some(name) => name.kind,
         None if is_bar => Kind::Bar,
-        None if total.is_some() && is_counting_fraction(tokens, before, after) => Kind::Fraction,
+        None if total.is_some() && is_counting_fraction(tokens, before, after) => {
+            Kind::CountOfTotal
+        }
         None => return None,
     };
     let is_plausible = match kind {
         Kind::Epoch => value <= EPOCH_MAX,
         Kind::Step | Kind::Batch | Kind::Bar => millionths.is_none(),
-        Kind::Fraction => millionths.is_none() && total >= Some(value),
+        Kind::CountOfTotal => millionths.is_none() && total >= Some(value),
     };
     if !is_plausible || !is_bar && has_word(before, WAITING_WORDS) {
         return None;
     }
     // The words that describe a fraction may follow it, as in `[12/60] compiling`.
-    let is_described_after = kind == Kind::Fraction && !has_word(tokens, TRAINING_WORDS);
+    let is_described_after = kind == Kind::CountOfTotal && !has_word(tokens, TRAINING_WORDS);
     let label = if is_described_after { tokens } else { skip_earlier_bar(before) };
     let purpose = if has_word(label, PREPARATION_WORDS) || is_bar && counts_bytes(text, tokens) {
         Purpose::Preparation

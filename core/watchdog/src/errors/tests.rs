@@ -40,7 +40,7 @@ fn gang(stderrs: &[&str], failed_rank: u32, exit: Exit) -> Postmortem {
     postmortem
 }
 
-fn cause_of(stderr: &str) -> RootCause {
+fn cause_of(stderr: &str) -> RankError {
     gang(&[stderr], 0, Exit::Code(1)).root_cause().unwrap().clone()
 }
 
@@ -210,7 +210,7 @@ fn the_awaited_rank_is_the_only_one_without_an_error_or_the_one_that_a_message_n
         "RuntimeError: [Rank 0]: Rank 2 failed to pass monitoredBarrier in 5000 ms",
         "  - [2] finished collective #20, but didn't join collective #21 (count from 1)",
     ] {
-        assert_eq!(gang(&[message], 0, abort).named_rank(), Some(2), "{message}");
+        assert_eq!(gang(&[message], 0, abort).awaited_rank(), Some(2), "{message}");
     }
 }
 

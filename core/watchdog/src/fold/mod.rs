@@ -6,7 +6,7 @@
 use crate::culprit;
 use crate::evidence::{Culprit, Evidence, Location, StackGroup, ThreadStack};
 use crate::frames::shown_frames;
-use crate::probe::{NodeProbe, Progress};
+use crate::probe::{NodeProbeAnswer, Progress};
 use crate::rank::{RankKey, RankSummary, Status, typical_stack};
 use crate::stack::RankStacks;
 use std::collections::{BTreeMap, BTreeSet};
@@ -30,7 +30,7 @@ pub struct Observation {
     /// The progress of all nodes, combined by [`merge_progress`].
     pub(crate) progress: Option<Progress>,
     /// The time since any rank last wrote a log line that differs from its recent lines.
-    pub(crate) new_output_age_ms: Option<u64>,
+    pub(crate) novel_output_age_ms: Option<u64>,
     /// The time since any rank last wrote anything to its logs.
     pub(crate) output_age_ms: Option<u64>,
     /// The ranks that NCCL reports as missing, or as behind the others.
@@ -57,21 +57,21 @@ struct GroupKey {
 
 /// Folds the stacks of all ranks, and names the rank that the others wait for.
 #[must_use]
-pub fn evidence(answers: &[NodeProbe]) -> Evidence {
+pub fn evidence(answers: &[NodeProbeAnswer]) -> Evidence {
     Observation::of(answers).evidence()
 }
 
 impl Observation {
     /// The observation that consists of `answers`.
     #[must_use]
-    pub fn of(answers: &[NodeProbe]) -> Observation {
+    pub fn of(answers: &[NodeProbeAnswer]) -> Observation {
         let mut observation = Observation::default();
         answers.iter().for_each(|answer| observation.add(answer));
         observation
     }
 
     /// Adds the answer of one node.
-    pub fn add(&mut self, answer: &NodeProbe) {
+    pub fn add(&mut self, answer: &NodeProbeAnswer) {
         let node = &answer.node;
         let report = match &answer.probe {
             Ok(report) => report,
@@ -87,8 +87,8 @@ impl Observation {
             self.add_problem(node, problem);
         }
         self.progress = self.progress.into_iter().chain(report.progress).reduce(merge_progress);
-        self.new_output_age_ms =
-            self.new_output_age_ms.into_iter().chain(report.new_output_age_ms).min();
+        self.novel_output_age_ms =
+            self.novel_output_age_ms.into_iter().chain(report.novel_output_age_ms).min();
         self.output_age_ms = self.output_age_ms.into_iter().chain(report.output_age_ms).min();
         self.lagging_nccl_ranks.extend(&report.lagging_nccl_ranks);
         let free_count = DIAGNOSTIC_FILES_MAX.saturating_sub(self.kept_files.len());

@@ -6,7 +6,7 @@ use crate::fixtures::*;
 use crate::stack::ThreadState::{Lock, Pipe, Poll, Running, Stopped};
 use crate::stack::{SampledStack, ThreadState};
 
-fn culprit(probes: &[NodeProbe]) -> Option<String> {
+fn culprit(probes: &[NodeProbeAnswer]) -> Option<String> {
     let Culprit { rank, node, location } = evidence(probes).culprit?;
     Some(format!("{rank} {node} {} {}:{}", location.function, location.file, location.line))
 }
@@ -17,7 +17,7 @@ fn culprit_rank(stacks: impl IntoIterator<Item = SampledStack>) -> Option<u32> {
 
 #[test]
 fn equal_stacks_are_folded_and_the_absent_rank_is_named() {
-    let probes = waiting_for(frozen(own_code("load_batch", 88, Running)));
+    let probes = answers_with_rank_2(frozen(own_code("load_batch", 88, Running)));
     let groups = evidence(&probes).groups;
     assert_eq!((&groups[0].ranks[..], groups[0].is_communicating), (&[0, 1, 3][..], true));
     let location = Location { function: "all_reduce".into(), file: "train.py".into(), line: 212 };
@@ -59,7 +59,10 @@ fn rank_in_a_different_call_is_named_only_if_it_is_in_the_minority() {
 #[test]
 fn stopped_rank_is_named_even_in_a_collective() {
     let stopped = SampledStack { state: Stopped, ..all_reduce(212) };
-    assert_eq!(culprit(&waiting_for(frozen(stopped))).unwrap(), "2 n2 all_reduce train.py:212");
+    assert_eq!(
+        culprit(&answers_with_rank_2(frozen(stopped))).unwrap(),
+        "2 n2 all_reduce train.py:212"
+    );
 }
 
 #[test]
@@ -74,7 +77,7 @@ fn rank_that_waits_for_a_worker_is_located_in_that_worker() {
         worker(("get", &queues, 9), Poll),
         worker(("__getitem__", "/job/data.py", 31), Lock),
     ];
-    let probes = waiting_for(processes.into_iter().flat_map(frozen).collect());
+    let probes = answers_with_rank_2(processes.into_iter().flat_map(frozen).collect());
     assert_eq!(culprit(&probes).unwrap(), "2 n2 __getitem__ data.py:31");
 }
 
@@ -91,7 +94,7 @@ fn absent_ranks_that_wait_for_a_lock_are_not_named() {
 #[test]
 fn exited_and_lagging_ranks_are_named() {
     // Rank 2 has no processes, because it has exited.
-    assert_eq!(culprit(&waiting_for(Vec::new())).unwrap(), "2 n2 exit :0");
+    assert_eq!(culprit(&answers_with_rank_2(Vec::new())).unwrap(), "2 n2 exit :0");
     let mut probes = answers([gpu_wait(), gpu_wait(), gpu_wait()].map(frozen));
     probes[0].probe.as_mut().unwrap().lagging_nccl_ranks = vec![1];
     assert_eq!(culprit(&probes).unwrap(), "1 n1 log_loss data.py:30");

@@ -83,7 +83,7 @@ fn loading_and_compilation_are_neither_a_rhythm_nor_a_pause() {
     assert_eq!(attempt.tracker.history(attempt.now_ms), None);
     attempt.train(40..50, 2_000);
     assert_eq!(attempt.progress().longest_pause_ms, 2_000);
-    let expected = ProgressHistory {
+    let expected = ProgressSpan {
         first_step: Some(41),
         step: Some(49),
         first_progress_age_ms: 16_000,
@@ -133,7 +133,8 @@ fn lines_that_differ_only_in_numbers_are_repeats() {
     let mut attempt = Attempt::default();
     attempt.print(1_000, "22:04:01 heartbeat 0x7fa3\n");
     attempt.print(1_000, "22:04:02 heartbeat 0x8bc1\n");
-    let ages = |tracker: &Tracker| (tracker.new_output_age_ms(9_000), tracker.output_age_ms(9_000));
+    let ages =
+        |tracker: &Tracker| (tracker.novel_output_age_ms(9_000), tracker.output_age_ms(9_000));
     assert_eq!(ages(&attempt.tracker), (Some(8_000), Some(7_000)));
     attempt.print(1_000, "22:04:03 saving the model\n");
     assert_eq!(ages(&attempt.tracker), (Some(6_000), Some(6_000)));

@@ -46,7 +46,7 @@ pub struct Attempt {
     /// When the attempt started.
     pub started_at_ms: u64,
     /// Whether the attempt has more than one rank.
-    pub is_gang: bool,
+    pub has_several_ranks: bool,
     /// Whether its job has `auto_resume`.
     pub auto_resumes: bool,
     /// The time without new output after which an attempt with several ranks and no rhythm is
@@ -59,7 +59,7 @@ pub struct Attempt {
     /// Whether a node lists the attempt as suspect.
     pub is_suspected: bool,
     /// Since when the nodes report all ranks as inactive, if they do.
-    pub inactive_since_ms: Option<u64>,
+    pub stalled_since_ms: Option<u64>,
     /// Whether all of its nodes are up, and none is in maintenance.
     pub is_reachable: bool,
 }
@@ -114,7 +114,7 @@ impl Attempt {
     /// The time without new output after which the attempt is probed even if no node suspects it.
     #[must_use]
     pub fn silence_limit_ms(&self) -> Option<u64> {
-        let warn_ms = self.is_gang.then_some(self.stall_warn_ms);
+        let warn_ms = self.has_several_ranks.then_some(self.stall_warn_ms);
         warn_ms.into_iter().chain(self.evidence_deadline_ms()).min()
     }
 
@@ -155,7 +155,7 @@ impl Watch {
             return Triage::Decided(Verdict::Undecided);
         }
         let sampling_at_ms = pause.since_ms + FIRST_SAMPLING_AFTER_MS;
-        if pause.has_rhythm() && attempt.inactive_since_ms.is_none() && now_ms < sampling_at_ms {
+        if pause.has_rhythm() && attempt.stalled_since_ms.is_none() && now_ms < sampling_at_ms {
             self.next_round_at_ms = sampling_at_ms;
             return Triage::Decided(Verdict::Alive);
         }
@@ -192,7 +192,7 @@ impl Watch {
             return Verdict::Alive;
         }
         let report_at_ms = pause.report_at_ms(attempt, quiet_threshold_ms);
-        let is_confirmed = pause.is_confirmed() || attempt.inactive_since_ms.is_some();
+        let is_confirmed = pause.is_confirmed() || attempt.stalled_since_ms.is_some();
         if !is_confirmed || now_ms < report_at_ms && !pause.is_reported {
             let wait_ms = report_at_ms.saturating_sub(now_ms);
             self.next_round_at_ms =
@@ -203,7 +203,7 @@ impl Watch {
         let hang = pause.hang(observation, attempt, now_ms);
         let is_due = hang.restart_at_ms.is_some_and(|restart_at_ms| restart_at_ms <= now_ms);
         // A restart waits for a probe that has collected the state of libraries, as evidence.
-        let should_restart = is_due && pause.has_fresh_library_state;
+        let should_restart = is_due && pause.last_probe_requested_library_state;
         let backoff_ms = match hang.restart_at_ms {
             Some(at_ms) => round_interval_ms(length_ms).min(at_ms.saturating_sub(now_ms)),
             None => (length_ms / 2).clamp(ROUND_INTERVAL_MS_MIN, IDLE_ROUND_INTERVAL_MS),
@@ -222,7 +222,7 @@ impl Watch {
     ) -> Option<&mut Pause> {
         let silence_ms = silence_ms(observation, attempt, now_ms);
         let rhythm = observation.progress.filter(|progress| progress.interval_ms.is_some());
-        let is_suspect = attempt.inactive_since_ms.is_some()
+        let is_suspect = attempt.stalled_since_ms.is_some()
             || match rhythm {
                 Some(progress) => progress.is_overdue(),
                 None => attempt.silence_limit_ms().is_some_and(|limit_ms| silence_ms >= limit_ms),
@@ -290,7 +290,7 @@ fn is_reportable(pause: &Pause, observation: &Observation, attempt: &Attempt) ->
                 .all(|summary| summary.thread_state != ThreadState::Running)
     });
     pause.has_rhythm()
-        || attempt.inactive_since_ms.is_some()
+        || attempt.stalled_since_ms.is_some()
         || restart_timeout::is_any_rank_awaited(observation)
         || is_about_to_be_killed
 }
@@ -298,7 +298,7 @@ fn is_reportable(pause: &Pause, observation: &Observation, attempt: &Attempt) ->
 /// The time without progress and without new output.
 fn silence_ms(observation: &Observation, attempt: &Attempt, now_ms: u64) -> u64 {
     let progress_age_ms = observation.progress.map(|progress| progress.age_ms);
-    let ages_ms = progress_age_ms.into_iter().chain(observation.new_output_age_ms);
+    let ages_ms = progress_age_ms.into_iter().chain(observation.novel_output_age_ms);
     ages_ms.fold(now_ms.saturating_sub(attempt.started_at_ms), u64::min)
 }
 

@@ -51,7 +51,7 @@ pub(super) struct Pause {
     pub(super) is_reported: bool,
     /// Whether the latest request asked for the state of libraries: NCCL's RAS status and PyTorch's
     /// flight recorder.
-    pub(super) has_fresh_library_state: bool,
+    pub(super) last_probe_requested_library_state: bool,
     /// Whether any request has asked for the state of libraries since the last clear sign of life.
     was_library_state_requested: bool,
     /// The ranks that NCCL reported as missing or behind in the latest library state.
@@ -60,7 +60,7 @@ pub(super) struct Pause {
     kept_files: BTreeSet<String>,
     /// The last progress, if the attempt had a rhythm.
     rhythm: Option<Progress>,
-    new_output_at_ms: u64,
+    novel_output_at_ms: u64,
     /// When a probe last showed work in the stacks, substantial I/O or a debugger.
     worked_at_ms: u64,
     /// When a probe last showed a rank in a place that was not yet in `places`.
@@ -125,7 +125,7 @@ impl Pause {
 
     /// When the attempt last showed a clear sign of life.
     pub(super) fn alive_at_ms(&self) -> u64 {
-        self.since_ms.max(self.new_output_at_ms).max(self.worked_at_ms)
+        self.since_ms.max(self.novel_output_at_ms).max(self.worked_at_ms)
     }
 
     /// Whether the last probe showed a clear sign of life, and no certain hang.
@@ -139,38 +139,38 @@ impl Pause {
         self.quiet_probe_count >= 2 || self.is_certain()
     }
 
-    /// When the pause is to be reported as a hang, if nothing changes. `learned_quiet_ms` is the
+    /// When the pause is to be reported as a hang, if nothing changes. `quiet_threshold_ms` is the
     /// minimum time without a sign of life that earlier false alarms call for.
-    pub(super) fn report_at_ms(&self, attempt: &Attempt, learned_quiet_ms: u64) -> u64 {
+    pub(super) fn report_at_ms(&self, attempt: &Attempt, quiet_threshold_ms: u64) -> u64 {
         let quiet_ms_min =
             if self.has_rhythm() { QUIET_MS_MIN } else { QUIET_MS_MIN.min(attempt.stall_warn_ms) };
         if self.certain_probe_count > 0 {
             return self.since_ms + quiet_ms_min;
         }
-        if attempt.inactive_since_ms.is_some() {
-            return self.since_ms.saturating_add(learned_quiet_ms);
+        if attempt.stalled_since_ms.is_some() {
+            return self.since_ms.saturating_add(quiet_threshold_ms);
         }
         let quiet_ms = self.interval_ms().saturating_mul(QUIET_INTERVALS).max(quiet_ms_min);
-        self.alive_at_ms().saturating_add(quiet_ms.max(learned_quiet_ms))
+        self.alive_at_ms().saturating_add(quiet_ms.max(quiet_threshold_ms))
     }
 
     /// Decides and records whether the next probe collects the state of libraries. Two probes do:
     /// the one that will probably lead to the report of a hang, and the one before a restart.
     pub(super) fn request_library_state(&mut self, attempt: &Attempt, now_ms: u64) -> bool {
-        let may_report = !self.shows_life() || attempt.inactive_since_ms.is_some();
+        let may_report = !self.shows_life() || attempt.stalled_since_ms.is_some();
         let may_restart = self.restart_at_ms.is_some_and(|restart_at_ms| restart_at_ms <= now_ms);
-        self.has_fresh_library_state =
+        self.last_probe_requested_library_state =
             may_restart || may_report && !self.was_library_state_requested;
-        self.was_library_state_requested |= self.has_fresh_library_state;
-        self.has_fresh_library_state
+        self.was_library_state_requested |= self.last_probe_requested_library_state;
+        self.last_probe_requested_library_state
     }
 
     /// Records the progress and the log output that a probe has found. This needs no stacks.
     pub(super) fn record_progress(&mut self, observation: &Observation, now_ms: u64) {
         let rhythm = observation.progress.filter(|progress| progress.interval_ms.is_some());
         self.rhythm = rhythm.or(self.rhythm);
-        if let Some(age_ms) = observation.new_output_age_ms {
-            self.new_output_at_ms = now_ms.saturating_sub(age_ms);
+        if let Some(age_ms) = observation.novel_output_age_ms {
+            self.novel_output_at_ms = now_ms.saturating_sub(age_ms);
         }
         self.has_weak_sign_of_life |= observation.output_age_ms.is_some_and(|age_ms| {
             now_ms.saturating_sub(age_ms) > self.alive_at_ms() + AGE_TOLERANCE_MS
@@ -183,7 +183,7 @@ impl Pause {
         self.incomplete_probe_count =
             if observation.is_incomplete { self.incomplete_probe_count + 1 } else { 0 };
         let should_repeat = (1..=PROBE_REPEATS_MAX).contains(&self.incomplete_probe_count);
-        if should_repeat && self.has_fresh_library_state {
+        if should_repeat && self.last_probe_requested_library_state {
             // The library state is discarded with the observation, so request it again.
             self.was_library_state_requested = false;
         }
@@ -192,7 +192,7 @@ impl Pause {
 
     /// Records sampled stacks, and completes them with the library state of earlier probes.
     pub(super) fn record(&mut self, observation: &mut Observation, now_ms: u64) {
-        if self.has_fresh_library_state {
+        if self.last_probe_requested_library_state {
             self.lagging_nccl_ranks.clone_from(&observation.lagging_nccl_ranks);
             self.kept_files.clone_from(&observation.kept_files);
         }
@@ -220,9 +220,9 @@ impl Pause {
         let is_certain =
             !is_debugged && restart_timeout::is_certain_hang(observation, &working_ranks);
         let is_working = is_debugged || !working_ranks.is_empty();
-        let has_output_in_pause = self.new_output_at_ms > self.since_ms + AGE_TOLERANCE_MS;
+        let has_output_in_pause = self.novel_output_at_ms > self.since_ms + AGE_TOLERANCE_MS;
         let recent_since_ms = previous_at_ms.min(now_ms.saturating_sub(AGE_TOLERANCE_MS));
-        let has_new_output = has_output_in_pause && self.new_output_at_ms > recent_since_ms;
+        let has_new_output = has_output_in_pause && self.novel_output_at_ms > recent_since_ms;
         self.certain_probe_count = if is_certain { self.certain_probe_count + 1 } else { 0 };
         self.quiet_probe_count += 1;
         if is_working {
@@ -339,7 +339,7 @@ impl Pause {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::fixtures::{frozen, own_code, waiting_for};
+    use crate::fixtures::{answers_with_rank_2, frozen, own_code};
     use crate::stack::RankStacks;
 
     #[test]
@@ -348,7 +348,7 @@ mod tests {
         let mut pause = Pause::new(0);
         // In each probe, a new job step has replaced the previous one.
         for (step, now_ms) in [("1 (eval)", 30_000), ("2 (eval)", 60_000)] {
-            let mut probes = waiting_for(idle());
+            let mut probes = answers_with_rank_2(idle());
             let step_rank = RankStacks { rank: 0, processes: idle(), step: Some(step.into()) };
             probes[0].probe.as_mut().unwrap().ranks.push(step_rank);
             pause.record(&mut Observation::of(&probes), now_ms);

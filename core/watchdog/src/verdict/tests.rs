@@ -1,13 +1,13 @@
 //! Tests that run the rounds of a [`Watch`] against a modeled attempt.
 //!
-//! Most tests use `waiting_for`, which models a gang of four ranks. Rank 2 has the given processes,
+//! Most tests use `answers_with_rank_2`, a gang of four ranks. Rank 2 has the given processes,
 //! and the others wait for it in an `all_reduce` that is called from line 212. The numbers in
 //! `own_code`, `distributed` and `all_reduce` are line numbers. `sampled` takes pairs of a number
 //! of samples and the stack that those samples show.
 
 use super::*;
 use crate::fixtures::*;
-use crate::probe::{NodeProbe, Probe};
+use crate::probe::{NodeProbeAnswer, ProbeAnswer};
 use crate::stack::ThreadState::{Debugged, Lock, Running, Sleeping, Socket, Stopped};
 use crate::stack::{RankStacks, SampledStack};
 
@@ -15,13 +15,13 @@ use crate::stack::{RankStacks, SampledStack};
 const LAST_STEP_AT_MS: u64 = 1_000_000;
 const ATTEMPT: Attempt = Attempt {
     started_at_ms: LAST_STEP_AT_MS,
-    is_gang: true,
+    has_several_ranks: true,
     auto_resumes: true,
     stall_warn_ms: 600_000,
     stall_kill_ms: None,
     previous_hang_step: None,
     is_suspected: true,
-    inactive_since_ms: None,
+    stalled_since_ms: None,
     is_reachable: true,
 };
 
@@ -37,7 +37,11 @@ struct Outcome {
 
 /// Runs rounds until the attempt is restarted, or until an hour after its last step. `observe`
 /// takes the seconds since that step, and returns the nodes' answers to a probe.
-fn run(mut watch: Watch, attempt: &Attempt, observe: impl Fn(u64) -> Vec<NodeProbe>) -> Outcome {
+fn run(
+    mut watch: Watch,
+    attempt: &Attempt,
+    observe: impl Fn(u64) -> Vec<NodeProbeAnswer>,
+) -> Outcome {
     let mut outcome = Outcome::default();
     let mut now_ms = LAST_STEP_AT_MS + 17_000;
     while now_ms < LAST_STEP_AT_MS + 3_600_000 && outcome.restarted_s.is_none() {
@@ -61,29 +65,29 @@ fn run(mut watch: Watch, attempt: &Attempt, observe: impl Fn(u64) -> Vec<NodePro
     outcome
 }
 
-fn first_probe(probes: &mut [NodeProbe]) -> &mut Probe {
+fn first_probe(probes: &mut [NodeProbeAnswer]) -> &mut ProbeAnswer {
     probes[0].probe.as_mut().unwrap()
 }
 
 /// Adds a rhythm of one step per second, which ended `age_s` ago.
-fn with_rhythm(mut probes: Vec<NodeProbe>, age_s: u64) -> Vec<NodeProbe> {
+fn with_rhythm(mut probes: Vec<NodeProbeAnswer>, age_s: u64) -> Vec<NodeProbeAnswer> {
     let age_ms = age_s * 1_000;
     let probe = first_probe(&mut probes);
     probe.progress =
         Some(Progress { step: Some(20), age_ms, interval_ms: Some(1_000), longest_pause_ms: 0 });
-    probe.new_output_age_ms = probe.new_output_age_ms.or(Some(age_ms));
+    probe.novel_output_age_ms = probe.novel_output_age_ms.or(Some(age_ms));
     probes
 }
 
 /// Like [`run`], with a new watch, for an attempt that made one step per second.
-fn run_with_rhythm(attempt: &Attempt, observe: impl Fn(u64) -> Vec<NodeProbe>) -> Outcome {
+fn run_with_rhythm(attempt: &Attempt, observe: impl Fn(u64) -> Vec<NodeProbeAnswer>) -> Outcome {
     run(Watch::new(attempt, None), attempt, |elapsed_s| with_rhythm(observe(elapsed_s), elapsed_s))
 }
 
 /// Like [`run_with_rhythm`], for a gang that waits for rank 2. `stack` takes the seconds since the
 /// last step, and returns the stack of that rank.
 fn run_with_awaited_rank(attempt: &Attempt, stack: impl Fn(u64) -> SampledStack) -> Outcome {
-    run_with_rhythm(attempt, |elapsed_s| waiting_for(frozen(stack(elapsed_s))))
+    run_with_rhythm(attempt, |elapsed_s| answers_with_rank_2(frozen(stack(elapsed_s))))
 }
 
 /// A stack that sleeps at `line` of the job's own code, and wakes up in `remaining_s`.
@@ -106,7 +110,7 @@ fn certain_hangs_are_restarted_as_soon_as_they_are_reported() {
         assert_restarted(&run_with_awaited_rank(&ATTEMPT, |_| stack.clone()), 30);
     }
     // A rank without processes has exited.
-    assert_restarted(&run_with_rhythm(&ATTEMPT, |_| waiting_for(Vec::new())), 30);
+    assert_restarted(&run_with_rhythm(&ATTEMPT, |_| answers_with_rank_2(Vec::new())), 30);
 }
 
 #[test]
@@ -128,7 +132,7 @@ fn doubtful_hangs_get_ten_minutes() {
     let repeated = Attempt { previous_hang_step: Some(20), ..ATTEMPT };
     assert_restarted(&run_with_awaited_rank(&repeated, |_| own_code("load", 8, Lock)), 600);
     let repeats_a_line = |_| {
-        let mut probes = waiting_for(frozen(own_code("load", 8, Lock)));
+        let mut probes = answers_with_rank_2(frozen(own_code("load", 8, Lock)));
         first_probe(&mut probes).output_age_ms = Some(0);
         probes
     };
@@ -140,18 +144,18 @@ fn work_in_other_threads_or_in_subprocesses_delays_the_restart() {
     let native_frames = vec![native("gomp_barrier_wait", &format!("{TORCH}/lib/libgomp.so.1"))];
     let mut solver = frozen(SampledStack { native_frames, ..own_code("solve", 8, Lock) });
     solver[0].threads.append(&mut frozen(python(&[], Running))[0].threads);
-    assert_restarted(&run_with_rhythm(&ATTEMPT, |_| waiting_for(solver.clone())), 600);
+    assert_restarted(&run_with_rhythm(&ATTEMPT, |_| answers_with_rank_2(solver.clone())), 600);
 
     let timer = python(&[], Sleeping { remaining_ms: Some(3_600_000) });
     let rank_and_child_stacks =
         [own_code("pack", 8, ThreadState::Child), python(&[], Running), timer];
     let processes: Vec<_> = rank_and_child_stacks.into_iter().flat_map(frozen).collect();
-    assert_restarted(&run_with_rhythm(&ATTEMPT, |_| waiting_for(processes.clone())), 600);
+    assert_restarted(&run_with_rhythm(&ATTEMPT, |_| answers_with_rank_2(processes.clone())), 600);
 
     let future = format!("{STDLIB}/concurrent/futures/_base.py");
     let mut threads = frozen(python(&[("result", &future, 9), ("main", "/job/a.py", 9)], Lock));
     threads[0].threads.append(&mut frozen(sleep(8, 3_600))[0].threads);
-    assert_restarted(&run_with_rhythm(&ATTEMPT, |_| waiting_for(threads.clone())), 180);
+    assert_restarted(&run_with_rhythm(&ATTEMPT, |_| answers_with_rank_2(threads.clone())), 180);
 }
 
 #[test]
@@ -172,7 +176,7 @@ fn restart_is_delayed_by_a_sleep_by_each_new_stack_location_and_by_stall_kill() 
 fn some_hangs_are_reported_but_never_restarted() {
     let stopped = |_| own_code("load", 8, Stopped);
     let has_unanswered_node = |_| {
-        let mut probes = waiting_for(frozen(own_code("load", 8, Stopped)));
+        let mut probes = answers_with_rank_2(frozen(own_code("load", 8, Stopped)));
         probes[3].probe = Err("the node does not answer".into());
         probes
     };
@@ -195,19 +199,23 @@ fn work_during_a_pause_is_not_a_hang() {
     let saves = |elapsed_s: u64| {
         let mut processes = frozen(own_code("save", 8, Running));
         processes[0].counters.io_bytes = elapsed_s << 20;
-        waiting_for(processes)
+        answers_with_rank_2(processes)
     };
     let prints = |_| {
-        let mut probes = waiting_for(frozen(own_code("generate", 8, Running)));
-        first_probe(&mut probes).new_output_age_ms = Some(4_000);
+        let mut probes = answers_with_rank_2(frozen(own_code("generate", 8, Running)));
+        first_probe(&mut probes).novel_output_age_ms = Some(4_000);
         probes
     };
     for outcome in [
         run_with_rhythm(&ATTEMPT, |_| {
-            waiting_for(sampled(functions.map(|name| (2, own_code(name, 8, Running)))))
+            answers_with_rank_2(sampled(functions.map(|name| (2, own_code(name, 8, Running)))))
         }),
-        run_with_rhythm(&ATTEMPT, |_| waiting_for(sampled([(9, sleep(8, 0)), (1, layer.clone())]))),
-        run_with_rhythm(&ATTEMPT, |_| waiting_for(sampled([(9, sleep(8, 0)), (1, all_reduce(9))]))),
+        run_with_rhythm(&ATTEMPT, |_| {
+            answers_with_rank_2(sampled([(9, sleep(8, 0)), (1, layer.clone())]))
+        }),
+        run_with_rhythm(&ATTEMPT, |_| {
+            answers_with_rank_2(sampled([(9, sleep(8, 0)), (1, all_reduce(9))]))
+        }),
         run_with_rhythm(&ATTEMPT, saves),
         run_with_rhythm(&ATTEMPT, prints),
         run_with_awaited_rank(&ATTEMPT, |_| own_code("load", 8, Debugged)),
@@ -219,10 +227,13 @@ fn work_during_a_pause_is_not_a_hang() {
 #[test]
 fn polling_loops_and_output_while_a_rank_is_stopped_do_not_hide_a_hang() {
     let polls = ["poll", "exists", "backoff"].map(|name| (3, own_code(name, 8, Running)));
-    assert_restarted(&run_with_rhythm(&ATTEMPT, |_| waiting_for(sampled(polls.clone()))), 180);
+    assert_restarted(
+        &run_with_rhythm(&ATTEMPT, |_| answers_with_rank_2(sampled(polls.clone()))),
+        180,
+    );
     let prints_while_stopped = |_| {
-        let mut probes = waiting_for(frozen(own_code("load", 8, Stopped)));
-        first_probe(&mut probes).new_output_age_ms = Some(0);
+        let mut probes = answers_with_rank_2(frozen(own_code("load", 8, Stopped)));
+        first_probe(&mut probes).novel_output_age_ms = Some(0);
         probes
     };
     assert_restarted(&run_with_rhythm(&ATTEMPT, prints_while_stopped), 30);
@@ -234,7 +245,7 @@ fn rank_of_another_job_step_with_the_same_number_does_not_hide_a_hang() {
         let mut processes = frozen(own_code("serve", 8, Lock));
         processes[0].counters.io_bytes = io_bytes;
         let server = RankStacks { rank: 2, processes, step: Some("1 (server)".into()) };
-        let mut probes = waiting_for(frozen(culprit_stack));
+        let mut probes = answers_with_rank_2(frozen(culprit_stack));
         first_probe(&mut probes).ranks.push(server);
         probes
     };
@@ -247,7 +258,7 @@ fn rank_of_another_job_step_with_the_same_number_does_not_hide_a_hang() {
 #[test]
 fn gang_without_a_rhythm_is_reported_only_if_a_rank_is_awaited_or_all_are_inactive() {
     let spinning = || frozen(own_code("load", 8, Running));
-    let outcome = run(Watch::new(&ATTEMPT, None), &ATTEMPT, |_| waiting_for(spinning()));
+    let outcome = run(Watch::new(&ATTEMPT, None), &ATTEMPT, |_| answers_with_rank_2(spinning()));
     assert!(
         outcome.reported_s.is_some_and(|reported_s| (600..620).contains(&reported_s)),
         "{outcome:?}"
@@ -256,7 +267,7 @@ fn gang_without_a_rhythm_is_reported_only_if_a_rank_is_awaited_or_all_are_inacti
     let outcome = run(Watch::new(&ATTEMPT, None), &ATTEMPT, |_| answers([spinning(), spinning()]));
     assert_eq!(outcome.reported_s, None);
 
-    let idle = Attempt { inactive_since_ms: Some(LAST_STEP_AT_MS), ..ATTEMPT };
+    let idle = Attempt { stalled_since_ms: Some(LAST_STEP_AT_MS), ..ATTEMPT };
     let outcome = run(Watch::new(&idle, None), &idle, |_| answers([frozen(sleep(8, 9_000))]));
     assert_eq!((outcome.reported_s, outcome.restarted_s), (Some(19), None));
 }
@@ -265,7 +276,8 @@ fn gang_without_a_rhythm_is_reported_only_if_a_rank_is_awaited_or_all_are_inacti
 fn new_leader_keeps_the_reported_deadline_and_notices_progress() {
     let restart_at_ms = Some(LAST_STEP_AT_MS + 400_000);
     let reported = Some(Hang { since_ms: LAST_STEP_AT_MS, step: Some(20), restart_at_ms });
-    let observe = |age_s| with_rhythm(waiting_for(frozen(own_code("load", 8, Lock))), age_s);
+    let observe =
+        |age_s| with_rhythm(answers_with_rank_2(frozen(own_code("load", 8, Lock))), age_s);
     assert_restarted(&run(Watch::new(&ATTEMPT, reported), &ATTEMPT, observe), 400);
     let mut watch = Watch::new(&ATTEMPT, reported);
     let triage = watch.triage(&Observation::of(&observe(1)), &ATTEMPT, LAST_STEP_AT_MS + 90_000);
@@ -275,7 +287,8 @@ fn new_leader_keeps_the_reported_deadline_and_notices_progress() {
 #[test]
 fn pause_is_not_judged_while_the_node_with_the_progress_does_not_answer() {
     let observe = |elapsed_s| {
-        let mut probes = with_rhythm(waiting_for(frozen(own_code("load", 8, Lock))), elapsed_s);
+        let mut probes =
+            with_rhythm(answers_with_rank_2(frozen(own_code("load", 8, Lock))), elapsed_s);
         if elapsed_s > 25 {
             probes[0].probe = Err("the node does not answer".into());
         }
@@ -289,7 +302,8 @@ fn probe_that_a_busy_node_refused_is_repeated() {
     let mut watch = Watch::new(&ATTEMPT, None);
     for (elapsed_s, is_refused) in [(30, false), (35, true), (40, false)] {
         let now_ms = LAST_STEP_AT_MS + elapsed_s * 1_000;
-        let mut probes = with_rhythm(waiting_for(frozen(own_code("load", 8, Lock))), elapsed_s);
+        let mut probes =
+            with_rhythm(answers_with_rank_2(frozen(own_code("load", 8, Lock))), elapsed_s);
         let _ = watch.triage(&Observation::of(&probes), &ATTEMPT, now_ms);
         if is_refused {
             probes[2].probe = Err("try again".into());
@@ -307,7 +321,7 @@ fn recurring_pause_is_reported_only_a_few_times() {
         let now_ms = LAST_STEP_AT_MS + elapsed_s * 1_000;
         // The attempt makes steps for 100 s, and then pauses for 100 s.
         let age_s = (elapsed_s % 200).saturating_sub(100);
-        let probes = with_rhythm(waiting_for(frozen(own_code("load", 8, Lock))), age_s);
+        let probes = with_rhythm(answers_with_rank_2(frozen(own_code("load", 8, Lock))), age_s);
         let mut observation = Observation::of(&probes);
         if matches!(watch.triage(&observation, &ATTEMPT, now_ms), Triage::Sample(_))
             && matches!(watch.judge(&mut observation, &ATTEMPT, now_ms), Verdict::Hung(_))

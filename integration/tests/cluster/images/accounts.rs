@@ -1,7 +1,7 @@
 //! Jobs of a non-root account have the same privileges in an image as outside of one.
 
 use super::environment::{NO_PRIVILEGES_OUTPUT, PRINT_PRIVILEGES_SCRIPT};
-use super::{IMAGE_USER_FAULT, JobRunner, set_mode};
+use super::{JobRunner, USER_FAULT_CAUSE, set_mode};
 use crate::multi_host::hosts::{self, MultiHostCluster};
 use crate::stack_sampling::{SLEEPING_PROGRAM, await_stacks, python_layer};
 use crate::world::image::{Image, Layer, run_tool};
@@ -107,7 +107,7 @@ fn image_files_and_docker_config_are_read_as_the_job_user() {
         assert_eq!(jobs.run(&image_field, "id -un"), "ann\n");
         // The permissions are checked even though the node has cached the image by now.
         set_mode(&path, 0o700);
-        jobs.assert_fails(&jobs.submit(&image_field, "true"), IMAGE_USER_FAULT, "is not readable");
+        jobs.assert_fails(&jobs.submit(&image_field, "true"), USER_FAULT_CAUSE, "is not readable");
     }
 
     let reference = registry.put_image("app:1", &Image::busybox_with_name("ours"));
@@ -118,7 +118,7 @@ fn image_files_and_docker_config_are_read_as_the_job_user() {
     fs::create_dir(ann_home.join(".docker")).expect("a directory can be created");
     fs::write(&config, login.to_string()).expect("a file can be written");
     set_mode(&config, 0o600);
-    jobs.assert_fails(&jobs.submit(&image_field, "true"), IMAGE_USER_FAULT, "is not readable");
+    jobs.assert_fails(&jobs.submit(&image_field, "true"), USER_FAULT_CAUSE, "is not readable");
     chown(&config, Some(ANN_ID), Some(ANN_ID)).expect("the tests run as root");
     assert_eq!(jobs.run(&image_field, "cat /name"), "ours\n");
 }
@@ -210,7 +210,7 @@ umount "$staged"
     assert_eq!(jobs.run(&image_on_volume("/mnt/i/app.sqsh"), "cat /name"), "squashed\n");
     jobs.assert_fails(
         &jobs.submit(&image_on_volume("/mnt/i/no.sqsh"), "true"),
-        IMAGE_USER_FAULT,
+        USER_FAULT_CAUSE,
         "/mnt/i/no.sqsh does not exist",
     );
 }

@@ -2,7 +2,7 @@
 //! image is one that needs the test registry's credentials.
 
 use super::{
-    IMAGE_USER_FAULT, JobRunner, private_image_field, private_image_field_with, start_with_registry,
+    JobRunner, USER_FAULT_CAUSE, private_image_field, private_image_field_with, start_with_registry,
 };
 use crate::exit_code;
 use crate::world::Cluster;
@@ -179,7 +179,7 @@ fn image_files_written_by_other_tools_are_supported() {
         fs::write(work_path(name), "no image\n".repeat(200)).expect("a file can be written");
         jobs.assert_fails(
             &jobs.submit(&format!("image: {name}"), "true"),
-            IMAGE_USER_FAULT,
+            USER_FAULT_CAUSE,
             expected_error,
         );
     }

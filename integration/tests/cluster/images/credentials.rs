@@ -2,7 +2,7 @@
 //! is a script. A password "expires" when the secret is set to one that the registry rejects.
 
 use super::{
-    IMAGE_CLUSTER_FAULT, IMAGE_USER_FAULT, JobRunner, REGISTRY_SECRET, private_image_field,
+    CLUSTER_FAULT_CAUSE, JobRunner, REGISTRY_SECRET, USER_FAULT_CAUSE, private_image_field,
     reconfigure_agent, set_mode,
 };
 use crate::world::image::Image;
@@ -32,16 +32,16 @@ fn jobs_survive_password_expiry_and_helpers_are_limited_to_their_workspaces() {
         format!("image: {{ref: '{}/ours/app:1', pull: never}}", registry.host_and_port);
     let other_workspace_job =
         jobs.submit(&format!("workspace: other\n{cached_image_field}"), "true");
-    jobs.assert_fails(&other_workspace_job, IMAGE_USER_FAULT, "image.pull is never");
+    jobs.assert_fails(&other_workspace_job, USER_FAULT_CAUSE, "image.pull is never");
     jobs.assert_fails(
         &jobs.submit(&push_and_get_field("theirs/app:1"), "true"),
-        IMAGE_USER_FAULT,
+        USER_FAULT_CAUSE,
         "set image.login",
     );
     let expected_error = "images.helpers.broken failed (exit status: 1) with \"no such role\"";
     jobs.assert_fails(
         &jobs.submit(&push_and_get_field("broken/app:1"), "true"),
-        IMAGE_CLUSTER_FAULT,
+        CLUSTER_FAULT_CAUSE,
         expected_error,
     );
     let helper_calls = fs::read_to_string(cluster.home.path("calls")).expect("the helper has run");
@@ -110,7 +110,7 @@ fn check_restart_with_expired_password(cluster: &Cluster, registry: &mut Registr
     // A new job fails instead of waiting, because it never had access to the image.
     jobs.assert_fails(
         &jobs.submit(&private_image_field(&reference), "true"),
-        IMAGE_USER_FAULT,
+        USER_FAULT_CAUSE,
         "rejected the credentials",
     );
     jobs.store_credentials(registry);

@@ -22,9 +22,9 @@ use std::path::{Path, PathBuf};
 /// The name of the secret that holds the registry credentials.
 const REGISTRY_SECRET: &str = "hub";
 /// The failure cause for an image problem that is the user's fault.
-pub(crate) const IMAGE_USER_FAULT: &str = "PrepareFailed(ImageRefused)";
+pub(crate) const USER_FAULT_CAUSE: &str = "PrepareFailed(ImageRefused)";
 /// The failure cause for an image problem that is the cluster's fault.
-pub(crate) const IMAGE_CLUSTER_FAULT: &str = "PrepareFailed(Image)";
+pub(crate) const CLUSTER_FAULT_CAUSE: &str = "PrepareFailed(Image)";
 
 /// Runs small jobs as the user of a [`Home`], without retries and with `/bin/sh` as their shell.
 /// Each job is given as `fields`, which are lines of its job file, and a `script`.
@@ -73,14 +73,14 @@ impl JobRunner<'_> {
 
     /// Asserts that the job fails with `cause`, and that the prepare log is one line that contains
     /// `message`. The failure must be blamed on the user if and only if `cause` is
-    /// [`IMAGE_USER_FAULT`].
+    /// [`USER_FAULT_CAUSE`].
     pub(crate) fn assert_fails(self, job: &str, cause: &str, message: &str) {
         let wait_result = self.wait(job);
         let job_json = self.show_json(job);
         let prepare_log = self.prepare_log(job);
         assert_eq!(job_json["cause"]["text"], cause, "{wait_result}\n{prepare_log}");
         let fault = job_json["cause"]["fault"].as_str().unwrap_or_default().to_lowercase();
-        assert_eq!(fault == "user", cause == IMAGE_USER_FAULT, "{job_json}");
+        assert_eq!(fault == "user", cause == USER_FAULT_CAUSE, "{job_json}");
         assert!(
             prepare_log.lines().count() == 1 && prepare_log.contains(message),
             "{message:?}: {prepare_log}"

@@ -5,7 +5,7 @@
 //! container access to GPUs.
 
 use super::environment::{NO_PRIVILEGES_OUTPUT, PRINT_PRIVILEGES_SCRIPT};
-use super::{IMAGE_CLUSTER_FAULT, JobRunner, directory_entries, reconfigure_agent, set_mode};
+use super::{CLUSTER_FAULT_CAUSE, JobRunner, directory_entries, reconfigure_agent, set_mode};
 use crate::world::cleanup_guard::CleanupGuard;
 use crate::world::image::{Image, Layer, run_tool};
 use crate::world::yard::{self, RunningCommand};
@@ -139,7 +139,7 @@ fn image_larger_than_the_disk_fails_only_its_own_job() {
         Image::busybox().with_layer(Layer::new().file("large", 0o644, vec![1; 50 << 20]));
     jobs.assert_fails(
         &jobs.submit(&image_field("large", large_image), "true"),
-        IMAGE_CLUSTER_FAULT,
+        CLUSTER_FAULT_CAUSE,
         "not enough disk space",
     );
     assert_eq!(

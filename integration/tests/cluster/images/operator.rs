@@ -1,7 +1,7 @@
 //! Image management for operators: `yard image`, and a pool's default and preloaded images.
 
 use super::{
-    IMAGE_USER_FAULT, JobRunner, directory_entries, private_image_field, reconfigure_agent,
+    JobRunner, USER_FAULT_CAUSE, directory_entries, private_image_field, reconfigure_agent,
     start_with_registry,
 };
 use crate::exit_code;
@@ -85,7 +85,7 @@ fn operators_can_pull_and_remove_images_on_a_node() {
     assert_eq!(jobs.run(&never_pull_field(&second_reference), "cat /name"), "second\n");
     jobs.assert_fails(
         &jobs.submit(&never_pull_field(&first_reference), "true"),
-        IMAGE_USER_FAULT,
+        USER_FAULT_CAUSE,
         "yard image pull",
     );
 
@@ -93,7 +93,7 @@ fn operators_can_pull_and_remove_images_on_a_node() {
     assert_eq!(cluster.yard(&["image", "logins", "-o", "name"]).run_ok().stdout, "");
     jobs.assert_fails(
         &jobs.submit(&format!("image: {second_reference}"), "true"),
-        IMAGE_USER_FAULT,
+        USER_FAULT_CAUSE,
         "set image.login",
     );
 }

@@ -1,7 +1,7 @@
 //! Image pulls: the requests that a node sends to a registry, and how it handles the responses.
 
 use super::{
-    IMAGE_CLUSTER_FAULT, IMAGE_USER_FAULT, JobRunner, REGISTRY_SECRET, private_image_field,
+    CLUSTER_FAULT_CAUSE, JobRunner, REGISTRY_SECRET, USER_FAULT_CAUSE, private_image_field,
     private_image_field_with, start_with_registry,
 };
 use crate::exit_code;
@@ -98,12 +98,12 @@ fn image_errors_are_reported_in_one_line_and_blamed_correctly() {
     for (job, expected_error) in
         cases.map(|(field, expected_error)| (jobs.submit(&field, "true"), expected_error))
     {
-        jobs.assert_fails(&job, IMAGE_USER_FAULT, expected_error);
+        jobs.assert_fails(&job, USER_FAULT_CAUSE, expected_error);
     }
     let mut untrusted_registry = Registry::new("127.0.0.1");
     untrusted_registry.start();
     let job = jobs.submit(&format!("image: {}/app:1", untrusted_registry.host_and_port), "true");
-    jobs.assert_fails(&job, IMAGE_CLUSTER_FAULT, "images.ca");
+    jobs.assert_fails(&job, CLUSTER_FAULT_CAUSE, "images.ca");
     // A plain `openssl req -x509` creates a CA certificate, which is rejected as a server's
     // certificate. With the flag that the error suggests, TLS succeeds.
     for extensions in [&[][..], &["-addext", "basicConstraints=CA:FALSE"]] {
@@ -114,8 +114,8 @@ fn image_errors_are_reported_in_one_line_and_blamed_correctly() {
             "true",
         );
         match extensions {
-            [] => jobs.assert_fails(&job, IMAGE_CLUSTER_FAULT, "-addext basicConstraints=CA:FALSE"),
-            _ => jobs.assert_fails(&job, IMAGE_USER_FAULT, "requires credentials"),
+            [] => jobs.assert_fails(&job, CLUSTER_FAULT_CAUSE, "-addext basicConstraints=CA:FALSE"),
+            _ => jobs.assert_fails(&job, USER_FAULT_CAUSE, "requires credentials"),
         }
     }
     assert_eq!(
@@ -149,7 +149,7 @@ fn plain_http_registry_is_used_only_on_loopback_or_if_allowed() {
     }
     jobs.assert_fails(
         &jobs.submit(&image_field_after_push(&forbidden_registry), "true"),
-        IMAGE_CLUSTER_FAULT,
+        CLUSTER_FAULT_CAUSE,
         "images.plain_http",
     );
 }
@@ -215,7 +215,7 @@ fn a_private_image_stays_private_on_a_node_that_has_it() {
         |option| format!("workspace: theirs\n{}", private_image_field_with(&reference, option));
     jobs.assert_fails(
         &jobs.submit(&other_workspace_fields("pull: never"), "true"),
-        IMAGE_USER_FAULT,
+        USER_FAULT_CAUSE,
         "image.pull is never",
     );
     let unauthorized_fields = [
@@ -225,16 +225,16 @@ fn a_private_image_stays_private_on_a_node_that_has_it() {
         format!("image: {{ref: '{reference}', login: guess}}"),
     ];
     for fields in &unauthorized_fields {
-        jobs.assert_fails(&jobs.submit(fields, "true"), IMAGE_USER_FAULT, "credentials");
+        jobs.assert_fails(&jobs.submit(fields, "true"), USER_FAULT_CAUSE, "credentials");
     }
     let never_pull_job =
         jobs.submit(&format!("image: {{ref: '{pinned_reference}', pull: never}}"), "true");
-    jobs.assert_fails(&never_pull_job, IMAGE_USER_FAULT, "image.pull is never");
+    jobs.assert_fails(&never_pull_job, USER_FAULT_CAUSE, "image.pull is never");
     // A manifest that lists the cached layers, in a repository that lacks them, grants no access.
     let manifest_only_field = private_image_field(&registry.put_manifest("other:1", &image));
     jobs.assert_fails(
         &jobs.submit(&manifest_only_field, "true"),
-        IMAGE_USER_FAULT,
+        USER_FAULT_CAUSE,
         "no such image",
     );
 
@@ -255,7 +255,7 @@ fn a_private_image_stays_private_on_a_node_that_has_it() {
     );
     failing_jobs
         .iter()
-        .for_each(|job| jobs.assert_fails(job, IMAGE_CLUSTER_FAULT, "does not respond"));
+        .for_each(|job| jobs.assert_fails(job, CLUSTER_FAULT_CAUSE, "does not respond"));
 }
 
 #[test]
@@ -275,7 +275,7 @@ fn registry_password_appears_in_no_file_response_or_command_line() {
     gate.await_process_of_rank(0);
     // The registry has no tag `10`.
     let missing_image_job = jobs.submit(&private_image_field(&format!("{reference}0")), "true");
-    jobs.assert_fails(&missing_image_job, IMAGE_USER_FAULT, "no such image");
+    jobs.assert_fails(&missing_image_job, USER_FAULT_CAUSE, "no such image");
     for job in [&job, &missing_image_job] {
         for subcommand in [&["show", "-o", "json"][..], &["why"], &["logs"], &["logs", "--prepare"]]
         {

@@ -2,7 +2,7 @@
 //! both the proxy and the registry. It redirects authorized requests to a real registry, as large
 //! registries redirect to their storage.
 
-use super::{IMAGE_USER_FAULT, JobRunner, REGISTRY_SECRET, private_image_field, reconfigure_agent};
+use super::{JobRunner, REGISTRY_SECRET, USER_FAULT_CAUSE, private_image_field, reconfigure_agent};
 use crate::world::Cluster;
 use crate::world::image::Image;
 use crate::world::registry::Registry;
@@ -105,7 +105,7 @@ fn tokens_are_fetched_through_a_proxy_and_an_outage_falls_back_to_the_cache() {
     set_credentials("ann:guess");
     jobs.assert_fails(
         &jobs.submit(&image_field, "true"),
-        IMAGE_USER_FAULT,
+        USER_FAULT_CAUSE,
         "rejected the credentials",
     );
     set_credentials("ann:secret");

@@ -7,7 +7,7 @@ mod isolation;
 mod raw_client;
 mod rpcs;
 
-use super::ManualReader;
+use super::SimulatedUser;
 use crate::exit_code;
 use crate::world::yard::YardCommand;
 use crate::world::{Cluster, SMALL_JOB, await_true};
@@ -33,7 +33,7 @@ fn submit_as(cluster: &Cluster, user: &str, arguments: &[&str]) -> u64 {
 
 #[test]
 fn two_teams_are_isolated_and_can_be_administered() {
-    let manual_reader = ManualReader::new(Cluster::start(1));
+    let manual_reader = SimulatedUser::new(Cluster::start(1));
     manual_reader.run_page_examples("docs/operating/teams.md");
     let cluster = &manual_reader.cluster;
 

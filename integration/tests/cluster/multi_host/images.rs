@@ -3,7 +3,7 @@
 use super::hosts::{MultiHostCluster, USER_MACHINE};
 use super::mpi::build_ring_program;
 use crate::exit_code;
-use crate::images::{IMAGE_CLUSTER_FAULT, JobRunner, directory_entries, private_image_field};
+use crate::images::{CLUSTER_FAULT_CAUSE, JobRunner, directory_entries, private_image_field};
 use crate::world::image::{Image, Layer, run_tool};
 use crate::world::network::Network;
 use crate::world::registry::{Registry, requests_of_one_pull};
@@ -123,7 +123,7 @@ fn layer_download_resumes_after_the_registry_restarts() {
     });
     registry.kill();
     hosts.network.limit_bandwidth(USER_MACHINE, 1_000);
-    jobs.assert_fails(&job, IMAGE_CLUSTER_FAULT, "does not respond");
+    jobs.assert_fails(&job, CLUSTER_FAULT_CAUSE, "does not respond");
 
     registry.start();
     // Discard the requests so far.

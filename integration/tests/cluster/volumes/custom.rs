@@ -53,7 +53,7 @@ fn custom_volumes_are_mounted_and_dry_runs_report_volume_problems() {
         .yard_run_command(&job_yaml(broken_fields))
         .run_expecting(exit_code::JOB_WITHOUT_EXIT_CODE)
         .assert_stderr_has(&["PrepareFailed(Mount)", "no such thing: broken"]);
-    await_volume_cleanup(&cluster, /* node_count */ 1, /* mount_programs */ &[]);
+    await_volume_cleanup(&cluster, /* node_count */ 1, /* mount_daemons */ &[]);
     // A slow mount is not mistaken for a hung server: the node keeps accepting jobs.
     create_volume("slow", "slow", "memory");
     let mount_point = temp_dir.path().join("slow");

@@ -100,9 +100,9 @@ fn mounts_dir(cluster: &MultiHostCluster, node_number: u8) -> String {
     format!("/run/yard/{hash_hex}/volumes")
 }
 
-/// Waits until the nodes have unmounted all volumes, and none of the `mount_programs` is running.
+/// Waits until the nodes have unmounted all volumes, and none of the `mount_daemons` is running.
 /// Also checks that no volume cache remains. An agent unmounts only after the job has finished.
-fn await_volume_cleanup(cluster: &MultiHostCluster, node_count: u8, mount_programs: &[&str]) {
+fn await_volume_cleanup(cluster: &MultiHostCluster, node_count: u8, mount_daemons: &[&str]) {
     for node_number in 1..=node_count {
         let mountinfo_path = format!("/proc/{}/mountinfo", cluster.agent(node_number).pid);
         let directory = mounts_dir(cluster, node_number);
@@ -112,9 +112,9 @@ fn await_volume_cleanup(cluster: &MultiHostCluster, node_count: u8, mount_progra
         let cache_dir = cluster.home.path(&format!("n{node_number}/agent/volumes"));
         assert_eq!(fs::read_dir(cache_dir).into_iter().flatten().count(), 0, "n{node_number}");
     }
-    await_true(&format!("{mount_programs:?} have exited"), || {
+    await_true(&format!("{mount_daemons:?} have exited"), || {
         let processes = crate::world::process::processes_mentioning_path(&cluster.home.path(""));
         let mut commands = processes.iter().map(|process| process.command_line());
-        !commands.any(|command| mount_programs.iter().any(|program| command.starts_with(program)))
+        !commands.any(|command| mount_daemons.iter().any(|program| command.starts_with(program)))
     });
 }

@@ -128,6 +128,6 @@ fn two_nodes_read_and_write_an_ssh_volume() {
             .contains("no SSH server is listening")
     );
     // These are prefixes of command lines. The trailing space keeps `ssh ` from matching `sshd`.
-    let mount_programs = ["sshfs", "ssh "];
-    await_volume_cleanup(&hosts, node_count, &mount_programs);
+    let mount_daemons = ["sshfs", "ssh "];
+    await_volume_cleanup(&hosts, node_count, &mount_daemons);
 }

@@ -202,7 +202,7 @@ impl Home {
     }
 
     /// A directory that comes first in `PATH`, so that a test can override system programs.
-    pub(crate) fn override_programs_dir(&self) -> PathBuf {
+    pub(crate) fn program_overrides_dir(&self) -> PathBuf {
         self.path("programs")
     }
 
@@ -241,7 +241,7 @@ impl Home {
         config_dir: &Path,
         args: &[S],
     ) -> YardCommand {
-        let search_path = format!("{}:{SYSTEM_PATH}", self.override_programs_dir().display());
+        let search_path = format!("{}:{SYSTEM_PATH}", self.program_overrides_dir().display());
         YardCommand::new(program, args)
             .env("PATH", Path::new(&search_path))
             .env("HOME", self.directory.path())

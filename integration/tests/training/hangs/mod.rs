@@ -12,7 +12,7 @@ mod trial;
 use crate::world::await_some;
 use std::fs;
 use trial::Program::{Mpi, Stock, Torch, Torchrun};
-use trial::{ALL_RANKS, Bench, Program, Trial};
+use trial::{ALL_RANKS, Program, Trial, TrialCluster};
 
 /// The culprit of a hang must be reported within this time after the last step.
 const REPORTED_AFTER_S_MAX: u64 = 60;
@@ -85,9 +85,9 @@ const PAUSES: [(Program, &str, i32, &[u64]); 25] = [
 
 #[test]
 fn stopped_rank_is_named_and_its_gang_is_restarted() {
-    let bench = Bench::start();
+    let bench = TrialCluster::start();
     let trial = Trial::hang(Mpi, "stop", /* rank */ 3, /* env_variable */ "");
-    let job = bench.submit_at_event(&trial, "auto_resume: true");
+    let job = bench.submit_with_immediate_event(&trial, "auto_resume: true");
     assert_eq!(bench.cluster.wait(job), 0);
     assert_eq!(bench.cluster.job(job)["attempt"], 2);
     assert_eq!(bench.recorded_culprit(job), Some((3, "stop".to_string())));
@@ -95,9 +95,9 @@ fn stopped_rank_is_named_and_its_gang_is_restarted() {
 
 #[test]
 fn culprit_is_named_with_its_line_and_a_new_leader_sees_the_recovery() {
-    let bench = Bench::start();
+    let bench = TrialCluster::start();
     let trial = Trial::hang(Mpi, "poll_file", /* rank */ 2, /* env_variable */ "");
-    let job = bench.submit_at_event(&trial, /* extra_job_fields */ "");
+    let job = bench.submit_with_immediate_event(&trial, /* extra_job_fields */ "");
     let why = await_some("the rank is named", || {
         let why = bench.cluster.yard(&["why", &job.to_string()]).run_ok().stdout;
         why.contains("the odd rank is rank 2 on n2").then_some(why)
@@ -119,7 +119,7 @@ fn hangs_are_named_in_time_and_resumed() {
         ..Trial::hang(program, event, rank, env_variable)
     });
     let mut failures = Vec::new();
-    Bench::start().run_all(&trials, |trial, outcome| {
+    TrialCluster::start().run_all(&trials, |trial, outcome| {
         let is_correct = outcome.culprit
             == Some((trial.rank.into(), trial.expected_function.to_string()))
             && outcome.first_report.contains(&format!("rank {} on", trial.rank))
@@ -139,7 +139,7 @@ fn healthy_runs_are_not_restarted() {
         lengths_s.iter().map(|length_s| Trial::pause(*program, event, *rank, *length_s))
     });
     let mut failures = Vec::new();
-    Bench::start().run_all(&trials.collect::<Vec<_>>(), |trial, outcome| {
+    TrialCluster::start().run_all(&trials.collect::<Vec<_>>(), |trial, outcome| {
         let is_correct = outcome.has_succeeded && outcome.attempt_count == 1;
         failures.extend((!is_correct).then(|| trial.name()));
     });

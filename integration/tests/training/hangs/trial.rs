@@ -70,7 +70,7 @@ pub(super) struct Outcome {
 }
 
 /// The two-node cluster on which trials run. The compiled MPI program is in its home directory.
-pub(super) struct Bench {
+pub(super) struct TrialCluster {
     pub(super) cluster: Cluster,
 }
 
@@ -114,14 +114,14 @@ impl Trial {
     }
 }
 
-impl Bench {
-    pub(super) fn start() -> Bench {
+impl TrialCluster {
+    pub(super) fn start() -> TrialCluster {
         let cluster = Cluster::start(2);
         let mut compiler = Command::new("mpicc");
         compiler.args(["-g", "-rdynamic", "-o"]).arg(cluster.home.path("solve"));
         let status = compiler.arg(path_in_crate("tests/training/hangs/solve.c")).status();
         assert!(status.expect("mpicc runs: apt-get install libopenmpi-dev").success());
-        Bench { cluster }
+        TrialCluster { cluster }
     }
 
     /// The directory in which the trial's program records its last step, in the file `step`.
@@ -131,7 +131,7 @@ impl Bench {
 
     /// Submits a trial that starts at [`EVENT_STEP`], so that its event occurs immediately. The job
     /// is probed once it has stalled for 2 s.
-    pub(super) fn submit_at_event(&self, trial: &Trial, extra_job_fields: &str) -> u64 {
+    pub(super) fn submit_with_immediate_event(&self, trial: &Trial, extra_job_fields: &str) -> u64 {
         let directory = self.directory(trial);
         fs::create_dir(&directory).expect("a directory can be created");
         fs::write(directory.join("step"), EVENT_STEP.to_string()).expect("a file can be written");

@@ -1,5 +1,5 @@
 //! The pages for pools, quotas, users and the cluster, and their routes. A new first path segment
-//! also belongs in `site::SHARED_SEGMENTS` and in `html::navigation`.
+//! also belongs in `site::UNRESERVED_SEGMENTS` and in `html::navigation`.
 //!
 //! - `pools`, `pool_vms`, `pool_form`, `pool_deletion`: pools and their budgets
 //! - `quotas`, `fair_share`, `queues`, `reservations`: how teams share the cluster

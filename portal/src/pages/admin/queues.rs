@@ -70,7 +70,8 @@ pub(super) async fn detail_page(
     let usage = queue.held.unwrap_or_default();
     let no_user_usage = None;
     let quotas =
-        [quotas::of_queue(&queue), quotas::of_user_in_queue(&queue, no_user_usage)].concat();
+        [quotas::quotas_of_queue(&queue), quotas::quotas_of_user_in_queue(&queue, no_user_usage)]
+            .concat();
     let amounts = usage.amounts.unwrap_or_default();
     let cpus_and_memory = format!(
         "{} CPUs, {} memory",

@@ -90,10 +90,12 @@ pub(super) fn quota_table(quotas: &[Quota]) -> Markup {
 
 /// The top of the page: how many GPUs the workspace and the viewer may still use, and why.
 fn render_summary(workspace: &v1::Workspace, allowance: &Allowance) -> Markup {
-    let Allowance { team_quotas, own_quotas, routes, supplies, .. } = allowance;
+    let Allowance { team_quotas, team_and_user_quotas, routes, supplies, .. } = allowance;
     let team_left = quotas::gpus_left(team_quotas, routes);
     // `None` if the viewer cannot submit to the workspace, and `Some(None)` if there is no limit.
-    let own_left = own_quotas.as_ref().map(|own_quotas| quotas::gpus_left(own_quotas, routes));
+    let own_left = team_and_user_quotas
+        .as_ref()
+        .map(|team_and_user_quotas| quotas::gpus_left(team_and_user_quotas, routes));
     let free_count: u64 = supplies.iter().map(|supply| supply.free).sum();
     let in_use = text::gpus(workspace.held.unwrap_or_default().gpu_parts);
     let guarantee = workspace.guarantee.clone().unwrap_or_default();
@@ -109,11 +111,11 @@ fn render_summary(workspace: &v1::Workspace, allowance: &Allowance) -> Markup {
                 }
             }
             p { (explain_limit(team_quotas, routes)) }
-            @if let (Some(own_quotas), Some(Some(gpu_parts))) = (own_quotas, own_left) {
+            @if let (Some(team_and_user_quotas), Some(Some(gpu_parts))) = (team_and_user_quotas, own_left) {
                 @if team_left != Some(gpu_parts) {
                     p {
                         "You may still use " strong { (describe_gpus(gpu_parts)) } ". "
-                        (explain_limit(own_quotas, routes))
+                        (explain_limit(team_and_user_quotas, routes))
                     }
                 }
             }
@@ -155,7 +157,7 @@ fn explain_limit(quotas: &[Quota], routes: &[Route]) -> Markup {
 
 /// The GPUs that are left on each route.
 fn render_routes(allowance: &Allowance) -> Markup {
-    let Allowance { team_quotas, own_quotas, routes, .. } = allowance;
+    let Allowance { team_quotas, team_and_user_quotas, routes, .. } = allowance;
     // These are the own quotas, or only the team quotas if the viewer cannot submit.
     let all_quotas = allowance.all_quotas();
     let rows = html! {
@@ -164,7 +166,7 @@ fn render_routes(allowance: &Allowance) -> Markup {
             td { @if route.model.is_empty() { "Any" } @else { (route.model) } }
             td.num { (format_left(quotas::gpus_left_on(team_quotas, route))) }
             td.num {
-                @if own_quotas.is_some() { (format_left(quotas::gpus_left_on(all_quotas, route))) }
+                @if team_and_user_quotas.is_some() { (format_left(quotas::gpus_left_on(all_quotas, route))) }
                 @else { (text::NONE) }
             }
             @let tightest_quota = quotas::tightest_quota(all_quotas, route);

@@ -12,16 +12,16 @@ const POINTS_MAX: u32 = 16;
 
 /// The progress of a task that reports metrics.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub(super) struct Steps {
+pub(super) struct StepProgress {
     pub(super) current: u64,
     pub(super) total: Option<u64>,
     /// The recent time per step of the running attempt.
     pub(super) step_ms: Option<f64>,
 }
 
-impl Steps {
+impl StepProgress {
     /// `None` for a whole array, and for a task without metrics.
-    pub(super) async fn load(viewer: &AuthenticatedUser, frame: &JobFrame) -> Option<Steps> {
+    pub(super) async fn load(viewer: &AuthenticatedUser, frame: &JobFrame) -> Option<StepProgress> {
         let job = &frame.job;
         if frame.is_whole_array() || job.attempt == 0 {
             return None;
@@ -33,7 +33,7 @@ impl Steps {
         let latest = tasks.into_iter().find(|metrics| metrics.task == task)?;
         let newest_value = latest.values.iter().max_by_key(|value| (value.attempt, value.step))?;
         let total = latest.total_steps.filter(|total| *total > 0);
-        let mut steps = Steps { current: latest.step, total, step_ms: None };
+        let mut steps = StepProgress { current: latest.step, total, step_ms: None };
         if frame.is_running() {
             let request = v1::ReadMetricsRequest {
                 job_id: job.id,
@@ -75,9 +75,10 @@ mod tests {
             wall_ms,
             ..Default::default()
         });
-        let steps = Steps { current: 20, total: Some(100), step_ms: recent_step_ms(&points) };
+        let steps =
+            StepProgress { current: 20, total: Some(100), step_ms: recent_step_ms(&points) };
         assert_eq!(steps.remaining_ms(), Some(40_000));
-        assert_eq!(Steps { current: 101, ..steps }.remaining_ms(), None);
+        assert_eq!(StepProgress { current: 101, ..steps }.remaining_ms(), None);
         assert_eq!([recent_step_ms(&[]), recent_step_ms(&points[..1])], [None, None]);
     }
 }

@@ -1,6 +1,6 @@
 //! The numbers at the top of a job's page: progress, finish, duration, usage and goodput.
 
-use super::progress::Steps;
+use super::progress::StepProgress;
 use super::usage::{ATTEMPTS_MAX, PricedAttempts, Usage};
 use crate::html::{self, stat_card};
 use crate::pages::job_frame::JobFrame;
@@ -13,8 +13,8 @@ const UNKNOWN: &str = "–";
 
 /// The responses from which the numbers are computed, in addition to the job itself.
 pub(super) struct Measurements<'a> {
-    pub(super) history: &'a PricedAttempts,
-    pub(super) steps: Option<Steps>,
+    pub(super) priced_attempts: &'a PricedAttempts,
+    pub(super) steps: Option<StepProgress>,
     pub(super) goodput: Option<&'a v1::Goodput>,
     /// The estimated time until a waiting task starts.
     pub(super) start_in_ms: Option<u64>,
@@ -28,19 +28,19 @@ struct Progress {
 }
 
 pub(super) fn render(frame: &JobFrame, measurements: &Measurements<'_>) -> Markup {
-    let usage = measurements.history.usage(frame);
+    let usage = measurements.priced_attempts.usage(frame);
     html! {
         div #job-stats .stats {
             (progress_card(frame, measurements.steps))
             (finish_card(frame, measurements, &usage))
-            (duration_card(frame, measurements.history, &usage))
-            (usage_card(frame, measurements.history, &usage))
+            (duration_card(frame, measurements.priced_attempts, &usage))
+            (usage_card(frame, measurements.priced_attempts, &usage))
             (goodput_card(frame, measurements.goodput))
         }
     }
 }
 
-fn progress(frame: &JobFrame, steps: Option<Steps>) -> Option<Progress> {
+fn progress(frame: &JobFrame, steps: Option<StepProgress>) -> Option<Progress> {
     if !frame.is_whole_array() {
         return Some(Progress { done: steps?.current, total: steps?.total?, noun: "step" });
     }
@@ -57,7 +57,7 @@ fn progress(frame: &JobFrame, steps: Option<Steps>) -> Option<Progress> {
     })
 }
 
-fn progress_card(frame: &JobFrame, steps: Option<Steps>) -> Markup {
+fn progress_card(frame: &JobFrame, steps: Option<StepProgress>) -> Markup {
     let Some(Progress { done, total, noun }) = progress(frame, steps) else {
         return match steps {
             Some(steps) => stat_card("Progress", steps.current, "steps; no total is reported"),
@@ -76,7 +76,7 @@ fn progress_card(frame: &JobFrame, steps: Option<Steps>) -> Markup {
 fn finish_card(frame: &JobFrame, measurements: &Measurements<'_>, usage: &Usage) -> Markup {
     let now = frame.now();
     let absolute_time = |delay_ms: u64| html::timestamp(now.wall_ms.saturating_add(delay_ms));
-    let latest_attempt = measurements.history.attempts.first();
+    let latest_attempt = measurements.priced_attempts.attempts.first();
     if frame.has_finished() {
         let task_end = frame.task.and(latest_attempt).and_then(|attempt| attempt.ended);
         let Some(ended) = task_end.or(frame.job.ended) else {
@@ -135,7 +135,7 @@ fn relative_time(delay_ms: u64) -> Markup {
 
 /// The estimated time until the job or task finishes. For an array, assumes that its tasks continue
 /// to finish at their average rate so far.
-fn remaining_ms(frame: &JobFrame, steps: Option<Steps>, usage: &Usage) -> Option<u64> {
+fn remaining_ms(frame: &JobFrame, steps: Option<StepProgress>, usage: &Usage) -> Option<u64> {
     if !frame.is_whole_array() {
         return steps?.remaining_ms();
     }
@@ -153,12 +153,12 @@ fn remaining_ms(frame: &JobFrame, steps: Option<Steps>, usage: &Usage) -> Option
 fn job_duration_ms(frame: &JobFrame, usage: &Usage) -> u64 {
     let submitted_at_ms = frame.job.submitted.unwrap_or_default().cluster_ms;
     let end_at_ms = frame.job.ended.unwrap_or(frame.now()).cluster_ms;
-    end_at_ms.saturating_sub(usage.first_granted_at_ms.unwrap_or(submitted_at_ms))
+    end_at_ms.saturating_sub(usage.wait_ended_at_ms.unwrap_or(submitted_at_ms))
 }
 
-fn duration_card(frame: &JobFrame, history: &PricedAttempts, usage: &Usage) -> Markup {
+fn duration_card(frame: &JobFrame, priced_attempts: &PricedAttempts, usage: &Usage) -> Markup {
     let submitted_at_ms = frame.job.submitted.unwrap_or_default().cluster_ms;
-    let Some(first_granted_at_ms) = usage.first_granted_at_ms else {
+    let Some(wait_ended_at_ms) = usage.wait_ended_at_ms else {
         let since_submission = text::duration(job_duration_ms(frame, usage));
         return match frame.latest_attempt_number() {
             0 if frame.has_finished() => stat_card("Duration", UNKNOWN, "never started"),
@@ -167,12 +167,12 @@ fn duration_card(frame: &JobFrame, history: &PricedAttempts, usage: &Usage) -> M
             _ => stat_card("Duration", since_submission, "since its submission"),
         };
     };
-    let wait = text::duration(first_granted_at_ms.saturating_sub(submitted_at_ms));
+    let wait = text::duration(wait_ended_at_ms.saturating_sub(submitted_at_ms));
     let covers_several_tasks =
         |attempt: &v1::Attempt| attempt.tasks.is_some_and(|tasks| tasks.len > 1);
     let detail = match frame.latest_attempt_number() {
-        _ if history.is_partial => "without the earliest attempts".into(),
-        _ if frame.task.is_some() && history.attempts.iter().any(covers_several_tasks) => {
+        _ if priced_attempts.is_partial => "without the earliest attempts".into(),
+        _ if frame.task.is_some() && priced_attempts.attempts.iter().any(covers_several_tasks) => {
             "together with neighboring tasks".into()
         }
         count @ 2.. if !frame.is_whole_array() => format!("in {count} attempts"),
@@ -183,12 +183,12 @@ fn duration_card(frame: &JobFrame, history: &PricedAttempts, usage: &Usage) -> M
     stat_card("Duration", text::precise_duration(duration_ms), detail)
 }
 
-fn usage_card(frame: &JobFrame, history: &PricedAttempts, usage: &Usage) -> Markup {
+fn usage_card(frame: &JobFrame, priced_attempts: &PricedAttempts, usage: &Usage) -> Markup {
     let has_gpus = frame.job.gpu_parts > 0;
     let label = if has_gpus { "GPU-hours" } else { "CPU-hours" };
     let search = frame.details.search.as_ref().filter(|_| has_gpus && frame.is_whole_array());
     // Each task has its own attempts, so none are read for an array of over `ATTEMPTS_MAX` tasks.
-    let is_array_too_large = history.is_partial && history.attempts.is_empty();
+    let is_array_too_large = priced_attempts.is_partial && priced_attempts.attempts.is_empty();
     if search.is_none() && is_array_too_large {
         return stat_card(label, UNKNOWN, format!("not added up above {ATTEMPTS_MAX} tasks"));
     }
@@ -204,10 +204,10 @@ fn usage_card(frame: &JobFrame, history: &PricedAttempts, usage: &Usage) -> Mark
     };
     let detail = match usage.cost_micros {
         Some(micros) => format!("estimated cost {}", text::cost(micros as u64)),
-        None if history.attempts.is_empty() => String::new(),
+        None if priced_attempts.attempts.is_empty() => String::new(),
         None => "no price is known".into(),
     };
-    let is_lower_bound = history.is_partial && search.is_none();
+    let is_lower_bound = priced_attempts.is_partial && search.is_none();
     stat_card(label, html! { @if is_lower_bound { small { "at least " } } (hours) }, detail)
 }
 
@@ -231,12 +231,19 @@ mod tests {
         let job = v1::Job { attempt: 1, counts, ..Default::default() };
         let frame = JobFrame { job, details: Default::default(), task: None, task_status: None };
         let render_with_limit = |limit_ms| {
-            let mut history = PricedAttempts::default();
+            let mut priced_attempts = PricedAttempts::default();
             let deadline_cluster_ms = Some(limit_ms);
-            history.attempts.push(v1::Attempt { deadline_cluster_ms, ..Default::default() });
-            let steps = Some(Steps { current: 40, total: Some(100), step_ms: Some(1_000.0) });
-            let measurements =
-                Measurements { history: &history, steps, goodput: None, start_in_ms: None };
+            priced_attempts
+                .attempts
+                .push(v1::Attempt { deadline_cluster_ms, ..Default::default() });
+            let steps =
+                Some(StepProgress { current: 40, total: Some(100), step_ms: Some(1_000.0) });
+            let measurements = Measurements {
+                priced_attempts: &priced_attempts,
+                steps,
+                goodput: None,
+                start_in_ms: None,
+            };
             render(&frame, &measurements).into_string()
         };
         let within_limit = render_with_limit(90_000);

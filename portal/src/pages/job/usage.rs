@@ -44,7 +44,7 @@ struct VmPrice {
 pub(super) struct Usage {
     /// The cluster time at which the first attempt got its resources. On the page of one task, it
     /// is the time at which that attempt started, if it has.
-    pub(super) first_granted_at_ms: Option<u64>,
+    pub(super) wait_ended_at_ms: Option<u64>,
     /// The time for which the attempts held resources.
     pub(super) held_ms: u64,
     pub(super) gpu_hours: f64,
@@ -99,8 +99,8 @@ impl PricedAttempts {
             let ends = attempts.iter().map(|attempt| attempt.ended.map(|stamp| stamp.cluster_ms));
             let until_ms = ends.map(|ended_at_ms| ended_at_ms.unwrap_or(end_at_ms)).max();
             let held_ms = until_ms.unwrap_or(end_at_ms).saturating_sub(since_ms);
-            usage.first_granted_at_ms =
-                Some(usage.first_granted_at_ms.map_or(since_ms, |first| first.min(since_ms)));
+            usage.wait_ended_at_ms =
+                Some(usage.wait_ended_at_ms.map_or(since_ms, |first| first.min(since_ms)));
             usage.held_ms += held_ms;
             for assignment in &attempt.shares {
                 self.add_assignment(&mut usage, &frame.job, assignment, held_ms as f64 / HOUR_MS);
@@ -211,7 +211,7 @@ mod tests {
             price_by_node: [(String::new(), Some(VmPrice { hourly_micros: 40, resources }))].into(),
         };
         let expected = Usage {
-            first_granted_at_ms: Some(3_600_000),
+            wait_ended_at_ms: Some(3_600_000),
             held_ms: 3 * 3_600_000,
             gpu_hours: 6.0,
             cpu_hours: 0.0,

@@ -376,7 +376,7 @@ fn tasks_are_reported_by_user_index() {
     );
     let link = ChainLink { tasks: TaskRange::one(0), attempt: AttemptNumber(1) };
     let cause = ExitCause::Exited(3);
-    let exit = Exit { link, cause, overridden_status: None, rank: Some(0) };
+    let exit = Exit { link, cause, actual_status: None, rank: Some(0) };
     cluster.report(node, allocation, ReportKind::Exited(vec![exit]));
     let event_bodies = cluster
         .last_events

@@ -57,7 +57,7 @@ impl ConnectRequest {
     ) -> Result<SshStream, Failure> {
         let start_failure = |error: io::Error| {
             let message = format!("cannot run ssh: {error} (install OpenSSH, and add it to PATH)");
-            Failure::new(FailureKind::Ssh, message)
+            Failure::new(FailureKind::OtherSshError, message)
         };
         let ForwardCommand { mut command, control_path } =
             command::forward(route, &self.address, shares_login).await.map_err(start_failure)?;

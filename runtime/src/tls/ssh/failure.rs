@@ -31,7 +31,7 @@ const FIXES: [(&str, &str); 4] = [
 #[derive(Clone, Debug, PartialEq)]
 pub(super) enum FailureKind {
     /// `ssh` has failed quickly, for a reason that no other variant covers.
-    Ssh,
+    OtherSshError,
     /// `ssh` has not reached its host in time.
     SshTimeout,
     /// The login or the host's key was refused.
@@ -70,7 +70,7 @@ impl Failure {
             (true, _) => FailureKind::ForwardingRefused,
             (false, _) if is_login_refused => FailureKind::LoginRefused,
             (false, true) => FailureKind::SshTimeout,
-            (false, false) => FailureKind::Ssh,
+            (false, false) => FailureKind::OtherSshError,
         };
         let mut message = last_lines(stderr);
         if message.is_empty() {
@@ -85,7 +85,7 @@ impl Failure {
     /// How long the route is not tried again, or `None` if the route itself works.
     pub(super) fn retry_delay(&self) -> Option<Duration> {
         match self.kind {
-            FailureKind::Ssh => Some(RETRY_DELAY),
+            FailureKind::OtherSshError => Some(RETRY_DELAY),
             FailureKind::SshTimeout | FailureKind::LoginRefused => Some(LONG_RETRY_DELAY),
             FailureKind::ForwardingRefused | FailureKind::NoAnswer | FailureKind::Tls(_) => None,
         }
@@ -94,7 +94,7 @@ impl Failure {
     /// Whether the connection to the SSH host has broken or timed out. A refused login does not
     /// count.
     pub(super) fn is_disconnection(&self) -> bool {
-        matches!(self.kind, FailureKind::Ssh | FailureKind::SshTimeout)
+        matches!(self.kind, FailureKind::OtherSshError | FailureKind::SshTimeout)
     }
 }
 

@@ -5,7 +5,9 @@ use super::StepError;
 use crate::SOCKET_VARIABLE;
 use crate::ledger::Demand;
 use crate::limits::MESSAGE_BYTES_MAX;
-use crate::protocol::{Event, FIRST_NODE, FromNode, Grant, JobInfo, Request, StepCommand, ToNode};
+use crate::protocol::{
+    Event, FromNode, Grant, JOB_FIRST_NODE, JobInfo, Request, StepCommand, ToNode,
+};
 use std::fs::OpenOptions;
 use std::io;
 use std::os::fd::AsRawFd;
@@ -86,7 +88,7 @@ impl Connection {
         wait_max: Option<Duration>,
         on_wait: impl Fn(),
     ) -> Result<Grant, StepError> {
-        self.send(FIRST_NODE, Request::Reserve(name.into(), demand));
+        self.send(JOB_FIRST_NODE, Request::Reserve(name.into(), demand));
         let mut timeout = None;
         loop {
             let receive = tokio::time::timeout(timeout.unwrap_or(Duration::MAX), self.receive());
@@ -112,7 +114,7 @@ impl Connection {
         step: Option<u32>,
         command: StepCommand,
     ) -> Result<u32, StepError> {
-        self.send(FIRST_NODE, Request::Control(step, command));
+        self.send(JOB_FIRST_NODE, Request::Control(step, command));
         loop {
             match self.receive().await?.event {
                 Event::Controlled(step_count) => return Ok(step_count),

@@ -21,7 +21,7 @@ pub use launch::{
     portable_variables,
 };
 pub use output::{Output, RankOutput};
-pub use supervise::{Notice, StepResult, run};
+pub use supervise::{StepNotification, StepResult, run};
 
 use thiserror::Error;
 

@@ -6,7 +6,7 @@ use super::mpi::MpiRouter;
 use super::output::OutputWork;
 use super::{Connection, Launch, Output, StepError, terminal_size};
 use crate::protocol::{
-    Event, Exit, FIRST_NODE, FromNode, Grant, JobInfo, Outcome, Prepared, Request, StepCommand,
+    Event, Exit, FromNode, Grant, JOB_FIRST_NODE, JobInfo, Outcome, Prepared, Request, StepCommand,
 };
 use rustix::process::Signal as SignalNumber;
 use std::collections::{BTreeMap, BTreeSet};
@@ -28,7 +28,7 @@ const TERMINATION_REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An occurrence that the user may want to see.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Notice<'a> {
+pub enum StepNotification<'a> {
     /// The ranks are being started.
     Started,
     /// A rank has exited.
@@ -76,7 +76,7 @@ pub async fn run(
     (job, grant): (&JobInfo, &Grant),
     launch: Launch,
     output: Output,
-    describe: impl Fn(Notice<'_>) -> Option<String>,
+    describe: impl Fn(StepNotification<'_>) -> Option<String>,
 ) -> Result<StepResult, StepError> {
     let signals = Signals::new(&launch).map_err(StepError::Signals)?;
     let (error_tx, output_errors) = mpsc::unbounded_channel();
@@ -118,7 +118,7 @@ struct Step<'a> {
     job: &'a JobInfo,
     /// The step's nodes, in ascending order. Each is a *node rank*: an index into `job.nodes`.
     nodes: Vec<u32>,
-    describe: &'a dyn Fn(Notice<'_>) -> Option<String>,
+    describe: &'a dyn Fn(StepNotification<'_>) -> Option<String>,
     signals: Signals,
     /// The queue of the output thread, which writes the ranks' stdout and stderr.
     output: std::sync::mpsc::Sender<OutputWork>,
@@ -154,7 +154,7 @@ impl Step<'_> {
         let port = self.prepare(grant, &launch).await?;
         let port_names = launch.port_variables.iter().cloned().chain(["YARD_MASTER_PORT".into()]);
         let variables = port_names.filter_map(|name| Some((name, port?.to_string()))).collect();
-        self.notify(Notice::Started);
+        self.notify(StepNotification::Started);
         self.broadcast(&Request::Start(variables));
         self.follow(launch).await?;
         let worst_exit = self.exits.iter().flatten().copied().max_by_key(|exit| match exit {
@@ -279,7 +279,7 @@ impl Step<'_> {
         let Some(slot) = self.exits.get_mut(rank as usize) else { return };
         *slot = Some(exit);
         self.queue_output(OutputWork::Flush { rank });
-        self.notify(Notice::Exited { rank, node: self.node_name(node), exit });
+        self.notify(StepNotification::Exited { rank, node: self.node_name(node), exit });
         // An MPI step always stops on a failure, because its other ranks would wait forever.
         if !exit.is_success() && (launch.stops_on_failure || launch.mpi.is_some()) {
             self.fail(exit);
@@ -306,11 +306,11 @@ impl Step<'_> {
     fn on_deadline(&mut self, launch: &Launch) {
         match self.deadlines.pop_first().map(|(_, deadline)| deadline) {
             Some(Deadline::TimeLimit) => {
-                self.notify(Notice::TimedOut);
+                self.notify(StepNotification::TimedOut);
                 self.cancel();
             }
             Some(Deadline::WaitAfterFirstExit) => {
-                self.notify(Notice::WaitExpired { exits: &self.exits });
+                self.notify(StepNotification::WaitExpired { exits: &self.exits });
                 self.is_canceled = true;
                 self.kill();
             }
@@ -386,7 +386,7 @@ impl Step<'_> {
     /// Records the outcome, and waits until the step's resources are free for the next one.
     async fn finish(&mut self, outcome: Outcome) {
         // The job's first node keeps the ledger, even if it is not one of the step's nodes.
-        self.connection.send(FIRST_NODE, Request::Finish(outcome));
+        self.connection.send(JOB_FIRST_NODE, Request::Finish(outcome));
         while self.connection.receive().await.is_ok_and(|reply| reply.event != Event::Finished) {}
         self.wait_for_queued_output().await;
     }
@@ -415,14 +415,14 @@ impl Step<'_> {
         let _ = self.output.send(work);
     }
 
-    fn notify(&self, notice: Notice<'_>) {
+    fn notify(&self, notice: StepNotification<'_>) {
         if let Some(line) = (self.describe)(notice) {
             self.queue_output(OutputWork::Message(line + "\n"));
         }
     }
 
     fn notify_note(&self, node: u32, text: &str) {
-        self.notify(Notice::Note { node: self.node_name(node), text });
+        self.notify(StepNotification::Note { node: self.node_name(node), text });
     }
 
     fn node_name(&self, node: u32) -> &str {

@@ -38,7 +38,7 @@ impl Oracle<'_> {
         let job = self.state.jobs.get(id);
         job.is_some_and(|job| {
             State::quota_subjects(job)
-                .keys_scopes_and_reasons()
+                .applicable_quotas()
                 .iter()
                 .any(|(quota_key, _, _)| *quota_key == key)
         })
@@ -101,7 +101,7 @@ impl Oracle<'_> {
     ) -> BTreeSet<PendingReason> {
         let task_usage = self.minimum_task_usage(pool);
         let mut exceeded_reasons = BTreeSet::new();
-        for (key, scope, reason) in State::quota_subjects(job).keys_scopes_and_reasons() {
+        for (key, scope, reason) in State::quota_subjects(job).applicable_quotas() {
             let Some(quota) = self.state.quota_table.quota(scope) else { continue };
             let usage = self.usage_of(key, measured_at);
             let nonzero_limit = |amount: u64| (amount > 0).then_some(amount);
@@ -142,7 +142,7 @@ impl Oracle<'_> {
 
     /// Whether none of a job's quota scopes has a limit.
     pub(super) fn has_no_quota(&self, job: &Job) -> bool {
-        let keys = State::quota_subjects(job).keys_scopes_and_reasons();
+        let keys = State::quota_subjects(job).applicable_quotas();
         keys.iter().all(|(_, scope, _)| self.state.quota_table.quota(*scope).is_none())
     }
 

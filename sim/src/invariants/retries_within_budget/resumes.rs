@@ -33,7 +33,7 @@ pub(super) struct ResumeHistory {
 impl ResumeHistory {
     /// Records that an attempt saved a checkpoint. That excuses the `infra_fault_count`
     /// infrastructure faults of the earlier attempts.
-    pub(super) fn record_saving_attempt(&mut self, infra_fault_count: u32) {
+    pub(super) fn record_checkpointed_attempt(&mut self, infra_fault_count: u32) {
         self.saving_attempt_count += 1;
         self.excusable_infra_count = infra_fault_count;
     }

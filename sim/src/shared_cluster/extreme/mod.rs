@@ -156,7 +156,7 @@ impl World<'_> {
             if result.plan.is_empty() {
                 return Ok(result.wake_at_ms);
             }
-            self.cluster.place(result.plan);
+            self.cluster.commit_plan(result.plan);
         }
         let description = "the scheduler plans without end".into();
         Err(Violation { rule: "no_starvation", description })

@@ -55,7 +55,7 @@ fn second_execution() -> Execution {
 }
 
 /// Records the start of an execution in the ground truth, and lets the checkers observe it.
-pub(super) fn observe_start(checkers: &mut Checkers, execution: Execution) -> DetectedViolation {
+pub(super) fn observe_start(checkers: &mut Checkers, execution: Execution) -> MaybeViolation {
     let execution_index = checkers.truth.record_start(execution);
     let violation = checkers.invariants.observe(
         &Observation::RanksStarted(&checkers.truth.executions[execution_index]),
@@ -64,7 +64,7 @@ pub(super) fn observe_start(checkers: &mut Checkers, execution: Execution) -> De
     violation.map(|(invariant, _)| invariant)
 }
 
-fn detects_repeated_attempt_number() -> DetectedViolation {
+fn detects_repeated_attempt_number() -> MaybeViolation {
     let mut checkers = Checkers::with_leader();
     let events =
         vec![granted_event(1), attempt_ended_event(1, ExitCause::NodeLost), granted_event(1)];
@@ -78,7 +78,7 @@ fn accepts_increasing_attempt_numbers() {
     assert_eq!(Checkers::with_leader().observe_events(events, &State::default()), None);
 }
 
-fn detects_checkpoint_of_replaced_attempt() -> DetectedViolation {
+fn detects_checkpoint_of_replaced_attempt() -> MaybeViolation {
     let stale_checkpoint =
         Event::CheckpointRecorded { job: JobId(1), task: 0, attempt: AttemptNumber(1), step: 9 };
     let events = vec![
@@ -90,12 +90,12 @@ fn detects_checkpoint_of_replaced_attempt() -> DetectedViolation {
     Checkers::with_leader().observe_events(events, &State::default())
 }
 
-fn detects_success_without_a_real_exit() -> DetectedViolation {
+fn detects_success_without_a_real_exit() -> MaybeViolation {
     let events = vec![granted_event(1), attempt_ended_event(1, ExitCause::Exited(0))];
     Checkers::with_leader().observe_events(events, &State::default())
 }
 
-fn detects_success_after_a_peer_was_stopped() -> DetectedViolation {
+fn detects_success_after_a_peer_was_stopped() -> MaybeViolation {
     let mut checkers = Checkers::with_leader();
     checkers.truth.exited_after_peer_stopped.insert(AllocationId(1));
     observe_successful_exit(checkers)
@@ -107,7 +107,7 @@ fn accepts_success_after_a_real_exit() {
 }
 
 /// The first rank, which decides the job's result, exits with 0, and the attempt succeeds.
-fn observe_successful_exit(mut checkers: Checkers) -> DetectedViolation {
+fn observe_successful_exit(mut checkers: Checkers) -> MaybeViolation {
     if let Some(job_truth) = checkers.truth.jobs.get_mut(&JobId(1)) {
         job_truth.compiled.success_rule = yard_core::job::SuccessRule::FirstRank;
     }
@@ -119,7 +119,7 @@ fn observe_successful_exit(mut checkers: Checkers) -> DetectedViolation {
     checkers.observe_events(events, &State::default())
 }
 
-fn detects_gang_blamed_for_a_lost_node() -> DetectedViolation {
+fn detects_gang_blamed_for_a_lost_node() -> MaybeViolation {
     let mut cluster = TestCluster::new();
     let job = cluster.submit(TWO_NODES, |_| {});
     let mut events = cluster.commit_plan();
@@ -138,14 +138,14 @@ fn detects_gang_blamed_for_a_lost_node() -> DetectedViolation {
 fn observe_failure_with_retry_limits(
     retry_limit_in_apply: u16,
     retry_limit_for_checkers: u16,
-) -> DetectedViolation {
+) -> MaybeViolation {
     let mut cluster = TestCluster::new();
     let job = cluster.submit(ONE_NODE, |compiled| compiled.retry.user = retry_limit_in_apply);
     let mut events = cluster.commit_plan();
     let allocation_id = cluster.first_allocation();
     let node = cluster.state.allocations[cluster.first_allocation()].assignments[0].node;
     let link = ChainLink { tasks: TaskRange::one(0), attempt: AttemptNumber(1) };
-    let exit = Exit { link, cause: ExitCause::Exited(1), overridden_status: None, rank: None };
+    let exit = Exit { link, cause: ExitCause::Exited(1), actual_status: None, rank: None };
     let kind = ReportKind::Exited(vec![exit]);
     let assignment = AssignmentId { allocation: allocation_id, group_index: 0 };
     let reports = vec![Report { sequence: Sequence(1), assignment, kind }];
@@ -157,13 +157,13 @@ fn observe_failure_with_retry_limits(
     Checkers::with_leader().observe_events(events, &cluster.state)
 }
 
-fn detects_retry_beyond_the_budget() -> DetectedViolation {
+fn detects_retry_beyond_the_budget() -> MaybeViolation {
     let retry_limit_in_apply = 1;
     let retry_limit_for_checkers = 0;
     observe_failure_with_retry_limits(retry_limit_in_apply, retry_limit_for_checkers)
 }
 
-fn detects_final_failure_with_retries_remaining() -> DetectedViolation {
+fn detects_final_failure_with_retries_remaining() -> MaybeViolation {
     let retry_limit_in_apply = 0;
     let retry_limit_for_checkers = 1;
     observe_failure_with_retry_limits(retry_limit_in_apply, retry_limit_for_checkers)
@@ -179,7 +179,7 @@ fn accepts_outcomes_that_match_the_retry_budget() {
 
 /// An elastic gang without retries grows from node 0 onto node 1. It then fails on `failing_nodes`
 /// in that order, and is queued again. That is a *free* retry: one that uses up no retry budget.
-fn observe_retry_after_growth(failing_nodes: [u32; 2]) -> DetectedViolation {
+fn observe_retry_after_growth(failing_nodes: [u32; 2]) -> MaybeViolation {
     let mut cluster = TestCluster::new();
     let job = cluster.submit(ONE_NODE, |compiled| compiled.retry.user = 0);
     let mut checkers = Checkers::with_leader();
@@ -208,8 +208,7 @@ fn observe_retry_after_growth(failing_nodes: [u32; 2]) -> DetectedViolation {
     let cause = ExitCause::Exited(1);
     for node in failing_nodes {
         let link = ChainLink { tasks, attempt: AttemptNumber(2) };
-        let kind =
-            ReportKind::Exited(vec![Exit { link, cause, overridden_status: None, rank: None }]);
+        let kind = ReportKind::Exited(vec![Exit { link, cause, actual_status: None, rank: None }]);
         let assignment = AssignmentId { allocation: AllocationId(2), group_index: 0 };
         let reports = vec![Report { sequence: Sequence(1), assignment, kind }];
         let report = Command::Report(NodeReportBatch { node: NodeId(node), reports });
@@ -221,7 +220,7 @@ fn observe_retry_after_growth(failing_nodes: [u32; 2]) -> DetectedViolation {
     checkers.observe_events(attempt_events(2, cause), &cluster.state)
 }
 
-fn detects_free_retry_after_growth_when_an_old_node_fails_first() -> DetectedViolation {
+fn detects_free_retry_after_growth_when_an_old_node_fails_first() -> MaybeViolation {
     observe_retry_after_growth([0, 1])
 }
 
@@ -232,7 +231,7 @@ fn accepts_free_retry_after_growth_when_the_new_node_fails_first() {
 
 /// The watchdog reports that an attempt hangs. If `has_recovered` is set, it next reports that the
 /// attempt has recovered. Finally it requests a restart, which stops the attempt.
-fn observe_watchdog_stop(auto_resumes: bool, has_recovered: bool) -> DetectedViolation {
+fn observe_watchdog_stop(auto_resumes: bool, has_recovered: bool) -> MaybeViolation {
     let mut cluster = TestCluster::new();
     let job = cluster.submit(ONE_NODE, |compiled| compiled.stall_timeout_ms = None);
     cluster.commit_plan();
@@ -258,11 +257,11 @@ fn observe_watchdog_stop(auto_resumes: bool, has_recovered: bool) -> DetectedVio
     observe(Conclusion::Restart, vec![stop])
 }
 
-fn detects_restart_without_auto_resume() -> DetectedViolation {
+fn detects_restart_without_auto_resume() -> MaybeViolation {
     observe_watchdog_stop(/* auto_resumes */ false, /* has_recovered */ false)
 }
 
-fn detects_restart_after_recovery() -> DetectedViolation {
+fn detects_restart_after_recovery() -> MaybeViolation {
     observe_watchdog_stop(/* auto_resumes */ true, /* has_recovered */ true)
 }
 
@@ -272,7 +271,7 @@ fn accepts_restart_of_a_hung_attempt_with_auto_resume() {
 }
 
 /// A machine reboots `reboot_count` times, and a task on it loses `loss_count` attempts.
-fn observe_reboots_and_losses(reboot_count: u64, loss_count: u32) -> DetectedViolation {
+fn observe_reboots_and_losses(reboot_count: u64, loss_count: u32) -> MaybeViolation {
     let mut checkers = Checkers::with_leader();
     let machine_index = 3;
     // Record the task's assignment on that machine, as an empty GPU grant.
@@ -294,11 +293,11 @@ fn observe_reboots_and_losses(reboot_count: u64, loss_count: u32) -> DetectedVio
         .observe_events((1..=loss_count).flat_map(lost_attempt_events).collect(), &State::default())
 }
 
-fn detects_lost_attempt_without_a_fault() -> DetectedViolation {
+fn detects_lost_attempt_without_a_fault() -> MaybeViolation {
     observe_reboots_and_losses(/* reboot_count */ 0, /* loss_count */ 1)
 }
 
-fn detects_two_lost_attempts_for_one_fault() -> DetectedViolation {
+fn detects_two_lost_attempts_for_one_fault() -> MaybeViolation {
     observe_reboots_and_losses(/* reboot_count */ 1, /* loss_count */ 2)
 }
 
@@ -309,7 +308,7 @@ fn accepts_one_lost_attempt_per_fault() {
 
 /// On the given machine, starts a job that needs a capability. Only machine 2 has an old agent,
 /// which lacks that capability.
-fn observe_start_needing_capability(machine_index: usize) -> DetectedViolation {
+fn observe_start_needing_capability(machine_index: usize) -> MaybeViolation {
     let mut checkers = Checkers::with_truth(ground_truth_with_job(IsolationClass::Fenced));
     let job = checkers.truth.jobs.get_mut(&JobId(1)).expect("the ground truth has job 1");
     job.compiled.shape.selector.required_capabilities = Some(vec![capability::LAUNCH.into()]);
@@ -317,7 +316,7 @@ fn observe_start_needing_capability(machine_index: usize) -> DetectedViolation {
     observe_start(&mut checkers, Execution { machine_index, ..first_execution() })
 }
 
-fn detects_start_on_agent_without_the_capability() -> DetectedViolation {
+fn detects_start_on_agent_without_the_capability() -> MaybeViolation {
     observe_start_needing_capability(2)
 }
 
@@ -326,19 +325,19 @@ fn accepts_start_on_agent_with_the_capability() {
     assert_eq!(observe_start_needing_capability(1), None);
 }
 
-fn detects_assignment_started_twice() -> DetectedViolation {
+fn detects_assignment_started_twice() -> MaybeViolation {
     let mut checkers = Checkers::with_leader();
     assert_eq!(observe_start(&mut checkers, first_execution()), None);
     observe_start(&mut checkers, first_execution())
 }
 
-fn observe_overlapping_attempts(class: IsolationClass) -> DetectedViolation {
+fn observe_overlapping_attempts(class: IsolationClass) -> MaybeViolation {
     let mut checkers = Checkers::with_truth(ground_truth_with_job(class));
     assert_eq!(observe_start(&mut checkers, first_execution()), None);
     observe_start(&mut checkers, second_execution())
 }
 
-fn detects_overlapping_attempts_of_a_strict_job() -> DetectedViolation {
+fn detects_overlapping_attempts_of_a_strict_job() -> MaybeViolation {
     observe_overlapping_attempts(IsolationClass::Strict)
 }
 
@@ -350,7 +349,7 @@ fn accepts_overlapping_attempts_of_a_fenced_job() {
 /// Two attempts of a `fenced` job start at time 0, and the older one ends after `overlap_s`. Its
 /// machine's fence time is an hour at first, as with a single coordinator. It becomes 60 s at
 /// `multi_voter_renewal_at_s`, when a cluster with several voters first renews the lease.
-fn observe_fenced_overlap(overlap_s: u64, multi_voter_renewal_at_s: u64) -> DetectedViolation {
+fn observe_fenced_overlap(overlap_s: u64, multi_voter_renewal_at_s: u64) -> MaybeViolation {
     let mut checkers = Checkers::with_truth(ground_truth_with_job(IsolationClass::Fenced));
     let Execution { machine_index, assignment, .. } = first_execution();
     checkers
@@ -368,7 +367,7 @@ fn observe_fenced_overlap(overlap_s: u64, multi_voter_renewal_at_s: u64) -> Dete
     violation.map(|(invariant, _)| invariant)
 }
 
-fn detects_overlap_beyond_the_fence_time() -> DetectedViolation {
+fn detects_overlap_beyond_the_fence_time() -> MaybeViolation {
     observe_fenced_overlap(61, /* multi_voter_renewal_at_s */ 0)
 }
 

@@ -59,12 +59,12 @@ fn safe_checkpoint(copy_count: usize) -> (State, Checkers) {
     (state, checkers)
 }
 
-fn detects_safe_checkpoint_with_one_copy() -> DetectedViolation {
+fn detects_safe_checkpoint_with_one_copy() -> MaybeViolation {
     let (state, mut checkers) = safe_checkpoint(1);
     checkers.observe_events(vec![], &state)
 }
 
-fn detects_deletion_of_the_last_copy() -> DetectedViolation {
+fn detects_deletion_of_the_last_copy() -> MaybeViolation {
     let (state, mut checkers) = safe_checkpoint(2);
     // A fault destroys one copy, which is allowed. The cluster then deletes the other.
     checkers.truth.checkpoint_copies.destroy(Place::Machine(0), ARCHIVE);
@@ -76,7 +76,7 @@ fn detects_deletion_of_the_last_copy() -> DetectedViolation {
     checkers.observe_events(vec![], &state)
 }
 
-fn detects_forgotten_checkpoint_with_a_surviving_copy() -> DetectedViolation {
+fn detects_forgotten_checkpoint_with_a_surviving_copy() -> MaybeViolation {
     let forget_after_destroying = |destroyed_count| {
         let (mut state, mut checkers) = safe_checkpoint(2);
         assert_eq!(checkers.observe_events(vec![], &state), None);
@@ -92,7 +92,7 @@ fn detects_forgotten_checkpoint_with_a_surviving_copy() -> DetectedViolation {
     forget_after_destroying(1)
 }
 
-fn detects_changed_work_without_a_new_generation() -> DetectedViolation {
+fn detects_changed_work_without_a_new_generation() -> MaybeViolation {
     let (mut state, mut checkers) = safe_checkpoint(2);
     assert_eq!(checkers.observe_events(vec![], &state), None);
     // This flag is part of the checkpoint work that the leader sends to the nodes.

@@ -23,7 +23,7 @@ planted! {
     "state_check": detects_wrong_allocation_count,
 }
 
-fn detects_accepted_command_of_a_stale_leader() -> DetectedViolation {
+fn detects_accepted_command_of_a_stale_leader() -> MaybeViolation {
     let mut checkers = Checkers::with_leader();
     let state = State::default();
     let new_leader = LeaderId { term: 1, member: MemberId(2) };
@@ -48,12 +48,12 @@ fn accepts_rejected_command_of_a_stale_leader() {
 
 /// Node 1 is cordoned after `failed_job_count` jobs have failed there and then succeeded on node 0.
 /// With `had_fault`, its machine also has a fault on record.
-fn observe_cordon(had_fault: bool, failed_job_count: u64) -> DetectedViolation {
+fn observe_cordon(had_fault: bool, failed_job_count: u64) -> MaybeViolation {
     let mut cluster = TestCluster::new();
     let mut checkers = Checkers::with_leader();
     if had_fault {
         // Only a recent fault justifies a cordon, so record it at the checkers' current time.
-        checkers.truth.record_local_fault(/* machine_index */ 1, FAR_FUTURE_AT_US);
+        checkers.truth.record_local_fault(/* machine_index */ 1, FAR_FUTURE_US);
     }
     for job in 2..2 + failed_job_count {
         for (machine_index, attempt, exit_code) in [(1, 1, 7), (0, 2, 0)] {
@@ -79,7 +79,7 @@ fn observe_cordon(had_fault: bool, failed_job_count: u64) -> DetectedViolation {
     checkers.observe_events(vec![], &cluster.state)
 }
 
-fn detects_cordon_after_only_one_failed_job() -> DetectedViolation {
+fn detects_cordon_after_only_one_failed_job() -> MaybeViolation {
     let had_fault = false;
     let failed_job_count = 1;
     observe_cordon(had_fault, failed_job_count)
@@ -92,7 +92,7 @@ fn accepts_cordon_after_a_fault_or_two_failed_jobs() {
     }
 }
 
-fn detects_job_still_on_a_node_whose_notice_is_due() -> DetectedViolation {
+fn detects_job_still_on_a_node_whose_notice_is_due() -> MaybeViolation {
     let mut checkers = Checkers::with_leader();
     let mut cluster = TestCluster::new();
     cluster.submit(ONE_NODE, |_| {});
@@ -119,10 +119,7 @@ const AFTER_LEASE_MS: u64 = 3_100;
 
 /// An agent stops for maintenance and returns, and `lost_after_ms` later its node is marked `Lost`.
 /// With `is_repeated_request`, the maintenance request repeats an old one and has no effect.
-fn observe_loss_after_maintenance(
-    lost_after_ms: u64,
-    is_repeated_request: bool,
-) -> DetectedViolation {
+fn observe_loss_after_maintenance(lost_after_ms: u64, is_repeated_request: bool) -> MaybeViolation {
     let mut checkers = Checkers::with_leader();
     let state = State::default();
     let node = NodeId(1);
@@ -140,7 +137,7 @@ fn observe_loss_after_maintenance(
     observe_after(lost_after_ms, NodeCommand::MarkLost(mark_lost), node_changed())
 }
 
-fn detects_node_marked_lost_within_a_lease_after_maintenance() -> DetectedViolation {
+fn detects_node_marked_lost_within_a_lease_after_maintenance() -> MaybeViolation {
     let is_repeated_request = false;
     observe_loss_after_maintenance(WITHIN_LEASE_MS, is_repeated_request)
 }
@@ -158,7 +155,7 @@ fn accepts_node_marked_lost_within_a_lease_after_a_repeated_request() {
 }
 
 /// Observes two successive cluster times, both at the true time `true_time_s`.
-fn observe_cluster_times(true_time_s: u64, cluster_times_s: [u64; 2]) -> DetectedViolation {
+fn observe_cluster_times(true_time_s: u64, cluster_times_s: [u64; 2]) -> MaybeViolation {
     let mut checkers = Checkers::with_leader();
     let mut state = State::default();
     checkers.truth.now_us = true_time_s * 1_000_000;
@@ -171,11 +168,11 @@ fn observe_cluster_times(true_time_s: u64, cluster_times_s: [u64; 2]) -> Detecte
     violation
 }
 
-fn detects_cluster_time_ahead_of_true_time() -> DetectedViolation {
+fn detects_cluster_time_ahead_of_true_time() -> MaybeViolation {
     observe_cluster_times(10, [9, 12])
 }
 
-fn detects_decreasing_cluster_time() -> DetectedViolation {
+fn detects_decreasing_cluster_time() -> MaybeViolation {
     observe_cluster_times(10, [9, 8])
 }
 
@@ -186,7 +183,7 @@ fn accepts_unchanged_cluster_time() {
 
 /// The cluster's time advances by only 1 s between two log entries that are 10 s apart. With
 /// `majority_stayed_up`, a majority of the coordinators ran throughout, and so knew the time.
-fn observe_lost_cluster_time(majority_stayed_up: bool) -> DetectedViolation {
+fn observe_lost_cluster_time(majority_stayed_up: bool) -> MaybeViolation {
     let mut checkers = Checkers::with_leader();
     let mut observe_stamp = |true_time_ms: u64, cluster_ms, majority_stayed_up| {
         checkers.truth.now_us = true_time_ms * 1_000;
@@ -197,7 +194,7 @@ fn observe_lost_cluster_time(majority_stayed_up: bool) -> DetectedViolation {
     observe_stamp(20_000, 10_000, majority_stayed_up)
 }
 
-fn detects_cluster_time_lost_while_a_majority_ran() -> DetectedViolation {
+fn detects_cluster_time_lost_while_a_majority_ran() -> MaybeViolation {
     let majority_stayed_up = true;
     observe_lost_cluster_time(majority_stayed_up)
 }
@@ -228,18 +225,18 @@ fn submit_deferred_job() -> (TestCluster, JobId, Checkers) {
     (cluster, job, checkers)
 }
 
-fn detects_start_before_the_not_before_time() -> DetectedViolation {
+fn detects_start_before_the_not_before_time() -> MaybeViolation {
     let (cluster, job, mut checkers) = submit_deferred_job();
     checkers.observe_events(vec![granted_event_for_job(job, /* attempt */ 1)], &cluster.state)
 }
 
-fn detects_job_still_deferred_after_its_not_before_time() -> DetectedViolation {
+fn detects_job_still_deferred_after_its_not_before_time() -> MaybeViolation {
     let (mut cluster, _, mut checkers) = submit_deferred_job();
     cluster.state.clock.wall_ms += 3_700_000;
     checkers.observe_events(vec![], &cluster.state)
 }
 
-fn detects_task_running_far_beyond_its_time_limit() -> DetectedViolation {
+fn detects_task_running_far_beyond_its_time_limit() -> MaybeViolation {
     let mut cluster = TestCluster::new();
     let job = cluster.submit(ONE_NODE, |compiled| compiled.time_limit_ms = Some(60_000));
     let mut checkers = Checkers::with_leader();
@@ -256,7 +253,7 @@ fn detects_task_running_far_beyond_its_time_limit() -> DetectedViolation {
     checkers.observe(&Observation::RanksEnded(&execution_lasting(90)))
 }
 
-fn detects_decreasing_fence_on_one_machine() -> DetectedViolation {
+fn detects_decreasing_fence_on_one_machine() -> MaybeViolation {
     let mut checkers = Checkers::with_leader();
     let mut observe_fence = |machine_index, generation| {
         let fence = Fence { incarnation: Incarnation(1), generation: Generation(generation) };
@@ -266,7 +263,7 @@ fn detects_decreasing_fence_on_one_machine() -> DetectedViolation {
     observe_fence(3, 6)
 }
 
-fn detects_return_to_an_earlier_boot() -> DetectedViolation {
+fn detects_return_to_an_earlier_boot() -> MaybeViolation {
     let mut checkers = Checkers::with_leader();
     let cpu_count = 8;
     let mut machine = Machine::new(1, exact_clock(), cpu_count, Vec::new());
@@ -285,18 +282,18 @@ fn detects_return_to_an_earlier_boot() -> DetectedViolation {
     commit_boot(1)
 }
 
-fn detects_diverging_replicas() -> DetectedViolation {
+fn detects_diverging_replicas() -> MaybeViolation {
     let mut checkers = Checkers::with_leader();
     let mut state = State::default();
-    let mut observe_replica = |member_index, state: &State| {
+    let mut observe_member_state = |member_index, state: &State| {
         checkers.observe(&Observation::ReplicaAdvanced { member_index, log_index: 9, state })
     };
-    assert_eq!((observe_replica(0, &state), observe_replica(2, &state)), (None, None));
+    assert_eq!((observe_member_state(0, &state), observe_member_state(2, &state)), (None, None));
     state.history_hash = 77;
-    observe_replica(1, &state)
+    observe_member_state(1, &state)
 }
 
-fn detects_wrong_allocation_count() -> DetectedViolation {
+fn detects_wrong_allocation_count() -> MaybeViolation {
     let mut cluster = TestCluster::new();
     let job = cluster.submit(ONE_NODE, |_| ());
     let mut checkers = Checkers::with_leader();

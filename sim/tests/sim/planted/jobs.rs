@@ -23,7 +23,7 @@ planted! {
     "trial_decisions_final": detects_trial_started_without_parameters,
 }
 
-fn detects_lost_acknowledged_job() -> DetectedViolation {
+fn detects_lost_acknowledged_job() -> MaybeViolation {
     let mut checkers = Checkers::with_leader();
     let state = State::default();
     let actor = Actor::User(PrincipalId(1));
@@ -41,7 +41,7 @@ fn detects_lost_acknowledged_job() -> DetectedViolation {
     checkers.observe_end_of_run(&state)
 }
 
-fn detects_job_without_a_request() -> DetectedViolation {
+fn detects_job_without_a_request() -> MaybeViolation {
     let mut cluster = TestCluster::new();
     cluster.submit(ONE_NODE, |_| ());
     // `observe_end_of_run` supplies a request for each job, so it detects nothing.
@@ -54,13 +54,13 @@ fn detects_job_without_a_request() -> DetectedViolation {
     })
 }
 
-fn detects_job_leaving_a_terminal_state() -> DetectedViolation {
+fn detects_job_leaving_a_terminal_state() -> MaybeViolation {
     let job_event = |state| Event::JobStateChanged { job: JobId(1), state };
     let events = vec![job_event(JobState::Failed), job_event(JobState::Running)];
     Checkers::with_leader().observe_events(events, &State::default())
 }
 
-fn detects_task_leaving_a_terminal_state() -> DetectedViolation {
+fn detects_task_leaving_a_terminal_state() -> MaybeViolation {
     let task_event = |state| Event::TaskStateChanged {
         job: JobId(1),
         tasks: TaskRange::one(0),
@@ -71,7 +71,7 @@ fn detects_task_leaving_a_terminal_state() -> DetectedViolation {
     Checkers::with_leader().observe_events(events, &State::default())
 }
 
-fn detects_different_replies_to_one_request() -> DetectedViolation {
+fn detects_different_replies_to_one_request() -> MaybeViolation {
     let mut checkers = Checkers::with_leader();
     let state = State::default();
     assert_eq!(checkers.observe_command(tick_command(), Ok(Reply::Done), vec![], &state), None);
@@ -91,12 +91,12 @@ fn observe_unapplied_cancel() -> (Checkers, TestCluster, JobId) {
     (checkers, cluster, job)
 }
 
-fn detects_grant_to_a_cancelled_task() -> DetectedViolation {
+fn detects_grant_to_a_cancelled_task() -> MaybeViolation {
     let (mut checkers, cluster, job) = observe_unapplied_cancel();
     checkers.observe_events(vec![granted_event_for_job(job, /* attempt */ 1)], &cluster.state)
 }
 
-fn detects_cancelled_task_that_never_finishes() -> DetectedViolation {
+fn detects_cancelled_task_that_never_finishes() -> MaybeViolation {
     let (mut checkers, cluster, _) = observe_unapplied_cancel();
     checkers.observe_end_of_run(&cluster.state)
 }
@@ -113,7 +113,7 @@ fn accepts_cancelled_task_that_finishes() {
 fn observe_grant_after(
     command: impl Fn(JobId) -> Command,
     reply: Result<Reply, Rejection>,
-) -> DetectedViolation {
+) -> MaybeViolation {
     let mut checkers = Checkers::with_leader();
     let mut cluster = TestCluster::new();
     let job = cluster.submit(TWO_NODES, |_| ());
@@ -129,7 +129,7 @@ fn hold_job_command(job: JobId) -> Command {
     Command::Job(JobCommand::Hold { job, reason: String::new() })
 }
 
-fn detects_grant_to_a_held_job() -> DetectedViolation {
+fn detects_grant_to_a_held_job() -> MaybeViolation {
     observe_grant_after(hold_job_command, Ok(Reply::Done))
 }
 
@@ -146,7 +146,7 @@ fn drain_command(delay_ms: u64) -> impl Fn(JobId) -> Command {
     }
 }
 
-fn detects_grant_on_a_draining_node() -> DetectedViolation {
+fn detects_grant_on_a_draining_node() -> MaybeViolation {
     observe_grant_after(drain_command(/* delay_ms */ 0), Ok(Reply::Done))
 }
 
@@ -155,7 +155,7 @@ fn accepts_grant_before_a_scheduled_drain() {
     assert_eq!(observe_grant_after(drain_command(/* delay_ms */ 10), Ok(Reply::Done)), None);
 }
 
-fn detects_pending_reason_that_wrongly_claims_full_nodes() -> DetectedViolation {
+fn detects_pending_reason_that_wrongly_claims_full_nodes() -> MaybeViolation {
     let mut cluster = TestCluster::new();
     cluster.submit(ONE_NODE, |_| ());
     assert_eq!(Checkers::with_leader().observe_periodic_check(&cluster.state), None);
@@ -167,7 +167,7 @@ fn detects_pending_reason_that_wrongly_claims_full_nodes() -> DetectedViolation 
     Checkers::with_leader().observe_periodic_check(&cluster.state)
 }
 
-fn detects_pending_reason_that_contradicts_the_plan() -> DetectedViolation {
+fn detects_pending_reason_that_contradicts_the_plan() -> MaybeViolation {
     let mut cluster = TestCluster::new();
     cluster.submit(ONE_NODE, |_| ());
     let scheduler_inputs = SchedulerInputs::default();
@@ -217,14 +217,14 @@ fn describe_unsettled_state(state: &State) -> Option<String> {
     world.describe_unsettled_state()
 }
 
-fn detects_job_that_never_finishes() -> DetectedViolation {
+fn detects_job_that_never_finishes() -> MaybeViolation {
     let mut cluster = TestCluster::new();
     assert_eq!(describe_unsettled_state(&cluster.state), None);
     cluster.submit(ONE_NODE, |_| ());
     describe_unsettled_state(&cluster.state).map(|_| "all_jobs_finish")
 }
 
-fn detects_trial_started_without_parameters() -> DetectedViolation {
+fn detects_trial_started_without_parameters() -> MaybeViolation {
     let mut cluster = TestCluster::new();
     let job = cluster.submit(ONE_NODE, |_| ());
     cluster.state.jobs[job].search = Some(Box::default());

@@ -40,11 +40,11 @@ mod jobs;
 mod resources;
 
 /// The name of the invariant that a checker reported as violated; `None` if all checks passed.
-type DetectedViolation = Option<&'static str>;
+type MaybeViolation = Option<&'static str>;
 
 const LEADER: LeaderId = LeaderId { term: 1, member: MemberId(1) };
 /// A time on the simulator's own clock that is later than any cluster time in these tests.
-const FAR_FUTURE_AT_US: u64 = 1 << 40;
+const FAR_FUTURE_US: u64 = 1 << 40;
 const ADMIN: Actor = Actor::User(PrincipalId(0));
 const SEED: u64 = 1;
 const ONE_NODE: u32 = 1;
@@ -108,7 +108,7 @@ impl Checkers {
     /// Checkers that have observed the start of [`LEADER`]. Their job 1 is `fenced`.
     fn with_leader() -> Checkers {
         let mut checkers = Checkers::with_truth(ground_truth_with_job(IsolationClass::Fenced));
-        checkers.truth.now_us = FAR_FUTURE_AT_US;
+        checkers.truth.now_us = FAR_FUTURE_US;
         let leader_started = (LEADER, Command::Cluster(ClusterCommand::LeaderStarted));
         assert_eq!(
             checkers.observe_command(leader_started, Ok(Reply::Done), vec![], &State::default()),
@@ -117,7 +117,7 @@ impl Checkers {
         checkers
     }
 
-    fn observe(&mut self, observation: &Observation<'_>) -> DetectedViolation {
+    fn observe(&mut self, observation: &Observation<'_>) -> MaybeViolation {
         self.invariants.observe(observation, &self.truth).map(|(invariant_name, _)| invariant_name)
     }
 
@@ -128,7 +128,7 @@ impl Checkers {
         reply: Result<Reply, Rejection>,
         events: Vec<Event>,
         state: &State,
-    ) -> DetectedViolation {
+    ) -> MaybeViolation {
         self.request_count += 1;
         let request_id = Some(RequestId::from_u128(self.request_count));
         let actor = Actor::User(PrincipalId(1));
@@ -155,17 +155,17 @@ impl Checkers {
     }
 
     /// Observes a tick that produced these events.
-    fn observe_events(&mut self, events: Vec<Event>, state: &State) -> DetectedViolation {
+    fn observe_events(&mut self, events: Vec<Event>, state: &State) -> MaybeViolation {
         self.observe_command(tick_command(), Ok(Reply::Done), events, state)
     }
 
     /// Observes one of the simulator's periodic checks of the whole state.
-    fn observe_periodic_check(&mut self, state: &State) -> DetectedViolation {
+    fn observe_periodic_check(&mut self, state: &State) -> MaybeViolation {
         self.observe(&Observation::PeriodicCheck { state, machines: &[] })
     }
 
     /// Observes the end of a run in which a client requested each job of the state.
-    fn observe_end_of_run(&mut self, state: &State) -> DetectedViolation {
+    fn observe_end_of_run(&mut self, state: &State) -> MaybeViolation {
         let request_of = |(_, job): (JobId, &yard_core::state::Job)| {
             // Any command will do: the checker reads only the keys of `requests`.
             let (_, command) = tick_command();

@@ -31,7 +31,7 @@ planted! {
 /// A quota of one task is set while two jobs have allocations but have not started. The state then
 /// *recalls* the excess task: its node may no longer start it. Unless `keeps_recall` is set, the
 /// test undoes that.
-fn observe_quota_set_after_grants(keeps_recall: bool) -> DetectedViolation {
+fn observe_quota_set_after_grants(keeps_recall: bool) -> MaybeViolation {
     let mut cluster = TestCluster::new();
     cluster.state.feature_level = FEATURE_LEVEL_MAX;
     cluster.submit(ONE_NODE, |_| ());
@@ -55,7 +55,7 @@ fn observe_quota_set_after_grants(keeps_recall: bool) -> DetectedViolation {
     Checkers::with_leader().observe_command((LEADER, set_quota), Ok(reply), events, &cluster.state)
 }
 
-fn detects_start_allowed_beyond_a_new_quota() -> DetectedViolation {
+fn detects_start_allowed_beyond_a_new_quota() -> MaybeViolation {
     let keeps_recall = false;
     observe_quota_set_after_grants(keeps_recall)
 }
@@ -66,7 +66,7 @@ fn accepts_recall_of_grants_beyond_a_new_quota() {
     assert_eq!(observe_quota_set_after_grants(keeps_recall), None);
 }
 
-fn detects_first_gang_being_overtaken() -> DetectedViolation {
+fn detects_first_gang_being_overtaken() -> MaybeViolation {
     observe_overtaken_gang(NodeId(1), |_| ())
 }
 
@@ -88,7 +88,7 @@ fn accepts_overtaking_after_a_node_gains_disk_or_reaps_a_lost_assignment() {
         may_still_run: true,
         job: JobId(0),
         chain: Default::default(),
-        due_at_ms: None,
+        reap_expected_at_ms: None,
     };
     let had_leftover = |node: &mut Node| _ = node.leftover_assignments.insert(id, leftover);
     assert_eq!(observe_overtaken_gang(NodeId(1), had_leftover), None);
@@ -101,7 +101,7 @@ fn accepts_overtaking_after_a_node_gains_disk_or_reaps_a_lost_assignment() {
 fn observe_overtaken_gang(
     changed_node: NodeId,
     set_earlier_state: impl FnOnce(&mut Node),
-) -> DetectedViolation {
+) -> MaybeViolation {
     let mut cluster = TestCluster::new();
     let no_gpus = Vec::new();
     cluster.join_node(2, no_gpus);
@@ -136,7 +136,7 @@ fn observe_overtaken_gang(
     observe_round(&cluster.state)
 }
 
-fn detects_gang_with_a_missing_assignment() -> DetectedViolation {
+fn detects_gang_with_a_missing_assignment() -> MaybeViolation {
     let mut cluster = TestCluster::new();
     cluster.submit(TWO_NODES, |_| ());
     cluster.commit_plan();
@@ -151,7 +151,7 @@ fn detects_gang_with_a_missing_assignment() -> DetectedViolation {
     checkers.observe_periodic_check(&cluster.state)
 }
 
-fn detects_node_holding_a_released_allocation() -> DetectedViolation {
+fn detects_node_holding_a_released_allocation() -> MaybeViolation {
     let mut cluster = TestCluster::new();
     cluster.submit(ONE_NODE, |_| ());
     cluster.commit_plan();
@@ -161,7 +161,7 @@ fn detects_node_holding_a_released_allocation() -> DetectedViolation {
 }
 
 /// Two jobs run on one machine, each with `parts` of the same GPU. A whole GPU has 10,000 parts.
-fn observe_shared_gpu(parts: u16) -> DetectedViolation {
+fn observe_shared_gpu(parts: u16) -> MaybeViolation {
     let mut checkers = Checkers::with_leader();
     let group_index = 0;
     let machine_index = 0;
@@ -178,7 +178,7 @@ fn observe_shared_gpu(parts: u16) -> DetectedViolation {
     observe_start(&mut checkers, Execution { job: JobId(2), ..execution_of(2) })
 }
 
-fn detects_oversubscribed_gpu() -> DetectedViolation {
+fn detects_oversubscribed_gpu() -> MaybeViolation {
     observe_shared_gpu(5_001)
 }
 
@@ -195,7 +195,7 @@ fn inventory_update(state: &State, modify: impl FnOnce(&mut Inventory)) -> NodeC
 }
 
 /// Observes the grant of a job with `disk_bytes` of disk, on a node that has only half of that.
-fn observe_grant_with_disk(disk_bytes: u64) -> DetectedViolation {
+fn observe_grant_with_disk(disk_bytes: u64) -> MaybeViolation {
     let mut cluster = TestCluster::new();
     cluster.submit(ONE_NODE, |compiled| compiled.shape.groups[0].disk = Bytes(disk_bytes));
     let grants = cluster.commit_plan();
@@ -206,7 +206,7 @@ fn observe_grant_with_disk(disk_bytes: u64) -> DetectedViolation {
     Checkers::with_leader().observe_events(grants, &cluster.state)
 }
 
-fn detects_grant_of_more_disk_than_the_node_has() -> DetectedViolation {
+fn detects_grant_of_more_disk_than_the_node_has() -> MaybeViolation {
     observe_grant_with_disk(1 << 30)
 }
 
@@ -216,7 +216,7 @@ fn accepts_grant_without_disk_on_a_node_without_disk() {
 }
 
 /// A node reports boot 1 and then `second_boot`. With the second report, it loses an assignment.
-fn observe_loss_on_inventory_update(second_boot: u128) -> DetectedViolation {
+fn observe_loss_on_inventory_update(second_boot: u128) -> MaybeViolation {
     let cluster = TestCluster::new();
     let mut checkers = Checkers::with_leader();
     let mut report_boot = |boot, events| {
@@ -237,7 +237,7 @@ fn observe_loss_on_inventory_update(second_boot: u128) -> DetectedViolation {
     )
 }
 
-fn detects_assignment_lost_without_a_reboot() -> DetectedViolation {
+fn detects_assignment_lost_without_a_reboot() -> MaybeViolation {
     observe_loss_on_inventory_update(1)
 }
 
@@ -248,7 +248,7 @@ fn accepts_assignment_lost_in_a_reboot() {
 
 /// Observes two grants in a state with a quota of `tasks_max`. The quota is set after the grants,
 /// so that it cannot prevent them.
-fn observe_two_grants_under_quota(tasks_max: u64) -> DetectedViolation {
+fn observe_two_grants_under_quota(tasks_max: u64) -> MaybeViolation {
     let mut cluster = TestCluster::new();
     cluster.submit(ONE_NODE, |_| ());
     cluster.submit(ONE_NODE, |_| ());
@@ -259,7 +259,7 @@ fn observe_two_grants_under_quota(tasks_max: u64) -> DetectedViolation {
     Checkers::with_leader().observe_events(grants, &cluster.state)
 }
 
-fn detects_grant_beyond_a_quota() -> DetectedViolation {
+fn detects_grant_beyond_a_quota() -> MaybeViolation {
     observe_two_grants_under_quota(1)
 }
 
@@ -268,7 +268,7 @@ fn accepts_grants_up_to_a_quota() {
     assert_eq!(observe_two_grants_under_quota(2), None);
 }
 
-fn detects_array_exceeding_its_running_limit() -> DetectedViolation {
+fn detects_array_exceeding_its_running_limit() -> MaybeViolation {
     let mut cluster = TestCluster::new();
     let tasks = TaskRange { first: 0, len: 2 };
     let array = yard_core::job::TaskArray {
@@ -286,7 +286,7 @@ fn detects_array_exceeding_its_running_limit() -> DetectedViolation {
     Checkers::with_leader().observe_events(grants, &cluster.state)
 }
 
-fn detects_plan_that_skips_the_first_job() -> DetectedViolation {
+fn detects_plan_that_skips_the_first_job() -> MaybeViolation {
     let mut cluster = TestCluster::new();
     cluster.submit(ONE_NODE, |_| ());
     cluster.submit(ONE_NODE, |_| ());
@@ -315,7 +315,7 @@ fn detects_plan_that_skips_the_first_job() -> DetectedViolation {
 
 /// GPU 0 is granted on a machine where unreaped processes of another allocation hold the GPU
 /// `held_gpu_index`.
-fn observe_grant_next_to_unreaped_processes(held_gpu_index: usize) -> DetectedViolation {
+fn observe_grant_next_to_unreaped_processes(held_gpu_index: usize) -> MaybeViolation {
     let mut cluster = TestCluster::new();
     cluster.submit(ONE_NODE, |_| ());
     let grants = cluster.commit_plan();
@@ -336,7 +336,7 @@ fn observe_grant_next_to_unreaped_processes(held_gpu_index: usize) -> DetectedVi
     checkers.observe_events(grants, &cluster.state)
 }
 
-fn detects_grant_of_a_gpu_with_unreaped_processes() -> DetectedViolation {
+fn detects_grant_of_a_gpu_with_unreaped_processes() -> MaybeViolation {
     observe_grant_next_to_unreaped_processes(0)
 }
 
@@ -345,7 +345,7 @@ fn accepts_grant_of_a_gpu_that_no_unreaped_process_holds() {
     assert_eq!(observe_grant_next_to_unreaped_processes(1), None);
 }
 
-fn detects_released_allocation_without_recorded_usage() -> DetectedViolation {
+fn detects_released_allocation_without_recorded_usage() -> MaybeViolation {
     let mut cluster = TestCluster::new();
     cluster.submit(ONE_NODE, |_| ());
     let grants = cluster.commit_plan();

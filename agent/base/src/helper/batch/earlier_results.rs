@@ -79,7 +79,7 @@ impl<'a> EarlierResults<'a> {
     }
 
     /// The outcomes of a batch: the earlier ones, and those of `score_items` for all other items.
-    pub(super) fn complete_batch(
+    pub(super) fn reuse_or_score_batch(
         &mut self,
         store: &BatchStore,
         batch: u32,

@@ -142,9 +142,10 @@ fn run_worker(settings: &Settings, command: Vec<String>) -> io::Result<()> {
             BatchStore::new(&settings.output_dir, settings.job_id, list_id, settings.batch_size);
         store.earlier_jobs.clone_from(&settings.continuation.earlier_jobs);
         let mut score_batch = |batch: u32| -> io::Result<_> {
-            let scored_batch = earlier_results.complete_batch(&store, batch, &mut |items| {
-                scorer.score(items, &|| store.sample_items())
-            })?;
+            let scored_batch =
+                earlier_results.reuse_or_score_batch(&store, batch, &mut |items| {
+                    scorer.score(items, &|| store.sample_items())
+                })?;
             let mut successful_results =
                 scored_batch.outcomes.iter().flat_map(|outcome| &outcome.result);
             if !has_warned_of_nan_or_infinity

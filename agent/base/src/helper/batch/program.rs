@@ -147,11 +147,11 @@ impl ScoringProgram for Program {
         }))
     }
 
-    fn is_process_new(&self) -> bool {
+    fn next_request_gets_new_process(&self) -> bool {
         self.process.as_ref().is_none_or(|process| !process.has_replied)
     }
 
-    fn restart(&mut self) {
+    fn kill(&mut self) {
         self.process = None;
     }
 }

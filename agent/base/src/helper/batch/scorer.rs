@@ -22,9 +22,9 @@ pub(super) trait ScoringProgram {
     fn score(&mut self, items: &[String]) -> io::Result<Reply>;
     /// Whether the next request goes to a new process, which has handled no request yet. That is
     /// the case at the start, and after a crash, a timeout or a restart.
-    fn is_process_new(&self) -> bool;
+    fn next_request_gets_new_process(&self) -> bool;
     /// Kills the program. The next request starts it again.
-    fn restart(&mut self);
+    fn kill(&mut self);
 }
 
 /// An item with its result, or with the reason for its failure. Each string is JSON.
@@ -93,17 +93,17 @@ impl<P: ScoringProgram> Scorer<P> {
         item: &str,
         sample_items: &SampleItemsFn<'_>,
     ) -> io::Result<Result<String, String>> {
-        let mut has_tried_new_process = self.program.is_process_new();
+        let mut has_tried_new_process = self.program.next_request_gets_new_process();
         let mut result = self.send_one(item)?;
         for _ in 0..self.item_retries_max {
             if result.is_err() {
-                has_tried_new_process |= self.program.is_process_new();
+                has_tried_new_process |= self.program.next_request_gets_new_process();
                 result = self.send_one(item)?;
             }
         }
         let Err(reason) = result else { return Ok(result) };
         // If the same process can still score another item, this item is at fault.
-        if !self.program.is_process_new()
+        if !self.program.next_request_gets_new_process()
             && let Some(known_good_item) = self.known_good_item.clone()
             && self.send_one(&known_good_item)?.is_ok()
         {
@@ -144,7 +144,7 @@ impl<P: ScoringProgram> Scorer<P> {
             // The known good item has just failed, so it is tried again only after a restart.
             let known_good_item = self.known_good_item.clone().filter(|_| round > 0);
             for item in known_good_item.iter().chain(&samples) {
-                new_process_count += usize::from(self.program.is_process_new());
+                new_process_count += usize::from(self.program.next_request_gets_new_process());
                 if self.send_one(item)?.is_ok() {
                     return Ok(has_worked || round > 0);
                 }
@@ -170,10 +170,10 @@ impl<P: ScoringProgram> Scorer<P> {
 
     /// Restarts the program, unless it has exited already.
     fn restart_program(&mut self, reason: &str) {
-        if self.program.is_process_new() {
+        if self.program.next_request_gets_new_process() {
             return;
         }
-        self.program.restart();
+        self.program.kill();
         let reason = excerpt(reason);
         log_to_stderr(format_args!("restarting the program, which fails on every item: {reason}"));
         if self.known_good_item.is_some() && !self.has_warned_of_restart {

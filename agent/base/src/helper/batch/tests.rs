@@ -87,11 +87,11 @@ impl<F: FnMut(&[String], u32) -> Reply> ScoringProgram for FakeProgram<F> {
         Ok((self.reply)(items, self.request_count - 1))
     }
 
-    fn is_process_new(&self) -> bool {
+    fn next_request_gets_new_process(&self) -> bool {
         self.request_count == 0
     }
 
-    fn restart(&mut self) {
+    fn kill(&mut self) {
         self.request_count = 0;
         self.restart_count += 1;
     }

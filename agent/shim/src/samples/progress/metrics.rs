@@ -1,7 +1,7 @@
 //! Extracts training steps from the files in the metrics spool, and keeps them until the sampler
 //! next observes their task.
 
-use crate::limits::{PENDING_METRIC_STEPS_MAX, SAMPLED_ASSIGNMENTS_MAX};
+use crate::limits::{PENDING_STEP_REPORTS_MAX, SAMPLED_ASSIGNMENTS_MAX};
 use std::collections::BTreeMap;
 use yard_agent_base::metric_spool::SpoolFile;
 use yard_common::id::{AttemptNumber, JobId, TaskIndex};
@@ -48,7 +48,7 @@ impl MetricSteps {
         source.used_at_ms = now_ms;
         let Some(steps) = source.new_steps(recording, now_ms) else { return };
         // At the limit, the new steps replace the most recent pending ones.
-        if source.pending.len() >= PENDING_METRIC_STEPS_MAX {
+        if source.pending.len() >= PENDING_STEP_REPORTS_MAX {
             source.pending.pop();
         }
         source.pending.push(steps);

@@ -59,7 +59,7 @@ fn the_time_for_which_the_node_was_suspended_does_not_count() {
     let mut task = TaskTracker::default();
     let age_ms = node.observe(&mut task, START_MS).unwrap().age_ms;
     let resumed_at_ms = START_MS + 3_600_000;
-    let mut task = task.without_suspended_time(resumed_at_ms);
+    let mut task = task.with_suspension_recorded(resumed_at_ms);
     let progress = node.observe(&mut task, resumed_at_ms).unwrap();
     // A gap of this length is normal, so only the rest of the hour is treated as a suspension.
     assert_eq!(progress.age_ms, age_ms + OBSERVATION_GAP_MS_MAX);

@@ -33,7 +33,7 @@ pub(in crate::shim) struct Barrier {
 
 impl Barrier {
     /// When the wait must be reported as a slow step.
-    pub(in crate::shim) fn due_at_ms(&self) -> Option<u64> {
+    pub(in crate::shim) fn slow_report_due_at_ms(&self) -> Option<u64> {
         (!self.is_reported_slow).then(|| self.entered_at_ms.saturating_add(SLOW_STEP_THRESHOLD_MS))
     }
 
@@ -110,7 +110,7 @@ impl Shim {
                 GangEvent::Message { node_rank, body } => {
                     self.steps.iter_mut().for_each(|steps| steps.on_message(node_rank, &body));
                 }
-                GangEvent::RoundTooLarge(total_bytes) => self.on_round_too_large(total_bytes),
+                GangEvent::FrameTooLarge(total_bytes) => self.on_round_too_large(total_bytes),
             }
         }
         self.handle_barrier_timeouts()
@@ -125,7 +125,10 @@ impl Shim {
             return self.fail_preparation_and_explain(&error);
         }
         let now_ms = sys::boot_clock_ms();
-        if barrier.due_at_ms().is_some_and(|slow_report_at_ms| now_ms >= slow_report_at_ms) {
+        if barrier
+            .slow_report_due_at_ms()
+            .is_some_and(|slow_report_at_ms| now_ms >= slow_report_at_ms)
+        {
             barrier.is_reported_slow = true;
             let entered_wall_ms = sys::wall_ms().saturating_sub(now_ms - barrier.entered_at_ms);
             self.journal.report_to_agent(FromShim::SlowPrepareStep(

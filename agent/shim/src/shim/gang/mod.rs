@@ -80,7 +80,7 @@ pub enum GangEvent {
     },
     /// Outgoing data of this many bytes exceeded `FRAME_BYTES_MAX`, and was dropped. The limit
     /// applies to the parts of a round together, and also to each request, reply and message.
-    RoundTooLarge(usize),
+    FrameTooLarge(usize),
 }
 
 /// One shim's connections to the other nodes of its gang.

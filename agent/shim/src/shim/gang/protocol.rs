@@ -55,7 +55,7 @@ impl GangProtocol {
     /// Takes the events since the last call.
     pub(super) fn take_events(&mut self) -> Vec<GangEvent> {
         let mut events = self.tree.take_events();
-        events.extend(self.oversized_frame_bytes.take().map(GangEvent::RoundTooLarge));
+        events.extend(self.oversized_frame_bytes.take().map(GangEvent::FrameTooLarge));
         events
     }
 
@@ -174,7 +174,7 @@ mod tests {
                         node.update_tree(|tree| tree.send_reply(requester, request_id, body));
                     }
                     GangEvent::Reply { .. } => self.replies[node_rank].push(event),
-                    GangEvent::RoundTooLarge(_) | GangEvent::Message { .. } => panic!("{event:?}"),
+                    GangEvent::FrameTooLarge(_) | GangEvent::Message { .. } => panic!("{event:?}"),
                 }
                 events.extend(node.take_events());
             }

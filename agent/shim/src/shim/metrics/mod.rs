@@ -281,7 +281,7 @@ impl Shim {
     }
 
     /// Starts the metric reader once the ranks run, if the job needs one on this node.
-    pub(super) fn start_metric_reader(&mut self) {
+    pub(super) fn start_metric_reader_if_due(&mut self) {
         let should_start =
             self.running_task.is_some() && self.metrics.reader == ScannerState::NotStarted;
         let Some(sandbox) = self.sandbox.as_ref().filter(|_| should_start) else { return };

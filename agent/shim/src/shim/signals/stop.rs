@@ -7,7 +7,7 @@
 
 use super::targets::{self, Launcher, StopTargets, Target};
 use super::tree;
-use crate::launch::{NodeRole, Sandbox};
+use crate::launch::{Sandbox, ShimDuty};
 use nix::libc;
 use yard_agent_base::process;
 use yard_agent_sys as sys;
@@ -110,7 +110,7 @@ impl GracefulStop {
     pub(in crate::shim) fn begin(
         &mut self,
         sandbox: &Sandbox,
-        node_role: NodeRole,
+        shim_duty: ShimDuty,
         main_pids: &[i32],
         is_included: impl Fn(i32) -> bool,
     ) {
@@ -121,7 +121,7 @@ impl GracefulStop {
         let read_trees = |root_pids: &[i32]| {
             tree::read_trees(root_pids, stop_spec.signal, &sandbox.launch.program)
         };
-        let (stop_targets, pids_to_signal) = match node_role {
+        let (stop_targets, pids_to_signal) = match shim_duty {
             _ if stop_spec.signals_all_processes => {
                 let stop_targets = targets::select_deferred_launchers(&read_trees(&keep_included(
                     process::children(shim_pid),
@@ -132,7 +132,7 @@ impl GracefulStop {
                 });
                 (stop_targets, pids_to_signal)
             }
-            NodeRole::StartsRanks => {
+            ShimDuty::StartsRanks => {
                 let process_trees = read_trees(main_pids);
                 let stop_targets = targets::select_for_stop(&process_trees);
                 // A main process for which no process tree was found is signalled directly.
@@ -146,8 +146,8 @@ impl GracefulStop {
                 (stop_targets, pids_to_signal)
             }
             // `mpirun` and its daemons forward the signal.
-            NodeRole::StartsLauncher => (StopTargets::default(), main_pids.to_vec()),
-            NodeRole::RunsRemoteCommands => {
+            ShimDuty::StartsLauncher => (StopTargets::default(), main_pids.to_vec()),
+            ShimDuty::RunsRemoteCommands => {
                 (StopTargets::default(), keep_included(process::children(shim_pid)))
             }
         };

@@ -71,9 +71,9 @@ impl ProcessTree {
     }
 
     fn has_launcher_descendant(&self) -> bool {
-        self.children
-            .iter()
-            .any(|child| child.kind == ProcessKind::Launcher || child.has_launcher_descendant())
+        self.children.iter().any(|child| {
+            child.kind == ProcessKind::LauncherOrWrapper || child.has_launcher_descendant()
+        })
     }
 }
 
@@ -94,9 +94,10 @@ pub(super) fn select_for_checkpoint(
         ProcessKind::Shell if has_handler => tree.foreground_children().collect(),
         ProcessKind::Program if has_handler => Vec::new(),
         ProcessKind::Program if !is_usr1_or_usr2 && !tree.has_launcher_descendant() => Vec::new(),
-        ProcessKind::Shell | ProcessKind::Launcher | ProcessKind::Mpi | ProcessKind::Program => {
-            tree.children.iter().collect()
-        }
+        ProcessKind::Shell
+        | ProcessKind::LauncherOrWrapper
+        | ProcessKind::Mpi
+        | ProcessKind::Program => tree.children.iter().collect(),
     };
     let child_selections: Vec<_> =
         children.iter().map(|child| select_for_checkpoint(child, is_usr1_or_usr2)).collect();
@@ -106,7 +107,7 @@ pub(super) fn select_for_checkpoint(
         // program that saves the checkpoint.
         ProcessKind::Shell if tree.children.is_empty() => false,
         _ if child_selections.is_empty() => is_target,
-        ProcessKind::Launcher | ProcessKind::Mpi => {
+        ProcessKind::LauncherOrWrapper | ProcessKind::Mpi => {
             child_selections.iter().all(|child| child.is_complete)
         }
         ProcessKind::Shell | ProcessKind::Program => {
@@ -147,12 +148,12 @@ impl StopTargets {
                 .iter()
                 .for_each(|worker| self.add_tree(worker, TreePosition::MainOrWorker));
         }
-        if tree.disposition != Disposition::Exits && tree.kind != ProcessKind::Launcher {
+        if tree.disposition != Disposition::Exits && tree.kind != ProcessKind::LauncherOrWrapper {
             return self.add_survivor(tree, position);
         }
         let is_childless_program = tree.kind == ProcessKind::Program && tree.children.is_empty();
         match position {
-            TreePosition::BelowSurvivingShell if tree.kind != ProcessKind::Launcher => {}
+            TreePosition::BelowSurvivingShell if tree.kind != ProcessKind::LauncherOrWrapper => {}
             TreePosition::BelowExitingParent if is_childless_program => {
                 self.bystanders.push(tree.root_target())
             }
@@ -199,7 +200,7 @@ impl StopTargets {
     /// Adds the root of `tree` if it is a launcher that has started workers. Returns whether it was
     /// added.
     fn try_add_launcher(&mut self, tree: &ProcessTree, is_deferred: bool) -> bool {
-        let has_workers = tree.kind == ProcessKind::Launcher && !tree.children.is_empty();
+        let has_workers = tree.kind == ProcessKind::LauncherOrWrapper && !tree.children.is_empty();
         if has_workers {
             let workers = tree.children.iter().map(ProcessTree::root_target).collect();
             self.launchers.push(Launcher { process: tree.root_target(), workers, is_deferred });
@@ -211,7 +212,7 @@ impl StopTargets {
 #[cfg(test)]
 mod tests {
     use super::Disposition::{Exits, Handles, Ignores};
-    use super::ProcessKind::{Launcher, Mpi, Program, Shell};
+    use super::ProcessKind::{LauncherOrWrapper, Mpi, Program, Shell};
     use super::*;
 
     fn tree(
@@ -239,7 +240,7 @@ mod tests {
     #[test]
     fn a_checkpoint_signal_goes_to_the_topmost_handlers_that_are_not_launchers() {
         let handler_with_loader = |pid| tree(pid, Program, Handles, [program(pid + 10, Handles)]);
-        let launcher = |workers: Vec<ProcessTree>| tree(2, Launcher, Handles, workers);
+        let launcher = |workers: Vec<ProcessTree>| tree(2, LauncherOrWrapper, Handles, workers);
         for (rank_tree, expected_pids, is_complete) in [
             (program(1, Exits), vec![], false),
             (program(1, Ignores), vec![], false),
@@ -271,13 +272,14 @@ mod tests {
         let worker = tree(3, Program, Exits, [program(4, Handles)]);
         assert_eq!(sigusr1_pids(&worker), [4]);
         assert!(sigterm_pids(&worker).is_empty());
-        let launcher = tree(2, Launcher, Handles, [worker, program(5, Handles)]);
+        let launcher = tree(2, LauncherOrWrapper, Handles, [worker, program(5, Handles)]);
         assert_eq!(sigterm_pids(&tree(1, Program, Exits, [launcher])), [5]);
     }
 
     #[test]
     fn a_stop_signal_reaches_the_program_and_spares_its_pipeline() {
-        let launcher = tree(2, Launcher, Handles, [program(3, Handles), program(4, Exits)]);
+        let launcher =
+            tree(2, LauncherOrWrapper, Handles, [program(3, Handles), program(4, Exits)]);
         let trainer = program(5, Handles);
         let tee = program(6, Exits);
         // Each expected launcher is a pair of its pid and `is_deferred`.
@@ -288,8 +290,12 @@ mod tests {
             (tree(1, Shell, Exits, [tee.clone()]), vec![1, 6], vec![]),
             (tree(1, Shell, Handles, [trainer.clone(), tee.clone()]), vec![1, 5], vec![]),
             (tree(1, Shell, Handles, [background(trainer)]), vec![1], vec![]),
-            (tree(1, Launcher, Handles, []), vec![1], vec![]),
-            (tree(1, Launcher, Exits, [launcher.clone()]), vec![3, 4], vec![(1, true), (2, true)]),
+            (tree(1, LauncherOrWrapper, Handles, []), vec![1], vec![]),
+            (
+                tree(1, LauncherOrWrapper, Exits, [launcher.clone()]),
+                vec![3, 4],
+                vec![(1, true), (2, true)],
+            ),
             (tree(1, Shell, Exits, [launcher.clone(), tee]), vec![1, 3, 4], vec![(2, true)]),
             (tree(1, Shell, Handles, [background(launcher)]), vec![1], vec![(2, false)]),
         ] {

@@ -42,7 +42,7 @@ pub(super) enum ProcessKind {
     /// A shell. Without a trap it exits on a signal and does not forward it.
     Shell,
     /// `torchrun`, `accelerate`, `deepspeed`, or a wrapper such as `uv run`.
-    Launcher,
+    LauncherOrWrapper,
     /// `mpirun` or one of its daemons, which forward signals to every rank.
     Mpi,
     /// Anything else.
@@ -146,7 +146,7 @@ impl TreeReader {
             || command_line.iter().any(|argument| has_trap(argument, self.signal));
         let has_handler = match kind {
             ProcessKind::Shell => masks.is_trapped_by_shell(self.signal, script_has_trap),
-            ProcessKind::Launcher | ProcessKind::Mpi | ProcessKind::Program => {
+            ProcessKind::LauncherOrWrapper | ProcessKind::Mpi | ProcessKind::Program => {
                 masks.is_handled(self.signal) || is_in_sigwait(pid)
             }
         };
@@ -235,7 +235,7 @@ fn classify_command(command_line: &[String]) -> ProcessKind {
         Some(_) | None => base_name(executable),
     };
     if FRAMEWORK_LAUNCHERS.contains(&name.as_str()) || WRAPPERS.contains(&name.as_str()) {
-        ProcessKind::Launcher
+        ProcessKind::LauncherOrWrapper
     } else if MPI_PROGRAMS.contains(&name.split('.').next().unwrap_or_default()) {
         ProcessKind::Mpi
     } else {
@@ -317,12 +317,15 @@ mod tests {
     #[test]
     fn launchers_are_recognized_in_any_form_of_command_line() {
         for (command_line, kind) in [
-            ("/env/bin/python3.12 /env/bin/torchrun a.py", ProcessKind::Launcher),
-            ("python -u -X dev -m torch.distributed.run a.py", ProcessKind::Launcher),
-            ("python3 -mtorch.distributed.launch a.py", ProcessKind::Launcher),
-            ("/env/bin/python -u -m deepspeed.launcher.launch a.py", ProcessKind::Launcher),
-            ("python /env/bin/accelerate launch a.py", ProcessKind::Launcher),
-            ("uv run a.py", ProcessKind::Launcher),
+            ("/env/bin/python3.12 /env/bin/torchrun a.py", ProcessKind::LauncherOrWrapper),
+            ("python -u -X dev -m torch.distributed.run a.py", ProcessKind::LauncherOrWrapper),
+            ("python3 -mtorch.distributed.launch a.py", ProcessKind::LauncherOrWrapper),
+            (
+                "/env/bin/python -u -m deepspeed.launcher.launch a.py",
+                ProcessKind::LauncherOrWrapper,
+            ),
+            ("python /env/bin/accelerate launch a.py", ProcessKind::LauncherOrWrapper),
+            ("uv run a.py", ProcessKind::LauncherOrWrapper),
             ("/usr/bin/mpirun.openmpi ./a", ProcessKind::Mpi),
             ("/bin/bash /env/bin/torchrun", ProcessKind::Shell),
             ("python -u train.py --launcher torchrun", ProcessKind::Program),

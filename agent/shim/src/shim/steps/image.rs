@@ -3,7 +3,7 @@
 
 use super::{Context, RETRY_INTERVAL_MS};
 use crate::launch::{Container, StepContainer, c_string, image_spec};
-use crate::prepare::build_step_root_fs_request;
+use crate::prepare::build_job_step_root_fs_request;
 use crate::shim::task::start_with_stdio;
 use nix::poll::{PollFd, PollFlags};
 use rustix::fs::{MemfdFlags, memfd_create};
@@ -144,7 +144,7 @@ impl MountHelper {
         // The name is random, because the step's number comes from the job and may not be unique.
         let name = format!("step-{:016x}", rand::random::<u64>());
         let request =
-            build_step_root_fs_request(sandbox, (image, staged_image.clone()), workdir, &name)?;
+            build_job_step_root_fs_request(sandbox, (image, staged_image.clone()), workdir, &name)?;
         let request_path = sandbox.shim_dir.join(&name);
         fs::write(&request_path, minicbor::to_vec(request)?)?;
         let (socket, helper_socket) = UnixDatagram::pair()?;

@@ -3,7 +3,7 @@
 use super::image::ImagePreparation;
 use super::streams::RankStreams;
 use super::{Context, RETRY_INTERVAL_MS, mpi};
-use crate::launch::{NodeRole, Process, ReservedPort};
+use crate::launch::{Process, ReservedPort, ShimDuty};
 use crate::shim::rank_server::RankServer;
 use crate::shim::signals::GracefulStop;
 use crate::shim::task::{operation_name, start_with_stdio};
@@ -279,7 +279,9 @@ impl LocalStep {
         let is_mpi_ready = match &mut self.mpi_server {
             Some(RankServer::Pmix(server)) => {
                 server.serve();
-                server.is_ready().map_err(|reason| format!("the PMIx server failed: {reason}"))?
+                server
+                    .poll_startup()
+                    .map_err(|reason| format!("the PMIx server failed: {reason}"))?
             }
             Some(RankServer::Pmi(_)) => true,
             None => self.launch.mpi.is_none(),
@@ -379,7 +381,7 @@ impl LocalStep {
         let step_pids = self.all_pids();
         let mut graceful_stop = GracefulStop::default();
         let is_in_step = |pid| step_pids.contains(&pid);
-        graceful_stop.begin(context.sandbox, NodeRole::StartsRanks, &rank_pids, is_in_step);
+        graceful_stop.begin(context.sandbox, ShimDuty::StartsRanks, &rank_pids, is_in_step);
         let settings = context.sandbox.launch.stop;
         let now_ms = sys::boot_clock_ms();
         self.output_written_at_ms = now_ms;
@@ -414,7 +416,7 @@ impl LocalStep {
         let new_input = std::mem::take(&mut self.pending_input);
         for Rank { streams, .. } in &mut self.ranks {
             if !new_input.is_empty() {
-                streams.queue_input(&new_input);
+                streams.replace_input(&new_input);
             } else if streams.has_unwritten_input() {
                 streams.write_input();
             } else if self.is_input_closed {

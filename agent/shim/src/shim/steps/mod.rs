@@ -34,7 +34,7 @@ use yard_agent_base::lease_file::LeaseFile;
 use yard_agent_sys as sys;
 use yard_agent_sys::WaitStatus;
 use yard_steps::limits::GANG_BACKLOG_BYTES_MAX;
-use yard_steps::protocol::{Event, FIRST_NODE, FromNode, JobInfo, JobNode, Request};
+use yard_steps::protocol::{Event, FromNode, JOB_FIRST_NODE, JobInfo, JobNode, Request};
 
 /// The interval between retries while a step waits for the lease, the agent or another node.
 const RETRY_INTERVAL_MS: u64 = 100;
@@ -90,7 +90,7 @@ impl Steps {
             clients: Clients::new(listener, sandbox),
             requests: VecDeque::new(),
             events: Vec::new(),
-            registry: (own_node == FIRST_NODE).then(|| Registry::new(sandbox)),
+            registry: (own_node == JOB_FIRST_NODE).then(|| Registry::new(sandbox)),
             local_steps: BTreeMap::new(),
             is_congested: false,
         }

@@ -9,9 +9,9 @@ use std::io::Write;
 use std::path::PathBuf;
 use yard_agent_base::task_files::open_for_appending;
 use yard_agent_sys as sys;
-use yard_steps::ledger::{Demand, Ledger, Share};
+use yard_steps::ledger::{Demand, Ledger, StepReservation};
 use yard_steps::limits::{NAME_BYTES_MAX, RECORDS_BYTES_MAX, STEPS_MAX};
-use yard_steps::protocol::{Event, FIRST_NODE, Grant, Outcome, Request, StepCommand};
+use yard_steps::protocol::{Event, Grant, JOB_FIRST_NODE, Outcome, Request, StepCommand};
 use yard_steps::record::{RECORDS_FILE, StepRecord};
 
 /// The outcome of a step whose client has not reported one.
@@ -42,7 +42,7 @@ struct WaitingStep {
 }
 
 struct RunningStep {
-    shares: Vec<Share>,
+    shares: Vec<StepReservation>,
     record: StepRecord,
 }
 
@@ -150,7 +150,7 @@ impl Registry {
         let Some(shares) = self.ledger.reserve(&step.demand) else { return Some(step) };
         let number = self.started_count;
         self.started_count += 1;
-        self.has_used_other_nodes |= shares.iter().any(|share| share.node != FIRST_NODE);
+        self.has_used_other_nodes |= shares.iter().any(|share| share.node != JOB_FIRST_NODE);
         let record = StepRecord {
             number: Some(number),
             nodes: shares

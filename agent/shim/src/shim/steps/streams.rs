@@ -100,7 +100,7 @@ impl RankStreams {
     }
 
     /// Replaces any unwritten input with `bytes`, and writes as much as the rank accepts.
-    pub(super) fn queue_input(&mut self, bytes: &[u8]) {
+    pub(super) fn replace_input(&mut self, bytes: &[u8]) {
         self.unwritten_input = bytes.to_vec();
         self.write_input();
     }

@@ -275,7 +275,7 @@ mod tests {
         fs::write(paths.logs_root().join("8/57-0.first"), "0").unwrap();
         let name = "workdir".into();
         let record = OutputRecord {
-            guaranteed_until_wall_ms: 2_000,
+            kept_until_wall_ms: 2_000,
             assignment: AssignmentId { allocation: AllocationId(57), group_index: 0 },
             login: None,
             outputs: Vec::new(),

@@ -48,7 +48,7 @@ pub(crate) async fn upload_checkpoint_part(
 pub(super) async fn wait_for_uploads(session: &SessionState) -> Option<EvacuationProblem> {
     let is_settled = |work: &Option<NodeWork>| {
         let mut archives = work.iter().flat_map(|work| &work.archives);
-        archives.all(|archive| !archive.blocks_deletion || archive.has_failed_upload)
+        archives.all(|archive| !archive.blocks_vm_deletion || archive.has_failed_upload)
     };
     let _ =
         timeout(UPLOAD_TIMEOUT, session.checkpoints.work.subscribe().wait_for(is_settled)).await;

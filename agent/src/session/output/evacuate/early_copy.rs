@@ -8,7 +8,7 @@
 //! the attempts that have a large output.
 
 use super::upload::Uploader;
-use super::{EARLY_COPY_RETRY_DELAY, TaskAttempt, attempt, run_blocking};
+use super::{BACKGROUND_COPY_RETRY_DELAY, TaskAttempt, attempt, run_blocking};
 use crate::limits::{CODE_BYTES_MAX, CODE_FILES_MAX, LOG_REPLICA_HEAD_BYTES};
 use crate::session::SessionState;
 use std::collections::{BTreeMap, BTreeSet};
@@ -61,7 +61,7 @@ pub(super) async fn copy_finished_attempts(
             && let Some(problem) = attempt::copy_attempt(session, &uploader, attempt).await.first()
         {
             tracing::warn!(job = %attempt.job, why = problem.reason, "cannot copy a job's results");
-            retry_at = Some(Instant::now() + EARLY_COPY_RETRY_DELAY);
+            retry_at = Some(Instant::now() + BACKGROUND_COPY_RETRY_DELAY);
         }
         retry_times.insert(attempt, retry_at);
     }

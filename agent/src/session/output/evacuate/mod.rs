@@ -72,7 +72,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 const SCAN_INTERVAL: Duration = Duration::from_secs(2);
 /// The delay before a failed early copy is retried. Also applies to the copies that a node makes
 /// while it is idle.
-const EARLY_COPY_RETRY_DELAY: Duration = Duration::from_secs(5 * 60);
+const BACKGROUND_COPY_RETRY_DELAY: Duration = Duration::from_secs(5 * 60);
 
 /// The leader's request, and the answer that the control stream reports.
 #[derive(Debug, Default)]

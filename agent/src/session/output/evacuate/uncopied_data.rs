@@ -10,7 +10,7 @@
 
 use super::upload::Uploader;
 use super::{
-    EARLY_COPY_RETRY_DELAY, TaskAttempt, attempt, list_attempts, local_data, run_blocking,
+    BACKGROUND_COPY_RETRY_DELAY, TaskAttempt, attempt, list_attempts, local_data, run_blocking,
 };
 use crate::limits::CODE_BYTES_MAX;
 use crate::session::SessionState;
@@ -117,7 +117,7 @@ pub(super) async fn copy_while_idle(
                 why = problem.reason,
                 "cannot copy a job's results"
             );
-            retry_at = Some(Instant::now() + EARLY_COPY_RETRY_DELAY);
+            retry_at = Some(Instant::now() + BACKGROUND_COPY_RETRY_DELAY);
         }
         retry_times.insert(attempt_id, retry_at);
     }

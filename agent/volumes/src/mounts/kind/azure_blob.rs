@@ -1,8 +1,8 @@
 //! Azure Blob Storage containers, mounted with `blobfuse2` or `rclone`.
 
 use super::{
-    Blame, Invocation, MountClient, MountableKind, cache, cache_time_option_s, definition_failure,
-    owner_options, rclone, require_single_line, volume_option,
+    Blame, Invocation, MountClient, MountableKind, cache, configured_cache_time_s,
+    definition_failure, owner_options, rclone, require_single_line, volume_option,
 };
 use crate::mounts::MountRequest;
 use crate::mounts::bind::MountFailure;
@@ -19,7 +19,7 @@ pub(super) static MOUNTABLE_KIND: MountableKind = MountableKind {
             package: "blobfuse2",
             needs_one_of_files: &[],
             supports_writes: true,
-            stays_in_foreground: true,
+            may_stay_in_foreground: true,
             build_invocation: blobfuse_invocation,
             known_errors: &[
                 ("AuthenticationFailed", Blame::Volume, "the key or token in the secret is wrong"),
@@ -105,7 +105,7 @@ fn write_config(
         parse_container_access(request)?;
     let auth_mode = if is_sas_token { "sas" } else { "key" };
     let secret_field = if is_sas_token { "sas" } else { "account-key" };
-    let cache_time_s = cache_time_option_s(request).unwrap_or(BLOBFUSE_CACHE_TIME_S);
+    let cache_time_s = configured_cache_time_s(request).unwrap_or(BLOBFUSE_CACHE_TIME_S);
     // YAML escapes a single quote by doubling it.
     let quoted = |text: &str| format!("'{}'", text.replace('\'', "''"));
     let config_yaml = format!(

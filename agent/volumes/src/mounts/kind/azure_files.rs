@@ -16,7 +16,7 @@ pub(super) static MOUNTABLE_KIND: MountableKind = MountableKind {
         package: "cifs-utils",
         needs_one_of_files: &[],
         supports_writes: true,
-        stays_in_foreground: false,
+        may_stay_in_foreground: false,
         build_invocation: azure_files_invocation,
         known_errors: smb::KNOWN_ERRORS,
     }],

@@ -14,7 +14,7 @@ pub(super) static MOUNTABLE_KIND: MountableKind = MountableKind {
         // The client counts as installed only if this file exists.
         needs_one_of_files: &[DEFAULT_CONFIG_PATH],
         supports_writes: true,
-        stays_in_foreground: false,
+        may_stay_in_foreground: false,
         build_invocation: beegfs_invocation,
         known_errors: &[
             ("unknown filesystem", Blame::Node, "this node's kernel has no BeeGFS module"),

@@ -16,7 +16,7 @@ pub(super) static MOUNTABLE_KIND: MountableKind = MountableKind {
         package: "ceph-common",
         needs_one_of_files: &[],
         supports_writes: true,
-        stays_in_foreground: false,
+        may_stay_in_foreground: false,
         build_invocation: cephfs_invocation,
         // `mount.ceph` reports errno values: 13 is EACCES, 1 EPERM, 2 ENOENT and 110 ETIMEDOUT. A
         // trailing space keeps a one-digit number from matching a longer one.

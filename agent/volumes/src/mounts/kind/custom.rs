@@ -17,7 +17,7 @@ pub(super) static MOUNTABLE_KIND: MountableKind = MountableKind {
         package: "",
         needs_one_of_files: &[],
         supports_writes: true,
-        stays_in_foreground: true,
+        may_stay_in_foreground: true,
         build_invocation: custom_invocation,
         known_errors: &[],
     }],

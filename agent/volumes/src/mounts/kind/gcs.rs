@@ -1,8 +1,8 @@
 //! Google Cloud Storage buckets, mounted with `gcsfuse` or `rclone`.
 
 use super::{
-    Blame, Invocation, MountClient, MountableKind, cache, cache_time_option_s, definition_failure,
-    owner_options, rclone, volume_option,
+    Blame, Invocation, MountClient, MountableKind, cache, configured_cache_time_s,
+    definition_failure, owner_options, rclone, volume_option,
 };
 use crate::mounts::MountRequest;
 use crate::mounts::bind::MountFailure;
@@ -18,7 +18,7 @@ pub(super) static MOUNTABLE_KIND: MountableKind = MountableKind {
             package: "gcsfuse",
             needs_one_of_files: rclone::FUSE_HELPERS,
             supports_writes: true,
-            stays_in_foreground: true,
+            may_stay_in_foreground: true,
             build_invocation: gcsfuse_invocation,
             known_errors: &[
                 ("bucket doesn't exist", Blame::Volume, "there is no such bucket"),
@@ -89,7 +89,7 @@ fn gcsfuse_invocation(
     ];
     let mut args: Vec<String> = fixed_args.map(String::from).into();
     args.extend(owner_options(request).into_iter().map(|option| format!("--{option}")));
-    let ttl_s = cache_time_option_s(request).unwrap_or(GCSFUSE_CACHE_TIME_S);
+    let ttl_s = configured_cache_time_s(request).unwrap_or(GCSFUSE_CACHE_TIME_S);
     args.push(format!("--metadata-cache-ttl-secs={ttl_s}"));
     args.push(format!("--temp-dir={}", cache::create(request, volume)?));
     args.push(match &request.credentials {

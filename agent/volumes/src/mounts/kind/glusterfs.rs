@@ -13,7 +13,7 @@ pub(super) static MOUNTABLE_KIND: MountableKind = MountableKind {
         package: "glusterfs-client",
         needs_one_of_files: &[],
         supports_writes: true,
-        stays_in_foreground: false,
+        may_stay_in_foreground: false,
         build_invocation: glusterfs_invocation,
         known_errors: &[
             ("failed to get the 'volume file'", Blame::Volume, "the server has no such volume"),

@@ -13,7 +13,7 @@ pub(super) static MOUNTABLE_KIND: MountableKind = MountableKind {
         package: "lustre-client",
         needs_one_of_files: &[],
         supports_writes: true,
-        stays_in_foreground: false,
+        may_stay_in_foreground: false,
         build_invocation: lustre_invocation,
         known_errors: &[
             ("No such file or directory", Blame::Volume, "the servers have no such file system"),

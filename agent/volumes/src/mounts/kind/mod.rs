@@ -77,8 +77,8 @@ struct MountClient {
     /// Whether the client supports all write operations that are documented for its kind. If not,
     /// it is used only for read-only mounts.
     supports_writes: bool,
-    /// Whether the program stays in the foreground while its volume is mounted.
-    stays_in_foreground: bool,
+    /// Whether the program may stay in the foreground while its volume is mounted.
+    may_stay_in_foreground: bool,
     /// Writes the client's configuration and credential files, and builds its command line.
     build_invocation: fn(&MountRequest, VolumeDirectory<'_>) -> Result<Invocation, MountFailure>,
     /// The errors that have an explanation. The first entry that matches is used.
@@ -148,7 +148,7 @@ impl MountableKind {
 
     /// Returns the path of an installed client that supports writes. The path is empty if the kind
     /// needs no client, or is `custom`. The error lists the packages to install.
-    pub fn find_writing_client_path(&self) -> Result<String, String> {
+    pub fn find_read_write_mount_program(&self) -> Result<String, String> {
         if self.clients.is_empty() {
             return Ok(String::new());
         }
@@ -215,7 +215,7 @@ pub(super) fn prepare_client(
             |name| format!("the volume has client={name}: install {name} on this node");
         let reason = client_option(&request.spec)
             .map(describe_missing)
-            .or_else(|| kind.find_writing_client_path().err());
+            .or_else(|| kind.find_read_write_mount_program().err());
         return Err(reason
             .unwrap_or_else(|| format!("{} volumes cannot be mounted node-wide", kind.name))
             .into());
@@ -296,9 +296,9 @@ impl PreparedClient {
         }
     }
 
-    /// Whether the client stays in the foreground while its volume is mounted.
-    pub(super) fn stays_in_foreground(&self) -> bool {
-        self.client.stays_in_foreground
+    /// Whether the client may stay in the foreground while its volume is mounted.
+    pub(super) fn may_stay_in_foreground(&self) -> bool {
+        self.client.may_stay_in_foreground
     }
 
     /// Explains the client's failure from its output.
@@ -367,7 +367,7 @@ fn client_option(spec: &MountSpec) -> Option<&str> {
 }
 
 /// The value of the volume's option `cache_time`, in seconds.
-fn cache_time_option_s(request: &MountRequest) -> Option<u32> {
+fn configured_cache_time_s(request: &MountRequest) -> Option<u32> {
     volume_option(request, bucket::CACHE_TIME_OPTION).and_then(bucket::parse_cache_time_s)
 }
 

@@ -13,7 +13,7 @@ pub(super) static MOUNTABLE_KIND: MountableKind = MountableKind {
         package: "nfs-common",
         needs_one_of_files: &[],
         supports_writes: true,
-        stays_in_foreground: false,
+        may_stay_in_foreground: false,
         build_invocation: nfs_invocation,
         // All of these errors are blamed on the node, not on the volume, since several of them also
         // occur while a server is still starting.

@@ -3,7 +3,7 @@
 
 use super::cache;
 use super::{Blame, Invocation, KnownError, MountClient, MountRequest, VolumeDirectory};
-use super::{cache_time_option_s, client_command, definition_failure, run_server_check};
+use super::{client_command, configured_cache_time_s, definition_failure, run_server_check};
 use crate::mounts::bind::MountFailure;
 use crate::mounts::client_record::{CLIENT_RECORD_FILE, ClientRecord};
 use crate::mounts::volume::{PROBLEM_CREDENTIALS_REJECTED, PROBLEM_UNRESPONSIVE};
@@ -69,7 +69,7 @@ pub(super) const fn mount_client(
         package: "rclone and fuse3",
         needs_one_of_files: FUSE_HELPERS,
         supports_writes: true,
-        stays_in_foreground: true,
+        may_stay_in_foreground: true,
         build_invocation,
         known_errors: KNOWN_ERRORS,
     }
@@ -106,7 +106,7 @@ pub(super) fn build_rclone_invocation(
         format!("--gid={gid}"),
         format!(
             "--dir-cache-time={}s",
-            cache_time_option_s(request).unwrap_or(default_cache_time_s)
+            configured_cache_time_s(request).unwrap_or(default_cache_time_s)
         ),
     ];
     let fixed_args = [
@@ -198,7 +198,8 @@ pub(in crate::mounts) fn clear_directory_cache(volume: VolumeDirectory<'_>) {
     let Some(ClientRecord { request, program, pid, .. }) = volume.client_record() else {
         return;
     };
-    if program != PROGRAM || !request.spec.read_only || cache_time_option_s(&request).is_some() {
+    if program != PROGRAM || !request.spec.read_only || configured_cache_time_s(&request).is_some()
+    {
         return;
     }
     // `SIGHUP` makes rclone clear the cache, but would kill an rclone that has not installed its

@@ -2,7 +2,7 @@
 //! of preference. `mount-s3` is used only for read-only mounts.
 
 use super::{
-    Blame, Invocation, MountClient, MountableKind, cache, cache_time_option_s, explain_output,
+    Blame, Invocation, MountClient, MountableKind, cache, configured_cache_time_s, explain_output,
     owner_options, split_credentials, volume_option,
 };
 use super::{mount_args_with_source, rclone, run_server_check};
@@ -26,7 +26,7 @@ pub(super) static MOUNTABLE_KIND: MountableKind = MountableKind {
             needs_one_of_files: &[],
             // `mount-s3` can neither modify nor rename existing files.
             supports_writes: false,
-            stays_in_foreground: true,
+            may_stay_in_foreground: true,
             build_invocation: mount_s3_invocation,
             known_errors: &[
                 ("does not exist", Blame::Volume, "there is no such bucket"),
@@ -44,7 +44,7 @@ pub(super) static MOUNTABLE_KIND: MountableKind = MountableKind {
             needs_one_of_files: &[],
             supports_writes: true,
             // In the background, s3fs would not report a wrong key.
-            stays_in_foreground: true,
+            may_stay_in_foreground: true,
             build_invocation: s3fs_invocation,
             known_errors: &[
                 ("nvalid credentials", Blame::Volume, "the server rejected the key in the secret"),
@@ -111,7 +111,9 @@ fn mount_s3_invocation(
     }
     args.extend(volume_option(request, "region").map(|region| format!("--region={region}")));
     let mut variables = vec![("AWS_CONFIG_FILE".into(), "/dev/null".into())];
-    args.extend(cache_time_option_s(request).map(|seconds| format!("--metadata-ttl={seconds}")));
+    args.extend(
+        configured_cache_time_s(request).map(|seconds| format!("--metadata-ttl={seconds}")),
+    );
     match write_mount_s3_credentials(request, volume_dir)? {
         Some(path) => variables.push(("AWS_SHARED_CREDENTIALS_FILE".into(), path)),
         None => args.push("--no-sign-request".into()),
@@ -150,7 +152,7 @@ fn s3fs_invocation(
         "readwrite_timeout=30",
     ];
     options.extend(fixed_options.map(String::from));
-    let ttl_s = cache_time_option_s(request).unwrap_or(S3FS_CACHE_TIME_S);
+    let ttl_s = configured_cache_time_s(request).unwrap_or(S3FS_CACHE_TIME_S);
     options.push(format!("stat_cache_expire={ttl_s}"));
     options.extend(part_size_mib(request).map(|mib| format!("multipart_size={mib}")));
     options.push(format!("tmpdir={}", cache::create(request, volume_dir)?));

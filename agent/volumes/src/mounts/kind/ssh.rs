@@ -16,7 +16,7 @@ pub(super) static MOUNTABLE_KIND: MountableKind = MountableKind {
         package: "sshfs",
         needs_one_of_files: &[],
         supports_writes: true,
-        stays_in_foreground: false,
+        may_stay_in_foreground: false,
         build_invocation: sshfs_invocation,
         known_errors: &[
             (

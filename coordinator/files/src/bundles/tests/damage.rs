@@ -195,7 +195,7 @@ async fn damaged_evacuated_copy_counts_as_missing_but_its_intact_files_are_reada
     // The first file is so long that a read at its start does not reach the damage.
     let first_text = "y".repeat(300_000);
     let manifest = manifest_of_texts(&[&first_text, &large_file_text]);
-    let retention = EvacuationRetention {
+    let retention = EvacuationMetadata {
         expires_wall_ms: u64::MAX,
         version: [7; 32],
         output_listing: Vec::new(),

@@ -231,7 +231,7 @@ async fn one_user_takes_at_most_half_of_the_space_for_evacuated_copies() {
     let evacuate = async |owner: PrincipalId, job: u64, quota: EvacuationQuota| {
         let file_list = manifest_of(&["empty"]).to_bytes().into();
         let contents = vec![content_of("empty")];
-        let retention = EvacuationRetention {
+        let retention = EvacuationMetadata {
             expires_wall_ms: u64::MAX,
             version,
             output_listing: Vec::new(),

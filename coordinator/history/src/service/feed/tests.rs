@@ -77,12 +77,12 @@ fn read_to_end(feed: &mut Feed) -> (Vec<u64>, Vec<LogRange>) {
     let mut gaps = Vec::new();
     while let Some(step) = feed.advance().unwrap() {
         match step {
-            FeedStep::Entry(entry) => {
+            FeedItem::Entry(entry) => {
                 assert_eq!(entry.states.as_ref().unwrap().after.applied_index, entry.index);
                 indexes.push(entry.index.0);
             }
-            FeedStep::Gap(gap) => gaps.push(gap.log_range),
-            FeedStep::Empty => {}
+            FeedItem::Gap(gap) => gaps.push(gap.log_range),
+            FeedItem::Empty => {}
         }
     }
     (indexes, gaps)

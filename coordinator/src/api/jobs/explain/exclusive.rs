@@ -22,7 +22,7 @@ pub(super) fn explain_whole_nodes(state: &State, job: &Job, explanation: &mut v1
     }
     let quotas_without_usage = state.quota_table.without_usage();
     let has_small_enough_nodes =
-        nodes.smallest_excess(&quotas_without_usage, &State::quota_subjects(job)).is_none();
+        nodes.unavoidable_excess(&quotas_without_usage, &State::quota_subjects(job)).is_none();
     let requested_gpu_parts = minimum_resources(&compiled.shape).gpu_parts;
     for obstacle in &mut explanation.constraints {
         if let Some(ConstraintKind::Limit(excess)) = &obstacle.what

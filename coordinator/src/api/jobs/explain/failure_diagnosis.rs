@@ -183,11 +183,11 @@ fn recorded_diagnosis(job: &Job, record: &AllocationRecord, task: TaskIndex) -> 
         // If no hang was recorded and there is no culprit, `stall.kill` has stopped the attempt.
         // The exit cause already says so, and the diagnosis would add nothing.
         let is_plain_stall = failure.diagnosis.kind == ErrorKind::Hang
-            && record.finding_of(task).is_none_or(|finding| finding.hang.is_none())
+            && record.watchdog_finding_of(task).is_none_or(|finding| finding.hang.is_none())
             && failure.diagnosis.culprit.is_none();
         return (!is_plain_stall).then(|| failure.diagnosis.clone());
     }
-    let finding = record.finding_of(task)?;
+    let finding = record.watchdog_finding_of(task)?;
     let was_stopped_hanging = matches!(end.cause, ExitCause::Stalled | ExitCause::TimedOut);
     let hang = finding.hang.as_ref().filter(|_| was_stopped_hanging);
     finding.diagnosis.clone().or_else(|| hang.map(|hang| Diagnosis::of_hang(Some(hang))))

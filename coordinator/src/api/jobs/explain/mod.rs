@@ -9,7 +9,7 @@
 //! - `contrast`: the ranks whose activity differs from the others'
 //! - `late`: delayed log exports
 //! - `unheard`: unreachable nodes
-//! - `NodeFacts`: a node's last report, which `Sessions::node_details` returns
+//! - `NodeFacts`: a node's last report, which `Sessions::node_facts` returns
 
 mod exclusive;
 mod failure_diagnosis;
@@ -44,7 +44,7 @@ use unreachable_nodes::unreachable_nodes_of;
 use yard_common::ExitCause;
 use yard_common::id::{AllocationId, JobId, TaskIndex};
 use yard_common::limits::{
-    REPORTED_DELAYED_EXPORTS_MAX, REPORTED_STUCK_ASSIGNMENTS_MAX, STALL_OUTLIERS_MAX,
+    REPORTED_DELAYED_ASSIGNMENTS_MAX, REPORTED_DELAYED_EXPORTS_MAX, STALL_OUTLIERS_MAX,
 };
 use yard_common::spec::JobSpec;
 use yard_common::spec::policy::Stall;
@@ -216,7 +216,7 @@ impl Api {
         explanation.managed_checkpoints =
             yard_convert::task_checkpoint_status(state, (id, job), task);
         let mut remarks = self.task_remarks(view, (id, job), (task, status), explanation).await;
-        if covers_whole_job && job.compiled.reports_progress() {
+        if covers_whole_job && job.compiled.is_search_or_batch() {
             let details = super::job_details(state, id, job);
             explanation.job_summary = progress::summary(&details).unwrap_or_default();
         }
@@ -295,7 +295,7 @@ impl Api {
             self.env.wall_ms(),
         );
         remarks.extend(notification_warnings.into_iter().map(remark::warning));
-        let is_search_or_batch = job.compiled.reports_progress();
+        let is_search_or_batch = job.compiled.is_search_or_batch();
         if is_search_or_batch {
             let batch = self.batch_status(view, id, job);
             let details = v1::GetJobResponse { batch, ..super::job_details(&view.state, id, job) };
@@ -318,7 +318,7 @@ impl Api {
         });
         for group in group_lists.flatten() {
             let requested_bytes = group.amounts.as_ref().map_or(0, |amounts| amounts.memory_bytes);
-            self.sessions.for_each_node_details(|node, report| {
+            self.sessions.for_each_node_facts(|node, report| {
                 let allocatable_bytes =
                     state.nodes.get(node).map_or(0, |node| node.inventory.amounts.memory_bytes);
                 let reserved_bytes = report.memory_reserved_bytes;
@@ -352,9 +352,9 @@ impl Api {
         let reports = assignments
             .into_iter()
             .flatten()
-            .filter_map(|assignment| self.sessions.node_details(assignment.node));
+            .filter_map(|assignment| self.sessions.node_facts(assignment.node));
         let entries = reports.flat_map(select).filter(|entry| allocation_id_of(entry) == id.0);
-        distinct_entries(entries, REPORTED_STUCK_ASSIGNMENTS_MAX)
+        distinct_entries(entries, REPORTED_DELAYED_ASSIGNMENTS_MAX)
     }
 
     /// The log exports of the current attempt that are behind, from the reports of its nodes. Only
@@ -370,7 +370,7 @@ impl Api {
         let reports = assignments
             .into_iter()
             .flatten()
-            .filter_map(|assignment| self.sessions.node_details(assignment.node));
+            .filter_map(|assignment| self.sessions.node_facts(assignment.node));
         let delayed_exports = reports.flat_map(|report| report.late).filter(|export| {
             let export_attempt = (export.job_id, export.task_index, export.attempt);
             export_attempt == (job.0, task, status.attempt.0)
@@ -474,7 +474,7 @@ fn distinct_entries<T: PartialEq>(entries: impl Iterator<Item = T>, len_max: usi
 /// The task to explain if the request names none: a failed one, else a waiting one, else a running
 /// one.
 fn most_relevant_task(job: &Job) -> TaskIndex {
-    let is_search_or_batch_running = job.compiled.reports_progress()
+    let is_search_or_batch_running = job.compiled.is_search_or_batch()
         && !job.blockers.is_blocking()
         && job.cancellations.is_empty();
     let sort_key = |state: TaskState| match state {

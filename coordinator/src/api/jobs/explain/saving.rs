@@ -91,7 +91,7 @@ impl Api {
 
     /// Whether a node reports a mounted volume that `allocation` uses.
     fn has_volume_mounted_for(&self, node: NodeId, allocation: AllocationId) -> bool {
-        let mounts = self.sessions.node_details(node).into_iter().flat_map(|report| report.mounts);
+        let mounts = self.sessions.node_facts(node).into_iter().flat_map(|report| report.mounts);
         let mut mount_consumers = mounts.flat_map(|mount| mount.uses);
         mount_consumers.any(|consumer| consumer.allocation_id == allocation.0)
     }

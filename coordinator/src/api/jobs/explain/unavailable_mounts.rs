@@ -6,7 +6,7 @@ use yard_proto::v1::{MountFacts, MountUse};
 
 /// The maximum number of unavailable mounts that are reported for an attempt. It reuses the limit
 /// of other lists in an explanation, but need not equal it.
-const REPORTED_MOUNTS_MAX: usize = yard_common::limits::REPORTED_STUCK_ASSIGNMENTS_MAX;
+const REPORTED_MOUNTS_MAX: usize = yard_common::limits::REPORTED_DELAYED_ASSIGNMENTS_MAX;
 
 impl Api {
     /// The unavailable mounts of a task's current attempt. They come from the details that nodes
@@ -15,12 +15,12 @@ impl Api {
         let Some(allocation_id) = status.phase.allocation() else { return Vec::new() };
         let assignments =
             state.allocations.get(allocation_id).map(|allocation| &allocation.assignments);
-        let node_details = assignments
+        let node_facts = assignments
             .into_iter()
             .flatten()
-            .filter_map(|assignment| self.sessions.node_details(assignment.node));
+            .filter_map(|assignment| self.sessions.node_facts(assignment.node));
         let mut unavailable_mounts: Vec<MountFacts> = Vec::new();
-        for mount in node_details
+        for mount in node_facts
             .flat_map(|details| unavailable_mounts_of_allocation(details.mounts, allocation_id.0))
         {
             // Several groups of one gang may be on the same node, which yields duplicates.

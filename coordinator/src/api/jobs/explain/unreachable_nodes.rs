@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 use yard_common::id::NodeId;
-use yard_common::limits::{REPORTED_STUCK_ASSIGNMENTS_MAX, TOLERANT_ISOLATION_TIMEOUT_MS};
+use yard_common::limits::{REPORTED_DELAYED_ASSIGNMENTS_MAX, TOLERANT_ISOLATION_TIMEOUT_MS};
 use yard_common::spec::time::DurationMs;
 use yard_core::lease::RescheduleBlocker;
 use yard_core::state::{State, TaskStatus};
@@ -11,7 +11,7 @@ use yard_proto::v1;
 
 /// The maximum number of node names in a description. It equals the limit on reported stuck
 /// assignments.
-const LISTED_NODES_MAX: usize = REPORTED_STUCK_ASSIGNMENTS_MAX;
+const LISTED_NODES_MAX: usize = REPORTED_DELAYED_ASSIGNMENTS_MAX;
 
 /// The unreachable nodes of a task's current attempt, which the public API calls "unheard". `None`
 /// if all are reachable.

@@ -102,7 +102,7 @@ impl FileTarget {
 impl View {
     /// Refuses a user who may not access a job's files.
     pub(super) fn check_may_access_files(&self, job: &Job) -> Result<(), Refusal> {
-        if self.has_role_for_job(job, Role::Operator) {
+        if self.is_owner_or_has_role(job, Role::Operator) {
             return Ok(());
         }
         let message =

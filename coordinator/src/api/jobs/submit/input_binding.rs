@@ -131,12 +131,12 @@ impl Api {
                 let first_try =
                     request_id.and_then(|id| view.state.dedup.get(Actor::User(view.user), id));
                 let id = match first_try.map(|entry| &entry.outcome) {
-                    // If this request id was first used to change a job, its outcome is `NoJob`,
+                    // If this request id was first used to change a job, its outcome is `NoNewJob`,
                     // and the reply names that job. The id can then create no other job.
-                    Some(RequestOutcome::Job(id) | RequestOutcome::NoJob(_, Reply::Job(id))) => {
+                    Some(RequestOutcome::Job(id) | RequestOutcome::NoNewJob(_, Reply::Job(id))) => {
                         Some(*id)
                     }
-                    Some(RequestOutcome::NoJob(..)) | None => None,
+                    Some(RequestOutcome::NoNewJob(..)) | None => None,
                 };
                 Ok((view, id))
             }
@@ -359,7 +359,7 @@ impl InputBinder<'_> {
             )));
         }
         let task = producer.task;
-        if !self.view.has_role_for_job(job, Role::Operator) {
+        if !self.view.is_owner_or_has_role(job, Role::Operator) {
             let problem = format!("only the owner of job {id} and operators may read its outputs");
             return Err(Refusal::about_field(
                 Code::PermissionDenied,

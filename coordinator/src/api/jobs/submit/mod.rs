@@ -292,10 +292,10 @@ impl Api {
         let Ok(view) = self.view(caller, None).await else { return Err(refusal) };
         let first_try = view.state.dedup.get(Actor::User(view.user), request_id);
         let id = match first_try.map(|entry| &entry.outcome) {
-            // `NoJob` means that the first try created no new job. Its reply can still name an
+            // `NoNewJob` means that the first try created no new job. Its reply can still name an
             // existing one, as that of a replacement does.
-            Some(RequestOutcome::Job(id) | RequestOutcome::NoJob(_, Reply::Job(id))) => *id,
-            Some(RequestOutcome::NoJob(..)) | None => return Err(refusal),
+            Some(RequestOutcome::Job(id) | RequestOutcome::NoNewJob(_, Reply::Job(id))) => *id,
+            Some(RequestOutcome::NoNewJob(..)) | None => return Err(refusal),
         };
         let is_same_spec = |stored_json: &str| {
             *stored_json == *parsed.canonical_json

@@ -34,8 +34,10 @@ pub(super) fn exceeded_quota_warning(
             return Some(constraint::request_exceeds_quota_warning(&excess));
         }
         let nodes = ExclusiveNodes::find(state, submission.queue, job, shape)?;
-        let excess =
-            quota_excess_to_proto(state, &nodes.smallest_excess(&quotas_without_usage, &subjects)?);
+        let excess = quota_excess_to_proto(
+            state,
+            &nodes.unavoidable_excess(&quotas_without_usage, &subjects)?,
+        );
         Some(constraint::exclusive_nodes_exceed_quota_warning(&excess))
     };
     let (message, fix) = warning_for(&job.shape)?;

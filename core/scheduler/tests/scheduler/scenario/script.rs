@@ -408,7 +408,7 @@ impl ScriptRunner {
         let exit_of = |link: &ChainLink| Exit {
             link: *link,
             cause: ExitCause::Exited(exit_code),
-            overridden_status: None,
+            actual_status: None,
             rank: None,
         };
         let exits: Vec<_> = chain.0.iter().map(exit_of).collect();
@@ -451,7 +451,7 @@ impl ScriptRunner {
         let rank_exit_cause = ExitCause::Exited(args.number_or("code", 1) as i32);
         let cause =
             allocation.stop_cause.filter(|_| args.get("code").is_none()).unwrap_or(rank_exit_cause);
-        let exit = Exit { link: first_task.0[0], cause, overridden_status: None, rank: None };
+        let exit = Exit { link: first_task.0[0], cause, actual_status: None, rank: None };
         let report_kinds = match action {
             "start" => vec![ReportKind::Ready, ReportKind::Started(first_task)],
             "checkpoint" => {
