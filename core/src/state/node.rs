@@ -266,8 +266,8 @@ impl Node {
         reclaim_notice.map(|notice| notice.starts_at_ms)
     }
 
-    /// Whether [`Node::cloud_reclaim_at_ms`] has passed. Missed heartbeats then mean that the machine is
-    /// powered off.
+    /// Whether [`Node::cloud_reclaim_at_ms`] has passed. Missed heartbeats then mean that the
+    /// machine is powered off.
     #[must_use]
     pub fn is_reclaimed_by_cloud(&self, now_ms: u64) -> bool {
         self.cloud_reclaim_at_ms().is_some_and(|at_ms| at_ms <= now_ms)

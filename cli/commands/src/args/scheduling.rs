@@ -46,11 +46,11 @@ pub struct QueuePolicyArgs {
 #[derive(Debug, Args)]
 #[command(next_help_heading = "Rules")]
 pub struct QueueRulesArgs {
-    /// Limit on a job's checkpoint wait plus its grace period, or unlimited; unless unlimited, this
-    /// value is capped by --time-limit-max [recommended: 15m]
+    /// Limit on a job's checkpoint wait plus its grace period, or unlimited; a duration is capped
+    /// by --time-limit-max [recommended: 15m]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration_limit)]
     pub stop_max: Option<DurationLimit>,
-    /// Limit on a job's prepare_timeout, or unlimited; unless unlimited, this value is capped by
+    /// Limit on a job's prepare_timeout, or unlimited; a duration is capped by
     /// --time-limit-max [recommended: 2h]
     #[arg(long, value_name = "DURATION", value_parser = parse_duration_limit)]
     pub prepare_max: Option<DurationLimit>,

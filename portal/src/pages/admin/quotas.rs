@@ -111,11 +111,11 @@ fn render_summary(workspace: &v1::Workspace, allowance: &Allowance) -> Markup {
                 }
             }
             p { (explain_limit(team_quotas, routes)) }
-            @if let (Some(team_and_user_quotas), Some(Some(gpu_parts))) = (team_and_user_quotas, own_left) {
+            @if let (Some(own_quotas), Some(Some(gpu_parts))) = (team_and_user_quotas, own_left) {
                 @if team_left != Some(gpu_parts) {
                     p {
                         "You may still use " strong { (describe_gpus(gpu_parts)) } ". "
-                        (explain_limit(team_and_user_quotas, routes))
+                        (explain_limit(own_quotas, routes))
                     }
                 }
             }
@@ -166,8 +166,11 @@ fn render_routes(allowance: &Allowance) -> Markup {
             td { @if route.model.is_empty() { "Any" } @else { (route.model) } }
             td.num { (format_left(quotas::gpus_left_on(team_quotas, route))) }
             td.num {
-                @if team_and_user_quotas.is_some() { (format_left(quotas::gpus_left_on(all_quotas, route))) }
-                @else { (text::NONE) }
+                @if team_and_user_quotas.is_some() {
+                    (format_left(quotas::gpus_left_on(all_quotas, route)))
+                } @else {
+                    (text::NONE)
+                }
             }
             @let tightest_quota = quotas::tightest_quota(all_quotas, route);
             td.sentence { (tightest_quota.map(describe_quota).unwrap_or_default()) }
