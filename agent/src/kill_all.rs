@@ -63,6 +63,8 @@ pub fn kill_all(
         .into_iter()
         .map(|(id, shim_dir)| RemainingAssignment::new(id, shim_dir))
         .collect();
+    // Each round kills processes of all remaining assignments. An assignment moves to
+    // `killed_assignments` only once its processes are gone, and only if it had any.
     let mut killed_assignments = kill_and_remove_finished(&mut remaining_assignments);
     let deadline = Instant::now() + EXIT_TIMEOUT;
     while !remaining_assignments.is_empty() {
@@ -232,7 +234,7 @@ fn load_orphans(id: AssignmentId, shim_dir: &Path) -> Option<Orphans> {
     ))
 }
 
-/// The pid of the process that listens on a shim's socket.
+/// The pid of a shim, found through `AGENT_SOCKET`, on which the shim listens for its agent.
 fn shim_pid(shim_dir: &Path) -> Option<i32> {
     let dir_handle = File::open(shim_dir).ok()?;
     let stream = UnixStream::connect(short_socket_path(&dir_handle, AGENT_SOCKET)).ok()?;

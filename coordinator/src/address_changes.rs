@@ -85,7 +85,7 @@ pub(crate) fn write(
     files::write_durably(path, text.as_bytes(), files::PRIVATE_MODE)
 }
 
-/// Whether a change is not committed yet, that is, the log still has its old address.
+/// Whether the log has the address that `change` replaces, so that the change can be committed.
 fn is_pending(id: MemberId, change: &AddressChange, peers: &CoordinatorsById) -> bool {
     peers.get(&id).is_some_and(|peer| peer.address == change.from)
 }

@@ -11,9 +11,8 @@ use std::path::{Path, PathBuf};
 use yard_core::lease::{LEASE_MS_MAX, LEASE_MS_MIN, LeaseTimes};
 use yard_runtime::config::{self, ConfigError, Section, Setting};
 
-/// The largest value of the setting `round_trip_ms`, which is 1.5 times the longest usual round
-/// trip between coordinators. The limit exists because some timeouts between coordinators do not
-/// scale with that setting.
+/// The largest value of the setting `round_trip_ms`. The limit exists because some timeouts between
+/// coordinators do not scale with that setting.
 const ROUND_TRIP_MS_MAX: u64 = 300;
 /// The maximum number of entries in `inline_mounts`. That setting lists the servers whose volumes a
 /// job file may describe and mount directly.
@@ -67,7 +66,7 @@ impl Options {
         );
         let longest_lease_ms =
             root.duration_ms("longest_lease_ms", default_lease_ms, LEASE_MS_MIN..=LEASE_MS_MAX);
-        root.describe_next_key("Servers from which jobs may mount what they describe themselves");
+        root.describe_next_key("NFS servers that any job may mount directly");
         let inline_mounts =
             root.list("inline_mounts", INLINE_MOUNTS_MAX, "\"nfs:10.0.0.0/8\" or the like");
         let disk = disk_options(root);

@@ -52,8 +52,8 @@ pub struct SimulatedAgent {
     stream_id: u64,
     /// Whether the leader has accepted the current stream.
     is_connected: bool,
-    /// The start of the stream's timeout: normally, when the leader's last message arrived.
-    timeout_started_at_us: Micros,
+    /// When the stream times out, unless the leader answers a hello or sends a desired set first.
+    stream_deadline_us: Micros,
     /// The route to each coordinator, by its index: direct, or relayed by another coordinator.
     pub routes: Vec<Route>,
     /// The number of the next batch of reports on the current stream.
@@ -155,7 +155,7 @@ impl World {
             target_member_index,
             stream_id: self.opened_stream_count,
             is_connected: false,
-            timeout_started_at_us: now_us,
+            stream_deadline_us: now_us + STREAM_TIMEOUT_US,
             routes: vec![Route::new(now_us); self.members.len()],
             next_batch_number: 0,
             actions_until_crash: None,
@@ -239,13 +239,13 @@ impl World {
         let now_us = self.now_us;
         let member_count = self.members.len();
         let Some(agent) = &mut self.machines[machine_index].agent else { return };
-        if now_us > agent.timeout_started_at_us + STREAM_TIMEOUT_US {
+        if now_us > agent.stream_deadline_us {
             self.opened_stream_count += 1;
             agent.reset_stream(self.opened_stream_count);
             agent.target_member_index = (agent.target_member_index + 1) % member_count;
             // The new stream times out after only one hello interval, so that the agent finds the
             // leader quickly.
-            agent.timeout_started_at_us = now_us - STREAM_TIMEOUT_US + HELLO_INTERVAL_US;
+            agent.stream_deadline_us = now_us + HELLO_INTERVAL_US;
         }
         self.send_hello(machine_index, /* confirmed_session_id */ None);
         self.report_return_from_maintenance(machine_index);
@@ -298,7 +298,7 @@ impl World {
         else {
             return;
         };
-        agent.timeout_started_at_us = self.now_us;
+        agent.stream_deadline_us = self.now_us + STREAM_TIMEOUT_US;
         self.send_hello(machine_index, Some(session_id));
     }
 
@@ -325,7 +325,8 @@ impl World {
         self.step_agent(machine_index, Input::Stall { id, position: chain_position, report });
     }
 
-    /// Handles the leader's answer to a hello, or a desired set that the leader has pushed.
+    /// Handles `Welcome`, the leader's answer to a hello. The simulated leader also uses that
+    /// message to push a new desired set.
     pub fn on_welcome(
         &mut self,
         machine_index: usize,
@@ -341,7 +342,7 @@ impl World {
         else {
             return;
         };
-        agent.timeout_started_at_us = now_us;
+        agent.stream_deadline_us = now_us + STREAM_TIMEOUT_US;
         let is_first_welcome = !agent.is_connected;
         agent.is_connected = true;
         if is_first_welcome {
@@ -401,7 +402,7 @@ impl World {
         agent.reset_stream(self.opened_stream_count);
         agent.target_member_index =
             leader_hint.unwrap_or((agent.target_member_index + 1) % member_count);
-        agent.timeout_started_at_us = now_us;
+        agent.stream_deadline_us = now_us + STREAM_TIMEOUT_US;
         self.write_trace(|_| format!("agent {machine_index} loses its stream"));
     }
 

@@ -7,8 +7,9 @@
 //!                <--reports--------------------------------         \--commands--> shims
 //! ```
 //!
-//! The thread collects all pending inputs, steps the automaton for each, persists all changes with
-//! one flush, and only then executes the actions. So a burst of exits costs one flush.
+//! The thread collects all pending inputs, steps the automaton for each, and writes all changes
+//! together. It flushes them if the automaton requires that for any of them, and only then executes
+//! the actions. So a burst of exits costs one flush.
 //!
 //! **Invariants:** no action is executed before the state change that caused it is written, and
 //! flushed if the automaton requires that. A storage error stops the driver; the shims keep

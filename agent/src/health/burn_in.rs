@@ -1,7 +1,8 @@
 //! Schedules the operator's burn-in test, and stores its status. `yard_health::BurnInStatus`
 //! decides when the test is due.
 //!
-//! **Invariants:** the test runs only while the node has no assignment. A requested health check is
+//! **Invariants:** the test starts only while the node is idle. If a job arrives during the test,
+//! the next poll kills the test, so the two can overlap briefly. A requested health check is
 //! complete only once no test is due.
 
 use super::{Options, burn_in_process};
@@ -94,7 +95,8 @@ impl BurnIn {
         }
     }
 
-    /// Waits until the test starts, is interrupted, or finishes. Cancel-safe.
+    /// Waits until the test starts, is interrupted, or finishes. If it finishes, records its
+    /// outcome and writes that to disk. No other method records the outcome. Cancel-safe.
     pub(crate) async fn wait_for_change(&mut self) {
         let outcome = tokio::select! {
             Some(outcome) = self.test_task.join_next() => outcome,

@@ -1,6 +1,7 @@
-//! The state of a volume's server, derived from probe results: whether the volume is usable, how
-//! long the server has been unresponsive, and whether that blocks jobs. This module does no I/O,
-//! and takes time as an argument.
+//! The state of a volume's server: whether the volume is usable, how long the server has been
+//! unresponsive, and whether that blocks jobs. The state is derived from *probes*, which here are
+//! the node's own checks of a mounted volume. This module does no I/O, and takes time as an
+//! argument.
 //!
 //! A server *blocks jobs* if the scheduler must place the jobs that need it on other nodes. Only an
 //! unresponsive server does so. After any other problem, the next job either recovers by mounting
@@ -145,7 +146,7 @@ mod tests {
             at_second(2)
         ));
         assert_eq!((server.problem(), server.capacity()), (Some("has lost its client"), CAPACITY));
-        // The next job mounts the volume again.
+        // A broken volume blocks no jobs, because the next job would mount it again.
         assert!(!server.blocks_jobs(at_second(1_000)));
         assert!(server.record_probe(ProbeOutcome::NoResponse, USED, at_second(3)));
         assert!(!server.record_probe(ProbeOutcome::NoResponse, USED, at_second(20)));

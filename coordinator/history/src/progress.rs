@@ -53,6 +53,8 @@ impl ReadTransaction<'_> {
         // Damaged records are not traced to their log entries. So while any audit or usage record
         // is damaged, no range is known to be complete.
         let is_from_log = |key: &String| key.starts_with("audit/") || key.starts_with("usage/");
+        // This call does not change the database. It prunes only the in-memory list of damaged
+        // rows, and the request is not sent.
         let damaged_keys = self.prune_damaged_and_build_fetch_request()?.keys;
         if damaged_keys.iter().any(is_from_log) {
             return Ok(Vec::new());
@@ -80,10 +82,11 @@ impl WriteTransaction<'_> {
     /// the gap.
     pub fn add_gap(&self, incarnation: Incarnation, gap: Gap) -> Result<()> {
         let LogRange { after, through } = gap.log_range;
-        // Earlier versions had no checkpoint, or stored records without advancing it, so recorded
-        // entries can look like a gap after an upgrade. While the checkpoint is that of an earlier
-        // version (`member` id -2), ignore a gap that starts at 0 or spans at most
-        // `LEGACY_CHECKPOINT_LAG` entries.
+        // After an upgrade, recorded entries can look like a gap. The row with `member` id -2 means
+        // that this version has not written a checkpoint yet. While that row exists, ignore two
+        // kinds of gap. One starts at 0, and results from a version that had no checkpoint. The
+        // other spans at most `LEGACY_CHECKPOINT_LAG` entries, and results from a version whose
+        // checkpoint lagged behind its records.
         let has_legacy_checkpoint =
             self.query_value::<bool>("SELECT 1 FROM cursors WHERE member = -2", [])?.is_some();
         if has_legacy_checkpoint && (after == 0 || through - after <= LEGACY_CHECKPOINT_LAG) {

@@ -76,8 +76,9 @@ impl UserLimits {
         permit
     }
 
-    /// Waits for a permit to parse a large job file. At most one file of each other user is ahead
-    /// in the queue.
+    /// Waits for a permit to parse a large job file. The caller must hold the permit from
+    /// [`Self::admit_large_job_file`], which admits one file per user. So at most one file of each
+    /// other user is ahead in the queue.
     pub(crate) async fn acquire_parser_permit(&self) -> OwnedSemaphorePermit {
         let permit = Arc::clone(&self.parser_permits).acquire_owned().await;
         permit.expect("the semaphore is never closed")

@@ -6,7 +6,9 @@ use crate::round::Round;
 use yard_common::id::JobId;
 use yard_core::job::TaskShape;
 
-/// How soon a task with a given task shape could start. The variants are sorted from best to worst.
+/// How a task with a given task shape could start. The variants are ranked from best to worst.
+/// Start times are compared only within `AtTime`, which ranks below `AfterPreemption` however near
+/// its time is.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum StartProspect {
     Now,
@@ -18,8 +20,8 @@ enum StartProspect {
 }
 
 impl Round<'_> {
-    /// Chooses the task shape that would start soonest, and records it in this round's decisions
-    /// for the job. The job's order of preference breaks ties.
+    /// Chooses the task shape with the best [`StartProspect`], and records it in this round's
+    /// decisions for the job. The job's order of preference breaks ties.
     pub(crate) fn choose_alternative(&mut self, job_id: JobId) {
         let compiled = &self.view.jobs[job_id].compiled;
         if !self.view.may_switch_shape(job_id) || self.job_decisions.contains_key(&job_id) {
@@ -71,6 +73,8 @@ impl Round<'_> {
                     .earliest_fit_after_reservations(job_id, &request, option)
                     .map(|_| u64::MAX);
             }
+            // The queue's *backfill depth* limits how many waiting tasks get a hold. Without a
+            // hold, other tasks may take the resources first, so the start time is unknown.
             let may_get_hold = self.is_within_backfill_depth(job_id, option);
             let fit = if may_get_hold { self.earliest_fit(job_id, &request, option) } else { None };
             Some(fit.map_or(u64::MAX, |fit| fit.start_moment.at_ms))

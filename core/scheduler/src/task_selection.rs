@@ -109,8 +109,8 @@ impl Round<'_> {
             && request.nodes_lacking_paths.is_empty()
             && !demand.is_exclusive
             && demand.gpus.count == GpuQuantity::None;
-        // Fast path: if the ledger has no entry for the node, this round has not changed it, so its
-        // cached free amounts are current.
+        // Fast path: the ledger stores entries only for the nodes that this round has changed. For
+        // any other node, the cached free amounts are current.
         if needs_only_cpu_memory_and_disk
             && self.ledger.get(node_id).is_none()
             && let Some(indexed_node) = self.cache.node_index.get(node_id)

@@ -44,7 +44,8 @@ pub(crate) fn run() {
     runtime.block_on(measure_snapshot_stalls());
 }
 
-/// A request for a held job. `extra_fields` is JSON text that is empty or starts with a comma.
+/// A request for a job with `hold: true`, which is not scheduled until it is released.
+/// `extra_fields` is JSON text that is empty or starts with a comma.
 fn held_job_request(cluster: &BenchCluster, extra_fields: &str) -> v1::SubmitRequest {
     let spec = format!(r#"{{"command":["/bin/true"],"hold":true{extra_fields}}}"#);
     submit_request(spec, &cluster.scratch_dir())

@@ -283,8 +283,8 @@ impl SmallDiskCluster {
     }
 }
 
-/// Must be run as root. Runs every seventh combination of scenario and shortage, or all of them in
-/// the slow test tier.
+/// Must be run as root. Runs every seventh combination of scenario and shortage. Runs all of them
+/// in the slow test tier, for which `scripts/test` sets `YARD_ALL_MOMENTS`.
 #[test]
 fn full_node_disk_loses_no_job_as_root() {
     require_root();
@@ -293,6 +293,7 @@ fn full_node_disk_loses_no_job_as_root() {
     let long_gate = Gate::new(&fixture.cluster, "long");
     let long_jobs: Vec<u64> =
         (0..LONG_JOB_COUNT).map(|_| fixture.submit_to_small_node(&[], &long_gate)).collect();
+    // The jobs share one gate, so it records one start of `ONLY_RANK` for each job.
     let pids = long_gate.await_rank_starts(ONLY_RANK, LONG_JOB_COUNT);
     let shortages = [Shortage::Bytes, Shortage::Inodes];
     let cases =

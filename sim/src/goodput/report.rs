@@ -16,7 +16,8 @@ pub struct Report {
 #[derive(Debug, Serialize)]
 pub(super) struct Row {
     pub(super) name: String,
-    /// The duration of all work up to the last checkpoint, divided by the wall time.
+    /// The training time that the last checkpoint has saved, divided by the wall time. Work that
+    /// was lost does not count.
     pub(super) goodput: Estimate,
     /// The goodput that a closed formula predicts, if there is one for the scenario.
     pub(super) formula: Option<f64>,

@@ -1,6 +1,7 @@
 //! An ended attempt's resources are not granted again until its node has reaped its processes: when
-//! GPUs are granted, no process of another attempt still holds them. This is part of the property
-//! that only one attempt of a task has any effect (P2 in the parent module).
+//! a GPU is granted, no process of another attempt still holds it, unless both attempts have
+//! fractions that fit into it together. This is part of the property that only one attempt of a
+//! task has any effect (P2 in the parent module).
 
 use super::{Invariant, Observation};
 use crate::ground_truth::GroundTruth;

@@ -1,5 +1,6 @@
 //! The node's **work** for managed checkpoints (docs/adr/0088): the parts that the leader asks it
-//! to capture, keep, fetch and upload. The results are reported as events.
+//! to capture, keep, fetch and upload. The node reports each result to the coordinators as a
+//! `PartEvent`.
 //!
 //! - `capture`: writes a part from an assignment's checkpoint directory to an archive.
 //! - `copy`: fetches replicas, and uploads durable copies.
@@ -47,6 +48,9 @@ pub(crate) async fn run(session: Arc<SessionState>, stop: CancellationToken) {
             update_tasks(&session, &work, &mut tasks);
             let mut needed_hashes = prefetched.update(&work);
             needed_hashes.extend(work.archives.iter().map(|archive| archive.location.hash.0));
+            // Keep the replicas that the leader has not confirmed yet, even if the work no longer
+            // lists them. The node's report of such a replica may be delayed, and still be
+            // committed.
             unconfirmed_replicas.update(&work, started_at.elapsed().as_millis() as u64);
             needed_hashes.extend(unconfirmed_replicas.hashes().map(|hash| hash.0));
             let parts_to_capture = work.captures.iter().map(|capture| capture.part).collect();

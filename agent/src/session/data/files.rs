@@ -36,8 +36,9 @@ const POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// message.
 const PAGE_LINK_BYTES_MAX: usize = 256 * 1024;
 
-/// Resolves a requested root and path. Returns the base directory, who creates the entries in it
-/// (the agent or the job), and the path relative to the base directory.
+/// Resolves a request's `path`, which is relative to the directory that `root` selects, such as the
+/// attempt's logs or outputs. Returns the base directory, who creates the entries in it (the agent
+/// or the job), and the path relative to the base directory.
 pub(super) fn resolve_root(
     attempt_ref: &AttemptRef,
     root: FileRoot,
@@ -50,13 +51,14 @@ pub(super) fn resolve_root(
             "outputs cannot be read through the log directory; use the output's name",
         )),
         FileRoot::Logs => Ok((attempt_ref.logs_dir(), EntryCreator::Agent, path.into())),
+        // The API calls the scratch directory `Temp`, or the "temporary directory".
         FileRoot::Temp => {
             let scratch_dir = attempt_ref.scratch_dir();
             let path = resolve_code_link(&scratch_dir, path);
             Ok((scratch_dir, EntryCreator::Job, path))
         }
         // Each output is a directory of the job's user. Its parent, the outputs directory, belongs
-        // to root.
+        // to the root user.
         FileRoot::Output => {
             let path = path.trim_matches('/');
             if path.is_empty() {
@@ -76,8 +78,8 @@ pub(super) fn resolve_root(
         FileRoot::Code => Err(DataError::not_allowed(
             "the uploaded code cannot be changed; the copy of a running job is in scratch/code",
         )),
-        // An unspecified root means the job's working directory. The job chooses that path, so an
-        // agent that runs as root must not open it.
+        // `Unspecified` means the job's working directory. The job chooses that path, so an agent
+        // that runs as the root user must not open it.
         FileRoot::Unspecified => Err(DataError::not_allowed(
             "this agent version can read only an attempt's logs, outputs and temporary \
              directory",

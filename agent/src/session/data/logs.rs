@@ -45,6 +45,7 @@ pub(super) async fn handle_request(
         cursors,
         start_filter,
         should_split_by_time: request.include_times,
+        // Despite its name, `read_prepare_log` also selects the other files that no rank writes.
         reads_non_rank_files: request.read_prepare_log,
         first_rank: None,
         has_opened_existing_files: false,

@@ -1,9 +1,9 @@
 //! Serves data requests, such as those for logs, files, `exec` and `forward`. The control stream
 //! announces only a *ticket*, a token that identifies the request. The coordinator that the client
 //! called keeps the request itself. The agent connects to that coordinator, exchanges the ticket
-//! for the request, and replies. Only requests with a small response share the persistent
-//! connection to that coordinator. Every other request gets its own connection, so that bulk data
-//! delays nothing else.
+//! for the request, and replies. A request with a small response may reuse the connection that the
+//! agent keeps open to that coordinator for lease renewals. Every other request gets its own
+//! connection, so that bulk data delays nothing else.
 
 mod attempt_ref;
 mod checkpoint;
@@ -55,8 +55,8 @@ use yard_proto::internal::{
 /// How long a coordinator may take to accept the stream, and then to send its request.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// The delay before a "limit reached" error is sent. A client that follows a job retries
-/// immediately, so the delay slows its retries down.
+/// The delay before the `Busy` error is sent when too many requests are in progress. A client that
+/// follows a job retries immediately, so the delay slows its retries down.
 const LIMIT_ERROR_DELAY: Duration = Duration::from_secs(1);
 
 /// The error that the coordinator receives for a failed request.

@@ -43,9 +43,9 @@ use yard_core::watchdog::{Conclusion, WatchdogCommand};
 #[derive(Default)]
 pub struct AttemptHistory {
     tables: Mutex<HistoryTables>,
-    /// How often since its start this coordinator may have missed data that other coordinators have
-    /// recorded.
-    missed_data_count_tx: watch::Sender<u64>,
+    /// Signals that this coordinator may have missed data that other coordinators have recorded.
+    /// The value counts the signals since the coordinator started.
+    missed_data_signal_tx: watch::Sender<u64>,
 }
 
 /// The records, and the indexes over them.
@@ -65,7 +65,7 @@ struct HistoryTables {
     /// are saved because the nodes may have left the state by then.
     names_awaiting_replay: BTreeMap<AllocationId, NodeNames>,
     /// The latest allocation with a node that left the state before its name was recorded.
-    latest_with_missing_names: Option<AllocationId>,
+    latest_allocation_missing_names: Option<AllocationId>,
 }
 
 /// One page of a coordinator's attempt history.
@@ -113,13 +113,13 @@ impl AttemptHistory {
             }
         }
         drop(tables);
-        self.missed_data_count_tx.send_modify(|count| *count += 1);
+        self.missed_data_signal_tx.send_modify(|count| *count += 1);
     }
 
     /// Watches how often this coordinator may have missed data. After each increase, the missing
     /// records should be fetched from the other coordinators.
     pub fn watch_missed_data(&self) -> watch::Receiver<u64> {
-        self.missed_data_count_tx.subscribe()
+        self.missed_data_signal_tx.subscribe()
     }
 
     /// Merges records from another coordinator or a backup. Events that only the local record has
@@ -199,21 +199,21 @@ impl AttemptHistory {
         let Some(record) = tables.records.get_mut(&id) else { return };
         record.node_names.record_from_state(state, &record.assignments);
         if !record.assignments.iter().all(|(node, _)| record.node_names.contains(*node)) {
-            tables.latest_with_missing_names = Some(id);
-            self.missed_data_count_tx.send_modify(|count| *count += 1);
+            tables.latest_allocation_missing_names = Some(id);
+            self.missed_data_signal_tx.send_modify(|count| *count += 1);
         }
     }
 
     /// The latest allocation for which node names must be fetched from other coordinators. Names
     /// are missing if this coordinator saw the allocation only after its nodes were removed.
     pub fn latest_with_missing_names(&self) -> Option<AllocationId> {
-        self.lock().latest_with_missing_names
+        self.lock().latest_allocation_missing_names
     }
 
     /// Notes that the missing node names up to allocation `id` were fetched. Has no effect if a
     /// later allocation now lacks names.
     pub fn mark_names_fetched(&self, id: AllocationId) {
-        self.lock().latest_with_missing_names.take_if(|latest| *latest == id);
+        self.lock().latest_allocation_missing_names.take_if(|latest| *latest == id);
     }
 
     /// Records the network of a multi-node allocation, since its nodes may later change or leave.
@@ -380,6 +380,8 @@ impl HistoryTables {
         for (placement, outcome) in plan.placements.iter().zip(placements) {
             let Ok(id) = outcome else { continue };
             let node_and_group = |choice: &AssignmentChoice| (choice.node, choice.group_index);
+            // A record may exist already, from the journal or from another coordinator. Keep its
+            // node names and network, since the nodes may have left the state.
             let existing_names = self.records.get(id).map(|existing| existing.node_names.clone());
             let record = AllocationRecord {
                 job: placement.job,

@@ -18,7 +18,7 @@ pub struct AllocationRecord {
     #[n(0)]
     pub job: JobId,
     /// The attempts that were granted on the allocation. Each *link* is a range of tasks with an
-    /// attempt number.
+    /// attempt number. An allocation for a single task has one link; a chain may have several.
     #[n(1)]
     pub links: Vec<ChainLink>,
     /// The node of each assignment, with the index of its group (a set of a job's nodes with the

@@ -43,8 +43,8 @@ pub(super) fn build(settings: &BucketSettings) -> io::Result<Arc<dyn Client>> {
     })?);
     // The errors of the `object_store` library could quote the secret file, so this error replaces
     // them.
-    let format_error = |format: &str| {
-        io::Error::other(format!("{} must contain {format}", settings.credentials_file.display()))
+    let wrong_format_error = |expected: &str| {
+        io::Error::other(format!("{} must contain {expected}", settings.credentials_file.display()))
     };
     let name_and_key = credentials.trim().split_once(':').filter(|(name, key)| {
         [name, key].iter().all(|part| part.bytes().all(|byte| byte.is_ascii_graphic()))
@@ -59,7 +59,8 @@ pub(super) fn build(settings: &BucketSettings) -> io::Result<Arc<dyn Client>> {
     let bucket = &settings.url.bucket;
     match settings.url.service {
         Service::S3 => {
-            let (key_id, key) = name_and_key.ok_or_else(|| format_error("KEY_ID:SECRET_KEY"))?;
+            let (key_id, key) =
+                name_and_key.ok_or_else(|| wrong_format_error("KEY_ID:SECRET_KEY"))?;
             let builder = AmazonS3Builder::new().with_bucket_name(bucket);
             let mut builder = builder.with_access_key_id(key_id).with_secret_access_key(key);
             if let Some(endpoint) = endpoint {
@@ -69,7 +70,7 @@ pub(super) fn build(settings: &BucketSettings) -> io::Result<Arc<dyn Client>> {
             Ok(Arc::new(builder.with_http_connector(transport).build().map_err(io::Error::other)?))
         }
         Service::Azure => {
-            let invalid_file = || format_error("ACCOUNT:ACCOUNT_KEY, with the key in Base64");
+            let invalid_file = || wrong_format_error("ACCOUNT:ACCOUNT_KEY, with the key in Base64");
             let (account, key) = name_and_key.ok_or_else(invalid_file)?;
             let builder = MicrosoftAzureBuilder::new().with_container_name(bucket);
             let mut builder = builder.with_account(account).with_access_key(key);
@@ -86,7 +87,9 @@ pub(super) fn build(settings: &BucketSettings) -> io::Result<Arc<dyn Client>> {
                 builder = builder.with_base_url(&endpoint);
             }
             let client = builder.with_retry(retry).with_http_connector(transport).build();
-            Ok(Arc::new(client.map_err(|_| format_error("the JSON key of a service account"))?))
+            Ok(Arc::new(
+                client.map_err(|_| wrong_format_error("the JSON key of a service account"))?,
+            ))
         }
     }
 }

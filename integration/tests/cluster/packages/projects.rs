@@ -109,7 +109,7 @@ fn editable_project_is_imported_from_the_code_and_edits_reuse_the_environment() 
     assert_eq!(
         [own_script_source, dependency_script_source],
         ["/mylib/src/mylib.py"; 2],
-        "the project overrides mylib 9 of the index"
+        "the project overrides the fixture's wheel `mylib-9`"
     );
     assert_eq!(
         fixture.run_and_split_stdout("r.txt", RUN_MYLIB_TWICE),
@@ -137,6 +137,7 @@ fn build_can_import_the_pinned_version_of_a_preinstalled_package() {
     let fixture = Fixture::start();
     fixture.write_project("ext", "");
     fixture.write_file("r.txt", "base==1\n./ext\n");
+    // `BUILD_IMPORTS` names a package that `BUILD_BACKEND` imports during the build.
     let run_job =
         |python_field| fixture.run_job(python_field, &["--env", "BUILD_IMPORTS=base"], "mylib");
     run_job("r.txt")

@@ -98,7 +98,8 @@ fn a_fresh_node_gets_gpus_from_its_setup_and_creates_accounts_as_root() {
         is_done
     });
 
-    // The uid and gid 2089378578 are derived from the account's name.
+    // `yard-admin` is the default account of the user `admin`. The uid and gid 2089378578 are
+    // derived from the account's name.
     print_account_and_await_logs(&cluster, "fresh", "yard-admin 2089378578 2089378578 700\n");
     for (unix_account, pool, expected) in [
         ("fixed", "fresh", "fixed 43210 43210 700\n"),

@@ -27,7 +27,8 @@ fn snapshot_command(
     fixture.yard(&[&["cluster", "snapshot", subcommand, &file], flags].concat())
 }
 
-/// Corrupts the copy of the first job's output on the only coordinator.
+/// Corrupts the only coordinator's copy of the output of `small_job` in the test below. That is the
+/// first job of [`Fixture::run_job`], so it writes `CODE-OF-1` to its output.
 fn damage_output_copy(fixture: &Fixture) {
     let text_in_first_output = "CODE-OF-1";
     corrupt_text(
@@ -39,6 +40,7 @@ fn damage_output_copy(fixture: &Fixture) {
 #[test]
 fn nodes_resend_lost_copies_and_commands_warn_about_last_copies() {
     let mut fixture = Fixture::start();
+    // The jobs are named after the sizes of their outputs.
     let small_job = fixture.run_job(FILLER_FILE_BYTES);
     let empty_job = fixture.cluster.submit(&["--set", "outputs=[m]", "--", "true"]);
     let large_job = fixture.cluster.submit(&[

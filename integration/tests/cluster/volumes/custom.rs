@@ -37,7 +37,8 @@ fn custom_volumes_are_mounted_and_dry_runs_report_volume_problems() {
     };
     create_volume("data", "some://where", "memory");
     create_volume("broken", "broken", "memory");
-    create_volume("other", "x", "juicefs");
+    let unconfigured_program = "juicefs";
+    create_volume("other", "x", unconfigured_program);
     let job_yaml =
         |fields: &str| format!("resources: {{cpus: 0.1, memory: 64MiB}}\nretry: none\n{fields}\n");
     let reader_fields =

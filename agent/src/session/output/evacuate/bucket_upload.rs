@@ -46,7 +46,8 @@ pub(super) struct UploadedObject {
 struct Upload {
     id: Bytes,
     coordinator: link::Client,
-    /// The copy's header, which is the template of the request for each chunk's URL.
+    /// The message that identifies the archive to the coordinator. To request a chunk's URL, the
+    /// node sends this message with the upload's id and the chunk's index added.
     header_message: PutOutputRequest,
     bucket: BucketClient,
 }
@@ -68,14 +69,14 @@ impl Default for ChunkPermits {
 }
 
 impl UploadedObject {
-    /// Adds this upload's id to the header message of a copy, which makes it the stub's header.
+    /// Builds the stub's header, by adding this upload's id to the archive's header message.
     pub(super) fn stub_header(&self, header_message: PutOutputRequest) -> PutOutputRequest {
         with_upload(header_message, BucketUpload { id: self.upload_id.clone(), chunk_index: 0 })
     }
 }
 
-/// Uploads the archive that arrives in `pieces`. `coordinator` presigns the URL of each chunk, for
-/// the copy that `header_message` names.
+/// Uploads the archive that arrives in `pieces`. `header_message` identifies the archive to
+/// `coordinator`, which presigns the URL of each chunk.
 pub(super) async fn upload_to_bucket(
     permits: &ChunkPermits,
     coordinator: link::Client,
