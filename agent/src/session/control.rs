@@ -208,13 +208,12 @@ pub(crate) async fn maintain_stream(
     cluster: &Cluster,
     handler: &mut impl StreamHandler,
 ) -> FatalError {
-    let reconnect_pacing = &cluster.connections.pacing;
+    let pacing = &cluster.connections.pacing;
     let mut candidates = LeaderCandidates::default();
     let mut backoff = Backoff::new(RETRY_DELAY_MS_MIN, RETRY_DELAY_MS_MAX);
     loop {
         let addresses = cluster.roster_store.addresses();
-        let next_route =
-            candidates.next_route(&addresses, &reconnect_pacing.unreachable_addresses.borrow());
+        let next_route = candidates.next_route(&addresses, &pacing.unreachable_addresses.borrow());
         let Some(route) = next_route else {
             sleep(backoff.next_delay(rand::random())).await;
             continue;

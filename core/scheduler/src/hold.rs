@@ -64,7 +64,7 @@ pub struct HeldAssignment {
 
 impl HeldAssignment {
     /// The form in which the state stores the assignment.
-    pub(crate) fn to_assignment_choice(&self) -> AssignmentChoice {
+    pub(crate) fn assignment_choice(&self) -> AssignmentChoice {
         AssignmentChoice { node: self.node, group_index: self.group_index, gpus: self.gpus }
     }
 }

@@ -153,7 +153,7 @@ impl Round<'_> {
             // A switch to another task shape increments the job's revision before the preemption is
             // stored.
             revision: self.view.jobs[job_id].revision + u32::from(switches_shape),
-            assignments: assignments.iter().map(HeldAssignment::to_assignment_choice).collect(),
+            assignments: assignments.iter().map(HeldAssignment::assignment_choice).collect(),
             victims,
             hold_expires_at_ms: None,
             awaited: Some(awaited).filter(|awaited| can_store_awaited && !awaited.is_empty()),

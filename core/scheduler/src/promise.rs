@@ -222,7 +222,7 @@ impl Round<'_> {
             lines_with_later_promise.insert(line);
             let held =
                 candidate.hold.iter().flat_map(|(id, _)| &self.ledger.holds[*id].assignments);
-            let assignments = held.map(HeldAssignment::to_assignment_choice).collect();
+            let assignments = held.map(HeldAssignment::assignment_choice).collect();
             promises.push(Promise { assignments, ..candidate.promise.clone() });
         }
         promises.reverse();
