@@ -14,7 +14,7 @@ use yard_common::id::{AttemptNumber, JobId, TaskIndex};
 pub struct SpoolFile {
     /// The job.
     pub job: JobId,
-    /// The task's index in its job.
+    /// The task's position in its job, which may differ from its array index.
     pub task: TaskIndex,
     /// The attempt.
     pub attempt: AttemptNumber,

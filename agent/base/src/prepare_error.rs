@@ -196,7 +196,8 @@ impl PrepareError {
     /// - `Limits` also covers network restrictions and the creation of files.
     /// - `Code` also covers the shim's input and the job spec.
     /// - `Barrier` covers failures to connect the nodes or ranks of a gang.
-    /// - `Setup` covers errors that a change to the job's own settings can fix.
+    /// - `Setup` covers other errors that count as the user's fault, since a change to the job's
+    ///   settings avoids them.
     #[must_use]
     pub fn step(&self) -> PrepareStep {
         match self {
@@ -220,8 +221,6 @@ impl PrepareError {
             PrepareError::PortInUse { .. }
             | PrepareError::PeerUnreachable(_)
             | PrepareError::OpenMpiServer { .. } => PrepareStep::Barrier,
-            // These errors would recur on any node, except `PeerNotListening` and `MissingInput`.
-            // `exit_cause` gives `MissingInput` a cause of its own.
             PrepareError::Mpi(_)
             | PrepareError::UnusableInterface { .. }
             | PrepareError::PeerNotListening { .. }
@@ -230,7 +229,8 @@ impl PrepareError {
         }
     }
 
-    /// The exit cause of an attempt that fails with this error.
+    /// The exit cause of an attempt that fails with this error. `MissingInput` has a cause of its
+    /// own, because other nodes may have the input.
     #[must_use]
     pub fn exit_cause(&self) -> ExitCause {
         match self {

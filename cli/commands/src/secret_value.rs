@@ -5,8 +5,8 @@ use yard_common::decode;
 /// Invisible characters that are not white space: zero-width space and byte-order mark.
 const INVISIBLE_CHARS: [char; 2] = ['\u{200b}', '\u{feff}'];
 
-/// A cleaned value, with notes for the user about the changes made and about likely mistakes. Notes
-/// never quote the value.
+/// A cleaned value, with notes for the user about likely mistakes and about the changes made. The
+/// removal of trailing line endings gets no note. Notes never quote the value.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct CleanedValue {
     pub(crate) value: Vec<u8>,
@@ -63,6 +63,7 @@ mod tests {
     fn single_line_value_is_normalized_and_changes_are_noted() {
         let cases: [(&[u8], &str); 8] = [
             (b"tok", ""),
+            // Trailing line endings are removed without a note.
             (b"tok\n", ""),
             (b"tok\r\n\r\n", ""),
             (b"\xef\xbb\xbftok\r\n", "byte-order mark"),

@@ -43,7 +43,9 @@ impl State {
         context: &mut Context,
         plan: &Plan,
     ) -> Result<Reply, Rejection> {
+        // Each node addition gives more spares to a running attempt.
         let node_additions = plan.node_additions.as_deref().unwrap_or_default();
+        // The limit applies to each of the two lists separately.
         let entry_count = plan.placements.len().max(node_additions.len());
         if entry_count > PLAN_PLACEMENTS_MAX {
             let problem = detail::plan_too_large(entry_count);
@@ -143,6 +145,7 @@ impl State {
             node.allocations.insert(id, ());
         }
         self.charge_resources(&quota_subjects, &validated_placement.quota_usage);
+        // If a preemption has freed resources for this task, stop keeping them for it.
         self.consume_preemption_hold(placement);
         self.task_shapes.add_reference(task_shape_id);
         self.jobs[placement.job].allocation_count += 1;
@@ -425,9 +428,10 @@ fn validated_chain(job: &Job, tasks: &[TaskRange]) -> Result<Chain, Rejection> {
     }
 }
 
-/// Checks that each group has a valid number of distinct nodes. A first attempt must also have its
-/// spares; a later one may start without them. The rejections call the assignments `shares`, as the
-/// API does.
+/// Checks that each group has a valid number of distinct nodes. The attempt must also have its
+/// spares, unless `is_later_attempt` is set. That flag is set after a repair and, from the feature
+/// level `SHARING` on, for any retry. The rejections call the assignments `shares`, as the API
+/// does.
 fn check_groups(
     compiled: &CompiledJob,
     is_later_attempt: bool,

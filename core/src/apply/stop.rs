@@ -3,8 +3,9 @@
 //!
 //! The state machine decides when the wait for a checkpoint ends, because one rank reports the
 //! checkpoint for the whole gang. Nodes receive the maximum duration of the wait, and send the stop
-//! signal on their own after that. The durations that nodes receive are relative to
-//! `StopTimes::sent_at_ms`, which is updated whenever the nodes need new ones.
+//! signal on their own after that. All durations in a desired set are relative to
+//! `StopTimes::sent_at_ms`. Apply sets that field to the current time whenever the leader must send
+//! new durations to the nodes.
 
 use super::Context;
 use crate::command::{Object, Rejection, Reply, capability};
@@ -27,8 +28,8 @@ fn is_planned_stop(cause: ExitCause) -> bool {
 impl State {
     /// Stops an attempt so that it is killed within `within_ms`, shortening the checkpoint wait and
     /// the grace period to fit. If the attempt is already stopping, it keeps its cause, and the
-    /// earlier of the two deadlines applies. Below the feature level `RECOVERY`, the stop has no
-    /// deadline.
+    /// earlier of the two limits applies. Below the feature level `RECOVERY`, `within_ms` is
+    /// ignored.
     pub(super) fn begin_stop_within(
         &mut self,
         context: &mut Context,
@@ -81,6 +82,7 @@ impl State {
     }
 
     /// Immediately kills the stopping attempts of `tasks`, or of the whole job if that is `None`.
+    /// Attempts that are not stopping keep running.
     pub(super) fn kill_attempts_of_tasks(
         &mut self,
         context: &mut Context,
@@ -97,7 +99,8 @@ impl State {
         Ok(self.kill_stopping_attempts(context, ids))
     }
 
-    /// Kills the stopping attempts on a node now.
+    /// Immediately kills the stopping attempts on a node. Attempts that are not stopping keep
+    /// running.
     pub(super) fn kill_attempts_on_node(
         &mut self,
         context: &mut Context,
@@ -113,9 +116,10 @@ impl State {
         Reply::AffectedTaskCount(killed.count() as u32)
     }
 
-    /// Records the latest end of a stopping attempt's grace period in `kill_deadline_at_ms`. In
-    /// contrast, `StopTimes::kill_at_ms` is an optional limit, which may shorten that period. Nodes
-    /// never postpone a kill, so the recorded time only moves earlier.
+    /// Computes when a stopping attempt's grace period ends at the latest, and records that in
+    /// `kill_deadline_at_ms`. One input is `StopTimes::kill_at_ms`, the optional limit that
+    /// `begin_stop_within` imposes. Nodes never postpone a kill, so the recorded time only moves
+    /// earlier.
     pub(super) fn record_kill_deadline(&mut self, id: AllocationId) {
         if self.feature_level < feature::GUARANTEES {
             return;

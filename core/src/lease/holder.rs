@@ -226,9 +226,9 @@ impl LeaseHolder {
         }
     }
 
-    /// Whether the lease is valid, which a rank needs to start under every kind of isolation. A
-    /// pause of the caller between this check and the start is safe, since the shim checks the
-    /// deadline again before it lets the rank run.
+    /// Whether the lease is valid. Whatever its isolation, a rank may start only with a valid
+    /// lease. A pause of the caller between this check and the start is safe, since the shim checks
+    /// the deadline again before it lets the rank run.
     #[must_use]
     pub fn has_valid_lease(&self, now_ms: u64) -> bool {
         matches!(self.state(now_ms), LeaseState::Held { .. })

@@ -57,7 +57,8 @@ impl State {
         let unexpectedly_unreachable =
             self.unreachable_nodes().filter(|(_, node)| !self.is_expected_to_disconnect(node));
         let arbiter_sets = &self.arbiter_sets;
-        // An arbiter that is reachable has a lease, and so refuses to vouch for the node.
+        // A reachable arbiter has a lease, so it refuses to vouch for the node. The node is
+        // *outvoted* if more than half of its arbiters refuse, and then kills its ranks.
         let may_still_run_jobs = self.has_ranks_that_outlive_lease(node)
             && !arbiter_sets.is_outvoted(node_id, is_reachable);
         let blocker = if may_still_run_jobs {
@@ -77,8 +78,9 @@ impl State {
         Some(blocker)
     }
 
-    /// The nodes that are `Suspect` or `Lost`. The state has no record of a `Removed` node.
+    /// The nodes that are `Suspect` or `Lost`.
     pub fn unreachable_nodes(&self) -> impl Iterator<Item = (NodeId, &Node)> {
+        // This matches no `Removed` node, because removing a node deletes it from `nodes`.
         self.nodes.iter().filter(|(_, node)| node.state != NodeState::Up)
     }
 }

@@ -38,7 +38,8 @@ fn node_with_running_job() -> (TestCluster, NodeId, JobId, AllocationId) {
     (cluster, node, job, allocation)
 }
 
-/// Checks whether the node accepts a job with this time limit.
+/// Checks whether the node accepts a job with this time limit. `Unfit::Draining` can result from a
+/// notice as well as from an operator's drain.
 fn check_accepts_job(
     cluster: &TestCluster,
     node: NodeId,
@@ -97,6 +98,7 @@ fn a_drain_and_a_notice_are_cleared_independently() {
     cluster.apply_ok(cluster.admin_actor(), drain);
     cluster.advance_time(NOTICE_RETENTION_MS);
     assert_eq!(cluster.state.nodes[node].notice, None, "the notice has expired");
+    // Now only the drain keeps jobs away.
     assert_eq!(check_accepts_job(&cluster, node, None), Err(Unfit::Draining));
 }
 
@@ -111,9 +113,9 @@ fn a_lost_node_counts_as_dead_once_the_cloud_is_due_to_take_it() {
             cluster.mark_lost(node);
         }
         cluster.advance_time(20_000);
-        // If the cloud announces no time, agents report that the event starts in 30 s. A restarted
-        // agent reports the same 30 s again. So a repeated `Gone` notice postpones its event only
-        // if `starts_in_ms` is above 30 s.
+        // Repeating a `Gone` notice must not postpone its event. If the cloud announces no time, an
+        // agent reports an assumed delay of 30 s, and reports it again after a restart. Only a
+        // longer delay, which must come from the cloud, postpones the event.
         report_notice(&mut cluster, node, Some(new_notice(kind, 30_000)));
         assert_eq!(cluster.task_states(job), "0:Stopping", "the job may still be running");
         cluster.advance_time(10_000);

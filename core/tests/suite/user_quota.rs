@@ -213,7 +213,8 @@ fn a_large_job_among_many_small_ones_is_not_evicted_when_it_finishes() {
     let small_job = cluster.submit_as(ann, single_task_job());
     cluster.cancel(small_job, None);
     // Pretend that a thousand users together have the maximum number of finished jobs, all as small
-    // as that one.
+    // as that one. The large job then exceeds the limit on their total size. It is the largest job,
+    // but each of those users has more bytes in total than bob, so their jobs are evicted instead.
     cluster.should_check_invariants = false;
     let (&(_, finished_at_ms, _), &job_bytes) = cluster.state.evictable_jobs.iter().next().unwrap();
     for index in 0..FINISHED_JOBS_MAX as u32 {

@@ -80,7 +80,9 @@ pub struct Location {
     pub line: u32,
 }
 
-/// The rank that the others wait for.
+/// The rank that the others wait for, as inferred from the stacks. A failed attempt can have one
+/// too, for example after a collective has timed out. The rank that had the first error is recorded
+/// in the diagnosis, not here.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub struct Culprit {
     /// The rank.

@@ -16,6 +16,7 @@ static SCHEMA: LazyLock<Map<String, Value>> = LazyLock::new(|| {
 #[derive(Serialize, JsonSchema)]
 pub(crate) struct JobFileSchema(Map<String, Value>);
 
+/// Handles `GET /job-schema` of the REST API. The `()` stands for a path without parameters.
 pub(crate) async fn get(_: AuthenticatedUser, (): (), _: NoParameters) -> Result<JobFileSchema> {
     Ok(JobFileSchema(SCHEMA.clone()))
 }

@@ -28,6 +28,7 @@ pub(super) async fn render(
     let place = query.output_place(job.id, no_node, newest_name);
     let body = match checkpoint::describe(viewer, place).await {
         Ok(listing) => {
+            // `newest_name` is an alias. `pinned_name` names the checkpoint that it resolved to.
             let step = CheckpointName::parse(&listing.pinned_name).and_then(|pinned| pinned.step);
             let urls = output_urls(job.id, query, no_node, newest_name);
             html! {

@@ -114,13 +114,13 @@ pub struct RootFsRequest {
     /// Files and directories of the node to mount at the same paths in the container.
     #[n(8)]
     pub host_paths: Vec<String>,
-    /// The path of the job's working directory. It refers to the node's directory if the node has
-    /// one at that path, and otherwise to the directory in the image.
+    /// The working directory that the job sets, or the default if it sets none. The path refers to
+    /// the node's directory if the node has one there, and otherwise to the directory in the image.
     #[n(9)]
     pub workdir: String,
-    /// The image's `WORKDIR` setting; `None` if the job sets its own working directory. An image's
-    /// `WORKDIR` takes precedence over `workdir`. If the image has none, ranks start in `workdir`
-    /// if that is mounted, and otherwise in `/`.
+    /// `None` if the job sets its own working directory. Otherwise, ranks start in the image's
+    /// `WORKDIR`. If the image has no `WORKDIR` either, they start in the default `workdir` if that
+    /// is mounted, and in `/` if it is not.
     #[n(10)]
     pub image_workdir_if_job_sets_none: Option<ImageWorkdir>,
     /// The GPUs of the assignment, if it has any.

@@ -4,7 +4,7 @@
 //! If the nodes need to share the checkpoint directory, the watcher first checks that they do, and
 //! that they chose the same checkpoint to resume from. With a `checkpoint.format`, it then reports
 //! each new complete checkpoint as `yard report` would. With managed checkpoints, it also warns of
-//! programs that need a shared directory.
+//! *cross-node reads*: a program whose ranks read what other nodes wrote needs a shared directory.
 
 use super::cross_node_reads::{self, CrossNodeReadDetector};
 use super::layout::{self, Candidate, CompleteCheckpoint};
@@ -59,9 +59,10 @@ pub(super) fn run(input: &CheckpointFilesInput) -> ExitCode {
     };
     let mut watcher =
         Watcher { input, format, last_handled_step: None, intact_candidates: BTreeSet::new() };
-    // Report the checkpoint that the attempt resumes from, unless it is managed. A managed
-    // checkpoint is already known to the cluster. Also, its step must not become the minimum for
-    // new checkpoints: a job that fine-tunes another job's model counts its steps from 0.
+    // Report the checkpoint that the attempt resumes from. The watcher then ignores checkpoints up
+    // to that step. Do not report a managed checkpoint, which the cluster already knows. It may
+    // also be another job's, as in fine-tuning. This job then counts its steps from 0, so its first
+    // checkpoints would be ignored.
     if let Some((path, step)) = input.last_checkpoint.as_ref().filter(|_| !input.is_managed) {
         watcher.flush_and_report(&CompleteCheckpoint { path: PathBuf::from(&**path), step: *step });
     }
@@ -202,7 +203,9 @@ impl Watcher<'_> {
         let path = checkpoint.path.to_string_lossy();
         let report = Report {
             checkpoint: Some((&*path, checkpoint.step)),
+            // This flag is only for a checkpoint that is still being written.
             is_making_progress: false,
+            // Do not wait until the report is committed to the cluster's state.
             wait_for_publish: false,
         };
         match call::report(report) {

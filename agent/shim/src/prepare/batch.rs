@@ -15,8 +15,10 @@ impl Step for CreateBatchOutputDirectory {
 
     fn build_program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
         if sandbox.launch.image.is_none() {
+            // The worker creates the directory when it first writes to it.
             return Ok(None);
         }
+        // This is `batch.output`; `None` if the cluster stores the results instead.
         let directory = sandbox.launch.worker.as_ref().and_then(|worker| worker.shared_dir());
         directory.map(|directory| mkdir_program(sandbox, self.name(), directory)).transpose()
     }

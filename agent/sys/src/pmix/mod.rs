@@ -34,10 +34,10 @@ pub enum PmixEvent {
     /// nodes.
     FenceEntered(Vec<u8>, PmixReply),
     /// A local rank requests the data that a rank on another node has published. The number is that
-    /// remote rank.
+    /// remote rank. The request is answered through the [`PmixReply`].
     DataRequested(u32, PmixReply),
-    /// The result of [`PmixLibraryServer::request_data`]: the request's id, and the data unless the
-    /// request failed.
+    /// A local rank's data, which [`PmixLibraryServer::request_data`] has requested for another
+    /// node. The values are the request's id, and the data unless the request failed.
     DataReady(u64, Option<Vec<u8>>),
 }
 
@@ -347,7 +347,9 @@ fn rank_of(process: *const ProcessId) -> u32 {
     unsafe { process.as_ref() }.map_or(0, |process| process.rank)
 }
 
-/// Completes a request, so that the calling rank continues. Returns the status for the library.
+/// Completes a request, so that the calling rank continues. Returns the status for the library:
+/// `SUCCESS` means that the result is delivered through `on_done`, and `OPERATION_SUCCEEDED` that
+/// the request is complete without a callback.
 fn complete_request(on_done: DoneCallback, context: *mut c_void) -> Status {
     let Some(on_done) = on_done else { return OPERATION_SUCCEEDED };
     // SAFETY: the callback is called once, with the context that came with it.

@@ -1,5 +1,7 @@
-//! Handles a user's unfinished jobs after a change of that user's access. The command sends hold
-//! requests for the jobs that the user may no longer run, and prints notes about the user's jobs.
+//! Handles a user's unfinished jobs after a change of that user's access. The command holds the
+//! jobs that the user may no longer run, and prints notes about the user's jobs. A held job starts
+//! no new attempt until it is released, as with `yard hold`. This is unrelated to the scheduler's
+//! holds.
 
 use crate::failure::{Failure, exit};
 use crate::input::JOBS_WITHOUT_CONFIRMATION_MAX;
@@ -109,8 +111,9 @@ fn summarize_jobs(jobs: &[&v1::Job]) -> String {
     format!("{count} ({})", abbreviated_list(jobs.iter().map(|job| job.id)))
 }
 
-/// Returns a command line that cancels `jobs`. If they are few, it lists their ids. Otherwise it
-/// selects them by owner, workspace and `states`, a comma-separated list of their states.
+/// Returns a command line that cancels `jobs`. It lists their ids if `yard cancel` accepts that
+/// many without asking for confirmation. Otherwise it selects the jobs by owner, workspace and
+/// `states`, a comma-separated list of their states.
 fn cancel_command(owner: &str, jobs: &[&v1::Job], states: &str) -> String {
     if jobs.len() <= JOBS_WITHOUT_CONFIRMATION_MAX {
         let ids: Vec<String> = jobs.iter().map(|job| job.id.to_string()).collect();

@@ -34,9 +34,8 @@ use yard_sdk::{inspect, submit};
 /// How long to wait for the remaining logs of a finished attempt before its end is reported. Its
 /// node may be unreachable.
 const LOG_DRAIN_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long a job may wait for its placement before the *live files note* is printed. That note
-/// says that a job without uploaded code runs the files of its working directory as they are when
-/// it starts.
+/// How long a job may wait for its placement before [`JobFollower::print_live_files_note`] is
+/// called.
 const LIVE_FILES_NOTE_DELAY: Duration = Duration::from_secs(2);
 /// How long a job may be `Preparing` before its current prepare step is shown.
 const PREPARE_STEP_DISPLAY_DELAY: Duration = Duration::from_secs(3);
@@ -127,7 +126,7 @@ struct JobFollower<'a> {
     is_disconnected: bool,
     /// The working directory of a job without uploaded code; empty for other jobs.
     live_files_directory: String,
-    /// When to print the live files note ([`LIVE_FILES_NOTE_DELAY`]); `None` after that time.
+    /// When to call [`Self::print_live_files_note`]; `None` after that time.
     live_files_note_at: Option<Instant>,
     /// When to show the current prepare step next; `None` unless the job is `Preparing`.
     show_prepare_step_at: Option<Instant>,
@@ -138,7 +137,7 @@ struct JobFollower<'a> {
     /// the attempt ends.
     saving_note_at: Option<Instant>,
     /// The status display of a search or a batch scoring job. Its summary, if it has one, replaces
-    /// the phase.
+    /// the phase. An ordinary array's progress line does not come from here.
     progress: LiveProgress,
     printer: LogPrinter,
     interrupts: Signal,
@@ -315,7 +314,8 @@ impl<'a> JobFollower<'a> {
         }
         let (job, _) = self.refresh().await?;
         // The fetched job may be newer than the event. Treat the job as finished only if this event
-        // says so too, so that no earlier event is skipped.
+        // says so too, so that no earlier event is skipped. `job_at_event` is only a placeholder
+        // that passes the event's job state, if it has one, to `has_ended`.
         let job_at_event = match &event.what {
             Some(EventKind::Job(transition)) => {
                 v1::Job { state: transition.state, ..v1::Job::default() }
@@ -381,7 +381,8 @@ impl<'a> JobFollower<'a> {
         }
     }
 
-    /// Prints the live files note ([`LIVE_FILES_NOTE_DELAY`]) if the job has not been placed yet.
+    /// Prints a note that a job without uploaded code runs the files of its working directory as
+    /// they are when it starts. Does nothing if the job has already been placed.
     fn print_live_files_note(&mut self) {
         self.live_files_note_at = None;
         if self.last_placed_attempt == 0

@@ -46,7 +46,8 @@ pub(crate) fn parse(text: &str) -> Option<i32> {
     (1..=STANDARD_SIGNAL_MAX).find(matches).map(i32::from)
 }
 
-/// The description of a signal that killed a task, as `strsignal` gives it.
+/// The description of a signal that killed a task: the text of `strsignal` for common signals, and
+/// `Signal N` for the others.
 pub(crate) fn describe(signal: i32) -> String {
     let description = match signal {
         1 => "Hangup",

@@ -4,7 +4,9 @@
 //! `shape` for a VM size, that is, a provider's machine type; `running` for the policy on running
 //! jobs at scale-in; and `for_ms` for a remaining duration. A shape's `resources` are only those
 //! that an operator configured. *Paused* orders resume automatically, whereas `stopped` orders
-//! resume only when an operator configures the pool again.
+//! resume only when an operator configures the pool again. `keep_at_most_ms` limits how long
+//! unsaved data delays a VM's deletion. In `waste`, `cause` concerns the circuit breaker, and
+//! `reason` the removal of one machine.
 
 use super::{Amounts, Budget, Machine, MachineError, MachineTime, ProviderError, convert_all};
 use crate::text;
@@ -63,7 +65,7 @@ pub struct ManagedPool {
     pub time: Option<MachineTime>,
     /// The current hourly cost, in millionths of the currency.
     pub hourly_micros: u64,
-    /// How long a VM may be kept for data that has no copy.
+    /// The longest time that a VM is kept because it has the only copy of some data.
     pub keep_at_most_ms: Option<u64>,
     /// The cost of machines that did no work.
     pub waste: PoolWaste,

@@ -53,7 +53,8 @@ impl ResultsLocation {
 
     /// Where the merged results are, or why they no longer exist.
     pub fn results(&self) -> String {
-        // The reason is used only if the results no longer exist.
+        // The reason is never shown for `Output` and `Directory`, because `file` returns their
+        // location.
         let deletion_reason = match self {
             ResultsLocation::DeletedWithVms => {
                 "deleted with the job's VMs, because batch.output was not on a volume; omit \

@@ -188,6 +188,7 @@ pub(super) fn lint_literal_argument(
             format!("write ${{{name}}}, in single quotes if you type it in a shell"),
         )
     } else {
+        // The job's `command` is shell text, a script or a single line, and `word` is in `args`.
         (
             format!("${name} is passed literally: the args of a script or line are not expanded"),
             format!("read the variable in the script, or run it as: -- PROGRAM '${{{name}}}'"),

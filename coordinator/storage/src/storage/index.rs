@@ -2,7 +2,8 @@
 //! visible to readers.
 //!
 //! "Index" has two meanings here: [`Index`] is the lookup table, and a [`LogIndex`] is an entry's
-//! number in the Raft log.
+//! number in the Raft log. An entry's [`Position`] is that number together with the leader that
+//! created the entry.
 //!
 //! Entries are *purged* from the start of the log, and *truncated* from its end. An *evicted* entry
 //! has left the cache, but is still in the log.

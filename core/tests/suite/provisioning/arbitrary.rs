@@ -49,6 +49,7 @@ pub(crate) fn provisioning_command(
             _ => ProvisionCommand::RemoveService(service),
         }),
         (1, ..) => {
+            // The service has no running process, or one that manages cloud account "a" or "b".
             let instance = (first_seed > 64)
                 .then(|| instance_for_account(if first_seed > 128 { "a" } else { "b" }));
             as_leader(ProvisionCommand::SetInstance(service, instance))

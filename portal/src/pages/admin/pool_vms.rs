@@ -51,6 +51,8 @@ pub(super) fn render(
 /// The problems that keep a pool from getting VMs, or make it cost more than its page shows.
 pub(super) fn render_problems(name: &str, managed: &v1::ManagedPool) -> Markup {
     let price_warning = managed.settings.as_ref().and_then(pools::missing_price_warning);
+    // A machine is `stuck` if it is kept for the only copy of some data, or if the provider's calls
+    // for it keep failing.
     let unsaved_data_problems = managed.stuck.iter().filter_map(vm::unsaved_data_problem);
     let unknown_vms = access::abbreviated_list(managed.unknown_vms.iter());
     html! {

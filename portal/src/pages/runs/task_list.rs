@@ -35,11 +35,12 @@ pub(super) struct TaskPage {
     pub(super) next_key: String,
 }
 
-/// The position of a task in the list.
+/// A page cursor: the place in the list at which a page starts.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 struct Position {
-    /// An index into [`counts_in_list_order`].
+    /// The first task's state, as an index into the array that [`counts_in_list_order`] returns.
     state_position: usize,
+    /// The first task's [`Task::index`].
     task: u32,
 }
 

@@ -26,7 +26,8 @@ pub(super) enum Relation {
     Earlier,
     /// The entry belongs to a later checkpoint.
     Later,
-    /// The entry, such as `config.json` or `latest`, belongs to no checkpoint.
+    /// The name does not show which checkpoint the entry belongs to, if any. Examples are
+    /// `config.json`, `latest`, and `optimizer-5.pt` if the reported name is `model.pt`.
     Unrelated,
 }
 
@@ -95,8 +96,8 @@ pub(super) fn relate(names: &[&str], reported_name: &str, step: u64) -> Vec<Rela
     let reported = NumberedName::parse(reported_name);
     let parsed_names: Vec<NumberedName> =
         names.iter().map(|name| NumberedName::parse(name)).collect();
-    // If the reported name has no counter, the other names of its series may be shards of the same
-    // checkpoint.
+    // If the reported name has no counter, all names of its series count as `Same`. They may be
+    // shards of this checkpoint, which the archive must not omit.
     let Some(counter) = reported.counter(step) else {
         let relation_of = |name: &NumberedName| {
             if name.series == reported.series { Relation::Same } else { Relation::Unrelated }
@@ -104,8 +105,8 @@ pub(super) fn relate(names: &[&str], reported_name: &str, step: u64) -> Vec<Rela
         return parsed_names.iter().map(relation_of).collect();
     };
     let mut positions_by_series: BTreeMap<&str, Vec<usize>> = BTreeMap::new();
-    // Find the counter's positions in each series. For the series of the reported name, only that
-    // name decides.
+    // Find the counter's positions in each series. For the reported name's series, take them from
+    // the reported name alone. For any other series, take them from all of its names.
     let other_series = parsed_names.iter().filter(|name| name.series != reported.series);
     for name in other_series.chain([&reported]) {
         positions_by_series.entry(&name.series).or_default().extend(name.positions_of(counter));
