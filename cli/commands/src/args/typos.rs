@@ -408,7 +408,8 @@ mod tests {
         if let Err(failure) = check_dashes(&arguments) {
             return failure.fix;
         }
-        let (version, long_version) = ("1", "1");
+        let version = "1";
+        let long_version = "1";
         match Cli::parse_arguments(version, long_version, arguments.iter().map(OsString::from)) {
             Ok(_) => "valid".into(),
             Err(error) => {

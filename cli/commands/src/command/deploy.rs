@@ -72,7 +72,8 @@ fn check_pool(pool: &Pool) -> Option<Problem> {
     let subject = format!("pools.{}", pool.name);
     let flags = pool.flags.iter().map(String::as_str);
     let arguments = ["yard", "pool", "create", &pool.name].into_iter().chain(flags);
-    let (version, long_version) = ("", "");
+    let version = "";
+    let long_version = "";
     match Cli::parse_arguments(version, long_version, arguments.map(Into::into)) {
         Ok(Cli { command: Command::Pool(PoolCommand::Create(args)), .. }) => {
             let failure = apply_provisioning_flags(&pool.name, None, &args.provisioning).err()?;

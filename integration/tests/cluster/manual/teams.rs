@@ -76,7 +76,8 @@ fn check_stream_ends_when_role_is_revoked(cluster: &Cluster, job: u64) {
 /// The guide created `ci-new.credential` for the user `ci`. It then rotated that user's
 /// credentials, which revoked `ci-new.credential` and wrote a newer `ci.credential`.
 fn check_only_newest_credential_is_valid(cluster: &Cluster) {
-    let (revoked_credential, newest_credential) = ("ci-new", "ci");
+    let revoked_credential = "ci-new";
+    let newest_credential = "ci";
     yard_as_user(cluster, revoked_credential, &["ls"])
         .run_expecting(exit_code::DENIED)
         .assert_stderr_has(&["yard user credential"]);
