@@ -353,7 +353,10 @@ impl Options {
             initial_fence_and_sequence: (node_identity.initial_fence(), Sequence(0)),
             health_checks,
             staging: Some(driver::StagingOptions { has_stages, queue: stage_queue }),
-            packages: self.packages.clone(),
+            packages: packages::PackageSettings {
+                inherited: packages::InheritedVariables::read(|name| std::env::var(name).ok()),
+                ..self.packages.clone()
+            },
             cache_bytes: self.cache_size.map(|Bytes(bytes)| bytes),
         }
     }
@@ -542,7 +545,8 @@ fn read_packages(section: &mut Section<'_>) -> packages::PackageSettings {
         .map(|PackageIndex(location)| location);
     section.describe_next_key("CA certificates for the index; default: the system's");
     let ca_file = section.optional::<AbsPath>("ca", "an absolute path");
-    packages::PackageSettings { index, ca_file: ca_file.map(|path| path.to_string()) }
+    let ca_file = ca_file.map(|path| path.to_string());
+    packages::PackageSettings { index, ca_file, ..packages::PackageSettings::default() }
 }
 
 /// The name or the GID of a Unix group.

@@ -47,6 +47,7 @@ pub(super) fn apply_node_settings(
         set_default("PIP_CERT", ca_file);
         set_default("SSL_CERT_FILE", ca_file);
     }
+    settings.inherited.add_defaults(variables);
     let has_index_override_variable =
         INDEX_OVERRIDE_VARIABLES.iter().any(|name| variables.contains_key(*name));
     let Some(index) = settings.index.as_ref().filter(|_| !has_index_override_variable) else {
@@ -234,6 +235,7 @@ mod tests {
         let settings = PackageSettings {
             index: Some("https://node/simple".into()),
             ca_file: Some("/ca".into()),
+            ..Default::default()
         };
         let mut without_overrides = Variables::new();
         apply_node_settings(&settings, &default_packages(), &mut without_overrides);
@@ -257,7 +259,7 @@ mod tests {
 
     #[test]
     fn a_wheel_directory_replaces_the_default_index() {
-        let settings = PackageSettings { index: Some("/srv/wheels".into()), ca_file: None };
+        let settings = PackageSettings { index: Some("/srv/wheels".into()), ..Default::default() };
         let mut job_variables = Variables::new();
         apply_node_settings(&settings, &default_packages(), &mut job_variables);
         assert_eq!(
@@ -276,7 +278,7 @@ mod tests {
 
     #[test]
     fn a_wheel_directory_does_not_disable_the_index_of_a_job() {
-        let settings = PackageSettings { index: Some("/srv/wheels".into()), ca_file: None };
+        let settings = PackageSettings { index: Some("/srv/wheels".into()), ..Default::default() };
         let with_index = RequestedPackages { specifies_index: true, ..default_packages() };
         for (packages, mut job_variables) in [
             (with_index, variables(&[])),
@@ -300,7 +302,7 @@ mod tests {
             let mut job_variables =
                 variables(&[("PIP_TRUSTED_HOST", "a"), ("UV_INDEX_URL", "https://b")]);
             configure_pip(
-                &PackageSettings { index: Some(index.into()), ca_file: None },
+                &PackageSettings { index: Some(index.into()), ..Default::default() },
                 &mut job_variables,
             );
             assert_eq!(job_variables["PIP_INDEX_URL"], "https://b");
@@ -341,7 +343,7 @@ mod tests {
         let configure = |job_variables: &[(&str, &str)], packages: &RequestedPackages| {
             let mut job_variables = variables(job_variables);
             apply_node_settings(
-                &PackageSettings { index: Some("https://node".into()), ca_file: None },
+                &PackageSettings { index: Some("https://node".into()), ..Default::default() },
                 packages,
                 &mut job_variables,
             );

@@ -24,6 +24,7 @@ mod conda;
 mod diagnosis;
 mod environment;
 mod index;
+mod inherited;
 mod installer;
 mod local;
 mod overlay;
@@ -35,6 +36,7 @@ mod requirements;
 mod snapshot;
 
 pub use activation::Activation;
+pub use inherited::InheritedVariables;
 
 use environment::EnvironmentBuilder;
 use index::Variables;
@@ -70,6 +72,10 @@ pub struct PackageSettings {
     /// A file with the CA certificates for the index.
     #[n(1)]
     pub ca_file: Option<String>,
+    /// The agent's proxy and certificates.
+    #[n(2)]
+    #[cbor(default)]
+    pub inherited: InheritedVariables,
 }
 
 /// The request to `yard python-packages`.
