@@ -125,6 +125,7 @@ pub fn run(
     if let Some(files) = files {
         let prepared = prepare::prepare(&deployment, files, &mut problems);
         console.stop_on_errors(&problems)?;
+        let prepared = apply::move_coordinators_first(&deployment, prepared, &problems)?;
         return deploy(&deployment, &prepared).map(Some);
     }
     if options.is_forced {

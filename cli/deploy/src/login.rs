@@ -1,9 +1,9 @@
 //! Logs the user in to the deployed cluster, and out of a destroyed one.
 
-use crate::cluster::{Admin, Status};
+use crate::cluster::{Admin, ClusterUser, Status};
 use crate::error::RERUN_FIX;
 use crate::plan::Plan;
-use crate::{Deployment, Error, local};
+use crate::{Deployment, Error, Problem, local, parallel};
 use serde::Deserialize;
 use std::net::{TcpStream, ToSocketAddrs};
 use std::time::Duration;
@@ -15,6 +15,10 @@ const DIRECT_CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 struct Context {
     name: String,
     cluster_id: Option<String>,
+    #[serde(default)]
+    current: bool,
+    #[serde(default)]
+    addresses: Vec<String>,
     /// The destinations of its SSH tunnel.
     #[serde(default)]
     ssh: Vec<String>,
@@ -25,8 +29,49 @@ struct Contexts {
     items: Vec<Context>,
 }
 
-/// Logs in to the cluster, unless a working *context* (a saved login) for it exists. Makes that
-/// context the current one, and returns its name.
+/// A *context* (a saved login) that the cluster accepts.
+pub(crate) struct Login {
+    context: Context,
+    pub(crate) user: ClusterUser,
+}
+
+/// The caller's working logins to a cluster. Those of administrators come first, and among them the
+/// current one.
+pub(crate) fn working_logins(deployment: &Deployment<'_>, status: &Status) -> Vec<Login> {
+    let mut contexts = list_contexts(deployment).unwrap_or_default();
+    contexts.retain(|context| context.cluster_id.as_ref() == Some(&status.cluster_id));
+    let users = parallel::map(&contexts, deployment.options.parallel_max, |context| {
+        // The context may know only the coordinators' former addresses.
+        let mut addresses = status.addresses();
+        let own = context.addresses.iter().map(String::as_str);
+        addresses.extend(own.filter(|address| !status.addresses().contains(address)).take(1));
+        let address_flag = format!("--address={}", addresses.join(","));
+        let arguments = ["--context", &context.name, &address_flag, "user", "show", "-o", "json"];
+        let output = local::run(&deployment.options.own_program, &arguments, "").ok()?;
+        serde_json::from_str::<ClusterUser>(&output).ok()
+    });
+    let to_login = |(context, user): (Context, Option<_>)| Some(Login { context, user: user? });
+    let mut logins: Vec<Login> = contexts.into_iter().zip(users).filter_map(to_login).collect();
+    logins.sort_by_key(|Login { context, user }| {
+        (!user.is_admin(), !context.current, context.name != deployment.file.name)
+    });
+    logins
+}
+
+/// Warns about each login as another administrator than the first: disabling one of the two would
+/// not lock this computer out.
+pub(crate) fn check_one_identity(logins: &[Login]) -> Vec<Problem> {
+    let is_other = |login: &&Login| login.user.is_admin() && login.user.name != logins[0].user.name;
+    let to_problem = |Login { context, user }: &Login| {
+        let message = format!("this computer is also logged in as the administrator {}", user.name);
+        let fix = format!("unless you need that login, run `yard config rm {}`", context.name);
+        Problem::warning(&context.name, message, fix)
+    };
+    logins.iter().filter(is_other).map(to_problem).collect()
+}
+
+/// Logs in to the cluster, unless a working context for it exists. Makes that context the current
+/// one, and returns its name. A caller with a working login remains the same user.
 pub(crate) fn log_in(
     deployment: &Deployment<'_>,
     plan: &Plan,
@@ -42,27 +87,40 @@ pub(crate) fn log_in(
             RERUN_FIX,
         )
     };
-    let contexts = list_contexts(deployment).map_err(failed)?;
-    let name = choose_name(&deployment.file.name, &status.cluster_id, &contexts);
-    let existing = contexts.iter().find(|context| context.name == name);
-    // A context with an SSH tunnel is reused only if it lists the host of every coordinator, so
-    // that the tunnel survives the failure of any one host.
-    let is_complete = |context: &Context| {
-        context.ssh.is_empty() || context.ssh.len() == plan.coordinator_addresses.len()
+    let login = working_logins(deployment, status).into_iter().next();
+    let (name, user) = if let Some(Login { context, user }) = login {
+        // A context with an SSH tunnel is reused only if it lists the host of every coordinator, so
+        // that the tunnel survives the failure of any one host.
+        let name = context.name;
+        let is_complete =
+            context.ssh.is_empty() || context.ssh.len() == plan.coordinator_addresses.len();
+        if is_complete && yard(&["--context", &name, "cluster", "status"], "").is_ok() {
+            yard(&["config", "use", &name], "").map_err(failed)?;
+            deployment.console.note(&format!("you stay logged in as {}", user.name));
+            return Ok(name);
+        }
+        (name, user.name)
+    } else if plan.may_log_in {
+        let contexts = list_contexts(deployment).map_err(failed)?;
+        let wanted = &deployment.file.name;
+        let name = choose_name(wanted, &status.cluster_id, &contexts);
+        if name != *wanted && contexts.iter().all(|context| context.name != name) {
+            let note = format!("the context {wanted} is another cluster's, and is kept");
+            deployment.console.note(&note);
+        }
+        (name, plan.operator.clone())
+    } else {
+        deployment.console.warn(
+            "you are not logged in, because the user that the file implies for you is no longer an \
+             administrator; ask one for `yard user invite`, or add yourself to `admin`",
+        );
+        return Ok("unchanged".into());
     };
-    if existing.is_some_and(is_complete)
-        && yard(&["--context", &name, "cluster", "status"], "").is_ok()
-    {
-        yard(&["config", "use", &name], "").map_err(failed)?;
-        return Ok(name);
-    }
-    if existing.is_none() && name != deployment.file.name {
-        let taken = &deployment.file.name;
-        deployment.console.note(&format!("the context {taken} is another cluster's, and is kept"));
-    }
-    let user = &plan.users[0].name;
     deployment.console.step(&format!("logging in as {user}"));
-    let token = admin.create_token(&["user", "invite", user]).map_err(|error| failed(error.0))?;
+    let arguments = ["user", "invite", &user];
+    let invitation = admin.acting_as(&plan.operator).create_token(&arguments);
+    let invitation = invitation.or_else(|_| admin.create_token(&arguments));
+    let token = invitation.map_err(|error| failed(error.0))?;
     let addresses = status.addresses();
     let reachable = status.members.iter().find(|coordinator| coordinator.reachable);
     let address = reachable.map_or(addresses[0], |coordinator| &coordinator.address);
@@ -143,6 +201,8 @@ mod tests {
         let context = |name: &str, cluster_id: &str| Context {
             name: name.into(),
             cluster_id: Some(cluster_id.into()),
+            current: false,
+            addresses: Vec::new(),
             ssh: Vec::new(),
         };
         let contexts = [context("lab", "a"), context("lab-2", "b")];

@@ -1,15 +1,18 @@
 //! Checks the hosts, and makes the plan of an installation or an upgrade. This module changes
 //! nothing on the hosts or in the cluster.
 
+mod changes;
+
 use crate::cluster::ClusterView;
 use crate::file::{ClusterFile, Role};
 use crate::host::HostState;
+use crate::plan::addresses::{self, OwnAddresses};
+use crate::plan::identities;
 use crate::plan::pools::{self, PoolChange};
 use crate::plan::{self, HostChoices, Plan, PlanInputs, membership, roles, rollout, users};
 use crate::preflight::{self, ConnectedHost, HostCheck, HostFacts};
 use crate::program::Program;
-use crate::ssh::Connection;
-use crate::{Deployment, Problem, local, parallel};
+use crate::{Deployment, Problem, Severity, local, parallel};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -56,12 +59,20 @@ impl LocalFiles {
         let daemon_files = file.daemons.values().flat_map(|daemon| daemon.files.values());
         let flags = file.pools.iter().flat_map(|pool| &pool.flags);
         let setup_scripts = flags.filter_map(|flag| pools::setup_path(flag));
-        for path in daemon_files.map(PathBuf::as_path).chain(setup_scripts) {
+        for path in daemon_files.chain(&file.ca_file).map(PathBuf::as_path).chain(setup_scripts) {
             let contents = read_small_file(path).unwrap_or_else(|reason| {
                 let message = format!("cannot copy this file to the hosts: {reason}");
                 problems.push(Problem::error(&path.display().to_string(), message, ""));
                 Vec::new()
             });
+            if file.ca_file.as_deref() == Some(path)
+                && !contents.is_empty()
+                && let Err(cause) = plan::site::check_ca(&contents)
+            {
+                let message = format!("cannot use this file as `ca_file`: {cause}");
+                let fix = "name a file with only the CA's certificates, in PEM format";
+                problems.push(Problem::error(&path.display().to_string(), message, fix));
+            }
             files.contents.insert(path.into(), contents);
         }
         files
@@ -89,8 +100,11 @@ impl Prepared {
         let mut lines = self.plan.describe(&deployment.states);
         let no_cluster = ClusterView::default();
         if self.view.is_some() || deployment.coordinator_hosts().is_empty() {
-            let commands =
-                users::commands(&self.plan.users, self.view.as_ref().unwrap_or(&no_cluster));
+            let commands = users::commands(
+                deployment.file,
+                &self.plan.users,
+                self.view.as_ref().unwrap_or(&no_cluster),
+            );
             lines.extend(commands.iter().map(|arguments| format!("yard {}", arguments.join(" "))));
             let (pool_changes, _) = self.plan_pools(deployment, self.view.as_ref());
             lines.extend(pool_changes.iter().map(PoolChange::command));
@@ -98,6 +112,11 @@ impl Prepared {
             lines.push("configure the users and pools, once the cluster has a leader".into());
         }
         lines
+    }
+
+    /// The local files, for another plan.
+    pub(crate) fn into_files(self) -> LocalFiles {
+        self.files
     }
 
     /// The changes to the pools of `view`, and warnings about them.
@@ -120,26 +139,38 @@ pub(crate) fn prepare(
     let Deployment { file, states, .. } = deployment;
     deployment.console.step("checking the hosts");
     let view = deployment.read_cluster().map(|(_, view)| view);
-    let local_user = std::env::var("USER").unwrap_or_default();
-    let ssh_logins = deployment.connections.iter().map(Connection::login);
-    let logins: Vec<&str> = ssh_logins.chain([local_user.as_str()]).collect();
-    let users = users::resolve(file, &logins, view.as_ref());
-    let mut prepared =
-        Prepared { plan: Plan { users, ..Plan::default() }, programs: Vec::new(), view, files };
+    let plan = changes::plan_users(deployment, view.as_ref(), problems);
+    let mut prepared = Prepared { plan, programs: Vec::new(), view, files };
+    let facts = collect_facts(deployment, &prepared, problems);
+    let hosts = states.iter().zip(facts.iter().flatten());
+    let storage_problems: Vec<Problem> = hosts
+        .flat_map(|(state, facts)| preflight::check_storage(file, state, &facts.storage))
+        .collect();
+    let lacks_disk = storage_problems.iter().any(|problem| problem.severity == Severity::Error);
+    problems.extend(storage_problems);
+    if lacks_disk {
+        return prepared;
+    }
     problems.extend(check_cluster(deployment, &prepared));
-    let Some(facts) = collect_facts(deployment, &prepared.plan, problems) else { return prepared };
+    let Some(facts) = facts else { return prepared };
 
     let Prepared { plan, programs, view, files } = &mut prepared;
-    let (addresses, host_problems) = check_hosts(deployment, &facts, files, view.as_ref());
+    let own = changes::own_addresses(deployment, &facts);
+    let (addresses, host_problems) = check_hosts(deployment, &facts, &own, files, view.as_ref());
     problems.extend(host_problems);
     let hosts = states.iter().map(|state| &state.host).zip(&facts);
     let nodes: Vec<_> = hosts.filter(|(host, _)| host.roles.contains(&Role::Agent)).collect();
+    if let Some(operator) = view.as_ref().and_then(|view| view.user(&plan.operator))
+        && !operator.unix.is_empty()
+        && nodes.iter().all(|(_, facts)| facts.accounts.contains_key(&operator.unix))
+    {
+        users::put_first(&mut plan.users, operator);
+    }
     let accounts = preflight::plan_accounts(&plan.users, file.create_accounts, &nodes);
     plan.accounts = accounts.to_create;
-    problems.extend(accounts.problems);
 
     let hostnames: Vec<&str> = facts.iter().map(|facts| facts.hostname.as_str()).collect();
-    let node_names = roles::choose_node_names(states, &hostnames, view.as_ref(), problems);
+    let node_names = roles::choose_node_names(states, &hostnames, problems);
     for (index, node_name) in node_names.into_iter().enumerate() {
         let program = files.program_for(&facts[index].architecture);
         programs.extend(program.cloned());
@@ -151,8 +182,17 @@ pub(crate) fn prepare(
         }
         plan.choices_by_host.push(HostChoices { program_sha256, address, node_name });
     }
+    changes::plan_addresses(deployment, plan, &own, view.as_ref(), problems);
+    // Without a leader, the users' accounts are guesses, which must not keep the cluster from
+    // getting one. The plan is made again after the move.
+    if view.is_some() || plan.moves.is_empty() {
+        problems.extend(accounts.problems);
+    }
     problems.extend(plan_daemons(deployment, plan, files));
-    problems.extend(check_coordinators_are_listed(deployment, &prepared));
+    // `states` omits unreachable hosts, which would appear to be missing from the file.
+    if states.len() == file.hosts.len() {
+        changes::compare_membership(deployment, plan, &own, view.as_ref(), problems);
+    }
     prepared
 }
 
@@ -174,13 +214,13 @@ fn check_cluster(deployment: &Deployment<'_>, prepared: &Prepared) -> Vec<Proble
     if let Some(version) = versions.min() {
         problems.extend(rollout::check_not_older(states, version));
     }
-    // `states` omits unreachable hosts, so these checks would mistake such a host for one that the
+    // `states` omits unreachable hosts, so this check would mistake such a host for one that the
     // file does not list.
     let are_all_connected = states.len() == deployment.file.hosts.len();
     if are_all_connected {
         problems.extend(membership::check_one_cluster(states));
-        problems.extend(prepared.view.iter().flat_map(|view| membership::compare(states, view)));
     }
+    problems.extend(identities::check_clones(states, prepared.view.as_ref()));
     let (_, pool_warnings) = prepared.plan_pools(deployment, prepared.view.as_ref());
     problems.extend(pool_warnings);
     let provider = deployment.file.daemons.get(&Role::Provider);
@@ -192,30 +232,20 @@ fn check_cluster(deployment: &Deployment<'_>, prepared: &Prepared) -> Vec<Proble
     problems
 }
 
-/// Returns an error if the plan is an upgrade, and the cluster file omits one of the cluster's
-/// coordinators.
-fn check_coordinators_are_listed(
-    deployment: &Deployment<'_>,
-    prepared: &Prepared,
-) -> Option<Problem> {
-    let unlisted = membership::unlisted_coordinators(&deployment.states, prepared.view.as_ref()?);
-    let are_all_connected = deployment.states.len() == deployment.file.hosts.len();
-    (are_all_connected && prepared.plan.is_upgrade() && !unlisted.is_empty()).then(|| {
-        let message = "an upgrade must include all coordinators";
-        Problem::error(&unlisted.join(", "), message, "add their hosts to the file")
-    })
-}
-
 /// The facts about each host; `None` if any are missing.
 fn collect_facts(
     deployment: &Deployment<'_>,
-    plan: &Plan,
+    Prepared { plan, view, .. }: &Prepared,
     problems: &mut Vec<Problem>,
 ) -> Option<Vec<HostFacts>> {
-    let accounts: Vec<String> = plan.users.iter().map(|user| user.account.clone()).collect();
+    let mut accounts: Vec<String> = plan.users.iter().map(|user| user.account.clone()).collect();
+    let operator = view.as_ref().and_then(|view| view.user(&plan.operator));
+    accounts.extend(operator.map(|user| user.unix.clone()).filter(|account| !account.is_empty()));
     let script = preflight::facts_script(&accounts);
     let results =
         parallel::map(&deployment.all_hosts(), deployment.options.parallel_max, |index| {
+            let storage = preflight::storage_script(deployment.file, &deployment.states[*index]);
+            let script = format!("{script}{storage}");
             let before_ms = wall_ms();
             let output = deployment.connections[*index].query(&script).map_err(|error| error.0);
             output.and_then(|output| HostFacts::parse(&output, before_ms, wall_ms())).map_err(
@@ -234,18 +264,22 @@ fn collect_facts(
 fn check_hosts(
     deployment: &Deployment<'_>,
     facts: &[HostFacts],
+    own: &[OwnAddresses],
     files: &LocalFiles,
     view: Option<&ClusterView>,
 ) -> (BTreeMap<String, String>, Vec<Problem>) {
     let Deployment { file, states, connections, .. } = deployment;
     let installed_roles: Vec<BTreeSet<Role>> =
         states.iter().map(|state| state.installed_roles().collect()).collect();
-    let known_addresses: Vec<_> = states.iter().map(|state| known_address(state, view)).collect();
+    let known_addresses = addresses::known(states, own, view);
     let mut checks = Vec::new();
     let mut endpoints = Vec::new();
     for (index, state) in states.iter().enumerate() {
         let port = |role: Role| port_of(file, state, role);
+        let directory = |role: &Role| (*role, preflight::data_directory(file, state, *role));
+        let known_address = known_addresses[index].as_deref();
         checks.push(HostCheck {
+            data_directories: state.host.roles.iter().map(directory).collect(),
             host: &state.host,
             facts: &facts[index],
             program: files.program_for(&facts[index].architecture),
@@ -257,7 +291,8 @@ fn check_hosts(
             facts: &facts[index],
             connection: &connections[index],
             ssh_hostname: connections[index].ssh_hostname(),
-            known_address: known_addresses[index].as_deref(),
+            known_address,
+            may_have_moved: known_address.is_some_and(|address| own[index].lacks(address)),
             coordinator_port: port(Role::Coordinator).unwrap_or_default(),
             agent_port: port(Role::Agent).unwrap_or_default(),
             installed_roles: &installed_roles[index],
@@ -278,44 +313,34 @@ fn plan_daemons(deployment: &Deployment<'_>, plan: &mut Plan, files: &LocalFiles
     };
     let mut problems = Vec::new();
     for (index, state) in deployment.states.iter().enumerate() {
-        match plan::plan_host(&inputs, index, state, &plan.choices_by_host[index]) {
+        let mut state = state.clone();
+        if let Some(text) = plan.repaired_agent_configs.get(&index) {
+            state.installation.daemons[Role::Agent as usize].config_text = Some(text.clone());
+        }
+        match plan::plan_host(&inputs, index, &state, &plan.choices_by_host[index]) {
             Ok(changes) => plan.daemons.extend(changes),
             Err(problem) => problems.push(problem),
         }
     }
-    // It is enough to check one configuration per role: the settings that differ between hosts were
-    // validated when the cluster file was read.
-    for role in deployment.file.daemons.keys() {
-        let mut changes = plan.daemons.iter().filter(|change| change.role == *role);
-        if let Some(config) = changes.find_map(|change| change.config.as_ref()) {
-            problems.extend(local::check_config(deployment, *role, &config.text));
+    // It is enough to check one configuration for each set of a host's own settings: the others
+    // that differ between hosts were validated when the cluster file was read.
+    let mut checked = Vec::new();
+    for change in &plan.daemons {
+        let own = deployment.states[change.host_index].host.configs.get(&change.role);
+        let has_settings = own.is_some() || deployment.file.daemons.contains_key(&change.role);
+        let Some(config) = change.config.as_ref().filter(|_| has_settings) else { continue };
+        if !checked.contains(&(change.role, own)) {
+            checked.push((change.role, own));
+            problems.extend(local::check_config(deployment, change.role, &config.text));
         }
     }
     problems
 }
 
-/// The address, without a port, that the host's daemons already use. An agent's address is ignored
-/// if the file sets an `address` for the host, because the file's address replaces the agent's.
-fn known_address(state: &HostState, view: Option<&ClusterView>) -> Option<String> {
-    let coordinator = state.membership(Role::Coordinator).zip(view);
-    let coordinator = coordinator.and_then(|(member, view)| view.status.coordinator(member.id));
-    if let Some((host, _port)) = coordinator.and_then(|member| member.address.rsplit_once(':')) {
-        return Some(host.trim_matches(['[', ']']).into());
-    }
-    let node = view.and_then(|view| membership::node_of(state, view));
-    let configured = state.installation.daemon(Role::Agent).setting("address");
-    let agent_address = configured.or(node.map(|node| node.address.clone()));
-    agent_address
-        .filter(|_| state.host.address.is_none() && state.membership(Role::Agent).is_some())
-}
-
 /// The port that a daemon listens on: from the cluster file, or else from the configuration on its
 /// host, or else the default.
 fn port_of(file: &ClusterFile, state: &HostState, role: Role) -> Option<u16> {
-    let setting = |key: &str| {
-        let in_file = file.daemons.get(&role).and_then(|daemon| daemon.config.get(key)?.as_str());
-        in_file.map(String::from).or_else(|| state.installation.daemon(role).setting(key))
-    };
+    let setting = |key: &str| state.setting(file, role, key);
     if let Some(listen) = setting("listen") {
         return listen.parse::<SocketAddr>().ok().map(|address| address.port());
     }

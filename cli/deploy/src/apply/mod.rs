@@ -3,14 +3,17 @@
 //! - `create` adds daemons, and `update` restarts existing ones; `scripts` builds the shell
 //!   scripts of both.
 //! - `objects` adds Unix accounts to the hosts, and users and pools to the cluster.
+//! - `repair` updates the membership after hosts have moved or were reinstalled.
 //! - `verify` checks the result with a test job.
 
 mod create;
 mod objects;
+mod repair;
 mod scripts;
 mod update;
 mod verify;
 
+pub(crate) use repair::move_coordinators_first;
 pub(crate) use scripts::file_path;
 pub(crate) use update::{Rollout, start_or_update_coordinators};
 pub(crate) use verify::verify;
@@ -54,7 +57,8 @@ pub(crate) fn apply(deployment: &Deployment<'_>, prepared: &Prepared) -> Result<
     }
     let (admin_host, view) = deployment.wait_for_cluster(&coordinator_hosts)?;
     let admin = Admin::new(&deployment.connections[admin_host]);
-    objects::add_users(deployment, plan, admin, &view)?;
+    let admin = objects::add_users(deployment, plan, admin, &view)?;
+    let view = repair::repair(deployment, plan, admin, view)?;
 
     if let Some(version) = version.filter(|_| plan.is_upgrade() && deployment.options.saves_backup)
     {

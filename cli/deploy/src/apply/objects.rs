@@ -23,23 +23,37 @@ pub(super) fn create_unix_accounts(deployment: &Deployment<'_>, plan: &Plan) -> 
     results.map(drop)
 }
 
-pub(super) fn add_users(
+/// Adds the users. Returns `admin` under the name of the plan's operator, who may be one of them.
+pub(super) fn add_users<'a>(
     deployment: &Deployment<'_>,
-    plan: &Plan,
-    admin: Admin<'_>,
+    plan: &'a Plan,
+    admin: Admin<'a>,
     view: &ClusterView,
-) -> Result<(), Error> {
-    for arguments in users::commands(&plan.users, view) {
+) -> Result<Admin<'a>, Error> {
+    let operator = admin.acting_as(&plan.operator);
+    // The login fails if the operator is about to be added, or is not among the first users, whom
+    // `yard coordinator login` searches.
+    let mut operator_login = operator.query("true");
+    let adding_admin = if operator_login.is_ok() { operator } else { admin };
+    for arguments in users::commands(deployment.file, &plan.users, view) {
         let command = format!("yard {}", shell::join(&arguments));
         // The arguments start with `user add NAME` or `user set NAME`.
         let name = &arguments[2];
         deployment.console.step(&format!("configuring the user {name}"));
-        let result = admin.change(&command);
+        let result = adding_admin.change(&command);
         result.map_err(|error| {
             Error::failed(format!("`{command}` has failed: {error}"), RERUN_FIX)
         })?;
     }
-    Ok(())
+    if operator_login.is_err() {
+        operator_login = operator.query("true");
+    }
+    let Err(error) = operator_login else { return Ok(operator) };
+    deployment.console.warn(&format!(
+        "cannot act as {}, so the audit log shows the first administrator: {error}",
+        plan.operator
+    ));
+    Ok(admin)
 }
 
 /// Creates or changes a pool, writes its record, and prints the warnings of the `yard pool`

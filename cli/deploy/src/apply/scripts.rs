@@ -1,6 +1,7 @@
 //! Builds the shell scripts that change one daemon. They call the functions of `host/change.sh`.
 
 use crate::plan::DaemonChange;
+use crate::plan::site::SiteChange;
 use crate::shell::{self, command_that_prints, quote};
 
 const NO_INSTALL_FLAGS: &str = "";
@@ -24,8 +25,10 @@ pub(super) fn update(change: &DaemonChange) -> String {
     if change.config.is_some() {
         paths.extend([config_path(change), applied_settings_path(change)]);
     }
+    let save_site = change.site.as_ref().map(|_| format!("save_site_undo_state {role}\n"));
+    let save_site = save_site.unwrap_or_default();
     format!(
-        "save_undo_state {role} {}\nundo_on_failure {role}\n{}restart_daemon {role}\n\
+        "save_undo_state {role} {}\n{save_site}undo_on_failure {role}\n{}restart_daemon {role}\n\
          main_pid {role}\n",
         shell::join(paths),
         install(change, NO_INSTALL_FLAGS),
@@ -50,6 +53,14 @@ fn install(change: &DaemonChange, flags: &str) -> String {
     if let Some(config) = &change.config {
         script += &write(&config_path(change), "644", config.text.as_bytes());
         script += &write(&applied_settings_path(change), "600", config.applied_text.as_bytes());
+    }
+    match &change.site {
+        Some(SiteChange::Install { environment, ca }) => {
+            script += &format!("{} >environment\n", command_that_prints(environment.as_bytes()));
+            script += &format!("{} >ca\ninstall_site_files {role}\n", command_that_prints(ca));
+        }
+        Some(SiteChange::Remove) => script += &format!("remove_site_files {role}\n"),
+        None => {}
     }
     let metadata_flag = if change.restricts_metadata { "--restrict-metadata" } else { "" };
     script += &format!("install_daemon {role} {} {metadata_flag} {flags}\n", change.program_sha256);

@@ -23,17 +23,24 @@ const POLL_INTERVAL: Duration = Duration::from_millis(300);
 #[derive(Clone, Copy)]
 pub(crate) struct Admin<'a> {
     connection: &'a Connection,
+    /// The administrator to whom the audit log credits the changes; by default, the first.
+    user: Option<&'a str>,
 }
 
 impl<'a> Admin<'a> {
     pub(crate) fn new(connection: &'a Connection) -> Admin<'a> {
-        Admin { connection }
+        Admin { connection, user: None }
+    }
+
+    /// The same access, under the name of the administrator `user`.
+    pub(crate) fn acting_as(self, user: &'a str) -> Admin<'a> {
+        Admin { user: Some(user), ..self }
     }
 
     /// Runs shell commands that change the cluster, after earlier changes on the host have
     /// finished. The commands may call the functions of `host/change.sh`. Returns their stdout.
     pub(crate) fn change(&self, commands: &str) -> Result<String, RemoteError> {
-        host::change(self.connection, &format!("{}{commands}", login_commands(None)))
+        host::change(self.connection, &format!("{}{commands}", login_commands(self.user)))
     }
 
     /// Runs `yard` with `arguments` that create a token, and returns the token.
@@ -84,7 +91,7 @@ impl<'a> Admin<'a> {
     /// Runs shell commands, and returns their stdout. Unlike [`Self::change`], does not wait for
     /// other scripts on the host.
     pub(crate) fn query(&self, commands: &str) -> Result<String, RemoteError> {
-        self.connection.query(&format!("set -e\n{}{commands}", login_commands(None)))
+        self.connection.query(&format!("set -e\n{}{commands}", login_commands(self.user)))
     }
 }
 

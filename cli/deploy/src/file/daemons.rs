@@ -56,7 +56,7 @@ fn read_provider(reader: &mut Reader<'_>, section: &Field<'_>, cluster: &mut Clu
         restrict_metadata.and_then(|field| reader.boolean(&field)).unwrap_or(false);
 }
 
-fn read_table(reader: &mut Reader<'_>, field: &Field<'_>) -> toml::Table {
+pub(super) fn read_table(reader: &mut Reader<'_>, field: &Field<'_>) -> toml::Table {
     let entries = reader.mapping(field, "the settings as YAML: `{ KEY: VALUE }`");
     let non_null_entries = entries.iter().filter(|(_, entry)| !entry.node.is_null());
     non_null_entries

@@ -5,7 +5,7 @@ use super::document::LIST_FIX;
 use super::host_line::{self, parse_node_name, strip_comment};
 use super::limits::HOSTS_MAX;
 use super::reader::{Field, Mistake, Reader, WHOLE_FILE};
-use super::{Host, Role, SshTarget, ssh};
+use super::{Host, Role, SshTarget, daemons, ssh};
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::limits::LABELS_MAX;
 use yard_common::spec::closest_match;
@@ -67,7 +67,7 @@ pub(super) fn read_text(reader: &mut Reader<'_>, field: &Field<'_>) -> Vec<Host>
 }
 
 fn read_mapping(reader: &mut Reader<'_>, entry: &Field<'_>) -> Vec<Host> {
-    let keys = [KEYS, ssh::KEYS].concat();
+    let keys = [&KEYS[..], &ssh::KEYS[..], &Role::ALL.map(Role::name)[..]].concat();
     let Some(host_field) = entry.get("host") else {
         let fix = "write each host as `- HOST`, or as `- { host: HOST, roles: [agent] }`";
         reader.error(entry, Mistake::new("the entry has no key `host`", fix));
@@ -86,6 +86,7 @@ fn read_mapping(reader: &mut Reader<'_>, entry: &Field<'_>) -> Vec<Host> {
             reader.error(&field, Mistake::new("the host runs no agent, so it is not a node", fix));
         }
     }
+    let configs = read_configs(reader, entry, &roles);
     let mut hosts = read_text(reader, &host_field);
     if hosts.len() > 1 && (name.is_some() || address.is_some()) {
         let message = format!("{} hosts cannot share a `name` or an `address`", hosts.len());
@@ -104,8 +105,32 @@ fn read_mapping(reader: &mut Reader<'_>, entry: &Field<'_>) -> Vec<Host> {
         host.roles.clone_from(&roles);
         host.pool.clone_from(&pool);
         host.labels.clone_from(&labels);
+        host.configs.clone_from(&configs);
     }
     hosts
+}
+
+/// Reads a host's own settings, such as `agent: { config: { directory: /data/yard } }`.
+fn read_configs(
+    reader: &mut Reader<'_>,
+    entry: &Field<'_>,
+    roles: &BTreeSet<Role>,
+) -> BTreeMap<Role, toml::Table> {
+    let mut configs = BTreeMap::new();
+    for role in Role::ALL {
+        let Some(section) = entry.get(role.name()) else { continue };
+        reader.check_keys(&section, &["config"]);
+        // The key `coordinators`, or the deployment, may still give any host a coordinator.
+        let is_default = role == Role::Coordinator || (role == Role::Agent && roles.is_empty());
+        if !is_default && !roles.contains(&role) {
+            let fix = format!("add `{}` to its roles, or remove the key", role.name());
+            reader.error(&section, Mistake::new("the host does not have this role", fix));
+        }
+        if let Some(config) = section.get("config") {
+            configs.insert(role, daemons::read_table(reader, &config));
+        }
+    }
+    configs
 }
 
 fn parse_address(text: &str) -> Result<String, Mistake> {

@@ -2,7 +2,7 @@
 
 /// The most hosts, after ranges are expanded.
 pub(super) const HOSTS_MAX: usize = 1_000;
-/// The most users, in addition to the administrator.
+/// The most administrators, and the most other users.
 pub(super) const USERS_MAX: usize = 1_000;
 /// The most pools.
 pub(super) const POOLS_MAX: usize = 100;

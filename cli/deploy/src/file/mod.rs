@@ -8,7 +8,7 @@
 //! - `reader`: reads typed values from the YAML tree, and collects the problems
 //! - `destination`: `user@host:port`, and ranges such as `gpu[01-04]`
 //! - `host_line`, `ssh_command`: one line of a list of hosts, in the formats of other tools
-//! - `hosts`, `ssh`, `users`, `daemons`, `pools`: the sections
+//! - `hosts`, `ssh`, `users`, `daemons`, `pools`, `site`: the sections
 //! - `rules`: the checks and defaults that involve several sections
 //! - `limits`: the limits of a file
 //! - `tests`: whole files, with their results
@@ -23,6 +23,7 @@ mod model;
 mod pools;
 mod reader;
 mod rules;
+mod site;
 mod ssh;
 mod ssh_command;
 #[cfg(test)]
@@ -99,7 +100,7 @@ pub fn parse(bytes: &[u8], source: Source<'_>) -> Result<ParsedFile, Vec<Problem
     }
 }
 
-const TOP_LEVEL_KEYS: [&str; 14] = [
+const TOP_LEVEL_KEYS: [&str; 16] = [
     "name",
     "hosts",
     "coordinators",
@@ -114,6 +115,8 @@ const TOP_LEVEL_KEYS: [&str; 14] = [
     "provider",
     "pools",
     "upgrade",
+    "proxy",
+    "ca_file",
 ];
 
 fn read_cluster(reader: &mut Reader<'_>, root: &Field<'_>) -> ClusterFile {
@@ -136,6 +139,7 @@ fn read_cluster(reader: &mut Reader<'_>, root: &Field<'_>) -> ClusterFile {
     users::read(reader, root, &mut cluster);
     daemons::read(reader, root, &mut cluster);
     pools::read(reader, root, &mut cluster);
+    site::read(reader, root, &mut cluster);
 
     let ssh_defaults = ssh::read_defaults(reader, root);
     let earlier_error_count = reader.error_count();

@@ -13,8 +13,8 @@ pub struct ClusterFile {
     /// How many hosts run a coordinator: 1, 3 or 5. It applies if the file gives that role to no
     /// host. By default, the existing coordinators are kept, or else the first host runs one.
     pub coordinator_count: Option<usize>,
-    /// The first administrator. By default, it is named after the SSH login.
-    pub admin: Option<User>,
+    /// The administrators. By default, a new cluster gets one that is named after the SSH login.
+    pub admins: Vec<User>,
     /// The other users.
     pub users: Vec<User>,
     /// Whether to create the users' Unix accounts on the nodes that lack them.
@@ -34,6 +34,36 @@ pub struct ClusterFile {
     /// How many agents are upgraded concurrently after the first one, the *canary*, has been
     /// upgraded alone. By default, a tenth of the remaining agents.
     pub upgrade_batch_size: Option<usize>,
+    /// The site's HTTP proxy, if the file mentions one.
+    pub proxy: Option<Proxy>,
+    /// The certificates of the site's own CAs, which all hosts trust.
+    pub ca_file: Option<PathBuf>,
+}
+
+impl ClusterFile {
+    /// The settings of a daemon on one host: those of its section, and then the host's own.
+    pub fn config_of(&self, host: &Host, role: Role) -> toml::Table {
+        let mut config =
+            self.daemons.get(&role).map(|daemon| daemon.config.clone()).unwrap_or_default();
+        if let Some(own) = host.configs.get(&role) {
+            overlay(&mut config, own);
+        }
+        config
+    }
+}
+
+/// How the daemons reach package indexes, registries, buckets and clouds.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum Proxy {
+    /// The daemons need no proxy, even if their hosts have one.
+    Direct,
+    /// The daemons use a proxy.
+    Through {
+        /// The proxy's URL, which may contain a password.
+        url: String,
+        /// The hosts, domains and networks that are reached directly.
+        no_proxy: Vec<String>,
+    },
 }
 
 /// A daemon that a host can run.
@@ -83,6 +113,8 @@ pub struct Host {
     pub pool: Option<String>,
     /// The labels of its node, each `KEY=VALUE`.
     pub labels: Vec<String>,
+    /// The settings in which its daemons differ from those of the other hosts.
+    pub configs: BTreeMap<Role, toml::Table>,
 }
 
 /// The arguments of `ssh` for one host. Whatever is unset is left to the user's SSH configuration.
@@ -96,12 +128,19 @@ pub struct SshTarget {
     pub port: Option<u16>,
     /// The private key.
     pub identity_file: Option<PathBuf>,
-    /// The jump hosts, as for `ssh -J`.
+    /// The jump hosts, as for `ssh -J`. `none` overrides the user's SSH configuration.
     pub jump: Option<String>,
     /// The SSH configuration file, as for `ssh -F`.
     pub config_file: Option<PathBuf>,
     /// Further options, each `KEY=VALUE`, as for `ssh -o`.
     pub options: Vec<String>,
+}
+
+impl SshTarget {
+    /// Whether the file asks for a connection without a jump host.
+    pub fn is_direct(&self) -> bool {
+        self.jump.as_deref().is_some_and(|jump| jump.eq_ignore_ascii_case("none"))
+    }
 }
 
 /// A user of the cluster.
@@ -115,7 +154,7 @@ pub struct User {
     pub uid: Option<u32>,
 }
 
-/// The configuration of a daemon, which is the same on all of its hosts.
+/// The configuration that a daemon has on all of its hosts.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct DaemonSettings {
     /// The contents of its configuration file, such as `agent.toml`.
@@ -131,4 +170,16 @@ pub struct Pool {
     pub name: String,
     /// The flags of `yard pool create`, each `--FLAG` or `--FLAG=VALUE`.
     pub flags: Vec<String>,
+}
+
+/// Replaces the settings of `config` with those of `own`. Tables are merged key by key.
+fn overlay(config: &mut toml::Table, own: &toml::Table) {
+    for (key, value) in own {
+        match (config.get_mut(key).and_then(toml::Value::as_table_mut), value.as_table()) {
+            (Some(table), Some(own_table)) => overlay(table, own_table),
+            _ => {
+                config.insert(key.clone(), value.clone());
+            }
+        }
+    }
 }

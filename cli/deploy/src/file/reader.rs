@@ -166,6 +166,9 @@ impl<'a> Reader<'a> {
         {
             if !keys.contains(&key) {
                 let fix = match closest_match(key, keys.iter().copied()) {
+                    _ if key == "config" && keys.contains(&"agent") => {
+                        "name the daemon, as in `agent: { config: { KEY: VALUE } }`".into()
+                    }
                     Some(nearest) => format!("did you mean `{nearest}`?"),
                     None if key.contains("pass") => PASSWORD_FIX.into(),
                     None => format!("check its indentation, or use one of {key_list}"),

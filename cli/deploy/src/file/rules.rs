@@ -170,7 +170,7 @@ fn set_default_portal_url(
         }
     };
     let url = format!("https://{}:8443", with_brackets(&host.ssh.host));
-    if !host.ssh.host.contains(['.', ':']) || host.ssh.jump.is_some() {
+    if !host.ssh.host.contains(['.', ':']) || (host.ssh.jump.is_some() && !host.ssh.is_direct()) {
         let message = format!("the portal's address is {url}, which browsers may not reach");
         reader.warn(hosts_field, Mistake::new(message, fix));
     }

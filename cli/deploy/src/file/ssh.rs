@@ -19,7 +19,13 @@ pub(super) fn read_defaults(reader: &mut Reader<'_>, root: &Field<'_>) -> SshTar
 pub(super) fn read_settings(reader: &mut Reader<'_>, mapping: &Field<'_>) -> SshTarget {
     let jump = mapping.get("jump").map(|field| {
         let hops = field.items();
-        hops.iter().filter_map(|hop| reader.parsed(hop, parse_jump)).collect::<Vec<_>>().join(",")
+        let hops: Vec<_> = hops.iter().filter_map(|hop| reader.parsed(hop, parse_jump)).collect();
+        let jump = hops.join(",");
+        if jump.contains(',') && jump.split(',').any(|hop| hop.eq_ignore_ascii_case("none")) {
+            let message = "`none` cannot be combined with jump hosts";
+            reader.error(&field, Mistake::new(message, "write either `none` or the jump hosts"));
+        }
+        jump
     });
     let options = mapping.get("options").map(|field| read_options(reader, &field));
     SshTarget {

@@ -7,22 +7,25 @@ use super::{ClusterFile, User};
 use yard_common::name::is_user_name;
 
 pub(super) fn read(reader: &mut Reader<'_>, root: &Field<'_>, cluster: &mut ClusterFile) {
-    cluster.admin = root.get("admin").and_then(|field| read_user(reader, &field));
-    let Some(section) = root.get("users") else { return };
+    cluster.admins = read_list(reader, root.get("admin"), &[]);
+    cluster.users = read_list(reader, root.get("users"), &cluster.admins);
+}
+
+/// Reads a list of users, which may repeat the entries of `admins`.
+fn read_list(reader: &mut Reader<'_>, section: Option<Field<'_>>, admins: &[User]) -> Vec<User> {
+    let Some(section) = section else { return Vec::new() };
     let entries = section.items();
     reader.check_count(&section, entries.len(), USERS_MAX);
+    let mut users: Vec<User> = Vec::new();
     for entry in entries.iter().take(USERS_MAX) {
-        let Some(user) = read_user(reader, entry) else { continue };
-        // Repeating the admin's entry under `users` is allowed.
-        if cluster.admin.as_ref() == Some(&user) {
-            continue;
-        }
-        let mut earlier_users = cluster.admin.iter().chain(&cluster.users);
-        match earlier_users.find_map(|earlier| find_conflict(earlier, &user)) {
+        let user = read_user(reader, entry).filter(|user| !admins.contains(user));
+        let Some(user) = user else { continue };
+        match admins.iter().chain(&users).find_map(|earlier| find_conflict(earlier, &user)) {
             Some(mistake) => reader.error(entry, mistake),
-            None => cluster.users.push(user),
+            None => users.push(user),
         }
     }
+    users
 }
 
 fn read_user(reader: &mut Reader<'_>, entry: &Field<'_>) -> Option<User> {
@@ -50,7 +53,7 @@ fn read_user(reader: &mut Reader<'_>, entry: &Field<'_>) -> Option<User> {
 
 fn parse_user_name(text: &str) -> Result<String, Mistake> {
     if text.contains([',', ' ']) {
-        let fix = "write one word per user; `users` is a list, as in [ann, ben]";
+        let fix = "write one word per user; several are a list, as in [ann, ben]";
         return Err(Mistake::in_value(text, "is not a user name", fix));
     }
     if !is_user_name(text) {

@@ -141,10 +141,12 @@ save_undo_state() {
 undo_update() {
   undo="$state/undo/$1"
   touch "$undo/paths"
+  find_site_files "$1"
   while read -r path; do
     copy="$undo/files/$(echo "$path" | tr / _)"
-    if [ -e "$copy" ]; then cp -p "$copy" "$path"; else rm -f "$path"; fi
+    if [ -e "$copy" ]; then mkdir -p "${path%/*}" && cp -p "$copy" "$path"; else rm -f "$path"; fi
   done <"$undo/paths"
+  if grep -qxF "$site_drop_in" "$undo/paths"; then reload_site_files; fi
   previous="$(cat "$undo/program" 2>/dev/null || true)"
   # If the previous state does not start either, the next run must be free to replace it.
   rm -r "$undo"
@@ -185,6 +187,7 @@ begin_removal() { mkdir -p "$state" && touch "$state/destroying"; }
 uninstall_daemon() {
   removed_role="$1"
   shift
+  remove_site_files "$removed_role"
   if ! command -v yard >/dev/null; then
     if [ -e "/etc/systemd/system/yard-$removed_role.service" ]; then
       echo "$program is missing; copy yard there" >&2 && exit 1

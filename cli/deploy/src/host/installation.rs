@@ -1,5 +1,6 @@
 //! What is installed on a host: its programs, and the state of each daemon.
 
+use super::addresses::{certified_address, known_coordinators};
 use crate::file::Role;
 use crate::shell;
 use crate::ssh::{Connection, RemoteError};
@@ -42,6 +43,12 @@ pub(crate) struct Daemon {
     pub(crate) running_sha256: Option<String>,
     /// Whether a deployment was interrupted between an update and its verification.
     pub(crate) is_unverified: bool,
+    /// The SHA-256 of the environment file with the site's proxy and CA, if it has one.
+    pub(crate) site_sha256: Option<String>,
+    /// The host name or IP address in its certificate.
+    pub(crate) certified_address: Option<String>,
+    /// For an agent, the `HOST:PORT` of the coordinators that it has learned from the cluster.
+    pub(crate) known_coordinators: Vec<String>,
 }
 
 impl Daemon {
@@ -184,6 +191,11 @@ fn parse_daemon(role: Role, values: &BTreeMap<&str, &str>) -> Result<Daemon, Rem
         membership: membership.map(|membership| membership.ok_or_else(unreadable)).transpose()?,
         running_sha256: value("running").map(String::from),
         is_unverified: value("unverified").is_some(),
+        site_sha256: value("site").map(String::from),
+        certified_address: value("certificate").and_then(|hex| certified_address(&decode_hex(hex))),
+        known_coordinators: value("members")
+            .and_then(|hex| known_coordinators(&hex_to_bytes(hex)))
+            .unwrap_or_default(),
     })
 }
 
@@ -201,10 +213,14 @@ fn parse_membership(pem: &str) -> Option<Membership> {
 /// Decodes the hexadecimal contents of a file into the text that a daemon would read. The file may
 /// begin with a byte order mark.
 fn decode_hex(hex: &str) -> String {
-    let decode_pair = |pair| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok();
-    let bytes: Vec<u8> = hex.as_bytes().chunks(2).filter_map(decode_pair).collect();
+    let bytes = hex_to_bytes(hex);
     match yard_common::decode::to_text(&bytes) {
         Ok(text) => text.into(),
         Err(_) => String::from_utf8_lossy(&bytes).into_owned(),
     }
+}
+
+fn hex_to_bytes(hex: &str) -> Vec<u8> {
+    let decode_pair = |pair| u8::from_str_radix(std::str::from_utf8(pair).ok()?, 16).ok();
+    hex.as_bytes().chunks(2).filter_map(decode_pair).collect()
 }

@@ -2,8 +2,10 @@
 //!
 //! - `connect` opens a connection to each host, and `installation` reads what is installed there.
 //! - `upload` copies the `yard` program to the hosts.
-//! - The functions of `change.sh` make all other changes.
+//! - The functions of `change.sh` and `site.sh` make all other changes.
+//! - `addresses` reads the addresses that the daemons have stored.
 
+mod addresses;
 mod connect;
 mod installation;
 mod upload;
@@ -14,13 +16,18 @@ pub(crate) use installation::InstalledProgram;
 pub(crate) use installation::{Daemon, Installation, Membership, directory_key};
 pub(crate) use upload::upload_programs;
 
-use crate::file::{Host, Role};
+use crate::file::{ClusterFile, Host, Role};
 use crate::ssh::{Connection, RemoteError};
 
 /// The directory in which each host records the applied settings and the progress of a deployment.
 /// It must equal the variable `state` in `paths.sh`.
 pub(crate) const STATE_DIR: &str = "/var/lib/yard/deploy";
-const FUNCTIONS: &str = concat!("set -e\n", include_str!("paths.sh"), include_str!("change.sh"));
+const FUNCTIONS: &str = concat!(
+    "set -e\n",
+    include_str!("paths.sh"),
+    include_str!("change.sh"),
+    include_str!("site.sh")
+);
 
 /// A host, and its installation before the planned changes.
 #[derive(Clone, Debug, Default)]
@@ -36,6 +43,13 @@ impl HostState {
 
     pub(crate) fn membership(&self, role: Role) -> Option<&Membership> {
         self.installation.daemon(role).membership.as_ref()
+    }
+
+    /// A top-level string of a daemon's settings: from the cluster file, or else from the host.
+    pub(crate) fn setting(&self, file: &ClusterFile, role: Role, key: &str) -> Option<String> {
+        let config = file.config_of(&self.host, role);
+        let in_file = config.get(key).and_then(toml::Value::as_str).map(String::from);
+        in_file.or_else(|| self.installation.daemon(role).setting(key))
     }
 
     /// The roles whose daemons have joined a cluster, and have not been uninstalled.

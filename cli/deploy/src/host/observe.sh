@@ -39,6 +39,8 @@ print_programs() {
 print_daemon() {
   [ ! -e "/etc/systemd/system/yard-$1.service" ] || echo "$1.unit yes"
   [ ! -e "$state/undo/$1" ] || echo "$1.unverified yes"
+  [ ! -f "/etc/yard/$1.site.env" ] || echo "$1.site $(checksum "/etc/yard/$1.site.env")"
+  [ "$1" != agent ] || print_file agent.members "$2/identity/members"
   if [ -e "$2/$3" ]; then
     # The private key in the same file stays on the host.
     sed -n '/BEGIN CERTIFICATE/,/END CERTIFICATE/p' "$2/identity/identity.pem" >certificate

@@ -1,6 +1,7 @@
 //! Decides what happens to each daemon, from the cluster file and the state of its host.
 
 use super::settings::{self, WantedSettings};
+use super::site::{self, SiteChange};
 use crate::Problem;
 use crate::file::{ClusterFile, Role, with_brackets};
 use crate::host::{Daemon, HostState, directory_key};
@@ -47,6 +48,8 @@ pub(crate) struct DaemonChange {
     pub(crate) files: BTreeMap<String, Vec<u8>>,
     /// Whether to pass `--restrict-metadata` to `yard provider install`.
     pub(crate) restricts_metadata: bool,
+    /// The change of its proxy and its CA, if any.
+    pub(crate) site: Option<SiteChange>,
 }
 
 /// A configuration file to write.
@@ -71,11 +74,15 @@ impl DaemonChange {
             config: None,
             files: BTreeMap::new(),
             restricts_metadata: false,
+            site: None,
         }
     }
 
     pub(crate) fn changes_settings(&self) -> bool {
-        self.config.is_some() || !self.files.is_empty() || self.restricts_metadata
+        self.config.is_some()
+            || !self.files.is_empty()
+            || self.restricts_metadata
+            || self.site.is_some()
     }
 }
 
@@ -162,6 +169,8 @@ fn add_settings(
             change.files.insert(name.clone(), contents.clone());
         }
     }
+    let ca = inputs.file.ca_file.as_ref().map(|path| inputs.file_contents[path].as_slice());
+    change.site = site::plan(inputs.file.proxy.as_ref(), ca, daemon);
     change.restricts_metadata = role == Role::Provider
         && inputs.file.restrict_metadata
         && !state.installation.has_metadata_rule;
@@ -174,8 +183,7 @@ fn wanted_settings(
     state: &HostState,
     choices: &HostChoices,
 ) -> WantedSettings {
-    let section = inputs.file.daemons.get(&role);
-    let mut required = section.map(|section| section.config.clone()).unwrap_or_default();
+    let mut required = inputs.file.config_of(&state.host, role);
     let mut defaults = toml::Table::new();
     let daemon = state.installation.daemon(role);
     let is_new = daemon.membership.is_none();
@@ -187,9 +195,11 @@ fn wanted_settings(
         }
         Role::Coordinator => {}
         Role::Agent => {
+            // After a reinstallation of its host, an agent's configuration may be written by hand.
+            let is_reattached = !daemon.has_unit && daemon.config_text.is_some();
             if let Some(address) = &state.host.address {
                 required.insert("address".into(), address.as_str().into());
-            } else if is_new || daemon.applied_settings.contains_key("address") {
+            } else if is_new || is_reattached || daemon.applied_settings.contains_key("address") {
                 defaults.insert("address".into(), choices.address.as_str().into());
             }
             if !state.host.labels.is_empty() {

@@ -1,7 +1,8 @@
 //! Compares the hosts of the cluster file with the coordinators and nodes of their cluster.
 
+use super::identities::Replaced;
 use crate::Problem;
-use crate::cluster::{ClusterView, Node};
+use crate::cluster::{ClusterView, Coordinator, Node};
 use crate::file::Role;
 use crate::host::HostState;
 
@@ -24,7 +25,10 @@ pub(crate) fn check_one_cluster(states: &[HostState]) -> Vec<Problem> {
             let Some(coordinator) = coordinator else {
                 let message =
                     format!("its {name} is in a cluster whose coordinators are not listed");
-                let fix = format!("add their hosts to the file; or, to start over, {uninstall}");
+                let fix = format!(
+                    "add their hosts to the file; if they have lost their data, pass `--restore \
+                     BACKUP`; or, to start over, {uninstall}"
+                );
                 problems.push(Problem::error(state.display_name(), message, fix));
                 continue;
             };
@@ -62,22 +66,34 @@ pub(crate) fn unlisted_coordinators<'a>(
     unlisted.map(|member| member.address.as_str()).collect()
 }
 
+/// The coordinators that are not in the file, and that no reinstalled host replaces.
+pub(crate) fn kept_unlisted_coordinators<'a>(
+    states: &[HostState],
+    view: &'a ClusterView,
+    replaced: &Replaced,
+) -> Vec<&'a Coordinator> {
+    let ids = [listed_ids(states, Role::Coordinator), replaced.coordinator_ids.clone()].concat();
+    view.status.members.iter().filter(|member| !ids.contains(&member.id)).collect()
+}
+
 /// Reports where the file and the cluster differ in ways that a deployment does not change.
-pub(crate) fn compare(states: &[HostState], view: &ClusterView) -> Vec<Problem> {
+pub(crate) fn compare(
+    states: &[HostState],
+    view: &ClusterView,
+    replaced: &Replaced,
+) -> Vec<Problem> {
     let mut problems: Vec<Problem> =
         states.iter().flat_map(|state| compare_host(state, view)).collect();
-    // If an unlisted node has the name of a listed host, that host was reinstalled. Such a node
-    // gets no warning here, because `choose_node_names` reports an error for the host.
-    let is_listed = |name: &&str| states.iter().any(|state| state.display_name() == *name);
-    for name in unlisted_nodes(states, view).into_iter().filter(|name| !is_listed(name)) {
+    let is_kept = |name: &&str| replaced.nodes.iter().all(|old| old != name);
+    for name in unlisted_nodes(states, view).into_iter().filter(is_kept) {
         let message = "the node is in the cluster but not in the file, so it is left as it is";
         let fix =
             "add its host to the file, or remove it with `yard node drain` and `yard node rm`";
         problems.push(Problem::warning(name, message, fix));
     }
-    for address in unlisted_coordinators(states, view) {
-        let message = "the coordinator is in the cluster but not in the file";
-        let fix = "add its host to the file, or remove it with `yard cluster remove`";
+    for Coordinator { id, address, .. } in kept_unlisted_coordinators(states, view, replaced) {
+        let message = format!("no host of the file has the data of coordinator {id}");
+        let fix = format!("add its host to the file, or remove it with `yard cluster remove {id}`");
         problems.push(Problem::warning(address, message, fix));
     }
     problems

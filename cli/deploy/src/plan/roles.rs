@@ -1,7 +1,6 @@
 //! Chooses the coordinators' hosts and the node names, where the cluster file does not set them.
 
 use crate::Problem;
-use crate::cluster::ClusterView;
 use crate::file::Role;
 use crate::host::HostState;
 use std::net::IpAddr;
@@ -26,12 +25,10 @@ pub(crate) fn assign_coordinators(states: &mut [HostState], wanted_count: Option
 /// Otherwise its candidates are, in order, its SSH host, its host name and its display name. A
 /// candidate is skipped if another host has that name at the same or an earlier position.
 ///
-/// The name is empty if no candidate is usable. Adds to `problems` if a joining host has no name,
-/// or if the cluster already has a node of that name.
+/// The name is empty if no candidate is usable. Adds to `problems` if a joining host has no name.
 pub(crate) fn choose_node_names(
     states: &[HostState],
     hostnames: &[&str],
-    view: Option<&ClusterView>,
     problems: &mut Vec<Problem>,
 ) -> Vec<String> {
     let candidates: Vec<[Option<String>; 3]> = (states.iter().zip(hostnames))
@@ -59,39 +56,21 @@ pub(crate) fn choose_node_names(
             .find_map(|(position, name)| name.clone().filter(|name| is_unique(position, name)));
         let is_joining =
             state.host.roles.contains(&Role::Agent) && state.membership(Role::Agent).is_none();
-        if is_joining {
-            problems.extend(check_name(state, name.as_deref(), view));
+        if is_joining && name.is_none() {
+            let message = "another host would get the same node name";
+            let fix = "give the host a `name` in the file";
+            problems.push(Problem::error(state.display_name(), message, fix));
         }
         names.push(name.unwrap_or_default());
     }
     names
 }
 
-fn check_name(
-    state: &HostState,
-    name: Option<&str>,
-    view: Option<&ClusterView>,
-) -> Option<Problem> {
-    let Some(name) = name else {
-        let message = "another host would get the same node name";
-        return Some(Problem::error(
-            state.display_name(),
-            message,
-            "give the host a `name` in the file",
-        ));
-    };
-    let is_taken = view?.nodes.iter().any(|node| node.name == name && node.state != "Removed");
-    if !is_taken {
-        return None;
-    }
-    Some(Problem::error(
-        state.display_name(),
-        format!("the cluster already has a node {name}, but this host lacks its certificate"),
-        format!(
-            "if it was reinstalled, run `yard node drain {name}` and `yard node rm {name}`; or \
-             give the host another `name`"
-        ),
-    ))
+/// Whether the cluster file gives a host this node name, as its `name` or as its SSH host. A
+/// machine's own host name does not count, because the machines of one image may share it.
+pub(super) fn is_named(state: &HostState, name: &str) -> bool {
+    let from_ssh = || short_name(&state.host.ssh.host).or_else(|| to_name(state.display_name()));
+    state.host.name.clone().or_else(from_ssh).is_some_and(|own_name| own_name == name)
 }
 
 /// The first part of a DNS name; `None` for an IP address and for `localhost`.

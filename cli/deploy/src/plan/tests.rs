@@ -1,8 +1,11 @@
 //! Tests of the changes that `yard deploy` plans for hosts in various states.
 
+mod changed_hosts;
+mod people;
+
 use super::*;
 use crate::Severity;
-use crate::cluster::{ClusterPool, ClusterUser, ClusterView, Grant, Node};
+use crate::cluster::{ClusterPool, ClusterView, Node};
 use crate::file::{ClusterFile, Source, parse};
 use crate::host::{Daemon, InstalledProgram, Membership};
 use std::path::Path;
@@ -104,13 +107,11 @@ fn coordinators_stay_where_they_are_when_hosts_are_reordered() {
 #[test]
 fn node_names_are_unique() {
     let file = cluster_file("hosts: [GPU_1.corp, 10.0.0.2, 10.0.0.3, 10.0.0.4, old]");
-    let view = ClusterView { nodes: vec![node(0, "old")], ..ClusterView::default() };
     let hostnames = ["x", "box.local", "ubuntu", "ubuntu", "y"];
     let mut problems = Vec::new();
-    let names =
-        roles::choose_node_names(&fresh_hosts(&file), &hostnames, Some(&view), &mut problems);
+    let names = roles::choose_node_names(&fresh_hosts(&file), &hostnames, &mut problems);
     assert_eq!(names, ["gpu-1", "box", "10-0-0-3", "10-0-0-4", "old"]);
-    assert!(problems.len() == 1 && problems[0].fix.contains("yard node rm old"), "{problems:?}");
+    assert_eq!(problems, []);
 }
 
 #[test]
@@ -129,7 +130,7 @@ fn nodes_missing_from_the_cluster_or_from_the_file_are_reported() {
     let mut states = fresh_hosts(&cluster_file("hosts: [n1]"));
     install(&mut states[0], Role::Agent, 0);
     let view = ClusterView { nodes: vec![node(1, "n2")], ..ClusterView::default() };
-    let problems = membership::compare(&states, &view);
+    let problems = membership::compare(&states, &view, &identities::Replaced::default());
     let summary: Vec<_> =
         problems.iter().map(|problem| (problem.subject.as_str(), problem.severity)).collect();
     assert_eq!(summary, [("n1", Severity::Error), ("n2", Severity::Warning)]);
@@ -149,23 +150,6 @@ fn the_canary_is_an_idle_node_and_a_lost_node_is_updated_last() {
     let batches = rollout::agent_batches(plan.daemons.iter().collect(), &states, &view, None);
     assert_eq!(batches.iter().map(Vec::len).collect::<Vec<_>>(), [1, 3, 3, 3, 3, 3, 3, 3]);
     assert_eq!((batches[0][0].host_index, batches[7][2].host_index), (7, 0));
-}
-
-#[test]
-fn the_administrator_is_never_root() {
-    let file = cluster_file("hosts: [n1]\nusers: [ben]");
-    // `logins` has the host's SSH login, and then the name of the local user.
-    let admin = |logins: &[&str], view| users::resolve(&file, logins, view).remove(0).account;
-    assert_eq!(admin(&["ubuntu", "ann"], None), "ubuntu");
-    assert_eq!(admin(&["root", "Ann"], None), "Ann");
-    assert_eq!(admin(&["root", "root"], None), "trainer");
-    let grants = vec![Grant { role: "Admin".into(), workspace: String::new() }];
-    let existing = ClusterUser { name: "cy".into(), unix: "clee".into(), disabled: false, grants };
-    let view = ClusterView { users: vec![existing], ..ClusterView::default() };
-    let users = users::resolve(&file, &["root", "root"], Some(&view));
-    assert_eq!(users[0].account, "clee");
-    assert_eq!(users::resolve(&file, &["ubuntu", "clee"], Some(&view))[0].name, "cy");
-    assert_eq!(users::commands(&users, &view), [["user", "add", "ben", "--unix=ben"]]);
 }
 
 #[test]

@@ -18,7 +18,6 @@ const MIB: u64 = 1 << 20;
 const DATA_FREE_BYTES_MIN: u64 = 256 * MIB;
 const DATA_FREE_BYTES_RECOMMENDED: u64 = 1_024 * MIB;
 const PROGRAM_DIRECTORY: &str = "/usr/local/bin";
-const DATA_DIRECTORY: &str = "/var/lib/yard";
 const NFT_PATH: &str = "/usr/sbin/nft";
 
 /// A host, and what is going to be installed on it.
@@ -32,6 +31,8 @@ pub(crate) struct HostCheck<'a> {
     pub(crate) installed_roles: BTreeSet<Role>,
     /// The ports that its daemons listen on.
     pub(crate) ports: Vec<(Role, u16)>,
+    /// The directories in which its daemons store their data.
+    pub(crate) data_directories: Vec<(Role, String)>,
 }
 
 /// Returns all problems of all hosts.
@@ -50,7 +51,8 @@ pub(crate) fn check_hosts(cluster: &ClusterFile, hosts: &[HostCheck<'_>]) -> Vec
         problems.extend(check.clock());
         problems.extend(check.port_conflicts());
         problems.extend(check.program_directory());
-        problems.extend(check.data_directory());
+        problems.extend(check.data_directories());
+        problems.extend(check.unused_proxy(cluster));
         if check.has_role(Role::Agent) {
             problems.extend(check.cgroups());
             problems.extend(check.gpus());
@@ -147,6 +149,7 @@ impl HostCheck<'_> {
         };
         let is_needed = |tool: &&String| match tool.as_str() {
             NFT_PATH => needs_nft,
+            "ca-certificates" if cluster.ca_file.is_some() => true,
             "ca-certificates" => self.host.roles.iter().any(|role| calls_https(cluster, *role)),
             _ => true,
         };
@@ -209,27 +212,49 @@ impl HostCheck<'_> {
         self.low_space(PROGRAM_DIRECTORY, file_system, needed_bytes)
     }
 
-    fn data_directory(&self) -> Vec<Problem> {
-        let Some(file_system) = &self.facts.data_directory else { return Vec::new() };
-        if file_system.is_read_only {
-            return vec![self.read_only(DATA_DIRECTORY)];
+    fn data_directories(&self) -> Vec<Problem> {
+        let mut problems = Vec::new();
+        let mut checked_mount_points = BTreeSet::new();
+        for (role, path) in &self.data_directories {
+            let storage = self.facts.storage.iter().find(|storage| storage.path == *path);
+            let Some(storage) = storage else { continue };
+            let Some(file_system) = &storage.file_system else { continue };
+            if checked_mount_points.insert(&storage.mount_point) {
+                problems.extend(self.data_space(path, file_system));
+            }
+            if file_system.is_noexec && *role == Role::Agent {
+                problems.push(self.warning(
+                    format!(
+                        "{path} is mounted noexec, so jobs cannot run programs from images, \
+                         environments or uploaded code"
+                    ),
+                    "mount its file system without noexec, or set another `directory`",
+                ));
+            }
         }
-        let low_space = self.low_space(DATA_DIRECTORY, file_system, DATA_FREE_BYTES_MIN);
-        let low_space = low_space.or_else(|| {
-            let problem =
-                self.low_space(DATA_DIRECTORY, file_system, DATA_FREE_BYTES_RECOMMENDED)?;
+        problems
+    }
+
+    fn data_space(&self, path: &str, file_system: &FileSystem) -> Option<Problem> {
+        if file_system.is_read_only {
+            return Some(self.read_only(path));
+        }
+        self.low_space(path, file_system, DATA_FREE_BYTES_MIN).or_else(|| {
+            let problem = self.low_space(path, file_system, DATA_FREE_BYTES_RECOMMENDED)?;
             Some(self.warning(problem.message, problem.fix))
-        });
-        let noexec = (file_system.is_noexec && self.has_role(Role::Agent)).then(|| {
+        })
+    }
+
+    fn unused_proxy(&self, cluster: &ClusterFile) -> Option<Problem> {
+        let is_unused =
+            self.facts.has_system_proxy && !self.facts.has_unit_proxy && cluster.proxy.is_none();
+        is_unused.then(|| {
             self.warning(
-                format!(
-                    "{DATA_DIRECTORY} is mounted noexec, so jobs cannot run programs from images, \
-                     environments or uploaded code"
-                ),
-                format!("mount a file system without noexec at {DATA_DIRECTORY}"),
+                "/etc/environment sets a proxy, but daemons do not read that file, so package \
+                 installs, image pulls and the bucket may fail",
+                "add `proxy: URL` to the cluster file, or `proxy: none` if the daemons need none",
             )
-        });
-        low_space.into_iter().chain(noexec).collect()
+        })
     }
 
     fn read_only(&self, directory: &str) -> Problem {

@@ -1,6 +1,7 @@
 //! The facts about one host, and the script that collects them.
 
 use super::accounts::derived_uid;
+use super::storage::{self, Storage};
 use super::{interfaces, records, with_arguments};
 use crate::file::Role;
 use crate::program::parse_glibc_version;
@@ -48,8 +49,12 @@ pub(crate) struct HostFacts {
     pub(crate) nvidia: NvidiaFacts,
     /// The file system of `/usr/local/bin`.
     pub(crate) program_directory: Option<FileSystem>,
-    /// The file system of `/var/lib/yard`.
-    pub(crate) data_directory: Option<FileSystem>,
+    /// The directories of its daemons.
+    pub(crate) storage: Vec<Storage>,
+    /// Whether `/etc/environment` sets an HTTP proxy.
+    pub(crate) has_system_proxy: bool,
+    /// Whether the unit of one of its daemons sets an HTTP proxy, apart from the cluster file's.
+    pub(crate) has_unit_proxy: bool,
     pub(crate) missing_tools: BTreeSet<String>,
     /// Whether `/usr/bin/yard` exists, as the `.deb` and the `.rpm` install it.
     pub(crate) has_packaged_program: bool,
@@ -106,8 +111,11 @@ impl HostFacts {
         if !records(output).any(|(key, _)| key == "end") {
             return Err("cannot collect the host's facts: the output is incomplete".to_string());
         }
-        let mut facts =
-            HostFacts { addresses: interfaces::addresses(output), ..HostFacts::default() };
+        let mut facts = HostFacts {
+            addresses: interfaces::addresses(output),
+            storage: storage::parse(output),
+            ..HostFacts::default()
+        };
         for (key, value) in records(output) {
             facts.record(key, &value, local_before_ms, local_after_ms).ok_or_else(|| {
                 format!("cannot collect the host's facts: \"{value}\" is not a valid {key}")
@@ -143,7 +151,8 @@ impl HostFacts {
                 self.running_roles.extend(Role::ALL.iter().find(|role| role.name() == value));
             }
             "program_directory" => self.program_directory = Some(FileSystem::parse(value)?),
-            "data_directory" => self.data_directory = Some(FileSystem::parse(value)?),
+            "system_proxy" => self.has_system_proxy = true,
+            "unit_proxy" => self.has_unit_proxy = true,
             "missing_tool" => self.missing_tools.extend([value.to_string()]),
             "packaged_program" => self.has_packaged_program = true,
             "account" => self.accounts.extend([parse_uid_and_name(value)?]),
@@ -183,7 +192,7 @@ impl NvidiaFacts {
 
 impl FileSystem {
     /// Parses `FREE_BLOCKS BLOCK_BYTES [MOUNT_OPTIONS]`.
-    fn parse(value: &str) -> Option<FileSystem> {
+    pub(super) fn parse(value: &str) -> Option<FileSystem> {
         let mut fields = value.split([' ', ',']);
         let free_blocks: u64 = fields.next()?.parse().ok()?;
         let block_bytes: u64 = fields.next()?.parse().ok()?;

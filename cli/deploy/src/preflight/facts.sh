@@ -49,6 +49,10 @@ systemd_facts() {
       active | activating | deactivating | reloading) echo "running $role" ;;
     esac
   done
+  if systemctl show --property Environment --property EnvironmentFiles 'yard-*.service' |
+    grep -Eiq 'https?_proxy=|^EnvironmentFiles=/etc/environment'; then
+    echo unit_proxy
+  fi
   timeout 5 timedatectl show | while IFS='=' read -r key value; do
     case $key in
       NTP) echo "ntp $value" ;;
@@ -72,6 +76,7 @@ system_facts() {
   done
   [ -s /etc/ssl/certs/ca-certificates.crt ] || [ -s /etc/pki/tls/cert.pem ] ||
     [ -s /etc/ssl/ca-bundle.pem ] || echo "missing_tool ca-certificates"
+  grep -Eiq '^[^#]*https?_proxy=.?[[:alnum:]]' /etc/environment && echo system_proxy
   # Ruby's documentation tool installs a script of the same name.
   if [ "$(head -c 4 /usr/bin/yard | tail -c 3)" = ELF ] &&
     [ "$(readlink -f /usr/bin/yard)" != "$(readlink -f /usr/local/bin/yard)" ]; then
@@ -154,7 +159,6 @@ account_facts() {
   systemd_facts
   system_facts
   directory_facts program_directory /usr/local/bin
-  directory_facts data_directory /var/lib/yard
   network_facts
   gpu_facts
   account_facts "$@"

@@ -16,7 +16,8 @@ cgroup_file_system cgroup2fs
 ntp yes
 ntp_synchronized yes
 program_directory 2000000 4096 rw,relatime,errors=remount-ro
-data_directory 2000000 4096 rw,relatime
+storage /data/yard
+storage_file_system 2000000 4096 rw,relatime
 clock 1800000000000 0
 end
 ";

@@ -4,6 +4,7 @@
 //! - `facts`: the facts about one host, and the script that collects them
 //! - `interfaces`: a host's IP addresses, in the order of preference
 //! - `checks`: the requirements for each host
+//! - `storage`: the daemons' directories, and the disks that they need
 //! - `accounts`: the users' Unix accounts on the nodes
 //! - `network`: the address of each host, and whether the other hosts reach it
 //! - `probes`: the scripts that test connections between hosts
@@ -16,11 +17,13 @@ mod fixtures;
 mod interfaces;
 mod network;
 mod probes;
+mod storage;
 
 pub(crate) use accounts::{NewAccount, create_accounts_script, plan_accounts};
 pub(crate) use checks::{HostCheck, check_hosts};
 pub(crate) use facts::{HostFacts, facts_script};
 pub(crate) use network::{ConnectedHost, check_network};
+pub(crate) use storage::{check_storage, data_directory, storage_script};
 
 /// Returns a script that runs `script` with these positional parameters.
 fn with_arguments(script: &str, arguments: impl IntoIterator<Item = String>) -> String {

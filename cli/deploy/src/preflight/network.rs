@@ -29,9 +29,11 @@ pub(crate) struct ConnectedHost<'a> {
     pub(crate) connection: &'a Connection,
     /// The name or address that `ssh` connects to.
     pub(crate) ssh_hostname: &'a str,
-    /// The address, without a port, that its installed daemon already uses. The check verifies this
-    /// address, and never replaces it.
+    /// The address, without a port, that its installed daemon already uses.
     pub(crate) known_address: Option<&'a str>,
+    /// Whether the host may have lost `known_address`. If so, and no host reaches it there, the
+    /// check chooses another address.
+    pub(crate) may_have_moved: bool,
     pub(crate) coordinator_port: u16,
     /// 0 if the agent does not listen.
     pub(crate) agent_port: u16,
@@ -63,7 +65,10 @@ pub(crate) fn check_network(endpoints: &[ConnectedHost<'_>], parallel_max: usize
         let is_behind_gateway = ssh_hostname_counts[endpoint.ssh_hostname] > 1;
         let fixed_address = endpoint.known_address.or(endpoint.host.address.as_deref());
         let ssh_hostname = (!is_behind_gateway).then_some(endpoint.ssh_hostname);
-        target.set_candidates(endpoint.facts, fixed_address, ssh_hostname);
+        match fixed_address.filter(|_| endpoint.may_have_moved) {
+            Some(former) => target.set_candidates_after(former, endpoint.facts, ssh_hostname),
+            None => target.set_candidates(endpoint.facts, fixed_address, ssh_hostname),
+        }
         target
     };
     let query = |index: usize, script: &str| {

@@ -27,7 +27,12 @@ pub(super) fn for_target(target: &SshTarget) -> Vec<String> {
     let mut arguments = shared_with_jump_host(target);
     arguments.extend(target.user.iter().map(|user| format!("-oUser={user}")));
     arguments.extend(target.port.iter().map(|port| format!("-oPort={port}")));
-    arguments.extend(target.jump.iter().map(|jump| jump_option(target, jump)));
+    if target.is_direct() {
+        // `ssh` uses the first value, so this also overrides a jump host among the file's options.
+        arguments.insert(0, "-oProxyCommand=none".into());
+    } else {
+        arguments.extend(target.jump.iter().map(|jump| jump_option(target, jump)));
+    }
     arguments
 }
 
@@ -112,5 +117,11 @@ mod tests {
         let proxy =
             "-oProxyCommand=ssh -W '[%h]:%p' '-i/my keys/100%%' -Jgate ssh://ann@bastion:22";
         assert_eq!(for_target(&target), ["-i/my keys/100%", "-oPort=2222", proxy]);
+    }
+
+    #[test]
+    fn the_jump_host_none_connects_directly() {
+        let target = SshTarget { jump: Some("none".into()), ..SshTarget::default() };
+        assert_eq!(for_target(&target), ["-oProxyCommand=none"]);
     }
 }

@@ -95,9 +95,8 @@ impl Connection {
     /// connections, because `ssh` does not apply its command-line options to a jump host. Failures
     /// are ignored here, and are reported when the connection is opened.
     pub(crate) fn save_jump_host_keys(&self) -> usize {
-        let Some(jump) = self.target.jump.as_deref().or(self.config.get("proxyjump")) else {
-            return 0;
-        };
+        let jump = self.target.jump.as_deref().or(self.config.get("proxyjump"));
+        let Some(jump) = jump.filter(|_| !self.target.is_direct()) else { return 0 };
         // Returns `Some(())` if the key of this jump host was unknown, and has been saved.
         let save_key = |hop: &Vec<String>| {
             let run = |flags: &[&str], command: &[&str]| {

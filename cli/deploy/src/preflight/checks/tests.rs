@@ -16,6 +16,7 @@ fn host_check<'a>(host: &'a Host, facts: &'a HostFacts, program: &'a Program) ->
         program: Some(program),
         installed_roles: [Role::Coordinator].into(),
         ports: vec![(Role::Coordinator, 7100), (Role::Agent, 7101)],
+        data_directories: vec![(Role::Agent, "/data/yard".into())],
     }
 }
 
@@ -57,10 +58,11 @@ fn each_fault_is_reported_once() {
         ("program_directory 9999 1048576 ro,relatime", Error, "read-only"),
         ("program_directory 9999 1048576 rw,noexec", Error, "noexec"),
         ("program_directory 99 1048576 rw", Error, "at least 200 MiB"),
-        ("data_directory 9999 1048576 ro", Error, "read-only"),
-        ("data_directory 9999 1048576 rw,noexec", Warning, "noexec"),
-        ("data_directory 100 1048576 rw", Error, "only 100 MiB"),
-        ("data_directory 500 1048576 rw", Warning, "only 500 MiB"),
+        ("storage_file_system 9999 1048576 ro", Error, "read-only"),
+        ("storage_file_system 9999 1048576 rw,noexec", Warning, "noexec"),
+        ("storage_file_system 100 1048576 rw", Error, "/data/yard has only 100 MiB"),
+        ("system_proxy", Warning, "/etc/environment"),
+        ("storage_file_system 500 1048576 rw", Warning, "only 500 MiB"),
         ("cgroup_file_system tmpfs", Warning, "cgroup v2"),
         ("pci_gpu", Warning, "no NVIDIA driver"),
         ("pci_gpu\ndriver_gpu\ngpu_driver 550.1", Warning, "libnvidia-ml.so.1"),
@@ -80,6 +82,7 @@ fn harmless_facts_are_not_reported() {
     let cases = [
         "",
         "glibc 2.28",
+        "system_proxy\nunit_proxy",
         "ntp_synchronized no",
         "listening_port 7100\nrunning coordinator",
         "pci_gpu\nnvidia_smi GPU 0: L4",

@@ -23,6 +23,8 @@ pub(super) struct Target {
     pub(super) ports: Vec<Port>,
     /// At least one address, best first.
     pub(super) candidates: Vec<Candidate>,
+    /// Whether the first candidate is an address in use, which the host may have lost.
+    may_have_moved: bool,
     /// A host name that is preferred to the chosen IP address if it resolves to that address.
     pub(super) name: Option<String>,
     /// The addresses that `name` resolves to, as one list for each probe from another host.
@@ -91,6 +93,7 @@ impl Target {
             can_probe,
             ports: ports.into_iter().filter_map(to_port).collect(),
             candidates: Vec::new(),
+            may_have_moved: false,
             name: None,
             resolutions: Vec::new(),
             own_resolution: None,
@@ -128,6 +131,20 @@ impl Target {
             // fail, so the user sees the problem.
             self.candidates.push(candidate("127.0.0.1"));
         }
+    }
+
+    /// Sets the addresses to try for a host that may have lost the address `former`. That address
+    /// is kept if any host reaches it, since NAT may map it to the host.
+    pub(super) fn set_candidates_after(
+        &mut self,
+        former: &str,
+        facts: &HostFacts,
+        ssh_hostname: Option<&str>,
+    ) {
+        self.set_candidates(facts, /* fixed_address */ None, ssh_hostname);
+        self.candidates.insert(0, Candidate { address: former.into(), failures: Vec::new() });
+        self.may_have_moved = true;
+        self.name = None;
     }
 
     /// The ports on which a listener has to be started.
@@ -193,6 +210,10 @@ impl Target {
     /// The first candidate that works, or else the one with the fewest failures. Failures to reach
     /// a coordinator are compared first.
     fn best_candidate(&self) -> &Candidate {
+        let probe_count: usize = self.ports.iter().map(|port| port.sources.len()).sum();
+        if self.may_have_moved && self.candidates[0].failures.len() < probe_count {
+            return &self.candidates[0];
+        }
         let failure_counts = |candidate: &&Candidate| {
             let failures = candidate.failures.iter();
             let coordinator_failure_count =
@@ -241,6 +262,10 @@ pub(super) fn assign_sources(targets: &mut [Target]) {
                 Role::Coordinator => probing_hosts.clone(),
                 _ => ring.clone().take(AGENT_SOURCES_MAX).collect(),
             };
+            // The only node of a cluster must detect its own move.
+            if port.sources.is_empty() && target.may_have_moved && target.can_probe {
+                port.sources.push(index);
+            }
         }
         target.ports.retain(|port| !port.sources.is_empty());
         // Use the IP address: future VMs of managed pools may be unable to resolve the name.

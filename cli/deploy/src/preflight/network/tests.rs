@@ -16,6 +16,8 @@ struct Machine {
     addresses: Vec<String>,
     ssh_hostname: Option<&'static str>,
     fixed_address: Option<&'static str>,
+    /// An address in use, which the host may have lost.
+    former_address: Option<&'static str>,
     /// Lines that are added to the output of the facts script, which describes a host.
     extra_fact_lines: &'static str,
     /// The `ADDRESS:PORT` destinations for which its firewall drops incoming connections.
@@ -88,7 +90,10 @@ fn check(machines: &[Machine]) -> (NetworkResult, Network) {
         // In these tests, every installed daemon is running.
         let installed_roles = &facts.running_roles;
         let mut target = Target::new(&host, &facts, installed_roles, ports);
-        target.set_candidates(&facts, machine.fixed_address, machine.ssh_hostname);
+        match machine.former_address {
+            Some(former) => target.set_candidates_after(former, &facts, machine.ssh_hostname),
+            None => target.set_candidates(&facts, machine.fixed_address, machine.ssh_hostname),
+        }
         target
     };
     let network = Mutex::new(Network::default());
@@ -152,6 +157,20 @@ fn a_name_is_chosen_only_if_other_hosts_resolve_it_correctly() {
 fn a_fixed_address_is_verified_and_never_replaced() {
     let head = Machine { fixed_address: Some("10.0.0.9"), ..machine(HEAD, &["10.0.0.1"]) };
     let (result, _) = check(&[head]);
+    assert_eq!((&*result.addresses["n0"], result.problems.len()), ("10.0.0.9", 1));
+}
+
+#[test]
+fn a_former_address_is_replaced_only_if_no_host_reaches_it() {
+    for roles in [HEAD, NODE] {
+        let moved = Machine { former_address: Some("10.0.0.9"), ..machine(roles, &["10.0.0.1"]) };
+        let (result, _) = check(&[moved]);
+        assert_eq!((&*result.addresses["n0"], result.problems), ("10.0.0.1", Vec::new()));
+    }
+    // A firewall blocks the address for the node, but the head still reaches it.
+    let head = Machine { blocked: &["10.0.0.9:7100"], ..machine(HEAD, &["10.0.0.1", "10.0.0.9"]) };
+    let head = Machine { former_address: Some("10.0.0.9"), ..head };
+    let (result, _) = check(&[head, machine(NODE, &["10.0.0.2"])]);
     assert_eq!((&*result.addresses["n0"], result.problems.len()), ("10.0.0.9", 1));
 }
 

@@ -1,0 +1,28 @@
+# shellcheck shell=sh
+# Describes the daemons' directories, one "KEY VALUE" per line. Needs the functions of facts.sh.
+#
+# Arguments: DIRECTORY...
+
+# is_expected_mount DIRECTORY: whether fstab or an enabled unit mounts a file system there.
+is_expected_mount() {
+  findmnt --fstab --mountpoint "$1" >/dev/null ||
+    [ "$(systemctl is-enabled "$(systemd-escape --path --suffix=mount "$1")")" = enabled ]
+}
+
+for configured; do
+  echo "storage $configured"
+  [ ! -e "$configured/identity/identity.pem" ] || echo storage_certificate
+  [ ! -e "$configured/identity/node" ] || echo storage_node
+  # A symbolic link may lead to a disk that is missing.
+  ancestor=$(readlink -m "$configured")
+  echo "storage_target $ancestor"
+  directory_facts storage_file_system "$ancestor"
+  nearest=$ancestor
+  while [ ! -d "$nearest" ]; do nearest=$(dirname "$nearest"); done
+  [ -n "$(ls -A "$nearest")" ] || echo storage_empty
+  while [ "${ancestor:-/}" != / ] && ! findmnt --mountpoint "$ancestor" >/dev/null; do
+    if is_expected_mount "$ancestor"; then echo "storage_unmounted $ancestor"; fi
+    ancestor=$(dirname "$ancestor")
+  done
+  echo "storage_mount $ancestor"
+done 2>/dev/null
