@@ -231,3 +231,8 @@ pub const REPORTED_SUSPECTS_MAX: usize = 256;
 pub const NCCL_RAS_STATUS_BYTES_MAX: u64 = 32 << 20;
 /// Ranks that a probe reports as lagging in NCCL. Higher ranks are omitted.
 pub const LAGGING_NCCL_RANKS_MAX: usize = 1_024;
+
+// --- Backups ---------------------------------------------------------------------------------
+
+/// Scheduled backups in one directory that are reported to the leader. It thins the others later.
+pub const BACKUP_FILES_LISTED_MAX: usize = 1_000;

@@ -16,13 +16,17 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 use yard_common::id::JobId;
-use yard_coordinator_files::backup::{BackupSummary, DataKind, PlannedItem, format_job_list};
-use yard_coordinator_files::bucket::{Bucket, BucketError, BucketObject};
+use yard_coordinator_files::backup::{BackupPlan, DataKind, format_job_list};
+use yard_coordinator_files::bucket::{Bucket, BucketError, BucketObject, Collection};
+use yard_present::text;
+use yard_proto::v1;
 
 /// The longest time between two checks of a coordinator's access.
 const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(60);
 /// The longest time between two garbage collections.
 const COLLECTION_INTERVAL_MAX: Duration = Duration::from_secs(30 * 60);
+/// The longest time until a garbage collection that has failed is tried again.
+const COLLECTION_RETRY_INTERVAL_MAX: Duration = Duration::from_secs(5 * 60);
 
 type CollectionError = Box<dyn Error + Send + Sync>;
 
@@ -31,6 +35,14 @@ type CollectionError = Box<dyn Error + Send + Sync>;
 pub(crate) struct BucketHealth {
     access_problem: watch::Sender<Option<String>>,
     collection_problem: watch::Sender<Option<String>>,
+    usage: watch::Sender<Option<v1::BucketUsage>>,
+}
+
+impl BucketHealth {
+    /// The bucket's size after the last garbage collection, if this coordinator is the leader.
+    pub(crate) fn usage(&self) -> Option<v1::BucketUsage> {
+        *self.usage.borrow()
+    }
 }
 
 /// The objects that stubs refer to, by name, each with its job.
@@ -50,15 +62,22 @@ pub(crate) async fn run(coordinator: Arc<LocalCoordinator>, stop: CancellationTo
         }
     };
     let collection_loop = async {
+        // A new leader collects soon, so that the bucket's size is known.
+        let mut delay_max = CHECK_INTERVAL_MAX;
         loop {
-            sleep(interval.min(COLLECTION_INTERVAL_MAX)).await;
+            sleep(interval.min(delay_max)).await;
             let mut problem = None;
             if coordinator.is_leader() {
+                delay_max = COLLECTION_INTERVAL_MAX;
                 problem = collect_garbage(&coordinator, bucket).await.unwrap_or_else(|error| {
+                    delay_max = COLLECTION_RETRY_INTERVAL_MAX;
                     Some(format!("cannot delete old objects from the bucket: {error}"))
                 });
+            } else {
+                delay_max = CHECK_INTERVAL_MAX;
+                health.usage.send_replace(None);
             }
-            record_problem(&health.collection_problem, problem);
+            record_problem(&health.collection_problem, problem.or_else(|| excess(health)));
         }
     };
     tokio::select! {
@@ -73,20 +92,20 @@ pub(crate) async fn problem(coordinator: &LocalCoordinator) -> Option<String> {
         let has_stubs = coordinator.output_copies.has_stubs().await.unwrap_or(false);
         return has_stubs.then(|| error.to_string());
     }
-    let BucketHealth { access_problem, collection_problem } = &coordinator.bucket_health;
+    let BucketHealth { access_problem, collection_problem, .. } = &coordinator.bucket_health;
     [access_problem, collection_problem].into_iter().find_map(|problem| problem.borrow().clone())
 }
 
-/// Protects the objects that a backup's stubs refer to from deletion, and records in `summary` that
+/// Protects the objects that a backup's stubs refer to from deletion, and records in the plan that
 /// the backup does not contain those objects. Must be called before the stubs are read.
 pub(crate) async fn pin_for_backup(
     coordinator: &LocalCoordinator,
-    items: &[PlannedItem],
-    summary: &mut BackupSummary,
+    plan: &mut BackupPlan,
+    scheduled_wall_ms: Option<u64>,
 ) {
     let mut names = Vec::new();
     let mut jobs = Vec::new();
-    for item in items {
+    for item in &plan.outputs_and_logs {
         if let Some(object) = item.retention.as_ref().and_then(|record| record.object.as_ref()) {
             names.push(object.name.as_str());
             jobs.extend(&item.jobs);
@@ -97,12 +116,12 @@ pub(crate) async fn pin_for_backup(
     }
     let pin = async {
         let bucket = coordinator.output_copies.bucket()?;
-        bucket.pin(&names).await?;
+        bucket.pin(&names, scheduled_wall_ms).await?;
         Ok::<_, BucketError>(&bucket.settings)
     };
     let cause = match pin.await {
         Ok(settings) => format!(
-            "their data is in the bucket {}, which keeps it for this backup for {} days",
+            "their data is in the bucket {}, which keeps it for this backup for up to {} days",
             settings.url, settings.backup_days
         ),
         Err(error) => format!(
@@ -110,7 +129,37 @@ pub(crate) async fn pin_for_backup(
              {error}"
         ),
     };
-    summary.omitted.add(DataKind::Other, &cause, jobs);
+    plan.summary.omitted.add(DataKind::Other, &cause, jobs);
+}
+
+/// A problem if the bucket holds more than its limit. Uploads are admitted by the size of the live
+/// copies alone, so backups can cause that.
+fn excess(health: &BucketHealth) -> Option<String> {
+    let usage = health.usage().filter(|usage| usage.total_bytes > usage.limit_bytes)?;
+    Some(format!(
+        "the bucket holds {}, above its limit of {}, and {} of that is kept for backups; lower \
+         `bucket.backup_days`, or raise `bucket.size_mib`",
+        text::bytes(usage.total_bytes),
+        text::bytes(usage.limit_bytes),
+        text::bytes(usage.pinned_bytes + usage.backup_bytes)
+    ))
+}
+
+async fn measure_usage(
+    coordinator: &LocalCoordinator,
+    bucket: &Bucket,
+    collection: Collection,
+) -> Result<v1::BucketUsage, BucketError> {
+    let backup_bytes: u64 =
+        bucket.list_backups().await?.iter().map(|backup| backup.size_bytes).sum();
+    // Each coordinator has its own limit, and each object counts against two of them.
+    let coordinator_count = coordinator.raft.peers().len().max(2) as u64;
+    Ok(v1::BucketUsage {
+        total_bytes: collection.remaining_bytes + backup_bytes,
+        pinned_bytes: collection.pinned_bytes,
+        backup_bytes,
+        limit_bytes: (bucket.settings.bytes_max / 2).saturating_mul(coordinator_count),
+    })
 }
 
 fn record_problem(slot: &watch::Sender<Option<String>>, problem: Option<String>) {
@@ -133,10 +182,13 @@ async fn collect_garbage(
     // coordinator. In a cluster with a single coordinator, no other stub protects those objects.
     let local_names = coordinator.output_copies.object_names().await?;
     let is_referenced = |name: &str| referenced.contains_key(name) || local_names.contains(name);
-    let count = bucket.delete_garbage(&listing, coordinator.incarnation, is_referenced).await?;
-    if count > 0 {
-        tracing::info!(count, "deleted old objects from the bucket");
+    let collection =
+        bucket.delete_garbage(&listing, coordinator.incarnation, is_referenced).await?;
+    if collection.deleted_count > 0 {
+        tracing::info!(count = collection.deleted_count, "deleted old objects from the bucket");
     }
+    let usage = measure_usage(coordinator, bucket, collection).await?;
+    coordinator.bucket_health.usage.send_replace(Some(usage));
     let mut objects_to_recheck: Vec<_> = referenced.into_values().collect();
     objects_to_recheck.retain(|(object, _)| !listing.has_intact(&object.name, object.size_bytes));
     objects_to_recheck.truncate(BUCKET_DAMAGE_CHECKS_MAX);

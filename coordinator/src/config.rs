@@ -34,7 +34,8 @@ impl Options {
     /// # Errors
     /// If the file cannot be read, or is invalid.
     pub fn read(path: &Path) -> Result<Options, ConfigError> {
-        config::read(path, Options::from_section)
+        let backup_schedule_file = Some(path.with_file_name(crate::backup::SCHEDULE_FILE_NAME));
+        Ok(Options { backup_schedule_file, ..config::read(path, Options::from_section)? })
     }
 
     /// Describes every setting that the file can contain.

@@ -33,7 +33,7 @@
 //! | `provisioning` | machine orders, messages of providers, and downloads of the `yard` binary |
 //! | `api` | the gRPC services, and their authentication |
 //! | `data_dir`, `service` | creating, starting and stopping a coordinator |
-//! | [`backup`], `restore` | saving a cluster to one file, and restoring it |
+//! | [`backup`], `restore` | manual and scheduled backups, and restoring one |
 //! | `address_changes` | changes of coordinators' addresses |
 //! | `offline` | operations on the data directory of a stopped coordinator |
 //! | `sealing_keys`, `secrets` | the key files; encrypting and decrypting secrets with them |
@@ -113,7 +113,7 @@ pub use reset::{DataDirSummary, ResetError, inspect_data_dir, reset};
 pub use restore::{
     RestoreError, RestoreOptions, RestoreOutcome, is_data_directory, restore, scan_stored_files,
 };
-pub use sealing_keys::write_keys;
+pub use sealing_keys::{key_file_path, write_key};
 pub use service::{
     EXIT_BAD_DATA_DIR, EXIT_FATAL, EXIT_VERSION_TOO_OLD, Handle, Options, ServeError, Service,
     supported_features,

@@ -133,6 +133,16 @@ pub const CONCURRENT_BACKUPS_MAX: usize = 1;
 pub const BACKUP_BUFFERED_CHUNKS_MAX: usize = 2;
 /// Bytes of the list of missing data in the error of a backup; the rest is left out.
 pub const BACKUP_ERROR_BYTES_MAX: usize = 2_000;
+/// Nodes that the backup schedule may name.
+pub const BACKUP_NODES_MAX: usize = 8;
+/// The percentage of a node's disk, or of `bucket.size_mib`, that scheduled backups may take. Above
+/// it, the oldest ones are deleted.
+pub const BACKUP_SPACE_PERCENT_MAX: u64 = 20;
+/// The percentage of a node's disk that a backup leaves free. A backup that does not fit is made
+/// again without the copies of outputs and logs.
+pub const NODE_BACKUP_FREE_PERCENT_MIN: u64 = 15;
+/// Bytes that a backup may take even on a fuller disk, if twice as many are free.
+pub const NODE_BACKUP_ALWAYS_ALLOWED_BYTES: u64 = 256 << 20;
 
 // --- Evacuated outputs and logs --------------------------------------------------------------
 

@@ -170,22 +170,21 @@ fn write_key_unless_intact(directory: &Path, key: &SealingKey) -> io::Result<()>
     if stored_text.is_ok_and(|stored_text| stored_text.trim() == key.to_text().as_str()) {
         return Ok(());
     }
-    write_keys(directory, std::slice::from_ref(key))
+    files::ensure_private_directory(directory).map_err(io::Error::other)?;
+    write_key(directory, key).map_err(io::Error::other)
 }
 
-/// Writes keys to a key directory, from which a coordinator loads them.
+/// Writes a key to an existing key directory, from which a coordinator loads it.
 ///
 /// # Errors
-/// If the directory or a file cannot be written.
-pub fn write_keys(keys_dir: &Path, keys: &[SealingKey]) -> io::Result<()> {
-    files::ensure_private_directory(keys_dir).map_err(io::Error::other)?;
-    keys.iter().try_for_each(|key| {
-        let path = key_file_path(keys_dir, key);
-        let text = key.to_text();
-        files::write_durably(&path, text.as_bytes(), files::PRIVATE_MODE).map_err(io::Error::other)
-    })
+/// If the file cannot be written.
+pub fn write_key(keys_dir: &Path, key: &SealingKey) -> Result<(), files::FileError> {
+    let text = key.to_text();
+    files::write_durably(&key_file_path(keys_dir, key), text.as_bytes(), files::PRIVATE_MODE)
 }
 
-fn key_file_path(keys_dir: &Path, key: &SealingKey) -> PathBuf {
+/// The file of a key in a key directory.
+#[must_use]
+pub fn key_file_path(keys_dir: &Path, key: &SealingKey) -> PathBuf {
     keys_dir.join(format!("{:016x}{KEY_FILE_SUFFIX}", key.id()))
 }

@@ -32,7 +32,7 @@ resource "aws_iam_user_policy" "bucket" {
       },
       {
         Effect   = "Allow"
-        Action   = ["s3:GetObject", "s3:PutObject", "s3:DeleteObject"]
+        Action   = ["s3:GetObject", "s3:PutObject", "s3:DeleteObject", "s3:AbortMultipartUpload"]
         Resource = ["${aws_s3_bucket.cluster.arn}/*"]
       },
     ]

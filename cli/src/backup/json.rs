@@ -9,6 +9,8 @@ use yard_present::text;
 /// A backup that was read completely.
 #[derive(Serialize, JsonSchema)]
 pub(super) struct Backup {
+    /// The path or the URL of the backup.
+    source: String,
     /// The cluster's id, in hexadecimal.
     cluster_id: String,
     /// The cluster's incarnation, which changes with each restore.
@@ -72,9 +74,10 @@ struct AbsentData {
 }
 
 impl Backup {
-    pub(super) fn new(header: &BackupHeader, report: &Report) -> Backup {
+    pub(super) fn new(header: &BackupHeader, report: &Report, source: String) -> Backup {
         let coordinators = header.coordinators.iter().cloned();
         Backup {
+            source,
             cluster_id: header.cluster.to_string(),
             incarnation: header.incarnation.0,
             made: text::timestamp(header.created_wall_ms),

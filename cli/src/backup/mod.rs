@@ -3,12 +3,12 @@
 mod json;
 pub(crate) mod progress;
 mod save;
+pub(crate) mod source;
 pub(crate) mod view;
 
 use progress::ProgressLine;
-use std::fs::File;
-use std::path::Path;
-use yard_cli::args::{GlobalArgs, SnapshotCommand};
+use source::Source;
+use yard_cli::args::{CoordinatorPathArgs, GlobalArgs, SnapshotCommand, SnapshotShowArgs};
 use yard_cli::failure::{Failure, exit};
 use yard_cli::input::read_new_passphrase;
 use yard_cli::output::{print_message, print_to_stdout};
@@ -20,7 +20,7 @@ use yard_sdk::error::format_error_chain;
 /// Runs a subcommand of `yard cluster snapshot`.
 pub(crate) async fn run(global: &GlobalArgs, command: &SnapshotCommand) -> Result<u8, Failure> {
     match command {
-        SnapshotCommand::Show { file } => show(global, file).await,
+        SnapshotCommand::Show(args) => show(global, args).await,
         SnapshotCommand::Save(args) => {
             let session = Session::open(global).await?;
             let passphrase =
@@ -35,20 +35,20 @@ pub(crate) async fn run(global: &GlobalArgs, command: &SnapshotCommand) -> Resul
 
 /// Verifies a backup, and prints its description. Returns an error if the backup is damaged or
 /// incomplete, after printing the description if it is readable.
-async fn show(global: &GlobalArgs, path: &Path) -> Result<u8, Failure> {
-    let open_failure =
-        |error| unusable_backup_failure(&BackupError::Io(path.into(), "open", error));
-    let file = File::open(path).map_err(open_failure)?;
-    let size_bytes = file.metadata().map_or(0, |metadata| metadata.len());
+async fn show(global: &GlobalArgs, args: &SnapshotShowArgs) -> Result<u8, Failure> {
+    let paths = CoordinatorPathArgs { config: args.config.clone(), folder: None };
+    let bucket_settings = || Ok(crate::daemon::coordinator::load_options(&paths)?.bucket);
+    let Source { location, size_bytes, bytes } =
+        Source::open(&args.file, args.identity_file.as_deref(), bucket_settings)?;
     let mut progress = ProgressLine::start();
     let mut on_read = |read_bytes| progress.show_bytes_read("verifying", read_bytes, size_bytes);
     let result =
-        backup::verify((file, path), BuildInfo::CURRENT.feature_level_max, &mut on_read).await;
+        backup::verify((bytes, &location), BuildInfo::CURRENT.feature_level_max, &mut on_read)
+            .await;
     drop(progress);
     let (header, report) = result.map_err(|error| unusable_backup_failure(&error))?;
-    print_to_stdout(
-        &view::verified_backup_item(&header, &report).render(global.output.unwrap_or_default()),
-    )?;
+    let item = view::verified_backup_item(&header, &report, &location);
+    print_to_stdout(&item.render(global.output.unwrap_or_default()))?;
     view::all_warnings(&header, &report).iter().for_each(|line| print_message(line));
     let hint = "save another backup; `yard coordinator restore` can restore the rest of this one";
     if let Some(offset) = report.first_damage_offset {
@@ -65,11 +65,16 @@ async fn show(global: &GlobalArgs, path: &Path) -> Result<u8, Failure> {
 
 /// The failure for a backup that cannot be used.
 pub(crate) fn unusable_backup_failure(error: &BackupError) -> Failure {
-    let hint = if error.is_state_intact() {
-        "use another backup, or restore the intact part with `yard coordinator restore \
+    let hint = match error {
+        BackupError::NeedsPrivateKey | BackupError::WrongPrivateKey(_) => {
+            "pass --identity-file KEY; `yard deploy` has saved the key in \
+             ~/.config/yard/backup-keys on the administrator's machine"
+        }
+        _ if error.is_state_intact() => {
+            "use another backup, or restore the intact part with `yard coordinator restore \
              --allow-truncated`; nothing was changed"
-    } else {
-        "use another backup; nothing was changed"
+        }
+        _ => "use another backup; nothing was changed",
     };
     let failure = Failure::new(exit::FAILED, format_error_chain(error), hint);
     Failure { error_code: error.code().map(|code| code.to_string()), ..failure }

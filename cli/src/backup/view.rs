@@ -29,7 +29,7 @@ fn header_rows(header: &BackupHeader, secret_count: u64) -> Vec<(&'static str, S
     let coordinators: Vec<String> =
         header.coordinators.iter().map(|(id, address)| format!("{id} at {address}")).collect();
     let secrets = match (header.has_sealing_keys, secret_count) {
-        (true, _) => "with their keys, encrypted with a passphrase".into(),
+        (true, _) => "with their keys".into(),
         (false, 0) => String::new(),
         (false, count) => format!("{count}, without their keys"),
     };
@@ -48,12 +48,14 @@ fn header_rows(header: &BackupHeader, secret_count: u64) -> Vec<(&'static str, S
 }
 
 /// Describes a backup that was read completely, as text and as JSON.
-pub(crate) fn verified_backup_item(header: &BackupHeader, report: &Report) -> Item {
+pub(crate) fn verified_backup_item(header: &BackupHeader, report: &Report, source: &Path) -> Item {
     let id = header.cluster.to_string();
     let mut rows = header_rows(header, report.secret_count);
     rows.push(("stored", stored_item_counts(report)));
     rows.push(("complete", if report.is_complete() { "yes" } else { "no" }.into()));
-    let value = to_value(Backup::new(header, report));
+    let source = source.display().to_string();
+    rows.push(("source", source.clone()));
+    let value = to_value(Backup::new(header, report, source));
     Item::new("Backup", id, value, format_fields(&rows))
 }
 

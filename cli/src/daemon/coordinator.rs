@@ -30,7 +30,7 @@ pub(crate) const DEFAULT_CONFIG_PATH: &str = "/etc/yard/coordinator.toml";
 pub(super) const UNIT_NAME: &str = "yard-coordinator";
 
 /// Loads the coordinator's configuration, and applies the flag that overrides its data directory.
-pub(super) fn load_options(args: &CoordinatorPathArgs) -> Result<Options, Failure> {
+pub(crate) fn load_options(args: &CoordinatorPathArgs) -> Result<Options, Failure> {
     let options = match find_config_file(args.config.as_deref(), DEFAULT_CONFIG_PATH) {
         Some(file) => Options::read(&file)
             .map_err(|error| Failure::new(exit::USAGE, format_error_chain(&error), ""))?,

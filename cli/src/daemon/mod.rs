@@ -8,6 +8,7 @@ pub(crate) mod login;
 pub(crate) mod portal;
 pub(crate) mod provider;
 pub(crate) mod restore;
+mod restored_keys;
 
 use std::path::{Path, PathBuf};
 use yard_cli::failure::Failure;

@@ -1,9 +1,11 @@
 //! `yard coordinator restore`: restores a cluster from a backup or from a data directory.
 
 use super::coordinator::{
-    chown_directory, chown_keys, create_parent_directory, options_and_address, owner_for_new_files,
+    chown_directory, create_parent_directory, options_and_address, owner_for_new_files,
 };
+use super::restored_keys::KeyDirectory;
 use crate::backup::progress::ProgressLine;
+use crate::backup::source::Source;
 use crate::backup::{unusable_backup_failure, view};
 use std::path::Path;
 use std::sync::Arc;
@@ -28,11 +30,17 @@ pub(crate) async fn restore(
     build: BuildInfo,
 ) -> Result<u8, Failure> {
     let (options, address) = options_and_address(&args.new_coordinator)?;
-    // `file` is a backup file, or the data directory of a stopped coordinator.
+    let mut size_bytes = 0;
     let backup = if args.file.is_dir() {
         read_data_directory(&args.file, build).await?
     } else {
-        backup::open(&args.file, build.feature_level_max)
+        let identity_file = args.identity_file.as_deref();
+        let source = Source::open(&args.file, identity_file, || Ok(options.bucket.clone()))?;
+        size_bytes = source.size_bytes;
+        if source.location != args.file {
+            print_message(&format!("the newest backup is {}", source.location.display()));
+        }
+        backup::open((source.bytes, &source.location), build.feature_level_max)
             .map_err(|error| unusable_backup_failure(&error))?
     };
     let owner = owner_for_new_files(&options)?;
@@ -54,22 +62,24 @@ pub(crate) async fn restore(
         previous_data_dirs: args.copies_from.clone(),
         allows_truncated: args.allow_truncated,
     };
-    let size_bytes = args.file.metadata().map_or(0, |metadata| metadata.len());
+    let key_directory = KeyDirectory::prepare(&keys_dir, &sealing_keys, owner)?;
+    // Nothing is left to fail once the data directory appears.
+    let mut finish = |staging_dir: &Path| {
+        let result = key_directory.store().and_then(|()| chown_directory(staging_dir, owner));
+        result.map_err(|failure| failure.message)
+    };
     let mut progress = ProgressLine::start();
     let mut on_read = |read_bytes| progress.show_bytes_read("restoring", read_bytes, size_bytes);
-    let restore_future =
-        yard_coordinator::restore(options, backup, Arc::new(SystemEnv), &mut on_read);
-    let outcome = restore_future.await.map_err(|error| restore_failure(&error))?;
+    let env = Arc::new(SystemEnv);
+    let result = yard_coordinator::restore(options, backup, env, &mut on_read, &mut finish).await;
     drop(progress);
+    let outcome = result.map_err(|error| {
+        key_directory.undo();
+        restore_failure(&error)
+    })?;
     if !sealing_keys.is_empty() {
-        let hint = "the cluster is restored; restore the secret encryption keys manually: \
-             docs/secrets.md";
-        let result = yard_coordinator::write_keys(&keys_dir, &sealing_keys);
-        result.map_err(|error| Failure::local(&error, hint))?;
         print_message(&format!("the secret encryption keys are in {}", keys_dir.display()));
     }
-    chown_directory(&data_dir, owner)?;
-    chown_keys(&keys_dir, owner)?;
     if !unreadable_secret_names.is_empty() {
         print_message(&format!(
             "warning: jobs cannot use these secrets until you copy their keys to {} or set them \
@@ -141,19 +151,23 @@ fn report_missing_keys(backup: &RestoreContents, keys_dir: &Path) {
     });
 }
 
-/// Decrypts the sealing keys in a backup with its passphrase. The result is empty if the backup has
-/// no keys, or with `--no-keys`.
+/// Decrypts the sealing keys in a backup, with its passphrase if it has one. The result is empty if
+/// the backup has no keys, or with `--no-keys`.
 fn decrypt_sealing_keys(
     backup: &RestoreContents,
     args: &CoordinatorRestoreArgs,
 ) -> Result<Vec<SealingKey>, Failure> {
-    if !backup.header.has_sealing_keys || args.no_keys {
+    let Some(keys) = backup.encrypted_sealing_keys.as_ref().filter(|_| !args.no_keys) else {
         return Ok(Vec::new());
-    }
+    };
     let hint = "--no-keys restores everything except the secret encryption keys";
     let description = "the passphrase of the backup";
-    let passphrase = read_passphrase(args.passphrase_file.as_deref(), description)
-        .map_err(|failure| Failure { fix: format!("{}; {hint}", failure.fix), ..failure })?;
+    let passphrase = if keys.needs_passphrase() {
+        read_passphrase(args.passphrase_file.as_deref(), description)
+            .map_err(|failure| Failure { fix: format!("{}; {hint}", failure.fix), ..failure })?
+    } else {
+        Default::default()
+    };
     let keys = backup.decrypt_sealing_keys(&passphrase);
     keys.map_err(|error| Failure::new(exit::FAILED, format_error_chain(&error), hint))
 }
@@ -220,6 +234,7 @@ fn restore_failure(error: &RestoreError) -> Failure {
         RestoreError::OtherCluster(..) => "give --copies-from a previous data directory",
         RestoreError::Address(_) => "write --address HOST:PORT",
         RestoreError::UnusableDataDir(_) => "give an empty or new directory with `--folder`",
+        RestoreError::Finish(_) => "nothing was restored; fix the cause, and try again",
         _ => "",
     };
     Failure::new(exit::FAILED, format_error_chain(error), hint)

@@ -125,9 +125,23 @@ pub const CACHED_TREES_MAX: usize = 8;
 pub const BUCKET_CACHED_BLOCKS_MAX: usize = 16;
 /// Bytes of the description of a failed request. A longer one is truncated.
 pub const BUCKET_ERROR_BYTES_MAX: usize = 300;
-/// Number of backups whose objects are protected from deletion. The oldest backups lose their
-/// protection first.
-pub const BUCKET_PROTECTED_BACKUPS_MAX: usize = 1_000;
-/// How long objects that predate a restore are kept after that restore, even if no stub refers to
-/// them, in milliseconds: 30 days.
+/// The newest pins that are kept in addition to the last one of each day. The limit applies to
+/// scheduled and to manual backups separately.
+pub const BUCKET_NEWEST_PINS_MAX: usize = 2;
+/// Bytes of a scheduled backup that one request uploads or downloads.
+pub const BUCKET_BACKUP_PART_BYTES: usize = 16 << 20;
+/// Bytes of one backup in the bucket: S3 accepts 10,000 parts. A larger backup is made again
+/// without the copies of outputs and logs.
+pub const BUCKET_BACKUP_BYTES_MAX: u64 = 10_000 * BUCKET_BACKUP_PART_BYTES as u64;
+/// How long the objects and scheduled backups that predate a restore are kept after that restore,
+/// in milliseconds: 30 days.
 pub const BUCKET_RESTORE_GRACE_MS: u64 = 30 * 24 * 3_600 * 1_000;
+
+// --- Scheduled backups -----------------------------------------------------------------------
+
+/// The newest backups that are kept.
+pub const BACKUPS_KEPT_NEWEST_MAX: usize = 6;
+/// Days whose last backup is kept, including the current one.
+pub const BACKUPS_KEPT_DAYS_MAX: usize = 8;
+/// Weeks whose last backup is kept, including the current one.
+pub const BACKUPS_KEPT_WEEKS_MAX: usize = 5;

@@ -46,6 +46,8 @@ pub(crate) struct BackupScope {
     pub(crate) allows_incomplete: bool,
     /// The ids of the sealing keys in the backup; `None` if the client did not request keys.
     pub(crate) key_ids: Option<BTreeSet<u64>>,
+    /// For a scheduled backup, the time in its name.
+    pub(crate) scheduled_wall_ms: Option<u64>,
 }
 
 /// Plans a backup of `state`: finds the coordinators that store each item, and brings this
@@ -108,7 +110,7 @@ pub(crate) async fn plan_backup(
     }
     if scope.includes_copies {
         add_copies(&mut plan, coordinator, state, &survey).await?;
-        crate::bucket::pin_for_backup(coordinator, &plan.outputs_and_logs, &mut plan.summary).await;
+        crate::bucket::pin_for_backup(coordinator, &mut plan, scope.scheduled_wall_ms).await;
     } else {
         record_omitted_copies(&mut plan.summary, state, &survey.rows)
     }

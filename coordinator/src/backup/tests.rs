@@ -97,7 +97,10 @@ fn open_from_file(bytes: &[u8]) -> Result<super::RestoreContents, BackupError> {
     let directory = tempfile::tempdir().unwrap();
     let path: PathBuf = directory.path().join("backup");
     std::fs::write(&path, bytes).unwrap();
-    open(&path, crate::BuildInfo::CURRENT.feature_level_max)
+    open(
+        (Box::new(std::fs::File::open(&path).unwrap()), &path),
+        crate::BuildInfo::CURRENT.feature_level_max,
+    )
 }
 
 #[test]

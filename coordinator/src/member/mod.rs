@@ -21,6 +21,7 @@ use self::read_index::ReadIndexHandle;
 use self::recent_events::RecentEvents;
 use self::user_limits::UserLimits;
 use crate::attempts::AttemptHistory;
+use crate::backup::scheduler::ScheduleStatus;
 use crate::bucket::BucketHealth;
 use crate::bundles::BundleStore;
 use crate::certificate::CertificateManager;
@@ -86,6 +87,8 @@ pub(crate) struct LocalCoordinator {
     pub(crate) user_limits: UserLimits,
     /// Limits the number of backups that are written concurrently.
     pub(crate) backup_permits: Arc<Semaphore>,
+    /// The state of scheduled backups. Only the leader has one.
+    pub(crate) backup_schedule: ScheduleStatus,
     /// Provides the read index for linearizable reads.
     pub(crate) read_index: ReadIndexHandle,
     /// Whether this coordinator has caught up with the cluster since it started.

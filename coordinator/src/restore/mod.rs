@@ -120,6 +120,9 @@ pub enum RestoreError {
     /// The state rejected the command that starts the incarnation.
     #[error("cannot start the new cluster incarnation: {0}")]
     Rejected(Rejection),
+    /// The caller's last step has failed, with this message.
+    #[error("{0}")]
+    Finish(String),
     /// Raft stopped after a fatal error, such as a disk failure.
     #[error("the coordinator stopped")]
     Fatal(#[source] Arc<FatalError>),
@@ -174,7 +177,8 @@ fn choose_params(
 }
 
 /// Restores a cluster with one new coordinator. A failure leaves no files behind. `on_progress`
-/// receives the number of bytes of the backup that were read.
+/// receives the number of bytes of the backup that were read. `finish` receives the complete
+/// directory before that becomes the data directory, and can still fail the restore.
 ///
 /// # Errors
 /// Names the step that failed. A missing or damaged stored file is not an error; it is listed in
@@ -184,6 +188,7 @@ pub async fn restore(
     backup: RestoreContents,
     env: Arc<dyn Env>,
     on_progress: &mut dyn FnMut(u64),
+    finish: &mut dyn FnMut(&Path) -> Result<(), String>,
 ) -> Result<RestoreOutcome, RestoreError> {
     tls::endpoint(&options.address).map_err(RestoreError::Address)?;
     let params = choose_params(&backup.header, &backup.state, env.wall_ms())?;
@@ -204,10 +209,14 @@ pub async fn restore(
     let result =
         populate_data_dir(atomic_dir.staging_dir(), &options, params, backup, &env, on_progress)
             .await;
+    let staging_dir = atomic_dir.staging_dir().to_path_buf();
+    let result = result.and_then(|outcome| {
+        finish(&staging_dir).map_err(RestoreError::Finish)?;
+        atomic_dir.commit()?;
+        Ok(outcome)
+    });
     // Ignore a cleanup error: the original error is more useful.
-    let outcome = result.inspect_err(|_| drop(atomic_dir.remove_staging_dir()))?;
-    atomic_dir.commit()?;
-    Ok(outcome)
+    result.inspect_err(|_| drop(std::fs::remove_dir_all(&staging_dir)))
 }
 
 /// Whether a directory has any of the subdirectories in which a coordinator stores files.

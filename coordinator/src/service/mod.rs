@@ -4,6 +4,7 @@ mod server;
 
 use crate::attempts::AttemptHistory;
 use crate::attempts::journal::AttemptJournal;
+use crate::backup::scheduler;
 use crate::bundles::{self, BundleStore};
 use crate::certificate::{CertificateManager, ReplaceError};
 use crate::data_dir::{
@@ -83,6 +84,8 @@ pub struct Options {
     pub evacuated_bytes_max: u64,
     /// The cluster's bucket, if it has one.
     pub bucket: Option<BucketSettings>,
+    /// The file with the schedule of backups. It need not exist.
+    pub backup_schedule_file: Option<PathBuf>,
     /// The settings of the history database.
     pub history: HistoryOptions,
     /// The longest lease that a pool may give its nodes; the same on all coordinators.
@@ -108,6 +111,7 @@ impl Options {
             disk: DiskOptions::DEFAULT,
             evacuated_bytes_max: crate::limits::EVACUATED_BYTES_DEFAULT,
             bucket: None,
+            backup_schedule_file: None,
             history: HistoryOptions::default(),
             longest_lease: LeaseTimes::DEFAULT,
             round_trip_ms: proposer::DEFAULT_ROUND_TRIP_MS,
@@ -483,6 +487,7 @@ impl Service {
             dry_runs: Default::default(),
             user_limits: Default::default(),
             backup_permits: Arc::new(Semaphore::new(CONCURRENT_BACKUPS_MAX)),
+            backup_schedule: Default::default(),
             read_index,
             catch_up: Default::default(),
             sessions: Default::default(),
@@ -516,6 +521,8 @@ impl Service {
             "history",
             history::run(coordinator.clone(), history_feed, coordinator.stop.clone()),
         );
+        let schedule_file = options.backup_schedule_file;
+        tasks.spawn("backups", scheduler::run(coordinator.clone(), schedule_file, stop.clone()));
         spawn_background_tasks(&coordinator, options.data_dir, journal, &mut tasks);
         let handle =
             Handle { coordinator: Arc::clone(&coordinator), local_addr, shutdown_requested };

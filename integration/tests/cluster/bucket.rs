@@ -289,7 +289,7 @@ fn a_backup_keeps_the_objects_of_a_job_that_is_removed_later() {
     let saved_job = fixture.run_job_with_large_output();
     let backup = cluster.home.path("backup").display().to_string();
     let result = cluster.yard(&["cluster", "snapshot", "save", &backup]).run_ok();
-    result.assert_stderr_has(&["s3://sets/yard, which keeps it for this backup for 7 days"]);
+    result.assert_stderr_has(&["s3://sets/yard, which keeps it for this backup for up to 7 days"]);
     assert!(fs::metadata(&backup).unwrap().len() < 1_000_000);
     let later_job = fixture.run_job_with_large_output();
     fixture.restart_with(SHORT_DELETE_AFTER_SETTING);

@@ -20,6 +20,7 @@ mod batch;
 mod batch_managed;
 mod batch_retry;
 mod bucket;
+mod bucket_backups;
 #[path = "../shared/calls.rs"]
 mod calls;
 #[path = "../checkers/mod.rs"]
@@ -77,6 +78,7 @@ mod removal;
 mod repair;
 mod restore;
 mod restore_checkpoints;
+mod restore_scheduled;
 mod retry_placement;
 mod run;
 mod scheduling;

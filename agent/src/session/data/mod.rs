@@ -6,6 +6,7 @@
 //! connection, so that bulk data delays nothing else.
 
 mod attempt_ref;
+mod backup_files;
 mod checkpoint;
 mod checkpoint_archive;
 mod exec;
@@ -285,6 +286,9 @@ async fn connect_and_serve(
             Request::WriteFiles(request) => {
                 files::handle_write(session, request, &replies, &mut inputs).await
             }
+            Request::BackupFiles(request) => {
+                backup_files::handle_request(request, &replies, &mut inputs).await
+            }
             request => tokio::select! {
                 result = dispatch_without_input(session, request, &replies) => result,
                 () = wait_for_cancel(&mut inputs) => Err(ServeError::Disconnected),
@@ -365,6 +369,8 @@ async fn dispatch_without_input(
         | Request::FileInput(_)
         | Request::ExecInput(_)
         | Request::ForwardInput(_)
+        | Request::BackupFiles(_)
+        | Request::BackupPiece(_)
         | Request::GangPiece(_) => {
             Err(DataError::not_allowed("unexpected message at the start of a data request").into())
         }

@@ -539,10 +539,20 @@ pub enum SnapshotCommand {
     /// Save a backup; it contains the cluster's CA keys, so protect it like a private key
     Save(SnapshotSaveArgs),
     /// Verify a backup and summarize its contents, without contacting a cluster
-    Show {
-        /// Backup file to verify
-        file: PathBuf,
-    },
+    Show(SnapshotShowArgs),
+}
+
+#[derive(Debug, Args)]
+pub struct SnapshotShowArgs {
+    /// Backup to verify: a file, or a bucket URL. The bucket's own URL selects the newest backup
+    pub file: PathBuf,
+    /// File with the private key of an encrypted backup
+    #[arg(long, value_name = "FILE")]
+    pub identity_file: Option<PathBuf>,
+    /// Coordinator configuration with the bucket's endpoint and credentials, for a URL [default:
+    /// /etc/yard/coordinator.toml]
+    #[arg(long, value_name = "FILE")]
+    pub config: Option<PathBuf>,
 }
 
 #[derive(Debug, Args)]

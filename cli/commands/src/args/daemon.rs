@@ -150,9 +150,12 @@ fn parse_coordinator_address(text: &str) -> Result<(Option<u64>, String), String
 
 #[derive(Debug, Args)]
 pub struct CoordinatorRestoreArgs {
-    /// Backup from `yard cluster snapshot save`, or the data directory of a stopped coordinator if
-    /// the quorum is permanently lost
+    /// Backup file or bucket URL, or the data directory of a stopped coordinator if the quorum is
+    /// permanently lost. The bucket's own URL selects the newest backup
     pub file: PathBuf,
+    /// File with the private key of an encrypted backup
+    #[arg(long, value_name = "FILE")]
+    pub identity_file: Option<PathBuf>,
     #[command(flatten)]
     pub new_coordinator: NewCoordinatorArgs,
     /// Do not ask for confirmation

@@ -283,6 +283,7 @@ async fn run_doctor_checks(
     findings.extend(coordinator_findings(&status));
     findings.extend(version_mismatch_finding(&status.members));
     findings.extend(status.alarms.iter().map(finding_from_alarm));
+    view::backups::notes(&status).iter().for_each(|note| print_message(note));
     let replication = client.replication_status(v1::ReplicationStatusRequest::default()).await;
     if let Some(replication) =
         ok_or_add_finding("stored data", replication.map_err(Failure::from), findings)

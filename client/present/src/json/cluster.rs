@@ -47,6 +47,8 @@ pub struct Cluster {
     pub gpus_free: u64,
     /// The problems that need an operator's attention.
     pub alarms: Vec<Alarm>,
+    /// The scheduled backups; null if their state is unknown.
+    pub backups: Option<super::BackupStatus>,
 }
 
 impl From<&v1::StatusResponse> for Cluster {
@@ -69,6 +71,7 @@ impl From<&v1::StatusResponse> for Cluster {
             gpus: counts.gpus,
             gpus_free: counts.gpus_free,
             alarms: convert_all(&status.alarms),
+            backups: status.backups.as_ref().map(Into::into),
         }
     }
 }

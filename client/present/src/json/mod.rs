@@ -7,6 +7,7 @@
 //! clock.
 
 mod access;
+mod backups;
 mod checkpoint_status;
 mod cluster;
 mod common;
@@ -29,6 +30,7 @@ mod volume;
 mod watchdog;
 
 pub use access::*;
+pub use backups::*;
 pub use checkpoint_status::*;
 pub use cluster::*;
 pub use common::*;

@@ -36,6 +36,8 @@ pub fn status_item(status: &v1::StatusResponse) -> Item {
         ("version", format!("{}, feature level {}", status.version, status.feature_level)),
         // Released versions print the incarnation as `life`, so that label must stay.
         ("life", describe_incarnation(status.incarnation)),
+        ("backup", super::backups::describe_last(status).unwrap_or_default()),
+        ("bucket", super::backups::describe_bucket(status).unwrap_or_default()),
     ]);
     out.push('\n');
     let now_wall_ms = status.now.as_ref().map_or(0, |now| now.wall_ms);

@@ -14,6 +14,7 @@
 
 pub mod access;
 pub mod admin;
+pub mod backups;
 pub mod batch_results;
 pub mod budget;
 pub mod chart;

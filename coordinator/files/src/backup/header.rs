@@ -47,7 +47,7 @@ pub struct BackupHeader {
     /// The number of nodes in the state.
     #[n(9)]
     pub node_count: u64,
-    /// Whether the backup has the sealing keys, encrypted with a passphrase.
+    /// Whether the backup has the sealing keys.
     #[n(10)]
     #[cbor(default)]
     pub has_sealing_keys: bool,
@@ -92,7 +92,11 @@ pub(super) struct CaKeys {
     pub(super) keys_pem: Vec<Zeroizing<String>>,
 }
 
-/// The cluster's sealing keys, encrypted with a key that is derived from a passphrase.
+/// The `key_derivation` of sealing keys that only the encryption of the whole backup protects.
+const NO_PASSPHRASE: &str = "none";
+
+/// The cluster's sealing keys, encrypted with a key that is derived from a passphrase, or else as a
+/// part of the whole backup.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct EncryptedSealingKeys {
     /// The key derivation parameters, as the text form of [`KdfParams`].
@@ -115,19 +119,35 @@ impl EncryptedSealingKeys {
         EncryptedSealingKeys { key_derivation: key_derivation.into(), ciphertext }
     }
 
+    /// The keys for a backup that is encrypted as a whole, and so needs no passphrase.
+    #[must_use]
+    pub fn without_passphrase(keys_text: &str) -> Self {
+        EncryptedSealingKeys { key_derivation: NO_PASSPHRASE.into(), ciphertext: keys_text.into() }
+    }
+
+    /// Whether a restore must ask for a passphrase.
+    #[must_use]
+    pub fn needs_passphrase(&self) -> bool {
+        self.key_derivation != NO_PASSPHRASE
+    }
+
     /// Decrypts the sealing keys.
     pub(super) fn decrypt(
         &self,
         cluster: ClusterId,
         passphrase: &[u8],
     ) -> Result<Vec<SealingKey>, BackupError> {
-        let key_derivation: KdfParams =
-            self.key_derivation.parse().map_err(BackupError::KeyDerivation)?;
-        let passphrase_key =
-            key_derivation.derive_key(passphrase).map_err(BackupError::KeyDerivation)?;
-        let keys_text = passphrase_key
-            .unseal(&self.ciphertext, &associated_data(cluster))
-            .map_err(|_| BackupError::WrongPassphrase)?;
+        let keys_text = if self.needs_passphrase() {
+            let key_derivation: KdfParams =
+                self.key_derivation.parse().map_err(BackupError::KeyDerivation)?;
+            let passphrase_key =
+                key_derivation.derive_key(passphrase).map_err(BackupError::KeyDerivation)?;
+            passphrase_key
+                .unseal(&self.ciphertext, &associated_data(cluster))
+                .map_err(|_| BackupError::WrongPassphrase)?
+        } else {
+            Zeroizing::new(self.ciphertext.clone())
+        };
         let lines =
             std::str::from_utf8(&keys_text).map_err(|_| BackupError::WrongPassphrase)?.lines();
         lines
@@ -220,6 +240,12 @@ pub enum BackupError {
     /// The passphrase does not decrypt the sealing keys.
     #[error("this is not the passphrase that the backup was made with")]
     WrongPassphrase,
+    /// The backup is encrypted, and no private key was given.
+    #[error("the backup is encrypted, and needs its private key")]
+    NeedsPrivateKey,
+    /// The identity file at this path does not decrypt the backup.
+    #[error("{} is not the private key that the backup was encrypted for", .0.display())]
+    WrongPrivateKey(PathBuf),
     /// The header, the CAs and the state do not describe the same cluster.
     #[error("the parts of the backup belong to different clusters")]
     ClusterMismatch,
@@ -238,7 +264,10 @@ impl BackupError {
     #[must_use]
     pub fn code(&self) -> Option<ErrorCode> {
         match self {
-            BackupError::Io(..) | BackupError::WrongPassphrase => None,
+            BackupError::Io(..)
+            | BackupError::WrongPassphrase
+            | BackupError::NeedsPrivateKey
+            | BackupError::WrongPrivateKey(_) => None,
             BackupError::NotABackup
             | BackupError::UnsupportedFormat { .. }
             | BackupError::Damaged { .. }

@@ -4,7 +4,7 @@
 //! prefix    the magic (7 bytes) and the format number (1 byte)
 //! header    the cluster, its incarnation, the log position, the time and the `yard` version
 //! CA keys   the CA certificates and their private keys
-//! keys      optional: the sealing keys, encrypted with a passphrase
+//! keys      optional: the sealing keys; encrypted with a passphrase, unless the whole file is
 //! state     the encoded state, in chunks
 //! items     each starts with a mark, and is one of: job code, an output copy, a log replica,
 //!           a page of the attempt history, a page of the history database
@@ -23,6 +23,7 @@
 
 mod database;
 mod directory;
+mod encryption;
 mod extract;
 mod frame;
 mod header;
@@ -31,6 +32,7 @@ mod losses;
 mod read;
 mod receive;
 mod report;
+pub(crate) mod retention;
 mod send;
 #[cfg(test)]
 mod tests;
@@ -38,6 +40,7 @@ mod write;
 
 pub use database::{DatabasePage, DatabasePages, DatabaseSink};
 pub use directory::ScannedDirectory;
+pub use encryption::{BackupBytes, PublicKey, decrypt_if_needed};
 pub use extract::ExtractionReport;
 pub use frame::{
     FORMAT_CURRENT, FORMAT_WITH_CODE_ONLY, FORMAT_WITH_SEALING_KEYS, FORMAT_WITHOUT_CODE, MAGIC,
@@ -48,5 +51,6 @@ pub use losses::{DataKind, Loss, Losses, format_job_list};
 pub use read::{ItemReader, RestoreContents, RestoreSource, open, undecryptable_secrets, verify};
 pub use receive::{ItemOutcomes, ItemReceiver, Stores};
 pub use report::{JobsUsingCode, Report, SourceReadResult, code_bundles_by_priority};
+pub use retention::{StoredBackup, obsolete_backups, scheduled_file_name, scheduled_file_time};
 pub use send::{FetchError, FetchFn, FetchedChunk, PlannedItem};
 pub use write::{Backup, BackupPlan};

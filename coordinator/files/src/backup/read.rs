@@ -2,6 +2,7 @@
 //! copies, logs and history). A *part* here is one checksummed piece of the backup file; see the
 //! module `frame`.
 
+use super::encryption::BackupBytes;
 use super::frame::{FORMAT_CURRENT, OpenError, PartKind, ReadOutcome, Reader};
 use super::header::{BackupError, BackupHeader, CaKeys, EncryptedSealingKeys};
 use super::receive::ItemReceiver;
@@ -9,7 +10,6 @@ use super::report::{Report, SourceReadResult};
 use crate::attempts::{AllocationEntry, AttemptPage};
 use minicbor::bytes::ByteVec;
 use std::collections::BTreeSet;
-use std::fs::File;
 use std::io::Read;
 use std::path::{Path, PathBuf};
 use yard_common::id::{FeatureLevel, JobId};
@@ -38,7 +38,7 @@ pub struct RestoreContents {
 /// Where a restore reads code, output copies and log replicas from.
 pub enum RestoreSource {
     /// The unread rest of a backup.
-    File(Box<ItemReader<File>>),
+    File(Box<ItemReader<BackupBytes>>),
     /// The data directory of a stopped coordinator.
     Directory(PathBuf),
 }
@@ -107,13 +107,15 @@ pub fn undecryptable_secrets(state: &State, has_key: impl Fn(u64) -> bool) -> Ve
     names.collect::<BTreeSet<String>>().into_iter().collect()
 }
 
-/// Opens a backup for a restore, and reads it up to its items. Blocks.
+/// Opens a backup for a restore, and reads it up to its items. `path` names it in errors. Blocks.
 ///
 /// # Errors
 /// If the file is not a backup, its state is damaged, or its feature level is above `level_max`.
-pub fn open(path: &Path, level_max: FeatureLevel) -> Result<RestoreContents, BackupError> {
-    let file = File::open(path).map_err(|error| BackupError::Io(path.into(), "open", error))?;
-    let (preamble, item_reader) = ItemReader::open(file, path)?;
+pub fn open(
+    (source, path): (BackupBytes, &Path),
+    level_max: FeatureLevel,
+) -> Result<RestoreContents, BackupError> {
+    let (preamble, item_reader) = ItemReader::open(source, path)?;
     let backup_level = preamble.header.feature_level;
     if backup_level > level_max {
         return Err(BackupError::UnsupportedLevel { level: backup_level, level_max });

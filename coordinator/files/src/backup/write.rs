@@ -54,8 +54,8 @@ impl Backup<'_> {
     /// Writes the backup to `sink`. Reads each *item* (a code bundle, an output copy or a log
     /// replica) with `fetch`, and calls `on_item_done` after it. Blocks.
     ///
-    /// If data is missing and `allows_incomplete` is not set, the inner error lists the missing
-    /// data, and the file has no end marker.
+    /// The inner result lists the missing data. It is an error if data is missing and
+    /// `allows_incomplete` is not set; the file then has no end marker.
     ///
     /// # Errors
     /// The errors of `sink`, and `BrokenPipe` if the backup was cancelled.
@@ -64,7 +64,7 @@ impl Backup<'_> {
         fetch: &'f mut FetchFn<'f>,
         sink: &mut dyn FnMut(Vec<u8>) -> io::Result<()>,
         on_item_done: &dyn Fn(),
-    ) -> io::Result<Result<(), Losses>> {
+    ) -> io::Result<Result<Losses, Losses>> {
         let Backup { header, authority, encrypted_sealing_keys, state, plan } = self;
         let mut writer = Writer::new(plan.format, sink)?;
         writer.write_part(PartKind::BackupHeader, &to_bytes(header))?;
@@ -122,7 +122,7 @@ impl Backup<'_> {
         if plan.format >= FORMAT_CURRENT {
             writer.write_marked_part(PartKind::Summary, &item_writer.summary)?;
         }
-        writer.finish().map(Ok)
+        writer.finish().map(|()| Ok(item_writer.summary.unreadable))
     }
 }
 

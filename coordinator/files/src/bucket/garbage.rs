@@ -11,17 +11,28 @@
 //!   an upload with such a long pause, so that object never gets a stub.
 //! - A backup writes its pin before it reads a stub. So if a stub is in a backup but was removed
 //!   before the stubs were listed, the collection sees the backup's pin.
+//!
+//! **Invariant.** An entry is deleted only if its whole path has a form that the cluster writes.
 
 use super::{Bucket, BucketError, modified_wall_ms};
-use crate::limits::{BUCKET_PROTECTED_BACKUPS_MAX, BUCKET_RESTORE_GRACE_MS};
+use crate::limits::BUCKET_RESTORE_GRACE_MS;
 use futures_util::{StreamExt, TryStreamExt, stream};
 use object_store::path::Path;
 use object_store::{ObjectMeta, ObjectStoreExt};
-use std::cmp::{Ordering, Reverse};
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::Incarnation;
 
-const DAY_MS: u64 = 24 * 3_600 * 1_000;
+/// The result of a garbage collection.
+#[derive(Clone, Copy, Debug, Default)]
+pub struct Collection {
+    /// How many objects were deleted.
+    pub deleted_count: usize,
+    /// The size of all objects that remain.
+    pub remaining_bytes: u64,
+    /// The size of those that remain only because a backup refers to them.
+    pub pinned_bytes: u64,
+}
 
 /// The objects in the bucket at one time.
 pub struct Listing {
@@ -52,9 +63,7 @@ impl DeletionRule {
     /// Whether an unreferenced object may be deleted. Its `name` begins with the incarnation that
     /// wrote it, and `age_ms` is the age of its newest chunk.
     pub(super) fn permits(self, name: &str, age_ms: u64) -> bool {
-        let incarnation_number =
-            name.strip_prefix('i').and_then(|rest| rest.split_once('-')?.0.parse().ok());
-        let ordering = incarnation_number.map(|number| Incarnation(number).cmp(&self.incarnation));
+        let ordering = incarnation_of(name).map(|incarnation| incarnation.cmp(&self.incarnation));
         let is_deletable = match ordering {
             Some(Ordering::Equal) => true,
             // The object predates a restore. It is needed again if the operator restores a newer
@@ -86,9 +95,8 @@ impl Bucket {
         let mut entries = self.client().await?.list(Some(&directory));
         while let Some(entry) = entries.next().await {
             let entry = entry.map_err(|error| self.request_error(&error))?;
-            let name = entry.location.prefix_match(&directory).and_then(|mut parts| parts.next());
-            let Some(name) = name else { continue };
-            let summary = summaries_by_name.entry(name.as_ref().into()).or_default();
+            let Some(name) = owning_object(&directory, &entry.location) else { continue };
+            let summary = summaries_by_name.entry(name.into()).or_default();
             summary.modified_wall_ms = summary.modified_wall_ms.max(modified_wall_ms(&entry));
             summary.size_bytes = summary.size_bytes.saturating_add(entry.size);
             summary.has_damage_mark |= entry.location.filename() == Some("damaged");
@@ -96,14 +104,14 @@ impl Bucket {
         Ok(Listing { listed_wall_ms, summaries_by_name })
     }
 
-    /// Deletes the garbage among the listed objects, and returns how many it has deleted.
-    /// `is_referenced` must cover the stubs of all coordinators, as read after the listing.
+    /// Deletes the garbage among the listed objects. `is_referenced` must cover the stubs of all
+    /// coordinators, as read after the listing.
     pub async fn delete_garbage(
         &self,
         listing: &Listing,
         incarnation: Incarnation,
         is_referenced: impl Fn(&str) -> bool,
-    ) -> Result<usize, BucketError> {
+    ) -> Result<Collection, BucketError> {
         let rule = DeletionRule {
             incarnation,
             incarnation_age_ms: self.incarnation_age_ms(incarnation).await?,
@@ -116,8 +124,11 @@ impl Bucket {
                 garbage.insert(name.as_str());
             }
         }
-        let remaining_pins = self.delete_expired_pins().await?;
-        for pin in remaining_pins {
+        let size_of = |names: &BTreeSet<&str>| -> u64 {
+            names.iter().map(|name| listing.summaries_by_name[*name].size_bytes).sum()
+        };
+        let unreferenced_bytes = size_of(&garbage);
+        for pin in self.thin_pins().await? {
             if garbage.is_empty() {
                 break;
             }
@@ -125,27 +136,18 @@ impl Bucket {
                 garbage.remove(name);
             }
         }
+        let directory = self.path("objects");
         for name in &garbage {
-            self.delete(self.list(&self.object_path(name)).await?).await?;
+            let mut entries = self.list(&self.object_path(name)).await?;
+            entries.retain(|entry| owning_object(&directory, &entry.location).is_some());
+            self.delete(entries).await?;
         }
-        Ok(garbage.len())
-    }
-
-    /// Protects the objects with these names for `backup_days`.
-    pub async fn pin(&self, names: &[&str]) -> Result<(), BucketError> {
-        let path = self.path(&format!("backups/{}-{:016x}", self.env.wall_ms(), self.env.random()));
-        self.put(&path, names.join("\n").into_bytes()).await
-    }
-
-    /// Deletes the pins that are older than `backup_days`, and the oldest ones beyond
-    /// `BUCKET_PROTECTED_BACKUPS_MAX`. Returns the remaining pins.
-    async fn delete_expired_pins(&self) -> Result<Vec<ObjectMeta>, BucketError> {
-        let mut pins = self.list(&self.path("backups")).await?;
-        pins.sort_by_key(|pin| Reverse(pin.last_modified));
-        let cutoff_wall_ms = self.env.wall_ms().saturating_sub(self.settings.backup_days * DAY_MS);
-        let unexpired_count = pins.partition_point(|pin| modified_wall_ms(pin) > cutoff_wall_ms);
-        self.delete(pins.split_off(unexpired_count.min(BUCKET_PROTECTED_BACKUPS_MAX))).await?;
-        Ok(pins)
+        let listed_bytes: u64 = listing.summaries_by_name.values().map(|s| s.size_bytes).sum();
+        Ok(Collection {
+            deleted_count: garbage.len(),
+            remaining_bytes: listed_bytes - size_of(&garbage),
+            pinned_bytes: unreferenced_bytes - size_of(&garbage),
+        })
     }
 
     /// The age of the incarnation's marker in the bucket. Creates the marker if it does not exist.
@@ -164,12 +166,39 @@ impl Bucket {
         data.map_err(|error| self.request_error(&error))
     }
 
-    async fn delete(&self, entries: Vec<ObjectMeta>) -> Result<(), BucketError> {
+    pub(super) async fn delete(&self, entries: Vec<ObjectMeta>) -> Result<(), BucketError> {
         let paths: Vec<_> = entries.into_iter().map(|entry| Ok(entry.location)).collect();
         let deletions = self.client().await?.delete_stream(stream::iter(paths).boxed());
         let result: object_store::Result<Vec<Path>> = deletions.try_collect().await;
         result.map(drop).map_err(|error| self.request_error(&error))
     }
+}
+
+/// The name of the object that an entry below `directory` belongs to; `None` for an entry that no
+/// cluster has written.
+pub(super) fn owning_object<'a>(directory: &Path, entry: &'a Path) -> Option<&'a str> {
+    let relative_path = entry.as_ref().strip_prefix(directory.as_ref())?.strip_prefix('/')?;
+    let (name, file_name) = relative_path.split_once('/')?;
+    let is_chunk = file_name.len() == 8 && is_number(file_name);
+    (incarnation_of(name).is_some() && (is_chunk || file_name == "damaged")).then_some(name)
+}
+
+/// The incarnation in a name; `None` unless the name has the form of [`super::object_name`].
+fn incarnation_of(name: &str) -> Option<Incarnation> {
+    let (incarnation, rest) = name.strip_prefix('i')?.split_once("-w")?;
+    let (workspace, rest) = rest.split_once("-j")?;
+    let (job, hash) = rest.split_once('-')?;
+    let is_valid =
+        [incarnation, workspace, job].into_iter().all(is_number) && is_lower_hex(hash, 32);
+    incarnation.parse().ok().filter(|_| is_valid).map(Incarnation)
+}
+
+fn is_number(text: &str) -> bool {
+    !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit())
+}
+
+pub(super) fn is_lower_hex(text: &str, digit_count: usize) -> bool {
+    text.len() == digit_count && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
 }
 
 /// The longest interval between two consecutive values of `times_ms`. [`Bucket::verify_upload`]

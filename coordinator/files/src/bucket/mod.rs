@@ -8,6 +8,7 @@
 //!   PREFIX/CLUSTER/objects/NAME/00000000, ...   the chunks of an object
 //!   PREFIX/CLUSTER/objects/NAME/damaged         marks an object in which a read has found damage
 //!   PREFIX/CLUSTER/backups/ID                   lists a backup's objects, so that they are kept
+//!   PREFIX/CLUSTER/snapshots/INCARNATION/NAME   a scheduled backup
 //!   PREFIX/CLUSTER/incarnations/NUMBER          marks an incarnation's first garbage collection
 //!   PREFIX/CLUSTER/checks/COORDINATOR           written to check a coordinator's access
 //! ```
@@ -15,8 +16,10 @@
 //! **Invariants.** Each upload has its own object, so a stored object never changes. Data is
 //! verified before it is returned. No error and no log line contains a presigned URL.
 
+mod backups;
 mod client;
 mod garbage;
+mod pins;
 mod read;
 mod settings;
 #[cfg(test)]
@@ -24,9 +27,10 @@ mod tests;
 
 use crate::env::{Env, run_blocking};
 use crate::limits::BUCKET_ERROR_BYTES_MAX;
+pub use backups::{BackupDownload, BackupUpload, FindBackupError};
 use client::Client;
 use futures_util::TryStreamExt;
-pub use garbage::Listing;
+pub use garbage::{Collection, Listing};
 use http::Method;
 use minicbor::{Decode, Encode};
 use object_store::path::Path;

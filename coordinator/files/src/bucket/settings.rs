@@ -78,7 +78,7 @@ impl BucketSettings {
         let size_mib = section.number("size_mib", SIZE_MIB_DEFAULT, 0..=SIZE_MIB_MAX);
         section.describe_next_key("Age at which objects that are no longer needed are deleted");
         let delete_after_ms = section.duration_ms("delete_after", HOUR_MS, 10_000..=720 * HOUR_MS);
-        section.describe_next_key("Days for which the objects that a backup refers to are kept");
+        section.describe_next_key("Days for which the objects of each day's last backup are kept");
         let backup_days = section.number("backup_days", 7, 0..=366);
         if let Some(endpoint) = endpoint.as_ref().filter(|endpoint| endpoint.is_plain_http())
             && !allows_http

@@ -1,7 +1,7 @@
 //! Tests of the bucket's settings, and of the rules for deleting its objects. The tests with real
 //! servers are in `integration/tests/cluster/bucket.rs`.
 
-use super::garbage::{DeletionRule, longest_gap_ms};
+use super::garbage::{DeletionRule, longest_gap_ms, owning_object};
 use super::*;
 use crate::limits::BUCKET_RESTORE_GRACE_MS;
 use yard_runtime::config::{self, ConfigError};
@@ -24,6 +24,20 @@ fn deletion_depends_on_the_age_and_the_incarnation_of_an_object() {
     assert!(later_rule.permits(&earlier_object, /* age_ms */ 100));
     assert!(!later_rule.permits(&later_object, /* age_ms */ u64::MAX));
     assert!(!later_rule.permits("images-of-someone-else", /* age_ms */ u64::MAX));
+}
+
+#[test]
+fn only_entries_in_the_form_that_a_cluster_writes_belong_to_an_object() {
+    let name = object_name(Incarnation(1), WorkspaceId(1), JobId(7), &[3; 32]);
+    let is_owned = |relative_path: &str| {
+        let entry = Path::from(format!("p/objects/{relative_path}"));
+        owning_object(&Path::from("p/objects"), &entry).is_some()
+    };
+    assert!(is_owned(&format!("{name}/00000012")) && is_owned(&format!("{name}/damaged")));
+    for suffix in ["", "/notes.txt", "/old/00000000", "/00000000.copy", "-copy/00000000"] {
+        assert!(!is_owned(&format!("{name}{suffix}")), "{suffix}");
+    }
+    assert!(!is_owned("i1-images/00000000"));
 }
 
 #[test]

@@ -1,49 +1,27 @@
 //! Streams a backup to an administrator.
 //!
-//! Any coordinator can write a backup, from a state that includes every acknowledged change. A
-//! blocking thread encodes and hashes the backup, a few pieces ahead of the client, while a Tokio
-//! task fetches the stored files for that thread.
+//! Any coordinator can write a backup, from a state that includes every acknowledged change.
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
 use crate::api::shared::refusal::Refusal;
-use crate::backup::{self, Backup, BackupHeader, BackupScope, EncryptedSealingKeys, Losses};
-use crate::env::run_blocking;
-use crate::limits::{
-    BACKUP_BUFFERED_CHUNKS_MAX, BACKUP_ERROR_BYTES_MAX, CONCURRENT_BACKUPS_MAX,
-    SNAPSHOT_CHUNK_BYTES,
-};
+use crate::backup::{self, BackupScope, EncryptedSealingKeys, Losses, PreparedBackup};
+use crate::limits::{BACKUP_BUFFERED_CHUNKS_MAX, BACKUP_ERROR_BYTES_MAX, CONCURRENT_BACKUPS_MAX};
 use crate::secrets;
 use crate::sessions::ResponseStream;
-use crate::storage::Position;
-use bytes::Bytes;
 use futures_util::{StreamExt, stream};
-use std::cell::Cell;
 use std::collections::BTreeSet;
-use std::io;
 use std::sync::Arc;
-use tokio::sync::{OwnedSemaphorePermit, mpsc, oneshot};
+use tokio::sync::mpsc;
 use tonic::{Code, Status};
 use yard_common::ErrorCode;
-use yard_common::id::{LeaderId, LogIndex, MemberId};
-use yard_coordinator_files::backup::{FetchError, FetchedChunk, ItemKey};
+use yard_common::id::LogIndex;
 use yard_core::state::State;
 use yard_proto::v1;
 use yard_runtime::passphrase::KdfParams;
 use yard_runtime::seal::SealingKey;
 
 type PieceSender = mpsc::Sender<Result<v1::BackupPiece, Status>>;
-
-/// The inputs of a backup that has passed all checks, and can be written.
-struct PreparedBackup {
-    header: BackupHeader,
-    encrypted_sealing_keys: Option<EncryptedSealingKeys>,
-    state: Arc<State>,
-    scope: BackupScope,
-    /// Limits concurrent backups. Held until the blocking thread exits, which can be long after the
-    /// client has disconnected.
-    permit: OwnedSemaphorePermit,
-}
 
 impl Api {
     /// Streams a backup in the legacy format, which clients of earlier versions can verify.
@@ -115,12 +93,17 @@ impl Api {
             encrypted_sealing_keys = Some(keys);
             scope.key_ids = Some(key_ids);
         }
-        let header = self.backup_header(index, &state);
-        let header = BackupHeader { has_sealing_keys: encrypted_sealing_keys.is_some(), ..header };
         tracing::info!(user = %caller.user()?, %index, "sending a cluster backup");
         let (piece_tx, mut piece_rx) = mpsc::channel(BACKUP_BUFFERED_CHUNKS_MAX);
         let api = self.clone();
-        let prepared = PreparedBackup { header, encrypted_sealing_keys, state, scope, permit };
+        let prepared = PreparedBackup {
+            index,
+            state,
+            scope,
+            encrypted_sealing_keys,
+            public_key: None,
+            permit: Some(permit),
+        };
         // Write in a separate Tokio task. Otherwise a slow client would stall the fetches from
         // other coordinators until they time out.
         tokio::spawn(async move {
@@ -141,68 +124,17 @@ impl Api {
         Ok(self.while_authorized(caller, /* job */ None, Box::pin(pieces)))
     }
 
-    /// Encodes a backup on a blocking thread, and fetches the stored files that the thread
-    /// requests.
     async fn write_backup(
         &self,
         prepared: PreparedBackup,
         piece_tx: PieceSender,
     ) -> Result<(), Refusal> {
-        let PreparedBackup { header, encrypted_sealing_keys, state, scope, permit } = prepared;
-        let backup_failed =
-            |error: String| Refusal::unavailable(format!("the backup failed: {error}"));
-        let backup_plan = backup::plan_backup(self, &state, &scope).await;
-        let mut backup_plan = backup_plan.map_err(|error| backup_failed(error.to_string()))?;
-        let mut unreachable_coordinators =
-            std::mem::take(&mut backup_plan.unreachable_coordinators);
-        let (fetch_tx, mut fetch_rx) = mpsc::channel(1);
-        let api = self.clone();
-        let write = move || {
-            let _permit = permit;
-            let total_count = (backup_plan.code.len() + backup_plan.outputs_and_logs.len()) as u64;
-            let done_count = Cell::new(0);
-            let mut sink = |bytes: Vec<u8>| -> io::Result<()> {
-                let mut bytes = Bytes::from(bytes);
-                while !bytes.is_empty() {
-                    let data = bytes.split_to(bytes.len().min(SNAPSHOT_CHUNK_BYTES));
-                    let piece = v1::BackupPiece {
-                        data,
-                        items_done: done_count.get(),
-                        items_total: total_count,
-                    };
-                    piece_tx.blocking_send(Ok(piece)).map_err(|_| io::ErrorKind::BrokenPipe)?;
-                }
-                Ok(())
-            };
-            let mut fetch = |key: &ItemKey, source: MemberId, offset: u64| {
-                let (reply_tx, reply_rx) = oneshot::channel::<Result<FetchedChunk, FetchError>>();
-                let send_result = fetch_tx.blocking_send((key.clone(), source, offset, reply_tx));
-                send_result
-                    .ok()
-                    .and_then(|()| reply_rx.blocking_recv().ok())
-                    .ok_or(FetchError::Cancelled)?
-            };
-            let authority = api.authority.as_ref().ok_or(io::ErrorKind::NotFound)?;
-            let header = &header;
-            let encrypted_sealing_keys = encrypted_sealing_keys.as_ref();
-            let state = &state;
-            let backup =
-                Backup { header, authority, encrypted_sealing_keys, state, plan: backup_plan };
-            let on_item_done = || done_count.set(done_count.get() + 1);
-            backup.write(&mut fetch, &mut sink, &on_item_done)
-        };
-        let serve_fetches = async {
-            while let Some((key, source, offset, reply_tx)) = fetch_rx.recv().await {
-                let fetched =
-                    backup::fetch_chunk(self, &key, source, offset, &mut unreachable_coordinators)
-                        .await;
-                let _ = reply_tx.send(fetched);
-            }
-        };
-        let (write_result, ()) =
-            tokio::join!(run_blocking::<_, io::Error>(&*self.env, write), serve_fetches);
-        let summary_or_losses = write_result.map_err(|error| backup_failed(error.to_string()))?;
-        summary_or_losses.map_err(|losses| incomplete_backup_error(&losses, scope.is_legacy))
+        let is_legacy = prepared.scope.is_legacy;
+        let send_piece = move |piece| piece_tx.blocking_send(Ok(piece)).is_ok();
+        let outcome = backup::write_backup(self, prepared, send_piece).await;
+        let outcome =
+            outcome.map_err(|error| Refusal::unavailable(format!("the backup failed: {error}")))?;
+        outcome.map(drop).map_err(|losses| incomplete_backup_error(&losses, is_legacy))
     }
 
     /// Encrypts the cluster's sealing keys with `wrapping_key`, which only the client can derive
@@ -222,25 +154,10 @@ impl Api {
         let wrapping_key = SealingKey::from_text(&wrapping_key.text).map_err(|_| invalid_key())?;
         kdf_params.parse::<KdfParams>().map_err(|_| invalid_key())?;
         let keys = secrets::export_keys(self, state).await?;
-        let ids = keys.lines().filter_map(|line| Some(SealingKey::from_text(line).ok()?.id()));
         Ok((
             EncryptedSealingKeys::encrypt(&wrapping_key, kdf_params, self.cluster, &keys),
-            ids.collect(),
+            backup::sealing_key_ids(&keys),
         ))
-    }
-
-    fn backup_header(&self, index: LogIndex, state: &State) -> BackupHeader {
-        let no_leader = LeaderId { term: 0, member: MemberId(0) };
-        let last_applied = Position { leader: state.leader.unwrap_or(no_leader), index };
-        let peers = self.raft.peers().into_iter().map(|(id, peer)| (id, peer.address)).collect();
-        BackupHeader::from_state(
-            self.cluster,
-            state,
-            last_applied,
-            self.env.wall_ms(),
-            self.build.version,
-            peers,
-        )
     }
 }
 

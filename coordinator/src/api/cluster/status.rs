@@ -3,6 +3,7 @@
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
 use crate::api::shared::refusal::Refusal;
+use crate::backup::scheduler;
 use crate::member::read_index::ReadIndexError;
 use crate::proposer::{DiskReport, Leadership};
 use crate::provisioning::{self, spending_alarms};
@@ -13,6 +14,7 @@ use yard_common::ErrorCode;
 use yard_common::id::MemberId;
 use yard_common::state::NodeState;
 use yard_convert::ToProto;
+use yard_core::command::Role;
 use yard_core::state::State;
 use yard_proto::internal::{LeaderView, MemberStatusResponse, ReplicationProgress};
 use yard_proto::{convert, v1};
@@ -48,6 +50,8 @@ impl Api {
         alarms.extend(statuses.values().flatten().flat_map(|status| status.alarms.clone()));
         alarms.extend(provisioning::metrics::alarms(&state));
         alarms.extend(spending_alarms::alarms(&state, self.now(&state), caller.user().ok()));
+        let backups = visible_backup_status(&state, caller, &statuses);
+        alarms.extend(backups.as_ref().and_then(scheduler::alarm));
         Ok(v1::StatusResponse {
             cluster_id: convert::cluster_id_to_bytes(self.cluster),
             incarnation: state.incarnation.0,
@@ -70,6 +74,7 @@ impl Api {
             features: self.features.list().map(|feature| feature.name().to_string()).collect(),
             members_index: members_index.0,
             alarms,
+            backups,
         })
     }
 
@@ -191,6 +196,7 @@ impl Api {
             flush_p99_us: self.raft.flush_p99_us(),
             leader_view,
             alarms: self.local_alarms(),
+            backups: scheduler::status(self),
             feature_level_max: self.build.feature_level_max.0,
             longest_lease_ms: Some(self.leases.lease_limit_ms()),
         }
@@ -248,6 +254,17 @@ impl Api {
         });
         members.collect()
     }
+}
+
+/// The leader's status of backups. It can name jobs and secrets, so it needs a cluster-wide role.
+fn visible_backup_status(
+    state: &State,
+    caller: &ApiCaller,
+    statuses: &MemberStatuses,
+) -> Option<v1::BackupStatus> {
+    let user = state.principals.get(caller.user().ok()?)?;
+    let status = statuses.values().flatten().find_map(|status| status.backups.clone());
+    status.filter(|_| user.has_role(Role::User, None))
 }
 
 fn cluster_counts(state: &State) -> v1::ClusterCounts {

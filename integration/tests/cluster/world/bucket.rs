@@ -161,7 +161,7 @@ impl BucketServer {
         command.stdin(Stdio::null()).output().expect("rclone is installed")
     }
 
-    fn run_rclone(&self, args: &[&str]) -> String {
+    pub(crate) fn run_rclone(&self, args: &[&str]) -> String {
         let output = self.try_rclone(args);
         assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8_lossy(&output.stdout).into_owned()

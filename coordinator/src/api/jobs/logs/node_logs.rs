@@ -422,6 +422,7 @@ impl NodeLogs {
             | AgentPayload::Images(_)
             | AgentPayload::ImagePulled(_)
             | AgentPayload::ImageRemoved(_)
+            | AgentPayload::BackupFiles(_)
             | AgentPayload::GangPiece(_)
             | AgentPayload::Samples(_)
             | AgentPayload::Probe(_)
