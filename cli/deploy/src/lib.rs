@@ -13,6 +13,7 @@
 //! | `preflight`, `prepare` | the checks before any change |
 //! | `plan` | the decisions |
 //! | `apply`, `rollback`, `destroy` | the changes |
+//! | `backups`, `backup_key` | the schedule of backups, and their private key |
 //! | `login`, `local` | the user's login, and other commands on the user's machine |
 //! | `deployment` | what the steps of a run share |
 //! | `console`, `report`, `problem`, `error` | the messages and the result |
@@ -22,6 +23,8 @@
 #![cfg_attr(not(test), deny(clippy::unwrap_used))]
 
 mod apply;
+mod backup_key;
+mod backups;
 mod cluster;
 mod console;
 mod deployment;

@@ -98,6 +98,7 @@ impl Prepared {
     /// A line for each change.
     pub(crate) fn describe(&self, deployment: &Deployment<'_>) -> Vec<String> {
         let mut lines = self.plan.describe(&deployment.states);
+        lines.extend(crate::backups::describe(deployment, &self.plan, self.view.as_ref()));
         let no_cluster = ClusterView::default();
         if self.view.is_some() || deployment.coordinator_hosts().is_empty() {
             let commands = users::commands(
@@ -152,6 +153,7 @@ pub(crate) fn prepare(
         return prepared;
     }
     problems.extend(check_cluster(deployment, &prepared));
+    problems.extend(crate::backups::check(deployment));
     let Some(facts) = facts else { return prepared };
 
     let Prepared { plan, programs, view, files } = &mut prepared;

@@ -24,8 +24,9 @@ hosts:
   - { host: n3, jump: ubuntu@jump }
 """
 
-# Every path with its owner and mode, except the system's own state and the daemons' data.
+# Every path with its owner and mode, except the system's own state, the daemons' data and backups.
 LIST_FILES = r"""find / -xdev \( -path '/usr/[!l]*' -o -path /usr/lib -o -path /var/log \
+    -o -path /var/backups \
     -o -path /var/lib/systemd -o -name 'systemd-private-*' -o -path '/var/lib/yard/*/*' \) -prune \
     -o -printf '%p %u %m\n'
 find /etc/yard /etc/systemd/system /usr/local/bin -type f -exec cksum {} + 2>/dev/null || true"""

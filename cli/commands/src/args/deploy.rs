@@ -20,6 +20,9 @@ pub struct DeployArgs {
     /// Upgrade without saving a backup first
     #[arg(long, conflicts_with_all = ["rollback", "destroy"])]
     pub no_backup: bool,
+    /// Encrypt future backups to this machine's backup key, which is created if necessary
+    #[arg(long, conflicts_with_all = ["rollback", "destroy"])]
+    pub replace_backup_key: bool,
     /// Go back to the program that the hosts had before the last upgrade
     #[arg(long, conflicts_with = "destroy")]
     pub rollback: bool,

@@ -29,6 +29,7 @@ pub(crate) fn deploy(global: &GlobalArgs, args: &DeployArgs) -> Result<u8, Failu
     };
     let mut cluster = read_cluster_file(args, mode, &console)?;
     cluster.create_accounts |= args.create_accounts;
+    cluster.backup.replaces_key = args.replace_backup_key;
     if !args.program.is_empty() {
         let paths: Result<_, _> = args.program.iter().map(std::path::absolute).collect();
         cluster.programs = paths.map_err(|error| Failure::local(&error, ""))?;

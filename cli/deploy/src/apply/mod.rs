@@ -60,8 +60,7 @@ pub(crate) fn apply(deployment: &Deployment<'_>, prepared: &Prepared) -> Result<
     let admin = objects::add_users(deployment, plan, admin, &view)?;
     let view = repair::repair(deployment, plan, admin, view)?;
 
-    if let Some(version) = version.filter(|_| plan.is_upgrade() && deployment.options.saves_backup)
-    {
+    if let Some(version) = version.filter(|_| needs_backup(deployment, plan)) {
         back_up(deployment, admin_host, version, &plan.choices_by_host[admin_host].program_sha256)?;
     }
     let rollout = Rollout { deployment, admin, view: &view, test_user: Some(&plan.users[0].name) };
@@ -81,6 +80,7 @@ pub(crate) fn apply(deployment: &Deployment<'_>, prepared: &Prepared) -> Result<
             &format!("finish_upgrade {}", plan.choices_by_host[index].program_sha256),
         )
     })?;
+    crate::backups::apply(deployment, plan, admin)?;
     Ok(admin_host)
 }
 
@@ -113,7 +113,14 @@ fn keep_previous_programs(deployment: &Deployment<'_>, plan: &Plan) -> Result<()
     results.map(drop)
 }
 
-/// Saves a backup, unless an interrupted run of the same upgrade has saved one.
+/// Whether the plan upgrades a coordinator. Once they all run the new program, a backup is no way
+/// back, and would only displace the one from before the upgrade.
+fn needs_backup(deployment: &Deployment<'_>, plan: &Plan) -> bool {
+    let coordinators = plan.changes(Role::Coordinator, Action::Update);
+    deployment.options.saves_backup && coordinators.iter().any(|change| change.changes_program)
+}
+
+/// Saves a backup in a new file, unless an earlier try of an unfinished upgrade has saved one.
 fn back_up(
     deployment: &Deployment<'_>,
     host_index: usize,
@@ -122,13 +129,13 @@ fn back_up(
 ) -> Result<(), Error> {
     let display_name = deployment.states[host_index].display_name();
     let path = format!("{BACKUP_DIR}/before-{version}-{}.backup", &program_sha256[..8]);
-    deployment.console.step(&format!("saving a backup to {path} on {display_name}"));
-    let is_saved_in_this_upgrade =
-        format!("[ -e \"$state/upgrading\" ] && [ {path} -nt \"$state/upgrading\" ]");
-    let script =
-        format!("if ! {{ {is_saved_in_this_upgrade}; }}; then back_up {path} {BACKUPS_KEPT}; fi");
+    deployment.console.step(&format!("saving a backup on {display_name}"));
+    let script = format!("back_up {path} {BACKUPS_KEPT}");
     let result = Admin::new(&deployment.connections[host_index]).change(&script);
-    result.map(drop).map_err(|error| {
+    let report = |path: String| {
+        deployment.console.line(&format!("the backup from before the upgrade is {}", path.trim()));
+    };
+    result.map(report).map_err(|error| {
         let fix = "fix the cause; or save a backup yourself, and pass --no-backup";
         Error::failed(format!("cannot save a backup, so nothing was upgraded: {error}"), fix)
     })

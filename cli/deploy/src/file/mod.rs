@@ -8,11 +8,12 @@
 //! - `reader`: reads typed values from the YAML tree, and collects the problems
 //! - `destination`: `user@host:port`, and ranges such as `gpu[01-04]`
 //! - `host_line`, `ssh_command`: one line of a list of hosts, in the formats of other tools
-//! - `hosts`, `ssh`, `users`, `daemons`, `pools`, `site`: the sections
+//! - `hosts`, `ssh`, `users`, `daemons`, `pools`, `site`, `backup`: the sections
 //! - `rules`: the checks and defaults that involve several sections
 //! - `limits`: the limits of a file
 //! - `tests`: whole files, with their results
 
+mod backup;
 mod daemons;
 mod destination;
 mod document;
@@ -30,6 +31,7 @@ mod ssh_command;
 mod tests;
 mod users;
 
+pub use backup::BackupSettings;
 pub(crate) use destination::with_brackets;
 pub use model::*;
 
@@ -100,7 +102,7 @@ pub fn parse(bytes: &[u8], source: Source<'_>) -> Result<ParsedFile, Vec<Problem
     }
 }
 
-const TOP_LEVEL_KEYS: [&str; 16] = [
+const TOP_LEVEL_KEYS: [&str; 17] = [
     "name",
     "hosts",
     "coordinators",
@@ -114,6 +116,7 @@ const TOP_LEVEL_KEYS: [&str; 16] = [
     "portal",
     "provider",
     "pools",
+    "backup",
     "upgrade",
     "proxy",
     "ca_file",
@@ -140,6 +143,7 @@ fn read_cluster(reader: &mut Reader<'_>, root: &Field<'_>) -> ClusterFile {
     daemons::read(reader, root, &mut cluster);
     pools::read(reader, root, &mut cluster);
     site::read(reader, root, &mut cluster);
+    backup::read(reader, root, &mut cluster);
 
     let ssh_defaults = ssh::read_defaults(reader, root);
     let earlier_error_count = reader.error_count();

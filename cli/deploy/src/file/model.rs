@@ -31,6 +31,8 @@ pub struct ClusterFile {
     pub restrict_metadata: bool,
     /// The pools to create.
     pub pools: Vec<Pool>,
+    /// The settings of scheduled backups.
+    pub backup: super::BackupSettings,
     /// How many agents are upgraded concurrently after the first one, the *canary*, has been
     /// upgraded alone. By default, a tenth of the remaining agents.
     pub upgrade_batch_size: Option<usize>,

@@ -171,14 +171,36 @@ undo_after_failure() {
   exit 1
 }
 
-# back_up PATH COUNT: saves a backup of the cluster, and keeps this many in its directory.
+# back_up PATH COUNT: saves a backup of the cluster before an upgrade, and prints its path. If PATH
+# exists, the name gets the time. Keeps this many of the backups that it has saved.
 back_up() {
-  install -d -m 700 "${1%/*}"
-  rm -f "$1.part"
-  quietly yard cluster snapshot save "$1.part"
-  mv "$1.part" "$1"
-  # shellcheck disable=SC2012 # These names have no special characters.
-  ls -t "${1%/*}"/before-*.backup | tail -n "+$(($2 + 1))" | xargs rm -f
+  mkdir -p "$state" "${1%/*/*}"
+  [ -d "${1%/*}" ] || mkdir -m 700 "${1%/*}"
+  touch "$state/backups"
+  latest="$(tail -n 1 "$state/backups")"
+  case "$latest" in
+    "${1%.backup}"*) if is_of_this_upgrade "$latest"; then echo "$latest" && return; fi ;;
+  esac
+  backup="$1"
+  [ ! -e "$backup" ] || backup="${1%.backup}-$(date -u +%Y%m%dT%H%M%SZ).backup"
+  quietly yard cluster snapshot save "$backup"
+  echo "$backup" | tee -a "$state/backups"
+  # An unfinished upgrade keeps its way back, however many programs are tried.
+  head -n "-$2" "$state/backups" | while read -r old; do
+    if is_of_this_upgrade "$old"; then echo "$old"; else rm -f "$old"; fi
+  done >kept_backups
+  tail -n "$2" "$state/backups" >>kept_backups
+  write_file "$state/backups" 600 <kept_backups
+}
+
+is_of_this_upgrade() { [ -n "$(find "$1" -newer "$state/upgrading" 2>/dev/null)" ]; }
+
+# write_backup_schedule: replaces the schedule with stdin, if that differs. A change causes a backup.
+write_backup_schedule() {
+  cat >schedule
+  if [ ! -e "$backup_schedule" ] || [ "$(checksum schedule)" != "$(checksum "$backup_schedule")" ]; then
+    write_file "$backup_schedule" 644 <schedule
+  fi
 }
 
 begin_removal() { mkdir -p "$state" && touch "$state/destroying"; }
@@ -212,6 +234,7 @@ remove_metadata_rule() {
 
 # remove_remaining_files: after all daemons are uninstalled.
 remove_remaining_files() {
+  ! grep -qs '^# Written by yard deploy' "$backup_schedule" || rm "$backup_schedule"
   for directory in "$programs"/*; do
     if [ -e "$directory/py-spy" ] && [ -e "${program%/*}/py-spy" ] &&
       [ "$(checksum "$directory/py-spy")" = "$(checksum "${program%/*}/py-spy")" ]; then

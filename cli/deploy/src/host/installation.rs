@@ -79,6 +79,8 @@ pub(crate) struct Installation {
     pub(crate) file_checksums: BTreeMap<String, String>,
     /// The flags that the last deployment took from the cluster file, by pool.
     pub(crate) applied_pool_flags: BTreeMap<String, Vec<String>>,
+    /// The text of `backup-schedule.toml`.
+    pub(crate) backup_schedule: Option<String>,
     /// Whether the firewall rule of `provider install --restrict-metadata` is installed.
     pub(crate) has_metadata_rule: bool,
     /// Whether an upgrade has reached this host, and has not finished on all hosts yet.
@@ -154,6 +156,7 @@ impl Installation {
                     Some((name.into(), serde_json::from_str(&decode_hex(hex)).ok()?))
                 })
                 .collect(),
+            backup_schedule: values.get("backup_schedule").map(|hex| decode_hex(hex)),
             has_metadata_rule: values.contains_key("metadata_rule"),
             is_upgrading: values.contains_key("upgrading"),
             is_being_destroyed: values.contains_key("destroying"),

@@ -11,6 +11,7 @@ print_configurations() {
     print_file "$role.config" "/etc/yard/$role.toml"
     print_file "$role.applied" "$state/applied/$role.toml"
   done
+  print_file backup_schedule "$backup_schedule"
 }
 
 print_programs() {

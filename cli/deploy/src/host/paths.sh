@@ -9,8 +9,10 @@ programs=/usr/local/lib/yard-deploy
 # undo/ROLE/          the state of a daemon before an update that is not verified yet
 # applied/ROLE.toml   the settings that came from the cluster file
 # pools/NAME          the flags that came from the cluster file
+# backups             the backups that were saved before upgrades, oldest first
 # destroying          exists once `--destroy` has deleted the pools' VMs
 state=/var/lib/yard/deploy
+backup_schedule=/etc/yard/backup-schedule.toml
 
 checksum() { sha256sum <"$1" | cut -d' ' -f1; }
 

@@ -5,10 +5,12 @@
 //! - `daemons` decides what happens to each daemon, `settings` merges its configuration, and `site`
 //!   adds the proxy and the CA.
 //! - `users` and `pools` decide on the cluster's objects.
+//! - `backups` decides the schedule of backups.
 //! - `rollout` orders the restarts.
 //! - `tests` has examples of all of them.
 
 pub(crate) mod addresses;
+pub(crate) mod backups;
 mod daemons;
 pub(crate) mod identities;
 pub(crate) mod membership;
