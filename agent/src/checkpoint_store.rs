@@ -1,5 +1,6 @@
 //! The archives of checkpoints on this node's disk. Each is a file that is named after the hash of
-//! its manifest, and that only the agent can read.
+//! its manifest, and that only the agent can read. One more file, the [`NodeIndex`], describes
+//! them.
 //!
 //! **Invariant.** A file gets its final name only when it is completely written. The node's own
 //! captures are not flushed, so a crash may damage them. Every reader verifies the hashes.
@@ -18,9 +19,10 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use yard_agent_base::disk;
 use yard_common::limits::DISK_RESERVE_PERCENT;
-use yard_core::checkpoints::PartId;
+use yard_core::checkpoints::{NodeIndex, PartId};
 use yard_proto::internal::{ContentPiece, ReadCheckpointPartRequest};
 use yard_runtime::digest::{Hash, hex};
+use yard_runtime::files;
 
 /// The size of the pieces in which archives are read.
 const PIECE_BYTES: usize = yard_common::limits::LOG_READ_BYTES_MAX;
@@ -123,6 +125,32 @@ impl ArchiveStore {
         spawn_blocking(flush_and_rename).await?
     }
 
+    /// Reads the index. It is empty if its file is missing or damaged.
+    pub(crate) fn read_index(&self) -> NodeIndex {
+        let path = self.directory.join(NodeIndex::FILE_NAME);
+        let Ok(bytes) = fs::read(&path) else { return NodeIndex::default() };
+        minicbor::decode(&bytes).unwrap_or_else(|error| {
+            tracing::warn!(path = %path.display(), %error, "the index of checkpoints is damaged");
+            NodeIndex::default()
+        })
+    }
+
+    /// Replaces the index durably. An index without records has no file.
+    pub(crate) async fn write_index(&self, index: &NodeIndex) -> io::Result<()> {
+        let directory = self.directory.clone();
+        let is_empty = index.listed.is_empty() && index.survivors.is_empty();
+        let bytes = minicbor::to_vec(index).map_err(io::Error::other)?;
+        let write = move || {
+            let path = directory.join(NodeIndex::FILE_NAME);
+            if is_empty {
+                return if path.exists() { fs::remove_file(path) } else { Ok(()) };
+            }
+            DirBuilder::new().recursive(true).mode(0o700).create(&directory)?;
+            files::write_durably(&path, &bytes, files::PRIVATE_MODE).map_err(io::Error::other)
+        };
+        spawn_blocking(write).await?
+    }
+
     /// Deletes an archive that was found damaged.
     pub(crate) fn discard(&self, hash: &Hash) {
         let _ = fs::remove_file(self.directory.join(hex(hash)));
@@ -148,7 +176,8 @@ impl ArchiveStore {
         let mut captured_hashes = self.lock_captured_hashes();
         captured_hashes.retain(|part, _| needed_parts.contains(part));
         needed_hashes.extend(captured_hashes.values());
-        let needed_names: BTreeSet<String> = needed_hashes.iter().map(hex).collect();
+        let mut needed_names: BTreeSet<String> = needed_hashes.iter().map(hex).collect();
+        needed_names.insert(NodeIndex::FILE_NAME.into());
         for name in names {
             if !needed_names.contains(&name) && !name.starts_with(&self.temporary_prefix) {
                 delete_in_background(&self.directory.join(name));

@@ -24,7 +24,7 @@ pub(crate) async fn run(
     }
     match &cli.command {
         Command::Dev(args) => dev::run_command(args, &cli.global, build).await,
-        Command::Coordinator(command) => run_coordinator_command(command, build).await,
+        Command::Coordinator(command) => run_coordinator_command(command, &cli.global, build).await,
         Command::Agent(command) => run_agent_command(command, build).await,
         Command::Provider(args) => match &args.command {
             None => daemon::provider::run(args, build).await,
@@ -67,6 +67,7 @@ pub(crate) async fn run(
 /// Runs a subcommand of `yard coordinator`.
 async fn run_coordinator_command(
     command: &CoordinatorCommand,
+    global: &yard_cli::args::GlobalArgs,
     build: BuildInfo,
 ) -> Result<u8, Failure> {
     match command {
@@ -78,7 +79,9 @@ async fn run_coordinator_command(
             daemon::address::show_or_set_addresses(args, build).await
         }
         CoordinatorCommand::Restore(args) => daemon::restore::restore(args, build).await,
-        CoordinatorCommand::Extract(args) => daemon::extract::extract(args),
+        CoordinatorCommand::Extract(args) => {
+            daemon::extract::run(args, global.output.unwrap_or_default()).await
+        }
         CoordinatorCommand::Reset(args) => daemon::coordinator::reset(args),
         CoordinatorCommand::Install(args) => {
             install::install_coordinator(&args.install, args.user.as_deref())

@@ -125,6 +125,10 @@ capabilities! {
     /// `auto_resume` require the capability if enough nodes have it.
     PROBE "probe" "0.15.0" Always "yard stacks and hang detection",
     STEPS "steps" "0.18.0" Always "job steps and Slurm's commands",
+    /// No job requires this capability. After a restore, the leader waits for the nodes that have
+    /// it.
+    CHECKPOINT_INDEX "checkpoint.index" "0.21.0" Always
+        "keeping managed checkpoints that are newer than a restored backup",
 }
 
 /// The major, minor and patch number of a version such as `0.5.0` or `0.5.0-rc1`.

@@ -283,6 +283,9 @@ pub const LOCALITY_KEYS_MAX: usize = 256;
 pub const CHECKPOINT_URI_BYTES_MAX: usize = 1_024;
 /// How long a stop waits for a checkpoint, even if the job requests a longer wait: one hour.
 pub const CHECKPOINT_WAIT_MS_MAX: u64 = 3_600 * 1_000;
+/// How many parts of checkpoints from before a restore a node reports at a time. It keeps any
+/// further ones, and reports them once earlier ones are adopted or deleted.
+pub const SURVIVING_PARTS_MAX: usize = 4_096;
 /// The prefix of checkpoint messages in the log of the prepare steps. `yard why` searches for it.
 pub const CHECKPOINT_NOTE_PREFIX: &str = "checkpoint: ";
 /// Follows [`CHECKPOINT_NOTE_PREFIX`] in a node's warning about where an attempt starts, and

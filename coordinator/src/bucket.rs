@@ -4,6 +4,7 @@
 //!
 //! **Invariant.** No object is deleted unless every coordinator has listed its stubs.
 
+use crate::bucket_index;
 use crate::limits::BUCKET_DAMAGE_CHECKS_MAX;
 use crate::member::LocalCoordinator;
 use crate::replication::fetch_evacuated_page;
@@ -13,7 +14,7 @@ use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use yard_common::id::JobId;
 use yard_coordinator_files::backup::{BackupPlan, DataKind, format_job_list};
@@ -35,6 +36,7 @@ type CollectionError = Box<dyn Error + Send + Sync>;
 pub(crate) struct BucketHealth {
     access_problem: watch::Sender<Option<String>>,
     collection_problem: watch::Sender<Option<String>>,
+    index_problem: watch::Sender<Option<String>>,
     usage: watch::Sender<Option<v1::BucketUsage>>,
 }
 
@@ -64,7 +66,14 @@ pub(crate) async fn run(coordinator: Arc<LocalCoordinator>, stop: CancellationTo
     let collection_loop = async {
         // A new leader collects soon, so that the bucket's size is known.
         let mut delay_max = CHECK_INTERVAL_MAX;
+        let mut indexed_at: Option<Instant> = None;
         loop {
+            let is_due = |at: Instant| at.elapsed() >= interval.min(COLLECTION_INTERVAL_MAX);
+            if coordinator.is_leader() || indexed_at.is_none_or(is_due) {
+                let problem = bucket_index::maintain(&coordinator, bucket).await;
+                record_problem(&health.index_problem, problem);
+                indexed_at = Some(Instant::now());
+            }
             sleep(interval.min(delay_max)).await;
             let mut problem = None;
             if coordinator.is_leader() {
@@ -92,8 +101,10 @@ pub(crate) async fn problem(coordinator: &LocalCoordinator) -> Option<String> {
         let has_stubs = coordinator.output_copies.has_stubs().await.unwrap_or(false);
         return has_stubs.then(|| error.to_string());
     }
-    let BucketHealth { access_problem, collection_problem, .. } = &coordinator.bucket_health;
-    [access_problem, collection_problem].into_iter().find_map(|problem| problem.borrow().clone())
+    let health = &coordinator.bucket_health;
+    [&health.access_problem, &health.collection_problem, &health.index_problem]
+        .into_iter()
+        .find_map(|problem| problem.borrow().clone())
 }
 
 /// Protects the objects that a backup's stubs refer to from deletion, and records in the plan that

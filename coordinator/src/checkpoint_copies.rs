@@ -4,11 +4,13 @@
 //! is verified, replicated, backed up and limited by the same mechanism. It differs in one respect:
 //! it does not expire, but is deleted once the state no longer lists it. The exception is a *lost*
 //! job: one that was submitted after the backup from which the cluster was restored. Its copies
-//! expire, as its outputs do.
+//! expire, as its outputs do. A copy that a restored state has never listed is kept until it is
+//! obsolete (docs/adr/0106).
 
-use crate::bundles::CopyLabel;
+use crate::bundles::{BundleError, CopyLabel, EvacuatedCopy};
 use crate::limits::FINISHED_JOB_RETENTION_MS;
 use crate::member::LocalCoordinator;
+use crate::survivors;
 use yard_core::state::State;
 
 /// Whether the label names a checkpoint part that the state no longer lists, although its job still
@@ -31,10 +33,15 @@ pub(crate) async fn delete_dropped(coordinator: &LocalCoordinator) {
         let copies = store.checkpoint_labels().await?;
         let (_, state) = coordinator.raft.state();
         let now_wall_ms = coordinator.env.wall_ms();
+        let parts = copies.iter().filter_map(|(label, _)| label.checkpoint_part());
+        let once_listed = coordinator.survivors.update_once_listed(&state, parts);
         let mut labels = Vec::new();
         for (label, stored_wall_ms) in copies {
             let age_ms = now_wall_ms.saturating_sub(stored_wall_ms);
-            if is_dropped(&state, &label) || is_expired(&state, &label, age_ms) {
+            let was_listed = label.checkpoint_part().is_some_and(|id| once_listed.contains(&id));
+            let is_unneeded = is_dropped(&state, &label)
+                && (was_listed || !is_needed_survivor(coordinator, &state, &label).await?);
+            if is_unneeded || is_expired(&state, &label, age_ms) {
                 labels.push(label);
             }
         }
@@ -43,6 +50,25 @@ pub(crate) async fn delete_dropped(coordinator: &LocalCoordinator) {
     if let Err(error) = deletion.await {
         tracing::warn!(%error, "cannot delete the copies of old checkpoints");
     }
+}
+
+/// Whether a copy that the state does not list is from before a restore, and may be newer than the
+/// task's checkpoints.
+async fn is_needed_survivor(
+    coordinator: &LocalCoordinator,
+    state: &State,
+    label: &CopyLabel,
+) -> Result<bool, BundleError> {
+    if coordinator.env.wall_ms() > survivors::expiry_wall_ms(state.incarnation)
+        || !label.checkpoint_part().is_some_and(|id| state.may_need_part_from_before_restore(id))
+    {
+        return Ok(false);
+    }
+    let copy = coordinator.output_copies.describe_copy(label.clone()).await?;
+    let record = copy.and_then(|(owner, retention, _)| {
+        EvacuatedCopy { label: label.clone(), owner, retention: retention? }.part_record()
+    });
+    Ok(!record.is_some_and(|record| state.is_survivor_obsolete(&record)))
 }
 
 /// Whether a copy belongs to a job that is no longer in the state, and is older than the retention

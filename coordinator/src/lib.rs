@@ -22,6 +22,9 @@
 //! | `checkpoint_tree` | the merged file list of a managed checkpoint's parts, and its cache |
 //! | `replication` | keeps enough copies of everything that is stored outside the Raft log |
 //! | `bucket` | checks the cluster's bucket, deletes its garbage, and pins objects for backups |
+//! | `bucket_index` | writes and deletes the indexes of the bucket's objects |
+//! | [`bucket_contents`] | listing and extracting the bucket's contents, without a cluster |
+//! | `survivors` | finds the managed checkpoints that are newer than a restored backup |
 //! | `sessions` | the control streams of agents, and requests to agents |
 //! | `assignment_location` | the nodes and the ranks of an attempt's assignments |
 //! | `lost_nodes` | whether a node is lost or removed |
@@ -58,6 +61,7 @@ mod assignment_location;
 pub mod backup;
 mod batch_copies;
 mod bucket;
+mod bucket_index;
 mod certificate;
 mod checkpoint_copies;
 mod checkpoint_tree;
@@ -91,6 +95,7 @@ mod straggler_cache;
 #[cfg(test)]
 #[path = "../../core/tests/support/mod.rs"]
 mod support;
+mod survivors;
 mod usage_samples;
 mod volumes;
 
@@ -121,5 +126,6 @@ pub use service::{
 pub use version::{BuildInfo, CommandCodec, Commands};
 pub use volumes::InlineMountRule;
 pub use yard_coordinator_consensus::{proposer, raft};
+pub use yard_coordinator_files::bucket as bucket_contents;
 pub use yard_coordinator_files::bucket::BucketSettings;
 pub use yard_coordinator_storage::{env, storage};

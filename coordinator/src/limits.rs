@@ -244,9 +244,18 @@ pub const STRAGGLER_CACHE_MS: u64 = 60_000;
 /// attempt is asked to try again.
 pub const CACHED_STRAGGLERS_MAX: usize = 256;
 
+// --- Checkpoints after a restore -------------------------------------------------------------
+
+/// How long the restored jobs wait for the next node to report its checkpoints. They then start
+/// with those that were found.
+pub const SURVIVOR_IDLE_WAIT_MS: u64 = 2 * 60 * 1_000;
+/// How long they wait in total. This is less than the default `prepare_timeout`.
+pub const SURVIVOR_WAIT_MS_MAX: u64 = 10 * 60 * 1_000;
+
 // --- The cluster's bucket --------------------------------------------------------------------
 
-/// The smallest copy that is stored in the bucket, in bytes. Smaller ones stay on the coordinators.
+/// The smallest copy that is stored in the bucket, in bytes. Smaller ones stay on the coordinators,
+/// except for the parts of checkpoints.
 pub const BUCKET_COPY_BYTES_MIN: u64 = 1 << 20;
 /// Objects that one garbage collection checks individually, because the bucket's listing shows them
 /// as missing or damaged.

@@ -64,6 +64,8 @@ levels! {
     23 STEPS "0.18.0" "Job steps, annotations, and requeueing at the time limit.",
     24 FLEET_LEASES "0.19.0" "A default lease that grows with the number of nodes.",
     25 HELD_DIAGNOSES "0.20.0" "`auto_resume` decides about a failure while its job is on hold.",
+    26 SURVIVING_CHECKPOINTS "0.21.0" "After a restore, jobs resume from managed checkpoints that \
+        are newer than the backup.",
 }
 
 /// The highest feature level that this version supports.

@@ -168,9 +168,19 @@ async fn restore(staged: &StagedAssignment, directory: &CheckpointDirectory) -> 
     let mut progress = RestoreProgress::default();
     let mut deadline = Instant::now() + RESTORE_RETRY_TIMEOUT;
     let mut last_cause = "its nodes are lost".to_string();
+    let mut has_waited = false;
     let plan = loop {
         // Ask again for each try, since copies appear and disappear.
         let plan = request_plan(staged).await?;
+        if let Some(reason) = &plan.wait_reason {
+            if !has_waited && staged.shim_input.assignment.node_rank == 0 {
+                directory.note(reason);
+            }
+            has_waited = true;
+            sleep(RESTORE_RETRY_DELAY).await;
+            deadline = Instant::now() + RESTORE_RETRY_TIMEOUT;
+            continue;
+        }
         if let Some(problem) = plan.source_problem {
             return Err(io::Error::other(CheckpointFromError(problem)));
         }

@@ -42,6 +42,7 @@ async fn a_failed_replication_is_reported_again_while_the_work_still_lists_the_p
         duty: ArchiveDuty::Replicate,
         blocks_vm_deletion: false,
         has_failed_upload: false,
+        record: None,
     };
     let work = NodeWork { archives: vec![archive], ..NodeWork::default() };
     let message = CheckpointWork { payload: work.to_payload().unwrap() };

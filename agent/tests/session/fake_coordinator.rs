@@ -571,6 +571,13 @@ impl AgentService for FakeCoordinator {
         Err(Status::unimplemented("the fake coordinator has no checkpoints"))
     }
 
+    async fn report_surviving_parts(
+        &self,
+        _: Request<internal::ReportSurvivingPartsRequest>,
+    ) -> Result<Response<internal::ReportSurvivingPartsResponse>, Status> {
+        Err(Status::unimplemented("the fake coordinator has no checkpoints"))
+    }
+
     async fn read_checkpoint_part(
         &self,
         _: Request<internal::ReadCheckpointPartRequest>,

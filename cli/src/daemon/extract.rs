@@ -1,23 +1,55 @@
-//! `yard coordinator extract`: copies the outputs and logs in a data directory to ordinary files.
+//! `yard coordinator extract`: copies the stored files in a data directory to ordinary files.
 
 use std::os::unix::fs::DirBuilderExt;
+use std::path::Path;
+use yard_agent_base::paths::Paths;
 use yard_cli::args::CoordinatorExtractArgs;
 use yard_cli::failure::{Failure, exit};
 use yard_cli::output::print_message;
 use yard_common::id::JobId;
-use yard_coordinator::backup::{DataKind, ExtractionReport, format_job_list};
+use yard_coordinator::backup::{DataKind, ExtractionReport, ScannedDirectory, format_job_list};
+use yard_present::output::Format;
 
-/// Extracts the files into a new directory.
-pub(crate) fn extract(args: &CoordinatorExtractArgs) -> Result<u8, Failure> {
-    let source = args.directory.display();
-    let destination = args.to.display();
-    if !yard_coordinator::is_data_directory(&args.directory) {
-        let message =
-            format!("{source} is not a coordinator's data directory, or you cannot read it");
-        let hint = "give a directory such as /var/lib/yard/coordinator, and run as its owner";
-        return Err(Failure::new(exit::FAILED, message, hint));
+/// Runs the command, on a data directory or on a bucket.
+pub(crate) async fn run(args: &CoordinatorExtractArgs, format: Format) -> Result<u8, Failure> {
+    match (&args.bucket, &args.directory, &args.to) {
+        (Some(config_file), ..) => super::extract_bucket::run(args, config_file, format).await,
+        (None, Some(directory), Some(target_dir)) => extract(args, directory, target_dir),
+        (None, ..) => unreachable!("without --bucket, the parser requires DIR and --to"),
     }
-    let stored_files = yard_coordinator::scan_stored_files(&args.directory);
+}
+
+/// Creates the directory for the extracted files. It is private, because they belong to many users.
+pub(super) fn create_target_directory(path: &Path) -> Result<(), Failure> {
+    std::fs::DirBuilder::new().mode(0o700).create(path).map_err(|error| {
+        let hint = "give --to the path of a new directory in an existing one";
+        Failure::new(exit::FAILED, format!("cannot create {}: {error}", path.display()), hint)
+    })
+}
+
+/// Extracts the files of a data directory into a new directory.
+fn extract(
+    args: &CoordinatorExtractArgs,
+    directory: &Path,
+    target_dir: &Path,
+) -> Result<u8, Failure> {
+    let source = directory.display();
+    let destination = target_dir.display();
+    let archives_dir = Paths::new(directory).checkpoint_archives();
+    let stored_files = match ScannedDirectory::scan_node_archives(&archives_dir) {
+        Some(archives) => archives,
+        None if yard_coordinator::is_data_directory(directory) => {
+            yard_coordinator::scan_stored_files(directory)
+        }
+        None => {
+            let message = format!(
+                "{source} is not a coordinator's data directory, nor that of an agent with \
+                 checkpoints, or you cannot read it"
+            );
+            let hint = "give a directory such as /var/lib/yard/coordinator, and run as its owner";
+            return Err(Failure::new(exit::FAILED, message, hint));
+        }
+    };
     let stored_jobs = stored_files.jobs();
     let missing_jobs = args.job.iter().copied().map(JobId).filter(|job| !stored_jobs.contains(job));
     let missing_jobs: std::collections::BTreeSet<JobId> = missing_jobs.collect();
@@ -32,14 +64,10 @@ pub(crate) fn extract(args: &CoordinatorExtractArgs) -> Result<u8, Failure> {
         let hint = "each coordinator has only some of the copies: try the other directories";
         return Err(Failure::new(exit::NOT_FOUND, message, hint));
     }
-    // Make the directory private, because the files belong to many users.
-    std::fs::DirBuilder::new().mode(0o700).create(&args.to).map_err(|error| {
-        let hint = "give --to the path of a new directory in an existing one";
-        Failure::new(exit::FAILED, format!("cannot create {destination}: {error}"), hint)
-    })?;
+    create_target_directory(target_dir)?;
     let is_selected = |job: JobId| args.job.is_empty() || args.job.contains(&job.0);
     let ExtractionReport { jobs: extracted_jobs, mut losses } =
-        stored_files.extract(&args.to, is_selected);
+        stored_files.extract(target_dir, is_selected);
     stored_files.read_errors.iter().for_each(|reason| losses.add(DataKind::Other, reason, []));
     if !extracted_jobs.is_empty() {
         print_message(&format!(

@@ -4,6 +4,7 @@ pub(crate) mod address;
 pub(crate) mod agent;
 pub(crate) mod coordinator;
 pub(crate) mod extract;
+mod extract_bucket;
 pub(crate) mod login;
 pub(crate) mod portal;
 pub(crate) mod provider;

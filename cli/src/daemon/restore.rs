@@ -210,6 +210,10 @@ fn print_consequences(backup: &RestoreContents, args: &CoordinatorRestoreArgs, a
         text::duration(age_ms)
     ));
     print_message("running jobs will be stopped, and unfinished tasks will run again");
+    print_message(
+        "jobs resume from their newest surviving checkpoints; `yard cluster status` will list \
+         those that cannot be used",
+    );
     print_message("the previous coordinators must not run again: stop and reset them");
     // Code, output copies and logs are each stored on at least two coordinators, so warn only if
     // two or more data directories are missing.

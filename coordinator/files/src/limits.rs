@@ -123,6 +123,10 @@ pub const CACHED_TREES_MAX: usize = 8;
 
 /// Number of blocks that a coordinator caches when it reads objects. A block has 4 MiB.
 pub const BUCKET_CACHED_BLOCKS_MAX: usize = 16;
+/// Indexes that are read from the bucket concurrently.
+pub const BUCKET_CONCURRENT_INDEX_READS_MAX: usize = 16;
+/// Chunks that an extraction downloads concurrently.
+pub const BUCKET_EXTRACTED_CHUNKS_MAX: usize = 4;
 /// Bytes of the description of a failed request. A longer one is truncated.
 pub const BUCKET_ERROR_BYTES_MAX: usize = 300;
 /// The newest pins that are kept in addition to the last one of each day. The limit applies to

@@ -19,6 +19,7 @@ mod watchdog;
 
 use crate::member::LocalCoordinator;
 use crate::proposer::Leadership;
+use crate::survivors;
 use futures_util::future::maybe_done;
 use std::sync::Arc;
 use std::time::Duration;
@@ -74,6 +75,10 @@ async fn lead(coordinator: &Arc<LocalCoordinator>, leader_id: LeaderId, stop: &C
         tasks.spawn("watchdog", watchdog::run(Arc::clone(coordinator), stop_token.clone()));
         tasks.spawn("diagnoses", diagnosis::run(Arc::clone(coordinator), stop_token.clone()));
         tasks.spawn("searches", search::run(Arc::clone(coordinator), stop_token.clone()));
+        tasks.spawn(
+            "survivors",
+            survivors::search::run(Arc::clone(coordinator), stop_token.clone()),
+        );
         let has_task_failed = tokio::select! {
             // Check this first: `stop` also ends the Tokio tasks, and that is not a failure.
             biased;

@@ -39,6 +39,7 @@ use crate::replication::Replication;
 use crate::sealing_keys::SealingKeys;
 use crate::sessions::{RelayLimiter, Sessions, Tickets};
 use crate::straggler_cache::StragglerCache;
+use crate::survivors::Survivors;
 use crate::timeouts::Timeouts;
 use crate::version::BuildInfo;
 use crate::volumes::InlineMountRule;
@@ -122,6 +123,8 @@ pub(crate) struct LocalCoordinator {
     pub(crate) replication: Replication,
     /// Caches the file lists of the managed checkpoints that clients have downloaded recently.
     pub(crate) checkpoint_trees: CheckpointTreeCache,
+    /// The managed checkpoints that were found after a restore.
+    pub(crate) survivors: Survivors,
     /// The slow ranks of the gangs that were measured recently.
     pub(crate) stragglers: StragglerCache,
     /// Wakes the module `removed_jobs`, which deletes obsolete copies. Notified when a job is

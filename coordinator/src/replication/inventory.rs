@@ -57,6 +57,8 @@ pub(super) struct InventoryEntry {
 pub(super) const HISTORY_PROBLEM_PREFIX: &str = "history";
 /// The key of a coordinator's problem with the cluster's bucket.
 pub(super) const BUCKET_PROBLEM_KEY: &str = "bucket";
+/// The key of the leader's notes on unused checkpoints, with one on each line.
+pub(super) const UNUSED_CHECKPOINTS_KEY: &str = "unused-checkpoints";
 
 /// All copies that one coordinator stores.
 #[derive(Default)]
@@ -64,7 +66,7 @@ pub(super) struct Inventory {
     pub(super) entries: Vec<InventoryEntry>,
     /// The errors of the coordinator's last repair pass, keyed by the name of the item kind that
     /// failed. Also has the problems of its history database ([`HISTORY_PROBLEM_PREFIX`]) and its
-    /// problem with the bucket ([`BUCKET_PROBLEM_KEY`]).
+    /// problem with the bucket ([`BUCKET_PROBLEM_KEY`]), and [`UNUSED_CHECKPOINTS_KEY`].
     pub(super) problems: BTreeMap<String, String>,
     /// Whether the coordinator's software is old, so that [`legacy`] had to assemble the inventory,
     /// which is then incomplete.
@@ -264,7 +266,9 @@ async fn list_problems(
         .map(|(position, message)| (format!("{HISTORY_PROBLEM_PREFIX}.{position}"), message));
     let bucket_problem = crate::bucket::problem(coordinator).await;
     let bucket_problem = bucket_problem.map(|message| (BUCKET_PROBLEM_KEY.to_string(), message));
-    problems.chain(history_problems).chain(bucket_problem)
+    let notes = crate::survivors::cluster_notes(coordinator);
+    let notes = (!notes.is_empty()).then(|| (UNUSED_CHECKPOINTS_KEY.to_string(), notes.join("\n")));
+    problems.chain(history_problems).chain(bucket_problem).chain(notes)
 }
 
 /// Lists the local copies, sorted by item. Keys and code are listed only if they are in

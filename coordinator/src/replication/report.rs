@@ -2,7 +2,7 @@
 //! which stored item: it has a row ([`SurveyedItem`]) for each item, and a [`CoordinatorStatus`]
 //! for each coordinator.
 
-use super::inventory::{BUCKET_PROBLEM_KEY, HISTORY_PROBLEM_PREFIX};
+use super::inventory::{BUCKET_PROBLEM_KEY, HISTORY_PROBLEM_PREFIX, UNUSED_CHECKPOINTS_KEY};
 use super::item::ItemKind;
 use super::plan::{ReplicationHealth, replication_health};
 use super::repair::SURVEY_PAUSE_FACTOR;
@@ -108,6 +108,7 @@ fn coordinator_summary(
         status.problems.iter().filter(|(key, _)| key.starts_with(HISTORY_PROBLEM_PREFIX));
     let mut problems = status.problems.clone();
     let bucket_problem = problems.remove(BUCKET_PROBLEM_KEY).unwrap_or_default();
+    let unused_checkpoints = problems.remove(UNUSED_CHECKPOINTS_KEY).unwrap_or_default();
     v1::MemberStorage {
         member_id: id.0,
         unreachable: match &status.inventory_status {
@@ -119,6 +120,7 @@ fn coordinator_summary(
         lacks_required: Some(affected_data_of_rows(&missing_rows)),
         problems: problems.into_values().collect(),
         bucket_problem,
+        unused_checkpoints: unused_checkpoints.lines().map(String::from).collect(),
         history_problems: history_problems.map(|(_, problem)| problem.clone()).collect(),
     }
 }

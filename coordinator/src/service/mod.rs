@@ -504,6 +504,7 @@ impl Service {
             bucket_health: Default::default(),
             replication: Default::default(),
             checkpoint_trees: Default::default(),
+            survivors: crate::survivors::Survivors::new(&options.data_dir),
             stragglers: Default::default(),
             copy_cleanup_wakeup: Default::default(),
             peers,

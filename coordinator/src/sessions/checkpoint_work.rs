@@ -20,7 +20,10 @@ impl SentCheckpointWork {
         if is_current || !node.inventory.has_capability(capability::MANAGED_CHECKPOINTS) {
             return None;
         }
-        let work = state.checkpoint_work(id);
+        let mut work =
+            NodeWork { incarnation: Some(state.incarnation), ..state.checkpoint_work(id) };
+        let records = work.archives.iter_mut().filter_map(|archive| archive.record.as_mut());
+        records.for_each(|record| crate::survivors::sign(state, record));
         let has_changed = self.0.as_ref().is_none_or(|(_, sent_work)| *sent_work != work);
         let (_, work) = self.0.insert((node.generation, work));
         has_changed.then_some(work)

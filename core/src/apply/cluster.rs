@@ -65,6 +65,10 @@ impl State {
             ClusterCommand::RotateArbiters { persisted_set_number } => {
                 self.rotate_arbiters(context, *persisted_set_number)
             }
+            ClusterCommand::AdoptCheckpoint(survivor) => {
+                Ok(self.adopt_checkpoint(context, survivor))
+            }
+            ClusterCommand::FinishSurvivorSearch => Ok(self.finish_survivor_search(context)),
         }
     }
 
@@ -160,6 +164,9 @@ impl State {
         }
         if self.feature_level >= feature::RESTORE_AND_ACCESS {
             self.skip_attempt_numbers(backup_age_ms);
+        }
+        if self.feature_level >= feature::SURVIVING_CHECKPOINTS {
+            self.begin_survivor_search();
         }
         self.abandon_all_attempts(context);
         context.emit_changed(Object::Cluster);

@@ -41,6 +41,7 @@ mod sso;
 mod stall;
 mod stop;
 mod submit;
+mod surviving_checkpoint;
 mod task;
 mod timer;
 mod user_quota;

@@ -18,6 +18,29 @@ impl TaskCheckpoints {
     /// Starts tracking a new attempt, and chooses the checkpoint that all its nodes resume from.
     pub(crate) fn begin_attempt(&mut self, state: &State, id: AllocationId, number: AttemptNumber) {
         self.checkpoints.retain(|checkpoint| checkpoint.is_complete);
+        let assignments = &state.allocations[id].assignments;
+        self.attempt = Some(CurrentAttempt {
+            allocation: id,
+            number,
+            nodes: assignments.iter().map(|assignment| assignment.node).collect(),
+            resume_number: None,
+            unavailable_step: None,
+            latest_report: None,
+            is_capture_due: false,
+            exited_positions: BTreeSet::new(),
+            has_new_files: false,
+            announced_status: SaveStatus::RanksRunning,
+            source_number: None,
+        });
+        self.choose_resume_point(state);
+    }
+
+    /// Chooses the checkpoint that the current attempt resumes from. None of the attempt's nodes
+    /// may have read an earlier choice.
+    pub(crate) fn choose_resume_point(&mut self, state: &State) {
+        if self.attempt.is_none() {
+            return;
+        }
         let chosen = self.best_available(state);
         let resume_number = chosen.map(|checkpoint| checkpoint.number);
         let resume_step = chosen.and_then(ManagedCheckpoint::step);
@@ -30,20 +53,10 @@ impl TaskCheckpoints {
                 unavailable_step = unavailable_step.max(checkpoint.step());
             }
         }
-        let assignments = &state.allocations[id].assignments;
-        self.attempt = Some(CurrentAttempt {
-            allocation: id,
-            number,
-            nodes: assignments.iter().map(|assignment| assignment.node).collect(),
-            resume_number,
-            unavailable_step: unavailable_step.filter(|step| Some(*step) > resume_step),
-            latest_report: None,
-            is_capture_due: false,
-            exited_positions: BTreeSet::new(),
-            has_new_files: false,
-            announced_status: SaveStatus::RanksRunning,
-            source_number: None,
-        });
+        if let Some(attempt) = &mut self.attempt {
+            attempt.resume_number = resume_number;
+            attempt.unavailable_step = unavailable_step.filter(|step| Some(*step) > resume_step);
+        }
     }
 
     /// The checkpoint that an attempt would resume from now: the newest one that can be read, or a
@@ -239,6 +252,10 @@ impl TaskCheckpoints {
         let parts: Vec<Part> = allocation.assignments.iter().map(new_part).collect();
         if parts.iter().all(|part| part.archive.is_some()) {
             return;
+        }
+        if state.checkpoints.survivor_search.is_some() {
+            // Skip the numbers that the task may have used between the backup and the restore.
+            self.last_number = self.last_number.max(state.incarnation.first_number());
         }
         self.last_number += 1;
         let checkpoint = ManagedCheckpoint {

@@ -11,7 +11,8 @@
 //! This file defines the stored types. `lifecycle` moves checkpoints from state to state,
 //! `retention` decides which are kept, `replica` chooses the node for a copy, and `work` derives
 //! what each node must do. `unconfirmed` runs on the nodes, and decides which replicas a node keeps
-//! although the leader no longer asks it to.
+//! although the leader no longer asks it to. `survivors` adds the checkpoints that are newer than a
+//! restored backup.
 //!
 //! **Invariant.** A safe checkpoint is forgotten only if a newer one is safe, or if one of its
 //! parts has no copy left.
@@ -20,10 +21,14 @@ mod event;
 mod lifecycle;
 mod replica;
 mod retention;
+mod survivors;
 mod unconfirmed;
 mod work;
 
 pub use event::{CheckpointEvent, PartEvent};
+pub use survivors::{
+    CopyPlace, NodeIndex, PartRecord, Survivor, SurvivorSearch, SurvivorVerdict, UnusableReason,
+};
 pub use unconfirmed::UnconfirmedReplicas;
 pub use work::{
     ArchiveDuty, ArchiveWork, CaptureRequest, Holder, ManagedAssignment, NodeWork, PartLocation,
@@ -50,6 +55,9 @@ pub struct CheckpointCatalog {
     /// An index of `tasks` by node, with one entry for each node in [`TaskCheckpoints::nodes`].
     #[n(1)]
     pub by_node: OrderedMap<(NodeId, TaskId), ()>,
+    /// `None` unless the cluster was restored at `feature::SURVIVING_CHECKPOINTS` or above.
+    #[n(2)]
+    pub survivor_search: Option<SurvivorSearch>,
 }
 
 /// The managed checkpoints of one task.
@@ -78,6 +86,10 @@ pub struct TaskCheckpoints {
     /// How many checkpoints in a row the job deleted or overwrote before they were captured.
     #[n(6)]
     pub superseded_count: u32,
+    /// After a restore, the highest number of a complete checkpoint that the backup had, or that
+    /// was adopted since. No checkpoint up to this number is adopted: it was dropped on purpose.
+    #[n(7)]
+    pub known_number: Option<u64>,
 }
 
 /// What the catalog knows about a task's current attempt.
@@ -144,7 +156,7 @@ pub struct ReportedCheckpoint {
 /// One checkpoint, and the location of its parts.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct ManagedCheckpoint {
-    /// Its number among the task's checkpoints, from 1.
+    /// Its number among the task's checkpoints, from 1. A restore skips numbers.
     #[n(0)]
     pub number: u64,
     /// The attempt that saved it.

@@ -77,6 +77,7 @@ mod tests {
             duty,
             blocks_vm_deletion: false,
             has_failed_upload: false,
+            record: None,
         });
         let work = NodeWork { archives: Vec::from_iter(archive), ..NodeWork::default() };
         replicas.update(&work, now_ms);

@@ -2,14 +2,17 @@
 //! attempt finds its checkpoint.
 //!
 //! Like a desired set, a node's work is a complete list that replaces the previous one. A node
-//! deletes the archives that the list does not name, except for [`super::UnconfirmedReplicas`].
+//! deletes the archives that the list does not name, except for [`super::UnconfirmedReplicas`] and
+//! the survivors in its [`super::NodeIndex`].
 
-use super::{Archive, ManagedCheckpoint, Part, PartId, ReportedCheckpoint, TaskCheckpoints};
+use super::{
+    Archive, ManagedCheckpoint, Part, PartId, PartRecord, ReportedCheckpoint, TaskCheckpoints,
+};
 use crate::agent::AssignmentId;
 use crate::state::{Allocation, State};
 use minicbor::{Decode, Encode};
 use yard_common::cause::ExitCause;
-use yard_common::id::{AllocationId, JobId, NodeId, TaskId};
+use yard_common::id::{AllocationId, AttemptNumber, Incarnation, JobId, NodeId, TaskId};
 use yard_common::image::Digest;
 
 /// Everything that one node must do for managed checkpoints.
@@ -24,6 +27,10 @@ pub struct NodeWork {
     /// The node's assignments with managed checkpoints, unless their attempt has ended.
     #[n(2)]
     pub assignments: Vec<ManagedAssignment>,
+    /// The incarnation of the leader, which sets this field when it sends the work. `None` if the
+    /// leader is older than 0.21.0.
+    #[n(3)]
+    pub incarnation: Option<Incarnation>,
 }
 
 /// An assignment with managed checkpoints.
@@ -80,6 +87,10 @@ pub struct ArchiveWork {
     /// Whether the checkpoint's last upload, of this part or of another one, failed.
     #[n(3)]
     pub has_failed_upload: bool,
+    /// The record that the node stores with the archive. `None` while the checkpoint is incomplete,
+    /// and for a prefetch.
+    #[n(4)]
+    pub record: Option<PartRecord>,
 }
 
 /// What a node does with an archive.
@@ -182,6 +193,31 @@ pub struct ResumePlan {
     /// as the job's fault.
     #[n(4)]
     pub source_problem: Option<String>,
+    /// Present while the attempt waits for the search that follows a restore, with a message for
+    /// the user. The node then ignores the other fields, and requests the plan again.
+    #[n(5)]
+    pub wait_reason: Option<String>,
+}
+
+impl ResumePlan {
+    /// The plan of an attempt that must wait. Agents before 0.21.0 ignore `wait_reason`, and would
+    /// start from the beginning. So the plan names a part without copies, which makes them request
+    /// the plan again for a minute.
+    #[must_use]
+    pub fn waiting(task: TaskId, reason: String) -> ResumePlan {
+        let part = PartLocation {
+            id: PartId { task, attempt: AttemptNumber(0), number: 0, position: 0 },
+            origin: NodeId(0),
+            hash: Archive::EMPTY.hash,
+            size_bytes: 0,
+            holders: Vec::new(),
+            is_durable: false,
+            step: None,
+            is_in_bucket: false,
+        };
+        let point = ResumePoint { path: "".into(), step: 0, parts: vec![part] };
+        ResumePlan { checkpoint: Some(point), wait_reason: Some(reason), ..ResumePlan::default() }
+    }
 }
 
 /// A checkpoint to resume from.
@@ -222,6 +258,7 @@ impl State {
                     duty: ArchiveDuty::Prefetch,
                     blocks_vm_deletion: false,
                     has_failed_upload: false,
+                    record: None,
                 }
             }));
         }
@@ -334,6 +371,7 @@ impl State {
             duty,
             blocks_vm_deletion,
             has_failed_upload: checkpoint.has_failed_upload,
+            record: self.part_record(id),
         })
     }
 

@@ -1,5 +1,6 @@
 //! Commands about the cluster itself.
 
+use crate::checkpoints::Survivor;
 use minicbor::{Decode, Encode};
 use std::collections::BTreeSet;
 use yard_common::id::{ClusterId, FeatureLevel, Incarnation, MemberId};
@@ -74,6 +75,12 @@ pub enum ClusterCommand {
         #[n(0)]
         persisted_set_number: u64,
     },
+    /// Adds a managed checkpoint that was found after a restore, or more copies of one.
+    #[n(10)]
+    AdoptCheckpoint(#[n(0)] Box<Survivor>),
+    /// Releases the attempts that have waited, since a restore, for such checkpoints to be found.
+    #[n(11)]
+    FinishSurvivorSearch,
 }
 
 /// A request to raise the feature level, with the coordinators that support the new level.

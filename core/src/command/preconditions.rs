@@ -241,6 +241,9 @@ fn cluster_preconditions(command: &ClusterCommand) -> Preconditions {
         | ClusterCommand::SetVoters { .. }
         | ClusterCommand::CoordinatorLeft(_) => BY_LEADER,
         ClusterCommand::RotateArbiters { .. } => BY_LEADER.with_required_level(feature::RECOVERY),
+        ClusterCommand::AdoptCheckpoint(_) | ClusterCommand::FinishSurvivorSearch => {
+            BY_LEADER.with_required_level(feature::SURVIVING_CHECKPOINTS)
+        }
         ClusterCommand::PromoteToVoter(_) | ClusterCommand::RemoveCoordinator(_) => BY_ADMIN,
     }
 }

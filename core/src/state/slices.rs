@@ -128,6 +128,7 @@ const SCHEMAS: &[(FeatureLevel, u16)] = &[
     (feature::STEPS, 49),
     (feature::FLEET_LEASES, 49),
     (feature::HELD_DIAGNOSES, 49),
+    (feature::SURVIVING_CHECKPOINTS, 49),
 ];
 
 /// How the state is hashed at a feature level.

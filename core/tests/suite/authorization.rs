@@ -137,6 +137,8 @@ fn allowed_actors(command: &Command) -> &'static [ActorKey] {
             | ClusterCommand::RaiseFeatureLevel(_)
             | ClusterCommand::SetVoters { .. }
             | ClusterCommand::RotateArbiters { .. }
+            | ClusterCommand::AdoptCheckpoint(_)
+            | ClusterCommand::FinishSurvivorSearch
             | ClusterCommand::CoordinatorLeft(_) => &[LEADER],
             ClusterCommand::PromoteToVoter(_) | ClusterCommand::RemoveCoordinator(_) => {
                 &[CLUSTER_ADMIN]
@@ -478,6 +480,7 @@ fn sample_commands(fixture: &Fixture) -> Vec<Command> {
         Command::Cluster(ClusterCommand::SetVoters { voters, new_voters: None }),
         Command::Cluster(ClusterCommand::CoordinatorLeft(MemberId(1))),
         Command::Cluster(ClusterCommand::RotateArbiters { persisted_set_number: 0 }),
+        Command::Cluster(ClusterCommand::FinishSurvivorSearch),
         Command::Cluster(ClusterCommand::PromoteToVoter(MemberId(1))),
         Command::Cluster(ClusterCommand::RemoveCoordinator(MemberId(1))),
         Command::Job(JobCommand::Submit(Box::new(fixture.cluster.submission(single_task_job())))),

@@ -45,4 +45,5 @@ mod sharing;
 mod stall;
 mod state_check;
 mod success;
+mod surviving_checkpoints;
 mod user_quota;

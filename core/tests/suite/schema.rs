@@ -96,8 +96,20 @@ fn sample_state(level: FeatureLevel) -> State {
     if level >= feature::GUARANTEES {
         crate::guarantees::add_sample_records(&mut cluster);
     }
+    add_restore_fields(&mut cluster.state);
     complete_digest(&mut cluster);
     cluster.state
+}
+
+/// Sets fields of the checkpoint catalog directly. A restore would set them too, but would also
+/// remove other sample records.
+fn add_restore_fields(state: &mut State) {
+    if state.feature_level >= feature::SURVIVING_CHECKPOINTS {
+        let catalog = &mut state.checkpoints;
+        catalog.survivor_search = Some(yard_core::checkpoints::SurvivorSearch::Finished);
+        let task = *catalog.tasks.first().unwrap().0;
+        catalog.tasks.get_mut(&task).unwrap().known_number = Some(1);
+    }
 }
 
 /// The state contains a digest of its own records, and each tick hashes a few more records into it.

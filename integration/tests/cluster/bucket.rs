@@ -1,6 +1,7 @@
 //! The cluster's bucket, with a real S3 server and with Azurite.
 #![allow(clippy::unwrap_used)]
 
+use crate::managed_checkpoints::checkpoint_archives;
 use crate::provisioning::{create_local_pool, machines};
 use crate::world::bucket::{BucketKind, BucketServer};
 use crate::world::yard::CommandResult;
@@ -89,10 +90,9 @@ impl Fixture {
         await_true("step 7 is safe", || show()["checkpoint"]["step"] == 7);
         self.cluster.yard(&["suspend", job]).run_ok();
         await_true("the job has stopped", || show()["state"] == "Queued");
-        let archives: Vec<_> =
-            fs::read_dir(self.cluster.dev_path("n1/checkpoints")).unwrap().collect();
+        let archives = checkpoint_archives(&self.cluster.dev_path("n1"));
         assert_eq!(archives.len(), 1);
-        archives.into_iter().for_each(|archive| fs::remove_file(archive.unwrap().path()).unwrap());
+        fs::remove_file(&archives[0]).unwrap();
     }
 
     /// Resumes a job, waits until it has succeeded, and returns the result of `yard logs`.

@@ -78,6 +78,7 @@ mod removal;
 mod repair;
 mod restore;
 mod restore_checkpoints;
+mod restore_managed_checkpoints;
 mod restore_scheduled;
 mod retry_placement;
 mod run;

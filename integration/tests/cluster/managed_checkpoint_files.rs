@@ -2,6 +2,7 @@
 //! `checkpoint.from`.
 
 use crate::exit_code;
+use crate::managed_checkpoints::checkpoint_archives;
 use crate::multi_host::hosts::MultiHostCluster;
 use crate::world::{Cluster, Home, await_true};
 use std::fs;
@@ -139,9 +140,8 @@ fn checkpoint_without_a_durable_copy_is_read_from_a_node_with_an_intact_copy_as_
     assert_eq!(range, "3\n4\n");
 
     let flip_last_byte = |node: &str| {
-        let directory = home.path(&format!("{node}/agent/checkpoints"));
-        let archive = fs::read_dir(directory).ok().and_then(|mut entries| entries.next()?.ok());
-        let archive = archive.expect("the node holds the part").path();
+        let mut archives = checkpoint_archives(&home.path(&format!("{node}/agent")));
+        let archive = archives.pop().expect("the node holds the part");
         let mut bytes = fs::read(&archive).expect("the test can read the archive");
         *bytes.last_mut().expect("the archive has a file") ^= 1;
         fs::write(archive, bytes).expect("the test can write the archive");

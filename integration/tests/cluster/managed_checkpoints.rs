@@ -47,6 +47,13 @@ fn entries_in(directory: &Path) -> Vec<PathBuf> {
     fs::read_dir(directory).into_iter().flatten().flatten().map(|entry| entry.path()).collect()
 }
 
+/// The complete archives in an agent's data directory. Each is named after a SHA-256.
+pub(crate) fn checkpoint_archives(agent_dir: &Path) -> Vec<PathBuf> {
+    let mut paths = entries_in(&agent_dir.join("checkpoints"));
+    paths.retain(|path| path.file_name().is_some_and(|name| name.len() == 64));
+    paths
+}
+
 fn has_output_prefix(path: &Path) -> bool {
     path.file_name().is_some_and(|name| name.to_string_lossy().starts_with("output-"))
 }
@@ -94,7 +101,7 @@ fn damaged_copies_on_nodes_are_replaced_by_the_durable_one_as_root() {
     await_safe_step(&hosts.home, &job, 7);
     await_true("the checkpoint is durable", || stored_copy_count(&hosts.home.path("m1")) == 1);
     for host in hosts.host_numbers() {
-        let archives = entries_in(&hosts.home.path(&format!("n{host}/agent/checkpoints")));
+        let archives = checkpoint_archives(&hosts.home.path(&format!("n{host}/agent")));
         let [archive] = &archives[..] else { panic!("n{host} has {archives:?}") };
         let mut bytes = fs::read(archive).expect("the test can read the archive");
         *bytes.last_mut().expect("the archive has a file") ^= 1;

@@ -287,6 +287,7 @@ mod tests {
             duty: ArchiveDuty::Keep,
             blocks_vm_deletion: false,
             has_failed_upload: false,
+            record: None,
         }];
         checkpoints.work.send_replace(Some(NodeWork { archives, ..NodeWork::default() }));
         location

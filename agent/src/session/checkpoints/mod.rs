@@ -4,17 +4,20 @@
 //!
 //! - `capture`: writes a part from an assignment's checkpoint directory to an archive.
 //! - `copy`: fetches replicas, and uploads durable copies.
+//! - `survivors`: keeps and reports the archives that a restored cluster does not know.
 //!
-//! **Invariant.** Only the archives are persisted. Every Tokio task here can be cancelled at any
-//! point, and starts again from the work that a restarted agent receives.
+//! **Invariant.** Only the archives and their index are persisted. Every Tokio task here can be
+//! cancelled at any point, and starts again from the work that a restarted agent receives.
 
 mod capture;
 mod copy;
+mod survivors;
 
 use super::SessionState;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
+use survivors::Survivors;
 use tokio::time::{Instant, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use yard_common::id::TaskId;
@@ -41,6 +44,7 @@ pub(crate) async fn run(session: Arc<SessionState>, stop: CancellationToken) {
     let mut tasks: BTreeMap<Activity, AbortOnDropHandle<()>> = BTreeMap::new();
     let mut prefetched = PrefetchedArchives::default();
     let mut unconfirmed_replicas = UnconfirmedReplicas::default();
+    let mut survivors = Survivors::start(&session);
     let started_at = Instant::now();
     loop {
         let work = work_rx.borrow_and_update().clone();
@@ -53,12 +57,14 @@ pub(crate) async fn run(session: Arc<SessionState>, stop: CancellationToken) {
             // committed.
             unconfirmed_replicas.update(&work, started_at.elapsed().as_millis() as u64);
             needed_hashes.extend(unconfirmed_replicas.hashes().map(|hash| hash.0));
+            needed_hashes.extend(survivors.update(&session.checkpoints.store, &work).await);
             let parts_to_capture = work.captures.iter().map(|capture| capture.part).collect();
             session.checkpoints.store.delete_unneeded(needed_hashes, &parts_to_capture).await;
         }
         tokio::select! {
             () = stop.cancelled() => return,
             _ = timeout(CLEANUP_INTERVAL, work_rx.changed()) => {}
+            () = survivors.forget_obsolete() => {}
         }
     }
 }

@@ -26,7 +26,8 @@ pub enum CoordinatorCommand {
     /// Restore a cluster from a backup or a coordinator's data directory, with this machine as the
     /// only coordinator
     Restore(CoordinatorRestoreArgs),
-    /// Write the output copies and logs in a coordinator's data directory as ordinary files
+    /// Write the checkpoints, outputs and logs in a data directory or in the cluster's bucket as
+    /// ordinary files, without a cluster
     Extract(CoordinatorExtractArgs),
     /// Delete the coordinator's data on this machine
     Reset(CoordinatorResetArgs),
@@ -179,12 +180,25 @@ pub struct CoordinatorRestoreArgs {
 
 #[derive(Debug, Args)]
 pub struct CoordinatorExtractArgs {
-    /// Data directory of a coordinator; it is only read
-    #[arg(value_name = "DIR")]
-    pub directory: PathBuf,
+    /// Data directory of a coordinator or an agent; it is only read
+    #[arg(value_name = "DIR", required_unless_present = "bucket", conflicts_with = "bucket")]
+    pub directory: Option<PathBuf>,
+    /// Read the bucket that the `bucket` table in this file describes, e.g. a coordinator.toml
+    #[arg(long, value_name = "FILE")]
+    pub bucket: Option<PathBuf>,
+    /// Id of the cluster, if several have used the bucket's prefix
+    #[arg(long, value_name = "ID", conflicts_with = "directory")]
+    pub cluster: Option<String>,
+    /// List the bucket's checkpoints and outputs, and extract nothing
+    #[arg(long, conflicts_with_all = ["directory", "to"])]
+    pub list: bool,
     /// Directory to create for the files; must not exist
-    #[arg(long, value_name = "DIR")]
-    pub to: PathBuf,
+    #[arg(long, value_name = "DIR", required_unless_present = "list")]
+    pub to: Option<PathBuf>,
+    /// Select only the bucket's checkpoints of this step [default: the outputs, and the newest
+    /// checkpoint of each task]
+    #[arg(long, value_name = "STEP", conflicts_with = "directory")]
+    pub step: Option<u64>,
     /// Extract only the job with this id; can be repeated [default: all jobs]
     #[arg(long, value_name = "ID")]
     pub job: Vec<u64>,

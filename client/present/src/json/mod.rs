@@ -8,6 +8,7 @@
 
 mod access;
 mod backups;
+mod bucket;
 mod checkpoint_status;
 mod cluster;
 mod common;
@@ -31,6 +32,7 @@ mod watchdog;
 
 pub use access::*;
 pub use backups::*;
+pub use bucket::*;
 pub use checkpoint_status::*;
 pub use cluster::*;
 pub use common::*;

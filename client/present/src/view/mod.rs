@@ -16,6 +16,7 @@ pub mod access;
 pub mod admin;
 pub mod backups;
 pub mod batch_results;
+pub mod bucket;
 pub mod budget;
 pub mod chart;
 mod checkpoint;

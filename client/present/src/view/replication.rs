@@ -165,6 +165,7 @@ pub(super) fn status_lines(
         for problem in replication_problems(storage) {
             lines.push(format!("warning: coordinator {id} cannot replicate data: {problem}"));
         }
+        lines.extend(storage.unused_checkpoints.iter().map(|note| format!("note: {note}")));
         if storage.is_partly_listed {
             lines.push(format!(
                 "note: coordinator {id} cannot list all of its copies until it is upgraded, so \

@@ -25,6 +25,8 @@ pub struct ScannedDirectory {
     code_locations: BTreeMap<(PrincipalId, Hash), CodeLocation>,
     /// Each output copy, with the path and the summary of its bundle file.
     pub(super) copies: Vec<(CopyLabel, PathBuf, BundleSummary)>,
+    /// Each checkpoint part in an agent's data directory, with the path of its archive.
+    pub(super) node_archives: Vec<(CopyLabel, PathBuf)>,
     /// Each log replica, with the path of its file.
     pub(super) log_replicas: Vec<(StreamId, PathBuf)>,
     /// A description of each file or directory that cannot be read or identified, with the cause.
@@ -74,7 +76,9 @@ impl ScannedDirectory {
     #[must_use]
     pub fn jobs(&self) -> BTreeSet<JobId> {
         let jobs_with_logs = self.log_replicas.iter().map(|(stream, _)| stream.job);
-        self.copies.iter().map(|(label, ..)| label.job).chain(jobs_with_logs).collect()
+        let jobs_with_archives = self.node_archives.iter().map(|(label, _)| label.job);
+        let jobs_with_copies = self.copies.iter().map(|(label, ..)| label.job);
+        jobs_with_copies.chain(jobs_with_logs).chain(jobs_with_archives).collect()
     }
 
     /// Sends `receiver` those of `trees` that it lacks. A code *tree* is the files of one upload,

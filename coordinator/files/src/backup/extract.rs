@@ -48,13 +48,19 @@ impl ScannedDirectory {
                 }
             };
         let mut written_paths = BTreeSet::new();
-        for (label, path, summary) in self.copies.iter().filter(|(label, ..)| is_wanted(label.job))
+        let bundles = self.copies.iter().map(|(label, path, summary)| (label, path, Some(summary)));
+        let archives = self.node_archives.iter().map(|(label, path)| (label, path, None));
+        for (label, path, summary) in
+            bundles.chain(archives).filter(|(label, ..)| is_wanted(label.job))
         {
             let destination = target_dir.join(relative_path_of(label));
             if written_paths.contains(&destination) {
                 continue;
             }
-            let outcome = extract_copy(path, summary, &destination);
+            let outcome = match summary {
+                Some(summary) => extract_copy(path, summary, &destination),
+                None => extract_archive(path, &destination),
+            };
             if outcome.is_ok() {
                 written_paths.insert(destination);
             } else {
@@ -76,7 +82,7 @@ impl ScannedDirectory {
 
 /// The path of a copy, relative to the target directory. An agent chose the label's name, so the
 /// name is sanitized to keep the path inside that directory.
-fn relative_path_of(label: &CopyLabel) -> PathBuf {
+pub(crate) fn relative_path_of(label: &CopyLabel) -> PathBuf {
     let CopyLabel { job, task, attempt, node, name } = label;
     if let Some(PartId { number, position, .. }) = label.checkpoint_part() {
         return format!("{job}/{task}.{attempt}/checkpoint-{number}/part-{position}").into();
@@ -113,6 +119,11 @@ fn extract_copy(
         destination,
         BACKUP_MANIFEST_BYTES_MAX,
     )?;
+    Ok(())
+}
+
+fn extract_archive(path: &Path, destination: &Path) -> Result<(), Box<dyn Error>> {
+    unpack(BufReader::new(fs::File::open(path)?), destination, BACKUP_MANIFEST_BYTES_MAX)?;
     Ok(())
 }
 

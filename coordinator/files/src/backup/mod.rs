@@ -29,6 +29,7 @@ mod frame;
 mod header;
 mod item;
 mod losses;
+mod node_archives;
 mod read;
 mod receive;
 mod report;
@@ -42,6 +43,7 @@ pub use database::{DatabasePage, DatabasePages, DatabaseSink};
 pub use directory::ScannedDirectory;
 pub use encryption::{BackupBytes, PublicKey, decrypt_if_needed};
 pub use extract::ExtractionReport;
+pub(crate) use extract::relative_path_of;
 pub use frame::{
     FORMAT_CURRENT, FORMAT_WITH_CODE_ONLY, FORMAT_WITH_SEALING_KEYS, FORMAT_WITHOUT_CODE, MAGIC,
 };

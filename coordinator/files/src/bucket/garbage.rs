@@ -78,6 +78,12 @@ impl DeletionRule {
 }
 
 impl Listing {
+    /// The name and the size of each object, and the time at which its newest chunk was written.
+    pub(super) fn objects(&self) -> impl Iterator<Item = (&str, u64, u64)> {
+        let summaries = self.summaries_by_name.iter();
+        summaries.map(|(name, summary)| (&**name, summary.size_bytes, summary.modified_wall_ms))
+    }
+
     /// Whether the listing shows an object of this size, without a damage mark.
     #[must_use]
     pub fn has_intact(&self, name: &str, size_bytes: u64) -> bool {

@@ -10,6 +10,7 @@
 //!   PREFIX/CLUSTER/backups/ID                   lists a backup's objects, so that they are kept
 //!   PREFIX/CLUSTER/snapshots/INCARNATION/NAME   a scheduled backup
 //!   PREFIX/CLUSTER/incarnations/NUMBER          marks an incarnation's first garbage collection
+//!   PREFIX/CLUSTER/indexes/KIND/NAME            describes an object without its stub
 //!   PREFIX/CLUSTER/checks/COORDINATOR           written to check a coordinator's access
 //! ```
 //!
@@ -18,7 +19,10 @@
 
 mod backups;
 mod client;
+mod contents;
+mod extract;
 mod garbage;
+mod index;
 mod pins;
 mod read;
 mod settings;
@@ -29,9 +33,11 @@ use crate::env::{Env, run_blocking};
 use crate::limits::BUCKET_ERROR_BYTES_MAX;
 pub use backups::{BackupDownload, BackupUpload, FindBackupError};
 use client::Client;
+pub use contents::{BucketItem, ListedObject};
 use futures_util::TryStreamExt;
 pub use garbage::{Collection, Listing};
 use http::Method;
+pub use index::{IndexEntry, ObjectIndex};
 use minicbor::{Decode, Encode};
 use object_store::path::Path;
 use object_store::{ObjectMeta, ObjectStoreExt, PutPayload};

@@ -264,7 +264,9 @@ impl BundleStore {
             let first_label = CopyLabel { name: String::new(), ..query.clone() };
             let copies = index.copies_from(Bound::Included(first_label)).map(|(_, copy)| copy);
             let copies = copies.take_while(|copy| is_requested(&copy.label));
-            let node_copies = copies.filter(|copy| copy.label.node == query.node);
+            let node_copies = copies.filter(|copy| {
+                copy.label.node == query.node && copy.label.checkpoint_part().is_none()
+            });
             let retentions = node_copies.filter_map(|copy| {
                 copy.retention.as_ref().filter(|retention| !retention.output_listing.is_empty())
             });

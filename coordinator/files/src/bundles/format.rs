@@ -26,7 +26,7 @@ use std::sync::Arc;
 use yard_common::id::TaskId;
 use yard_common::id::{AttemptNumber, JobId, NodeId, PrincipalId, TaskIndex};
 use yard_core::batch::BatchCopy;
-use yard_core::checkpoints::PartId;
+use yard_core::checkpoints::{PartId, PartRecord};
 use yard_runtime::archive::ContentId;
 use yard_runtime::digest::{Hash, Sha256};
 
@@ -81,7 +81,8 @@ pub struct EvacuationMetadata {
     #[cbor(n(1), with = "minicbor::bytes")]
     pub version: Hash,
     /// For evacuated logs: the names and sizes of the attempt's outputs, as an encoded
-    /// `OutputListing`. Empty for any other copy.
+    /// `OutputListing`. For a part of a checkpoint: its encoded [`PartRecord`], which is in this
+    /// field so that earlier versions preserve it. Empty for any other copy.
     #[cbor(n(2), with = "minicbor::bytes")]
     pub output_listing: Vec<u8>,
     /// Present if the bundle is only a stub, and the copy's data is in the cluster's bucket.
@@ -131,6 +132,24 @@ pub struct EvacuatedCopy {
 pub(super) struct ByteRange {
     pub(super) offset: u64,
     pub(super) len: u64,
+}
+
+impl EvacuationMetadata {
+    /// Stores the record of the checkpoint part that the copy holds.
+    pub fn set_part_record(&mut self, record: &PartRecord) {
+        self.output_listing = minicbor::to_vec(record).expect("writing to a vector cannot fail");
+    }
+}
+
+impl EvacuatedCopy {
+    /// The record of the checkpoint part that the copy holds. `None` for any other copy, and for
+    /// one that a version before 0.21.0 has stored.
+    #[must_use]
+    pub fn part_record(&self) -> Option<PartRecord> {
+        let id = self.label.checkpoint_part()?;
+        let record: PartRecord = minicbor::decode(&self.retention.output_listing).ok()?;
+        (record.id == id).then_some(record)
+    }
 }
 
 impl CopyLabel {

@@ -103,7 +103,7 @@ impl BundleStore {
         let object = retention.object.as_ref().expect("a stub has an object");
         let note = format!(
             "This copy's files are in the cluster's bucket, as the object {}.\n\
-             Restore the cluster with its bucket settings to read them.\n",
+             `yard coordinator extract --bucket FILE` extracts them.\n",
             object.name
         );
         let files = [
@@ -150,6 +150,20 @@ impl BundleStore {
             return Ok(());
         };
         Err(BundleError::Full(shortage))
+    }
+
+    /// The block checksums in a stub; `None` if there is no intact stub with this label.
+    pub async fn stub_checksums(&self, label: CopyLabel) -> Result<Option<Bytes>, BundleError> {
+        self.on_blocking_thread(move |store| {
+            let stub = store.with_index(|index, _| {
+                let (bundle, copy) = index.find_copy(&label)?;
+                copy.bucket_object().map(|_| (Arc::clone(&bundle.file), copy.file_list))
+            })?;
+            let Some((file, file_list_id)) = stub else { return Ok(None) };
+            let checksums = read_stub_file(&file, file_list_id, CHECKSUMS_FILE);
+            Ok(store.value_or_handle_damage(&file, checksums)?)
+        })
+        .await
     }
 
     /// Whether any copy is a stub.

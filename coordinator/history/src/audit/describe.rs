@@ -367,6 +367,8 @@ fn describe_cluster_command(command: &ClusterCommand) -> Option<AuditRecord> {
         | ClusterCommand::Restored { .. }
         | ClusterCommand::SetVoters { .. }
         | ClusterCommand::CoordinatorLeft(_)
+        | ClusterCommand::AdoptCheckpoint(_)
+        | ClusterCommand::FinishSurvivorSearch
         | ClusterCommand::RotateArbiters { .. } => return None,
     })
 }

@@ -140,5 +140,6 @@ fn plan_from_source(
         unavailable_step: plan.unavailable_step.or(newer_unavailable_step),
         source: Some(name),
         source_problem: None,
+        wait_reason: None,
     }
 }

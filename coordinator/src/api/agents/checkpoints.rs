@@ -4,16 +4,18 @@ use crate::api::Api;
 use crate::api::shared::refusal::Refusal;
 use crate::bundles::CopyLabel;
 use crate::sessions::ResponseStream;
+use crate::survivors;
 use futures_util::stream;
 use std::sync::Arc;
 use tonic::{Code, Status};
 use yard_common::id::{AllocationId, LogIndex, NodeId};
+use yard_common::limits::SURVIVING_PARTS_MAX;
 use yard_convert::wire::Payload;
-use yard_core::checkpoints::{CheckpointEvent, PartId};
+use yard_core::checkpoints::{CheckpointEvent, PartId, PartRecord, ResumePlan};
 use yard_core::command::{Actor, Command, NodeCommand};
 use yard_proto::internal::{
     ContentPiece, GetResumePlanRequest, GetResumePlanResponse, ReadCheckpointPartRequest,
-    ReportCheckpointEventRequest,
+    ReportCheckpointEventRequest, ReportSurvivingPartsRequest, ReportSurvivingPartsResponse,
 };
 
 impl Api {
@@ -42,11 +44,34 @@ impl Api {
             state.nodes.get(node).is_some_and(|node| node.allocations.contains(&allocation));
         let plan = state.resume_plan(allocation).filter(|_| is_assigned);
         let mut plan = plan.ok_or_else(|| Refusal::not_found("assignment", allocation))?;
-        if plan.checkpoint.is_none() && !plan.is_chosen_unavailable {
+        if let Some((task, _)) = state.managed_task_of(allocation)
+            && state.awaits_survivor_search(&state.jobs[task.job])
+        {
+            plan = ResumePlan::waiting(task, survivors::wait_reason(self, &state));
+        } else if plan.checkpoint.is_none() && !plan.is_chosen_unavailable {
             // The task has no checkpoint of its own, but `checkpoint.from` may name another job's.
             plan = self.add_checkpoint_of_source_job(state, node, allocation, plan).await?;
         }
         Ok(GetResumePlanResponse { plan: plan.to_payload()? })
+    }
+
+    /// Records the parts that a node has kept from before a restore.
+    pub(crate) async fn record_surviving_parts(
+        &self,
+        node: NodeId,
+        request: &ReportSurvivingPartsRequest,
+    ) -> Result<ReportSurvivingPartsResponse, Refusal> {
+        let records = Vec::<PartRecord>::from_payload(&request.records)?;
+        if records.len() > SURVIVING_PARTS_MAX {
+            let problem = format!("must have at most {SURVIVING_PARTS_MAX} entries");
+            return Err(Refusal::invalid("records", &problem));
+        }
+        if !self.is_leader() {
+            return Err(Refusal::unavailable("it is not the leader"));
+        }
+        let state = self.fresh_state(/* min_index */ LogIndex(0)).await?;
+        let obsolete = self.survivors.record_report(&state, node, records, self.env.wall_ms());
+        Ok(ReportSurvivingPartsResponse { obsolete_parts: obsolete.to_payload()? })
     }
 
     /// Returns a presigned URL for one chunk of a part in the cluster's bucket: the chunk that

@@ -136,6 +136,14 @@ impl AgentService for Api {
         Ok(Response::new(self.resume_plan_for(node, request.get_ref()).await?))
     }
 
+    async fn report_surviving_parts(
+        &self,
+        request: Request<internal::ReportSurvivingPartsRequest>,
+    ) -> Result<Response<internal::ReportSurvivingPartsResponse>, Status> {
+        let node = ApiCaller::from_request(&request).node()?;
+        Ok(Response::new(self.record_surviving_parts(node, request.get_ref()).await?))
+    }
+
     async fn read_checkpoint_part(
         &self,
         request: Request<internal::ReadCheckpointPartRequest>,

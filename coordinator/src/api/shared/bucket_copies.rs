@@ -12,7 +12,8 @@ use super::evacuated::{AcceptedCopy, parse_evacuated_manifest, storage_refusal};
 use super::refusal::Refusal;
 use super::stored_files::next_data;
 use crate::api::Api;
-use crate::bundles::{EvacuationMetadata, EvacuationQuota, StubFiles};
+use crate::bucket_index;
+use crate::bundles::{EvacuatedCopy, EvacuationMetadata, EvacuationQuota, StubFiles};
 use crate::limits::BUCKET_COPY_BYTES_MIN;
 use bytes::{Bytes, BytesMut};
 use tonic::{Code, Streaming};
@@ -52,7 +53,9 @@ impl Api {
                 });
             }
         }
-        let is_eligible = header.supports_bucket && header.size_bytes >= BUCKET_COPY_BYTES_MIN;
+        // The bucket gets even the small parts of a checkpoint, so that it has the whole of it.
+        let is_eligible = header.supports_bucket
+            && (header.size_bytes >= BUCKET_COPY_BYTES_MIN || label.checkpoint_part().is_some());
         let mut local_bytes = header.size_bytes;
         let bucket = self.writable_bucket().ok().filter(|_| is_eligible);
         if let Some(bucket) = bucket {
@@ -121,6 +124,12 @@ impl Api {
         }
         let files = StubFiles { manifest: manifest_bytes, checksums: checksums.freeze() };
         let retention = EvacuationMetadata { object: Some(object), ..retention };
+        let copy = EvacuatedCopy { label: label.clone(), owner, retention: retention.clone() };
+        let index = bucket_index::build(&self.raft.state().1, copy, files.checksums.to_vec());
+        if let Err(error) = bucket.write_index(&index).await {
+            // A refusal would repeat the whole upload. `bucket_index::maintain` writes the index.
+            tracing::warn!(%error, "cannot write the index of an object");
+        }
         store.store_stub(owner, files, (label, retention), quota).await.map_err(storage_refusal)?;
         Ok(PutOutputResponse { is_stored: true, uses_bucket: true, ..Default::default() })
     }

@@ -171,16 +171,17 @@ impl Api {
             // copies before the probe checks the free space.
             checkpoint_copies::delete_dropped(self).await;
         }
-        Ok(AcceptedCopy {
-            owner: state.jobs[id.task.job].owner,
-            label: CopyLabel::of_checkpoint_part(id, part.origin),
-            retention: EvacuationMetadata {
-                expires_wall_ms: u64::MAX,
-                version: archive.hash.0,
-                output_listing: Vec::new(),
-                object: None,
-            },
-        })
+        let mut retention = EvacuationMetadata {
+            expires_wall_ms: u64::MAX,
+            version: archive.hash.0,
+            output_listing: Vec::new(),
+            object: None,
+        };
+        if let Some(record) = state.part_record(id) {
+            retention.set_part_record(&record);
+        }
+        let owner = state.jobs[id.task.job].owner;
+        Ok(AcceptedCopy { owner, label: CopyLabel::of_checkpoint_part(id, part.origin), retention })
     }
 }
 

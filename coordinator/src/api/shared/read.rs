@@ -110,9 +110,12 @@ impl View {
 
     /// Looks up a job. A job that the user may not see is reported as not found.
     pub(crate) fn job(&self, requested_id: u64) -> Result<(JobId, &Job), Refusal> {
-        let id = yard_convert::job_id(&self.state, requested_id)?;
+        let id = JobId(requested_id);
         let job = self.state.jobs.get(id).filter(|job| self.can_see_workspace(job.workspace));
-        job.map(|job| (id, job)).ok_or_else(|| Refusal::not_found("job", requested_id))
+        job.map(|job| (id, job)).ok_or_else(|| {
+            let note = crate::survivors::missing_job_note(&self.state, id);
+            Refusal::not_found("job", requested_id).with_notes(note.as_slice())
+        })
     }
 
     /// Looks up a workspace. A workspace that the user may not see is reported as not found.

@@ -87,10 +87,8 @@ fn a_spare_takes_over_with_the_code_packages_and_checkpoint_that_it_has_prefetch
     });
     let (_, spare) = await_spare(&cluster, job, &first_spare);
     await_prefetch(&spare);
-    // An archive has the prefix `new-` until it is complete.
     await_true("the spare has the checkpoint", || {
-        let archives = entries(&cluster.dev_path(&spare).join("checkpoints"));
-        archives.iter().any(|archive| !archive.to_string_lossy().contains("/checkpoints/new-"))
+        !crate::managed_checkpoints::checkpoint_archives(&cluster.dev_path(&spare)).is_empty()
     });
     assert_eq!(entries(&cluster.dev_path(&spare).join("logs")), [] as [PathBuf; 0]);
     let read_installs = || fs::read_to_string(cluster.home.path("installs")).expect("uv has run");

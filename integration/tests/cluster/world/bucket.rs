@@ -84,9 +84,23 @@ impl BucketServer {
 
     /// The paths of the chunks of all objects, sorted.
     pub(crate) fn chunk_paths(&self) -> Vec<String> {
+        self.paths_with("/objects/")
+    }
+
+    /// The paths of the indexes of all objects, sorted.
+    pub(crate) fn index_paths(&self) -> Vec<String> {
+        self.paths_with("/indexes/")
+    }
+
+    /// Deletes a chunk or an index.
+    pub(crate) fn delete(&self, path: &str) {
+        self.run_rclone(&["deletefile", &format!("store:sets/{path}")]);
+    }
+
+    fn paths_with(&self, directory: &str) -> Vec<String> {
         let listing = self.run_rclone(&["lsf", "--recursive", "--files-only", "store:sets"]);
-        let chunks = listing.lines().filter(|path| path.contains("/objects/"));
-        let mut paths: Vec<String> = chunks.map(String::from).collect();
+        let matches = listing.lines().filter(|path| path.contains(directory));
+        let mut paths: Vec<String> = matches.map(String::from).collect();
         paths.sort();
         paths
     }

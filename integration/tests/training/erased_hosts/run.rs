@@ -318,7 +318,10 @@ impl<'a> Run<'a> {
         let disks = self.hosts.host_numbers().map(|host| self.hosts.disk(host));
         let listings = disks.filter_map(|disk| fs::read_dir(disk.join("agent/checkpoints")).ok());
         let is_partial = |entry: &fs::DirEntry| {
-            entry.metadata().is_ok_and(|metadata| (1..BALLAST_BYTES / 2).contains(&metadata.len()))
+            entry.file_name().to_string_lossy().starts_with("new-")
+                && entry
+                    .metadata()
+                    .is_ok_and(|metadata| (1..BALLAST_BYTES / 2).contains(&metadata.len()))
         };
         listings.flatten().flatten().filter(is_partial).map(|entry| entry.path()).collect()
     }

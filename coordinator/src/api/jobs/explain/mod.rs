@@ -222,6 +222,8 @@ impl Api {
         }
         let named_task = (!covers_whole_job).then_some(task);
         remarks.extend(self.reported_metrics_note((id, job), named_task).await.map(remark::note));
+        let task_id = yard_common::id::TaskId { job: id, index: task };
+        remarks.extend(crate::survivors::task_remarks(self, state, task_id));
         let checkpoint_warnings = managed_checkpoint_advice::explanation_warnings(
             state,
             (id, job),

@@ -1,0 +1,27 @@
+//! Finds the parts of managed checkpoints in an agent's data directory, for an extraction.
+
+use super::directory::ScannedDirectory;
+use crate::bundles::CopyLabel;
+use std::path::Path;
+use yard_core::checkpoints::NodeIndex;
+use yard_runtime::digest::hex;
+
+impl ScannedDirectory {
+    /// Scans an agent's directory of checkpoint archives. Returns `None` unless that directory has
+    /// an intact index. Does blocking I/O.
+    #[must_use]
+    pub fn scan_node_archives(directory: &Path) -> Option<ScannedDirectory> {
+        let bytes = std::fs::read(directory.join(NodeIndex::FILE_NAME)).ok()?;
+        let index: NodeIndex = minicbor::decode(&bytes).ok()?;
+        let mut scanned = ScannedDirectory::default();
+        for record in index.survivors.iter().chain(&index.listed) {
+            let path = directory.join(hex(&record.archive.hash.0));
+            // The index also lists the replicas that the node has not fetched yet.
+            if path.exists() {
+                let label = CopyLabel::of_checkpoint_part(record.id, record.origin);
+                scanned.node_archives.push((label, path));
+            }
+        }
+        Some(scanned)
+    }
+}
