@@ -170,6 +170,7 @@ impl ClusterService for FakeCoordinator {
         remove_member(RemoveMemberRequest) -> MembersResponse;
         decommission_member(DecommissionMemberRequest) -> DecommissionMemberResponse;
         replication_status(ReplicationStatusRequest) -> ReplicationStatusResponse;
+        check_bucket(CheckBucketRequest) -> CheckBucketResponse;
         usage(UsageRequest) -> UsageResponse;
         save_snapshot(SaveSnapshotRequest) -> SnapshotStream;
         save_backup(SaveBackupRequest) -> BackupStream;

@@ -13,17 +13,23 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::sync::{Mutex, MutexGuard, watch};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
-use yard_common::id::JobId;
+use yard_common::id::{JobId, MemberId};
 use yard_coordinator_files::backup::{BackupPlan, DataKind, format_job_list};
-use yard_coordinator_files::bucket::{Bucket, BucketError, BucketObject, Collection};
+use yard_coordinator_files::bucket::{AccessCheck, Bucket, BucketError, BucketObject, Collection};
 use yard_present::text;
 use yard_proto::v1;
 
 /// The longest time between two checks of a coordinator's access.
 const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(60);
+/// The same after a failed check. It is shorter, since no upload is admitted meanwhile.
+const FAILED_CHECK_INTERVAL_MAX: Duration = Duration::from_secs(15);
+/// One in this many checks tries all operations. The others only write, since requests cost money.
+const FULL_CHECK_EVERY: u64 = 15;
+/// How long an upload waits for the first check. A node waits 20 seconds for the response.
+const FIRST_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 /// The longest time between two garbage collections.
 const COLLECTION_INTERVAL_MAX: Duration = Duration::from_secs(30 * 60);
 /// The longest time until a garbage collection that has failed is tried again.
@@ -38,9 +44,41 @@ pub(crate) struct BucketHealth {
     collection_problem: watch::Sender<Option<String>>,
     index_problem: watch::Sender<Option<String>>,
     usage: watch::Sender<Option<v1::BucketUsage>>,
+    has_checked_access: watch::Sender<bool>,
+    /// Held during an access check, since all checks use the same objects.
+    check_lock: Mutex<()>,
 }
 
 impl BucketHealth {
+    /// Checks the access of the coordinator `id`, and records the result. No other check starts
+    /// while the returned guard exists.
+    pub(crate) async fn check_access(
+        &self,
+        bucket: &Bucket,
+        id: MemberId,
+        mut check: AccessCheck,
+    ) -> Result<MutexGuard<'_, ()>, BucketError> {
+        let guard = self.check_lock.lock().await;
+        // Only a check of all operations can show that a problem is resolved.
+        if self.access_problem.borrow().is_some() {
+            check = AccessCheck::AllOperations;
+        }
+        let result = bucket.check_access(id, check).await;
+        record_problem(&self.access_problem, result.as_ref().err().map(ToString::to_string));
+        self.has_checked_access.send_replace(true);
+        result.map(|()| guard)
+    }
+
+    /// Why no upload may start. Without this check, a node would transfer a whole checkpoint again
+    /// and again, only to fail at its end.
+    pub(crate) async fn upload_obstacle(&self) -> Option<String> {
+        let mut has_checked = self.has_checked_access.subscribe();
+        if timeout(FIRST_CHECK_TIMEOUT, has_checked.wait_for(|is_done| *is_done)).await.is_err() {
+            return Some("cannot use the bucket: its first check has not finished".into());
+        }
+        self.access_problem.borrow().clone()
+    }
+
     /// The bucket's size after the last garbage collection, if this coordinator is the leader.
     pub(crate) fn usage(&self) -> Option<v1::BucketUsage> {
         *self.usage.borrow()
@@ -56,11 +94,13 @@ pub(crate) async fn run(coordinator: Arc<LocalCoordinator>, stop: CancellationTo
     let health = &coordinator.bucket_health;
     let interval = Duration::from_millis(bucket.settings.delete_after_ms / 2);
     let check_loop = async {
-        loop {
-            let result = bucket.check_access(coordinator.id).await;
-            record_problem(&health.access_problem, result.err().map(|error| error.to_string()));
+        for number in 0u64.. {
+            let is_full_check = number.is_multiple_of(FULL_CHECK_EVERY);
+            let check = if is_full_check { AccessCheck::AllOperations } else { AccessCheck::Write };
+            let result = health.check_access(bucket, coordinator.id, check).await.map(drop);
             bucket.clear_cache();
-            sleep(interval.min(CHECK_INTERVAL_MAX)).await;
+            let delay = if result.is_ok() { CHECK_INTERVAL_MAX } else { FAILED_CHECK_INTERVAL_MAX };
+            sleep(interval.min(delay)).await;
         }
     };
     let collection_loop = async {

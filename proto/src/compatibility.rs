@@ -37,7 +37,8 @@ const RPCS_WITHOUT_REQUEST_ID: [&str; 14] = [
 ];
 /// The name prefixes of read-only RPCs. `RenewCertificate` counts as read-only, since it leaves the
 /// old certificate unchanged.
-const READ_ONLY_PREFIXES: [&str; 16] = [
+const READ_ONLY_PREFIXES: [&str; 17] = [
+    "CheckBucket",
     "CheckPool",
     "List",
     "Get",

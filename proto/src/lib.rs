@@ -84,6 +84,13 @@ pub const BUCKET_CHUNK_BYTES: u64 = 4 * BUCKET_BLOCK_BYTES;
 /// The size of the blocks into which each chunk is divided. Each block has its own checksum.
 pub const BUCKET_BLOCK_BYTES: u64 = 4 << 20;
 
+/// The most nodes in a [`v1::CheckBucketRequest`]. A request with more is refused.
+pub const BUCKET_CHECK_NODES_MAX: usize = 256;
+/// The label with which an administrator's job tests given nodes, without reserving resources.
+pub const TEST_JOB_LABEL: &str = "yard-test";
+/// The capability of an agent with `create_accounts`. No job requires it.
+pub const CREATES_ACCOUNTS_CAPABILITY: &str = "accounts.create";
+
 pub use descriptor::{PUBLIC_DESCRIPTORS, Rpc, rpcs};
 
 // Former names, kept so that code written for earlier releases of the Rust SDK still compiles.

@@ -185,7 +185,12 @@ fn an_unreachable_bucket_is_reported_and_loses_nothing() {
     let mut fixture = Fixture::start(BucketKind::S3, NO_EXTRA_SETTINGS);
     fixture.server.stop();
     let job = fixture.submit_training_job();
-    fixture.await_stdout(&["show", &job], &["step 7", "cannot reach the bucket at 127.0.0.1"]);
+    // Either the node fails to reach the bucket, or the coordinator's check has failed first.
+    await_true("the job has a warning", || {
+        let text = fixture.stdout(&["show", &job]);
+        let causes = ["cannot reach the bucket at 127.0.0.1", "cannot use the bucket"];
+        text.contains("step 7") && causes.iter().any(|cause| text.contains(cause))
+    });
     // A coordinator checks its access when it starts, and then once a minute.
     fixture.restart_with(NO_EXTRA_SETTINGS);
     fixture.await_stdout(&["doctor"], &["cannot use the bucket s3://sets/yard"]);

@@ -7,6 +7,7 @@
 
 mod attempt_ref;
 mod backup_files;
+mod bucket_check;
 mod checkpoint;
 mod checkpoint_archive;
 mod exec;
@@ -350,6 +351,7 @@ async fn dispatch_without_input(
         Request::CheckpointArchive(request) => {
             checkpoint_archive::handle_request(session, request, replies).await
         }
+        Request::CheckBucket(request) => bucket_check::handle_request(request, replies).await,
         Request::SetupLog(request) => setup::handle_request(session, request, replies).await,
         Request::RemoveOutput(request) => {
             retained_output::handle_remove(session, request, replies).await

@@ -97,10 +97,11 @@ pub(super) fn build(settings: &BucketSettings) -> io::Result<Arc<dyn Client>> {
 /// Sends the requests of the `object_store` library. It follows no redirects, since they could lead
 /// to a host that the operator has not configured.
 #[derive(Clone, Debug)]
-struct Transport(reqwest::Client);
+pub(super) struct Transport(pub(super) reqwest::Client);
 
 impl Transport {
-    fn new(endpoint: Option<&BucketEndpoint>) -> io::Result<Transport> {
+    /// Blocks, because it reads the system's certificates.
+    pub(super) fn new(endpoint: Option<&BucketEndpoint>) -> io::Result<Transport> {
         // An error only means that rustls already has a default `CryptoProvider`.
         let _ = rustls::crypto::ring::default_provider().install_default();
         let mut builder = reqwest::Client::builder().redirect(reqwest::redirect::Policy::none());

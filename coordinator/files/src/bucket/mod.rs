@@ -11,12 +11,13 @@
 //!   PREFIX/CLUSTER/snapshots/INCARNATION/NAME   a scheduled backup
 //!   PREFIX/CLUSTER/incarnations/NUMBER          marks an incarnation's first garbage collection
 //!   PREFIX/CLUSTER/indexes/KIND/NAME            describes an object without its stub
-//!   PREFIX/CLUSTER/checks/COORDINATOR           written to check a coordinator's access
+//!   PREFIX/CLUSTER/checks/COORDINATOR[-NODE]    written to check the access to the bucket
 //! ```
 //!
 //! **Invariants.** Each upload has its own object, so a stored object never changes. Data is
 //! verified before it is returned. No error and no log line contains a presigned URL.
 
+mod access;
 mod backups;
 mod client;
 mod contents;
@@ -31,6 +32,7 @@ mod tests;
 
 use crate::env::{Env, run_blocking};
 use crate::limits::BUCKET_ERROR_BYTES_MAX;
+pub use access::{AccessCheck, CheckUrls};
 pub use backups::{BackupDownload, BackupUpload, FindBackupError};
 use client::Client;
 pub use contents::{BucketItem, ListedObject};
@@ -46,7 +48,7 @@ use std::fmt::Display;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use thiserror::Error;
-use yard_common::id::{ClusterId, Incarnation, JobId, MemberId, WorkspaceId};
+use yard_common::id::{ClusterId, Incarnation, JobId, WorkspaceId};
 use yard_proto::BUCKET_CHUNK_BYTES;
 use yard_runtime::digest::{Hash, hex};
 
@@ -127,16 +129,6 @@ impl Bucket {
     pub fn new(settings: BucketSettings, cluster: ClusterId, env: Arc<dyn Env>) -> Bucket {
         let root = Path::from(format!("{}/{cluster}", settings.url.prefix));
         Bucket { settings, env, root, client: Mutex::default(), block_cache: Default::default() }
-    }
-
-    /// Checks that this coordinator can write to the bucket. After a failure, the credentials file
-    /// is read again, so a key can be replaced without a restart.
-    pub async fn check_access(&self, coordinator: MemberId) -> Result<(), BucketError> {
-        let result = self.put(&self.path(&format!("checks/{}", coordinator.0)), Vec::new()).await;
-        if result.is_err() {
-            *lock(&self.client) = None;
-        }
-        result
     }
 
     /// A URL with which its holder can write one chunk of an object.

@@ -105,6 +105,7 @@ pub(crate) const PERMISSIONS: &[(&str, Permission)] = &[
     ("/yard.internal.v1.PeerService/Link", Agent),
     ("/yard.internal.v1.PeerService/Vouch", Agent),
     ("/yard.v1.ClusterService/AddMember", Cluster(Admin)),
+    ("/yard.v1.ClusterService/CheckBucket", Cluster(Admin)),
     ("/yard.v1.ClusterService/CreateMemberToken", Cluster(Admin)),
     ("/yard.v1.ClusterService/DecommissionMember", Cluster(Admin)),
     ("/yard.v1.ClusterService/Events", Cluster(Viewer)),

@@ -1,6 +1,7 @@
 //! `ClusterService`: status, events, membership, feature level, backups and usage.
 
 mod backup;
+mod bucket_check;
 mod feature_level;
 mod membership;
 mod replication;
@@ -35,6 +36,7 @@ serve!(ClusterService [
         = decommission;
     replication_status: v1::ReplicationStatusRequest => v1::ReplicationStatusResponse
         = get_replication_status;
+    check_bucket: v1::CheckBucketRequest => v1::CheckBucketResponse = check_bucket_access;
     usage: v1::UsageRequest => v1::UsageResponse = list_usage;
     save_backup: v1::SaveBackupRequest => SaveBackupStream = save_backup;
     save_snapshot: v1::SaveSnapshotRequest => SaveSnapshotStream = save_snapshot;

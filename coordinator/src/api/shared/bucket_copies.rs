@@ -28,7 +28,7 @@ use yard_runtime::digest::Sha256;
 
 impl Api {
     /// Reports whether a copy is already stored and, if not, where it must go. Fails if there is no
-    /// space for it.
+    /// space for it, or if it belongs in a bucket whose last check has failed.
     pub(super) async fn answer_upload_probe(
         &self,
         AcceptedCopy { owner, label, retention }: AcceptedCopy,
@@ -59,6 +59,9 @@ impl Api {
         let mut local_bytes = header.size_bytes;
         let bucket = self.writable_bucket().ok().filter(|_| is_eligible);
         if let Some(bucket) = bucket {
+            if let Some(obstacle) = self.bucket_health.upload_obstacle().await {
+                return Err(Refusal::without_error_code(Code::FailedPrecondition, obstacle));
+            }
             let copy = (owner, label.clone());
             let bytes_max = bucket.settings.bytes_max;
             let result = store.check_object_fits(copy, header.size_bytes, bytes_max, quota).await;

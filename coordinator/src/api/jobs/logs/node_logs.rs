@@ -414,6 +414,7 @@ impl NodeLogs {
             | AgentPayload::SetupLog(_)
             | AgentPayload::FileWritten(_)
             | AgentPayload::OutputRemoved(_)
+            | AgentPayload::BucketChecked(_)
             | AgentPayload::OutputSizes(_)
             | AgentPayload::FileTree(_)
             | AgentPayload::FileBatch(_)
