@@ -19,6 +19,7 @@
 //! - **Repairs.** A gang that lost nodes comes before all queues, and holds its resources on the
 //!   surviving nodes (`repair`). Running attempts get spares, and grow, from the resources that
 //!   remain at the end of a round (`node_additions`).
+//! - **Test jobs** request no resources, and are placed before any hold exists (`test_jobs`).
 //! - **Packing.** A gang is placed whole, in the smallest topology domain (`topology`) and on the
 //!   fullest nodes that fit, in one of its task shapes (`alternatives`). Only then is it decided
 //!   which of the job's tasks, or which chain of them, runs there (`task_selection`).
@@ -69,6 +70,7 @@ mod select;
 mod shares;
 mod stored_preemption;
 mod task_selection;
+mod test_jobs;
 mod timeline;
 mod topology;
 mod turn;
@@ -87,6 +89,7 @@ pub use growth::{
 };
 pub use hold::{HeldAssignment, Hold, HoldKind};
 pub use lint::{Violation, ViolationKind, lint};
+pub use test_jobs::TEST_JOB_PRIORITY;
 
 use crate::limits::CHAIN_TASKS_MAX;
 use round::Round;
@@ -194,6 +197,7 @@ pub fn plan(
     cache.refresh(view, now_ms);
     let explained_job = None;
     let mut round = Round::new(cache, view, now_ms, inputs, budget, explained_job);
+    round.place_test_jobs();
     round.resume_preemptions();
     round.run_repairs();
     // Here, `Done` means that every pending job has had its turn.

@@ -26,6 +26,7 @@ impl DryRun<'_> {
         let explained_job = Some(task.job);
         let mut round =
             Round::new(&cache, view, now_ms, inputs, WorkBudget::UNLIMITED, explained_job);
+        round.place_test_jobs();
         round.resume_preemptions();
         round.run_repairs();
         // A task in repair has already had its turn, in `run_repairs`.

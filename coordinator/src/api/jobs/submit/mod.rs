@@ -10,6 +10,7 @@ mod prices;
 mod quota_warning;
 mod repeated_trials;
 mod spec_checks;
+mod test_jobs;
 mod unknown_names;
 mod unsatisfiable;
 pub(super) mod vm_paths;
@@ -471,14 +472,16 @@ impl Api {
         } else if state.membership.has_single_voter() {
             check_strict_with_one_coordinator(compiled.isolation)?;
         }
-        Ok(JobSubmission {
+        let mut submission = JobSubmission {
             workspace,
             queue,
             experiment: spec.experiment.as_ref().map(|name| name.as_str().to_string()),
             compiled,
             spec: spec_with_image
                 .map_or_else(|| parsed.canonical_json.clone(), |spec| spec.to_json().into()),
-        })
+        };
+        test_jobs::adapt_if_test_job(view, &parsed.spec, &mut submission);
+        Ok(submission)
     }
 
     /// Serves a dry run: validates and simulates the submission, and commits nothing. Fails if
