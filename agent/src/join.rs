@@ -247,6 +247,7 @@ async fn load_or_create_request(
         peer_port: Err("the agent has not started yet".into()),
         shared_dir: None,
         volume_programs: Vec::new(),
+        creates_accounts: false,
     };
     // The machine runs no jobs yet, so there are no job processes to recognize.
     let no_cgroup = None;

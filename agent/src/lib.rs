@@ -15,6 +15,7 @@
 //!
 //! - `subprograms`: the table of helper programs that run as hidden subcommands of `yard`; see
 //!   [`run_subprogram`].
+//! - `connection_check`: the rank of the job with which `yard doctor --deep` tests the network.
 //! - [`service`] starts and stops the daemon; [`join`] makes a machine a node.
 //! - `kill_all` kills the jobs of a node that leaves its cluster; [`count_live_shims`] counts the
 //!   running assignments.
@@ -53,6 +54,7 @@ mod checkpoints;
 pub mod cloud;
 mod cluster;
 mod code_cache;
+mod connection_check;
 pub mod driver;
 mod fatal;
 mod file_server;

@@ -2,7 +2,7 @@
 //! them. Running shims and stored shim inputs refer to the sub-programs by name, so the names must
 //! not change; a comment explains each unclear one.
 
-use crate::session;
+use crate::{connection_check, session};
 use std::ffi::{OsStr, OsString};
 use std::process::ExitCode;
 use yard_agent_base::{helper, secret_files, tree};
@@ -26,6 +26,7 @@ pub fn run_subprogram(name: &OsStr, args: impl Iterator<Item = OsString>) -> Opt
         "checkpoint-archive" => checkpoints::managed::main(args),
         "checkpoint-files" => checkpoints::main(args),
         "collect-outputs" => outputs::collect_main(args),
+        "connection-check" => connection_check::main(),
         "copy-inputs" => inputs::copy_main(),
         "copy-public-inputs" => inputs::copy_public_main(),
         // Writes exported logs to a user's directory.

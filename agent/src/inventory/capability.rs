@@ -100,6 +100,12 @@ pub(super) fn egress_capability(has_cgroup_bpf: bool) -> Capability {
     Capability { name: capability::EGRESS.into(), details: "".into(), unavailable_reason }
 }
 
+/// The capability to create the Unix accounts that jobs need.
+pub(super) fn accounts_capability() -> Capability {
+    let name = yard_proto::CREATES_ACCOUNTS_CAPABILITY.into();
+    Capability { name, details: "".into(), unavailable_reason: None }
+}
+
 /// The capability of having a directory that all nodes share. The directory is not accessed until a
 /// job needs it.
 pub(super) fn shared_dir_capability(directory: &Path) -> Capability {

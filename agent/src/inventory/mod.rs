@@ -66,6 +66,8 @@ pub struct Options {
     pub shared_dir: Option<PathBuf>,
     /// The name and path of each program that mounts volumes of the kind `custom`.
     pub volume_programs: Vec<(String, String)>,
+    /// Whether the agent creates the Unix accounts that jobs need.
+    pub creates_accounts: bool,
 }
 
 /// The result of a scan of the node.
@@ -153,6 +155,7 @@ pub fn collect(
             .extend(images::root::probe_image_capabilities(&options.data_dir, yard_executable));
     }
     extra_capabilities.extend(options.shared_dir.as_deref().map(capability::shared_dir_capability));
+    extra_capabilities.extend(options.creates_accounts.then(capability::accounts_capability));
     let inventory = Inventory {
         boot_id,
         amounts,
@@ -239,6 +242,7 @@ mod tests {
             peer_port: Ok(0),
             shared_dir: None,
             volume_programs: Vec::new(),
+            creates_accounts: false,
         };
         let devices = gpu::fake_devices(2, "n1");
         let scan = collect(&options, &CgroupSupport::none(), devices, &[]).unwrap();

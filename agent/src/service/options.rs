@@ -322,6 +322,7 @@ impl Options {
             job_search_path: self.job_search_path.clone(),
             shared_dir: self.shared_dir.clone(),
             volume_programs: self.volume_programs.clone(),
+            creates_accounts: self.accounts.should_create_accounts,
         }
     }
 

@@ -51,13 +51,13 @@ mod version;
 pub use console::{Console, Password};
 pub use error::Error;
 pub use problem::{Problem, Severity};
+pub use report::Report;
 
 use cluster::Admin;
 use deployment::Deployment;
 use file::ClusterFile;
 use prepare::{LocalFiles, Prepared};
 use std::path::PathBuf;
-use yard_present::output::Listing;
 
 /// What to do with the hosts of a cluster file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -82,6 +82,8 @@ pub struct Options {
     pub is_dry_run: bool,
     /// Whether an upgrade saves a backup first.
     pub saves_backup: bool,
+    /// Whether an upgrade runs test jobs, and stops unless its canary passes one.
+    pub tests_canary: bool,
     /// Whether the user has confirmed a removal in advance.
     pub is_confirmed: bool,
     /// Whether a removal continues despite unreachable hosts and remaining VMs.
@@ -90,7 +92,7 @@ pub struct Options {
     pub parallel_max: usize,
 }
 
-/// Runs a deployment. With [`Mode::Apply`], returns the table of the hosts.
+/// Runs a deployment. With [`Mode::Apply`], returns a report.
 ///
 /// # Errors
 /// If a check or a step fails. Another run then continues from the point of failure.
@@ -98,7 +100,7 @@ pub fn run(
     file: &ClusterFile,
     options: &Options,
     console: &Console,
-) -> Result<Option<Listing>, Error> {
+) -> Result<Option<Report>, Error> {
     let create_directory = |parent: PathBuf| {
         tempfile::Builder::new().prefix("yard-deploy-").tempdir_in(parent).map_err(|error| {
             let no_fix = "";
@@ -152,23 +154,25 @@ pub fn run(
     Ok(None)
 }
 
-fn deploy(deployment: &Deployment<'_>, prepared: &Prepared) -> Result<Listing, Error> {
+fn deploy(deployment: &Deployment<'_>, prepared: &Prepared) -> Result<Report, Error> {
     let console = deployment.console;
     let plan = &prepared.plan;
     let changes = prepared.describe(deployment);
     console.line(if changes.is_empty() { "nothing needs to change" } else { "the plan:" });
     changes.iter().for_each(|change| console.line(&format!("  {change}")));
     if deployment.options.is_dry_run {
-        return Ok(report::host_listing(deployment, plan, prepared.view.as_ref()));
+        let hosts = report::host_listing(deployment, plan, prepared.view.as_ref());
+        return Ok(Report { hosts, last_line: None });
     }
     let admin_host = apply::apply(deployment, prepared)?;
     let (_, view) = deployment.wait_for_cluster(&[admin_host])?;
     let admin = Admin::new(&deployment.connections[admin_host]);
     let context = login::log_in(deployment, plan, admin, &view.status)?;
-    apply::verify(deployment, plan, admin, &view)?;
-    console.line(&format!("the cluster is ready; the current context is {context}"));
+    let summary = apply::verify(deployment, plan, admin, &view)?;
+    console.line(&format!("the current context is {context}"));
     for step in report::next_steps(deployment, plan, &view) {
         console.line(&format!("  {step}"));
     }
-    Ok(report::host_listing(deployment, plan, Some(&view)))
+    let hosts = report::host_listing(deployment, plan, Some(&view));
+    Ok(Report { hosts, last_line: Some(summary) })
 }

@@ -168,7 +168,9 @@ pub(crate) fn prepare(
     {
         users::put_first(&mut plan.users, operator);
     }
-    let accounts = preflight::plan_accounts(&plan.users, file.create_accounts, &nodes);
+    let unlisted_users = preflight::unlisted_users(&plan.users, view.as_ref());
+    let accounts =
+        preflight::plan_all_accounts(&plan.users, &unlisted_users, file.create_accounts, &nodes);
     plan.accounts = accounts.to_create;
 
     let hostnames: Vec<&str> = facts.iter().map(|facts| facts.hostname.as_str()).collect();
@@ -240,7 +242,9 @@ fn collect_facts(
     Prepared { plan, view, .. }: &Prepared,
     problems: &mut Vec<Problem>,
 ) -> Option<Vec<HostFacts>> {
-    let mut accounts: Vec<String> = plan.users.iter().map(|user| user.account.clone()).collect();
+    let unlisted_users = preflight::unlisted_users(&plan.users, view.as_ref());
+    let users = plan.users.iter().chain(&unlisted_users);
+    let mut accounts: Vec<String> = users.map(|user| user.account.clone()).collect();
     let operator = view.as_ref().and_then(|view| view.user(&plan.operator));
     accounts.extend(operator.map(|user| user.unix.clone()).filter(|account| !account.is_empty()));
     let script = preflight::facts_script(&accounts);

@@ -7,6 +7,14 @@ use crate::plan::Plan;
 use yard_present::json::{self, to_value};
 use yard_present::output::{Listing, Row, column};
 
+/// What the caller prints after a deployment.
+pub struct Report {
+    /// The table of the hosts.
+    pub hosts: Listing,
+    /// Whether the cluster is ready, or what failed or was not tested; `None` after a dry run.
+    pub last_line: Option<String>,
+}
+
 /// A row for each host, as it is after the deployment, or would be after a dry run.
 pub(crate) fn host_listing(
     deployment: &Deployment<'_>,

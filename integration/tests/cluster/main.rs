@@ -72,6 +72,7 @@ mod planned_events;
 mod progress;
 mod provisioning;
 mod queue_rules;
+mod readiness;
 mod recovery_runbook;
 mod relay;
 mod removal;

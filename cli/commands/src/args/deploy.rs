@@ -23,6 +23,9 @@ pub struct DeployArgs {
     /// Encrypt future backups to this machine's backup key, which is created if necessary
     #[arg(long, conflicts_with_all = ["rollback", "destroy"])]
     pub replace_backup_key: bool,
+    /// Upgrade without running a test job on the canary
+    #[arg(long, conflicts_with_all = ["rollback", "destroy"])]
+    pub no_canary_test: bool,
     /// Go back to the program that the hosts had before the last upgrade
     #[arg(long, conflicts_with = "destroy")]
     pub rollback: bool,

@@ -262,7 +262,7 @@ pub enum Command {
     /// Run or install the shared web portal, or get a sign-in link or an API token for it
     Portal(PortalArgs),
     /// Diagnose problems with your login and the cluster, and suggest fixes
-    Doctor,
+    Doctor(DoctorArgs),
     /// Write a template job file
     Init(InitArgs),
     /// Translate the job files of another system
@@ -322,6 +322,14 @@ pub struct LoginArgs {
     pub name: Option<String>,
     #[command(flatten)]
     pub ssh: SshTunnelArgs,
+}
+
+#[derive(Debug, Args)]
+pub struct DoctorArgs {
+    /// Also run small jobs that test whether training works; needs an administrator, and starts no
+    /// VM
+    #[arg(long)]
+    pub deep: bool,
 }
 
 #[derive(Debug, Args)]

@@ -8,7 +8,7 @@ use crate::input::{confirm_by_typing, read_passphrase};
 use crate::output::{print_message, print_to_stdout};
 use std::io::IsTerminal;
 use yard_deploy::file::{ClusterFile, Pool};
-use yard_deploy::{Console, Mode, Options, Problem, Severity};
+use yard_deploy::{Console, Mode, Options, Problem, Report, Severity};
 
 /// Installs, upgrades or removes the cluster that a cluster file describes.
 pub(crate) fn deploy(global: &GlobalArgs, args: &DeployArgs) -> Result<u8, Failure> {
@@ -39,14 +39,16 @@ pub(crate) fn deploy(global: &GlobalArgs, args: &DeployArgs) -> Result<u8, Failu
         own_program: std::env::current_exe().map_err(|error| Failure::local(&error, ""))?,
         is_dry_run: args.dry_run,
         saves_backup: !args.no_backup,
+        tests_canary: !args.no_canary_test,
         is_confirmed: args.yes,
         is_forced: args.force,
         parallel_max: args.parallel.into(),
     };
-    let hosts = yard_deploy::run(&cluster, &options, &console)
+    let report = yard_deploy::run(&cluster, &options, &console)
         .map_err(|error| Failure::new(exit::FAILED, error.message, error.fix))?;
-    if let Some(hosts) = hosts {
+    if let Some(Report { hosts, last_line }) = report {
         print_to_stdout(&hosts.render(global.output.unwrap_or_default()))?;
+        last_line.iter().for_each(|line| print_message(line));
     }
     Ok(0)
 }

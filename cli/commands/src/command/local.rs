@@ -1,7 +1,7 @@
 //! The commands that need no cluster, such as `init` and `completion`. `login` and `doctor` are
 //! here too, because they open their own connections instead of being given one.
 
-use crate::args::{self, GlobalArgs, LoginArgs};
+use crate::args::{self, DoctorArgs, GlobalArgs, LoginArgs};
 use crate::error_pages;
 use crate::failure::{Failure, exit};
 use crate::input::read_stdin_text;
@@ -221,14 +221,20 @@ pub(crate) fn completion(shell: clap_complete::Shell) -> Result<u8, Failure> {
 }
 
 /// Diagnoses the login and the cluster. The exit code is 1 if a problem is found.
-pub(crate) async fn doctor(global: &GlobalArgs) -> Result<u8, Failure> {
+pub(crate) async fn doctor(global: &GlobalArgs, args: &DoctorArgs) -> Result<u8, Failure> {
     let mut findings = Vec::new();
     // An error stops the checks, and is reported as the last finding.
     if let Err(failure) = run_doctor_checks(global, &mut findings).await {
         findings.push(finding(failure.message, failure.fix));
         print_message("note: the remaining checks did not run");
     }
-    print_to_stdout(&view::doctor::render(&findings, global.output.unwrap_or_default()))?;
+    let format = global.output.unwrap_or_default();
+    if args.deep {
+        let readiness = super::readiness::check(global).await;
+        print_to_stdout(&view::readiness::render(&findings, &readiness, format))?;
+        return Ok(u8::from(!findings.is_empty() || !readiness.failed.is_empty()));
+    }
+    print_to_stdout(&view::doctor::render(&findings, format))?;
     Ok(u8::from(!findings.is_empty()))
 }
 

@@ -41,6 +41,7 @@ mod provisioning;
 mod queues_and_workspaces;
 mod quotas;
 mod raise_level;
+mod readiness;
 mod references;
 mod remove;
 mod retry;
@@ -93,7 +94,7 @@ pub async fn run(cli: Cli, hooks: ProgramHooks) -> Result<u8, Failure> {
     match &cli.command {
         Command::Login(login) => return local::login(login).await,
         Command::Deploy(args) => return deploy::deploy(&global, args),
-        Command::Doctor => return local::doctor(&global).await,
+        Command::Doctor(args) => return local::doctor(&global, args).await,
         Command::Init(init) => return local::init(&init.file),
         Command::Import(command) => return import::import(&global, command),
         Command::Slurm(command) => return slurm::slurm(command),
@@ -230,7 +231,7 @@ async fn run_on_cluster(
         | Command::Coordinator(_)
         | Command::Agent(_)
         | Command::Provider(_)
-        | Command::Doctor
+        | Command::Doctor(_)
         | Command::Init(_)
         | Command::Slurm(_)
         | Command::Step(_)

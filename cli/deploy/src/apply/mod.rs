@@ -4,7 +4,7 @@
 //!   scripts of both.
 //! - `objects` adds Unix accounts to the hosts, and users and pools to the cluster.
 //! - `repair` updates the membership after hosts have moved or were reinstalled.
-//! - `verify` checks the result with a test job.
+//! - `verify` checks that training works on the result.
 
 mod create;
 mod objects;
@@ -63,7 +63,8 @@ pub(crate) fn apply(deployment: &Deployment<'_>, prepared: &Prepared) -> Result<
     if let Some(version) = version.filter(|_| needs_backup(deployment, plan)) {
         back_up(deployment, admin_host, version, &plan.choices_by_host[admin_host].program_sha256)?;
     }
-    let rollout = Rollout { deployment, admin, view: &view, test_user: Some(&plan.users[0].name) };
+    let test_user = deployment.options.tests_canary.then_some(plan.users[0].name.as_str());
+    let rollout = Rollout { deployment, admin, view: &view, test_user };
     update_daemons(&rollout, plan, outdated_coordinators)?;
     create::coordinators(deployment, plan, admin, &new_coordinators)?;
     add_nodes_and_services(deployment, prepared, admin, &view)?;

@@ -2,7 +2,7 @@
 //!
 //! **Invariants.** A coordinator is stopped only while all others are healthy. A daemon that fails
 //! the checks after its restart gets its previous program and settings back, and no further daemon
-//! is touched.
+//! is touched. No second agent gets a new program before a test job has passed with it.
 //!
 //! The test job for the coordinators is not such a check. It runs after all of them are updated, so
 //! its failure stops the rollout but undoes nothing.
@@ -24,6 +24,8 @@ const HEALTH_TIMEOUT: Duration = Duration::from_secs(60);
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(40);
 /// How long a restarted daemon must keep running.
 const STABLE_TIME: Duration = Duration::from_secs(2);
+/// On how many nodes a test job is tried, in order to find a canary.
+const CANARY_CANDIDATES_MAX: usize = 3;
 
 /// A rolling update of a cluster.
 pub(crate) struct Rollout<'a> {
@@ -32,7 +34,7 @@ pub(crate) struct Rollout<'a> {
     /// The cluster before the first restart.
     pub(crate) view: &'a ClusterView,
     /// The user who runs the test jobs; `None` means no test jobs. One job checks the updated
-    /// coordinators. Agents are tested on the first node of each batch, until one job has passed.
+    /// coordinators, and another the *canary*: the first node that is updated.
     pub(crate) test_user: Option<&'a str>,
 }
 
@@ -60,7 +62,7 @@ impl Rollout<'_> {
             self.update_coordinator(change)?;
         }
         let Some((user, node)) = user_and_node else { return Ok(()) };
-        self.repeat_test_job(user, node).map(drop).map_err(|error| {
+        self.require_test_job(user, node).map_err(|error| {
             Error::failed(format!("with the updated coordinators, {error}"), RERUN_FIX)
         })
     }
@@ -77,68 +79,86 @@ impl Rollout<'_> {
     }
 
     fn update_agents(&self, changes: Vec<&DaemonChange>) -> Result<(), Error> {
-        let Deployment { states, file, console, .. } = self.deployment;
-        let batches = rollout::agent_batches(changes, states, self.view, file.upgrade_batch_size);
-        // Each batch gets a test job, until one has passed.
-        let mut needs_test = self.test_user.is_some() && !batches.is_empty();
-        for (index, batch) in batches.iter().enumerate() {
-            let position = format!(" ({} of {})", index + 1, batches.len());
-            self.announce(batch, if index == 0 && needs_test { " (canary)" } else { &position });
-            let test_user = self.test_user.filter(|_| needs_test);
-            let has_passed_test = self.update_agent_batch(batch, test_user)?;
-            if has_passed_test {
-                needs_test = false;
+        let Deployment { states, file, .. } = self.deployment;
+        let mut batches =
+            rollout::agent_batches(changes, states, self.view, file.upgrade_batch_size);
+        let canary_user = match self.test_user {
+            Some(user) if !batches.is_empty() => {
+                self.choose_canary(user, &mut batches)?.then_some(user)
             }
-        }
-        if needs_test {
-            console.warn("the agents have reconnected, but no node was free to run a test job");
+            Some(_) | None => None,
+        };
+        for (index, batch) in batches.iter().enumerate() {
+            let test_user = canary_user.filter(|_| index == 0);
+            let position = format!(" ({} of {})", index + 1, batches.len());
+            self.announce(batch, if test_user.is_some() { " (canary)" } else { &position });
+            self.update_agent_batch(batch, test_user)?;
         }
         Ok(())
     }
 
-    /// Updates a batch of agents. Returns whether a test job of `test_user` has passed afterwards,
-    /// on the first node of the batch.
+    /// Moves an agent whose node passes a test job now into the first batch, which has one agent.
+    /// Returns whether that canary must pass a test job after its update.
+    fn choose_canary(&self, user: &str, batches: &mut [Vec<&DaemonChange>]) -> Result<bool, Error> {
+        let Deployment { states, console, .. } = self.deployment;
+        let nodes = self.admin.nodes().map_err(cluster_unresponsive_error)?;
+        let view = ClusterView { nodes, ..ClusterView::default() };
+        let passes = |host_index: usize| {
+            membership::node_of(&states[host_index], &view)
+                .is_some_and(|node| self.passes_baseline(user, node))
+        };
+        let changes = batches.concat();
+        let mut candidates = changes.iter().take(CANARY_CANDIDATES_MAX);
+        if let Some(position) = candidates.position(|change| passes(change.host_index)) {
+            let mut slots: Vec<_> = batches.iter_mut().flatten().collect();
+            (*slots[0], *slots[position]) = (changes[position], changes[0]);
+            return Ok(true);
+        }
+        if !changes.iter().any(|change| change.changes_program) {
+            console.warn("no node can run a test job, so the agents' new settings are not tested");
+            return Ok(false);
+        }
+        // After an earlier run, a node that already has the new program can test it instead.
+        let is_upgraded = |index: &usize| {
+            changes.iter().all(|change| change.host_index != *index)
+                && membership::node_of(&states[*index], &view).is_some_and(Node::accepts_jobs)
+        };
+        let upgraded_hosts = self.deployment.all_hosts().into_iter().filter(is_upgraded);
+        // Otherwise the canary is tested anyway: the new program may be the repair.
+        Ok(!upgraded_hosts.take(CANARY_CANDIDATES_MAX).any(passes))
+    }
+
+    /// Updates a batch of agents. With a `test_user`, each must then pass a test job.
     fn update_agent_batch(
         &self,
         batch: &[&DaemonChange],
         test_user: Option<&str>,
-    ) -> Result<bool, Error> {
+    ) -> Result<(), Error> {
         let states = &self.deployment.states;
         let nodes = self.admin.nodes().map_err(cluster_unresponsive_error)?;
         let before = ClusterView { nodes, ..ClusterView::default() };
-        let tested_host = &states[batch[0].host_index];
-        let tested_node = membership::node_of(tested_host, &before);
-        let test_user = test_user
-            .filter(|user| tested_node.is_some_and(|node| self.passes_baseline(user, node)));
-        let passed_by_host = self.update_batch(batch, |change, restarted_at| {
-            let Some(node) = membership::node_of(&states[change.host_index], &before) else {
-                return Ok(false);
-            };
-            self.wait_for_node(change, node, restarted_at)?;
-            let test_user = test_user.filter(|_| change.host_index == batch[0].host_index);
-            test_user.map_or(Ok(false), |user| self.repeat_test_job(user, node))
-        })?;
-        Ok(passed_by_host.contains(&true))
+        let result = self.update_batch(batch, |change, restarted_at| {
+            let node = membership::node_of(&states[change.host_index], &before);
+            node.map_or(Ok(()), |node| self.wait_for_node(change, node, restarted_at))?;
+            let Some(user) = test_user else { return Ok(()) };
+            let node = node.ok_or_else(|| untested_error("the host's node was removed"))?;
+            self.require_test_job(user, node)
+        });
+        result.map(drop)
     }
 
     /// Whether a test job passes on `node` before an update. If it does not, a failure after the
     /// update would say nothing about the update.
     fn passes_baseline(&self, user: &str, node: &Node) -> bool {
-        node.accepts_jobs() && self.admin.run_test_job(user, &[node]) == TestResult::Passed
+        node.accepts_jobs() && self.admin.run_test_job(user, node) == TestResult::Passed
     }
 
-    /// Runs the test job after an update. Returns `true` if it has passed, and `false` if it could
-    /// not run because other jobs have taken the node. Any other result is an error.
-    fn repeat_test_job(&self, user: &str, node: &Node) -> Result<bool, RemoteError> {
-        let has_new_jobs = || -> Result<bool, RemoteError> {
-            let nodes = self.admin.nodes()?;
-            let same_node = nodes.iter().filter(|current| current.id == node.id);
-            Ok(same_node.flat_map(|current| &current.job_ids).any(|id| !node.job_ids.contains(id)))
-        };
-        match self.admin.run_test_job(user, &[node]) {
-            TestResult::Passed => Ok(true),
-            TestResult::NotRun(_) if has_new_jobs()? => Ok(false),
-            TestResult::NotRun(reason) | TestResult::Failed(reason) => {
+    /// Runs the test job after an update. It needs no free resources, so it must run and pass.
+    fn require_test_job(&self, user: &str, node: &Node) -> Result<(), RemoteError> {
+        match self.admin.run_test_job(user, node) {
+            TestResult::Passed => Ok(()),
+            TestResult::NotRun(reason) => Err(untested_error(&reason)),
+            TestResult::Failed(reason) => {
                 Err(RemoteError(format!("a test job has failed:\n{reason}")))
             }
         }
@@ -196,6 +216,12 @@ impl Rollout<'_> {
         let daemons = self.deployment.describe_daemons(batch[0].role.name(), batch);
         self.deployment.console.step(&format!("updating {daemons}{suffix}"));
     }
+}
+
+fn untested_error(reason: &str) -> RemoteError {
+    RemoteError(format!(
+        "a test job could not run:\n{reason}\nlet one node accept jobs, or pass --no-canary-test"
+    ))
 }
 
 /// Starts the stopped coordinators, without which the cluster may have no leader. If a coordinator

@@ -1,7 +1,10 @@
-//! Runs a small job, to show that nodes work.
+//! Runs test jobs: a plain one, which every released version can submit, or the readiness check.
 
 use super::{Admin, Job, Node, login_commands, parse_json};
 use crate::shell;
+use crate::ssh::RemoteError;
+use serde::Deserialize;
+use yard_present::json::Readiness;
 
 /// How long the job may wait for its nodes, in seconds.
 const QUEUE_WAIT_SECONDS: &str = "10";
@@ -18,15 +21,25 @@ pub(crate) enum TestResult {
 }
 
 impl Admin<'_> {
-    /// Runs one job of the administrator `user` on all `nodes`, which are in one pool.
-    pub(crate) fn run_test_job(&self, user: &str, nodes: &[&Node]) -> TestResult {
-        let names: Vec<&str> = nodes.iter().map(|node| node.name.as_str()).collect();
+    /// Runs `yard doctor --deep` as the administrator `user`.
+    pub(crate) fn check_readiness(&self, user: &str) -> Result<Readiness, RemoteError> {
+        #[derive(Deserialize)]
+        struct Findings {
+            readiness: Readiness,
+        }
+        // The exit code is 1 if there is a finding.
+        let command = "XDG_CACHE_HOME=\"$work\" yard doctor --deep -o json || [ $? = 1 ]";
+        let script = format!("set -e\n{}{command}", login_commands(Some(user)));
+        Ok(parse_json::<Findings>(&self.connection.query(&script)?)?.readiness)
+    }
+
+    /// Runs a plain job of the administrator `user` on a node.
+    pub(crate) fn run_test_job(&self, user: &str, node: &Node) -> TestResult {
         let call = shell::join([
             "test_job",
             QUEUE_WAIT_SECONDS,
-            &format!("--pool={}", nodes[0].pool),
-            &format!("--nodes={}", nodes.len()),
-            &format!("--set=place.only_nodes={}", serde_json::json!(names)),
+            &format!("--pool={}", node.pool),
+            &format!("--set=place.only_nodes={}", serde_json::json!([node.name])),
         ]);
         let login = login_commands(Some(user));
         let script = format!("set -e\n{login}{}{call}", include_str!("test_job.sh"));

@@ -4,9 +4,10 @@
 test_job() {
   seconds="$1"
   shift
-  # With the lowest priority, the job never preempts another.
+  # Because of the label, the job reserves no resources. Coordinators before version 0.21 ignore
+  # the label; with the lowest priority, the job still preempts no other.
   job="$(yard submit --name deploy-test --priority=-1000 --cpus 0.05 --memory 128MiB \
-    --workdir / --time-limit 5m -o name "$@" -- true)"
+    --set labels.yard-test=deploy --workdir / --time-limit 5m -o name "$@" -- true)"
   if ! yard wait "$job" --timeout "${seconds}s" >/dev/null 2>&1 &&
     ! yard show "$job" -o json | grep -Eq '^ {0,2}"attempt": ?0\b'; then
     yard wait "$job" --timeout 1m >/dev/null 2>&1 || true
@@ -15,4 +16,6 @@ test_job() {
   echo ----
   yard why "$job" 2>&1 || true
   yard cancel "$job" >/dev/null 2>&1 || true
+  yard wait "$job" --timeout 5s >/dev/null 2>&1 || true
+  yard rm "$job" >/dev/null 2>&1 || true
 }

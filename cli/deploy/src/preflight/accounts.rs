@@ -4,8 +4,9 @@
 //! on its node.
 
 use super::{HostFacts, with_arguments};
-use crate::Problem;
+use crate::cluster::ClusterView;
 use crate::file::{Host, User};
+use crate::{Problem, Severity};
 use ring::digest::{SHA256, digest};
 use std::collections::BTreeMap;
 use yard_common::unix_account::{
@@ -30,20 +31,61 @@ pub(crate) struct NewAccount {
     pub(crate) uid: u32,
 }
 
+/// The cluster's enabled users who are not among `listed_users`, and have another Unix account.
+pub(crate) fn unlisted_users(listed_users: &[User], view: Option<&ClusterView>) -> Vec<User> {
+    let users = view.iter().flat_map(|view| &view.users);
+    let users = users.filter(|user| {
+        let is_same = |listed: &User| listed.name == user.name || listed.account == user.unix;
+        !user.disabled && !user.unix.is_empty() && !listed_users.iter().any(is_same)
+    });
+    users
+        .map(|user| User { name: user.name.clone(), account: user.unix.clone(), uid: None })
+        .collect()
+}
+
+/// Like [`plan_accounts`]. With `create_accounts`, also plans the accounts of `unlisted_users`. A
+/// problem with one of those is only a warning, since the cluster file does not name the account.
+pub(crate) fn plan_all_accounts(
+    listed_users: &[User],
+    unlisted_users: &[User],
+    create_accounts: bool,
+    nodes: &[(&Host, &HostFacts)],
+) -> AccountPlan {
+    let mut plan = plan_accounts(listed_users, create_accounts, nodes);
+    if create_accounts {
+        let first_new_problem = plan.problems.len();
+        add_accounts(&mut plan, unlisted_users, create_accounts, nodes);
+        for problem in &mut plan.problems[first_new_problem..] {
+            problem.severity = Severity::Warning;
+        }
+    }
+    plan
+}
+
 /// Checks that each user's account exists on each node, and plans the missing ones if
 /// `create_accounts` is set.
-pub(crate) fn plan_accounts(
+fn plan_accounts(
     users: &[User],
     create_accounts: bool,
     nodes: &[(&Host, &HostFacts)],
 ) -> AccountPlan {
+    let mut plan = AccountPlan::default();
+    add_accounts(&mut plan, users, create_accounts, nodes);
+    plan
+}
+
+fn add_accounts(
+    plan: &mut AccountPlan,
+    users: &[User],
+    create_accounts: bool,
+    nodes: &[(&Host, &HostFacts)],
+) {
     // Several users may share an account.
     let mut configured_uids: BTreeMap<&str, Option<u32>> = BTreeMap::new();
     for user in users {
         let uid = configured_uids.entry(&user.account).or_default();
         *uid = uid.or(user.uid);
     }
-    let mut plan = AccountPlan::default();
     for (name, configured_uid) in configured_uids {
         let candidates = candidate_uids(name, configured_uid, nodes);
         let mut uids = Vec::new();
@@ -80,7 +122,6 @@ pub(crate) fn plan_accounts(
         }
         plan.problems.extend(differing_uids(name, configured_uid, &uids));
     }
-    plan
 }
 
 /// Returns a script that creates the accounts that do not exist yet.

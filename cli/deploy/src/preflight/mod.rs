@@ -19,7 +19,7 @@ mod network;
 mod probes;
 mod storage;
 
-pub(crate) use accounts::{NewAccount, create_accounts_script, plan_accounts};
+pub(crate) use accounts::{NewAccount, create_accounts_script, plan_all_accounts, unlisted_users};
 pub(crate) use checks::{HostCheck, check_hosts};
 pub(crate) use facts::{HostFacts, facts_script};
 pub(crate) use network::{ConnectedHost, check_network};

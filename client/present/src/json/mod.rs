@@ -27,6 +27,7 @@ mod node_inventory;
 pub(crate) mod parameters;
 mod pool;
 mod queue;
+mod readiness;
 mod volume;
 mod watchdog;
 
@@ -50,6 +51,7 @@ pub use node::*;
 pub use node_inventory::*;
 pub use pool::*;
 pub use queue::*;
+pub use readiness::*;
 pub use volume::*;
 pub use watchdog::*;
 

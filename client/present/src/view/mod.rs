@@ -61,6 +61,7 @@ pub mod price;
 pub mod progress;
 pub mod queue;
 pub mod quota;
+pub mod readiness;
 pub mod references;
 pub mod remark;
 pub mod replication;

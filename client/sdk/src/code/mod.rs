@@ -40,6 +40,14 @@ const UPLOAD_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// The error code for "job code not uploaded or expired".
 pub(crate) const BUNDLE_MISSING_ERROR: &str = "Y2016";
 
+/// A bundle of files that exist only in memory. Each must be in a subdirectory.
+///
+/// # Errors
+/// If a path is invalid.
+pub fn bundle_from_memory(files: &GeneratedFiles) -> Result<CodeBundle, Error> {
+    build_bundle(std::path::PathBuf::new(), Vec::new(), files)
+}
+
 /// Submits a job. If the cluster lacks the job's code bundle, uploads the missing files and submits
 /// the job again.
 ///

@@ -30,6 +30,30 @@ fn assert_problem(plan: &AccountPlan, subject: &str, severity: Severity, text: &
 }
 
 #[test]
+fn the_accounts_of_unlisted_users_are_created_but_never_stop_a_deployment() {
+    let cluster_user = |name: &str, unix: &str, disabled| crate::cluster::ClusterUser {
+        name: name.into(),
+        unix: unix.into(),
+        disabled,
+        grants: Vec::new(),
+    };
+    let users = vec![
+        cluster_user("ann", "former", false),
+        cluster_user("bea", "bea", false),
+        cluster_user("cy", "cy", true),
+        cluster_user("dee", "docker", false),
+        cluster_user("eve", "", false),
+    ];
+    let listed = [user("ann", None)];
+    let unlisted = unlisted_users(&listed, Some(&ClusterView { users, ..Default::default() }));
+    let (host, facts) = (host("n0", &[]), facts("account 1001 ann\ngroup docker"));
+    let plan = |create| plan_all_accounts(&listed, &unlisted, create, &[(&host, &facts)]);
+    assert_eq!(plan(false), AccountPlan::default());
+    assert_eq!(new_uids(&plan(true)), [derived_uid("bea")]);
+    assert_problem(&plan(true), "n0", Warning, "a group has that name");
+}
+
+#[test]
 fn existing_accounts_are_checked() {
     let check = |nodes| plan(&[user("ann", None)], /* create_accounts */ false, nodes);
     assert_eq!(check(&["account 1001 ann", "account 1001 ann"]), AccountPlan::default());

@@ -201,7 +201,11 @@ impl Target {
             let subject = &targets[*source].display_name;
             match role {
                 Role::Coordinator => Problem::error(subject, message, fix),
-                _ => Problem::warning(subject, format!("{message}; multi-node jobs may fail"), fix),
+                _ => Problem::warning(
+                    subject,
+                    format!("{message}; multi-node jobs may fail"),
+                    format!("{fix}; ranks also need all TCP ports from 20000 up between the nodes"),
+                ),
             }
         };
         best.failures.iter().map(problem).collect()
