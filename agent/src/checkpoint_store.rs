@@ -18,11 +18,13 @@ use tokio::task::spawn_blocking;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use yard_agent_base::disk;
+use yard_agent_base::own_files::CHECKPOINT_ARCHIVE_NAMES;
 use yard_common::limits::DISK_RESERVE_PERCENT;
 use yard_core::checkpoints::{NodeIndex, PartId};
 use yard_proto::internal::{ContentPiece, ReadCheckpointPartRequest};
 use yard_runtime::digest::{Hash, hex};
 use yard_runtime::files;
+use yard_runtime::ownership::matches;
 
 /// The size of the pieces in which archives are read.
 const PIECE_BYTES: usize = yard_common::limits::LOG_READ_BYTES_MAX;
@@ -168,7 +170,8 @@ impl ArchiveStore {
         let directory = self.directory.clone();
         let list_names = move || -> io::Result<Vec<String>> {
             let entries = fs::read_dir(directory)?.flatten();
-            Ok(entries.filter_map(|entry| entry.file_name().into_string().ok()).collect())
+            let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
+            Ok(names.filter(|name| matches(CHECKPOINT_ARCHIVE_NAMES, name)).collect())
         };
         let Ok(Ok(names)) = spawn_blocking(list_names).await else { return };
         // Hold the lock until the end, or a new capture with the hash of an unneeded archive could

@@ -19,6 +19,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::Code;
 use yard_agent_base::cgroup::CgroupSupport;
 use yard_agent_base::node_files::{JoinRequestFile, NodeFiles, NodeFilesError, NodeIdentityFile};
+use yard_agent_base::own_files;
 use yard_common::id::{ClusterId, Generation, Incarnation, LeaseId, NodeId, RequestId};
 use yard_common::limits::{LABEL_BYTES_MAX, MEMBERS_MAX};
 use yard_convert::wire::{Payload, PayloadError};
@@ -29,6 +30,7 @@ use yard_proto::v1;
 use yard_runtime::backoff::Backoff;
 use yard_runtime::files::{DirectoryLock, FileError};
 use yard_runtime::identity::{IdentityError, KeyWithCsr, Principal, Token, TokenKind};
+use yard_runtime::ownership::OwnershipError;
 use yard_runtime::tls::{BootstrapError, ClientTls, connect_pinned};
 
 /// How long a coordinator may take to answer a join request.
@@ -119,6 +121,9 @@ pub enum JoinError {
         /// Its cluster.
         cluster: ClusterId,
     },
+    /// The directory has foreign files under names that the agent needs.
+    #[error(transparent)]
+    ForeignFiles(#[from] OwnershipError),
     /// An agent or another join is using the directory.
     #[error("the agent's directory is in use")]
     DirectoryInUse(#[source] FileError),
@@ -192,6 +197,7 @@ pub async fn join(options: Options) -> Result<JoinedNode, JoinError> {
     {
         return Err(JoinError::InvalidAddresses(address_count));
     }
+    own_files::check_usable(&options.data_dir)?;
     let node_files = NodeFiles::create(&options.data_dir)?;
     let _lock =
         DirectoryLock::try_acquire(node_files.directory()).map_err(JoinError::DirectoryInUse)?;

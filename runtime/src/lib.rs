@@ -7,6 +7,7 @@
 //! | [`identity`] | CAs, certificates, join and login tokens |
 //! | [`tls`] | mutual TLS between coordinators, nodes and users, with certificate reloading |
 //! | [`files`] | durable small files; private directories; locks |
+//! | [`ownership`] | which files in a directory Trainyard has created, and may delete |
 //! | [`atomic_file`] | atomic creation of a file |
 //! | [`archive`] | a directory as one byte stream |
 //! | [`download`] | merges the directories of several nodes into one local tree |
@@ -39,6 +40,7 @@ pub mod identity;
 mod limits;
 pub mod logging;
 pub mod mask;
+pub mod ownership;
 pub mod passphrase;
 pub mod reserved_space;
 #[cfg(target_os = "linux")]

@@ -1,6 +1,6 @@
 //! The foundations that all agent crates share: paths, cgroups, processes, logs and caches.
 //!
-//! - Layout on disk: `paths`, `shim_dir`, `task_files`.
+//! - Layout on disk: `paths`, `shim_dir`, `task_files`, and `own_files` (what may be deleted).
 //! - `metric_spool`: the files in which shims queue metrics for the agent.
 //! - Durable state: `store` (assignments), `node_files` (the node's own files).
 //! - State that lasts for one boot at most: `lease_file` (the deadlines that all shims read),
@@ -39,6 +39,7 @@ pub mod metric_spool;
 pub mod node_files;
 pub mod output_record;
 pub mod output_size;
+pub mod own_files;
 pub mod paths;
 pub mod prepare_error;
 pub mod process;

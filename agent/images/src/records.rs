@@ -10,8 +10,10 @@ use std::fs::{self, DirBuilder};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use yard_agent_base::own_files::IMAGE_RECORDS;
 use yard_agent_base::paths::Paths;
 use yard_runtime::digest::{Sha256, hex};
+use yard_runtime::ownership::own_entries;
 
 /// The directory of image records.
 #[derive(Clone, Debug)]
@@ -57,7 +59,7 @@ impl ImageRecords {
     }
 
     fn record_paths(&self) -> impl Iterator<Item = PathBuf> {
-        fs::read_dir(&self.directory).into_iter().flatten().flatten().map(|entry| entry.path())
+        own_entries(&self.directory, IMAGE_RECORDS)
     }
 
     /// Stores a record, and removes the oldest ones if there are too many.

@@ -19,10 +19,12 @@ use std::time::{Duration, SystemTime};
 use tokio::sync::{Mutex, OwnedMutexGuard, watch};
 use tokio::time::Instant;
 use yard_agent_base::download::{DownloadProgress, SharedDownload};
+use yard_agent_base::own_files::CODE_BUNDLES;
 use yard_agent_base::paths::Paths;
 use yard_agent_base::{disk, process};
 use yard_runtime::digest::{Hash, hex};
 use yard_runtime::files::{FileError, ensure_private_directory};
+use yard_runtime::ownership::own_entries;
 
 /// How long other nodes can still open a bundle after its download completes. It covers the few
 /// seconds for which coordinators still redirect nodes here, plus the time to connect.
@@ -96,10 +98,8 @@ impl CodeCache {
 
     /// Removes the caches of earlier boots. Blocks.
     pub(crate) fn remove_caches_of_earlier_boots(&self) {
-        let boot_directories =
-            self.directory.parent().and_then(|parent| std::fs::read_dir(parent).ok());
-        for entry in boot_directories.into_iter().flatten().flatten() {
-            let path = entry.path();
+        let parent = self.directory.parent().into_iter();
+        for path in parent.flat_map(|parent| own_entries(parent, CODE_BUNDLES)) {
             if path != self.directory && std::fs::remove_dir_all(&path).is_err() {
                 // Older agents stored bundles directly in the parent directory.
                 let _ = std::fs::remove_file(path);
@@ -230,7 +230,7 @@ mod tests {
     fn eviction_removes_the_least_recently_used_bundles_and_keeps_hard_links() {
         let temp_dir = tempfile::tempdir().unwrap();
         let code_cache = CodeCache::new(&Paths::new(temp_dir.path()));
-        let earlier_boot = Paths::new(temp_dir.path()).code_bundles().join("0123");
+        let earlier_boot = Paths::new(temp_dir.path()).code_bundles().join("0123".repeat(8));
         std::fs::create_dir_all(&earlier_boot).unwrap();
         code_cache.create_directory().unwrap();
         code_cache.remove_caches_of_earlier_boots();

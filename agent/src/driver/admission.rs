@@ -7,12 +7,14 @@ use super::shims::ShimHandle;
 use std::io;
 use std::path::Path;
 use yard_agent_base::disk;
+use yard_agent_base::own_files::{JOB_SCRATCH, SCRATCH};
 use yard_agent_base::shim_dir::{SHIM_INPUT_FILE, WRITABLE_LAYER_DIR};
 use yard_agent_base::task_files::write_prepare_error;
 use yard_agent_shim::launch::ShimInput;
 use yard_common::cause::PrepareStep;
 use yard_common::limits::DISK_RESERVE_PERCENT;
 use yard_core::agent::{AssignmentId, Input};
+use yard_runtime::ownership::{is_private_directory, own_entries};
 use yard_runtime::reserved_space::is_disk_full;
 
 /// Why an assignment is not admitted.
@@ -145,20 +147,19 @@ impl EventLoop {
     /// Removes the scratch directories of unknown assignments, which an agent crash can leave
     /// behind.
     fn remove_stale_scratch(&mut self) {
-        let list_entries =
-            |directory: &Path| std::fs::read_dir(directory).into_iter().flatten().flatten();
-        for job_directory in list_entries(&self.paths.scratch_root()).map(|entry| entry.path()) {
-            for scratch in list_entries(&job_directory) {
+        for job_directory in own_entries(&self.paths.scratch_root(), SCRATCH) {
+            for scratch in own_entries(&job_directory, JOB_SCRATCH) {
                 let id = scratch
                     .file_name()
-                    .to_str()
-                    .and_then(yard_agent_base::paths::parse_assignment_tag);
+                    .and_then(|name| yard_agent_base::paths::parse_assignment_tag(name.to_str()?));
                 if id.is_some_and(|id| !self.shims.contains_key(&id)) {
-                    self.cleaner.remove(&scratch.path());
+                    self.cleaner.remove(&scratch);
                 }
             }
-            // Fails unless the job's directory is empty.
-            let _ = std::fs::remove_dir(&job_directory);
+            if is_private_directory(&job_directory) {
+                // Fails unless the job's directory is empty.
+                let _ = std::fs::remove_dir(&job_directory);
+            }
         }
     }
 }

@@ -7,7 +7,6 @@ use crate::limits::{IN_PROCESS_REMOVAL_ENTRIES_MAX, NODE_ASSIGNMENTS_MAX, SWEEP_
 use std::collections::BTreeMap;
 use std::fs::rename;
 use std::io;
-use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -16,6 +15,7 @@ use std::thread::{JoinHandle, sleep};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use yard_agent_base::cgroup::Cgroup;
+use yard_agent_base::own_files;
 use yard_agent_base::tree::{RemoveOutcome, remove};
 
 /// The interval between tries to remove the cgroup of an exiting shim.
@@ -117,8 +117,7 @@ impl Drop for Cleaner {
 /// Creates the trash directory, private to the agent: otherwise a job's user could modify files
 /// while they are being removed.
 fn create_trash_directory(trash_directory: &Path) -> io::Result<()> {
-    std::fs::DirBuilder::new().recursive(true).mode(0o700).create(trash_directory)?;
-    std::fs::set_permissions(trash_directory, std::fs::Permissions::from_mode(0o700))
+    own_files::create_directory(trash_directory, 0o700)
 }
 
 /// A random path in the trash, which does not collide with entries of earlier agents.

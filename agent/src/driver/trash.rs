@@ -20,11 +20,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
+use yard_agent_base::own_files::TRASH_NAMES;
 use yard_agent_base::tree::{
     IN_PROGRESS_SUFFIX, INTERRUPTED_ONCE_SUFFIX, QUARANTINE_SUFFIX, is_pending_removal,
 };
 use yard_agent_sys::wall_ms;
 use yard_common::format_duration;
+use yard_runtime::ownership::matches;
 
 /// How long to wait for the sweep process to exit after a kill. A hung one is abandoned.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(1);
@@ -389,10 +391,11 @@ impl Supervisor {
         }
     }
 
-    /// The names of the entries in the trash. Only the agent creates them, so they are UTF-8.
+    /// The names of the entries that the agent has put into the trash.
     fn entry_names(&self) -> impl Iterator<Item = String> + use<> {
         let entries = std::fs::read_dir(&self.trash_directory).into_iter().flatten().flatten();
-        entries.filter_map(|entry| entry.file_name().into_string().ok())
+        let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
+        names.filter(|name| matches(TRASH_NAMES, name))
     }
 
     /// The names of the entries that have this suffix.
@@ -549,6 +552,11 @@ done
             self.root.path().join("trash")
         }
 
+        /// The path of an entry. The tests omit the leading zeros of its name.
+        fn entry(&self, name: &str) -> PathBuf {
+            self.trash().join("0".repeat(15) + name)
+        }
+
         fn program(&self) -> PathBuf {
             self.root.path().join("program")
         }
@@ -558,13 +566,13 @@ done
             let new_entry = self.root.path().join("new");
             fs::create_dir(&new_entry).unwrap();
             fs::write(new_entry.join(file_name), "").unwrap();
-            rename(new_entry, self.trash().join(name)).unwrap();
+            rename(new_entry, self.entry(name)).unwrap();
         }
 
         fn entry_names(&self) -> Vec<String> {
             let names = fs::read_dir(self.trash()).unwrap().flatten();
             let mut names: Vec<_> =
-                names.map(|entry| entry.file_name().into_string().unwrap()).collect();
+                names.map(|entry| entry.file_name().to_string_lossy()[15..].to_string()).collect();
             names.sort();
             names
         }
@@ -609,7 +617,7 @@ done
         let (sweeper, mut status_rx) = fixture.start_sweeper();
         fixture.wait_for_entries(&["1.aside"]);
         wait_for_report(&mut status_rx, |reason| {
-            reason.contains("trash/1.aside") && reason.contains("signal: 9")
+            reason.contains("01.aside") && reason.contains("signal: 9")
         });
         drop(sweeper);
         let (sweeper, mut status_rx) = fixture.start_sweeper();
@@ -617,7 +625,7 @@ done
         sweeper.notify_new_entry();
         fixture.wait_for_entries(&["1.aside"]);
         wait_for_report(&mut status_rx, |reason| {
-            reason.contains("trash/1.aside") && reason.contains(INTERRUPTED_REASON)
+            reason.contains("01.aside") && reason.contains(INTERRUPTED_REASON)
         });
         fs::write(fixture.root.path().join(CRASH_DISABLED_FILE), "").unwrap();
         sweeper.clear_quarantine_and_sweep();
@@ -637,7 +645,7 @@ done
         fixture.wait_for_entries(&["1"]);
         fixture.add_entry("2.now", PLAIN_FILE);
         fixture.add_entry("3.again.now", PLAIN_FILE);
-        fs::remove_dir_all(fixture.trash().join("1")).unwrap();
+        fs::remove_dir_all(fixture.entry("1")).unwrap();
         let (_sweeper, mut status_rx) = fixture.start_sweeper();
         fixture.wait_for_entries(&["3.aside"]);
         wait_for_report(&mut status_rx, |reason| reason.contains(INTERRUPTED_REASON));
@@ -662,8 +670,8 @@ done
         let fixture = Fixture::new();
         fixture.add_entry("1.aside", PLAIN_FILE);
         let (sweeper, mut status_rx) = fixture.start_sweeper();
-        wait_for_report(&mut status_rx, |reason| reason.contains("trash/1.aside"));
-        fs::remove_dir_all(fixture.trash().join("1.aside")).unwrap();
+        wait_for_report(&mut status_rx, |reason| reason.contains("01.aside"));
+        fs::remove_dir_all(fixture.entry("1.aside")).unwrap();
         sweeper.notify_new_entry();
         wait_for_report(&mut status_rx, str::is_empty);
     }
@@ -685,6 +693,6 @@ done
         fixture.add_entry("2", PLAIN_FILE);
         let (_sweeper, mut status_rx) = fixture.start_sweeper();
         fixture.wait_for_entries(&["1"]);
-        wait_for_report(&mut status_rx, |reason| reason.ends_with("trash/1: it is busy"));
+        wait_for_report(&mut status_rx, |reason| reason.ends_with("01: it is busy"));
     }
 }

@@ -194,7 +194,7 @@ mod tests {
         let mut oldest_log_dir = None;
         for job in 0.. {
             let log_dir = paths.attempt_logs(JobId(job), 0, AttemptNumber(1));
-            let create_result = std::fs::create_dir_all(&log_dir)
+            let create_result = yard_agent_base::own_files::create_directory(&log_dir, 0o711)
                 .and_then(|()| std::fs::write(log_dir.join("0.out"), "1"));
             oldest_log_dir.get_or_insert(log_dir);
             if create_result.is_err() {

@@ -11,7 +11,9 @@ use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::{Path, PathBuf};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWriteExt};
+use yard_agent_base::own_files::SETUP_LOGS;
 use yard_agent_base::paths::Paths;
+use yard_runtime::ownership::own_entries;
 
 /// The size at which the log is rotated: half of the limit per run.
 const ROTATION_BYTES: u64 = SETUP_LOG_BYTES_MAX / 2;
@@ -113,13 +115,11 @@ async fn create_log_file(directory: &Path, run_number: u32) -> io::Result<tokio:
     options.open(current_path(directory, run_number)).await
 }
 
-/// Creates the directory, and deletes everything in it but the logs of the last few runs before
-/// `run_number`.
+/// Creates the directory, and deletes all logs but those of the last few runs before `run_number`.
 fn prepare_directory(directory: &Path, run_number: u32) -> io::Result<()> {
     use std::os::unix::fs::DirBuilderExt;
     fs::DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
-    for entry in fs::read_dir(directory)?.take(DIRECTORY_ENTRIES_MAX) {
-        let path = entry?.path();
+    for path in own_entries(directory, SETUP_LOGS).take(DIRECTORY_ENTRIES_MAX) {
         let entry_run_number = path.file_stem().and_then(|stem| stem.to_str()?.parse::<u32>().ok());
         let is_recent = |entry_run_number: u32| {
             entry_run_number < run_number && run_number - entry_run_number < SETUP_LOGS_MAX

@@ -45,9 +45,9 @@ async fn an_agent_survives_a_very_deep_directory_tree() {
 fn an_agent_starts_with_a_very_deep_tree_in_its_trash() {
     let data_dir = fast_data_directory();
     let trash = data_dir.path().join("trash");
-    std::fs::create_dir_all(trash.join("1")).unwrap();
+    std::fs::create_dir_all(trash.join("0000000000000001")).unwrap();
     let mut create_tree = std::process::Command::new("python3");
-    create_tree.args(["-c", DEEP_TREE_SCRIPT]).env("YARD_JOB_TEMP", trash.join("1"));
+    create_tree.args(["-c", DEEP_TREE_SCRIPT]).env("YARD_JOB_TEMP", trash.join("0000000000000001"));
     assert!(create_tree.status().unwrap().success());
     let agent = AgentProcess::start(data_dir.path());
     eventually("the trash is empty", || is_empty(&trash));

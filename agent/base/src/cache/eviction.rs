@@ -12,6 +12,7 @@ use crate::limits::{
     CACHE_DISK_PERCENT_DEFAULT, CACHE_FREE_DISK_PERCENT_MIN, DIRECTORY_DEPTH_MAX,
     DISK_ENTRY_BYTES_MIN, LOCALITY_BYTES_MIN, LOCALITY_KEYS_MAX,
 };
+use crate::own_files::{self, CACHE, CACHE_ENTRIES, CACHE_KIND};
 use crate::paths::Paths;
 use crate::tree::{WalkEvent, WalkRoot, remove, stat_at, walk};
 use rustix::fs::{AtFlags, FlockOperation, StatxFlags, flock, fstat, statx};
@@ -25,6 +26,7 @@ use std::{fs, io};
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval};
 use yard_core::locality::{CacheEntry, LocalityKey};
+use yard_runtime::ownership::own_entries;
 use yard_runtime::shutdown::CancellationToken;
 
 /// The target of this module's log lines. It keeps the module's former name, because log filters
@@ -265,7 +267,7 @@ impl CacheManager {
             // has the form of an account's directory, `KIND/UID`, so that leftovers in it are
             // scanned and evicted like entries.
             let cache_trash_dir = self.paths.cache().join("trash/0");
-            fs::create_dir_all(&cache_trash_dir)?;
+            own_files::create_directory(&cache_trash_dir, 0o700)?;
             trash_path = cache_trash_dir.join(trash_name);
             fs::rename(path, &trash_path)?;
         }
@@ -279,9 +281,9 @@ impl ScanState {
     /// Scans the entries of all accounts.
     fn scan_entries(&mut self, cache_dir: &Path) -> Vec<ScannedEntry> {
         let account_dirs =
-            list_directory(cache_dir).into_iter().flat_map(|kind_dir| list_directory(&kind_dir));
+            own_entries(cache_dir, CACHE).flat_map(|kind_dir| own_entries(&kind_dir, CACHE_KIND));
         let paths: Vec<PathBuf> =
-            account_dirs.flat_map(|account_dir| list_directory(&account_dir)).collect();
+            account_dirs.flat_map(|account_dir| own_entries(&account_dir, CACHE_ENTRIES)).collect();
         self.sizes.retain(|path, _| paths.contains(path));
         paths.into_iter().filter_map(|path| self.scan_entry(path)).collect()
     }
@@ -417,12 +419,16 @@ mod tests {
         entry.mark_complete().unwrap();
         drop(entry);
         assert!(manager.entry_bytes(&path) >= 100_000);
+        let foreign_paths = ["pip/http/a", "images/2026/01", "packages/1000/notes"];
+        let foreign_paths = foreign_paths.map(|name| paths.cache().join(name));
+        foreign_paths.iter().for_each(|path| fs::create_dir_all(path).unwrap());
         let protect_entry = || vec![path.clone()];
         manager.scan_and_evict_if_due(&protect_entry, ALWAYS_CONTINUE);
         assert!(path.exists());
         let protect_nothing = Vec::new;
         CacheManager::new(&paths, Some(0)).scan_and_evict_if_due(&protect_nothing, ALWAYS_CONTINUE);
         assert!(!path.exists());
+        assert!(foreign_paths.iter().all(|path| path.exists()));
     }
 
     #[test]

@@ -8,6 +8,7 @@
 //! A shim records a locality key once its job has created or found the entry. The agent reports
 //! only the keys of the largest existing entries, and deletes all other keys.
 
+use crate::own_files::LOCALITY_KEYS;
 use crate::paths::Paths;
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder};
@@ -16,6 +17,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 use yard_core::locality::{CacheEntry, LocalityKey};
+use yard_runtime::ownership::own_entries;
 
 /// The age at which a temporary file counts as abandoned.
 const TEMPORARY_FILE_AGE_MAX: Duration = Duration::from_secs(60);
@@ -43,17 +45,16 @@ pub fn record_locality_key(paths: &Paths, key: LocalityKey, entry_path: &Path) -
 
 /// Reads all recorded keys, and deletes abandoned temporary files.
 pub(super) fn read_recorded_keys(paths: &Paths) -> RecordedKeys {
-    let files = fs::read_dir(paths.locality()).into_iter().flatten().flatten();
-    let keys = files.filter_map(|file| {
-        let Ok(key) = u64::from_str_radix(file.file_name().to_str()?, 16) else {
+    let keys = own_entries(&paths.locality(), LOCALITY_KEYS).filter_map(|file| {
+        let Ok(key) = u64::from_str_radix(file.file_name()?.to_str()?, 16) else {
             // A temporary file, possibly left by a shim that was killed.
             let age = file.metadata().ok()?.modified().ok()?.elapsed().unwrap_or_default();
             if age > TEMPORARY_FILE_AGE_MAX {
-                let _ = fs::remove_file(file.path());
+                let _ = fs::remove_file(file);
             }
             return None;
         };
-        let relative_path = fs::read_to_string(file.path()).ok()?;
+        let relative_path = fs::read_to_string(file).ok()?;
         Some((LocalityKey(key), paths.cache().join(relative_path)))
     });
     keys.collect()

@@ -27,7 +27,8 @@ use crate::limits::{
 };
 use crate::output_record::OutputRecord;
 use crate::output_size::{directory_size, has_no_files};
-use crate::paths::{OUTPUTS_DIR, Paths};
+use crate::own_files::{ATTEMPT_LOGS, JOB_LOGS};
+use crate::paths::{OUTPUTS_DIR, Paths, parse_assignment_tag};
 use crate::tree::{RemoveOutcome, TreeEntry, WalkEvent, WalkRoot, remove, stat_at, walk};
 use nix::sys::statvfs::statvfs;
 use rustix::fs::StatxFlags;
@@ -41,6 +42,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 use yard_common::id::{AttemptNumber, JobId, TaskIndex};
 use yard_common::spec::storage::Logs;
 use yard_runtime::files;
+use yard_runtime::ownership::{self, own_entries};
 use yard_runtime::reserved_space::is_disk_full;
 
 /// The file with a job's log retention time, in milliseconds. It is absent for the default.
@@ -232,32 +234,40 @@ impl Retention {
             let (task, attempt) = path.file_name()?.to_str()?.split_once('.')?;
             Some((task.parse().ok()?, AttemptNumber(attempt.parse().ok()?)))
         };
-        let attempt_dirs = attempt_dirs_of(&self.paths.logs_root().join(job.to_string()));
+        // The names suffice, since nothing is deleted here.
+        let entries = fs::read_dir(self.paths.logs_root().join(job.to_string()));
+        let is_dir = |entry: &DirEntry| entry.file_type().is_ok_and(|file_type| file_type.is_dir());
+        let attempt_dirs = entries.into_iter().flatten().flatten().filter(is_dir);
+        let attempt_dirs = attempt_dirs.map(|entry| entry.path());
         let mut attempts: Vec<_> = attempt_dirs.filter_map(parse_dir_name).collect();
         attempts.sort_unstable();
         attempts
     }
 
-    /// Moves a job's logs and outputs to the trash. Returns the path that the caller must remove;
-    /// `None` if the job has no files here.
+    /// Moves a job's logs and outputs to the trash. Returns the paths that the caller must remove.
     ///
     /// # Errors
     /// `ResourceBusy` if the job has an assignment on this node, or the error of a file operation.
-    pub fn move_to_trash(&self, job: JobId) -> io::Result<Option<PathBuf>> {
+    pub fn move_to_trash(&self, job: JobId) -> io::Result<Vec<PathBuf>> {
         if self.has_assignment(job) {
             return Err(io::ErrorKind::ResourceBusy.into());
         }
         let job_dir = self.paths.logs_root().join(job.to_string());
-        let trash_path = self.new_trash_path();
-        match fs::create_dir_all(self.paths.trash())
-            .and_then(|()| fs::rename(&job_dir, &trash_path))
-        {
-            Ok(()) => Ok(Some(trash_path)),
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            // The disk is too full even for a rename, so the directory is removed in place.
-            Err(error) if is_disk_full(&error) => Ok(Some(job_dir)),
-            Err(error) => Err(error),
-        }
+        // This is the directory itself, unless it has foreign entries.
+        let own_paths = ownership::survey(&job_dir, JOB_LOGS).map_err(io::Error::other)?.own;
+        let move_path = |path: PathBuf| {
+            let trash_path = self.new_trash_path();
+            match fs::create_dir_all(self.paths.trash())
+                .and_then(|()| fs::rename(&path, &trash_path))
+            {
+                Ok(()) => Some(Ok(trash_path)),
+                Err(error) if error.kind() == io::ErrorKind::NotFound => None,
+                // The disk is too full even for a rename, so the path is removed in place.
+                Err(error) if is_disk_full(&error) => Some(Ok(path)),
+                Err(error) => Some(Err(error)),
+            }
+        };
+        own_paths.into_iter().filter_map(move_path).collect()
     }
 
     /// Until when an attempt's outputs are guaranteed to stay, in milliseconds since 1970.
@@ -290,7 +300,9 @@ impl Retention {
     /// Whether a job has an assignment here. Also true if its scratch directory cannot be read.
     pub fn has_assignment(&self, job: JobId) -> bool {
         match fs::read_dir(self.paths.scratch_root().join(job.to_string())) {
-            Ok(mut entries) => entries.next().is_some(),
+            Ok(entries) => entries
+                .flatten()
+                .any(|entry| entry.file_name().to_str().and_then(parse_assignment_tag).is_some()),
             Err(error) => error.kind() != io::ErrorKind::NotFound,
         }
     }
@@ -322,6 +334,7 @@ impl Retention {
         let Some(job_dir) = attempt.path.parent() else { return };
         if attempt_dirs_of(job_dir).next().is_none()
             && job_of(job_dir).is_some_and(|job| !self.has_assignment(job))
+            && ownership::is_private_directory(job_dir)
         {
             let _ = fs::remove_file(job_dir.join(RETENTION_FILE));
             let _ = fs::remove_dir(job_dir);
@@ -340,9 +353,10 @@ impl Retention {
         if attempt_dirs_of(job_dir).next().is_some() || !is_idle(job_dir) {
             return;
         }
-        let entries = fs::read_dir(job_dir).into_iter().flatten().flatten();
-        entries.for_each(|entry| drop(fs::remove_file(entry.path())));
-        let _ = fs::remove_dir(job_dir);
+        own_entries(job_dir, JOB_LOGS).for_each(|path| drop(fs::remove_file(path)));
+        if ownership::is_private_directory(job_dir) {
+            let _ = fs::remove_dir(job_dir);
+        }
     }
 }
 
@@ -353,9 +367,7 @@ fn job_of(job_dir: &Path) -> Option<JobId> {
 
 /// The directories of a job's attempts.
 fn attempt_dirs_of(job_dir: &Path) -> impl Iterator<Item = PathBuf> + use<> {
-    let entries = fs::read_dir(job_dir).into_iter().flatten().flatten();
-    let is_attempt = |entry: &DirEntry| entry.file_type().is_ok_and(|file_type| file_type.is_dir());
-    entries.filter(is_attempt).map(|entry| entry.path())
+    own_entries(job_dir, ATTEMPT_LOGS)
 }
 
 /// Measures an attempt's directory, and finds the time of its last write.
@@ -506,7 +518,7 @@ mod tests {
         /// Creates the logs of an attempt that last wrote `age` ago.
         fn create_logs(&self, job: u64, attempt: u32, age: Duration) -> PathBuf {
             let path = self.paths.attempt_logs(JobId(job), 0, AttemptNumber(attempt));
-            fs::create_dir_all(&path).unwrap();
+            crate::task_files::create_directories(&path, 0o711).unwrap();
             let file = fs::File::create(path.join("0.out")).unwrap();
             io::Write::write_all(&mut &file, &[b'x'; 8_192]).unwrap();
             file.set_modified(self.now - age).unwrap();
@@ -638,12 +650,42 @@ mod tests {
             (io::ErrorKind::ResourceBusy, true)
         );
         fs::remove_dir(scratch).unwrap();
-        let trash_path = node.retention.move_to_trash(JobId(8)).unwrap().unwrap();
+        let trash_paths = node.retention.move_to_trash(JobId(8)).unwrap();
         assert!(
-            trash_path.starts_with(node.paths.trash()) && trash_path.join("0.2/0.out").exists()
+            trash_paths[0].starts_with(node.paths.trash())
+                && trash_paths[0].join("0.2/0.out").exists()
         );
         assert!(!first_attempt.exists() && !second_attempt.exists() && other_job.exists());
-        assert_eq!(node.retention.move_to_trash(JobId(8)).unwrap(), None);
+        assert!(node.retention.move_to_trash(JobId(8)).unwrap().is_empty());
+    }
+
+    #[test]
+    fn foreign_files_that_resemble_logs_are_never_removed() {
+        use std::os::unix::fs::PermissionsExt;
+        let node = test_node();
+        let logs_root = node.paths.logs_root();
+        let foreign = ["2024/", "2025/keep", "2026/app.log", "2026/01/a", "2026/12.24/notes"];
+        for relative_path in foreign {
+            let (directory, name) = relative_path.rsplit_once('/').unwrap();
+            fs::create_dir_all(logs_root.join(directory)).unwrap();
+            fs::set_permissions(logs_root.join(directory), fs::Permissions::from_mode(0o755))
+                .unwrap();
+            if !name.is_empty() {
+                fs::write(logs_root.join(relative_path), "text").unwrap();
+            }
+        }
+        let removals: [&dyn Fn(); 3] = [
+            &|| drop(node.retention.remove_expired(node.now + 400 * DAY)),
+            &|| drop(node.retention.remove_oldest_until(|_| Ok(false))),
+            &|| drop(node.retention.move_to_trash(JobId(2026))),
+        ];
+        for removal in removals {
+            // A real job has the number of the foreign directory.
+            let attempt_dir = node.create_logs(2026, 1, DAY);
+            removal();
+            assert!(!attempt_dir.exists());
+            foreign.iter().for_each(|path| assert!(logs_root.join(path).exists(), "{path}"));
+        }
     }
 
     #[test]

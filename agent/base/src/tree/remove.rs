@@ -95,9 +95,10 @@ pub fn remove(path: &Path, should_continue: &mut dyn FnMut() -> bool) -> RemoveO
     }
 }
 
-/// Removes a daemon's data directory, with everything that users left in it. Symlinks in the path
-/// `directory` are followed, so the path must be trusted. If the directory is a mount point, it is
-/// only emptied. A missing directory is not an error.
+/// Removes a data directory that is itself inside a tree of Trainyard, such as that of a provider's
+/// machine, with everything in it. Never use it for a configured directory, which may have foreign
+/// files. Symlinks in the path `directory` are followed, so the path must be trusted. If the
+/// directory is a mount point, it is only emptied. A missing directory is not an error.
 ///
 /// # Errors
 /// If an entry cannot be removed. All other entries are still removed.

@@ -8,6 +8,7 @@
 
 use super::{RemoveOutcome, remove};
 use crate::limits::{SWEEP_REPORTED_FAILURES_MAX, SWEEP_TIME_SLICE_MS};
+use crate::own_files::TRASH_NAMES;
 use rustix::process::{Signal, nice, set_parent_process_death_signal};
 use std::collections::BTreeSet;
 use std::fs::rename;
@@ -15,6 +16,7 @@ use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
+use yard_runtime::ownership::matches;
 
 /// The suffix of the entry that is being removed.
 pub const IN_PROGRESS_SUFFIX: &str = ".now";
@@ -116,15 +118,15 @@ pub fn is_pending_removal(name: &str) -> bool {
     !name.ends_with(IN_PROGRESS_SUFFIX) && !name.ends_with(QUARANTINE_SUFFIX)
 }
 
-/// Lists up to `LISTED_NAMES_MAX` entries to remove. Only the agent creates them, so their names
-/// are valid UTF-8.
+/// Lists up to `LISTED_NAMES_MAX` entries to remove. Foreign entries are left out.
 fn pending_names(
     trash: &Path,
     should_include: impl Fn(&String) -> bool,
 ) -> io::Result<Vec<String>> {
     let names = std::fs::read_dir(trash)?.flatten().filter_map(|entry| {
         let name = entry.file_name().into_string().ok()?;
-        (is_pending_removal(&name) && should_include(&name)).then_some(name)
+        let is_pending = matches(TRASH_NAMES, &name) && is_pending_removal(&name);
+        (is_pending && should_include(&name)).then_some(name)
     });
     Ok(names.take(LISTED_NAMES_MAX).collect())
 }
@@ -134,12 +136,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_sweep_skips_quarantined_and_in_progress_entries() {
+    fn the_sweep_skips_quarantined_in_progress_and_foreign_entries() {
         let trash = tempfile::tempdir().unwrap();
-        for name in ["1", "2", "3.aside", "4.now"] {
+        let kept_names = ["0000000000000003.aside", "0000000000000004.now", "2026", "old"];
+        for name in ["0000000000000001", "logs-0000000000000002"].iter().chain(&kept_names) {
             std::fs::create_dir_all(trash.path().join(name).join("a/b")).unwrap();
         }
-        std::fs::write(trash.path().join("5"), "a file").unwrap();
+        std::fs::write(trash.path().join("output-0000000000000005"), "a file").unwrap();
         let mut stdout = Vec::new();
         sweep(trash.path(), &mut stdout).unwrap();
         // A slow machine may print heartbeats.
@@ -147,6 +150,6 @@ mod tests {
         let entries = std::fs::read_dir(trash.path()).unwrap().flatten();
         let mut remaining_names: Vec<_> = entries.map(|entry| entry.file_name()).collect();
         remaining_names.sort();
-        assert_eq!(remaining_names, ["3.aside", "4.now"]);
+        assert_eq!(remaining_names, kept_names);
     }
 }

@@ -107,7 +107,7 @@ fn run_probe(
     agent_executable: &Path,
     as_root: bool,
 ) -> io::Result<Option<String>> {
-    let directory = Paths::new(data_directory).images().join("probe");
+    let directory = Paths::new(data_directory).images().join(".yard-probe");
     let mut should_continue = || true;
     let _ = remove(&directory, &mut should_continue);
     DirBuilder::new().recursive(true).mode(0o700).create(directory.join("store/layer"))?;

@@ -25,14 +25,17 @@ const UNDO_FILE: &str = "shared";
 
 /// A shell script that creates the directory `$1`, and the marker file `$1/.nodes/$2`, where `$2`
 /// is the node's index in the gang. It checks the directory's type and owner, since the parent may
-/// be world-writable. It retries, since a node that finishes may remove the directory concurrently.
+/// be world-writable, and does not take over one with other files. It retries, since a node that
+/// finishes may remove the directory concurrently.
 const CREATE_SCRIPT: &str = "for try in 1 2 3; do mkdir -m 700 \"$1\" 2>/dev/null; \
     [ -d \"$1\" ] && [ ! -L \"$1\" ] && [ -O \"$1\" ] || continue; \
+    [ -z \"$(ls -A \"$1\")\" ] || [ -d \"$1/.nodes\" ] || continue; \
     mkdir \"$1/.nodes\" 2>/dev/null; : 2>/dev/null >\"$1/.nodes/$2\" && exit; done; \
-    echo \"shared_dir: cannot create $1: make shared_dir writable by all users\" >&2; exit 1";
+    echo \"shared_dir: cannot create $1: make shared_dir writable by all users, or move that \
+    directory away\" >&2; exit 1";
 /// A shell script that removes this node's marker file, and the directory if that was the last
 /// marker. It runs in the background, since it may be slow.
-const REMOVE_SCRIPT: &str = "{ rm -f \"$1/.nodes/$2\"; \
+const REMOVE_SCRIPT: &str = "{ [ -d \"$1/.nodes\" ] || exit; rm -f \"$1/.nodes/$2\"; \
     [ -n \"$(ls -A \"$1/.nodes\")\" ] || rm -rf -- \"$1\"; } >/dev/null 2>&1 &";
 
 pub(super) struct CreateSharedTemp;

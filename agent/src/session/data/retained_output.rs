@@ -30,10 +30,10 @@ pub(super) async fn handle_remove(
 ) -> Result<(), ServeError> {
     let job = JobId(request.job_id);
     let deadline = Instant::now() + RELEASE_TIMEOUT;
-    let trash_path = loop {
+    let trash_paths = loop {
         let retention = Retention::new(&session.paths);
         match run_blocking(move || Ok(retention.move_to_trash(job))).await? {
-            Ok(trash_path) => break trash_path,
+            Ok(trash_paths) => break trash_paths,
             Err(error) if error.kind() == io::ErrorKind::ResourceBusy => {
                 if Instant::now() > deadline {
                     let message =
@@ -50,12 +50,13 @@ pub(super) async fn handle_remove(
             }
         }
     };
-    if let Some(trash_path) = trash_path {
-        let removal_deadline = std::time::Instant::now() + REMOVAL_TIMEOUT;
-        let delete_trashed_files =
-            move || remove(&trash_path, &mut || std::time::Instant::now() < removal_deadline);
-        drop(tokio::task::spawn_blocking(delete_trashed_files));
-    }
+    let removal_deadline = std::time::Instant::now() + REMOVAL_TIMEOUT;
+    let delete_trashed_files = move || {
+        for path in trash_paths {
+            remove(&path, &mut || std::time::Instant::now() < removal_deadline);
+        }
+    };
+    drop(tokio::task::spawn_blocking(delete_trashed_files));
     Ok(replies.send(Reply::OutputRemoved(RemoveOutputsResponse {})).await?)
 }
 

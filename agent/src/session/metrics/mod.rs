@@ -14,7 +14,7 @@ use rustix::fs::inotify::{self, CreateFlags, WatchFlags};
 use std::fs;
 use std::io;
 use std::mem::MaybeUninit;
-use std::os::unix::fs::{PermissionsExt, symlink};
+use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,6 +25,7 @@ use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep, sleep_until};
 use upload::Uploader;
 use yard_agent_base::metric_spool::SpoolFile;
+use yard_agent_base::own_files;
 use yard_agent_base::paths::Paths;
 use yard_agent_shim::samples::{UsageReport, UsageSampler};
 use yard_proto::internal::{MetricBatch, PutMetricsRequest};
@@ -52,8 +53,7 @@ pub(crate) struct SampleRound {
 /// which jobs report metrics.
 pub(crate) fn install_metric_reporting(paths: &Paths, agent_executable: &Path) -> io::Result<()> {
     for (directory, mode) in [(paths.metric_spool(), 0o700), (paths.bin_dir(), 0o755)] {
-        fs::create_dir_all(&directory)?;
-        fs::set_permissions(directory, fs::Permissions::from_mode(mode))?;
+        own_files::create_directory(&directory, mode)?;
     }
     let temp_link = paths.bin_dir().join(".yard");
     let _ = fs::remove_file(&temp_link);

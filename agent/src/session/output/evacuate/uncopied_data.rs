@@ -19,10 +19,12 @@ use std::{fs, io};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use yard_agent_base::lease_file::lease_id_if_unexpired;
+use yard_agent_base::own_files::{RECEIPTS, VOLUME_CACHES};
 use yard_agent_base::paths::{Paths, parse_assignment_tag};
 use yard_agent_base::result_paths;
 use yard_proto::internal::Evacuate;
 use yard_runtime::digest::Hash;
+use yard_runtime::ownership::own_entries;
 
 /// Describes data that exists only on this node, if there is any.
 pub(crate) async fn describe_uncopied_data(session: &SessionState) -> Option<String> {
@@ -47,8 +49,8 @@ pub(crate) async fn describe_uncopied_data(session: &SessionState) -> Option<Str
 
 fn describe_uncopied_files(paths: &Paths) -> io::Result<Option<String>> {
     let has_pending_volume_uploads =
-        || attempt::list_names(&paths.volume_caches()).map(|names| !names.is_empty());
-    if has_assignments(paths)? || has_pending_volume_uploads()? {
+        || own_entries(&paths.volume_caches(), VOLUME_CACHES).next().is_some();
+    if has_assignments(paths)? || has_pending_volume_uploads() {
         return Ok(Some("files that a job is still saving".into()));
     }
     for attempt_id in attempt::list_attempts(paths)? {
@@ -149,9 +151,11 @@ fn receipt_name(attempt_id: TaskAttempt) -> String {
 /// Removes all receipts except those of `attempts`.
 fn remove_receipts_except(paths: &Paths, attempts: &[TaskAttempt]) -> io::Result<()> {
     let needed_names: BTreeSet<String> = attempts.iter().copied().map(receipt_name).collect();
-    let mut names = attempt::list_names(&paths.evacuation_receipts())?;
-    names.retain(|name| !needed_names.contains(name));
-    names.iter().try_for_each(|name| fs::remove_file(paths.evacuation_receipts().join(name)))
+    own_entries(&paths.evacuation_receipts(), RECEIPTS)
+        .filter(|path| {
+            !needed_names.contains(&*path.file_name().unwrap_or_default().to_string_lossy())
+        })
+        .try_for_each(fs::remove_file)
 }
 
 fn has_assignments(paths: &Paths) -> io::Result<bool> {

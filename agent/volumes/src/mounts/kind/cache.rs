@@ -13,7 +13,9 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, symlink};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use yard_agent_base::own_files::VOLUME_CACHES;
 use yard_agent_base::paths::Paths;
+use yard_runtime::ownership::own_entries;
 
 /// The name by which log filters select this module.
 const LOG_TARGET: &str = "yard_agent::mounts::kind::cache";
@@ -84,19 +86,19 @@ pub(in crate::mounts) fn remove(volume: VolumeDirectory<'_>) -> io::Result<()> {
 
 /// Deletes the caches that no volume links to, such as those from before a reboot.
 pub(in crate::mounts) fn remove_unlinked_caches(paths: &Paths) {
-    for entry in fs::read_dir(paths.volume_caches()).into_iter().flatten().flatten() {
-        let name = entry.file_name().to_string_lossy().into_owned();
+    for path in own_entries(&paths.volume_caches(), VOLUME_CACHES) {
+        let name = path.file_name().unwrap_or_default().to_string_lossy();
         // A cache directory is named `<mount key>.<timestamp>`. The mount key is the name of its
         // volume's directory.
         let mount_key = name.split('.').next().unwrap_or_default();
         let linked_dir = fs::read_link(paths.volume_mounts().join(mount_key).join(CACHE_LINK));
-        if linked_dir.is_ok_and(|cache_dir| cache_dir == entry.path()) {
+        if linked_dir.is_ok_and(|cache_dir| cache_dir == path) {
             continue;
         }
-        if let Err(error) = fs::remove_dir_all(entry.path()) {
+        if let Err(error) = fs::remove_dir_all(&path) {
             tracing::warn!(
                 target: LOG_TARGET,
-                path = %entry.path().display(),
+                path = %path.display(),
                 %error,
                 "cannot remove a volume cache"
             );
