@@ -5,6 +5,7 @@
 //! - `daemon` runs coordinators, agents, providers and portals; `install` makes systemd services of
 //!   them.
 //! - `dev` runs a local cluster.
+//! - `purge` lists and deletes the files of a daemon.
 //! - `backup` saves and checks backups; `report` is `yard report`, which runs inside a job.
 #![cfg(target_os = "linux")]
 #![forbid(unsafe_code)]
@@ -15,6 +16,7 @@ mod daemon;
 mod dev;
 mod dispatch;
 mod install;
+mod purge;
 mod report;
 
 use std::process::ExitCode;

@@ -40,6 +40,7 @@ use yard_runtime::files::{self, FileError};
 use yard_runtime::identity::{
     Authority, CERTIFICATE_LIFETIME_MS, Identity, IdentityError, KeyWithCsr, Principal, Trust,
 };
+use yard_runtime::ownership::{Entry, IDENTITY_FILES, Layout};
 use yard_runtime::tls::{self, ClientTls, ConnectError, TlsError};
 
 /// The first coordinator of every cluster.
@@ -48,6 +49,27 @@ const FIRST_COORDINATOR_ID: MemberId = MemberId(1);
 pub(crate) const FIRST_INCARNATION: Incarnation = Incarnation(1);
 /// The administrator that the `Initialize` command creates.
 const FIRST_ADMIN_ID: PrincipalId = PrincipalId(0);
+
+/// The names that a coordinator creates in its data directory. A reset deletes nothing else.
+pub const DATA_DIR_LAYOUT: Layout = &[
+    Entry::Directory("authority", AUTHORITY_LAYOUT),
+    Entry::Directory("identity", IDENTITY_LAYOUT),
+    Entry::Directory("data", RAFT_STORAGE_LAYOUT),
+    Entry::Directory("copies", &[Entry::File("#.#.#.#.out | #.#.#.#.err")]),
+    Entry::Directory("packs", &[Entry::File("code-#.pack | code-#.new | code-#.damaged")]),
+    Entry::Directory("outputs", &[Entry::File("output-#.pack | output-#.new | output-#.damaged")]),
+    Entry::Directory("attempts", &[Entry::File("attempts.book | attempts.new")]),
+    Entry::Directory("history", &[Entry::FileInPrivate("history.db | history.db-*")]),
+    Entry::FileInPrivate("life | moved | lost-jobs | joined-with | request.key | lock"),
+];
+pub(crate) const AUTHORITY_LAYOUT: Layout =
+    &[Entry::File("member-ca.key | node-ca.key | user-ca.key"), Entry::FileInPrivate("ca.pem")];
+pub(crate) const IDENTITY_LAYOUT: Layout = &[IDENTITY_FILES];
+pub(crate) const RAFT_STORAGE_LAYOUT: Layout = &[
+    Entry::File("log-<20> | snapshot-<20>-#-#"),
+    Entry::FileInPrivate(storage::TEMPORARY_FILE_NAMES),
+    Entry::FileInPrivate("meta | promises | reserve | lock"),
+];
 
 /// The paths within a data directory. The table in this module's documentation describes them.
 #[derive(Clone, Debug)]

@@ -107,7 +107,8 @@ use yard_coordinator_storage::atomic_dir;
 pub use atomic_dir::AtomicDirError;
 pub use certificate::ReplaceError;
 pub use data_dir::{
-    IncarnationError, InitError, InitOptions, NewCluster, init, issue_user_identity,
+    DATA_DIR_LAYOUT, IncarnationError, InitError, InitOptions, NewCluster, init,
+    issue_user_identity,
 };
 pub use history::HistoryOptions;
 pub use join::{JoinError, JoinOptions, JoinOutcome, join};
@@ -118,7 +119,7 @@ pub use reset::{DataDirSummary, ResetError, inspect_data_dir, reset};
 pub use restore::{
     RestoreError, RestoreOptions, RestoreOutcome, is_data_directory, restore, scan_stored_files,
 };
-pub use sealing_keys::{key_file_path, write_key};
+pub use sealing_keys::{KEYS_DIR_LAYOUT, key_file_path, write_key};
 pub use service::{
     EXIT_BAD_DATA_DIR, EXIT_FATAL, EXIT_VERSION_TOO_OLD, Handle, Options, ServeError, Service,
     supported_features,

@@ -5,20 +5,22 @@
 //! - The directory of a running coordinator is never deleted.
 //! - If the host joins again, it gets a new coordinator id, because the other coordinators may
 //!   remember a vote under the old id.
-//! - No symlink is followed.
+//! - Only the files that a coordinator creates are deleted.
 //! - After a crash during the reset, no coordinator can start from the directory, because the
 //!   certificate is deleted before the Raft log. A coordinator that started without its log would
 //!   have forgotten its votes.
 
 use crate::atomic_dir::without_trailing_slash;
-use crate::data_dir::DataDir;
-use crate::sealing_keys::remove_keys;
-use std::io;
+use crate::data_dir::{
+    AUTHORITY_LAYOUT, DATA_DIR_LAYOUT, DataDir, IDENTITY_LAYOUT, RAFT_STORAGE_LAYOUT,
+};
+use crate::sealing_keys::KEYS_DIR_LAYOUT;
 use std::path::{Path, PathBuf};
 use thiserror::Error;
 use yard_common::id::{ClusterId, MemberId};
 use yard_runtime::files::{self, DirectoryLock, FileError};
 use yard_runtime::identity::{Identity, Principal};
+use yard_runtime::ownership::{self, Layout, OwnershipError, own_entries};
 
 /// Which coordinator a data directory belongs to, and whether it holds data of jobs.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -48,9 +50,12 @@ pub enum ResetError {
     /// The coordinator is running.
     #[error("the coordinator is running; stop it first")]
     Running(#[source] FileError),
-    /// The path cannot be removed.
-    #[error("cannot remove {}", .0.display())]
-    Remove(PathBuf, #[source] io::Error),
+    /// A file cannot be removed.
+    #[error(transparent)]
+    Remove(#[from] OwnershipError),
+    /// A removal cannot be made durable.
+    #[error(transparent)]
+    Flush(FileError),
 }
 
 /// Inspects a data directory without changing it.
@@ -70,7 +75,10 @@ pub fn inspect_data_dir(data_dir: &Path) -> Result<DataDirSummary, ResetError> {
     }
     // Any one of these three identifies a data directory, since an interrupted reset may have
     // deleted the other two.
-    if !dir.identity_dir.is_dir() && !dir.raft_storage.is_dir() && !dir.incarnation.exists() {
+    if !has_own_files(&dir.identity_dir, IDENTITY_LAYOUT)
+        && !has_own_files(&dir.raft_storage, RAFT_STORAGE_LAYOUT)
+        && !dir.incarnation.exists()
+    {
         return Err(ResetError::NotADataDir(data_dir.to_path_buf()));
     }
     // An unreadable certificate is a reason to reset, so it is not an error.
@@ -91,6 +99,10 @@ pub fn inspect_data_dir(data_dir: &Path) -> Result<DataDirSummary, ResetError> {
     })
 }
 
+fn has_own_files(directory: &Path, layout: Layout) -> bool {
+    own_entries(directory, layout).next().is_some()
+}
+
 fn refuse_symlink(path: &Path) -> Result<(), ResetError> {
     match std::fs::symlink_metadata(path) {
         Ok(metadata) if metadata.is_symlink() => Err(ResetError::Symlink(path.to_path_buf())),
@@ -100,6 +112,7 @@ fn refuse_symlink(path: &Path) -> Result<(), ResetError> {
 
 /// Deletes a coordinator's data directory, with its certificate, its Raft log and the CA keys. Also
 /// deletes the sealing keys in `keys_dir`, because they could decrypt the secrets of any backup.
+/// Foreign files are kept, with the directories that contain them.
 ///
 /// # Errors
 /// Those of [`inspect_data_dir`]. Also if `keys_dir` is a symlink, the coordinator is running, or a
@@ -110,7 +123,7 @@ pub fn reset(data_dir: &Path, keys_dir: &Path) -> Result<DataDirSummary, ResetEr
     let summary = inspect_data_dir(data_dir)?;
     refuse_symlink(keys_dir)?;
     let DataDir { authority: ca_dir, identity_dir, raft_storage, .. } = DataDir::new(data_dir);
-    let _lock = if raft_storage.is_dir() {
+    let _lock = if has_own_files(&raft_storage, RAFT_STORAGE_LAYOUT) {
         Some(DirectoryLock::try_acquire(&raft_storage).map_err(ResetError::Running)?)
     } else {
         None
@@ -118,22 +131,17 @@ pub fn reset(data_dir: &Path, keys_dir: &Path) -> Result<DataDirSummary, ResetEr
     // Delete the sealing keys first, so that the secrets in any files that a crash leaves behind
     // cannot be decrypted. Then delete the CA keys and the certificate, so that no coordinator can
     // start from those files.
-    remove_keys(keys_dir).map_err(|error| ResetError::Remove(keys_dir.clone(), error))?;
-    for subdirectory in [ca_dir, identity_dir] {
-        remove_dir_if_exists(&subdirectory)?;
-        let flush_result = files::flush_directory(data_dir);
-        flush_result.map_err(|error| ResetError::Remove(subdirectory, io::Error::other(error)))?;
+    let purge = |directory: &Path, layout: Layout| {
+        ownership::purge(directory, layout, &mut ownership::remove_entry)
+    };
+    purge(keys_dir, KEYS_DIR_LAYOUT)?;
+    for (subdirectory, layout) in [(ca_dir, AUTHORITY_LAYOUT), (identity_dir, IDENTITY_LAYOUT)] {
+        purge(&subdirectory, layout)?;
+        let changed_directory = if subdirectory.exists() { &subdirectory } else { data_dir };
+        files::flush_directory(changed_directory).map_err(ResetError::Flush)?;
     }
-    remove_dir_if_exists(data_dir)?;
+    purge(data_dir, DATA_DIR_LAYOUT)?;
     Ok(summary)
-}
-
-fn remove_dir_if_exists(path: &Path) -> Result<(), ResetError> {
-    match std::fs::remove_dir_all(path) {
-        Ok(()) => Ok(()),
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        Err(error) => Err(ResetError::Remove(path.to_path_buf(), error)),
-    }
 }
 
 #[cfg(test)]
@@ -142,13 +150,15 @@ mod tests {
     use std::fs;
     use std::os::unix::fs::symlink;
 
+    const FILES: [&str; 3] = ["authority/node-ca.key", "identity/identity.pem", "data/meta"];
+
     /// Creates a data directory with the CAs (`authority`), the certificate (`identity`) and the
     /// Raft storage (`data`).
     fn create_data_dir(root: &Path) -> PathBuf {
         let data_dir = root.join("member");
-        for subdirectory in ["authority", "identity", "data"] {
-            fs::create_dir_all(data_dir.join(subdirectory)).unwrap();
-            fs::write(data_dir.join(subdirectory).join("file"), "").unwrap();
+        for file in FILES.map(|name| data_dir.join(name)) {
+            files::ensure_private_directory(file.parent().unwrap()).unwrap();
+            fs::write(file, "").unwrap();
         }
         data_dir
     }
@@ -162,7 +172,7 @@ mod tests {
         let summary = reset(&data_dir, &root.path().join("keys")).unwrap();
         assert_eq!(summary, DataDirSummary { cluster: None, member: None, has_job_data: false });
         assert!(!data_dir.exists());
-        fs::create_dir(&data_dir).unwrap();
+        files::ensure_private_directory(&data_dir).unwrap();
         assert!(matches!(
             reset(&data_dir, &root.path().join("keys")),
             Err(ResetError::NotADataDir(_))
@@ -183,11 +193,23 @@ mod tests {
         let keys_dir = root.path().join("keys");
         fs::create_dir(&keys_dir).unwrap();
         fs::write(keys_dir.join("00000000000000aa.key"), "").unwrap();
-        fs::write(keys_dir.join("notes"), "").unwrap();
+        fs::write(keys_dir.join("tls.key"), "").unwrap();
         reset(&data_dir, &keys_dir).unwrap();
         let remaining: Vec<_> =
             fs::read_dir(&keys_dir).unwrap().map(|entry| entry.unwrap().path()).collect();
-        assert_eq!(remaining, [keys_dir.join("notes")]);
+        assert_eq!(remaining, [keys_dir.join("tls.key")]);
+    }
+
+    #[test]
+    fn foreign_files_stay_and_do_not_make_a_data_directory() {
+        let root = tempfile::tempdir().unwrap();
+        let data_dir = create_data_dir(root.path());
+        let foreign_files = ["data/set.csv", "notes"].map(|name| data_dir.join(name));
+        foreign_files.iter().for_each(|path| fs::write(path, "").unwrap());
+        reset(&data_dir, &root.path().join("keys")).unwrap();
+        assert!(foreign_files.iter().all(|path| path.exists()));
+        assert!(!FILES.iter().any(|name| data_dir.join(name).exists()));
+        assert!(matches!(inspect_data_dir(&data_dir), Err(ResetError::NotADataDir(_))));
     }
 
     #[test]
@@ -210,9 +232,7 @@ mod tests {
             fs::remove_file(data_dir.join(subdirectory)).unwrap();
             fs::rename(&link_target, data_dir.join(subdirectory)).unwrap();
         }
-        for subdirectory in ["authority", "identity", "data"] {
-            assert!(data_dir.join(subdirectory).join("file").exists(), "{subdirectory}");
-        }
+        FILES.iter().for_each(|name| assert!(data_dir.join(name).exists(), "{name}"));
         reset(&data_dir, &root.path().join("keys")).unwrap();
     }
 }

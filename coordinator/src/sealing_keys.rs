@@ -12,9 +12,12 @@ use thiserror::Error;
 use yard_common::id::MemberId;
 use yard_common::limits::CONFIG_FILE_BYTES_MAX;
 use yard_runtime::files;
+use yard_runtime::ownership::{Entry, Layout};
 use yard_runtime::seal::{SealError, SealingKey};
 use zeroize::Zeroizing;
 
+/// The names that a coordinator creates in its key directory.
+pub const KEYS_DIR_LAYOUT: Layout = &[Entry::File("<16>.key")];
 /// The file name suffix of key files.
 const KEY_FILE_SUFFIX: &str = ".key";
 /// The length of a key as text, including the newline.
@@ -59,27 +62,6 @@ pub(crate) fn default_keys_dir(data_dir: &Path) -> PathBuf {
     let mut name = data_dir.file_name().unwrap_or_default().to_os_string();
     name.push("-keys");
     data_dir.with_file_name(name)
-}
-
-/// Deletes the key files in a directory, and then the directory if it is empty. A missing directory
-/// is not an error.
-///
-/// # Errors
-/// If the directory cannot be read, or a key file cannot be deleted.
-pub(crate) fn remove_keys(keys_dir: &Path) -> io::Result<()> {
-    let entries = match std::fs::read_dir(keys_dir) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        entries => entries?,
-    };
-    for entry in entries {
-        let path = entry?.path();
-        if path.to_string_lossy().ends_with(KEY_FILE_SUFFIX) {
-            std::fs::remove_file(path)?;
-        }
-    }
-    // This fails, harmlessly, if the directory contains other files.
-    let _ = std::fs::remove_dir(keys_dir);
-    Ok(())
 }
 
 /// The sealing keys of this coordinator.

@@ -81,6 +81,16 @@ pub(crate) struct WebhookConfig {
 }
 
 impl Config {
+    /// The files of the self-signed certificate, if the portal creates one.
+    #[must_use]
+    pub fn self_signed_files(&self) -> Vec<PathBuf> {
+        if !self.serves_tls || self.certificate_paths.is_some() {
+            return Vec::new();
+        }
+        let host = self.url.0.host_str().unwrap_or_default();
+        crate::tls::self_signed_paths(&self.directory, host).into()
+    }
+
     /// Reads a configuration file.
     ///
     /// # Errors

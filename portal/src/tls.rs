@@ -35,8 +35,7 @@ impl ReloadingTls {
         host: &str,
     ) -> Result<ReloadingTls, String> {
         let host = host.trim_matches(['[', ']']);
-        let [certificate_path, key_path] =
-            ["crt", "key"].map(|extension| directory.join(format!("{host}.{extension}")));
+        let [certificate_path, key_path] = self_signed_paths(directory, host);
         if !certificate_path.exists() {
             let generated = rcgen::generate_simple_self_signed([host.to_string()])
                 .map_err(|error| format_error_chain(&error))?;
@@ -63,6 +62,12 @@ impl ReloadingTls {
         }
         self.acceptor.clone()
     }
+}
+
+/// The paths of the self-signed certificate for a host, and of its key.
+pub(crate) fn self_signed_paths(directory: &Path, host: &str) -> [PathBuf; 2] {
+    let host = host.trim_matches(['[', ']']);
+    ["crt", "key"].map(|extension| directory.join(format!("{host}.{extension}")))
 }
 
 fn read_modified_times(paths: &[PathBuf; 2]) -> [Option<SystemTime>; 2] {

@@ -31,6 +31,6 @@ pub mod session;
 mod start;
 mod terminal;
 
-pub use command::{ProgramHooks, run};
+pub use command::{ProgramHooks, remove_context_files, run};
 pub use start::{report_failure, start};
 pub use yard_slurm::is_slurm_command;

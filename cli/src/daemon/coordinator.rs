@@ -2,9 +2,12 @@
 
 use super::{absolute_path, find_config_file, init_logging};
 use crate::install::account::{self, Account};
+use crate::{install, purge};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
+use yard_agent_base::own_files;
 use yard_cli::args::{
     CoordinatorInitArgs, CoordinatorJoinArgs, CoordinatorPathArgs, CoordinatorResetArgs,
     CoordinatorRunArgs, NewCoordinatorArgs,
@@ -16,9 +19,10 @@ use yard_common::ErrorCode;
 use yard_coordinator::env::SystemEnv;
 use yard_coordinator::{
     BuildInfo, EXIT_BAD_DATA_DIR, EXIT_FATAL, EXIT_VERSION_TOO_OLD, InitOptions, JoinError,
-    JoinOptions, JoinOutcome, Options, ServeError, Service,
+    JoinOptions, JoinOutcome, KEYS_DIR_LAYOUT, Options, ServeError, Service,
 };
 use yard_runtime::identity::{Token, TokenKind};
+use yard_runtime::ownership;
 use yard_runtime::sd_notify::ServiceManager;
 use yard_runtime::shutdown::{Signal, SignalReceiver};
 use yard_sdk::context::{Contexts, Environment, check_name};
@@ -84,6 +88,7 @@ pub(crate) async fn init(args: &CoordinatorInitArgs) -> Result<u8, Failure> {
     )
     .await?;
     chown_directory(&options.data_dir, owner)?;
+    chown_keys(&options.keys_dir, owner)?;
     print_message(&format!("created the cluster in {}", options.data_dir.display()));
     print_message(&format!(
         "you are its administrator {}; the context is {}",
@@ -142,6 +147,7 @@ pub(crate) async fn join(args: &CoordinatorJoinArgs, build: BuildInfo) -> Result
     )
     .await?;
     chown_directory(&options.data_dir, owner)?;
+    chown_keys(&options.keys_dir, owner)?;
     let coordinator_id = outcome.member;
     let cluster = outcome.cluster;
     print_message(&format!(
@@ -248,9 +254,16 @@ pub(crate) fn reset(args: &CoordinatorResetArgs) -> Result<u8, Failure> {
              running: yard cluster remove {coordinator_id}"
         ));
     }
+    let targets = install::coordinator_targets(&options);
+    purge::print(&purge::describe(&targets)?);
     confirm("Delete this data?", args.yes)?;
     yard_coordinator::reset(data_dir, &options.keys_dir).map_err(to_failure)?;
-    print_message(&format!("{} removed", data_dir.display()));
+    if args.paths.folder.is_none() && args.paths.config.is_none() {
+        install::forget_coordinator_start();
+    }
+    purge::print(&purge::describe_kept(&targets)?);
+    let contents = if data_dir.exists() { "the coordinator's files in " } else { "" };
+    print_message(&format!("{contents}{} removed", data_dir.display()));
     Ok(0)
 }
 
@@ -280,12 +293,20 @@ pub(super) fn chown_directory(directory: &Path, owner: Option<Account>) -> Resul
 
 /// Gives `owner` the key directory and the sealing keys in it. Unlike [`chown_directory`], this
 /// changes the keys even if `owner` already owns the directory, since root may have restored them
-/// into it.
+/// into it. A missing directory is created, because the service's sandbox would not allow that.
 pub(super) fn chown_keys(keys_dir: &Path, owner: Option<Account>) -> Result<(), Failure> {
-    let Some(account) = owner.filter(|_| keys_dir.exists()) else { return Ok(()) };
-    chown_directory(keys_dir, owner)?;
+    let Some(account) = owner else { return Ok(()) };
+    create_parent_directory(keys_dir)?;
+    own_files::create_directory(keys_dir, 0o700).map_err(|error| Failure::local(&error, ""))?;
+    if keys_dir.metadata().is_ok_and(|metadata| metadata.uid() != account.uid) {
+        let result = ownership::check_nothing_foreign(keys_dir, KEYS_DIR_LAYOUT);
+        result.map_err(|error| Failure::local(&error, "the setting is `keys`"))?;
+        chown_directory(keys_dir, owner)?;
+    }
     let fix = format!("run: chown {}:{} {}/*.key", account.uid, account.gid, keys_dir.display());
-    account::chown_files_in(keys_dir, account).map_err(|error| Failure::local(&error, fix))
+    ownership::own_entries(keys_dir, KEYS_DIR_LAYOUT)
+        .try_for_each(|path| account::chown_file(&path, account))
+        .map_err(|error| Failure::local(&error, fix))
 }
 
 /// Refuses to run under any account except the configured one, because the service could not read

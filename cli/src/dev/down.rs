@@ -2,6 +2,7 @@
 
 use super::layout::Layout;
 use super::{CONTEXT_NAME, process, providers};
+use crate::purge;
 use futures_util::future::try_join_all;
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -66,13 +67,11 @@ fn cgroups_of_node(layout: &Layout, node: &str) -> CgroupSupport {
 
 /// Removes the cgroups, the directory and the context of a stopped cluster.
 pub(super) fn remove(layout: &Layout, lock: DirectoryLock) -> Result<(), Failure> {
-    let fix = "remove the directory as the user who owns it";
     for node in layout.nodes() {
         cgroups_of_node(layout, &node).remove_agent_cgroups();
     }
     drop(lock);
-    let result = yard_agent_base::tree::remove_data_directory(layout.root());
-    result.map_err(|error| Failure::local(&error, fix))?;
+    purge::print(&purge::delete(&layout.purge_targets())?);
     let config_dir = Environment::from_process().config_directory()?;
     let mut contexts = Contexts::load(&config_dir)?;
     if let Some(context) = contexts.remove(CONTEXT_NAME) {
@@ -80,7 +79,7 @@ pub(super) fn remove(layout: &Layout, lock: DirectoryLock) -> Result<(), Failure
         let identity_dir = context.identity.parent().filter(|path| path.starts_with(&config_dir));
         if let Some(identity_dir) = identity_dir {
             // Ignore errors: leftover credentials are harmless once their cluster is removed.
-            let _ = std::fs::remove_dir_all(identity_dir);
+            let _ = yard_cli::remove_context_files(identity_dir);
         }
     }
     print_message("the development cluster is removed");

@@ -10,17 +10,34 @@
 //! | `gang/` | the rendezvous directory for the shims of a gang, shared by all nodes |
 //! | `NAME.log`, `NAME.pid` | the log and the PID file of each component |
 
+use crate::purge::{GANG_LAYOUT, SERVICE_LAYOUT, Target};
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::path::{Path, PathBuf};
+use yard_agent_base::own_files;
 use yard_cli::failure::Failure;
 use yard_common::limits::CONFIG_FILE_BYTES_MAX;
+use yard_coordinator::{DATA_DIR_LAYOUT, KEYS_DIR_LAYOUT};
 use yard_runtime::files;
+use yard_runtime::ownership::{self, Entry};
 use yard_sdk::context::Environment;
 
 /// The component name of the first coordinator.
 pub(super) const FIRST_COORDINATOR: &str = "coordinator";
 /// How much of the end of a log is searched for its last lines. The exact value does not matter.
 const LOG_TAIL_BYTES_MAX: usize = CONFIG_FILE_BYTES_MAX;
+
+/// The names that `yard dev` and its daemons create in the root directory.
+const OWN_FILES: ownership::Layout = &[
+    Entry::Directory("coordinator | coordinator-#", DATA_DIR_LAYOUT),
+    Entry::Directory("coordinator-keys | coordinator-#-keys", KEYS_DIR_LAYOUT),
+    Entry::Tree(".coordinator.new | .coordinator.restore | .coordinator-#.join"),
+    Entry::Directory("n#", own_files::DATA_DIRECTORY),
+    Entry::Directory("provider-*", SERVICE_LAYOUT),
+    Entry::Directory("gang", GANG_LAYOUT),
+    Entry::File("coordinator.toml | coordinator-#.toml | n#.toml | provider-*.toml"),
+    Entry::File("coordinator.log | coordinator-#.log | n#.log | provider-*.log"),
+    Entry::File("coordinator.pid | coordinator-#.pid | n#.pid | provider-*.pid | lock"),
+];
 
 /// The component name of a coordinator. Numbers start at 1.
 pub(super) fn coordinator_name(number: u16) -> String {
@@ -79,9 +96,15 @@ impl Layout {
         self.root.join("gang")
     }
 
-    /// Whether the cluster has been created.
+    /// What `yard dev reset` deletes.
+    pub(super) fn purge_targets(&self) -> [Target; 1] {
+        [Target::Directory(self.root.clone(), OWN_FILES)]
+    }
+
+    /// Whether the cluster has been created. Foreign files keep a directory after a reset.
     pub(super) fn exists(&self) -> bool {
-        self.data_dir(FIRST_COORDINATOR).exists()
+        let data_dir = self.data_dir(FIRST_COORDINATOR);
+        ["identity/identity.pem", "data/meta"].iter().any(|name| data_dir.join(name).exists())
     }
 
     /// The component names of the existing coordinators, in numeric order.

@@ -51,6 +51,7 @@ pub(crate) async fn run_command(
                 print_message("there is no development cluster");
                 return Ok(0);
             }
+            crate::purge::print(&crate::purge::describe(&layout.purge_targets())?);
             confirm("Stop the development cluster, and remove it with all of its jobs?", *yes)?;
             let lock = lock_cluster(&layout)?;
             down::stop(&layout).await?;

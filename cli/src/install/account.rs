@@ -100,23 +100,19 @@ pub(crate) fn chown_private_directory(directory: &Path, owner: Account) -> io::R
     chown_recursively(directory, owner)
 }
 
-/// Makes `owner` the owner of the regular files in a directory of that account, such as those that
-/// root has put there.
+/// Makes `owner` the owner of a regular file that root has put into a directory of that account.
 ///
-/// The account can change the directory concurrently. So each file is checked and changed through
+/// The account can change the directory concurrently. So the file is checked and changed through
 /// its open descriptor. A file with a second hard link is skipped: it could be any file that root
 /// owns.
-pub(crate) fn chown_files_in(directory: &Path, owner: Account) -> io::Result<()> {
-    for entry in std::fs::read_dir(directory)? {
-        let mut options = OpenOptions::new();
-        let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits();
-        let file = options.read(true).custom_flags(flags.cast_signed()).open(entry?.path());
-        // Skip symlinks, which `O_NOFOLLOW` refuses to open.
-        let Ok(file) = file else { continue };
-        let metadata = file.metadata()?;
-        if metadata.is_file() && metadata.uid() != owner.uid && metadata.nlink() == 1 {
-            fchown(&file, Some(owner.uid), Some(owner.gid))?;
-        }
+pub(crate) fn chown_file(path: &Path, owner: Account) -> io::Result<()> {
+    let flags = (OFlags::NOFOLLOW | OFlags::NONBLOCK).bits();
+    let file = OpenOptions::new().read(true).custom_flags(flags.cast_signed()).open(path);
+    // Skip a symlink, which `O_NOFOLLOW` refuses to open.
+    let Ok(file) = file else { return Ok(()) };
+    let metadata = file.metadata()?;
+    if metadata.is_file() && metadata.uid() != owner.uid && metadata.nlink() == 1 {
+        fchown(&file, Some(owner.uid), Some(owner.gid))?;
     }
     Ok(())
 }
@@ -125,7 +121,11 @@ pub(crate) fn chown_files_in(directory: &Path, owner: Account) -> io::Result<()>
 fn chown_recursively(path: &Path, owner: Account) -> io::Result<()> {
     if std::fs::symlink_metadata(path)?.is_dir() {
         for entry in std::fs::read_dir(path)? {
-            chown_recursively(&entry?.path(), owner)?;
+            let path = entry?.path();
+            // The directory may be a disk of its own.
+            if !path.ends_with("lost+found") {
+                chown_recursively(&path, owner)?;
+            }
         }
     }
     lchown(path, Some(owner.uid), Some(owner.gid))
@@ -172,7 +172,7 @@ mod tests {
 
     // The suffix `_as_root` only marks the tests that need root, which these do to change owners.
     #[test]
-    fn chown_files_skips_hard_links_and_symlinks_as_root() {
+    fn chown_file_skips_hard_links_and_symlinks_as_root() {
         let directory = tempfile::tempdir().unwrap();
         assert!(rustix::process::geteuid().is_root(), "this test needs root: run it with sudo");
         let path_of = |name: &str| directory.path().join(name);
@@ -185,7 +185,9 @@ mod tests {
         std::fs::rename(path_of("key"), keys_dir.join("key")).unwrap();
         std::fs::hard_link(path_of("outside"), keys_dir.join("hard-link")).unwrap();
         std::os::unix::fs::symlink(path_of("outside"), keys_dir.join("symlink")).unwrap();
-        chown_files_in(&keys_dir, Account { uid: 1, gid: 1 }).unwrap();
+        for name in ["key", "hard-link", "symlink"] {
+            chown_file(&keys_dir.join(name), Account { uid: 1, gid: 1 }).unwrap();
+        }
         let owner_uid = |path: &Path| std::fs::metadata(path).unwrap().uid();
         assert_eq!(owner_uid(&keys_dir.join("key")), 1);
         assert_eq!(owner_uid(&path_of("outside")), 0);

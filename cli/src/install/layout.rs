@@ -130,7 +130,7 @@ mod tests {
         fs::write(root.join("etc/yard/agent.toml"), "directory = \"/srv/yard\"\n").unwrap();
         install_agent_into(root);
         let unit = fs::read_to_string(root.join(LOCAL_UNIT)).unwrap();
-        assert!(unit.contains("=/srv/yard/identity") && unit.contains("=/usr/bin/yard agent run"));
+        assert!(unit.contains("=|/srv/yard/identity") && unit.contains("=/usr/bin/yard agent run"));
         assert_eq!(enabled_unit(), Daemon::Agent.unit_file());
 
         fs::write(root.join("etc/yard/agent.toml"), "").unwrap();

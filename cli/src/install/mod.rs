@@ -7,6 +7,7 @@
 //! | `layout` | whether the program and the units come from a `.deb` or `.rpm` package |
 //! | `package` | the internal command that builds, configures and removes such a package |
 //! | `unit` | the text of the systemd units |
+//! | `mounts` | the settings with which a unit waits for its disks |
 //! | `account` | the Unix account of a daemon, and the ownership of its files |
 //! | `service` | the steps that the provider and the portal share |
 //! | `provider`, `portal` | the installation of each of these services |
@@ -17,6 +18,7 @@
 pub(crate) mod account;
 mod layout;
 mod metadata;
+mod mounts;
 pub(crate) mod package;
 mod plan;
 mod portal;
@@ -28,17 +30,20 @@ mod unit;
 
 pub(crate) use portal::{install_portal, uninstall_portal};
 pub(crate) use provider::{install_provider, uninstall_provider};
-pub(crate) use remove::{uninstall_agent, uninstall_coordinator};
+pub(crate) use remove::{coordinator_targets, uninstall_agent, uninstall_coordinator};
 
 use crate::daemon::{agent, coordinator};
 use layout::Layout;
 use plan::{InstallPlan, Step, StepOutcome};
 use std::path::{Path, PathBuf};
 use unit::UnitPaths;
+use yard_agent_base::own_files;
 use yard_cli::args::InstallArgs;
 use yard_cli::failure::{Failure, exit};
 use yard_cli::output::{print_message, print_to_stdout};
+use yard_coordinator::{DATA_DIR_LAYOUT, KEYS_DIR_LAYOUT};
 use yard_runtime::config::render_template;
+use yard_runtime::ownership::OwnershipError;
 
 /// The directory of locally installed systemd units.
 const UNITS_DIR: &str = "/etc/systemd/system";
@@ -75,6 +80,12 @@ impl Daemon {
     /// The path of the symlink that enables the unit.
     fn enable_link_path(self) -> PathBuf {
         Path::new(UNITS_DIR).join(WANTS_DIR_NAME).join(format!("{}.service", self.unit_name()))
+    }
+
+    /// The file that the unit creates once its daemon has started. With it, a missing identity
+    /// means a missing disk, rather than a machine that has not joined a cluster.
+    fn started_marker(self) -> PathBuf {
+        format!("/etc/yard/{}.started", self.unit_name().trim_start_matches("yard-")).into()
     }
 
     /// The command that gives the daemon its identity in a cluster, without which it cannot start.
@@ -118,6 +129,12 @@ pub(crate) fn has_unit(unit_name: &str) -> bool {
     directories.iter().any(|directory| Path::new(directory).join(&file_name).exists())
 }
 
+/// Lets systemd skip the coordinator's unit again, after its data has been deleted.
+pub(crate) fn forget_coordinator_start() {
+    // Only root can remove the marker. Without that, the unit logs that it waits for its data.
+    let _ = std::fs::remove_file(Daemon::Coordinator.started_marker());
+}
+
 /// Requires root privileges to change this machine. Any user may install into an image.
 fn check_privileges(root: &Path) -> Result<(), Failure> {
     if root != Path::new("/") || rustix::process::geteuid().is_root() {
@@ -136,6 +153,13 @@ pub(crate) fn install_agent(args: &InstallArgs) -> Result<u8, Failure> {
     let InstallPaths { on_installed_machine: config_path, with_root_prefix: prefixed_config_path } =
         install_paths(&args.root, args.config.as_ref(), agent::DEFAULT_CONFIG_PATH);
     let options = agent::load_options_or_defaults(&prefixed_config_path)?;
+    // Other errors mean that this is not root, which only a dry run permits.
+    if let Err(error @ OwnershipError::Foreign { .. }) =
+        own_files::check_usable(&prefix_with_root(&args.root, &options.data_dir))
+    {
+        let fix = format!("the setting is `directory` in {}", config_path.display());
+        return Err(Failure::local(&error, fix));
+    }
     let layout = Layout::detect(&args.root);
     let paths = UnitPaths {
         program: layout.program(),
@@ -199,9 +223,17 @@ pub(crate) fn install_coordinator(args: &InstallArgs, user: Option<&str>) -> Res
     steps.extend([
         Step::WriteFile { path: config_path.clone(), text: config_text, keep_existing: true },
         Step::CreateDirectory { path: parent_dir, mode: 0o755 },
-        Step::Chown { path: options.data_dir.clone(), owner: user.clone() },
+        Step::Chown {
+            path: options.data_dir.clone(),
+            owner: user.clone(),
+            layout: DATA_DIR_LAYOUT,
+        },
         Step::CreateDirectory { path: options.keys_dir.clone(), mode: 0o700 },
-        Step::Chown { path: options.keys_dir.clone(), owner: user.clone() },
+        Step::Chown {
+            path: options.keys_dir.clone(),
+            owner: user.clone(),
+            layout: KEYS_DIR_LAYOUT,
+        },
     ]);
     steps.extend(layout.unit_steps(&args.root, Daemon::Coordinator, unit_text));
     let has_identity = unit::coordinator_identity_file(&options.data_dir).exists();
@@ -371,7 +403,7 @@ mod tests {
         install_agent(&install_args(root)).unwrap();
         assert_eq!(read_file(root, "etc/yard/agent.toml"), text);
         let unit = read_file(root, "etc/systemd/system/yard-agent.service");
-        assert!(unit.contains("ConditionPathExists=/srv/yard/identity/node"), "{unit}");
+        assert!(unit.contains("ConditionPathExists=|/srv/yard/identity/node"), "{unit}");
         fs::write(&config_path, "directory = \"/srv/a b\"\n").unwrap();
         let failure = install_agent(&install_args(root)).unwrap_err();
         assert!(failure.message.contains("in a systemd unit"), "{failure:?}");

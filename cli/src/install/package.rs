@@ -8,16 +8,25 @@ use super::layout::{self, Layout, PACKAGE_LINK_PATH};
 use super::unit::{self, UnitPaths};
 use super::{DEFAULT_COORDINATOR_USER, Daemon, provider, remove, systemd};
 use crate::daemon;
+use crate::purge::{self, SERVICE_LAYOUT, Target};
 use std::ffi::OsString;
 use std::fs;
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use yard_cli::args::{InstallArgs, UninstallArgs, man_pages};
 use yard_cli::failure::Failure;
 use yard_cli::output::print_message;
+use yard_runtime::files;
+use yard_runtime::ownership::Removal;
 
 /// A marker file that exists while the package is installed. It prevents an upgrade from enabling a
 /// daemon that the administrator has uninstalled or disabled.
 const CONFIGURED_MARKER_PATH: &str = "/var/lib/yard/package-configured";
+
+/// With a unit's name, the file that lists what a purge of the removed package deletes. Each path
+/// ends with a NUL. One with a trailing slash is a directory to remove only if it is empty.
+const PURGE_LIST_PREFIX: &str = "/var/lib/yard/package-purge-";
+const DAEMONS: [Daemon; 4] = [Daemon::Agent, Daemon::Coordinator, Daemon::Provider, Daemon::Portal];
 
 /// Runs the command. `arguments` are those after `yard package`.
 pub(crate) fn run(arguments: &[OsString], version: &'static str) -> Result<(), Failure> {
@@ -107,6 +116,9 @@ fn configure() -> Result<(), Failure> {
     if let Some(warning) = layout::shadowing_warning(Path::new("/")) {
         print_message(&warning);
     }
+    DAEMONS
+        .into_iter()
+        .try_for_each(|daemon| remove::remove_file_if_exists(&purge_list(daemon)))?;
     let marker = Path::new(CONFIGURED_MARKER_PATH);
     if !marker.exists() {
         let args = InstallArgs { config: None, root: "/".into(), dry_run: false, start: false };
@@ -145,7 +157,59 @@ fn remove_daemons() -> Result<(), Failure> {
     if let Some(args) = uninstall_args(Daemon::Coordinator) {
         remove::uninstall_coordinator(&args)?;
     }
+    for daemon in DAEMONS {
+        // A full disk must not prevent the removal.
+        if let Err(failure) = write_purge_list(daemon) {
+            let unit_name = daemon.unit_name();
+            let cause = failure.message;
+            print_message(&format!("warning: a purge will keep the data of {unit_name}: {cause}"));
+        }
+    }
     remove::remove_file_if_exists(Path::new(CONFIGURED_MARKER_PATH))
+}
+
+fn purge_list(daemon: Daemon) -> PathBuf {
+    format!("{PURGE_LIST_PREFIX}{}", daemon.unit_name()).into()
+}
+
+/// Lists a daemon's files in its default directories, for the script that purges the package when
+/// this program is gone. Only the `.deb` has such a script.
+fn write_purge_list(daemon: Daemon) -> Result<(), Failure> {
+    if std::env::var_os("DPKG_MAINTSCRIPT_NAME").is_none() {
+        return Ok(());
+    }
+    let service_target = |directory: &str| Target::Directory(directory.into(), SERVICE_LAYOUT);
+    let no_config = Path::new("");
+    let targets = match daemon {
+        Daemon::Agent => {
+            vec![remove::agent_target(
+                &daemon::agent::load_options_or_defaults(no_config)?.data_dir,
+            )]
+        }
+        Daemon::Coordinator => {
+            remove::coordinator_targets(&daemon::coordinator::load_options_or_defaults(no_config)?)
+        }
+        Daemon::Provider => vec![service_target(yard_provider::config::DEFAULT_DIRECTORY)],
+        Daemon::Portal => {
+            let config =
+                daemon::portal::read_config(Path::new(daemon::portal::DEFAULT_CONFIG_PATH));
+            let certificate_files = config.map_or(Vec::new(), |config| config.self_signed_files());
+            let directory = service_target(yard_portal::config::DEFAULT_DIRECTORY);
+            certificate_files.into_iter().map(Target::File).chain([directory]).collect()
+        }
+    };
+    let mut list = Vec::new();
+    let survey = purge::visit(&targets, &mut |path, removal| {
+        list.extend(path.as_os_str().as_bytes());
+        list.extend(if removal == Removal::EmptyDirectory { &b"/\0"[..] } else { b"\0" });
+        Ok(())
+    })?;
+    // The portal's directory seems to have foreign files, as long as its certificate is there.
+    if daemon == Daemon::Portal && survey.foreign.is_empty() {
+        list.extend(format!("{}/\0", yard_portal::config::DEFAULT_DIRECTORY).as_bytes());
+    }
+    let result = files::write_durably(&purge_list(daemon), &list, files::PRIVATE_MODE);
+    result.map_err(|error| Failure::local(&error, ""))
 }
 
 /// The arguments that uninstall a daemon. Returns `None` if the daemon is to be left alone: its
@@ -168,7 +232,7 @@ fn uninstall_args(daemon: Daemon) -> Option<UninstallArgs> {
             None
         }
     };
-    Some(UninstallArgs { config, purge: false, yes: true })
+    Some(UninstallArgs { config, purge: false, dry_run: false, yes: true })
 }
 
 /// The command that a unit runs.

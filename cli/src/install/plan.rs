@@ -13,6 +13,7 @@ use std::path::{Path, PathBuf};
 use yard_cli::failure::Failure;
 use yard_cli::output::print_message;
 use yard_runtime::files;
+use yard_runtime::ownership::{self, Layout};
 use zeroize::Zeroizing;
 
 /// The mode of the installed executable.
@@ -37,12 +38,15 @@ pub(super) enum Step {
         /// The permission bits. An existing directory keeps its own.
         mode: u32,
     },
-    /// Changes the owner of a directory and its contents. A missing directory is skipped.
+    /// Changes the owner of a directory and its contents. A missing directory is skipped. The step
+    /// fails if it would change a foreign file.
     Chown {
         /// The directory's path.
         path: PathBuf,
         /// The name of the new owner's account.
         owner: String,
+        /// The entries that Trainyard creates in the directory.
+        layout: Layout,
     },
     /// Copies the running executable to this path.
     CopyRunningProgram(PathBuf),
@@ -127,7 +131,7 @@ impl InstallPlan {
                 Step::CreateDirectory { path, mode } => {
                     writeln!(text, "directory {}, mode {mode:04o}", path.display())
                 }
-                Step::Chown { path, owner } => {
+                Step::Chown { path, owner, .. } => {
                     writeln!(text, "owner of {}, if it exists: {owner}", path.display())
                 }
                 Step::CopyRunningProgram(path) => {
@@ -171,8 +175,8 @@ impl InstallPlan {
             Step::CreateDirectory { path, mode } => {
                 (ensure_directory(&self.local_path(path), *mode)?, path.display().to_string())
             }
-            Step::Chown { path, owner } => {
-                (self.ensure_owner(path, owner)?, format!("owner of {}", path.display()))
+            Step::Chown { path, owner, layout } => {
+                (self.ensure_owner(path, owner, layout)?, format!("owner of {}", path.display()))
             }
             Step::CopyRunningProgram(path) => {
                 // This link opens the running executable even if its path has been replaced since.
@@ -211,7 +215,12 @@ impl InstallPlan {
 
     /// Makes the account `name` the owner of a directory. Skipped for a machine image, whose
     /// accounts cannot be looked up on this machine.
-    fn ensure_owner(&self, path: &Path, name: &str) -> Result<StepOutcome, Failure> {
+    fn ensure_owner(
+        &self,
+        path: &Path,
+        name: &str,
+        layout: Layout,
+    ) -> Result<StepOutcome, Failure> {
         if self.root != Path::new("/") || !path.exists() {
             return Ok(StepOutcome::Unchanged);
         }
@@ -221,6 +230,8 @@ impl InstallPlan {
         if owner_uid == account.uid {
             return Ok(StepOutcome::Unchanged);
         }
+        ownership::check_nothing_foreign(path, layout)
+            .map_err(|error| Failure::local(&error, ""))?;
         let result = account::chown_private_directory(path, account);
         result.map_err(|error| io_failure("change the owner of", path, &error))?;
         Ok(StepOutcome::Changed)
@@ -285,8 +296,8 @@ fn rewrite_file(path: &Path, text: &str) -> Result<StepOutcome, Failure> {
 fn write_secret(path: &Path, text: &str, owner: &str) -> Result<StepOutcome, Failure> {
     let write_result = files::write_durably(path, text.as_bytes(), files::PRIVATE_MODE);
     write_result.map_err(|error| Failure::local(&error, /* fix */ ""))?;
-    if let (Some(directory), Some(owner)) = (path.parent(), account::find(owner)?) {
-        let chown_result = account::chown_files_in(directory, owner);
+    if let Some(owner) = account::find(owner)? {
+        let chown_result = account::chown_file(path, owner);
         chown_result.map_err(|error| io_failure("change the owner of", path, &error))?;
     }
     Ok(StepOutcome::Changed)

@@ -53,11 +53,19 @@ pub(crate) fn uninstall_portal(args: &UninstallArgs) -> Result<u8, Failure> {
     check_privileges(Path::new("/"))?;
     let config_path = install_paths(Path::new("/"), args.config.as_ref(), DEFAULT_CONFIG_PATH)
         .on_installed_machine;
-    let directory = if config_path.exists() {
-        read_config(&config_path)?.directory
+    let (certificate_files, directory) = if config_path.exists() {
+        let config = read_config(&config_path)?;
+        (config.self_signed_files(), config.directory)
     } else {
-        DEFAULT_DIRECTORY.into()
+        (Vec::new(), DEFAULT_DIRECTORY.into())
     };
     let consequence = "unless another instance runs, single sign-on and notifications stop";
-    remove::uninstall_service(args, Daemon::Portal, &config_path, &directory, consequence)
+    remove::uninstall_service(
+        args,
+        Daemon::Portal,
+        &config_path,
+        &directory,
+        certificate_files,
+        consequence,
+    )
 }

@@ -77,14 +77,17 @@ fn render_new_config(args: &ProviderInstallArgs) -> Result<String, Failure> {
 /// Removes the provider service from this host.
 pub(crate) fn uninstall_provider(args: &UninstallArgs) -> Result<u8, Failure> {
     check_privileges(Path::new("/"))?;
-    check_no_machines(args)?;
+    if !args.dry_run {
+        check_no_machines(args)?;
+    }
     if metadata::is_rule_installed(Path::new("/")) {
         print_message(metadata::RULE_KEPT_NOTE);
     }
     let config_path = installed_config_path(args);
     let data_dir = configured_data_dir(config_path)?;
     let consequence = "unless another instance runs, its pools can no longer create or delete VMs";
-    remove::uninstall_service(args, Daemon::Provider, config_path, &data_dir, consequence)
+    let no_files = Vec::new();
+    remove::uninstall_service(args, Daemon::Provider, config_path, &data_dir, no_files, consequence)
 }
 
 /// Fails if VMs that the provider created still exist on this host.

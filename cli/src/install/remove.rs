@@ -1,17 +1,21 @@
 //! Uninstalls an agent, a coordinator or a service.
 //!
 //! **Invariants.** Running jobs are killed only with `--force`. Data that cannot be re-created
-//! (certificates, job logs and outputs, the Raft log) is deleted only with `--purge`.
+//! (certificates, job logs and outputs, the Raft log) is deleted only with `--purge`, which lists
+//! its paths first, and keeps foreign files.
 
 use super::layout::Layout;
 use super::{Daemon, check_privileges, has_unit, install_paths, systemd};
 use crate::daemon::{agent, coordinator};
-use std::path::Path;
+use crate::purge::{self, Target};
+use std::path::{Path, PathBuf};
 use std::{fs, io};
+use yard_agent_base::own_files;
 use yard_cli::args::UninstallArgs;
 use yard_cli::failure::{Failure, exit};
 use yard_cli::input::confirm;
-use yard_cli::output::print_message;
+use yard_cli::output::{print_message, print_to_stdout};
+use yard_coordinator::{DATA_DIR_LAYOUT, KEYS_DIR_LAYOUT, ResetError};
 
 /// Removes an agent from this machine. With `force`, its running assignments are killed.
 pub(crate) fn uninstall_agent(args: &UninstallArgs, force: bool) -> Result<u8, Failure> {
@@ -21,6 +25,10 @@ pub(crate) fn uninstall_agent(args: &UninstallArgs, force: bool) -> Result<u8, F
         .on_installed_machine;
     let options = agent::load_options_or_defaults(&config_path)?;
     let data_dir = &options.data_dir;
+    let targets = [agent_target(data_dir), Target::File(config_path.clone())];
+    if args.dry_run {
+        return print_dry_run(&targets);
+    }
     let node_busy_failure = |count: usize| {
         let message =
             format!("cannot uninstall the agent: {count} assignments are running on this node");
@@ -48,12 +56,8 @@ pub(crate) fn uninstall_agent(args: &UninstallArgs, force: bool) -> Result<u8, F
     if running_count > 0 {
         print_message(&format!("{running_count} running assignments will be killed"));
     }
-    print_data_deletion_summary(
-        args,
-        &config_path,
-        data_dir,
-        "the node's certificate, and job logs and outputs",
-    );
+    let contents = "the node's certificate, and job logs and outputs";
+    print_data_deletion_summary(args, &config_path, data_dir, contents, &targets)?;
     confirm("Continue?", args.yes)?;
     let was_active = systemd::is_active(Daemon::Agent.unit_name());
     stop_and_disable(Daemon::Agent)?;
@@ -75,7 +79,7 @@ pub(crate) fn uninstall_agent(args: &UninstallArgs, force: bool) -> Result<u8, F
     cgroups.remove_agent_cgroups();
     remove_unit(Daemon::Agent)?;
     remove_file_if_exists(Path::new(super::LOGIND_CONFIG_PATH))?;
-    purge_if_requested_and_report(args, &config_path, data_dir)
+    purge_if_requested_and_report(args, &targets)
 }
 
 /// Removes a coordinator from this machine.
@@ -87,6 +91,11 @@ pub(crate) fn uninstall_coordinator(args: &UninstallArgs) -> Result<u8, Failure>
             .on_installed_machine;
     let options = coordinator::load_options_or_defaults(&config_path)?;
     let data_dir = &options.data_dir;
+    let mut targets = coordinator_targets(&options);
+    targets.push(Target::File(config_path.clone()));
+    if args.dry_run {
+        return print_dry_run(&targets);
+    }
     print_message(&describe_unit_removal(Daemon::Coordinator));
     if let Ok(summary) = yard_coordinator::inspect_data_dir(data_dir)
         && let (Some(coordinator_id), Some(cluster)) = (summary.member, summary.cluster)
@@ -103,34 +112,61 @@ pub(crate) fn uninstall_coordinator(args: &UninstallArgs) -> Result<u8, Failure>
     let contents = format!(
         "the coordinator's certificate, Raft log, CA keys and secret encryption keys ({keys_dir})"
     );
-    print_data_deletion_summary(args, &config_path, data_dir, &contents);
+    print_data_deletion_summary(args, &config_path, data_dir, &contents, &targets)?;
     confirm("Continue?", args.yes)?;
     stop_and_disable(Daemon::Coordinator)?;
     remove_unit(Daemon::Coordinator)?;
-    if args.purge && data_dir.exists() {
-        // Delete the coordinator's data and its keys.
-        let result = yard_coordinator::reset(data_dir, &options.keys_dir);
-        result.map_err(|error| {
-            Failure::local(&error, "if you are sure, remove the directory manually")
-        })?;
+    if args.purge {
+        // A reset checks that no coordinator runs, and deletes the keys and certificates first.
+        match yard_coordinator::reset(data_dir, &options.keys_dir) {
+            Ok(_) | Err(ResetError::NotFound(_) | ResetError::NotADataDir(_)) => {}
+            Err(error) => return Err(Failure::local(&error, "then run the command again")),
+        }
     }
-    purge_if_requested_and_report(args, &config_path, data_dir)
+    purge_if_requested_and_report(args, &targets)
+}
+
+/// The files of the agent with this data directory.
+pub(super) fn agent_target(data_dir: &Path) -> Target {
+    Target::Directory(data_dir.into(), own_files::layout_of(data_dir))
+}
+
+/// The keys and the data of a coordinator.
+pub(crate) fn coordinator_targets(options: &yard_coordinator::Options) -> Vec<Target> {
+    vec![
+        Target::Directory(options.keys_dir.clone(), KEYS_DIR_LAYOUT),
+        Target::Directory(options.data_dir.clone(), DATA_DIR_LAYOUT),
+    ]
 }
 
 /// Removes a service from this machine. `consequence` describes the features that stop working.
+/// `extra_files` are those that it has created in addition to the files of every service.
 pub(super) fn uninstall_service(
     args: &UninstallArgs,
     daemon: Daemon,
     config_path: &Path,
     data_dir: &Path,
+    extra_files: Vec<PathBuf>,
     consequence: &str,
 ) -> Result<u8, Failure> {
+    let mut targets: Vec<Target> = extra_files.into_iter().map(Target::File).collect();
+    targets.push(Target::Directory(data_dir.into(), purge::SERVICE_LAYOUT));
+    targets.push(Target::File(config_path.into()));
+    if args.dry_run {
+        return print_dry_run(&targets);
+    }
     print_message(&format!("{}; {consequence}", describe_unit_removal(daemon)));
-    print_data_deletion_summary(args, config_path, data_dir, "the service's certificate");
+    print_data_deletion_summary(
+        args,
+        config_path,
+        data_dir,
+        "the service's certificate",
+        &targets,
+    )?;
     confirm("Continue?", args.yes)?;
     stop_and_disable(daemon)?;
     remove_unit(daemon)?;
-    purge_if_requested_and_report(args, config_path, data_dir)
+    purge_if_requested_and_report(args, &targets)
 }
 
 /// The message that says what will happen to a daemon's systemd unit. A unit that the OS package
@@ -150,32 +186,33 @@ fn print_data_deletion_summary(
     config_path: &Path,
     data_dir: &Path,
     contents: &str,
-) {
+    targets: &[Target],
+) -> Result<(), Failure> {
     let config_path = config_path.display();
     let data_dir = data_dir.display();
     if args.purge {
         print_message(&format!(
-            "{config_path} and {data_dir} will be deleted permanently, including {contents}"
-        ))
+            "{config_path} and Trainyard's files in {data_dir} will be deleted permanently, \
+             including {contents}:"
+        ));
+        purge::print(&purge::describe(targets)?);
     } else {
         print_message(&format!(
             "{config_path} and {data_dir} are kept; --purge deletes them, including {contents}"
-        ))
+        ));
     }
+    Ok(())
 }
 
-/// Deletes the data directory and the configuration if `--purge` is given, and reports success.
-fn purge_if_requested_and_report(
-    args: &UninstallArgs,
-    config_path: &Path,
-    data_dir: &Path,
-) -> Result<u8, Failure> {
+fn print_dry_run(targets: &[Target]) -> Result<u8, Failure> {
+    print_to_stdout(&purge::describe(targets)?)?;
+    Ok(0)
+}
+
+/// Deletes the targets if `--purge` is given, and reports success. The kept paths go to stdout.
+fn purge_if_requested_and_report(args: &UninstallArgs, targets: &[Target]) -> Result<u8, Failure> {
     if args.purge {
-        let result = yard_agent_base::tree::remove_data_directory(data_dir);
-        result.map_err(|error| {
-            Failure::local(&error, "fix the problem, and run the command again")
-        })?;
-        remove_file_if_exists(config_path)?;
+        print_to_stdout(&purge::delete(targets)?)?;
     }
     match Layout::detect(Path::new("/")) {
         Layout::Package => print_message("uninstalled"),
@@ -201,7 +238,7 @@ fn stop_and_disable(daemon: Daemon) -> Result<(), Failure> {
 }
 
 fn remove_unit(daemon: Daemon) -> Result<(), Failure> {
-    for path in [daemon.enable_link_path(), daemon.unit_file()] {
+    for path in [daemon.enable_link_path(), daemon.unit_file(), daemon.started_marker()] {
         remove_file_if_exists(&path)?;
     }
     match systemd::check_running() {

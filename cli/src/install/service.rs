@@ -4,6 +4,7 @@ use super::layout::Layout;
 use super::plan::Step;
 use super::unit::{self, UnitPaths};
 use super::{Daemon, account};
+use crate::purge::SERVICE_LAYOUT;
 use std::path::{Path, PathBuf};
 use toml::de::DeTable;
 use yard_cli::args::{InstallArgs, ServiceInstallArgs};
@@ -89,7 +90,7 @@ pub(super) fn install(
             mode: 0o755,
         },
         Step::CreateDirectory { path: directory.clone(), mode: 0o700 },
-        Step::Chown { path: directory.clone(), owner: user.clone() },
+        Step::Chown { path: directory.clone(), owner: user.clone(), layout: SERVICE_LAYOUT },
     ]);
     let token_path = directory.join(TOKEN_FILE);
     let can_log_in = args.token_file.is_some() || token_path.exists() || has_identity(&directory);

@@ -1,5 +1,6 @@
 //! Generates the text of the systemd units.
 
+use super::{Daemon, mounts};
 use std::path::Path;
 use yard_cli::failure::{Failure, exit};
 
@@ -48,7 +49,8 @@ pub(super) fn agent_unit(paths: UnitPaths<'_>) -> String {
     let program = program.display();
     let config_path = config_path.display();
     let node_identity_file = data_dir.join("identity/node");
-    let node_identity_file = node_identity_file.display();
+    let StartSettings { unit_lines, service_lines } =
+        start_settings(Daemon::Agent, data_dir, &node_identity_file, /* keys_dir */ None);
     format!(
         "\
 {HEADER}yard-agent
@@ -58,13 +60,13 @@ Wants=network-online.target
 After=network-online.target nss-user-lookup.target time-sync.target remote-fs.target
 # Stop before a coordinator on this host, to report the shutdown and the final state of the jobs.
 After=yard-coordinator.service
-# The agent starts only after the machine has joined a cluster: yard agent join.
-ConditionPathExists={node_identity_file}
+{unit_lines}
 StartLimitIntervalSec=0
 
 [Service]
 Type=notify
 NotifyAccess=main
+{service_lines}
 ExecStart={program} agent run --config {config_path}
 ExecReload=/bin/kill -HUP $MAINPID
 # Jobs outlive the agent. Their cgroups are outside this unit.
@@ -108,7 +110,8 @@ pub(super) fn coordinator_unit(paths: UnitPaths<'_>, user: &str, port: u16) -> S
     // The `-` prefix makes systemd ignore a path that does not exist.
     let keys_entry = keys_dir.map_or(String::new(), |keys_dir| format!(" -{}", keys_dir.display()));
     let identity_file = coordinator_identity_file(data_dir);
-    let identity_file = identity_file.display();
+    let StartSettings { unit_lines, service_lines } =
+        start_settings(Daemon::Coordinator, data_dir, &identity_file, keys_dir);
     let capability_settings = if port < UNPRIVILEGED_PORT_MIN {
         "AmbientCapabilities=CAP_NET_BIND_SERVICE\n\
                  CapabilityBoundingSet=CAP_NET_BIND_SERVICE"
@@ -125,13 +128,13 @@ pub(super) fn coordinator_unit(paths: UnitPaths<'_>, user: &str, port: u16) -> S
 Description=Trainyard coordinator: queues and places jobs
 Wants=network-online.target
 After=network-online.target time-sync.target
-# Without a cluster there is nothing to run: yard coordinator init, or join.
-ConditionPathExists={identity_file}
+{unit_lines}
 StartLimitIntervalSec=0
 
 [Service]
 Type=notify
 NotifyAccess=main
+{service_lines}
 ExecStart={program} coordinator run --config {config_path}
 ExecReload=/bin/kill -HUP $MAINPID
 User={user}
@@ -193,6 +196,8 @@ pub(super) fn service_unit(
     });
     let is_in_home = ["/home", "/root", "/run/user"].iter().any(|home| data_dir.starts_with(home));
     let protect_home = if is_in_home || machines_are_local_processes { "read-only" } else { "yes" };
+    let mount_dependencies = mounts::dependencies([data_dir]);
+    let directory_check = mounts::existence_check(data_dir);
     let program = program.display();
     let config_path = config_path.display();
     let data_dir = data_dir.display();
@@ -206,11 +211,13 @@ pub(super) fn service_unit(
 Description=Trainyard {command} service
 Wants=network-online.target
 After=network-online.target time-sync.target yard-coordinator.service
+{mount_dependencies}
 StartLimitIntervalSec=0
 
 [Service]
 Type=notify
 NotifyAccess=main
+{directory_check}
 ExecStart={program} {command} --config {config_path}
 User={user}
 Restart=always
@@ -230,6 +237,36 @@ ProtectHome={protect_home}
 WantedBy=multi-user.target
 "
     )
+}
+
+/// The lines that decide when an agent or a coordinator starts, for each section of its unit.
+struct StartSettings {
+    unit_lines: String,
+    service_lines: String,
+}
+
+/// The daemon is skipped on a machine that has never joined a cluster, since the package enables it
+/// everywhere. Once it has run, it waits for its directories instead.
+fn start_settings(
+    daemon: Daemon,
+    data_dir: &Path,
+    identity_file: &Path,
+    keys_dir: Option<&Path>,
+) -> StartSettings {
+    let marker = daemon.started_marker();
+    let marker = marker.display();
+    let unit_lines = format!(
+        "{}\n# Nothing runs before the machine has joined a cluster.\n\
+         ConditionPathExists=|{}\nConditionPathExists=|{marker}",
+        mounts::dependencies([data_dir].into_iter().chain(keys_dir)),
+        identity_file.display()
+    );
+    // A key directory next to the data directory is on the same disk, and may not exist yet.
+    let separate_keys_dir = keys_dir.filter(|keys_dir| keys_dir.parent() != data_dir.parent());
+    let awaited_paths = [identity_file].into_iter().chain(separate_keys_dir);
+    let mut lines: Vec<String> = awaited_paths.map(mounts::existence_check).collect();
+    lines.push(format!("ExecStartPost=-+/usr/bin/install -D -m 644 /dev/null {marker}"));
+    StartSettings { unit_lines, service_lines: lines.join("\n") }
 }
 
 /// The sandbox of a service that needs only its directory and the network. It omits
@@ -301,8 +338,8 @@ mod tests {
         assert_eq!(setting_values(&unit, "LimitMEMLOCK"), ["infinity"]);
         let command = "/usr/local/bin/yard agent run --config /etc/yard/x.toml";
         assert_eq!(setting_values(&unit, "ExecStart"), [command]);
-        let node_identity_file = "/var/lib/yard/x/identity/node";
-        assert_eq!(setting_values(&unit, "ConditionPathExists"), [node_identity_file]);
+        let conditions = ["|/var/lib/yard/x/identity/node", "|/etc/yard/agent.started"];
+        assert_eq!(setting_values(&unit, "ConditionPathExists"), conditions);
         // Jobs would inherit the agent's mount namespace and system call filter.
         let restricting_prefixes =
             ["Private", "Protect", "Restrict", "SystemCall", "NoNewPrivileges", "User="];

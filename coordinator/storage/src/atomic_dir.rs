@@ -12,7 +12,11 @@ use yard_runtime::files::{self, DirectoryLock, FileError};
 #[derive(Debug, Error)]
 pub enum AtomicDirError {
     /// The target directory is not empty.
-    #[error("{} is not empty; it may already belong to a coordinator", .0.display())]
+    #[error(
+        "{} is not empty; it may already belong to a coordinator; if it does not, move its files \
+         away, or configure a new directory below it",
+        .0.display()
+    )]
     NotEmpty(PathBuf),
     /// The target is a symlink or a mount point, so a rename cannot replace it.
     #[error("cannot replace {path} with a new directory: it is {1}", path = .0.display())]

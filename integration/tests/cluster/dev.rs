@@ -57,6 +57,24 @@ fn first_start_creates_a_cluster_and_reset_removes_it() {
 }
 
 #[test]
+fn reset_lists_its_paths_and_keeps_foreign_files() {
+    let cluster = Cluster::start(1);
+    cluster.yard(&["run", "--", "echo", "hello"]).run_ok();
+    let foreign_files = ["notes", "coordinator/data/set.csv", "n1/logs/2026/01/a", "n1/trash/old"];
+    for path in foreign_files.map(|name| cluster.dev_path(name)) {
+        std::fs::create_dir_all(path.parent().unwrap()).unwrap();
+        std::fs::write(path, "").unwrap();
+    }
+    let line = |verb: &str, name: &str| format!("{verb:6}  {}", cluster.dev_path(name).display());
+    let unconfirmed_reset = cluster.yard(&["dev", "reset"]).run_expecting(exit_code::USAGE);
+    unconfirmed_reset.assert_stderr_has(&[&line("delete", "n1/logs/0"), &line("keep", "notes")]);
+    let reset = cluster.yard(&["dev", "reset", "--yes"]).run_ok();
+    reset.assert_stderr_has(&[&line("kept", "n1/trash/old")]);
+    assert_eq!(reset.stderr.matches("  kept ").count(), foreign_files.len(), "{reset}");
+    assert!(foreign_files.iter().all(|name| cluster.dev_path(name).exists()));
+}
+
+#[test]
 fn stop_leaves_no_process_and_the_next_start_retries_the_job() {
     let cluster = Cluster::start_with_short_lease(2);
     let finished_job = cluster.submit(&["--", "bash", "-c", "exit 9"]);

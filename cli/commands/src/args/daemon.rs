@@ -71,6 +71,9 @@ pub struct UninstallArgs {
     /// Also delete the configuration and data permanently
     #[arg(long)]
     pub purge: bool,
+    /// With --purge, only list the paths that would be deleted and kept
+    #[arg(long, requires = "purge")]
+    pub dry_run: bool,
     /// Do not ask for confirmation
     #[arg(long, short)]
     pub yes: bool,

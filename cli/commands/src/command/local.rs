@@ -19,6 +19,7 @@ use yard_present::view::doctor::{
 use yard_present::{json, text, view};
 use yard_proto::v1;
 use yard_runtime::files;
+use yard_runtime::ownership::{self, Entry, IDENTITY_FILES, Layout};
 use yard_sdk::context::{Contexts, Environment, SelectedContext, check_name};
 use yard_sdk::ssh_tunnel::{self, SshTunnel};
 use yard_sdk::{Cluster, ConnectOptions, now_wall_ms};
@@ -166,12 +167,25 @@ pub(crate) async fn remove_context(name: &str) -> Result<u8, Failure> {
         .contexts
         .values()
         .any(|other| other.identity.starts_with(&directory) || other.ca.starts_with(&directory));
-    if check_name(name).is_ok() && !is_shared && directory.exists() {
-        let fix = format!("delete {}", directory.display());
-        std::fs::remove_dir_all(&directory).map_err(|error| Failure::local(&error, &fix))?;
+    if check_name(name).is_ok() && !is_shared {
+        remove_context_files(&directory)?;
     }
     print_message(&format!("removed context {name}"));
     Ok(0)
+}
+
+/// Deletes the files that `yard` has created in a context's directory, and names all others.
+///
+/// # Errors
+/// If a file cannot be deleted.
+pub fn remove_context_files(directory: &Path) -> Result<(), Failure> {
+    const LAYOUT: Layout = &[IDENTITY_FILES, Entry::File("members.toml | ssh.toml")];
+    let fix = format!("delete {}", directory.display());
+    let result = ownership::purge(directory, LAYOUT, &mut ownership::remove_entry);
+    for path in result.map_err(|error| Failure::local(&error, fix))?.foreign {
+        print_message(&format!("kept {}", path.display()));
+    }
+    Ok(())
 }
 
 /// Makes `name` the current context.

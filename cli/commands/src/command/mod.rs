@@ -67,6 +67,8 @@ mod users;
 mod volumes;
 mod wait;
 
+pub use local::remove_context_files;
+
 use crate::args::{Cli, ClusterCommand, Command, GlobalArgs, PortalCommand, RunArgs, SubmitArgs};
 use crate::failure::Failure;
 use crate::session::Session;

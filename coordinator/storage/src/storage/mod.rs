@@ -36,7 +36,7 @@ mod tests;
 
 pub use error::StorageError;
 pub use log::{FlushCallback, Log, LogView};
-pub use open::Store;
+pub use open::{Store, TEMPORARY_FILE_NAMES};
 pub use promises::Promises;
 pub use record::{
     Entry, MembershipConfig, Payload, Peer, Position, SnapshotMeta, StorageIdentity, Vote,

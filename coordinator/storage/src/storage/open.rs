@@ -22,6 +22,7 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex};
 use tokio::sync::mpsc;
 use yard_common::id::LogIndex;
+use yard_runtime::ownership;
 
 /// The file that the process using the directory keeps locked.
 const LOCK_FILE: &str = "lock";
@@ -29,6 +30,9 @@ const LOCK_FILE: &str = "lock";
 const META_FILE: &str = "meta";
 /// The suffix of files that are still being written.
 pub(super) const TEMPORARY_SUFFIX: &str = ".tmp";
+/// The pattern for the names of all temporary files; see [`ownership::matches`].
+pub const TEMPORARY_FILE_NAMES: &str =
+    "meta.tmp | promises.tmp | reserve.tmp | log-<20>.tmp | snapshot-*.tmp";
 
 /// An open storage directory: the handles to a coordinator's log, snapshots and promises.
 pub struct Store {
@@ -104,7 +108,8 @@ fn open_blocking(
     let mut file_names = directory.list().map_err(StorageError::io("list", &path_text))?;
     if file_names.iter().any(|name| name == META_FILE) {
         check_meta(&*directory, &identity)?;
-        for name in file_names.extract_if(.., |name| name.ends_with(TEMPORARY_SUFFIX)) {
+        for name in file_names.extract_if(.., |name| ownership::matches(TEMPORARY_FILE_NAMES, name))
+        {
             directory.remove(&name).map_err(StorageError::io("remove", &name))?;
         }
     } else {
@@ -206,7 +211,7 @@ fn initialize_directory(
         *name == LOCK_FILE
             || *name == promises::PROMISES_FILE
             || *name == segment_file_name(1)
-            || name.ends_with(TEMPORARY_SUFFIX)
+            || ownership::matches(TEMPORARY_FILE_NAMES, name)
     };
     if !file_names.iter().all(is_leftover) || has_log_records(directory, file_names)? {
         return Err(StorageError::Missing { file: META_FILE.into() });

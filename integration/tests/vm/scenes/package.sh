@@ -94,6 +94,7 @@ dpkg --purge trainyard
 [ -e /srv/volume/data ] || fail "the purge deleted the files of a mounted volume"
 [ -e /etc/yard/portal.toml ] || fail "the purge deleted the only record of a data directory"
 umount /var/lib/yard/provider/volume
+rmdir /var/lib/yard/provider/volume
 sed -i '$d' /etc/yard/portal.toml
 
 scene "a purge deletes everything else"
