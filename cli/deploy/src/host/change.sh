@@ -205,22 +205,28 @@ write_backup_schedule() {
 
 begin_removal() { mkdir -p "$state" && touch "$state/destroying"; }
 
-# uninstall_daemon ROLE PATH...: deletes a daemon with its data, and these files.
+# list_daemon_files ROLE: prints the paths that uninstall_daemon would delete and keep.
+list_daemon_files() { quietly yard "$1" uninstall --purge --dry-run; }
+
+# uninstall_daemon ROLE UNINSTALLER PATH...: deletes a daemon with its data, and these files. Prints
+# the paths that are kept. UNINSTALLER is a program that spares foreign files; if it is empty, the
+# data is kept.
 uninstall_daemon() {
-  removed_role="$1"
-  shift
+  removed_role="$1" uninstaller="$2"
+  shift 2
   remove_site_files "$removed_role"
-  if ! command -v yard >/dev/null; then
-    if [ -e "/etc/systemd/system/yard-$removed_role.service" ]; then
-      echo "$program is missing; copy yard there" >&2 && exit 1
-    fi
-    rm -f "/etc/yard/$removed_role.toml"
-  elif [ "$removed_role" = agent ]; then
-    quietly yard agent uninstall --purge --yes --force
-  else
-    quietly yard "$removed_role" uninstall --purge --yes
+  if [ "$removed_role" = agent ]; then force=--force; else force=; fi
+  if [ -n "$uninstaller" ]; then
+    quietly "$uninstaller" "$removed_role" uninstall --purge --yes $force
+    rm -f "$@"
+    return
+  elif command -v yard >/dev/null; then
+    quietly yard "$removed_role" uninstall --yes $force
+  elif [ -e "/etc/systemd/system/yard-$removed_role.service" ]; then
+    echo "$program is missing; copy yard there" >&2 && exit 1
   fi
-  rm -f "$@"
+  echo "  kept    the $removed_role's configuration and data: to delete them, set \`program\` in" \
+    "the file to a current build for this host, and run the command again"
 }
 
 # remove_metadata_rule: removes the firewall rule of `provider install --restrict-metadata`.

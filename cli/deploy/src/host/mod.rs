@@ -14,7 +14,7 @@ pub(crate) use connect::{Connected, connect_all, file_names};
 #[cfg(test)]
 pub(crate) use installation::InstalledProgram;
 pub(crate) use installation::{Daemon, Installation, Membership, directory_key};
-pub(crate) use upload::upload_programs;
+pub(crate) use upload::{PROGRAMS_DIR, upload_programs};
 
 use crate::file::{ClusterFile, Host, Role};
 use crate::ssh::{Connection, RemoteError};

@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use yard_present::text;
 
 /// The directory that `paths.sh` names `$programs`.
-const PROGRAMS_DIR: &str = "/usr/local/lib/yard-deploy";
+pub(crate) const PROGRAMS_DIR: &str = "/usr/local/lib/yard-deploy";
 
 /// A file that belongs in the directory of a stored program.
 struct ProgramFile<'a> {

@@ -1,14 +1,19 @@
 //! `yard deploy --destroy`: deletes the pools' VMs, and then removes the cluster from its hosts.
 //!
 //! **Invariant.** Without `--force`, nothing is uninstalled until each provider has confirmed that
-//! it has no VM left. Once the daemons are gone, nothing would delete a remaining VM.
+//! it has no VM left. Once the daemons are gone, nothing would delete a remaining VM. The user's
+//! logins are removed only together with the whole cluster.
 
-use crate::apply::{BACKUP_DIR, file_path};
+mod paths;
+mod scope;
+
+use crate::apply::BACKUP_DIR;
 use crate::cluster::{Admin, ClusterView};
 use crate::file::Role;
-use crate::host::HostState;
 use crate::plan::membership;
 use crate::{Deployment, Error, login, shell};
+use scope::Scope;
+use std::collections::BTreeMap;
 use yard_present::text::count;
 
 /// The order in which daemons are uninstalled. Coordinators come last, so that the next run still
@@ -24,14 +29,24 @@ pub(crate) fn destroy(deployment: &Deployment<'_>) -> Result<(), Error> {
         console.line("the hosts have no cluster");
         return Ok(());
     }
-    let view = deployment.read_cluster().map(|(_, view)| view);
-    for line in describe_losses(states, view.as_ref()) {
-        console.line(&line);
+    let mut view = deployment.read_cluster().map(|(_, view)| view);
+    let scope = Scope::of(states, view.as_ref());
+    scope.describe_losses().iter().for_each(|line| console.line(line));
+    if let Some(view) = view.as_ref().filter(|_| scope.would_strand_vms(states)) {
+        console.line(&describe_activity(view));
     }
+    paths::print_by_host(deployment, &hosts, &paths::list(deployment, &hosts)?);
+    let kept = format!(
+        "Unix accounts, a bucket's objects, the backups in {BACKUP_DIR} and your backup key are \
+         kept"
+    );
+    console.note(&kept);
     if options.is_dry_run {
         return Ok(());
     }
-    let question = format!("Destroy the cluster on {}?", count(hosts.len() as u64, "host"));
+    let action =
+        if scope == Scope::Whole { "Destroy the cluster on" } else { "Remove Trainyard from" };
+    let question = format!("{action} {}?", count(hosts.len() as u64, "host"));
     if !options.is_confirmed && !console.is_interactive {
         return Err(Error::failed("cannot confirm without a terminal", "add --yes"));
     }
@@ -39,53 +54,46 @@ pub(crate) fn destroy(deployment: &Deployment<'_>) -> Result<(), Error> {
         let no_fix = "";
         return Err(Error::failed("nothing was changed", no_fix));
     }
+    let uninstallers = paths::provide_uninstallers(deployment, &hosts)?;
     let coordinators = deployment.coordinator_hosts();
     // `begin_removal` below sets `is_being_destroyed`. If an interrupted run has set it, that run
     // was already past the deletion of the VMs, so skip that step.
     let is_resumed =
         coordinators.iter().any(|index| states[*index].installation.is_being_destroyed);
-    if !coordinators.is_empty() && !is_resumed {
-        match delete_vms(deployment, view.as_ref()) {
+    if scope.would_strand_vms(states) && !is_resumed {
+        match delete_vms(deployment, &mut view) {
             Err(error) if options.is_forced => console.warn(&format!("{error}\nVMs may remain")),
             result => result?,
         }
     }
     deployment
         .on_hosts("begin the removal", &hosts, |index| deployment.change(index, "begin_removal"))?;
-    if let Some(cluster_id) = membership::cluster_id(states) {
+    let scope = Scope::of(states, view.as_ref());
+    if let Some(cluster_id) = membership::cluster_id(states).filter(|_| scope == Scope::Whole) {
         login::log_out(deployment, cluster_id);
     }
-    uninstall(deployment, &hosts)?;
-    console.line("the cluster is destroyed");
-    console
-        .note(&format!("Unix accounts, a bucket's objects and backups in {BACKUP_DIR} are kept"));
+    uninstall(deployment, &hosts, &uninstallers)?;
+    console.note(&kept);
+    let names: Vec<&str> = hosts.iter().map(|index| states[*index].display_name()).collect();
+    scope.describe_result(&names.join(", ")).iter().for_each(|line| console.line(line));
     Ok(())
 }
 
-/// The lines to print before the confirmation: which data is deleted, and which hosts are skipped.
-fn describe_losses(states: &[HostState], view: Option<&ClusterView>) -> Vec<String> {
-    let mut lines = vec!["This deletes all jobs, logs, outputs, checkpoints and secrets.".into()];
-    let Some(view) = view else { return lines };
+fn describe_activity(view: &ClusterView) -> String {
     let managed_count = view.nodes.iter().filter(|node| view.is_managed(node)).count();
     let jobs = count(view.status.unfinished_job_count, "unfinished job");
-    lines.push(format!(
-        "The cluster has {jobs}, and {} in pools.",
-        count(managed_count as u64, "VM")
-    ));
-    let unlisted =
-        [membership::unlisted_coordinators(states, view), membership::unlisted_nodes(states, view)];
-    if !unlisted.concat().is_empty() {
-        let names = unlisted.concat().join(", ");
-        lines.push(format!("These are not in the file, and are not uninstalled: {names}."));
-    }
-    lines
+    format!("The cluster has {jobs}, and {} in pools.", count(managed_count as u64, "VM"))
 }
 
-fn delete_vms(deployment: &Deployment<'_>, view: Option<&ClusterView>) -> Result<(), Error> {
+/// Deletes the VMs of all pools. Sets `known_view` once the cluster responds.
+fn delete_vms(
+    deployment: &Deployment<'_>,
+    known_view: &mut Option<ClusterView>,
+) -> Result<(), Error> {
     let has_provider = |view: &ClusterView| {
         view.services.iter().any(|service| service.service_kind.eq_ignore_ascii_case("provider"))
     };
-    if view.is_some_and(|view| !has_provider(view)) {
+    if known_view.as_ref().is_some_and(|view| !has_provider(view)) {
         return Ok(());
     }
     deployment.console.step("deleting the VMs of all pools");
@@ -103,7 +111,9 @@ fn delete_vms(deployment: &Deployment<'_>, view: Option<&ClusterView>) -> Result
     let (admin_host, view) = cluster.map_err(|error| {
         Error::failed(format!("cannot check for VMs: {error}"), format!("repair it; {FORCE_FIX}"))
     })?;
-    if !has_provider(&view) {
+    let view = known_view.insert(view);
+    let states = &deployment.states;
+    if !has_provider(view) || !Scope::of(states, Some(view)).would_strand_vms(states) {
         return Ok(());
     }
     let admin = Admin::new(&deployment.connections[admin_host]);
@@ -115,7 +125,13 @@ fn delete_vms(deployment: &Deployment<'_>, view: Option<&ClusterView>) -> Result
     })
 }
 
-fn uninstall(deployment: &Deployment<'_>, hosts: &[usize]) -> Result<(), Error> {
+/// Uninstalls the daemons, and prints the paths that were kept.
+fn uninstall(
+    deployment: &Deployment<'_>,
+    hosts: &[usize],
+    uninstallers: &BTreeMap<usize, String>,
+) -> Result<(), Error> {
+    let mut kept_by_host: BTreeMap<usize, String> = BTreeMap::new();
     for role in UNINSTALL_ORDER {
         let name = role.name();
         let has_role = |index: &usize| deployment.states[*index].installation.daemon(role).exists();
@@ -123,19 +139,20 @@ fn uninstall(deployment: &Deployment<'_>, hosts: &[usize]) -> Result<(), Error> 
         if !role_hosts.is_empty() {
             deployment.console.step(&format!("removing {}", count(role_hosts.len() as u64, name)));
         }
-        deployment.on_hosts(&format!("remove the {name}"), &role_hosts, |index| {
-            let file_names = deployment
-                .file
-                .daemons
-                .get(&role)
-                .into_iter()
-                .flat_map(|daemon| daemon.files.keys());
-            let paths = shell::join(file_names.map(|file_name| file_path(file_name)));
-            deployment.change(index, &format!("uninstall_daemon {name} {paths}"))
+        let copied_files = shell::join(paths::copied_files(deployment, role));
+        let outputs = deployment.on_hosts(&format!("remove the {name}"), &role_hosts, |index| {
+            let uninstaller = shell::quote(uninstallers.get(&index).map_or("", String::as_str));
+            deployment
+                .change(index, &format!("uninstall_daemon {name} {uninstaller} {copied_files}"))
         })?;
+        for (index, output) in role_hosts.into_iter().zip(outputs) {
+            kept_by_host.entry(index).or_default().push_str(&output);
+        }
     }
-    let results = deployment.on_hosts("remove the program", hosts, |index| {
+    deployment.on_hosts("remove the program", hosts, |index| {
         deployment.change(index, "remove_metadata_rule\nremove_remaining_files")
-    });
-    results.map(drop)
+    })?;
+    let (hosts, texts): (Vec<usize>, Vec<String>) = kept_by_host.into_iter().unzip();
+    paths::print_by_host(deployment, &hosts, &texts);
+    Ok(())
 }
