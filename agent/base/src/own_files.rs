@@ -77,8 +77,9 @@ const IDENTITY: Layout = &[
     IDENTITY_FILES,
     FileInPrivate(
         "join | join.key | members | lease | arbiters | inventory | check | links | burn-in | \
-         setup | heard | boot | away | .spare-*",
+         setup | boot | away | .spare-*",
     ),
+    FileInPrivate("heard"),
     FileInPrivate("node | lock"),
 ];
 

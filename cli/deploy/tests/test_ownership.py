@@ -82,14 +82,14 @@ def test_the_purge_script_of_the_package_keeps_foreign_files(lab: Lab) -> None:
     lab.up("head")
     lab.root("head", "mkdir /usr/libexec/trainyard; ln -s ../libexec/trainyard/yard /usr/bin/yard")
     lab.put("head", lab.program, "/usr/libexec/trainyard/yard")
-    lab.put("head", Path(__file__).parents[3] / "packaging/deb/postrm", "/root/postrm")
-    lab.root("head", "yard package files /root; cp /root/units/* /usr/lib/systemd/system")
+    lab.put("head", Path(__file__).parents[3] / "packaging/deb/postrm", "/opt/postrm")
+    lab.root("head", "yard package files /opt; cp /opt/units/* /usr/lib/systemd/system")
     lab.root("head", "yard package configure; yard coordinator init 127.0.0.1:7100")
-    lab.root("head", "systemctl start yard-coordinator; timeout 60 yard node invite >/root/token")
-    lab.root("head", "yard agent join 127.0.0.1:7100 - </root/token; systemctl start yard-agent")
+    lab.root("head", "systemctl start yard-coordinator; timeout 60 yard node invite >/opt/token")
+    lab.root("head", "yard agent join 127.0.0.1:7100 - </opt/token; systemctl start yard-agent")
     lab.root("head", PLANT.format(directories="/var/lib/yard/*/ /var/lib/yard"))
     foreign = lab.root("head", "find /var/lib/yard -user 1234 ! -type d")
-    lab.root("head", "DPKG_MAINTSCRIPT_NAME=prerm yard package remove; bash /root/postrm purge")
+    lab.root("head", "DPKG_MAINTSCRIPT_NAME=prerm yard package remove; bash /opt/postrm purge")
     assert lab.root("head", "find /var/lib/yard ! -type d; ls /etc/yard || true") == foreign
 
 
