@@ -7,6 +7,7 @@
 use crate::env::run_blocking;
 use crate::limits::BATCH_COMMANDS_MAX;
 use crate::member::LocalCoordinator;
+use crate::provisioning::old_agents::{ProgramError, agreed_program, machines_with_old_agents};
 use crate::provisioning::order::build_order;
 use futures_util::future::join_all;
 use std::io;
@@ -14,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
-use yard_autoscaler::{Decisions, OrderRequest, decide};
+use yard_autoscaler::{Decisions, OrderRequest, Program, decide_with_program};
 use yard_common::id::MachineId;
 use yard_core::command::{Actor, Command};
 use yard_core::provision::ProvisionCommand;
@@ -30,6 +31,8 @@ const PAUSE_MIN: Duration = Duration::from_millis(50);
 const REPEATED_DECISION_BACKOFF: Backoff = Backoff::new(200, 30_000);
 /// Delays before the next round after a panic of the autoscaler: from a second to a minute.
 const PANIC_BACKOFF: Backoff = Backoff::new(1_000, 60_000);
+/// How often the coordinators' versions are compared while a machine has an old agent.
+const PROGRAM_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 /// One command or order request from the autoscaler's [`Decisions`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -52,6 +55,12 @@ struct Delay {
     expires_at: Instant,
 }
 
+/// The latest result of [`agreed_program`].
+struct ProgramCheck {
+    result: Result<Program, ProgramError>,
+    expires_at: Instant,
+}
+
 /// Runs until `stop` is cancelled.
 pub(super) async fn run(coordinator: Arc<LocalCoordinator>, stop: CancellationToken) {
     stop.run_until_cancelled(autoscale(&coordinator)).await;
@@ -61,6 +70,7 @@ async fn autoscale(coordinator: &LocalCoordinator) {
     let mut applied_index_rx = coordinator.raft.watch_applied_index();
     let mut delays = Delays::default();
     let mut panic_backoff = PANIC_BACKOFF;
+    let mut program_check = None;
     loop {
         let has_managed_pools = {
             let (_, state) = coordinator.raft.state();
@@ -74,11 +84,14 @@ async fn autoscale(coordinator: &LocalCoordinator) {
         // error is ignored here: only orders need the hash, and building an order logs the error.
         let _ = coordinator.executable.open(&*coordinator.env).await;
         applied_index_rx.borrow_and_update();
+        program_check = update_program_check(coordinator, program_check).await;
+        let program = program_check.as_ref().and_then(|check| check.result.as_ref().ok().copied());
         let (_, state) = coordinator.raft.state();
         let now_ms = coordinator.raft.local_cluster_ms().max(state.now_ms());
         let started_at = Instant::now();
         let state_snapshot = state.clone();
-        let run_autoscaler = move || io::Result::Ok(decide(&state_snapshot, now_ms));
+        let run_autoscaler =
+            move || io::Result::Ok(decide_with_program(&state_snapshot, now_ms, program.as_ref()));
         let decisions = match run_blocking(&*coordinator.env, run_autoscaler).await {
             Ok(decisions) => decisions,
             // The autoscaler has panicked.
@@ -99,7 +112,9 @@ async fn autoscale(coordinator: &LocalCoordinator) {
             .wake_at_ms
             .and_then(|wake_at_ms| started_at.checked_add(time_until(wake_at_ms)));
         propose_due_decisions(coordinator, &state, decisions, &mut delays).await;
-        let wake_at = autoscaler_wake_at.into_iter().chain(delays.earliest_expiry()).min();
+        let program_check_at = program_check.as_ref().map(|check| check.expires_at);
+        let wake_times = [autoscaler_wake_at, delays.earliest_expiry(), program_check_at];
+        let wake_at = wake_times.into_iter().flatten().min();
         sleep_until(started_at + run_time + PAUSE_MIN.max(run_time * PAUSE_FACTOR)).await;
         tokio::select! {
             Ok(()) = applied_index_rx.changed() => {}
@@ -108,6 +123,35 @@ async fn autoscale(coordinator: &LocalCoordinator) {
             else => std::future::pending().await,
         }
     }
+}
+
+/// Repeats the check if it has expired, and logs a changed result. Returns `None` if no machine has
+/// an old agent.
+async fn update_program_check(
+    coordinator: &LocalCoordinator,
+    last_check: Option<ProgramCheck>,
+) -> Option<ProgramCheck> {
+    let has_old_agents = {
+        let (_, state) = coordinator.raft.state();
+        let mut pools = state.managed_pools.iter();
+        pools.any(|(id, _)| machines_with_old_agents(coordinator, &state, *id).next().is_some())
+    };
+    if !has_old_agents {
+        return None;
+    }
+    if last_check.as_ref().is_some_and(|check| check.expires_at > Instant::now()) {
+        return last_check;
+    }
+    let result = agreed_program(coordinator).await;
+    if last_check.is_none_or(|check| check.result != result) {
+        match &result {
+            Ok(_) => tracing::info!(
+                "machines have old agents; `yard pool show` says which ones are replaced"
+            ),
+            Err(error) => tracing::info!(%error, "cannot replace machines with old agents yet"),
+        }
+    }
+    Some(ProgramCheck { result, expires_at: Instant::now() + PROGRAM_CHECK_INTERVAL })
 }
 
 /// Proposes the decisions that `delays` does not postpone, and updates `delays`.

@@ -2,6 +2,7 @@
 //!
 //! - [`decide()`]: the leader's decisions
 //! - [`demand()`]: the machines that waiting jobs need
+//! - [`old_agents()`]: the machines that are replaced because their agents are old
 //! - [`reconcile`]: the driver calls with which a provider service carries out the decisions
 //! - `limits`: the limits that this crate enforces
 //!
@@ -11,10 +12,14 @@
 mod decide;
 mod demand;
 mod limits;
+mod old_agents;
 pub mod reconcile;
 
-pub use decide::decide;
+pub use decide::{decide, decide_with_program};
 pub use demand::{Demand, demand};
+pub use old_agents::{
+    OldAgentAction, OldAgents, Program, Version, machines_with_older_agents, old_agents,
+};
 
 use yard_common::id::{JobId, PoolId, WorkspaceId};
 use yard_core::provision::{Offering, ProvisionCommand};

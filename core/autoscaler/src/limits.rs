@@ -23,5 +23,11 @@ pub(crate) const MACHINE_REPAIRS_PERCENT_MAX: usize = 20;
 /// The number of machine repairs per window that is allowed even in a small pool.
 pub(crate) const MACHINE_REPAIR_ALLOWANCE_MIN: usize = 4;
 
+/// An idle machine with an old agent is replaced only while less than this share of its pool is
+/// missing, starting or leaving, in percent. A small pool replaces one machine at a time.
+pub(crate) const AGENT_REPLACEMENTS_PERCENT_MAX: usize = 20;
+/// The same limit for a large pool, as a number of machines.
+pub(crate) const AGENT_REPLACEMENTS_MAX: usize = 16;
+
 // The replicated state must keep the time of each machine repair for the whole window.
 const _: () = assert!(MACHINE_REPAIR_WINDOW_MS <= yard_core::limits::POOL_REPAIR_RETENTION_MS);

@@ -61,6 +61,8 @@ pub struct ManagedPool {
     pub stuck: Vec<Machine>,
     /// The provider's VMs of which the cluster has no record.
     pub unknown_vms: Vec<String>,
+    /// What it does with its machines that have old agents, as lines of text.
+    pub old_agents: Vec<String>,
     /// The time and cost of all its machines.
     pub time: Option<MachineTime>,
     /// The current hourly cost, in millionths of the currency.
@@ -98,6 +100,7 @@ impl From<&v1::ManagedPool> for ManagedPool {
             errors: convert_all(&pool.errors),
             stuck: convert_all(&pool.stuck),
             unknown_vms: pool.unknown_vms.clone(),
+            old_agents: pool.old_agents.clone(),
             time: pool.time.as_ref().map(MachineTime::from),
             hourly_micros: pool.hourly_micros,
             keep_at_most_ms: view::managed_pool::unsaved_data_timeout_ms(&settings),

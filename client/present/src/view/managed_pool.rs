@@ -169,6 +169,7 @@ pub fn describe(pool_name: &str, pool: &v1::ManagedPool) -> String {
     ]);
     fields.extend(pool.budgets.iter().map(|pool_budget| ("budget", budget::summary(pool_budget))));
     fields.push(("avoiding", pool_waste::describe_avoided_offerings(pool)));
+    fields.extend(pool.old_agents.iter().map(|line| ("old agents", sanitize_to_one_line(line))));
     let mut out = format_fields(&fields);
     for (problem, fix) in problems_with_fixes(pool_name, pool) {
         out += &format!("{problem}\n  fix: {fix}\n");

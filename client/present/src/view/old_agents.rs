@@ -59,7 +59,8 @@ pub fn findings(nodes: &[v1::Node], coordinator_version: &str) -> Vec<Finding> {
         }
         let fix = format!(
             "install yard {coordinator_version} on these nodes, and restart their agents; running \
-             jobs are not interrupted"
+             jobs are not interrupted. A managed pool replaces its idle machines instead: see \
+             `yard pool show`"
         );
         finding(problem, fix)
     };

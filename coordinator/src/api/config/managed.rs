@@ -6,6 +6,7 @@ use crate::api::shared::read::View;
 use crate::api::shared::refusal::Refusal;
 use crate::env::run_blocking;
 use crate::limits::STUCK_MACHINES_MAX;
+use crate::provisioning::old_agents;
 use tonic::Code;
 use yard_common::ErrorCode;
 use yard_common::id::{PoolId, PrincipalId};
@@ -113,6 +114,7 @@ impl Api {
             self.pool_target_size(view, id).await
         };
         Some(v1::ManagedPool {
+            old_agents: old_agents::describe(self, state, id, view.now_ms()).await,
             target: target.map(|count| count.clamp(machines_min, machines_max)),
             ..details
         })

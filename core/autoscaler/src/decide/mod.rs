@@ -8,7 +8,8 @@
 //! 3. `resize`: machines above the maximum are removed.
 //! 4. `repair`: broken machines are rebooted or replaced.
 //! 5. `scale_in`: idle machines are drained.
-//! 6. `orders`: machines are ordered for waiting jobs, and up to the minimum.
+//! 6. `replace`: idle machines with old agents are drained.
+//! 7. `orders`: machines are ordered for waiting jobs, and up to the minimum.
 //!
 //! **Invariant:** every deadline is checked with `PoolRound::is_due_else_schedule_round`, which
 //! schedules another round if the deadline is in the future. So [`Decisions::wake_at_ms`] is no
@@ -17,6 +18,7 @@
 mod gang_orders;
 mod orders;
 mod repair;
+mod replace;
 mod resize;
 mod scale_in;
 #[cfg(test)]
@@ -24,7 +26,7 @@ mod tests;
 #[cfg(test)]
 mod waste_tests;
 
-use crate::{Decisions, Demand, demand};
+use crate::{Decisions, Demand, OldAgents, Program, demand, old_agents};
 use std::collections::BTreeSet;
 use yard_common::id::{JobId, MachineId, NodeId, PoolId};
 use yard_common::state::NodeState;
@@ -36,8 +38,13 @@ use yard_core::provision::{
 use yard_core::state::{Node, State};
 
 /// Decides which machines to order, reboot and remove. `now_ms` is the leader's cluster time, which
-/// advances between commands, unlike [`State::now_ms`].
+/// advances between commands, unlike [`State::now_ms`]. Ignores the versions of agents.
 pub fn decide(state: &State, now_ms: u64) -> Decisions {
+    decide_with_program(state, now_ms, /* program */ None)
+}
+
+/// Like [`decide`], but also replaces idle machines whose agents are older than `program`.
+pub fn decide_with_program(state: &State, now_ms: u64, program: Option<&Program>) -> Decisions {
     if state.managed_pools.is_empty() {
         return Decisions::default();
     }
@@ -63,6 +70,9 @@ pub fn decide(state: &State, now_ms: u64) -> Decisions {
             is_pool_budget_exhausted,
             incomplete_gangs: BTreeSet::new(),
             demand: &demand,
+            old_agents: program
+                .map(|program| old_agents(state, pool_id, program, now_ms))
+                .unwrap_or_default(),
             file_servers: &file_servers,
             provider_connected_since_ms: provider.and_then(|provider| {
                 provider.active_instance.as_ref().map(|_| provider.active_instance_changed_at_ms)
@@ -71,6 +81,7 @@ pub fn decide(state: &State, now_ms: u64) -> Decisions {
                 .iter()
                 .filter(|pool_machine| pool_machine.machine.is_active())
                 .count() as u32,
+            replaced_machine_count: 0,
             has_removed_failed_machine: false,
             decided_machines: BTreeSet::new(),
             decisions: &mut decisions,
@@ -81,6 +92,7 @@ pub fn decide(state: &State, now_ms: u64) -> Decisions {
         round.remove_excess_machines();
         round.repair_broken_machines();
         round.drain_idle_machines();
+        round.replace_old_agents();
         if has_released_machines || round.has_removed_failed_machine {
             // The demand relied on the removed machines, and their failures may open the circuit
             // breaker, so order nothing now. Applying the commands triggers the next round, which
@@ -137,6 +149,7 @@ struct PoolRound<'a> {
     /// machines are healthy.
     incomplete_gangs: BTreeSet<JobId>,
     demand: &'a Demand,
+    old_agents: OldAgents,
     /// The nodes of the cluster that serve a directory to other nodes.
     file_servers: &'a BTreeSet<NodeId>,
     /// When the active instance of the pool's provider connected. `None` if no instance is
@@ -145,6 +158,9 @@ struct PoolRound<'a> {
     /// The number of machines that are neither draining nor being deleted, once the commands
     /// proposed so far are applied.
     active_machine_count: u32,
+    /// The number of machines that are draining because of their old agents. Their replacements
+    /// are ordered only after the drains, which may still be cancelled.
+    replaced_machine_count: u32,
     /// Whether this round removes a machine that has failed or is reclaimed.
     has_removed_failed_machine: bool,
     /// The machines for which this round has proposed a command.

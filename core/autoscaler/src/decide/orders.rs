@@ -28,7 +28,7 @@ impl PoolRound<'_> {
         let requested_count: u32 = pool_requests.map(|request| request.count).sum();
         let missing_count = self
             .min_machines
-            .saturating_sub(self.active_machine_count)
+            .saturating_sub(self.active_machine_count + self.replaced_machine_count)
             .max(pool.initial_machines_remaining);
         let extra_count = missing_count
             .min(self.state.orderable_machine_count(pool_id))

@@ -20,7 +20,7 @@ use yard_core::state::Node;
 /// machine's agent reports that the results are saved.
 const EVACUATION_RETRY_DELAY_MS: u64 = 10 * 60_000;
 
-impl PoolRound<'_> {
+impl<'a> PoolRound<'a> {
     /// Deletes the machines whose drain is complete, and cancels the drains of those that are
     /// needed again or could not save their results. An unreachable machine that may store results
     /// is handled by `repair_broken_machines` instead.
@@ -108,33 +108,7 @@ impl PoolRound<'_> {
         if self.provider_connected_since_ms.is_none() || mutant!("idle_machine_kept") {
             return;
         }
-        let starting_gang_orders = self.gang_orders_still_starting();
-        // The surviving nodes of a gang that lost nodes are reserved for its next attempt.
-        // `surviving_nodes` pairs each with a group index, and needs one for the spares. Only the
-        // node ids are used here, so any index will do.
-        let any_group_index = 0;
-        let surviving_nodes = self
-            .state
-            .repairs
-            .iter()
-            .flat_map(|(_, repair)| repair.surviving_nodes(any_group_index));
-        let reserved_nodes: BTreeSet<_> = surviving_nodes.map(|(node, _)| node).collect();
-        let mut idle_machines = self.undecided_machines(|pool_machine| {
-            let machine = pool_machine.machine;
-            // Keep a node that an operator drained or put into maintenance, because the operator is
-            // working on it.
-            let is_in_service =
-                |node: &Node| node.drain.is_none() && !node.is_away_for_maintenance(self.now_ms);
-            machine.phase == MachinePhase::Joined
-                && machine.idle_since_ms.is_some()
-                && !pool_machine.is_unreachable()
-                && pool_machine.node.is_some_and(is_in_service)
-                && machine.node.is_none_or(|node| !reserved_nodes.contains(&node))
-                && !self.demand.needed_machines.contains(&pool_machine.id)
-                && !starting_gang_orders.contains(&machine.order)
-                && machine.gang_job.is_none_or(|job| !self.incomplete_gangs.contains(&job))
-                && !self.is_file_server(pool_machine)
-        });
+        let mut idle_machines = self.removable_idle_machines();
         // Drain unhealthy machines first, then those at risk of a reclaim, then the longest idle.
         idle_machines.sort_by_key(|pool_machine| {
             let is_healthy = pool_machine.machine.unusable_since_ms.is_none();
@@ -165,6 +139,37 @@ impl PoolRound<'_> {
                 self.drain_or_delete(pool_machine, RebootOrRemovalReason::Idle, DrainPolicy::Wait);
             }
         }
+    }
+
+    /// The idle machines that no job, other node or operator relies on, oldest first.
+    pub(super) fn removable_idle_machines(&self) -> Vec<PoolMachine<'a>> {
+        let starting_gang_orders = self.gang_orders_still_starting();
+        // The surviving nodes of a gang that lost nodes are reserved for its next attempt.
+        // `surviving_nodes` pairs each with a group index, and needs one for the spares. Only the
+        // node ids are used here, so any index will do.
+        let any_group_index = 0;
+        let surviving_nodes = self
+            .state
+            .repairs
+            .iter()
+            .flat_map(|(_, repair)| repair.surviving_nodes(any_group_index));
+        let reserved_nodes: BTreeSet<_> = surviving_nodes.map(|(node, _)| node).collect();
+        self.undecided_machines(|pool_machine| {
+            let machine = pool_machine.machine;
+            // Keep a node that an operator drained or put into maintenance, because the operator is
+            // working on it.
+            let is_in_service =
+                |node: &Node| node.drain.is_none() && !node.is_away_for_maintenance(self.now_ms);
+            machine.phase == MachinePhase::Joined
+                && machine.idle_since_ms.is_some()
+                && !pool_machine.is_unreachable()
+                && pool_machine.node.is_some_and(is_in_service)
+                && machine.node.is_none_or(|node| !reserved_nodes.contains(&node))
+                && !self.demand.needed_machines.contains(&pool_machine.id)
+                && !starting_gang_orders.contains(&machine.order)
+                && machine.gang_job.is_none_or(|job| !self.incomplete_gangs.contains(&job))
+                && !self.is_file_server(pool_machine)
+        })
     }
 
     /// Whether the pool, or every workspace that pays for a machine, has exhausted its budget.
@@ -205,8 +210,10 @@ impl PoolRound<'_> {
         reason: &RebootOrRemovalReason,
     ) -> bool {
         let settings = &self.pool.settings;
-        let is_needed = self.active_machine_count < self.min_machines
-            || self.demand.machines_to_undrain.contains(&pool_machine.id);
+        let is_needed_for_minimum = self.active_machine_count < self.min_machines
+            && !self.is_drained_for_old_agent(pool_machine);
+        let is_needed =
+            is_needed_for_minimum || self.demand.machines_to_undrain.contains(&pool_machine.id);
         let has_reclaim_notice = pool_machine.node.and_then(reclaim_drain_at_ms).is_some();
         let may_stay = self.active_machine_count < settings.machines_max && !has_reclaim_notice;
         match reason {

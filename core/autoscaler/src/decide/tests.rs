@@ -1,6 +1,8 @@
 //! Tests which commands and orders the autoscaler proposes, and when. `yard-sim pools` checks the
 //! same decisions under faults.
 
+mod old_agents;
+
 use super::*;
 use crate::support::machines::{configure_pool_command, default_provisioning_settings};
 use crate::support::{NODE_CPU_COUNT, TestCluster, checkpoint_report, gang_of};

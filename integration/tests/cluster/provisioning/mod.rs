@@ -5,6 +5,7 @@ mod budgets;
 mod crashes;
 mod demand;
 mod evacuation;
+mod old_agents;
 mod pools;
 mod prices;
 mod providers;
