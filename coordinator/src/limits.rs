@@ -52,6 +52,9 @@ pub const UNAUTHENTICATED_REQUEST_BYTES_MAX: usize =
     SMALL_PAYLOAD_BYTES_MAX + CSR_BYTES_MAX + 8 * 1024;
 /// Concurrent calls on a connection without a client certificate; further ones are refused.
 pub const UNAUTHENTICATED_CALLS_MAX: usize = 2;
+/// Calls that the local state denies, and that wait to be checked again on a fresh state. Further
+/// ones get a retryable error.
+pub const DENIAL_CHECKS_MAX: usize = 4_096;
 /// Bytes of the headers of one request.
 pub const HEADER_BYTES_MAX: u32 = 32 * 1024;
 

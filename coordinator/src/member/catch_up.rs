@@ -4,8 +4,8 @@
 //! already accepts calls while it applies its log. Until it has applied every write that was
 //! acknowledged before its start, its state may lack a valid caller's record. So during that time,
 //! it does not reject a caller as unknown, but returns a retryable error. Once it has caught up, it
-//! counts as caught up forever: even if it lags later, its state keeps the records of all callers
-//! that existed at its start.
+//! counts as caught up forever. If it lags later, `api/auth/denials.rs` protects the callers that
+//! were added since.
 
 use super::LocalCoordinator;
 use std::sync::Arc;

@@ -41,7 +41,7 @@ pub(crate) enum GangRelayError {
 
 /// Whether `caller_node` runs the assignment that requests the link, and the target node runs one
 /// of the same allocation.
-fn is_within_gang(state: &State, caller_node: NodeId, ends: &GangLinkEnds) -> bool {
+pub(crate) fn is_within_gang(state: &State, caller_node: NodeId, ends: &GangLinkEnds) -> bool {
     state.allocations.get(ends.target_assignment.allocation).is_some_and(|allocation| {
         let caller_assignment = allocation.assignments.get(ends.caller_node_rank as usize);
         let target_assignment_index =

@@ -22,7 +22,7 @@ mod ticket;
 
 pub(crate) use admission::serve_when_admitted;
 pub(crate) use control::serve_control_stream;
-pub(crate) use gang_relay::{GangRelayError, relay_gang_link};
+pub(crate) use gang_relay::{GangRelayError, is_within_gang, relay_gang_link};
 pub(crate) use query::{QueryError, agent_error_message, query_node};
 pub(crate) use relay::{RelayError, RelayLimiter, relay_connection};
 pub(crate) use ticket::{

@@ -32,6 +32,7 @@ mod code;
 mod coordinator;
 mod coordinator_disk;
 mod coordinator_partitions;
+mod coordinator_restarts;
 mod costs;
 mod dev;
 mod diagnosis;

@@ -49,6 +49,7 @@ pub(crate) fn coordinator_address(member: u64) -> String {
 pub(crate) struct InitialCluster {
     /// The parent of the coordinators' data directories.
     root: TempDir,
+    authority: Authority,
     pub(crate) admin: Identity,
     /// The agents' identities, indexed by node id.
     pub(crate) agents: Vec<Identity>,
@@ -81,13 +82,18 @@ impl InitialCluster {
             .build()
             .unwrap();
         runtime.block_on(write_initial_log(cluster, disks[0].clone(), seed));
-        InitialCluster { root, admin, agents, disks }
+        InitialCluster { root, authority, admin, agents, disks }
     }
 
     /// A coordinator's data directory on the real disk, which contains only its identity. The Raft
     /// log is on its [`MemoryDisk`].
     pub(crate) fn data_dir(&self, member: u64) -> PathBuf {
         self.root.path().join(coordinator_host(member))
+    }
+
+    /// Issues an identity for a user or a node, which need not exist yet.
+    pub(crate) fn identity_of(&self, principal: Principal) -> Identity {
+        issue_identity(&self.authority, principal, &[])
     }
 
     /// A coordinator's disk.

@@ -7,6 +7,7 @@
 #![allow(clippy::unwrap_used)]
 
 mod agent;
+mod catch_up;
 mod client;
 mod env;
 mod faults;

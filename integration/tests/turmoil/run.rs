@@ -112,31 +112,7 @@ pub(crate) fn run_schedule(
     let cluster = InitialCluster::new(seed);
     prepare(&cluster);
     let shared = SharedState::default();
-    let mut sim = turmoil::Builder::new()
-        .rng_seed(seed)
-        .epoch(SystemTime::UNIX_EPOCH)
-        .tick_duration(Duration::from_millis(1))
-        .min_message_latency(Duration::from_millis(0))
-        .max_message_latency(Duration::from_millis(NORMAL_LATENCY_MAX_MS))
-        .simulation_duration(Duration::from_secs(3_600))
-        .tcp_capacity(4_096)
-        .enable_random_order()
-        .build();
-    let mut members = Vec::new();
-    for id in 1..=MEMBER_COUNT {
-        let clock_skew = ClockSkew::default();
-        let member =
-            Member { id, data_dir: cluster.data_dir(id), disk: cluster.disk(id), clock_skew };
-        let coordinator = member.clone();
-        let start_count = Rc::new(Cell::new(0));
-        let shared = shared.clone();
-        sim.host(coordinator_host(id), move || {
-            let start_number = start_count.replace(start_count.get() + 1);
-            // Each start of each coordinator gets its own seed.
-            coordinator.clone().run(shared.clone(), seed ^ id << 32 ^ start_number << 48)
-        });
-        members.push(member);
-    }
+    let (mut sim, members) = start_coordinators(seed, &cluster, &shared);
     for number in 0..CLIENT_COUNT {
         let client = Client::new(number, CLIENT_COUNT, seed, &cluster.admin, shared.clone());
         sim.client(format!("c{number}"), client.run());
@@ -169,6 +145,40 @@ pub(crate) fn run_schedule(
     };
     check_history(&result);
     result
+}
+
+/// Creates a simulated network with a host for each coordinator.
+pub(crate) fn start_coordinators<'a>(
+    seed: u64,
+    cluster: &InitialCluster,
+    shared: &SharedState,
+) -> (Sim<'a>, Vec<Member>) {
+    let mut sim = turmoil::Builder::new()
+        .rng_seed(seed)
+        .epoch(SystemTime::UNIX_EPOCH)
+        .tick_duration(Duration::from_millis(1))
+        .min_message_latency(Duration::from_millis(0))
+        .max_message_latency(Duration::from_millis(NORMAL_LATENCY_MAX_MS))
+        .simulation_duration(Duration::from_secs(3_600))
+        .tcp_capacity(4_096)
+        .enable_random_order()
+        .build();
+    let mut members = Vec::new();
+    for id in 1..=MEMBER_COUNT {
+        let clock_skew = ClockSkew::default();
+        let member =
+            Member { id, data_dir: cluster.data_dir(id), disk: cluster.disk(id), clock_skew };
+        let coordinator = member.clone();
+        let start_count = Rc::new(Cell::new(0));
+        let shared = shared.clone();
+        sim.host(coordinator_host(id), move || {
+            let start_number = start_count.replace(start_count.get() + 1);
+            // Each start of each coordinator gets its own seed.
+            coordinator.clone().run(shared.clone(), seed ^ id << 32 ^ start_number << 48)
+        });
+        members.push(member);
+    }
+    (sim, members)
 }
 
 fn check_history(result: &RunResult) {

@@ -146,8 +146,17 @@ impl RaftHandle {
         request_id: Option<RequestId>,
         command: &Command,
     ) -> Result<Result<Reply, Rejection>, ProposeError> {
-        if let Err(rejection) = self.check_feature_level(command) {
-            return Ok(Err(rejection));
+        if self.check_feature_level(command).is_err() {
+            // Only a confirmed leader may reject the command. Any other member's state may predate
+            // a raise of the level: followers still forward to a leader that has just restarted.
+            self.read_barrier().await.map_err(|error| match error {
+                ReadError::NotLeader { leader_hint } => ProposeError::NotLeader { leader_hint },
+                ReadError::Overloaded => ProposeError::Overloaded,
+                ReadError::Stopped => ProposeError::Stopped,
+            })?;
+            if let Err(rejection) = self.check_feature_level(command) {
+                return Ok(Err(rejection));
+            }
         }
         let is_new_work = preconditions(command).is_new_work;
         let encoded_command = (self.0.build.codec.encode_command)(command);
@@ -178,7 +187,8 @@ impl RaftHandle {
     }
 
     /// Rejects a command that needs a higher feature level than the cluster's. Some member might be
-    /// unable to decode it, so it must not enter the log.
+    /// unable to decode it, so it must not enter the log. The level is that of the local state,
+    /// which may be outdated.
     ///
     /// # Errors
     /// If the level is too low.

@@ -89,6 +89,11 @@ impl Health {
         descriptions.into_iter()
     }
 
+    /// Whether records are missing because they are still being copied from another coordinator.
+    pub fn is_copy_in_progress(&self) -> bool {
+        self.concerns.contains_key(&Concern::CopyInProgress)
+    }
+
     /// A warning about the damaged records, if there are any.
     pub fn damage_warning(&self) -> Option<String> {
         (self.damaged_record_count > 0).then(|| {

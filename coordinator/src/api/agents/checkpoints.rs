@@ -82,7 +82,7 @@ impl Api {
         request: &ReadCheckpointPartRequest,
     ) -> Result<String, Refusal> {
         let id = PartId::from_payload(&request.part)?;
-        let (_, state) = self.raft.state();
+        let state = self.local_or_fresh_state(|state| state.checkpoints.part(id).is_some()).await?;
         let no_stub_error = || Refusal::without_error_code(Code::NotFound, "it has no stub");
         let part = state.checkpoints.part(id).ok_or_else(no_stub_error)?;
         let label = CopyLabel::of_checkpoint_part(id, part.origin);

@@ -8,23 +8,24 @@ mod py_spy;
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
-use crate::api::shared::certificates::{PresentedToken, key_bound_request_id, parse_token};
+use crate::api::shared::certificates::{
+    PresentedToken, check_token, key_bound_request_id, parse_token,
+};
 use crate::api::shared::refusal::Refusal;
 use crate::member::leases::RenewalAnswer;
 use crate::sessions::{
-    GangRelayError, RelayError, relay_connection, relay_gang_link, serve_control_stream,
-    serve_data_stream, serve_when_admitted,
+    GangRelayError, RelayError, is_within_gang, relay_connection, relay_gang_link,
+    serve_control_stream, serve_data_stream, serve_when_admitted,
 };
 use futures_util::StreamExt;
 use std::sync::Arc;
 use tonic::{Code, Request, Response, Status, Streaming};
-use yard_common::id::{MemberId, NodeId};
+use yard_common::id::{LogIndex, MemberId, NodeId};
 use yard_convert::GangLinkEnds;
 use yard_convert::wire::Payload;
 use yard_core::command::{Actor, Command, Inventory, NodeCommand, Reply};
 use yard_core::feature;
 use yard_core::lease::Renewal;
-use yard_core::state::State;
 use yard_proto::convert;
 use yard_proto::internal::agent_service_server::AgentService;
 use yard_proto::internal::{self, renew_response};
@@ -310,6 +311,7 @@ impl AgentService for Api {
         };
         let link_ends =
             GangLinkEnds::from_metadata(request.metadata()).ok_or_else(invalid_metadata)?;
+        self.local_or_fresh_state(|state| is_within_gang(state, node, &link_ends)).await?;
         let relay_result = relay_gang_link(self, node, &link_ends, request.into_inner()).await;
         let to_refusal = |error: GangRelayError| {
             let code = match error {
@@ -330,20 +332,15 @@ impl Api {
         request: internal::JoinRequest,
     ) -> Result<internal::JoinResponse, Refusal> {
         let presented_token = parse_token(&request.token_id, request.token_secret.as_ref())?;
-        let (_, state) = self.raft.state();
+        let state = self.fresh_state(/* min_index */ LogIndex(0)).await?;
         let request_id = key_bound_request_id(&state, &request.request_id, &request.csr_der)?;
         let PresentedToken { id: token_id, secret_sha256 } = presented_token;
         // The token of a managed pool's machine is stored in the machine's record, which
-        // `check_token` does not search. So a refused token may still be valid.
-        let is_machine_token = |state: &State| {
-            state.machine_to_join(&request.name, token_id, &secret_sha256).is_some()
-        };
-        if let Err(refusal) = self.check_token(&presented_token, &request_id).await {
-            let (_, current_state) = self.raft.state();
-            if !is_machine_token(&current_state) {
-                return Err(refusal);
-            }
+        // `check_token` does not search.
+        if state.machine_to_join(&request.name, token_id, &secret_sha256).is_none() {
+            check_token(&state, &presented_token, &request_id)?;
         }
+        drop(state);
         // Wait for admission only after the token check, so that callers without a valid token
         // cannot delay joins.
         self.overload.admission.joins.admit().await;

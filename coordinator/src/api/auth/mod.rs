@@ -4,8 +4,10 @@
 //! only by the verified certificate of the connection, and is checked again on every request: the
 //! certificate must be neither expired nor revoked, and its principal must still exist and be
 //! enabled. A coordinator that has just started and has not caught up neither admits nor denies
-//! users and agents: it reports that it is unavailable.
+//! users and agents: it reports that it is unavailable. Later, it denies them only on a state that
+//! reflects every acknowledged write.
 
+mod denials;
 mod permissions;
 mod request_buffer;
 mod streams;
@@ -17,6 +19,7 @@ use crate::member::LocalCoordinator;
 use crate::member::user_limits::UserPermit;
 use crate::metrics;
 use crate::provisioning::program;
+use denials::DenialChecker;
 use futures_util::FutureExt;
 use futures_util::future::BoxFuture;
 use permissions::{Permission, counts_toward_user_limit, required_permission};
@@ -120,12 +123,15 @@ fn wrong_caller_kind(expected: &str) -> Refusal {
 pub(crate) struct AuthLayer {
     coordinator: Arc<LocalCoordinator>,
     unauthenticated_limiter: UnauthenticatedCallLimiter,
+    denial_checker: DenialChecker,
 }
 
 impl AuthLayer {
     /// Creates the layer for this coordinator.
     pub(crate) fn new(coordinator: Arc<LocalCoordinator>) -> AuthLayer {
-        AuthLayer { coordinator, unauthenticated_limiter: UnauthenticatedCallLimiter::default() }
+        let unauthenticated_limiter = UnauthenticatedCallLimiter::default();
+        let denial_checker = DenialChecker::new(Arc::clone(&coordinator));
+        AuthLayer { coordinator, unauthenticated_limiter, denial_checker }
     }
 }
 
@@ -134,6 +140,7 @@ impl AuthLayer {
 pub(crate) struct AuthService<S> {
     coordinator: Arc<LocalCoordinator>,
     unauthenticated_limiter: UnauthenticatedCallLimiter,
+    denial_checker: DenialChecker,
     inner: S,
 }
 
@@ -143,7 +150,8 @@ impl<S> Layer<S> for AuthLayer {
     fn layer(&self, inner: S) -> AuthService<S> {
         let coordinator = Arc::clone(&self.coordinator);
         let unauthenticated_limiter = self.unauthenticated_limiter.clone();
-        AuthService { coordinator, unauthenticated_limiter, inner }
+        let denial_checker = self.denial_checker.clone();
+        AuthService { coordinator, unauthenticated_limiter, denial_checker, inner }
     }
 }
 
@@ -168,19 +176,14 @@ where
         if request.method() == http::Method::GET || request.version() != http::Version::HTTP_2 {
             return self.serve_non_grpc(&request, connection).map(Ok).boxed();
         }
-        let admission = authorize_rpc(coordinator, request.uri().path(), peer.as_deref())
-            .and_then(|required| {
-                check_incarnation(coordinator, required, request.headers()).map(|()| required)
-            })
-            .and_then(|required| {
-                Ok((required, self.acquire_unauthenticated_permit(connection.as_ref())?))
-            });
-        let (required, unauthenticated_permit) = match admission {
-            Ok(admission) => admission,
-            Err(refusal) => {
-                return std::future::ready(Ok(refusal_response(coordinator, refusal))).boxed();
-            }
-        };
+        let admission = self.admit(&request, connection.as_ref());
+        let Admission { required, is_provisionally_denied, unauthenticated_permit } =
+            match admission {
+                Ok(admission) => admission,
+                Err(refusal) => {
+                    return std::future::ready(Ok(refusal_response(coordinator, refusal))).boxed();
+                }
+            };
         // Calls that need no certificate have tight limits on their size and duration.
         let time_limit = (required == Permission::Anonymous)
             .then(|| Duration::from_millis(UNAUTHENTICATED_CALL_TIMEOUT_MS));
@@ -195,11 +198,17 @@ where
         let api_caller = ApiCaller { certificate: peer, required_permission: required };
         request.extensions_mut().insert(api_caller.clone());
         let coordinator = Arc::clone(coordinator);
+        let denial_checker = is_provisionally_denied.then(|| self.denial_checker.clone());
         // Use the service that `poll_ready` was called on, and leave its clone for the next call.
         let replacement = self.inner.clone();
         let mut inner = std::mem::replace(&mut self.inner, replacement);
         let respond = async move {
             let _unauthenticated_permit = unauthenticated_permit;
+            if let Some(denial_checker) = denial_checker
+                && let Err(refusal) = denial_checker.authorize_on_fresh_state(&api_caller).await
+            {
+                return Ok(refusal_response(&coordinator, refusal));
+            }
             let _user_permit = match limited_user {
                 Some(user) => {
                     match acquire_user_permit(&coordinator, &api_caller, user, &mut request).await {
@@ -228,7 +237,36 @@ where
     }
 }
 
+/// The result of the checks of a gRPC call that need no waiting.
+struct Admission {
+    required: Permission,
+    /// Whether the local state denies the caller. The call then proceeds only if a fresh state
+    /// admits the caller.
+    is_provisionally_denied: bool,
+    unauthenticated_permit: Option<CallPermit>,
+}
+
 impl<S> AuthService<S> {
+    /// Checks on the local state that the peer of `connection` may make this call.
+    fn admit(
+        &self,
+        request: &http::Request<Body>,
+        connection: Option<&ConnectionInfo>,
+    ) -> Result<Admission, Refusal> {
+        let Some(required) = required_permission(request.uri().path()) else {
+            return Err(Refusal::without_error_code(Code::Unimplemented, "unknown RPC method"));
+        };
+        let peer = connection.and_then(|connection| connection.authenticated_peer.as_deref());
+        let is_provisionally_denied = match check_permission(&self.coordinator, required, peer) {
+            Ok(()) => false,
+            Err(refusal) if self.denial_checker.may_be_outdated(&refusal, required, peer) => true,
+            Err(refusal) => return Err(refusal),
+        };
+        check_incarnation(&self.coordinator, required, request.headers())?;
+        let unauthenticated_permit = self.acquire_unauthenticated_permit(connection)?;
+        Ok(Admission { required, is_provisionally_denied, unauthenticated_permit })
+    }
+
     /// Serves a request that is not a gRPC call: a download of the `yard` program, or a request for
     /// a monitoring endpoint. Only the download may use HTTP/1.1.
     fn serve_non_grpc(
@@ -346,18 +384,6 @@ fn check_incarnation(
         coordinator.id, coordinator.incarnation
     );
     Err(Refusal::new(Code::FailedPrecondition, ErrorCode::NotAMember, message))
-}
-
-/// Checks that `peer` may call the RPC at `path`, and returns the permission that it requires.
-fn authorize_rpc(
-    coordinator: &LocalCoordinator,
-    path: &str,
-    peer: Option<&CertificateInfo>,
-) -> Result<Permission, Refusal> {
-    let Some(required) = required_permission(path) else {
-        return Err(Refusal::without_error_code(Code::Unimplemented, "unknown RPC method"));
-    };
-    check_permission(coordinator, required, peer).map(|()| required)
 }
 
 fn check_permission(

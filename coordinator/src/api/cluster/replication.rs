@@ -11,6 +11,7 @@ use tonic::Code;
 use yard_common::ErrorCode;
 use yard_common::id::MemberId;
 use yard_core::command::{ClusterCommand, Role};
+use yard_core::state::State;
 use yard_proto::v1;
 
 impl Api {
@@ -23,7 +24,8 @@ impl Api {
     ) -> Result<v1::ReplicationStatusResponse, Refusal> {
         let user = caller.user()?;
         if !request.node.is_empty() {
-            let (_, state) = self.raft.state();
+            let has_node = |state: &State| yard_convert::node_id(state, &request.node).is_ok();
+            let state = self.local_or_fresh_state(has_node).await?;
             let node = yard_convert::node_id(&state, &request.node)?;
             let jobs_with_checkpoints = yard_convert::jobs_with_checkpoint_only_on(&state, node);
             drop(state);

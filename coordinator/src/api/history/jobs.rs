@@ -29,6 +29,8 @@ impl Api {
             return Ok(None);
         }
         self.history.wait_until_recorded().await;
+        let may_arrive_later =
+            JobId(id) < view.state.jobs.next_id() && self.history.health().is_copy_in_progress();
         let scopes = view.history_scopes(ALL_WORKSPACES)?;
         let record_or_absence_reason =
             self.history.read(move |db| match db.job(JobId(id), &scopes)? {
@@ -37,6 +39,9 @@ impl Api {
             });
         match record_or_absence_reason.await? {
             Ok(record) => Ok(Some(record)),
+            Err(None) if may_arrive_later => Err(Refusal::unavailable(
+                "this coordinator is still copying the job history; ask another one",
+            )),
             // The history has no trace of the job, or the caller may not see it.
             Err(None) => Ok(None),
             Err(Some(AbsenceReason::Evicted)) => {

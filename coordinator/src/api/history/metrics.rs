@@ -16,6 +16,7 @@ use yard_convert::TaskIndices;
 use yard_coordinator_history::metrics::TaskKey;
 use yard_coordinator_history::usage;
 use yard_core::command::Actor;
+use yard_core::state::State;
 use yard_metrics::limits::SERIES_MAX;
 use yard_proto::convert::page;
 use yard_proto::internal::history_record::Payload as RecordPayload;
@@ -41,10 +42,15 @@ impl Api {
         if !self.is_ready() {
             return Err(Refusal::unavailable("this coordinator has no current state"));
         }
-        let (_, state) = self.raft.state();
         let ran_on_node = |job, task, attempt, rank| {
             ranks_on_node(self, node, (JobId(job), task, AttemptNumber(attempt))).contains(&rank)
         };
+        let is_known = |state: &State, batch: &MetricBatch| {
+            state.jobs.contains(JobId(batch.job_id))
+                && ran_on_node(batch.job_id, batch.task, batch.attempt, batch.first_rank)
+        };
+        let knows_all = |state: &State| request.batches.iter().all(|batch| is_known(state, batch));
+        let state = self.local_or_fresh_state(knows_all).await?;
         // Stamp the records with the current cluster time. The time of the last applied command is
         // older, and may precede an eviction of the job's metrics. The tombstone of that eviction
         // would then discard this batch too.
@@ -52,8 +58,8 @@ impl Api {
         let mut records = Vec::new();
         let mut rejected_indexes = Vec::new();
         for (index, batch) in (0..).zip(request.batches) {
-            let is_valid = batch.recording.len() <= METRIC_BATCH_BYTES_MAX
-                && ran_on_node(batch.job_id, batch.task, batch.attempt, batch.first_rank);
+            let is_valid =
+                batch.recording.len() <= METRIC_BATCH_BYTES_MAX && is_known(&state, &batch);
             let Some(job) = state.jobs.get(JobId(batch.job_id)).filter(|_| is_valid) else {
                 rejected_indexes.push(index);
                 continue;

@@ -53,13 +53,8 @@ impl Api {
         request: &internal::PinImageRequest,
     ) -> Result<internal::PinImageResponse, Refusal> {
         let allocation = AllocationId(request.allocation_id);
-        let (_, mut state) = self.raft.state();
-        if !has_assignment_on(&state, allocation, node) {
-            // The local state may be behind, so catch up with all acknowledged writes before
-            // refusing.
-            let no_min_index = LogIndex(0);
-            state = self.fresh_state(no_min_index).await?;
-        }
+        let state =
+            self.local_or_fresh_state(|state| has_assignment_on(state, allocation, node)).await?;
         if !has_assignment_on(&state, allocation, node) {
             return Err(Refusal::not_found("assignment", allocation));
         }

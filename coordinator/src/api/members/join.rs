@@ -7,7 +7,9 @@
 //! that first used it.
 
 use crate::api::Api;
-use crate::api::shared::certificates::{PresentedToken, invalid_token_error, parse_token};
+use crate::api::shared::certificates::{
+    PresentedToken, check_token, invalid_token_error, parse_token,
+};
 use crate::api::shared::refusal::Refusal;
 use tonic::Code;
 use yard_common::id::{FeatureLevel, LogIndex, MemberId};
@@ -108,7 +110,7 @@ impl Api {
         {
             return Ok(());
         }
-        self.check_token(presented_token, request_id).await
+        check_token(&state, presented_token, request_id)
     }
 
     /// Issues a new certificate to an existing coordinator.
@@ -117,8 +119,11 @@ impl Api {
         member: MemberId,
         csr: &[u8],
     ) -> Result<internal::MemberCertificate, Refusal> {
-        let member_address =
-            self.address_of(member).ok_or_else(|| Refusal::not_found("member", member))?;
+        let member_address = self.address_of(member).ok_or_else(|| {
+            Refusal::unavailable(format!(
+                "coordinator {member} is not known to this coordinator yet"
+            ))
+        })?;
         let host_names =
             crate::data_dir::host_of(&member_address.address).into_iter().collect::<Vec<_>>();
         let issued_certificate =

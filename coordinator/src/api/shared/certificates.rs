@@ -8,7 +8,7 @@ use crate::api::Api;
 use crate::api::auth::ApiCaller;
 use tonic::Code;
 use yard_common::ErrorCode;
-use yard_common::id::{LogIndex, RequestId, TokenId};
+use yard_common::id::{RequestId, TokenId};
 use yard_common::limits::TOKEN_LIFETIME_MS_MAX;
 use yard_core::command::{AccessCommand, Actor, Command, TokenScope};
 use yard_core::feature;
@@ -146,23 +146,20 @@ impl Api {
     }
 }
 
-impl Api {
-    /// Checks that a token is valid, before anything is signed or written to the log for an
-    /// unauthenticated caller. A retry of an applied request passes, although its token is already
-    /// consumed.
-    pub(crate) async fn check_token(
-        &self,
-        presented_token: &PresentedToken,
-        request_id: &[u8],
-    ) -> Result<(), Refusal> {
-        let parsed_request_id = convert::request_id_from_bytes(request_id)?;
-        let state = self.fresh_state(/* min_index */ LogIndex(0)).await?;
-        let stored_token = state.tokens.get(&presented_token.id);
-        let is_valid =
-            stored_token.is_some_and(|token| token.matches_secret(&presented_token.secret_sha256));
-        let is_retry = || state.dedup.get(Actor::TokenBearer, parsed_request_id).is_some();
-        if is_valid || is_retry() { Ok(()) } else { Err(invalid_token_error()) }
-    }
+/// Checks that a token is valid, before anything is signed or written to the log for an
+/// unauthenticated caller. A retry of an applied request passes, although its token is already
+/// consumed.
+pub(crate) fn check_token(
+    fresh_state: &State,
+    presented_token: &PresentedToken,
+    request_id: &[u8],
+) -> Result<(), Refusal> {
+    let parsed_request_id = convert::request_id_from_bytes(request_id)?;
+    let stored_token = fresh_state.tokens.get(&presented_token.id);
+    let is_valid =
+        stored_token.is_some_and(|token| token.matches_secret(&presented_token.secret_sha256));
+    let is_retry = || fresh_state.dedup.get(Actor::TokenBearer, parsed_request_id).is_some();
+    if is_valid || is_retry() { Ok(()) } else { Err(invalid_token_error()) }
 }
 
 /// Binds the request id of a token-authenticated call to the public key in its certificate signing
@@ -170,16 +167,17 @@ impl Api {
 ///
 /// A retry gets the original reply, and with it a certificate for the key in the retry's CSR. With
 /// this binding, a retry with another key is a new request, which fails because the token is
-/// consumed. Below the feature level `USER_QUOTAS`, the id is returned unchanged.
+/// consumed. Below the feature level `USER_QUOTAS`, the id is returned unchanged. So on an outdated
+/// state, a retry could get another id than the first try.
 pub(crate) fn key_bound_request_id(
-    state: &State,
+    fresh_state: &State,
     request_id: &bytes::Bytes,
     csr: &[u8],
 ) -> Result<bytes::Bytes, Refusal> {
     let parsed_request_id = convert::request_id_from_bytes(request_id)?;
     // Below this feature level, the cluster may have older agents. They generate a new key for each
     // try, so the binding would make their retries fail.
-    if state.feature_level < feature::USER_QUOTAS {
+    if fresh_state.feature_level < feature::USER_QUOTAS {
         return Ok(request_id.clone());
     }
     let mut hash = Sha256::default();

@@ -51,7 +51,7 @@ impl Api {
         let admission = match label.checkpoint_part() {
             Some(id) => Some(self.admit_checkpoint_part(label.node, id, &header).await?),
             None if label.is_batch_copy() => Some(self.admit_batch_copy(label, &header).await?),
-            None => self.admit_output_or_log_copy(label, allocation_id, &header)?,
+            None => self.admit_output_or_log_copy(label, allocation_id, &header).await?,
         };
         let Some(admission) = admission else {
             return Ok(PutOutputResponse { is_job_removed: true, ..Default::default() });
@@ -124,13 +124,13 @@ impl Api {
     /// Admits the copy of an output or of logs. The node must be in a managed pool, unless the
     /// cluster has a bucket or the copy holds the merged results of a batch scoring job. Returns
     /// `None` if the job was removed.
-    fn admit_output_or_log_copy(
+    async fn admit_output_or_log_copy(
         &self,
         label: CopyLabel,
         allocation_id: u64,
         header: &EvacuatedCopyHeader,
     ) -> Result<Option<AcceptedCopy>, Refusal> {
-        let (_, state) = self.raft.state();
+        let state = self.local_or_fresh_state(|state| state.jobs.contains(label.job)).await?;
         let has_bucket = self.output_copies.bucket().is_ok();
         let is_machine = state.nodes.get(label.node).is_some_and(|node| node.machine.is_some());
         if !is_machine && !has_bucket && !is_batch_results(&state, &label) {
@@ -146,7 +146,7 @@ impl Api {
         if is_current_incarnation && is_job_absent {
             return Ok(None);
         }
-        let owner = self.validate_label_and_get_owner(&label)?;
+        let owner = self.validate_label_and_get_owner(&label).await?;
         let retention = retention_from_header(header, self.env.wall_ms())?;
         Ok(Some(AcceptedCopy { owner, label, retention }))
     }

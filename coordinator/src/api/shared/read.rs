@@ -1,4 +1,8 @@
 //! Linearizable reads of the state, and the checks of which objects a user may see.
+//!
+//! **Invariant.** The local state may be outdated, so no request fails permanently because of it. A
+//! handler refuses only on a state from [`Api::view`], [`Api::fresh_state`] or
+//! [`Api::local_or_fresh_state`], or with a retryable error.
 
 use super::refusal::Refusal;
 use crate::api::Api;
@@ -45,6 +49,8 @@ impl Api {
         let user = caller.user()?;
         let log_index_of_previous_page = LogIndex(convert::page::index_min(page));
         let state = self.fresh_state(log_index_of_previous_page).await?;
+        // The call was admitted on a state that may have predated the revocation of the caller.
+        caller.reauthorize(self)?;
         Ok(self.view_from_state(state, user))
     }
 
@@ -74,6 +80,19 @@ impl Api {
         }
         let (_, state) = self.raft.state();
         Ok(state)
+    }
+
+    /// The local state if it passes `check`, and otherwise a fresh state, on which the caller may
+    /// refuse the request. So a valid request normally needs neither a round trip nor a leader.
+    pub(crate) async fn local_or_fresh_state(
+        &self,
+        check: impl FnOnce(&State) -> bool,
+    ) -> Result<Arc<State>, Refusal> {
+        let local_state = Some(self.raft.state().1).filter(|state| check(state));
+        match local_state {
+            Some(state) => Ok(state),
+            None => self.fresh_state(/* min_index */ LogIndex(0)).await,
+        }
     }
 }
 

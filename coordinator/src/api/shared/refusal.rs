@@ -30,6 +30,11 @@ impl Refusal {
         self.0.code == Code::Unavailable
     }
 
+    /// Whether a disk is full, a quota is reached, or a coordinator is overloaded.
+    pub(crate) fn is_resource_exhausted(&self) -> bool {
+        self.0.code == Code::ResourceExhausted
+    }
+
     /// Whether the object does not exist.
     pub(crate) fn is_not_found(&self) -> bool {
         self.0.code == Code::NotFound

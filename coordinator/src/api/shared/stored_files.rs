@@ -158,7 +158,7 @@ impl Api {
                 .receive_evacuated(label, assignment.allocation_id, evacuation, messages)
                 .await;
         }
-        let owner = self.validate_label_and_get_owner(&label)?;
+        let owner = self.validate_label_and_get_owner(&label).await?;
         let (_, state) = self.raft.state();
         // The manifest of an output copy has the same size limit as that of a code bundle.
         let (manifest_bytes, initial_data) =
@@ -179,14 +179,16 @@ impl Api {
 
     /// Validates the label of an uploaded copy, and returns the owner of its job. Fails unless the
     /// attempt ran on the label's node.
-    pub(super) fn validate_label_and_get_owner(
+    pub(super) async fn validate_label_and_get_owner(
         &self,
         label: &CopyLabel,
     ) -> Result<PrincipalId, Refusal> {
         let attempt_key = (label.job, label.task, label.attempt);
-        let (_, state) = self.raft.state();
-        let owner = state.jobs.get(label.job).map(|job| job.owner);
-        let owner = owner.filter(|_| !ranks_on_node(self, label.node, attempt_key).is_empty());
+        let ran_on_node = || !ranks_on_node(self, label.node, attempt_key).is_empty();
+        let state = self
+            .local_or_fresh_state(|state| state.jobs.contains(label.job) && ran_on_node())
+            .await?;
+        let owner = state.jobs.get(label.job).map(|job| job.owner).filter(|_| ran_on_node());
         let owner = owner.ok_or_else(|| Refusal::not_found("attempt on this node", label.job))?;
         if label.name.is_empty() || label.name.len() > NAME_BYTES_MAX {
             return Err(Refusal::invalid("name", "not a valid output name"));

@@ -5,7 +5,9 @@ mod sso;
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
-use crate::api::shared::certificates::{PresentedToken, key_bound_request_id, parse_token};
+use crate::api::shared::certificates::{
+    PresentedToken, check_token, key_bound_request_id, parse_token,
+};
 use crate::api::shared::read::collect_page;
 use crate::api::shared::refusal::Refusal;
 use crate::api::shared::serve::serve;
@@ -217,11 +219,11 @@ impl Api {
         request: v1::LoginRequest,
     ) -> Result<v1::CertificateResponse, Refusal> {
         let presented_token = parse_token(&request.token_id, request.token_secret.as_ref())?;
-        let (_, state) = self.raft.state();
+        let state = self.fresh_state(/* min_index */ LogIndex(0)).await?;
         // Bind the request id to the public key in the CSR, so that a retry with another key counts
         // as a new request, and cannot use the consumed token.
         let request_id = key_bound_request_id(&state, &request.request_id, &request.csr_der)?;
-        self.check_token(&presented_token, &request_id).await?;
+        check_token(&state, &presented_token, &request_id)?;
         let PresentedToken { id: token, secret_sha256 } = presented_token;
         // Sign the CSR and discard the certificate, so that an invalid CSR fails before it consumes
         // the token.

@@ -1,6 +1,7 @@
 //! Raft replication, with all members in one process: restarts, leader changes, and crashes at any
 //! disk write or flush.
 
+mod catch_up;
 mod cluster;
 mod consistency;
 mod disk;

@@ -10,14 +10,13 @@ use yard_present::view::access::{self, DEFAULT_WORKSPACE};
 impl Api {
     /// The workspace to use if the caller's job does not name one. Returns `Some` only if the
     /// caller cannot submit to `default` and has a role in another workspace. `None` means
-    /// `default`.
+    /// `default`. `local_view` may be stale.
     pub(super) async fn default_workspace(
         &self,
         caller: &ApiCaller,
+        local_view: &View,
     ) -> Result<Option<String>, Refusal> {
-        let view = self.local_view(caller)?;
-        let default_id = view.state.workspaces.find(DEFAULT_WORKSPACE);
-        if default_id.is_some_and(|id| view.has_role(Role::User, id)) {
+        if can_submit_to_default(local_view) {
             return Ok(None);
         }
         // Use a fresh view: with stale roles, the job could go to a workspace that the user did not
@@ -37,6 +36,12 @@ impl Api {
         let workspace = view.job(job_id).ok().map(|(_, job)| &view.state.workspaces[job.workspace]);
         Ok(workspace.map(|workspace| workspace.name.to_string()))
     }
+}
+
+/// Whether the user can submit jobs to the workspace named `default`.
+pub(super) fn can_submit_to_default(view: &View) -> bool {
+    let default_id = view.state.workspaces.find(DEFAULT_WORKSPACE);
+    default_id.is_some_and(|id| view.has_role(Role::User, id))
 }
 
 /// The fix to suggest for an unknown workspace. `None` if the user can submit to all workspaces.

@@ -5,6 +5,7 @@ mod default_workspace;
 mod image_defaults;
 mod input_binding;
 mod old_agents;
+mod outdated_names;
 mod parameter_types;
 mod prices;
 mod quota_warning;
@@ -153,7 +154,10 @@ impl Api {
         let format = request.format();
         let dry_run = request.dry_run;
         let request_id = request.request_id.clone();
-        let default_workspace = self.default_workspace(caller).await?;
+        // As in `yard why`, the view of a dry run must reflect every acknowledged write.
+        let initial_view =
+            if dry_run { self.view(caller, None).await? } else { self.local_view(caller)? };
+        let default_workspace = self.default_workspace(caller, &initial_view).await?;
         let mut parsed =
             self.parse_job(request, large_file_permit.as_ref(), default_workspace).await?;
         self.bind_job_inputs(caller, &mut parsed, SubmissionKind::New(&request_id)).await?;
@@ -167,7 +171,7 @@ impl Api {
             }
         };
         let mut response = if dry_run {
-            self.validate_only(caller, parsed).await?
+            self.validate_only(initial_view, parsed).await?
         } else {
             let parsed_request_id = convert::request_id_from_bytes(&request_id)?;
             let result = self.commit_new_job(caller, &request_id, &parsed).await;
@@ -175,7 +179,8 @@ impl Api {
             // id and spec are enough to identify its result.
             let is_result_of_request = |_: &Job, _: JobId| true;
             self.recover_if_retry(caller, parsed_request_id, &parsed, result, is_result_of_request)
-                .await?
+                .await
+                .map_err(|refusal| self.retryable_if_outdated(refusal, &initial_view, &parsed))?
         };
         let to_proto = |yard_common::spec::Warning { field, message, fix, .. }| Warning {
             field,
@@ -290,7 +295,12 @@ impl Api {
             // No current state is available here. The client can retry on another coordinator.
             return Err(refusal);
         }
-        let Ok(view) = self.view(caller, None).await else { return Err(refusal) };
+        let view = match self.view(caller, None).await {
+            Ok(view) => view,
+            // A full disk can be the reason why this coordinator does not catch up.
+            Err(_) if refusal.is_resource_exhausted() => return Err(refusal),
+            Err(view_error) => return Err(view_error),
+        };
         let first_try = view.state.dedup.get(Actor::User(view.user), request_id);
         let id = match first_try.map(|entry| &entry.outcome) {
             // `NoNewJob` means that the first try created no new job. Its reply can still name an
@@ -488,11 +498,9 @@ impl Api {
     /// `State::apply` would reject the job, and adds a warning if the job could never start.
     async fn validate_only(
         &self,
-        caller: &ApiCaller,
+        view: View,
         parsed: ParsedJob,
     ) -> Result<SubmitResponse, Refusal> {
-        // As in `yard why`, the view must reflect every acknowledged write.
-        let view = self.view(caller, None).await?;
         let submission = self.resolve_job(&view, view.user, &parsed)?;
         let mut response = submit_response(&view.state, view.user, &submission, &parsed);
         response.resolved_spec = parsed.draft.resolved_yaml(&parsed.spec);
