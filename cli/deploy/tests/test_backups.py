@@ -33,8 +33,8 @@ def test_the_manual_restores_a_scheduled_backup_with_a_replaced_key(lab: Lab) ->
     assert f"still need the private key for {first_key}" in lab.deploy("--replace-backup-key")
     backup = lab.get("cluster status")["backups"]["last"]["location"]
 
-    lab.root("c1", "base64 -d >/root/yard.backup.age", copy_of(lab, backup))
-    lab.root("c1", "cat >/root/cluster.key", lab.laptop(f"cat {KEY}"))
+    lab.root("c1", "base64 -d >/srv/yard.backup.age", copy_of(lab, backup))
+    lab.root("c1", "cat >/srv/cluster.key", lab.laptop(f"cat {KEY}"))
     lab.root("c1", "yard coordinator uninstall --purge --yes")
     _, section = MANUAL.read_text().split("## Restore\n")
     for block in re.findall(r"```\n(.*?)```", section.split("\n### ")[0], re.DOTALL):
@@ -44,12 +44,12 @@ def test_the_manual_restores_a_scheduled_backup_with_a_replaced_key(lab: Lab) ->
     wait_until("the restored cluster has a backup", lambda: last_backup(lab) not in (None, backup))
 
     # A backup with a passphrase is restored in the same way.
-    lab.root("c1", "echo correct horse >/root/passphrase; yard coordinator login")
-    passphrase = "--passphrase-file /root/passphrase"
-    lab.root("c1", f"yard cluster snapshot save /root/manual.backup --keys {passphrase}")
+    lab.root("c1", "echo correct horse >/srv/passphrase; yard coordinator login")
+    passphrase = "--passphrase-file /srv/passphrase"
+    lab.root("c1", f"yard cluster snapshot save /srv/manual.backup --keys {passphrase}")
     lab.root("c1", "yard coordinator uninstall --purge --yes; yard coordinator install")
     address = f"--address {lab.address('c1')}:7100"
-    lab.root("c1", f"yard coordinator restore /root/manual.backup {address} {passphrase} --yes")
+    lab.root("c1", f"yard coordinator restore /srv/manual.backup {address} {passphrase} --yes")
     lab.root("c1", "systemctl start yard-coordinator")
     lab.laptop(USE_SECRET)
 

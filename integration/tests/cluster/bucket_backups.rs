@@ -27,7 +27,14 @@ fn put(cluster: &Cluster, server: &BucketServer, paths: &[String], size_bytes: u
         fs::create_dir_all(path.parent().unwrap()).unwrap();
         fs::write(path, "x".repeat(size_bytes)).unwrap();
     }
-    server.run_rclone(&["copy", "--transfers=1", tree.path().to_str().unwrap(), "store:sets"]);
+    // A server that has just started can stall on its first writes.
+    server.run_rclone(&[
+        "copy",
+        "--transfers=1",
+        "--retries=5",
+        tree.path().to_str().unwrap(),
+        "store:sets",
+    ]);
 }
 
 fn paths(server: &BucketServer) -> BTreeSet<String> {
