@@ -39,7 +39,7 @@ const PUBLIC_FILES: [&str; 28] = [
     "yard/v1/diagnosis.proto",
 ];
 /// The files of the internal protocol among agents, coordinators and services.
-const INTERNAL_FILES: [&str; 12] = [
+const INTERNAL_FILES: [&str; 13] = [
     "yard/internal/v1/agent.proto",
     "yard/internal/v1/checkpoints.proto",
     "yard/internal/v1/copies.proto",
@@ -52,6 +52,7 @@ const INTERNAL_FILES: [&str; 12] = [
     "yard/internal/v1/peer.proto",
     "yard/internal/v1/portal.proto",
     "yard/internal/v1/programs.proto",
+    "yard/internal/v1/setup.proto",
 ];
 
 fn main() -> Result<(), Box<dyn Error>> {
