@@ -5,6 +5,7 @@
 //! **Invariant.** No object is deleted unless every coordinator has listed its stubs.
 
 use crate::bucket_index;
+use crate::data_dir::FIRST_INCARNATION;
 use crate::limits::BUCKET_DAMAGE_CHECKS_MAX;
 use crate::member::LocalCoordinator;
 use crate::replication::fetch_evacuated_page;
@@ -104,6 +105,11 @@ pub(crate) async fn run(coordinator: Arc<LocalCoordinator>, stop: CancellationTo
         }
     };
     let collection_loop = async {
+        // The marker keeps earlier incarnations from deleting objects. If it cannot be created now,
+        // each collection tries again.
+        if coordinator.incarnation > FIRST_INCARNATION {
+            let _ = bucket.incarnation_age_ms(coordinator.incarnation).await;
+        }
         // A new leader collects soon, so that the bucket's size is known.
         let mut delay_max = CHECK_INTERVAL_MAX;
         let mut indexed_at: Option<Instant> = None;

@@ -52,7 +52,7 @@ use yard_proto::internal::{
     FetchHistoryRequest, FetchHistoryResponse, ForwardReadRequest, ForwardReadResponse,
     HistoryCursor, HistoryPage,
 };
-use yard_runtime::identity::Principal;
+use yard_runtime::identity::{Principal, PrincipalKind};
 use yard_runtime::tls::{ClientTls, ConnectError, ExpectedServer, channel_over};
 
 /// How long a coordinator may take to write a code bundle to its disk.
@@ -344,6 +344,22 @@ impl Peers {
         let call =
             client.about(self.request_with_incarnation(MemberStatusRequest { address_changes }));
         self.await_call(to, self.timeouts.leader_request(), call).await.map(drop)
+    }
+
+    /// The incarnation of whichever coordinator of this cluster is at `address`, if it is later
+    /// than this coordinator's. A restored coordinator has a new id, so all other calls refuse its
+    /// certificate.
+    pub(crate) async fn later_incarnation_at(&self, address: &str) -> Option<Incarnation> {
+        let env = Arc::clone(&self.env);
+        let dial = move |host, port| env.dial(host, port);
+        let any_coordinator = ExpectedServer::Any(PrincipalKind::Member);
+        let channel = channel_over(address, &self.tls, any_coordinator, dial).ok()?;
+        let mut client = MemberServiceClient::new(channel);
+        let call = client.about(self.request_with_incarnation(MemberStatusRequest::default()));
+        // A coordinator of another incarnation always refuses the call.
+        let refusal = timeout(self.timeouts.leader_request(), call).await.ok()?.err()?;
+        other_incarnation(self.incarnation, refusal.metadata())
+            .filter(|incarnation| *incarnation > self.incarnation)
     }
 
     /// Reads a chunk of a log replica from a coordinator.

@@ -411,6 +411,10 @@ fn fatal_error_to_failure(error: &ServeError) -> Failure {
         ServeError::Listen(..) => {
             "choose another address with --listen, or stop the process that uses this one"
         }
+        _ if error.is_superseded() => {
+            "run `yard deploy` with this host in the cluster file; or run `yard coordinator \
+             reset` here, and join the restored cluster"
+        }
         _ if error.is_version_too_old() => {
             "install that version on this machine and restart the coordinator; its data \
              directory is intact, and nothing is lost"

@@ -12,6 +12,7 @@ pub(crate) mod leases;
 pub(crate) mod read_index;
 pub(crate) mod recent_events;
 pub(crate) mod removed_jobs;
+pub(crate) mod superseded;
 pub(crate) mod user_limits;
 
 use self::catch_up::CatchUp;

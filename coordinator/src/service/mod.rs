@@ -204,6 +204,12 @@ impl ServeError {
         }
     }
 
+    /// Whether the coordinator has stopped because the cluster was restored without it.
+    #[must_use]
+    pub fn is_superseded(&self) -> bool {
+        matches!(self, ServeError::Fatal(error) if matches!(**error, FatalError::Superseded { .. }))
+    }
+
     /// Whether this version is too old for the cluster; see [`EXIT_VERSION_TOO_OLD`].
     #[must_use]
     pub fn is_version_too_old(&self) -> bool {
@@ -360,6 +366,7 @@ fn spawn_background_tasks(
     tasks.spawn("leader", leader::run(Arc::clone(coordinator), stop()));
     tasks.spawn("certificate", certificate_renewal::run(Arc::clone(coordinator), stop()));
     tasks.spawn("standing", stop_when_removed(Arc::clone(coordinator), stop()));
+    tasks.spawn("superseded", crate::member::superseded::run(Arc::clone(coordinator), stop()));
     tasks.spawn("replication", crate::replication::run(Arc::clone(coordinator), stop()));
     tasks.spawn("copies", removed_jobs::run(Arc::clone(coordinator), data_dir, stop()));
     tasks.spawn("scrub", scrub_stored_files(Arc::clone(coordinator), stop()));

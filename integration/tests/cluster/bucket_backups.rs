@@ -125,4 +125,10 @@ fn pins_are_thinned_and_measured_and_foreign_objects_stay() {
     await_true("the excess is reported", || {
         cluster.yard(&["doctor"]).run().stdout.contains("holds 2MiB, above its limit of 1MiB")
     });
+
+    // The cluster is restored elsewhere, and may need any object.
+    put(&cluster, &server, &[format!("{root}/incarnations/1800000000")], /* size_bytes */ 1);
+    await_true("the collection has stopped", || {
+        cluster.yard(&["doctor"]).run().stdout.contains("the cluster was restored elsewhere")
+    });
 }

@@ -543,6 +543,16 @@ fn cluster_is_restored_from_one_of_three_data_directories() {
         .yard(&["coordinator", "address", "--folder", &surviving_directory])
         .run_ok()
         .assert_stderr_has(&["coordinator 2 (this one)"]);
+    check_former_coordinator_stops(cluster);
+}
+
+/// Checks that a coordinator from before the restore exits, as when its host boots again.
+fn check_former_coordinator_stops(cluster: &Cluster) {
+    let config_file = cluster.dev_path("coordinator-2.toml").display().to_string();
+    cluster
+        .yard(&["coordinator", "run", "--config", &config_file])
+        .run_expecting(yard_coordinator::EXIT_BAD_DATA_DIR.into())
+        .assert_stderr_has(&["from before a restore", "Y3008", "yard deploy"]);
 }
 
 /// Checks that a backup reads code from another coordinator if the local copy is damaged.

@@ -93,6 +93,17 @@ pub enum FatalError {
         /// The member that reported the removal.
         reporter: MemberId,
     },
+    /// The cluster was restored, and this member is from before the restore.
+    #[error(
+        "this coordinator is from before a restore: the coordinator at {address} belongs to the \
+         later cluster incarnation {incarnation}"
+    )]
+    Superseded {
+        /// The address of a former member, at which a restored coordinator responds.
+        address: String,
+        /// The incarnation of that coordinator.
+        incarnation: u32,
+    },
     /// Raft, or another Tokio task of the member, exited unexpectedly.
     #[error("Raft stopped: {0}")]
     Consensus(String),
@@ -142,6 +153,7 @@ impl FatalError {
             | FatalError::StateDiverged { .. }
             | FatalError::RolledBack { .. }
             | FatalError::Removed { .. }
+            | FatalError::Superseded { .. }
             | FatalError::Consensus(_)
             | FatalError::StuckDisk(_) => false,
         }
@@ -154,7 +166,9 @@ impl FatalError {
             FatalError::Storage(error) => error.code(),
             // The released name of this code says "folder" for the data directory.
             FatalError::RolledBack { .. } => Some(ErrorCode::FolderOutdated),
-            FatalError::Removed { .. } => Some(ErrorCode::NotAMember),
+            FatalError::Removed { .. } | FatalError::Superseded { .. } => {
+                Some(ErrorCode::NotAMember)
+            }
             FatalError::StateDiverged { .. } => Some(ErrorCode::MembersDiffer),
             FatalError::ProgramTooOld { .. }
             | FatalError::UnknownEntry { .. }
@@ -171,7 +185,9 @@ impl FatalError {
     pub fn is_data_directory_unusable(&self) -> bool {
         match self {
             FatalError::Storage(error) => error.is_data_directory_unusable(),
-            FatalError::RolledBack { .. } | FatalError::Removed { .. } => true,
+            FatalError::RolledBack { .. }
+            | FatalError::Removed { .. }
+            | FatalError::Superseded { .. } => true,
             FatalError::ProgramTooOld { .. }
             | FatalError::UnknownEntry { .. }
             | FatalError::UnknownSnapshot { .. }

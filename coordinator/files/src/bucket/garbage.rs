@@ -53,7 +53,7 @@ struct ObjectSummary {
 #[derive(Clone, Copy)]
 pub(super) struct DeletionRule {
     pub(super) incarnation: Incarnation,
-    /// The time since this incarnation's first garbage collection.
+    /// The time since this incarnation's marker was created.
     pub(super) incarnation_age_ms: u64,
     /// The age below which an object is kept, because its upload may be in progress.
     pub(super) delete_after_ms: u64,
@@ -118,6 +118,7 @@ impl Bucket {
         incarnation: Incarnation,
         is_referenced: impl Fn(&str) -> bool,
     ) -> Result<Collection, BucketError> {
+        self.check_no_later_incarnation(incarnation).await?;
         let rule = DeletionRule {
             incarnation,
             incarnation_age_ms: self.incarnation_age_ms(incarnation).await?,
@@ -156,8 +157,27 @@ impl Bucket {
         })
     }
 
+    /// Fails if the cluster was restored after `incarnation` began. The restored cluster may need
+    /// any object, and this incarnation does not know its stubs.
+    async fn check_no_later_incarnation(
+        &self,
+        incarnation: Incarnation,
+    ) -> Result<(), BucketError> {
+        let markers = self.list(&self.path("incarnations")).await?;
+        let is_later = |marker: &&ObjectMeta| {
+            let number = marker.location.filename().and_then(|name| name.parse().ok());
+            number.is_some_and(|number| Incarnation(number) > incarnation)
+        };
+        let Some(marker) = markers.iter().find(is_later) else { return Ok(()) };
+        Err(self.unusable(format!(
+            "the cluster was restored elsewhere, so stop this coordinator; if that was a drill, \
+             delete {}",
+            marker.location
+        )))
+    }
+
     /// The age of the incarnation's marker in the bucket. Creates the marker if it does not exist.
-    async fn incarnation_age_ms(&self, incarnation: Incarnation) -> Result<u64, BucketError> {
+    pub async fn incarnation_age_ms(&self, incarnation: Incarnation) -> Result<u64, BucketError> {
         let path = self.path(&format!("incarnations/{}", incarnation.0));
         match self.client().await?.head(&path).await {
             Ok(entry) => Ok(self.env.wall_ms().saturating_sub(modified_wall_ms(&entry))),

@@ -9,7 +9,7 @@
 //!   PREFIX/CLUSTER/objects/NAME/damaged         marks an object in which a read has found damage
 //!   PREFIX/CLUSTER/backups/ID                   lists a backup's objects, so that they are kept
 //!   PREFIX/CLUSTER/snapshots/INCARNATION/NAME   a scheduled backup
-//!   PREFIX/CLUSTER/incarnations/NUMBER          marks an incarnation's first garbage collection
+//!   PREFIX/CLUSTER/incarnations/NUMBER          marks the start of an incarnation
 //!   PREFIX/CLUSTER/indexes/KIND/NAME            describes an object without its stub
 //!   PREFIX/CLUSTER/checks/COORDINATOR[-NODE]    written to check the access to the bucket
 //! ```
