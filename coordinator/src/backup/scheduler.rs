@@ -16,6 +16,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use yard_common::ErrorCode;
+use yard_common::id::FeatureLevel;
 use yard_present::text;
 use yard_proto::v1;
 
@@ -35,6 +36,8 @@ pub(crate) struct ScheduleStatus(watch::Sender<Option<v1::BackupStatus>>);
 /// The schedule that the leader follows, and the time of the next try.
 struct Timer {
     schedule: Schedule,
+    /// A restored cluster has its backup's level, so raising the level makes a backup due.
+    feature_level: FeatureLevel,
     due_at: Instant,
 }
 
@@ -52,7 +55,7 @@ pub(crate) async fn run(
     let follow_schedule = async {
         let mut timer = None;
         loop {
-            if coordinator.is_leader() {
+            if coordinator.is_leader() && coordinator.catch_up.is_done() {
                 timer = advance(&coordinator, &path, timer.take()).await;
             } else {
                 timer = None;
@@ -109,14 +112,17 @@ async fn advance(
             return None;
         }
     };
+    let feature_level = coordinator.raft.state().1.feature_level;
     let due_at = match timer {
-        Some(timer) if timer.schedule == schedule => timer.due_at,
+        Some(timer) if timer.schedule == schedule && timer.feature_level == feature_level => {
+            timer.due_at
+        }
         // The last backup may have begun with the previous key, and ended after the change.
         Some(_) => find_due_time(coordinator, &schedule, /* is_changed */ true).await,
         None => find_due_time(coordinator, &schedule, /* is_changed */ false).await,
     };
     if Instant::now() < due_at {
-        return Some(Timer { schedule, due_at });
+        return Some(Timer { schedule, feature_level, due_at });
     }
     let started_at = Instant::now();
     let interval = Duration::from_millis(schedule.interval_ms);
@@ -135,7 +141,7 @@ async fn advance(
             (started_at.elapsed() * RETRY_DELAY_FACTOR).max(RETRY_DELAY_MIN).min(interval)
         }
     };
-    Some(Timer { schedule, due_at: Instant::now() + delay })
+    Some(Timer { schedule, feature_level, due_at: Instant::now() + delay })
 }
 
 /// Finds and publishes the last backup of this incarnation, and returns when the next one is due.
