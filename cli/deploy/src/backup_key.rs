@@ -2,8 +2,7 @@
 //!
 //! **Invariant.** The file is never overwritten.
 
-use crate::Error;
-use crate::file::ClusterFile;
+use crate::{Deployment, Error};
 use age::secrecy::ExposeSecret;
 use age::x25519::Identity;
 use std::fs::DirBuilder;
@@ -14,8 +13,13 @@ use yard_runtime::atomic_file::AtomicFile;
 use yard_runtime::files::PRIVATE_MODE;
 use zeroize::Zeroizing;
 
-/// The path of the private key for a cluster file. The file need not exist.
-pub(crate) fn default_path(file: &ClusterFile) -> Result<PathBuf, Error> {
+/// The path of the private key: that of `--identity-file`, or else the default for the cluster file.
+/// The file need not exist.
+pub(crate) fn path(deployment: &Deployment<'_>) -> Result<PathBuf, Error> {
+    let Deployment { file, options, .. } = deployment;
+    if let Some(path) = options.restore.as_ref().and_then(|restore| restore.identity_file.clone()) {
+        return Ok(path);
+    }
     let config_home = std::env::var_os("XDG_CONFIG_HOME").filter(|path| !path.is_empty());
     let config_home = config_home.map(PathBuf::from);
     let config_home = config_home.or_else(|| Some(std::env::home_dir()?.join(".config")));

@@ -77,7 +77,7 @@ pub(crate) fn apply(
     let names = node_names(states, plan, admin.view().ok().as_ref());
     let mut own_key = own_key(deployment).ok().flatten();
     let mut schedule = plan_schedule(&file.backup, states, &names, own_key.as_deref());
-    let key_path = backup_key::default_path(file)?;
+    let key_path = backup_key::path(deployment)?;
     if schedule.public_key.is_empty() {
         own_key = Some(backup_key::create(&key_path)?);
         schedule = plan_schedule(&file.backup, states, &names, own_key.as_deref());
@@ -111,7 +111,7 @@ pub(crate) fn apply(
 
 /// The public key of the private key on this machine.
 fn own_key(deployment: &Deployment<'_>) -> Result<Option<String>, Error> {
-    backup_key::read_public_key(&backup_key::default_path(deployment.file)?)
+    backup_key::read_public_key(&backup_key::path(deployment)?)
 }
 
 /// Says how to keep a key that the cluster begins to use, or that this machine lacks the key.

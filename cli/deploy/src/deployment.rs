@@ -3,7 +3,7 @@
 use crate::cluster::{Admin, ClusterView, poll};
 use crate::error::RERUN_FIX;
 use crate::file::{ClusterFile, Role};
-use crate::host::{self, HostState};
+use crate::host::{self, HostState, Installation};
 use crate::plan::DaemonChange;
 use crate::ssh::{Connection, RemoteError};
 use crate::{Console, Error, Options, Problem, parallel};
@@ -26,7 +26,7 @@ pub(crate) struct Deployment<'a> {
     /// A private local directory, which is deleted afterwards.
     pub(crate) scratch_dir: &'a Path,
     pub(crate) states: Vec<HostState>,
-    pub(crate) connections: Vec<Connection>,
+    pub(crate) connections: &'a [Connection],
 }
 
 impl Deployment<'_> {
@@ -39,6 +39,36 @@ impl Deployment<'_> {
         let mut indices = self.all_hosts();
         indices.retain(|index| self.states[*index].membership(Role::Coordinator).is_some());
         indices
+    }
+
+    /// Whether every host of the cluster file was reached and inspected.
+    pub(crate) fn has_all_hosts(&self) -> bool {
+        self.states.len() == self.file.hosts.len()
+    }
+
+    /// Fails unless the user has passed `--yes`, or answers `question` with the cluster's name.
+    pub(crate) fn confirm(&self, question: &str) -> Result<(), Error> {
+        if self.options.is_confirmed {
+            Ok(())
+        } else if !self.console.is_interactive {
+            Err(Error::failed("cannot confirm without a terminal", "add --yes"))
+        } else if (self.console.confirm)(question, &self.file.name) {
+            Ok(())
+        } else {
+            Err(Error::failed("nothing was changed", /* fix */ ""))
+        }
+    }
+
+    /// Reads the installations of these hosts again.
+    pub(crate) fn observe(&mut self, indices: &[usize]) -> Result<(), Error> {
+        let file_names = host::file_names(self.file);
+        let installations = self.on_hosts("inspect the installation", indices, |index| {
+            Installation::observe(&self.connections[index], &file_names)
+        })?;
+        for (index, installation) in indices.iter().zip(installations) {
+            self.states[*index].installation = installation;
+        }
+        Ok(())
     }
 
     /// The flags that earlier runs have applied to each pool. If the coordinators' hosts disagree,

@@ -9,10 +9,11 @@
 //! | `program`, `version` | the program to install |
 //! | `ssh`, `host` | the connections, and the installation of each host |
 //! | `cluster` | administrative commands, on a coordinator's host |
+//! | `lock` | the exclusion of other runs |
 //! | `recover` | the clean-up after an interrupted run |
 //! | `preflight`, `prepare` | the checks before any change |
 //! | `plan` | the decisions |
-//! | `apply`, `rollback`, `destroy` | the changes |
+//! | `apply`, `restore`, `rollback`, `destroy` | the changes |
 //! | `backups`, `backup_key` | the schedule of backups, and their private key |
 //! | `login`, `local` | the user's login, and other commands on the user's machine |
 //! | `deployment` | what the steps of a run share |
@@ -33,6 +34,7 @@ mod error;
 pub mod file;
 mod host;
 mod local;
+mod lock;
 mod login;
 mod parallel;
 mod plan;
@@ -43,6 +45,7 @@ mod process;
 mod program;
 mod recover;
 mod report;
+mod restore;
 mod rollback;
 mod shell;
 mod ssh;
@@ -52,6 +55,7 @@ pub use console::{Console, Password};
 pub use error::Error;
 pub use problem::{Problem, Severity};
 pub use report::Report;
+pub use restore::RestoreOptions;
 
 use cluster::Admin;
 use deployment::Deployment;
@@ -84,9 +88,12 @@ pub struct Options {
     pub saves_backup: bool,
     /// Whether an upgrade runs test jobs, and stops unless its canary passes one.
     pub tests_canary: bool,
-    /// Whether the user has confirmed a removal in advance.
+    /// With [`Mode::Apply`], the backup from which the cluster is restored first.
+    pub restore: Option<RestoreOptions>,
+    /// Whether the user has confirmed a removal or a restore in advance.
     pub is_confirmed: bool,
-    /// Whether a removal continues despite unreachable hosts and remaining VMs.
+    /// Whether a removal continues despite unreachable hosts and remaining VMs, and a restore
+    /// despite a cluster that is still running.
     pub is_forced: bool,
     /// How many hosts are worked on concurrently.
     pub parallel_max: usize,
@@ -116,22 +123,71 @@ pub fn run(
         .then(|| LocalFiles::read(file, &options.own_program, scratch_dir, &mut problems));
     console.stop_on_errors(&std::mem::take(&mut problems))?;
 
-    let host::Connected { mut states, connections, mut problems } =
+    let host::Connected { states, connections, problems } =
         host::connect_all(file, socket_dir.path(), options.parallel_max, console);
     if states.is_empty() {
         console.stop_on_errors(&problems)?;
     }
-    plan::roles::assign_coordinators(&mut states, file.coordinator_count);
+    let connections = &connections;
     let mut deployment = Deployment { file, options, console, scratch_dir, states, connections };
-    if options.mode != Mode::Destroy {
-        recover::recover(&mut deployment);
+    lock::while_locked(&mut deployment, socket_dir.path(), |deployment| {
+        plan::roles::assign_coordinators(&mut deployment.states, file.coordinator_count);
+        // Only `Mode::Apply` has local files.
+        match files {
+            Some(files) => restore_and_deploy(deployment, files, problems).map(Some),
+            None => roll_back_or_destroy(deployment, problems).map(|()| None),
+        }
+    })
+}
+
+fn restore_and_deploy(
+    deployment: &mut Deployment<'_>,
+    mut files: LocalFiles,
+    mut problems: Vec<Problem>,
+) -> Result<Report, Error> {
+    let Deployment { options, console, .. } = *deployment;
+    let mut incomplete_restore = None;
+    let missing_incarnation = plan::incarnations::mark_superseded(&mut deployment.states);
+    match &options.restore {
+        Some(restore) if !restore::is_resumed(deployment, restore)? => {
+            let prepared = restore::prepare(deployment, files, std::mem::take(&mut problems))?;
+            incomplete_restore = restore::restore(deployment, &prepared, restore)?;
+            if options.is_dry_run {
+                return deploy(deployment, &prepared);
+            }
+            files = prepared.into_files();
+        }
+        Some(_) => {
+            console.note("an earlier run has restored this backup, and this run finishes that")
+        }
+        None => {
+            let interrupted = plan::incarnations::check_no_interrupted_restore(&deployment.states);
+            // Without a coordinator, the other checks would only add misleading errors.
+            if let Some(problem) = missing_incarnation.or(interrupted) {
+                problems.push(problem);
+                console.stop_on_errors(&problems)?;
+            }
+        }
     }
-    // Only `Mode::Apply` has local files.
-    if let Some(files) = files {
-        let prepared = prepare::prepare(&deployment, files, &mut problems);
-        console.stop_on_errors(&problems)?;
-        let prepared = apply::move_coordinators_first(&deployment, prepared, &problems)?;
-        return deploy(&deployment, &prepared).map(Some);
+    recover::recover(deployment);
+    restore::await_survivors(deployment)?;
+    let prepared = prepare::prepare(deployment, files, &mut problems);
+    console.stop_on_errors(&problems)?;
+    let prepared = apply::move_coordinators_first(deployment, prepared, &problems)?;
+    let report = deploy(deployment, &prepared)?;
+    incomplete_restore.map_or(Ok(report), Err)
+}
+
+fn roll_back_or_destroy(
+    deployment: &mut Deployment<'_>,
+    mut problems: Vec<Problem>,
+) -> Result<(), Error> {
+    let Deployment { options, console, .. } = *deployment;
+    let missing_incarnation = plan::incarnations::mark_superseded(&mut deployment.states);
+    // Coordinators from before a restore can be uninstalled without the restored ones.
+    if options.mode == Mode::Rollback {
+        problems.extend(missing_incarnation);
+        recover::recover(deployment);
     }
     if options.is_forced {
         problems.iter_mut().for_each(|problem| problem.severity = Severity::Warning);
@@ -147,24 +203,26 @@ pub fn run(
         error
     })?;
     if options.mode == Mode::Rollback {
-        rollback::roll_back(&deployment)?;
+        rollback::roll_back(deployment)
     } else {
-        destroy::destroy(&deployment)?;
+        destroy::destroy(deployment)
     }
-    Ok(None)
 }
 
 fn deploy(deployment: &Deployment<'_>, prepared: &Prepared) -> Result<Report, Error> {
     let console = deployment.console;
     let plan = &prepared.plan;
-    let changes = prepared.describe(deployment);
+    let changes =
+        [restore::describe_retirements(deployment), prepared.describe(deployment)].concat();
     console.line(if changes.is_empty() { "nothing needs to change" } else { "the plan:" });
     changes.iter().for_each(|change| console.line(&format!("  {change}")));
     if deployment.options.is_dry_run {
         let hosts = report::host_listing(deployment, plan, prepared.view.as_ref());
         return Ok(Report { hosts, last_line: None });
     }
+    restore::retire_superseded(deployment)?;
     let admin_host = apply::apply(deployment, prepared)?;
+    restore::finish(deployment)?;
     let (_, view) = deployment.wait_for_cluster(&[admin_host])?;
     let admin = Admin::new(&deployment.connections[admin_host]);
     let context = login::log_in(deployment, plan, admin, &view.status)?;

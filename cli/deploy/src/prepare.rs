@@ -194,7 +194,7 @@ pub(crate) fn prepare(
     }
     problems.extend(plan_daemons(deployment, plan, files));
     // `states` omits unreachable hosts, which would appear to be missing from the file.
-    if states.len() == file.hosts.len() {
+    if deployment.has_all_hosts() {
         changes::compare_membership(deployment, plan, &own, view.as_ref(), problems);
     }
     prepared
@@ -220,8 +220,10 @@ fn check_cluster(deployment: &Deployment<'_>, prepared: &Prepared) -> Vec<Proble
     }
     // `states` omits unreachable hosts, so this check would mistake such a host for one that the
     // file does not list.
-    let are_all_connected = states.len() == deployment.file.hosts.len();
-    if are_all_connected {
+    // A restore compares the hosts with its backup instead.
+    let is_before_restore =
+        deployment.options.restore.is_some() && deployment.coordinator_hosts().is_empty();
+    if deployment.has_all_hosts() && !is_before_restore {
         problems.extend(membership::check_one_cluster(states));
     }
     problems.extend(identities::check_clones(states, prepared.view.as_ref()));
@@ -275,8 +277,7 @@ fn check_hosts(
     view: Option<&ClusterView>,
 ) -> (BTreeMap<String, String>, Vec<Problem>) {
     let Deployment { file, states, connections, .. } = deployment;
-    let installed_roles: Vec<BTreeSet<Role>> =
-        states.iter().map(|state| state.installed_roles().collect()).collect();
+    let installed_roles: Vec<BTreeSet<Role>> = states.iter().map(roles_with_ports).collect();
     let known_addresses = addresses::known(states, own, view);
     let mut checks = Vec::new();
     let mut endpoints = Vec::new();
@@ -308,6 +309,12 @@ fn check_hosts(
     let network = preflight::check_network(&endpoints, deployment.options.parallel_max);
     problems.extend(network.problems);
     (network.addresses, problems)
+}
+
+/// The roles whose ports a host's daemons may already use.
+fn roles_with_ports(state: &HostState) -> BTreeSet<Role> {
+    let old_coordinator = state.superseded_coordinator().filter(|old| old.is_running);
+    state.installed_roles().chain(old_coordinator.map(|_| Role::Coordinator)).collect()
 }
 
 fn plan_daemons(deployment: &Deployment<'_>, plan: &mut Plan, files: &LocalFiles) -> Vec<Problem> {

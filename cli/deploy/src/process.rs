@@ -31,14 +31,25 @@ impl Output {
 /// If the program cannot be started, or is still running after `timeout`.
 pub(crate) fn run(
     command: &mut Command,
+    input: impl Read + Send,
+    timeout: Duration,
+) -> io::Result<Output> {
+    run_into(command, input, /* stdout_file */ None, timeout)
+}
+
+/// Like [`run`]. If there is a `stdout_file`, it receives the stdout instead of the result.
+pub(crate) fn run_into(
+    command: &mut Command,
     mut input: impl Read + Send,
+    stdout_file: Option<&File>,
     timeout: Duration,
 ) -> io::Result<Output> {
     // The output goes to files, because a background process of `ssh` would keep a pipe open after
     // the program has exited.
     let stdout = tempfile::tempfile()?;
     let stderr = tempfile::tempfile()?;
-    command.stdin(Stdio::piped()).stdout(stdout.try_clone()?).stderr(stderr.try_clone()?);
+    command.stdin(Stdio::piped()).stderr(stderr.try_clone()?);
+    command.stdout(stdout_file.unwrap_or(&stdout).try_clone()?);
     let mut child = command.spawn()?;
     let mut stdin = child.stdin.take().expect("stdin is piped");
     let deadline = Instant::now() + timeout;

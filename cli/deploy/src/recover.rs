@@ -1,21 +1,24 @@
-//! Brings the hosts into a state from which a plan can be made: no update is half done, and the
-//! coordinators run if they can.
+//! Brings the hosts into a state from which a plan can be made: no update is half done, no
+//! coordinator from before a restore runs, and the other coordinators run if they can.
 
 use crate::Deployment;
 use crate::file::Role;
-use crate::host::{HostState, Installation, file_names};
+use crate::host::HostState;
+use crate::plan::incarnations;
 
 /// Undoes the updates that an interrupted run of `yard deploy` made but did not verify, and starts
-/// stopped coordinators. Failures are only printed, because the rest of the run may fix their
+/// or stops coordinators. Failures are only printed, because the rest of the run may fix their
 /// cause.
 pub(crate) fn recover(deployment: &mut Deployment<'_>) {
+    // An unreachable host may have a coordinator of a later incarnation.
+    let may_start_coordinators = deployment.has_all_hosts();
+    let commands_for = |state: &HostState| recovery_commands(state, may_start_coordinators);
     let mut indices_to_recover = deployment.all_hosts();
-    indices_to_recover.retain(|index| !recovery_commands(&deployment.states[*index]).is_empty());
+    indices_to_recover.retain(|index| !commands_for(&deployment.states[*index]).is_empty());
     // One host at a time, because each may have a coordinator.
     for index in indices_to_recover.iter().copied() {
         let display_name = deployment.states[index].display_name().to_string();
-        for RecoveryCommand { description, command } in recovery_commands(&deployment.states[index])
-        {
+        for RecoveryCommand { description, command } in commands_for(&deployment.states[index]) {
             if deployment.options.is_dry_run {
                 deployment
                     .console
@@ -27,11 +30,12 @@ pub(crate) fn recover(deployment: &mut Deployment<'_>) {
                 deployment.console.warn(&format!("{display_name}: {error}"));
             }
         }
-        match Installation::observe(&deployment.connections[index], &file_names(deployment.file)) {
-            Ok(installation) => deployment.states[index].installation = installation,
-            Err(error) => deployment.console.warn(&format!("{display_name}: {error}")),
-        }
     }
+    if let Err(error) = deployment.observe(&indices_to_recover) {
+        deployment.console.warn(&error.message);
+    }
+    // The caller has already reported this problem.
+    let _ = incarnations::mark_superseded(&mut deployment.states);
     let runs_coordinator = |index: &usize| {
         deployment.states[*index].installation.daemon(Role::Coordinator).running_sha256.is_some()
     };
@@ -46,11 +50,13 @@ struct RecoveryCommand {
     command: String,
 }
 
-fn recovery_commands(state: &HostState) -> Vec<RecoveryCommand> {
+fn recovery_commands(state: &HostState, may_start_coordinators: bool) -> Vec<RecoveryCommand> {
     let command_for = |role: Role| {
         let daemon = state.installation.daemon(role);
         let name = role.name();
-        if daemon.is_unverified {
+        if role == Role::Coordinator && !may_start_coordinators && daemon.running_sha256.is_none() {
+            None
+        } else if daemon.is_unverified {
             let description = format!("undoing an interrupted update of the {name}");
             Some(RecoveryCommand { description, command: format!("undo_update {name}") })
         } else if role == Role::Coordinator && daemon.running_sha256.is_none() {
@@ -60,5 +66,10 @@ fn recovery_commands(state: &HostState) -> Vec<RecoveryCommand> {
             None
         }
     };
-    state.installed_roles().filter_map(command_for).collect()
+    let stop_superseded =
+        state.superseded_coordinator().filter(|old| old.is_running).map(|_| RecoveryCommand {
+            description: "stopping the coordinator from before the restore".into(),
+            command: "systemctl stop yard-coordinator".into(),
+        });
+    stop_superseded.into_iter().chain(state.installed_roles().filter_map(command_for)).collect()
 }

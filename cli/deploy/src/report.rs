@@ -66,7 +66,7 @@ pub(crate) fn next_steps(
         );
     }
     if plan.is_upgrade() && view.nodes.iter().any(|node| view.is_managed(node) && node.is_up()) {
-        steps.push("the VMs of managed pools keep their old agents until they are replaced".into());
+        steps.push("managed pools replace their VMs with old agents when those are idle".into());
     }
     let portal_url =
         deployment.file.daemons.get(&Role::Portal).and_then(|portal| portal.config.get("url"));

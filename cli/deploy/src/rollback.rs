@@ -3,7 +3,7 @@
 use crate::apply::{BACKUP_DIR, Rollout, start_or_update_coordinators};
 use crate::cluster::{Admin, ClusterView};
 use crate::file::Role;
-use crate::host::HostState;
+use crate::host::{HostState, directory_key};
 use crate::plan::{DaemonChange, Plan};
 use crate::{Deployment, Error, Problem};
 
@@ -20,11 +20,16 @@ pub(crate) fn roll_back(deployment: &Deployment<'_>) -> Result<(), Error> {
     let view = deployment.read_cluster().map(|(_, view)| view);
     let (plan, problems) = plan_rollback(states, view.as_ref());
     console.stop_on_errors(&problems)?;
+    let warnings: Vec<Problem> = states.iter().filter_map(check_foreign_files).collect();
+    console.report(&warnings);
     if deployment.options.is_dry_run {
         let changes: Vec<&DaemonChange> = plan.daemons.iter().collect();
         console
             .line(&format!("would roll back {}", deployment.describe_daemons("daemon", &changes)));
         return Ok(());
+    }
+    if !warnings.is_empty() {
+        deployment.confirm("Roll back to an agent that may delete your files?")?;
     }
     let of_role = |role| plan.daemons.iter().filter(move |change| change.role == role);
     let coordinators: Vec<&DaemonChange> = of_role(Role::Coordinator).collect();
@@ -49,6 +54,23 @@ pub(crate) fn roll_back(deployment: &Deployment<'_>) -> Result<(), Error> {
     console.line(&format!("the hosts run their previous program{version}"));
     console.note("the next `yard deploy` upgrades them again, unless it installs that program");
     Ok(())
+}
+
+/// Warns if the host's previous agent would delete foreign files in a configured directory.
+fn check_foreign_files(state: &HostState) -> Option<Problem> {
+    let installation = &state.installation;
+    let directory = installation.daemon(Role::Agent).setting(directory_key(Role::Agent))?;
+    let version = installation.rollback_program.as_ref()?.version?;
+    let is_safe_now = installation.program.as_ref()?.version?.spares_foreign_files();
+    (is_safe_now && !version.spares_foreign_files()).then(|| {
+        let message = format!(
+            "the agent of version {version} deletes files that it did not create from `logs`, \
+             `trash` and its other subdirectories of {directory}"
+        );
+        let fix = "first move your files out; `sudo yard agent uninstall --purge --dry-run` on the \
+                   host lists them as kept";
+        Problem::warning(state.display_name(), message, fix)
+    })
 }
 
 /// Plans which daemons return to their host's previous program. Without a `view` of the cluster,
@@ -98,6 +120,23 @@ mod tests {
     use super::*;
     use crate::host::{InstalledProgram, Membership};
     use crate::version::Version;
+
+    #[test]
+    fn a_rollback_to_an_agent_that_deletes_foreign_files_is_reported() {
+        let program = |minor| {
+            let version = Some(Version { numbers: [0, minor, 0], feature_level: 25 });
+            Some(InstalledProgram { sha256: String::new(), version })
+        };
+        let mut state = HostState::default();
+        state.installation.program = program(21);
+        state.installation.rollback_program = program(20);
+        assert_eq!(check_foreign_files(&state), None);
+        let agent = &mut state.installation.daemons[Role::Agent as usize];
+        agent.config_text = Some("directory = '/data'".into());
+        assert!(check_foreign_files(&state).unwrap().message.ends_with("of /data"));
+        state.installation.rollback_program = program(21);
+        assert_eq!(check_foreign_files(&state), None);
+    }
 
     #[test]
     fn a_raised_feature_level_prevents_a_rollback() {

@@ -20,6 +20,11 @@ impl Version {
         let (feature_level, _) = details.strip_prefix("(feature level ")?.split_once(',')?;
         Some(Version { numbers, feature_level: feature_level.parse().ok()? })
     }
+
+    /// Whether this version deletes only its own files from a data directory, and can list them.
+    pub(crate) fn spares_foreign_files(self) -> bool {
+        self.numbers >= [0, 21, 0]
+    }
 }
 
 impl fmt::Display for Version {

@@ -36,7 +36,7 @@ def test_the_manual_restores_a_scheduled_backup_with_a_replaced_key(lab: Lab) ->
     lab.root("c1", "base64 -d >/srv/yard.backup.age", copy_of(lab, backup))
     lab.root("c1", "cat >/srv/cluster.key", lab.laptop(f"cat {KEY}"))
     lab.root("c1", "yard coordinator uninstall --purge --yes")
-    _, section = MANUAL.read_text().split("## Restore\n")
+    _, section = MANUAL.read_text().split("### Restore by hand\n")
     for block in re.findall(r"```\n(.*?)```", section.split("\n### ")[0], re.DOTALL):
         if "yard coordinator" in block:
             lab.root("c1", block.replace("a:7100", f"{lab.address('c1')}:7100"))

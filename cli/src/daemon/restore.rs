@@ -226,7 +226,7 @@ fn print_consequences(backup: &RestoreContents, args: &CoordinatorRestoreArgs, a
     }
     if !header.coordinators.iter().any(|(_, previous_address)| previous_address == address) {
         print_message(&format!(
-            "note: no previous coordinator was at {address}; agents connect only to the \
+            "no previous coordinator was at {address}; agents connect only to the \
              previous addresses"
         ));
     }

@@ -26,14 +26,25 @@ pub struct DeployArgs {
     /// Upgrade without running a test job on the canary
     #[arg(long, conflicts_with_all = ["rollback", "destroy"])]
     pub no_canary_test: bool,
+    /// Restore the cluster from a backup: `latest`, a local file, HOST:/PATH, or a bucket URL
+    #[arg(long, value_name = "BACKUP", group = "replacing", conflicts_with = "rollback")]
+    pub restore: Option<String>,
+    /// With --restore, the private key that decrypts the backup
+    /// [default: ~/.config/yard/backup-keys/NAME.key, with the cluster file's name]
+    #[arg(long, value_name = "FILE", requires = "restore")]
+    pub identity_file: Option<PathBuf>,
+    /// With --restore, a file with the passphrase of a backup that was saved with --keys
+    #[arg(long, value_name = "FILE", requires = "restore")]
+    pub passphrase_file: Option<PathBuf>,
     /// Go back to the program that the hosts had before the last upgrade
     #[arg(long, conflicts_with = "destroy")]
     pub rollback: bool,
     /// Delete the pools' VMs, and remove the cluster with all its data from the hosts
-    #[arg(long)]
+    #[arg(long, group = "replacing")]
     pub destroy: bool,
-    /// With --destroy, continue even if hosts are unreachable or VMs may remain
-    #[arg(long, requires = "destroy")]
+    /// With --destroy, continue even if hosts are unreachable or VMs may remain; with --restore,
+    /// even if the cluster is still running
+    #[arg(long, requires = "replacing")]
     pub force: bool,
     /// Do not ask for confirmation
     #[arg(short, long)]

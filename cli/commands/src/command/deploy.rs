@@ -8,7 +8,7 @@ use crate::input::{confirm_by_typing, read_passphrase};
 use crate::output::{print_message, print_to_stdout};
 use std::io::IsTerminal;
 use yard_deploy::file::{ClusterFile, Pool};
-use yard_deploy::{Console, Mode, Options, Problem, Report, Severity};
+use yard_deploy::{Console, Mode, Options, Problem, Report, RestoreOptions, Severity};
 
 /// Installs, upgrades or removes the cluster that a cluster file describes.
 pub(crate) fn deploy(global: &GlobalArgs, args: &DeployArgs) -> Result<u8, Failure> {
@@ -40,6 +40,7 @@ pub(crate) fn deploy(global: &GlobalArgs, args: &DeployArgs) -> Result<u8, Failu
         is_dry_run: args.dry_run,
         saves_backup: !args.no_backup,
         tests_canary: !args.no_canary_test,
+        restore: restore_options(args)?,
         is_confirmed: args.yes,
         is_forced: args.force,
         parallel_max: args.parallel.into(),
@@ -51,6 +52,15 @@ pub(crate) fn deploy(global: &GlobalArgs, args: &DeployArgs) -> Result<u8, Failu
         last_line.iter().for_each(|line| print_message(line));
     }
     Ok(0)
+}
+
+fn restore_options(args: &DeployArgs) -> Result<Option<RestoreOptions>, Failure> {
+    let Some(backup) = args.restore.clone() else { return Ok(None) };
+    let passphrase_file = args.passphrase_file.as_deref();
+    let passphrase =
+        passphrase_file.map(|file| read_passphrase(Some(file), "the passphrase of the backup"));
+    let identity_file = args.identity_file.clone();
+    Ok(Some(RestoreOptions { backup, identity_file, passphrase: passphrase.transpose()? }))
 }
 
 fn read_cluster_file(

@@ -9,7 +9,7 @@
 mod create;
 mod objects;
 mod repair;
-mod scripts;
+pub(crate) mod scripts;
 mod update;
 mod verify;
 

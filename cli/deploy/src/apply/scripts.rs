@@ -8,7 +8,7 @@ const NO_INSTALL_FLAGS: &str = "";
 
 /// The script that installs a daemon, runs `enroll_command` to create or join the cluster, and
 /// starts the daemon.
-pub(super) fn create_and_enroll(change: &DaemonChange, enroll_command: &str) -> String {
+pub(crate) fn create_and_enroll(change: &DaemonChange, enroll_command: &str) -> String {
     create(change, NO_INSTALL_FLAGS, enroll_command)
 }
 
@@ -40,8 +40,8 @@ fn create(change: &DaemonChange, install_flags: &str, enroll_command: &str) -> S
     format!("{}{enroll_command}\nrestart_daemon {role}\n", install(change, install_flags))
 }
 
-/// The commands that write a daemon's files and configuration, and run `yard ROLE install`.
-fn install(change: &DaemonChange, flags: &str) -> String {
+/// The commands that write a daemon's files and configuration.
+pub(crate) fn write_settings(change: &DaemonChange) -> String {
     let role = change.role.name();
     let write = |path: &str, mode: &str, contents: &[u8]| {
         format!("{} | write_file {} {mode}\n", command_that_prints(contents), quote(path))
@@ -62,6 +62,13 @@ fn install(change: &DaemonChange, flags: &str) -> String {
         Some(SiteChange::Remove) => script += &format!("remove_site_files {role}\n"),
         None => {}
     }
+    script
+}
+
+/// The commands that write a daemon's files and configuration, and run `yard ROLE install`.
+fn install(change: &DaemonChange, flags: &str) -> String {
+    let role = change.role.name();
+    let mut script = write_settings(change);
     let metadata_flag = if change.restricts_metadata { "--restrict-metadata" } else { "" };
     script += &format!("install_daemon {role} {} {metadata_flag} {flags}\n", change.program_sha256);
     for name in change.files.keys() {

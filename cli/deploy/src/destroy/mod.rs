@@ -22,7 +22,7 @@ const UNINSTALL_ORDER: [Role; 4] = [Role::Agent, Role::Portal, Role::Provider, R
 const FORCE_FIX: &str = "or pass --force, and delete the VMs with your cloud's tools";
 
 pub(crate) fn destroy(deployment: &Deployment<'_>) -> Result<(), Error> {
-    let Deployment { file, options, console, states, .. } = deployment;
+    let Deployment { options, console, states, .. } = deployment;
     let mut hosts = deployment.all_hosts();
     hosts.retain(|index| states[*index].installation.has_anything());
     if hosts.is_empty() {
@@ -47,13 +47,7 @@ pub(crate) fn destroy(deployment: &Deployment<'_>) -> Result<(), Error> {
     let action =
         if scope == Scope::Whole { "Destroy the cluster on" } else { "Remove Trainyard from" };
     let question = format!("{action} {}?", count(hosts.len() as u64, "host"));
-    if !options.is_confirmed && !console.is_interactive {
-        return Err(Error::failed("cannot confirm without a terminal", "add --yes"));
-    }
-    if !options.is_confirmed && !(console.confirm)(&question, &file.name) {
-        let no_fix = "";
-        return Err(Error::failed("nothing was changed", no_fix));
-    }
+    deployment.confirm(&question)?;
     let uninstallers = paths::provide_uninstallers(deployment, &hosts)?;
     let coordinators = deployment.coordinator_hosts();
     // `begin_removal` below sets `is_being_destroyed`. If an interrupted run has set it, that run

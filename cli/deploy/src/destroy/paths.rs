@@ -1,6 +1,6 @@
 //! The paths that `--destroy` deletes, and the program that deletes them on each host.
 //!
-//! **Invariant.** No program older than [`SAFE_PURGE_VERSION`] purges a host: it would empty the
+//! **Invariant.** No program older than 0.21.0 purges a host: it would empty the
 //! configured directories, with all foreign files.
 
 use crate::apply::file_path;
@@ -10,9 +10,6 @@ use crate::program::Program;
 use crate::version::Version;
 use crate::{Deployment, Error};
 use std::collections::BTreeMap;
-
-/// The first version whose purge deletes only its own files, and can list them.
-const SAFE_PURGE_VERSION: [u32; 3] = [0, 21, 0];
 
 /// For each host, the lines that list its paths. Changes nothing.
 pub(super) fn list(deployment: &Deployment<'_>, hosts: &[usize]) -> Result<Vec<String>, Error> {
@@ -82,7 +79,7 @@ pub(super) fn provide_uninstallers(
         old_hosts.into_iter().zip(architectures).filter_map(with_program).collect();
     let versions = host::upload_programs(deployment, &uploads)?;
     for ((index, program), version) in uploads.into_iter().zip(versions) {
-        if is_safe(version) {
+        if version.spares_foreign_files() {
             uninstallers.insert(index, format!("{PROGRAMS_DIR}/{}/yard", program.sha256));
         }
     }
@@ -93,21 +90,20 @@ fn roles_of(state: &HostState) -> impl Iterator<Item = Role> {
     Role::ALL.into_iter().filter(|role| state.installation.daemon(*role).exists())
 }
 
-fn is_safe(version: Version) -> bool {
-    version.numbers >= SAFE_PURGE_VERSION
-}
-
 fn has_safe_program(state: &HostState) -> bool {
-    state.installation.program.as_ref().and_then(|program| program.version).is_some_and(is_safe)
+    state
+        .installation
+        .program
+        .as_ref()
+        .and_then(|program| program.version)
+        .is_some_and(Version::spares_foreign_files)
 }
 
 /// The lines for a daemon whose program cannot list its files.
 fn describe_from_settings(state: &HostState, role: Role) -> String {
     let name = role.name();
     let daemon = state.installation.daemon(role);
-    let directory = daemon
-        .setting(host::directory_key(role))
-        .unwrap_or_else(|| format!("/var/lib/yard/{name}"));
+    let directory = daemon.data_directory(role);
     let default_keys_dir = || format!("{}-keys", directory.trim_end_matches('/'));
     let keys_dir = (role == Role::Coordinator)
         .then(|| daemon.setting("keys").unwrap_or_else(default_keys_dir));

@@ -206,7 +206,18 @@ write_backup_schedule() {
 begin_removal() { mkdir -p "$state" && touch "$state/destroying"; }
 
 # list_daemon_files ROLE: prints the paths that uninstall_daemon would delete and keep.
-list_daemon_files() { quietly yard "$1" uninstall --purge --dry-run; }
+list_daemon_files() {
+  quietly yard "$1" uninstall --purge --dry-run
+  old_data_directories "$1" | sed "s/.*/  delete  Trainyard's files in &/"
+}
+
+# old_data_directories ROLE: the directories that restores have moved aside. They have the CA keys.
+old_data_directories() {
+  if [ "$1" != coordinator ] || [ ! -e "$state/old-coordinators" ]; then return 0; fi
+  while IFS= read -r directory; do
+    [ ! -d "$directory/identity" ] || echo "$directory"
+  done <"$state/old-coordinators"
+}
 
 # uninstall_daemon ROLE UNINSTALLER PATH...: deletes a daemon with its data, and these files. Prints
 # the paths that are kept. UNINSTALLER is a program that spares foreign files; if it is empty, the
@@ -217,6 +228,11 @@ uninstall_daemon() {
   remove_site_files "$removed_role"
   if [ "$removed_role" = agent ]; then force=--force; else force=; fi
   if [ -n "$uninstaller" ]; then
+    old_data_directories "$removed_role" | while IFS= read -r directory; do
+      # Without the host's configuration, the reset spares the current coordinator's keys.
+      printf 'folder = "%s"\n' "$directory" >old.toml
+      quietly "$uninstaller" coordinator reset --config old.toml --yes
+    done
     quietly "$uninstaller" "$removed_role" uninstall --purge --yes $force
     rm -f "$@"
     return

@@ -49,12 +49,30 @@ pub(crate) struct Daemon {
     pub(crate) certified_address: Option<String>,
     /// For an agent, the `HOST:PORT` of the coordinators that it has learned from the cluster.
     pub(crate) known_coordinators: Vec<String>,
+    /// The incarnation of a coordinator's cluster, which each restore raises. It is 0 for other
+    /// roles, and 0 or 1 before the first restore.
+    pub(crate) incarnation: u32,
+    /// Set instead of `membership` and `running_sha256` for a coordinator that a restore replaces.
+    pub(crate) superseded: Option<SupersededCoordinator>,
+}
+
+/// A coordinator that must never run again, because a restore replaces it.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) struct SupersededCoordinator {
+    pub(crate) membership: Membership,
+    pub(crate) is_running: bool,
 }
 
 impl Daemon {
     /// Whether the host has the daemon's unit, its certificate or its configuration.
     pub(crate) fn exists(&self) -> bool {
         self.has_unit || self.membership.is_some() || self.config_text.is_some()
+    }
+
+    /// The data directory of this daemon, which has the role `role`.
+    pub(crate) fn data_directory(&self, role: Role) -> String {
+        let configured = self.setting(directory_key(role));
+        configured.unwrap_or_else(|| format!("/var/lib/yard/{}", role.name()))
     }
 
     /// The value of a top-level string in its configuration.
@@ -87,6 +105,12 @@ pub(crate) struct Installation {
     pub(crate) is_upgrading: bool,
     /// Whether `--destroy` has begun to remove the cluster, and has not finished.
     pub(crate) is_being_destroyed: bool,
+    /// The argument of a `--restore` that has chosen this host, and has not finished.
+    pub(crate) unfinished_restore: Option<String>,
+    /// The cluster id and the incarnation of the last restore that included this host.
+    pub(crate) last_restore: Option<(String, u32)>,
+    /// The contents of the file with which two deployments exclude each other.
+    pub(crate) lock_text: String,
 }
 
 impl Installation {
@@ -119,8 +143,7 @@ impl Installation {
         let configured = Installation::parse(&output)?;
         let mut script = format!("{SHELL_FUNCTIONS}print_programs\n");
         for role in Role::ALL {
-            let directory = configured.daemon(role).setting(directory_key(role));
-            let directory = directory.unwrap_or_else(|| format!("/var/lib/yard/{}", role.name()));
+            let directory = configured.daemon(role).data_directory(role);
             let words = ["print_daemon", role.name(), &directory, joined_marker(role)];
             script += &format!("{}\n", shell::join(words));
         }
@@ -160,6 +183,12 @@ impl Installation {
             has_metadata_rule: values.contains_key("metadata_rule"),
             is_upgrading: values.contains_key("upgrading"),
             is_being_destroyed: values.contains_key("destroying"),
+            unfinished_restore: values.get("restoring").map(|hex| decode_hex(hex)),
+            last_restore: values.get("last_restore").and_then(|text| {
+                let (cluster_id, incarnation) = text.split_once(' ')?;
+                Some((cluster_id.into(), incarnation.parse().ok()?))
+            }),
+            lock_text: values.get("lock").map(|hex| decode_hex(hex)).unwrap_or_default(),
         };
         for role in Role::ALL {
             installation.daemons[role as usize] = parse_daemon(role, &values)?;
@@ -185,6 +214,10 @@ fn parse_daemon(role: Role, values: &BTreeMap<&str, &str>) -> Result<Daemon, Rem
     let value = |key: &str| values.get(format!("{}.{key}", role.name()).as_str()).copied();
     let unreadable = || RemoteError(format!("the certificate of the {} is damaged", role.name()));
     let membership = value("certificate").map(|hex| parse_membership(&decode_hex(hex)));
+    let incarnation = value("incarnation").map_or(Ok(0), |hex| decode_hex(hex).trim().parse());
+    let incarnation = incarnation.map_err(|_| {
+        RemoteError("the file `life` in the coordinator's data directory is damaged".into())
+    })?;
     Ok(Daemon {
         config_text: value("config").map(decode_hex),
         applied_settings: value("applied")
@@ -199,6 +232,8 @@ fn parse_daemon(role: Role, values: &BTreeMap<&str, &str>) -> Result<Daemon, Rem
         known_coordinators: value("members")
             .and_then(|hex| known_coordinators(&hex_to_bytes(hex)))
             .unwrap_or_default(),
+        incarnation,
+        superseded: None,
     })
 }
 

@@ -13,7 +13,9 @@ mod upload;
 pub(crate) use connect::{Connected, connect_all, file_names};
 #[cfg(test)]
 pub(crate) use installation::InstalledProgram;
-pub(crate) use installation::{Daemon, Installation, Membership, directory_key};
+pub(crate) use installation::{
+    Daemon, Installation, Membership, SupersededCoordinator, directory_key,
+};
 pub(crate) use upload::{PROGRAMS_DIR, upload_programs};
 
 use crate::file::{ClusterFile, Host, Role};
@@ -22,6 +24,8 @@ use crate::ssh::{Connection, RemoteError};
 /// The directory in which each host records the applied settings and the progress of a deployment.
 /// It must equal the variable `state` in `paths.sh`.
 pub(crate) const STATE_DIR: &str = "/var/lib/yard/deploy";
+/// The shell variables that name the files of a host.
+pub(crate) const PATHS: &str = include_str!("paths.sh");
 const FUNCTIONS: &str = concat!(
     "set -e\n",
     include_str!("paths.sh"),
@@ -52,6 +56,11 @@ impl HostState {
         in_file.or_else(|| self.installation.daemon(role).setting(key))
     }
 
+    /// The host's coordinator, if a restore replaces it.
+    pub(crate) fn superseded_coordinator(&self) -> Option<&SupersededCoordinator> {
+        self.installation.daemon(Role::Coordinator).superseded.as_ref()
+    }
+
     /// The roles whose daemons have joined a cluster, and have not been uninstalled.
     pub(crate) fn installed_roles(&self) -> impl Iterator<Item = Role> {
         let is_active = |role: &Role| {
@@ -65,4 +74,9 @@ impl HostState {
 /// functions of `change.sh`.
 pub(crate) fn change(connection: &Connection, commands: &str) -> Result<String, RemoteError> {
     connection.run(&format!("{FUNCTIONS}{commands}"))
+}
+
+/// Runs shell commands that may use the variables of `paths.sh`, without waiting for other scripts.
+pub(crate) fn query(connection: &Connection, commands: &str) -> Result<String, RemoteError> {
+    connection.query(&format!("set -e\n{PATHS}{commands}"))
 }

@@ -7,6 +7,7 @@ print_file() {
 }
 
 print_configurations() {
+  print_file lock "$lock"
   for role in coordinator agent portal provider; do
     print_file "$role.config" "/etc/yard/$role.toml"
     print_file "$role.applied" "$state/applied/$role.toml"
@@ -30,6 +31,8 @@ print_programs() {
   for marker in upgrading destroying; do
     [ ! -e "$state/$marker" ] || echo "$marker yes"
   done
+  print_file restoring "$state/restoring"
+  [ ! -s "$state/last-restore" ] || echo "last_restore $(cat "$state/last-restore")"
   [ ! -e /etc/yard/metadata.nft ] || echo "metadata_rule yes"
   for record in "$state"/pools/*; do
     print_file "pool.${record##*/}" "$record"
@@ -46,6 +49,7 @@ print_daemon() {
     # The private key in the same file stays on the host.
     sed -n '/BEGIN CERTIFICATE/,/END CERTIFICATE/p' "$2/identity/identity.pem" >certificate
     print_file "$1.certificate" certificate
+    [ "$1" != coordinator ] || print_file "$1.incarnation" "$2/life"
   fi
   if pid="$(main_pid "$1")"; then
     if [ "$(stat -Lc %d:%i "/proc/$pid/exe")" = "$(stat -c %d:%i "$program")" ]; then

@@ -11,8 +11,13 @@ programs=/usr/local/lib/yard-deploy
 # pools/NAME          the flags that came from the cluster file
 # backups             the backups that were saved before upgrades, oldest first
 # destroying          exists once `--destroy` has deleted the pools' VMs
+# restoring           the argument of `--restore`, on the restored host until the run has finished
+# last-restore        the cluster id and the incarnation of the last restore
+# old-coordinators    the paths of the data directories that restores have moved aside
 state=/var/lib/yard/deploy
 backup_schedule=/etc/yard/backup-schedule.toml
+# Names the deployment that is running; see lock.rs.
+lock=/run/yard-deploy.owner
 
 checksum() { sha256sum <"$1" | cut -d' ' -f1; }
 

@@ -27,7 +27,7 @@ pub(crate) fn check_one_cluster(states: &[HostState]) -> Vec<Problem> {
                     format!("its {name} is in a cluster whose coordinators are not listed");
                 let fix = format!(
                     "add their hosts to the file; if they have lost their data, pass `--restore \
-                     BACKUP`; or, to start over, {uninstall}"
+                     latest`; or, to start over, {uninstall}"
                 );
                 problems.push(Problem::error(state.display_name(), message, fix));
                 continue;

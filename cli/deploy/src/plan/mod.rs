@@ -2,6 +2,7 @@
 //!
 //! - `roles` chooses coordinators and node names; `membership` compares the file with the cluster.
 //! - `addresses` and `identities` find the hosts that have moved, were reinstalled or were cloned.
+//! - `incarnations` finds the coordinators that a restore has replaced.
 //! - `daemons` decides what happens to each daemon, `settings` merges its configuration, and `site`
 //!   adds the proxy and the CA.
 //! - `users` and `pools` decide on the cluster's objects.
@@ -13,6 +14,7 @@ pub(crate) mod addresses;
 pub(crate) mod backups;
 mod daemons;
 pub(crate) mod identities;
+pub(crate) mod incarnations;
 pub(crate) mod membership;
 pub(crate) mod pools;
 pub(crate) mod roles;

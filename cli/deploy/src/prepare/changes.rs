@@ -129,6 +129,6 @@ fn check_leader_is_possible(deployment: &Deployment<'_>, plan: &Plan) -> Option<
     let names: Vec<&str> = states.iter().map(|state| state.display_name()).collect();
     let message = "the coordinator is running, but its cluster has no leader";
     let fix = "start the other coordinators, and see `journalctl -u yard-coordinator`; if most of \
-               them have lost their data, pass `--restore BACKUP`";
+               them have lost their data, pass `--restore latest`";
     Some(Problem::error(&names.join(", "), message, fix))
 }

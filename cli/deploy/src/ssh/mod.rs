@@ -12,9 +12,11 @@ use crate::file::{Host, SshTarget, with_brackets};
 use crate::process::{self, Output};
 use crate::{Problem, shell};
 use arguments::EffectiveConfig;
-use std::io::{self, Read};
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Read, Seek};
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::OnceLock;
 use std::time::Duration;
 use zeroize::Zeroizing;
 
@@ -54,6 +56,8 @@ pub(crate) struct Connection {
     privilege: Privilege,
     /// The account that SSH logs in to; empty until the connection is open.
     login: String,
+    /// Shell commands that precede each script; see [`Connection::set_precondition`].
+    precondition: OnceLock<String>,
 }
 
 impl Connection {
@@ -88,6 +92,7 @@ impl Connection {
             control_path: control_path.into(),
             privilege: Privilege::Sudo,
             login: String::new(),
+            precondition: OnceLock::new(),
         })
     }
 
@@ -186,6 +191,36 @@ impl Connection {
         if output.is_success() { Ok(()) } else { Err(RemoteError(output.stderr.trim().into())) }
     }
 
+    /// Copies a file of the host into an unnamed local file, and returns a reader of its contents.
+    pub(crate) fn download(&self, path: &str) -> Result<impl Read + Send + use<>, RemoteError> {
+        let local_error = |error: io::Error| {
+            RemoteError(format!("cannot write to {}: {error}", std::env::temp_dir().display()))
+        };
+        let script = format!("echo; printf '{OUTPUT_MARK}'; exec cat -- {}\n", shell::quote(path));
+        let mut file = tempfile::tempfile().map_err(local_error)?;
+        let output = self.run_as_root_into("sh -s", script.as_bytes(), Some(&file))?;
+        if !output.is_success() {
+            return Err(RemoteError(output.stderr.trim().into()));
+        }
+        file.rewind().map_err(local_error)?;
+        // Login scripts and banners may have printed text before the mark.
+        let mut reader = BufReader::new(file);
+        let mut line = Vec::new();
+        while line != OUTPUT_MARK.as_bytes() {
+            line.clear();
+            if reader.read_until(b'\n', &mut line).map_err(local_error)? == 0 {
+                return Err(RemoteError("the host has sent no data".into()));
+            }
+        }
+        Ok(reader)
+    }
+
+    /// Makes each later script begin with `commands`, which can exit to keep it from running. Only
+    /// the first call has an effect.
+    pub(crate) fn set_precondition(&self, commands: String) {
+        self.precondition.get_or_init(|| commands);
+    }
+
     /// The account that SSH logs in to.
     pub(crate) fn login(&self) -> &str {
         &self.login
@@ -215,7 +250,9 @@ impl Connection {
     /// Runs `script` as root. `call` is the shell command that invokes `run_main` of `run.sh`.
     fn run_script(&self, script: &str, call: &str) -> Result<String, RemoteError> {
         // The call comes last, so that a script that arrives incompletely does nothing.
-        let text = format!("main() {{\n:\n{script}\n}}\n{}{{ {call}; }}\n", include_str!("run.sh"));
+        let precondition = self.precondition.get().map_or(":", String::as_str);
+        let run_main = include_str!("run.sh");
+        let text = format!("main() {{\n{precondition}\n{script}\n}}\n{run_main}{{ {call}; }}\n");
         let output = self.run_as_root("sh -s", Zeroizing::new(text).as_bytes())?;
         let after_mark =
             |text: &str| text.split_once(OUTPUT_MARK).map(|(_, rest)| rest.to_string());
@@ -233,6 +270,15 @@ impl Connection {
     }
 
     fn run_as_root(&self, command: &str, input: impl Read + Send) -> Result<Output, RemoteError> {
+        self.run_as_root_into(command, input, /* stdout */ None)
+    }
+
+    fn run_as_root_into(
+        &self,
+        command: &str,
+        input: impl Read + Send,
+        stdout: Option<&File>,
+    ) -> Result<Output, RemoteError> {
         let (prefix, password, newline): (_, &[u8], &[u8]) = match &self.privilege {
             Privilege::Root => ("", b"", b""),
             Privilege::Sudo => ("env LC_ALL=C sudo -n ", b"", b""),
@@ -242,7 +288,7 @@ impl Connection {
         };
         let mut ssh = self.ssh_command(&["-oBatchMode=yes"]);
         ssh.arg(format!("{prefix}{command}"));
-        process::run(&mut ssh, password.chain(newline).chain(input), COMMAND_TIMEOUT)
+        process::run_into(&mut ssh, password.chain(newline).chain(input), stdout, COMMAND_TIMEOUT)
             .map_err(|error| RemoteError(format!("ssh has failed: {error}")))
     }
 
