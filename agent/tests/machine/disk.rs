@@ -107,7 +107,9 @@ async fn orphaned_scratch_directories_are_removed() {
     let data_dir = DataDirectory::new();
     let orphaned_dirs = ["jobs/7/1-0/tmp", "jobs/7/2-0"];
     for path in orphaned_dirs {
-        std::fs::create_dir_all(data_dir.path().join(path)).unwrap();
+        // An empty directory counts as the agent's only if it has the agent's mode.
+        yard_agent_base::task_files::create_directories(&data_dir.path().join(path), 0o711)
+            .unwrap();
     }
     let node = TestNode::start_with(data_dir, "n1", |_| {}).await;
     for path in orphaned_dirs {

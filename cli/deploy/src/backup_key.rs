@@ -13,7 +13,7 @@ use yard_runtime::atomic_file::AtomicFile;
 use yard_runtime::files::PRIVATE_MODE;
 use zeroize::Zeroizing;
 
-/// The path of the private key: that of `--identity-file`, or else the default for the cluster file.
+/// The path of the private key: that of `--identity-file`, or else the cluster file's default.
 /// The file need not exist.
 pub(crate) fn path(deployment: &Deployment<'_>) -> Result<PathBuf, Error> {
     let Deployment { file, options, .. } = deployment;

@@ -100,7 +100,9 @@ impl Prepared {
         let mut lines = self.plan.describe(&deployment.states);
         lines.extend(crate::backups::describe(deployment, &self.plan, self.view.as_ref()));
         let no_cluster = ClusterView::default();
-        if self.view.is_some() || deployment.coordinator_hosts().is_empty() {
+        let is_new =
+            deployment.coordinator_hosts().is_empty() && deployment.options.restore.is_none();
+        if self.view.is_some() || is_new {
             let commands = users::commands(
                 deployment.file,
                 &self.plan.users,

@@ -53,9 +53,11 @@ pub(crate) async fn run(
         return stop.cancelled().await;
     };
     let follow_schedule = async {
+        // While the log is replayed, the feature level would appear to change.
+        let _ = coordinator.catch_up.subscribe().wait_for(|is_done| *is_done).await.map(drop);
         let mut timer = None;
         loop {
-            if coordinator.is_leader() && coordinator.catch_up.is_done() {
+            if coordinator.is_leader() {
                 timer = advance(&coordinator, &path, timer.take()).await;
             } else {
                 timer = None;

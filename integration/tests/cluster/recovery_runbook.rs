@@ -54,10 +54,7 @@ impl Runbook<'_> {
             ("/var/lib/yard/left".into(), dev_path("left")),
             ("coordinator login".into(), format!("coordinator login --config {config_file}")),
             ("coordinator address".into(), format!("coordinator address --config {config_file}")),
-            (
-                "coordinator restore".into(),
-                format!("coordinator restore --yes --config {config_file}"),
-            ),
+            ("coordinator restore".into(), format!("coordinator restore --config {config_file}")),
         ];
         let example_addresses = ["10.0.0.11:7100", "10.0.0.12:7100", "10.0.0.13:7100"];
         replacements.extend(

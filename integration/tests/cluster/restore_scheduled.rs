@@ -72,7 +72,9 @@ fn file_names(directory: &Path) -> BTreeSet<String> {
 fn a_node_stores_encrypted_backups_that_the_private_key_alone_restores() {
     let cluster = Cluster::start_with_short_lease(1);
     cluster.yard(&["secret", "set", "hub"]).input("sesame").run_ok();
-    cluster.yard(&["doctor"]).run().assert_stderr_has(&["makes no scheduled backups"]);
+    await_true("the leader has found no schedule", || {
+        cluster.yard(&["doctor"]).run().stderr.contains("makes no scheduled backups")
+    });
     let cluster_id = cluster.json(&["cluster", "status"])["cluster_id"].clone();
     let old_name =
         |hour| format!("{}-20250101T0{hour}0000Z.backup.age", cluster_id.as_str().unwrap());

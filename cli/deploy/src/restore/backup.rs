@@ -26,6 +26,7 @@ pub(super) struct Summary {
     #[serde(default)]
     source: String,
     pub(super) made: String,
+    pub(super) feature_level: u32,
     pub(super) jobs_live: u64,
     pub(super) nodes: u64,
     pub(super) secrets: u64,

@@ -27,6 +27,9 @@ use std::path::PathBuf;
 use yard_present::text::count;
 use zeroize::Zeroizing;
 
+/// The feature level from which a restored cluster adopts checkpoints that its backup lacks.
+const SURVIVING_CHECKPOINTS_LEVEL: u32 = 26;
+
 /// The flags of `yard deploy --restore`.
 #[derive(Clone)]
 pub struct RestoreOptions {
@@ -63,8 +66,8 @@ pub(crate) fn is_resumed(
         Some(earlier) if *earlier == options.backup => Ok(true),
         Some(earlier) if !deployment.options.is_forced => Err(Error::failed(
             format!("an interrupted run has already restored the backup {earlier}"),
-            "to finish that restore, deploy without --restore. To replace it, add --force, and name \
-             the backup's path or URL: `latest` may now be a backup of the restored cluster",
+            "to finish that restore, deploy without --restore. To replace it, add --force, and \
+             name the backup's path or URL: `latest` may now be a backup of the restored cluster",
         )),
         Some(_) | None => Ok(false),
     }
@@ -118,7 +121,7 @@ pub(crate) fn restore(
     let result =
         backup::fetch_and_verify(deployment, target, &source, options).and_then(|backup| {
             check_backup(deployment, &prepared.plan, index, &backup.summary)?;
-            confirm(deployment, &backup.summary)?;
+            confirm(deployment, &backup.summary, &prepared.plan.coordinator_addresses[&index])?;
             replace_coordinators(deployment, prepared, target, &backup, &options.backup)
         });
     // An unencrypted copy has the cluster's keys.
@@ -255,7 +258,8 @@ fn check_backup(
     console.stop_on_errors(&problems)
 }
 
-fn confirm(deployment: &Deployment<'_>, backup: &Summary) -> Result<(), Error> {
+/// `address` is that of the restored coordinator.
+fn confirm(deployment: &Deployment<'_>, backup: &Summary, address: &str) -> Result<(), Error> {
     let console = deployment.console;
     console.line(&format!(
         "The backup was made at {}, and has {}, {} and {}.",
@@ -264,14 +268,27 @@ fn confirm(deployment: &Deployment<'_>, backup: &Summary) -> Result<(), Error> {
         count(backup.nodes, "node"),
         count(backup.secrets, "secret")
     ));
-    console.line(
-        "Later jobs, users and settings are lost. Running tasks restart from their newest checkpoint.",
-    );
+    console
+        .line("Later jobs, users and settings are lost. Running tasks restart from a checkpoint.");
     console.warn(
         "managed checkpoints that jobs saved while no coordinator was running cannot be resumed \
          from, and are deleted. To keep one, first copy it from the job's $YARD_CHECKPOINT_DIR on \
          its node",
     );
+    if backup.feature_level < SURVIVING_CHECKPOINTS_LEVEL {
+        console.warn(&format!(
+            "the backup is at feature level {}, so jobs resume from the managed checkpoints that \
+             it lists; newer ones are only kept",
+            backup.feature_level
+        ));
+    }
+    if backup.members.iter().all(|member| member.address != address) {
+        console.note(&format!(
+            "afterwards, other users must run `yard --address {address} cluster status` once, and \
+             service accounts need new credentials or YARD_ADDR; nodes that are not in the file \
+             need `coordinators` in agent.toml"
+        ));
+    }
     if !backup.complete {
         console.warn("the backup is incomplete; the restore lists the missing data");
     }
@@ -313,13 +330,6 @@ fn replace_coordinators(
     let (verdict, messages) = output.split_once('\n').unwrap_or_default();
     messages.lines().for_each(|line| console.line(line));
     deployment.wait_for_cluster(&[index])?;
-    if backup.summary.members.iter().all(|member| member.address != *address) {
-        console.note(&format!(
-            "other users must run `yard --address {address} cluster status` once, and service \
-             accounts need new credentials or YARD_ADDR; nodes that are not in the file need \
-             `coordinators` in agent.toml"
-        ));
-    }
     console.note("`yard cluster status` lists any newer checkpoints that no restored job can use");
     Ok(verdict != "incomplete")
 }
