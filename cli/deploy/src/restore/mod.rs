@@ -322,8 +322,12 @@ fn replace_coordinators(
     console.step(&format!("restoring the cluster on {}", states[index].display_name()));
     let address_flag = shell::quote(&format!("--address={address}"));
     let Backup { write_secret, arguments, .. } = backup;
-    let restore_command =
-        Zeroizing::new(format!("{}restore_coordinator {arguments} {address_flag}", **write_secret));
+    // The script deletes the copy of the backup even if this process is killed meanwhile.
+    let upload_path = backup::upload_path(deployment, target);
+    let restore_command = Zeroizing::new(format!(
+        "trap 'rm -f {upload_path}' EXIT\n{}restore_coordinator {arguments} {address_flag}",
+        **write_secret
+    ));
     let output = deployment.on_host("restore the cluster", index, || {
         run(deployment, index, &scripts::create_and_enroll(target, &restore_command))
     })?;

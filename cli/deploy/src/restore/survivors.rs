@@ -14,11 +14,11 @@ use yard_common::limits::MEMBERS_MAX;
 
 /// How long the surviving nodes may take to reconnect.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
-/// The agent's setting with the addresses that it tries in addition to the ones that it has learned.
+/// The agent's setting with the addresses that it tries in addition to those it has learned.
 const ADDRESSES_KEY: &str = "coordinators";
 
-/// Gives the surviving agents the restored coordinator's address. This precedes the restore, so that
-/// all nodes report their checkpoints as soon as the restored coordinator starts.
+/// Gives the surviving agents the restored coordinator's address. This precedes the restore, so
+/// that all nodes report their checkpoints as soon as the restored coordinator starts.
 pub(super) fn redirect_agents(deployment: &Deployment<'_>, address: &str) -> Result<(), Error> {
     let new_config = |index: usize| {
         let state = &deployment.states[index];
@@ -42,8 +42,8 @@ pub(super) fn redirect_agents(deployment: &Deployment<'_>, address: &str) -> Res
     results.map(drop)
 }
 
-/// During a restore, waits for the nodes that the backup knows. Daemons that joined after the backup
-/// lose their certificates, so that the deployment adds them again.
+/// During a restore, waits for the nodes that the backup knows. Daemons that joined after the
+/// backup lose their certificates, so that the deployment adds them again.
 pub(crate) fn await_survivors(deployment: &mut Deployment<'_>) -> Result<(), Error> {
     let coordinators = deployment.coordinator_hosts();
     let is_restoring =
