@@ -164,6 +164,7 @@ fn restore_and_deploy(
             let interrupted = plan::incarnations::check_no_interrupted_restore(&deployment.states);
             // Without a coordinator, the other checks would only add misleading errors.
             if let Some(problem) = missing_incarnation.or(interrupted) {
+                recover::recover(deployment);
                 problems.push(problem);
                 console.stop_on_errors(&problems)?;
             }
