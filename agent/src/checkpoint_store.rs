@@ -116,8 +116,8 @@ impl ArchiveStore {
         }
     }
 
-    /// Adds a verified archive from another node, and flushes it.
-    pub(crate) async fn add_replica(&self, archive: NewArchive, hash: Hash) -> io::Result<()> {
+    /// Adds a verified archive, and flushes it.
+    pub(crate) async fn add_durably(&self, archive: NewArchive, hash: Hash) -> io::Result<()> {
         let directory = self.directory.clone();
         let flush_and_rename = move || {
             archive.file.sync_all()?;

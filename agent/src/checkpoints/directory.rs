@@ -18,8 +18,10 @@ use yard_agent_base::task_files::open_for_appending;
 use yard_agent_shim::checkpoints::managed::{self, Directories, Request, Scope, Survey};
 use yard_agent_shim::launch::ShimInput;
 use yard_agent_shim::shim::{checkpoint_accepted_at, read_checkpoint};
+use yard_common::id::NodeId;
 use yard_common::limits::CHECKPOINT_NOTE_PREFIX;
 use yard_core::agent::AssignmentId;
+use yard_core::checkpoints::ReportedCheckpoint;
 
 /// The checkpoint directory of one assignment. With `checkpoint.mode: published`, the save and
 /// restore directories are subdirectories of it. Otherwise all three are the same directory.
@@ -110,6 +112,20 @@ impl CheckpointDirectory {
         let accepted_at = checkpoint_accepted_at(&self.shim_dir)?;
         let is_latest = read_checkpoint(&self.shim_dir)?.step == step;
         Some(if is_latest { accepted_at } else { SystemTime::UNIX_EPOCH })
+    }
+
+    /// The last new checkpoint that the shim has accepted, as a report from `node`.
+    pub(crate) fn last_report(&self, node: NodeId) -> Option<ReportedCheckpoint> {
+        // An empty `uri` stands for the checkpoint that the attempt resumed from.
+        let report = read_checkpoint(&self.shim_dir).filter(|report| !report.uri.is_empty())?;
+        let accepted_at = checkpoint_accepted_at(&self.shim_dir)?;
+        Some(ReportedCheckpoint {
+            path: report.uri,
+            step: report.step,
+            reporter: node,
+            wall_ms: accepted_at.duration_since(SystemTime::UNIX_EPOCH).ok()?.as_millis() as u64,
+            absent_positions: Default::default(),
+        })
     }
 
     /// Finds the files that have changed since the last capture. Treats the attempt as successful,

@@ -1,28 +1,33 @@
 //! Managed checkpoints on a node (docs/adr/0088): their shared state, and access to their files.
 //!
 //! - `directory`: an assignment's checkpoint directory, and the program that reads and writes it.
+//! - `capture`: writes a part to an archive.
 //! - `source`: reads an archive from this node, another node or durable storage.
 //! - `download`: reads an archive straight from the cluster's bucket.
 //!
 //! `session::checkpoints` captures and copies checkpoints. `staging::checkpoint` restores one
 //! before an attempt, and delays the attempt's end until its last one is copied.
 
+mod capture;
 mod directory;
 mod download;
 mod source;
 
+pub(crate) use capture::{TryResult, try_capture};
 pub(crate) use directory::CheckpointDirectory;
 pub(crate) use source::{PartReader, SourceError};
 
-use crate::checkpoint_store::ArchiveStore;
+use crate::checkpoint_store::{ArchiveStore, NewArchive};
 use crate::cluster::{Cluster, link};
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{Mutex, Semaphore, mpsc, oneshot, watch};
 use tokio::time::sleep;
 use yard_agent_base::paths::Paths;
 use yard_convert::wire::Payload;
-use yard_core::checkpoints::{CheckpointEvent, NodeWork, PartEvent, PartId, PartLocation};
+use yard_core::checkpoints::{
+    CheckpointEvent, NodeWork, PartEvent, PartId, PartLocation, PartRecord,
+};
 use yard_proto::internal::ReportCheckpointEventRequest;
 
 /// The delay before an event is sent again, if no coordinator has accepted it.
@@ -36,13 +41,29 @@ pub(crate) struct NodeCheckpoints {
     pub(crate) store: Arc<ArchiveStore>,
     /// Allows only one prefetch of an archive at a time.
     pub(crate) prefetch_permits: Semaphore,
+    pub(crate) new_survivor_tx: mpsc::Sender<NewSurvivor>,
+    pub(crate) new_survivor_rx: Mutex<mpsc::Receiver<NewSurvivor>>,
+}
+
+/// A part that was captured after a restore, on its way to the node's index of archives.
+pub(crate) struct NewSurvivor {
+    pub(crate) record: PartRecord,
+    pub(crate) archive: NewArchive,
+    /// Dropped once the part is in the index.
+    pub(crate) done_tx: oneshot::Sender<()>,
 }
 
 impl NodeCheckpoints {
     pub(crate) fn new(paths: &Paths) -> Arc<NodeCheckpoints> {
         let store = Arc::new(ArchiveStore::new(paths.checkpoint_archives()));
-        let prefetch_permits = Semaphore::new(1);
-        Arc::new(NodeCheckpoints { work: watch::Sender::new(None), store, prefetch_permits })
+        let (new_survivor_tx, new_survivor_rx) = mpsc::channel(1);
+        Arc::new(NodeCheckpoints {
+            work: watch::Sender::new(None),
+            store,
+            prefetch_permits: Semaphore::new(1),
+            new_survivor_tx,
+            new_survivor_rx: Mutex::new(new_survivor_rx),
+        })
     }
 
     /// A part that has no durable copy yet, and for which this machine must not be deleted.

@@ -4,7 +4,7 @@
 //!
 //! **Invariant.** Ranks start with all parts of the chosen checkpoint, or not at all.
 
-use super::{Stage, StageContext, StageFuture, StagedAssignment};
+use super::{Stage, StageContext, StageFuture, StagedAssignment, interrupted_checkpoint};
 use crate::checkpoints::{self, CheckpointDirectory, PartReader, SourceError};
 use crate::cluster::link;
 use crate::driver::StartFailure;
@@ -91,29 +91,12 @@ impl Stage for CheckpointStage {
 
     fn save<'a>(&'a self, staged: &'a StagedAssignment) -> StageFuture<'a, Vec<String>> {
         Box::pin(async move {
-            let context = &staged.context;
-            let assignment = staged.shim_input.id;
-            let has_new_files = match directory_of(staged) {
-                Ok(directory) => survey_after_exit(staged, &directory).await,
-                Err(_) => false,
-            };
-            let event = CheckpointEvent::RanksExited { assignment, has_new_files };
-            checkpoints::report(&context.cluster, event).await;
-
-            // The leader lists an assignment in `NodeWork` until its attempt has ended, so an
-            // unlisted assignment is done.
-            let status_in = |work: &Option<NodeWork>| {
-                let mut assignments = work.as_ref()?.assignments.iter();
-                let listed = assignments.find(|listed| listed.id == assignment);
-                Some(listed.map_or(SaveStatus::Done, |listed| listed.save_status))
-            };
-            let mut work_rx = context.checkpoints.work.subscribe();
-            let has_gang_exited = |work: &Option<NodeWork>| {
-                status_in(work).is_some_and(|status| status != SaveStatus::RanksRunning)
-            };
-            if timeout(GANG_EXIT_TIMEOUT, work_rx.wait_for(has_gang_exited)).await.is_ok() {
-                let _ = work_rx.wait_for(|work| status_in(work) == Some(SaveStatus::Done)).await;
+            let checkpoints = &staged.context.checkpoints;
+            tokio::select! {
+                () = wait_until_copied(staged) => {}
+                () = interrupted_checkpoint::wait_for_restore(checkpoints, staged.shim_input.id) => {}
             }
+            interrupted_checkpoint::save(staged).await;
             Vec::new()
         })
     }
@@ -125,6 +108,33 @@ impl Stage for CheckpointStage {
                  step that is safe. To allow more time, raise checkpoint.max_grace",
             );
         }
+    }
+}
+
+/// Reports that the ranks have exited, and waits until the attempt's last checkpoint is copied.
+async fn wait_until_copied(staged: &StagedAssignment) {
+    let context = &staged.context;
+    let assignment = staged.shim_input.id;
+    let has_new_files = match directory_of(staged) {
+        Ok(directory) => survey_after_exit(staged, &directory).await,
+        Err(_) => false,
+    };
+    let event = CheckpointEvent::RanksExited { assignment, has_new_files };
+    checkpoints::report(&context.cluster, event).await;
+
+    // The leader lists an assignment in `NodeWork` until its attempt has ended, so an
+    // unlisted assignment is done.
+    let status_in = |work: &Option<NodeWork>| {
+        let mut assignments = work.as_ref()?.assignments.iter();
+        let listed = assignments.find(|listed| listed.id == assignment);
+        Some(listed.map_or(SaveStatus::Done, |listed| listed.save_status))
+    };
+    let mut work_rx = context.checkpoints.work.subscribe();
+    let has_gang_exited = |work: &Option<NodeWork>| {
+        status_in(work).is_some_and(|status| status != SaveStatus::RanksRunning)
+    };
+    if timeout(GANG_EXIT_TIMEOUT, work_rx.wait_for(has_gang_exited)).await.is_ok() {
+        let _ = work_rx.wait_for(|work| status_in(work) == Some(SaveStatus::Done)).await;
     }
 }
 
@@ -205,6 +215,9 @@ async fn restore(staged: &StagedAssignment, directory: &CheckpointDirectory) -> 
         }
         sleep(RESTORE_RETRY_DELAY).await;
     };
+    if let Some(attempt) = &plan.signed_attempt {
+        interrupted_checkpoint::store_signed_attempt(&staged.shim_dir, attempt)?;
+    }
     let checkpoint = plan.checkpoint.as_ref().map(|point| (&*point.path, point.step));
     let mut resume_from = None;
     if let Some((path, step)) = checkpoint {

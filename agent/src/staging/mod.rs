@@ -15,6 +15,7 @@ mod copy_queue;
 mod image;
 mod input_source;
 mod inputs;
+mod interrupted_checkpoint;
 mod mounts;
 mod outputs;
 pub(crate) mod prefetch;

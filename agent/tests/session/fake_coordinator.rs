@@ -578,6 +578,13 @@ impl AgentService for FakeCoordinator {
         Err(Status::unimplemented("the fake coordinator has no checkpoints"))
     }
 
+    async fn offer_interrupted_part(
+        &self,
+        _: Request<internal::OfferInterruptedPartRequest>,
+    ) -> Result<Response<internal::OfferInterruptedPartResponse>, Status> {
+        Err(Status::unimplemented("the fake coordinator has no checkpoints"))
+    }
+
     async fn read_checkpoint_part(
         &self,
         _: Request<internal::ReadCheckpointPartRequest>,

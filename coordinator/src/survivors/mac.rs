@@ -4,9 +4,10 @@
 //! The key is the random id of the job's submit request: each backup that has the job has that id,
 //! and nodes never receive it.
 
-use yard_common::id::RequestId;
+use minicbor::Encode;
+use yard_common::id::{AllocationId, NodeId, RequestId};
 use yard_common::image::Digest;
-use yard_core::checkpoints::PartRecord;
+use yard_core::checkpoints::{PartRecord, SignedAttempt};
 use yard_core::state::State;
 use yard_runtime::digest::Sha256;
 
@@ -22,10 +23,32 @@ pub(super) fn is_forged(state: &State, record: &PartRecord) -> bool {
     job.is_some_and(|job| record.mac != Some(compute(job.request_id, record)))
 }
 
+/// The proof for `node` that it runs the attempt of an allocation.
+pub(crate) fn signed_attempt(
+    state: &State,
+    id: AllocationId,
+    node: NodeId,
+) -> Option<SignedAttempt> {
+    let attempt = state.unsigned_attempt(id, node)?;
+    let key = state.jobs.get(attempt.task.job)?.request_id;
+    Some(SignedAttempt { mac: Some(hash((key, attempt))), ..attempt })
+}
+
+/// Like [`is_forged`], for the proof of an attempt.
+pub(super) fn is_attempt_forged(state: &State, attempt: &SignedAttempt) -> bool {
+    let job = state.jobs.get(attempt.task.job);
+    let job = job.filter(|job| job.submitted_at.wall_ms == attempt.job_submitted_wall_ms);
+    let unsigned = SignedAttempt { mac: None, ..*attempt };
+    job.is_some_and(|job| attempt.mac != Some(hash((job.request_id, unsigned))))
+}
+
 fn compute(key: RequestId, record: &PartRecord) -> Digest {
     let PartRecord { id, origin, archive, report, position_count, stored_part_count, .. } = record;
-    // The encoding includes its own length, so a length extension gives no valid input.
-    let input = (key, id, origin, archive, report, position_count, stored_part_count);
+    hash((key, id, origin, archive, report, position_count, stored_part_count))
+}
+
+/// The encoding includes its own length, so a length extension gives no valid input.
+fn hash(input: impl Encode<()>) -> Digest {
     let mut hasher = Sha256::default();
     hasher.update(&minicbor::to_vec(input).expect("writing to a vector cannot fail"));
     Digest(hasher.finish())
@@ -59,5 +82,24 @@ mod tests {
         assert!(!is_forged(state, &record));
         record.archive = Archive { hash: Digest([2; 32]), ..ARCHIVE };
         assert!(is_forged(state, &record));
+    }
+
+    #[test]
+    fn an_attempt_is_not_accepted_for_another_node() {
+        let mut cluster = TestCluster::new();
+        let task = TaskId { job: cluster.submit(single_task_job()), index: 0 };
+        let job = &cluster.state.jobs[task.job];
+        let mut attempt = SignedAttempt {
+            task,
+            attempt: AttemptNumber(1),
+            node: NodeId(0),
+            position_count: 1,
+            job_submitted_wall_ms: job.submitted_at.wall_ms,
+            mac: None,
+        };
+        assert!(is_attempt_forged(&cluster.state, &attempt));
+        attempt.mac = Some(hash((job.request_id, attempt)));
+        assert!(!is_attempt_forged(&cluster.state, &attempt));
+        assert!(is_attempt_forged(&cluster.state, &SignedAttempt { node: NodeId(1), ..attempt }));
     }
 }

@@ -2,17 +2,19 @@
 //! does not list (docs/adr/0106). This file collects their copies.
 //!
 //! - `search`: the leader finds those checkpoints, and adds them to the state.
+//! - `interrupted`: has nodes capture the checkpoints that jobs saved while no coordinator ran.
 //! - `mac`: authenticates the records that nodes report.
 //! - `notes`: describes those that are kept, but cannot be used.
 //!
 //! **Invariant.** The leader has the copies only in memory. A new leader scans the storage again,
 //! and each node reports to it again.
 
+mod interrupted;
 mod mac;
 mod notes;
 pub(crate) mod search;
 
-pub(crate) use mac::sign;
+pub(crate) use mac::{sign, signed_attempt};
 pub(crate) use notes::{cluster_notes, missing_job_note, task_remarks, wait_reason};
 
 use crate::data_dir::FIRST_INCARNATION;
@@ -32,10 +34,18 @@ pub(crate) struct Survivors {
     found: Mutex<FoundCopies>,
 }
 
+/// The parts that a node has kept from before the restore.
+pub(crate) struct NodeReport {
+    pub(crate) records: Vec<PartRecord>,
+    /// Whether assignments from before the restore may still add records.
+    pub(crate) has_unsaved_parts: bool,
+}
+
 #[derive(Default)]
 struct FoundCopies {
     /// The last report of each node.
-    on_nodes: BTreeMap<NodeId, Vec<PartRecord>>,
+    on_nodes: BTreeMap<NodeId, NodeReport>,
+    offers: interrupted::Offers,
     /// The durable copies.
     stored: Vec<StoredPart>,
     /// The parts whose objects in the bucket have turned out to be damaged.
@@ -69,6 +79,16 @@ pub(crate) fn expiry_wall_ms(incarnation: Incarnation) -> u64 {
     u64::from(incarnation.0) * 1_000 + FINISHED_JOB_RETENTION_MS
 }
 
+impl FoundCopies {
+    fn copies(&self) -> impl Iterator<Item = (&PartRecord, CopyPlace)> {
+        let stored =
+            self.stored.iter().map(|part| (&part.record, CopyPlace::Durable(part.storage)));
+        stored.chain(self.on_nodes.iter().flat_map(|(node, report)| {
+            report.records.iter().map(move |record| (record, CopyPlace::Node(*node)))
+        }))
+    }
+}
+
 impl Survivors {
     pub(crate) fn new(data_dir: &Path) -> Survivors {
         Survivors { lost_jobs: LostJobs::read(data_dir), found: Mutex::default() }
@@ -79,17 +99,19 @@ impl Survivors {
         &self,
         state: &State,
         node: NodeId,
-        records: Vec<PartRecord>,
+        report: NodeReport,
         now_wall_ms: u64,
     ) -> Vec<PartId> {
         let has_expired = now_wall_ms > expiry_wall_ms(state.incarnation);
-        let (obsolete, mut kept): (Vec<_>, Vec<_>) =
-            records.into_iter().partition(|record| has_expired || self.is_obsolete(state, record));
+        let (obsolete, mut kept): (Vec<_>, Vec<_>) = report
+            .records
+            .into_iter()
+            .partition(|record| has_expired || self.is_obsolete(state, record));
         let forged_count = kept.extract_if(.., |record| mac::is_forged(state, record)).count();
         if forged_count > 0 {
             tracing::warn!(%node, forged_count, "ignoring checkpoints with forged records");
         }
-        self.lock().on_nodes.insert(node, kept);
+        self.lock().on_nodes.insert(node, NodeReport { records: kept, ..report });
         obsolete.into_iter().map(|record| record.id).collect()
     }
 
@@ -123,14 +145,7 @@ impl Survivors {
         let mut found = self.lock();
         found.stored.retain(|part| !self.is_obsolete(state, &part.record));
         found.on_nodes.retain(|node, _| state.nodes.get(*node).is_some());
-        let stored = found.stored.iter();
-        let stored = stored.map(|part| (&part.record, CopyPlace::Durable(part.storage)));
-        let on_nodes = found.on_nodes.iter().flat_map(|(node, records)| {
-            records.iter().map(move |record| (record, CopyPlace::Node(*node)))
-        });
-        Survivor::group(
-            stored.chain(on_nodes.filter(|(record, _)| !self.is_obsolete(state, record))),
-        )
+        Survivor::group(found.copies().filter(|(record, _)| !self.is_obsolete(state, record)))
     }
 
     fn lock(&self) -> MutexGuard<'_, FoundCopies> {

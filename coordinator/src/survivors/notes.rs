@@ -7,7 +7,9 @@ use yard_common::id::{JobId, NodeId, TaskId};
 use yard_common::limits::CHECKPOINT_NOTE_PREFIX;
 use yard_convert::TaskIndices;
 use yard_coordinator_files::backup::format_job_list;
-use yard_core::checkpoints::{DurableStorage, Survivor, SurvivorVerdict, UnusableReason};
+use yard_core::checkpoints::{
+    DurableStorage, Survivor, SurvivorSearch, SurvivorVerdict, UnusableReason,
+};
 use yard_core::feature;
 use yard_core::state::State;
 use yard_present::text;
@@ -104,6 +106,9 @@ fn describe_unused(coordinator: &LocalCoordinator, state: &State) -> Vec<(TaskId
         return Vec::new();
     }
     let survivors = coordinator.survivors.list(state);
+    let is_searching = state.checkpoints.survivor_search == Some(SurvivorSearch::Running);
+    let mut lost = coordinator.survivors.describe_lost_offers(state);
+    lost.retain(|_| !is_searching);
     let describe_task = |of_task: &[Survivor]| {
         let unusable = of_task.iter().filter_map(|survivor| {
             let SurvivorVerdict::Unusable(reason) = state.survivor_verdict(survivor) else {
@@ -124,7 +129,7 @@ fn describe_unused(coordinator: &LocalCoordinator, state: &State) -> Vec<(TaskId
         let step = record.step().unwrap_or(0);
         (record.id.task, format!("the checkpoint of step {step} is damaged in the bucket"))
     });
-    tasks.filter_map(describe_task).chain(damaged).collect()
+    tasks.filter_map(describe_task).chain(damaged).chain(lost).collect()
 }
 
 fn describe(

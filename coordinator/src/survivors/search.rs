@@ -35,7 +35,7 @@ type SearchError = Box<dyn Error + Send + Sync>;
 /// Decides how long attempts wait.
 struct Deadline {
     started_at: Instant,
-    /// When the number of awaited nodes last fell.
+    /// When the number of awaited nodes last fell, or a capture was last in progress.
     progressed_at: Instant,
     lowest_awaited_count: usize,
 }
@@ -73,6 +73,9 @@ async fn search(coordinator: &LocalCoordinator) {
             sleep(INTERVAL).await;
             continue;
         }
+        if coordinator.survivors.found.lock().offers.is_capturing() {
+            deadline.progressed_at = Instant::now();
+        }
         if is_done || deadline.has_passed(awaited_count, Instant::now()) {
             tracing::info!(awaited_count, "restored jobs no longer wait for newer checkpoints");
             // After a failure, the next round proposes the command again.
@@ -104,9 +107,10 @@ fn update_awaited_nodes(coordinator: &LocalCoordinator, first_new_node: NodeId) 
     let mut found = coordinator.survivors.lock();
     let awaited = state.nodes.iter().filter(|(id, node)| {
         let is_readable = matches!(node.state, NodeState::Up | NodeState::Suspect);
+        let has_reported = found.on_nodes.get(id).is_some_and(|report| !report.has_unsaved_parts);
         *id < first_new_node
             && node.inventory.has_capability(capability::CHECKPOINT_INDEX)
-            && !(is_readable && found.on_nodes.contains_key(id))
+            && !(is_readable && has_reported)
     });
     found.awaited_nodes = awaited.map(|(id, _)| id).collect();
     found.awaited_nodes.len()

@@ -135,7 +135,8 @@ impl TaskCheckpoints {
             return;
         };
         let is_captured = checkpoint.parts.iter().all(|part| part.archive.is_some());
-        if is_captured && has_all_rank_files(checkpoint) {
+        let archives = checkpoint.parts.iter().filter_map(|part| part.archive);
+        if is_captured && Archive::have_all_rank_files(archives) {
             checkpoint.is_complete = true;
             self.superseded_count = 0;
             return;
@@ -329,10 +330,4 @@ impl CurrentAttempt {
 /// Whether an assignment's checkpoint directory is deleted or unreachable.
 fn is_checkpoint_dir_gone(assignment: &Assignment) -> bool {
     matches!(assignment.state, AssignmentState::Gone | AssignmentState::Reaped)
-}
-
-fn has_all_rank_files(checkpoint: &ManagedCheckpoint) -> bool {
-    let archives = || checkpoint.parts.iter().filter_map(|part| part.archive);
-    let count: u64 = archives().map(|archive| u64::from(archive.rank_file_count)).sum();
-    archives().all(|archive| count >= u64::from(archive.required_rank_file_count))
 }

@@ -12,12 +12,13 @@
 //! `retention` decides which are kept, `replica` chooses the node for a copy, and `work` derives
 //! what each node must do. `unconfirmed` runs on the nodes, and decides which replicas a node keeps
 //! although the leader no longer asks it to. `survivors` adds the checkpoints that are newer than a
-//! restored backup.
+//! restored backup, and `interrupted` those that were never captured before the restore.
 //!
 //! **Invariant.** A safe checkpoint is forgotten only if a newer one is safe, or if one of its
 //! parts has no copy left.
 
 mod event;
+mod interrupted;
 mod lifecycle;
 mod replica;
 mod retention;
@@ -26,6 +27,7 @@ mod unconfirmed;
 mod work;
 
 pub use event::{CheckpointEvent, PartEvent};
+pub use interrupted::{InterruptedAttempt, OfferReply, PartOffer, SignedAttempt};
 pub use survivors::{
     CopyPlace, NodeIndex, PartRecord, Survivor, SurvivorSearch, SurvivorVerdict, UnusableReason,
 };
@@ -415,6 +417,12 @@ impl Archive {
         rank_file_count: 0,
         required_rank_file_count: 0,
     };
+
+    /// Whether the archives of a checkpoint together have the files of every rank.
+    fn have_all_rank_files(mut archives: impl Iterator<Item = Archive> + Clone) -> bool {
+        let count: u64 = archives.clone().map(|archive| u64::from(archive.rank_file_count)).sum();
+        archives.all(|archive| count >= u64::from(archive.required_rank_file_count))
+    }
 }
 
 impl PartId {

@@ -6,7 +6,8 @@
 //! the survivors in its [`super::NodeIndex`].
 
 use super::{
-    Archive, ManagedCheckpoint, Part, PartId, PartRecord, ReportedCheckpoint, TaskCheckpoints,
+    Archive, ManagedCheckpoint, Part, PartId, PartRecord, ReportedCheckpoint, SignedAttempt,
+    TaskCheckpoints,
 };
 use crate::agent::AssignmentId;
 use crate::state::{Allocation, State};
@@ -197,6 +198,10 @@ pub struct ResumePlan {
     /// the user. The node then ignores the other fields, and requests the plan again.
     #[n(5)]
     pub wait_reason: Option<String>,
+    /// The node keeps this in case a restore interrupts the attempt. `None` if the coordinator is
+    /// older than 0.21.1.
+    #[n(6)]
+    pub signed_attempt: Option<SignedAttempt>,
 }
 
 impl ResumePlan {

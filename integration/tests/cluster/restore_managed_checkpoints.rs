@@ -24,6 +24,7 @@ command: |
   for rank in $(seq 0 $((YARD_NUM_NODES - 1))); do
     [ $saved = 0 ] || shard $saved $rank | cmp - $YARD_RESUME_FROM/$rank
   done
+  ln -sfn /proc/$$/root$YARD_CHECKPOINT_DIR $prefix-directory
   echo "$YARD_ATTEMPT $saved" > $prefix-began-$YARD_RANK
   while sleep 0.1; do
     read -r step < step && [ $step -gt $saved ] || continue
@@ -34,6 +35,7 @@ command: |
     [ $YARD_RANK = 0 ] || continue
     until [ $(ls $prefix-$YARD_ATTEMPT-$step-* | wc -l) = $YARD_NUM_NODES ]; do sleep 0.02; done
     yard report --checkpoint step-$step --step $step
+    touch $prefix-reported-$step
   done
 "#;
 /// A restore raises attempt numbers by at least this much.
@@ -91,9 +93,23 @@ impl Fixture {
 
     /// Replaces the coordinator by a restored one. The old data directory becomes `former`.
     fn restore(&self, flags: &[&str]) {
+        self.0.kill(COORDINATOR);
+        self.restore_after_outage(flags);
+    }
+
+    /// Stops the coordinator, and then lets the jobs save a step.
+    fn save_during_outage(&self, step: u64, jobs: &[u64]) {
+        self.0.kill(COORDINATOR);
+        self.set_step(step);
+        for job in jobs {
+            let file = self.0.home.work_dir().join(format!("{job}-reported-{step}"));
+            await_true(&format!("job {job} has reported step {step}"), || file.exists());
+        }
+    }
+
+    fn restore_after_outage(&self, flags: &[&str]) {
         // Jobs must not save a step again that they have failed to resume from.
         self.set_step(0);
-        self.0.kill(COORDINATOR);
         fs::rename(self.0.dev_path(COORDINATOR), self.path("former")).unwrap();
         let data_dir = self.0.dev_path(COORDINATOR).display().to_string();
         let address = self.0.port.address();
@@ -180,6 +196,30 @@ fn jobs_resume_from_the_checkpoints_on_the_nodes() {
     let checkpoints = fs::read_dir(format!("{target}/{job}/0.1")).unwrap().flatten();
     let shards = checkpoints.map(|checkpoint| checkpoint.path().join("part-0/step-30/0"));
     assert_eq!(shards.filter(|shard| shard.exists()).count(), 1);
+}
+
+#[test]
+fn jobs_resume_from_the_checkpoints_that_they_saved_while_no_coordinator_ran() {
+    let fixture = Fixture::start(2);
+    let cluster = &fixture.0;
+    let gang = cluster.submit(&["job.yaml", "--nodes", "2"]);
+    let damaged = cluster.submit(&["job.yaml"]);
+    fixture.save(10, &[gang, damaged]);
+    fixture.back_up();
+    let newer = cluster.submit(&["job.yaml"]);
+    fixture.save(20, &[gang, damaged, newer]);
+    fixture.save_during_outage(30, &[gang, damaged, newer]);
+    let link = cluster.home.work_dir().join(format!("{damaged}-directory"));
+    fs::remove_dir_all(link.join("step-30")).unwrap();
+
+    fixture.restore_after_outage(&[]);
+    assert_eq!([0, 1].map(|rank| fixture.resumed_step(gang, rank)), [30, 30]);
+    assert_eq!(fixture.resumed_step(damaged, 0), 20);
+    let why = cluster.yard(&["why", &damaged.to_string()]).run_ok();
+    why.assert_stdout_has(&["step 30", "is not used", "overwrite or delete"]);
+    fixture
+        .await_status_with(&[&format!("job {newer}: the checkpoint of step 30"), "kept on node"]);
+    fixture.save(40, &[gang, damaged]);
 }
 
 #[test]

@@ -12,7 +12,9 @@ use bytes::Bytes;
 use minicbor::{Decode, Encode};
 use yard_common::id::{LeaderId, LeaseId, LogIndex, MemberId, NodeId, RequestId};
 use yard_core::agent::{DesiredSet, Fence, Report};
-use yard_core::checkpoints::{CheckpointEvent, NodeWork, PartId, PartRecord, ResumePlan};
+use yard_core::checkpoints::{
+    CheckpointEvent, NodeWork, OfferReply, PartId, PartOffer, PartRecord, ResumePlan,
+};
 use yard_core::command::{Actor, Command, Inventory, PathCheck, Rejection, Reply};
 use yard_core::launch::LaunchSpec;
 use yard_core::lease::{
@@ -143,6 +145,8 @@ payloads! {
     PartId = "checkpoint part", SMALL_PAYLOAD_BYTES_MAX;
     Vec<PartId> = "checkpoint parts", PAYLOAD_BYTES_MAX;
     Vec<PartRecord> = "surviving parts", PAYLOAD_BYTES_MAX;
+    PartOffer = "offer of a part", SMALL_PAYLOAD_BYTES_MAX;
+    OfferReply = "reply to an offer", SMALL_PAYLOAD_BYTES_MAX;
     NodeWork = "checkpoint work", PAYLOAD_BYTES_MAX;
     ResumePlan = "resume plan", PAYLOAD_BYTES_MAX;
     ForwardedCommand = "forwarded command", PAYLOAD_BYTES_MAX;

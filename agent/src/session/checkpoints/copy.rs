@@ -120,7 +120,7 @@ async fn fetch(session: &SessionState, location: &PartLocation) -> io::Result<()
         let archive = store.create(location.size_bytes)?;
         let file = archive.file.try_clone()?;
         match copy_and_verify(&mut reader, location, file).await? {
-            Ok(()) => return store.add_replica(archive, hash).await,
+            Ok(()) => return store.add_durably(archive, hash).await,
             Err(error) => reader.skip_source(error).await,
         }
     }

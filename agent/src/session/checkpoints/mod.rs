@@ -57,14 +57,14 @@ pub(crate) async fn run(session: Arc<SessionState>, stop: CancellationToken) {
             // committed.
             unconfirmed_replicas.update(&work, started_at.elapsed().as_millis() as u64);
             needed_hashes.extend(unconfirmed_replicas.hashes().map(|hash| hash.0));
-            needed_hashes.extend(survivors.update(&session.checkpoints.store, &work).await);
+            needed_hashes.extend(survivors.update(&session, &work).await);
             let parts_to_capture = work.captures.iter().map(|capture| capture.part).collect();
             session.checkpoints.store.delete_unneeded(needed_hashes, &parts_to_capture).await;
         }
         tokio::select! {
             () = stop.cancelled() => return,
             _ = timeout(CLEANUP_INTERVAL, work_rx.changed()) => {}
-            () = survivors.forget_obsolete() => {}
+            change = survivors.next_change(&session) => survivors.apply(&session, change).await,
         }
     }
 }

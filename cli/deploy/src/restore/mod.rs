@@ -270,11 +270,6 @@ fn confirm(deployment: &Deployment<'_>, backup: &Summary, address: &str) -> Resu
     ));
     console
         .line("Later jobs, users and settings are lost. Running tasks restart from a checkpoint.");
-    console.warn(
-        "managed checkpoints that jobs saved while no coordinator was running cannot be resumed \
-         from, and are deleted. To keep one, first copy it from the job's $YARD_CHECKPOINT_DIR on \
-         its node",
-    );
     if backup.feature_level < SURVIVING_CHECKPOINTS_LEVEL {
         console.warn(&format!(
             "the backup is at feature level {}, so jobs resume from the managed checkpoints that \

@@ -4,18 +4,19 @@ use crate::api::Api;
 use crate::api::shared::refusal::Refusal;
 use crate::bundles::CopyLabel;
 use crate::sessions::ResponseStream;
-use crate::survivors;
+use crate::survivors::{self, NodeReport};
 use futures_util::stream;
 use std::sync::Arc;
 use tonic::{Code, Status};
 use yard_common::id::{AllocationId, LogIndex, NodeId};
 use yard_common::limits::SURVIVING_PARTS_MAX;
 use yard_convert::wire::Payload;
-use yard_core::checkpoints::{CheckpointEvent, PartId, PartRecord, ResumePlan};
+use yard_core::checkpoints::{CheckpointEvent, PartId, PartOffer, PartRecord, ResumePlan};
 use yard_core::command::{Actor, Command, NodeCommand};
 use yard_proto::internal::{
-    ContentPiece, GetResumePlanRequest, GetResumePlanResponse, ReadCheckpointPartRequest,
-    ReportCheckpointEventRequest, ReportSurvivingPartsRequest, ReportSurvivingPartsResponse,
+    ContentPiece, GetResumePlanRequest, GetResumePlanResponse, OfferInterruptedPartRequest,
+    OfferInterruptedPartResponse, ReadCheckpointPartRequest, ReportCheckpointEventRequest,
+    ReportSurvivingPartsRequest, ReportSurvivingPartsResponse,
 };
 
 impl Api {
@@ -44,6 +45,7 @@ impl Api {
             state.nodes.get(node).is_some_and(|node| node.allocations.contains(&allocation));
         let plan = state.resume_plan(allocation).filter(|_| is_assigned);
         let mut plan = plan.ok_or_else(|| Refusal::not_found("assignment", allocation))?;
+        let signed_attempt = survivors::signed_attempt(&state, allocation, node);
         if let Some((task, _)) = state.managed_task_of(allocation)
             && state.awaits_survivor_search(&state.jobs[task.job])
         {
@@ -52,7 +54,7 @@ impl Api {
             // The task has no checkpoint of its own, but `checkpoint.from` may name another job's.
             plan = self.add_checkpoint_of_source_job(state, node, allocation, plan).await?;
         }
-        Ok(GetResumePlanResponse { plan: plan.to_payload()? })
+        Ok(GetResumePlanResponse { plan: ResumePlan { signed_attempt, ..plan }.to_payload()? })
     }
 
     /// Records the parts that a node has kept from before a restore.
@@ -70,8 +72,24 @@ impl Api {
             return Err(Refusal::unavailable("it is not the leader"));
         }
         let state = self.fresh_state(/* min_index */ LogIndex(0)).await?;
-        let obsolete = self.survivors.record_report(&state, node, records, self.env.wall_ms());
+        let report = NodeReport { records, has_unsaved_parts: request.has_unsaved_parts };
+        let obsolete = self.survivors.record_report(&state, node, report, self.env.wall_ms());
         Ok(ReportSurvivingPartsResponse { obsolete_parts: obsolete.to_payload()? })
+    }
+
+    /// Replies to a node's offer of a checkpoint whose attempt a restore has interrupted.
+    pub(crate) async fn reply_to_part_offer(
+        &self,
+        node: NodeId,
+        request: &OfferInterruptedPartRequest,
+    ) -> Result<OfferInterruptedPartResponse, Refusal> {
+        let offer = PartOffer::from_payload(&request.offer)?;
+        if !self.is_leader() {
+            return Err(Refusal::unavailable("it is not the leader"));
+        }
+        let state = self.fresh_state(/* min_index */ LogIndex(0)).await?;
+        let reply = self.survivors.reply_to_offer(&state, node, &offer);
+        Ok(OfferInterruptedPartResponse { reply: reply.to_payload()? })
     }
 
     /// Returns a presigned URL for one chunk of a part in the cluster's bucket: the chunk that

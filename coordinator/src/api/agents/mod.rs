@@ -145,6 +145,14 @@ impl AgentService for Api {
         Ok(Response::new(self.record_surviving_parts(node, request.get_ref()).await?))
     }
 
+    async fn offer_interrupted_part(
+        &self,
+        request: Request<internal::OfferInterruptedPartRequest>,
+    ) -> Result<Response<internal::OfferInterruptedPartResponse>, Status> {
+        let node = ApiCaller::from_request(&request).node()?;
+        Ok(Response::new(self.reply_to_part_offer(node, request.get_ref()).await?))
+    }
+
     async fn read_checkpoint_part(
         &self,
         request: Request<internal::ReadCheckpointPartRequest>,

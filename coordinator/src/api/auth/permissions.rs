@@ -70,6 +70,7 @@ pub(crate) const PERMISSIONS: &[(&str, Permission)] = &[
     ("/yard.internal.v1.AgentService/RenewStream", Agent),
     ("/yard.internal.v1.AgentService/ReportCheckpointEvent", Agent),
     ("/yard.internal.v1.AgentService/ReportSurvivingParts", Agent),
+    ("/yard.internal.v1.AgentService/OfferInterruptedPart", Agent),
     ("/yard.internal.v1.AgentService/Secrets", Agent),
     ("/yard.internal.v1.InstanceService/Attach", Service),
     ("/yard.internal.v1.MemberService/About", Coordinator),

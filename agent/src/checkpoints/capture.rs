@@ -1,0 +1,68 @@
+//! Writes an assignment's part of a checkpoint to an archive.
+
+use super::CheckpointDirectory;
+use crate::checkpoint_store::{ArchiveStore, NewArchive};
+use std::io;
+use std::time::{Duration, SystemTime};
+use yard_agent_shim::checkpoints::managed::{CaptureInput, CaptureOutcome, Request, Scope};
+use yard_common::image::Digest;
+use yard_core::checkpoints::{Archive, CaptureRequest};
+use yard_runtime::digest::Hash;
+
+/// The result of one try to capture a part.
+pub(crate) enum TryResult {
+    /// An archive was written, from files with this fingerprint. It is not in the store yet.
+    Captured(NewArchive, Archive, Hash),
+    /// The files are the same as at the last capture.
+    Unchanged,
+    /// A file is still being written. The text says which.
+    NotReady(String),
+    /// The job has deleted or overwritten the checkpoint.
+    Superseded,
+}
+
+/// Tries once to capture a part, unless its files still have `known_fingerprint`.
+pub(crate) async fn try_capture(
+    store: &ArchiveStore,
+    directory: &CheckpointDirectory,
+    request: &CaptureRequest,
+    known_fingerprint: Option<Hash>,
+) -> io::Result<TryResult> {
+    let report = request.report.as_ref();
+    let checkpoint = report.map(|report| (&*report.path, report.step));
+    // The time of the job's report is best known on the reporting node, whose shim accepted it. The
+    // other nodes only know the later time at which the coordinators committed it.
+    let committed_wall_ms = report.map_or(0, |report| report.wall_ms);
+    // Round up to the end of that millisecond, since the times of files are more precise.
+    let committed_at = SystemTime::UNIX_EPOCH + Duration::from_millis(committed_wall_ms + 1);
+    let own_report = report.filter(|_| request.is_reporter);
+    let accepted_at = own_report.and_then(|report| directory.report_accepted_at(report.step));
+    let input = CaptureInput {
+        scope: Scope {
+            has_succeeded: request.has_succeeded,
+            ..directory.scope_of_save_directory(checkpoint)
+        },
+        is_reporter: request.is_reporter,
+        node_count: directory.node_count(),
+        reported_at: accepted_at.unwrap_or(committed_at),
+        known_fingerprint,
+    };
+    // The helper `yard checkpoint-archive` checks the free space, since only that process can see
+    // the size of the files.
+    let required_free_bytes = 0;
+    let new_archive = store.create(required_free_bytes)?;
+    let captured = match directory.run(&Request::Capture(input), Some(&new_archive.file)).await? {
+        CaptureOutcome::Captured(captured) => captured,
+        CaptureOutcome::Unchanged => return Ok(TryResult::Unchanged),
+        CaptureOutcome::NotReady(cause) => return Ok(TryResult::NotReady(cause)),
+        CaptureOutcome::Superseded => return Ok(TryResult::Superseded),
+    };
+    let archive = Archive {
+        hash: Digest(captured.manifest_hash),
+        size_bytes: new_archive.file.metadata()?.len(),
+        entry_count: captured.entry_count,
+        rank_file_count: captured.rank_file_count,
+        required_rank_file_count: captured.required_rank_file_count,
+    };
+    Ok(TryResult::Captured(new_archive, archive, captured.fingerprint))
+}
