@@ -91,10 +91,9 @@ impl Stage for CheckpointStage {
 
     fn save<'a>(&'a self, staged: &'a StagedAssignment) -> StageFuture<'a, Vec<String>> {
         Box::pin(async move {
-            let checkpoints = &staged.context.checkpoints;
             tokio::select! {
                 () = wait_until_copied(staged) => {}
-                () = interrupted_checkpoint::wait_for_restore(checkpoints, staged.shim_input.id) => {}
+                () = interrupted_checkpoint::wait_for_restore(staged) => {}
             }
             interrupted_checkpoint::save(staged).await;
             Vec::new()

@@ -6,9 +6,7 @@
 
 use super::{StageContext, StagedAssignment};
 use crate::checkpoint_store::NewArchive;
-use crate::checkpoints::{
-    CheckpointDirectory, NewSurvivor, NodeCheckpoints, TryResult, to_cause, try_capture,
-};
+use crate::checkpoints::{CheckpointDirectory, NewSurvivor, TryResult, to_cause, try_capture};
 use crate::cluster::link;
 use std::fs;
 use std::io;
@@ -38,8 +36,9 @@ pub(super) fn store_signed_attempt(shim_dir: &Path, attempt: &SignedAttempt) -> 
 }
 
 /// Waits until the node follows a cluster that was restored after an assignment was made.
-pub(super) async fn wait_for_restore(checkpoints: &NodeCheckpoints, id: AssignmentId) {
-    let mut work_rx = checkpoints.work.subscribe();
+pub(super) async fn wait_for_restore(staged: &StagedAssignment) {
+    let id = staged.shim_input.id;
+    let mut work_rx = staged.context.checkpoints.work.subscribe();
     let _ = work_rx.wait_for(|work| restored_incarnation(work.as_ref(), id).is_some()).await;
 }
 
