@@ -50,9 +50,6 @@ pub struct Scenario {
     pub has_watchdog: bool,
     /// Whether the queues preempt.
     pub has_preemption: bool,
-    /// Whether a shim keeps running after it has reaped its processes, until the agent releases it,
-    /// as a real shim does. Otherwise it exits, and a restarted agent finds it dead.
-    pub should_shims_await_release: bool,
 }
 
 /// The number of coordinators to which a smaller cluster grows.
@@ -132,9 +129,6 @@ impl Scenario {
             has_managed_checkpoints: seed >= FIRST_CHECKPOINT_SEED && may_need_latest_level,
             has_preemption: seed >= FIRST_PREEMPTION_SEED && may_need_latest_level,
             has_watchdog: seed >= FIRST_WATCHDOG_SEED && may_need_latest_level,
-            // With overloads, shims must stay alive until their release: the invariants accept an
-            // overload as the cause of an expired lease, but not of a dead shim.
-            should_shims_await_release: seed >= FIRST_OVERLOAD_SEED,
         }
     }
 }

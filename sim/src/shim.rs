@@ -427,7 +427,6 @@ impl World {
             }
             ShimWork::Reaped if !shim.is_reaped => {
                 shim.is_reaped = true;
-                shim.is_dead |= !self.scenario.should_shims_await_release;
                 self.ground_truth.processes.remove(&(machine_index, id));
                 self.send_shim_event(machine_index, id, ShimEvent::Reaped);
             }
