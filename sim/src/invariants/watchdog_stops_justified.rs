@@ -2,7 +2,7 @@
 //! that very attempt is that it hangs. So a late or repeated command never stops a healthy attempt.
 //! Part of property P9 (see the parent module).
 
-use super::{Invariant, Observation};
+use super::{ApplyStep, Invariant, Observation};
 use crate::ground_truth::GroundTruth;
 use std::collections::BTreeSet;
 use yard_common::ExitCause;
@@ -18,6 +18,8 @@ pub struct WatchdogStopsJustified {
     /// The allocation is part of the key, because a task that is placed again before it has started
     /// keeps its attempt number.
     hung_attempts: BTreeSet<(TaskId, AttemptNumber, AllocationId)>,
+    /// When `stall.kill` stops each stalled attempt, as of the previous command.
+    stall_deadlines_ms: Vec<(AllocationId, u64)>,
 }
 
 impl Invariant for WatchdogStopsJustified {
@@ -27,6 +29,18 @@ impl Invariant for WatchdogStopsJustified {
 
     fn observe(&mut self, observation: &Observation<'_>, _: &GroundTruth) -> Result<(), String> {
         let Observation::CommandApplied(step) = observation else { return Ok(()) };
+        let result = self.check_stops(step);
+        let allocations = step.state.allocations.iter();
+        self.stall_deadlines_ms.clear();
+        self.stall_deadlines_ms.extend(
+            allocations.filter_map(|(id, allocation)| Some((id, allocation.stall_stop_at_ms?))),
+        );
+        result
+    }
+}
+
+impl WatchdogStopsJustified {
+    fn check_stops(&mut self, step: &ApplyStep<'_>) -> Result<(), String> {
         let (Command::Watchdog(command), Ok(_)) = (step.command, &step.result.reply) else {
             return Ok(());
         };
@@ -47,9 +61,12 @@ impl Invariant for WatchdogStopsJustified {
             let status = job.tasks.get(task.index);
             let allocation = status.and_then(|status| status.phase.allocation());
             let cause = allocation.and_then(|id| step.state.allocations[id].stop_cause);
-            // Skip a stop that could have another cause than the watchdog. Applying any command
-            // also fires the timers that are due, such as those of `stall.kill`.
-            if cause != Some(ExitCause::Stalled) || job.compiled.stall_timeout_ms.is_some() {
+            // Any command also fires the timers that are due, such as that of `stall.kill`.
+            let is_stall_timer_due = self
+                .stall_deadlines_ms
+                .iter()
+                .any(|(id, at_ms)| Some(*id) == allocation && *at_ms <= step.state.now_ms());
+            if cause != Some(ExitCause::Stalled) || is_stall_timer_due {
                 continue;
             }
             if !job.compiled.auto_resumes() {

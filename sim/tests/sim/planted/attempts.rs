@@ -233,7 +233,7 @@ fn accepts_free_retry_after_growth_when_the_new_node_fails_first() {
 /// attempt has recovered. Finally it requests a restart, which stops the attempt.
 fn observe_watchdog_stop(auto_resumes: bool, has_recovered: bool) -> MaybeViolation {
     let mut cluster = TestCluster::new();
-    let job = cluster.submit(ONE_NODE, |compiled| compiled.stall_timeout_ms = None);
+    let job = cluster.submit(ONE_NODE, |compiled| compiled.stall_timeout_ms = Some(60_000));
     cluster.commit_plan();
     let allocation = cluster.first_allocation();
     cluster.state.allocations[allocation].stop_cause = Some(ExitCause::Stalled);
