@@ -11,9 +11,9 @@ use crate::ground_truth::GroundTruth;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use yard_common::PendingReason as Reason;
-use yard_common::id::{JobId, TaskId, TaskIndex};
+use yard_common::id::{JobId, NodeId, TaskId, TaskIndex};
 use yard_common::state::{NodeState, TaskState};
-use yard_core::command::{Placement, Plan};
+use yard_core::command::{AssignmentChoice, Placement, Plan};
 use yard_core::feature;
 use yard_core::job::TaskShape;
 use yard_core::sharing::QueuePosition;
@@ -287,36 +287,47 @@ impl Oracle<'_> {
             // is left to the plan linter.
             return Ok(());
         }
-        let preemption_count = self.state.preemptions_for(id).count();
-        let promises = self.state.sharing.promises();
-        let has_firm_promise = promises.iter().any(|promise| promise.job == id && promise.is_firm);
-        if preemption_count + usize::from(has_firm_promise) > 1 {
-            // Several tasks of the job have a preemption or a firm promise (a promised hold whose
-            // start only an operator or a failure can delay). Each task keeps the nodes that were
-            // freed for it or promised to it. So all of them wait for resources, even if the nodes
-            // of two tasks together would be enough for one.
-            return Ok(());
-        }
+        let holds = self.own_holds(id);
         // Free resources may be under a hold for a job ahead. The oracle cannot tell without trying
         // that job's placements.
         if (reason == Reason::Resources || !is_other_job_ahead)
-            && self.certainly_fits(job, nodes::Assumption::Actual)
+            && self.fits_with_one_hold(job, &holds)
         {
             return Err("it fits now".into());
         }
         let is_next_task = job.tasks.queued().next().is_some_and(|(range, _)| range.first == task);
-        if is_other_job_ahead || !is_next_task || !self.plan.is_empty() || !self.is_simple_job(job)
-        {
+        // With several holds, the reason depends on which of them belongs to the task.
+        let is_simple = self.is_simple_job(job) && holds.len() <= 1;
+        if is_other_job_ahead || !is_next_task || !self.plan.is_empty() || !is_simple {
             return Ok(());
         }
-        let expected = if self.certainly_fits(job, nodes::Assumption::NoNodesInDoubt) {
+        let expected = if self.certainly_fits(job, nodes::Assumption::NoNodesInDoubt, &[]) {
             Reason::NodesInDoubt
-        } else if self.certainly_fits(job, nodes::Assumption::NoPlannedDrains) {
+        } else if self.certainly_fits(job, nodes::Assumption::NoPlannedDrains, &[]) {
             Reason::PlannedDrain
         } else {
             Reason::Resources
         };
         expect_outlook(Outlook::Waits(reason), Outlook::Waits(expected))
+    }
+
+    /// The resources that each preemption or firm promise of a job holds for one of its tasks.
+    fn own_holds(&self, id: JobId) -> Vec<&[AssignmentChoice]> {
+        let preempted = self.state.preemptions_for(id).map(|preemption| &*preemption.assignments);
+        let promises = self.state.sharing.promises().iter();
+        let promised = promises.filter(|promise| promise.job == id && promise.is_firm);
+        preempted.chain(promised.map(|promise| &*promise.assignments)).collect()
+    }
+
+    /// Whether a task fits now. It may use the nodes of its own hold, but not those that are held
+    /// for the job's other tasks.
+    fn fits_with_one_hold(&self, job: &Job, holds: &[&[AssignmentChoice]]) -> bool {
+        (0..holds.len().max(1)).any(|own_index| {
+            let others = holds.iter().enumerate().filter(|(index, _)| *index != own_index);
+            let held_nodes: Vec<NodeId> =
+                others.flat_map(|(_, hold)| *hold).map(|assignment| assignment.node).collect();
+            self.certainly_fits(job, nodes::Assumption::Actual, &held_nodes)
+        })
     }
 
     /// Whether a job that may be served before the job `id` still has waiting tasks after the plan.

@@ -231,7 +231,12 @@ impl<'a> Oracle<'a> {
     /// Whether one more task certainly fits on the nodes, and within the limits of its quotas.
     /// Always `false` for a job that has several groups, that avoids a node on which its tasks keep
     /// failing, or that is exclusive and has a quota.
-    pub(super) fn certainly_fits(&self, job: &Job, assumption: Assumption) -> bool {
+    pub(super) fn certainly_fits(
+        &self,
+        job: &Job,
+        assumption: Assumption,
+        excluded_nodes: &[NodeId],
+    ) -> bool {
         let required_shape = &self.required_shape;
         let [group] = &required_shape.groups[..] else { return false };
         let avoids_node = job.failing_node(self.now_ms).is_some();
@@ -239,7 +244,10 @@ impl<'a> Oracle<'a> {
             return false;
         }
         self.placement_domains(job).into_iter().any(|domain| {
-            let fits = |node: &(NodeId, &Node)| self.fits(job, group, &domain, *node, assumption);
+            let fits = |node: &(NodeId, &Node)| {
+                !excluded_nodes.contains(&node.0)
+                    && self.fits(job, group, &domain, *node, assumption)
+            };
             let node_count = self.state.nodes.iter().filter(fits).count();
             node_count >= group.nodes_min as usize && !self.would_exceed_limit(job, domain.pool)
         })
