@@ -351,6 +351,11 @@ pub const MUTANTS: &[Mutant] = &[
     mutant("borrower_opts_out", "a borrower may refuse preemption", "guaranteed_start_bounded"),
     mutant("stop_not_limited", "a job chooses its own grace period", "guaranteed_start_bounded"),
     mutant(
+        "young_victims_ignored",
+        "borrowers take turns within their minimum run time",
+        "guaranteed_start_bounded",
+    ),
+    mutant(
         "estimate_always_firm",
         "a job that can be passed gets a firm estimate",
         "firm_estimate_kept",

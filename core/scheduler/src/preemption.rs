@@ -186,7 +186,8 @@ impl Round<'_> {
         new_hold: &mut NewHold,
     ) {
         let job_id = new_hold.hold.job;
-        if self.cache.victim_index.has_no_preemptible_attempts() {
+        if self.cache.victim_index.has_no_preemptible_attempts() || mutant!("young_victims_ignored")
+        {
             return;
         }
         // First try the preemption time that an earlier round has planned. Otherwise each round

@@ -2,10 +2,10 @@
 //! the real state machine and scheduler, with random policies, jobs, reservations, drains and
 //! failovers. Raft, agents and the network are left out, since the main simulation covers them.
 //!
-//! A seed has two runs. In the first (`world`), all nodes are identical and only GPUs are scarce,
+//! A seed has three runs. In the first (`world`), all nodes are identical and only GPUs are scarce,
 //! so the invariants can compute the right answer by counting GPUs. The module `oracle` does the
 //! counting; `job_order` and `preemption` check the invariants. In the second run (`extreme`), the
-//! users try to defeat the policies.
+//! users try to defeat the policies. In the third, borrowers take turns to keep a guarantee unmet.
 
 mod extreme;
 mod job_order;

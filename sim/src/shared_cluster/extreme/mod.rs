@@ -1,9 +1,11 @@
 //! A run in which users try to defeat the scheduling policies, with extreme job settings and
 //! commands. Fair share, preemption, reservations and the recommended queue rules are on.
 //!
-//! `users` and `operator` draw the commands, and `nodes` runs the attempts. `guarantees`,
-//! `promises` and `reservations` check that the policies hold nevertheless.
+//! `users` and `operator` draw the commands, `borrowers` has a fixed workload for a second run, and
+//! `nodes` runs the attempts. `guarantees`, `promises` and `reservations` check that the policies
+//! hold nevertheless.
 
+mod borrowers;
 mod guarantees;
 mod nodes;
 mod operator;
@@ -32,6 +34,8 @@ const HOUR_MS: u64 = 3_600_000;
 const DAY_MS: u64 = 24 * HOUR_MS;
 /// The number of commands that the users and the operator send in a run.
 const ACTION_COUNT: u32 = 90;
+/// The number of pauses between actions in the run with borrowers. The last ones have no action.
+const BORROWER_ACTION_COUNT: u32 = 12;
 /// The most iterations of the event loop. Jobs that restart immediately need many, so a run may end
 /// before its last action.
 const STEPS_MAX: u32 = 400;
@@ -54,32 +58,48 @@ struct World<'r> {
 
 /// Runs one seed, until it ends or an invariant is violated.
 pub(super) fn run(seed: u64, recorder: &mut Recorder) -> Result<(), Violation> {
-    let rng_stream = 1;
-    let mut rng = Rng::new(seed, rng_stream);
-    let mut cluster = InstantCluster::new();
-    let users = Users::new(&mut cluster, &mut rng);
-    for command in operator::set_up_cluster(&mut cluster, &mut rng, &users) {
-        recorder.trace(cluster.now_ms, || format!("{command:?}"));
-        cluster.apply(ADMIN, &command);
-    }
-    let mut world = World {
-        recorder,
-        cluster,
-        rng,
-        scheduler_cache: Cache::default(),
-        users,
-        nodes: Nodes::default(),
-        reserved_nodes: Vec::new(),
-        guarantee_checker: GuaranteeChecker::default(),
-        promise_checker: PromiseChecker::default(),
-        reservation_checker: ReservationChecker::default(),
-    };
-    world.run()
+    let [random_stream, borrower_stream] = [1, 2];
+    World::new(Rng::new(seed, random_stream), recorder)
+        .run(ACTION_COUNT, World::perform_random_action)?;
+    recorder.trace(0, || "the run with borrowers that take turns begins".into());
+    let mut world = World::new(Rng::new(seed, borrower_stream), recorder);
+    let node_count = world.cluster.state.nodes.len() as u32;
+    let mut submissions = borrowers::submissions(&world.users, node_count).into_iter();
+    world.run(BORROWER_ACTION_COUNT, |world| {
+        if let Some((actor, command)) = submissions.next() {
+            world.cluster.apply(actor, &command);
+        }
+    })
 }
 
-impl World<'_> {
-    fn run(&mut self) -> Result<(), Violation> {
-        let mut remaining_actions = ACTION_COUNT;
+impl<'r> World<'r> {
+    fn new(mut rng: Rng, recorder: &'r mut Recorder) -> World<'r> {
+        let mut cluster = InstantCluster::new();
+        let users = Users::new(&mut cluster, &mut rng);
+        for command in operator::set_up_cluster(&mut cluster, &mut rng, &users) {
+            recorder.trace(cluster.now_ms, || format!("{command:?}"));
+            cluster.apply(ADMIN, &command);
+        }
+        World {
+            recorder,
+            cluster,
+            rng,
+            scheduler_cache: Cache::default(),
+            users,
+            nodes: Nodes::default(),
+            reserved_nodes: Vec::new(),
+            guarantee_checker: GuaranteeChecker::default(),
+            promise_checker: PromiseChecker::default(),
+            reservation_checker: ReservationChecker::default(),
+        }
+    }
+
+    fn run(
+        &mut self,
+        action_count: u32,
+        mut perform_action: impl FnMut(&mut Self),
+    ) -> Result<(), Violation> {
+        let mut remaining_actions = action_count;
         let mut next_action_at_ms = self.cluster.now_ms;
         let mut wake_at_ms = None;
         for _ in 0..STEPS_MAX {
@@ -95,7 +115,7 @@ impl World<'_> {
                 }
                 remaining_actions -= 1;
                 next_action_at_ms += 1 + self.rng.below(4 * MINUTE_MS);
-                self.perform_random_action();
+                perform_action(self);
             }
             wake_at_ms = self.run_rounds()?;
             self.reservation_checker.check(&self.cluster.state, self.recorder)?;

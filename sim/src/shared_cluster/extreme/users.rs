@@ -24,7 +24,7 @@ const MODEST_JOBS_MAX: usize = 2;
 /// often fit its guarantee.
 pub(super) struct Users {
     tenants: Vec<Tenant>,
-    job_template: CompiledJob,
+    pub(super) job_template: CompiledJob,
     /// The probability that a job has no time limit.
     no_time_limit_permille: u64,
 }
@@ -46,6 +46,19 @@ impl Users {
     pub(super) fn modest_workspace(&self) -> WorkspaceId {
         let (workspace, _) = self.tenants[0];
         workspace
+    }
+
+    /// The submission of a given job by the user of the workspace with this index.
+    pub(super) fn submit(
+        &self,
+        index: usize,
+        queue: QueueId,
+        compiled: CompiledJob,
+    ) -> (Actor, Command) {
+        let (workspace, user) = self.tenants[index];
+        let submission =
+            JobSubmission { workspace, queue, experiment: None, compiled, spec: "{}".into() };
+        (Actor::User(user), Command::Job(JobCommand::Submit(submission.into())))
     }
 
     /// A user's submission, or a change to one of their unfinished jobs.
