@@ -92,12 +92,12 @@ mod secrets;
 mod service;
 mod sessions;
 mod straggler_cache;
-#[cfg(test)]
-#[path = "../../core/tests/support/mod.rs"]
-mod support;
 mod survivors;
 mod usage_samples;
 mod volumes;
+
+#[cfg(test)]
+use yard_core_support as support;
 
 use yard_coordinator_consensus::{timeouts, version};
 use yard_coordinator_files::{attempts, bundles, log_replicas};

@@ -9,9 +9,6 @@
 // A benchmark reads the clock, which `core` itself may not do.
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, unused_crate_dependencies)]
 
-#[path = "../tests/support/mod.rs"]
-mod support;
-
 use std::time::Instant;
 use support::*;
 use yard_common::ExitCause;
@@ -20,6 +17,7 @@ use yard_common::id::*;
 use yard_core::agent::{AssignmentId, Chain, ChainLink, Exit, Report, ReportKind};
 use yard_core::command::*;
 use yard_core::state::State;
+use yard_core_support as support;
 
 const MILLION: u32 = 1_000_000;
 /// The number of tasks in each chain.

@@ -68,7 +68,7 @@ const LAYERS: [(&str, &[&str]); 21] = [
             "runtime/allocator",
         ],
     ),
-    ("fake-nvml", &[]),
+    ("integration/fake-nvml", &[]),
     ("cli", &["*"]),
     ("integration", &["*"]),
 ];

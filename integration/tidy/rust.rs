@@ -16,7 +16,7 @@ const BANNED_CODE: [(&str, &str); 6] = [
 /// Markers of unfinished work in comments. A marker must be followed by its owner, in parentheses.
 const WORK_MARKERS: [&str; 3] = ["TODO", "FIXME", "XXX"];
 /// The crates that may use `unsafe`: system calls, the allocator, and a C interface for tests.
-const UNSAFE_CRATES: [&str; 3] = ["agent/sys/", "runtime/allocator/", "fake-nvml/"];
+const UNSAFE_CRATES: [&str; 3] = ["agent/sys/", "runtime/allocator/", "integration/fake-nvml/"];
 
 /// Finds banned code. Strings and comments may mention it.
 fn find_banned_code(file: &File) -> Vec<Finding> {

@@ -27,7 +27,7 @@ const BANNED_WORDS: [(&[&str], &str); 15] = [
 const EXEMPT_PATH_PREFIXES: [&str; 4] =
     ["STYLE.md", "docs/adr/0", "core/src/detail/", "common/src/image/defect.rs"];
 /// Crates that no user runs.
-const TEST_CRATES: [&str; 3] = ["sim/", "integration/", "fake-nvml/"];
+const TEST_CRATES: [&str; 2] = ["sim/", "integration/"];
 
 /// Finds banned words in one line of text. It skips names in backticks and format arguments in
 /// braces.

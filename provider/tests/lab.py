@@ -16,7 +16,7 @@ from modules import REPOSITORY
 
 VMS = "vm1", "vm2", "vm3"
 CLONE_NEWNET = 0x40000000
-# The parts of a GPU image that the guides use. The library is in `fake-nvml`.
+# The parts of a GPU image that the guides use. The library is in `integration/fake-nvml`.
 GPU_IMAGE = """
 echo name=Fake_GPU >/etc/fake-gpus
 mkdir -p /etc/systemd/system/yard-agent.service.d /run/cloud-init

@@ -3,12 +3,9 @@
 //!
 //! The fake service's time is always 22:00 on 11 April 2022.
 
-#[path = "../../tests/support/metadata_server.rs"]
-mod server;
-
 use super::*;
 use crate::limits::METADATA_BYTES_MAX;
-use server::*;
+use yard_fake_metadata::*;
 
 /// Polls once. Returns a line per event: `KIND NAME in SECONDS [for DURATION_MS] [by APPROVAL_ID]
 /// [shared]`, where `shared` means that the event also affects other VMs. `KIND` is `Gone` (the VM

@@ -54,5 +54,4 @@ pub struct Decisions {
 }
 
 #[cfg(test)]
-#[path = "../../tests/support/mod.rs"]
-mod support;
+use yard_core_support as support;

@@ -3,9 +3,6 @@
 
 #![allow(clippy::unwrap_used)]
 
-#[path = "../support/mod.rs"]
-mod support;
-
 mod access;
 mod attempts;
 mod authorization;
@@ -47,3 +44,5 @@ mod state_check;
 mod success;
 mod surviving_checkpoints;
 mod user_quota;
+
+use yard_core_support as support;

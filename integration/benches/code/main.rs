@@ -6,26 +6,9 @@
 
 #![allow(clippy::disallowed_methods)]
 
-// Test fixtures. This benchmark uses only some of their items.
-#[allow(dead_code)]
-#[path = "../../tests/shared/calls.rs"]
-mod calls;
-#[allow(dead_code)]
-#[path = "../../tests/cluster/multi_host/hosts.rs"]
-mod hosts;
-#[allow(dead_code)]
-#[path = "../../tests/shared/log_converter.rs"]
-mod log_converter;
-#[allow(dead_code)]
-#[path = "../../tests/shared/seeded_rng.rs"]
-mod seeded_rng;
-#[allow(dead_code, unused_imports)]
-#[path = "../../tests/cluster/world/mod.rs"]
-mod world;
-
-use hosts::{COORDINATOR_MACHINE, MultiHostCluster};
 use std::fs;
 use std::time::Instant;
+use yard_harness::hosts::{COORDINATOR_MACHINE, MultiHostCluster};
 
 /// The egress rate of each host.
 const LINK_MBIT_PER_SECOND: u32 = 40;

@@ -9,31 +9,14 @@
 
 #![allow(clippy::disallowed_methods)]
 
-// Test fixtures. This benchmark uses only some of their items.
-#[allow(dead_code)]
-#[path = "../../tests/shared/calls.rs"]
-mod calls;
-#[allow(dead_code)]
-#[path = "../../tests/cluster/multi_host/hosts.rs"]
-mod hosts;
-#[allow(dead_code)]
-#[path = "../../tests/shared/log_converter.rs"]
-mod log_converter;
-#[allow(dead_code)]
-#[path = "../../tests/shared/seeded_rng.rs"]
-mod seeded_rng;
-#[allow(dead_code, unused_imports)]
-#[path = "../../tests/cluster/world/mod.rs"]
-mod world;
-
-use hosts::MultiHostCluster;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::thread;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
-use world::network::Network;
-use world::process::processes_mentioning_path;
+use yard_harness::hosts::MultiHostCluster;
+use yard_harness::world::network::Network;
+use yard_harness::world::process::processes_mentioning_path;
 
 /// The number of measured runs of each launcher. They follow `WARM_UP_COUNT` unmeasured runs.
 const RUN_COUNT: usize = 50;
@@ -183,7 +166,7 @@ impl Bench {
         );
         let job_file = self.path("job.yaml");
         fs::write(&job_file, job).expect("the disk has free space");
-        let mut command = Command::new(world::yard::program());
+        let mut command = Command::new(yard_harness::world::yard::program());
         command.args(["submit", "--wait"]).arg(job_file);
         command.env("HOME", self.path("")).env("XDG_CONFIG_HOME", self.path("config"));
         command.env("XDG_DATA_HOME", self.path("data"));

@@ -1,5 +1,5 @@
 //! Measures how soon jobs resume after a fault, and whether two attempts of a job ever overlap. It
-//! repeats the *fault trials* of `tests/cluster/multi_host/trials`: experiments that each inject
+//! repeats the *fault trials* of `tests/harness/trials`: experiments that each inject
 //! one fault while jobs run. docs/benchmarks/resume.md describes the method.
 //!
 //! A *run* is the outcome of one job in a trial, so a trial with two jobs gives two runs.
@@ -9,31 +9,11 @@
 
 #![allow(clippy::disallowed_methods)]
 
-// Test fixtures. This benchmark uses only some of their items.
-#[allow(dead_code)]
-#[path = "../../tests/shared/calls.rs"]
-mod calls;
-#[allow(dead_code)]
-#[path = "../../tests/cluster/multi_host/hosts.rs"]
-mod hosts;
-#[allow(dead_code)]
-#[path = "../../tests/shared/log_converter.rs"]
-mod log_converter;
-#[allow(dead_code)]
-#[path = "../../tests/shared/seeded_rng.rs"]
-mod seeded_rng;
-#[allow(dead_code)]
-#[path = "../../tests/cluster/multi_host/trials/mod.rs"]
-mod trials;
-#[allow(dead_code, unused_imports)]
-#[path = "../../tests/cluster/world/mod.rs"]
-mod world;
-
-use seeded_rng::SeededRng;
 use std::time::Duration;
-use trials::fault::{ExtraFailure, Fault, FaultTrial, OldAttemptFate, TrialOutcome};
-use trials::stop::{StopReason, measure_lost_steps};
-use trials::{Fleet, SHORT_FENCE_S, resilience};
+use yard_harness::seeded_rng::SeededRng;
+use yard_harness::trials::fault::{ExtraFailure, Fault, FaultTrial, OldAttemptFate, TrialOutcome};
+use yard_harness::trials::stop::{StopReason, measure_lost_steps};
+use yard_harness::trials::{Fleet, SHORT_FENCE_S, resilience};
 
 const SCENARIOS: [(&str, fn()); 7] = [
     ("off", measure_power_off),

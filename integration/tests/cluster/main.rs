@@ -21,8 +21,6 @@ mod batch_managed;
 mod batch_retry;
 mod bucket;
 mod bucket_backups;
-#[path = "../shared/calls.rs"]
-mod calls;
 #[path = "../checkers/mod.rs"]
 mod checkers;
 mod checkpoint;
@@ -51,8 +49,6 @@ mod invalid_traffic;
 mod isolation;
 mod job_control;
 mod launch_warnings;
-#[path = "../shared/log_converter.rs"]
-mod log_converter;
 mod logs_and_files;
 mod managed_checkpoint_advice;
 mod managed_checkpoint_files;
@@ -89,8 +85,6 @@ mod sdk;
 mod search;
 mod search_parameters;
 mod secrets;
-#[path = "../shared/seeded_rng.rs"]
-mod seeded_rng;
 mod setup;
 mod shim;
 mod slurm;
@@ -112,7 +106,8 @@ mod unrunnable_jobs;
 mod upgrade;
 mod user;
 mod volumes;
-mod world;
+
+use yard_harness::{calls, log_converter, seeded_rng, world};
 
 /// The exit codes of `yard`; see docs/cli.md.
 mod exit_code {

@@ -1,15 +1,12 @@
 //! Planned interruptions of jobs: drains, suspension, and cloud notices. The notices come from a
 //! fake metadata service, whose clock always shows 22:00:00 (`SERVER_DATE`).
 
-#[path = "../../../agent/tests/support/metadata_server.rs"]
-mod server;
-
 use crate::agent_restart::{attempt_cause_kinds, fake_power_off_in_progress, terminate_agent};
 use crate::exit_code;
 use crate::world::gate::Gate;
 use crate::world::{Cluster, await_true};
-use server::*;
 use std::fs;
+use yard_fake_metadata::*;
 
 /// Restarts the agent of n1 so that it polls the fake metadata `server`. `settings` replace its
 /// previous `cloud` settings.

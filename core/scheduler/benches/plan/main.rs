@@ -11,8 +11,6 @@
 #![allow(clippy::disallowed_methods, clippy::disallowed_types, unused_crate_dependencies)]
 
 mod policies;
-#[path = "../../../tests/support/mod.rs"]
-mod support;
 
 use std::time::Instant;
 use support::*;
@@ -22,6 +20,7 @@ use yard_common::id::*;
 use yard_core::agent::ReportKind;
 use yard_core::command::*;
 use yard_core::job::{CompiledJob, RequestedAmount};
+use yard_core_support as support;
 use yard_scheduler::{Cache, RoundResult, SchedulerInputs, WorkBudget, explain, plan};
 
 const NODE_COUNT: u32 = 10_000;

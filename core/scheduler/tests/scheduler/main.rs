@@ -2,8 +2,6 @@
 
 #![allow(clippy::unwrap_used)]
 
-#[path = "../../../tests/support/mod.rs"]
-mod support;
 
 mod budget;
 mod capabilities;
@@ -17,3 +15,5 @@ mod prop_scheduler;
 mod repairs;
 mod scenario;
 mod scenarios;
+
+use yard_core_support as support;

@@ -9,10 +9,11 @@ mod code;
 mod egress;
 mod file_server;
 mod frameworks;
-pub(crate) mod hosts;
 mod images;
 mod links;
 mod mpi;
 mod recovery;
 mod scheduling;
-mod trials;
+
+pub(crate) use yard_harness::hosts;
+use yard_harness::trials;

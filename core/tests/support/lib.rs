@@ -1,7 +1,8 @@
 //! A test cluster without I/O: applies commands to a `State` as a coordinator would, and audits the
 //! state (`State::check`) after each command. Also has builders of inventories and compiled jobs.
 
-#![allow(dead_code, unreachable_pub, missing_docs, clippy::unwrap_used)]
+#![forbid(unsafe_code)]
+#![allow(missing_docs, clippy::unwrap_used)]
 
 pub mod checkpoints;
 pub mod machines;

@@ -17,7 +17,7 @@ const FUSECTL_MOUNT_NAME: &str = "control";
 
 /// A mounted file system that reads every request, but answers only `FUSE_INIT`. The kernel sends
 /// no other request before that answer.
-pub(crate) struct HungFilesystem {
+pub struct HungFilesystem {
     directory: tempfile::TempDir,
     /// The file in `fusectl` that aborts the connection when it is written to.
     abort_file: PathBuf,
@@ -54,7 +54,7 @@ fn minor_device_number(mount_point: &Path) -> String {
 
 impl HungFilesystem {
     /// Mounts the file system in a new temporary directory. Needs root.
-    pub(crate) fn mount() -> HungFilesystem {
+    pub fn mount() -> HungFilesystem {
         super::require_root();
         let device = File::options().read(true).write(true).open("/dev/fuse");
         let device = device.expect("this test needs FUSE: modprobe fuse");
@@ -91,18 +91,18 @@ impl HungFilesystem {
     }
 
     /// The path of a file on this file system. Opening it blocks.
-    pub(crate) fn file(&self) -> PathBuf {
+    pub fn file(&self) -> PathBuf {
         self.directory.path().join(HUNG_MOUNT_NAME).join("file")
     }
 
     /// Whether the server has read a request that it will not answer. Only from then on is the
     /// waiting process unkillable.
-    pub(crate) fn has_pending_request(&self) -> bool {
+    pub fn has_pending_request(&self) -> bool {
         self.has_pending_request.load(Ordering::Relaxed)
     }
 
     /// Aborts the FUSE connection, so that all waiting requests fail.
-    pub(crate) fn abort(&mut self) {
+    pub fn abort(&mut self) {
         let Some(server) = self.server.take() else { return };
         // Abort before joining: the server thread exits only when the connection is aborted.
         fs::write(&self.abort_file, "1").expect("the file system can be aborted");

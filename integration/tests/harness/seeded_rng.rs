@@ -3,12 +3,12 @@
 
 /// A stream of random numbers (splitmix64).
 #[derive(Clone, Debug)]
-pub(crate) struct SeededRng(u64);
+pub struct SeededRng(u64);
 
 impl SeededRng {
     /// Creates a stream. `purpose` is a label that distinguishes it from the other streams of this
     /// seed.
-    pub(crate) fn new(seed: u64, purpose: &str) -> SeededRng {
+    pub fn new(seed: u64, purpose: &str) -> SeededRng {
         let mut rng = SeededRng(seed);
         for byte in purpose.bytes() {
             rng.0 = rng.next_u64() ^ u64::from(byte);
@@ -16,7 +16,7 @@ impl SeededRng {
         rng
     }
 
-    pub(crate) fn next_u64(&mut self) -> u64 {
+    pub fn next_u64(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mut mixed = self.0;
         mixed = (mixed ^ mixed >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
@@ -25,12 +25,12 @@ impl SeededRng {
     }
 
     /// A number in the range `start..end`, which excludes `end`.
-    pub(crate) fn in_range(&mut self, start: u64, end: u64) -> u64 {
+    pub fn in_range(&mut self, start: u64, end: u64) -> u64 {
         start + self.next_u64() % (end - start)
     }
 
     /// A random element, or `None` if the slice is empty.
-    pub(crate) fn choose<T: Clone>(&mut self, items: &[T]) -> Option<T> {
+    pub fn choose<T: Clone>(&mut self, items: &[T]) -> Option<T> {
         let index = usize::try_from(self.next_u64() % items.len().max(1) as u64).ok()?;
         items.get(index).cloned()
     }

@@ -14,21 +14,21 @@ const FREEZE_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The effects that an outage or a packet-loss trial had on jobs and nodes.
 #[derive(Debug)]
-pub(crate) struct DisturbanceReport {
-    pub(crate) rank_count: usize,
+pub struct DisturbanceReport {
+    pub rank_count: usize,
     /// The number of ranks in disturbed jobs. A job is disturbed if one of its ranks died or was
     /// replaced, or if its first attempt did not succeed.
-    pub(crate) disturbed_rank_count: usize,
+    pub disturbed_rank_count: usize,
     /// The longest pause of any rank: the time between two consecutive timestamps that it wrote.
-    pub(crate) pause_ms_max: f64,
+    pub pause_ms_max: f64,
     /// How often a node was marked `Lost`.
-    pub(crate) marked_lost_count: usize,
+    pub marked_lost_count: usize,
     /// How often a node was marked `Suspect`.
-    pub(crate) marked_suspect_count: usize,
+    pub marked_suspect_count: usize,
 }
 
 /// Switches all coordinator machines off for `duration`, while every host runs a job.
-pub(crate) fn run_coordinator_outage(fleet: &mut Fleet, duration: Duration) -> DisturbanceReport {
+pub fn run_coordinator_outage(fleet: &mut Fleet, duration: Duration) -> DisturbanceReport {
     // One job has two nodes, and each of the remaining hosts has a single-node job.
     let single_node_job_count = fleet.hosts.host_numbers().len() - 2;
     let gang_sizes: Vec<usize> = [2].into_iter().chain(vec![1; single_node_job_count]).collect();
@@ -48,7 +48,7 @@ pub(crate) fn run_coordinator_outage(fleet: &mut Fleet, duration: Duration) -> D
 /// Drops 1% of all packets for `minutes`. In each minute, it also freezes every host and every
 /// coordinator once, one after another. Returns the report, and the duration of each freeze in
 /// milliseconds.
-pub(crate) fn run_packet_loss_and_freezes(
+pub fn run_packet_loss_and_freezes(
     fleet: &Fleet,
     job_count: usize,
     minutes: u32,

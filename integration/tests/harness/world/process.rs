@@ -13,8 +13,8 @@ const START_TIME_FIELD: usize = 19;
 
 /// A process, which may have exited since it was found.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Process {
-    pub(crate) pid: i32,
+pub struct Process {
+    pub pid: i32,
     /// The start time, in clock ticks since boot.
     start_ticks: u64,
 }
@@ -29,23 +29,23 @@ fn stat_fields(pid: i32) -> Option<Vec<String>> {
 
 impl Process {
     /// The process with this PID, unless it has exited or is a zombie.
-    pub(crate) fn find(pid: i32) -> Option<Process> {
+    pub fn find(pid: i32) -> Option<Process> {
         let fields = stat_fields(pid)?;
         let start_ticks = fields.get(START_TIME_FIELD)?.parse().ok()?;
         let is_dead = matches!(fields[STATE_FIELD].as_str(), "Z" | "X");
         (!is_dead).then_some(Process { pid, start_ticks })
     }
 
-    pub(crate) fn is_alive(self) -> bool {
+    pub fn is_alive(self) -> bool {
         Process::find(self.pid) == Some(self)
     }
 
-    pub(crate) fn parent(self) -> Option<Process> {
+    pub fn parent(self) -> Option<Process> {
         Process::find(stat_fields(self.pid)?.get(PARENT_PID_FIELD)?.parse().ok()?)
     }
 
     /// The child processes, whichever thread started them.
-    pub(crate) fn children(self) -> Vec<Process> {
+    pub fn children(self) -> Vec<Process> {
         let threads = fs::read_dir(format!("/proc/{}/task", self.pid)).into_iter().flatten();
         let list_files = threads.flatten().map(|thread| thread.path().join("children"));
         let pid_lists: Vec<String> =
@@ -55,18 +55,18 @@ impl Process {
     }
 
     /// This process and all its descendants, parents first.
-    pub(crate) fn tree(self) -> Vec<Process> {
+    pub fn tree(self) -> Vec<Process> {
         std::iter::once(self).chain(self.children().into_iter().flat_map(Process::tree)).collect()
     }
 
     /// The command line, with a space after each argument.
-    pub(crate) fn command_line(self) -> String {
+    pub fn command_line(self) -> String {
         let bytes = fs::read(format!("/proc/{}/cmdline", self.pid)).unwrap_or_default();
         String::from_utf8_lossy(&bytes).replace('\0', " ")
     }
 
     /// Whether the process has a file open below `directory`, even a deleted one.
-    pub(crate) fn has_open_file_in(self, directory: &Path) -> bool {
+    pub fn has_open_file_in(self, directory: &Path) -> bool {
         let descriptors =
             fs::read_dir(format!("/proc/{}/fd", self.pid)).into_iter().flatten().flatten();
         let targets = descriptors.filter_map(|descriptor| fs::read_link(descriptor.path()).ok());
@@ -74,29 +74,29 @@ impl Process {
     }
 
     /// The bytes that the process has read, from files, pipes and sockets alike.
-    pub(crate) fn bytes_read(self) -> u64 {
+    pub fn bytes_read(self) -> u64 {
         let text = fs::read_to_string(format!("/proc/{}/io", self.pid)).unwrap_or_default();
         let line = text.lines().find_map(|line| line.strip_prefix("rchar: "));
         line.and_then(|count| count.parse().ok()).unwrap_or(0)
     }
 
     /// Sends SIGKILL, if the process is still alive.
-    pub(crate) fn kill(self) {
+    pub fn kill(self) {
         self.send_signal(Signal::KILL);
     }
 
     /// Sends SIGTERM, if the process is still alive.
-    pub(crate) fn terminate(self) {
+    pub fn terminate(self) {
         self.send_signal(Signal::TERM);
     }
 
     /// Suspends the process with SIGSTOP.
-    pub(crate) fn freeze(self) {
+    pub fn freeze(self) {
         self.send_signal(Signal::STOP);
     }
 
     /// Resumes the process with SIGCONT.
-    pub(crate) fn thaw(self) {
+    pub fn thaw(self) {
         self.send_signal(Signal::CONT);
     }
 
@@ -110,7 +110,7 @@ impl Process {
     /// Waits until all threads of the process have exited. A killed process is shown as a zombie
     /// once its main thread has exited, while its other threads may still hold its files and
     /// listening ports.
-    pub(crate) fn await_exit(self) {
+    pub fn await_exit(self) {
         await_true(&format!("process {} has ended", self.pid), || {
             yard_agent_base::process::stat(self.pid).is_none_or(|status| {
                 let is_pid_reused = status.start_ticks != self.start_ticks;
@@ -120,13 +120,13 @@ impl Process {
     }
 
     /// The shim among a rank's ancestors. Panics if there is none.
-    pub(crate) fn shim(self) -> Process {
+    pub fn shim(self) -> Process {
         self.find_shim().unwrap_or_else(|| panic!("process {} has no shim above it", self.pid))
     }
 
     /// Like [`Process::shim`], but returns `None` if there is no shim, for example because the rank
     /// has exited.
-    pub(crate) fn find_shim(self) -> Option<Process> {
+    pub fn find_shim(self) -> Option<Process> {
         let mut self_and_ancestors = std::iter::successors(Some(self), |process| process.parent());
         self_and_ancestors.find(|process| process.command_line().contains(" shim "))
     }
@@ -134,7 +134,7 @@ impl Process {
 
 /// The live process that a PID file of `yard dev` names. The file contains the process's PID and
 /// start time, and the boot id.
-pub(crate) fn from_pid_file(path: &Path) -> Option<Process> {
+pub fn from_pid_file(path: &Path) -> Option<Process> {
     let text = fs::read_to_string(path).ok()?;
     let mut fields = text.split_whitespace();
     let pid = fields.next()?.parse().ok()?;
@@ -143,7 +143,7 @@ pub(crate) fn from_pid_file(path: &Path) -> Option<Process> {
 }
 
 /// Waits until a file has at least `count` complete lines with one PID each, and returns the PIDs.
-pub(crate) fn await_pids(path: &Path, count: usize) -> Vec<i32> {
+pub fn await_pids(path: &Path, count: usize) -> Vec<i32> {
     await_some(&format!("{} has {count} lines", path.display()), || {
         let text = fs::read_to_string(path).ok()?;
         let pids: Vec<i32> = text.lines().filter_map(|line| line.parse().ok()).collect();
@@ -152,7 +152,7 @@ pub(crate) fn await_pids(path: &Path, count: usize) -> Vec<i32> {
 }
 
 /// All other processes whose command line contains the path of `directory`.
-pub(crate) fn processes_mentioning_path(directory: &Path) -> Vec<Process> {
+pub fn processes_mentioning_path(directory: &Path) -> Vec<Process> {
     let own_pid = std::process::id() as i32;
     let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
     let pids = entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok());

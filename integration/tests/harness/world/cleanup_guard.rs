@@ -36,27 +36,23 @@ rm -rf --one-file-system -- "$GUARDED_DIR"
 
 /// A shell that runs a cleanup script if the test dies before it drops this value.
 #[derive(Debug)]
-pub(crate) struct CleanupGuard(Child);
+pub struct CleanupGuard(Child);
 
 impl CleanupGuard {
     /// Guards a test's home directory. `program` is the `yard` that the test runs, and `vars` is
     /// its environment.
-    pub(crate) fn for_home(
-        directory: &OsStr,
-        program: &OsStr,
-        vars: &[(&str, &OsStr)],
-    ) -> CleanupGuard {
+    pub fn for_home(directory: &OsStr, program: &OsStr, vars: &[(&str, &OsStr)]) -> CleanupGuard {
         let all_vars = [&[("GUARDED_DIR", directory), ("PROGRAM", program)], vars].concat();
         CleanupGuard::start(HOME_CLEANUP, &all_vars)
     }
 
     /// Guards network namespaces. `names` lists them, separated by spaces.
-    pub(crate) fn for_network(names: &str) -> CleanupGuard {
+    pub fn for_network(names: &str) -> CleanupGuard {
         CleanupGuard::start(NETWORK_CLEANUP, &[("NAMES", OsStr::new(names))])
     }
 
     /// Guards a directory in which file systems are mounted.
-    pub(crate) fn for_mounts(directory: &OsStr) -> CleanupGuard {
+    pub fn for_mounts(directory: &OsStr) -> CleanupGuard {
         CleanupGuard::start(MOUNTS_CLEANUP, &[("GUARDED_DIR", directory)])
     }
 
@@ -71,6 +67,7 @@ impl CleanupGuard {
     }
 
     /// Closes the pipe as the death of the test would, and waits until the cleanup has finished.
+    #[cfg(test)]
     fn simulate_killed_test(mut self) {
         drop(self.0.stdin.take());
         self.0.wait().expect("a child can be waited for");
@@ -87,23 +84,24 @@ impl Drop for CleanupGuard {
     }
 }
 
+#[cfg(test)]
 mod tests {
     use super::*;
     use crate::world::process::Process;
-    use crate::world::{Home, await_true, create_private_dir, require_root};
+    use crate::world::{await_true, create_private_dir, require_root};
 
     #[test]
     fn processes_and_files_of_a_killed_test_are_removed() {
         // A subdirectory serves as the home of the killed test.
-        let home = Home::new();
-        let directory = home.path("killed");
+        let home = tempfile::tempdir().expect("a directory can be created");
+        let directory = home.path().join("killed");
         create_private_dir(&directory);
         let file = directory.join("log");
         std::fs::write(&file, "").expect("a file can be written");
         let mut leftover_child =
             Command::new("tail").arg("-f").arg(&file).spawn().expect("tail is installed");
         let process = Process::find(leftover_child.id() as i32).expect("tail runs");
-        let path_in_home = |name: &str| home.path(name).into_os_string();
+        let path_in_home = |name: &str| home.path().join(name).into_os_string();
         let config = path_in_home("config");
         let data = path_in_home("data");
         let vars: [(&str, &OsStr); 2] = [("XDG_CONFIG_HOME", &config), ("XDG_DATA_HOME", &data)];

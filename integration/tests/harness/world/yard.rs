@@ -14,12 +14,19 @@ use std::sync::LazyLock;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
-/// The program as cargo has built it for these tests.
-pub(super) const BUILT_PROGRAM: &str = env!("CARGO_BIN_EXE_yard-under-test");
+/// The name of the program that cargo builds for these tests.
+pub(super) const BUILT_PROGRAM: &str = "yard-under-test";
+
+/// The path of a binary of `yard-integration`. Cargo builds those with that package's tests and
+/// benchmarks, which run from the subdirectory `deps`.
+pub(crate) fn built_binary(name: &str) -> PathBuf {
+    let test_binary = std::env::current_exe().expect("the test binary has a path");
+    test_binary.parent().expect("the test binary is in a directory").with_file_name(name)
+}
 
 /// The program to run: `YARD_BIN`, which benchmarks set to a release build, or else
 /// [`BUILT_PROGRAM`].
-pub(crate) fn program() -> PathBuf {
+pub fn program() -> PathBuf {
     static PROGRAM: LazyLock<PathBuf> =
         LazyLock::new(|| std::env::var_os("YARD_BIN").map_or_else(link_as_yard, PathBuf::from));
     PROGRAM.clone()
@@ -28,14 +35,16 @@ pub(crate) fn program() -> PathBuf {
 /// Hard-links [`BUILT_PROGRAM`] as `yard`, because scripts and the program itself rely on that
 /// name.
 fn link_as_yard() -> PathBuf {
-    let directory = Path::new(BUILT_PROGRAM).with_file_name("under-test");
+    let built_program = built_binary(BUILT_PROGRAM);
+    let directory = built_program.with_file_name("under-test");
     let link = directory.join("yard");
     let temp_link = directory.join(std::process::id().to_string());
     let inode = |path: &Path| path.metadata().map(|metadata| metadata.ino()).ok();
-    if inode(&link) != inode(Path::new(BUILT_PROGRAM)) {
+    if inode(&link) != inode(&built_program) {
         fs::create_dir_all(&directory).expect("the target directory is writable");
         let _ = fs::remove_file(&temp_link);
-        fs::hard_link(BUILT_PROGRAM, &temp_link).expect("the target directory supports hard links");
+        fs::hard_link(&built_program, &temp_link)
+            .expect("the target directory supports hard links");
         fs::rename(&temp_link, &link).expect("a file can be renamed");
         // If a parallel test has already created the link, `temp_link` still exists: `rename` does
         // nothing when both paths are links to the same file.
@@ -45,7 +54,7 @@ fn link_as_yard() -> PathBuf {
 }
 
 /// A `yard` command that has not been started yet.
-pub(crate) struct YardCommand {
+pub struct YardCommand {
     command: Command,
     /// The command line, for failure messages.
     command_line: String,
@@ -54,7 +63,7 @@ pub(crate) struct YardCommand {
 }
 
 impl YardCommand {
-    pub(crate) fn new<S: AsRef<OsStr>>(program: &Path, args: &[S]) -> YardCommand {
+    pub fn new<S: AsRef<OsStr>>(program: &Path, args: &[S]) -> YardCommand {
         let mut command = Command::new(program);
         command.args(args);
         // The test must not inherit the developer's proxy and `YARD_` settings.
@@ -74,19 +83,19 @@ impl YardCommand {
         }
     }
 
-    pub(crate) fn env(mut self, name: &str, value: &Path) -> YardCommand {
+    pub fn env(mut self, name: &str, value: &Path) -> YardCommand {
         self.command.env(name, value);
         self
     }
 
-    pub(crate) fn current_dir(mut self, path: &Path) -> YardCommand {
+    pub fn current_dir(mut self, path: &Path) -> YardCommand {
         self.command.current_dir(path);
         self
     }
 
     /// Runs the command through a wrapper such as `nsenter`: the new command line is `wrapper`,
     /// followed by the current one.
-    pub(crate) fn wrapped_in(mut self, wrapper: &[&str]) -> YardCommand {
+    pub fn wrapped_in(mut self, wrapper: &[&str]) -> YardCommand {
         let command_line = self.command_line.clone();
         let inner_argv = std::iter::once(self.command.get_program()).chain(self.command.get_args());
         let inner_argv: Vec<OsString> = inner_argv.map(OsStr::to_os_string).collect();
@@ -96,7 +105,7 @@ impl YardCommand {
     }
 
     /// Replaces the program and its arguments, but keeps the environment and the working directory.
-    pub(crate) fn with_argv(mut self, argv: &[&str]) -> YardCommand {
+    pub fn with_argv(mut self, argv: &[&str]) -> YardCommand {
         let (program, args) = argv.split_first().expect("a command line has a program");
         let mut replacement = Command::new(program);
         replacement.args(args);
@@ -115,18 +124,18 @@ impl YardCommand {
     }
 
     /// Sets how long the command may take, instead of [`HANG_TIMEOUT`].
-    pub(crate) fn timeout(self, timeout: Duration) -> YardCommand {
+    pub fn timeout(self, timeout: Duration) -> YardCommand {
         YardCommand { timeout, ..self }
     }
 
     /// Sets the text for the command's stdin.
-    pub(crate) fn input(mut self, input: &str) -> YardCommand {
+    pub fn input(mut self, input: &str) -> YardCommand {
         self.input = input.into();
         self
     }
 
     /// Starts the command, writes its input, and closes its stdin.
-    pub(crate) fn spawn(mut self) -> RunningCommand {
+    pub fn spawn(mut self) -> RunningCommand {
         let input = std::mem::take(&mut self.input);
         let mut running_command = self.spawn_piped();
         let mut stdin = running_command.child.stdin.take().expect("the stream is piped");
@@ -151,7 +160,7 @@ impl YardCommand {
 
     /// Like [`Self::spawn`], but writes the input on another thread, so that the test does not
     /// block if the program never reads its stdin.
-    pub(crate) fn spawn_with_background_input(mut self) -> RunningCommand {
+    pub fn spawn_with_background_input(mut self) -> RunningCommand {
         let input = std::mem::take(&mut self.input);
         let mut running_command = self.spawn_piped();
         let mut stdin = running_command.child.stdin.take().expect("the stream is piped");
@@ -160,17 +169,17 @@ impl YardCommand {
     }
 
     /// Runs the command to completion, whatever its exit code.
-    pub(crate) fn run(self) -> CommandResult {
+    pub fn run(self) -> CommandResult {
         self.spawn().wait()
     }
 
     /// Runs the command, and asserts that it succeeds.
-    pub(crate) fn run_ok(self) -> CommandResult {
+    pub fn run_ok(self) -> CommandResult {
         self.run_expecting(0)
     }
 
     /// Runs the command, and asserts that it exits with `exit_code`.
-    pub(crate) fn run_expecting(self, exit_code: i32) -> CommandResult {
+    pub fn run_expecting(self, exit_code: i32) -> CommandResult {
         let result = self.run();
         assert_eq!(result.exit_code, exit_code, "{result}");
         result
@@ -188,7 +197,7 @@ fn read_in_background(mut pipe: impl Read + Send + 'static) -> JoinHandle<String
 }
 
 /// A running command, which is killed when this is dropped.
-pub(crate) struct RunningCommand {
+pub struct RunningCommand {
     child: Child,
     stdout_reader: Option<JoinHandle<String>>,
     stderr_reader: Option<JoinHandle<String>>,
@@ -198,7 +207,7 @@ pub(crate) struct RunningCommand {
 
 impl RunningCommand {
     /// The id of the command's process.
-    pub(crate) fn pid(&self) -> u32 {
+    pub fn pid(&self) -> u32 {
         self.child.id()
     }
 
@@ -206,7 +215,7 @@ impl RunningCommand {
     ///
     /// # Panics
     /// If the command's timeout expires first.
-    pub(crate) fn wait(mut self) -> CommandResult {
+    pub fn wait(mut self) -> CommandResult {
         let deadline = Instant::now() + self.timeout;
         let status = loop {
             if let Some(status) = self.child.try_wait().expect("a child can be waited for") {
@@ -234,13 +243,13 @@ impl RunningCommand {
     }
 
     /// The exit code if the command has exited, or -1 if a signal killed it. Does not block.
-    pub(crate) fn try_exit_code(&mut self) -> Option<i32> {
+    pub fn try_exit_code(&mut self) -> Option<i32> {
         let status = self.child.try_wait().expect("a child can be waited for")?;
         Some(status.code().unwrap_or(-1))
     }
 
     /// Kills the command, and returns its stderr.
-    pub(crate) fn kill_and_take_stderr(&mut self) -> String {
+    pub fn kill_and_take_stderr(&mut self) -> String {
         // This is harmless if the process has already exited.
         let _ = self.child.kill();
         let (_, stderr) = self.take_stdout_and_stderr();
@@ -266,22 +275,22 @@ impl Drop for RunningCommand {
 
 /// The result of a command that has exited.
 #[derive(Debug)]
-pub(crate) struct CommandResult {
-    pub(crate) exit_code: i32,
-    pub(crate) stdout: String,
-    pub(crate) stderr: String,
+pub struct CommandResult {
+    pub exit_code: i32,
+    pub stdout: String,
+    pub stderr: String,
     command_line: String,
 }
 
 impl CommandResult {
     /// Parses stdout as JSON.
-    pub(crate) fn json(&self) -> Value {
+    pub fn json(&self) -> Value {
         serde_json::from_str(&self.stdout)
             .unwrap_or_else(|error| panic!("no JSON ({error}): {self}"))
     }
 
     /// Asserts that stderr contains each of `parts`.
-    pub(crate) fn assert_stderr_has(&self, parts: &[&str]) -> &CommandResult {
+    pub fn assert_stderr_has(&self, parts: &[&str]) -> &CommandResult {
         for part in parts {
             assert!(self.stderr.contains(part), "{part:?} is not on the standard error of {self}");
         }
@@ -290,7 +299,7 @@ impl CommandResult {
 
     /// Asserts that stdout contains each of `parts`.
     #[track_caller]
-    pub(crate) fn assert_stdout_has(&self, parts: &[&str]) -> &CommandResult {
+    pub fn assert_stdout_has(&self, parts: &[&str]) -> &CommandResult {
         for part in parts {
             assert!(self.stdout.contains(part), "{part:?} is not on the standard output of {self}");
         }

@@ -8,12 +8,12 @@ use yard_proto::v1;
 
 /// Whether a submitted job can ever start. A [`Call::Submit`] identifies its job file by a number,
 /// and the files with odd numbers request more GPUs than any node has.
-pub(crate) fn can_job_start(file_number: u64) -> bool {
+pub fn can_job_start(file_number: u64) -> bool {
     file_number.is_multiple_of(2)
 }
 
 /// Generates the calls and request ids of one client.
-pub(crate) struct CallGenerator {
+pub struct CallGenerator {
     client_number: ClientNumber,
     /// The number of clients. [`CallGenerator::switch_client_number`] adds it to `client_number`,
     /// so no two clients ever get the same number.
@@ -25,27 +25,23 @@ pub(crate) struct CallGenerator {
 
 impl CallGenerator {
     /// Creates the generator for one of `client_count` clients, which are numbered from 0.
-    pub(crate) fn new(client_number: ClientNumber, client_count: ClientNumber) -> CallGenerator {
+    pub fn new(client_number: ClientNumber, client_count: ClientNumber) -> CallGenerator {
         CallGenerator { client_number, client_count, write_count: 0, last_write: None }
     }
 
     /// The number under which the history records this client's calls.
-    pub(crate) fn client_number(&self) -> ClientNumber {
+    pub fn client_number(&self) -> ClientNumber {
         self.client_number
     }
 
     /// Switches to a new client number, after a call with an unknown outcome. That call may still
     /// take effect, and each client of a history has at most one call in flight.
-    pub(crate) fn switch_client_number(&mut self) {
+    pub fn switch_client_number(&mut self) {
         self.client_number += self.client_count;
     }
 
     /// Chooses the next call, which may refer to one of `jobs`. A write comes with its request id.
-    pub(crate) fn next_call(
-        &mut self,
-        rng: &mut SeededRng,
-        jobs: &[JobNumber],
-    ) -> (Option<u128>, Call) {
+    pub fn next_call(&mut self, rng: &mut SeededRng, jobs: &[JobNumber]) -> (Option<u128>, Call) {
         let can_repeat = self.last_write.is_some();
         let call = match (choose_call(rng, jobs, can_repeat), self.last_write) {
             (NextCall::Write(call), _) => call,
@@ -89,7 +85,7 @@ fn choose_call(rng: &mut SeededRng, jobs: &[JobNumber], can_repeat: bool) -> Nex
 
 /// The refusal that an error code stands for. `None` for an error that is not a definite answer to
 /// the call, such as a timeout or a full disk.
-pub(crate) fn refusal_for_code(code: &str) -> Option<Refusal> {
+pub fn refusal_for_code(code: &str) -> Option<Refusal> {
     let refusals = [
         (ErrorCode::NotFound, Refusal::NotFound),
         (ErrorCode::AlreadyExists, Refusal::RequestIdReused),
@@ -101,19 +97,19 @@ pub(crate) fn refusal_for_code(code: &str) -> Option<Refusal> {
 }
 
 /// Converts the response to a [`Call::Show`] into an answer and its log index.
-pub(crate) fn show_response_to_answer(response: v1::GetJobResponse) -> (Answer, Option<u64>) {
+pub fn show_response_to_answer(response: v1::GetJobResponse) -> (Answer, Option<u64>) {
     let job = response.job.unwrap_or_default();
     let status = JobStatus { phase: phase_of(job.state()), is_held: job.held.is_some() };
     (Answer::Status(status), Some(response.applied_index))
 }
 
 /// Converts the response to a cancel, hold or release into an answer and its log index.
-pub(crate) fn change_response_to_answer(response: v1::JobChanged) -> (Answer, Option<u64>) {
+pub fn change_response_to_answer(response: v1::JobChanged) -> (Answer, Option<u64>) {
     (Answer::TasksAffected(response.tasks), Some(response.applied_index))
 }
 
 /// Converts the response to a submit into an answer and its log index.
-pub(crate) fn submit_response_to_answer(response: v1::SubmitResponse) -> (Answer, Option<u64>) {
+pub fn submit_response_to_answer(response: v1::SubmitResponse) -> (Answer, Option<u64>) {
     (Answer::Job(response.job_id), Some(response.applied_index))
 }
 

@@ -26,9 +26,9 @@ use yard_runtime::identity::{Identity, PrincipalKind};
 use yard_runtime::tls::{ClientTls, ExpectedServer, channel};
 
 /// The machine number of the first coordinator.
-pub(crate) const COORDINATOR_MACHINE: u8 = 1;
+pub const COORDINATOR_MACHINE: u8 = 1;
 /// The machine number of the user. The test itself runs there.
-pub(crate) const USER_MACHINE: u8 = 2;
+pub const USER_MACHINE: u8 = 2;
 const FIRST_HOST_MACHINE: u8 = 3;
 /// The line that disables cgroups in an agent's configuration. It is added unless the test's agent
 /// settings begin with their own `cgroup` line.
@@ -59,7 +59,7 @@ const APPEND_LOG_SCRIPT: &str = r#"exec "$@" 2>>"$0""#;
 const LOG_TAIL_LINES: usize = 25;
 
 /// A cluster of hosts `n1`, `n2` and so on, and of one or more coordinators.
-pub(crate) struct MultiHostCluster {
+pub struct MultiHostCluster {
     /// The root process of each host, or `None` while the host is off. Dropping a process kills it.
     host_processes: Vec<Option<RunningCommand>>,
     /// The process of each coordinator, or `None` while it is not running.
@@ -67,19 +67,19 @@ pub(crate) struct MultiHostCluster {
     /// How often each host's disk has been erased.
     erase_counts: Vec<u32>,
     has_private_disks: bool,
-    pub(crate) home: Home,
-    pub(crate) network: Network,
+    pub home: Home,
+    pub network: Network,
 }
 
 impl MultiHostCluster {
     /// Starts one coordinator and the hosts, and waits until they are up. The lease is one minute,
     /// so that no host is marked `Lost` when the computer that runs the tests is busy.
-    pub(crate) fn start(host_count: u8) -> MultiHostCluster {
+    pub fn start(host_count: u8) -> MultiHostCluster {
         MultiHostCluster::start_with_settings(host_count, /* agent_settings */ "")
     }
 
     /// Like [`MultiHostCluster::start`], with extra lines in each agent's configuration.
-    pub(crate) fn start_with_settings(host_count: u8, agent_settings: &str) -> MultiHostCluster {
+    pub fn start_with_settings(host_count: u8, agent_settings: &str) -> MultiHostCluster {
         let cluster = MultiHostCluster::start_cluster(
             /* coordinator_count */ 1,
             "longest_lease_ms = 60000\n",
@@ -91,7 +91,7 @@ impl MultiHostCluster {
     }
 
     /// Starts a cluster with the default lease of 3 seconds, for tests in which hosts are lost.
-    pub(crate) fn start_with_short_lease(host_count: u8) -> MultiHostCluster {
+    pub fn start_with_short_lease(host_count: u8) -> MultiHostCluster {
         let coordinator_count = 1;
         let agent_settings = "";
         MultiHostCluster::start_with_coordinators(coordinator_count, host_count, agent_settings)
@@ -99,7 +99,7 @@ impl MultiHostCluster {
 
     /// Starts a cluster with the default lease and the given number of coordinators, each on its
     /// own machine.
-    pub(crate) fn start_with_coordinators(
+    pub fn start_with_coordinators(
         coordinator_count: u8,
         host_count: u8,
         agent_settings: &str,
@@ -116,7 +116,7 @@ impl MultiHostCluster {
     /// Starts hosts that see neither each other's directories, nor those of the coordinator or the
     /// user. The lease is 8 seconds: long enough if the computer that runs the tests is busy, and
     /// short enough for a test to wait until it expires.
-    pub(crate) fn start_with_private_disks(host_count: u8) -> MultiHostCluster {
+    pub fn start_with_private_disks(host_count: u8) -> MultiHostCluster {
         let mut cluster = MultiHostCluster::start_without_hosts(
             /* coordinator_count */ 1,
             "longest_lease_ms = 8000\n",
@@ -187,16 +187,16 @@ impl MultiHostCluster {
         }
     }
 
-    pub(crate) fn host_numbers(&self) -> RangeInclusive<u8> {
+    pub fn host_numbers(&self) -> RangeInclusive<u8> {
         1..=self.host_processes.len() as u8
     }
 
-    pub(crate) fn coordinator_ids(&self) -> RangeInclusive<u8> {
+    pub fn coordinator_ids(&self) -> RangeInclusive<u8> {
         1..=self.coordinator_processes.len() as u8
     }
 
     /// Returns a coordinator's machine number. All but the first coordinator come after the hosts.
-    pub(crate) fn coordinator_machine(&self, coordinator: u8) -> u8 {
+    pub fn coordinator_machine(&self, coordinator: u8) -> u8 {
         if coordinator == 1 {
             COORDINATOR_MACHINE
         } else {
@@ -242,7 +242,7 @@ impl MultiHostCluster {
     }
 
     /// Starts a coordinator, or restarts it after [`MultiHostCluster::kill_coordinator`].
-    pub(crate) fn start_coordinator(&mut self, coordinator: u8) {
+    pub fn start_coordinator(&mut self, coordinator: u8) {
         let process = self.spawn_daemon(
             self.coordinator_command(coordinator, &["run"]),
             &format!("m{coordinator}"),
@@ -252,25 +252,25 @@ impl MultiHostCluster {
 
     /// Kills a coordinator. Its machine stays on, so its kernel notifies the peers by closing the
     /// connections.
-    pub(crate) fn kill_coordinator(&mut self, coordinator: u8) {
+    pub fn kill_coordinator(&mut self, coordinator: u8) {
         // Dropping the process kills it.
         self.coordinator_processes[usize::from(coordinator) - 1] = None;
     }
 
     /// Switches a coordinator's machine off. Its peers get no notification.
-    pub(crate) fn switch_coordinator_off(&mut self, coordinator: u8) {
+    pub fn switch_coordinator_off(&mut self, coordinator: u8) {
         self.network.unplug(self.coordinator_machine(coordinator));
         self.kill_coordinator(coordinator);
     }
 
     /// Switches a coordinator's machine on again.
-    pub(crate) fn switch_coordinator_on(&mut self, coordinator: u8) {
+    pub fn switch_coordinator_on(&mut self, coordinator: u8) {
         self.network.recreate_machine(self.coordinator_machine(coordinator));
         self.start_coordinator(coordinator);
     }
 
     /// Waits until all coordinators are voters and up to date, and returns the leader's id.
-    pub(crate) fn await_coordinators(&self) -> u8 {
+    pub fn await_coordinators(&self) -> u8 {
         await_some("all coordinators are up to date", || {
             let result = self.yard(&["cluster", "status", "-o", "json"]).run();
             let status = (result.exit_code == 0).then(|| result.json())?;
@@ -349,12 +349,12 @@ impl MultiHostCluster {
     }
 
     /// Returns a host's machine number.
-    pub(crate) fn host_machine(&self, host: u8) -> u8 {
+    pub fn host_machine(&self, host: u8) -> u8 {
         FIRST_HOST_MACHINE + host - 1
     }
 
     /// The name of a host's current node. It changes when the host's disk is erased.
-    pub(crate) fn node_name(&self, host: u8) -> String {
+    pub fn node_name(&self, host: u8) -> String {
         match self.erase_counts[usize::from(host) - 1] {
             0 => format!("n{host}"),
             erase_count => format!("n{host}-{erase_count}"),
@@ -362,17 +362,17 @@ impl MultiHostCluster {
     }
 
     /// The directory that is a host's disk. The agent's data directory is `agent` in it.
-    pub(crate) fn disk(&self, host: u8) -> PathBuf {
+    pub fn disk(&self, host: u8) -> PathBuf {
         self.home.path(&format!("n{host}"))
     }
 
     /// Where a host with a private disk sees that disk. The path is the same on all hosts.
-    pub(crate) fn own_disk_path(&self) -> PathBuf {
+    pub fn own_disk_path(&self) -> PathBuf {
         self.home.path("disk")
     }
 
     /// Whether the cluster lists the host's node as `Up`.
-    pub(crate) fn is_up(&self, host: u8) -> bool {
+    pub fn is_up(&self, host: u8) -> bool {
         self.node_details(host)["state"] == "Up"
     }
 
@@ -383,7 +383,7 @@ impl MultiHostCluster {
     }
 
     /// Waits until a host's agent runs, and returns its process.
-    pub(crate) fn agent(&self, host: u8) -> Process {
+    pub fn agent(&self, host: u8) -> Process {
         let config_file = self.agent_config_file(host);
         let program = crate::world::yard::program();
         let program_path = program.display().to_string();
@@ -395,12 +395,12 @@ impl MultiHostCluster {
     }
 
     /// Makes a program unavailable on a host, by mounting `/dev/null` over it.
-    pub(crate) fn hide_program(&self, host: u8, program: &str) {
+    pub fn hide_program(&self, host: u8, program: &str) {
         self.replace_file(host, program, Path::new("/dev/null"));
     }
 
     /// Bind-mounts `replacement` over the file `path` on a host.
-    pub(crate) fn replace_file(&self, host: u8, path: &str, replacement: &Path) {
+    pub fn replace_file(&self, host: u8, path: &str, replacement: &Path) {
         let agent_pid = self.agent(host).pid.to_string();
         let mut command = Command::new("nsenter");
         command
@@ -411,25 +411,25 @@ impl MultiHostCluster {
     }
 
     /// All processes of a host.
-    pub(crate) fn processes(&self, host: u8) -> Vec<Process> {
+    pub fn processes(&self, host: u8) -> Vec<Process> {
         process_tree(self.host_processes[usize::from(host) - 1].as_ref())
     }
 
     /// Switches a host off, as in a power failure. The link goes down first, because the kernel
     /// would otherwise notify peers by closing the connections of the killed processes.
-    pub(crate) fn switch_host_off(&mut self, host: u8) {
+    pub fn switch_host_off(&mut self, host: u8) {
         self.network.unplug(self.host_machine(host));
         self.host_processes[usize::from(host) - 1] = None;
     }
 
     /// Switches a host on again. It keeps its disk, and gets a new boot id.
-    pub(crate) fn switch_host_on(&mut self, host: u8) {
+    pub fn switch_host_on(&mut self, host: u8) {
         self.network.recreate_machine(self.host_machine(host));
         self.boot_host(host);
     }
 
     /// Erases the disk of a host that is off.
-    pub(crate) fn erase_disk(&mut self, host: u8) {
+    pub fn erase_disk(&mut self, host: u8) {
         // The killed processes may still be exiting.
         await_true("the disk is erased", || fs::remove_dir_all(self.disk(host)).is_ok());
         create_private_dir(&self.disk(host));
@@ -437,14 +437,14 @@ impl MultiHostCluster {
     }
 
     /// Switches a host on after [`MultiHostCluster::erase_disk`]. It joins as a new node.
-    pub(crate) fn switch_erased_host_on(&mut self, host: u8) {
+    pub fn switch_erased_host_on(&mut self, host: u8) {
         self.network.recreate_machine(self.host_machine(host));
         self.join_host(host, /* settings */ "");
     }
 
     /// Freezes a machine, as a hypervisor does: its processes stop and its kernel answers no
     /// packets, but its clock keeps running.
-    pub(crate) fn freeze_machine(&self, machine: u8) {
+    pub fn freeze_machine(&self, machine: u8) {
         let mut frozen_processes = Vec::new();
         // Repeat until no process has forked in the meantime.
         loop {
@@ -460,7 +460,7 @@ impl MultiHostCluster {
     }
 
     /// Resumes a frozen machine.
-    pub(crate) fn thaw_machine(&self, machine: u8) {
+    pub fn thaw_machine(&self, machine: u8) {
         self.network.set_forwarding(machine, true);
         // Children first: `unshare` stops itself when it finds its child stopped.
         self.machine_processes(machine).into_iter().rev().for_each(Process::thaw);
@@ -479,7 +479,7 @@ impl MultiHostCluster {
     }
 
     /// Makes a host drop the packets that match `selector`, which has the syntax of `ip rule`.
-    pub(crate) fn drop_packets(&self, host: u8, selector: &str) {
+    pub fn drop_packets(&self, host: u8, selector: &str) {
         let namespace = self.network.namespace(self.host_machine(host));
         let rule = ["-n", &namespace, "rule", "add", "pref", "1"];
         let args = rule.into_iter().chain(selector.split(' ')).chain(["blackhole"]);
@@ -488,12 +488,12 @@ impl MultiHostCluster {
     }
 
     /// Builds a `yard` command that runs as the user.
-    pub(crate) fn yard(&self, args: &[&str]) -> YardCommand {
+    pub fn yard(&self, args: &[&str]) -> YardCommand {
         self.home.yard(args)
     }
 
     /// Returns a value from the first coordinator's `/metrics`, or 0 if the metric is absent.
-    pub(crate) fn metric(&self, name: &str) -> u64 {
+    pub fn metric(&self, name: &str) -> u64 {
         let identity = Identity::load(&self.home.path("config/yard/contexts/hosts"));
         let tls = ClientTls::new(&identity.expect("`init` made the administrator"));
         let expected_server = ExpectedServer::Any(PrincipalKind::Member);
@@ -520,7 +520,7 @@ impl MultiHostCluster {
     }
 
     /// Writes a job file, and builds the `yard run` command for it, without starting that command.
-    pub(crate) fn yard_run_command(&self, job_yaml: &str) -> YardCommand {
+    pub fn yard_run_command(&self, job_yaml: &str) -> YardCommand {
         let file = self.home.work_dir().join("job.yaml");
         fs::write(&file, job_yaml).expect("a file can be written");
         self.yard(&["run", "job.yaml"])

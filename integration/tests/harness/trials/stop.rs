@@ -6,7 +6,7 @@ use std::time::Duration;
 
 /// The reason for the planned stop.
 #[derive(Clone, Copy, Debug)]
-pub(crate) enum StopReason {
+pub enum StopReason {
     /// The job's node is drained.
     Drain,
     /// The job reaches its time limit, and is retried once.
@@ -15,7 +15,7 @@ pub(crate) enum StopReason {
 
 /// Runs a job on an idle fleet, and stops it after about `run_time`. Returns the number of training
 /// steps that the next attempt has to repeat.
-pub(crate) fn measure_lost_steps(fleet: &Fleet, reason: StopReason, run_time: Duration) -> u64 {
+pub fn measure_lost_steps(fleet: &Fleet, reason: StopReason, run_time: Duration) -> u64 {
     fleet.undrain_and_await_healthy();
     let job_fields = match reason {
         StopReason::Drain => String::new(),

@@ -4,10 +4,10 @@
 //! The jobs run `yard-witness`, which records when each rank ran. Tests assert the order of those
 //! times and the job's outcome; `scripts/bench resume` repeats the trials and times them.
 
-pub(crate) mod fault;
-pub(crate) mod resilience;
-pub(crate) mod stop;
-pub(crate) mod witness;
+pub mod fault;
+pub mod resilience;
+pub mod stop;
+pub mod witness;
 
 use super::hosts::MultiHostCluster;
 use crate::world::await_true;
@@ -15,20 +15,20 @@ use serde_json::Value;
 use witness::{RankRecord, Witness};
 
 /// The fence time of [`Fleet::start_with_short_fence`], in seconds.
-pub(crate) const SHORT_FENCE_S: u32 = 10;
+pub const SHORT_FENCE_S: u32 = 10;
 /// The jobs' `checkpoint.notice`, in seconds: the time that a job gets to save a checkpoint before
 /// its time limit or a planned stop.
 const CHECKPOINT_NOTICE_S: u32 = 3;
 
 /// A cluster for fault trials. Its hosts have one GPU each, so that no two jobs share a host.
-pub(crate) struct Fleet {
-    pub(crate) hosts: MultiHostCluster,
-    pub(crate) witness: Witness,
+pub struct Fleet {
+    pub hosts: MultiHostCluster,
+    pub witness: Witness,
 }
 
 impl Fleet {
     /// Starts the hosts and three coordinators, with default settings.
-    pub(crate) fn start(host_count: u8) -> Fleet {
+    pub fn start(host_count: u8) -> Fleet {
         let coordinator_count = 3;
         let hosts = MultiHostCluster::start_with_coordinators(
             coordinator_count,
@@ -39,7 +39,7 @@ impl Fleet {
     }
 
     /// Like [`Fleet::start`], with a fence time that is short enough for a test to wait for.
-    pub(crate) fn start_with_short_fence(host_count: u8) -> Fleet {
+    pub fn start_with_short_fence(host_count: u8) -> Fleet {
         let fleet = Fleet::start(host_count);
         fleet
             .hosts
@@ -49,11 +49,7 @@ impl Fleet {
     }
 
     /// Submits a job that runs `yard-witness`, with `extra_fields` in its job file. Returns its id.
-    pub(crate) fn submit_witness_job(
-        &self,
-        extra_fields: &str,
-        should_ignore_sigterm: bool,
-    ) -> u64 {
+    pub fn submit_witness_job(&self, extra_fields: &str, should_ignore_sigterm: bool) -> u64 {
         let ignore_sigterm_wrapper =
             ["sh", "-c", "trap '' TERM; exec \"$0\" \"$1\""].map(String::from);
         let wrapper = if should_ignore_sigterm { &ignore_sigterm_wrapper[..] } else { &[] };
@@ -76,7 +72,7 @@ impl Fleet {
 
     /// Waits until `rank_count` ranks of a new job have started and the job is `Running`. Returns
     /// the ranks.
-    pub(crate) fn await_running(&self, job: u64, rank_count: usize) -> Vec<RankRecord> {
+    pub fn await_running(&self, job: u64, rank_count: usize) -> Vec<RankRecord> {
         let no_attempt_yet = 0;
         let ranks = self.witness.await_later_attempt(job, no_attempt_yet, rank_count);
         await_true("the job is Running", || self.job_details(job)["state"] == "Running");
@@ -85,26 +81,26 @@ impl Fleet {
 
     /// Returns the JSON of a `yard` command, or null if it fails, as it does while there is no
     /// leader.
-    pub(crate) fn json(&self, args: &[&str]) -> Value {
+    pub fn json(&self, args: &[&str]) -> Value {
         let result = self.hosts.yard(&[args, &["-o", "json"]].concat()).run();
         if result.exit_code == 0 { result.json() } else { Value::Null }
     }
 
     /// Returns the JSON of `yard show`, or null if the command fails.
-    pub(crate) fn job_details(&self, job: u64) -> Value {
+    pub fn job_details(&self, job: u64) -> Value {
         self.json(&["show", &job.to_string()])
     }
 
     /// Makes an attempt exit with `code`, waits for the job, and returns the exit code of `yard
     /// wait`.
-    pub(crate) fn finish_job(&self, job: u64, attempt: u32, code: i32) -> i32 {
+    pub fn finish_job(&self, job: u64, attempt: u32, code: i32) -> i32 {
         self.witness.send_instruction(job, attempt, &format!("exit {code}"));
         self.hosts.yard(&["wait", &job.to_string()]).run().exit_code
     }
 
     /// Calls [`Fleet::undrain_and_await_free`] for all hosts, and waits until all coordinators are
     /// up to date. Returns the leader's id.
-    pub(crate) fn undrain_and_await_healthy(&self) -> u8 {
+    pub fn undrain_and_await_healthy(&self) -> u8 {
         self.undrain_and_await_free(&self.hosts.host_numbers().collect::<Vec<u8>>());
         self.hosts.await_coordinators()
     }
@@ -113,7 +109,7 @@ impl Fleet {
     /// is freed only once its node has reported the attempt's end.
     ///
     /// A node that was cordoned for being lost repeatedly is undrained, as an operator would do.
-    pub(crate) fn undrain_and_await_free(&self, host_numbers: &[u8]) {
+    pub fn undrain_and_await_free(&self, host_numbers: &[u8]) {
         let names: Vec<String> = host_numbers.iter().map(|host| format!("n{host}")).collect();
         await_true(&format!("{names:?} are up and free"), || {
             let node_list = self.json(&["node", "ls"]);

@@ -35,7 +35,7 @@ const RECENT_JOB_COUNT: usize = 3;
 
 /// The number in [`Call::Submit`] that stands for the job file of [`ClientLoad::submit_test_job`].
 /// It is above the numbers that the random clients choose.
-pub(crate) const TEST_JOB_FILE_NUMBER: u64 = 2_000_000;
+pub const TEST_JOB_FILE_NUMBER: u64 = 2_000_000;
 
 /// The state that all clients share.
 struct SharedState {
@@ -63,14 +63,14 @@ impl SharedState {
 }
 
 /// Running clients that make random calls.
-pub(crate) struct ClientLoad {
+pub struct ClientLoad {
     shared: Arc<SharedState>,
     clients: JoinSet<()>,
 }
 
 impl ClientLoad {
     /// Starts clients that run until [`ClientLoad::stop_and_check`].
-    pub(crate) fn start(trio: &Trio, seed: u64) -> ClientLoad {
+    pub fn start(trio: &Trio, seed: u64) -> ClientLoad {
         let gpu_lock_dir = trio.home.path("gpu-locks");
         std::fs::create_dir(&gpu_lock_dir).expect("a directory can be created");
         let shared = Arc::new(SharedState {
@@ -92,7 +92,7 @@ impl ClientLoad {
     }
 
     /// Submits and records a job that the random clients never change. Returns its id.
-    pub(crate) fn submit_test_job(&self, trio: &Trio, command: &str) -> u64 {
+    pub fn submit_test_job(&self, trio: &Trio, command: &str) -> u64 {
         let call = Call::Submit(TEST_JOB_FILE_NUMBER);
         // No random client has this number. It forms the upper half of the request id.
         let client_number = u32::MAX;
@@ -118,17 +118,17 @@ impl ClientLoad {
     }
 
     /// The time in the history: milliseconds since the load started.
-    pub(crate) fn now_ms(&self) -> u64 {
+    pub fn now_ms(&self) -> u64 {
         self.shared.now_ms()
     }
 
     /// The number of calls that were answered so far.
-    pub(crate) fn answered_count(&self) -> usize {
+    pub fn answered_count(&self) -> usize {
         self.shared.recorder.history().answered_count()
     }
 
     /// Waits until `call_count` more calls are answered.
-    pub(crate) fn await_more_answers(&self, call_count: usize) {
+    pub fn await_more_answers(&self, call_count: usize) {
         let initial_count = self.answered_count();
         super::await_true(&format!("{call_count} more calls are answered"), || {
             self.answered_count() >= initial_count + call_count
@@ -136,7 +136,7 @@ impl ClientLoad {
     }
 
     /// The number of `DiskFull` errors so far.
-    pub(crate) fn disk_full_error_count(&self) -> usize {
+    pub fn disk_full_error_count(&self) -> usize {
         self.shared.disk_full_error_count.load(Ordering::Relaxed)
     }
 
@@ -146,11 +146,7 @@ impl ClientLoad {
     ///
     /// # Panics
     /// If the history is inconsistent, or has too few answers or too many unknown outcomes.
-    pub(crate) fn stop_and_check(
-        mut self,
-        trio: &Trio,
-        requirements: HistoryRequirements,
-    ) -> History {
+    pub fn stop_and_check(mut self, trio: &Trio, requirements: HistoryRequirements) -> History {
         self.shared.should_stop.store(true, Ordering::Relaxed);
         while let Some(client_result) = trio.runtime().block_on(self.clients.join_next()) {
             client_result.expect("no client panics");
@@ -203,7 +199,7 @@ impl ClientLoad {
 }
 
 /// The longest period between `from_at_ms` and `to_at_ms` in which no write was answered.
-pub(crate) fn longest_write_gap_ms(history: &History, from_at_ms: u64, to_at_ms: u64) -> u64 {
+pub fn longest_write_gap_ms(history: &History, from_at_ms: u64, to_at_ms: u64) -> u64 {
     let writes = history.operations.iter().filter(|operation| !operation.call.is_read());
     let answered_writes = writes.filter(|write| write.answer_and_index().is_some());
     let mut answers_at_ms: Vec<u64> =

@@ -19,10 +19,10 @@ const BUSYBOX_PATH: &str = "/bin/busybox";
 
 /// A content-addressed part of an image: a layer, configuration, manifest or index.
 #[derive(Clone)]
-pub(crate) struct Blob {
-    pub(crate) bytes: Arc<Vec<u8>>,
+pub struct Blob {
+    pub bytes: Arc<Vec<u8>>,
     /// The digest, including the prefix `sha256:`.
-    pub(crate) digest: String,
+    pub digest: String,
     media_type: String,
 }
 
@@ -36,7 +36,7 @@ impl Blob {
     }
 
     /// The digest's hexadecimal digits, without the prefix.
-    pub(crate) fn digest_hex(&self) -> &str {
+    pub fn digest_hex(&self) -> &str {
         self.digest.trim_start_matches("sha256:")
     }
 
@@ -60,15 +60,15 @@ fn json_document(media_subtype: &str, mut value: Value) -> Blob {
 
 /// Builds the tar archive of one layer. Entries belong to root by default. Paths have no leading
 /// slash.
-pub(crate) struct Layer(Builder<Vec<u8>>);
+pub struct Layer(Builder<Vec<u8>>);
 
 impl Layer {
-    pub(crate) fn new() -> Layer {
+    pub fn new() -> Layer {
         Layer(Builder::new(Vec::new()))
     }
 
     /// A layer with BusyBox and links for all of its applets. It has no bash.
-    pub(crate) fn busybox() -> Layer {
+    pub fn busybox() -> Layer {
         let program = fs::read(BUSYBOX_PATH).expect("install busybox-static");
         let applets = run_tool(BUSYBOX_PATH, &["--list"]);
         let layer = Layer::new().directory("bin", 0o755).directory("root", 0o700);
@@ -78,18 +78,12 @@ impl Layer {
         applets.fold(layer, |layer, applet| layer.symlink(&format!("bin/{applet}"), "busybox"))
     }
 
-    pub(crate) fn file(self, path: &str, mode: u32, bytes: impl AsRef<[u8]>) -> Layer {
+    pub fn file(self, path: &str, mode: u32, bytes: impl AsRef<[u8]>) -> Layer {
         self.file_owned_by(0, path, mode, bytes.as_ref())
     }
 
     /// Adds a file whose uid and gid are `owner`.
-    pub(crate) fn file_owned_by(
-        mut self,
-        owner: u64,
-        path: &str,
-        mode: u32,
-        bytes: &[u8],
-    ) -> Layer {
+    pub fn file_owned_by(mut self, owner: u64, path: &str, mode: u32, bytes: &[u8]) -> Layer {
         let mut header = root_owned_header(EntryType::Regular, mode, bytes.len());
         header.set_uid(owner);
         header.set_gid(owner);
@@ -98,22 +92,22 @@ impl Layer {
     }
 
     /// Adds a world-readable text file.
-    pub(crate) fn text_file(self, path: &str, text: &str) -> Layer {
+    pub fn text_file(self, path: &str, text: &str) -> Layer {
         self.file(path, 0o644, text)
     }
 
     /// Adds a file of `len` incompressible bytes.
-    pub(crate) fn random_file(self, path: &str, len: usize) -> Layer {
+    pub fn random_file(self, path: &str, len: usize) -> Layer {
         let mut rng = SeededRng::new(0, path);
         self.file(path, 0o644, (0..len).map(|_| rng.next_u64() as u8).collect::<Vec<_>>())
     }
 
-    pub(crate) fn directory(self, path: &str, mode: u32) -> Layer {
+    pub fn directory(self, path: &str, mode: u32) -> Layer {
         self.directory_owned_by(0, path, mode)
     }
 
     /// Adds a directory whose uid and gid are `owner`.
-    pub(crate) fn directory_owned_by(mut self, owner: u64, path: &str, mode: u32) -> Layer {
+    pub fn directory_owned_by(mut self, owner: u64, path: &str, mode: u32) -> Layer {
         let mut header = root_owned_header(EntryType::Directory, mode, 0);
         header.set_uid(owner);
         header.set_gid(owner);
@@ -121,12 +115,12 @@ impl Layer {
         self
     }
 
-    pub(crate) fn symlink(self, path: &str, target: &str) -> Layer {
+    pub fn symlink(self, path: &str, target: &str) -> Layer {
         self.append_link(EntryType::Symlink, path, target)
     }
 
     /// Adds a hard link to a file of this layer or a lower one.
-    pub(crate) fn hard_link(self, path: &str, target: &str) -> Layer {
+    pub fn hard_link(self, path: &str, target: &str) -> Layer {
         self.append_link(EntryType::Link, path, target)
     }
 
@@ -138,7 +132,7 @@ impl Layer {
     }
 
     /// Finishes the uncompressed archive.
-    pub(crate) fn into_tar(self) -> Vec<u8> {
+    pub fn into_tar(self) -> Vec<u8> {
         self.0.into_inner().expect("writing to memory succeeds")
     }
 }
@@ -156,9 +150,9 @@ fn root_owned_header(kind: EntryType, mode: u32, len: usize) -> Header {
 
 /// An image for one CPU architecture.
 #[derive(Clone)]
-pub(crate) struct Image {
+pub struct Image {
     /// The layers, lowest first.
-    pub(crate) layers: Vec<Blob>,
+    pub layers: Vec<Blob>,
     /// The digests of the layers' uncompressed archives.
     diff_ids: Vec<String>,
     config: Value,
@@ -168,23 +162,23 @@ pub(crate) struct Image {
 impl Image {
     /// An image for this machine's architecture, without layers. Panics unless the test runs as
     /// root, because only root can run an image.
-    pub(crate) fn empty() -> Image {
+    pub fn empty() -> Image {
         super::require_root();
         let architecture = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
         Image { layers: Vec::new(), diff_ids: Vec::new(), config: json!({}), architecture }
     }
 
-    pub(crate) fn busybox() -> Image {
+    pub fn busybox() -> Image {
         Image::empty().with_layer(Layer::busybox())
     }
 
     /// A BusyBox image whose file `/name` contains `name`.
-    pub(crate) fn busybox_with_name(name: &str) -> Image {
+    pub fn busybox_with_name(name: &str) -> Image {
         Image::busybox().with_layer(Layer::new().text_file("name", &format!("{name}\n")))
     }
 
     /// Adds a layer, compressed with gzip.
-    pub(crate) fn with_layer(mut self, layer: Layer) -> Image {
+    pub fn with_layer(mut self, layer: Layer) -> Image {
         let tar = layer.into_tar();
         let mut encoder = GzEncoder::new(Vec::new(), Compression::fast());
         encoder.write_all(&tar).expect("writing to memory succeeds");
@@ -195,7 +189,7 @@ impl Image {
     }
 
     /// Adds a tar archive as a layer, for archives that would take too long to compress.
-    pub(crate) fn with_uncompressed_layer(mut self, tar: Vec<u8>) -> Image {
+    pub fn with_uncompressed_layer(mut self, tar: Vec<u8>) -> Image {
         let layer = Blob::new("layer.v1.tar", tar);
         self.diff_ids.push(layer.digest.clone());
         self.layers.push(layer);
@@ -203,12 +197,12 @@ impl Image {
     }
 
     /// Sets the runtime configuration, such as `Env` and `User`.
-    pub(crate) fn with_config(self, config: Value) -> Image {
+    pub fn with_config(self, config: Value) -> Image {
         Image { config, ..self }
     }
 
     /// Changes the architecture to one on which the tests never run.
-    pub(crate) fn with_foreign_architecture(self) -> Image {
+    pub fn with_foreign_architecture(self) -> Image {
         Image { architecture: "s390x", ..self }
     }
 
@@ -222,19 +216,19 @@ impl Image {
         Blob::new("config.v1+json", config.to_string().into_bytes())
     }
 
-    pub(crate) fn manifest(&self) -> Blob {
+    pub fn manifest(&self) -> Blob {
         let layers: Vec<Value> = self.layers.iter().map(Blob::descriptor).collect();
         let manifest = json!({"config": self.config_blob().descriptor(), "layers": layers});
         json_document("manifest.v1+json", manifest)
     }
 
     /// All blobs that the manifest refers to: the configuration and the layers.
-    pub(crate) fn blobs(&self) -> Vec<Blob> {
+    pub fn blobs(&self) -> Vec<Blob> {
         std::iter::once(self.config_blob()).chain(self.layers.iter().cloned()).collect()
     }
 
     /// Builds a multi-architecture index of the images.
-    pub(crate) fn index(images: &[&Image]) -> Blob {
+    pub fn index(images: &[&Image]) -> Blob {
         let index_entry = |image: &&Image| {
             let mut descriptor = image.manifest().descriptor();
             descriptor["platform"] = json!({"architecture": image.architecture, "os": "linux"});
@@ -245,7 +239,7 @@ impl Image {
     }
 
     /// Writes the image to a directory as an OCI image layout. Returns its reference.
-    pub(crate) fn write_layout(&self, directory: &Path) -> String {
+    pub fn write_layout(&self, directory: &Path) -> String {
         let blob_dir = directory.join("blobs/sha256");
         fs::create_dir_all(&blob_dir).expect("a directory can be created");
         for blob in self.blobs().into_iter().chain([self.manifest()]) {
@@ -261,7 +255,7 @@ impl Image {
 }
 
 /// Runs a system program, which must succeed. Returns its stdout.
-pub(crate) fn run_tool(program: &str, args: &[&str]) -> String {
+pub fn run_tool(program: &str, args: &[&str]) -> String {
     let output = Command::new(program).args(args).output();
     let output =
         output.unwrap_or_else(|error| panic!("{program}: {error}; scripts/test installs it"));

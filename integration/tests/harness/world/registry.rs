@@ -10,14 +10,14 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 /// The registry's only user.
-pub(crate) const REGISTRY_USER: &str = "team";
+pub const REGISTRY_USER: &str = "team";
 
 /// A `docker-registry` server, which is killed when this is dropped.
-pub(crate) struct Registry {
-    pub(crate) host_and_port: String,
+pub struct Registry {
+    pub host_and_port: String,
     /// The password of [`REGISTRY_USER`]. It differs in every run, so that a scan for leaks finds
     /// no password from an earlier run.
-    pub(crate) password: String,
+    pub password: String,
     process: Option<Child>,
     /// The number of log lines that [`Registry::take_requests`] has consumed.
     log_lines_read: usize,
@@ -28,20 +28,20 @@ pub(crate) struct Registry {
 
 /// A request for a manifest or a blob.
 #[derive(Debug)]
-pub(crate) struct Request {
-    pub(crate) method: String,
+pub struct Request {
+    pub method: String,
     is_for_blob: bool,
     /// A tag or a digest.
-    pub(crate) reference: String,
-    pub(crate) status: u16,
+    pub reference: String,
+    pub status: u16,
     /// The size of the response.
-    pub(crate) response_bytes: usize,
+    pub response_bytes: usize,
 }
 
 impl Registry {
     /// Configures a registry for an IP address, without starting it. [`Registry::start`] starts it
     /// in the network namespace that the test is in by then.
-    pub(crate) fn new(ip_address: &str) -> Registry {
+    pub fn new(ip_address: &str) -> Registry {
         let temp_dir = Home::new();
         let port = Port::reserve();
         let path_of = |name: &str| temp_dir.path(name).display().to_string();
@@ -98,7 +98,7 @@ impl Registry {
     }
 
     /// Configures a registry without TLS or authentication, as users run one for experiments.
-    pub(crate) fn new_insecure(ip_address: &str) -> Registry {
+    pub fn new_insecure(ip_address: &str) -> Registry {
         let registry = Registry::new(ip_address);
         let settings_file = registry.temp_dir.path("settings.yaml");
         let text = fs::read_to_string(&settings_file).expect("the file exists");
@@ -112,7 +112,7 @@ impl Registry {
     /// Configures a registry on loopback with a self-signed certificate. Adds that certificate to
     /// the CA file of `other_registry`, so that agents that trust `other_registry` also trust the
     /// new one. `extra_args` are passed to `openssl req`.
-    pub(crate) fn self_signed(extra_args: &[&str], other_registry: &Registry) -> Registry {
+    pub fn self_signed(extra_args: &[&str], other_registry: &Registry) -> Registry {
         let registry = Registry::new("127.0.0.1");
         let path_of = |name: &str| registry.temp_dir.path(name).display().to_string();
         let base_args = "req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:P-256 \
@@ -132,7 +132,7 @@ impl Registry {
     }
 
     /// Starts the registry, or restarts it after [`Registry::kill`].
-    pub(crate) fn start(&mut self) {
+    pub fn start(&mut self) {
         let log = File::options().append(true).create(true).open(self.temp_dir.path("log"));
         let mut command = Command::new("docker-registry");
         command.arg("serve").arg(self.temp_dir.path("settings.yaml"));
@@ -141,7 +141,7 @@ impl Registry {
         await_true("the registry listens", || TcpStream::connect(&self.host_and_port).is_ok());
     }
 
-    pub(crate) fn kill(&mut self) {
+    pub fn kill(&mut self) {
         if let Some(mut process) = self.process.take() {
             // The process may have exited already.
             let _ = process.kill();
@@ -150,27 +150,27 @@ impl Registry {
     }
 
     /// The section of an agent's configuration that makes it trust this registry's CA.
-    pub(crate) fn trust_settings(&self) -> String {
+    pub fn trust_settings(&self) -> String {
         format!("\n[images]\nca = {:?}\n", self.temp_dir.path("ca.pem"))
     }
 
     /// The credentials, as `USER:PASSWORD`.
-    pub(crate) fn credentials(&self) -> String {
+    pub fn credentials(&self) -> String {
         format!("{REGISTRY_USER}:{}", self.password)
     }
 
     /// Stores an image under `name`, which is `REPOSITORY:TAG`. Returns its full reference.
-    pub(crate) fn put_image(&self, name: &str, image: &Image) -> String {
+    pub fn put_image(&self, name: &str, image: &Image) -> String {
         self.store(name, &[image], &image.manifest())
     }
 
     /// Like [`Registry::put_image`], for a multi-architecture index and its images.
-    pub(crate) fn put_index(&self, name: &str, images: &[&Image]) -> String {
+    pub fn put_index(&self, name: &str, images: &[&Image]) -> String {
         self.store(name, images, &Image::index(images))
     }
 
     /// Stores only an image's manifest, without the blobs that it refers to.
-    pub(crate) fn put_manifest(&self, name: &str, image: &Image) -> String {
+    pub fn put_manifest(&self, name: &str, image: &Image) -> String {
         self.store(name, &[], &image.manifest())
     }
 
@@ -203,7 +203,7 @@ impl Registry {
     }
 
     /// The requests that the registry has answered since the last call.
-    pub(crate) fn take_requests(&mut self) -> Vec<Request> {
+    pub fn take_requests(&mut self) -> Vec<Request> {
         let log = fs::read_to_string(self.temp_dir.path("log")).expect("the registry was started");
         let lines: Vec<&str> = log.lines().skip(self.log_lines_read).collect();
         self.log_lines_read += lines.len();
@@ -212,7 +212,7 @@ impl Registry {
 
     /// Waits until the log shows that all layers of an image were sent. The registry logs a request
     /// only after its last byte.
-    pub(crate) fn await_layers_sent(&self, image: &Image) {
+    pub fn await_layers_sent(&self, image: &Image) {
         await_true("the registry has logged all layers", || {
             let log =
                 fs::read_to_string(self.temp_dir.path("log")).expect("the registry was started");
@@ -229,7 +229,7 @@ impl Registry {
 
     /// Like [`Registry::take_requests`], but as sorted summaries such as `HEAD latest`. It omits
     /// `HEAD` requests for blobs, which registries do not count toward their rate limits.
-    pub(crate) fn take_request_summaries(&mut self) -> Vec<String> {
+    pub fn take_request_summaries(&mut self) -> Vec<String> {
         let summarize = |request: Request| format!("{} {}", request.method, request.reference);
         let is_counted = |request: &Request| request.method != "HEAD" || !request.is_for_blob;
         let mut summaries: Vec<String> =
@@ -241,7 +241,7 @@ impl Registry {
 
 /// The expected result of [`Registry::take_request_summaries`] after an image was pulled exactly
 /// once.
-pub(crate) fn requests_of_one_pull(image: &Image, tag: &str) -> Vec<String> {
+pub fn requests_of_one_pull(image: &Image, tag: &str) -> Vec<String> {
     let blobs = image.blobs().into_iter().chain([image.manifest()]);
     let mut summaries: Vec<String> = blobs.map(|blob| format!("GET {}", blob.digest)).collect();
     summaries.push(format!("HEAD {tag}"));

@@ -21,14 +21,14 @@ use yard_integration::model::LogRecord;
 const READ_BYTES_MAX: usize = 1 << 20;
 
 /// A complete Raft log, by index.
-pub(crate) type RaftLog = BTreeMap<u64, Entry>;
+pub type RaftLog = BTreeMap<u64, Entry>;
 
 /// Reads the log in a coordinator's data directory. The files are copied to `copy_dir`, which must
 /// not exist yet.
 ///
 /// # Panics
 /// If the files are damaged, or the log was compacted.
-pub(crate) async fn read(data_dir: &Path, copy_dir: &Path) -> RaftLog {
+pub async fn read(data_dir: &Path, copy_dir: &Path) -> RaftLog {
     let store_dir = copy_dir.join("data");
     fs::create_dir_all(&store_dir).expect("a directory can be created");
     for entry in fs::read_dir(data_dir.join("data")).expect("the store exists") {
@@ -74,7 +74,7 @@ pub(crate) async fn read(data_dir: &Path, copy_dir: &Path) -> RaftLog {
 }
 
 /// The first index up to `last_index` at which two logs differ, or at which an entry is missing.
-pub(crate) fn first_difference(log: &RaftLog, other_log: &RaftLog, last_index: u64) -> Option<u64> {
+pub fn first_difference(log: &RaftLog, other_log: &RaftLog, last_index: u64) -> Option<u64> {
     (1..=last_index).find(|index| {
         let entry = log.get(index);
         entry.is_none() || entry != other_log.get(index)
@@ -82,7 +82,7 @@ pub(crate) fn first_difference(log: &RaftLog, other_log: &RaftLog, last_index: u
 }
 
 /// Applies the entries up to `last_index` to a new state, and returns the model's records for them.
-pub(crate) fn to_model_records(log: &RaftLog, last_index: u64) -> Vec<LogRecord> {
+pub fn to_model_records(log: &RaftLog, last_index: u64) -> Vec<LogRecord> {
     let mut state = State::default();
     let mut converter = LogConverter::default();
     for (index, entry) in log.range(..=last_index) {

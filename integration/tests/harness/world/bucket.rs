@@ -7,14 +7,14 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Output, Stdio};
 
 /// The publicly documented key of Azurite's development account.
-pub(crate) const AZURITE_ACCOUNT_KEY: &str =
+pub const AZURITE_ACCOUNT_KEY: &str =
     "Eby8vdM02xNOcqFlqUwJPLlmEtlCDXJ1OUzFT50uSRZ6IFsuFq2UVErCz4I6tq/K1SZFPTOtr/KBHBeksoGMGw==";
 /// The only identity that an S3 server accepts, with its access key.
-pub(crate) const S3_IDENTITIES: &str = r#"{"identities": [{"name": "yard", "actions": ["Admin"],
+pub const S3_IDENTITIES: &str = r#"{"identities": [{"name": "yard", "actions": ["Admin"],
   "credentials": [{"accessKey": "AKIAX", "secretKey": "y/z+1="}]}]}"#;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum BucketKind {
+pub enum BucketKind {
     /// SeaweedFS, which verifies signatures.
     S3,
     /// Azurite.
@@ -22,7 +22,7 @@ pub(crate) enum BucketKind {
 }
 
 /// A server with a bucket named `sets`. It runs in the network namespace of the calling thread.
-pub(crate) struct BucketServer {
+pub struct BucketServer {
     kind: BucketKind,
     directory: PathBuf,
     ip_address: String,
@@ -33,7 +33,7 @@ pub(crate) struct BucketServer {
 
 impl BucketServer {
     /// Starts a server. `directory` is created, and holds its data and the credentials file.
-    pub(crate) fn start(kind: BucketKind, directory: &Path, ip_address: &str) -> BucketServer {
+    pub fn start(kind: BucketKind, directory: &Path, ip_address: &str) -> BucketServer {
         fs::create_dir_all(directory.join("data")).expect("a directory can be created");
         let mut server = BucketServer {
             kind,
@@ -68,7 +68,7 @@ impl BucketServer {
     }
 
     /// The lines of `coordinator.toml` that make a coordinator use this server.
-    pub(crate) fn coordinator_settings(&self) -> String {
+    pub fn coordinator_settings(&self) -> String {
         let scheme = if self.kind == BucketKind::S3 { "s3" } else { "az" };
         format!(
             "bucket.url = \"{scheme}://sets/yard\"\nbucket.credentials_file = {:?}\n\
@@ -78,22 +78,22 @@ impl BucketServer {
         )
     }
 
-    pub(crate) fn credentials_file(&self) -> PathBuf {
+    pub fn credentials_file(&self) -> PathBuf {
         self.directory.join("credentials")
     }
 
     /// The paths of the chunks of all objects, sorted.
-    pub(crate) fn chunk_paths(&self) -> Vec<String> {
+    pub fn chunk_paths(&self) -> Vec<String> {
         self.paths_with("/objects/")
     }
 
     /// The paths of the indexes of all objects, sorted.
-    pub(crate) fn index_paths(&self) -> Vec<String> {
+    pub fn index_paths(&self) -> Vec<String> {
         self.paths_with("/indexes/")
     }
 
     /// Deletes a chunk or an index.
-    pub(crate) fn delete(&self, path: &str) {
+    pub fn delete(&self, path: &str) {
         self.run_rclone(&["deletefile", &format!("store:sets/{path}")]);
     }
 
@@ -106,7 +106,7 @@ impl BucketServer {
     }
 
     /// Changes the last byte of a chunk.
-    pub(crate) fn corrupt(&self, path: &str) {
+    pub fn corrupt(&self, path: &str) {
         let file = self.directory.join("chunk").display().to_string();
         let remote_path = format!("store:sets/{path}");
         self.run_rclone(&["copyto", "--ignore-times", &remote_path, &file]);
@@ -116,7 +116,7 @@ impl BucketServer {
         self.run_rclone(&["copyto", "--ignore-times", &file, &remote_path]);
     }
 
-    pub(crate) fn stop(&mut self) {
+    pub fn stop(&mut self) {
         if let Some(mut process) = self.process.take() {
             let _ = process.kill();
             let _ = process.wait();
@@ -124,7 +124,7 @@ impl BucketServer {
     }
 
     /// Starts the stopped server, and waits until it accepts data.
-    pub(crate) fn restart(&mut self) {
+    pub fn restart(&mut self) {
         let mut command = self.server_command();
         command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         self.process = Some(command.spawn().expect("the server is installed"));
@@ -175,7 +175,7 @@ impl BucketServer {
         command.stdin(Stdio::null()).output().expect("rclone is installed")
     }
 
-    pub(crate) fn run_rclone(&self, args: &[&str]) -> String {
+    pub fn run_rclone(&self, args: &[&str]) -> String {
         let output = self.try_rclone(args);
         assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
         String::from_utf8_lossy(&output.stdout).into_owned()

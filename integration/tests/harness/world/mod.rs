@@ -1,20 +1,20 @@
 //! Test fixtures. The main ones are [`Home`], a temporary home directory with its own configuration
 //! and data, and [`Cluster`], a cluster in such a home. Both are removed when the test ends.
 
-pub(crate) mod bucket;
-pub(crate) mod cleanup_guard;
-pub(crate) mod clients;
-pub(crate) mod fault_proxy;
-pub(crate) mod gate;
-pub(crate) mod hung_filesystem;
-pub(crate) mod image;
-pub(crate) mod network;
-pub(crate) mod process;
-pub(crate) mod raft_log;
-pub(crate) mod registry;
-pub(crate) mod ssh_server;
-pub(crate) mod trio;
-pub(crate) mod yard;
+pub mod bucket;
+pub mod cleanup_guard;
+pub mod clients;
+pub mod fault_proxy;
+pub mod gate;
+pub mod hung_filesystem;
+pub mod image;
+pub mod network;
+pub mod process;
+pub mod raft_log;
+pub mod registry;
+pub mod ssh_server;
+pub mod trio;
+pub mod yard;
 
 use cleanup_guard::CleanupGuard;
 use process::Process;
@@ -31,7 +31,7 @@ use yard_integration::NEXT_VERSION_MARK;
 
 /// How long a test waits for a condition or a command. It is long, since it only has to catch
 /// hangs: with five tests on two cores, a `pip install` alone can take a minute.
-pub(crate) const HANG_TIMEOUT: Duration = Duration::from_secs(240);
+pub const HANG_TIMEOUT: Duration = Duration::from_secs(240);
 /// The shortest pause between two checks of a condition.
 const POLL_INTERVAL_MIN: Duration = Duration::from_millis(10);
 /// The longest pause between two checks of a condition.
@@ -40,22 +40,22 @@ const POLL_INTERVAL_MAX: Duration = Duration::from_millis(250);
 /// developer's pyenv or conda.
 const SYSTEM_PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
 /// The name that `yard dev` gives to the first coordinator's daemon and files.
-pub(crate) const COORDINATOR: &str = "coordinator";
+pub const COORDINATOR: &str = "coordinator";
 /// The ports that tests use: above those of `yard dev`, and below the kernel's ephemeral ports.
 const PORTS: std::ops::Range<u16> = 17_100..18_100;
 /// A test reserves a port number by listening on it at this otherwise unused loopback address. So
 /// two tests never choose the same port.
 const RESERVATION_ADDRESS: Ipv4Addr = Ipv4Addr::new(127, 0, 77, 1);
 /// Resource flags for a small job, so that many jobs fit on one node.
-pub(crate) const SMALL_JOB: [&str; 4] = ["--cpus", "0.1", "--memory", "32MiB"];
+pub const SMALL_JOB: [&str; 4] = ["--cpus", "0.1", "--memory", "32MiB"];
 
 /// Fails the test unless it runs as root.
-pub(crate) fn require_root() {
+pub fn require_root() {
     assert!(rustix::process::geteuid().is_root(), "this test needs root: run it with sudo");
 }
 
 /// Fails with a clear message, instead of a timeout, if the system's Python lacks a module.
-pub(crate) fn require_python_modules(modules: &[&str]) {
+pub fn require_python_modules(modules: &[&str]) {
     let script = "import importlib.util, sys; \
                  sys.exit(not all(map(importlib.util.find_spec, sys.argv[1:])))";
     let status = Command::new("/usr/bin/python3").args(["-c", script]).args(modules).status();
@@ -64,9 +64,9 @@ pub(crate) fn require_python_modules(modules: &[&str]) {
 }
 
 /// The path of a tool that `scripts/test` installs in `target/`. Fails the test if it is missing.
-pub(crate) fn installed_path(path: &str) -> PathBuf {
-    let root = Path::new(env!("CARGO_MANIFEST_DIR")).parent().expect("a crate has a repository");
-    let path = root.join("target").join(path);
+pub fn installed_path(path: &str) -> PathBuf {
+    let root = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors().nth(3);
+    let path = root.expect("the crate is three levels down").join("target").join(path);
     let fix = "run scripts/test, with --all for an ignored test";
     assert!(path.exists(), "{} is missing: {fix}", path.display());
     path
@@ -76,7 +76,7 @@ pub(crate) fn installed_path(path: &str) -> PathBuf {
 ///
 /// # Panics
 /// After [`HANG_TIMEOUT`], with the description.
-pub(crate) fn await_some<T>(description: &str, mut poll: impl FnMut() -> Option<T>) -> T {
+pub fn await_some<T>(description: &str, mut poll: impl FnMut() -> Option<T>) -> T {
     let deadline = Instant::now() + HANG_TIMEOUT;
     loop {
         let started_at = Instant::now();
@@ -91,20 +91,20 @@ pub(crate) fn await_some<T>(description: &str, mut poll: impl FnMut() -> Option<
 }
 
 /// Polls until `poll` returns true. Panics like [`await_some`].
-pub(crate) fn await_true(description: &str, mut poll: impl FnMut() -> bool) {
+pub fn await_true(description: &str, mut poll: impl FnMut() -> bool) {
     await_some(description, || poll().then_some(()));
 }
 
 /// A loopback port that no other test uses until this value is dropped.
 #[derive(Debug)]
-pub(crate) struct Port {
-    pub(crate) number: u16,
+pub struct Port {
+    pub number: u16,
     _reservation: TcpListener,
 }
 
 impl Port {
     /// Reserves a port. It stays reserved while a coordinator is down, so a restart can reuse it.
-    pub(crate) fn reserve() -> Port {
+    pub fn reserve() -> Port {
         // Test processes that start together begin their search at different port numbers.
         let offset = std::process::id() as usize % PORTS.len();
         let numbers = PORTS.cycle().skip(offset).take(PORTS.len());
@@ -118,19 +118,19 @@ impl Port {
     }
 
     /// The address, as `HOST:PORT`.
-    pub(crate) fn address(&self) -> String {
+    pub fn address(&self) -> String {
         format!("127.0.0.1:{}", self.number)
     }
 }
 
 /// Creates a directory with mode 0700: `yard` refuses directories that other users can access.
-pub(crate) fn create_private_dir(path: &Path) {
+pub fn create_private_dir(path: &Path) {
     let mut builder = fs::DirBuilder::new();
     builder.recursive(true).mode(0o700).create(path).expect("a directory can be created");
 }
 
 /// A temporary home directory, with a user's configuration, data and working directory.
-pub(crate) struct Home {
+pub struct Home {
     directory: tempfile::TempDir,
     /// The `yard` program that commands in this home run.
     program: PathBuf,
@@ -138,7 +138,7 @@ pub(crate) struct Home {
 }
 
 impl Home {
-    pub(crate) fn new() -> Home {
+    pub fn new() -> Home {
         // The name is short, because the path of a Unix socket has at most 107 bytes.
         let directory = tempfile::Builder::new().prefix("yard-").tempdir();
         let directory = directory.expect("a directory can be created");
@@ -160,7 +160,7 @@ impl Home {
     }
 
     /// Creates a home with its own copy of `yard`, which [`Home::install`] can replace.
-    pub(crate) fn with_replaceable_program() -> Home {
+    pub fn with_replaceable_program() -> Home {
         let mut home = Home::new();
         home.program = home.path("bin/yard");
         home.install(&yard::program());
@@ -169,23 +169,21 @@ impl Home {
 
     /// The path of a `yard` that acts as the next version: a copy with a marker appended. It is
     /// created on first use.
-    pub(crate) fn next_version_program(&self) -> PathBuf {
+    pub fn next_version_program(&self) -> PathBuf {
         let path = self.path("bin/yard-next");
         if !path.exists() {
             // Let a child process write the file. If the test process wrote it, a concurrent fork
             // could inherit the open file, and executing the file would fail with `ETXTBSY`.
             let script = r#"cp "$0" "$1" && printf %s "$2" >>"$1""#;
+            let source = yard::built_binary(yard::BUILT_PROGRAM).display().to_string();
             let destination = path.display().to_string();
-            image::run_tool(
-                "sh",
-                &["-c", script, yard::BUILT_PROGRAM, &destination, NEXT_VERSION_MARK],
-            );
+            image::run_tool("sh", &["-c", script, &source, &destination, NEXT_VERSION_MARK]);
         }
         path
     }
 
     /// Replaces the home's `yard` by a rename, as a package manager does.
-    pub(crate) fn install(&self, program: &Path) {
+    pub fn install(&self, program: &Path) {
         let temp_path = self.path("bin/part");
         let link_result = fs::hard_link(program, &temp_path);
         link_result
@@ -197,27 +195,27 @@ impl Home {
     }
 
     /// A path inside the home.
-    pub(crate) fn path(&self, relative_path: &str) -> PathBuf {
+    pub fn path(&self, relative_path: &str) -> PathBuf {
         self.directory.path().join(relative_path)
     }
 
     /// A directory that comes first in `PATH`, so that a test can override system programs.
-    pub(crate) fn program_overrides_dir(&self) -> PathBuf {
+    pub fn program_overrides_dir(&self) -> PathBuf {
         self.path("programs")
     }
 
     /// The working directory of commands, from which jobs are submitted.
-    pub(crate) fn work_dir(&self) -> PathBuf {
+    pub fn work_dir(&self) -> PathBuf {
         self.path("work")
     }
 
     /// Builds a `yard` command for the user of this home.
-    pub(crate) fn yard<S: AsRef<std::ffi::OsStr>>(&self, args: &[S]) -> YardCommand {
+    pub fn yard<S: AsRef<std::ffi::OsStr>>(&self, args: &[S]) -> YardCommand {
         self.yard_with_config(&self.path("config"), args)
     }
 
     /// Builds a `yard` command with another configuration directory, and so for another user.
-    pub(crate) fn yard_with_config<S: AsRef<std::ffi::OsStr>>(
+    pub fn yard_with_config<S: AsRef<std::ffi::OsStr>>(
         &self,
         config_dir: &Path,
         args: &[S],
@@ -227,7 +225,7 @@ impl Home {
 
     /// Builds a command for the user of this home that runs `program`, such as another version of
     /// `yard` or the SDK's example.
-    pub(crate) fn yard_with_program<S: AsRef<std::ffi::OsStr>>(
+    pub fn yard_with_program<S: AsRef<std::ffi::OsStr>>(
         &self,
         program: &Path,
         args: &[S],
@@ -261,9 +259,9 @@ impl Drop for Home {
 }
 
 /// A cluster that `yard dev` runs, with a reserved port for its coordinator.
-pub(crate) struct Cluster {
-    pub(crate) home: Home,
-    pub(crate) port: Port,
+pub struct Cluster {
+    pub home: Home,
+    pub port: Port,
 }
 
 impl Cluster {
@@ -271,24 +269,24 @@ impl Cluster {
     /// reserved port, which no other test can take while the coordinator is down.
     ///
     /// The nodes have a lease of one minute, so that none is marked `Lost` on a busy host.
-    pub(crate) fn start(node_count: u16) -> Cluster {
+    pub fn start(node_count: u16) -> Cluster {
         Cluster::start_with_long_lease(Home::new(), node_count, &[])
     }
 
     /// Starts a cluster whose nodes keep `yard`'s default lease of 3 seconds, for tests in which a
     /// lease must be able to expire.
-    pub(crate) fn start_with_short_lease(node_count: u16) -> Cluster {
+    pub fn start_with_short_lease(node_count: u16) -> Cluster {
         let no_settings = "";
         Cluster::start_in(Home::new(), node_count, no_settings, &[])
     }
 
     /// Starts a cluster with additional flags for `yard dev`.
-    pub(crate) fn start_with_flags(node_count: u16, flags: &[&str]) -> Cluster {
+    pub fn start_with_flags(node_count: u16, flags: &[&str]) -> Cluster {
         Cluster::start_with_long_lease(Home::new(), node_count, flags)
     }
 
     /// Starts a cluster whose `yard` program can be replaced.
-    pub(crate) fn start_upgradable(node_count: u16) -> Cluster {
+    pub fn start_upgradable(node_count: u16) -> Cluster {
         Cluster::start_with_long_lease(Home::with_replaceable_program(), node_count, &[])
     }
 
@@ -324,53 +322,53 @@ impl Cluster {
     }
 
     /// A path inside the directory of `yard dev`, which has each daemon's data, log and PID file.
-    pub(crate) fn dev_path(&self, relative_path: &str) -> PathBuf {
+    pub fn dev_path(&self, relative_path: &str) -> PathBuf {
         self.home.path("data/yard/dev").join(relative_path)
     }
 
     /// Builds a `yard` command for the administrator.
-    pub(crate) fn yard<S: AsRef<std::ffi::OsStr>>(&self, args: &[S]) -> YardCommand {
+    pub fn yard<S: AsRef<std::ffi::OsStr>>(&self, args: &[S]) -> YardCommand {
         self.home.yard(args)
     }
 
     /// Submits a small job, and returns its id. `args` are flags, then `--` and the command.
-    pub(crate) fn submit(&self, args: &[&str]) -> u64 {
+    pub fn submit(&self, args: &[&str]) -> u64 {
         let args = [&["submit"][..], &SMALL_JOB, args].concat();
         let result = self.yard(&args).run_ok();
         result.stdout.trim().parse().unwrap_or_else(|_| panic!("no id: {result}"))
     }
 
     /// Runs a `yard` command with `-o json`, and parses its stdout.
-    pub(crate) fn json(&self, args: &[&str]) -> Value {
+    pub fn json(&self, args: &[&str]) -> Value {
         self.yard(&[args, &["-o", "json"]].concat()).run_ok().json()
     }
 
     /// The JSON of `yard show` for a job.
-    pub(crate) fn job(&self, job: u64) -> Value {
+    pub fn job(&self, job: u64) -> Value {
         self.json(&["show", &job.to_string()])
     }
 
     /// Waits up to a minute for a job to finish. Returns the exit code of `yard wait`.
-    pub(crate) fn wait(&self, job: u64) -> i32 {
+    pub fn wait(&self, job: u64) -> i32 {
         let result: CommandResult = self.yard(&["wait", &job.to_string(), "--timeout", "1m"]).run();
         result.exit_code
     }
 
     /// The process of a running daemon, such as `coordinator` or the agent `n1`.
-    pub(crate) fn daemon(&self, name: &str) -> Process {
+    pub fn daemon(&self, name: &str) -> Process {
         let pid_file = self.dev_path(&format!("{name}.pid"));
         process::from_pid_file(&pid_file).unwrap_or_else(|| panic!("{name} does not run"))
     }
 
     /// Kills a daemon, and waits until it has exited.
-    pub(crate) fn kill(&self, name: &str) {
+    pub fn kill(&self, name: &str) {
         let process = self.daemon(name);
         process.kill();
         process.await_exit();
     }
 
     /// Starts all daemons that are not running.
-    pub(crate) fn start_stopped_daemons(&self) {
+    pub fn start_stopped_daemons(&self) {
         self.yard(&["dev", "--detach"]).run_ok();
     }
 }

@@ -19,7 +19,7 @@ const NEW_ATTEMPT_EXIT_CODE: i32 = 7;
 
 /// The fault that hits a host.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Fault {
+pub enum Fault {
     /// The host is switched off.
     PowerOff,
     /// The host is switched off, and immediately on again.
@@ -38,7 +38,7 @@ pub(crate) enum Fault {
 
 /// A second failure, at the same time as the [`Fault`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum ExtraFailure {
+pub enum ExtraFailure {
     Nothing,
     /// The host's agent is killed, and restarts.
     AgentKilled,
@@ -53,7 +53,7 @@ pub(crate) enum ExtraFailure {
 /// What the test does with a partitioned attempt, after the next attempt has started and the
 /// partitioned one has reported one more checkpoint.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum OldAttemptFate {
+pub enum OldAttemptFate {
     /// The attempt runs until its node kills it.
     RunsUntilKilled,
     /// The attempt exits with code 0.
@@ -64,43 +64,43 @@ pub(crate) enum OldAttemptFate {
 
 /// The parameters of one fault trial.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct FaultTrial {
-    pub(crate) fault: Fault,
-    pub(crate) extra_failure: ExtraFailure,
-    pub(crate) old_attempt_fate: OldAttemptFate,
+pub struct FaultTrial {
+    pub fault: Fault,
+    pub extra_failure: ExtraFailure,
+    pub old_attempt_fate: OldAttemptFate,
     /// The value of the job field `isolation`: `fenced` or `strict`.
-    pub(crate) isolation: &'static str,
+    pub isolation: &'static str,
     /// The number of jobs that the fault hits at the same time.
-    pub(crate) job_count: usize,
+    pub job_count: usize,
     /// The number of nodes of each job, and how many of them the fault hits.
-    pub(crate) total_and_failed_nodes: (usize, usize),
+    pub total_and_failed_nodes: (usize, usize),
     /// The delay before the fault. Different delays let the fault hit at different times after the
     /// last lease renewal.
-    pub(crate) fault_delay_ms: u64,
+    pub fault_delay_ms: u64,
 }
 
 /// The outcome of a trial for one job.
 #[derive(Clone, Debug)]
-pub(crate) struct TrialOutcome {
+pub struct TrialOutcome {
     /// The ranks of the attempt that the fault hit.
-    pub(crate) old_ranks: Vec<RankRecord>,
+    pub old_ranks: Vec<RankRecord>,
     /// The ranks of the attempt that replaced it.
-    pub(crate) new_ranks: Vec<RankRecord>,
+    pub new_ranks: Vec<RankRecord>,
     /// The job's hosts that the fault hit.
-    pub(crate) failed_hosts: Vec<u8>,
+    pub failed_hosts: Vec<u8>,
     /// The time from just before the fault until all ranks of the new attempt had started.
-    pub(crate) resume_delay_ms: f64,
+    pub resume_delay_ms: f64,
     /// The time from just after the fault until the last timestamp of the old attempt.
-    pub(crate) old_attempt_linger_ms: f64,
+    pub old_attempt_linger_ms: f64,
     /// How long both attempts ran at the same time.
-    pub(crate) overlap_ms: f64,
+    pub overlap_ms: f64,
     /// Describes each effect that the old attempt wrongly had on the job or on the new attempt.
-    pub(crate) violations: Vec<String>,
+    pub violations: Vec<String>,
 }
 
 impl TrialOutcome {
     /// Counts the old attempt's surviving hosts that the new attempt uses again.
-    pub(crate) fn reused_survivor_count(&self) -> usize {
+    pub fn reused_survivor_count(&self) -> usize {
         let survivors =
             self.old_ranks.iter().filter(|old_rank| !self.failed_hosts.contains(&old_rank.host));
         survivors
@@ -111,7 +111,7 @@ impl TrialOutcome {
 
 impl FaultTrial {
     /// Returns a trial of one `fenced` job on one host.
-    pub(crate) fn new(fault: Fault, extra_failure: ExtraFailure) -> FaultTrial {
+    pub fn new(fault: Fault, extra_failure: ExtraFailure) -> FaultTrial {
         let old_attempt_fate = OldAttemptFate::RunsUntilKilled;
         let isolation = "fenced";
         FaultTrial {
@@ -127,7 +127,7 @@ impl FaultTrial {
 
     /// Runs the trial, and returns one outcome per job. The fleet must have no jobs before the
     /// call, and has none after it.
-    pub(crate) fn run(&self, fleet: &mut Fleet) -> Vec<TrialOutcome> {
+    pub fn run(&self, fleet: &mut Fleet) -> Vec<TrialOutcome> {
         let leader = fleet.undrain_and_await_healthy();
         let (node_count, failed_node_count) = self.total_and_failed_nodes;
         let jobs = self.start_jobs(fleet);

@@ -21,7 +21,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout};
 
 /// The last octets of the proxy's addresses for coordinators 1, 2 and 3.
-pub(crate) const PROXY_OCTETS: [u8; 3] = [11, 12, 13];
+pub const PROXY_OCTETS: [u8; 3] = [11, 12, 13];
 /// The most bytes that one read returns.
 const CHUNK_BYTES: usize = 16 << 10;
 /// The most chunks in flight in one direction of a connection.
@@ -33,11 +33,11 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// One direction between two machines: `(from, to)`. A machine's number is the last octet of its
 /// address.
-pub(crate) type Link = (u8, u8);
+pub type Link = (u8, u8);
 
 /// How the proxy treats the data on a link.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum LinkMode {
+pub enum LinkMode {
     /// The data is forwarded.
     #[default]
     Forward,
@@ -52,21 +52,21 @@ pub(crate) enum LinkMode {
 
 /// The current delay and faults of a link.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct LinkState {
-    pub(crate) delay_ms: u64,
+pub struct LinkState {
+    pub delay_ms: u64,
     /// The limit of a random delay that is added to `delay_ms`.
-    pub(crate) jitter_ms: u64,
-    pub(crate) mode: LinkMode,
+    pub jitter_ms: u64,
+    pub mode: LinkMode,
     /// Incrementing this resets the link's connections.
     reset_count: u64,
 }
 
 impl LinkState {
-    pub(crate) fn slow(delay_ms: u64, jitter_ms: u64) -> LinkState {
+    pub fn slow(delay_ms: u64, jitter_ms: u64) -> LinkState {
         LinkState { delay_ms, jitter_ms, ..LinkState::default() }
     }
 
-    pub(crate) fn with_mode(mode: LinkMode) -> LinkState {
+    pub fn with_mode(mode: LinkMode) -> LinkState {
         LinkState { mode, ..LinkState::default() }
     }
 }
@@ -75,7 +75,7 @@ impl LinkState {
 type LinkStates = BTreeMap<Link, LinkState>;
 
 /// The running proxy, which stops when this is dropped.
-pub(crate) struct FaultProxy {
+pub struct FaultProxy {
     link_states: Arc<watch::Sender<LinkStates>>,
     stop_tx: watch::Sender<bool>,
     thread: Option<JoinHandle<()>>,
@@ -84,7 +84,7 @@ pub(crate) struct FaultProxy {
 impl FaultProxy {
     /// Starts the proxy. `targets` has each coordinator's machine and port, in the order of
     /// [`PROXY_OCTETS`].
-    pub(crate) fn start(namespace: &str, seed: u64, targets: [(u8, u16); 3]) -> FaultProxy {
+    pub fn start(namespace: &str, seed: u64, targets: [(u8, u16); 3]) -> FaultProxy {
         let link_states = Arc::new(watch::Sender::new(LinkStates::new()));
         let (stop_tx, mut stop_rx) = watch::channel(false);
         let (ready_tx, ready_rx) = std::sync::mpsc::channel();
@@ -119,7 +119,7 @@ impl FaultProxy {
     }
 
     /// Sets the state of all these links atomically.
-    pub(crate) fn set_link_state(&self, links: &[Link], state: LinkState) {
+    pub fn set_link_state(&self, links: &[Link], state: LinkState) {
         self.link_states.send_modify(|states| {
             for link in links {
                 let reset_count = states.get(link).map_or(0, |current| current.reset_count);
@@ -129,7 +129,7 @@ impl FaultProxy {
     }
 
     /// Resets every connection that uses one of these links.
-    pub(crate) fn reset_connections(&self, links: &[Link]) {
+    pub fn reset_connections(&self, links: &[Link]) {
         self.link_states.send_modify(|states| {
             for link in links {
                 states.entry(*link).or_default().reset_count += 1;
@@ -149,14 +149,14 @@ impl Drop for FaultProxy {
 }
 
 /// All links among these coordinators, in both directions. Coordinator N runs on machine N.
-pub(crate) fn links_between(coordinators: &[u8]) -> Vec<Link> {
+pub fn links_between(coordinators: &[u8]) -> Vec<Link> {
     let pairs =
         coordinators.iter().flat_map(|from| coordinators.iter().map(move |to| (*from, *to)));
     pairs.filter(|(from, to)| from != to).collect()
 }
 
 /// The links between one coordinator and the other two, in both directions.
-pub(crate) fn links_of(coordinator: u8) -> Vec<Link> {
+pub fn links_of(coordinator: u8) -> Vec<Link> {
     let links = links_between(&[1, 2, 3]);
     links.into_iter().filter(|(from, to)| *from == coordinator || *to == coordinator).collect()
 }
@@ -359,6 +359,7 @@ fn link_state(states: &LinkStates, link: Link) -> LinkState {
     states.get(&link).copied().unwrap_or_default()
 }
 
+#[cfg(test)]
 mod tests {
     use super::*;
 

@@ -12,7 +12,7 @@ use std::os::fd::AsFd;
 use std::process::Command;
 
 /// A network of machines, which are numbered from 1.
-pub(crate) struct Network {
+pub struct Network {
     /// The prefix of the names of all its namespaces.
     namespace_prefix: String,
     machine_count: u8,
@@ -21,7 +21,7 @@ pub(crate) struct Network {
 
 impl Network {
     /// Creates the switch and the machines. Needs root.
-    pub(crate) fn new(machine_count: u8) -> Network {
+    pub fn new(machine_count: u8) -> Network {
         super::require_root();
         // A killed test may have had the same PID, and its namespaces may still exist. So the name
         // also has a practically random number: the last digits of the process's age in
@@ -73,39 +73,39 @@ impl Network {
     }
 
     /// The name of a machine's network namespace.
-    pub(crate) fn namespace(&self, machine: u8) -> String {
+    pub fn namespace(&self, machine: u8) -> String {
         format!("{}-{machine}", self.namespace_prefix)
     }
 
     /// The command prefix that runs a program on a machine.
-    pub(crate) fn exec_prefix(&self, machine: u8) -> [String; 4] {
+    pub fn exec_prefix(&self, machine: u8) -> [String; 4] {
         ["ip".into(), "netns".into(), "exec".into(), self.namespace(machine)]
     }
 
     /// The IP address of a machine.
-    pub(crate) fn address(machine: u8) -> String {
+    pub fn address(machine: u8) -> String {
         format!("10.77.0.{machine}")
     }
 
     /// Gives `machine` the address of the machine number `other_machine`, in addition to its own.
-    pub(crate) fn add_address(&self, machine: u8, other_machine: u8) {
+    pub fn add_address(&self, machine: u8, other_machine: u8) {
         let netns = self.namespace(machine);
         let address = Network::address(other_machine);
         run_ip_line(&format!("-n {netns} addr add {address}/24 dev eth0"));
     }
 
     /// Moves the calling thread into a machine's network namespace.
-    pub(crate) fn enter(&self, machine: u8) {
+    pub fn enter(&self, machine: u8) {
         enter_namespace(&self.namespace(machine));
     }
 
     /// Drops all packets from one machine to another. The opposite direction is unaffected.
-    pub(crate) fn block_one_way(&self, from: u8, to: u8) {
+    pub fn block_one_way(&self, from: u8, to: u8) {
         run_ip_line(&format!("-n {} rule add pref 1 {}", self.namespace(to), blackhole_rule(from)));
     }
 
     /// Limits the rate at which a machine sends.
-    pub(crate) fn limit_bandwidth(&self, machine: u8, mbit_per_s: u32) {
+    pub fn limit_bandwidth(&self, machine: u8, mbit_per_s: u32) {
         let netns = self.namespace(machine);
         let rate = format!("{mbit_per_s}mbit");
         let qdisc_args = ["tbf", "rate", &rate, "burst", "64kb", "latency", "50ms"];
@@ -114,26 +114,26 @@ impl Network {
     }
 
     /// Undoes [`Network::block_one_way`].
-    pub(crate) fn unblock_one_way(&self, from: u8, to: u8) {
+    pub fn unblock_one_way(&self, from: u8, to: u8) {
         run_ip_line(&format!("-n {} rule del pref 1 {}", self.namespace(to), blackhole_rule(from)));
     }
 
     /// Takes the link of a machine down.
-    pub(crate) fn unplug(&self, machine: u8) {
+    pub fn unplug(&self, machine: u8) {
         run_ip_line(&format!("-n {} link set v{machine} down", self.switch_namespace()));
     }
 
     /// Simulates a reboot after a power loss, by re-creating a machine's network namespace. In the
     /// old namespace, the kernel would close the connections of the killed processes and so notify
     /// their peers, which a machine without power cannot do.
-    pub(crate) fn recreate_machine(&self, machine: u8) {
+    pub fn recreate_machine(&self, machine: u8) {
         run_ip_line(&format!("-n {} link del v{machine}", self.switch_namespace()));
         run_ip_line(&format!("netns del {}", self.namespace(machine)));
         self.add_machine(machine);
     }
 
     /// Sets whether the switch forwards a machine's packets, in both directions. The link stays up.
-    pub(crate) fn set_forwarding(&self, machine: u8, is_forwarding: bool) {
+    pub fn set_forwarding(&self, machine: u8, is_forwarding: bool) {
         // The bridge port states are 3 for "forwarding" and 0 for "disabled".
         let port_state = if is_forwarding { "3" } else { "0" };
         run_ip_line(&format!(
@@ -144,7 +144,7 @@ impl Network {
 
     /// Atomically replaces the switch's partitions. For each pair, it drops the packets from the
     /// first group of machines to the second.
-    pub(crate) fn set_partitions(&self, pairs: &[(&[u8], &[u8])]) {
+    pub fn set_partitions(&self, pairs: &[(&[u8], &[u8])]) {
         let address_list = |machines: &[u8]| {
             machines.iter().map(|machine| Network::address(*machine)).collect::<Vec<_>>().join(", ")
         };
@@ -159,7 +159,7 @@ impl Network {
     }
 
     /// Makes the switch drop a percentage of all packets, at random.
-    pub(crate) fn set_packet_loss(&self, percent: u8) {
+    pub fn set_packet_loss(&self, percent: u8) {
         self.replace_switch_rules("loss", &format!("numgen random mod 100 < {percent} drop;"));
     }
 
@@ -172,7 +172,7 @@ impl Network {
     }
 
     /// The numbers of all machines.
-    pub(crate) fn machines(&self) -> Vec<u8> {
+    pub fn machines(&self) -> Vec<u8> {
         (1..=self.machine_count).collect()
     }
 }
@@ -184,7 +184,7 @@ fn blackhole_rule(from: u8) -> String {
 
 /// Moves the calling thread into a network namespace. The threads and processes that it starts
 /// afterwards inherit the namespace.
-pub(crate) fn enter_namespace(namespace: &str) {
+pub fn enter_namespace(namespace: &str) {
     let file = std::fs::File::open(format!("/run/netns/{namespace}"));
     let file = file.expect("the namespace was created");
     let namespace_type = Some(LinkNameSpaceType::Network);

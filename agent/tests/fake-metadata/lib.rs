@@ -1,21 +1,23 @@
 //! A fake cloud metadata service on loopback. It serves the responses that a test sets, but only to
 //! clients that send the headers that the real service requires.
+#![forbid(unsafe_code)]
+#![allow(missing_docs)]
 
 use std::collections::BTreeMap;
 use std::io::{BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::{Arc, Mutex};
 
-pub(crate) const AZURE_NAME_PATH: &str = "/metadata/instance/compute/name";
-pub(crate) const AZURE_EVENTS_PATH: &str = "/metadata/scheduledevents";
-pub(crate) const EC2_TOKEN_PATH: &str = "/latest/api/token";
-pub(crate) const EC2_SPOT_PATH: &str = "/latest/meta-data/spot/instance-action";
-pub(crate) const GCP_PREEMPTED_PATH: &str = "/computeMetadata/v1/instance/preempted";
-pub(crate) const GCP_MAINTENANCE_PATH: &str = "/computeMetadata/v1/instance/maintenance-event";
+pub const AZURE_NAME_PATH: &str = "/metadata/instance/compute/name";
+pub const AZURE_EVENTS_PATH: &str = "/metadata/scheduledevents";
+pub const EC2_TOKEN_PATH: &str = "/latest/api/token";
+pub const EC2_SPOT_PATH: &str = "/latest/meta-data/spot/instance-action";
+pub const GCP_PREEMPTED_PATH: &str = "/computeMetadata/v1/instance/preempted";
+pub const GCP_MAINTENANCE_PATH: &str = "/computeMetadata/v1/instance/maintenance-event";
 /// The server's fixed clock, which is years behind the real time.
-pub(crate) const SERVER_DATE: &str = "Mon, 11 Apr 2022 22:00:00 GMT";
+pub const SERVER_DATE: &str = "Mon, 11 Apr 2022 22:00:00 GMT";
 /// A special response body: requests for its path never get a response.
-pub(crate) const NEVER_RESPOND: &str = "hangs";
+pub const NEVER_RESPOND: &str = "hangs";
 
 #[derive(Default)]
 struct ServerState {
@@ -28,14 +30,14 @@ struct ServerState {
 }
 
 /// The server, which runs until the test process exits.
-pub(crate) struct MetadataServer {
-    pub(crate) address: SocketAddr,
+pub struct MetadataServer {
+    pub address: SocketAddr,
     state: Arc<Mutex<ServerState>>,
 }
 
 impl MetadataServer {
     /// Starts a server with these (path, response body) pairs.
-    pub(crate) fn start(responses: &[(&str, &str)]) -> MetadataServer {
+    pub fn start(responses: &[(&str, &str)]) -> MetadataServer {
         let listener = TcpListener::bind("127.0.0.1:0").expect("loopback has a port");
         let address = listener.local_addr().expect("the listener is bound");
         let server = MetadataServer { address, state: Arc::default() };
@@ -52,7 +54,7 @@ impl MetadataServer {
         server
     }
 
-    pub(crate) fn set_response(&self, path: &str, body: &str) {
+    pub fn set_response(&self, path: &str, body: &str) {
         self.state
             .lock()
             .expect("the lock is not poisoned")
@@ -61,7 +63,7 @@ impl MetadataServer {
     }
 
     /// The requests so far that start with `prefix`. Each has the form `METHOD PATH BODY`.
-    pub(crate) fn requests_with_prefix(&self, prefix: &str) -> Vec<String> {
+    pub fn requests_with_prefix(&self, prefix: &str) -> Vec<String> {
         let state = self.state.lock().expect("the lock is not poisoned");
         state.requests.iter().filter(|request| request.starts_with(prefix)).cloned().collect()
     }
@@ -120,12 +122,7 @@ fn serve_request(mut stream: TcpStream, state: &Mutex<ServerState>) -> std::io::
 
 /// An Azure scheduled event of the type `kind` for the named VMs. `start_time` is `HH:MM:SS` on the
 /// day of [`SERVER_DATE`], or empty if the event has started.
-pub(crate) fn azure_event(
-    kind: &str,
-    vm_names: &[&str],
-    start_time: &str,
-    duration_s: i64,
-) -> String {
+pub fn azure_event(kind: &str, vm_names: &[&str], start_time: &str, duration_s: i64) -> String {
     let (status, not_before) = match start_time {
         "" => ("Started", String::new()),
         start_time => ("Scheduled", SERVER_DATE.replace("22:00:00", start_time)),
@@ -138,6 +135,6 @@ pub(crate) fn azure_event(
 }
 
 /// Azure's response with these events.
-pub(crate) fn azure_events_response(events: &[String]) -> String {
+pub fn azure_events_response(events: &[String]) -> String {
     format!(r#"{{"DocumentIncarnation": 2, "Events": [{}]}}"#, events.join(","))
 }

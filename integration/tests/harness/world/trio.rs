@@ -18,49 +18,49 @@ use yard_runtime::identity::Identity;
 
 /// The ids of the coordinators (their `member` ids in Raft), which are also the numbers of their
 /// machines.
-pub(crate) const COORDINATOR_IDS: [u8; 3] = [1, 2, 3];
+pub const COORDINATOR_IDS: [u8; 3] = [1, 2, 3];
 /// The machine of the user, on which the test itself runs. It is never partitioned.
-pub(crate) const USER_MACHINE: u8 = 4;
+pub const USER_MACHINE: u8 = 4;
 /// The machine that runs the fault-injecting proxy.
 const PROXY_MACHINE: u8 = 5;
 /// The machine of the only node. It has the highest number.
-pub(crate) const NODE_MACHINE: u8 = 6;
+pub const NODE_MACHINE: u8 = 6;
 /// The number of fake GPUs on the node.
-pub(crate) const GPU_COUNT: u32 = 2;
+pub const GPU_COUNT: u32 = 2;
 /// The port on which the coordinators listen.
-pub(crate) const COORDINATOR_PORT: u16 = 7100;
+pub const COORDINATOR_PORT: u16 = 7100;
 /// How long a client waits for one coordinator before it tries the next.
 const PER_COORDINATOR_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The options of a [`Trio`].
 #[derive(Clone, Copy, Debug, Default)]
-pub(crate) struct TrioOptions {
+pub struct TrioOptions {
     /// If set, all connections to coordinators pass through a fault-injecting proxy, whose jitter
     /// has this seed.
-    pub(crate) proxy_seed: Option<u64>,
+    pub proxy_seed: Option<u64>,
     /// Whether the cluster has a node.
-    pub(crate) has_node: bool,
+    pub has_node: bool,
     /// If set, each coordinator's data directory is on its own disk of this size.
-    pub(crate) disk_mib: Option<u32>,
+    pub disk_mib: Option<u32>,
     /// Additional lines for each coordinator's configuration file.
-    pub(crate) extra_config: &'static str,
+    pub extra_config: &'static str,
 }
 
 /// A running cluster of three coordinators.
-pub(crate) struct Trio {
+pub struct Trio {
     proxy: Option<FaultProxy>,
     coordinators: BTreeMap<u8, RunningCommand>,
     disks: BTreeMap<u8, SmallDisk>,
     _agent: Option<RunningCommand>,
     runtime: Runtime,
     client: Client,
-    pub(crate) home: Home,
-    pub(crate) network: Network,
+    pub home: Home,
+    pub network: Network,
 }
 
 impl Trio {
     /// Starts the cluster, and moves the calling thread to the user's machine.
-    pub(crate) fn start(options: TrioOptions) -> Trio {
+    pub fn start(options: TrioOptions) -> Trio {
         let machine_count = NODE_MACHINE;
         let network = Network::new(machine_count);
         let home = Home::new();
@@ -101,26 +101,26 @@ impl Trio {
 
     /// Creates a client with its own connections. It first tries the coordinator at index
     /// `first_index % 3`. Call this inside the Tokio runtime.
-    pub(crate) fn client_preferring(&self, first_index: usize) -> Client {
+    pub fn client_preferring(&self, first_index: usize) -> Client {
         connect(self.addresses(first_index), &self.home.path("config/yard/contexts/trio"))
     }
 
-    pub(crate) fn runtime(&self) -> &Runtime {
+    pub fn runtime(&self) -> &Runtime {
         &self.runtime
     }
 
-    pub(crate) fn proxy(&self) -> &FaultProxy {
+    pub fn proxy(&self) -> &FaultProxy {
         self.proxy.as_ref().expect("the trio was started with a proxy")
     }
 
     /// Builds a `yard` command that runs on the user's machine.
-    pub(crate) fn yard(&self, args: &[&str]) -> YardCommand {
+    pub fn yard(&self, args: &[&str]) -> YardCommand {
         self.home.yard(args)
     }
 
     /// Builds a `yard` command that connects to one coordinator. `command_line` has the arguments,
     /// separated by spaces.
-    pub(crate) fn yard_at(&self, member: u8, command_line: &str) -> YardCommand {
+    pub fn yard_at(&self, member: u8, command_line: &str) -> YardCommand {
         let address = advertised_address(self.proxy.is_some(), member);
         self.yard(
             &["--address", &address].into_iter().chain(command_line.split(' ')).collect::<Vec<_>>(),
@@ -128,25 +128,25 @@ impl Trio {
     }
 
     /// The cluster's status, or `None` if the call fails.
-    pub(crate) fn status(&self) -> Option<v1::StatusResponse> {
+    pub fn status(&self) -> Option<v1::StatusResponse> {
         let request = v1::StatusRequest::default();
         self.runtime.block_on(self.client.status(request)).ok()
     }
 
     /// Waits until there is a leader, and returns its id.
-    pub(crate) fn await_leader(&self) -> u8 {
+    pub fn await_leader(&self) -> u8 {
         await_some("a leader", || self.current_leader())
     }
 
     /// The leader according to the first coordinator that responds, if it knows one.
-    pub(crate) fn current_leader(&self) -> Option<u8> {
+    pub fn current_leader(&self) -> Option<u8> {
         let request = v1::StatusRequest { brief: true };
         let status = self.runtime.block_on(self.client.status(request)).ok()?;
         u8::try_from(status.leader?.member_id).ok()
     }
 
     /// Waits until there is a leader, and all three coordinators are voters and have caught up.
-    pub(crate) fn await_caught_up(&self) {
+    pub fn await_caught_up(&self) {
         await_true("three coordinators are up to date", || {
             let Some(status) = self.status() else { return false };
             let is_caught_up_voter = |member: &&v1::Member| {
@@ -158,32 +158,32 @@ impl Trio {
     }
 
     /// The process of a running coordinator.
-    pub(crate) fn process(&self, member: u8) -> super::process::Process {
+    pub fn process(&self, member: u8) -> super::process::Process {
         let pid = self.coordinators[&member].pid().cast_signed();
         super::process::Process::find(pid)
             .unwrap_or_else(|| panic!("coordinator {member} has exited"))
     }
 
     /// Kills a coordinator, and waits until it has exited.
-    pub(crate) fn kill(&mut self, member: u8) {
+    pub fn kill(&mut self, member: u8) {
         let process = self.process(member);
         process.kill();
         process.await_exit();
     }
 
     /// Restarts a coordinator that has exited.
-    pub(crate) fn restart(&mut self, member: u8) {
+    pub fn restart(&mut self, member: u8) {
         let process = spawn_coordinator(&self.home, &self.network, &self.disks, member);
         self.coordinators.insert(member, process);
     }
 
     /// Waits until a coordinator exits on its own.
-    pub(crate) fn await_exit(&mut self, member: u8) -> CommandResult {
+    pub fn await_exit(&mut self, member: u8) -> CommandResult {
         self.coordinators.remove(&member).expect("the coordinator was started").wait()
     }
 
     /// A coordinator's data directory, as a path that the test process can open.
-    pub(crate) fn data_dir(&self, member: u8) -> PathBuf {
+    pub fn data_dir(&self, member: u8) -> PathBuf {
         match self.disks.get(&member) {
             Some(disk) => disk.outside_path().join("coordinator"),
             None => self.home.path(&format!("disk{member}/coordinator")),
@@ -191,7 +191,7 @@ impl Trio {
     }
 
     /// The root of a coordinator's small disk, as a path that the test process can open.
-    pub(crate) fn disk_path(&self, member: u8) -> PathBuf {
+    pub fn disk_path(&self, member: u8) -> PathBuf {
         self.disks[&member].outside_path()
     }
 }

@@ -12,7 +12,7 @@ use yard_integration::model::{AttemptResult, Gpu, LogEvent, LogRecord};
 
 /// Collects the model's records from applied commands, in log order.
 #[derive(Default)]
-pub(crate) struct LogConverter {
+pub struct LogConverter {
     records: Vec<LogRecord>,
     /// The sequence number of each node's last applied report, to skip duplicates.
     last_report_sequences: BTreeMap<NodeId, u64>,
@@ -22,7 +22,7 @@ pub(crate) struct LogConverter {
 
 impl LogConverter {
     /// Adds the records for one command of the log entry `index`.
-    pub(crate) fn add_command(
+    pub fn add_command(
         &mut self,
         index: u64,
         envelope: &Envelope,
@@ -33,7 +33,7 @@ impl LogConverter {
         self.record_attempt_events(index, command, apply_result);
     }
 
-    pub(crate) fn into_records(self) -> Vec<LogRecord> {
+    pub fn into_records(self) -> Vec<LogRecord> {
         self.records
     }
 

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
 /// An SSH server for the account that runs the tests. Dropping the value kills the server.
-pub(crate) struct SshServer {
+pub struct SshServer {
     /// Holds the configuration, and the key pairs `host` and `user`.
     directory: PathBuf,
     port: Port,
@@ -18,7 +18,7 @@ pub(crate) struct SshServer {
 impl SshServer {
     /// Starts the server, and stores the user's private key as the secret `ssh-key` of the default
     /// workspace.
-    pub(crate) fn start(cluster: &Cluster) -> SshServer {
+    pub fn start(cluster: &Cluster) -> SshServer {
         let server = SshServer::start_in(&cluster.home, "sshd", /* settings */ "");
         server.set_key_secret(cluster, "default");
         server
@@ -26,7 +26,7 @@ impl SshServer {
 
     /// Starts a server whose files are in the directory `name`. `settings` are further lines of its
     /// `sshd_config`.
-    pub(crate) fn start_in(home: &Home, name: &str, settings: &str) -> SshServer {
+    pub fn start_in(home: &Home, name: &str, settings: &str) -> SshServer {
         require_root();
         let directory = home.path(name);
         create_private_dir(&directory);
@@ -58,7 +58,7 @@ impl SshServer {
     }
 
     /// The entry of an `ssh_config` with which `ssh ALIAS` logs in to this server.
-    pub(crate) fn client_config(&self, alias: &str) -> String {
+    pub fn client_config(&self, alias: &str) -> String {
         let directory = self.directory.display();
         format!(
             "Host {alias}\nHostName 127.0.0.1\nPort {}\nIdentityFile {directory}/user\n\
@@ -68,7 +68,7 @@ impl SshServer {
     }
 
     /// Stores the user's private key as the secret `ssh-key` of a workspace.
-    pub(crate) fn set_key_secret(&self, cluster: &Cluster, workspace: &str) {
+    pub fn set_key_secret(&self, cluster: &Cluster, workspace: &str) {
         let key =
             fs::read_to_string(self.directory.join("user")).expect("ssh-keygen wrote the key");
         cluster.yard(&["secret", "set", "ssh-key", "--workspace", workspace]).input(&key).run_ok();
@@ -76,7 +76,7 @@ impl SshServer {
 
     /// Returns the user's private key and deletes its file, so that a scan for leaked secrets does
     /// not find it there.
-    pub(crate) fn take_key(&self) -> String {
+    pub fn take_key(&self) -> String {
         let path = self.directory.join("user");
         let key = fs::read_to_string(&path).expect("ssh-keygen wrote the key");
         fs::remove_file(path).expect("the test owns the file");
@@ -84,7 +84,7 @@ impl SshServer {
     }
 
     /// Creates a volume for the directory `path` of this server.
-    pub(crate) fn create_volume(&self, cluster: &Cluster, name: &str, path: &Path, flags: &[&str]) {
+    pub fn create_volume(&self, cluster: &Cluster, name: &str, path: &Path, flags: &[&str]) {
         let public_key =
             fs::read_to_string(self.directory.join("host.pub")).expect("ssh-keygen wrote the key");
         let key_without_comment: Vec<&str> = public_key.split(' ').take(2).collect();
@@ -97,13 +97,13 @@ impl SshServer {
     }
 
     /// Suspends the server and the processes of its connections, until [`SshServer::thaw`].
-    pub(crate) fn freeze(&self) {
+    pub fn freeze(&self) {
         // The listener is suspended first, so that it accepts no connection in the meantime.
         self.processes().into_iter().for_each(Process::freeze);
     }
 
     /// Resumes all of the server's processes.
-    pub(crate) fn thaw(&self) {
+    pub fn thaw(&self) {
         self.processes().into_iter().for_each(Process::thaw);
     }
 

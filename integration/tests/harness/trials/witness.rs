@@ -1,6 +1,7 @@
 //! Reads the timestamps that the ranks of `yard-witness` write. That test program imitates a
 //! training job. The timestamps show when each rank ran, independently of what the cluster reports.
 
+use crate::world::yard::built_binary;
 use crate::world::{await_some, create_private_dir};
 use rustix::time::{ClockId, clock_gettime};
 use std::fs::{self, File};
@@ -8,34 +9,34 @@ use std::io::Read;
 use std::path::PathBuf;
 
 /// Reads the monotonic clock, which `yard-witness` also uses for its timestamps, in milliseconds.
-pub(crate) fn now_ms() -> f64 {
+pub fn now_ms() -> f64 {
     let now = clock_gettime(ClockId::Monotonic);
     now.tv_sec as f64 * 1e3 + now.tv_nsec as f64 / 1e6
 }
 
 /// The values that one rank of one attempt has recorded so far.
 #[derive(Clone, Debug, PartialEq)]
-pub(crate) struct RankRecord {
-    pub(crate) attempt: u32,
-    pub(crate) rank: u32,
+pub struct RankRecord {
+    pub attempt: u32,
+    pub rank: u32,
     /// The number in the name of the rank's node: 2 for `n2`.
-    pub(crate) host: u8,
-    pub(crate) started_at_ms: f64,
-    pub(crate) last_seen_at_ms: f64,
+    pub host: u8,
+    pub started_at_ms: f64,
+    pub last_seen_at_ms: f64,
     /// The longest time between two consecutive timestamps.
-    pub(crate) pause_ms_max: f64,
+    pub pause_ms_max: f64,
     /// The training step from which the rank resumed, or 0.
-    pub(crate) resumed_step: u64,
+    pub resumed_step: u64,
     /// The latest training step.
-    pub(crate) last_step: u64,
+    pub last_step: u64,
     /// The training step of the last checkpoint that the rank saved.
-    pub(crate) saved_step: u64,
-    pub(crate) is_alive: bool,
+    pub saved_step: u64,
+    pub is_alive: bool,
 }
 
 /// Returns how long a rank of the old attempt still ran after the first rank of the new one
 /// started.
-pub(crate) fn overlap_ms(old_ranks: &[RankRecord], new_ranks: &[RankRecord]) -> f64 {
+pub fn overlap_ms(old_ranks: &[RankRecord], new_ranks: &[RankRecord]) -> f64 {
     let old_ended_at_ms =
         old_ranks.iter().map(|record| record.last_seen_at_ms).fold(f64::MIN, f64::max);
     let new_started_at_ms =
@@ -44,24 +45,24 @@ pub(crate) fn overlap_ms(old_ranks: &[RankRecord], new_ranks: &[RankRecord]) -> 
 }
 
 /// Observes and controls the ranks of `yard-witness`, through the files in their directory.
-pub(crate) struct Witness {
+pub struct Witness {
     directory: PathBuf,
 }
 
 impl Witness {
-    pub(crate) fn new(directory: PathBuf) -> Witness {
+    pub fn new(directory: PathBuf) -> Witness {
         create_private_dir(&directory);
         Witness { directory }
     }
 
     /// Returns the command line that a job must run.
-    pub(crate) fn command_line(&self) -> [String; 2] {
-        let program = PathBuf::from(env!("CARGO_BIN_EXE_yard-witness"));
+    pub fn command_line(&self) -> [String; 2] {
+        let program = built_binary("yard-witness");
         [&program, &self.directory].map(|path| path.display().to_string())
     }
 
     /// Returns the records of all ranks that a job ever had, sorted by attempt and rank.
-    pub(crate) fn all_ranks(&self, job: u64) -> Vec<RankRecord> {
+    pub fn all_ranks(&self, job: u64) -> Vec<RankRecord> {
         let files = fs::read_dir(&self.directory).expect("the directory exists").flatten();
         let names = files.filter_map(|file| file.file_name().into_string().ok());
         let mut records: Vec<RankRecord> =
@@ -104,14 +105,14 @@ impl Witness {
     }
 
     /// Returns the records of one attempt's ranks.
-    pub(crate) fn attempt_ranks(&self, job: u64, attempt: u32) -> Vec<RankRecord> {
+    pub fn attempt_ranks(&self, job: u64, attempt: u32) -> Vec<RankRecord> {
         self.all_ranks(job).into_iter().filter(|record| record.attempt == attempt).collect()
     }
 
     /// Waits until `rank_count` ranks of an attempt later than `attempt` have started, and returns
     /// them. They need not belong to the very next attempt, because that one may have been placed
     /// on a host whose failure was not yet detected.
-    pub(crate) fn await_later_attempt(
+    pub fn await_later_attempt(
         &self,
         job: u64,
         attempt: u32,
@@ -125,7 +126,7 @@ impl Witness {
     }
 
     /// Waits until no rank of an attempt is alive, and returns their records.
-    pub(crate) fn await_end(&self, job: u64, attempt: u32) -> Vec<RankRecord> {
+    pub fn await_end(&self, job: u64, attempt: u32) -> Vec<RankRecord> {
         await_some(&format!("attempt {attempt} of job {job} has ended"), || {
             Some(self.attempt_ranks(job, attempt))
                 .filter(|records| records.iter().all(|record| !record.is_alive))
@@ -134,7 +135,7 @@ impl Witness {
 
     /// Makes an attempt save a checkpoint, and waits until its node has accepted the report.
     /// Returns the checkpoint's step.
-    pub(crate) fn save_checkpoint(&self, job: u64, attempt: u32) -> u64 {
+    pub fn save_checkpoint(&self, job: u64, attempt: u32) -> u64 {
         let saved_step = || self.attempt_ranks(job, attempt)[0].saved_step;
         let previous_step = saved_step();
         self.send_instruction(job, attempt, "save");
@@ -144,7 +145,7 @@ impl Witness {
 
     /// Sends an instruction to the ranks of an attempt: `save` or `exit CODE`. They read it from
     /// the file `JOB.ATTEMPT.order`.
-    pub(crate) fn send_instruction(&self, job: u64, attempt: u32, instruction: &str) {
+    pub fn send_instruction(&self, job: u64, attempt: u32, instruction: &str) {
         let temporary_file = self.directory.join("instruction.tmp");
         fs::write(&temporary_file, instruction).expect("a file can be written");
         fs::rename(temporary_file, self.directory.join(format!("{job}.{attempt}.order")))
