@@ -11,6 +11,7 @@ use crate::health::{self, JobProcessMatcher};
 use crate::inventory::{self, InventoryError};
 use crate::session::certificate::{self, CertificateError};
 use crate::session::inventory_report;
+use futures_util::future::BoxFuture;
 use std::error::Error;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -185,35 +186,37 @@ fn code_suffix(code: &str) -> String {
 ///
 /// # Errors
 /// If the join fails. It can be retried with the same token.
-pub async fn join(options: Options) -> Result<JoinedNode, JoinError> {
-    if options.token.kind != TokenKind::Join {
-        return Err(JoinError::WrongTokenKind);
-    }
-    let address_count = options.coordinator_addresses.len();
-    let has_valid_len = |address: &String| address.len() <= ADDRESS_BYTES_MAX;
-    if address_count == 0
-        || address_count > MEMBERS_MAX
-        || !options.coordinator_addresses.iter().all(has_valid_len)
-    {
-        return Err(JoinError::InvalidAddresses(address_count));
-    }
-    own_files::check_usable(&options.data_dir)?;
-    let node_files = NodeFiles::create(&options.data_dir)?;
-    let _lock =
-        DirectoryLock::try_acquire(node_files.directory()).map_err(JoinError::DirectoryInUse)?;
-    if let Some(identity_file) = node_files.read_node_identity()? {
-        if identity_file.token == options.token.id {
-            return Ok(identity_file.into());
+pub fn join(options: Options) -> BoxFuture<'static, Result<JoinedNode, JoinError>> {
+    Box::pin(async move {
+        if options.token.kind != TokenKind::Join {
+            return Err(JoinError::WrongTokenKind);
         }
-        return Err(JoinError::AlreadyJoined {
-            directory: options.data_dir,
-            name: identity_file.name,
-            cluster: identity_file.cluster,
-        });
-    }
-    let request = load_or_create_request(&node_files, &options).await?;
-    let response = send_with_retries(&options, &request).await?;
-    store_identity(&node_files, &options, request, response)
+        let address_count = options.coordinator_addresses.len();
+        let has_valid_len = |address: &String| address.len() <= ADDRESS_BYTES_MAX;
+        if address_count == 0
+            || address_count > MEMBERS_MAX
+            || !options.coordinator_addresses.iter().all(has_valid_len)
+        {
+            return Err(JoinError::InvalidAddresses(address_count));
+        }
+        own_files::check_usable(&options.data_dir)?;
+        let node_files = NodeFiles::create(&options.data_dir)?;
+        let _lock = DirectoryLock::try_acquire(node_files.directory())
+            .map_err(JoinError::DirectoryInUse)?;
+        if let Some(identity_file) = node_files.read_node_identity()? {
+            if identity_file.token == options.token.id {
+                return Ok(identity_file.into());
+            }
+            return Err(JoinError::AlreadyJoined {
+                directory: options.data_dir,
+                name: identity_file.name,
+                cluster: identity_file.cluster,
+            });
+        }
+        let request = load_or_create_request(&node_files, &options).await?;
+        let response = send_with_retries(&options, &request).await?;
+        store_identity(&node_files, &options, request, response)
+    })
 }
 
 /// A join request and its private key.

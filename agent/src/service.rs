@@ -24,6 +24,7 @@ use crate::inventory::InventoryError;
 use crate::kill_all::KillAllError;
 use crate::session::{SessionState, certificate};
 use crate::shutdown;
+use futures_util::future::LocalBoxFuture;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -299,34 +300,37 @@ enum FailureCause {
 ///
 /// # Errors
 /// If it cannot start, or fails later.
-pub async fn run(options: Options) -> Result<(), ServiceError> {
-    let mut signals = SignalReceiver::install().map_err(ServiceError::Signals)?;
-    // The OOM killer should choose jobs before the agent. This fails without privileges.
-    let _ = std::fs::write("/proc/self/oom_score_adj", "-900");
-    // Each assignment needs several file descriptors.
-    fd_limit::raise_soft_limit();
-    let systemd = ServiceManager::from_environment();
-    loop {
-        let agent = AgentDaemon::start(options.clone()).await?;
-        tracing::info!(node = agent.node_name(), "agent started");
-        systemd.notify_ready();
-        // A node that runs the coordinators' setup scripts may also download programs from them.
-        let trusts_coordinators = options.setup.is_allowed;
-        let py_spy_download = tokio::spawn(crate::py_spy_download::ensure_installed(
-            Arc::clone(&agent.session.cluster),
-            options.yard_executable.clone(),
-            trusts_coordinators,
-        ));
-        let result = supervise(agent, &mut signals, &systemd).await;
-        py_spy_download.abort();
-        match result {
-            // The data directory was restored to an earlier state. Reset it, and start again.
-            Err(ServiceError::Driver(DriverError::StaleState { last_received })) => {
-                reset::run(&options, last_received).await?;
+pub fn run(options: Options) -> LocalBoxFuture<'static, Result<(), ServiceError>> {
+    Box::pin(async move {
+        let mut signals = SignalReceiver::install().map_err(ServiceError::Signals)?;
+        // The OOM killer should choose jobs before the agent. This fails without privileges.
+        let _ = std::fs::write("/proc/self/oom_score_adj", "-900");
+        // Each assignment needs several file descriptors.
+        fd_limit::raise_soft_limit();
+        let systemd = ServiceManager::from_environment();
+        loop {
+            let agent = AgentDaemon::start(options.clone()).await?;
+            tracing::info!(node = agent.node_name(), "agent started");
+            systemd.notify_ready();
+            // A node that runs the coordinators' setup scripts may also download programs from
+            // them.
+            let trusts_coordinators = options.setup.is_allowed;
+            let py_spy_download = tokio::spawn(crate::py_spy_download::ensure_installed(
+                Arc::clone(&agent.session.cluster),
+                options.yard_executable.clone(),
+                trusts_coordinators,
+            ));
+            let result = supervise(agent, &mut signals, &systemd).await;
+            py_spy_download.abort();
+            match result {
+                // The data directory was restored to an earlier state. Reset it, and start again.
+                Err(ServiceError::Driver(DriverError::StaleState { last_received })) => {
+                    reset::run(&options, last_received).await?;
+                }
+                result => return result,
             }
-            result => return result,
         }
-    }
+    })
 }
 
 /// Handles signals and systemd's watchdog until the agent is stopped or fails.

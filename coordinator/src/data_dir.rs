@@ -27,6 +27,7 @@ use crate::raft::{FatalError, MembershipError};
 use crate::storage::{self, Peer};
 use crate::timeouts::Timeouts;
 use crate::version::BuildInfo;
+use futures_util::future::BoxFuture;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -171,31 +172,36 @@ pub enum InitError {
 ///
 /// # Errors
 /// Names the step that failed.
-pub async fn init(options: InitOptions, env: Arc<dyn Env>) -> Result<NewCluster, InitError> {
-    let InitOptions { data_dir, address, admin_name, admin_unix_login, build } = options;
-    tls::endpoint(&address).map_err(InitError::Address)?;
-    let atomic_dir = AtomicDir::new(&data_dir, /* suffix */ "new")?;
-    atomic_dir.check_target()?;
-    let _lock = atomic_dir.lock_empty_staging_dir()?;
-    let outcome = bootstrap_cluster(
-        atomic_dir.staging_dir(),
-        &address,
-        &admin_name,
-        admin_unix_login,
-        build,
-        &env,
-    )
-    .await;
-    let (cluster, admin_identity) = match outcome {
-        Ok(cluster_and_admin) => cluster_and_admin,
-        Err(error) => {
-            // The original error is more useful than an error of the cleanup.
-            let _ = atomic_dir.remove_staging_dir();
-            return Err(error);
-        }
-    };
-    atomic_dir.commit()?;
-    Ok(NewCluster { cluster, admin_identity, admin_name, address })
+pub fn init(
+    options: InitOptions,
+    env: Arc<dyn Env>,
+) -> BoxFuture<'static, Result<NewCluster, InitError>> {
+    Box::pin(async move {
+        let InitOptions { data_dir, address, admin_name, admin_unix_login, build } = options;
+        tls::endpoint(&address).map_err(InitError::Address)?;
+        let atomic_dir = AtomicDir::new(&data_dir, /* suffix */ "new")?;
+        atomic_dir.check_target()?;
+        let _lock = atomic_dir.lock_empty_staging_dir()?;
+        let outcome = bootstrap_cluster(
+            atomic_dir.staging_dir(),
+            &address,
+            &admin_name,
+            admin_unix_login,
+            build,
+            &env,
+        )
+        .await;
+        let (cluster, admin_identity) = match outcome {
+            Ok(cluster_and_admin) => cluster_and_admin,
+            Err(error) => {
+                // The original error is more useful than an error of the cleanup.
+                let _ = atomic_dir.remove_staging_dir();
+                return Err(error);
+            }
+        };
+        atomic_dir.commit()?;
+        Ok(NewCluster { cluster, admin_identity, admin_name, address })
+    })
 }
 
 /// Bootstraps a cluster in `directory`. Returns its id, and the identity of its administrator.

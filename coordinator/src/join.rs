@@ -8,6 +8,7 @@
 use crate::atomic_dir::{AtomicDir, AtomicDirError};
 use crate::data_dir::{DataDir, write_incarnation};
 use crate::version::BuildInfo;
+use futures_util::future::BoxFuture;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
@@ -131,36 +132,41 @@ fn error_code_suffix(code: &str) -> String {
 /// request. If just one server refuses, the key is kept, because another coordinator may have
 /// accepted the request. The key is kept even if the refusing server belongs to another cluster or
 /// to an earlier incarnation.
-pub async fn join(options: JoinOptions) -> Result<JoinOutcome, JoinError> {
-    validate_options(&options)?;
-    let atomic_dir = AtomicDir::new(&options.data_dir, /* suffix */ "join")?;
-    if let Some(outcome) = previous_join(&options) {
-        return Ok(outcome);
-    }
-    atomic_dir.check_target()?;
-    let _lock = atomic_dir.lock_staging_dir()?;
-    let pending_join = load_or_create_request(atomic_dir.staging_dir(), options.token.id)?;
-    let verified_response = match try_all_coordinators(&options, &pending_join).await {
-        Ok(verified_response) => verified_response,
-        Err(AllCoordinatorsFailed { error, is_refused_by_all }) => {
-            // Delete the key only if it is certain that no coordinator has accepted it. An earlier
-            // run, or a try without a response, may have succeeded.
-            if is_refused_by_all && pending_join.is_new {
-                atomic_dir.remove_staging_dir()?;
-            }
-            return Err(error);
+pub fn join(options: JoinOptions) -> BoxFuture<'static, Result<JoinOutcome, JoinError>> {
+    Box::pin(async move {
+        validate_options(&options)?;
+        let atomic_dir = AtomicDir::new(&options.data_dir, /* suffix */ "join")?;
+        if let Some(outcome) = previous_join(&options) {
+            return Ok(outcome);
         }
-    };
-    let outcome =
-        save_credentials(atomic_dir.staging_dir(), pending_join.key_with_csr, verified_response)?;
-    atomic_dir.commit()?;
-    // Remove the key file only now, since a retry needs it if this process crashes before the
-    // commit. From now on, the saved identity contains the key.
-    let key_file = options.data_dir.join(KEY_FILE);
-    let remove_error =
-        |source| AtomicDirError::Io { path: key_file.clone(), operation: "remove", source };
-    std::fs::remove_file(&key_file).map_err(remove_error)?;
-    Ok(outcome)
+        atomic_dir.check_target()?;
+        let _lock = atomic_dir.lock_staging_dir()?;
+        let pending_join = load_or_create_request(atomic_dir.staging_dir(), options.token.id)?;
+        let verified_response = match try_all_coordinators(&options, &pending_join).await {
+            Ok(verified_response) => verified_response,
+            Err(AllCoordinatorsFailed { error, is_refused_by_all }) => {
+                // Delete the key only if it is certain that no coordinator has accepted it. An
+                // earlier run, or a try without a response, may have succeeded.
+                if is_refused_by_all && pending_join.is_new {
+                    atomic_dir.remove_staging_dir()?;
+                }
+                return Err(error);
+            }
+        };
+        let outcome = save_credentials(
+            atomic_dir.staging_dir(),
+            pending_join.key_with_csr,
+            verified_response,
+        )?;
+        atomic_dir.commit()?;
+        // Remove the key file only now, since a retry needs it if this process crashes before the
+        // commit. From now on, the saved identity contains the key.
+        let key_file = options.data_dir.join(KEY_FILE);
+        let remove_error =
+            |source| AtomicDirError::Io { path: key_file.clone(), operation: "remove", source };
+        std::fs::remove_file(&key_file).map_err(remove_error)?;
+        Ok(outcome)
+    })
 }
 
 fn validate_options(options: &JoinOptions) -> Result<(), JoinError> {

@@ -11,6 +11,7 @@ use crate::env::Env;
 use crate::raft::{self, FatalError, OfflineState};
 use crate::storage::{self, Position, StorageError, Store};
 use crate::version::BuildInfo;
+use futures_util::future::LocalBoxFuture;
 use std::collections::BTreeMap;
 use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::{Path, PathBuf};
@@ -109,37 +110,39 @@ async fn load_offline_coordinator(
 ///
 /// # Errors
 /// If the coordinator is running, or its data is missing or damaged.
-pub async fn read_offline_contents(
+pub fn read_offline_contents(
     data_dir: &Path,
     env: Arc<dyn Env>,
     build: BuildInfo,
-) -> Result<RestoreContents, OfflineError> {
-    let OfflineCoordinator { storage_identity, offline_state, last_position } =
-        load_offline_coordinator(data_dir, &env, build).await?;
-    let authority = Authority::load(&DataDir::new(data_dir).authority);
-    let authority =
-        authority.map_err(|error| OfflineError::Identity(data_dir.to_path_buf(), error))?;
-    let OfflineState { state, membership, .. } = offline_state;
-    let member_addresses =
-        membership.peers.into_iter().map(|(id, peer)| (id, peer.address)).collect();
-    let wall_ms = state.clock.wall_ms;
-    let header = BackupHeader::from_state(
-        storage_identity.cluster,
-        &state,
-        last_position,
-        wall_ms,
-        build.version,
-        member_addresses,
-    );
-    let state_bytes = minicbor::to_vec(&state).expect("writing to memory does not fail");
-    let source = RestoreSource::Directory(data_dir.to_path_buf());
-    Ok(RestoreContents {
-        header,
-        authority,
-        state,
-        state_bytes,
-        encrypted_sealing_keys: None,
-        source,
+) -> LocalBoxFuture<'_, Result<RestoreContents, OfflineError>> {
+    Box::pin(async move {
+        let OfflineCoordinator { storage_identity, offline_state, last_position } =
+            load_offline_coordinator(data_dir, &env, build).await?;
+        let authority = Authority::load(&DataDir::new(data_dir).authority);
+        let authority =
+            authority.map_err(|error| OfflineError::Identity(data_dir.to_path_buf(), error))?;
+        let OfflineState { state, membership, .. } = offline_state;
+        let member_addresses =
+            membership.peers.into_iter().map(|(id, peer)| (id, peer.address)).collect();
+        let wall_ms = state.clock.wall_ms;
+        let header = BackupHeader::from_state(
+            storage_identity.cluster,
+            &state,
+            last_position,
+            wall_ms,
+            build.version,
+            member_addresses,
+        );
+        let state_bytes = minicbor::to_vec(&state).expect("writing to memory does not fail");
+        let source = RestoreSource::Directory(data_dir.to_path_buf());
+        Ok(RestoreContents {
+            header,
+            authority,
+            state,
+            state_bytes,
+            encrypted_sealing_keys: None,
+            source,
+        })
     })
 }
 
@@ -160,65 +163,74 @@ pub struct CoordinatorAddresses {
 ///
 /// # Errors
 /// If the coordinator is running, an id is unknown, or an address is invalid or used twice.
-pub async fn set_coordinator_addresses(
-    data_dir: &Path,
-    new_addresses: &BTreeMap<Option<MemberId>, String>,
+pub fn set_coordinator_addresses<'a>(
+    data_dir: &'a Path,
+    new_addresses: &'a BTreeMap<Option<MemberId>, String>,
     env: Arc<dyn Env>,
     build: BuildInfo,
-) -> Result<CoordinatorAddresses, OfflineError> {
-    let OfflineCoordinator { storage_identity, offline_state, .. } =
-        load_offline_coordinator(data_dir, &env, build).await?;
-    let raft_log_addresses =
-        offline_state.membership.peers.into_iter().map(|(id, peer)| (id, peer.address));
-    let raft_log_addresses: BTreeMap<MemberId, String> = raft_log_addresses.collect();
-    let overrides_file = DataDir::new(data_dir).address_changes;
-    // Overrides are stored as address changes. One is obsolete once the Raft log no longer has the
-    // address that it replaces.
-    let mut overrides: BTreeMap<MemberId, String> = address_changes::read(&overrides_file)
-        .into_iter()
-        .filter(|(id, change)| raft_log_addresses.get(id) == Some(&change.from))
-        .map(|(id, change)| (id, change.to))
-        .collect();
-    for (id, address) in new_addresses {
-        let id = id.unwrap_or(storage_identity.member);
-        endpoint(address).map_err(|error| OfflineError::Address(id, error))?;
-        let raft_log_address = raft_log_addresses.get(&id).ok_or_else(|| {
-            let descriptions: Vec<_> = raft_log_addresses
-                .iter()
-                .map(|(id, address)| format!("{id} at {address}"))
-                .collect();
-            OfflineError::UnknownMember { id, known_coordinators: descriptions.join(", ") }
-        })?;
-        // An address that equals the one in the Raft log needs no override.
-        if raft_log_address == address {
-            overrides.remove(&id)
-        } else {
-            overrides.insert(id, address.clone())
-        };
-    }
-    let addresses =
-        CoordinatorAddresses { own_id: storage_identity.member, raft_log_addresses, overrides };
-    let mut id_by_address = BTreeMap::new();
-    for (id, address) in addresses.effective() {
-        if let Some(other_id) = id_by_address.insert(address.to_string(), id) {
-            return Err(OfflineError::DuplicateAddress(other_id, id, address.to_string()));
+) -> LocalBoxFuture<'a, Result<CoordinatorAddresses, OfflineError>> {
+    Box::pin(async move {
+        let OfflineCoordinator { storage_identity, offline_state, .. } =
+            load_offline_coordinator(data_dir, &env, build).await?;
+        let raft_log_addresses =
+            offline_state.membership.peers.into_iter().map(|(id, peer)| (id, peer.address));
+        let raft_log_addresses: BTreeMap<MemberId, String> = raft_log_addresses.collect();
+        let overrides_file = DataDir::new(data_dir).address_changes;
+        // Overrides are stored as address changes. One is obsolete once the Raft log no longer has
+        // the address that it replaces.
+        let mut overrides: BTreeMap<MemberId, String> = address_changes::read(&overrides_file)
+            .into_iter()
+            .filter(|(id, change)| raft_log_addresses.get(id) == Some(&change.from))
+            .map(|(id, change)| (id, change.to))
+            .collect();
+        for (id, address) in new_addresses {
+            let id = id.unwrap_or(storage_identity.member);
+            endpoint(address).map_err(|error| OfflineError::Address(id, error))?;
+            let raft_log_address = raft_log_addresses.get(&id).ok_or_else(|| {
+                let descriptions: Vec<_> = raft_log_addresses
+                    .iter()
+                    .map(|(id, address)| format!("{id} at {address}"))
+                    .collect();
+                OfflineError::UnknownMember { id, known_coordinators: descriptions.join(", ") }
+            })?;
+            // An address that equals the one in the Raft log needs no override.
+            if raft_log_address == address {
+                overrides.remove(&id)
+            } else {
+                overrides.insert(id, address.clone())
+            };
         }
-    }
-    if !new_addresses.is_empty() {
-        let to_change = |(id, to): (&MemberId, &String)| {
-            (*id, AddressChange { from: addresses.raft_log_addresses[id].clone(), to: to.clone() })
-        };
-        address_changes::write(
-            &overrides_file,
-            &addresses.overrides.iter().map(to_change).collect(),
-        )?;
-        // Root runs this command, but another account runs the coordinator and must own the file.
-        let chown_result = std::fs::symlink_metadata(data_dir).and_then(|metadata| {
-            lchown(&overrides_file, Some(metadata.uid()), Some(metadata.gid()))
-        });
-        chown_result.map_err(|error| FileError::Write(overrides_file, error))?;
-    }
-    Ok(addresses)
+        let addresses =
+            CoordinatorAddresses { own_id: storage_identity.member, raft_log_addresses, overrides };
+        let mut id_by_address = BTreeMap::new();
+        for (id, address) in addresses.effective() {
+            if let Some(other_id) = id_by_address.insert(address.to_string(), id) {
+                return Err(OfflineError::DuplicateAddress(other_id, id, address.to_string()));
+            }
+        }
+        if !new_addresses.is_empty() {
+            let to_change = |(id, to): (&MemberId, &String)| {
+                (
+                    *id,
+                    AddressChange {
+                        from: addresses.raft_log_addresses[id].clone(),
+                        to: to.clone(),
+                    },
+                )
+            };
+            address_changes::write(
+                &overrides_file,
+                &addresses.overrides.iter().map(to_change).collect(),
+            )?;
+            // Root runs this command, but another account runs the coordinator and must own the
+            // file.
+            let chown_result = std::fs::symlink_metadata(data_dir).and_then(|metadata| {
+                lchown(&overrides_file, Some(metadata.uid()), Some(metadata.gid()))
+            });
+            chown_result.map_err(|error| FileError::Write(overrides_file, error))?;
+        }
+        Ok(addresses)
+    })
 }
 
 impl CoordinatorAddresses {

@@ -17,7 +17,7 @@ pub fn start(
     long_version: &'static str,
     run: impl AsyncFnOnce(Cli) -> Result<u8, Failure>,
 ) -> ExitCode {
-    if let Some(exit_code) = yard_slurm::run_if_invoked(std::env::args_os()) {
+    if let Some(exit_code) = yard_slurm::run_if_invoked(&mut std::env::args_os()) {
         return exit_code;
     }
     let arguments: Vec<String> =

@@ -56,7 +56,7 @@ pub fn is_slurm_command(program_path: &OsStr) -> bool {
 
 /// Runs the Slurm command that `argv[0]` names. If `argv[1]` is `slurm-job` instead, runs the
 /// sub-program that `yard` provides inside Slurm jobs. Returns `None` for any other command line.
-pub fn run_if_invoked(arguments: impl Iterator<Item = OsString>) -> Option<ExitCode> {
+pub fn run_if_invoked(arguments: &mut dyn Iterator<Item = OsString>) -> Option<ExitCode> {
     let mut arguments = arguments.peekable();
     let program = find_program(&arguments.next()?);
     if program.is_none() {

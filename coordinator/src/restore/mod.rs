@@ -25,6 +25,7 @@ use crate::raft::{FatalError, MembershipError};
 use crate::storage::{self, MembershipConfig, Peer, Position, StorageError};
 use crate::timeouts::Timeouts;
 use crate::version::BuildInfo;
+use futures_util::future::LocalBoxFuture;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -183,40 +184,48 @@ fn choose_params(
 /// # Errors
 /// Names the step that failed. A missing or damaged stored file is not an error; it is listed in
 /// the `report` of the result.
-pub async fn restore(
+pub fn restore<'a>(
     options: RestoreOptions,
     backup: RestoreContents,
     env: Arc<dyn Env>,
-    on_progress: &mut dyn FnMut(u64),
-    finish: &mut dyn FnMut(&Path) -> Result<(), String>,
-) -> Result<RestoreOutcome, RestoreError> {
-    tls::endpoint(&options.address).map_err(RestoreError::Address)?;
-    let params = choose_params(&backup.header, &backup.state, env.wall_ms())?;
-    let cluster = backup.header.cluster;
-    for previous_dir in &options.previous_data_dirs {
-        let identity = Identity::load(&DataDir::new(previous_dir).identity_dir);
-        // A damaged certificate is no reason to reject the directory's files.
-        let is_of_this_cluster = identity.map_or(is_data_directory(previous_dir), |identity| {
-            identity.certificate_info().cluster == cluster
-        });
-        if !is_of_this_cluster {
-            return Err(RestoreError::OtherCluster(previous_dir.clone(), cluster));
+    on_progress: &'a mut dyn FnMut(u64),
+    finish: &'a mut dyn FnMut(&Path) -> Result<(), String>,
+) -> LocalBoxFuture<'a, Result<RestoreOutcome, RestoreError>> {
+    Box::pin(async move {
+        tls::endpoint(&options.address).map_err(RestoreError::Address)?;
+        let params = choose_params(&backup.header, &backup.state, env.wall_ms())?;
+        let cluster = backup.header.cluster;
+        for previous_dir in &options.previous_data_dirs {
+            let identity = Identity::load(&DataDir::new(previous_dir).identity_dir);
+            // A damaged certificate is no reason to reject the directory's files.
+            let is_of_this_cluster = identity.map_or(is_data_directory(previous_dir), |identity| {
+                identity.certificate_info().cluster == cluster
+            });
+            if !is_of_this_cluster {
+                return Err(RestoreError::OtherCluster(previous_dir.clone(), cluster));
+            }
         }
-    }
-    let atomic_dir = AtomicDir::new(&options.data_dir, "restore")?;
-    atomic_dir.check_target()?;
-    let _lock = atomic_dir.lock_empty_staging_dir()?;
-    let result =
-        populate_data_dir(atomic_dir.staging_dir(), &options, params, backup, &env, on_progress)
-            .await;
-    let staging_dir = atomic_dir.staging_dir().to_path_buf();
-    let result = result.and_then(|outcome| {
-        finish(&staging_dir).map_err(RestoreError::Finish)?;
-        atomic_dir.commit()?;
-        Ok(outcome)
-    });
-    // Ignore a cleanup error: the original error is more useful.
-    result.inspect_err(|_| drop(std::fs::remove_dir_all(&staging_dir)))
+        let atomic_dir = AtomicDir::new(&options.data_dir, "restore")?;
+        atomic_dir.check_target()?;
+        let _lock = atomic_dir.lock_empty_staging_dir()?;
+        let result = populate_data_dir(
+            atomic_dir.staging_dir(),
+            &options,
+            params,
+            backup,
+            &env,
+            on_progress,
+        )
+        .await;
+        let staging_dir = atomic_dir.staging_dir().to_path_buf();
+        let result = result.and_then(|outcome| {
+            finish(&staging_dir).map_err(RestoreError::Finish)?;
+            atomic_dir.commit()?;
+            Ok(outcome)
+        });
+        // Ignore a cleanup error: the original error is more useful.
+        result.inspect_err(|_| drop(std::fs::remove_dir_all(&staging_dir)))
+    })
 }
 
 /// Whether a directory has any of the subdirectories in which a coordinator stores files.

@@ -29,6 +29,7 @@ use crate::sealing_keys::{self, SealingKeys};
 use crate::timeouts::Timeouts;
 use crate::version::BuildInfo;
 use crate::volumes::InlineMountRule;
+use futures_util::future::BoxFuture;
 use std::io;
 use std::net::SocketAddr;
 use std::path::PathBuf;
@@ -418,129 +419,140 @@ impl Service {
     /// # Errors
     /// Names the component that cannot start.
     #[expect(clippy::too_many_lines, reason = "it only constructs and connects the parts")]
-    pub async fn start(options: Options, env: Arc<dyn Env>) -> Result<Service, ServeError> {
-        let dir = DataDir::new(&options.data_dir);
-        let Credentials { identity, authority } = load_credentials(&dir, &*env)?;
-        let storage_identity = storage_identity_of(&identity, read_incarnation(&dir)?);
-        let storage_identity = storage_identity
-            .ok_or(ServeError::NotACoordinator(identity.certificate_info().principal))?;
-        let server_tls = ServerTls::new(&identity, ClientPolicy::AllowUnauthenticated)?;
-        let client_tls = ClientTls::new(&identity)?;
-        let (local_addr, incoming) = bind_listener(options.listen, &*env, &server_tls).await?;
-        let agent_runtime = env.start_runtime("agents").map_err(ServeError::Threads)?;
-        let agent_runtime_handle = agent_runtime.as_ref().map(ExtraRuntime::handle);
-        let incarnation = storage_identity.incarnation;
-        let timeouts = Timeouts::new(options.round_trip_ms);
-        let peers =
-            Arc::new(Peers::new(Arc::clone(&client_tls), Arc::clone(&env), incarnation, timeouts));
-        let (log_replicas, code_bundles, output_copies) =
-            open_stores(&dir, &env, options.evacuated_bytes_max);
-        let cluster = identity.certificate_info().cluster;
-        let bucket = options.bucket.map(|bucket| Bucket::new(bucket, cluster, Arc::clone(&env)));
-        let (journal, attempts) = load_attempts_and_addresses(&dir, &env, &peers);
-        let build = options.build;
-        let raft_options = proposer::Options {
-            identity: storage_identity,
-            directory: dir.raft_storage.clone(),
-            disk: options.disk,
-            round_trip_ms: options.round_trip_ms,
-            build,
-        };
-        let (raft_service, history_feed) =
-            proposer::Service::start_subscribed(raft_options, Arc::clone(&env), peers.clone())
-                .await?;
-        let raft_handle = raft_service.handle();
-        let history = History::new(
-            dir.history.clone(),
-            Arc::clone(&env),
-            options.history,
-            raft_handle.clone(),
-            storage_identity.incarnation,
-        );
-        let (applied_index, state, updates) = raft_handle.subscribe();
-        let (leases, promise_writer) = LeaseService::new(
-            storage_identity.member,
-            options.longest_lease,
-            Arc::clone(&env),
-            &raft_handle,
-            &state,
-        );
-        let (read_index, read_index_fetcher) = ReadIndexHandle::new(
-            raft_handle.clone(),
-            Arc::clone(&peers),
-            Arc::clone(&env),
-            timeouts,
-        );
-        attempts.resync_with_state(&state);
-        let stop = CancellationToken::new();
-        let shutdown_requested = CancellationToken::new();
-        let certificate =
-            CertificateManager::new(dir, identity, server_tls, client_tls, peers.clone());
-        let coordinator = Arc::new(LocalCoordinator {
-            id: storage_identity.member,
-            cluster: storage_identity.cluster,
-            incarnation,
-            timeouts,
-            features: options.features,
-            inline_mount_rules: options.inline_mounts,
-            build,
-            env,
-            raft: raft_handle,
-            leases,
-            overload: OverloadControl::new(agent_runtime_handle.cloned()),
-            recent_events: RecentEvents::new(applied_index),
-            attempts,
-            history,
-            dry_runs: Default::default(),
-            user_limits: Default::default(),
-            backup_permits: Arc::new(Semaphore::new(CONCURRENT_BACKUPS_MAX)),
-            backup_schedule: Default::default(),
-            read_index,
-            catch_up: Default::default(),
-            sessions: Default::default(),
-            service_instances: Default::default(),
-            autoscaler_wakeup: Default::default(),
-            sampler_wakeup: Default::default(),
-            executable: Default::default(),
-            tickets: Default::default(),
-            relays: Default::default(),
-            log_replicas,
-            sealing_keys: SealingKeys::load(options.keys_dir),
-            code_bundles,
-            output_copies: output_copies.with_bucket(bucket),
-            bucket_health: Default::default(),
-            replication: Default::default(),
-            checkpoint_trees: Default::default(),
-            survivors: crate::survivors::Survivors::new(&options.data_dir),
-            stragglers: Default::default(),
-            copy_cleanup_wakeup: Default::default(),
-            peers,
-            authority,
-            certificate: Arc::new(certificate),
-            counters: Default::default(),
-            stop: stop.clone(),
-        });
-        let mut tasks = TokioTasks::new(stop.clone());
-        tasks.spawn("follow", dispatch::run(Arc::clone(&coordinator), updates, stop.clone()));
-        tasks.spawn("promises", promise_writer.run(stop.clone()));
-        tasks.spawn("reads", read_index_fetcher.run(stop.clone()));
-        server::spawn(&coordinator, incoming, agent_runtime_handle, &mut tasks)?;
-        tasks.spawn(
-            "history",
-            history::run(coordinator.clone(), history_feed, coordinator.stop.clone()),
-        );
-        let schedule_file = options.backup_schedule_file;
-        tasks.spawn("backups", scheduler::run(coordinator.clone(), schedule_file, stop.clone()));
-        spawn_background_tasks(&coordinator, options.data_dir, journal, &mut tasks);
-        let handle =
-            Handle { coordinator: Arc::clone(&coordinator), local_addr, shutdown_requested };
-        tracing::info!(
-            member = %coordinator.id,
-            cluster = %coordinator.cluster,
-            listen = %local_addr,
-            "API is listening"
-        );
-        Ok(Service { handle, coordinator, raft_service, tasks, agent_runtime })
+    pub fn start(
+        options: Options,
+        env: Arc<dyn Env>,
+    ) -> BoxFuture<'static, Result<Service, ServeError>> {
+        Box::pin(async move {
+            let dir = DataDir::new(&options.data_dir);
+            let Credentials { identity, authority } = load_credentials(&dir, &*env)?;
+            let storage_identity = storage_identity_of(&identity, read_incarnation(&dir)?);
+            let storage_identity = storage_identity
+                .ok_or(ServeError::NotACoordinator(identity.certificate_info().principal))?;
+            let server_tls = ServerTls::new(&identity, ClientPolicy::AllowUnauthenticated)?;
+            let client_tls = ClientTls::new(&identity)?;
+            let (local_addr, incoming) = bind_listener(options.listen, &*env, &server_tls).await?;
+            let agent_runtime = env.start_runtime("agents").map_err(ServeError::Threads)?;
+            let agent_runtime_handle = agent_runtime.as_ref().map(ExtraRuntime::handle);
+            let incarnation = storage_identity.incarnation;
+            let timeouts = Timeouts::new(options.round_trip_ms);
+            let peers = Arc::new(Peers::new(
+                Arc::clone(&client_tls),
+                Arc::clone(&env),
+                incarnation,
+                timeouts,
+            ));
+            let (log_replicas, code_bundles, output_copies) =
+                open_stores(&dir, &env, options.evacuated_bytes_max);
+            let cluster = identity.certificate_info().cluster;
+            let bucket =
+                options.bucket.map(|bucket| Bucket::new(bucket, cluster, Arc::clone(&env)));
+            let (journal, attempts) = load_attempts_and_addresses(&dir, &env, &peers);
+            let build = options.build;
+            let raft_options = proposer::Options {
+                identity: storage_identity,
+                directory: dir.raft_storage.clone(),
+                disk: options.disk,
+                round_trip_ms: options.round_trip_ms,
+                build,
+            };
+            let (raft_service, history_feed) =
+                proposer::Service::start_subscribed(raft_options, Arc::clone(&env), peers.clone())
+                    .await?;
+            let raft_handle = raft_service.handle();
+            let history = History::new(
+                dir.history.clone(),
+                Arc::clone(&env),
+                options.history,
+                raft_handle.clone(),
+                storage_identity.incarnation,
+            );
+            let (applied_index, state, updates) = raft_handle.subscribe();
+            let (leases, promise_writer) = LeaseService::new(
+                storage_identity.member,
+                options.longest_lease,
+                Arc::clone(&env),
+                &raft_handle,
+                &state,
+            );
+            let (read_index, read_index_fetcher) = ReadIndexHandle::new(
+                raft_handle.clone(),
+                Arc::clone(&peers),
+                Arc::clone(&env),
+                timeouts,
+            );
+            attempts.resync_with_state(&state);
+            let stop = CancellationToken::new();
+            let shutdown_requested = CancellationToken::new();
+            let certificate =
+                CertificateManager::new(dir, identity, server_tls, client_tls, peers.clone());
+            let coordinator = Arc::new(LocalCoordinator {
+                id: storage_identity.member,
+                cluster: storage_identity.cluster,
+                incarnation,
+                timeouts,
+                features: options.features,
+                inline_mount_rules: options.inline_mounts,
+                build,
+                env,
+                raft: raft_handle,
+                leases,
+                overload: OverloadControl::new(agent_runtime_handle.cloned()),
+                recent_events: RecentEvents::new(applied_index),
+                attempts,
+                history,
+                dry_runs: Default::default(),
+                user_limits: Default::default(),
+                backup_permits: Arc::new(Semaphore::new(CONCURRENT_BACKUPS_MAX)),
+                backup_schedule: Default::default(),
+                read_index,
+                catch_up: Default::default(),
+                sessions: Default::default(),
+                service_instances: Default::default(),
+                autoscaler_wakeup: Default::default(),
+                sampler_wakeup: Default::default(),
+                executable: Default::default(),
+                tickets: Default::default(),
+                relays: Default::default(),
+                log_replicas,
+                sealing_keys: SealingKeys::load(options.keys_dir),
+                code_bundles,
+                output_copies: output_copies.with_bucket(bucket),
+                bucket_health: Default::default(),
+                replication: Default::default(),
+                checkpoint_trees: Default::default(),
+                survivors: crate::survivors::Survivors::new(&options.data_dir),
+                stragglers: Default::default(),
+                copy_cleanup_wakeup: Default::default(),
+                peers,
+                authority,
+                certificate: Arc::new(certificate),
+                counters: Default::default(),
+                stop: stop.clone(),
+            });
+            let mut tasks = TokioTasks::new(stop.clone());
+            tasks.spawn("follow", dispatch::run(Arc::clone(&coordinator), updates, stop.clone()));
+            tasks.spawn("promises", promise_writer.run(stop.clone()));
+            tasks.spawn("reads", read_index_fetcher.run(stop.clone()));
+            server::spawn(&coordinator, incoming, agent_runtime_handle, &mut tasks)?;
+            tasks.spawn(
+                "history",
+                history::run(coordinator.clone(), history_feed, coordinator.stop.clone()),
+            );
+            let schedule_file = options.backup_schedule_file;
+            tasks
+                .spawn("backups", scheduler::run(coordinator.clone(), schedule_file, stop.clone()));
+            spawn_background_tasks(&coordinator, options.data_dir, journal, &mut tasks);
+            let handle =
+                Handle { coordinator: Arc::clone(&coordinator), local_addr, shutdown_requested };
+            tracing::info!(
+                member = %coordinator.id,
+                cluster = %coordinator.cluster,
+                listen = %local_addr,
+                "API is listening"
+            );
+            Ok(Service { handle, coordinator, raft_service, tasks, agent_runtime })
+        })
     }
 
     /// A handle that controls this coordinator.

@@ -8,6 +8,7 @@ use crate::config::Config;
 use crate::driver::{Driver, DriverContext, NewVm, VmKey, VmState};
 use crate::error::transient_error;
 use crate::{first_boot, text};
+use futures_util::future::LocalBoxFuture;
 use prost::Message;
 use std::sync::Arc;
 use std::time::Duration;
@@ -32,45 +33,47 @@ use zeroize::Zeroizing;
 ///
 /// # Errors
 /// If the driver's prerequisites are missing, or the cluster refuses this instance.
-pub async fn run(
+pub fn run<'a>(
     config: Config,
-    context: &DriverContext,
-    version: &str,
-) -> Result<(), ServiceError> {
-    let Config { directory, coordinators, token_file, driver_settings, .. } = config;
-    let service = Service::open(service::Options { directory, coordinators, token_file })?;
-    let driver = driver_settings.create_driver(context);
-    let driver = driver.map_err(|error| ServiceError::Refused(error.message.into()))?;
-    // A provider reports its driver and account. In the same fields, a portal reports its issuer
-    // and URL.
-    let instance = ServiceInstance {
-        host: rustix::system::uname().nodename().to_string_lossy().into(),
-        version: version.into(),
-        driver_or_issuer: config.driver_name.into(),
-        account_or_url: driver.account_name().into(),
-    };
-    tracing::info!(
-        driver = config.driver_name,
-        account = &*instance.account_or_url,
-        "provider starting"
-    );
-    let hello = ProviderHello { instance }.to_payload().map_err(payload_error)?;
-    let call_timeout = Duration::from_millis(config.call_timeout_ms);
-    let delete_errors = DeleteErrors::default();
-    let executor = Arc::new(CallExecutor {
-        driver,
-        first_boot: config.first_boot,
-        call_timeout,
-        delete_errors,
-    });
-    let reconciler = Reconciler::new(driver_settings.polling_settings());
-    let vm_list_trigger = Notify::new();
-    let (work_tx, work_rx) = watch::channel(None);
-    tokio::select! {
-        result = service.run(hello, &work_tx) => result,
-        result = reconcile(reconciler, executor.clone(), work_rx, &vm_list_trigger) => result,
-        () = answer_queries(&service, &executor, &vm_list_trigger) => Ok(()),
-    }
+    context: &'a DriverContext,
+    version: &'a str,
+) -> LocalBoxFuture<'a, Result<(), ServiceError>> {
+    Box::pin(async move {
+        let Config { directory, coordinators, token_file, driver_settings, .. } = config;
+        let service = Service::open(service::Options { directory, coordinators, token_file })?;
+        let driver = driver_settings.create_driver(context);
+        let driver = driver.map_err(|error| ServiceError::Refused(error.message.into()))?;
+        // A provider reports its driver and account. In the same fields, a portal reports its
+        // issuer and URL.
+        let instance = ServiceInstance {
+            host: rustix::system::uname().nodename().to_string_lossy().into(),
+            version: version.into(),
+            driver_or_issuer: config.driver_name.into(),
+            account_or_url: driver.account_name().into(),
+        };
+        tracing::info!(
+            driver = config.driver_name,
+            account = &*instance.account_or_url,
+            "provider starting"
+        );
+        let hello = ProviderHello { instance }.to_payload().map_err(payload_error)?;
+        let call_timeout = Duration::from_millis(config.call_timeout_ms);
+        let delete_errors = DeleteErrors::default();
+        let executor = Arc::new(CallExecutor {
+            driver,
+            first_boot: config.first_boot,
+            call_timeout,
+            delete_errors,
+        });
+        let reconciler = Reconciler::new(driver_settings.polling_settings());
+        let vm_list_trigger = Notify::new();
+        let (work_tx, work_rx) = watch::channel(None);
+        tokio::select! {
+            result = service.run(hello, &work_tx) => result,
+            result = reconcile(reconciler, executor.clone(), work_rx, &vm_list_trigger) => result,
+            () = answer_queries(&service, &executor, &vm_list_trigger) => Ok(()),
+        }
+    })
 }
 
 /// Answers the leader's queries: for the list of VMs, and for `yard pool check`.

@@ -72,6 +72,7 @@ pub use local::remove_context_files;
 use crate::args::{Cli, ClusterCommand, Command, GlobalArgs, PortalCommand, RunArgs, SubmitArgs};
 use crate::failure::Failure;
 use crate::session::Session;
+use futures_util::future::LocalBoxFuture;
 use yard_portal::local::DevProviders;
 
 /// The data and functions that the client commands need from the program that links them.
@@ -90,70 +91,72 @@ pub struct ProgramHooks {
 ///
 /// # Errors
 /// If the command fails, or is one that only the package `yard` implements.
-pub async fn run(cli: Cli, hooks: ProgramHooks) -> Result<u8, Failure> {
-    let global = cli.global;
-    // These commands need no `Session` (a connection to a cluster), or open their own.
-    match &cli.command {
-        Command::Login(login) => return local::login(login).await,
-        Command::Deploy(args) => return deploy::deploy(&global, args),
-        Command::Doctor(args) => return local::doctor(&global, args).await,
-        Command::Init(init) => return local::init(&init.file),
-        Command::Import(command) => return import::import(&global, command),
-        Command::Slurm(command) => return slurm::slurm(command),
-        Command::Step(args) => return step::step(&global, args).await,
-        Command::Dev(_)
-        | Command::Coordinator(_)
-        | Command::Agent(_)
-        | Command::Provider(_)
-        | Command::Cluster(ClusterCommand::Snapshot(_))
-        | Command::Schema { .. }
-        | Command::Report(_) => return Err(needs_full_program_failure()),
-        Command::Exec(args) if exec_pipes::needs_child_process(args) => {
-            return exec_pipes::run_in_child_process();
+pub fn run(cli: Cli, hooks: ProgramHooks) -> LocalBoxFuture<'static, Result<u8, Failure>> {
+    Box::pin(async move {
+        let global = cli.global;
+        // These commands need no `Session` (a connection to a cluster), or open their own.
+        match &cli.command {
+            Command::Login(login) => return local::login(login).await,
+            Command::Deploy(args) => return deploy::deploy(&global, args),
+            Command::Doctor(args) => return local::doctor(&global, args).await,
+            Command::Init(init) => return local::init(&init.file),
+            Command::Import(command) => return import::import(&global, command),
+            Command::Slurm(command) => return slurm::slurm(command),
+            Command::Step(args) => return step::step(&global, args).await,
+            Command::Dev(_)
+            | Command::Coordinator(_)
+            | Command::Agent(_)
+            | Command::Provider(_)
+            | Command::Cluster(ClusterCommand::Snapshot(_))
+            | Command::Schema { .. }
+            | Command::Report(_) => return Err(needs_full_program_failure()),
+            Command::Exec(args) if exec_pipes::needs_child_process(args) => {
+                return exec_pipes::run_in_child_process();
+            }
+            Command::Items { file } => return items::items(file),
+            Command::Explain { code } => return local::explain(code),
+            Command::Completion(completion) => return local::completion(completion.shell),
+            Command::Config(crate::args::ConfigCommand::Contexts) => {
+                return local::list_contexts(&global);
+            }
+            Command::Config(crate::args::ConfigCommand::Use { context }) => {
+                return local::use_context(context);
+            }
+            Command::Config(crate::args::ConfigCommand::Rm { name }) => {
+                return local::remove_context(name).await;
+            }
+            Command::Run(RunArgs { source: job_args, .. })
+            | Command::Submit(SubmitArgs { source: job_args, .. })
+                if job_args.dry_run =>
+            {
+                return submit::dry_run(&global, job_args).await;
+            }
+            Command::Run(RunArgs { source: job_args, pty: true, .. }) => {
+                return exec::run_on_terminal(&global, job_args).await;
+            }
+            // Prepare the job before connecting, so that errors in the job file are reported even
+            // without a cluster.
+            Command::Run(args) => {
+                let prepared = submit::prepare(&global, &args.source).await?;
+                let session = Session::open(&global).await?;
+                let result = run::run(&session, args, &prepared).await;
+                session.cache_coordinators();
+                return result;
+            }
+            Command::Submit(args) => {
+                let prepared = submit::prepare(&global, &args.source).await?;
+                let session = Session::open(&global).await?;
+                let result = submit::submit(&session, args, &prepared).await;
+                session.cache_coordinators();
+                return result;
+            }
+            _ => {}
         }
-        Command::Items { file } => return items::items(file),
-        Command::Explain { code } => return local::explain(code),
-        Command::Completion(completion) => return local::completion(completion.shell),
-        Command::Config(crate::args::ConfigCommand::Contexts) => {
-            return local::list_contexts(&global);
-        }
-        Command::Config(crate::args::ConfigCommand::Use { context }) => {
-            return local::use_context(context);
-        }
-        Command::Config(crate::args::ConfigCommand::Rm { name }) => {
-            return local::remove_context(name).await;
-        }
-        Command::Run(RunArgs { source: job_args, .. })
-        | Command::Submit(SubmitArgs { source: job_args, .. })
-            if job_args.dry_run =>
-        {
-            return submit::dry_run(&global, job_args).await;
-        }
-        Command::Run(RunArgs { source: job_args, pty: true, .. }) => {
-            return exec::run_on_terminal(&global, job_args).await;
-        }
-        // Prepare the job before connecting, so that errors in the job file are reported even
-        // without a cluster.
-        Command::Run(args) => {
-            let prepared = submit::prepare(&global, &args.source).await?;
-            let session = Session::open(&global).await?;
-            let result = run::run(&session, args, &prepared).await;
-            session.cache_coordinators();
-            return result;
-        }
-        Command::Submit(args) => {
-            let prepared = submit::prepare(&global, &args.source).await?;
-            let session = Session::open(&global).await?;
-            let result = submit::submit(&session, args, &prepared).await;
-            session.cache_coordinators();
-            return result;
-        }
-        _ => {}
-    }
-    let session = Session::open(&global).await?;
-    let result = run_on_cluster(&session, &global, &cli.command, hooks).await;
-    session.cache_coordinators();
-    result
+        let session = Session::open(&global).await?;
+        let result = run_on_cluster(&session, &global, &cli.command, hooks).await;
+        session.cache_coordinators();
+        result
+    })
 }
 
 /// Runs a command that needs a session with a cluster.

@@ -118,81 +118,84 @@ impl Service {
         Ok((Service::start_with_state(options, env, transport, shared_state).await?, subscription))
     }
 
-    async fn start_with_state(
+    fn start_with_state(
         options: Options,
         env: Arc<dyn Env>,
         transport: Arc<dyn Transport>,
         shared_state: SharedState,
-    ) -> Result<Service, StartError> {
-        let Options { identity, directory, disk, round_trip_ms, build } = options;
-        let store = Store::open(&env, &directory, identity).await?;
-        let Store {
-            log,
-            snapshots,
-            promises: lease_promises,
-            reserve: reserve_file,
-            writer_exit,
-            lock_guard,
-        } = store;
-        let fatal_error = FatalErrorSlot::new();
-        let stop = CancellationToken::new();
-        let disk_space =
-            DiskSpace::new(log.view(), reserve_file, disk.free_bytes_min, disk.reserve_bytes);
-        // Raft records each member's latest acknowledgement here, for the consistency checker.
-        let acks = Acks::default();
-        let dependencies = raft::Dependencies {
-            own_id: identity.member,
-            round_trip_ms,
-            env: Arc::clone(&env),
-            log: log.clone(),
-            snapshots,
-            transport: Arc::clone(&transport),
-            shared_state: shared_state.clone(),
-            fatal_error: fatal_error.clone(),
-            acks: acks.clone(),
-            disk_space: disk_space.clone(),
-            build,
-        };
-        let consensus = Consensus::start(dependencies).await.map_err(|error| {
-            // The slot keeps only the first error. If a component has already recorded one, that
-            // error is returned, since it is more precise than openraft's message.
-            fatal_error.set_if_first(error);
-            StartError::Consensus(fatal_error.get().expect("it was just set"))
-        })?;
-        let checker = ConsistencyChecker::new(consistency::Dependencies {
-            own_id: identity.member,
-            consensus: consensus.clone(),
-            log: log.view(),
-            shared_state: shared_state.clone(),
-            disk_space: disk_space.clone(),
-            acks,
-            transport,
-            env: Arc::clone(&env),
-            fatal_error: fatal_error.clone(),
-        });
-        let (proposal_tx, proposal_rx) = mpsc::channel(QUEUED_PROPOSALS_MAX);
-        let (read_tx, read_rx) = mpsc::channel(READS_WAITING_MAX);
-        let (leadership_tx, leadership_rx) = watch::channel(Leadership::Follower { leader: None });
-        let queue_capacity_kib = Arc::new(Semaphore::new(QUEUED_PROPOSALS_KIB_MAX as usize));
-        let handle = RaftHandle(Arc::new(HandleInner {
-            consensus,
-            shared_state,
-            env,
-            lease_promises,
-            consistency_checker: checker,
-            disk_space,
-            build,
-            proposal_tx,
-            queue_capacity_kib,
-            read_tx,
-            leadership_rx,
-            fatal_error,
-            stop,
-        }));
-        let mut tasks = JoinSet::new();
-        spawn_request_tasks(&mut tasks, &handle, proposal_rx, leadership_tx, read_rx);
-        spawn_monitoring_tasks(&mut tasks, &handle, log, disk);
-        Ok(Service { handle, tasks, writer_exit, directory_lock: lock_guard })
+    ) -> BoxFuture<'static, Result<Service, StartError>> {
+        Box::pin(async move {
+            let Options { identity, directory, disk, round_trip_ms, build } = options;
+            let store = Store::open(&env, &directory, identity).await?;
+            let Store {
+                log,
+                snapshots,
+                promises: lease_promises,
+                reserve: reserve_file,
+                writer_exit,
+                lock_guard,
+            } = store;
+            let fatal_error = FatalErrorSlot::new();
+            let stop = CancellationToken::new();
+            let disk_space =
+                DiskSpace::new(log.view(), reserve_file, disk.free_bytes_min, disk.reserve_bytes);
+            // Raft records each member's latest acknowledgement here, for the consistency checker.
+            let acks = Acks::default();
+            let dependencies = raft::Dependencies {
+                own_id: identity.member,
+                round_trip_ms,
+                env: Arc::clone(&env),
+                log: log.clone(),
+                snapshots,
+                transport: Arc::clone(&transport),
+                shared_state: shared_state.clone(),
+                fatal_error: fatal_error.clone(),
+                acks: acks.clone(),
+                disk_space: disk_space.clone(),
+                build,
+            };
+            let consensus = Consensus::start(dependencies).await.map_err(|error| {
+                // The slot keeps only the first error. If a component has already recorded one,
+                // that error is returned, since it is more precise than openraft's message.
+                fatal_error.set_if_first(error);
+                StartError::Consensus(fatal_error.get().expect("it was just set"))
+            })?;
+            let checker = ConsistencyChecker::new(consistency::Dependencies {
+                own_id: identity.member,
+                consensus: consensus.clone(),
+                log: log.view(),
+                shared_state: shared_state.clone(),
+                disk_space: disk_space.clone(),
+                acks,
+                transport,
+                env: Arc::clone(&env),
+                fatal_error: fatal_error.clone(),
+            });
+            let (proposal_tx, proposal_rx) = mpsc::channel(QUEUED_PROPOSALS_MAX);
+            let (read_tx, read_rx) = mpsc::channel(READS_WAITING_MAX);
+            let (leadership_tx, leadership_rx) =
+                watch::channel(Leadership::Follower { leader: None });
+            let queue_capacity_kib = Arc::new(Semaphore::new(QUEUED_PROPOSALS_KIB_MAX as usize));
+            let handle = RaftHandle(Arc::new(HandleInner {
+                consensus,
+                shared_state,
+                env,
+                lease_promises,
+                consistency_checker: checker,
+                disk_space,
+                build,
+                proposal_tx,
+                queue_capacity_kib,
+                read_tx,
+                leadership_rx,
+                fatal_error,
+                stop,
+            }));
+            let mut tasks = JoinSet::new();
+            spawn_request_tasks(&mut tasks, &handle, proposal_rx, leadership_tx, read_rx);
+            spawn_monitoring_tasks(&mut tasks, &handle, log, disk);
+            Ok(Service { handle, tasks, writer_exit, directory_lock: lock_guard })
+        })
     }
 
     /// A handle to this member.
