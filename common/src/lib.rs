@@ -1,7 +1,7 @@
 //! The types that all parts of Trainyard (the `yard` program) share. This crate does no I/O and
 //! reads no clock.
 //!
-//! The glossary is in `ARCHITECTURE.md`. Read `state` and `limits` first.
+//! The glossary is `docs/glossary.md`. Read `state` and `limits` first.
 //!
 //! - `id`: typed ids; the replicated state assigns the integer ones, and never reuses them
 //! - `name`: validation of user-chosen names, so that two different names never look the same

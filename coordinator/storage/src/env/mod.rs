@@ -3,7 +3,7 @@
 //!
 //! **Invariant:** the rest of the coordinator gets these only from an [`Env`]. A whole cluster can
 //! therefore run in one thread, with a clock that the test advances and disks that lose unflushed
-//! writes. ARCHITECTURE.md lists the exceptions, such as keys, backups and the history database.
+//! writes. The crate's README lists the exceptions, such as keys, backups and the history database.
 //! [`SystemEnv`] is the real implementation, and [`TestEnv`] the one for tests.
 
 mod disk;
