@@ -17,6 +17,7 @@ mod limits;
 mod mutants;
 mod repo;
 mod rust;
+mod sdk;
 mod shell;
 mod state_changes;
 mod text_files;
