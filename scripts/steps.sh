@@ -46,7 +46,7 @@ in_background() {
 background=()
 
 # Cargo's arguments for the build of the tests. With YARD_ONE_BUILD, it includes the simulator.
-build=(--workspace)
+build=(--workspace --features yard-test/prerequisites)
 if [ -n "${YARD_ONE_BUILD:-}" ]; then
   build+=(--features yard-sim/mutants --config .ci/simulator.toml)
 fi
@@ -89,7 +89,8 @@ lints() {
 }
 
 # run_tests NEXTEST_ARGUMENT...: runs the tests that match $filter. Without root, those that need it
-# are reported as skipped; CI fails instead.
+# are reported as skipped; CI fails instead. They are selected by name, since the slow tier also
+# runs ignored tests.
 run_tests() {
   local selected="${filter:-all()}"
   if [ "$(id -u)" != 0 ] && [ "${CI:-}" != true ]; then

@@ -68,10 +68,12 @@ const LAYERS: [(&str, &[&str]); 21] = [
             "runtime/allocator",
         ],
     ),
-    ("integration/fake-nvml", &[]),
+    (TEST_ATTRIBUTES_LAYER, &[]),
     ("cli", &["*"]),
     ("integration", &["*"]),
 ];
+/// The layer that the tests of every crate may use.
+const TEST_ATTRIBUTES_LAYER: &str = "integration/attributes";
 /// The only third-party packages that the crates without I/O may use. Adding one is a design
 /// decision.
 const PURE_CRATE_PACKAGES: [(&str, &[&str]); 5] = [
@@ -123,6 +125,7 @@ fn forbidden_dependencies(directory: &str, manifest: &File) -> Vec<Finding> {
         match path.and_then(|path| layer_of(path.as_str()?)) {
             Some((used_layer, _)) => {
                 let is_allowed = used_layer == own_layer
+                    || used_layer == TEST_ATTRIBUTES_LAYER
                     || allowed_layers == ["*"]
                     || allowed_layers.contains(&used_layer);
                 (!is_allowed)

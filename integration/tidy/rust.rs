@@ -71,6 +71,27 @@ fn find_early_returns(file: &File) -> Vec<Finding> {
     findings
 }
 
+/// Finds tests whose `needs` attribute and name disagree about root: `cargo test` skips a test by
+/// the attribute, and `scripts/test` by the suffix. End-to-end tests need no attribute.
+fn find_mislabeled_root_tests(file: &File) -> Vec<Finding> {
+    if file.path.starts_with("integration/tests/cluster/") {
+        return Vec::new();
+    }
+    let mut findings = Vec::new();
+    let (mut is_test, mut needs_root) = (false, false);
+    for (line_index, line) in file.text.lines().map(str::trim).enumerate() {
+        is_test |= line == "#[test]" || line.starts_with("#[tokio::test");
+        needs_root |= line.starts_with("#[yard_test::needs(\"root");
+        if is_test && line.trim_start_matches("async ").starts_with("fn ") {
+            if needs_root != line.contains("_as_root(") {
+                findings.push(Finding::new(&file.path, line_index + 1, line));
+            }
+            (is_test, needs_root) = (false, false);
+        }
+    }
+    findings
+}
+
 /// Finds markers of unfinished work that name no owner.
 fn find_markers_without_owner(file: &File) -> Vec<Finding> {
     let mut findings = Vec::new();
@@ -165,6 +186,12 @@ fn no_test_returns_early() {
 }
 
 #[test]
+fn tests_that_need_root_say_so() {
+    let remedy = "Use both #[yard_test::needs(\"root\")] and the suffix _as_root, or neither:";
+    repo::assert_no_findings(remedy, &check_all_sources(find_mislabeled_root_tests));
+}
+
+#[test]
 fn should_panic_tests_name_their_message() {
     repo::assert_no_findings(
         "Say which panic is expected:",
@@ -227,6 +254,17 @@ mod the_rules_can_fail {
             run_check(find_early_returns, "a.rs", &format!("#[test]\n{body}{body}")).len(),
             1
         );
+    }
+
+    #[test]
+    fn mislabeled_root_tests_are_reported() {
+        let needs_root = "#[yard_test::needs(\"root and strace\")]\n";
+        for (attribute, name, count) in
+            [(needs_root, "a_as_root", 0), (needs_root, "a", 1), ("", "a_as_root", 1), ("", "a", 0)]
+        {
+            let source = format!("{attribute}#[tokio::test]\nasync fn {name}() {{}}\n");
+            assert_eq!(run_check(find_mislabeled_root_tests, "a.rs", &source).len(), count);
+        }
     }
 
     #[test]

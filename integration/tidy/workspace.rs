@@ -64,6 +64,20 @@ fn every_crate_inherits_the_shared_settings() {
     }
 }
 
+/// A crate that is missing from `default-members` would silently drop out of `cargo test`.
+#[test]
+fn every_product_crate_is_a_default_member() {
+    let root: toml::Table = repo::required_file("Cargo.toml").text.parse().expect("it is TOML");
+    let defaults = root["workspace"]["default-members"].as_array().expect("it is a list");
+    let is_product =
+        |directory: &str| !directory.starts_with("integration") && !directory.contains("/tests/");
+    let findings: Vec<Finding> = manifests()
+        .filter(|(directory, _)| is_product(directory) && !defaults.contains(&(*directory).into()))
+        .map(|(directory, _)| Finding::new("Cargo.toml", 1, directory))
+        .collect();
+    repo::assert_no_findings("Add these to default-members:", &findings);
+}
+
 #[test]
 fn packages_come_from_the_public_registry() {
     let toml_files = repo::files().iter().filter(|file| file.has_extension("toml"));

@@ -309,6 +309,7 @@ mod tests {
     }
 
     /// The suffix `_as_root` marks a test that must be run as root.
+    #[yard_test::needs("root")]
     #[test]
     fn an_account_argument_carries_the_dropped_groups_as_root() {
         assert!(geteuid().is_root(), "this test needs root: run it with sudo");
@@ -332,6 +333,7 @@ mod tests {
 
     /// An account with uid 0 is refused unless the policy allows it. The suffix `_as_root` only
     /// means that this test must be run as root.
+    #[yard_test::needs("root")]
     #[test]
     fn an_account_with_uid_0_needs_the_policys_permission_as_root() {
         assert!(geteuid().is_root(), "this test needs root: run it with sudo");

@@ -81,6 +81,7 @@ mod tests {
     use super::*;
     use std::net::TcpListener;
 
+    #[yard_test::needs("IPv6 on loopback")]
     #[test]
     fn the_listening_ports_of_this_process_are_found() {
         let own_pids = [std::process::id() as i32];

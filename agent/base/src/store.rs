@@ -524,6 +524,7 @@ mod tests {
         }
     }
 
+    #[yard_test::needs("root")]
     #[test]
     fn changes_are_persisted_while_the_disk_stays_full_as_root() {
         let disk = SmallDisk::mount();
@@ -565,6 +566,7 @@ mod tests {
         assert_eq!(load_state(&path), state);
     }
 
+    #[yard_test::needs("root")]
     #[test]
     fn a_log_without_a_spare_opens_on_a_disk_that_is_nearly_full_as_root() {
         let disk = SmallDisk::mount();
@@ -599,6 +601,7 @@ mod tests {
         assert_eq!(load_state(&path), state);
     }
 
+    #[yard_test::needs("root")]
     #[test]
     fn the_spare_file_grows_with_the_log_as_root() {
         let disk = SmallDisk::mount();

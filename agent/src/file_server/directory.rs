@@ -210,6 +210,7 @@ mod tests {
     const DATA_DIR: &str = "/var/lib/yard/agent";
 
     /// Like all tests whose names end in `_as_root`, this one must be run by root.
+    #[yard_test::needs("root")]
     #[test]
     fn only_preparation_creates_the_world_writable_directory_as_root() {
         let temp_dir = tempfile::tempdir().unwrap();
@@ -231,6 +232,7 @@ mod tests {
         prepare_for_serving(&served_dir, data_dir).unwrap();
     }
 
+    #[yard_test::needs("root")]
     #[test]
     fn system_and_replaceable_directories_are_refused_as_root() {
         assert!(geteuid().is_root(), "this test needs root: run it with sudo");

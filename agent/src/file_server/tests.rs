@@ -117,6 +117,7 @@ impl Drop for TestNode {
     }
 }
 
+#[yard_test::needs("root and NFS-Ganesha")]
 #[tokio::test]
 async fn exports_survive_agent_restarts_and_server_crashes_as_root() {
     let mut node = TestNode::new();
@@ -158,6 +159,7 @@ async fn exports_survive_agent_restarts_and_server_crashes_as_root() {
     node.stop_agent().await;
 }
 
+#[yard_test::needs("root and NFS-Ganesha")]
 #[tokio::test]
 async fn a_port_conflict_is_reported_as_root() {
     let mut node = TestNode::new();

@@ -148,6 +148,7 @@ mod tests {
         }
     }
 
+    #[yard_test::needs("root")]
     #[test]
     fn old_logs_are_removed_before_a_shortage_is_reported_as_root() {
         assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
@@ -170,6 +171,7 @@ mod tests {
         assert!(message.starts_with("less than 5 % of the bytes of "), "{message}");
     }
 
+    #[yard_test::needs("root")]
     #[test]
     fn a_full_disk_keeps_outputs_and_reports_how_to_free_space_as_root() {
         assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
@@ -185,6 +187,7 @@ mod tests {
         assert!(model.exists());
     }
 
+    #[yard_test::needs("root")]
     #[test]
     fn an_inode_shortage_removes_the_oldest_logs_as_root() {
         assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
@@ -212,6 +215,7 @@ mod tests {
         );
     }
 
+    #[yard_test::needs("root")]
     #[test]
     fn reserved_space_holds_the_largest_setup_state_on_a_full_disk_as_root() {
         assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");

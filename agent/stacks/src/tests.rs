@@ -228,6 +228,7 @@ fn a_stripped_program_shows_its_objects_and_library_calls() {
     assert!(frames.any(|frame| frame.function.is_empty() && frame.object.ends_with("/waits")));
 }
 
+#[yard_test::needs("python3 and py-spy")]
 #[test]
 fn python_frames_are_read_from_a_stopped_process_too() {
     let target = Target::start(Command::new("python3").args(["-c", PYTHON_PROGRAM]));

@@ -216,6 +216,7 @@ async fn ranks_survive_a_graceful_agent_shutdown() {
 }
 
 /// The test runs with and without cgroups: the cgroup name `none` disables them.
+#[yard_test::needs("root")]
 #[test]
 fn the_processes_of_a_killed_shim_are_killed_as_root() {
     for cgroup_override in [None, Some("none")] {
@@ -310,6 +311,7 @@ fn a_prepared_shim_whose_lease_expired_while_no_agent_ran_reports_that_cause() {
 /// A data directory that was restored to an earlier state has no record of running processes, so
 /// `kill_all` finds them by their cgroup. It trusts the `YARD_ASSIGNMENT` variable only on a node
 /// without cgroups, since any process can set that variable.
+#[yard_test::needs("root")]
 #[test]
 fn kill_all_finds_unrecorded_processes_as_root() {
     let no_cgroups = CgroupSupport::none();
@@ -355,6 +357,7 @@ fn kill_all_finds_unrecorded_processes_as_root() {
     }
 }
 
+#[yard_test::needs("root")]
 #[tokio::test]
 async fn an_unrecorded_running_job_reveals_a_stale_data_directory_as_root() {
     let data_dir = DataDirectory::new();

@@ -22,6 +22,7 @@ fn fast_data_directory() -> DataDirectory {
     if shm.is_dir() { DataDirectory::new_in(shm) } else { DataDirectory::new() }
 }
 
+#[yard_test::needs("python3")]
 #[tokio::test]
 async fn an_agent_survives_a_very_deep_directory_tree() {
     let mut node = TestNode::start_with(fast_data_directory(), "n1", |_| {}).await;
@@ -41,6 +42,7 @@ async fn an_agent_survives_a_very_deep_directory_tree() {
 
 /// The trash is the directory to which the agent moves the files of finished jobs, to delete them
 /// in the background. If a deep tree in it crashed the agent, that would happen at every restart.
+#[yard_test::needs("python3")]
 #[test]
 fn an_agent_starts_with_a_very_deep_tree_in_its_trash() {
     let data_dir = fast_data_directory();
@@ -56,6 +58,7 @@ fn an_agent_starts_with_a_very_deep_tree_in_its_trash() {
 
 /// The slow test tier sets `YARD_ALL_MOMENTS=1`. This test then runs at full scale: it uses a
 /// million files on a real disk, and prints the timing.
+#[yard_test::needs("python3")]
 #[tokio::test]
 async fn other_jobs_run_while_many_files_are_removed() {
     let is_full_scale = std::env::var_os("YARD_ALL_MOMENTS").is_some();
@@ -85,6 +88,7 @@ async fn other_jobs_run_while_many_files_are_removed() {
 
 /// The agent does not remove a mount that a job left behind; only an operator may. If the mount
 /// covers the scratch directory itself, that directory cannot even be moved to the trash.
+#[yard_test::needs("root")]
 #[tokio::test]
 async fn a_leftover_mount_is_reported_and_not_emptied_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");

@@ -19,6 +19,7 @@ async fn run_and_read_stdout(yaml: &str) -> String {
     node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout)
 }
 
+#[yard_test::needs("python3")]
 #[tokio::test]
 async fn a_sweep_parameter_value_is_never_executed() {
     let sweep_yaml = "sweep: { name: ['$(echo X)\"; echo Y; \"'] }\n";
@@ -61,6 +62,7 @@ command: |
           print(pool.map(work, [1, 2]), os.path.basename(__file__), sys.argv[1:])
 "#;
 
+#[yard_test::needs("python3")]
 #[tokio::test]
 async fn a_python_script_runs_from_a_file_and_imports_from_the_workdir() {
     let directory = tempfile::tempdir().unwrap();
@@ -71,6 +73,7 @@ async fn a_python_script_runs_from_a_file_and_imports_from_the_workdir() {
     assert_eq!(run_and_read_stdout(&yaml).await, "[2, 4] train.py ['--lr', '3']\n");
 }
 
+#[yard_test::needs("python3")]
 #[tokio::test]
 async fn a_job_named_prepare_does_not_collide_with_its_prepare_script() {
     let python_yaml = "shell: [/usr/bin/env, python3, -c]\nname: prepare\n";
@@ -114,6 +117,7 @@ const SAVE_ON_SIGTERM_JOB_YAML: &str = "command: |\n  #!/bin/bash\n  cd /\n  \
 
 /// The script's shell is the main process, and SIGTERM kills it immediately. Its child must still
 /// have time to save.
+#[yard_test::needs("python3")]
 #[tokio::test]
 async fn the_child_of_a_script_gets_the_grace_period() {
     let mut node = TestNode::start().await;

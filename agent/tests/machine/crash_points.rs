@@ -146,6 +146,7 @@ fn kill_points(syscall_counts: &[(&'static str, u32)]) -> Vec<(&'static str, u32
         .collect()
 }
 
+#[yard_test::needs("root and strace")]
 #[test]
 fn a_job_runs_exactly_once_despite_any_agent_crash_as_root() {
     let syscall_counts =
@@ -159,6 +160,7 @@ fn a_job_runs_exactly_once_despite_any_agent_crash_as_root() {
     }
 }
 
+#[yard_test::needs("root and strace")]
 #[test]
 fn a_job_runs_at_most_once_despite_any_shim_crash_as_root() {
     let syscall_counts = [

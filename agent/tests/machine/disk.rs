@@ -81,6 +81,7 @@ impl Drop for TestFileSystem<'_> {
     }
 }
 
+#[yard_test::needs("root")]
 #[tokio::test]
 async fn a_nearly_full_disk_prevents_job_starts_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
@@ -118,6 +119,7 @@ async fn orphaned_scratch_directories_are_removed() {
     node.driver.shutdown().await.unwrap();
 }
 
+#[yard_test::needs("root")]
 #[tokio::test]
 async fn logs_are_limited_on_a_file_system_that_cannot_punch_holes_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");

@@ -138,12 +138,14 @@ fn assert_running_jobs_survive_full_disk(resource: DiskResource) {
     agent.shutdown();
 }
 
+#[yard_test::needs("root")]
 #[test]
 fn running_jobs_survive_a_disk_without_free_bytes_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
     assert_running_jobs_survive_full_disk(DiskResource::Bytes);
 }
 
+#[yard_test::needs("root")]
 #[test]
 fn running_jobs_survive_a_disk_without_free_inodes_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");

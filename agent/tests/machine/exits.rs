@@ -176,6 +176,7 @@ async fn a_missing_working_directory_is_named_in_the_log() {
     );
 }
 
+#[yard_test::needs("root")]
 #[tokio::test]
 async fn an_oom_kill_is_distinguished_from_sigkill_as_root() {
     let mut node = TestNode::start().await;
@@ -194,6 +195,7 @@ async fn an_oom_kill_is_distinguished_from_sigkill_as_root() {
     assert_eq!(node.report_log.exit_causes(assignment_id(3)), [ExitCause::OutOfMemory]);
 }
 
+#[yard_test::needs("root")]
 #[tokio::test]
 async fn node_memory_exhaustion_is_not_blamed_on_the_job_as_root() {
     let mut node = TestNode::start().await;

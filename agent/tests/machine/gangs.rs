@@ -238,6 +238,7 @@ async fn a_custom_launcher_runs_on_the_first_node_and_the_others_wait_to_be_stop
     assert_eq!(nodes[1].report_log.exit_causes(assignment_id(1)), [ExitCause::Exited(0)]);
 }
 
+#[yard_test::needs("Open MPI")]
 #[tokio::test]
 async fn a_custom_job_runs_mpirun_on_all_nodes_repeatedly() {
     require_mpi();
@@ -273,6 +274,7 @@ fn require_mpi() {
     );
 }
 
+#[yard_test::needs("Open MPI")]
 #[tokio::test]
 async fn mpi_reaches_the_other_nodes_through_their_shims() {
     let (_shared_dir, mut nodes) = start_nodes_with_mpirun(2).await;
@@ -324,6 +326,7 @@ async fn a_rank_is_released_from_a_barrier_even_if_its_shim_is_idle() {
     );
 }
 
+#[yard_test::needs("Open MPI")]
 #[tokio::test]
 async fn mpi_fails_as_a_user_fault_if_shims_cannot_reach_each_other() {
     // This node has no `gang_dir`, so its shim cannot find the other shims.
@@ -343,6 +346,7 @@ async fn mpi_fails_as_a_user_fault_if_shims_cannot_reach_each_other() {
     assert_eq!(cause.fault(), Fault::User);
 }
 
+#[yard_test::needs("Open MPI")]
 #[tokio::test]
 async fn a_failing_mpi_rank_is_blamed_with_its_own_exit_code() {
     let (shared_dir, mut nodes) = start_nodes_with_mpirun(2).await;

@@ -135,6 +135,7 @@ fn serve_fuse_requests(
     }
 }
 
+#[yard_test::needs("root")]
 #[tokio::test]
 async fn an_unkillable_process_is_reported_and_keeps_its_resources_as_root() {
     let mut hung_fs = HungFileSystem::mount(HangKind::Unkillable);
@@ -270,6 +271,7 @@ fn ranks_of_a_frozen_shim_of_an_earlier_agent_are_killed() {
 
 /// The job's working directory is on a hung file system, so the shim hangs when it checks that
 /// directory.
+#[yard_test::needs("root")]
 #[tokio::test]
 async fn a_hung_shim_is_killed_when_its_job_is_cancelled_as_root() {
     let hung_fs = HungFileSystem::mount(HangKind::Killable);
@@ -305,6 +307,7 @@ async fn a_rank_killed_while_its_shim_was_frozen_is_reported_as_preempted() {
 
 /// After the agent's cgroup setting has changed, a job that started earlier is in none of the
 /// agent's new cgroups.
+#[yard_test::needs("root")]
 #[test]
 fn jobs_outside_the_current_cgroups_are_cleaned_up_as_root() {
     let data_dir = DataDirectory::new();

@@ -26,6 +26,7 @@ const PRINT_INHERITED_STATE_SCRIPT: &str = "\
     echo pwd $(pwd -P); echo secret $SECRET; \
     echo sched $(cut -d' ' -f41 /proc/self/stat)";
 
+#[yard_test::needs("root")]
 #[test]
 fn a_rank_inherits_no_process_state_when_the_agent_runs_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
@@ -98,6 +99,7 @@ fn a_rank_inherits_no_process_state_when_the_agent_runs_as_root() {
 }
 
 /// Jobs must not have access to the agent's keyring.
+#[yard_test::needs("python3 and the keyctl system call")]
 #[tokio::test]
 async fn a_rank_has_its_own_session_keyring() {
     let keyctl_syscall = nix::libc::SYS_keyctl;
@@ -130,6 +132,7 @@ pub(super) async fn start_node_with_private_directories() -> TestNode {
 }
 
 /// An attempt's temporary files are deleted with it, and invisible to other attempts.
+#[yard_test::needs("root")]
 #[tokio::test]
 async fn temporary_files_are_private_to_each_attempt_when_the_agent_runs_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
@@ -158,6 +161,7 @@ async fn temporary_files_are_private_to_each_attempt_when_the_agent_runs_as_root
 
 /// The shim runs as root and stays outside the job's mount namespace, so the job cannot change
 /// where the shim's paths lead.
+#[yard_test::needs("root")]
 #[tokio::test]
 async fn only_the_job_enters_its_mount_namespace_when_the_agent_runs_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
@@ -200,6 +204,7 @@ while get(KEY, 0, 0) < 0:
 ";
 
 /// The ranks of an attempt share an IPC namespace, which is destroyed with the attempt.
+#[yard_test::needs("root")]
 #[tokio::test]
 async fn shared_memory_is_private_to_each_attempt_when_the_agent_runs_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
@@ -229,6 +234,7 @@ async fn shared_memory_is_private_to_each_attempt_when_the_agent_runs_as_root() 
     node.driver.shutdown().await.unwrap();
 }
 
+#[yard_test::needs("root")]
 #[tokio::test]
 async fn a_job_needs_permission_for_uid_0_when_the_agent_runs_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");

@@ -108,6 +108,7 @@ impl RunningJob {
 
 const CHECKPOINT_YAML: &str = "checkpoint: { dir: /c, signal: USR1, notice: 10m }";
 
+#[yard_test::needs("python3")]
 #[tokio::test]
 async fn a_checkpoint_signal_waits_for_the_handler_and_reaches_only_the_program() {
     let cases = [
@@ -146,6 +147,7 @@ async fn a_trap_that_forwards_a_fatal_checkpoint_signal_is_reported() {
     assert!(stderr.contains("yard: the checkpoint request terminated the job"), "{stderr}");
 }
 
+#[yard_test::needs("python3")]
 #[tokio::test]
 async fn workers_receive_the_stop_signal_and_have_time_to_save() {
     let cases = [

@@ -42,6 +42,7 @@ fn details_with_cpus(yaml: &str, job_id: u64, cpu_milli: u64) -> AssignmentDetai
     details
 }
 
+#[yard_test::needs("root and cgroups")]
 #[tokio::test]
 async fn whole_cpus_are_exclusive_as_root() {
     let mut node = TestNode::start().await;
@@ -89,6 +90,7 @@ async fn whole_cpus_are_exclusive_as_root() {
     assert!(!stdout.trim().ends_with(&single_cpu_list), "{stdout}");
 }
 
+#[yard_test::needs("root and cgroups")]
 #[tokio::test]
 async fn a_fraction_of_a_cpu_becomes_a_quota_as_root() {
     let mut node = TestNode::start().await;
@@ -104,6 +106,7 @@ async fn a_fraction_of_a_cpu_becomes_a_quota_as_root() {
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
 }
 
+#[yard_test::needs("root and cgroups")]
 #[tokio::test]
 async fn a_job_cannot_exceed_its_memory_limit_by_swapping_as_root() {
     let mut node = TestNode::start().await;
@@ -127,6 +130,7 @@ async fn a_job_cannot_exceed_its_memory_limit_by_swapping_as_root() {
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;
 }
 
+#[yard_test::needs("root and cgroups")]
 #[tokio::test]
 async fn a_fork_bomb_is_limited_and_killed_with_its_job_as_root() {
     let mut node = TestNode::start().await;
@@ -159,6 +163,7 @@ async fn a_fork_bomb_is_limited_and_killed_with_its_job_as_root() {
 }
 
 /// Two devices that every machine has, /dev/zero and /dev/full, act as two GPUs.
+#[yard_test::needs("root and cgroups")]
 #[tokio::test]
 async fn a_job_opens_its_own_gpus_and_no_others_as_root() {
     let gpu_driver_dir = tempfile::tempdir().unwrap();
@@ -206,6 +211,7 @@ async fn a_job_opens_its_own_gpus_and_no_others_as_root() {
 }
 
 /// Loopback addresses act as cloud metadata services. The job connects only to this test's sockets.
+#[yard_test::needs("root and cgroups")]
 #[tokio::test]
 async fn a_job_cannot_reach_blocked_addresses_as_root() {
     let data_dir = DataDirectory::new();

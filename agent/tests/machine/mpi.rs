@@ -42,6 +42,7 @@ async fn run_three_ranks(program: &Path, yaml_tail: &str) -> (ExitCause, Option<
     (cause, blamed_local_rank, node)
 }
 
+#[yard_test::needs("Open MPI and MPICH")]
 #[tokio::test]
 async fn ranks_communicate_with_either_mpi_implementation() {
     for mpi in ["mpich", "openmpi"] {
@@ -55,6 +56,7 @@ async fn ranks_communicate_with_either_mpi_implementation() {
     }
 }
 
+#[yard_test::needs("Open MPI and MPICH")]
 #[tokio::test]
 async fn the_first_failing_rank_stops_the_others_and_is_blamed() {
     for mpi in ["mpich", "openmpi"] {
@@ -73,6 +75,7 @@ async fn the_first_failing_rank_stops_the_others_and_is_blamed() {
     }
 }
 
+#[yard_test::needs("Open MPI and MPICH")]
 #[tokio::test]
 async fn ranks_do_not_wait_for_a_rank_that_exits_without_finalizing() {
     for mpi in ["mpich", "openmpi"] {
@@ -82,6 +85,7 @@ async fn ranks_do_not_wait_for_a_rank_that_exits_without_finalizing() {
     }
 }
 
+#[yard_test::needs("Open MPI and MPICH")]
 #[tokio::test]
 async fn ranks_do_not_wait_for_a_node_whose_only_rank_has_exited() {
     for mpi in ["mpich", "openmpi"] {
@@ -108,6 +112,7 @@ async fn ranks_do_not_wait_for_a_node_whose_only_rank_has_exited() {
     }
 }
 
+#[yard_test::needs("Open MPI")]
 #[tokio::test]
 async fn a_rank_may_run_several_mpi_programs_in_turn() {
     // Only Open MPI supports this: with MPICH, the first program closes the PMI socket that later
@@ -144,6 +149,7 @@ async fn ranks_are_bound_to_cpus_as_requested() {
     }
 }
 
+#[yard_test::needs("MPICH")]
 #[tokio::test]
 async fn a_program_linked_against_a_different_mpi_than_configured_is_rejected() {
     let (cause, _, node) = run_three_ranks(
@@ -158,6 +164,7 @@ async fn a_program_linked_against_a_different_mpi_than_configured_is_rejected() 
     assert!(prepare_log.contains(expected_message), "{prepare_log}");
 }
 
+#[yard_test::needs("python3 and Open MPI")]
 #[tokio::test]
 async fn ranks_that_load_another_mpi_at_run_time_fail() {
     // Mimics a Python whose mpi4py was built for Open MPI.
@@ -169,11 +176,13 @@ async fn ranks_that_load_another_mpi_at_run_time_fail() {
     assert!(prepare_log.contains(" uses Open MPI (libmpi.so.40"), "{prepare_log}");
 }
 
+#[yard_test::needs("MPICH")]
 #[tokio::test]
 async fn mpich_ranks_communicate_across_nodes() {
     assert_ring_works_on_two_nodes(&build_ring_program("mpich", "nodes")).await;
 }
 
+#[yard_test::needs("Open MPI")]
 #[tokio::test]
 async fn open_mpi_ranks_communicate_across_nodes_without_mpirun() {
     assert_ring_works_on_two_nodes(&build_ring_program("openmpi", "nodes")).await;

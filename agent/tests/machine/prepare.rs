@@ -198,6 +198,7 @@ async fn a_failure_to_create_the_log_export_directory_logs_the_path_and_node() {
     assert!(prepare_log.contains(&format!("create {export_dir} on every node")), "{prepare_log}");
 }
 
+#[yard_test::needs("root")]
 #[tokio::test]
 async fn the_job_user_creates_the_log_export_directory_when_the_agent_runs_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
@@ -246,6 +247,7 @@ async fn a_readiness_timeout_logs_the_slow_step() {
 }
 
 /// The next agent undoes the prepare steps that a killed agent left behind.
+#[yard_test::needs("root")]
 #[test]
 fn prepare_steps_are_cleaned_up_after_an_agent_restart_as_root() {
     let data_dir = DataDirectory::new();

@@ -15,6 +15,7 @@ use yard_core::agent::{Chain, DesiredPhase};
 /// The test runs as root, and the job as `nobody`. With `root_squash`, root cannot access a private
 /// home directory on an NFS export. The test simulates that by dropping the Linux capabilities that
 /// bypass file permissions.
+#[yard_test::needs("root")]
 #[tokio::test]
 async fn an_unprivileged_job_runs_in_its_private_home_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");

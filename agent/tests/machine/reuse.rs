@@ -54,6 +54,7 @@ async fn a_chain_ends_after_one_task_if_prepare_reads_the_task_index() {
     assert_eq!(run_chain(&mut node, allocation, details).await, 1);
 }
 
+#[yard_test::needs("root")]
 #[tokio::test]
 async fn leftover_shared_memory_or_tmp_files_end_a_chain_when_the_agent_runs_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");

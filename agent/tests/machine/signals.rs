@@ -84,6 +84,7 @@ async fn signaling_all_processes_reaches_the_shell_and_its_child() {
     );
 }
 
+#[yard_test::needs("python3")]
 #[tokio::test]
 async fn a_program_has_time_to_stop_its_workers() {
     let (status, lines) = run_and_preempt(TWO_WORKERS_JOB_YAML, 2).await;
@@ -91,6 +92,7 @@ async fn a_program_has_time_to_stop_its_workers() {
     assert_eq!(lines, ["saved", "worker SIGUSR1", "worker SIGUSR1"]);
 }
 
+#[yard_test::needs("python3")]
 #[tokio::test]
 async fn signaling_all_processes_reaches_workers_directly() {
     let stop_fields = "stop: { to: all }\nenv: { SHIM_SIGNALS_WORKERS: '1' }\n";

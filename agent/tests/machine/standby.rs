@@ -106,6 +106,7 @@ fn jobs_run_after_the_standby_shims_were_killed() {
     agent.kill();
 }
 
+#[yard_test::needs("root")]
 #[test]
 fn standby_shims_exit_with_their_agent_as_root() {
     let data_dir = DataDirectory::new();
@@ -136,6 +137,7 @@ fn job_cgroups(data_dir: &Path) -> Vec<PathBuf> {
     entries.filter(is_job_cgroup).collect()
 }
 
+#[yard_test::needs("root")]
 #[test]
 fn job_cgroups_are_removed_after_the_shim_exits_as_root() {
     let data_dir = DataDirectory::new();

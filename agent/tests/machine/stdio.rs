@@ -17,6 +17,7 @@ const REOPEN_STREAMS_SCRIPT: &str = "echo a; echo b > /dev/stdout; echo c | tee 
                      echo d > /proc/self/fd/2; sh -c 'echo e > /dev/stdout'; echo f";
 
 /// The test itself must run as root, because it runs jobs under two accounts: `root` and `nobody`.
+#[yard_test::needs("root")]
 #[tokio::test]
 async fn reopening_stdout_or_stderr_appends_to_the_log_when_run_as_root() {
     let mut node = TestNode::start().await;

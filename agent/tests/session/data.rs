@@ -252,6 +252,7 @@ fn read_request(path: &str, file_root: i32, offset: u64, len: u64) -> DataReques
 }
 
 // The suffix `_as_root` marks a test that must run as root.
+#[yard_test::needs("root")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn only_files_inside_a_jobs_directories_are_served_when_run_as_root() {
     let data_dir = DataDirectory::new();

@@ -37,6 +37,7 @@ fn exporter_status() -> Option<BTreeMap<String, String>> {
 }
 
 /// The test and its agent run as root, but the exporter must not.
+#[yard_test::needs("root")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_exporter_drops_privileges_when_the_agent_runs_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");

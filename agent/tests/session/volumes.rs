@@ -98,6 +98,7 @@ fn list_node_mounts(data_dir: &DataDirectory) -> Vec<String> {
     mounts.map(str::to_string).collect()
 }
 
+#[yard_test::needs("root")]
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn volumes_are_mounted_only_for_their_job_when_tested_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");

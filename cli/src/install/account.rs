@@ -171,6 +171,7 @@ mod tests {
     }
 
     // The suffix `_as_root` only marks the tests that need root, which these do to change owners.
+    #[yard_test::needs("root")]
     #[test]
     fn chown_file_skips_hard_links_and_symlinks_as_root() {
         let directory = tempfile::tempdir().unwrap();
@@ -193,6 +194,7 @@ mod tests {
         assert_eq!(owner_uid(&path_of("outside")), 0);
     }
 
+    #[yard_test::needs("root")]
     #[test]
     fn whole_tree_changes_owner_without_following_symlinks_as_root() {
         let directory = tempfile::tempdir().unwrap();

@@ -2,6 +2,7 @@
 
 use proptest::prelude::*;
 use std::cell::Cell;
+use std::prelude::v1::test;
 use yard_integration::history::{Answer, Call, JobStatus, Phase, Refusal};
 use yard_integration::linearizability::{
     self, CallInterval, CheckError, SearchLimits, SequentialSpec,

@@ -3,6 +3,7 @@
 //! check of each job and GPU (`objects`).
 
 use super::reference::generate_trace;
+use std::prelude::v1::test;
 use yard_integration::linearizability::SearchLimits;
 use yard_integration::replay::{self, HistoryRequirements};
 use yard_integration::{history::History, objects};

@@ -4,6 +4,7 @@
 //! identifies a job.
 
 use super::reference::{SplitMix64, Trace, generate_trace};
+use std::prelude::v1::test;
 use yard_integration::history::{
     Answer, Call, History, JobStatus, Moment, Operation, Outcome, Phase, Recorder, Refusal,
 };

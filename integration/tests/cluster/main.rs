@@ -5,11 +5,16 @@
 //! do not sleep for a fixed time: they poll for a condition, with a timeout that a passing run
 //! never reaches.
 //!
-//! A missing prerequisite fails a test. Tests that need root end in `_as_root`, or are in the
-//! modules [`faults`], [`images`], [`multi_host`], [`training`] and [`volumes`].
+//! This binary replaces `#[test]`: its tests are ignored unless `yard-test/prerequisites` is on, as
+//! in `scripts/test`. With that feature, a missing prerequisite fails a test. Tests that need root
+//! end in `_as_root`, or are in the modules [`faults`], [`images`], [`multi_host`], [`training`]
+//! and [`volumes`].
 //!
-//! [`checkers`] and [`turmoil`] are not end-to-end tests, and start no process. They are part of
-//! this binary only to save compile time.
+//! [`checkers`] and [`turmoil`] are not end-to-end tests: they start no process, and import the
+//! standard `#[test]`. They are part of this binary only to save compile time.
+
+#[macro_use(test)]
+extern crate yard_test;
 
 mod addresses;
 mod agent;

@@ -9,6 +9,7 @@ use super::net::{self, Connections};
 use super::run::{run_schedule, start_coordinators};
 use super::shared_state::SharedState;
 use bytes::Bytes;
+use std::prelude::v1::test;
 use std::time::Duration;
 use tokio::time::sleep;
 use tonic::transport::Channel;

@@ -20,6 +20,7 @@ mod shared_state;
 use faults::FaultEvent;
 use initial_cluster::MEMBER_COUNT;
 use run::{run_schedule, run_seed};
+use std::prelude::v1::test;
 use yard_coordinator::env::Crash;
 
 #[test]

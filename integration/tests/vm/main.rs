@@ -44,7 +44,7 @@ fn build_agent_tests() -> (PathBuf, PathBuf) {
     let args = ["test", "--workspace", "--lib", "--bins", "--tests", "--no-run"];
     let output = Command::new(env!("CARGO"))
         .args(args)
-        .args(["--message-format", "json"])
+        .args(["--features", "yard-test/prerequisites", "--message-format", "json"])
         .current_dir(repository_root())
         .stderr(Stdio::inherit())
         .output()

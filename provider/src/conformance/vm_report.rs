@@ -332,6 +332,7 @@ mod tests {
         }
     }
 
+    #[yard_test::needs("python3")]
     #[test]
     fn the_script_reports_gpus_and_connections() {
         let any_port = format!("{HYPERVISOR_ADDRESS}:0");

@@ -79,6 +79,7 @@ fn assert_has(output: &str, expected_parts: &[&str]) {
     assert!(expected_parts.iter().all(|part| output.contains(part)), "{output}");
 }
 
+#[yard_test::needs("root, python3 and loop devices")]
 #[test]
 fn data_survives_a_reboot_and_the_identity_survives_the_loss_of_the_disk_as_root() {
     let mut fixture = Fixture::new(LocalDiskPolicy::Auto, "");
@@ -107,6 +108,7 @@ fn data_survives_a_reboot_and_the_identity_survives_the_loss_of_the_disk_as_root
     assert_has(&output, &["local disks are not used", "my-key\n"]);
 }
 
+#[yard_test::needs("root, python3 and loop devices")]
 #[test]
 fn only_blank_ephemeral_disks_are_formatted_as_root() {
     let mut fixture = Fixture::new(LocalDiskPolicy::Always, "");
@@ -132,6 +134,7 @@ fn only_blank_ephemeral_disks_are_formatted_as_root() {
     assert_eq!(fixture.checksums("nvme[012]n1"), checksums);
 }
 
+#[yard_test::needs("root, python3 and loop devices")]
 #[test]
 fn a_small_disk_or_one_that_the_operator_or_vm_image_claims_is_left_alone_when_run_as_root() {
     // Some VM images have a systemd unit, such as `dlami-nvme`, that sets up the local disks.
@@ -155,6 +158,7 @@ fn a_small_disk_or_one_that_the_operator_or_vm_image_claims_is_left_alone_when_r
     }
 }
 
+#[yard_test::needs("root, python3 and loop devices")]
 #[test]
 fn an_existing_mount_is_reused_but_not_a_user_owned_directory_when_run_as_root() {
     let mut fixture = Fixture::new(LocalDiskPolicy::Always, "");

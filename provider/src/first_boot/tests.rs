@@ -134,6 +134,7 @@ fn instance_data_is_private_before_the_service_starts() {
     assert_eq!(vm.mode("run/yard-first-boot"), 0o700);
 }
 
+#[yard_test::needs("python3")]
 #[test]
 fn vm_rejects_a_wrong_digest_and_joins_only_once() {
     let forged_program = b"#!/bin/sh\necho forged >>\"$CALLS\"\n";
@@ -179,6 +180,7 @@ fn vm_rejects_a_wrong_digest_and_joins_only_once() {
     assert_eq!(vm.read("etc/hosts"), "127.0.0.1 localhost\n198.18.0.9 gpu-a\n");
 }
 
+#[yard_test::needs("python3")]
 #[test]
 fn a_program_that_cannot_run_is_explained() {
     let wrong_architecture = [b"\x7fELF".as_slice(), &[0xff; 60]].concat();
@@ -198,6 +200,7 @@ fn a_program_that_cannot_run_is_explained() {
 const FAKE_POWER_OFF_TOML: &str = "'power_off_command' = [\n  'sh', # a [comment]\n  '-c',\n  \
                               'echo off >>$CALLS; kill $PPID',\n]\npower_off_after_ms = 1_000\n";
 
+#[yard_test::needs("python3")]
 #[test]
 fn a_vm_that_cannot_join_powers_off() {
     let broken_program = b"#!/bin/sh\nexit 1\n";
@@ -210,6 +213,7 @@ fn a_vm_that_cannot_join_powers_off() {
     }
 }
 
+#[yard_test::needs("python3")]
 #[test]
 fn a_vm_that_has_joined_leaves_the_power_off_to_its_agent() {
     let vm = FakeVm::with_agent_toml(b"", &[], FAKE_POWER_OFF_TOML);
@@ -223,6 +227,7 @@ fn a_vm_that_has_joined_leaves_the_power_off_to_its_agent() {
     assert_eq!((code, vm.read("calls")), (Some(0), String::new()), "{console}");
 }
 
+#[yard_test::needs("python3")]
 #[test]
 fn an_older_agent_gets_no_setting_that_it_would_refuse() {
     let old_program = b"#!/bin/sh\necho yard 0.10.0\n";

@@ -166,6 +166,7 @@ fn unusual_trees_are_removed() {
     }
 }
 
+#[yard_test::needs("root")]
 #[test]
 fn removal_does_not_open_device_files_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
@@ -198,6 +199,7 @@ impl Drop for BindMount<'_> {
 }
 
 /// The bind mounts are on the same device as the tree, so only their mount id distinguishes them.
+#[yard_test::needs("root")]
 #[test]
 fn mount_points_in_a_tree_are_reported_and_kept_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
@@ -299,6 +301,7 @@ fn an_unreadable_directory_is_reported() {
 }
 
 /// A daemon's data directory may be a mount point, or contain one.
+#[yard_test::needs("root")]
 #[test]
 fn removing_a_data_directory_keeps_only_its_mount_points_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
@@ -321,6 +324,7 @@ fn removing_a_data_directory_keeps_only_its_mount_points_as_root() {
 }
 
 /// Tests the fallback for older kernels.
+#[yard_test::needs("root")]
 #[test]
 fn mount_points_are_detected_without_openat2_as_root() {
     let fixture = Fixture::new();

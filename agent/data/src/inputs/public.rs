@@ -191,6 +191,7 @@ mod tests {
         }
     }
 
+    #[yard_test::needs("root")]
     #[test]
     fn a_public_copy_is_world_readable_and_has_an_unprivileged_owner_tested_as_root() {
         let initial_directory = std::env::current_dir().unwrap();
@@ -209,6 +210,7 @@ mod tests {
         assert_eq!(std::env::current_dir().unwrap(), initial_directory);
     }
 
+    #[yard_test::needs("root")]
     #[test]
     fn private_files_and_links_out_of_the_volume_are_not_copied_tested_as_root() {
         let node = TestNode::new();

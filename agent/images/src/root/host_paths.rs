@@ -306,6 +306,7 @@ mod tests {
     use std::fs::{self, Permissions};
     use std::os::unix::fs::{PermissionsExt, symlink};
 
+    #[yard_test::needs("root")]
     #[test]
     fn an_unopenable_workdir_is_broken_unless_it_is_missing_or_private_as_root() {
         assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");

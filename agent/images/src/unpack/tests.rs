@@ -97,6 +97,7 @@ fn is_opaque(path: &Path) -> bool {
         .any(|namespace| read_xattr(path, &format!("{namespace}.overlay.opaque")).is_some())
 }
 
+#[yard_test::needs("root")]
 #[test]
 fn unpacking_preserves_names_links_modes_and_times_as_root() {
     let long_path = format!("usr/{}/{}", "d".repeat(200), "f".repeat(250));

@@ -326,6 +326,7 @@ mod tests {
     use super::*;
 
     /// Runs in a thread with its own IPC namespace, so that the node's limits stay unchanged.
+    #[yard_test::needs("root")]
     #[test]
     fn a_new_ipc_namespace_inherits_the_limits_of_the_node_as_root() {
         const LIMIT_PATH: &str = "/proc/sys/fs/mqueue/msg_max";

@@ -195,6 +195,7 @@ mod tests {
         }
     }
 
+    #[yard_test::needs("root")]
     #[test]
     fn files_are_opened_with_the_job_users_permissions_when_tested_as_root() {
         assert!(geteuid().is_root(), "this test needs root: run it with sudo");
@@ -218,6 +219,7 @@ mod tests {
 
     /// Some kernels forbid hard links to other users' files. The test creates the links as root, to
     /// imitate a user on a kernel that allows them.
+    #[yard_test::needs("root")]
     #[test]
     fn a_hard_link_to_another_users_file_is_rejected_when_tested_as_root() {
         assert!(geteuid().is_root(), "this test needs root: run it with sudo");

@@ -337,6 +337,7 @@ mod tests {
         })
     }
 
+    #[yard_test::needs("root")]
     #[test]
     fn mount_points_are_not_created_or_probed_in_other_users_directories_tested_as_root() {
         with_empty_mnt(|| {
@@ -372,6 +373,7 @@ mod tests {
         });
     }
 
+    #[yard_test::needs("root")]
     #[test]
     fn only_a_required_volume_must_be_accessible_to_the_jobs_user_tested_as_root() {
         with_empty_mnt(|| {

@@ -137,6 +137,7 @@ fn mount_operation(sshd: &Sshd, path: &Path, host_key: &str) -> VolumeOperation 
 
 const GRACEFUL_RELEASE: VolumeOperation = VolumeOperation::Release { is_forced: false };
 
+#[yard_test::needs("root")]
 #[test]
 fn a_volume_is_mounted_once_and_unmounted_with_its_last_consumer_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
@@ -178,6 +179,7 @@ fn a_volume_is_mounted_once_and_unmounted_with_its_last_consumer_as_root() {
 
 /// `fail_pending_io` leaves the volume mounted, both on the node and in a job's mount namespace,
 /// even if it is called repeatedly.
+#[yard_test::needs("root")]
 #[test]
 fn a_volume_stays_mounted_when_its_pending_io_is_made_to_fail_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");
@@ -220,6 +222,7 @@ fn a_volume_stays_mounted_when_its_pending_io_is_made_to_fail_as_root() {
 }
 
 /// A hung server blocks readers, but not a forced unmount.
+#[yard_test::needs("root")]
 #[test]
 fn a_hung_volume_can_be_force_unmounted_as_root() {
     assert!(nix::unistd::geteuid().is_root(), "this test needs root: run it with sudo");

@@ -50,6 +50,7 @@ fn an_archive_yields_the_program_and_a_matching_py_spy() {
     assert_eq!(read_with(&for_other_architecture).py_spy, None);
 }
 
+#[yard_test::needs("python3 and unzip")]
 #[test]
 fn a_wheel_yields_the_program() {
     let directory = tempfile::tempdir().unwrap();

@@ -146,6 +146,7 @@ mod tests {
         String::from_utf8(command.output().unwrap().stdout).unwrap()
     }
 
+    #[yard_test::needs("python3")]
     #[test]
     fn every_kind_of_command_runs_with_its_arguments() {
         let argument_list =

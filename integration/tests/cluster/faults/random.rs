@@ -91,7 +91,7 @@ impl Drop for ReproductionHint {
             let ReproductionHint { seed, duration_ms } = self;
             eprintln!(
                 "to run it again: YARD_SEED={seed} YARD_FAULTS_MS={duration_ms} cargo test \
-                 -p yard-integration --test cluster random_faults -- --nocapture"
+                 -p yard-integration --test cluster random_faults -- --include-ignored --nocapture"
             );
         }
     }

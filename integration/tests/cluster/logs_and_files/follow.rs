@@ -71,6 +71,7 @@ fn following_waits_for_an_agent_that_is_down_for_longer_than_the_retry_timeout()
     assert_counting_log_is_complete(&result.stdout);
 }
 
+#[yard_test::needs("the programs that scripts/test installs")]
 #[tokio::test]
 async fn the_sdk_waits_for_an_agent_that_is_down_for_longer_than_the_retry_timeout() {
     let cluster = Cluster::start(1);

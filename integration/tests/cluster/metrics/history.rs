@@ -267,6 +267,7 @@ fn usage_counts_running_and_failed_jobs_once_even_after_a_crash() {
     }
 }
 
+#[yard_test::needs("the programs that scripts/test installs")]
 #[tokio::test]
 async fn a_retried_request_is_audited_once() {
     let cluster = Cluster::start(1);
@@ -282,6 +283,7 @@ async fn a_retried_request_is_audited_once() {
     assert_eq!(json_items(&cluster, &["audit", "job", &job.to_string()]).len(), 1);
 }
 
+#[yard_test::needs("the programs that scripts/test installs")]
 #[tokio::test]
 async fn crash_loses_no_record_before_or_after_the_recorder_checkpoint() {
     let cluster = Cluster::start(1);

@@ -115,6 +115,7 @@ mod tests {
         assert!(!directory.exists());
     }
 
+    #[yard_test::needs("root")]
     #[test]
     fn network_of_a_killed_test_is_removed_as_root() {
         require_root();

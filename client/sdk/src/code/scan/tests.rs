@@ -76,6 +76,7 @@ fn yardignore_takes_precedence_over_gitignore() {
     );
 }
 
+#[yard_test::needs("git")]
 #[test]
 fn tracked_files_are_uploaded_even_if_gitignore_matches_them() {
     let root = temp_dir_with(&[(".gitignore", "data/\n*.bin\nvendor/\n")]);
@@ -133,6 +134,7 @@ fn negated_yardignore_rules_include_paths_inside_excluded_directories() {
     assert!(warning.starts_with(".yardignore:5: the line does not include .venv/lib/meta.json"));
 }
 
+#[yard_test::needs("git")]
 #[test]
 fn patterns_select_the_same_files_as_in_git() {
     let patterns = "{a,b}.txt\nx{\n*.py[cod]\n/top\nlogs/*\n!logs/keep\nn[[:digit:]]\n**/gen/*.c\n\
@@ -151,6 +153,7 @@ fn patterns_select_the_same_files_as_in_git() {
     assert_eq!(uploaded_paths(&scan_directory(root)), expected.trim().replace('\n', " "));
 }
 
+#[yard_test::needs("git")]
 #[test]
 fn a_repository_that_git_cannot_read_gets_a_warning() {
     let root = temp_dir_with(&[(".git", "gitdir: missing"), (".gitignore", "a"), ("a", "")]);
@@ -168,6 +171,7 @@ fn credentials_get_a_warning_unless_yardignore_names_them() {
     }
 }
 
+#[yard_test::needs("git")]
 #[test]
 fn revision_is_marked_as_dirty_if_the_upload_differs_from_the_commit() {
     let root = temp_dir_with(&[("a", "1"), (".gitignore", "out")]);
