@@ -45,12 +45,6 @@ in_background() {
 }
 background=()
 
-# Cargo's arguments for the build of the tests. With YARD_ONE_BUILD, it includes the simulator.
-build=(--workspace --features yard-test/prerequisites)
-if [ -n "${YARD_ONE_BUILD:-}" ]; then
-  build+=(--features yard-sim/mutants --config .ci/simulator.toml)
-fi
-
 # finish: waits for the background steps and prints their output. The outermost script then prints
 # the time of every step, and fails if any of them did.
 finish() {
@@ -100,14 +94,6 @@ run_tests() {
   cargo nextest run --cargo-quiet --filterset "$selected" "$@"
 }
 
-# mutant_simulator ARGUMENT...: one build serves the seeds, the cuts and the mutants. Its deliberate
-# bugs are off unless they are named.
-mutant_simulator() {
-  local program=(cargo run --quiet --profile mutant -p yard-sim --features mutants --)
-  if [ -n "${YARD_ONE_BUILD:-}" ]; then program=(target/debug/yard-sim); fi
-  env -u RUSTC_WORKSPACE_WRAPPER "${program[@]}" "$@"
-}
-
 # try_quickstart: the README's command, with a temporary home.
 try_quickstart() {
   local home
@@ -116,4 +102,4 @@ try_quickstart() {
   rm -rf "$home"
 }
 
-export -f say die try_quickstart lints run_tests mutant_simulator
+export -f say die try_quickstart lints run_tests
