@@ -7,12 +7,12 @@
 
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Read, Seek, SeekFrom};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::PathBuf;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 use tokio_stream::wrappers::ReceiverStream;
@@ -189,7 +189,7 @@ impl ArchiveStore {
     }
 
     fn lock_captured_hashes(&self) -> MutexGuard<'_, BTreeMap<PartId, Hash>> {
-        self.captured_hashes.lock().unwrap_or_else(PoisonError::into_inner)
+        self.captured_hashes.lock()
     }
 }
 

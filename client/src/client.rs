@@ -4,10 +4,11 @@
 
 use crate::error::{ClientError, DetailedError, RetryDecision, decide_retry, describe_status};
 use crate::failover::{AddressRotation, NextTry, RetryState};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::fmt;
 use std::future::Future;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use tonic::metadata::MetadataMap;
@@ -351,8 +352,7 @@ impl Client {
     }
 
     fn lock_coordinators(&self) -> MutexGuard<'_, KnownCoordinators> {
-        // No code panics while it holds the lock, so the data is consistent even if poisoned.
-        self.shared.coordinators.lock().unwrap_or_else(PoisonError::into_inner)
+        self.shared.coordinators.lock()
     }
 }
 

@@ -12,10 +12,10 @@
 //! unreachable.
 
 use crate::storage::Peer;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::fmt::Write;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use tokio::sync::watch;
 use yard_common::id::MemberId;
 use yard_common::limits::{CONFIG_FILE_BYTES_MAX, MEMBERS_MAX};
@@ -159,7 +159,7 @@ impl AddressChanges {
         };
         let loaded: TrackedChanges = read(&file).into_iter().map(track).collect();
         if !loaded.is_empty() {
-            *self.file.lock().unwrap_or_else(PoisonError::into_inner) = Some(file);
+            *self.file.lock() = Some(file);
             self.changes.send_replace(loaded);
         }
     }
@@ -221,7 +221,7 @@ impl AddressChanges {
 
     /// Deletes the file of locally set changes. Call it after all changes are committed.
     pub(crate) fn remove_local_changes_file(&self) {
-        let file = self.file.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let file = self.file.lock().take();
         if let Some(file) = file
             && let Err(error) = std::fs::remove_file(&file)
         {

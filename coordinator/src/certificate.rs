@@ -2,7 +2,8 @@
 
 use crate::data_dir::DataDir;
 use crate::peers::Peers;
-use std::sync::{Arc, Mutex, PoisonError};
+use parking_lot::Mutex;
+use std::sync::Arc;
 use thiserror::Error;
 use yard_runtime::identity::{Identity, IdentityError};
 use yard_runtime::tls::{ClientTls, ServerTls, TlsError};
@@ -53,13 +54,13 @@ impl CertificateManager {
     /// Whether the certificate should be renewed. `jitter` is a random number that spreads out
     /// renewals.
     pub(crate) fn is_renewal_due(&self, now_wall_ms: u64, jitter: u64) -> bool {
-        let identity = self.identity.lock().unwrap_or_else(PoisonError::into_inner);
+        let identity = self.identity.lock();
         identity.certificate_info().should_reissue(now_wall_ms, jitter)
     }
 
     /// When the certificate expires.
     pub(crate) fn expires_wall_ms(&self) -> u64 {
-        let identity = self.identity.lock().unwrap_or_else(PoisonError::into_inner);
+        let identity = self.identity.lock();
         identity.certificate_info().not_after_wall_ms
     }
 
@@ -67,8 +68,7 @@ impl CertificateManager {
     /// would replace a certificate that is valid now with one that is expired or not yet valid.
     pub(crate) fn reload(&self, now_wall_ms: u64) -> Result<(), ReplaceError> {
         let new_identity = Identity::load(&self.data_dir.identity_dir)?;
-        let current_certificate =
-            self.identity.lock().unwrap_or_else(PoisonError::into_inner).certificate_info().clone();
+        let current_certificate = self.identity.lock().certificate_info().clone();
         if new_identity.certificate_info().is_valid(now_wall_ms)
             || !current_certificate.is_valid(now_wall_ms)
         {
@@ -89,7 +89,7 @@ impl CertificateManager {
         self.client_tls.replace(&identity)?;
         // Open connections would keep using the old certificate until it expires.
         self.peers.reconnect();
-        *self.identity.lock().unwrap_or_else(PoisonError::into_inner) = identity;
+        *self.identity.lock() = identity;
         Ok(())
     }
 }

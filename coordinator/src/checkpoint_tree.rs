@@ -2,8 +2,9 @@
 
 use crate::limits::CACHED_CHECKPOINT_TREES_MAX;
 use bytes::Bytes;
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use yard_runtime::archive::{ContentId, Entry, EntryKind, Manifest, ManifestError};
 use yard_runtime::digest::Hash;
 
@@ -97,7 +98,7 @@ impl CheckpointTree {
 
 impl CheckpointTreeCache {
     pub(crate) fn get(&self, part_hashes: &[Hash]) -> Option<Arc<CheckpointTree>> {
-        let mut trees = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut trees = self.0.lock();
         let index = trees.iter().position(|tree| tree.part_hashes == part_hashes)?;
         let tree = trees.remove(index)?;
         trees.push_front(Arc::clone(&tree));
@@ -106,7 +107,7 @@ impl CheckpointTreeCache {
 
     pub(crate) fn insert(&self, tree: CheckpointTree) -> Arc<CheckpointTree> {
         let tree = Arc::new(tree);
-        let mut trees = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut trees = self.0.lock();
         trees.retain(|cached_tree| cached_tree.part_hashes != tree.part_hashes);
         trees.push_front(Arc::clone(&tree));
         trees.truncate(CACHED_CHECKPOINT_TREES_MAX);

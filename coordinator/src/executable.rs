@@ -4,11 +4,12 @@
 use crate::env::{Env, run_blocking};
 use crate::limits::{PROGRAM_DOWNLOADS_MAX, PROGRAM_DOWNLOADS_PER_MACHINE_MAX};
 use bytes::Bytes;
+use parking_lot::{Mutex, MutexGuard};
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tokio::sync::OnceCell;
 use yard_common::id::MachineId;
 use yard_runtime::digest::{Hash, Sha256};
@@ -44,7 +45,7 @@ impl ServedExecutable {
     }
 
     fn lock_downloads(&self) -> MutexGuard<'_, Vec<MachineId>> {
-        self.downloads.lock().unwrap_or_else(PoisonError::into_inner)
+        self.downloads.lock()
     }
 
     /// Registers a download. Returns false if a limit is reached.

@@ -6,8 +6,8 @@
 
 use crate::limits::SERVICE_INSTANCES_MAX;
 use bytes::Bytes;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::{Notify, mpsc, oneshot};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -103,13 +103,9 @@ impl CloseReason {
 }
 
 impl Instances {
-    fn lock(&self) -> MutexGuard<'_, Registry> {
-        self.registry.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Starts or stops accepting instances. In both cases, disconnects all current ones.
     pub(crate) fn set_accepting(&self, is_accepting: bool) {
-        let mut registry = self.lock();
+        let mut registry = self.registry.lock();
         registry.is_accepting = is_accepting;
         registry.services.clear();
     }
@@ -121,7 +117,7 @@ impl Instances {
         service: PrincipalId,
         instance: ServiceInstance,
     ) -> Result<Attachment, CloseReason> {
-        let mut registry = self.lock();
+        let mut registry = self.registry.lock();
         if !registry.is_accepting {
             return Err(CloseReason::not_leader());
         }
@@ -153,7 +149,7 @@ impl Instances {
 
     /// Removes an instance, and closes its stream.
     pub(crate) fn detach(&self, service: PrincipalId, serial: u64, reason: CloseReason) {
-        let mut registry = self.lock();
+        let mut registry = self.registry.lock();
         let Some(entries) = registry.services.get_mut(&service) else { return };
         if let Some(index) = entries.iter().position(|entry| entry.serial == serial) {
             // The stream may already be closed.
@@ -164,7 +160,7 @@ impl Instances {
 
     /// Extends the deadline of an instance from which a message was received.
     pub(crate) fn record_heartbeat(&self, service: PrincipalId, serial: u64) {
-        let mut registry = self.lock();
+        let mut registry = self.registry.lock();
         let mut entries = registry.services.get_mut(&service).into_iter().flatten();
         if let Some(entry) = entries.find(|entry| entry.serial == serial) {
             entry.heartbeat_deadline = Instant::now() + HEARTBEAT_TIMEOUT;
@@ -176,7 +172,7 @@ impl Instances {
     /// The Tokio task of a stream cannot detect its own timeout: if the instance is frozen, that
     /// task may be blocked in a write.
     pub(crate) fn remove_timed_out(&self) -> Option<Instant> {
-        let mut registry = self.lock();
+        let mut registry = self.registry.lock();
         let now = Instant::now();
         for entries in registry.services.values_mut() {
             for entry in entries.extract_if(.., |entry| entry.heartbeat_deadline <= now) {
@@ -191,7 +187,7 @@ impl Instances {
 
     /// The instance of a service that has been connected longest.
     pub(crate) fn oldest(&self, service: PrincipalId) -> Option<OldestInstance> {
-        let registry = self.lock();
+        let registry = self.registry.lock();
         let Entry { serial, instance, activation_signal, .. } =
             registry.services.get(&service)?.first()?;
         Some(OldestInstance {
@@ -206,7 +202,8 @@ impl Instances {
     /// queries.
     pub(crate) async fn query_oldest(&self, service: PrincipalId, payload: Bytes) -> Option<Bytes> {
         let (answer_tx, answer_rx) = oneshot::channel();
-        self.lock()
+        self.registry
+            .lock()
             .services
             .get(&service)?
             .first()?
@@ -218,7 +215,7 @@ impl Instances {
 
     /// All instances of a service except the oldest, in order of arrival.
     pub(crate) fn standby_instances(&self, service: PrincipalId) -> Vec<ServiceInstance> {
-        let registry = self.lock();
+        let registry = self.registry.lock();
         let entries = registry.services.get(&service).into_iter().flatten().skip(1);
         entries.map(|entry| entry.instance.clone()).collect()
     }

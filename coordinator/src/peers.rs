@@ -21,9 +21,10 @@ use crate::timeouts::Timeouts;
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use futures_util::{FutureExt, Stream};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::future::Future;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use thiserror::Error;
 use tokio::runtime::Handle;
@@ -158,8 +159,7 @@ impl Peers {
 
     /// Records that a follower has just forwarded a client's request to this leader.
     pub(crate) fn record_forwarded_request(&self, follower: MemberId) {
-        let mut last_forwarded_at_ms =
-            self.last_forwarded_at_ms.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last_forwarded_at_ms = self.last_forwarded_at_ms.lock();
         last_forwarded_at_ms.insert(follower, self.env.monotonic_ms());
     }
 
@@ -608,8 +608,7 @@ const FORWARDING_WINDOW_MS: u64 = 100;
 
 impl Transport for Peers {
     fn is_awaiting_commits(&self, follower: MemberId) -> bool {
-        let last_forwarded_at_ms =
-            self.last_forwarded_at_ms.lock().unwrap_or_else(PoisonError::into_inner);
+        let last_forwarded_at_ms = self.last_forwarded_at_ms.lock();
         last_forwarded_at_ms
             .get(&follower)
             .is_some_and(|at_ms| self.env.monotonic_ms() < at_ms + FORWARDING_WINDOW_MS)

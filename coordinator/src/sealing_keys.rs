@@ -4,10 +4,11 @@
 //! files on each coordinator, in a separate directory, and never enter the log.
 
 use crate::env::{Env, run_blocking};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use thiserror::Error;
 use yard_common::id::MemberId;
 use yard_common::limits::CONFIG_FILE_BYTES_MAX;
@@ -80,7 +81,7 @@ impl SealingKeys {
 
     /// The loaded key with this id. For [`ANY_KEY_ID`], the one with the lowest id.
     pub(crate) fn get(&self, id: u64) -> Option<Arc<SealingKey>> {
-        let loaded_keys = self.lock();
+        let loaded_keys = self.loaded_keys.lock();
         if id == ANY_KEY_ID {
             loaded_keys.values().next().cloned()
         } else {
@@ -97,7 +98,7 @@ impl SealingKeys {
         let directory = self.directory.clone();
         let read_directory = move || Ok::<_, io::Error>(read_all_keys(&directory));
         let keys_on_disk = run_blocking(env, read_directory).await.ok()?;
-        self.lock().extend(keys_on_disk);
+        self.loaded_keys.lock().extend(keys_on_disk);
         self.get(id)
     }
 
@@ -106,23 +107,19 @@ impl SealingKeys {
         let directory = self.directory.clone();
         let key_to_write = Arc::clone(&key);
         run_blocking(env, move || write_key_unless_intact(&directory, &key_to_write)).await?;
-        self.lock().insert(key.id(), key);
+        self.loaded_keys.lock().insert(key.id(), key);
         Ok(())
     }
 
     /// The loaded keys as text, one per line.
     pub(crate) fn to_text(&self) -> Zeroizing<String> {
-        let loaded_keys = self.lock();
+        let loaded_keys = self.loaded_keys.lock();
         let mut lines = Zeroizing::new(String::with_capacity(loaded_keys.len() * KEY_LINE_BYTES));
         for key in loaded_keys.values() {
             lines.push_str(&key.to_text());
             lines.push('\n');
         }
         lines
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<u64, Arc<SealingKey>>> {
-        self.loaded_keys.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -3,8 +3,9 @@
 //! `STRAGGLER_CACHE_MS`.
 
 use crate::limits::{CACHED_STRAGGLERS_MAX, STRAGGLER_CACHE_MS};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tokio::sync::OnceCell;
 use yard_common::id::{AllocationId, TaskIndex};
 use yard_watchdog::straggler::Straggler;
@@ -35,7 +36,7 @@ impl StragglerCache {
         &self,
         now_ms: u64,
     ) -> MutexGuard<'_, BTreeMap<(AllocationId, TaskIndex), CacheEntry>> {
-        let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut entries = self.0.lock();
         entries.retain(|_, entry| now_ms.saturating_sub(entry.started_at_ms) < STRAGGLER_CACHE_MS);
         entries
     }

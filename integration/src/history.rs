@@ -4,9 +4,10 @@
 //! which is their real-time order. A call without an answer may already have taken effect, may take
 //! effect later, or may never do so.
 
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 /// A job's id.
 pub type JobNumber = u64;
@@ -271,7 +272,7 @@ pub struct PendingCall(usize);
 
 impl Recorder {
     fn with_state<T>(&self, action: impl FnOnce(&mut RecorderState) -> T) -> T {
-        action(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner))
+        action(&mut self.0.lock())
     }
 
     /// Records the start of a call. Its outcome is unknown until [`Recorder::end`] is called.

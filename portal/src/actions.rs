@@ -4,7 +4,6 @@
 
 use crate::app::AuthenticatedUser;
 use crate::error::{Result, WebError};
-use crate::mutex::lock;
 use crate::sessions::Session;
 use axum::http::StatusCode;
 use schemars::JsonSchema;
@@ -295,7 +294,7 @@ impl Outcome {
     /// shows. Returns the relative URL of the first submitted job, or else `next_page_url`.
     pub(crate) fn flash_and_get_next_page_url(self, session: &Session) -> Option<String> {
         let warnings = self.warnings.into_iter().map(|text| (Tone::Plain, text));
-        *lock(&session.flash_messages) =
+        *session.flash_messages.lock() =
             [(Tone::Good, self.message)].into_iter().chain(warnings).collect();
         self.job_ids.first().map(|id| format!("jobs/{id}")).or(self.next_page_url)
     }

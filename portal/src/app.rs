@@ -3,16 +3,16 @@
 use crate::coordinator_check::CoordinatorCheck;
 use crate::dev_providers::DevProviders;
 use crate::error::{Result, WebError};
-use crate::mutex::lock;
 use crate::oidc::OidcClient;
 use crate::sessions::{Session, SessionSecret, Sessions, sha256};
 use crate::site::{self, Site};
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::{HeaderMap, StatusCode};
+use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::ops::Deref;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use yard_client::{Client, ClientError, Options};
 use yard_present::view::access::role_in;
 use yard_proto::v1::{self, Role};
@@ -159,16 +159,16 @@ impl Deref for AuthenticatedUser {
 impl AuthenticatedUser {
     /// Adds to the warnings that the response shows.
     pub(crate) fn add_warnings(&self, texts: impl IntoIterator<Item = String>) {
-        lock(&self.warnings).extend(texts);
+        self.warnings.lock().extend(texts);
     }
 
     pub(crate) fn clear_warnings(&self) {
-        lock(&self.warnings).clear();
+        self.warnings.lock().clear();
     }
 
     /// The warnings so far, reworded so that they name no CLI flags or gRPC fields.
     pub(crate) fn warnings(&self) -> Vec<String> {
-        lock(&self.warnings).iter().map(|text| crate::portal_terms::reword(text)).collect()
+        self.warnings.lock().iter().map(|text| crate::portal_terms::reword(text)).collect()
     }
 
     pub(crate) fn has_role(&self, role: Role, workspace: &str) -> bool {
@@ -214,7 +214,7 @@ impl FromRequestParts<Arc<App>> for AuthenticatedUser {
         let shared_warnings = Arc::clone(&warnings);
         let on_notice = Arc::new(move |notice| {
             if let Notice::Note(text) | Notice::Warning(text) = notice {
-                lock(&shared_warnings).insert(text);
+                shared_warnings.lock().insert(text);
             }
         });
         Ok(AuthenticatedUser {

@@ -4,8 +4,8 @@
 //! users therefore share one check, which runs in the background at most once per interval.
 
 use crate::error::Result;
-use crate::mutex::lock;
-use std::sync::{Arc, Mutex};
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use yard_client::Client;
 use yard_proto::v1;
@@ -33,7 +33,7 @@ impl CoordinatorCheck {
         let brief_status = client.status(v1::StatusRequest { brief: true });
         let (status, ()) = tokio::join!(brief_status, self.check_if_due(client));
         let mut status = status?;
-        let state = lock(&self.0);
+        let state = self.0.lock();
         status.members.clone_from(&state.members);
         for alarm in &state.alarms {
             let is_same =
@@ -55,7 +55,7 @@ impl CoordinatorCheck {
 
     /// If a check is due, marks it as running and returns true. The caller must then run it.
     fn try_begin(&self) -> bool {
-        let mut state = lock(&self.0);
+        let mut state = self.0.lock();
         let is_due = !state.is_running
             && state.finished_at.is_none_or(|time| time.elapsed() >= CHECK_INTERVAL);
         state.is_running |= is_due;
@@ -64,7 +64,7 @@ impl CoordinatorCheck {
 
     async fn check(self: Arc<Self>, client: Client) {
         let result = client.status(v1::StatusRequest { brief: false }).await;
-        let mut state = lock(&self.0);
+        let mut state = self.0.lock();
         state.is_running = false;
         state.finished_at = Some(Instant::now());
         match result {

@@ -20,7 +20,6 @@
 //! - `pools`: creating, editing and deleting pools; `quotas`: the GPUs that quotas still allow
 //! - `access`: the roles that pages need; `coordinator_check`: which coordinators respond
 //! - `notify`: webhooks; `webhook_payload`: their JSON, which the OpenAPI document also describes
-//! - `mutex`: locking that ignores poisoning
 
 #![forbid(unsafe_code)]
 // `yard portal` runs only on Linux, so the code that only it uses is dead on other systems.
@@ -44,7 +43,6 @@ mod input;
 mod job_file;
 pub mod local;
 mod logs;
-mod mutex;
 #[cfg(target_os = "linux")]
 mod notify;
 mod oidc;

@@ -1,6 +1,5 @@
 //! Accepts connections. Limits their total number, their number per address, and their idle time.
 
-use crate::mutex::lock;
 use crate::tls::ReloadingTls;
 use axum::Router;
 use axum::body::{Body, HttpBody};
@@ -11,10 +10,11 @@ use futures_util::StreamExt;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use hyper_util::server::conn::auto::Builder;
 use hyper_util::service::TowerToHyperService;
+use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::convert::Infallible;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpListener;
@@ -123,7 +123,7 @@ impl ConnectionSlot {
         client_address: IpAddr,
         limit: usize,
     ) -> Option<ConnectionSlot> {
-        let mut count_by_client = lock(counts);
+        let mut count_by_client = counts.lock();
         let count = count_by_client.entry(client_address).or_default();
         (*count < limit).then(|| {
             *count += 1;
@@ -134,7 +134,7 @@ impl ConnectionSlot {
 
 impl Drop for ConnectionSlot {
     fn drop(&mut self) {
-        let mut count_by_client = lock(&self.counts);
+        let mut count_by_client = self.counts.lock();
         if let Some(remaining_count) = count_by_client
             .remove(&self.client_address)
             .map(|count| count - 1)
@@ -281,6 +281,6 @@ mod tests {
             std::iter::from_fn(|| try_connect("::ffff:192.0.2.9")).collect();
         assert_eq!(proxy_slots.len(), CONNECTIONS_PER_PROXY_MAX);
         drop(proxy_slots);
-        assert!(lock(&counts).is_empty());
+        assert!(counts.lock().is_empty());
     }
 }

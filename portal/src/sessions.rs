@@ -1,12 +1,12 @@
 //! The sessions of signed-in browsers and API clients. Each session has a certificate and a private
 //! key for its user; the key exists only in memory.
 
-use crate::mutex::lock;
 use crate::row_details::RowDetails;
 use crate::wait_reasons::WaitReasonCache;
 use data_encoding::BASE64URL_NOPAD;
+use parking_lot::Mutex;
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Instant;
 use yard_client::Client;
 use yard_present::output::Tone;
@@ -70,7 +70,7 @@ struct Entry {
 impl Sessions {
     /// Looks up a session, and marks it as recently used.
     pub(crate) fn get_and_touch(&self, secret: SessionSecret<'_>) -> Option<Arc<Session>> {
-        let mut entries = lock(&self.0);
+        let mut entries = self.0.lock();
         let entry = entries.get_mut(&secret.hash())?;
         entry.last_used_at = Instant::now();
         Some(Arc::clone(&entry.session))
@@ -80,7 +80,7 @@ impl Sessions {
     /// recently used session. Otherwise, if the portal is at its limit, evicts the least recently
     /// used session of any user.
     pub(crate) fn insert(&self, secret: SessionSecret<'_>, session: Arc<Session>) {
-        let mut entries = lock(&self.0);
+        let mut entries = self.0.lock();
         let now_wall_ms = yard_sdk::now_wall_ms();
         entries.retain(|_, entry| entry.session.expires_wall_ms > now_wall_ms);
         let is_same_user = |entry: &Entry| entry.session.user_id == session.user_id;
@@ -97,7 +97,7 @@ impl Sessions {
     }
 
     pub(crate) fn remove(&self, secret: SessionSecret<'_>) {
-        lock(&self.0).remove(&secret.hash());
+        self.0.lock().remove(&secret.hash());
     }
 }
 

@@ -9,7 +9,6 @@ use crate::device::{Approval, PollResponse};
 use crate::error::{Result, WebError};
 use crate::html::{self, layout};
 use crate::input::{self, Query, with_query};
-use crate::mutex::lock;
 use crate::oidc::{OidcClient, ProviderResponse, UNVERIFIED_EMAIL_MESSAGE, sign_in_refused};
 use crate::sessions::{SessionSecret, new_secret};
 use axum::Router;
@@ -224,7 +223,7 @@ pub(crate) async fn sign_in_with_token(
             (session, portal.session_lifetime_ms)
         }
     };
-    lock(&session.flash_messages).extend(warnings.into_iter().map(|text| (Tone::Plain, text)));
+    session.flash_messages.lock().extend(warnings.into_iter().map(|text| (Tone::Plain, text)));
     let secret = new_secret();
     app.sessions.insert(SessionSecret::Cookie(&secret), session);
     let cookie = app.signed_in_site().set_cookie_header(SESSION_COOKIE, &secret, lifetime_ms);

@@ -10,13 +10,13 @@
 //! need.
 
 use crate::files::flush_directory;
+use parking_lot::Mutex;
 use rustix::fs::{CWD, RenameFlags, renameat_with};
 use rustix::io::Errno;
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use yard_common::limits::{SETUP_SCRIPT_BYTES_MAX, SETUP_VARIABLE_BYTES_MAX, SETUP_VARIABLES_MAX};
 
 /// The number of spares, including the large ones. Replacing an existing file leaves this number
@@ -79,7 +79,7 @@ pub fn is_disk_full(error: &io::Error) -> bool {
 /// # Errors
 /// If a file operation fails. The spares that were already created remain.
 pub fn refill_spare_files(directory: &Path) -> io::Result<()> {
-    let _guard = SPARES_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+    let _guard = SPARES_LOCK.lock();
     for (spare_path, len) in spare_paths_and_lens(directory) {
         if fs::metadata(&spare_path).is_ok_and(|metadata| metadata.len() >= len as u64) {
             continue;
@@ -132,7 +132,7 @@ pub(crate) fn replace_using_spare(path: &Path, content: &[u8], mode: u32) -> io:
     let (directory, name) = path.parent().zip(path.file_name()).ok_or_else(storage_full)?;
     let temporary_path =
         directory.join(format!(".{}.{:016x}", name.display(), rand::random::<u64>()));
-    let _guard = SPARES_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
+    let _guard = SPARES_LOCK.lock();
     let spare_path =
         claim_spare(directory, content.len() as u64, &temporary_path).ok_or_else(storage_full)?;
     // Set the mode before writing, since the content may be a key.

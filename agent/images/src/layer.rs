@@ -13,7 +13,8 @@ use crate::manifest::Blob;
 use crate::source::{BlobRole, RetryBudget, Source};
 use crate::store::LockedEntry;
 use crate::unpack::unpack;
-use crate::{Blame, ImageFailure, ImageManager, lock, run_blocking};
+use crate::{Blame, ImageFailure, ImageManager, run_blocking};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, BufReader, Read};
@@ -21,7 +22,7 @@ use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::mpsc::{Receiver, sync_channel};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use tokio::runtime::Handle;
 use tokio::sync::{Semaphore, watch};
 use yard_agent_base::disk;
@@ -69,7 +70,7 @@ fn get_or_create_shared<T>(
     key: &str,
     create: fn() -> T,
 ) -> Arc<T> {
-    let mut values = lock(values);
+    let mut values = values.lock();
     values.get(key).and_then(Weak::upgrade).unwrap_or_else(|| {
         let created = Arc::new(create());
         values.retain(|_, value| value.strong_count() > 0);
@@ -102,12 +103,12 @@ impl PullProgress {
         cached_bytes: u64,
         missing_layers: Vec<Arc<FetchState>>,
     ) {
-        *lock(&self.layers) = TrackedLayers { total_bytes, cached_bytes, missing_layers };
+        *self.layers.lock() = TrackedLayers { total_bytes, cached_bytes, missing_layers };
     }
 
     /// The completed and the total bytes.
     pub(crate) fn completed_and_total_bytes(&self) -> (u64, u64) {
-        let TrackedLayers { total_bytes, cached_bytes, missing_layers } = &*lock(&self.layers);
+        let TrackedLayers { total_bytes, cached_bytes, missing_layers } = &*self.layers.lock();
         let consumed_bytes =
             missing_layers.iter().map(|layer| layer.consumed_bytes.load(Ordering::Relaxed));
         let completed_bytes = consumed_bytes.fold(*cached_bytes, u64::saturating_add);
@@ -119,8 +120,8 @@ impl ImageManager {
     /// Opens the blob with this cache key, to serve it to another node. Returns `None` if the blob
     /// is neither being downloaded nor in the store.
     pub fn open_blob(&self, key: &str) -> Option<SharedDownload> {
-        let fetch_state = lock(&self.fetch_states.states_by_key).get(key).and_then(Weak::upgrade);
-        let download = fetch_state.and_then(|fetch_state| lock(&fetch_state.download).clone());
+        let fetch_state = self.fetch_states.states_by_key.lock().get(key).and_then(Weak::upgrade);
+        let download = fetch_state.and_then(|fetch_state| fetch_state.download.lock().clone());
         // A download that has finished or was aborted has dropped its progress sender, so
         // `has_changed` fails. Use the store in that case.
         download.filter(|download| download.progress.has_changed().is_ok()).or_else(|| {
@@ -221,7 +222,7 @@ async fn download_and_unpack(
     });
     let shared_download =
         SharedDownload { file: Arc::clone(&file), progress: progress.subscribe() };
-    *lock(&fetch_state.download) = Some(shared_download.clone());
+    *fetch_state.download.lock() = Some(shared_download.clone());
     let blob_reader = GrowingBlobReader {
         download: shared_download,
         offset: 0,

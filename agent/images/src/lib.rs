@@ -61,13 +61,14 @@ pub use source::{BlobPiece, BlobStream, PeerSource, Requester};
 
 use layer::{FetchStates, PullProgress};
 use minicbor::{Decode, Encode};
+use parking_lot::Mutex;
 use preload::PreloadList;
 use reader::ReaderPool;
 use records::ImageRecords;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use store::Store;
 use tokio::sync::watch;
 use yard_agent_base::cgroup::CgroupSupport;
@@ -143,13 +144,8 @@ impl ImageManager {
 
     /// The completed and total bytes of an assignment's pull, or `None` if it is not pulling.
     pub fn pull_progress(&self, id: AssignmentId) -> Option<(u64, u64)> {
-        Some(lock(&self.progress_by_assignment).get(&id)?.upgrade()?.completed_and_total_bytes())
+        Some(self.progress_by_assignment.lock().get(&id)?.upgrade()?.completed_and_total_bytes())
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // No code panics while it holds one of these locks.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Why an image could not be pulled or mounted.

@@ -4,9 +4,7 @@ use crate::limits::IMAGE_DOCUMENT_BYTES_MAX;
 use crate::reader::ReaderRequest;
 use crate::records::ImageRecord;
 use crate::source::{Source, file_reader_setup};
-use crate::{
-    ImageFailure, ImageManager, ImagePull, RegistryCredentials, Requester, lock, run_blocking,
-};
+use crate::{ImageFailure, ImageManager, ImagePull, RegistryCredentials, Requester, run_blocking};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::sync::{Arc, Weak};
@@ -131,9 +129,9 @@ impl ImageManager {
         // Read the keys of the running pulls first, and then the records. If a pull finishes in
         // between, its record is already written, so its entries are not missed.
         let keys_by_pull: Vec<_> =
-            lock(&self.unassigned_pull_keys).iter().filter_map(Weak::upgrade).collect();
+            self.unassigned_pull_keys.lock().iter().filter_map(Weak::upgrade).collect();
         let mut keys: Vec<String> =
-            keys_by_pull.iter().flat_map(|keys| lock(keys).clone()).collect();
+            keys_by_pull.iter().flat_map(|keys| keys.lock().clone()).collect();
         let preloaded_references = self.preload_list.qualified_references();
         if !preloaded_references.is_empty() {
             let records = self.records.read_all().into_iter();

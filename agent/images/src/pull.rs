@@ -14,14 +14,15 @@ use crate::reader::ReaderRequest;
 use crate::records::ImageRecord;
 use crate::source::{BlobRole, Requester, RetryBudget, Source, file_reader_setup};
 use crate::unpack::{create_patches, patch_keys};
-use crate::{Blame, ImageFailure, ImageManager, lock, run_blocking};
+use crate::{Blame, ImageFailure, ImageManager, run_blocking};
 use futures_util::future::try_join_all;
+use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::fs::OpenOptions;
 use std::io::{self, Read, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use yard_agent_base::disk;
 use yard_agent_sys::UnixIdentity;
 use yard_common::image::{Digest, FileImage, Format, Reference, RegistryImage};
@@ -115,7 +116,7 @@ impl<'a> ImagePull<'a> {
     /// Makes this the pull of an assignment, which lists the cache entries that it uses in
     /// `claims_file`.
     pub fn for_assignment(self, id: AssignmentId, claims_file: PathBuf) -> ImagePull<'a> {
-        let mut pull_progress = lock(&self.source.images().progress_by_assignment);
+        let mut pull_progress = self.source.images().progress_by_assignment.lock();
         pull_progress.retain(|_, progress| progress.strong_count() > 0);
         pull_progress.insert(id, Arc::downgrade(&self.progress));
         drop(pull_progress);
@@ -125,7 +126,7 @@ impl<'a> ImagePull<'a> {
     /// Makes this a pull for an operator or for the pool's preload list. Its finished layers are
     /// protected from eviction while the others download.
     pub(crate) fn without_assignment(self) -> ImagePull<'a> {
-        let mut keys_by_pull = lock(&self.source.images().unassigned_pull_keys);
+        let mut keys_by_pull = self.source.images().unassigned_pull_keys.lock();
         keys_by_pull.retain(|keys| keys.strong_count() > 0);
         keys_by_pull.push(Arc::downgrade(&self.claimed_keys));
         drop(keys_by_pull);
@@ -511,7 +512,7 @@ impl<'a> ImagePull<'a> {
     async fn claim_entries(&self, keys: Vec<String>) -> Result<BTreeSet<String>, ImageFailure> {
         let store = self.source.images().store.clone();
         let claims_file = self.claims_file.clone();
-        lock(&self.claimed_keys).extend(keys.iter().cloned());
+        self.claimed_keys.lock().extend(keys.iter().cloned());
         run_blocking(move || {
             if let Some(path) = claims_file {
                 let mut file =

@@ -15,11 +15,12 @@
 //! No job waits for an entry to be flushed to disk. Until the flush, the entry's marker contains
 //! the boot id, and is valid only during that boot.
 
+use parking_lot::{Mutex, MutexGuard};
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, Read};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::SystemTime;
 use yard_agent_base::cache::{COMPLETE_MARKER, CacheKind};
 use yard_agent_base::paths::Paths;
@@ -211,7 +212,7 @@ impl Store {
     /// entries: an entry whose marker is being rewritten appears to be in use, and would not be
     /// removed.
     pub(crate) fn lock_marker_rewrites(&self) -> MutexGuard<'_, ()> {
-        self.marker_rewrite_lock.lock().unwrap_or_else(PoisonError::into_inner)
+        self.marker_rewrite_lock.lock()
     }
 
     /// Flushes entries on a detached thread, which does not delay the agent's exit. If the flush

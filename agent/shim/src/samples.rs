@@ -17,13 +17,14 @@ pub use yard_watchdog::probe::ProgressSpan;
 
 use crate::launch::{ShimInput, assignment_marker};
 use crate::limits::{ASSIGNMENT_DETAIL_BYTES_MAX, SAMPLED_ASSIGNMENTS_MAX};
+use parking_lot::{Mutex, MutexGuard};
 use processes::ProcessRanks;
 use progress::ProgressTrackers;
 use sockets::TrafficCounter;
 use std::collections::BTreeMap;
 use std::mem::take;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use yard_agent_base::cgroup::{Cgroup, CgroupUsage};
 use yard_agent_base::logs::{AttemptLogs, WriterId};
@@ -320,7 +321,7 @@ impl UsageSampler {
 
     fn lock_histories(&self) -> MutexGuard<'_, BTreeMap<AssignmentId, SampleHistory>> {
         // No code panics under the lock, or leaves the map half updated.
-        self.state.histories.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.histories.lock()
     }
 }
 

@@ -10,8 +10,9 @@ use super::link::{self, Client};
 use super::pacing::ReconnectPacing;
 use super::response_times::ResponseTimes;
 use super::roster::Roster;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::watch;
 use yard_common::heartbeat::INTERVAL_MS_MIN;
@@ -160,6 +161,6 @@ impl Connections {
     }
 
     fn lock_clients(&self) -> MutexGuard<'_, BTreeMap<MemberId, CachedClient>> {
-        self.clients.lock().unwrap_or_else(PoisonError::into_inner)
+        self.clients.lock()
     }
 }

@@ -1,8 +1,8 @@
 //! Extends the timeouts for coordinators that have recently been slow. With fixed timeouts, all
 //! agents would reconnect to an overloaded coordinator, and so overload it further.
 
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use yard_common::id::MemberId;
 
@@ -20,19 +20,15 @@ pub(crate) struct ResponseTimes(Mutex<BTreeMap<MemberId, Duration>>);
 
 impl ResponseTimes {
     pub(crate) fn record(&self, member: MemberId, response_time: Duration) {
-        let mut response_times = self.lock();
+        let mut response_times = self.0.lock();
         let slowest = response_times.entry(member).or_default();
         *slowest = response_time.min(EXTENDED_TIMEOUT_MAX).max(*slowest * DECAY_PERCENT / 100);
     }
 
     /// The timeout for a coordinator: `normal_timeout`, or more if the coordinator is slow.
     pub(crate) fn timeout(&self, member: MemberId, normal_timeout: Duration) -> Duration {
-        let slowest = self.lock().get(&member).copied().unwrap_or_default();
+        let slowest = self.0.lock().get(&member).copied().unwrap_or_default();
         (TIMEOUT_PER_RESPONSE_TIME * slowest).min(EXTENDED_TIMEOUT_MAX).max(normal_timeout)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<MemberId, Duration>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

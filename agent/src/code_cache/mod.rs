@@ -14,7 +14,7 @@ use std::fs::File;
 use std::io;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 use tokio::sync::{Mutex, OwnedMutexGuard, watch};
 use tokio::time::Instant;
@@ -41,14 +41,14 @@ type SecretName = Hash;
 pub(crate) struct CodeCache {
     /// The cache directory of this boot; its parent holds those of all boots.
     directory: PathBuf,
-    download_locks: std::sync::Mutex<BTreeMap<Hash, Arc<Mutex<()>>>>,
+    download_locks: parking_lot::Mutex<BTreeMap<Hash, Arc<Mutex<()>>>>,
     /// The extension of partial downloads. It is random, so that it differs between agent
     /// processes.
     partial_extension: String,
     /// The bundles that other nodes may read, by their secret names.
-    shared_bundles: std::sync::Mutex<BTreeMap<SecretName, SharedBundle>>,
+    shared_bundles: parking_lot::Mutex<BTreeMap<SecretName, SharedBundle>>,
     /// The time until which other nodes are not used as sources.
-    avoid_peers_until: std::sync::Mutex<Option<Instant>>,
+    avoid_peers_until: parking_lot::Mutex<Option<Instant>>,
 }
 
 /// A bundle that other nodes may read.
@@ -58,10 +58,6 @@ enum SharedBundle {
     Partial(SharedDownload),
     /// The download has completed. Holds the bundle's hash and the time of completion.
     Complete(Hash, Instant),
-}
-
-fn lock<T>(mutex: &std::sync::Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl CodeCache {
@@ -83,7 +79,7 @@ impl CodeCache {
     /// cached.
     pub(crate) async fn lock_download(&self, bundle_hash: Hash) -> OwnedMutexGuard<()> {
         let mutex = {
-            let mut download_locks = lock(&self.download_locks);
+            let mut download_locks = self.download_locks.lock();
             download_locks.retain(|_, mutex| Arc::strong_count(mutex) > 1);
             Arc::clone(download_locks.entry(bundle_hash).or_default())
         };
@@ -119,7 +115,7 @@ impl CodeCache {
 
     /// Shares a download in progress with the nodes that know its secret name.
     pub(crate) fn share_partial(&self, secret_name: SecretName, partial: SharedDownload) {
-        let mut shared_bundles = lock(&self.shared_bundles);
+        let mut shared_bundles = self.shared_bundles.lock();
         shared_bundles.retain(|_, entry| match entry {
             SharedBundle::Partial(_) => true,
             SharedBundle::Complete(_, completed_at) => {
@@ -131,20 +127,21 @@ impl CodeCache {
 
     /// Keeps sharing a completed download for `SHARING_GRACE_PERIOD`.
     pub(crate) fn share_complete(&self, secret_name: SecretName, bundle_hash: Hash) {
-        lock(&self.shared_bundles)
+        self.shared_bundles
+            .lock()
             .insert(secret_name, SharedBundle::Complete(bundle_hash, Instant::now()));
     }
 
     /// Stops sharing a download, unless it has completed.
     pub(crate) fn unshare_partial(&self, secret_name: SecretName) {
-        lock(&self.shared_bundles).retain(|key, entry| {
+        self.shared_bundles.lock().retain(|key, entry| {
             *key != secret_name || matches!(entry, SharedBundle::Complete(..))
         });
     }
 
     /// Opens a bundle for another node; `None` if nothing is shared under this name.
     pub(crate) fn open_for_peer(&self, secret_name: SecretName) -> Option<SharedDownload> {
-        let bundle_hash = match lock(&self.shared_bundles).get(&secret_name)? {
+        let bundle_hash = match self.shared_bundles.lock().get(&secret_name)? {
             SharedBundle::Partial(partial) => return Some(partial.clone()),
             SharedBundle::Complete(_, completed_at)
                 if completed_at.elapsed() > SHARING_GRACE_PERIOD =>
@@ -164,12 +161,12 @@ impl CodeCache {
 
     /// Whether other nodes may be used as sources.
     pub(crate) fn may_use_peers(&self) -> bool {
-        lock(&self.avoid_peers_until).is_none_or(|until| Instant::now() >= until)
+        self.avoid_peers_until.lock().is_none_or(|until| Instant::now() >= until)
     }
 
     /// Stops using other nodes as sources for `PEER_AVOIDANCE_PERIOD`, after one was unreachable.
     pub(crate) fn avoid_peers(&self) {
-        *lock(&self.avoid_peers_until) = Some(Instant::now() + PEER_AVOIDANCE_PERIOD);
+        *self.avoid_peers_until.lock() = Some(Instant::now() + PEER_AVOIDANCE_PERIOD);
     }
 
     /// Hard-links a bundle to `destination`, so that eviction does not affect the assignment. Then

@@ -5,12 +5,13 @@
 //! most 5% of the time.
 
 use crate::limits::DISK_SCAN_INTERVAL_MS;
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::io::{self, Read, Write};
 use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use yard_agent_base::disk;
@@ -56,7 +57,7 @@ struct SharedMonitorState {
 impl SharedMonitorState {
     fn lock_state(&self) -> MutexGuard<'_, MonitorState> {
         // No code panics under this lock, and the state would remain valid if it did.
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.state.lock()
     }
 }
 
@@ -166,8 +167,7 @@ fn wait_until_due(shared: &SharedMonitorState) -> Option<(AssignmentId, DiskQuot
             return Some((*id, watched.quota.clone()));
         }
         let wait_time = wait_time.unwrap_or(Duration::MAX);
-        let wait_result = shared.state_changed.wait_timeout(monitor, wait_time);
-        (monitor, _) = wait_result.unwrap_or_else(PoisonError::into_inner);
+        shared.state_changed.wait_for(&mut monitor, wait_time);
     }
 }
 

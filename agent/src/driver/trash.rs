@@ -8,6 +8,7 @@
 
 use crate::limits::{CONDITION_BYTES_MAX, SWEEP_HANG_TIMEOUT_MS, SWEEP_RETRY_DELAY_MS};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::rename;
 use std::io::{self, Read, Write};
@@ -16,7 +17,7 @@ use std::os::unix::net::UnixStream;
 use std::os::unix::process::{CommandExt, ExitStatusExt};
 use std::path::PathBuf;
 use std::process::{Child, ChildStdout, Command, ExitStatus, Stdio};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
@@ -101,8 +102,7 @@ impl Sweeper {
         let with_text_path =
             |(path, reason): (&PathBuf, &String)| (path.display().to_string(), reason.clone());
         let failures: BTreeMap<String, String> = failures.iter().map(with_text_path).collect();
-        let mut current_failures =
-            self.failures_outside_trash.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut current_failures = self.failures_outside_trash.lock();
         if *current_failures != failures {
             *current_failures = failures;
             drop(current_failures);
@@ -405,8 +405,7 @@ impl Supervisor {
 
     /// Publishes the failed removals, if the report has changed.
     fn publish_status(&self) {
-        let failures_outside_trash =
-            self.failures_outside_trash.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let failures_outside_trash = self.failures_outside_trash.lock().clone();
         let failures = failures_outside_trash
             .iter()
             .chain(&self.quarantined_entries)

@@ -7,12 +7,12 @@
 use super::DiskSpace;
 use nix::sys::statvfs::statvfs;
 use nix::unistd::geteuid;
+use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::fs::{self, DirBuilder, OpenOptions, Permissions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 use std::thread::Builder;
 use std::time::Duration;
 use tokio::sync::oneshot;
@@ -122,8 +122,7 @@ pub(super) async fn check_with_timeout(
 /// its directory, so that threads do not pile up.
 fn with_pending_checks<T>(action: impl FnOnce(&mut BTreeSet<PathBuf>) -> T) -> T {
     static PENDING: Mutex<BTreeSet<PathBuf>> = Mutex::new(BTreeSet::new());
-    // No code panics while it holds the lock.
-    action(&mut PENDING.lock().unwrap_or_else(PoisonError::into_inner))
+    action(&mut PENDING.lock())
 }
 
 fn read_disk_space(directory: &Path) -> Result<DiskSpace, String> {

@@ -5,9 +5,10 @@ use super::uvm::UvmDevice;
 use super::{JobProcessMatcher, NvmlUnloadFlag, Options};
 use crate::inventory::gpu::{self, GpuDetection};
 use nvml_wrapper::Nvml;
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError, SyncSender};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -46,7 +47,7 @@ struct Operation {
 
 impl OperationTracker {
     fn set(&self, operation: Option<Operation>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = operation;
+        *self.0.lock() = operation;
     }
 
     /// Starts an operation: the query of one GPU, or other work. The hang timeout restarts with
@@ -58,7 +59,7 @@ impl OperationTracker {
     /// Returns `Some` if the current operation hangs. The inner value is the UUID of the GPU that
     /// the operation queries, if any.
     fn hung_operation(&self, hang_timeout: Duration) -> Option<Option<String>> {
-        let operation = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()?;
+        let operation = self.0.lock().clone()?;
         (operation.started_at.elapsed() >= hang_timeout).then_some(operation.gpu_uuid)
     }
 }

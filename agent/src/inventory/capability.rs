@@ -5,10 +5,11 @@
 //! may bring its own `mpirun`.
 
 use nix::unistd::geteuid;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::path::Path;
+use std::sync::LazyLock;
 use std::sync::mpsc::{Receiver, TryRecvError, sync_channel};
-use std::sync::{LazyLock, Mutex, PoisonError};
 use std::thread::Builder;
 use std::time::Duration;
 use yard_agent_base::search_path::candidate_paths;
@@ -193,8 +194,7 @@ fn search_with_timeout(
     search_path: &str,
     search: fn(&str) -> ProgramPaths,
 ) -> Option<ProgramPaths> {
-    // No code panics while it holds the lock.
-    let mut hung_searches = HUNG_SEARCHES.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut hung_searches = HUNG_SEARCHES.lock();
     if let Some(result_rx) = hung_searches.remove(search_path) {
         match result_rx.try_recv() {
             Ok(program_paths) => return Some(program_paths),
@@ -265,7 +265,7 @@ mod tests {
     fn a_hung_search_does_not_block_the_caller() {
         // Holding this lock blocks the search, as an unresponsive share would.
         static HUNG_SHARE: Mutex<()> = Mutex::new(());
-        let blocking_guard = HUNG_SHARE.lock().unwrap();
+        let blocking_guard = HUNG_SHARE.lock();
         let search = |_: &str| {
             drop(HUNG_SHARE.lock());
             vec![("mpirun", None)]

@@ -14,8 +14,9 @@ use crate::session::lease::{LeaseRenewer, lease_times};
 use crate::session::metrics::{sample_upload_delay, system::SystemSeries, upload::Uploader};
 use crate::session::{certificate, control};
 use machine::SimulatedMachine;
+use parking_lot::Mutex;
 use std::path::Path;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use stream::SimulatedStreamHandler;
 use tokio::sync::{mpsc, watch};
@@ -156,7 +157,7 @@ async fn apply_lease_deadlines(
 ) {
     while lease_rx.changed().await.is_ok() {
         let deadlines = *lease_rx.borrow_and_update();
-        machine.lock().unwrap_or_else(PoisonError::into_inner).step(Input::Lease(deadlines));
+        machine.lock().step(Input::Lease(deadlines));
     }
 }
 

@@ -7,8 +7,8 @@ use crate::limits::{REPORTS_PER_BATCH_MAX, STREAM_QUEUE_LEN_MAX};
 use crate::session::control::StreamHandler;
 use crate::session::leader_timeout::LeaderTimeout;
 use crate::session::stream::{self, StreamError};
+use parking_lot::{Mutex, MutexGuard};
 use std::convert::Infallible;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
@@ -57,7 +57,7 @@ impl StreamHandler for SimulatedStreamHandler<'_> {
 
 impl<'a> SimulatedStreamHandler<'a> {
     fn machine(&self) -> MutexGuard<'a, SimulatedMachine> {
-        self.machine.lock().unwrap_or_else(PoisonError::into_inner)
+        self.machine.lock()
     }
 
     async fn run_stream(

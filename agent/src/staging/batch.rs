@@ -12,11 +12,12 @@ use crate::driver::StartFailure;
 use crate::limits::FINISHED_JOB_RETENTION_MS;
 use crate::session::SessionState;
 use crate::session::output::{BatchUpload, BatchUploader, UploadFailure};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File, Permissions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, PermissionsExt};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
@@ -167,7 +168,7 @@ impl BatchServers {
     }
 
     fn lock_tokio_tasks(&self) -> MutexGuard<'_, BTreeMap<AssignmentId, AbortOnDropHandle<()>>> {
-        self.tokio_tasks.lock().unwrap_or_else(PoisonError::into_inner)
+        self.tokio_tasks.lock()
     }
 }
 

@@ -9,11 +9,12 @@ use super::image::{PulledFor, look_up_account, pull_image};
 use super::{Stage, StageContext, StageFuture, StagedAssignment};
 use crate::driver::StartFailure;
 use crate::node_images::fetch_cluster_credentials;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::fs::{self, File, Permissions};
 use std::io;
 use std::os::unix::fs::PermissionsExt;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{UnixListener, UnixStream};
@@ -71,7 +72,7 @@ impl StepImageServers {
     }
 
     fn lock_tokio_tasks(&self) -> MutexGuard<'_, BTreeMap<AssignmentId, AbortOnDropHandle<()>>> {
-        self.tokio_tasks.lock().unwrap_or_else(PoisonError::into_inner)
+        self.tokio_tasks.lock()
     }
 }
 

@@ -16,9 +16,10 @@ use super::secret_refresh::{self, MountWithSecret};
 use super::server::{ProbeOutcome, VolumeServer};
 use crate::cluster::Cluster;
 use crate::driver::{self, AssignmentStatus};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, fs};
 use tokio::sync::watch;
@@ -98,8 +99,7 @@ impl VolumeMounter {
     }
 
     fn lock_last_mounts(&self) -> MutexGuard<'_, BTreeMap<String, LastMountRequest>> {
-        // No code panics while it holds the lock.
-        self.last_mounts.lock().unwrap_or_else(PoisonError::into_inner)
+        self.last_mounts.lock()
     }
 
     /// Mounts a volume for an assignment, unless it is already mounted.

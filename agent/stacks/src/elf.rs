@@ -11,10 +11,11 @@ use gimli::{NativeEndian, UnwindSection};
 use nix::libc;
 use object::read::elf::{ElfFile64, Sym};
 use object::{CompressionFormat, Object as _, ObjectSection, ObjectSegment};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::fs::OpenOptions;
 use std::os::unix::fs::OpenOptionsExt;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use yard_watchdog::stack::Frame;
 
 /// An object whose path contains one of these is not the job's own code, so its frames get no
@@ -67,7 +68,7 @@ struct Contents {
 impl Objects {
     /// Converts an address within `mapping` of process `pid` to an address in the mapped object.
     pub(crate) fn locate(&self, pid: i32, mapping: &CodeMapping, address: u64) -> CodeAddress {
-        let mut objects = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut objects = self.0.lock();
         let new_object =
             || Arc::new(Object { file: mapping.file.clone(), contents: OnceLock::new() });
         let object = Arc::clone(objects.entry(mapping.file.clone()).or_insert_with(new_object));

@@ -9,6 +9,7 @@ use crate::limits::{
 };
 use crate::procfs::{self, Fields};
 use crate::{memory, subprocess};
+use parking_lot::{Condvar, Mutex};
 use serde::Deserialize;
 use std::collections::BTreeMap;
 use std::ffi::OsString;
@@ -18,7 +19,6 @@ use std::os::unix::fs::PermissionsExt;
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
 use std::process::Command;
-use std::sync::{Condvar, Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use yard_watchdog::stack::Frame;
 
@@ -127,12 +127,13 @@ impl PySpy {
         command.arg0(PY_SPY_NAME).env_clear();
         command.args(["dump", "--json", "--nonblocking", "--full-filenames", "--pid"]);
         command.arg(pid.to_string());
-        let lock = || self.running_count.lock().unwrap_or_else(PoisonError::into_inner);
-        let admitted = self.run_finished.wait_while(lock(), |count| *count >= PY_SPY_PROCESSES_MAX);
-        *admitted.unwrap_or_else(PoisonError::into_inner) += 1;
+        let mut running_count = self.running_count.lock();
+        self.run_finished.wait_while(&mut running_count, |count| *count >= PY_SPY_PROCESSES_MAX);
+        *running_count += 1;
+        drop(running_count);
         let deadline = Instant::now() + self.timeout;
         let output = subprocess::run(&mut command, &[], deadline, PY_SPY_OUTPUT_BYTES_MAX);
-        *lock() -= 1;
+        *self.running_count.lock() -= 1;
         self.run_finished.notify_one();
         output
     }

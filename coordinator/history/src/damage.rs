@@ -5,14 +5,14 @@
 //! an intact copy replaces it, because its key identifies the record to fetch from another
 //! coordinator.
 
-use crate::database::{ReadTransaction, Result, WriteTransaction, lock, saturating_i64};
+use crate::database::{ReadTransaction, Result, WriteTransaction, saturating_i64};
 use crate::limits::{CHANGE_PAGE_BYTES_MAX, DAMAGED_RECORDS_MAX, SCRUB_STEP_BYTES_MAX};
 use crate::records::{SUBTRACT, decode_record};
 use crate::{audit, jobs, usage};
+use parking_lot::Mutex;
 use prost::Message;
 use rusqlite::{Params, Row, params};
 use std::collections::BTreeSet;
-use std::sync::Mutex;
 use yard_proto::internal::history_record::Payload;
 use yard_proto::internal::{FetchHistoryRequest, HistoryRecord};
 
@@ -24,22 +24,22 @@ pub(crate) struct DamagedRows(Mutex<BTreeSet<i64>>);
 impl DamagedRows {
     /// Remembers a damaged row, unless `DAMAGED_RECORDS_MAX` rows are known already.
     pub(crate) fn insert(&self, seq: i64) {
-        let mut rows = lock(&self.0);
+        let mut rows = self.0.lock();
         if rows.len() < DAMAGED_RECORDS_MAX {
             rows.insert(seq);
         }
     }
 
     pub(crate) fn contains(&self, seq: i64) -> bool {
-        lock(&self.0).contains(&seq)
+        self.0.lock().contains(&seq)
     }
 
     pub(crate) fn len(&self) -> usize {
-        lock(&self.0).len()
+        self.0.lock().len()
     }
 
     fn to_set(&self) -> BTreeSet<i64> {
-        lock(&self.0).clone()
+        self.0.lock().clone()
     }
 }
 
@@ -81,7 +81,7 @@ impl ReadTransaction<'_> {
                     None => request.recordings.extend(self.recording_identity(seq)?),
                 },
                 // The row was deleted, or is intact again.
-                None | Some(_) => _ = lock(&self.damaged_rows.0).remove(&seq),
+                None | Some(_) => _ = self.damaged_rows.0.lock().remove(&seq),
             }
         }
         request.recordings.dedup();

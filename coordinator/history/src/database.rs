@@ -3,6 +3,7 @@
 
 use crate::damage::DamagedRows;
 use crate::limits::{DEFAULT_USER_METRIC_BYTES_MAX, IDLE_READERS_MAX, JOB_METRIC_BYTES_MAX};
+use parking_lot::Mutex;
 use rusqlite::types::FromSql;
 use rusqlite::{Connection, OpenFlags, OptionalExtension, Params, Row, TransactionBehavior};
 use std::fs::File;
@@ -10,7 +11,6 @@ use std::io;
 use std::ops::Deref;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 
 const FILE_NAME: &str = "history.db";
 const SCHEMA_VERSION: i64 = 1;
@@ -109,11 +109,11 @@ impl Database {
         )?;
         let database = Database::new(path, writer_connection, quotas);
         // Write only if needed, so that a database locked by another process can still be opened.
-        if !database.read_transaction(&lock(&database.writer_connection)).is_schema_current()? {
+        if !database.read_transaction(&database.writer_connection.lock()).is_schema_current()? {
             database.write(|transaction| transaction.migrate(database_id))?;
         }
         let unindexed_days =
-            database.read_transaction(&lock(&database.writer_connection)).unindexed_usage_days()?;
+            database.read_transaction(&database.writer_connection.lock()).unindexed_usage_days()?;
         if !unindexed_days.is_empty() {
             database.write(|transaction| transaction.index_usage_days(unindexed_days))?;
         }
@@ -140,7 +140,7 @@ impl Database {
     /// Runs `work` in a write transaction, which is durable when this returns. Rolls it back if
     /// `work` fails.
     pub fn write<T>(&self, work: impl FnOnce(&WriteTransaction<'_>) -> Result<T>) -> Result<T> {
-        let mut connection = lock(&self.writer_connection);
+        let mut connection = self.writer_connection.lock();
         let transaction = connection.transaction_with_behavior(TransactionBehavior::Immediate)?;
         let value = work(&WriteTransaction {
             read_transaction: self.read_transaction(&transaction),
@@ -153,13 +153,13 @@ impl Database {
     /// Runs `work` in a read transaction.
     pub fn read<T>(&self, work: impl FnOnce(&ReadTransaction<'_>) -> Result<T>) -> Result<T> {
         let Some(path) = &self.path else {
-            return work(&self.read_transaction(&lock(&self.writer_connection)));
+            return work(&self.read_transaction(&self.writer_connection.lock()));
         };
-        let idle_connection = lock(&self.idle_read_connections).pop();
+        let idle_connection = self.idle_read_connections.lock().pop();
         let mut connection =
             idle_connection.map_or_else(|| connect(path, OpenFlags::default()), Ok)?;
         let value = work(&self.read_transaction(&*connection.transaction()?))?;
-        let mut idle_connections = lock(&self.idle_read_connections);
+        let mut idle_connections = self.idle_read_connections.lock();
         if idle_connections.len() < IDLE_READERS_MAX {
             idle_connections.push(connection);
         }
@@ -273,8 +273,4 @@ fn connect(path: &Path, flags: OpenFlags) -> Result<Connection> {
     connection.set_prepared_statement_cache_capacity(64);
     connection.execute_batch("PRAGMA temp_store = MEMORY")?;
     Ok(connection)
-}
-
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

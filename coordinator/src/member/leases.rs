@@ -18,7 +18,8 @@ use crate::limits::PROMISE_BATCHES_MAX;
 use crate::member::LocalCoordinator;
 use crate::proposer::RaftHandle;
 use crate::raft::FatalError;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use parking_lot::{Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::sleep;
@@ -95,7 +96,7 @@ impl LeaseService {
 
     /// The longest lease that this coordinator grants, in milliseconds.
     pub(crate) fn lease_limit_ms(&self) -> u64 {
-        self.lock().lease_limit_ms()
+        self.grantor.lock().lease_limit_ms()
     }
 
     /// Records that this coordinator still refuses renewals, because it has not caught up.
@@ -108,7 +109,7 @@ impl LeaseService {
     /// whose agents have never connected to the cluster do not count. `None` if the nodes are too
     /// few to matter.
     pub(crate) fn unconnected_node_count(&self, state: &State) -> Option<usize> {
-        let grantor = self.lock();
+        let grantor = self.grantor.lock();
         let has_yet_to_reconnect = |(id, node): &(NodeId, &Node)| {
             node.state == NodeState::Up && node.has_connected() && !grantor.has_seen(*id)
         };
@@ -125,14 +126,10 @@ impl LeaseService {
         overload.is_overloaded(now_ms).then(|| Duration::from_millis(overload.delay_ms(now_ms)))
     }
 
-    fn lock(&self) -> MutexGuard<'_, LeaseGrantor> {
-        self.grantor.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Locks the grantor and records that this process is running, which lets the grantor detect a
     /// pause of the process. Also returns the current monotonic time.
     fn lock_and_mark_alive(&self) -> (MutexGuard<'_, LeaseGrantor>, u64) {
-        let mut grantor = self.lock();
+        let mut grantor = self.grantor.lock();
         // Read the clock under the lock, so that the grantor never gets a time that is earlier than
         // that of a promise which another caller has just decided.
         let now_ms = self.env.monotonic_ms();
@@ -155,7 +152,7 @@ impl LeaseService {
 
     /// Passes the applied leases of `nodes`, and then the applied membership, to the grantor.
     pub(crate) fn update_from_state(&self, state: &State, nodes: impl Iterator<Item = NodeId>) {
-        let mut grantor = self.lock();
+        let mut grantor = self.grantor.lock();
         if let Some(lease_ms) = state.fleet_lease_ms_max() {
             let times = LeaseTimes::for_lease(lease_ms).expect("a default lease is valid");
             grantor.raise_lease_limit(times);
@@ -302,7 +299,7 @@ impl PromiseWriter {
                     () = sleep(DISK_FULL_RETRY_DELAY) => {}
                 }
             }
-            let mut grantor = self.grantor.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut grantor = self.grantor.lock();
             let promises = pending_promises
                 .into_iter()
                 .map(|pending_promise| grantor.confirm_durable(pending_promise))

@@ -4,8 +4,8 @@
 //! Its size is limited. A watch that requests evicted events gets [`Page::Compacted`].
 
 use crate::limits::RECENT_EVENTS_MAX;
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
 use yard_common::id::{AllocationId, LogIndex};
 use yard_core::command::Stamp;
@@ -58,14 +58,10 @@ impl RecentEvents {
         RecentEvents { ring: Mutex::new(ring), last_index_tx: watch::Sender::new(applied_index) }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Ring> {
-        self.ring.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Appends the events of the next applied entry, and wakes the watches.
     pub(crate) fn push(&self, entry: EntryEvents) {
         let index = entry.index;
-        let mut ring = self.lock();
+        let mut ring = self.ring.lock();
         if !entry.events.is_empty() {
             ring.event_count += entry.events.len();
             ring.entries.push_back(entry);
@@ -83,7 +79,7 @@ impl RecentEvents {
     /// Empties the buffer after log entries were missed. Watching clients then get
     /// [`Page::Compacted`], and must list the jobs again.
     pub(crate) fn reset(&self, applied_index: LogIndex) {
-        *self.lock() =
+        *self.ring.lock() =
             Ring { first_index: applied_index.0 + 1, entries: VecDeque::new(), event_count: 0 };
         self.last_index_tx.send_replace(applied_index);
     }
@@ -96,7 +92,7 @@ impl RecentEvents {
     /// The events from the log index `from_index` on. A page contains only whole entries, so its
     /// last entry may take it beyond `events_max`. It has at least one entry if any exists.
     pub(crate) fn read_from(&self, from_index: u64, events_max: usize) -> Page {
-        let ring = self.lock();
+        let ring = self.ring.lock();
         if from_index < ring.first_index {
             return Page::Compacted(ring.first_index);
         }

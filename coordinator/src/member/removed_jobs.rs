@@ -8,10 +8,11 @@
 
 use super::LocalCoordinator;
 use crate::{batch_copies, checkpoint_copies};
+use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -126,7 +127,7 @@ async fn delete_copies_of_removed_jobs(
     let should_delete = move |job: JobId| {
         let is_absent = job < state.jobs.next_id() && !state.jobs.contains(job);
         if is_absent && lost_jobs.contains(job) {
-            shared_retained_jobs.lock().unwrap_or_else(PoisonError::into_inner).insert(job);
+            shared_retained_jobs.lock().insert(job);
             return false;
         }
         is_absent
@@ -135,7 +136,7 @@ async fn delete_copies_of_removed_jobs(
     if let Err(error) = coordinator.output_copies.remove_copies_of_jobs(should_delete).await {
         tracing::debug!(%error, "cannot scan output copies");
     }
-    std::mem::take(&mut *retained_jobs.lock().unwrap_or_else(PoisonError::into_inner))
+    std::mem::take(&mut *retained_jobs.lock())
 }
 
 #[cfg(test)]

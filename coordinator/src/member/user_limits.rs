@@ -10,8 +10,9 @@ use crate::limits::{
     JOB_FILE_PARSES_MAX, LARGE_JOB_FILE_BURST_BYTES, LARGE_JOB_FILE_BYTES_PER_SECOND,
     USER_BUFFERED_BYTES_MAX, USER_CALLS_MAX, USER_WATCHES_MAX, WAITING_CALL_OVERHEAD_BYTES,
 };
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep_until};
@@ -110,8 +111,7 @@ impl RateLimit {
 
     /// Charges `cost` to the user, and returns the instant at which the operation may start.
     fn reserve(&self, user: PrincipalId, cost: Duration, now: Instant) -> Instant {
-        let mut paid_off_at_by_user =
-            self.paid_off_at_by_user.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut paid_off_at_by_user = self.paid_off_at_by_user.lock();
         // Drop the entries of idle users.
         paid_off_at_by_user.retain(|_, paid_off_at| *paid_off_at > now);
         let paid_off_at = paid_off_at_by_user.entry(user).or_insert(now);
@@ -142,7 +142,7 @@ impl PerUserLimit {
     }
 
     fn semaphore_for(&self, user: PrincipalId) -> Arc<Semaphore> {
-        let mut semaphores = self.semaphores.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut semaphores = self.semaphores.lock();
         let semaphore = semaphores
             .entry(user)
             .or_insert_with(|| Arc::new(Semaphore::new(self.permits_per_user)));
@@ -188,7 +188,7 @@ impl UserPermit {
 
 impl Drop for UserPermit {
     fn drop(&mut self) {
-        let mut semaphores = self.limit.semaphores.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut semaphores = self.limit.semaphores.lock();
         drop(self.permit.take());
         // Drop the entry of an idle user. A waiting caller holds a clone of the `Arc`.
         let is_idle = |semaphore: &Arc<Semaphore>| {
@@ -223,7 +223,7 @@ mod tests {
         let cancelled_acquire = limit.acquire(ANN).now_or_never();
         assert!(cancelled_acquire.is_none());
         drop((second_permit, third_permit));
-        assert!(limit.semaphores.lock().unwrap().is_empty(), "idle users have no entry");
+        assert!(limit.semaphores.lock().is_empty(), "idle users have no entry");
     }
 
     #[tokio::test]
@@ -247,6 +247,6 @@ mod tests {
         assert!(delay(BOB, now).is_zero());
         assert_eq!(delay(ANN, now + 3 * cost), Duration::ZERO);
         assert!(delay(CAROL, now + 20 * cost).is_zero());
-        assert_eq!(rate.paid_off_at_by_user.lock().unwrap().len(), 1, "idle users have no entry");
+        assert_eq!(rate.paid_off_at_by_user.lock().len(), 1, "idle users have no entry");
     }
 }

@@ -13,7 +13,7 @@ mod monitor;
 pub(crate) use admission::Admission;
 pub(crate) use monitor::run;
 
-use std::sync::{Mutex, PoisonError};
+use parking_lot::Mutex;
 use std::time::Duration;
 use tokio::runtime::Handle;
 use tokio::time::Instant;
@@ -55,12 +55,12 @@ impl OverloadControl {
     }
 
     fn overloaded_for(&self) -> Option<Duration> {
-        let since = *self.overloaded_since.lock().unwrap_or_else(PoisonError::into_inner);
+        let since = *self.overloaded_since.lock();
         since.map(|since| since.elapsed())
     }
 
     fn set_overloaded(&self, is_overloaded: bool) {
-        let mut since = self.overloaded_since.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut since = self.overloaded_since.lock();
         *since = is_overloaded.then(|| since.unwrap_or_else(Instant::now));
     }
 }

@@ -6,8 +6,9 @@
 //! failure.
 
 use super::stream_pool::StreamPool;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 use tonic::transport::Channel;
@@ -69,7 +70,7 @@ impl Connections {
     }
 
     fn lock_cache(&self) -> MutexGuard<'_, BTreeMap<ConnectionKey, CachedConnection>> {
-        self.cache.lock().unwrap_or_else(PoisonError::into_inner)
+        self.cache.lock()
     }
 
     /// Drops all cached connections, so that later calls open new ones.

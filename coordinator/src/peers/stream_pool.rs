@@ -7,8 +7,8 @@
 
 use crate::limits::{IDLE_STREAMS_MAX, REUSED_STREAM_BYTES_MAX};
 use futures_util::stream::{self, BoxStream, StreamExt};
+use parking_lot::Mutex;
 use prost::Message;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
@@ -51,11 +51,11 @@ impl<Req: Message + Clone, Resp> StreamPool<Req, Resp> {
         S: stream::Stream<Item = Result<Resp, Status>> + Send + 'static,
     {
         if request.encoded_len() > REUSED_STREAM_BYTES_MAX
-            || self.lock().unsupported_until.is_some_and(|until| Instant::now() < until)
+            || self.0.lock().unsupported_until.is_some_and(|until| Instant::now() < until)
         {
             return None;
         }
-        let idle_stream = self.lock().idle.pop();
+        let idle_stream = self.0.lock().idle.pop();
         if let Some(stream) = idle_stream
             && stream.request_tx.try_send(request.clone()).is_ok()
             && let Ok(response) = self.receive_and_return_to_pool(stream).await
@@ -71,7 +71,7 @@ impl<Req: Message + Clone, Resp> StreamPool<Req, Resp> {
                 Some(response.map(|message| Response::from_parts(headers, message, extensions)))
             }
             Err(status) if status.code() == Code::Unimplemented => {
-                self.lock().unsupported_until = Some(Instant::now() + UPGRADE_RECHECK_DELAY);
+                self.0.lock().unsupported_until = Some(Instant::now() + UPGRADE_RECHECK_DELAY);
                 None
             }
             Err(status) => Some(Err(status)),
@@ -84,15 +84,11 @@ impl<Req: Message + Clone, Resp> StreamPool<Req, Resp> {
     ) -> Result<Resp, Status> {
         let closed_error = || Status::unavailable("the coordinator is stopping");
         let response = stream.responses.next().await.ok_or_else(closed_error)??;
-        let mut pool = self.lock();
+        let mut pool = self.0.lock();
         if pool.idle.len() < IDLE_STREAMS_MAX {
             pool.idle.push(stream);
         }
         Ok(response)
-    }
-
-    fn lock(&self) -> MutexGuard<'_, PoolState<Req, Resp>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -162,6 +158,6 @@ mod tests {
         let peer = FakePeer::default();
         assert_eq!(peer.call(&"x".repeat(REUSED_STREAM_BYTES_MAX)).await, None);
         join_all((0..=IDLE_STREAMS_MAX).map(|_| peer.call("a"))).await;
-        assert_eq!(peer.pool.lock().idle.len(), IDLE_STREAMS_MAX);
+        assert_eq!(peer.pool.0.lock().idle.len(), IDLE_STREAMS_MAX);
     }
 }

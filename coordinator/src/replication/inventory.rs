@@ -6,7 +6,7 @@ use super::item::{self, EVACUATED_COPY_VERSION, Item, ItemUsage};
 use super::keys;
 use super::source::coordinator_address;
 use super::survey::Scope;
-use super::{ReplicationError, legacy, lock};
+use super::{ReplicationError, legacy};
 use crate::attempts::AllocationRecord;
 use crate::env::run_blocking;
 use crate::limits::{
@@ -257,7 +257,7 @@ pub(super) async fn wait_for_applied_index(
 async fn list_problems(
     coordinator: &Arc<LocalCoordinator>,
 ) -> impl Iterator<Item = (String, String)> + use<> {
-    let problems = lock(&coordinator.replication.repair_errors).clone();
+    let problems = coordinator.replication.repair_errors.lock().clone();
     let problems = problems.into_iter().map(|(kind, message)| (kind.name().to_string(), message));
     let history_problems =
         coordinator.history.health().problems(coordinator.raft.local_cluster_ms()).into_iter();

@@ -60,9 +60,9 @@ pub(crate) use uncopied::{uncopied_on_node, uncopied_outputs};
 use crate::bundles::BundleError;
 use crate::peers::PeerError;
 use crate::sealing_keys::SecretError;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use thiserror::Error;
 use tokio::sync::Notify;
 use yard_common::id::MemberId;
@@ -117,8 +117,4 @@ pub(crate) struct Replication {
     status_cache: report::StatusCache,
     /// On the leader: the drain that prepares the removal of a coordinator, if one is in progress.
     pub(crate) removal: tokio::sync::Mutex<removal::DrainSlot>,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -3,7 +3,7 @@
 //! pull it. Instead, the coordinator that has the item pushes it.
 
 use super::source::coordinator_address;
-use super::{Item, ReplicationError, keys, lock, pull};
+use super::{Item, ReplicationError, keys, pull};
 use crate::bundles::{BundleError, ContentReader, TreeId};
 use crate::env::Env;
 use crate::member::LocalCoordinator;
@@ -11,8 +11,9 @@ use crate::sealing_keys::SecretError;
 use bytes::Bytes;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{Stream, StreamExt, stream};
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, Weak};
+use std::sync::{Arc, Weak};
 use yard_common::id::{MemberId, PrincipalId};
 use yard_proto::internal::put_bundle_request::Payload;
 use yard_proto::internal::{BundleHeader, MissingCodeRequest, PutBundleRequest, SealingKeyRequest};
@@ -39,7 +40,7 @@ pub(super) struct PushLocks(Mutex<BTreeMap<(MemberId, PrincipalId), Weak<PushLoc
 
 impl PushLocks {
     fn get_or_create(&self, to: MemberId, owner: PrincipalId) -> Arc<PushLock> {
-        let mut locks = lock(&self.0);
+        let mut locks = self.0.lock();
         locks.retain(|_, push_lock| push_lock.strong_count() > 0);
         let push_lock = locks.get(&(to, owner)).and_then(Weak::upgrade).unwrap_or_default();
         locks.insert((to, owner), Arc::downgrade(&push_lock));

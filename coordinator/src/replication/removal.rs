@@ -5,16 +5,17 @@
 //! A [`Survey`] collects the inventories and the status of all coordinators. It has a *row* for
 //! each item: a [`SurveyedItem`], which lists the item's *holders*, the coordinators that store it.
 
+use super::ReplicationError;
 use super::item::ItemKind;
 use super::plan::{Departure, is_last_copy, pull_targets};
 use super::repair::{SURVEY_PAUSE_FACTOR, request_repair};
 use super::report::affected_data_of_rows;
 use super::survey::{Survey, SurveyedItem, survey};
-use super::{ReplicationError, lock};
 use crate::member::LocalCoordinator;
 use futures_util::future::join_all;
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, timeout};
@@ -100,7 +101,7 @@ impl DrainSlot {
             let drain = self.drain.get_or_insert_with(|| Drain::start(coordinator, leaving));
             let Ok(outcome) = timeout(PROGRESS_INTERVAL, &mut drain.outcome_rx).await else {
                 drain.last_polled_at = Instant::now();
-                let remaining = *lock(&drain.remaining_copies);
+                let remaining = *drain.remaining_copies.lock();
                 return Ok(DrainStatus::InProgress {
                     copy_count: remaining.copy_count,
                     bytes: remaining.bytes,
@@ -165,7 +166,7 @@ async fn run_drain(
     let mut verified_coordinators = BTreeSet::new();
     let mut round = 1;
     loop {
-        *lock(remaining) = remaining_copies(&current_survey, leaving);
+        *remaining.lock() = remaining_copies(&current_survey, leaving);
         let repairs = repair_all(coordinator, &current_survey, leaving, &mut verified_coordinators);
         let problems = tokio::select! {
             problems = repairs => problems,
@@ -263,7 +264,7 @@ async fn track_remaining_copies(
         sleep(delay).await;
         let started_at = Instant::now();
         if let Ok(survey) = survey(coordinator).await {
-            *lock(remaining) = remaining_copies(&survey, leaving);
+            *remaining.lock() = remaining_copies(&survey, leaving);
         }
         delay = PROGRESS_INTERVAL.max(started_at.elapsed() * SURVEY_PAUSE_FACTOR);
     }

@@ -11,7 +11,7 @@ use super::plan::pull_targets;
 use super::pull::PullSources;
 use super::source::coordinator_address;
 use super::survey::{Scope, Survey, SurveyedItem, survey, survey_with_timeout};
-use super::{ReplicationError, lock, pull, quorum, recopy};
+use super::{ReplicationError, pull, quorum, recopy};
 use crate::env::run_blocking;
 use crate::limits::REPLICATION_ITEM_FAILURES_MAX;
 use crate::member::LocalCoordinator;
@@ -123,7 +123,7 @@ async fn repair_loop(local: &Arc<LocalCoordinator>) {
 async fn run_background_repair(local: &Arc<LocalCoordinator>, should_wake_others: bool) -> bool {
     let is_only_coordinator = local.raft.peers().len() < 2;
     if is_only_coordinator {
-        lock(&local.replication.repair_errors).clear();
+        local.replication.repair_errors.lock().clear();
         return true;
     }
     let started_at = Instant::now();
@@ -222,7 +222,7 @@ async fn pull_assigned_items_of_kind(
     if pulled_count > 0 {
         tracing::info!(kind = kind.name(), items = pulled_count, "replicated stored data");
     }
-    let mut repair_errors = lock(&local.replication.repair_errors);
+    let mut repair_errors = local.replication.repair_errors.lock();
     let Some(error) = first_error else {
         repair_errors.remove(&kind);
         return Ok(());

@@ -1,9 +1,9 @@
 //! Combines the inventories of all coordinators into one table, with a row for each stored *item*:
 //! a sealing key, a job's code, an output copy, a log replica or an attempt record.
 
+use super::ReplicationError;
 use super::inventory::{self, Inventory, InventoryEntry};
 use super::item::{self, Item, ItemKind, ItemUsage};
-use super::{ReplicationError, lock};
 use crate::env::run_blocking;
 use crate::limits::{
     ATTEMPT_RECORDS_MAX, LOG_REPLICAS_BYTES_MAX, LOG_REPLICAS_STREAMS_MAX, REPLICATION_GRACE_MS,
@@ -202,7 +202,7 @@ pub(super) async fn survey_with_timeout(
     let inventories = ids.into_iter().zip(inventories).collect();
     let monotonic_now_ms = coordinator.env.monotonic_ms();
     let (mut statuses, entries) =
-        lock(&coordinator.replication.survey_cache).update(inventories, scope, monotonic_now_ms);
+        coordinator.replication.survey_cache.lock().update(inventories, scope, monotonic_now_ms);
     for (id, status) in &mut statuses {
         status.is_leaving = state.members.get(id).is_some_and(|record| record.is_leaving);
     }

@@ -6,8 +6,8 @@
 //! as in a contract, not Raft terms). A node returns an [`ArbiterTermsAck`] once it has persisted
 //! its terms.
 
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::Instant;
 use yard_common::id::NodeId;
@@ -32,15 +32,10 @@ struct ExchangeState {
 }
 
 impl ArbiterExchange {
-    fn lock(&self) -> MutexGuard<'_, ExchangeState> {
-        // No code panics while it holds the lock.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Discards the requests and acknowledgments from the last time that this coordinator was the
     /// leader.
     pub(super) fn clear(&self) {
-        *self.lock() = ExchangeState::default();
+        *self.0.lock() = ExchangeState::default();
     }
 
     /// Replaces the promises that are requested from each arbiter. Returns the arbiters whose
@@ -49,7 +44,7 @@ impl ArbiterExchange {
         &self,
         requests: BTreeMap<NodeId, Vec<NodeLease>>,
     ) -> Vec<NodeId> {
-        let current_requests = &mut self.lock().requested_promises;
+        let current_requests = &mut self.0.lock().requested_promises;
         let changed_arbiters =
             requests.iter().filter(|(node, leases)| current_requests.get(node) != Some(leases));
         let changed_arbiters = changed_arbiters.map(|(node, _)| *node).collect();
@@ -59,12 +54,12 @@ impl ArbiterExchange {
 
     /// Records a node's confirmation that it has persisted its terms.
     pub(crate) fn record_ack(&self, node: NodeId, ack: ArbiterTermsAck) {
-        self.lock().acks.insert(node, ack);
+        self.0.lock().acks.insert(node, ack);
     }
 
     /// Takes the acknowledgments that have arrived since the last call.
     pub(crate) fn take_acks(&self) -> BTreeMap<NodeId, ArbiterTermsAck> {
-        std::mem::take(&mut self.lock().acks)
+        std::mem::take(&mut self.0.lock().acks)
     }
 }
 
@@ -93,7 +88,7 @@ impl SentTerms {
         // Arbiters exist only from this feature level on.
         let node = state.nodes.get(node_id).filter(|_| state.feature_level >= feature::RECOVERY)?;
         let requested_promises =
-            exchange.lock().requested_promises.get(&node_id).cloned().unwrap_or_default();
+            exchange.0.lock().requested_promises.get(&node_id).cloned().unwrap_or_default();
         let fence_times_ms =
             [false, true].map(|has_single_voter| state.fence_ms(node.pool, has_single_voter));
         let summary = TermsSummary {

@@ -2,8 +2,9 @@
 //! launch spec and the gang's nodes, that an agent needs in addition to the desired set. Caches the
 //! parts that many control streams need at the same time.
 
+use parking_lot::Mutex;
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use yard_common::id::{AllocationId, JobId, NodeId};
 use yard_convert::detail::{GangLayout, ParsedSpec, build_detail};
 use yard_core::agent::AssignmentId;
@@ -68,7 +69,7 @@ impl<K, V> Default for FifoCache<K, V> {
 
 impl<K: PartialEq, V> FifoCache<K, V> {
     fn get_or_insert_cell(&self, key: K) -> Arc<OnceLock<V>> {
-        let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut entries = self.0.lock();
         if let Some((_, entry)) = entries.iter().find(|(entry_key, _)| *entry_key == key) {
             return Arc::clone(entry);
         }

@@ -34,9 +34,10 @@ use arbiters::ArbiterExchange;
 use details::DetailCache;
 use file_servers::FileServerExports;
 use futures_util::Stream;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
@@ -106,14 +107,10 @@ pub(crate) struct StreamHandle {
     pub(crate) closed: CancellationToken,
 }
 
-fn lock(registry: &Mutex<StreamRegistry>) -> MutexGuard<'_, StreamRegistry> {
-    registry.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Sessions {
     /// Starts accepting control streams, because this coordinator has become the leader.
     pub(crate) fn start_accepting(&self, leader: LeaderId) {
-        let mut registry = lock(&self.registry);
+        let mut registry = self.registry.lock();
         registry.leader = Some(leader);
         registry.held_leases.clear();
         drop(registry);
@@ -122,7 +119,7 @@ impl Sessions {
 
     /// Closes all control streams, because this coordinator is no longer the leader.
     pub(crate) fn close_all(&self) {
-        let mut registry = lock(&self.registry);
+        let mut registry = self.registry.lock();
         registry.leader = None;
         registry.node_facts.clear();
         registry.locality = LocalityIndex::default();
@@ -134,7 +131,7 @@ impl Sessions {
     /// Registers a node's stream, and closes its previous one. `None` unless this coordinator is
     /// the leader.
     pub(crate) fn register(&self, node: NodeId) -> Option<StreamHandle> {
-        let mut registry = lock(&self.registry);
+        let mut registry = self.registry.lock();
         let leader = registry.leader?;
         registry.last_serial += 1;
         let (calls_tx, calls_rx) = mpsc::channel(DATA_CALLS_MAX);
@@ -166,26 +163,26 @@ impl Sessions {
 
     /// Wakes a node's stream, so that it checks for messages to send.
     pub(crate) fn wake(&self, node: NodeId) {
-        if let Some(entry) = lock(&self.registry).streams.get(&node) {
+        if let Some(entry) = self.registry.lock().streams.get(&node) {
             entry.wake.notify_one();
         }
     }
 
     /// Wakes all streams.
     pub(crate) fn wake_all(&self) {
-        lock(&self.registry).streams.values().for_each(|entry| entry.wake.notify_one());
+        self.registry.lock().streams.values().for_each(|entry| entry.wake.notify_one());
     }
 
     /// Queues a data call on a node's stream. Returns false if there is no stream, or its queue is
     /// full.
     pub(crate) fn try_send_data_call(&self, node: NodeId, call: DataCall) -> bool {
-        let registry = lock(&self.registry);
+        let registry = self.registry.lock();
         registry.streams.get(&node).is_some_and(|entry| entry.data_calls_tx.try_send(call).is_ok())
     }
 
     /// Records the lease that an agent reports holding. `None` deletes the record.
     pub(crate) fn set_held_lease(&self, node: NodeId, lease: Option<LeaseId>, now_ms: u64) {
-        let held_leases = &mut lock(&self.registry).held_leases;
+        let held_leases = &mut self.registry.lock().held_leases;
         match lease {
             Some(lease) => held_leases.insert(node, (lease, now_ms)),
             None => held_leases.remove(&node),
@@ -194,24 +191,24 @@ impl Sessions {
 
     /// The lease that an agent reported holding, and the monotonic time of that report.
     pub(crate) fn held_lease(&self, node: NodeId) -> Option<(LeaseId, u64)> {
-        lock(&self.registry).held_leases.get(&node).copied()
+        self.registry.lock().held_leases.get(&node).copied()
     }
 
     /// Records which coordinator relays a node's stream, if any.
     pub(crate) fn set_relaying_coordinator(&self, node: NodeId, coordinator: Option<MemberId>) {
-        if let Some(entry) = lock(&self.registry).streams.get_mut(&node) {
+        if let Some(entry) = self.registry.lock().streams.get_mut(&node) {
             entry.relaying_coordinator = coordinator;
         }
     }
 
     /// The coordinator that relays a node's stream, if any.
     pub(crate) fn relaying_coordinator(&self, node: NodeId) -> Option<MemberId> {
-        lock(&self.registry).streams.get(&node)?.relaying_coordinator
+        self.registry.lock().streams.get(&node)?.relaying_coordinator
     }
 
     /// Records the details that a node has reported, if it has a stream.
     pub(crate) fn set_node_facts(&self, node: NodeId, details: NodeFacts) {
-        let mut registry = lock(&self.registry);
+        let mut registry = self.registry.lock();
         if registry.streams.contains_key(&node) {
             registry.node_facts.insert(node, details);
         }
@@ -219,7 +216,7 @@ impl Sessions {
 
     /// Replaces the list of data that a node has cached, if it has a stream.
     pub(crate) fn set_cached_data(&self, node: NodeId, cache_entries: Vec<CacheEntry>) {
-        let mut registry = lock(&self.registry);
+        let mut registry = self.registry.lock();
         if registry.streams.contains_key(&node) {
             registry.locality.set_node_entries(node, cache_entries);
         }
@@ -227,17 +224,18 @@ impl Sessions {
 
     /// The cached data of all nodes, for the scheduler.
     pub(crate) fn locality(&self) -> LocalityIndex {
-        lock(&self.registry).locality.clone()
+        self.registry.lock().locality.clone()
     }
 
     /// The details that a node reported last.
     pub(crate) fn node_facts(&self, node: NodeId) -> Option<NodeFacts> {
-        lock(&self.registry).node_facts.get(&node).cloned()
+        self.registry.lock().node_facts.get(&node).cloned()
     }
 
     /// The health conditions in a node's last details, which supplement those in the state.
     pub(crate) fn conditions(&self, node: NodeId) -> Vec<HealthCondition> {
-        lock(&self.registry)
+        self.registry
+            .lock()
             .node_facts
             .get(&node)
             .map(|details| details.conditions.clone())
@@ -246,20 +244,20 @@ impl Sessions {
 
     /// Calls `callback` with the details of each node, while the registry is locked.
     pub(crate) fn for_each_node_facts(&self, mut callback: impl FnMut(NodeId, &NodeFacts)) {
-        for (node, details) in &lock(&self.registry).node_facts {
+        for (node, details) in &self.registry.lock().node_facts {
             callback(*node, details);
         }
     }
 
     /// How many streams are open.
     pub(crate) fn stream_count(&self) -> usize {
-        lock(&self.registry).streams.len()
+        self.registry.lock().streams.len()
     }
 }
 
 impl Drop for StreamHandle {
     fn drop(&mut self) {
-        let mut registry = lock(&self.registry);
+        let mut registry = self.registry.lock();
         if registry.streams.get(&self.node).is_some_and(|entry| entry.serial == self.serial) {
             registry.streams.remove(&self.node);
             registry.node_facts.remove(&self.node);

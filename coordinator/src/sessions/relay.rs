@@ -12,9 +12,10 @@ use crate::limits::{RELAYS_MAX, RELAYS_PER_NODE_MAX, STREAM_QUEUE_LEN_MAX};
 use crate::member::LocalCoordinator;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use thiserror::Error;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, split};
@@ -60,12 +61,8 @@ pub(crate) enum RelayError {
 }
 
 impl RelayLimiter {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<NodeId, usize>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn try_acquire(&self, node: NodeId) -> Option<RelayPermit> {
-        let mut counts = self.lock();
+        let mut counts = self.0.lock();
         let total_count = counts.values().sum::<usize>();
         let node_connection_count = counts.get(&node).copied().unwrap_or(0);
         if total_count >= RELAYS_MAX || node_connection_count >= RELAYS_PER_NODE_MAX {
@@ -78,7 +75,7 @@ impl RelayLimiter {
 
 impl Drop for RelayPermit {
     fn drop(&mut self) {
-        let mut counts = self.limiter.lock();
+        let mut counts = self.limiter.0.lock();
         match counts.get_mut(&self.node) {
             Some(count) if *count > 1 => *count -= 1,
             Some(_) | None => drop(counts.remove(&self.node)),
@@ -189,7 +186,7 @@ mod tests {
         permits.pop();
         assert!(acquire(1).is_some());
         drop(permits);
-        assert!(limiter.lock().is_empty());
+        assert!(limiter.0.lock().is_empty());
         let node_count = (RELAYS_MAX / RELAYS_PER_NODE_MAX) as u32;
         let requesting_nodes = (0..node_count).flat_map(|node| [node; RELAYS_PER_NODE_MAX]);
         let all_permits: Vec<_> = requesting_nodes.map(|node| acquire(node).unwrap()).collect();

@@ -8,8 +8,8 @@ use crate::member::LocalCoordinator;
 use crate::peers::LeaderReply;
 use bytes::Bytes;
 use futures_util::{StreamExt, stream};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 use thiserror::Error;
 use tokio::sync::oneshot;
@@ -103,7 +103,7 @@ impl Tickets {
         request: coordinator_data_message::Payload,
         follow_up: ResponseStream<CoordinatorDataMessage>,
     ) -> Result<(Ticket, oneshot::Receiver<AgentResponseStream>), AgentRequestError> {
-        let mut pending_requests = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pending_requests = self.0.lock();
         let now_ms = coordinator.env.monotonic_ms();
         pending_requests.retain(|_, pending| {
             pending.expires_at_ms > now_ms && !pending.response_tx.is_closed()
@@ -135,7 +135,7 @@ impl Tickets {
     /// Redeems a ticket that a node presents. The ticket is consumed even if it is refused.
     fn redeem(&self, presented_ticket: &[u8], node: NodeId, now_ms: u64) -> Option<PendingRequest> {
         let ticket = Ticket::try_from(presented_ticket).ok()?;
-        let mut pending_requests = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pending_requests = self.0.lock();
         let pending = pending_requests.remove(&ticket)?;
         (pending.node == node && pending.expires_at_ms > now_ms).then_some(pending)
     }

@@ -20,9 +20,10 @@ pub(crate) use notes::{cluster_notes, missing_job_note, task_remarks, wait_reaso
 use crate::data_dir::FIRST_INCARNATION;
 use crate::limits::FINISHED_JOB_RETENTION_MS;
 use crate::member::removed_jobs::LostJobs;
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use yard_common::id::{Incarnation, JobId, NodeId};
 use yard_coordinator_files::bucket::ObjectIndex;
 use yard_core::checkpoints::{CopyPlace, DurableStorage, PartId, PartRecord, Survivor};
@@ -111,7 +112,7 @@ impl Survivors {
         if forged_count > 0 {
             tracing::warn!(%node, forged_count, "ignoring checkpoints with forged records");
         }
-        self.lock().on_nodes.insert(node, NodeReport { records: kept, ..report });
+        self.found.lock().on_nodes.insert(node, NodeReport { records: kept, ..report });
         obsolete.into_iter().map(|record| record.id).collect()
     }
 
@@ -122,7 +123,7 @@ impl Survivors {
         state: &State,
         stored_parts: impl Iterator<Item = PartId>,
     ) -> BTreeSet<PartId> {
-        let mut found = self.lock();
+        let mut found = self.found.lock();
         let was_listed =
             |id: &PartId| found.once_listed.contains(id) || state.checkpoints.part(*id).is_some();
         let once_listed = stored_parts.filter(was_listed).collect();
@@ -142,13 +143,9 @@ impl Survivors {
 
     /// The checkpoints that are not obsolete, by task and then from oldest to newest.
     fn list(&self, state: &State) -> Vec<Survivor> {
-        let mut found = self.lock();
+        let mut found = self.found.lock();
         found.stored.retain(|part| !self.is_obsolete(state, &part.record));
         found.on_nodes.retain(|node, _| state.nodes.get(*node).is_some());
         Survivor::group(found.copies().filter(|(record, _)| !self.is_obsolete(state, record)))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, FoundCopies> {
-        self.found.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }

@@ -180,8 +180,7 @@ impl ApiBuilder {
                     app.site.redirect(&next_page_url.unwrap_or(object_url))
                 }
                 Err(error) => {
-                    *crate::mutex::lock(&session.flash_messages) =
-                        vec![(Tone::Bad, error.message_with_fix())];
+                    *session.flash_messages.lock() = vec![(Tone::Bad, error.message_with_fix())];
                     app.site.redirect(&object_url)
                 }
             }

@@ -4,7 +4,6 @@ use super::{banner, navigation, with_inline_code};
 use crate::app::{AuthenticatedUser, PAGE_VERSION_HEADER};
 use crate::assets;
 use crate::error::WebError;
-use crate::mutex::lock;
 use crate::sessions::sha256;
 use crate::site::Site;
 use axum::http::StatusCode;
@@ -59,7 +58,7 @@ impl Page {
                 ([(PAGE_VERSION_HEADER, version)], Html(content)).into_response()
             };
         }
-        let flash_messages = std::mem::take(&mut *lock(&viewer.session.flash_messages));
+        let flash_messages = std::mem::take(&mut *viewer.session.flash_messages.lock());
         let body = html! {
             a.skip href={ "./" (viewer.relative_url) "#main" } { "Skip to content" }
             (navigation::sidebar(viewer))

@@ -9,10 +9,10 @@
 pub(crate) mod attempts;
 pub(crate) mod jobs;
 
-use crate::mutex::lock;
+use parking_lot::Mutex;
 use std::collections::HashMap;
 use std::hash::Hash;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, timeout};
 
@@ -47,11 +47,11 @@ impl<K, V> Default for Cache<K, V> {
 
 impl<K: Copy + Eq + Hash, V: Clone> Cache<K, V> {
     fn get(&self, key: K) -> Option<V> {
-        lock(&self.entries).get(&key).map(|entry| entry.value.clone())
+        self.entries.lock().get(&key).map(|entry| entry.value.clone())
     }
 
     fn insert(&self, key: K, value: V) {
-        let mut entries = lock(&self.entries);
+        let mut entries = self.entries.lock();
         if entries.len() >= ENTRIES_MAX {
             let mut times: Vec<Instant> = entries.values().map(|entry| entry.fetched_at).collect();
             let median_time = *times.select_nth_unstable(ENTRIES_MAX / 2).1;
@@ -62,7 +62,7 @@ impl<K: Copy + Eq + Hash, V: Clone> Cache<K, V> {
 
     /// Those of `keys` whose value is missing, or older than its `lifetime`.
     fn stale_keys(&self, keys: &[K], lifetime: fn(&V) -> Duration) -> Vec<K> {
-        let entries = lock(&self.entries);
+        let entries = self.entries.lock();
         let is_expired = |entry: &Entry<V>| entry.fetched_at.elapsed() > lifetime(&entry.value);
         keys.iter().copied().filter(|key| entries.get(key).is_none_or(is_expired)).collect()
     }

@@ -7,10 +7,10 @@
 //! operation is *paused*: none of its requests starts until that time has passed.
 
 use crate::error::{format_error_chain, invalid_request_error, transient_error};
+use parking_lot::Mutex;
 use reqwest::{Client, ClientBuilder, Method, RequestBuilder, StatusCode, Url};
 use serde_json::Value;
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 use tokio::time::{Instant, sleep};
 use yard_common::format_duration;
@@ -126,7 +126,7 @@ impl HttpClient {
         operation: &'static str,
         duration: Duration,
     ) -> Option<Duration> {
-        let mut pause_ends = self.paused_until.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pause_ends = self.paused_until.lock();
         let now = Instant::now();
         let ends_at = pause_ends.entry(operation).or_insert(now);
         *ends_at = (now + duration).max(*ends_at);

@@ -4,8 +4,8 @@
 use super::{CallExecutor, sanitize_error};
 use crate::driver::{ListedVm, VmState};
 use crate::error::transient_error;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::time::timeout;
 use yard_common::id::ClusterId;
 use yard_core::provision::ProviderError;
@@ -25,17 +25,13 @@ pub(super) struct DeleteErrors(Mutex<BTreeMap<Box<str>, Box<str>>>);
 impl DeleteErrors {
     /// Records the outcome of a delete call. A success (`None`) clears the VM's earlier error.
     pub(super) fn record(&self, name: &str, error: Option<&ProviderError>) {
-        let mut errors = self.lock();
+        let mut errors = self.0.lock();
         errors.remove(name);
         let Some(error) = error else { return };
         if errors.len() >= DELETE_ERRORS_MAX {
             errors.pop_first();
         }
         errors.insert(name.into(), error.message.clone());
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Box<str>, Box<str>>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -6,9 +6,10 @@
 
 use super::accept::ListenerLimits;
 use crate::identity::{CertificateInfo, Principal};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use thiserror::Error;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use yard_common::limits::DAEMON_CONNECTION_LIMIT_MIN;
@@ -123,7 +124,7 @@ impl ConnectionLimiter {
         peer_key: PeerKey,
         per_peer_max: usize,
     ) -> Option<ConnectionPermit> {
-        let mut count_by_peer = self.0.count_by_peer.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut count_by_peer = self.0.count_by_peer.lock();
         let count = count_by_peer.entry(peer_key).or_default();
         if *count >= per_peer_max {
             return None;
@@ -141,8 +142,7 @@ fn user_connections_max(limits: &ListenerLimits) -> usize {
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        let mut count_by_peer =
-            self.limiter.0.count_by_peer.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut count_by_peer = self.limiter.0.count_by_peer.lock();
         let remaining_count =
             count_by_peer.get(&self.peer_key).map_or(0, |count| count.saturating_sub(1));
         if remaining_count == 0 {
@@ -199,7 +199,7 @@ mod tests {
         permits.remove(0);
         permits.push(connect_user(1).unwrap());
         drop(permits);
-        assert!(limiter.0.count_by_peer.lock().unwrap().is_empty(), "no counts remain");
+        assert!(limiter.0.count_by_peer.lock().is_empty(), "no counts remain");
     }
 
     #[test]

@@ -5,13 +5,14 @@
 //! mark is not authenticated, and can only lower the client's priority.
 
 use super::ConnectError;
+use parking_lot::{Mutex, MutexGuard};
 use rustls::AlertDescription;
 use rustls::server::ClientHello;
 use std::collections::BTreeMap;
 use std::error::Error;
 use std::io;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::runtime::Handle;
 
@@ -62,7 +63,7 @@ impl DeferralGate {
     }
 
     fn lock_counts(&self) -> MutexGuard<'_, BTreeMap<IpAddr, usize>> {
-        self.handshake_counts.lock().unwrap_or_else(PoisonError::into_inner)
+        self.handshake_counts.lock()
     }
 }
 

@@ -3,10 +3,11 @@
 use super::ReadAhead;
 use super::connection_limits::ConnectionPermit;
 use crate::identity::CertificateInfo;
+use parking_lot::Mutex;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Instant, Sleep};
@@ -49,8 +50,7 @@ impl ConnectionInfo {
     /// beyond the usual time limit. Use this for a client that has authenticated in another way,
     /// such as with a token.
     pub fn extend_deadline(&self, deadline: Instant) {
-        let mut extended_deadline =
-            self.extended_deadline.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut extended_deadline = self.extended_deadline.lock();
         *extended_deadline = Some(deadline).max(*extended_deadline);
     }
 }
@@ -87,8 +87,7 @@ impl<IO> AcceptedConnection<IO> {
     fn poll_deadline(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
         let Some(expiry_timer) = &mut self.expiry_timer else { return Ok(()) };
         while expiry_timer.as_mut().poll(cx).is_ready() {
-            let extended_deadline =
-                *self.info.extended_deadline.lock().unwrap_or_else(PoisonError::into_inner);
+            let extended_deadline = *self.info.extended_deadline.lock();
             let Some(deadline) =
                 extended_deadline.filter(|deadline| *deadline > expiry_timer.deadline())
             else {

@@ -15,12 +15,13 @@ use crate::limits::{
 use crate::own_files::{self, CACHE, CACHE_ENTRIES, CACHE_KIND};
 use crate::paths::Paths;
 use crate::tree::{WalkEvent, WalkRoot, remove, stat_at, walk};
+use parking_lot::Mutex;
 use rustix::fs::{AtFlags, FlockOperation, StatxFlags, flock, fstat, statx};
 use std::collections::BTreeMap;
 use std::ops::ControlFlow;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 use std::{fs, io};
 use tokio::sync::watch;
@@ -121,7 +122,7 @@ impl CacheManager {
 
     /// The disk usage of an entry, in bytes. Blocks.
     pub fn entry_bytes(&self, path: &Path) -> u64 {
-        let mut scan_state = self.scan_state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut scan_state = self.scan_state.lock();
         scan_state.scan_entry(path.into()).map_or(0, |entry| entry.bytes)
     }
 
@@ -134,7 +135,7 @@ impl CacheManager {
         protected_paths: &dyn Fn() -> Vec<PathBuf>,
         should_continue: &dyn Fn() -> bool,
     ) {
-        let mut scan_state = self.scan_state.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut scan_state = self.scan_state.lock();
         // The cache may be on a separate disk.
         let cache_dir = self.paths.cache();
         let is_low_on_space = || disk::has_less_free_than(&cache_dir, CACHE_FREE_DISK_PERCENT_MIN);
@@ -385,7 +386,7 @@ mod tests {
         let entries_exist = || keys.each_ref().map(|key| account_dir.join(key).exists());
         let manager = CacheManager::new(&paths, None);
         let shrink_to = |bytes_max| {
-            let entries = manager.scan_state.lock().unwrap().scan_entries(&paths.cache());
+            let entries = manager.scan_state.lock().scan_entries(&paths.cache());
             assert!(
                 entries.iter().all(|entry| (100_000..110_000).contains(&entry.bytes)),
                 "{entries:?}"

@@ -6,9 +6,9 @@
 //! reads run on a separate thread, which is abandoned if one hangs. The process is then skipped
 //! until that read returns. Shims must not use this module, since they are single-threaded.
 
+use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::sync::mpsc::{RecvTimeoutError, sync_channel};
-use std::sync::{Mutex, PoisonError};
 use std::thread::Builder;
 use std::time::Duration;
 
@@ -24,8 +24,7 @@ const READER_THREAD_NAME: &str = "yard-ask";
 static HANGING_PIDS: Mutex<BTreeSet<i32>> = Mutex::new(BTreeSet::new());
 
 fn with_hanging_pids<T>(operation: impl FnOnce(&mut BTreeSet<i32>) -> T) -> T {
-    // No code panics while it holds the lock.
-    operation(&mut HANGING_PIDS.lock().unwrap_or_else(PoisonError::into_inner))
+    operation(&mut HANGING_PIDS.lock())
 }
 
 /// For tests: treats a process as if reading its memory hung.
@@ -103,9 +102,9 @@ mod tests {
         let read = {
             let attempted_pids = attempted_pids.clone();
             move |pid: i32| {
-                attempted_pids.lock().unwrap().push(pid);
+                attempted_pids.lock().push(pid);
                 if pid == BLOCKED_PID {
-                    let _ = unblock_rx.lock().unwrap().recv();
+                    let _ = unblock_rx.lock().recv();
                 }
                 pid / 2
             }
@@ -116,7 +115,7 @@ mod tests {
         let second_results = read_each_with_timeout(&PIDS, read.clone());
         assert!(pids_of(second_results).eq(RESPONSIVE_PIDS));
         let blocked_read_count =
-            attempted_pids.lock().unwrap().iter().filter(|pid| **pid == BLOCKED_PID).count();
+            attempted_pids.lock().iter().filter(|pid| **pid == BLOCKED_PID).count();
         assert_eq!(blocked_read_count, 1, "a process is not read again while its read hangs");
         drop(unblock_tx);
         while with_hanging_pids(|hanging_pids| hanging_pids.contains(&BLOCKED_PID)) {

@@ -7,6 +7,7 @@
 
 use super::tree::{VisitFn, walk_tree};
 use super::{Input, InputsRequest, RESPONSE_READ_AT_SOURCE, cached_file_name};
+use parking_lot::Mutex;
 use std::fs::{self, DirBuilder, File, Metadata, OpenOptions, Permissions};
 use std::io::{self, Read};
 use std::os::unix::ffi::OsStrExt;
@@ -14,7 +15,6 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsE
 use std::path::Path;
 use std::process::ExitCode;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 use yard_agent_base::cache::{LockedEntry, ResponseWriter, compute_key, read_request};
 use yard_agent_base::disk;
@@ -287,7 +287,7 @@ impl<'a> CopyProgress<'a> {
     /// or the copy is far too slow for its deadline.
     fn add_copied_bytes(&self, bytes: u64) -> io::Result<()> {
         let copied_bytes = self.copied_bytes.fetch_add(bytes, Ordering::Relaxed) + bytes;
-        let mut last_report_at = self.last_report_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last_report_at = self.last_report_at.lock();
         if last_report_at.elapsed() < PROGRESS_INTERVAL {
             return Ok(());
         }
@@ -357,7 +357,7 @@ impl Fingerprint {
         hash.update(path.as_os_str().as_bytes());
         let truncated_hash = hash.finish().first_chunk::<16>().copied().unwrap_or([0; 16]);
         let file_bytes = if is_file { metadata.len() } else { 0 };
-        let mut sums = self.sums.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut sums = self.sums.lock();
         sums.total_bytes = sums.total_bytes.saturating_add(file_bytes);
         sums.hash_sum = sums.hash_sum.wrapping_add(u128::from_le_bytes(truncated_hash));
         Ok(())
@@ -365,7 +365,7 @@ impl Fingerprint {
 
     /// Returns the total size in bytes, and the hash.
     fn finish(self) -> (u64, [u8; 16]) {
-        let sums = self.sums.into_inner().unwrap_or_else(PoisonError::into_inner);
+        let sums = self.sums.into_inner();
         (sums.total_bytes, sums.hash_sum.to_le_bytes())
     }
 }

@@ -1,10 +1,10 @@
 //! A parallel directory walk. It uses several threads, because a network file system has a high
 //! latency per file. Visited entries are not retained, so only pending paths take memory.
 
+use parking_lot::{Condvar, Mutex};
 use std::fs::{self, Metadata};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Condvar, Mutex, PoisonError};
 
 /// The number of threads that walk the tree.
 const THREAD_COUNT: usize = 8;
@@ -47,7 +47,7 @@ pub(super) fn walk_tree(root: &Path, visit: &VisitFn<'_>) -> io::Result<()> {
             scope.spawn(|| process_queue(root, visit, &queue, &queue_changed));
         }
     });
-    let queue = queue.into_inner().unwrap_or_else(PoisonError::into_inner);
+    let queue = queue.into_inner();
     queue.first_error.map_or(Ok(()), Err)
 }
 
@@ -57,20 +57,20 @@ fn process_queue(
     shared_queue: &Mutex<WorkQueue>,
     queue_changed: &Condvar,
 ) {
-    let mut queue = shared_queue.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut queue = shared_queue.lock();
     loop {
         let Some(item) = queue.items.pop().filter(|_| queue.first_error.is_none()) else {
             if queue.busy_thread_count == 0 || queue.first_error.is_some() {
                 queue_changed.notify_all();
                 return;
             }
-            queue = queue_changed.wait(queue).unwrap_or_else(PoisonError::into_inner);
+            queue_changed.wait(&mut queue);
             continue;
         };
         queue.busy_thread_count += 1;
         drop(queue);
         let outcome = process_item(root, item, visit);
-        queue = shared_queue.lock().unwrap_or_else(PoisonError::into_inner);
+        queue = shared_queue.lock();
         queue.busy_thread_count -= 1;
         match outcome {
             Ok(items) => queue.items.extend(items),
@@ -138,11 +138,11 @@ mod tests {
         let seen_paths = Mutex::new(BTreeSet::new());
         walk_tree(root, &|path, metadata| {
             let suffix = if metadata.is_dir() { "/" } else { "" };
-            let is_new = seen_paths.lock().unwrap().insert(format!("{}{suffix}", path.display()));
+            let is_new = seen_paths.lock().insert(format!("{}{suffix}", path.display()));
             assert!(is_new, "{path:?} was visited twice");
             Ok(())
         })?;
-        Ok(seen_paths.into_inner().unwrap())
+        Ok(seen_paths.into_inner())
     }
 
     #[test]

@@ -17,14 +17,15 @@ mod registry;
 pub(crate) use files::find_unsquashfs;
 pub use program::main;
 
-use crate::{ImageFailure, RegistryCredentials, lock};
+use crate::{ImageFailure, RegistryCredentials};
 use minicbor::bytes::ByteVec;
 use minicbor::{Decode, Encode};
+use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process_group};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -222,7 +223,7 @@ impl ReaderPool {
         request: &ReaderRequest,
     ) -> Result<ResponseStream, ImageFailure> {
         let idle_reader = {
-            let mut idle_readers = lock(&self.idle_readers);
+            let mut idle_readers = self.idle_readers.lock();
             let position = idle_readers.iter().rposition(|(_, reader)| reader.setup == *setup);
             position.map(|position| idle_readers.remove(position)).map(|(_, reader)| reader)
         };
@@ -277,7 +278,7 @@ impl ReaderPool {
     }
 
     fn return_to_pool(self, reader: Reader) {
-        let mut idle_readers = lock(&self.idle_readers);
+        let mut idle_readers = self.idle_readers.lock();
         idle_readers.push((Instant::now() + IDLE_TIMEOUT, reader));
         if idle_readers.len() > IDLE_READERS_MAX {
             idle_readers.remove(0);
@@ -286,7 +287,7 @@ impl ReaderPool {
         tokio::spawn(async move {
             sleep(IDLE_TIMEOUT).await;
             if let Some(idle_readers) = idle_readers.upgrade() {
-                lock(&idle_readers).retain(|(expires_at, _)| *expires_at > Instant::now());
+                idle_readers.lock().retain(|(expires_at, _)| *expires_at > Instant::now());
             }
         });
     }

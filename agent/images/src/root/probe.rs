@@ -2,9 +2,9 @@
 //! image.
 
 use super::{JobAccount, RootFsRequest};
-use crate::lock;
 use crate::reader::find_unsquashfs;
 use nix::unistd::{getegid, geteuid};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder};
 use std::io;
@@ -13,7 +13,6 @@ use std::os::unix::fs::DirBuilderExt;
 use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::Mutex;
 use std::time::{Duration, Instant};
 use yard_agent_base::helper::STANDALONE_HELPER_EXECUTABLE;
 use yard_agent_base::paths::Paths;
@@ -54,10 +53,10 @@ static PROBE_RESULTS: Mutex<BTreeMap<PathBuf, ProbeResult>> = Mutex::new(BTreeMa
 /// The image capabilities of the node whose agent has this data directory and executable. Probes
 /// the node, unless a fresh result is cached.
 pub fn probe_image_capabilities(data_directory: &Path, agent_executable: &Path) -> [Capability; 3] {
-    let cached_result = lock(&PROBE_RESULTS).get(data_directory).cloned();
+    let cached_result = PROBE_RESULTS.lock().get(data_directory).cloned();
     let result = cached_result.filter(ProbeResult::is_fresh).unwrap_or_else(|| {
         let result = probe_node(data_directory, agent_executable);
-        lock(&PROBE_RESULTS).insert(data_directory.into(), result.clone());
+        PROBE_RESULTS.lock().insert(data_directory.into(), result.clone());
         result
     });
     let new_capability = |name: &str, details: Option<String>, error: Option<String>| Capability {

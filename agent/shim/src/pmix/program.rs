@@ -8,12 +8,13 @@ use super::{FromServer, ToServer};
 use crate::limits::PMI_BYTES_MAX;
 use minicbor::bytes::ByteVec;
 use nix::sys::signal::Signal;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, VecDeque};
 use std::io::{self, Write};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::ExitCode;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use yard_agent_base::wire;
 use yard_agent_sys as sys;
 use yard_agent_sys::{PmixError, PmixEvent, PmixLibraryServer, PmixNamespace, PmixReply};
@@ -134,12 +135,11 @@ impl ShimConnection {
     }
 
     fn lock_pending_requests(&self) -> MutexGuard<'_, PendingRequests> {
-        // No code panics while it holds the lock.
-        self.pending_requests.lock().unwrap_or_else(PoisonError::into_inner)
+        self.pending_requests.lock()
     }
 
     fn send(&self, message: &FromServer) {
-        let mut stream = self.stream.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut stream = self.stream.lock();
         // Ignore errors: this process exits when the shim is gone.
         let _ = stream.write_all(&wire::encode_frame(message));
     }

@@ -12,12 +12,12 @@ use crate::limits::PROGRESS_TRACKER_BYTES_MAX;
 use crate::shim::{checkpoint_accepted_at, read_checkpoint};
 use metrics::MetricSteps;
 use minicbor::{Decode, Encode};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::fs;
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use yard_agent_base::logs::AttemptLogs;
 use yard_agent_base::metric_spool::SpoolFile;
 use yard_agent_base::paths::Paths;
@@ -91,7 +91,7 @@ impl UsageSampler {
     /// Records the training steps in a file of the metrics spool as progress. `recording` is the
     /// file's content. A file may be passed repeatedly.
     pub fn record_metrics(&self, file: &SpoolFile, recording: &[u8]) {
-        lock(&self.state.progress.metric_steps).record(file, recording, boot_clock_ms());
+        self.state.progress.metric_steps.lock().record(file, recording, boot_clock_ms());
     }
 
     /// The assignments whose progress was overdue at their last observation.
@@ -102,7 +102,7 @@ impl UsageSampler {
                 .and_then(|now_ms| task_tracker.tracker.progress(now_ms));
             progress.is_some_and(|progress| progress.is_overdue())
         };
-        let trackers = lock(&self.state.progress.by_assignment);
+        let trackers = self.state.progress.by_assignment.lock();
         trackers
             .iter()
             .filter(|(_, task_tracker)| is_overdue(task_tracker))
@@ -132,7 +132,7 @@ impl UsageSampler {
         let Some(info) = read_assignment_info(paths, running.id, self.fake_gpu_load) else {
             return ProbeAnswer::default();
         };
-        let mut trackers = lock(&self.state.progress.by_assignment);
+        let mut trackers = self.state.progress.by_assignment.lock();
         let task_tracker = self.state.progress.observe_locked(&mut trackers, paths, &info, running);
         let now_ms = task_tracker.observed_at_ms.unwrap_or_default();
         ProbeAnswer {
@@ -147,14 +147,14 @@ impl UsageSampler {
     /// stall detection does not count that usage as activity.
     pub fn discount_probe_activity(&self, id: AssignmentId) {
         let until_ms = boot_clock_ms() + PROBE_AFTEREFFECT_MS;
-        lock(&self.state.progress.probed_until_ms).insert(id, until_ms);
+        self.state.progress.probed_until_ms.lock().insert(id, until_ms);
     }
 }
 
 impl ProgressTrackers {
     /// Reads the new logs, metrics and checkpoint reports of a running task.
     pub(super) fn observe(&self, paths: &Paths, info: &AssignmentInfo, running: RunningAssignment) {
-        self.observe_locked(&mut lock(&self.by_assignment), paths, info, running);
+        self.observe_locked(&mut self.by_assignment.lock(), paths, info, running);
     }
 
     /// Forgets the tasks that are no longer running.
@@ -163,10 +163,11 @@ impl ProgressTrackers {
             let running = running_assignments.iter().find(|running| running.id == *id);
             running.map(|running| running.chain_position)
         };
-        lock(&self.by_assignment)
+        self.by_assignment
+            .lock()
             .retain(|id, task_tracker| position_of(id) == Some(task_tracker.chain_position));
-        lock(&self.probed_until_ms).retain(|id, _| position_of(id).is_some());
-        lock(&self.metric_steps).forget_unused(boot_clock_ms());
+        self.probed_until_ms.lock().retain(|id, _| position_of(id).is_some());
+        self.metric_steps.lock().forget_unused(boot_clock_ms());
     }
 
     /// The progress of the running tasks, as of their last observations.
@@ -174,12 +175,12 @@ impl ProgressTrackers {
         let history_of = |(id, task_tracker): (&AssignmentId, &TaskTracker)| {
             Some((*id, task_tracker.tracker.history(task_tracker.observed_at_ms?)?))
         };
-        lock(&self.by_assignment).iter().filter_map(history_of).collect()
+        self.by_assignment.lock().iter().filter_map(history_of).collect()
     }
 
     /// Whether a probe may have caused usage after this time of the boot clock.
     pub(super) fn was_probed_after(&self, id: AssignmentId, at_ms: u64) -> bool {
-        lock(&self.probed_until_ms).get(&id).is_some_and(|until_ms| *until_ms > at_ms)
+        self.probed_until_ms.lock().get(&id).is_some_and(|until_ms| *until_ms > at_ms)
     }
 
     fn observe_locked<'a>(
@@ -200,7 +201,7 @@ impl ProgressTrackers {
         };
         if let Some(&(task, attempt)) = info.tasks.get(running.chain_position as usize) {
             let metric_key = (info.job, task, attempt, info.first_rank);
-            let metric_steps = lock(&self.metric_steps).take(metric_key, now_boot_ms);
+            let metric_steps = self.metric_steps.lock().take(metric_key, now_boot_ms);
             let logs = AttemptLogs::new(paths, info.job, task, attempt);
             if task_tracker.observe(&logs, metric_steps, &shim_dir, now_boot_ms) {
                 task_tracker.save(&shim_dir);
@@ -292,11 +293,6 @@ impl TaskTracker {
             tracing::debug!(target: LOG_TARGET, %error, "cannot save a task's progress");
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    // A panic can lose a tracker, which is then loaded again, but leaves none half updated.
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

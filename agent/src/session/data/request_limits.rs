@@ -8,8 +8,9 @@ use crate::limits::{
     DATA_CALLS_LIGHT_USER_THRESHOLD, DATA_CALLS_MAX, DATA_CALLS_PER_USER_MAX, DATA_CALLS_RESERVED,
     DATA_REFUSALS_MAX,
 };
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 /// The limits on one kind of open request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -101,7 +102,7 @@ impl RequestLimiter {
 
     fn lock_counts(&self) -> MutexGuard<'_, BTreeMap<Requester, usize>> {
         // The counts remain valid even if a thread panicked with the lock.
-        self.open_counts.lock().unwrap_or_else(PoisonError::into_inner)
+        self.open_counts.lock()
     }
 }
 

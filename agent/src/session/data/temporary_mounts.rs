@@ -8,13 +8,14 @@
 use super::file_access::{BaseDir, FileRequest, Operation, encode_frame};
 use super::{DataError, Reply, ReplySender, ServeError, run_blocking};
 use crate::session::SessionState;
+use parking_lot::{Mutex, MutexGuard};
 use prost::Message;
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
 use std::pin::pin;
 use std::process::Stdio;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
@@ -80,7 +81,7 @@ impl TemporaryMounts {
     }
 
     fn lock_mounts(&self) -> MutexGuard<'_, BTreeMap<String, TemporaryMount>> {
-        self.mounts.lock().unwrap_or_else(PoisonError::into_inner)
+        self.mounts.lock()
     }
 
     /// Counts a new request, and creates the mount's entry if it has none. Returns the mount's
@@ -238,11 +239,11 @@ struct HelperTimer(Mutex<Option<(Instant, Duration)>>);
 
 impl HelperTimer {
     fn get(&self) -> Option<(Instant, Duration)> {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.0.lock()
     }
 
     fn set(&self, start_and_timeout: Option<(Instant, Duration)>) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = start_and_timeout;
+        *self.0.lock() = start_and_timeout;
     }
 }
 

@@ -2,8 +2,9 @@
 //! offsets. The log monitor reads them before it discards part of a log to enforce the size limit.
 
 use super::monitor::TaskAttempt;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use yard_agent_base::logs::{StreamKind, WriterId};
 
 /// A log stream of an attempt on this node.
@@ -16,17 +17,17 @@ pub(super) struct ExportedOffsets(Arc<Mutex<BTreeMap<StreamId, u64>>>);
 impl ExportedOffsets {
     /// The offset of the stream's first unexported byte; 0 for an unknown stream.
     pub(super) fn exported_offset(&self, stream: StreamId) -> u64 {
-        let offsets = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let offsets = self.0.lock();
         offsets.get(&stream).copied().unwrap_or(0)
     }
 
     pub(super) fn set_exported_offset(&self, stream: StreamId, offset: u64) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).insert(stream, offset);
+        self.0.lock().insert(stream, offset);
     }
 
     /// Removes the offsets of an attempt whose export is complete or abandoned.
     pub(super) fn remove_attempt(&self, attempt: TaskAttempt) {
-        let mut offsets = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut offsets = self.0.lock();
         offsets.retain(|(stream_attempt, ..), _| *stream_attempt != attempt);
     }
 }

@@ -4,9 +4,9 @@ use super::{HostState, Installation};
 use crate::file::ClusterFile;
 use crate::ssh::Connection;
 use crate::{Console, Problem, parallel};
+use parking_lot::Mutex;
 use std::collections::BTreeSet;
 use std::path::Path;
-use std::sync::Mutex;
 use yard_present::text::count;
 
 /// How many connections are opened concurrently. By default, an SSH server such as a jump host
@@ -94,12 +94,12 @@ fn open_all(
     let terminal = Mutex::new(());
     // Returns whether the host's key was unknown, and has been saved.
     let open = |outcome: &Mutex<ConnectResult>| {
-        let mut outcome = lock(outcome);
+        let mut outcome = outcome.lock();
         let Ok(connection) = &mut *outcome else { return false };
         let mut result = connection.open(/* may_prompt */ false);
         let is_denied = |problem: &Problem| problem.message.contains("Permission denied");
         if console.is_interactive && result.as_ref().is_err_and(is_denied) {
-            let _terminal_guard = lock(&terminal);
+            let _terminal_guard = terminal.lock();
             result = connection.open(/* may_prompt */ true);
         }
         result.unwrap_or_else(|problem| {
@@ -139,8 +139,4 @@ fn ask_for_sudo_password(outcomes: &mut [ConnectResult], parallel_max: usize, co
             return;
         }
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> std::sync::MutexGuard<'_, T> {
-    mutex.lock().expect("no thread panics")
 }

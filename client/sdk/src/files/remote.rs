@@ -6,7 +6,7 @@ use crate::error::{Error, ErrorKind, format_error_chain};
 use bytes::Bytes;
 use futures_util::stream::{self, LocalBoxStream};
 use futures_util::{Stream, StreamExt};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use parking_lot::{Mutex, MutexGuard};
 use yard_common::checkpoint_name::CheckpointName;
 use yard_present::text;
 use yard_proto::v1;
@@ -93,7 +93,7 @@ impl<'a> RemoteFiles<'a> {
     }
 
     fn lock_checkpoint_name(&self) -> Option<MutexGuard<'_, String>> {
-        Some(self.checkpoint_name.as_ref()?.lock().unwrap_or_else(PoisonError::into_inner))
+        Some(self.checkpoint_name.as_ref()?.lock())
     }
 
     /// Pins the checkpoint that the user's name refers to now, and finds the requested path in it.

@@ -35,9 +35,10 @@ use crate::raft::{
 use crate::storage::{LogView, Peer, Vote};
 use bytes::Bytes;
 use futures_util::future::join_all;
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 use tokio::time::{MissedTickBehavior, interval, timeout};
 use tokio_util::sync::CancellationToken;
@@ -123,12 +124,12 @@ impl ConsistencyChecker {
     }
 
     fn lock_received_statuses(&self) -> MutexGuard<'_, BTreeMap<MemberId, ReceivedStatus>> {
-        self.0.received_statuses.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.received_statuses.lock()
     }
 
     /// A description of the latest difference, and its age in milliseconds.
     pub(crate) fn last_difference_with_age(&self) -> Option<(String, u64)> {
-        let last_difference = self.0.last_difference.lock().unwrap_or_else(PoisonError::into_inner);
+        let last_difference = self.0.last_difference.lock();
         let (description, found_at_ms) = last_difference.clone()?;
         Some((description, self.0.dependencies.env.monotonic_ms().saturating_sub(found_at_ms)))
     }
@@ -423,7 +424,7 @@ impl ConsistencyChecker {
             format!("at log entry {index}: {description}"),
             self.0.dependencies.env.monotonic_ms(),
         );
-        *self.0.last_difference.lock().unwrap_or_else(PoisonError::into_inner) = Some(difference);
+        *self.0.last_difference.lock() = Some(difference);
         tracing::error!(
             %index,
             difference = description,

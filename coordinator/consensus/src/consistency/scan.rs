@@ -6,8 +6,9 @@ use super::wire::{ScanRequest, ScanResult};
 use crate::env::{Env, run_blocking};
 use crate::limits::{RECENT_SCANS_MAX, SLICES_PER_SCAN_MAX};
 use crate::raft::SharedState;
+use parking_lot::Mutex;
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tokio_util::sync::CancellationToken;
 use yard_common::id::LogIndex;
 use yard_core::state::HashSchema;
@@ -17,17 +18,13 @@ use yard_core::state::HashSchema;
 pub(super) struct RecentScans(Arc<Mutex<VecDeque<ScanResult>>>);
 
 impl RecentScans {
-    fn lock(&self) -> MutexGuard<'_, VecDeque<ScanResult>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// A copy of the results, oldest first.
     pub(super) fn to_vec(&self) -> Vec<ScanResult> {
-        self.lock().iter().cloned().collect()
+        self.0.lock().iter().cloned().collect()
     }
 
     fn push(&self, result: ScanResult) {
-        let mut scans = self.lock();
+        let mut scans = self.0.lock();
         scans.push_back(result);
         while scans.len() > RECENT_SCANS_MAX {
             scans.pop_front();

@@ -6,8 +6,9 @@
 //! internal bug.
 
 use crate::storage::{Position, Vote};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use yard_common::id::MemberId;
 
 /// A follower's acknowledgement that its log is durable up to an entry.
@@ -27,20 +28,16 @@ pub(crate) struct Ack {
 pub(crate) struct Acks(Arc<Mutex<BTreeMap<MemberId, Ack>>>);
 
 impl Acks {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<MemberId, Ack>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// The latest acknowledgement of `member`.
     pub(crate) fn get(&self, member: MemberId) -> Option<Ack> {
-        self.lock().get(&member).copied()
+        self.0.lock().get(&member).copied()
     }
 
     /// Records that `member` has acknowledged the entries up to `last_position`. Under one leader,
     /// the position only rises. Under another leader it may fall, since that leader may truncate
     /// the follower's log.
     pub(super) fn record(&self, member: MemberId, vote: Vote, last_position: Position) {
-        let mut acks = self.lock();
+        let mut acks = self.0.lock();
         let new_ack = Ack { vote, last_position };
         let stored_ack = acks.entry(member).or_insert(new_ack);
         if stored_ack.vote != vote || stored_ack.last_position < last_position {

@@ -5,8 +5,9 @@ use super::rollback::RollbackLog;
 use crate::consistency::{ScanRequest, StateHashes};
 use crate::limits::{RECENT_STATE_HASHES_MAX, SUBSCRIBER_LAG_ENTRIES_MAX};
 use crate::storage::{Entry, MembershipConfig, Position, SnapshotMeta};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use tokio::sync::{Notify, broadcast, watch};
 use yard_common::id::LogIndex;
 use yard_core::clock::ClusterClock;
@@ -169,9 +170,9 @@ impl SharedState {
 
     /// Locks the state. The state machine holds the lock for one entry at a time.
     pub(super) fn lock(&self) -> MutexGuard<'_, LockedState> {
-        // Ignoring a poisoned lock does not expose a half-applied state: an entry that violates an
+        // A panic under this lock does not expose a half-applied state: an entry that violates an
         // invariant is rolled back before the lock is released.
-        self.locked.lock().unwrap_or_else(PoisonError::into_inner)
+        self.locked.lock()
     }
 
     /// The index of the last published entry, and the state at that index.
@@ -180,11 +181,11 @@ impl SharedState {
     }
 
     fn lock_published(&self) -> MutexGuard<'_, (LogIndex, Arc<State>)> {
-        self.published.lock().unwrap_or_else(PoisonError::into_inner)
+        self.published.lock()
     }
 
     fn lock_clock(&self) -> MutexGuard<'_, ClusterClock> {
-        self.clock.lock().unwrap_or_else(PoisonError::into_inner)
+        self.clock.lock()
     }
 
     /// The cluster time at the moment when this member's boot clock (its time since boot) reads

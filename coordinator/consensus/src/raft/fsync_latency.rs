@@ -1,6 +1,7 @@
 //! A small histogram of fsync latency: the time that recent log writes took to become durable.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::Instant;
 
@@ -70,8 +71,8 @@ impl FsyncLatency {
     }
 
     /// Locks the windows, and starts a new one first if the current one has expired.
-    fn lock_and_rotate(&self) -> std::sync::MutexGuard<'_, Windows> {
-        let mut windows = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+    fn lock_and_rotate(&self) -> parking_lot::MutexGuard<'_, Windows> {
+        let mut windows = self.0.lock();
         let window_age = windows.current_started_at.elapsed();
         if window_age >= WINDOW_DURATION {
             // If the current window began more than two window lengths ago, its counts are too old

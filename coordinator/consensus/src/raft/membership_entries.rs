@@ -5,8 +5,9 @@
 //! its log has a membership entry that is not applied yet. See `yard_core::lease`.
 
 use crate::storage::{Entry, Payload};
+use parking_lot::Mutex;
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use yard_common::id::LogIndex;
 
 /// The indexes of the appended membership entries that are still in the log. Clones share one set.
@@ -18,24 +19,20 @@ impl MembershipEntries {
     pub(super) fn on_append(&self, entries: &[Entry]) {
         for entry in entries {
             if matches!(entry.payload, Payload::Membership(_)) {
-                self.lock().insert(entry.position.index);
+                self.0.lock().insert(entry.position.index);
             }
         }
     }
 
     pub(super) fn on_truncate(&self, last_retained: LogIndex) {
-        self.lock().retain(|index| *index <= last_retained);
+        self.0.lock().retain(|index| *index <= last_retained);
     }
 
     pub(super) fn on_purge(&self, last_purged: LogIndex) {
-        self.lock().retain(|index| *index > last_purged);
+        self.0.lock().retain(|index| *index > last_purged);
     }
 
     pub(super) fn latest(&self) -> Option<LogIndex> {
-        self.lock().last().copied()
-    }
-
-    fn lock(&self) -> MutexGuard<'_, BTreeSet<LogIndex>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock().last().copied()
     }
 }

@@ -67,8 +67,9 @@ use openraft::impls::ProgressResponder;
 use openraft::raft::ClientWriteResult;
 use openraft::type_config::alias::{OneshotReceiverOf, WatchReceiverOf};
 use openraft::{ReadPolicy, ServerState, SnapshotPolicy};
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use thiserror::Error;
 use yard_common::id::{LeaderId, LogIndex, MemberId};
@@ -282,7 +283,7 @@ impl Consensus {
     /// Lets this member start an election only if no leader has contacted it for `wait`, in
     /// addition to Raft's own timeout. The decision holds until the next call.
     pub(crate) fn postpone_elections(&self, wait: Duration) {
-        let contact_at = *self.leader_contact_at.lock().unwrap_or_else(PoisonError::into_inner);
+        let contact_at = *self.leader_contact_at.lock();
         self.raft.runtime_config().elect(contact_at.elapsed() >= wait);
     }
 
@@ -395,7 +396,7 @@ impl Consensus {
 
     /// The index of the latest snapshot's last entry, and the snapshot's size in bytes.
     pub(crate) fn latest_snapshot(&self) -> Option<(LogIndex, u64)> {
-        let snapshot = self.current_snapshot.lock().unwrap_or_else(PoisonError::into_inner);
+        let snapshot = self.current_snapshot.lock();
         snapshot
             .as_ref()
             .map(|snapshot| (snapshot.meta().last_included.index, snapshot.state_bytes()))
@@ -445,8 +446,7 @@ impl Consensus {
         body: &[u8],
     ) -> Result<Bytes, InboundRpcError> {
         if kind == RpcKind::Append {
-            *self.leader_contact_at.lock().unwrap_or_else(PoisonError::into_inner) =
-                tokio::time::Instant::now();
+            *self.leader_contact_at.lock() = tokio::time::Instant::now();
         }
         inbound::handle_rpc(&self.raft, &self.snapshot_receiver, kind, body).await
     }

@@ -6,8 +6,9 @@ use super::state_machine::{apply_commands, commands_to_apply, decode_commands, l
 use crate::limits::ENTRIES_READ_BYTES_MAX;
 use crate::storage::{Entry, LogView, Snapshot};
 use crate::version::BuildInfo;
+use parking_lot::Mutex;
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use yard_common::id::LogIndex;
 use yard_core::state::State;
 
@@ -74,8 +75,7 @@ impl Replay {
             // The snapshot is checked after the read, because a new one may purge the log at any
             // time. If the snapshot covers the next entry, the entries just read are discarded: a
             // snapshot from the leader may have replaced local entries that were never committed.
-            let snapshot =
-                self.current_snapshot.lock().unwrap_or_else(PoisonError::into_inner).clone();
+            let snapshot = self.current_snapshot.lock().clone();
             if let Some(snapshot) =
                 snapshot.filter(|snapshot| snapshot.meta().last_included.index >= next_index)
             {

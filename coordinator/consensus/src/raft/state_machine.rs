@@ -16,9 +16,10 @@ use minicbor::decode::Error as DecodeError;
 use openraft::OptionalSend;
 use openraft::storage::{EntryResponder, RaftSnapshotBuilder, RaftStateMachine};
 use openraft::type_config::alias::{LogIdOf, SnapshotMetaOf, SnapshotOf, StoredMembershipOf};
+use parking_lot::Mutex;
 use std::io;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use yard_common::id::{LeaderId, LogIndex, MemberId};
 use yard_core::command::{Actor, ClusterCommand, Command, Envelope, Stamp};
 use yard_core::event::ApplyResult;
@@ -270,7 +271,7 @@ async fn make_current(
     let snapshots_clone = snapshots.clone();
     let snapshot_clone = snapshot.clone();
     run_blocking(&**snapshots.env(), move || snapshots_clone.commit(&snapshot_clone)).await?;
-    let mut current_snapshot = current_snapshot.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut current_snapshot = current_snapshot.lock();
     let is_not_newer = |existing: &Snapshot| {
         existing.meta().last_included.index <= snapshot.meta().last_included.index
     };
@@ -362,7 +363,7 @@ impl RaftStateMachine<Config> for StateMachine {
     async fn get_current_snapshot(
         &mut self,
     ) -> Result<Option<SnapshotOf<Config, Snapshot>>, io::Error> {
-        let current_snapshot = self.current_snapshot.lock().unwrap_or_else(PoisonError::into_inner);
+        let current_snapshot = self.current_snapshot.lock();
         Ok(current_snapshot.clone().map(snapshot_to_raft))
     }
 }
@@ -393,8 +394,7 @@ impl RaftSnapshotBuilder<Config> for SnapshotBuilder {
                 .map(|()| snapshot),
             Err(error) => Err(error),
         };
-        let current_snapshot =
-            self.current_snapshot.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let current_snapshot = self.current_snapshot.lock().clone();
         let result = match (store_result, current_snapshot) {
             // A full disk is not fatal: the previous snapshot and the log after it are intact.
             (Err(error), Some(previous_snapshot)) if error.is_disk_full() => {

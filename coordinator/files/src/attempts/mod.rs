@@ -26,8 +26,8 @@ use crate::limits::{
     PAYLOAD_BYTES_MAX,
 };
 use minicbor::{Decode, Encode};
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use tokio::sync::watch;
 use yard_common::id::{AllocationId, AttemptNumber, JobId, NodeId, TaskIndex, TaskRange};
 use yard_convert::wire::Payload;
@@ -85,15 +85,11 @@ impl Payload for AttemptPage {
 }
 
 impl AttemptHistory {
-    fn lock(&self) -> MutexGuard<'_, HistoryTables> {
-        self.tables.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Aligns the history with `state` after a start or after missed log entries. Drops the records
     /// of jobs that are not in the state, adds records for its current allocations, and signals
     /// that data may have been missed.
     pub fn resync_with_state(&self, state: &State) {
-        let mut tables = self.lock();
+        let mut tables = self.tables.lock();
         let is_absent = |job: &&JobId| state.jobs.get(**job).is_none();
         let absent_jobs: Vec<JobId> =
             tables.allocations_by_job.keys().filter(is_absent).copied().collect();
@@ -125,7 +121,7 @@ impl AttemptHistory {
     /// Merges records from another coordinator or a backup. Events that only the local record has
     /// are assumed to be later than those of the other record.
     pub fn merge_entries(&self, entries: Vec<AllocationEntry>) {
-        let mut tables = self.lock();
+        let mut tables = self.tables.lock();
         for (id, their_record) in entries {
             let our_record = tables.records.get(&id).cloned();
             match our_record {
@@ -143,7 +139,7 @@ impl AttemptHistory {
 
     /// A page of the records, starting at allocation `from`.
     pub fn page_from(&self, from: AllocationId) -> AttemptPage {
-        let tables = self.lock();
+        let tables = self.tables.lock();
         let mut entries = Vec::new();
         let mut page_bytes = 0;
         for (id, record) in tables.records.range(from..) {
@@ -159,7 +155,7 @@ impl AttemptHistory {
 
     /// Updates the history from a command that was just applied.
     pub fn record_applied(&self, envelope: &Envelope, command: &Command, applied: &ApplyResult) {
-        let mut tables = self.lock();
+        let mut tables = self.tables.lock();
         if let (Command::Plan(plan), Ok(Reply::PlanApplied { placements })) =
             (command, &applied.reply)
         {
@@ -185,7 +181,7 @@ impl AttemptHistory {
     /// Marks an allocation whose job saves result files (outputs, or writes to remote volumes), so
     /// that its record is retained longer.
     pub fn mark_as_saving_files(&self, id: AllocationId) {
-        let mut tables = self.lock();
+        let mut tables = self.tables.lock();
         if let Some(record) = tables.records.get(&id).filter(|record| !record.saves_files).cloned()
         {
             tables.insert(id, AllocationRecord { saves_files: true, ..record });
@@ -195,7 +191,7 @@ impl AttemptHistory {
     /// Records the names of an allocation's nodes. Signals missed data if a name is missing because
     /// its node has already left the state.
     pub fn record_node_names(&self, id: AllocationId, state: &State) {
-        let mut tables = self.lock();
+        let mut tables = self.tables.lock();
         let Some(record) = tables.records.get_mut(&id) else { return };
         record.node_names.record_from_state(state, &record.assignments);
         if !record.assignments.iter().all(|(node, _)| record.node_names.contains(*node)) {
@@ -207,25 +203,26 @@ impl AttemptHistory {
     /// The latest allocation for which node names must be fetched from other coordinators. Names
     /// are missing if this coordinator saw the allocation only after its nodes were removed.
     pub fn latest_with_missing_names(&self) -> Option<AllocationId> {
-        self.lock().latest_allocation_missing_names
+        self.tables.lock().latest_allocation_missing_names
     }
 
     /// Notes that the missing node names up to allocation `id` were fetched. Has no effect if a
     /// later allocation now lacks names.
     pub fn mark_names_fetched(&self, id: AllocationId) {
-        self.lock().latest_allocation_missing_names.take_if(|latest| *latest == id);
+        self.tables.lock().latest_allocation_missing_names.take_if(|latest| *latest == id);
     }
 
     /// Records the network of a multi-node allocation, since its nodes may later change or leave.
     pub fn record_network(&self, id: AllocationId, state: &State) {
         let lacks_network =
             |record: &&AllocationRecord| record.assignments.len() > 1 && record.network.is_none();
-        let Some(record) = self.lock().records.get(&id).filter(lacks_network).cloned() else {
+        let Some(record) = self.tables.lock().records.get(&id).filter(lacks_network).cloned()
+        else {
             return;
         };
         // `network_of` parses the job's spec, which is slow, so call it without the lock.
         let network = network_of(state, record.job, &record.assignments);
-        let mut tables = self.lock();
+        let mut tables = self.tables.lock();
         if let Some(record) = tables.records.get(&id).cloned() {
             tables.insert(id, AllocationRecord { network, ..record });
         }
@@ -233,14 +230,14 @@ impl AttemptHistory {
 
     /// Loads the journal's records at startup, without marking them as changed.
     pub fn load_entries(&self, entries: Vec<AllocationEntry>) {
-        let mut tables = self.lock();
+        let mut tables = self.tables.lock();
         entries.into_iter().for_each(|(id, record)| tables.insert(id, record));
         tables.changed_ids.clear();
     }
 
     /// Takes the records that have changed since the previous call, to be written to the journal.
     pub fn take_changed(&self) -> Vec<AllocationEntry> {
-        let mut tables = self.lock();
+        let mut tables = self.tables.lock();
         let ids = std::mem::take(&mut tables.changed_ids);
         // Records that were dropped in the meantime are skipped.
         ids.into_iter().filter_map(|id| Some((id, tables.records.get(&id)?.clone()))).collect()
@@ -248,7 +245,7 @@ impl AttemptHistory {
 
     /// All records, ordered by allocation id.
     pub fn all_entries(&self) -> Vec<AllocationEntry> {
-        self.lock().records.iter().map(|(id, record)| (*id, record.clone())).collect()
+        self.tables.lock().records.iter().map(|(id, record)| (*id, record.clone())).collect()
     }
 
     /// Maps all records, in order, without cloning them.
@@ -256,36 +253,36 @@ impl AttemptHistory {
         &self,
         transform: impl Fn(AllocationId, &AllocationRecord) -> T,
     ) -> Vec<T> {
-        self.lock().records.iter().map(|(id, record)| transform(*id, record)).collect()
+        self.tables.lock().records.iter().map(|(id, record)| transform(*id, record)).collect()
     }
 
     /// The record of an allocation.
     pub fn get_record(&self, id: AllocationId) -> Option<AllocationRecord> {
-        self.lock().records.get(&id).cloned()
+        self.tables.lock().records.get(&id).cloned()
     }
 
     /// The names of an allocation's nodes, in rank order.
     pub fn node_names(&self, id: AllocationId, state: &State) -> Vec<String> {
-        let tables = self.lock();
+        let tables = self.tables.lock();
         let Some(record) = tables.records.get(&id) else { return Vec::new() };
         record.assignments.iter().map(|(node, _)| record.node_names.name_of(state, *node)).collect()
     }
 
     /// The job of an allocation.
     pub fn job_of(&self, id: AllocationId) -> Option<JobId> {
-        self.lock().records.get(&id).map(|record| record.job)
+        self.tables.lock().records.get(&id).map(|record| record.job)
     }
 
     /// The records of a job's allocations, the latest first.
     pub fn entries_of_job(&self, job: JobId) -> Vec<AllocationEntry> {
-        let tables = self.lock();
+        let tables = self.tables.lock();
         let ids = tables.allocations_by_job.get(&job).into_iter().flatten().rev();
         ids.filter_map(|id| Some((*id, tables.records.get(id)?.clone()))).collect()
     }
 
     /// The allocations on which an attempt of any of `tasks` has finished, in ascending order.
     pub fn allocations_with_ended_tasks(&self, job: JobId, tasks: TaskRange) -> Vec<AllocationId> {
-        let tables = self.lock();
+        let tables = self.tables.lock();
         let overlaps =
             |end: &AttemptEnd| end.tasks.first < tasks.end() && tasks.first < end.tasks.end();
         let has_ended_task = |id: &AllocationId| {
@@ -297,7 +294,7 @@ impl AttemptHistory {
 
     /// The record of the latest allocation on which an attempt of a task has finished.
     pub fn latest_ended_record(&self, job: JobId, task: TaskIndex) -> Option<AllocationRecord> {
-        let tables = self.lock();
+        let tables = self.tables.lock();
         let ids = tables.allocations_by_job.get(&job)?.iter().rev();
         let mut records = ids.filter_map(|id| tables.records.get(id));
         records.find(|record| record.end_of(task).is_some()).cloned()
@@ -306,7 +303,7 @@ impl AttemptHistory {
     /// When the task's previous attempt finished: its latest attempt on an allocation before `id`.
     /// Only the records that the history still has are considered.
     pub fn previous_end(&self, job: JobId, task: TaskIndex, id: AllocationId) -> Option<Stamp> {
-        let tables = self.lock();
+        let tables = self.tables.lock();
         let ids = tables.allocations_by_job.get(&job)?;
         let earlier_ids = &ids[..ids.partition_point(|other_id| *other_id < id)];
         let end = earlier_ids.iter().rev().find_map(|id| tables.records.get(id)?.end_of(task));
@@ -315,7 +312,7 @@ impl AttemptHistory {
 
     /// Whether any record of a job remains.
     pub fn has_entries_of_job(&self, job: JobId) -> bool {
-        self.lock().allocations_by_job.contains_key(&job)
+        self.tables.lock().allocations_by_job.contains_key(&job)
     }
 
     /// The records of some tasks of a job, oldest first for each task. Beyond `entries_max` in
@@ -327,7 +324,7 @@ impl AttemptHistory {
         entries_max: usize,
     ) -> BTreeMap<TaskIndex, Vec<AllocationEntry>> {
         let mut entries_by_task: BTreeMap<TaskIndex, Vec<AllocationEntry>> = BTreeMap::new();
-        let tables = self.lock();
+        let tables = self.tables.lock();
         let ids = tables.allocations_by_job.get(&job).filter(|_| !tasks.is_empty());
         let records =
             ids.into_iter().flatten().rev().filter_map(|id| tables.records.get_key_value(id));
@@ -360,7 +357,7 @@ impl AttemptHistory {
         task: TaskIndex,
         attempt: AttemptNumber,
     ) -> Option<AllocationEntry> {
-        let tables = self.lock();
+        let tables = self.tables.lock();
         let mut ids = tables.allocations_by_job.get(&job)?.iter().rev();
         ids.find_map(|id| {
             let record =

@@ -113,7 +113,14 @@ fn lost_node_is_the_root_failure_and_not_the_ranks_stopped_after_it() {
     let history = AttemptHistory::default();
     let tasks = TaskRange { first: 0, len: 4 };
     allocate(&history, 1, 1);
-    history.lock().records.get_mut(&AllocationId(1)).unwrap().assignments.push((NodeId(8), 0));
+    history
+        .tables
+        .lock()
+        .records
+        .get_mut(&AllocationId(1))
+        .unwrap()
+        .assignments
+        .push((NodeId(8), 0));
     let allocation = AllocationId(1);
     let lost_event = Event::AssignmentsLost { allocation, node: NodeId(8) };
     apply(&history, Command::Plan(Plan::default()), Reply::Done, vec![lost_event]);

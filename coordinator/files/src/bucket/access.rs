@@ -2,7 +2,7 @@
 //! separately: a key that can write may be unable to list, which an upload needs only at its end.
 
 use super::client::Transport;
-use super::{Bucket, BucketError, lock};
+use super::{Bucket, BucketError};
 use crate::env::run_blocking;
 use http::Method;
 use object_store::ObjectStoreExt;
@@ -46,7 +46,7 @@ impl Bucket {
             result = self.check_other_operations(&path).await;
         }
         if result.is_err() {
-            *lock(&self.client) = None;
+            *self.client.lock() = None;
         }
         result
     }

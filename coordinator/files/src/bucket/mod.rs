@@ -43,9 +43,10 @@ pub use index::{IndexEntry, ObjectIndex};
 use minicbor::{Decode, Encode};
 use object_store::path::Path;
 use object_store::{ObjectMeta, ObjectStoreExt, PutPayload};
+use parking_lot::Mutex;
 pub use settings::{BucketEndpoint, BucketSettings, BucketUrl};
 use std::fmt::Display;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use thiserror::Error;
 use yard_common::id::{ClusterId, Incarnation, JobId, WorkspaceId};
@@ -187,13 +188,13 @@ impl Bucket {
     }
 
     async fn client(&self) -> Result<Arc<dyn Client>, BucketError> {
-        if let Some(client) = lock(&self.client).clone() {
+        if let Some(client) = self.client.lock().clone() {
             return Ok(client);
         }
         let settings = self.settings.clone();
         let client = run_blocking(&*self.env, move || client::build(&settings)).await;
         let client = client.map_err(|error| self.unusable(error))?;
-        *lock(&self.client) = Some(Arc::clone(&client));
+        *self.client.lock() = Some(Arc::clone(&client));
         Ok(client)
     }
 
@@ -233,8 +234,4 @@ impl Bucket {
 
 fn modified_wall_ms(entry: &ObjectMeta) -> u64 {
     u64::try_from(entry.last_modified.timestamp_millis()).unwrap_or(0)
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -1,12 +1,13 @@
 //! Verified reads from objects. The bucket stores an object as *chunks*, each under its own path. A
 //! chunk is fetched in smaller *blocks*, each of which has a checksum in the object's stub.
 
-use super::{Bucket, BucketError, BucketObject, lock};
+use super::{Bucket, BucketError, BucketObject};
 use crate::limits::{BUCKET_CACHED_BLOCKS_MAX, BUNDLE_READ_BYTES_MAX};
 use bytes::Bytes;
 use object_store::ObjectStoreExt;
+use parking_lot::Mutex;
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use tokio::sync::OnceCell;
 use yard_proto::{BUCKET_BLOCK_BYTES, BUCKET_CHUNK_BYTES};
 
@@ -26,7 +27,7 @@ impl BlockCache {
     /// The cache slot of a block, which is empty until the block is fetched. Adds the slot if it is
     /// missing, and makes it the most recent one.
     fn entry(&self, object_name: &str, index: u64) -> Arc<OnceCell<Bytes>> {
-        let mut blocks = lock(&self.0);
+        let mut blocks = self.0.lock();
         let position = blocks
             .iter()
             .position(|block| block.index == index && block.object_name == object_name);
@@ -43,7 +44,7 @@ impl BlockCache {
 impl Bucket {
     /// Frees the memory of cached blocks.
     pub fn clear_cache(&self) {
-        lock(&self.block_cache.0).clear();
+        self.block_cache.0.lock().clear();
     }
 
     /// Reads from `offset` to the end of its block, but at most `BUNDLE_READ_BYTES_MAX` bytes.

@@ -4,16 +4,17 @@
 //! (the upload's manifest) names the uploaded files, and the *table of contents* has the hash and
 //! the length of each content.
 
+use super::BundleError;
 use super::format::{self, BLOCK_BYTES, ByteRange, CHECKSUM_BYTES, DATA_OFFSET, Verifier};
-use super::{BundleError, lock};
 use crate::env::{DirectoryHandle, File};
 use crate::limits::{
     ALWAYS_VERIFIED_BYTES_MAX, BUNDLE_READ_BYTES_MAX, HASHED_ON_READ_BYTES_MAX, VERIFICATION_TTL_MS,
 };
 use bytes::Bytes;
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use yard_runtime::archive::ContentId;
 use yard_runtime::digest::{Hash, Sha256, hex};
 
@@ -141,7 +142,7 @@ impl BundleFile {
         let Some(modified_at_ns) = modified_at_ns else { return self.verify(contents) };
         // Hold the lock during verification, so that concurrent submissions read the data only
         // once.
-        let mut cache = lock(&self.verification_cache);
+        let mut cache = self.verification_cache.lock();
         if cache.modified_at_ns != modified_at_ns
             || cache.created_wall_ms.abs_diff(now_wall_ms) >= VERIFICATION_TTL_MS
         {
@@ -196,7 +197,7 @@ impl BundleFile {
         file: &dyn File,
         range: ByteRange,
     ) -> Result<(), ReadFault> {
-        let mut unhashed_guard = lock(&self.unhashed_contents);
+        let mut unhashed_guard = self.unhashed_contents.lock();
         if unhashed_guard.is_none() {
             let (table, _) =
                 format::read_table_and_last_use(file)?.ok_or_else(damaged_table_fault)?;

@@ -3,9 +3,10 @@
 //! calls, and would otherwise transfer and parse the manifest again for each of them.
 
 use crate::limits::CACHED_TREES_MAX;
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Range;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use yard_runtime::archive::{EntryKind, Manifest};
 use yard_runtime::digest::Hash;
 
@@ -57,14 +58,14 @@ pub struct FileListCache(Arc<Mutex<VecDeque<Arc<FileList>>>>);
 impl FileListCache {
     /// The cached list with this hash.
     pub fn get(&self, list_hash: &[u8]) -> Option<Arc<FileList>> {
-        let lists = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let lists = self.0.lock();
         lists.iter().find(|list| list.list_hash == *list_hash).cloned()
     }
 
     /// Adds a list, and drops the oldest one if the cache is full.
     pub fn insert(&self, list: FileList) -> Arc<FileList> {
         let list = Arc::new(list);
-        let mut lists = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut lists = self.0.lock();
         lists.push_front(Arc::clone(&list));
         lists.truncate(CACHED_TREES_MAX);
         list

@@ -53,13 +53,14 @@ pub use copies::StoredCopy;
 pub use file_list::{FileList, FileListCache};
 pub use format::{CopyLabel, EvacuatedCopy, EvacuationMetadata};
 use index::Index;
+use parking_lot::Mutex;
 pub use reader::ContentReader;
 pub use sources::{DownloadGuard, DownloadSources, RequestingNode};
 use space::SpaceUsage;
 pub use space::{EvacuationQuota, Limit, Shortage};
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 pub use stub::StubFiles;
 use thiserror::Error;
 use tokio::sync::{Notify, Semaphore};
@@ -168,10 +169,6 @@ pub struct BundleStore {
     pub download_sources: DownloadSources,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl BundleStore {
     /// Creates a store for the directory at `path`, which is opened or created on first use.
     pub fn new(path: PathBuf, env: Arc<dyn Env>, settings: StoreSettings) -> BundleStore {
@@ -213,7 +210,7 @@ impl BundleStore {
         &self,
         work: impl FnOnce(&mut Index, &Arc<dyn DirectoryHandle>) -> T,
     ) -> io::Result<T> {
-        let mut index = lock(&self.index);
+        let mut index = self.index.lock();
         let directory = index.open(&*self.env)?;
         let result = work(&mut index, &directory);
         let files_to_delete = std::mem::take(&mut index.files_to_delete);

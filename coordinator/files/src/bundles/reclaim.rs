@@ -7,7 +7,7 @@ use super::bundle_file::{BundleFile, ReadFault, check_hash, read_exact, split_ra
 use super::format::{self, ByteRange, TableOfContents, Writer};
 use super::index::{Index, LAST_USE_WRITE_INTERVAL_MS};
 use super::space::{SpaceRequest, SpaceUsage};
-use super::{BundleError, BundleStore, TreeId, damage_record, lock};
+use super::{BundleError, BundleStore, TreeId, damage_record};
 use crate::limits::{BUNDLE_RETENTION_MS, CODE_BYTES_MAX, CODE_FILES_MAX, FALLBACK_FREE_BYTES_MIN};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -140,7 +140,7 @@ impl BundleStore {
         if bundle_numbers.is_empty() {
             return Ok(());
         }
-        let _rewrite_guard = lock(&self.rewrite_lock);
+        let _rewrite_guard = self.rewrite_lock.lock();
         let mut batches: BTreeMap<PrincipalId, (SpaceUsage, Vec<RewriteSource>)> = BTreeMap::new();
         for number in bundle_numbers {
             let owner_and_source =
@@ -237,7 +237,7 @@ impl BundleStore {
     /// Discards the damaged files of a code bundle, or marks an output copy as damaged. Returns
     /// whether the bundle was still stored.
     fn handle_damage(&self, file: &BundleFile, cause: &str) -> io::Result<bool> {
-        let _rewrite_guard = lock(&self.rewrite_lock);
+        let _rewrite_guard = self.rewrite_lock.lock();
         let number = file.number;
         let name = &file.name;
         // A store holds either code bundles or output copies.

@@ -16,8 +16,9 @@
 
 use crate::env::Env;
 use crate::limits::{CODE_DIRECT_READERS_MAX, CODE_READERS_PER_NODE_MAX};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use yard_common::id::{NodeId, PoolId};
 use yard_proto::internal::ContentSource;
 use yard_runtime::digest::Hash;
@@ -214,10 +215,6 @@ pub struct DownloadGuard {
 }
 
 impl DownloadSources {
-    fn lock(&self) -> MutexGuard<'_, Downloads> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Registers that a node begins or resumes a download, and chooses its source.
     pub fn begin_download(
         &self,
@@ -227,7 +224,7 @@ impl DownloadSources {
     ) -> DownloadGuard {
         let env = Arc::clone(env);
         let now_ms = env.monotonic_ms();
-        let mut downloads = self.lock();
+        let mut downloads = self.0.lock();
         downloads.by_content.retain(|_, tree| tree.remove_expired(now_ms));
         downloads.last_call_id += 1;
         let call_id = downloads.last_call_id;

@@ -100,7 +100,7 @@ async fn touch_and_is_complete(store: &BundleStore, owner: PrincipalId, names: &
 }
 
 fn change_settings(store: &BundleStore, change: impl FnOnce(&mut StoreSettings)) {
-    change(&mut lock(&store.index).settings);
+    change(&mut store.index.lock().settings);
 }
 
 #[tokio::test]

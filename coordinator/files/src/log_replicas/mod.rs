@@ -22,11 +22,12 @@ use crate::limits::{
 pub(crate) use backup::{Replica, read_replica};
 use bytes::Bytes;
 use minicbor::{Decode, Encode};
+use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::PathBuf;
 use std::str::FromStr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use stream::StoredRanges;
 pub use stream::StreamEnd;
@@ -188,7 +189,7 @@ impl LogReplicas {
         let index = Arc::clone(&self.index);
         let env = Arc::clone(&self.env);
         let work = move || {
-            let mut index = index.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut index = index.lock();
             let directory = index.open(&*env)?;
             work(&mut index, &directory)
         };

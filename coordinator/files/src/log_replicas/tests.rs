@@ -30,7 +30,7 @@ async fn advance_clock(duration_ms: u64) {
 }
 
 fn change_limits(replicas: &LogReplicas, change: impl FnOnce(&mut ReplicaLimits)) {
-    change(&mut replicas.index.lock().unwrap().limits);
+    change(&mut replicas.index.lock().limits);
 }
 
 /// Reads rank 0's stream of a job from `offset`. Returns the offset at which the text starts, and

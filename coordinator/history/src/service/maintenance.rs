@@ -1,7 +1,7 @@
 //! Background work on the history database: deletes expired records, enforces the size limit, and
 //! scrubs (verifies) all records.
 
-use super::{History, lock};
+use super::History;
 use crate::DAY_MS;
 use crate::eviction::EvictionCounts;
 use std::sync::Arc;
@@ -37,7 +37,7 @@ pub(super) async fn refresh_health(history: &History) -> bool {
         let used_bytes = db.used_bytes()?;
         let evictions = db.eviction_totals()?;
         let gaps = db.gaps(incarnation)?;
-        let mut health = lock(&store.health);
+        let mut health = store.health.lock();
         // A database that is over its limit and cannot evict anything more is *oversized*.
         health.is_oversized = used_bytes > bytes_max && !has_evictable_excess;
         health.used_bytes = used_bytes;
@@ -79,7 +79,7 @@ async fn enforce_size_limit(history: &History) {
         let has_write_succeeded = needs_write && history.write(|_| Ok(())).await.is_ok();
         if Instant::now() >= next_log_at {
             let unlogged_evictions =
-                std::mem::take(&mut lock(&history.store.health).unlogged_evictions);
+                std::mem::take(&mut history.store.health.lock().unlogged_evictions);
             for (owner, EvictionCounts { job_record_count, job_metrics_count }) in
                 unlogged_evictions
             {

@@ -29,10 +29,11 @@ use crate::limits::{
 };
 use crate::{Database, HistoryError, Quotas, ReadTransaction, WriteTransaction};
 use health::Concern;
+use parking_lot::Mutex;
 use recorder::RecorderStatus;
 use std::io;
 use std::path::PathBuf;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, OnceLock};
 use tokio::sync::{Notify, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 use yard_common::id::Incarnation;
@@ -133,7 +134,7 @@ impl History {
 
     /// A snapshot of the database's health.
     pub fn health(&self) -> Health {
-        let mut health = lock(&self.store.health).clone();
+        let mut health = self.store.health.lock().clone();
         health.damaged_record_count = self.store.damaged_record_count();
         health
     }
@@ -169,7 +170,7 @@ impl History {
         }
         let (reply, mut outcome_rx) = oneshot::channel();
         {
-            let mut queue = lock(&self.store.pending_writes);
+            let mut queue = self.store.pending_writes.lock();
             // While a disk hangs, callers time out and retry. Drop their abandoned records, or the
             // queue would grow without limit.
             queue.retain(|pending| !pending.reply.is_closed());
@@ -189,7 +190,7 @@ impl History {
 impl BlockingStore {
     /// Returns the database, and opens it on first use. Blocks.
     fn database(&self) -> Result<&Database, HistoryError> {
-        let _open_guard = lock(&self.open_lock);
+        let _open_guard = self.open_lock.lock();
         if let Some(database) = self.database.get() {
             return Ok(database);
         }
@@ -205,7 +206,7 @@ impl BlockingStore {
     }
 
     fn commit_pending_writes(&self) {
-        let writes = std::mem::take(&mut *lock(&self.pending_writes));
+        let writes = std::mem::take(&mut *self.pending_writes.lock());
         let outcome = self.write(|db| writes.iter().try_for_each(|write| db.put(&write.records)));
         for write in writes {
             let _ = write.reply.send(outcome.clone());
@@ -238,9 +239,9 @@ impl BlockingStore {
             self.report_if_corrupt(&error);
             format!("cannot write the job history and metrics: {error}")
         });
-        lock(&self.health).set_concern(Concern::WriteFailure, outcome.as_ref().err().cloned());
+        self.health.lock().set_concern(Concern::WriteFailure, outcome.as_ref().err().cloned());
         let (value, evictions, totals) = outcome?;
-        lock(&self.health).record_evictions(totals, evictions);
+        self.health.lock().record_evictions(totals, evictions);
         Ok(value)
     }
 
@@ -250,7 +251,7 @@ impl BlockingStore {
     fn update_size_limit(&self, db: &ReadTransaction<'_>) -> Result<u64, HistoryError> {
         let is_disk_low = self.free_bytes()? < HISTORY_EVICT_BELOW_FREE_BYTES;
         let new_low_disk_limit = db.file_bytes()?.max(HISTORY_GUARANTEED_BYTES);
-        let mut health = lock(&self.health);
+        let mut health = self.health.lock();
         health.low_disk_bytes_max =
             if is_disk_low { health.low_disk_bytes_max.or(Some(new_low_disk_limit)) } else { None };
         Ok(health.size_limit())
@@ -266,7 +267,7 @@ impl BlockingStore {
                 "the job history database is corrupt: {error}; stop the coordinator, move history/ \
                  out of its data directory, and start it again"
             );
-            lock(&self.health).set_concern(Concern::Corruption, Some(problem));
+            self.health.lock().set_concern(Concern::Corruption, Some(problem));
         }
     }
 }
@@ -283,8 +284,4 @@ pub async fn run(host: Arc<dyn HostCoordinator>, updates: Subscription, stop: Ca
     // The recorder stores one last batch when it stops. Any entries after that are delivered again
     // from the log after a restart.
     tokio::join!(recorder::run(&host, updates, &stop), stop.run_until_cancelled(background));
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

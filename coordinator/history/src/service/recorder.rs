@@ -12,15 +12,16 @@
 
 use super::feed::{Feed, FeedItem};
 use super::health::Concern;
-use super::{History, HostCoordinator, lock};
+use super::{History, HostCoordinator};
 use crate::goodput::GoodputSources;
 use crate::limits::{HISTORY_BATCH_BYTES_MAX, HISTORY_BATCH_ENTRIES_MAX};
 use crate::progress::Gap;
 use crate::usage::{self, LostWork};
 use crate::{HistoryError, ReadTransaction, audit, jobs};
+use parking_lot::Mutex;
 use prost::Message;
 use std::io;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -179,7 +180,7 @@ async fn read_checkpoint_with_retries(history: &History) -> LogIndex {
 /// Publishes the result of a step: records the failure in the history's health, or clears an
 /// earlier one. After a failure, also wakes waiting flushes.
 fn publish_outcome(history: &History, failure: Option<&String>) {
-    lock(&history.store.health).set_concern(Concern::RecorderFailure, failure.cloned());
+    history.store.health.lock().set_concern(Concern::RecorderFailure, failure.cloned());
     if failure.is_some() {
         history.recorder_status.send_modify(|status| status.failure_count += 1);
     }
@@ -221,7 +222,7 @@ impl Recorder {
         let mut journal_index_rx = host.watch_journal_index();
         let _ =
             timeout(BATCH_WINDOW, journal_index_rx.wait_for(|index| *index >= applied_index)).await;
-        let derive = move || next_batch(&*host, &mut lock(&feed), applied_index);
+        let derive = move || next_batch(&*host, &mut feed.lock(), applied_index);
         let batch = run_blocking(&*store.env, derive).await;
         batch.map_err(|error| format!("cannot replay the log for the job history: {error}"))
     }
@@ -251,7 +252,7 @@ impl Recorder {
         if let Some(gap) = batch.gap.filter(|gap| gaps.contains(gap)) {
             let entries = gap.log_range;
             tracing::warn!(entries.after, entries.through, "the job history has a gap");
-            lock(&history.store.health).gaps = gaps;
+            history.store.health.lock().gaps = gaps;
             history.sync_requested.notify_one();
         }
         self.checkpoint = batch.last_index;

@@ -2,7 +2,7 @@
 //! records with intact copies from there.
 
 use super::health::Concern;
-use super::{History, HostCoordinator, lock, maintenance};
+use super::{History, HostCoordinator, maintenance};
 use crate::HistoryError;
 use crate::progress::subtract_ranges;
 use futures_util::StreamExt;
@@ -91,7 +91,7 @@ pub async fn pull(host: &dyn HostCoordinator, peer: MemberId) -> Result<(), Stri
         let is_first_page_from_peer = cursor.sequence == 0;
         if page.has_more && (is_first_page_from_peer || pages_copied >= BACKLOG_WARNING_PAGES) {
             let problem = "the job history is still being copied here";
-            lock(&history.store.health).set_concern(Concern::CopyInProgress, Some(problem.into()));
+            history.store.health.lock().set_concern(Concern::CopyInProgress, Some(problem.into()));
         }
         if let Some(next_cursor) = page.next.filter(|next_cursor| *next_cursor != cursor) {
             let records = page.records;
@@ -107,7 +107,7 @@ pub async fn pull(host: &dyn HostCoordinator, peer: MemberId) -> Result<(), Stri
             break;
         }
     }
-    lock(&history.store.health).set_concern(Concern::CopyInProgress, None);
+    history.store.health.lock().set_concern(Concern::CopyInProgress, None);
     repair_from_peer(host, peer).await
 }
 

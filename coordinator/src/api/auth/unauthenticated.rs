@@ -8,10 +8,11 @@
 use crate::limits::{UNAUTHENTICATED_CALLS_MAX, UNAUTHENTICATED_REQUEST_BYTES_MAX};
 use bytes::{Buf, Bytes};
 use http_body::{Body as HttpBody, Frame, SizeHint};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use tonic::Status;
 use tonic::body::Body;
@@ -32,7 +33,7 @@ pub(crate) struct CallPermit {
 impl UnauthenticatedCallLimiter {
     /// Acquires a permit for a call. Returns `None` if the connection is at its limit.
     pub(crate) fn try_acquire(&self, address: SocketAddr) -> Option<CallPermit> {
-        let mut call_counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut call_counts = self.0.lock();
         let count = call_counts.entry(address).or_default();
         if *count >= UNAUTHENTICATED_CALLS_MAX {
             return None;
@@ -44,7 +45,7 @@ impl UnauthenticatedCallLimiter {
 
 impl Drop for CallPermit {
     fn drop(&mut self) {
-        let mut call_counts = self.limiter.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut call_counts = self.limiter.0.lock();
         let remaining_count =
             call_counts.get(&self.address).map_or(0, |count| count.saturating_sub(1));
         if remaining_count == 0 {
@@ -160,7 +161,7 @@ mod tests {
         assert!(limiter.try_acquire(address(2)).is_some(), "another connection");
         drop(permits);
         assert!(limiter.try_acquire(address(1)).is_some());
-        assert!(limiter.0.lock().unwrap().is_empty(), "finished calls leave no entry");
+        assert!(limiter.0.lock().is_empty(), "finished calls leave no entry");
     }
 
     #[test]

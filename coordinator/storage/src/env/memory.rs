@@ -12,10 +12,11 @@
 //! failed.
 
 use super::{DirectoryHandle, File, FileLockGuard};
+use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 /// The unit that a disk writes atomically.
 const SECTOR_BYTES: usize = 512;
@@ -107,7 +108,7 @@ pub(super) fn splitmix64(value: u64) -> u64 {
 
 impl MemoryDisk {
     fn lock_state(&self) -> MutexGuard<'_, DiskState> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Opens the disk's directory. The handle is valid until the next crash.

@@ -7,8 +7,9 @@ use super::record::{Entry, Position, Record, Vote};
 use super::segment::decode_record;
 use super::writer::{LogOperation, WriteRequest};
 use crate::env::{Env, run_blocking};
+use parking_lot::{Mutex, MutexGuard};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use tokio::sync::{mpsc, oneshot};
 use yard_common::id::LogIndex;
 
@@ -57,13 +58,13 @@ impl LogView {
     /// The latest vote that is on disk. [`Log::vote`] may be newer.
     #[must_use]
     pub fn durable_vote(&self) -> Option<Vote> {
-        *self.durable_vote.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.durable_vote.lock()
     }
 
     /// The position of the last entry, or of the last purged entry if the log is empty.
     #[must_use]
     pub fn last_position(&self) -> Option<Position> {
-        self.index.lock().unwrap_or_else(PoisonError::into_inner).last_position()
+        self.index.lock().last_position()
     }
 
     /// Like [`Log::read`], but blocks.
@@ -76,7 +77,7 @@ impl LogView {
         to: LogIndex,
         bytes_max: usize,
     ) -> Result<Vec<Entry>, StorageError> {
-        let index = self.index.lock().unwrap_or_else(PoisonError::into_inner);
+        let index = self.index.lock();
         let sources = index.entry_sources(from, to, bytes_max);
         drop(index);
         load_entries(sources)
@@ -96,7 +97,7 @@ impl Log {
     }
 
     fn lock_index(&self) -> MutexGuard<'_, Index> {
-        self.index.lock().unwrap_or_else(PoisonError::into_inner)
+        self.index.lock()
     }
 
     async fn enqueue(
@@ -173,7 +174,7 @@ impl Log {
     pub async fn save_vote(&self, vote: Vote) -> Result<(), StorageError> {
         self.lock_index().set_vote(Some(vote));
         self.write_durably(LogOperation::Vote(vote)).await?;
-        *self.durable_vote.lock().unwrap_or_else(PoisonError::into_inner) = Some(vote);
+        *self.durable_vote.lock() = Some(vote);
         Ok(())
     }
 

@@ -10,9 +10,10 @@ use super::segment::{check_format_and_identity, rewrite_file};
 use super::snapshot::write_file_atomically;
 use crate::env::{DirectoryHandle, Env, File, run_blocking};
 use crate::limits::PROMISES_PREALLOCATION_BYTES;
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use yard_common::id::{LeaseId, NodeId};
 use yard_core::lease::PromiseRecord;
 
@@ -167,7 +168,7 @@ impl Promises {
     /// `LeaseGrantor::load_promises`.
     #[must_use]
     pub fn records(&self) -> Vec<PromiseRecord> {
-        self.file.lock().unwrap_or_else(PoisonError::into_inner).records()
+        self.file.lock().records()
     }
 
     /// Writes promises with a single flush. They are durable when this returns.
@@ -178,7 +179,7 @@ impl Promises {
     pub async fn persist(&self, records: Vec<PromiseRecord>) -> Result<(), StorageError> {
         let file = Arc::clone(&self.file);
         let append_records = move || {
-            let mut file = file.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut file = file.lock();
             if let Some(error) = &file.write_error {
                 return Err(error.clone());
             }

@@ -6,8 +6,9 @@
 use super::StorageError;
 use super::open::TEMPORARY_SUFFIX;
 use crate::env::DirectoryHandle;
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 pub(super) const RESERVE_FILE: &str = "reserve";
 /// The size of each write that fills the file with zeros.
@@ -61,7 +62,7 @@ impl ReserveFile {
     /// # Errors
     /// File system errors. If the disk is full, nothing has changed.
     pub fn create_if_missing(&self, size_bytes: u64) -> Result<(), StorageError> {
-        let _guard = self.mutex.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.mutex.lock();
         if self.size_bytes() > 0 {
             return Ok(());
         }

@@ -16,8 +16,9 @@ use super::record::{
 use super::segment::check_format_and_identity;
 use crate::env::{DirectoryHandle, Env, File};
 use crate::limits::SNAPSHOT_CHUNK_BYTES;
+use parking_lot::Mutex;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use yard_common::id::{LeaderId, LogIndex, MemberId};
 
 /// A snapshot is flushed each time this many bytes have been written.
@@ -145,8 +146,7 @@ impl SnapshotStore {
             .max_by_key(|name| parse_snapshot_position(name).map(|position| position.index));
         if let Some(name) = latest_name.filter(|name| parse_snapshot_position(name).is_some()) {
             let snapshot = snapshots.open_and_verify(name)?;
-            let mut latest_index =
-                snapshots.latest_index.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut latest_index = snapshots.latest_index.lock();
             *latest_index = snapshot.meta.last_included.index;
             drop(latest_index);
             snapshots.latest_at_open = Some(snapshot);
@@ -244,7 +244,7 @@ impl SnapshotStore {
     /// # Errors
     /// File system errors.
     pub fn commit(&self, snapshot: &Snapshot) -> Result<(), StorageError> {
-        let mut latest_index = self.latest_index.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut latest_index = self.latest_index.lock();
         let index = snapshot.meta.last_included.index;
         if *latest_index > index {
             return Ok(());

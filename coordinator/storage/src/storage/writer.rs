@@ -13,9 +13,10 @@ use super::segment::{Segment, SegmentSizes, encode_record, end_frame_crc};
 use super::{StorageError, frame::FRAME_OVERHEAD_BYTES};
 use crate::env::{DirectoryHandle, Env};
 use crate::limits::RAFT_LOG_FLUSH_BYTES_MAX;
+use parking_lot::Mutex;
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use tokio::sync::mpsc;
 use yard_common::id::LogIndex;
 
@@ -146,7 +147,7 @@ impl Writer {
             Err(error) if error.is_disk_full() => {
                 // The disk is full: continue in the reserve file, if there is one.
                 let reserve_mutex = self.reserve.mutex();
-                let _guard = reserve_mutex.lock().unwrap_or_else(PoisonError::into_inner);
+                let _guard = reserve_mutex.lock();
                 let reserve_bytes = self.reserve.claim();
                 if reserve_bytes.is_none() {
                     return Err(error);
@@ -160,7 +161,7 @@ impl Writer {
         for request in batch {
             self.durable_state.apply(&request.operation);
         }
-        let mut index = self.index.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut index = self.index.lock();
         for entry in encoded_entries {
             self.highest_entry_index = self.highest_entry_index.max(entry.index.0);
             let location = EntryLocation {

@@ -11,7 +11,6 @@ use crate::app::AuthenticatedUser;
 use crate::error::Result;
 use crate::html::{self, banner, card, layout::Page};
 use crate::input::{self, with_query};
-use crate::mutex::lock;
 use crate::{pools, queries};
 use axum::extract::Path;
 use axum::response::Response;
@@ -75,7 +74,7 @@ fn redirect(
     match result {
         Ok(outcome) => redirect_with_outcome(user, outcome, next_url),
         Err(error) => {
-            *lock(&user.session.flash_messages) = vec![(Tone::Bad, error.message_with_fix())];
+            *user.session.flash_messages.lock() = vec![(Tone::Bad, error.message_with_fix())];
             user.app.site.redirect(&deletion_url(name))
         }
     }

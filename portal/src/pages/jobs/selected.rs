@@ -6,7 +6,6 @@ use crate::app::AuthenticatedUser;
 use crate::error::{Result, WebError};
 use crate::html::{self, selection};
 use crate::input::parse_form;
-use crate::mutex::lock;
 use crate::pages::job_buttons::may_control;
 use axum::response::Response;
 use bytes::Bytes;
@@ -73,7 +72,7 @@ pub(in crate::pages) async fn change_selected_jobs(
     };
     let calls: Vec<_> = parse_job_ids(&jobs)?.into_iter().map(&change).collect();
     let results: Vec<_> = stream::iter(calls).buffered(CONCURRENT_CALLS_MAX).collect().await;
-    *lock(&caller.session.flash_messages) = messages(operation, &results, caller.warnings());
+    *caller.session.flash_messages.lock() = messages(operation, &results, caller.warnings());
     Ok(caller.app.site.redirect(&caller.relative_url))
 }
 

@@ -15,12 +15,13 @@ use connection::{ConnectRequest, SshStream};
 use failure::{Failure, FailureKind};
 use http::Uri;
 use hyper_util::rt::TokioIo;
+use parking_lot::{Mutex, MutexGuard};
 use rustls::pki_types::ServerName;
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::{Context, Poll};
 use std::time::Duration;
 use tokio::time::Instant;
@@ -144,8 +145,7 @@ impl SshTunnel {
     }
 
     fn lock_failures(&self) -> MutexGuard<'_, BTreeMap<usize, RouteFailure>> {
-        // No code panics while it holds the lock, so the data is consistent even if poisoned.
-        self.failures.lock().unwrap_or_else(PoisonError::into_inner)
+        self.failures.lock()
     }
 }
 

@@ -2,9 +2,10 @@
 
 use super::outcome::{Check, Outcome};
 use crate::failure::Failure;
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep, timeout};
 use yard_client::{ClientError, LogItem};
@@ -77,7 +78,7 @@ impl JobRunner {
 
     /// The jobs that could not be removed.
     pub(super) fn into_leftover_job_ids(self) -> Vec<u64> {
-        self.leftover_job_ids.into_inner().unwrap_or_else(PoisonError::into_inner)
+        self.leftover_job_ids.into_inner()
     }
 
     /// Runs a job. The error, which names no node yet, says why the job failed or did not run.
@@ -91,7 +92,7 @@ impl JobRunner {
             Err(Outcome::untested(test.check, format!("cannot read the test job: {message}"), fix))
         });
         if !matches!(timeout(CLEANUP_TIMEOUT, self.remove(job_id)).await, Ok(Ok(()))) {
-            self.leftover_job_ids.lock().unwrap_or_else(PoisonError::into_inner).push(job_id);
+            self.leftover_job_ids.lock().push(job_id);
         }
         result
     }

@@ -1,9 +1,0 @@
-//! Locking without the error for a poisoned mutex.
-
-use std::sync::{Mutex, MutexGuard, PoisonError};
-
-/// Locks a mutex, even if it is poisoned: no critical section in this crate leaves its data half
-/// changed.
-pub(crate) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
