@@ -22,6 +22,7 @@
 //! - `heartbeat`: the heartbeat interval and the lease that suit the size of a cluster
 //! - `unix_account`: the names and UIDs of the accounts that agents and `yard deploy` create
 //! - `limits`: the limits that several crates share, with compile-time checks of their relations
+//! - `log_labels`: the labels that identify a node's messages in a job's logs
 //! - `code`: error codes, not a job's code; each has a page in `docs/errors`
 //! - `former_names`: the former names of methods, for code written for earlier releases
 //!
@@ -47,6 +48,8 @@ pub mod id;
 pub mod image;
 pub mod item_manifest;
 pub mod limits;
+#[doc(hidden)]
+pub mod log_labels;
 pub mod name;
 pub mod reason;
 pub mod spec;

@@ -14,6 +14,7 @@ use yard_agent_base::shim_dir::SHIM_INPUT_FILE;
 use yard_agent_shim::launch::ShimInput;
 use yard_agent_volumes::mounts::{ClientError, RotationOutcome};
 use yard_common::id::JobId;
+use yard_common::log_labels::{NODE_LINE_PREFIX, WriteLoss, volume_note};
 use yard_core::agent::AssignmentId;
 
 /// How many bytes at the end of a log [`JobLog::tail_contains`] reads.
@@ -109,7 +110,7 @@ impl JobMessageTracker {
 
 /// The message for the job's owner about a failed write that a mount client has logged.
 pub(crate) fn describe_write_error(error: &ClientError) -> String {
-    format!("writes may be lost: {} ({})", error.cause, error.log_line)
+    WriteLoss::WriteFailed { cause: error.cause, log_line: &error.log_line }.to_string()
 }
 
 /// Appends a message about the volume at `mount_path` to the stderr of an assignment's task. If the
@@ -125,7 +126,7 @@ pub(super) fn append_to_job_log(
     let Ok(shim_input) = ShimInput::from_bytes(&bytes) else { return };
     let chain_position = usize::try_from(assignment.started_count.saturating_sub(1)).unwrap_or(0);
     if let Some(log) = JobLog::for_task(paths, &shim_input, chain_position) {
-        log.append(&format!("mounts: {mount_path}: {message}"));
+        log.append(&volume_note(mount_path, message));
     }
 }
 
@@ -154,7 +155,7 @@ impl JobLog {
     /// Appends a line with the prefix `yard:`, and writes it to the agent's log too.
     pub(crate) fn append(&self, message: &str) {
         tracing::warn!(job = %self.job, notice = message, "volume notice for a job");
-        let line = format!("yard: {message}\n");
+        let line = format!("{NODE_LINE_PREFIX}{message}\n");
         // On a full disk, the message is still in the agent's log.
         let _ = append_note(&self.path, &line);
     }

@@ -3,6 +3,7 @@
 use super::{READ_CHUNK_BYTES, ReportSink};
 use std::io;
 use yard_agent_base::logs::{AttemptLogs, LogError, LogPiece, StreamKind, WriterId};
+use yard_common::log_labels::NODE_LINE_PREFIX;
 use yard_core::launch::MetricSources;
 use yard_metrics::logs::{HuggingFaceParser, PatternParser};
 use yard_metrics::report::{LineSplitter, Report};
@@ -119,7 +120,7 @@ impl LogFollower {
     ) -> io::Result<()> {
         let mut lines = self.streams[stream_index].line_splitter.push(bytes);
         // Skip yard's own warnings: a pattern must not match the warnings that it causes.
-        lines.retain(|line| !line.starts_with("yard: "));
+        lines.retain(|line| !line.starts_with(NODE_LINE_PREFIX));
         let mut reports: Vec<Report> =
             lines.iter().filter_map(|line| self.pattern_parser.parse(line)).collect();
         if let Some(parser) = &mut self.hugging_face_parser {

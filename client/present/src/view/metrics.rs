@@ -6,6 +6,7 @@ use crate::text::NONE;
 use serde_json::Value;
 use std::collections::BTreeMap;
 use std::collections::BTreeSet;
+use yard_common::log_labels::BATCH_WARNING_PREFIX;
 use yard_proto::v1::{MetricPoint, MetricSeries, MetricValue, MetricsWarning, TaskMetrics};
 
 /// The number of metric columns that a table shows without `-o wide`.
@@ -224,7 +225,7 @@ fn classified_warnings(task: &TaskMetrics) -> Vec<MetricsWarning> {
 
 /// Coordinators before 0.12.1 send only a warning's text.
 fn parse_warning_of_older_coordinator(text: &str) -> MetricsWarning {
-    MetricsWarning { text: text.into(), is_about_batch: text.starts_with("batch") }
+    MetricsWarning { text: text.into(), is_about_batch: text.starts_with(BATCH_WARNING_PREFIX) }
 }
 
 // Former names, kept so that code written for earlier releases of the Rust SDK still compiles.

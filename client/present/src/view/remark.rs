@@ -1,14 +1,8 @@
 //! The remarks in a job's explanation (`yard why`): notes and warnings, each with its kind.
 
 use yard_common::limits::CHECKPOINT_NOTE_PREFIX;
+use yard_common::log_labels::{NODE_LINE_PREFIX, VOLUME_NOTE_PREFIX, WARNING_PREFIX};
 use yard_proto::v1::{self, RemarkKind};
-
-/// The prefix of the lines that a node writes to the stderr of a rank.
-const NODE_LINE_PREFIX: &str = "yard: ";
-/// Marks a warning in a node's line, and in `Explanation.remarks`.
-const WARNING_PREFIX: &str = "warning: ";
-/// Marks a note about a volume in a node's line, and in `Explanation.remarks`.
-const VOLUME_NOTE_PREFIX: &str = "mounts: ";
 
 /// Creates a note.
 pub fn note(text: impl Into<String>) -> v1::Remark {

@@ -5,6 +5,7 @@ use crate::limits::{PAGE_POINTS_MAX, PAGE_VALUES_MAX};
 use rusqlite::params;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::JobId;
+use yard_common::log_labels::BATCH_WARNING_PREFIX;
 use yard_metrics::SYSTEM_PREFIX;
 use yard_metrics::limits::{SERIES_POINTS_MAX, WARNINGS_MAX};
 use yard_metrics::recording::SeriesKey;
@@ -303,7 +304,7 @@ impl TaskOverview {
         // of the job field that they concern, such as `batch.items`.
         let classify = |text: &String| v1::MetricsWarning {
             text: text.clone(),
-            is_about_batch: text.starts_with("batch"),
+            is_about_batch: text.starts_with(BATCH_WARNING_PREFIX),
         };
         let classified_warnings = warnings.iter().map(classify).collect();
         let packages = self.packages;

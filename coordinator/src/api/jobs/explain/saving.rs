@@ -4,6 +4,7 @@
 use crate::api::Api;
 use futures_util::future::join_all;
 use yard_common::id::{AllocationId, JobId, NodeId, TaskIndex};
+use yard_common::log_labels::is_write_loss;
 use yard_common::state::AssignmentState;
 use yard_convert::node_name;
 use yard_core::state::{Assignment, Job, State, TaskPhase, TaskStatus};
@@ -12,8 +13,6 @@ use yard_proto::v1;
 
 /// An explanation reads the logs of at most this many nodes, and a remark names at most this many.
 const NODES_MAX: usize = 8;
-/// Substrings that identify the messages about failing or lost writes.
-const WRITE_LOSS_PATTERNS: [&str; 2] = ["may be lost", "not uploaded"];
 
 impl Api {
     /// Remarks on unsaved data of a task's current attempt, or of the attempt that succeeded.
@@ -119,8 +118,7 @@ fn write_loss_remarks(log: &str, node: &str) -> Vec<v1::Remark> {
 /// Finds the node's message about failing or lost writes in a line of a log. The result includes
 /// the message's prefix `mounts: `.
 pub(super) fn find_write_loss_message(line: &str) -> Option<&str> {
-    remark::find_volume_message(line)
-        .filter(|message| WRITE_LOSS_PATTERNS.iter().any(|pattern| message.contains(pattern)))
+    remark::find_volume_message(line).filter(|message| is_write_loss(message))
 }
 
 #[cfg(test)]

@@ -14,6 +14,7 @@ use std::time::Duration;
 use tokio::time::timeout;
 use yard_common::ExitCause;
 use yard_common::id::{AllocationId, AttemptNumber, JobId, NodeId, TaskIndex};
+use yard_common::log_labels::NODE_LINE_PREFIX;
 use yard_proto::internal::agent_data_message::Payload as AgentPayload;
 use yard_proto::internal::{AssignmentRef, LogSource, ReadLogsRequest, coordinator_data_message};
 use yard_proto::v1::LogStream;
@@ -182,7 +183,7 @@ fn final_messages(tail: &str) -> Vec<String> {
     let mut messages = Vec::new();
     let mut is_at_end = true;
     for line in tail.lines().rev() {
-        let final_message = line.strip_prefix("yard: ").filter(|_| is_at_end);
+        let final_message = line.strip_prefix(NODE_LINE_PREFIX).filter(|_| is_at_end);
         is_at_end = final_message.is_some();
         let message = final_message.or_else(|| find_write_loss_message(line));
         messages.extend(message.map(str::to_string));
