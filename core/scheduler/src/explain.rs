@@ -18,7 +18,7 @@ use yard_common::state::TaskState;
 use yard_common::{Amounts, PendingReason};
 use yard_core::command::AbsentPath;
 use yard_core::fit::{FreeResources, Unfit};
-use yard_core::state::{FailuresByNode, Job, QuotaExcess, State, TaskPhase};
+use yard_core::state::{FailuresByNode, Job, QuotaExcess, QuotaResource, State, TaskPhase};
 
 mod dry_run;
 mod incapable;
@@ -219,8 +219,8 @@ pub enum SuggestedChange {
     FewerGpus(u16),
     /// Raising the quota that the task would exceed.
     RaiseQuota {
-        /// The limited resource, as in [`QuotaExcess`].
-        resource: &'static str,
+        /// The limited resource.
+        resource: QuotaResource,
         /// The required quota, in that resource's unit.
         limit: u64,
     },

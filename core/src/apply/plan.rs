@@ -301,7 +301,7 @@ impl State {
             self.quota_table.first_excess(&State::quota_subjects(job), &quota_usage)
         {
             return Err(Rejection::LimitReached {
-                detail: detail::resource_quota(excess.resource),
+                detail: detail::resource_quota(excess.resource.name()),
                 limit: excess.limit,
             });
         }

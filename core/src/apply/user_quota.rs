@@ -10,7 +10,9 @@ use crate::feature;
 use crate::limits::{
     FINISHED_JOB_RETENTION_MS, FINISHED_JOBS_BYTES_MAX, FINISHED_JOBS_MAX, REMOVALS_PER_APPLY_MAX,
 };
-use crate::state::{Job, QuotaExcess, QuotaSubjects, QuotaUsage, State, job_memory_bytes};
+use crate::state::{
+    Job, QuotaExcess, QuotaResource, QuotaSubjects, QuotaUsage, State, job_memory_bytes,
+};
 use yard_common::amount::Bytes;
 use yard_common::id::{JobId, PrincipalId};
 
@@ -117,20 +119,19 @@ impl State {
 
     /// The rejection for an exceeded quota. Its message names who can raise the quota, and how.
     fn quota_rejection(&self, excess: &QuotaExcess) -> Rejection {
-        let (object, is_per_user) = match excess.scope {
-            QuotaScope::Queue(id) => (Object::Queue(id), false),
-            QuotaScope::EachOwnerInQueue(id) => (Object::Queue(id), true),
-            QuotaScope::Workspace(id) => (Object::Workspace(id), false),
-            QuotaScope::Owner(id) => (Object::User(id), false),
+        let ((kind, name), is_per_user) = match excess.scope {
+            QuotaScope::Queue(id) => (self.queue_in_key(id), false),
+            QuotaScope::EachOwnerInQueue(id) => (self.queue_in_key(id), true),
+            QuotaScope::Workspace(id) => (self.workspace_in_key(id), false),
+            QuotaScope::Owner(id) => (self.user_in_key(id), false),
         };
-        let kind_and_name = self.kind_and_name_of(object);
-        let (kind, name) = kind_and_name.split_once(' ').unwrap_or(("", &kind_and_name));
+        let name = name.as_str();
         let limit_bytes = Bytes(excess.limit);
-        let problem = match (excess.resource, is_per_user) {
-            ("job_bytes", false) => detail::job_bytes_quota(kind, name, limit_bytes),
-            ("job_bytes", true) => detail::job_bytes_quota_per_user(kind, name, limit_bytes),
-            (_, false) => detail::job_quota(kind, name),
-            (_, true) => detail::job_quota_per_user(kind, name),
+        let problem = match (excess.resource == QuotaResource::JobBytes, is_per_user) {
+            (true, false) => detail::job_bytes_quota(kind, name, limit_bytes),
+            (true, true) => detail::job_bytes_quota_per_user(kind, name, limit_bytes),
+            (false, false) => detail::job_quota(kind, name),
+            (false, true) => detail::job_quota_per_user(kind, name),
         };
         limit_reached(problem, excess.limit)
     }

@@ -20,7 +20,8 @@ use minicbor::{Decode, Decoder, Encode, Encoder, decode, encode};
 use std::fmt;
 use yard_common::amount::Bytes;
 use yard_common::id::{
-    AllocationId, FeatureLevel, Incarnation, JobId, MemberId, NodeId, TaskRange, WorkspaceId,
+    AllocationId, FeatureLevel, Incarnation, JobId, MemberId, NodeId, PrincipalId, QueueId,
+    TaskRange, WorkspaceId,
 };
 use yard_common::state::{JobState, NodeState, TaskState};
 
@@ -134,25 +135,13 @@ pub(crate) fn role_key(role: Role) -> &'static str {
 impl State {
     /// How a key refers to an object: `queue gpu`, or `queue 3` if the queue does not exist.
     pub(crate) fn kind_and_name_of(&self, object: Object) -> String {
-        let kind_and_name = |kind: &str, name: Option<&str>, id: u32| match name {
-            Some(name) => format!("{kind} {name}"),
-            None => format!("{kind} {id}"),
-        };
-        match object {
-            Object::Workspace(id) => kind_and_name(
-                "workspace",
-                self.workspaces.get(id).map(|workspace| &*workspace.name),
-                id.0,
-            ),
-            Object::User(id) => {
-                kind_and_name("user", self.principals.get(id).map(|user| &*user.name), id.0)
-            }
+        let (kind, name) = match object {
+            Object::Workspace(id) => self.workspace_in_key(id),
+            Object::User(id) => self.user_in_key(id),
             Object::Pool(id) => {
-                kind_and_name("pool", self.pools.get(id).map(|pool| &*pool.name), id.0)
+                ("pool", name_or_id(self.pools.get(id).map(|pool| &*pool.name), id.0))
             }
-            Object::Queue(id) => {
-                kind_and_name("queue", self.queues.get(id).map(|queue| &*queue.name), id.0)
-            }
+            Object::Queue(id) => self.queue_in_key(id),
             Object::Cluster
             | Object::Token(_)
             | Object::Volume(_)
@@ -163,9 +152,29 @@ impl State {
             | Object::ConfigEntry
             | Object::Machine(_)
             | Object::Service(_)
-            | Object::Member(_) => object.to_string(),
-        }
+            | Object::Member(_) => return object.to_string(),
+        };
+        format!("{kind} {name}")
     }
+
+    /// The kind and the name of a workspace in a key.
+    pub(crate) fn workspace_in_key(&self, id: WorkspaceId) -> (&'static str, String) {
+        ("workspace", name_or_id(self.workspaces.get(id).map(|workspace| &*workspace.name), id.0))
+    }
+
+    /// The kind and the name of a user in a key.
+    pub(crate) fn user_in_key(&self, id: PrincipalId) -> (&'static str, String) {
+        ("user", name_or_id(self.principals.get(id).map(|user| &*user.name), id.0))
+    }
+
+    /// The kind and the name of a queue in a key.
+    pub(crate) fn queue_in_key(&self, id: QueueId) -> (&'static str, String) {
+        ("queue", name_or_id(self.queues.get(id).map(|queue| &*queue.name), id.0))
+    }
+}
+
+fn name_or_id(name: Option<&str>, id: u32) -> String {
+    name.map_or_else(|| id.to_string(), str::to_string)
 }
 
 /// Converts the reason why an assignment does not fit a node into the cause of a rejection. The

@@ -49,7 +49,9 @@ pub use member::{JoinRecord, Member};
 pub(crate) use missing_path::PathBlame;
 pub use missing_path::{MissingPathRecord, PathStatus};
 pub use node::{Cordon, Drain, DrainedGpu, Leftover, Node, Notice};
-pub use quota_usage::{QuotaExcess, QuotaSubjects, QuotaTable, QuotaUsage, QuotaUsageKey};
+pub use quota_usage::{
+    QuotaExcess, QuotaResource, QuotaSubjects, QuotaTable, QuotaUsage, QuotaUsageKey,
+};
 pub use repair::{Repair, RepairOutcome, Spare};
 pub use shape::TaskShapeTable;
 pub use slices::{HashSchema, slice_name};

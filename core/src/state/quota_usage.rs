@@ -139,6 +139,42 @@ pub struct QuotaTable {
     model_quotas: OrderedMap<(QuotaScope, GpuModelSlot), u64>,
 }
 
+/// A resource that a quota limits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum QuotaResource {
+    /// CPUs, in thousandths.
+    Cpus,
+    /// Memory, in bytes.
+    Memory,
+    /// Disk space, in bytes.
+    Disk,
+    /// GPUs, in ten-thousandths.
+    Gpus,
+    /// Tasks that hold resources.
+    Tasks,
+    /// Unfinished jobs.
+    Jobs,
+    /// The coordinator memory of unfinished jobs, in bytes.
+    JobBytes,
+}
+
+impl QuotaResource {
+    /// The name in the API. It must not change: it is also part of the rejections that coordinators
+    /// hash.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            QuotaResource::Cpus => "cpus",
+            QuotaResource::Memory => "memory",
+            QuotaResource::Disk => "disk",
+            QuotaResource::Gpus => "gpus",
+            QuotaResource::Tasks => "tasks",
+            QuotaResource::Jobs => "jobs",
+            QuotaResource::JobBytes => "job_bytes",
+        }
+    }
+}
+
 /// A quota that a request would exceed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct QuotaExcess {
@@ -146,10 +182,8 @@ pub struct QuotaExcess {
     pub scope: QuotaScope,
     /// The pending reason that users see.
     pub reason: PendingReason,
-    /// The limited resource: `cpus` (thousandths), `memory` and `disk` (bytes), `gpus`
-    /// (ten-thousandths), `tasks`, `jobs`, `job_bytes`. These names must not change: they are part
-    /// of the rejections that coordinators hash.
-    pub resource: &'static str,
+    /// The limited resource, which determines the unit of the amounts.
+    pub resource: QuotaResource,
     /// The GPU model, if the quota is on one model only.
     pub gpu_model: Option<GpuModelSlot>,
     /// The value of the quota.
@@ -225,27 +259,27 @@ impl QuotaTable {
         // Each check has a resource, its limit if any, the used amount and the requested amount.
         let checks = [
             (
-                "cpus",
+                QuotaResource::Cpus,
                 nonzero(quota.amounts.cpu_milli),
                 used.amounts.cpu_milli,
                 requested.amounts.cpu_milli,
             ),
             (
-                "memory",
+                QuotaResource::Memory,
                 nonzero(quota.amounts.memory_bytes),
                 used.amounts.memory_bytes,
                 requested.amounts.memory_bytes,
             ),
             (
-                "disk",
+                QuotaResource::Disk,
                 nonzero(quota.amounts.disk_bytes),
                 used.amounts.disk_bytes,
                 requested.amounts.disk_bytes,
             ),
-            ("gpus", quota.gpu_parts, used.gpu_parts, requested.gpu_parts),
-            ("tasks", quota.tasks, used.task_count, requested.task_count),
-            ("jobs", quota.jobs, used.job_count, requested.job_count),
-            ("job_bytes", quota.job_bytes, used.job_bytes, requested.job_bytes),
+            (QuotaResource::Gpus, quota.gpu_parts, used.gpu_parts, requested.gpu_parts),
+            (QuotaResource::Tasks, quota.tasks, used.task_count, requested.task_count),
+            (QuotaResource::Jobs, quota.jobs, used.job_count, requested.job_count),
+            (QuotaResource::JobBytes, quota.job_bytes, used.job_bytes, requested.job_bytes),
         ];
         let excess = |(resource, limit, used, requested): (_, Option<u64>, u64, u64), gpu_model| {
             let limit =
@@ -256,7 +290,7 @@ impl QuotaTable {
             requested.charged.allocated_by_model.iter().find_map(|(slot, requested_parts)| {
                 let limit = self.model_quotas.get(&(scope, slot)).copied();
                 let used_parts = used.charged.allocated_by_model.get(slot);
-                excess(("gpus", limit, used_parts, requested_parts), Some(slot))
+                excess((QuotaResource::Gpus, limit, used_parts, requested_parts), Some(slot))
             })
         })
     }
@@ -273,9 +307,15 @@ impl QuotaTable {
         let configured_quota = self.quotas.get(&scope).copied().unwrap_or_default();
         let used = self.usage(QuotaUsageKey::Owner(owner));
         let checks = [
-            ("jobs", configured_quota.jobs, OWNER_JOBS_MAX, used.job_count, requested.job_count),
             (
-                "job_bytes",
+                QuotaResource::Jobs,
+                configured_quota.jobs,
+                OWNER_JOBS_MAX,
+                used.job_count,
+                requested.job_count,
+            ),
+            (
+                QuotaResource::JobBytes,
                 configured_quota.job_bytes,
                 OWNER_JOB_BYTES_MAX,
                 used.job_bytes,
@@ -431,6 +471,13 @@ mod tests {
     use super::*;
 
     #[test]
+    fn resource_names_are_those_of_released_versions() {
+        use QuotaResource::{Cpus, Disk, Gpus, JobBytes, Jobs, Memory, Tasks};
+        let names = [Cpus, Memory, Disk, Gpus, Tasks, Jobs, JobBytes].map(QuotaResource::name);
+        assert_eq!(names, ["cpus", "memory", "disk", "gpus", "tasks", "jobs", "job_bytes"]);
+    }
+
+    #[test]
     fn every_user_has_a_default_quota_until_an_operator_sets_another() {
         let ann = PrincipalId(1);
         let mut table = QuotaTable::default();
@@ -439,16 +486,16 @@ mod tests {
         table.add_to(QuotaUsageKey::Owner(ann), &usage(OWNER_JOBS_MAX - 1, 0));
         assert_eq!(table.default_quota_excess(ann, &usage(1, OWNER_JOB_BYTES_MAX)), None);
         let excess = table.default_quota_excess(ann, &usage(2, 0)).unwrap();
-        assert_eq!((excess.resource, excess.limit), ("jobs", OWNER_JOBS_MAX));
+        assert_eq!((excess.resource, excess.limit), (QuotaResource::Jobs, OWNER_JOBS_MAX));
         let excess = table.default_quota_excess(ann, &usage(1, OWNER_JOB_BYTES_MAX + 1));
-        assert_eq!(excess.unwrap().resource, "job_bytes");
+        assert_eq!(excess.unwrap().resource, QuotaResource::JobBytes);
         let quota = QuotaLimits { jobs: Some(u64::MAX), ..QuotaLimits::default() };
         table.set_quota(QuotaScope::Owner(ann), Some(quota));
         assert_eq!(table.default_quota_excess(ann, &usage(2, 0)), None);
         let excess = table.default_quota_excess(ann, &usage(2, OWNER_JOB_BYTES_MAX + 1));
         assert_eq!(
             excess.unwrap().resource,
-            "job_bytes",
+            QuotaResource::JobBytes,
             "the default quota on bytes still applies"
         );
     }

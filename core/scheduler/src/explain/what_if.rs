@@ -9,7 +9,7 @@ use yard_common::state::NodeState;
 use yard_core::command::{Capability, capability};
 use yard_core::job::TaskShape;
 use yard_core::mutant;
-use yard_core::state::{PendingIndex, QuotaExcess, QuotaTable, State, Timers};
+use yard_core::state::{PendingIndex, QuotaExcess, QuotaResource, QuotaTable, State, Timers};
 use yard_core::table::{OrderedMap, Shared};
 
 fn node_ids(view: &State) -> Vec<NodeId> {
@@ -165,12 +165,12 @@ pub(super) fn with_quota(view: &State, excess: &QuotaExcess, limit: u64) -> Stat
     }
     let Some(mut quota) = view.quota_table.quota(scope).copied() else { return copy };
     match resource {
-        "cpus" => quota.amounts.cpu_milli = limit,
-        "memory" => quota.amounts.memory_bytes = limit,
-        "disk" => quota.amounts.disk_bytes = limit,
-        "gpus" => quota.gpu_parts = Some(limit),
-        "tasks" => quota.tasks = Some(limit),
-        _ => {}
+        QuotaResource::Cpus => quota.amounts.cpu_milli = limit,
+        QuotaResource::Memory => quota.amounts.memory_bytes = limit,
+        QuotaResource::Disk => quota.amounts.disk_bytes = limit,
+        QuotaResource::Gpus => quota.gpu_parts = Some(limit),
+        QuotaResource::Tasks => quota.tasks = Some(limit),
+        QuotaResource::Jobs | QuotaResource::JobBytes => {}
     }
     copy.quota_table.set_quota(scope, Some(quota));
     copy

@@ -20,7 +20,7 @@ use yard_common::state::TaskState;
 use yard_core::command::Placement;
 use yard_core::fit::{self, Demand};
 use yard_core::job::TaskShape;
-use yard_core::state::{Job, Node, QuotaUsage, QuotaUsageKey, State};
+use yard_core::state::{Job, Node, QuotaResource, QuotaUsage, QuotaUsageKey, State};
 
 /// A set of nodes that one gang could use together: a pool, zone, GPU model and topology domain.
 pub(super) struct PlacementDomain<'a> {
@@ -189,11 +189,15 @@ impl<'a> Linter<'a> {
             let quota_keys =
                 State::quota_subjects(&self.view.jobs[placement.job]).applicable_quotas();
             let uses_resource = match excess.resource {
-                "tasks" => true,
-                "gpus" => {
+                QuotaResource::Tasks => true,
+                QuotaResource::Gpus => {
                     placement.assignments.iter().any(|assignment| assignment.gpus.total_parts() > 0)
                 }
-                _ => false,
+                QuotaResource::Cpus
+                | QuotaResource::Memory
+                | QuotaResource::Disk
+                | QuotaResource::Jobs
+                | QuotaResource::JobBytes => false,
             };
             uses_resource
                 && self.has_precedence_over(job_id, placement.job)

@@ -139,7 +139,7 @@ fn constraint_to_proto<'a>(
 pub(crate) fn quota_excess_to_proto(state: &State, excess: &QuotaExcess) -> v1::LimitPassed {
     v1::LimitPassed {
         scope: Some(quota_scope_to_proto(state, excess.scope)),
-        what: excess.resource.to_string(),
+        what: excess.resource.name().into(),
         limit: excess.limit,
         held: excess.used,
         asked: excess.requested,
@@ -329,7 +329,7 @@ fn suggested_change_to_proto(suggestion: &SuggestedChange) -> v1::Change {
         SuggestedChange::FewerNodes(node_count) => change::What::Nodes(*node_count),
         SuggestedChange::FewerGpus(gpu_count) => change::What::Gpus((*gpu_count).into()),
         SuggestedChange::RaiseQuota { resource, limit } => {
-            change::What::Limit(v1::HigherLimit { what: (*resource).to_string(), bound: *limit })
+            change::What::Limit(v1::HigherLimit { what: resource.name().into(), bound: *limit })
         }
         SuggestedChange::Release => change::What::Release(true),
         SuggestedChange::ShorterTimeLimit(time_limit_ms) => {

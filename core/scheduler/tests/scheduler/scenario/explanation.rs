@@ -41,8 +41,8 @@ fn format_constraint(constraint: &Constraint) -> String {
         }
         Constraint::QuotaExceeded(excess) => {
             let [held, requested, limit] = [excess.used, excess.requested, excess.limit]
-                .map(|value| format_quantity(excess.resource, value));
-            let resource = excess.resource;
+                .map(|value| format_quantity(excess.resource.name(), value));
+            let resource = excess.resource.name();
             let scope = format_scope(excess.scope);
             format!(
                 "limit on {resource} of {scope}: {held} held, {requested} asked, {limit} allowed"
@@ -163,6 +163,7 @@ fn format_change(change: &SuggestedChange) -> String {
         }
         SuggestedChange::FewerGpus(gpus) => format!("with {gpus} GPUs a node"),
         SuggestedChange::RaiseQuota { resource, limit } => {
+            let resource = resource.name();
             format!("with a limit on {resource} of {}", format_quantity(resource, *limit))
         }
         SuggestedChange::Release => "if released".into(),
