@@ -5,7 +5,8 @@
 //! - Durable state: `store` (assignments), `node_files` (the node's own files).
 //! - State that lasts for one boot at most: `lease_file` (the deadlines that all shims read),
 //!   `secret_files` (in memory only).
-//! - Encodings: `frames` for records in files, `wire` for messages over sockets.
+//! - Encodings: `frames` for records in files, `checksummed` for files with one value, `wire` for
+//!   messages over sockets and pipes.
 //! - Processes: `cgroup` (docs/adr/0016), `process` and `listening_ports` (from `/proc`),
 //!   `account`, `dropped_groups` (Unix groups that jobs do not get), `search_path` (`PATH` lookup),
 //!   `elf` (the libraries that a program needs).
@@ -24,6 +25,7 @@
 pub mod account;
 pub mod cache;
 pub mod cgroup;
+pub mod checksummed;
 pub mod disk;
 pub mod download;
 pub mod dropped_groups;

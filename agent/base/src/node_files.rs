@@ -24,6 +24,7 @@
 //! **Invariants:** each file is either complete or absent. The join request is on disk before it is
 //! sent, so that a retry yields the same node.
 
+use crate::checksummed;
 use minicbor::{Decode, Encode};
 use std::fs::DirBuilder;
 use std::io;
@@ -323,20 +324,12 @@ impl NodeFiles {
             }
             Err(error) => return Err(error.into()),
         };
-        let Some((crc, body)) = bytes.split_first_chunk::<4>() else {
-            return Err(NodeFilesError::Damaged(path));
-        };
-        if u32::from_le_bytes(*crc) != crc32fast::hash(body) {
-            return Err(NodeFilesError::Damaged(path));
-        }
-        minicbor::decode(body).map(Some).map_err(|_| NodeFilesError::Damaged(path))
+        checksummed::decode(&bytes).map(Some).map_err(|_| NodeFilesError::Damaged(path))
     }
 
     /// Stores a value with a checksum in the file with this name.
     pub fn write<T: Encode<()>>(&self, name: &str, value: &T) -> Result<(), NodeFilesError> {
-        let body = minicbor::to_vec(value).expect("a value is encoded into memory");
-        let mut bytes = crc32fast::hash(&body).to_le_bytes().to_vec();
-        bytes.extend_from_slice(&body);
+        let bytes = checksummed::encode(value);
         Ok(files::write_durably(&self.directory.join(name), &bytes, files::PRIVATE_MODE)?)
     }
 

@@ -10,6 +10,7 @@ use std::fs::{self, DirBuilder};
 use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
+use yard_agent_base::checksummed;
 use yard_agent_base::own_files::IMAGE_RECORDS;
 use yard_agent_base::paths::Paths;
 use yard_runtime::digest::{Sha256, hex};
@@ -65,11 +66,10 @@ impl ImageRecords {
     /// Stores a record, and removes the oldest ones if there are too many.
     pub(crate) fn put(&self, record: &ImageRecord) -> io::Result<()> {
         DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
-        let body = minicbor::to_vec(record).map_err(io::Error::other)?;
         let path = self.record_path(&record.reference, &record.grantee);
         // Use a unique temporary file, since two jobs may write the same record concurrently.
         let temporary_path = path.with_extension(format!("{:08x}", rand::random::<u32>()));
-        fs::write(&temporary_path, [&crc32fast::hash(&body).to_le_bytes()[..], &body].concat())?;
+        fs::write(&temporary_path, checksummed::encode(record))?;
         fs::rename(temporary_path, path)?;
         let with_mtime = |path: PathBuf| Some((path.metadata().ok()?.modified().ok()?, path));
         let mut oldest_first: Vec<_> = self.record_paths().filter_map(with_mtime).collect();
@@ -89,8 +89,5 @@ impl ImageRecords {
 /// Reads a record and verifies its checksum. Records are not flushed, so a power loss may corrupt
 /// them.
 fn read_record(path: &Path) -> Option<ImageRecord> {
-    let bytes = fs::read(path).ok()?;
-    let (checksum, body) = bytes.split_first_chunk::<4>()?;
-    let is_intact = u32::from_le_bytes(*checksum) == crc32fast::hash(body);
-    if is_intact { minicbor::decode(body).ok() } else { None }
+    checksummed::decode(&fs::read(path).ok()?).ok()
 }

@@ -4,6 +4,7 @@ use super::assignment::AssignmentDetails;
 use minicbor::{Decode, Encode};
 use std::path::PathBuf;
 use yard_agent_base::cgroup::{CgroupSupport, GpuDeviceFiles};
+use yard_agent_base::checksummed;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_data::packages;
 use yard_common::id::BootId;
@@ -148,10 +149,7 @@ impl ShimInput {
     /// Encodes the input file: a CRC-32, then CBOR.
     #[must_use]
     pub fn to_bytes(&self) -> Vec<u8> {
-        let body = minicbor::to_vec(self).expect("writing to memory does not fail");
-        let mut bytes = crc32fast::hash(&body).to_le_bytes().to_vec();
-        bytes.extend_from_slice(&body);
-        bytes
+        checksummed::encode(self)
     }
 
     /// Decodes the input file.
@@ -159,14 +157,7 @@ impl ShimInput {
     /// # Errors
     /// If the file is corrupt, or from an incompatible release.
     pub fn from_bytes(bytes: &[u8]) -> Result<ShimInput, PrepareError> {
-        let (checksum, body) = bytes
-            .split_first_chunk::<4>()
-            .ok_or_else(|| PrepareError::UnreadableShimInput("the file is empty".into()))?;
-        if u32::from_le_bytes(*checksum) != crc32fast::hash(body) {
-            return Err(PrepareError::UnreadableShimInput(
-                "the file is corrupt (checksum mismatch)".into(),
-            ));
-        }
-        minicbor::decode(body).map_err(|error| PrepareError::UnreadableShimInput(error.to_string()))
+        checksummed::decode(bytes)
+            .map_err(|error| PrepareError::UnreadableShimInput(error.to_string()))
     }
 }

@@ -10,6 +10,7 @@ use std::fs;
 use std::io::{self, Write};
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
+use yard_agent_base::checksummed;
 use yard_agent_base::shim_dir::log;
 use yard_core::agent::{CheckpointReport, Progress};
 
@@ -50,15 +51,11 @@ impl Shim {
 }
 
 fn read_report<T: for<'b> Decode<'b, ()>>(path: &Path) -> Option<T> {
-    let bytes = fs::read(path).ok()?;
-    let (checksum, body) = bytes.split_first_chunk::<4>()?;
     // The file is not flushed, so a power loss may leave it corrupt.
-    let is_intact = u32::from_le_bytes(*checksum) == crc32fast::hash(body);
-    minicbor::decode(body).ok().filter(|_| is_intact)
+    checksummed::decode(&fs::read(path).ok()?).ok()
 }
 
 pub(super) fn write_report(path: &Path, report: &impl Encode<()>) -> io::Result<()> {
-    let body = minicbor::to_vec(report).map_err(io::Error::other)?;
     let temporary_path = path.with_extension("new");
     let mut file = fs::File::options()
         .write(true)
@@ -66,6 +63,6 @@ pub(super) fn write_report(path: &Path, report: &impl Encode<()>) -> io::Result<
         .truncate(true)
         .mode(0o600)
         .open(&temporary_path)?;
-    file.write_all(&[&crc32fast::hash(&body).to_le_bytes()[..], &body].concat())?;
+    file.write_all(&checksummed::encode(report))?;
     fs::rename(temporary_path, path)
 }
