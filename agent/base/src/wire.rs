@@ -1,5 +1,8 @@
-//! Length-prefixed CBOR messages over Unix sockets. A [`FramedConnection`] never blocks, since both
-//! peers run event loops.
+//! Messages over sockets and pipes. A *frame* is a little-endian `u32` length, then a body of that
+//! length, which is usually CBOR. Shims of other versions use the same format, so it must not
+//! change.
+//!
+//! A [`FramedConnection`] never blocks, since both peers run event loops.
 
 use crate::limits::{SHIM_MESSAGE_BYTES_MAX, SHIM_SEND_QUEUE_BYTES_MAX};
 use minicbor::{Decode, Encode};
@@ -9,6 +12,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::net::UnixListener;
 use std::os::unix::net::UnixStream;
 use thiserror::Error;
+use tokio::io::{AsyncRead, AsyncReadExt};
 
 /// The size of a message's length prefix, a little-endian `u32`.
 const PREFIX_BYTES: usize = 4;
@@ -39,20 +43,96 @@ pub fn encode_frame<T: Encode<()>>(message: &T) -> Vec<u8> {
     frame
 }
 
+/// Prefixes an encoded message with its length.
+pub fn frame_of(body: &[u8]) -> Vec<u8> {
+    let len = u32::try_from(body.len()).unwrap_or(u32::MAX);
+    [&len.to_le_bytes()[..], body].concat()
+}
+
+/// Reads the body of the next frame from a blocking stream; `None` at the end of the stream. Fails
+/// if the body exceeds `bytes_max` bytes.
+pub fn read_frame(stream: &mut dyn Read, bytes_max: usize) -> io::Result<Option<Vec<u8>>> {
+    let mut prefix = [0; PREFIX_BYTES];
+    let received_bytes = loop {
+        match stream.read(&mut prefix) {
+            Ok(0) => return Ok(None),
+            Err(error) if error.kind() == io::ErrorKind::Interrupted => {}
+            result => break result?,
+        }
+    };
+    stream.read_exact(&mut prefix[received_bytes..])?;
+    let mut body = body_buffer(prefix, bytes_max)?;
+    stream.read_exact(&mut body)?;
+    Ok(Some(body))
+}
+
+/// Like [`read_frame`], for an asynchronous stream. Not cancel-safe.
+pub async fn read_frame_async(
+    stream: &mut (impl AsyncRead + Unpin),
+    bytes_max: usize,
+) -> io::Result<Option<Vec<u8>>> {
+    let mut prefix = [0; PREFIX_BYTES];
+    let received_bytes = stream.read(&mut prefix).await?;
+    if received_bytes == 0 {
+        return Ok(None);
+    }
+    stream.read_exact(&mut prefix[received_bytes..]).await?;
+    let mut body = body_buffer(prefix, bytes_max)?;
+    stream.read_exact(&mut body).await?;
+    Ok(Some(body))
+}
+
 /// Reads one message of at most `bytes_max` bytes from a blocking stream.
 pub fn read_message<T: for<'b> Decode<'b, ()>>(
-    stream: &mut UnixStream,
+    stream: &mut dyn Read,
     bytes_max: usize,
 ) -> io::Result<T> {
-    let mut prefix = [0; PREFIX_BYTES];
-    stream.read_exact(&mut prefix)?;
-    let len = u32::from_le_bytes(prefix) as usize;
-    if len > bytes_max {
-        return Err(io::Error::other(WireError::TooLong(len)));
-    }
-    let mut body = vec![0; len];
-    stream.read_exact(&mut body)?;
+    let body = read_frame(stream, bytes_max)?.ok_or(io::ErrorKind::UnexpectedEof)?;
     minicbor::decode(&body).map_err(io::Error::other)
+}
+
+/// Like [`read_message`], for an asynchronous stream. Not cancel-safe.
+pub async fn read_message_async<T: for<'b> Decode<'b, ()>>(
+    stream: &mut (impl AsyncRead + Unpin),
+    bytes_max: usize,
+) -> io::Result<T> {
+    let body = read_frame_async(stream, bytes_max).await?.ok_or(io::ErrorKind::UnexpectedEof)?;
+    minicbor::decode(&body).map_err(io::Error::other)
+}
+
+/// Removes the complete frames from the start of `buffer`, and passes their bodies to `on_body`.
+///
+/// # Errors
+/// The length of a body that exceeds `bytes_max`.
+pub fn drain_frames(
+    buffer: &mut Vec<u8>,
+    bytes_max: usize,
+    mut on_body: impl FnMut(&[u8]),
+) -> Result<(), usize> {
+    let mut offset = 0;
+    while let Some((prefix, rest)) = buffer[offset..].split_first_chunk() {
+        let Some(body) = rest.get(..body_len(*prefix, bytes_max)?) else { break };
+        on_body(body);
+        offset += PREFIX_BYTES + body.len();
+    }
+    buffer.drain(..offset);
+    if buffer.is_empty() {
+        // Free the buffer: a process may have a thousand connections that each once received a long
+        // message.
+        *buffer = Vec::new();
+    }
+    Ok(())
+}
+
+/// The length that `prefix` states. It is the error if it exceeds `bytes_max`.
+fn body_len(prefix: [u8; PREFIX_BYTES], bytes_max: usize) -> Result<usize, usize> {
+    let len = u32::from_le_bytes(prefix) as usize;
+    if len <= bytes_max { Ok(len) } else { Err(len) }
+}
+
+fn body_buffer(prefix: [u8; PREFIX_BYTES], bytes_max: usize) -> io::Result<Vec<u8>> {
+    let too_long = |len| io::Error::new(io::ErrorKind::InvalidData, WireError::TooLong(len));
+    Ok(vec![0; body_len(prefix, bytes_max).map_err(too_long)?])
 }
 
 /// A non-blocking connection, with its receive buffer and its send queue.
@@ -181,25 +261,9 @@ impl FramedConnection {
             }
         }
         let mut messages = Vec::new();
-        let mut offset = 0;
-        while let Some(prefix) = self.receive_buffer.get(offset..offset + PREFIX_BYTES) {
-            let len = u32::from_le_bytes([prefix[0], prefix[1], prefix[2], prefix[3]]) as usize;
-            if len > self.receive_bytes_max {
-                return Err(WireError::TooLong(len));
-            }
-            let body_start = offset + PREFIX_BYTES;
-            let Some(body) = self.receive_buffer.get(body_start..body_start + len) else { break };
-            if let Ok(message) = minicbor::decode(body) {
-                messages.push(message);
-            }
-            offset = body_start + len;
-        }
-        self.receive_buffer.drain(..offset);
-        if self.receive_buffer.is_empty() {
-            // Free the buffer: a process may have a thousand connections that each once received a
-            // long message.
-            self.receive_buffer = Vec::new();
-        }
+        let on_body = |body: &[u8]| messages.extend(minicbor::decode::<T>(body).ok());
+        drain_frames(&mut self.receive_buffer, self.receive_bytes_max, on_body)
+            .map_err(WireError::TooLong)?;
         match close_error {
             Some(close_error) if messages.is_empty() => Err(close_error),
             _ => Ok(messages),
@@ -241,6 +305,38 @@ mod tests {
     fn connected_pair() -> (FramedConnection, FramedConnection) {
         let (first, second) = UnixStream::pair().unwrap();
         (FramedConnection::new(first).unwrap(), FramedConnection::new(second).unwrap())
+    }
+
+    /// The string `yard`, in the format of all released versions.
+    const RELEASED_FRAME: &[u8] = b"\x05\0\0\0\x64yard";
+
+    #[test]
+    fn the_format_is_that_of_released_versions() {
+        assert_eq!(encode_frame(&"yard"), RELEASED_FRAME);
+        assert_eq!(frame_of(b"\x64yard"), RELEASED_FRAME);
+        assert_eq!(read_message::<String>(&mut &*RELEASED_FRAME, 5).unwrap(), "yard");
+    }
+
+    #[tokio::test]
+    async fn all_readers_agree_on_truncated_and_oversized_frames() {
+        let body = RELEASED_FRAME[PREFIX_BYTES..].to_vec();
+        let truncated =
+            (1..RELEASED_FRAME.len()).map(|len| (len, 5, Err(io::ErrorKind::UnexpectedEof)));
+        let others =
+            [(0, 5, Ok(None)), (9, 5, Ok(Some(body))), (9, 4, Err(io::ErrorKind::InvalidData))];
+        for (len, bytes_max, expected) in truncated.chain(others) {
+            let bytes = &RELEASED_FRAME[..len];
+            let result = read_frame(&mut &*bytes, bytes_max);
+            assert_eq!(result.map_err(|error| error.kind()), expected, "{len} bytes");
+            let result = read_frame_async(&mut &*bytes, bytes_max).await;
+            assert_eq!(result.map_err(|error| error.kind()), expected, "{len} bytes");
+            let mut drained_body = None;
+            let result = drain_frames(&mut bytes.to_vec(), bytes_max, |body| {
+                drained_body = Some(body.to_vec());
+            });
+            assert_eq!(result.is_err(), expected == Err(io::ErrorKind::InvalidData));
+            assert_eq!(drained_body, expected.ok().flatten(), "{len} bytes");
+        }
     }
 
     #[test]

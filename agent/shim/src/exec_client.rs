@@ -9,9 +9,8 @@ use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::path::Path;
 use thiserror::Error;
-use tokio::io::AsyncReadExt;
 use yard_agent_base::shim_dir::EXEC_SOCKET;
-use yard_agent_base::wire::{encode_frame, short_socket_path};
+use yard_agent_base::wire::{encode_frame, read_frame_async, short_socket_path};
 use yard_common::limits::SHIM_MESSAGE_BYTES_MAX;
 
 /// Why a request to a shim failed.
@@ -69,12 +68,12 @@ impl ExecReplyReader {
 
     /// Receives the shim's next reply.
     pub async fn receive(&mut self) -> Result<ExecReply, ExecError> {
-        let len = self.stream.read_u32_le().await? as usize;
-        if len > SHIM_MESSAGE_BYTES_MAX {
-            return Err(ExecError::InvalidReply);
-        }
-        let mut body = vec![0; len];
-        self.stream.read_exact(&mut body).await?;
+        let body = match read_frame_async(&mut self.stream, SHIM_MESSAGE_BYTES_MAX).await {
+            Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+                return Err(ExecError::InvalidReply);
+            }
+            result => result?.ok_or(io::Error::from(io::ErrorKind::UnexpectedEof))?,
+        };
         minicbor::decode(&body).map_err(|_| ExecError::InvalidReply)
     }
 }

@@ -22,7 +22,7 @@ use tokio::task::JoinSet;
 use tokio_util::task::AbortOnDropHandle;
 use yard_agent_base::paths::parse_assignment_tag;
 use yard_agent_base::shim_dir::STEP_IMAGE_SOCKET;
-use yard_agent_base::wire::{encode_frame, short_socket_path};
+use yard_agent_base::wire::{encode_frame, read_message_async, short_socket_path};
 use yard_agent_images::root::StagedImage;
 use yard_common::cause::PrepareStep;
 use yard_common::image::Reference;
@@ -121,10 +121,7 @@ async fn serve(staged: Arc<StagedAssignment>, listener: UnixListener) {
 }
 
 async fn handle_request(staged: Arc<StagedAssignment>, mut stream: UnixStream) -> io::Result<()> {
-    let len = stream.read_u32_le().await? as usize;
-    let mut body = vec![0; len.min(SHIM_MESSAGE_BYTES_MAX)];
-    stream.read_exact(&mut body).await?;
-    let image = minicbor::decode(&body).map_err(io::Error::other)?;
+    let image = read_message_async(&mut stream, SHIM_MESSAGE_BYTES_MAX).await?;
     let reply = tokio::select! {
         reply = pull(&staged, image) => reply,
         // The shim disconnects when the step is canceled.

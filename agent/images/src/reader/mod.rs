@@ -28,12 +28,12 @@ use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::AsyncWriteExt;
 use tokio::net::UnixStream;
 use tokio::process::{Child, Command};
 use tokio::time::{Instant, sleep, timeout};
 use yard_agent_base::cgroup::{CgroupLimits, CgroupSupport};
-use yard_agent_base::wire::encode_frame;
+use yard_agent_base::wire::{encode_frame, read_message_async};
 use yard_common::format_duration;
 
 /// The cgroup of all readers.
@@ -336,12 +336,6 @@ impl ResponseStream {
 
 impl Reader {
     async fn read_message(&mut self) -> io::Result<ResponseMessage> {
-        let len = self.socket.read_u32_le().await? as usize;
-        if len > MESSAGE_BYTES_MAX {
-            return Err(io::ErrorKind::InvalidData.into());
-        }
-        let mut body = vec![0; len];
-        self.socket.read_exact(&mut body).await?;
-        minicbor::decode(&body).map_err(io::Error::other)
+        read_message_async(&mut self.socket, MESSAGE_BYTES_MAX).await
     }
 }

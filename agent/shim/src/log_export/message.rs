@@ -3,8 +3,6 @@
 //! [`super::ExportTarget`], gets one reply.
 
 use minicbor::{Decode, Encode};
-use std::io::{self, Read, Write};
-use yard_common::limits::LOG_EXPORT_MESSAGE_BYTES_MAX;
 
 /// A request to the log export process.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -62,31 +60,4 @@ pub enum WriterReply {
     /// The request failed with this `errno`.
     #[n(2)]
     Failed(#[n(0)] i32),
-}
-
-/// Writes one length-prefixed message, and flushes it.
-pub fn write_frame<T: Encode<()>>(stream: &mut impl Write, message: &T) -> io::Result<()> {
-    let body = minicbor::to_vec(message).map_err(io::Error::other)?;
-    let len = u32::try_from(body.len()).map_err(io::Error::other)?;
-    let mut frame = len.to_le_bytes().to_vec();
-    frame.extend_from_slice(&body);
-    stream.write_all(&frame)?;
-    stream.flush()
-}
-
-/// Reads the next message; `None` at the end of the stream.
-pub fn read_frame<T: for<'b> Decode<'b, ()>>(stream: &mut impl Read) -> io::Result<Option<T>> {
-    let mut len_bytes = [0; 4];
-    match stream.read_exact(&mut len_bytes) {
-        Ok(()) => {}
-        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
-        Err(error) => return Err(error),
-    }
-    let len = u32::from_le_bytes(len_bytes) as usize;
-    if len > LOG_EXPORT_MESSAGE_BYTES_MAX {
-        return Err(io::ErrorKind::InvalidData.into());
-    }
-    let mut body = vec![0; len];
-    stream.read_exact(&mut body)?;
-    minicbor::decode(&body).map(Some).map_err(io::Error::other)
 }

@@ -14,7 +14,7 @@ mod directory;
 mod message;
 mod program;
 
-pub use message::{WriterReply, WriterRequest, read_frame, write_frame};
+pub use message::{WriterReply, WriterRequest};
 pub use program::main;
 
 use minicbor::{Decode, Encode};

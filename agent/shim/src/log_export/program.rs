@@ -10,18 +10,21 @@
 
 use super::ExportTarget;
 use super::directory::ExportDirectory;
-use super::message::{WriterReply, WriterRequest, read_frame, write_frame};
+use super::message::{WriterReply, WriterRequest};
 use crate::limits::LOG_EXPORT_OPEN_FILES_MAX;
+use minicbor::Decode;
 use nix::errno::Errno;
 use nix::sys::stat::{Mode, umask};
 use nix::unistd::{Pid, getppid};
 use std::collections::BTreeMap;
 use std::fs::File;
-use std::io;
+use std::io::{self, Read, Write};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::process::ExitCode;
+use yard_agent_base::wire::{encode_frame, read_frame};
 use yard_agent_sys::{UnixIdentity, become_user};
+use yard_common::limits::LOG_EXPORT_MESSAGE_BYTES_MAX;
 
 /// The exit code for wrong arguments, `EX_USAGE` of `sysexits.h`.
 const EXIT_USAGE: u8 = 64;
@@ -79,7 +82,7 @@ fn serve() -> io::Result<()> {
     let mut input = io::stdin().lock();
     let mut output = io::stdout().lock();
     let agent_pid = getppid();
-    let Some(target) = read_frame::<ExportTarget>(&mut input)? else { return Ok(()) };
+    let Some(target) = next_message::<ExportTarget>(&mut input)? else { return Ok(()) };
     if let Some((uid, gid, groups)) = target.identity {
         become_user(&UnixIdentity { uid, gid, groups })?;
     }
@@ -91,15 +94,22 @@ fn serve() -> io::Result<()> {
         open_files: BTreeMap::new(),
         access_clock: 0,
     };
-    while let Some(request) = read_frame::<WriterRequest>(&mut input)? {
+    while let Some(request) = next_message::<WriterRequest>(&mut input)? {
         let reply = files.handle_request(&request).unwrap_or_else(|error| {
             // Reopen the directory for the next request: its file system may have been unmounted.
             files.directory = None;
             WriterReply::Failed(error.raw_os_error().unwrap_or(nix::libc::EIO))
         });
-        write_frame(&mut output, &reply)?;
+        output.write_all(&encode_frame(&reply))?;
+        output.flush()?;
     }
     Ok(())
+}
+
+/// Reads the agent's next message; `None` once the agent has closed the pipe.
+fn next_message<T: for<'b> Decode<'b, ()>>(input: &mut dyn Read) -> io::Result<Option<T>> {
+    let body = read_frame(input, LOG_EXPORT_MESSAGE_BYTES_MAX)?;
+    body.map(|body| minicbor::decode(&body).map_err(io::Error::other)).transpose()
 }
 
 /// Fails if the agent that started this process has exited. A new agent may have continued the

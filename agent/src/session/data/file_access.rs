@@ -23,6 +23,7 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::process::ExitCode;
 use std::time::{Duration, Instant};
+use yard_agent_base::wire::{frame_of, read_frame, read_message};
 use yard_agent_sys::{UnixIdentity, become_user};
 use yard_common::limits::{INTERNAL_FRAME_BYTES_MAX, LOG_READ_BYTES_MAX};
 use yard_proto::internal::agent_data_message::Payload as Reply;
@@ -116,10 +117,7 @@ pub(crate) fn main() -> ExitCode {
     umask(Mode::from_bits_truncate(UMASK));
     let mut input = io::stdin().lock();
     let mut output = io::stdout().lock();
-    let request = read_frame(&mut input).and_then(|bytes| {
-        let bytes = bytes.ok_or(io::ErrorKind::UnexpectedEof)?;
-        minicbor::decode::<FileRequest>(&bytes).map_err(io::Error::other)
-    });
+    let request = read_message::<FileRequest>(&mut input, INTERNAL_FRAME_BYTES_MAX);
     let result = match request {
         Ok(request) => request.execute(&mut input, &mut output),
         Err(error) => Err(DataError::io(error.to_string()).into()),
@@ -158,31 +156,8 @@ impl From<io::Error> for AccessError {
     }
 }
 
-/// Reads a frame, which is a message with a length prefix; `None` at the end of the input.
-pub(super) fn read_frame(reader: &mut dyn Read) -> io::Result<Option<Vec<u8>>> {
-    let mut length_prefix = [0; 4];
-    let prefix_bytes_read = reader.read(&mut length_prefix)?;
-    if prefix_bytes_read == 0 {
-        return Ok(None);
-    }
-    reader.read_exact(&mut length_prefix[prefix_bytes_read..])?;
-    let len = u32::from_le_bytes(length_prefix) as usize;
-    if len > INTERNAL_FRAME_BYTES_MAX {
-        return Err(io::ErrorKind::InvalidData.into());
-    }
-    let mut bytes = vec![0; len];
-    reader.read_exact(&mut bytes)?;
-    Ok(Some(bytes))
-}
-
-/// Prefixes a message with its length.
-pub(super) fn encode_frame(message: &[u8]) -> Vec<u8> {
-    let len = u32::try_from(message.len()).unwrap_or(u32::MAX);
-    [&len.to_le_bytes()[..], message].concat()
-}
-
 fn send_reply(output: &mut dyn Write, reply: Reply) -> io::Result<()> {
-    output.write_all(&encode_frame(&AgentDataMessage { payload: Some(reply) }.encode_to_vec()))?;
+    output.write_all(&frame_of(&AgentDataMessage { payload: Some(reply) }.encode_to_vec()))?;
     output.flush()
 }
 
@@ -297,7 +272,7 @@ fn send_file(
             return Ok(());
         }
         if last_sent_at.elapsed() >= HEARTBEAT_INTERVAL {
-            output.write_all(&encode_frame(&[])).and_then(|()| output.flush())?;
+            output.write_all(&frame_of(&[])).and_then(|()| output.flush())?;
             last_sent_at = Instant::now();
         }
         std::thread::sleep(POLL_INTERVAL);
@@ -333,7 +308,7 @@ impl UploadWriter {
             send_reply(output, Reply::FileWritten(WriteFilesResponse { what: Some(response) }))
         };
         // An interrupted upload leaves its partial file, so that a retry can resume from it.
-        while let Some(bytes) = read_frame(input)? {
+        while let Some(bytes) = read_frame(input, INTERNAL_FRAME_BYTES_MAX)? {
             let message = WriteFilesRequest::decode(&*bytes).map_err(io::Error::other)?;
             match message.what {
                 Some(UploadMessage::Begin(begin)) if begin.is_directory => {
@@ -517,7 +492,7 @@ mod tests {
         messages: &[UploadMessage],
     ) -> Result<Vec<UploadReply>, DataErrorKind> {
         let encode_message = |message: &UploadMessage| {
-            encode_frame(&WriteFilesRequest { what: Some(message.clone()) }.encode_to_vec())
+            frame_of(&WriteFilesRequest { what: Some(message.clone()) }.encode_to_vec())
         };
         let input: Vec<u8> = messages.iter().flat_map(encode_message).collect();
         let request = FileRequest {
@@ -533,7 +508,7 @@ mod tests {
         }
         let mut output = &*output;
         let mut replies = Vec::new();
-        while let Some(bytes) = read_frame(&mut output).unwrap() {
+        while let Some(bytes) = read_frame(&mut output, INTERNAL_FRAME_BYTES_MAX).unwrap() {
             match AgentDataMessage::decode(&*bytes).unwrap().payload {
                 Some(Reply::FileWritten(WriteFilesResponse { what: Some(response) })) => {
                     replies.push(response);

@@ -5,7 +5,7 @@
 //! a temporary mount is registered under a consumer name that belongs to no assignment. After a
 //! crash, the next agent therefore finds it unused, and releases it.
 
-use super::file_access::{BaseDir, FileRequest, Operation, encode_frame};
+use super::file_access::{BaseDir, FileRequest, Operation};
 use super::{DataError, Reply, ReplySender, ServeError, run_blocking};
 use crate::session::SessionState;
 use parking_lot::{Mutex, MutexGuard};
@@ -17,12 +17,13 @@ use std::pin::pin;
 use std::process::Stdio;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::AsyncWriteExt;
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::time::{Instant, sleep, timeout};
 use tonic::Streaming;
 use yard_agent_base::account::{Account, AccountPolicy, resolve_account};
 use yard_agent_base::cgroup::CgroupSupport;
+use yard_agent_base::wire::{frame_of, read_frame_async};
 use yard_agent_volumes::mounts::{failed_upload_messages, find_kind, flush_volume, release_volume};
 use yard_agent_volumes::temporary_mounts::{VolumeSource, resolve_volume};
 use yard_common::format_duration;
@@ -267,7 +268,7 @@ pub(super) async fn run_helper(
         return Err(DataError::io("the file access process has no pipes").into());
     };
     let bytes = minicbor::to_vec(request).expect("writing to memory does not fail");
-    stdin.write_all(&encode_frame(&bytes)).await.map_err(start_error)?;
+    stdin.write_all(&frame_of(&bytes)).await.map_err(start_error)?;
     let timer = HelperTimer(Mutex::new(Some((Instant::now(), RESPONSE_TIMEOUT))));
     let flush_target = flush_dir.map(|directory| (agent_executable, directory));
     let reply_forwarding = forward_replies(stdout, replies, &timer, flush_target);
@@ -292,7 +293,7 @@ async fn forward_replies(
             timer.get().is_some_and(|(started_at, time_limit)| started_at.elapsed() > time_limit)
         };
         let bytes = {
-            let mut next_frame = pin!(read_frame(&mut stdout));
+            let mut next_frame = pin!(read_frame_async(&mut stdout, INTERNAL_FRAME_BYTES_MAX));
             loop {
                 match timeout(POLL_INTERVAL, &mut next_frame).await {
                     Ok(result) => {
@@ -340,20 +341,6 @@ fn is_file_stored_reply(reply: &Reply) -> bool {
     matches!(reply, Reply::FileWritten(WriteFilesResponse { what: Some(WriteReply::Stored(_)) }))
 }
 
-async fn read_frame(stdout: &mut ChildStdout) -> io::Result<Option<Vec<u8>>> {
-    let len = match stdout.read_u32_le().await {
-        Ok(len) => len as usize,
-        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(None),
-        Err(error) => return Err(error),
-    };
-    if len > INTERNAL_FRAME_BYTES_MAX {
-        return Err(io::ErrorKind::InvalidData.into());
-    }
-    let mut bytes = vec![0; len];
-    stdout.read_exact(&mut bytes).await?;
-    Ok(Some(bytes))
-}
-
 /// Forwards the client's messages to the helper process. After the last one, closes the process's
 /// stdin, so that it exits. This function returns only if a write times out.
 async fn forward_input(
@@ -367,9 +354,7 @@ async fn forward_input(
         if matches!(input.what, Some(Input::Begin(_) | Input::End(_))) {
             timer.set(Some((Instant::now(), STORE_TIMEOUT)));
         }
-        match timeout(RESPONSE_TIMEOUT, stdin.write_all(&encode_frame(&input.encode_to_vec())))
-            .await
-        {
+        match timeout(RESPONSE_TIMEOUT, stdin.write_all(&frame_of(&input.encode_to_vec()))).await {
             Ok(Ok(())) => {}
             // The process has exited, and its last reply has the reason.
             Ok(Err(_)) => break,

@@ -15,7 +15,7 @@ use std::io;
 use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
-use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::io::AsyncWriteExt;
 use tokio::process::{Child, ChildStdin, ChildStdout, Command};
 use tokio::task::spawn_blocking;
 use tokio::time::Instant;
@@ -24,9 +24,8 @@ use yard_agent_base::logs::{
     enforce_attempt_size_limits,
 };
 use yard_agent_base::paths::Paths;
-use yard_agent_shim::log_export::{
-    ExportTarget, LogExport, WriterReply, WriterRequest, read_frame, write_frame,
-};
+use yard_agent_base::wire::{encode_frame, read_message_async};
+use yard_agent_shim::log_export::{ExportTarget, LogExport, WriterReply, WriterRequest};
 use yard_common::limits::{
     LOG_EXPORT_CHUNK_BYTES_MAX, LOG_EXPORT_MESSAGE_BYTES_MAX, LOG_READ_BYTES_MAX,
 };
@@ -35,8 +34,6 @@ use yard_common::limits::{
 const ROUND_DURATION_MAX: Duration = Duration::from_secs(2);
 /// How many pieces of one stream are exported before the next stream gets its turn.
 const PIECES_PER_TURN: usize = 4;
-/// The size of the length that precedes each message from the writer process.
-const FRAME_PREFIX_BYTES: usize = 4;
 
 /// An attempt whose logs are exported.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -410,26 +407,13 @@ impl WriterProcess {
         let stdin = child.stdin.take().ok_or_else(broken_pipe)?;
         let stdout = child.stdout.take().ok_or_else(broken_pipe)?;
         let mut process = WriterProcess { _child: child, stdin, stdout };
-        let mut frame = Vec::new();
-        write_frame(&mut frame, target)?;
-        process.stdin.write_all(&frame).await?;
+        process.stdin.write_all(&encode_frame(target)).await?;
         Ok(process)
     }
 
     async fn request(&mut self, request: &WriterRequest) -> io::Result<WriterReply> {
-        let mut frame = Vec::new();
-        write_frame(&mut frame, request)?;
-        self.stdin.write_all(&frame).await?;
-        let mut reply_frame = vec![0; FRAME_PREFIX_BYTES];
-        self.stdout.read_exact(&mut reply_frame).await?;
-        let prefix = reply_frame.first_chunk::<FRAME_PREFIX_BYTES>().copied().unwrap_or_default();
-        let len = u32::from_le_bytes(prefix) as usize;
-        if len > LOG_EXPORT_MESSAGE_BYTES_MAX {
-            return Err(io::ErrorKind::InvalidData.into());
-        }
-        reply_frame.resize(FRAME_PREFIX_BYTES + len, 0);
-        self.stdout.read_exact(&mut reply_frame[FRAME_PREFIX_BYTES..]).await?;
-        read_frame(&mut reply_frame.as_slice())?.ok_or_else(|| io::ErrorKind::UnexpectedEof.into())
+        self.stdin.write_all(&encode_frame(request)).await?;
+        read_message_async(&mut self.stdout, LOG_EXPORT_MESSAGE_BYTES_MAX).await
     }
 }
 

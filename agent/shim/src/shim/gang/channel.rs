@@ -9,13 +9,12 @@ use minicbor::{Decode, Encode};
 use std::collections::VecDeque;
 use std::sync::Arc;
 use thiserror::Error;
+use yard_agent_base::wire::{drain_frames, frame_of};
 
 /// The maximum size of one chunk of the stream. Other channels are served between two chunks.
 const CHUNK_BYTES_MAX: usize = 64 * 1024;
 /// Received bytes are acknowledged in steps of this size, to avoid needless wakeups of the peer.
 const ACKNOWLEDGE_STEP_BYTES: u64 = 64 * 1024;
-/// The size of a frame's header, which holds the length of its body.
-const FRAME_HEADER_BYTES: usize = 4;
 
 /// A message on a connection between two shims of a gang. Between hosts, the agents relay that
 /// connection.
@@ -92,8 +91,7 @@ pub(super) struct Channel {
 
 /// Encodes a frame for a channel: its length, then its body.
 pub(super) fn encode_frame(body: &[u8]) -> Arc<[u8]> {
-    let len = body.len() as u32;
-    len.to_le_bytes().into_iter().chain(body.iter().copied()).collect()
+    frame_of(body).into()
 }
 
 impl Channel {
@@ -201,22 +199,8 @@ impl Channel {
     /// Removes the complete frames from `receive_buffer`, and returns their bodies.
     fn take_frames(&mut self, frame_bytes_max: usize) -> Result<Vec<Vec<u8>>, ChannelError> {
         let mut frames = Vec::new();
-        let mut offset = 0;
-        while let Some(header) = self.receive_buffer.get(offset..offset + FRAME_HEADER_BYTES) {
-            let len = u32::from_le_bytes([header[0], header[1], header[2], header[3]]) as usize;
-            if len > frame_bytes_max {
-                return Err(ChannelError::FrameTooLarge(len));
-            }
-            let body_start = offset + FRAME_HEADER_BYTES;
-            let Some(body) = self.receive_buffer.get(body_start..body_start + len) else { break };
-            frames.push(body.to_vec());
-            offset = body_start + len;
-        }
-        self.receive_buffer.drain(..offset);
-        if self.receive_buffer.is_empty() {
-            // Free the buffer: a shim has dozens of channels, and each may have held a large frame.
-            self.receive_buffer = Vec::new();
-        }
+        drain_frames(&mut self.receive_buffer, frame_bytes_max, |body| frames.push(body.to_vec()))
+            .map_err(ChannelError::FrameTooLarge)?;
         Ok(frames)
     }
 }
