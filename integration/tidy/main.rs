@@ -14,6 +14,7 @@ mod dependencies;
 mod documents;
 mod lexer;
 mod limits;
+mod module_cycles;
 mod mutants;
 mod repo;
 mod rust;
