@@ -9,6 +9,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::sync::Arc;
+use std::time::{SystemTime, UNIX_EPOCH};
 use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::oneshot;
 
@@ -54,8 +55,11 @@ impl Env for SystemEnv {
         read_clock_ms(ClockId::Boottime)
     }
 
+    #[expect(clippy::disallowed_methods, reason = "this is Env::wall_ms")]
     fn wall_ms(&self) -> u64 {
-        read_clock_ms(ClockId::Realtime)
+        // Through libc, as TLS reads the date, so that both agree if a preloaded library sets it.
+        let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+        u64::try_from(since_epoch.as_millis()).unwrap_or(u64::MAX)
     }
 
     fn random(&self) -> u64 {
