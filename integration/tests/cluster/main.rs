@@ -77,6 +77,7 @@ mod queue_rules;
 mod readiness;
 mod recovery_runbook;
 mod relay;
+mod released_data;
 mod removal;
 mod repair;
 mod restore;
