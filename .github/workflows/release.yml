@@ -55,9 +55,35 @@ jobs:
             !dist/SHA256SUMS
           if-no-files-found: error
 
+  # Upgrades clusters of earlier releases to the built program, and rolls them back.
+  upgrade:
+    needs: build
+    runs-on: ubuntu-24.04
+    timeout-minutes: 120
+    # The same container as in ci.yml.
+    container:
+      image: rust:bookworm
+      options: --privileged --init --cgroupns host --shm-size 2g --volume /tmp --volume /var/lib
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+          # The earlier releases are built from their commits.
+          fetch-depth: 0
+      - run: git config --global --add safe.directory '*'
+      - uses: ./.github/actions/rust
+        with:
+          cache: upgrade
+      - uses: actions/download-artifact@v5
+        with:
+          name: x86_64
+          path: dist
+      - run: tar --extract --file dist/*.tar.gz --directory dist --strip-components 1
+      - run: scripts/test-deploy dist/yard --upgrade
+
   publish:
     if: github.ref_type == 'tag'
-    needs: build
+    needs: [build, upgrade]
     runs-on: ubuntu-24.04
     timeout-minutes: 15
     permissions:

@@ -1,6 +1,8 @@
 """Upgrades and rollbacks under a running gang."""
 
+import json
 import os
+import subprocess
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -14,6 +16,9 @@ pytestmark = pytest.mark.slow
 NEXT_PROGRAM = "/opt/next/yard"
 SUBMIT_GANG = "yard submit --name gang --cpus 0.25 --workdir / --nodes {} -- sleep 86400"
 AGENT_UNIT = "yard-agent.service"
+BUILD_RELEASED = Path(__file__).resolve().parents[3] / "scripts/build-released"
+# The upgrades that docs/operating/upgrade.md promises.
+OLD_VERSIONS = ["given"] if os.environ.get("YARD_OLD_BIN") else ["previous", "0.10.0"]
 
 
 @dataclass(frozen=True)
@@ -46,16 +51,17 @@ class Gang:
         assert self.find_ranks() == self.ranks
 
 
-@pytest.fixture
-def old_program() -> Path:
-    if not os.environ.get("YARD_OLD_BIN"):
-        pytest.skip("needs YARD_OLD_BIN, a build of commit 6954e9eb")
-    return Path(os.environ["YARD_OLD_BIN"])
+@pytest.fixture(params=OLD_VERSIONS)
+def old_program(request: pytest.FixtureRequest) -> Path:
+    if request.param == "given":
+        return Path(os.environ["YARD_OLD_BIN"])
+    return Path(subprocess.check_output([BUILD_RELEASED, request.param], text=True).strip())
 
 
-def test_a_manual_cluster_of_0_10_is_upgraded_and_rolled_back(old_program: Path, lab: Lab) -> None:
+def test_a_released_cluster_is_upgraded_and_rolled_back(old_program: Path, lab: Lab) -> None:
     lab.up(SIX_HOSTS_LAB)
     install_by_hand(lab, old_program)
+    old_level = json.loads(lab.root("c1", "yard cluster status -o json"))["feature_level"]
     lab.root("c1", SUBMIT_GANG.format(2))
     gang = Gang(lab, 2)
     lab.write(SIX_HOSTS_FILE)
@@ -63,7 +69,7 @@ def test_a_manual_cluster_of_0_10_is_upgraded_and_rolled_back(old_program: Path,
         lab.deploy(*flags)
         assert_all_run(lab, SIX_HOSTS, program)
         assert len(lab.voters()) == 3
-        assert lab.get("cluster status")["feature_level"] == 17
+        assert lab.get("cluster status")["feature_level"] == old_level
         gang.assert_undisturbed()
         lab.run_on(NODES)
 
@@ -118,7 +124,7 @@ def install_by_hand(lab: Lab, program: Path) -> None:
     for host in COORDINATORS[1:]:
         join = f"yard coordinator join {first} - --address {lab.address(host)}:7100"
         lab.root(host, join, lab.root("c1", "yard cluster token"))
-        # The unit of that version starts only if this directory exists, which a join omits.
+        # The unit of 0.10.0 starts only if this directory exists, which a join omits.
         lab.root(host, "install -d -o yard -g yard -m 700 /var/lib/yard/coordinator/data")
         lab.root(host, "systemctl start yard-coordinator")
     for host in NODES:
