@@ -4,7 +4,7 @@ use super::json::Backup;
 use std::path::Path;
 use yard_cli::failure::{Failure, exit};
 use yard_common::ErrorCode;
-use yard_coordinator::backup::{BackupHeader, Report};
+use yard_coordinator::backup::{BackupHeader, Loss, Report};
 use yard_present::json::to_value;
 use yard_present::output::Item;
 use yard_present::text;
@@ -79,15 +79,18 @@ pub(crate) fn stored_item_counts(report: &Report) -> String {
 
 /// A warning for each kind of data whose absence is expected, such as code that was left out on
 /// request. The report describes a backup file, or a data directory that a restore reads instead of
-/// one.
+/// one. Data that the bucket keeps gets only a note.
 pub(crate) fn omission_warnings(report: &Report) -> Vec<String> {
     let is_backup_file = report.format.is_some();
     let source_kind = if is_backup_file { "backup" } else { "data directory" };
-    report
-        .omitted
-        .iter()
-        .map(|omission| format!("warning: not in the {source_kind}: {omission}"))
-        .collect()
+    let describe = |omission: Loss<'_>| {
+        if omission.is_kept_in_bucket() {
+            format!("note: {omission}")
+        } else {
+            format!("warning: not in the {source_kind}: {omission}")
+        }
+    };
+    report.omitted.iter().map(describe).collect()
 }
 
 /// The [`omission_warnings`], and a warning if the backup has secrets without their keys.
@@ -114,4 +117,24 @@ pub(crate) fn append_missing_data_list(sentence: &str, report: &Report) -> Strin
 pub(crate) fn incomplete_failure(sentence: &str, report: &Report, hint: &str) -> Failure {
     let failure = Failure::new(exit::FAILED, append_missing_data_list(sentence, report), hint);
     Failure { error_code: Some(ErrorCode::IncompleteBackup.to_string()), ..failure }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use yard_coordinator::backup::DataKind;
+
+    #[test]
+    fn data_that_the_bucket_keeps_is_no_reason_for_a_warning() {
+        let describe = |cause: &str| {
+            let mut report = Report { format: Some(1), ..Report::default() };
+            report.omitted.add(DataKind::Other, cause, []);
+            omission_warnings(&report).concat()
+        };
+        // These are the causes that version 0.21.0 has stored.
+        let kept = "their data is in the bucket s3://b, which keeps it for this backup";
+        assert_eq!(describe(kept), format!("note: stored files: {kept}"));
+        let unprotected = "their data is in the bucket, and is not protected from deletion";
+        assert!(describe(unprotected).starts_with("warning: not in the backup: "));
+    }
 }

@@ -73,6 +73,10 @@ type JobsByKindAndCause = BTreeMap<(DataKind, String), BTreeSet<JobId>>;
 /// of its contents and losses as damaged.
 const CHECKPOINT_CAUSE_PREFIX: &str = "checkpoints: ";
 
+/// The beginning of the cause with which a backup lists the data that the bucket keeps for it.
+/// Stored backups contain this text, so it must not change.
+pub const KEPT_IN_BUCKET_CAUSE_PREFIX: &str = "their data is in the bucket ";
+
 /// One group of losses. Displays as `code of jobs 3-5, 9: CAUSE`.
 #[derive(Clone, Copy, Debug)]
 pub struct Loss<'a> {
@@ -147,6 +151,14 @@ impl Losses {
     /// All groups, ordered by kind and then by cause.
     pub fn iter(&self) -> impl Iterator<Item = Loss<'_>> {
         self.0.iter().map(|((kind, cause), jobs)| Loss { kind: *kind, cause, jobs })
+    }
+}
+
+impl Loss<'_> {
+    /// Whether the data is absent only from the file, because the bucket keeps it for the backup.
+    #[must_use]
+    pub fn is_kept_in_bucket(&self) -> bool {
+        self.cause.starts_with(KEPT_IN_BUCKET_CAUSE_PREFIX)
     }
 }
 

@@ -49,7 +49,7 @@ pub use frame::{
 };
 pub use header::{BackupError, BackupHeader, EncryptedSealingKeys};
 pub use item::{BackupSummary, ItemKey};
-pub use losses::{DataKind, Loss, Losses, format_job_list};
+pub use losses::{DataKind, KEPT_IN_BUCKET_CAUSE_PREFIX, Loss, Losses, format_job_list};
 pub use read::{ItemReader, RestoreContents, RestoreSource, open, undecryptable_secrets, verify};
 pub use receive::{ItemOutcomes, ItemReceiver, Stores};
 pub use report::{JobsUsingCode, Report, SourceReadResult, code_bundles_by_priority};
