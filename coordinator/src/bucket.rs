@@ -17,8 +17,11 @@ use std::time::Duration;
 use tokio::sync::{Mutex, MutexGuard, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
+use yard_common::ErrorCode;
 use yard_common::id::{JobId, MemberId};
-use yard_coordinator_files::backup::{BackupPlan, DataKind, format_job_list};
+use yard_coordinator_files::backup::{
+    BackupPlan, DataKind, KEPT_IN_BUCKET_CAUSE_PREFIX, format_job_list,
+};
 use yard_coordinator_files::bucket::{AccessCheck, Bucket, BucketError, BucketObject, Collection};
 use yard_present::text;
 use yard_proto::v1;
@@ -35,6 +38,8 @@ const FIRST_CHECK_TIMEOUT: Duration = Duration::from_secs(10);
 const COLLECTION_INTERVAL_MAX: Duration = Duration::from_secs(30 * 60);
 /// The longest time until a garbage collection that has failed is tried again.
 const COLLECTION_RETRY_INTERVAL_MAX: Duration = Duration::from_secs(5 * 60);
+/// How long the removal of a test job waits for the bucket.
+const TEST_JOB_DELETION_TIMEOUT: Duration = Duration::from_secs(10);
 
 type CollectionError = Box<dyn Error + Send + Sync>;
 
@@ -44,6 +49,8 @@ pub(crate) struct BucketHealth {
     access_problem: watch::Sender<Option<String>>,
     collection_problem: watch::Sender<Option<String>>,
     index_problem: watch::Sender<Option<String>>,
+    /// The path of the object that marks a later incarnation, if the bucket has one.
+    later_incarnation_marker: watch::Sender<Option<String>>,
     usage: watch::Sender<Option<v1::BucketUsage>>,
     has_checked_access: watch::Sender<bool>,
     /// Held during an access check, since all checks use the same objects.
@@ -99,6 +106,9 @@ pub(crate) async fn run(coordinator: Arc<LocalCoordinator>, stop: CancellationTo
             let is_full_check = number.is_multiple_of(FULL_CHECK_EVERY);
             let check = if is_full_check { AccessCheck::AllOperations } else { AccessCheck::Write };
             let result = health.check_access(bucket, coordinator.id, check).await.map(drop);
+            if result.is_ok() {
+                check_for_restore(&coordinator, bucket).await;
+            }
             bucket.clear_cache();
             let delay = if result.is_ok() { CHECK_INTERVAL_MAX } else { FAILED_CHECK_INTERVAL_MAX };
             sleep(interval.min(delay)).await;
@@ -153,6 +163,28 @@ pub(crate) async fn problem(coordinator: &LocalCoordinator) -> Option<String> {
         .find_map(|problem| problem.borrow().clone())
 }
 
+/// An alarm if the bucket shows that the cluster was restored elsewhere. The coordinator keeps
+/// running: a drill leaves the same marker, and so can anyone who may write to the bucket.
+pub(crate) fn restore_alarm(coordinator: &LocalCoordinator) -> Option<v1::Alarm> {
+    let marker = coordinator.bucket_health.later_incarnation_marker.borrow().clone()?;
+    let message = format!(
+        "the cluster was restored elsewhere, so jobs that are submitted here may never run. Stop \
+         this coordinator; or, if that restore was a drill, delete {marker} in the bucket"
+    );
+    let code = ErrorCode::NotAMember.to_string();
+    Some(v1::Alarm { member_id: coordinator.id.0, code, message })
+}
+
+/// Deletes the objects of a test job that was just removed. The garbage collection would keep them
+/// for `bucket.delete_after`, and a restore in that time would report them as lost work.
+pub(crate) async fn delete_objects_of_test_job(coordinator: &LocalCoordinator, job: JobId) {
+    let Ok(bucket) = coordinator.output_copies.bucket() else { return };
+    let deletion = bucket.delete_objects_of_job(coordinator.incarnation, job);
+    if !matches!(timeout(TEST_JOB_DELETION_TIMEOUT, deletion).await, Ok(Ok(()))) {
+        tracing::info!(%job, "the objects of a test job are left to the garbage collection");
+    }
+}
+
 /// Protects the objects that a backup's stubs refer to from deletion, and records in the plan that
 /// the backup does not contain those objects. Must be called before the stubs are read.
 pub(crate) async fn pin_for_backup(
@@ -178,7 +210,7 @@ pub(crate) async fn pin_for_backup(
     };
     let cause = match pin.await {
         Ok(settings) => format!(
-            "their data is in the bucket {}, which keeps it for this backup for up to {} days",
+            "{KEPT_IN_BUCKET_CAUSE_PREFIX}{}, which keeps it for this backup for up to {} days",
             settings.url, settings.backup_days
         ),
         Err(error) => format!(
@@ -187,6 +219,15 @@ pub(crate) async fn pin_for_backup(
         ),
     };
     plan.summary.omitted.add(DataKind::Other, &cause, jobs);
+}
+
+/// Updates the evidence for [`restore_alarm`]. After an error, the last result stays.
+async fn check_for_restore(coordinator: &LocalCoordinator, bucket: &Bucket) {
+    let Ok(marker) = bucket.later_incarnation_marker(coordinator.incarnation).await else { return };
+    let previous = coordinator.bucket_health.later_incarnation_marker.send_replace(marker.clone());
+    if let Some(marker) = marker.filter(|_| previous.is_none()) {
+        tracing::warn!(marker, "the bucket shows that the cluster was restored elsewhere");
+    }
 }
 
 /// A problem if the bucket holds more than its limit. Uploads are admitted by the size of the live
@@ -248,6 +289,9 @@ async fn collect_garbage(
     coordinator.bucket_health.usage.send_replace(Some(usage));
     let mut objects_to_recheck: Vec<_> = referenced.into_values().collect();
     objects_to_recheck.retain(|(object, _)| !listing.has_intact(&object.name, object.size_bytes));
+    // The stubs of a test job outlive its objects by a few seconds.
+    let (_, state) = coordinator.raft.state();
+    objects_to_recheck.retain(|(_, job)| state.jobs.contains(*job));
     objects_to_recheck.truncate(BUCKET_DAMAGE_CHECKS_MAX);
     let mut affected_jobs = BTreeSet::new();
     for (object, job) in objects_to_recheck {

@@ -2,7 +2,8 @@
 //!
 //! A host that was down during a restore starts its old coordinator at the next boot. A majority of
 //! such coordinators would elect a leader, and accept jobs that no node runs. They can detect the
-//! restore only if a restored coordinator has the address of one of their peers.
+//! restore for certain only if a restored coordinator has the address of one of their peers. A
+//! marker in the bucket is no proof, and only raises [`crate::bucket::restore_alarm`].
 
 use crate::member::LocalCoordinator;
 use crate::raft::FatalError;

@@ -129,6 +129,12 @@ fn pins_are_thinned_and_measured_and_foreign_objects_stay() {
     // The cluster is restored elsewhere, and may need any object.
     put(&cluster, &server, &[format!("{root}/incarnations/1800000000")], /* size_bytes */ 1);
     await_true("the collection has stopped", || {
-        cluster.yard(&["doctor"]).run().stdout.contains("the cluster was restored elsewhere")
+        cluster.yard(&["doctor"]).run().stdout.contains("marks a later restore")
     });
+    let has_alarm = || cluster.json(&["cluster", "status"])["alarms"].to_string().contains("Y3008");
+    await_true("the alarm is raised", has_alarm);
+    cluster.yard(&["doctor"]).run_expecting(1).assert_stdout_has(&["was restored elsewhere"]);
+    // It was only a drill.
+    server.run_rclone(&["deletefile", &format!("store:sets/{root}/incarnations/1800000000")]);
+    await_true("the alarm is cleared", || !has_alarm());
 }

@@ -118,7 +118,10 @@ impl Bucket {
         incarnation: Incarnation,
         is_referenced: impl Fn(&str) -> bool,
     ) -> Result<Collection, BucketError> {
-        self.check_no_later_incarnation(incarnation).await?;
+        // A restored cluster may need any object, and this incarnation does not know its stubs.
+        if let Some(marker) = self.later_incarnation_marker(incarnation).await? {
+            return Err(self.unusable(format!("{marker} marks a later restore of the cluster")));
+        }
         let rule = DeletionRule {
             incarnation,
             incarnation_age_ms: self.incarnation_age_ms(incarnation).await?,
@@ -135,20 +138,7 @@ impl Bucket {
             names.iter().map(|name| listing.summaries_by_name[*name].size_bytes).sum()
         };
         let unreferenced_bytes = size_of(&garbage);
-        for pin in self.thin_pins().await? {
-            if garbage.is_empty() {
-                break;
-            }
-            for name in String::from_utf8_lossy(&self.get(&pin.location).await?).lines() {
-                garbage.remove(name);
-            }
-        }
-        let directory = self.path("objects");
-        for name in &garbage {
-            let mut entries = self.list(&self.object_path(name)).await?;
-            entries.retain(|entry| owning_object(&directory, &entry.location).is_some());
-            self.delete(entries).await?;
-        }
+        self.delete_unpinned(&mut garbage).await?;
         let listed_bytes: u64 = listing.summaries_by_name.values().map(|s| s.size_bytes).sum();
         Ok(Collection {
             deleted_count: garbage.len(),
@@ -157,23 +147,40 @@ impl Bucket {
         })
     }
 
-    /// Fails if the cluster was restored after `incarnation` began. The restored cluster may need
-    /// any object, and this incarnation does not know its stubs.
-    async fn check_no_later_incarnation(
+    /// Deletes the named objects, except those that a backup has pinned. Leaves only the deleted
+    /// ones in `names`.
+    pub(super) async fn delete_unpinned(
+        &self,
+        names: &mut BTreeSet<&str>,
+    ) -> Result<(), BucketError> {
+        for pin in self.thin_pins().await? {
+            if names.is_empty() {
+                break;
+            }
+            for name in String::from_utf8_lossy(&self.get(&pin.location).await?).lines() {
+                names.remove(name);
+            }
+        }
+        let directory = self.path("objects");
+        for name in names.iter() {
+            let mut entries = self.list(&self.object_path(name)).await?;
+            entries.retain(|entry| owning_object(&directory, &entry.location).is_some());
+            self.delete(entries).await?;
+        }
+        Ok(())
+    }
+
+    /// The path of a marker that shows that the cluster was restored after `incarnation` began.
+    pub async fn later_incarnation_marker(
         &self,
         incarnation: Incarnation,
-    ) -> Result<(), BucketError> {
+    ) -> Result<Option<String>, BucketError> {
         let markers = self.list(&self.path("incarnations")).await?;
         let is_later = |marker: &&ObjectMeta| {
             let number = marker.location.filename().and_then(|name| name.parse().ok());
             number.is_some_and(|number| Incarnation(number) > incarnation)
         };
-        let Some(marker) = markers.iter().find(is_later) else { return Ok(()) };
-        Err(self.unusable(format!(
-            "the cluster was restored elsewhere, so stop this coordinator; if that was a drill, \
-             delete {}",
-            marker.location
-        )))
+        Ok(markers.iter().find(is_later).map(|marker| marker.location.to_string()))
     }
 
     /// The age of the incarnation's marker in the bucket. Creates the marker if it does not exist.

@@ -95,6 +95,21 @@ impl Bucket {
         self.delete(entries.into_iter().map(|entry| entry.meta).collect()).await
     }
 
+    /// Deletes the objects of a removed job with their indexes, unless a backup has pinned them.
+    pub async fn delete_objects_of_job(
+        &self,
+        incarnation: Incarnation,
+        job: JobId,
+    ) -> Result<(), BucketError> {
+        let mut entries = self.list_indexes().await?;
+        entries.retain(|entry| (entry.incarnation, entry.job) == (incarnation, job));
+        let mut names: BTreeSet<&str> = entries.iter().map(|entry| &*entry.object_name).collect();
+        self.delete_unpinned(&mut names).await?;
+        let deleted = entries.iter().filter(|entry| names.contains(&*entry.object_name));
+        let indexes: Vec<ObjectMeta> = deleted.map(|entry| entry.meta.clone()).collect();
+        self.delete(indexes).await
+    }
+
     /// Rebuilds the files of an object's stub. Fails if the object is incomplete or damaged.
     pub async fn read_stub_files(
         &self,

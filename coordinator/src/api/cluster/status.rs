@@ -122,7 +122,7 @@ impl Api {
     }
 
     /// This coordinator's alarms: a failed consistency check, a log entry that broke an invariant,
-    /// and overload. The messages call an invariant a "rule".
+    /// overload, and a restore elsewhere. The messages call an invariant a "rule".
     fn local_alarms(&self) -> Vec<v1::Alarm> {
         let divergence_alarm =
             self.raft.recent_consistency_difference().map(|difference| v1::Alarm {
@@ -135,7 +135,9 @@ impl Api {
             code: ErrorCode::RuleBroken.to_string(),
             message: format!("log entry {index} breaks a rule and was rejected: {rule}"),
         });
-        divergence_alarm.into_iter().chain(invariant_alarm).chain(self.overload_alarm()).collect()
+        let restore_alarm = crate::bucket::restore_alarm(self);
+        let alarms = [divergence_alarm, invariant_alarm, self.overload_alarm(), restore_alarm];
+        alarms.into_iter().flatten().collect()
     }
 
     /// An alarm if many nodes have yet to connect to this coordinator, or if it is overloaded.

@@ -17,6 +17,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 use yard_common::id::{AttemptNumber, JobId, NodeId};
 use yard_core::command::{Command, JobCommand};
+use yard_core::job::{CompiledJob, RequestedAmount};
 use yard_proto::internal::agent_data_message::Payload as AgentPayload;
 use yard_proto::internal::{RemoveOutputsRequest, coordinator_data_message};
 use yard_proto::v1;
@@ -28,6 +29,12 @@ const CONCURRENT_REQUESTS_MAX: usize = 32;
 /// The problem to report if the attempt history lacks some of the job's attempts.
 const UNRECORDED_ATTEMPTS_MESSAGE: &str = "the nodes of some attempts are no longer on record: \
     their files stay there until they expire (logs.keep)";
+
+/// Whether this is a test job with checkpoints. Only a test job can request no CPUs.
+fn is_checkpoint_test(job: &CompiledJob) -> bool {
+    job.has_managed_checkpoints()
+        && job.shape.groups.iter().all(|group| group.cpus == RequestedAmount::Exactly(0))
+}
 
 impl Api {
     pub(crate) async fn remove_job(
@@ -46,6 +53,9 @@ impl Api {
         // files are deleted.
         let command = Command::Job(JobCommand::Remove(id));
         let outcome = self.write_as_user(caller, &request.request_id, command).await?;
+        if view.state.jobs.get(id).is_some_and(|job| is_checkpoint_test(&job.compiled)) {
+            crate::bucket::delete_objects_of_test_job(self, id).await;
+        }
         let mut response = self.remove_files_on_nodes(&view, id, &attempt_entries).await;
         response.applied_index = outcome.index.0;
         if !view.are_all_attempts_recorded(id, &attempt_entries) {
