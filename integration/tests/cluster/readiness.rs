@@ -86,8 +86,19 @@ fn a_full_cluster_is_tested_without_a_trace_and_untested_parts_are_named() {
     create_local_pool(&cluster, "burst", &["--max", "1"]);
     let result = cluster.yard(&["doctor", "--deep"]).run_ok();
     let last_line = result.stdout.lines().last();
-    assert_eq!(last_line, Some("no check has failed; not tested: jobs (n2), pools"), "{result}");
+    assert_eq!(
+        last_line,
+        Some("no check has failed; not tested: jobs (n2), pools (burst)"),
+        "{result}"
+    );
     assert_eq!(machines(&cluster, "burst").len(), 0);
+
+    cluster.yard(&["node", "undrain", "n2"]).run_ok();
+    cluster.yard(&["run", "--pool=burst", "--", "true"]).run_ok();
+    let readiness = &cluster.json(&["doctor", "--deep"])["readiness"];
+    assert_eq!(readiness["summary"], "the cluster is ready", "{readiness:#}");
+    assert_eq!(readiness["passed"][0], json!({ "check": "jobs", "node_count": 3 }));
+    assert_eq!(machines(&cluster, "burst").len(), 1);
 }
 
 #[test]
@@ -124,6 +135,16 @@ fn a_key_that_cannot_list_is_reported_and_admits_no_upload() {
     fs::write(server.credentials_file(), full_credentials).unwrap();
     await_true("the checkpoint is uploaded", || !server.chunk_paths().is_empty());
     assert_bucket_passes(&cluster);
+    let is_of_first_job = |path: &String| path.contains(&format!("-j{job}-"));
+    let paths = server.chunk_paths();
+    assert!(paths.iter().all(is_of_first_job), "a test job has left objects: {paths:?}");
+
+    fs::write(server.credentials_file(), "AKIAY:wrong").unwrap();
+    await_true("the wrong key is reported", || {
+        cluster.yard(&["doctor", "--deep"]).run().stdout.contains("cannot use the bucket")
+    });
+    let result = cluster.yard(&["doctor", "--deep"]).run_expecting(1);
+    result.assert_stdout_has(&["not ready; failed: bucket; not tested: checkpoints (n1)"]);
 }
 
 #[test]

@@ -9,7 +9,7 @@ use crate::plan::{Plan, membership};
 use crate::{Deployment, Error};
 use yard_present::json::{CheckProblem, Readiness};
 use yard_present::view::doctor::Finding;
-use yard_present::view::readiness::{JOBS_CHECK, describe, leftover_note, summary};
+use yard_present::view::readiness::{JOBS_CHECK, POOLS_CHECK, describe, leftover_note, summary};
 
 /// Tests the nodes, checks the managed pools, and returns the last line of the deployment. No VM is
 /// created, because that would cost money.
@@ -32,7 +32,8 @@ pub(crate) fn verify(
         console.step(&format!("checking the pool {name}, without creating a VM"));
         if let Err(report) = admin.query(&format!("yard pool check {name} >&2")) {
             let problem = format!("the pool {name} may be unable to create VMs:\n{report}");
-            readiness.failed.push(problem_without_nodes("pools", problem));
+            let problem = problem_without_nodes(POOLS_CHECK, problem);
+            readiness.failed.push(CheckProblem { pools: vec![name.clone()], ..problem });
         }
     }
     for (label, problems) in [("not tested", &readiness.untested), ("failed", &readiness.failed)] {
@@ -75,7 +76,7 @@ fn run_only_plain_job(
     own_nodes: &[&str],
     reason: String,
 ) -> Readiness {
-    let reason = reason.lines().next().unwrap_or_default().trim_start_matches("error: ");
+    let reason = reason.lines().next().unwrap_or_default();
     let problem = format!("cannot run `yard doctor --deep` with the installed program: {reason}");
     let mut readiness = Readiness::default();
     readiness.untested.push(problem_without_nodes("training", problem));
@@ -95,5 +96,11 @@ fn run_only_plain_job(
 }
 
 fn problem_without_nodes(check: &str, problem: String) -> CheckProblem {
-    CheckProblem { check: check.into(), nodes: Vec::new(), problem, fix: String::new() }
+    CheckProblem {
+        check: check.into(),
+        nodes: Vec::new(),
+        pools: Vec::new(),
+        problem,
+        fix: String::new(),
+    }
 }

@@ -6,11 +6,11 @@ use serde::{Deserialize, Serialize};
 /// Whether training works on a cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 pub struct Readiness {
-    /// Whether `failed` and `untested` are both empty.
+    /// Whether `failed` is empty, and `untested` has at most managed pools without a usable node.
     pub ready: bool,
     /// One line that names the checks that failed or did not run.
     pub summary: String,
-    /// The number of nodes outside of managed pools.
+    /// The number of nodes, without those VMs of managed pools that accept no jobs.
     pub node_count: u32,
     /// The checks that passed on at least one node.
     pub passed: Vec<PassedCheck>,
@@ -38,6 +38,9 @@ pub struct CheckProblem {
     pub check: String,
     /// The affected nodes; empty if the problem is not specific to nodes.
     pub nodes: Vec<String>,
+    /// The affected managed pools; empty unless `check` is `pools`.
+    #[serde(default)]
+    pub pools: Vec<String>,
     /// What is wrong.
     pub problem: String,
     /// What to do about it; may be empty.

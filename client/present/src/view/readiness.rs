@@ -8,6 +8,8 @@ use std::collections::BTreeSet;
 
 /// The check that a plain job succeeds. It is the only one whose failure fails a deployment.
 pub const JOBS_CHECK: &str = "jobs";
+/// The check that concerns managed pools as a whole.
+pub const POOLS_CHECK: &str = "pools";
 /// The most names in a list. Further ones are only counted.
 const NAMES_MAX: usize = 6;
 
@@ -20,10 +22,17 @@ pub fn name_list<S: AsRef<str>>(names: &[S]) -> String {
     }
 }
 
-/// The last line of a report. It calls the cluster ready only if every check has run and passed.
+/// Whether every check has run and passed. An empty managed pool is no obstacle: that is its normal
+/// state, and the check creates no VM.
+pub fn is_ready(readiness: &Readiness) -> bool {
+    readiness.failed.is_empty()
+        && readiness.untested.iter().all(|problem| problem.check == POOLS_CHECK)
+}
+
+/// The last line of a report. It names everything that has failed or was not tested.
 pub fn summary(readiness: &Readiness) -> String {
     let Readiness { failed, untested, passed, node_count, .. } = readiness;
-    let mut parts = vec![match (failed.is_empty(), untested.is_empty()) {
+    let mut parts = vec![match (failed.is_empty(), is_ready(readiness)) {
         (true, true) => "the cluster is ready".to_string(),
         (true, false) => "no check has failed".to_string(),
         (false, _) => format!("the cluster is not ready; failed: {}", list_checks(failed)),
@@ -43,7 +52,7 @@ pub fn summary(readiness: &Readiness) -> String {
 
 /// A problem with its check and its nodes, such as "python on n1, n2: python3 not found".
 pub fn describe(problem: &CheckProblem) -> Finding {
-    let CheckProblem { check, nodes, problem, fix } = problem;
+    let CheckProblem { check, nodes, problem, fix, .. } = problem;
     let place = if nodes.is_empty() { String::new() } else { format!(" on {}", name_list(nodes)) };
     doctor::finding(sanitize(&format!("{check}{place}: {problem}")), sanitize(fix))
 }
@@ -98,16 +107,16 @@ fn render_text(findings: &[Finding], other_count: usize, readiness: &Readiness) 
     format!("{text}{}\n", readiness.summary)
 }
 
-/// Each check once, with its nodes: "python (n1, n2), bucket".
+/// Each check once, with its nodes or pools: "python (n1, n2), bucket".
 fn list_checks(problems: &[CheckProblem]) -> String {
     let mut seen_checks = BTreeSet::new();
     let checks = problems.iter().map(|problem| &problem.check);
     let describe_check = |check: &String| {
         let same_check = problems.iter().filter(|problem| problem.check == *check);
-        let nodes: BTreeSet<&String> = same_check.flat_map(|problem| &problem.nodes).collect();
-        match name_list(&Vec::from_iter(nodes)) {
-            nodes if nodes.is_empty() => check.clone(),
-            nodes => format!("{check} ({nodes})"),
+        let names = same_check.flat_map(|problem| problem.nodes.iter().chain(&problem.pools));
+        match name_list(&Vec::from_iter(names.collect::<BTreeSet<_>>())) {
+            names if names.is_empty() => check.clone(),
+            names => format!("{check} ({names})"),
         }
     };
     let checks = checks.filter(|check| seen_checks.insert(*check)).map(describe_check);

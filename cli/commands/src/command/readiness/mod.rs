@@ -5,7 +5,7 @@
 //! - `plain_job`, `job_features`, `network` and `bucket` are the checks.
 //! - `outcome` merges their results.
 //!
-//! **Invariants.** No job runs in a managed pool, so no VM is created or kept running. A node that
+//! **Invariants.** Each job names its nodes, which already run, so no VM is created. A node that
 //! fails the plain job gets no further job, since failures of two jobs can cordon it.
 
 mod bucket;
@@ -63,9 +63,7 @@ async fn run_checks(global: &GlobalArgs) -> Result<Readiness, Failure> {
     managed_pools.retain(|pool| pool.managed.is_some());
     let managed_pools: Vec<String> = managed_pools.into_iter().map(|pool| pool.name).collect();
     let mut nodes = list_settled_nodes(&client).await?;
-    nodes.retain(|node| {
-        !managed_pools.contains(&node.pool) && node.state() != v1::NodeState::Removed
-    });
+    nodes.retain(|node| is_expected_to_work(node, &managed_pools));
     let (usable_nodes, mut outcomes) = set_aside_untestable(&nodes, &managed_pools);
     let ordered_nodes = sample::order(usable_nodes, now_wall_ms() as usize);
     let first_nodes = |count: usize| &ordered_nodes[..count.min(ordered_nodes.len())];
@@ -115,30 +113,40 @@ async fn list_settled_nodes(client: &Client) -> Result<Vec<v1::Node>, Failure> {
     }
 }
 
+fn accepts_jobs(node: &v1::Node) -> bool {
+    // With these conditions, a node still accepts short jobs that need no particular path.
+    let is_harmless = |condition| {
+        matches!(condition, v1::NodeCondition::DrainPlanned | v1::NodeCondition::Missing)
+    };
+    node.state() == v1::NodeState::Up && node.conditions().all(is_harmless)
+}
+
+/// Whether the report covers a node. It is normal that a pool's VM is booting or being removed.
+fn is_expected_to_work(node: &v1::Node, managed_pools: &[String]) -> bool {
+    node.state() != v1::NodeState::Removed
+        && (accepts_jobs(node) || !managed_pools.contains(&node.pool))
+}
+
 /// Returns the nodes that accept jobs, and the reasons why other nodes and pools are not tested.
 fn set_aside_untestable<'a>(
     nodes: &'a [v1::Node],
     managed_pools: &[String],
 ) -> (Vec<&'a v1::Node>, Vec<Outcome>) {
-    // With these conditions, a node still accepts short jobs that need no particular path.
-    let is_harmless = |condition| {
-        matches!(condition, v1::NodeCondition::DrainPlanned | v1::NodeCondition::Missing)
-    };
-    let (usable_nodes, other_nodes): (Vec<_>, Vec<_>) = nodes
-        .iter()
-        .partition(|node| node.state() == v1::NodeState::Up && node.conditions().all(is_harmless));
+    let (usable_nodes, other_nodes): (Vec<_>, Vec<_>) =
+        nodes.iter().partition(|node| accepts_jobs(node));
     let accepts_no_jobs =
         Outcome::untested(Check::Jobs, "the node accepts no jobs", "`yard node ls` shows why");
     let mut outcomes: Vec<_> =
         other_nodes.into_iter().map(|node| accepts_no_jobs.clone().on(node)).collect();
     if nodes.is_empty() {
-        let problem = "the cluster has no node outside of managed pools";
-        outcomes.push(Outcome::untested(Check::Jobs, problem, ""));
+        outcomes.push(Outcome::untested(Check::Jobs, "the cluster has no node to test", ""));
     }
-    if let [first_pool, ..] = managed_pools {
-        let problem = format!("no job was run on the VMs of {}", name_list(managed_pools));
+    let mut empty_pools = managed_pools.to_vec();
+    empty_pools.retain(|pool| usable_nodes.iter().all(|node| node.pool != *pool));
+    if let [first_pool, ..] = &empty_pools[..] {
+        let problem = format!("no VM of {} accepts jobs now", name_list(&empty_pools));
         let fix = format!("to test a VM, at its price: yard run --pool {first_pool} -- true");
-        outcomes.push(Outcome::untested(Check::Pools, problem, fix));
+        outcomes.push(Outcome::untested(Check::Pools, problem, fix).for_pools(empty_pools));
     }
     (usable_nodes, outcomes)
 }
@@ -157,4 +165,36 @@ fn set_aside_old_agents<'a>(
 
 fn find_capability<'a>(node: &'a v1::Node, name: &str) -> Option<&'a v1::NodeCapability> {
     node.capabilities.iter().find(|capability| capability.name == name)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The last line for a cluster with the managed pool `burst`, if all test jobs pass.
+    fn last_line(pools_and_states: &[(&str, v1::NodeState)]) -> String {
+        let managed_pools = ["burst".to_string()];
+        let to_node = |(pool, state): &(&str, v1::NodeState)| v1::Node {
+            name: format!("{pool}-1"),
+            pool: pool.to_string(),
+            state: (*state).into(),
+            ..v1::Node::default()
+        };
+        let mut nodes: Vec<_> = pools_and_states.iter().map(to_node).collect();
+        nodes.retain(|node| is_expected_to_work(node, &managed_pools));
+        let (usable_nodes, mut outcomes) = set_aside_untestable(&nodes, &managed_pools);
+        outcomes.extend(usable_nodes.iter().map(|node| Outcome::passed(Check::Jobs).on(node)));
+        outcome::merge(outcomes, nodes.len()).summary
+    }
+
+    #[test]
+    fn a_managed_pool_is_tested_on_its_running_nodes_or_else_is_named() {
+        use v1::NodeState::{Lost, Up};
+        assert_eq!(last_line(&[("burst", Up), ("burst", Lost)]), "the cluster is ready");
+        assert_eq!(
+            last_line(&[("default", Up), ("burst", Lost)]),
+            "the cluster is ready; not tested: pools (burst)"
+        );
+        assert_eq!(last_line(&[]), "no check has failed; not tested: jobs, pools (burst)");
+    }
 }

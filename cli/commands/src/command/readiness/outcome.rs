@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use yard_present::json::{CheckProblem, PassedCheck, Readiness};
-use yard_present::view::readiness::{JOBS_CHECK, summary};
+use yard_present::view::readiness::{JOBS_CHECK, POOLS_CHECK, is_ready, summary};
 use yard_proto::v1;
 
 /// The checks, in the order of the report.
@@ -25,6 +25,7 @@ pub(super) struct Outcome {
     check: Check,
     verdict: Verdict,
     node: Option<String>,
+    pools: Vec<String>,
     /// Outcomes with the same problem and fix are reported together.
     problem: String,
     /// Text that differs between nodes, such as logs. Only that of the first node is reported.
@@ -49,7 +50,7 @@ impl Check {
             Check::Checkpoints => "checkpoints",
             Check::Network => "network",
             Check::Bucket => "bucket",
-            Check::Pools => "pools",
+            Check::Pools => POOLS_CHECK,
         }
     }
 }
@@ -65,7 +66,15 @@ impl Outcome {
         fix: impl Into<String>,
     ) -> Outcome {
         let (problem, fix) = (problem.into(), fix.into());
-        Outcome { check, verdict: Verdict::Failed, node: None, problem, details: "".into(), fix }
+        Outcome {
+            check,
+            verdict: Verdict::Failed,
+            node: None,
+            pools: Vec::new(),
+            problem,
+            details: "".into(),
+            fix,
+        }
     }
 
     pub(super) fn untested(
@@ -78,6 +87,10 @@ impl Outcome {
 
     pub(super) fn on(self, node: &v1::Node) -> Outcome {
         Outcome { node: Some(node.name.clone()), ..self }
+    }
+
+    pub(super) fn for_pools(self, pools: Vec<String>) -> Outcome {
+        Outcome { pools, ..self }
     }
 
     pub(super) fn with_details(self, details: impl Into<String>) -> Outcome {
@@ -93,7 +106,7 @@ impl Outcome {
     }
 }
 
-/// Builds the report for a cluster with `node_count` nodes outside of managed pools.
+/// Builds the report for a cluster with `node_count` nodes.
 pub(super) fn merge(mut outcomes: Vec<Outcome>, node_count: usize) -> Readiness {
     outcomes.sort_by(|left, right| left.node.cmp(&right.node));
     let mut groups = BTreeMap::<_, Vec<&Outcome>>::new();
@@ -110,19 +123,20 @@ pub(super) fn merge(mut outcomes: Vec<Outcome>, node_count: usize) -> Readiness 
             (details, [first_node, _, ..]) => format!("{problem}; on {first_node}: {details}"),
             (details, _) => format!("{problem}: {details}"),
         };
-        let fix = fix.clone();
+        let (fix, pools) = (fix.clone(), group[0].pools.clone());
         match verdict {
             Verdict::Passed => {
                 readiness.passed.push(PassedCheck { check, node_count: nodes.len() as u32 });
             }
-            Verdict::Failed => readiness.failed.push(CheckProblem { check, nodes, problem, fix }),
+            Verdict::Failed => {
+                readiness.failed.push(CheckProblem { check, nodes, pools, problem, fix })
+            }
             Verdict::Untested => {
-                readiness.untested.push(CheckProblem { check, nodes, problem, fix });
+                readiness.untested.push(CheckProblem { check, nodes, pools, problem, fix });
             }
         }
     }
-    let ready = readiness.failed.is_empty() && readiness.untested.is_empty();
-    Readiness { ready, summary: summary(&readiness), ..readiness }
+    Readiness { ready: is_ready(&readiness), summary: summary(&readiness), ..readiness }
 }
 
 #[cfg(test)]
