@@ -86,9 +86,7 @@ const IDENTITY: Layout = &[
 /// Whether an agent has used this directory, or has begun to join a cluster in it.
 #[must_use]
 pub fn is_agent_directory(data_dir: &Path) -> bool {
-    ["identity/node", "identity/lock", "store.spare"]
-        .iter()
-        .any(|name| data_dir.join(name).exists())
+    ownership::AGENT_MARKER_FILES.iter().any(|name| data_dir.join(name).exists())
 }
 
 /// The layout by which `data_dir` is purged. A directory that no agent has used has nothing of it.
@@ -118,4 +116,20 @@ pub fn create_directory(path: &Path, mode: u32) -> io::Result<()> {
     }
     DirBuilder::new().recursive(true).mode(mode).create(path)?;
     fs::set_permissions(path, Permissions::from_mode(mode))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_checks_of_a_deployment_know_every_top_level_name() {
+        let names = DATA_DIRECTORY.iter().map(|entry| match entry {
+            Directory(name, _) => format!("{name}/"),
+            File(names) | FileInPrivate(names) | Tree(names) | TreeWith(names, _) => {
+                names.replace(" | ", " ")
+            }
+        });
+        assert_eq!(names.collect::<Vec<_>>().join(" "), ownership::AGENT_TOP_LEVEL_NAMES);
+    }
 }

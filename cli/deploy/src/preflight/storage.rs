@@ -9,6 +9,8 @@ use crate::Problem;
 use crate::file::{ClusterFile, Role};
 use crate::host::{HostState, directory_key};
 use std::path::Path;
+use yard_present::view::readiness::name_list;
+use yard_runtime::ownership::{AGENT_MARKER_FILES, AGENT_TOP_LEVEL_NAMES};
 
 /// The parent of the daemons' default directories.
 const DEFAULT_PARENT: &str = "/var/lib/yard";
@@ -25,6 +27,8 @@ pub(crate) struct Storage {
     has_certificate: bool,
     /// Whether it holds the identity of a node whose join has finished.
     has_node: bool,
+    /// The foreign paths under the names that a new agent would write to.
+    taken_paths: Vec<String>,
     /// The file system on which the directory is, or would be created.
     pub(crate) file_system: Option<FileSystem>,
     /// The mount point of that file system.
@@ -33,20 +37,24 @@ pub(crate) struct Storage {
     unmounted: Option<String>,
 }
 
-/// The data directory of a daemon: from the cluster file, or else from its host, or the default.
+/// The data directory that a daemon has after the deployment: from the cluster file, or else its
+/// current one.
 pub(crate) fn data_directory(file: &ClusterFile, state: &HostState, role: Role) -> String {
     // The directory of a daemon that has joined cannot change.
-    let configured = match state.membership(role) {
-        Some(_) => state.installation.daemon(role).setting(directory_key(role)),
-        None => state.setting(file, role, directory_key(role)),
-    };
-    configured.unwrap_or_else(|| format!("{DEFAULT_PARENT}/{}", role.name()))
+    let is_new = state.membership(role).is_none();
+    let planned = state.setting(file, role, directory_key(role)).filter(|_| is_new);
+    planned.unwrap_or_else(|| state.installation.daemon(role).data_directory(role))
 }
 
 /// The commands that describe a host's directories. They must follow the script of its facts.
 pub(crate) fn storage_script(file: &ClusterFile, state: &HostState) -> String {
     let directories = roles_with_data(state).map(|role| data_directory(file, state, role));
-    with_arguments(include_str!("storage.sh"), directories.chain(keys_directory(file, state)))
+    let markers = AGENT_MARKER_FILES.join(" ");
+    let script = format!(
+        "agent_markers='{markers}' agent_names='{AGENT_TOP_LEVEL_NAMES}'\n{}",
+        include_str!("storage.sh")
+    );
+    with_arguments(&script, directories.chain(keys_directory(file, state)))
 }
 
 /// Reads the output of [`storage_script`].
@@ -63,6 +71,7 @@ pub(super) fn parse(output: &str) -> Vec<Storage> {
             "storage_empty" => storage.is_empty = true,
             "storage_certificate" => storage.has_certificate = true,
             "storage_node" => storage.has_node = true,
+            "storage_taken" => storage.taken_paths.push(value),
             "storage_file_system" => storage.file_system = FileSystem::parse(&value),
             "storage_mount" => storage.mount_point = value,
             "storage_unmounted" => storage.unmounted = Some(value),
@@ -129,9 +138,8 @@ fn check_new(state: &HostState, role: Role, storage: &Storage) -> Option<Problem
     let Storage { path, .. } = storage;
     let daemon = state.installation.daemon(role);
     let key = directory_key(role);
-    let default_path = format!("{DEFAULT_PARENT}/{name}");
     // Only the directory that the host's own configuration names was searched for a certificate.
-    let was_searched = *path == daemon.setting(key).unwrap_or(default_path);
+    let was_searched = *path == daemon.data_directory(role);
     let has_joined = if role == Role::Agent { storage.has_node } else { storage.has_certificate };
     // A coordinator whose certificate was found is new because a restore replaces it.
     if has_joined && was_searched && daemon.certified_address.is_none() {
@@ -147,6 +155,17 @@ fn check_new(state: &HostState, role: Role, storage: &Storage) -> Option<Problem
         );
         return Some(Problem::error(state.display_name(), message, fix));
     }
+    if role == Role::Agent && !storage.taken_paths.is_empty() {
+        let taken = name_list(&storage.taken_paths);
+        let message = format!(
+            "the agent cannot use {path}: it contains {taken}, which Trainyard did not create"
+        );
+        let fix = format!(
+            "set `agent.config.directory` to a new directory, such as {}/yard; or move those files",
+            path.trim_end_matches('/')
+        );
+        return Some(Problem::error(state.display_name(), message, fix));
+    }
     // A disk that was mounted by hand is in no table. The only sign of it is an empty directory
     // on the root file system, where the installed daemon's data should be.
     let is_elsewhere = !Path::new(&storage.target).starts_with(DEFAULT_PARENT);
@@ -159,4 +178,44 @@ fn check_new(state: &HostState, role: Role, storage: &Storage) -> Option<Problem
         );
         Problem::error(state.display_name(), message, fix)
     })
+}
+
+#[cfg(all(test, target_os = "linux"))]
+mod tests {
+    use super::*;
+    use std::fs;
+    use std::process::Command;
+
+    /// Runs the script and the checks for a new node with this directory.
+    fn check_new_node(directory: &Path) -> Vec<Problem> {
+        let mut state = HostState::default();
+        state.host.roles = [Role::Agent].into();
+        state.installation.daemons[Role::Agent as usize].config_text =
+            Some(format!("directory = '{}'", directory.display()));
+        let file = ClusterFile::default();
+        let script = format!("directory_facts() {{ :; }}\n{}", storage_script(&file, &state));
+        let output = Command::new("sh").args(["-c", &script]).output().unwrap();
+        check_storage(&file, &state, &parse(&String::from_utf8(output.stdout).unwrap()))
+    }
+
+    #[test]
+    fn a_new_agent_is_refused_only_if_foreign_files_have_its_names() {
+        let directory = tempfile::tempdir().unwrap();
+        let data = directory.path();
+        for name in ["datasets/a", "logs", "cache/lost+found"] {
+            fs::create_dir_all(data.join(name)).unwrap();
+        }
+        assert_eq!(check_new_node(data), []);
+
+        fs::create_dir(data.join("logs/2026")).unwrap();
+        fs::write(data.join("trash"), "").unwrap();
+        let [problem] = &check_new_node(data)[..] else { panic!("expected one problem") };
+        let taken = format!("contains {0}/logs/2026, {0}/trash, which", data.display());
+        assert!(problem.message.contains(&taken), "{problem:?}");
+        assert!(problem.fix.contains("`agent.config.directory`"), "{problem:?}");
+
+        // An agent has used the directory before.
+        fs::write(data.join("store.spare"), "").unwrap();
+        assert_eq!(check_new_node(data), []);
+    }
 }
