@@ -5,8 +5,12 @@ use super::settings::{self, WantedSettings};
 use crate::Problem;
 use crate::cluster::ClusterView;
 use crate::file::{ClusterFile, Role};
-use crate::host::HostState;
+use crate::host::{Daemon, HostState};
 use std::net::{IpAddr, SocketAddr};
+use yard_common::limits::MEMBERS_MAX;
+
+/// The agent's setting with the addresses that it tries in addition to those it has learned.
+const COORDINATORS_KEY: &str = "coordinators";
 
 /// The addresses that certainly belong to a host.
 #[derive(Clone, Debug, Default)]
@@ -96,17 +100,40 @@ pub(crate) fn repair_agent_config(
     if state.host.address.is_none() && daemon.setting("address").as_ref().is_some_and(is_outdated) {
         repairs.insert("address".into(), chosen.into());
     }
-    // An agent learns of all coordinators from any one of them.
-    let config: toml::Table = text.parse().ok()?;
-    let configured = config.get("coordinators").and_then(toml::Value::as_array).into_iter();
-    let configured = configured.flatten().filter_map(toml::Value::as_str);
-    let mut known = daemon.known_coordinators.iter().map(String::as_str).chain(configured);
-    let knows_one = known.any(|address| coordinators.iter().any(|current| current == address));
-    if !knows_one && !daemon.known_coordinators.is_empty() && !coordinators.is_empty() {
-        repairs.insert("coordinators".into(), coordinators.to_vec().into());
+    // An agent that has learned no address has not joined yet.
+    if !daemon.known_coordinators.is_empty() {
+        repairs.extend(coordinators_setting(text, daemon, coordinators));
     }
-    let wanted = WantedSettings { required: repairs, ..WantedSettings::default() };
-    settings::merge(text, /* applied */ &toml::Table::new(), &wanted).ok()?
+    with_settings(text, repairs)
+}
+
+/// The new configuration of an agent that does not know the restored coordinator's `address`.
+pub(crate) fn redirect_agent_config(agent: &Daemon, address: &str) -> Option<String> {
+    let text = agent.config_text.as_deref().unwrap_or_default();
+    with_settings(text, coordinators_setting(text, agent, &[address.into()]).into_iter().collect())
+}
+
+/// The setting that puts `coordinators` before the addresses in an agent's configuration. `None` if
+/// the agent knows one of them, since it learns of all coordinators from any one.
+fn coordinators_setting(
+    config_text: &str,
+    agent: &Daemon,
+    coordinators: &[String],
+) -> Option<(String, toml::Value)> {
+    let config: toml::Table = config_text.parse().ok()?;
+    let configured = config.get(COORDINATORS_KEY).and_then(toml::Value::as_array).into_iter();
+    let configured = configured.flatten().filter_map(toml::Value::as_str);
+    let mut known = agent.known_coordinators.iter().map(String::as_str).chain(configured.clone());
+    let knows_one = known.any(|address| coordinators.iter().any(|current| current == address));
+    let addresses = coordinators.iter().map(String::as_str).chain(configured).take(MEMBERS_MAX);
+    (!knows_one && !coordinators.is_empty())
+        .then(|| (COORDINATORS_KEY.into(), addresses.collect::<Vec<&str>>().into()))
+}
+
+/// A configuration with these settings. `None` if it already has them, or is invalid.
+fn with_settings(config_text: &str, required: toml::Table) -> Option<String> {
+    let wanted = WantedSettings { required, ..WantedSettings::default() };
+    settings::merge(config_text, /* applied */ &toml::Table::new(), &wanted).ok()?
 }
 
 /// Reports a coordinator that listens only on an address which its host has lost.

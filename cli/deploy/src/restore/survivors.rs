@@ -4,18 +4,14 @@ use super::run;
 use crate::cluster::{Admin, ClusterView, Node, poll};
 use crate::file::Role;
 use crate::host::HostState;
-use crate::plan::incarnations;
+use crate::plan::{addresses, incarnations};
 use crate::shell::{self, command_that_prints};
 use crate::ssh::RemoteError;
 use crate::{Deployment, Error};
 use std::time::Duration;
-use toml_edit::{Array, DocumentMut};
-use yard_common::limits::MEMBERS_MAX;
 
 /// How long the surviving nodes may take to reconnect.
 const RECONNECT_TIMEOUT: Duration = Duration::from_secs(60);
-/// The agent's setting with the addresses that it tries in addition to those it has learned.
-const ADDRESSES_KEY: &str = "coordinators";
 
 /// Gives the surviving agents the restored coordinator's address. This precedes the restore, so
 /// that all nodes report their checkpoints as soon as the restored coordinator starts.
@@ -23,10 +19,7 @@ pub(super) fn redirect_agents(deployment: &Deployment<'_>, address: &str) -> Res
     let new_config = |index: usize| {
         let state = &deployment.states[index];
         state.installed_roles().find(|role| *role == Role::Agent)?;
-        let agent = state.installation.daemon(Role::Agent);
-        let is_known = agent.known_coordinators.iter().any(|known| known == address);
-        with_address(agent.config_text.as_deref().unwrap_or_default(), address)
-            .filter(|_| !is_known)
+        addresses::redirect_agent_config(state.installation.daemon(Role::Agent), address)
     };
     let mut hosts = deployment.all_hosts();
     hosts.retain(|index| new_config(*index).is_some());
@@ -106,34 +99,4 @@ fn unknown_roles(state: &HostState, view: &ClusterView) -> Vec<Role> {
             && state.membership(*role).is_some_and(|membership| !is_known(*role, membership.id))
     };
     state.installed_roles().filter(is_unknown).collect()
-}
-
-/// An agent's configuration with `address` before those that it already has. `None` if it has that
-/// one too, or is invalid, which the checks have excluded.
-fn with_address(config_text: &str, address: &str) -> Option<String> {
-    let mut config: DocumentMut = config_text.parse().ok()?;
-    let current = config.get(ADDRESSES_KEY).and_then(|item| item.as_array());
-    let current: Vec<&str> =
-        current.into_iter().flatten().filter_map(|value| value.as_str()).collect();
-    if current.contains(&address) {
-        return None;
-    }
-    let combined: Array = [address].into_iter().chain(current).take(MEMBERS_MAX).collect();
-    config[ADDRESSES_KEY] = toml_edit::value(combined);
-    Some(config.to_string())
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn the_new_address_precedes_the_configured_ones_and_other_settings_stay() {
-        let text = "# mine\ncoordinators = ['nat:1']\n[health]\nevery_ms = 5\n";
-        let expected = "# mine\ncoordinators = [\"a:1\", \"nat:1\"]\n[health]\nevery_ms = 5\n";
-        assert_eq!(with_address(text, "a:1").as_deref(), Some(expected));
-        assert_eq!(with_address(expected, "a:1"), None);
-        let added = with_address("[health]\nevery_ms = 5\n", "a:1").unwrap();
-        assert!(added.starts_with("coordinators = [\"a:1\"]\n"), "{added}");
-    }
 }

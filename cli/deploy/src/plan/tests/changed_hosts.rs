@@ -71,6 +71,22 @@ fn an_agent_gets_the_coordinators_only_if_it_knows_none_of_them() {
 }
 
 #[test]
+fn a_restored_coordinator_precedes_the_configured_ones_and_other_settings_stay() {
+    let redirect = |text: &str| {
+        let agent = crate::host::Daemon { config_text: Some(text.into()), ..Default::default() };
+        addresses::redirect_agent_config(&agent, "a:1")
+    };
+    let redirected =
+        redirect("# mine\ncoordinators = ['nat:1']\n[health]\nevery_ms = 5\n").unwrap();
+    let expected = "coordinators = ['a:1', 'nat:1']\nhealth.every_ms = 5";
+    assert_eq!(redirected.parse::<toml::Table>(), expected.parse());
+    assert!(redirected.starts_with("# mine\n"), "{redirected}");
+    assert_eq!(redirect(&redirected), None);
+    let added = redirect("[health]\nevery_ms = 5\n").unwrap();
+    assert!(added.starts_with("coordinators = [\"a:1\"]\n"), "{added}");
+}
+
+#[test]
 fn the_settings_of_a_host_override_the_shared_ones() {
     let file = cluster_file(
         "hosts: [a, { host: b, agent: { config: { directory: /b, health: { every_ms: 200 } } } }]\n\
