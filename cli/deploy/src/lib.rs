@@ -146,12 +146,11 @@ fn restore_and_deploy(
     mut problems: Vec<Problem>,
 ) -> Result<Report, Error> {
     let Deployment { options, console, .. } = *deployment;
-    let mut incomplete_restore = None;
     let missing_incarnation = plan::incarnations::mark_superseded(&mut deployment.states);
     match &options.restore {
         Some(restore) if !restore::is_resumed(deployment, restore)? => {
             let prepared = restore::prepare(deployment, files, std::mem::take(&mut problems))?;
-            incomplete_restore = restore::restore(deployment, &prepared, restore)?;
+            restore::restore(deployment, &prepared, restore)?;
             if options.is_dry_run {
                 return deploy(deployment, &prepared);
             }
@@ -170,6 +169,7 @@ fn restore_and_deploy(
             }
         }
     }
+    let incomplete_restore = restore::report(deployment);
     recover::recover(deployment);
     restore::await_survivors(deployment)?;
     let prepared = prepare::prepare(deployment, files, &mut problems);

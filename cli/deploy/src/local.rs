@@ -19,13 +19,18 @@ const IGNORED_VARIABLES: [&str; 6] = [
     "YARD_MESSAGE_FILE",
 ];
 
-/// Runs a program with `input` as its stdin. Returns its stdout, or its stderr if it fails.
-pub(crate) fn run(program: &Path, arguments: &[&str], input: &str) -> Result<String, String> {
+/// A command for a program, without the user's settings for `yard`.
+pub(crate) fn command(program: &Path) -> Command {
     let mut command = Command::new(program);
     for variable in IGNORED_VARIABLES {
         command.env_remove(variable);
     }
-    let output = process::run(command.args(arguments), input.as_bytes(), TIMEOUT);
+    command
+}
+
+/// Runs a program with `input` as its stdin. Returns its stdout, or its stderr if it fails.
+pub(crate) fn run(program: &Path, arguments: &[&str], input: &str) -> Result<String, String> {
+    let output = process::run(command(program).args(arguments), input.as_bytes(), TIMEOUT);
     match output.map_err(|error| format!("cannot run {}: {error}", program.display()))? {
         output if output.is_success() => Ok(output.stdout),
         output => Err(output.stderr.trim().trim_start_matches("error: ").into()),

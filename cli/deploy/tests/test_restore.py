@@ -24,6 +24,8 @@ secrets: { TOKEN: { secret: hub, as: env } }
 command: python3 training.py
 """
 SETTINGS = "ssh: { user: ubuntu }\nbackup: { every: 5s }\n"
+# The example key of the specification of age.
+WRONG_KEY = "AGE-SECRET-KEY-1GFPYYSJZGFPYYSJZGFPYYSJZGFPYYSJZGFPYYSJZGFPYYSJZGFPQ4EGAEX\n"
 ERASE_COORDINATOR = "systemctl stop yard-coordinator; rm -r /var/lib/yard/coordinator*"
 
 
@@ -40,6 +42,10 @@ def test_one_command_restores_erased_coordinators_under_a_training_job(lab: Lab)
     before = lab.snapshot(lab.hosts)
     assert "--restore latest" in lab.deploy(code=1)
     assert "n1:/var/backups/yard/" in lab.deploy("--restore", "latest", "--dry-run")
+    dry_run = "--restore", "latest", "--dry-run", "--identity-file", "wrong.key"
+    assert "cannot read the backup's private key" in lab.deploy(*dry_run, code=1)
+    lab.write(WRONG_KEY, "wrong.key")
+    assert "cannot use the backup" in lab.deploy(*dry_run, code=1)
     assert_same(lab.snapshot(lab.hosts), before)
 
     # `script` provides the terminal on which the cluster's name is typed.
@@ -74,13 +80,23 @@ def test_an_old_backup_is_restored_on_a_new_host_with_the_newest_checkpoint(lab:
     lab.laptop("mv .config/yard/backup-keys/cluster.key safe.key")
     assert "--identity-file" in lab.deploy("--restore", "old.age", "--yes", code=1)
     flags = "--restore", "old.age", "--identity-file", "safe.key", "--yes"
+    lab.laptop("head -c 400 old.age >cut.age")
+    for mode in "--dry-run", "--yes":
+        output = lab.deploy("--restore", "cut.age", "--identity-file", "safe.key", mode, code=1)
+        assert "use another backup" in output
+        assert "error[" not in output.partition("cannot use the backup")[2]
     interrupted = Deployment(lab, *flags)
     has_coordinator = "ls /var/lib/yard/coordinator/life || true"
     wait_until("the backup is restored", lambda: lab.root("new", has_coordinator))
     assert interrupted.kill_at(Point(step_index=0, delay_s=0), with_children=False)
     incarnation = lab.root("new", "cat /var/lib/yard/coordinator/life")
     assert "already restored the backup old.age" in lab.deploy("--restore", "latest", code=1)
-    lab.deploy(*flags)
+    # The repeated run reports what the restore has recorded, here as if the backup lacked data.
+    loss = '{"yard_error": {"message": "missing: code of job 99", "fix": ""}}'
+    messages = "/var/lib/yard/deploy/restore-messages"
+    lab.root("new", f"grep -q yard_message {messages} && cat >>{messages}", f"{loss}\n")
+    output = lab.deploy(*flags, code=1)
+    assert "code of job 99" in output and "restored and running, but lacks" in output
     assert lab.get("cluster status")["incarnation"] == int(incarnation)
     assert lab.voters() == [f"{lab.address('new')}:7100"]
     assert lab.node_states() == dict.fromkeys(["n1", "n2", "late"], "Up")

@@ -143,10 +143,10 @@ fn remove_replaced(
     replaced: &Replaced,
 ) -> Result<(), Error> {
     let console = deployment.console;
-    let report_losses = |output: String| {
-        let is_loss = |line: &&str| line.starts_with("lost:") || line.starts_with("warning:");
-        output.lines().filter(is_loss).for_each(|line| console.line(line));
-    };
+    // The commands name the data that is lost. They may be of an older version, so all their
+    // messages are passed on.
+    let report_losses =
+        |output: String| output.lines().for_each(|line| console.line(&format!("  {line}")));
     for id in &replaced.coordinator_ids {
         console.step(&format!("removing coordinator {id}, whose host has lost its data"));
         // Without --force, the command would refuse to lose copies that no longer exist.
@@ -162,6 +162,9 @@ fn remove_replaced(
         report_losses(admin.change(&command).map_err(|error| {
             Error::failed(format!("cannot remove the node {name}: {error}"), RERUN_FIX)
         })?);
+    }
+    if !replaced.coordinator_ids.is_empty() {
+        console.note("no reset is needed: the deployment now adds those hosts again");
     }
     Ok(())
 }

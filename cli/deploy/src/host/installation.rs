@@ -107,6 +107,8 @@ pub(crate) struct Installation {
     pub(crate) is_being_destroyed: bool,
     /// The argument of a `--restore` that has chosen this host, and has not finished.
     pub(crate) unfinished_restore: Option<String>,
+    /// The messages of that restore, as JSON lines.
+    pub(crate) restore_messages: String,
     /// The cluster id and the incarnation of the last restore that included this host.
     pub(crate) last_restore: Option<(String, u32)>,
     /// The contents of the file with which two deployments exclude each other.
@@ -184,6 +186,7 @@ impl Installation {
             is_upgrading: values.contains_key("upgrading"),
             is_being_destroyed: values.contains_key("destroying"),
             unfinished_restore: values.get("restoring").map(|hex| decode_hex(hex)),
+            restore_messages: decode_hex(values.get("restore_messages").unwrap_or(&"")),
             last_restore: values.get("last_restore").and_then(|text| {
                 let (cluster_id, incarnation) = text.split_once(' ')?;
                 Some((cluster_id.into(), incarnation.parse().ok()?))

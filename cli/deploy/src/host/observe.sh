@@ -32,6 +32,7 @@ print_programs() {
     [ ! -e "$state/$marker" ] || echo "$marker yes"
   done
   print_file restoring "$state/restoring"
+  print_file restore_messages "$state/restore-messages"
   [ ! -s "$state/last-restore" ] || echo "last_restore $(cat "$state/last-restore")"
   [ ! -e /etc/yard/metadata.nft ] || echo "metadata_rule yes"
   for record in "$state"/pools/*; do

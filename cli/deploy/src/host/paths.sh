@@ -12,6 +12,7 @@ programs=/usr/local/lib/yard-deploy
 # backups             the backups that were saved before upgrades, oldest first
 # destroying          exists once `--destroy` has deleted the pools' VMs
 # restoring           the argument of `--restore`, on the restored host until the run has finished
+# restore-messages    the messages of `yard coordinator restore`, for the same time
 # last-restore        the cluster id and the incarnation of the last restore
 # old-coordinators    the paths of the data directories that restores have moved aside
 state=/var/lib/yard/deploy

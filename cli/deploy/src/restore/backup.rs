@@ -1,9 +1,9 @@
 //! Brings a backup and its key to the host of the restored coordinator, and verifies the backup.
 
+use super::messages::unusable_backup;
 use super::source::{self, LATEST, Source};
 use super::{RestoreOptions, run};
 use crate::apply::{BACKUP_DIR, scripts};
-use crate::error::RERUN_FIX;
 use crate::file::Role;
 use crate::host::STATE_DIR;
 use crate::plan::DaemonChange;
@@ -16,7 +16,7 @@ use yard_common::limits::CONFIG_FILE_BYTES_MAX;
 use zeroize::Zeroizing;
 
 /// The beginning of every file that age has encrypted.
-const AGE_HEADER: &str = "age-encryption.org/";
+pub(super) const AGE_HEADER: &str = "age-encryption.org/";
 
 /// The result of `yard cluster snapshot show`.
 #[derive(Debug, Deserialize)]
@@ -27,6 +27,8 @@ pub(super) struct Summary {
     source: String,
     pub(super) made: String,
     pub(super) feature_level: u32,
+    /// `None` if the program is too old to report it.
+    pub(super) adopts_newer_checkpoints: Option<bool>,
     pub(super) jobs_live: u64,
     pub(super) nodes: u64,
     pub(super) secrets: u64,
@@ -65,11 +67,8 @@ pub(super) fn locate(
         }
         return Ok(source);
     }
-    let current = deployment.states[target.host_index].installation.daemon(Role::Coordinator);
-    let config = target.config.as_ref().map(|config| &config.text).or(current.config_text.as_ref());
-    let config = config.and_then(|text| text.parse::<toml::Table>().ok());
-    if let Some(url) = config.as_ref().and_then(|config| config.get("bucket")?.get("url")?.as_str())
-    {
+    let bucket = planned_bucket(deployment, target);
+    if let Some(url) = bucket.as_ref().and_then(|bucket| bucket.get("url")?.as_str()) {
         return Ok(Source::Bucket(url.into()));
     }
     let directory = deployment.file.backup.directory.as_deref().unwrap_or(BACKUP_DIR);
@@ -81,6 +80,16 @@ pub(super) fn locate(
         directory,
         super::known_clusters(&deployment.states).next().map(|(id, _)| id),
     )
+}
+
+/// The table `bucket` in the configuration that the restored coordinator gets.
+pub(super) fn planned_bucket(
+    deployment: &Deployment<'_>,
+    target: &DaemonChange,
+) -> Option<toml::Value> {
+    let current = deployment.states[target.host_index].installation.daemon(Role::Coordinator);
+    let config = target.config.as_ref().map(|config| &config.text).or(current.config_text.as_ref());
+    config?.parse::<toml::Table>().ok()?.remove("bucket")
 }
 
 /// Where the target host gets its copy of a backup file: on the disk of its data directory.
@@ -99,9 +108,7 @@ pub(super) fn fetch_and_verify(
     options: &RestoreOptions,
 ) -> Result<Backup, Error> {
     let name = source.describe(&deployment.states);
-    let failed = |error: RemoteError| {
-        Error::failed(format!("cannot use the backup {name}: {error}"), RERUN_FIX)
-    };
+    let failed = |error: RemoteError| unusable_backup(&name, &error.0);
     let on_target = |commands: &str| run(deployment, target.host_index, commands).map_err(failed);
     deployment.console.step(&format!("verifying the backup {name}"));
     let location = quote(&copy_to_target(deployment, target, source).map_err(failed)?);
@@ -115,7 +122,8 @@ pub(super) fn fetch_and_verify(
         arguments += &format!(" --identity-file {}", quote(&name));
     }
     let show = format!(
-        "{}allowing_incomplete \"$programs\"/{}/yard cluster snapshot show {arguments} -o json",
+        "{}allowing_incomplete messages \"$programs\"/{}/yard cluster snapshot show {arguments} \
+         -o json",
         *write_secret, target.program_sha256
     );
     let summary: Summary = serde_json::from_str(&on_target(&Zeroizing::new(show))?)
@@ -160,7 +168,7 @@ fn copy_to_target(
     }
 }
 
-fn open_local(path: &std::path::Path) -> Result<File, Error> {
+pub(super) fn open_local(path: &std::path::Path) -> Result<File, Error> {
     let failed = |cause: String| {
         Error::failed(
             format!("cannot read the backup {}: {cause}", path.display()),
@@ -175,7 +183,7 @@ fn open_local(path: &std::path::Path) -> Result<File, Error> {
 
 /// Returns a path for the key on the host, and the key. The path has the local file's name, which
 /// the host's messages then show.
-fn read_private_key(deployment: &Deployment<'_>) -> Result<(String, Password), Error> {
+pub(super) fn read_private_key(deployment: &Deployment<'_>) -> Result<(String, Password), Error> {
     let path = backup_key::path(deployment)?;
     let key = yard_runtime::files::read(&path, CONFIG_FILE_BYTES_MAX).map_err(|error| {
         let cause =

@@ -6,9 +6,13 @@
 //! aside, never deleted.
 //!
 //! - `source` finds the backup, and `backup` copies and verifies it.
+//! - `dry_run` verifies it without changing a host.
+//! - `messages` reads what `yard` reports about it.
 //! - `survivors` reconnects the daemons that have outlived the coordinators.
 
 mod backup;
+mod dry_run;
+mod messages;
 mod source;
 mod survivors;
 
@@ -22,13 +26,11 @@ use crate::prepare::{self, LocalFiles, Prepared};
 use crate::ssh::RemoteError;
 use crate::{Deployment, Error, Password, Problem, Severity, shell};
 use backup::{Backup, Member, Summary};
+use messages::Messages;
 use std::collections::BTreeMap;
 use std::path::PathBuf;
 use yard_present::text::count;
 use zeroize::Zeroizing;
-
-/// The feature level from which a restored cluster adopts checkpoints that its backup lacks.
-const SURVIVING_CHECKPOINTS_LEVEL: u32 = 26;
 
 /// The flags of `yard deploy --restore`.
 #[derive(Clone)]
@@ -99,23 +101,30 @@ pub(crate) fn prepare(
     Ok(prepared)
 }
 
-/// Creates and starts the restored coordinator. If the backup lacks data, returns the error with
-/// which the run must exit once the cluster is deployed.
+/// Creates and starts the restored coordinator. A dry run only verifies the backup.
 pub(crate) fn restore(
     deployment: &mut Deployment<'_>,
     prepared: &Prepared,
     options: &RestoreOptions,
-) -> Result<Option<Error>, Error> {
+) -> Result<(), Error> {
     let target = choose_target(&deployment.states, prepared);
     let index = target.host_index;
     let source = backup::locate(deployment, target, &options.backup)?;
     if deployment.options.is_dry_run {
+        if let Some(summary) = dry_run::verify(deployment, target, &source, options)? {
+            check_backup(deployment, &prepared.plan, index, &summary)?;
+            if !summary.complete {
+                deployment
+                    .console
+                    .warn("the backup is incomplete; a restore lists the missing data");
+            }
+        }
         deployment.console.note(&format!(
-            "a real run begins by verifying {}, and restoring it on {}",
+            "a real run begins by restoring {} on {}",
             source.describe(&deployment.states),
             deployment.states[index].display_name()
         ));
-        return Ok(None);
+        return Ok(());
     }
     host::upload_programs(deployment, &BTreeMap::from([(index, &prepared.programs[index])]))?;
     let result =
@@ -129,12 +138,26 @@ pub(crate) fn restore(
     if let Err(error) = run(deployment, index, &format!("rm -f {upload_path}")) {
         deployment.console.warn(&format!("cannot delete {upload_path}: {error}"));
     }
-    let is_complete = result?;
-    deployment.observe(&deployment.all_hosts())?;
-    Ok((!is_complete).then(|| {
+    result?;
+    deployment.observe(&deployment.all_hosts())
+}
+
+/// Prints the warnings and the missing data of an unfinished restore, whichever run has begun it.
+/// If data is missing, returns the error with which the run must exit once the cluster is deployed.
+pub(crate) fn report(deployment: &Deployment<'_>) -> Option<Error> {
+    let Deployment { states, console, options, .. } = deployment;
+    let coordinators = deployment.coordinator_hosts().into_iter();
+    let mut installations = coordinators.map(|index| &states[index].installation);
+    let restored = installations.find(|installation| installation.unfinished_restore.is_some())?;
+    let Messages { notices, error } = Messages::parse(&restored.restore_messages);
+    notices.iter().for_each(|text| console.line(text));
+    console.note("`yard cluster status` lists any newer checkpoints that no restored job can use");
+    // After any other error, the host would have no coordinator.
+    console.warn(&error?.message);
+    (!options.is_dry_run).then(|| {
         let message = "the cluster is restored and running, but lacks the data listed above";
         Error::failed(message, "cancel and resubmit the jobs whose code is missing")
-    }))
+    })
 }
 
 /// The plan's lines for the coordinators that [`retire_superseded`] retires.
@@ -179,7 +202,7 @@ pub(crate) fn finish(deployment: &Deployment<'_>) -> Result<(), Error> {
     });
     let commands = format!(
         "echo {cluster_id} {incarnation} | write_file \"$state/last-restore\" 600\n\
-         rm -f \"$state/restoring\""
+         rm -f \"$state/restoring\" \"$state/restore-messages\""
     );
     let results = deployment
         .on_hosts("record the restore", &hosts, |index| run(deployment, index, &commands));
@@ -270,7 +293,7 @@ fn confirm(deployment: &Deployment<'_>, backup: &Summary, address: &str) -> Resu
     ));
     console
         .line("Later jobs, users and settings are lost. Running tasks restart from a checkpoint.");
-    if backup.feature_level < SURVIVING_CHECKPOINTS_LEVEL {
+    if backup.adopts_newer_checkpoints == Some(false) {
         console.warn(&format!(
             "the backup is at feature level {}, so jobs resume from the managed checkpoints that \
              it lists; newer ones are only kept",
@@ -291,14 +314,13 @@ fn confirm(deployment: &Deployment<'_>, backup: &Summary, address: &str) -> Resu
     deployment.confirm("Restore the cluster?")
 }
 
-/// Returns whether the restored cluster has all data of the backup.
 fn replace_coordinators(
     deployment: &Deployment<'_>,
     prepared: &Prepared,
     target: &DaemonChange,
     backup: &Backup,
     argument: &str,
-) -> Result<bool, Error> {
+) -> Result<(), Error> {
     let index = target.host_index;
     let Deployment { states, console, .. } = deployment;
     let mut hosts = deployment.all_hosts();
@@ -323,12 +345,13 @@ fn replace_coordinators(
         "trap 'rm -f {upload_path}' EXIT\n{}restore_coordinator {arguments} {address_flag}",
         **write_secret
     ));
-    let output = deployment.on_host("restore the cluster", index, || {
-        run(deployment, index, &scripts::create_and_enroll(target, &restore_command))
+    run(deployment, index, &scripts::create_and_enroll(target, &restore_command)).map_err(|error| {
+        let cause = Messages::parse(&error.0).error.map_or(error.0, |error| error.message);
+        Error::failed(
+            format!("cannot restore the cluster on {}: {cause}", states[index].display_name()),
+            "the old coordinators stay stopped; fix the cause or choose another backup, and pass \
+             --restore again",
+        )
     })?;
-    let (verdict, messages) = output.split_once('\n').unwrap_or_default();
-    messages.lines().for_each(|line| console.line(line));
-    deployment.wait_for_cluster(&[index])?;
-    console.note("`yard cluster status` lists any newer checkpoints that no restored job can use");
-    Ok(verdict != "incomplete")
+    deployment.wait_for_cluster(&[index]).map(drop)
 }

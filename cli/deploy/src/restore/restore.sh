@@ -23,9 +23,11 @@ list_backups() {
   done
 }
 
-# allowing_incomplete COMMAND...: runs a command that exits with 74 if a backup lacks data, which
-# creates the file `incomplete`. Its messages are saved in the file `messages`.
+# allowing_incomplete FILE COMMAND...: runs a `yard` command that exits with 74 if a backup lacks
+# data. Saves its messages in FILE as JSON lines, and prints them to stderr if it fails otherwise.
 allowing_incomplete() {
+  message_file="$1"
+  shift
   # The bucket may be behind the site's proxy.
   find_site_files coordinator
   if [ -e "$site_environment" ]; then
@@ -34,25 +36,20 @@ allowing_incomplete() {
     done <"$site_environment"
   fi
   exit_code=0
-  "$@" 2>messages || exit_code=$?
+  : >"$message_file"
+  YARD_MESSAGE_FILE="$message_file" "$@" || exit_code=$?
   case "$exit_code" in
-    0) ;;
-    74) touch incomplete ;;
-    *) cat messages >&2 && exit 1 ;;
+    0 | 74) ;;
+    *) cat "$message_file" >&2 && exit 1 ;;
   esac
 }
 
-# restore_coordinator ARGUMENT...: prints "complete" or "incomplete", and then the messages that the
-# user needs. The stored files of the host's old coordinator supplement the backup.
+# restore_coordinator ARGUMENT...: keeps its messages on the host, where a repeated run finds them
+# too. The stored files of the host's old coordinator supplement the backup.
 restore_coordinator() {
   old_directory="$(tail -n 1 "$state/old-coordinators" 2>/dev/null || true)"
   [ ! -d "$old_directory" ] || set -- "$@" --copies-from "$old_directory"
-  allowing_incomplete yard coordinator restore --yes "$@"
-  if [ -e incomplete ]; then
-    echo incomplete && cat messages
-  else
-    echo complete && sed -n '/^warning:/p; /^note:/p' messages
-  fi
+  allowing_incomplete "$state/restore-messages" yard coordinator restore --yes "$@"
 }
 
 # print_if_listening HOST PORT
