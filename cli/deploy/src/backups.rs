@@ -32,7 +32,7 @@ struct BackupStatus {
     problem: String,
 }
 
-#[derive(Deserialize)]
+#[derive(Debug, PartialEq, Deserialize)]
 struct LastBackup {
     location: String,
     node: Option<String>,
@@ -86,10 +86,15 @@ pub(crate) fn apply(
     let mut hosts = deployment.all_hosts();
     hosts.retain(|index| is_coordinator(&states[*index]));
     let print_schedule = command_that_prints(schedule.to_text().as_bytes());
+    // A changed schedule causes a new backup, so the current one must not be reported.
+    let is_changed =
+        states.iter().all(|state| Schedule::of_host(state).as_ref() != Some(&schedule));
+    let old_status = is_changed.then(|| read_status(admin).ok()?.backups).flatten();
+    let old_backup = old_status.and_then(|status| status.last);
     deployment.on_hosts("schedule backups", &hosts, |index| {
         deployment.change(index, &format!("{print_schedule} | write_backup_schedule"))
     })?;
-    match wait_for_backup(admin, &schedule) {
+    match wait_for_backup(admin, &schedule, old_backup.as_ref()) {
         Ok(LastBackup { location, node: None }) => {
             console.line(&format!("last backup: {location}"))
         }
@@ -146,25 +151,63 @@ fn explain_key(
     }
 }
 
-/// Waits until the cluster has a complete backup with this schedule's key.
-fn wait_for_backup(admin: Admin<'_>, schedule: &Schedule) -> Result<LastBackup, RemoteError> {
-    // The outer error is retried, and the inner one is final.
-    poll(FIRST_BACKUP_TIMEOUT, || {
-        let text = admin.query("yard cluster status -o json")?;
-        let Status { version, backups } = serde_json::from_str(&text)
-            .map_err(|error| RemoteError(format!("cannot read the cluster's status: {error}")))?;
-        if parse_version(&version) < Some(SCHEDULE_VERSION_MIN) {
-            return Ok(Err(RemoteError(format!("version {version} makes no scheduled backups"))));
-        }
-        let unfinished = || RemoteError("the first backup has not finished yet".into());
-        let backups = backups.filter(|backups| backups.public_key == schedule.public_key);
-        let BackupStatus { last, pending, problem, .. } = backups.ok_or_else(unfinished)?;
-        match (problem.is_empty(), pending) {
-            (true, true) => Err(unfinished()),
-            (true, false) => Ok(last.ok_or_else(unfinished)),
-            // The leader's last try may have been before the nodes joined.
-            (false, true) if !schedule.nodes.is_empty() => Err(RemoteError(problem)),
-            (false, _) => Ok(Err(RemoteError(problem))),
-        }
-    })?
+/// Waits until the cluster has a complete backup with this schedule's key, other than `old_backup`.
+fn wait_for_backup(
+    admin: Admin<'_>,
+    schedule: &Schedule,
+    old_backup: Option<&LastBackup>,
+) -> Result<LastBackup, RemoteError> {
+    poll(FIRST_BACKUP_TIMEOUT, || evaluate(read_status(admin)?, schedule, old_backup))?
+}
+
+fn read_status(admin: Admin<'_>) -> Result<Status, RemoteError> {
+    serde_json::from_str(&admin.query("yard cluster status -o json")?)
+        .map_err(|error| RemoteError(format!("cannot read the cluster's status: {error}")))
+}
+
+/// The backup that `status` shows for this schedule. The outer error is retried, and the inner one
+/// is final.
+fn evaluate(
+    Status { version, backups }: Status,
+    schedule: &Schedule,
+    old_backup: Option<&LastBackup>,
+) -> Result<Result<LastBackup, RemoteError>, RemoteError> {
+    if parse_version(&version) < Some(SCHEDULE_VERSION_MIN) {
+        return Ok(Err(RemoteError(format!("version {version} makes no scheduled backups"))));
+    }
+    let unfinished = || RemoteError("the first backup has not finished yet".into());
+    let backups = backups.filter(|backups| backups.public_key == schedule.public_key);
+    let BackupStatus { last, pending, problem, .. } = backups.ok_or_else(unfinished)?;
+    match (problem.is_empty(), pending) {
+        // The leader has not read the new schedule yet.
+        (_, false) if old_backup.is_some() && last.as_ref() == old_backup => Err(unfinished()),
+        (true, true) => Err(unfinished()),
+        (true, false) => Ok(last.ok_or_else(unfinished)),
+        // The leader's last try may have been before the nodes joined.
+        (false, true) if !schedule.nodes.is_empty() => Err(RemoteError(problem)),
+        (false, _) => Ok(Err(RemoteError(problem))),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_backup_from_before_a_change_of_the_schedule_is_not_reported() {
+        let backup = |location: &str| LastBackup { location: location.into(), node: None };
+        let reported = |last: &str, old_backup: Option<&LastBackup>| {
+            let backups = BackupStatus {
+                public_key: String::new(),
+                last: Some(backup(last)),
+                pending: false,
+                problem: String::new(),
+            };
+            let status = Status { version: "0.21.0".into(), backups: Some(backups) };
+            evaluate(status, &Schedule::default(), old_backup).ok().map(Result::ok)
+        };
+        assert_eq!(reported("old", None), Some(Some(backup("old"))));
+        assert_eq!(reported("old", Some(&backup("old"))), None);
+        assert_eq!(reported("new", Some(&backup("old"))), Some(Some(backup("new"))));
+    }
 }
