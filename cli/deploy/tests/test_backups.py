@@ -76,6 +76,8 @@ def test_a_backup_from_before_an_upgrade_is_never_replaced(lab: Lab, tmp_path: P
     lab.deploy("--program", "/opt/next/yard")
     assert backups() > first_backups
     assert lab.root("c1", "stat -c %a /var/backups/yard") == "755\n"
+    modes = lab.root("c1", "stat -c '%U %a' /var/backups/yard/before-[0-9]*")
+    assert set(modes.splitlines()) == {"root 600"}
 
 
 def copy_of(lab: Lab, backup: str) -> str:

@@ -207,7 +207,9 @@ async fn back_up(
         }
     }
     if causes.is_empty() {
-        return Err("the cluster has neither a bucket nor a node for backups".into());
+        return Err("the cluster has neither a bucket nor a node for backups; in the cluster \
+                    file, add a bucket or give any host the role `agent`, and run `yard deploy`"
+            .into());
     }
     Err(causes.join("; "))
 }

@@ -86,8 +86,13 @@ fn a_node_stores_encrypted_backups_that_the_private_key_alone_restores() {
         fs::write(directory.join(name), "").unwrap();
     }
     let (key, public_key) = create_key(&cluster, "key");
+    schedule(&cluster, &public_key, "");
+    await_true("the alarm names its cure", || {
+        cluster.yard(&["doctor"]).run().stdout.contains("give any host the role `agent`")
+    });
     schedule(&cluster, &public_key, "nodes = ['n1']");
     let backup = await_backup(&cluster, &directory.join(old_name(8)).display().to_string());
+    assert_eq!(status(&cluster)["problem"], "");
 
     let new_name = Path::new(&backup).file_name().unwrap().to_str().unwrap().to_string();
     let kept_names: BTreeSet<String> =
