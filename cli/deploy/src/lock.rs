@@ -10,7 +10,7 @@
 use crate::file::Role;
 use crate::host::{self, HostState};
 use crate::ssh::{Connection, RemoteError};
-use crate::{Deployment, Error, plan, shell};
+use crate::{Deployment, Error, Mode, parallel, plan, shell};
 use std::fs::File;
 use std::path::Path;
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
@@ -70,14 +70,17 @@ pub(crate) fn while_locked<R>(
     let description = describe_this_run();
     let connections = deployment.connections;
     std::thread::scope(|scope| {
-        // Dropping these releases the lease.
+        // Dropping these releases the lease. A message also deletes its files.
         let mut release_senders = Vec::new();
+        let mut has_taken_over = false;
         let mut is_observation_stale = false;
         let mut expired_id = None;
         for index in lease_hosts(&deployment.states, deployment.file.coordinator_count) {
             let holder = Holder { id: &id, description: &description, renewal_count: 0 };
             let replaced_text = acquire(deployment, index, &holder, &mut expired_id)?;
-            is_observation_stale |= Holder::parse(&replaced_text).is_some()
+            let previous_holder = Holder::parse(&replaced_text);
+            has_taken_over |= previous_holder.is_some() && expired_id.is_some();
+            is_observation_stale |= previous_holder.is_some()
                 || replaced_text != deployment.states[index].installation.lock_text;
             let (sender, receiver) = mpsc::channel();
             release_senders.push(sender);
@@ -86,7 +89,18 @@ pub(crate) fn while_locked<R>(
         if is_observation_stale {
             deployment.observe(&deployment.all_hosts())?;
         }
-        work(deployment)
+        let result = work(deployment)?;
+        if deployment.options.mode == Mode::Destroy {
+            // A reboot deletes these files too, so a failure is harmless.
+            parallel::map(connections, deployment.options.parallel_max, |connection| {
+                let _ = connection.query("rm -f /run/yard-deploy.lock");
+            });
+            // If the previous holder is only asleep, the lease file must still stop it.
+            for sender in release_senders.iter().filter(|_| !has_taken_over) {
+                let _ = sender.send(());
+            }
+        }
+        Ok(result)
     })
 }
 
@@ -171,16 +185,24 @@ fn precondition(id: &str) -> String {
 fn renew_until_released(connection: &Connection, mut holder: Holder<'_>, release: &Receiver<()>) {
     // The precondition keeps these writes from replacing another run's lease. If they fail, the
     // lease expires.
-    let write = |text: &str| {
-        let commands = format!("{}\n{}", precondition(holder.id), write_commands(text));
-        let _ = host::query(connection, &format!("{TAKE_FILE_LOCK}{commands}"));
+    let id = holder.id;
+    let change = |commands: &str| {
+        let script = format!("{TAKE_FILE_LOCK}{}\n{commands}", precondition(id));
+        let _ = host::query(connection, &script);
     };
-    while release.recv_timeout(RENEWAL_INTERVAL) == Err(RecvTimeoutError::Timeout) {
-        holder.renewal_count += 1;
-        write(&holder.to_text());
+    loop {
+        match release.recv_timeout(RENEWAL_INTERVAL) {
+            Err(RecvTimeoutError::Timeout) => {
+                holder.renewal_count += 1;
+                change(&write_commands(&holder.to_text()));
+            }
+            // The id stays, so that a run that began earlier notices this one.
+            Err(RecvTimeoutError::Disconnected) => {
+                return change(&write_commands(&format!("{id}\n")));
+            }
+            Ok(()) => return change("rm -f \"$lock\" \"$lock.lock\""),
+        }
     }
-    // The id stays, so that a run that began earlier notices this one.
-    write(&format!("{}\n", holder.id));
 }
 
 /// Serializes the changes of the lease file. The hosts are checked for `flock` only later.

@@ -126,6 +126,9 @@ def test_services_and_pools_are_installed_destroyed_and_installed_again(lab: Lab
     lab.up("head n1")
     lab.control("block", "7100")
     lab.write(SERVICES_FILE)
+    lab.root("n1", "mkdir /home/cy.lee")
+    assert "belongs to UID 0" in lab.deploy(code=1)
+    lab.root("n1", "rmdir /home/cy.lee")
     lab.deploy()
     check_services(lab)
     before = lab.snapshot(lab.hosts)
@@ -136,12 +139,16 @@ def test_services_and_pools_are_installed_destroyed_and_installed_again(lab: Lab
     assert_same(lab.snapshot(lab.hosts), before)
 
     (machine,) = lab.items("machine")
-    lab.deploy("--destroy", "--yes")
+    list_files = "find /etc/yard /etc/systemd /usr/local/bin ! -type d 2>/dev/null || true"
+    installed = set(lab.root("head", list_files).split())
+    listing = lab.deploy("--destroy", "--yes").split()
+    assert installed - set(lab.root("head", list_files).split()) - set(listing) == set()
     journal = lab.root("head", "journalctl --unit yard-provider").splitlines()
     assert any("deletion confirmed" in line and machine in line for line in journal)
     for host in lab.hosts:
         assert lab.root(host, "systemctl list-units --all --no-legend 'yard*'") == ""
         assert "yard" not in lab.root(host, "ps -e -o args")
+        assert lab.root(host, "find /run -maxdepth 1 -name 'yard-*'") == ""
         assert [line for line in lab.files(host) if "yard" in line] == []
     lab.deploy("--destroy", "--yes")
 

@@ -3,7 +3,7 @@
 from pathlib import Path
 
 import pytest
-from lab import Lab, wait_until
+from lab import Lab, assert_same, wait_until
 from programs import rebuilt
 
 # Files of another user, 60 days old, whose names resemble those of the daemons.
@@ -40,7 +40,11 @@ def test_foreign_files_survive_an_upgrade_a_full_disk_and_destroy(lab: Lab, tmp_
     lab.root("head", "mkdir -p /data /var/backups/yard; mount -t tmpfs -o size=8g,mode=755 d /data")
     lab.root("head", "mkdir -p /data/datasets /data/logs/2026")
     lab.write(CLUSTER_FILE)
+    lab.root("head", "cp /bin/true /usr/local/bin/py-spy")
+    before = lab.snapshot(lab.hosts)
+    assert "agent.config.directory" in lab.deploy("--dry-run", code=1)
     assert "/data/logs/2026, which Trainyard did not create" in lab.deploy(code=1)
+    assert_same(lab.snapshot(lab.hosts), before)
     lab.root("head", "rmdir /data/logs/2026 /data/logs")
     lab.deploy()
     lab.laptop(f"echo x | yard secret set s; {RUN} echo hello")
@@ -64,6 +68,7 @@ def test_foreign_files_survive_an_upgrade_a_full_disk_and_destroy(lab: Lab, tmp_
     assert "kept    /data/logs/2026" in output and "the cluster is destroyed" in output
     assert lab.root("head", LIST_FOREIGN) == foreign
     assert lab.root("head", "find /data /srv ! -type d ! -user 1234; ls /etc/yard || true") == ""
+    lab.root("head", "cmp /bin/true /usr/local/bin/py-spy")
 
 
 @pytest.mark.slow

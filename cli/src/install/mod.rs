@@ -12,6 +12,7 @@
 //! | `service` | the steps that the provider and the portal share |
 //! | `provider`, `portal` | the installation of each of these services |
 //! | `metadata` | the firewall rule that protects the cloud identity of a provider's host |
+//! | `py_spy` | the copy of `py-spy` next to the program |
 //! | `systemd` | calls of `systemctl` |
 //! | `remove` | the `uninstall` commands |
 
@@ -23,6 +24,7 @@ pub(crate) mod package;
 mod plan;
 mod portal;
 mod provider;
+mod py_spy;
 mod remove;
 mod service;
 mod systemd;
@@ -300,8 +302,7 @@ fn install(
         // The package includes `py-spy`.
         _ if layout == Layout::Package => {}
         (Some(source), Daemon::Agent | Daemon::Coordinator) => {
-            let path = layout.program().with_file_name(yard_agent_stacks::PY_SPY_NAME);
-            steps.push(Step::CopyProgram { source, path });
+            steps.extend(py_spy::steps(&args.root, layout.program(), source)?);
         }
         (None, Daemon::Coordinator) => print_message(
             "note: py-spy is not installed, so nodes without it show no Python stacks; run `pip \

@@ -5,31 +5,27 @@
 
 use crate::apply::file_path;
 use crate::file::Role;
-use crate::host::{self, HostState, PROGRAMS_DIR, STATE_DIR};
+use crate::host::{self, HostState, PROGRAMS_DIR};
 use crate::program::Program;
 use crate::version::Version;
-use crate::{Deployment, Error};
+use crate::{Deployment, Error, shell};
 use std::collections::BTreeMap;
 
 /// For each host, the lines that list its paths. Changes nothing.
 pub(super) fn list(deployment: &Deployment<'_>, hosts: &[usize]) -> Result<Vec<String>, Error> {
     deployment.on_hosts("list the files", hosts, |index| {
         let state = &deployment.states[index];
-        let mut text = String::new();
+        let (mut text, mut script) = (String::new(), String::new());
         for role in roles_of(state) {
             text += &if has_safe_program(state) {
                 deployment.change(index, &format!("list_daemon_files {}", role.name()))?
             } else {
                 describe_from_settings(state, role)
             };
-            for path in copied_files(deployment, role) {
-                text += &format!("  delete  {path}\n");
-            }
+            script += &format!("list_service_files {}\n", role.name());
+            script += &format!("list_existing {}\n", shell::join(copied_files(deployment, role)));
         }
-        for path in ["/usr/local/bin/yard", PROGRAMS_DIR, STATE_DIR] {
-            text += &format!("  delete  {path}\n");
-        }
-        Ok(text)
+        Ok(text + &deployment.change(index, &format!("{script}list_remaining_files"))?)
     })
 }
 

@@ -211,6 +211,30 @@ list_daemon_files() {
   old_data_directories "$1" | sed "s/.*/  delete  Trainyard's files in &/"
 }
 
+# list_existing PATH...
+list_existing() {
+  for path; do
+    if [ -e "$path" ] || [ -L "$path" ]; then echo "  delete  $path"; fi
+  done
+}
+
+# list_service_files ROLE: prints the unit and the other system files that uninstall_daemon deletes.
+list_service_files() {
+  find_site_files "$1"
+  list_existing "/etc/systemd/system/yard-$1.service" "/etc/yard/$1.started" \
+    "/etc/systemd/system/multi-user.target.wants/yard-$1.service" \
+    "$site_drop_in" "$site_environment" "$site_ca"
+  [ "$1" != agent ] || list_existing /etc/systemd/logind.conf.d/50-yard.conf
+}
+
+# list_remaining_files: prints what remove_metadata_rule and remove_remaining_files delete.
+list_remaining_files() {
+  [ ! -e /etc/yard/metadata.nft ] ||
+    list_existing /etc/systemd/system/yard-metadata.service /etc/yard/metadata.nft \
+      /etc/systemd/system/*.wants/yard-metadata.service
+  remaining_files | while IFS= read -r remaining; do list_existing "$remaining"; done
+}
+
 # old_data_directories ROLE: the directories that restores have moved aside. They have the CA keys.
 old_data_directories() {
   if [ "$1" != coordinator ] || [ ! -e "$state/old-coordinators" ]; then return 0; fi
@@ -254,15 +278,23 @@ remove_metadata_rule() {
   systemctl daemon-reload
 }
 
+# remaining_files: prints the paths of Trainyard that belong to no single daemon.
+remaining_files() {
+  ! grep -qs '^# Written by yard deploy' "$backup_schedule" || echo "$backup_schedule"
+  # `yard ROLE install` records the checksum of each py-spy that it installs.
+  py_spy="${program%/*}/py-spy" py_spy_record="${program%/*}/.py-spy.yard"
+  if [ -f "$py_spy" ] && [ ! -L "$py_spy" ] &&
+    grep -qsxF "$(checksum "$py_spy")" "$py_spy_record"; then
+    echo "$py_spy"
+  fi
+  printf '%s\n' "$py_spy_record" "$program" "$programs" "$state"
+}
+
 # remove_remaining_files: after all daemons are uninstalled.
 remove_remaining_files() {
-  ! grep -qs '^# Written by yard deploy' "$backup_schedule" || rm "$backup_schedule"
-  for directory in "$programs"/*; do
-    if [ -e "$directory/py-spy" ] && [ -e "${program%/*}/py-spy" ] &&
-      [ "$(checksum "$directory/py-spy")" = "$(checksum "${program%/*}/py-spy")" ]; then
-      rm "${program%/*}/py-spy"
-    fi
-  done
-  rm -rf "$program" "$programs" "$state"
-  rmdir /etc/yard /var/lib/yard 2>/dev/null || true
+  remaining_files | while IFS= read -r path; do rm -rf "$path"; done
+  rmdir /etc/yard /var/lib/yard /run/yard /run/yard-secrets-* 2>/dev/null || true
+  # Removing this mount point would unmount it for the jobs of another agent, as of `yard dev`.
+  grep -qs ' /run/yard-checkpoint ' /proc/[0-9]*/mountinfo ||
+    rmdir /run/yard-checkpoint 2>/dev/null || true
 }

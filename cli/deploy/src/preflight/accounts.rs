@@ -187,8 +187,13 @@ fn choose_uid(
         Some(owner) => free_uids.find(|uid| uid == owner).ok_or_else(|| {
             problem(
                 &format!("its home directory exists and belongs to UID {owner}"),
-                "if it is the user's directory, set that `uid` for the user in the cluster file; \
-                 otherwise set another `account`",
+                if *owner == 0 {
+                    "remove that directory if it is empty, or give it to the UID in the user's \
+                     `uid` in the cluster file; otherwise set another `account`"
+                } else {
+                    "if it is the user's directory, set that `uid` for the user in the cluster \
+                     file; otherwise set another `account`"
+                },
             )
         }),
         None => free_uids.next().ok_or_else(|| {

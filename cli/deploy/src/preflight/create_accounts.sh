@@ -14,11 +14,13 @@ create_account() {
   # Create the home directory first: once the account exists, no later run would create it. On a
   # shared /home, another node may be creating it concurrently.
   mkdir -p "$homes"
-  (umask 077 && mkdir -p "$home")
   is_new_home=false
-  if [ "$(stat -L -c %u "$home")" = 0 ] && [ -z "$(ls -A "$home")" ]; then
-    chown -h "$uid:$uid" "$home"
-    is_new_home=true
+  if [ ! -e "$home" ] && [ ! -L "$home" ]; then
+    # The directory appears with its owner, so no run needs to change the owner of an existing one.
+    new_home=$(mktemp -d "$homes/.yard-home.XXXXXX")
+    chown "$uid:$uid" "$new_home" || { rmdir "$new_home" && exit 1; }
+    mv -Tn "$new_home" "$home" || true
+    if [ -e "$new_home" ]; then rmdir "$new_home"; else is_new_home=true; fi
   fi
   owner=$(stat -L -c %u "$home")
   if [ "$owner" != "$uid" ]; then

@@ -140,10 +140,7 @@ account_facts() {
     else
       getent group -- "$1" >/dev/null && printf 'group %s\n' "$1"
       if owner=$(timeout 10 stat -L -c %u "$homes/$1"); then
-        # An empty directory that root owns is given to the new account.
-        if [ "$owner" != 0 ] || [ -n "$(ls -A "$homes/$1")" ]; then
-          printf 'home %s %s\n' "$owner" "$1"
-        fi
+        printf 'home %s %s\n' "$owner" "$1"
       fi
     fi
     # A directory service need not list its accounts, but it answers for one UID.
