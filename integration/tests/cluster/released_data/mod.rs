@@ -79,8 +79,9 @@ fn open_data_directories(version: &str) {
 /// The coordinator is lost, and the node survives.
 fn restore_backup(version: &str) {
     let fixture = Fixture::unpack(version);
-    fs::rename(fixture.home.path("coordinator"), fixture.home.path("lost")).unwrap();
-    fs::remove_dir_all(fixture.home.path("coordinator-keys")).unwrap();
+    fs::rename(fixture.home.path("coordinator"), fixture.home.path("lost"))
+        .expect("a directory can be renamed");
+    fs::remove_dir_all(fixture.home.path("coordinator-keys")).expect("a directory can be removed");
     let address = fixture.port.address();
     let mut args = vec!["coordinator", "restore", "backup", "--config", "coordinator.toml"];
     args.extend(["--address", &address, "--passphrase-file", "passphrase", "--yes"]);
@@ -105,14 +106,19 @@ struct Fixture {
 impl Fixture {
     fn unpack(version: &str) -> Fixture {
         let home = Home::new();
-        let archive = File::open(format!("{ARCHIVE_DIR}/{version}.tar.gz")).unwrap();
-        tar::Archive::new(GzDecoder::new(archive)).unpack(home.path("")).unwrap();
+        let archive =
+            File::open(format!("{ARCHIVE_DIR}/{version}.tar.gz")).expect("the archive exists");
+        tar::Archive::new(GzDecoder::new(archive))
+            .unpack(home.path(""))
+            .expect("the archive can be unpacked");
         let mut compiler = Command::new("cc");
         compiler.args(["-shared", "-fPIC", "-o"]).arg(home.path("clock.so"));
-        assert!(compiler.arg(format!("{ARCHIVE_DIR}/clock.c")).status().unwrap().success());
-        let expected = fs::read(home.path("expected.json")).unwrap();
-        let expected: Value = serde_json::from_slice(&expected).unwrap();
-        let boot_wall_ms = expected["stopped_wall_ms"].as_u64().unwrap() - since_boot_ms();
+        let status = compiler.arg(format!("{ARCHIVE_DIR}/clock.c")).status();
+        assert!(status.expect("cc is installed").success());
+        let expected = fs::read(home.path("expected.json")).expect("the archive has this file");
+        let expected: Value = serde_json::from_slice(&expected).expect("the recording is JSON");
+        let stopped_wall_ms = expected["stopped_wall_ms"].as_u64();
+        let boot_wall_ms = stopped_wall_ms.expect("the recording has a date") - since_boot_ms();
         let fixture = Fixture { home, port: Port::reserve(), expected, boot_wall_ms };
         fixture.write_configuration();
         fixture
@@ -122,18 +128,19 @@ impl Fixture {
         let address = self.port.address();
         let folder = self.home.path("coordinator");
         let config = format!("folder = {folder:?}\nlisten = {address:?}\nlongest_lease_ms = 60000");
-        fs::write(self.home.path("coordinator.toml"), config).unwrap();
+        fs::write(self.home.path("coordinator.toml"), config).expect("a file can be written");
         let directory = self.home.path("agent");
         let config = format!(
             "directory = {directory:?}\ncoordinators = [{address:?}]\naddress = '127.0.0.1'\n\
              listen = 'none'\nlabels = ['rack=7']\ncgroup = 'none'\ncpus_bound = false\n\
              gpus = false\njobs_as_agent = true\nrefused_addresses = []"
         );
-        fs::write(self.home.path("agent.toml"), config).unwrap();
+        fs::write(self.home.path("agent.toml"), config).expect("a file can be written");
         for file in ["user/yard/config.toml", "user/yard/contexts/default/members.toml"] {
-            let text = fs::read_to_string(self.home.path(file)).unwrap();
+            let text = fs::read_to_string(self.home.path(file)).expect("the archive has this file");
             let text = text.replace(RECORDED_ROOT, &self.home.path(".").to_string_lossy());
-            fs::write(self.home.path(file), text.replace(RECORDED_ADDRESS, &address)).unwrap();
+            fs::write(self.home.path(file), text.replace(RECORDED_ADDRESS, &address))
+                .expect("a file can be written");
         }
     }
 
@@ -176,7 +183,7 @@ impl Fixture {
         let job = job.trim();
         self.yard(&["wait", job]).run_ok();
         let shown = self.yard(&["show", job, "-o", "json"]).run_ok().json();
-        let submitted_wall_ms = shown["submitted"]["wall_ms"].as_u64().unwrap();
+        let submitted_wall_ms = shown["submitted"]["wall_ms"].as_u64().expect("the job has a date");
         let now_wall_ms = self.boot_wall_ms + since_boot_ms();
         assert!(submitted_wall_ms <= now_wall_ms, "the coordinator's clock bypasses clock.c");
         self.yard(&["rm", job]).run_ok();
@@ -185,13 +192,16 @@ impl Fixture {
     /// Runs one list of recorded commands, and compares their results with the old program's.
     fn compare(&self, list: &str) {
         let mut differences = Vec::new();
-        for recorded in self.expected[list].as_array().unwrap() {
-            let args = recorded["args"].as_array().unwrap();
-            let args: Vec<&str> = args.iter().map(|arg| arg.as_str().unwrap()).collect();
+        for recorded in self.expected[list].as_array().expect("the recording has this list") {
+            let args = recorded["args"].as_array().expect("the recording has this list");
+            let args: Vec<&str> = args
+                .iter()
+                .map(|arg| arg.as_str().expect("the recording has a string here"))
+                .collect();
             let result = self.yard(&args).run_ok();
-            let stdout = recorded["stdout"].as_str().unwrap();
+            let stdout = recorded["stdout"].as_str().expect("the recording has a string here");
             if args.ends_with(&["-o", "json"]) {
-                let json = serde_json::from_str(stdout).unwrap();
+                let json = serde_json::from_str(stdout).expect("the recording is JSON");
                 find_differences(&args.join(" "), &json, &result.json(), &mut differences);
                 continue;
             }
@@ -216,7 +226,8 @@ impl Drop for Fixture {
 
 fn since_boot_ms() -> u64 {
     let time = clock_gettime(ClockId::Boottime);
-    u64::try_from(time.tv_sec * 1_000 + time.tv_nsec / 1_000_000).unwrap()
+    u64::try_from(time.tv_sec * 1_000 + time.tv_nsec / 1_000_000)
+        .expect("the time since boot is positive")
 }
 
 /// Lists the recorded values that are missing or different today. New keys are allowed.
