@@ -3,11 +3,11 @@
 //! A *login* is the name of an account. The uid is derived from the login, so all nodes agree on it
 //! and files on shared volumes keep their owner.
 //!
-//! **Invariant:** no existing account, group or home directory is changed. The one exception is an
-//! empty home directory that root owns, which is given to the new account.
+//! **Invariant:** no existing account, group or home directory is changed.
 
 use crate::limits::ACCOUNT_IDS_MAX;
 use nix::unistd::{Uid, User};
+use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder};
 use std::io;
@@ -15,7 +15,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, lchown};
 use std::path::Path;
 use std::process::{Command, Stdio};
 use std::str::FromStr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use yard_common::unix_account::{
     LOGIN_BYTES_MAX, is_reserved_uid, is_valid_login, uid_from_digest,
 };
@@ -92,7 +92,7 @@ impl AccountCreator {
     }
 
     fn ensure_account_blocking(&self, login: &str) -> Result<(), String> {
-        let _guard = self.creation_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        let _guard = self.creation_lock.lock();
         let lookup_error = |errno| format!("the name service failed: {errno}");
         let pinned_uid = self.pinned_uids.get(login).copied();
         if let Some(user) = User::from_name(login).map_err(lookup_error)? {
@@ -177,19 +177,29 @@ fn check_existing_account(uid: u32, pinned_uid: Option<u32>) -> Result<(), Strin
 
 fn create_home(home: &Path, uid: u32) -> Result<(), String> {
     let describe_error = |error: io::Error| format!("cannot create {}: {error}", home.display());
-    DirBuilder::new().recursive(true).mode(0o700).create(home).map_err(describe_error)?;
+    if home.symlink_metadata().is_err() {
+        create_directory_of(home, uid).map_err(describe_error)?;
+    }
     match fs::metadata(home).map_err(describe_error)?.uid() {
-        // On a shared /home, another node has created it.
         owner if owner == uid => Ok(()),
-        // An empty directory that root owns, such as the one just created.
-        0 if fs::read_dir(home).map_err(describe_error)?.next().is_none() => {
-            lchown(home, Some(uid), Some(uid)).map_err(describe_error)
-        }
+        0 => Err(format!("{} belongs to root; remove it, or give it to UID {uid}", home.display())),
         owner => Err(format!(
             "{} exists and belongs to UID {owner}; set that UID in account_ids in agent.toml",
             home.display()
         )),
     }
+}
+
+/// Creates a private directory. It appears with its owner, so a crash leaves none that root owns.
+fn create_directory_of(path: &Path, uid: u32) -> io::Result<()> {
+    let new_path = path.with_file_name(format!(".yard-home.{:016x}", rand::random::<u64>()));
+    DirBuilder::new().recursive(true).mode(0o700).create(&new_path)?;
+    let result = lchown(&new_path, Some(uid), Some(uid)).and_then(|()| fs::rename(&new_path, path));
+    result.or_else(|error| {
+        let _ = fs::remove_dir(&new_path);
+        // On a shared /home, another node may have been faster.
+        if path.exists() { Ok(()) } else { Err(error) }
+    })
 }
 
 /// Adds an account with a locked password and a group of its own. `useradd` refuses the name of an
