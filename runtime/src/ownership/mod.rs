@@ -22,9 +22,11 @@ use std::path::{Path, PathBuf};
 /// The certificate and key of a user, a service or a daemon.
 pub const IDENTITY_FILES: Entry = Entry::File("ca.pem|identity.pem");
 /// The files whose presence shows that an agent has used a directory, or has begun to join in it.
+#[doc(hidden)]
 pub const AGENT_MARKER_FILES: [&str; 3] = ["identity/node", "identity/lock", "store.spare"];
 /// The top level of the agent's layout, for `yard deploy`, which checks a host before it uploads
 /// the program. The names are separated by spaces, and those of directories end with a slash.
+#[doc(hidden)]
 pub const AGENT_TOP_LEVEL_NAMES: &str = "shims/ jobs/ logs/ copy-queue/ receipts/ metrics/ bin/ \
     trees/ checkpoints/ cache/ locality/ images/ setup/ volumes/ file-server/ trash/ store \
     store.new store.spare lease lock .holes identity/";

@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 /// The check that a plain job succeeds. It is the only one whose failure fails a deployment.
 pub const JOBS_CHECK: &str = "jobs";
 /// The check that concerns managed pools as a whole.
+#[doc(hidden)]
 pub const POOLS_CHECK: &str = "pools";
 /// The most names in a list. Further ones are only counted.
 const NAMES_MAX: usize = 6;
@@ -24,6 +25,7 @@ pub fn name_list<S: AsRef<str>>(names: &[S]) -> String {
 
 /// Whether every check has run and passed. An empty managed pool is no obstacle: that is its normal
 /// state, and the check creates no VM.
+#[doc(hidden)]
 pub fn is_ready(readiness: &Readiness) -> bool {
     readiness.failed.is_empty()
         && readiness.untested.iter().all(|problem| problem.check == POOLS_CHECK)
