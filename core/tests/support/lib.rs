@@ -2,7 +2,7 @@
 //! state (`State::check`) after each command. Also has builders of inventories and compiled jobs.
 
 #![forbid(unsafe_code)]
-#![allow(missing_docs, clippy::unwrap_used)]
+#![allow(missing_docs, clippy::new_without_default, clippy::unwrap_used)]
 
 pub mod checkpoints;
 pub mod machines;
