@@ -117,11 +117,10 @@ impl Drop for QuotaMonitor {
         let mut monitor = self.shared.lock_state();
         monitor.is_stopping = true;
         self.shared.state_changed.notify_all();
-        let wait_result =
-            self.shared
-                .state_changed
-                .wait_timeout_while(monitor, SHUTDOWN_TIMEOUT, |monitor| monitor.is_measuring);
-        let is_hung = wait_result.map_or(true, |(monitor, _)| monitor.is_measuring);
+        let is_measuring = |monitor: &mut MonitorState| monitor.is_measuring;
+        self.shared.state_changed.wait_while_for(&mut monitor, is_measuring, SHUTDOWN_TIMEOUT);
+        let is_hung = monitor.is_measuring;
+        drop(monitor);
         // A hung disk must not block shutdown: the thread then exits with the process.
         if let Some(thread) = self.thread.take().filter(|_| !is_hung) {
             let _ = thread.join();

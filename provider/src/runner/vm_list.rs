@@ -54,7 +54,7 @@ fn build_answer(mut listed_vms: Vec<ListedVm>, delete_errors: &DeleteErrors) -> 
         answer.error =
             format!("it has {} VMs, of which only {VMS_MAX} are shown", listed_vms.len());
     }
-    let errors = delete_errors.lock();
+    let errors = delete_errors.0.lock();
     answer.vms.extend(listed_vms.into_iter().take(VMS_MAX).map(|vm| v1::Vm {
         delete_error: errors.get(&vm.name).map(ToString::to_string).unwrap_or_default(),
         name: vm.name.into(),

@@ -115,7 +115,7 @@ fn open_all(
             count(new_key_count as u64, "unknown host")
         ));
     }
-    outcomes.into_iter().map(|outcome| outcome.into_inner().expect("no thread panics")).collect()
+    outcomes.into_iter().map(Mutex::into_inner).collect()
 }
 
 fn ask_for_sudo_password(outcomes: &mut [ConnectResult], parallel_max: usize, console: &Console) {

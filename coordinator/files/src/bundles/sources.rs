@@ -242,7 +242,7 @@ impl DownloadGuard {
     /// requires that this is the oldest redirected download that is still open, that a direct slot
     /// is free, and that no direct download has ended in the last `TAKEOVER_DELAY_MS`.
     pub fn try_take_over(&self) -> bool {
-        let mut downloads = self.sources.lock();
+        let mut downloads = self.sources.0.lock();
         let now_ms = self.env.monotonic_ms();
         let tree = downloads.by_content.get_mut(&self.content_hash);
         tree.is_some_and(|tree| tree.try_take_over(self.call_id, now_ms))
@@ -252,7 +252,7 @@ impl DownloadGuard {
 impl Drop for DownloadGuard {
     fn drop(&mut self) {
         let now_ms = self.env.monotonic_ms();
-        if let Some(tree) = self.sources.lock().by_content.get_mut(&self.content_hash) {
+        if let Some(tree) = self.sources.0.lock().by_content.get_mut(&self.content_hash) {
             tree.end_call(self.call_id, now_ms);
         }
     }

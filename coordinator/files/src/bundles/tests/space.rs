@@ -150,7 +150,7 @@ async fn bundles_are_merged_if_both_the_byte_quota_and_the_bundle_quota_are_exce
     });
     upload_texts(&store, &["other"]).await.unwrap();
     assert!(store.verify_tree(needed_tree).await.unwrap());
-    assert_eq!(lock(&store.index).accounts[&OWNER].usage.bundle_count, 2);
+    assert_eq!(store.index.lock().accounts[&OWNER].usage.bundle_count, 2);
 }
 
 #[tokio::test(start_paused = true)]
@@ -269,12 +269,12 @@ async fn large_job_is_removed_in_batches_and_frees_its_space() {
     let shared_file_count = Arc::clone(&file_count);
     let should_remove = move |job: JobId| {
         if job == JobId(2) {
-            *lock(&shared_file_count) = observed_disk.file_names().len();
+            *shared_file_count.lock() = observed_disk.file_names().len();
         }
         job == JobId(1)
     };
     store.remove_copies_of_jobs(should_remove).await.unwrap();
-    assert!((2..300).contains(&*lock(&file_count)), "{file_count:?}");
+    assert!((2..300).contains(&*file_count.lock()), "{file_count:?}");
     assert_eq!((jobs_with_copies(&store).await, disk.file_names().len()), (vec![2], 1));
-    assert_eq!(lock(&store.index).accounts[&OWNER].usage.bundle_count, 1);
+    assert_eq!(store.index.lock().accounts[&OWNER].usage.bundle_count, 1);
 }
