@@ -23,7 +23,7 @@ const DESCRIBED_TASKS_MAX: usize = 20;
 
 /// Why the attempts of the restored jobs have not started yet.
 pub(crate) fn wait_reason(coordinator: &LocalCoordinator, state: &State) -> String {
-    let found = coordinator.survivors.lock();
+    let found = coordinator.survivors.found.lock();
     let mut reason = "waiting while the restored cluster searches for checkpoints that are newer \
                       than its backup"
         .to_string();
@@ -82,7 +82,7 @@ pub(crate) fn cluster_notes(coordinator: &LocalCoordinator) -> Vec<String> {
     if !other_jobs.is_empty() {
         notes.push(format!("more unused checkpoints are kept of {}", format_job_list(&other_jobs)));
     }
-    let found = coordinator.survivors.lock();
+    let found = coordinator.survivors.found.lock();
     let mut old_jobs = found.jobs_without_records.clone();
     old_jobs.retain(|job| state.jobs.get(*job).is_some_and(|job| !job.state.is_terminal()));
     if coordinator.is_leader() && !old_jobs.is_empty() {
@@ -120,7 +120,7 @@ fn describe_unused(coordinator: &LocalCoordinator, state: &State) -> Vec<(TaskId
         Some((survivor.record.id.task, describe(coordinator, state, survivor, reason)))
     };
     let tasks = survivors.chunk_by(|a, b| a.record.id.task == b.record.id.task);
-    let found = coordinator.survivors.lock();
+    let found = coordinator.survivors.found.lock();
     let damaged = found.damaged.iter().filter(|record| {
         state.checkpoints.part(record.id).is_none()
             && !coordinator.survivors.is_obsolete(state, record)

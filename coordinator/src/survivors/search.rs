@@ -63,7 +63,7 @@ async fn search(coordinator: &LocalCoordinator) {
                 tracing::warn!(problem, "cannot search for checkpoints from before the restore");
             }
             next_scan_at = problem.is_some().then(|| Instant::now() + SCAN_RETRY_DELAY);
-            coordinator.survivors.lock().scan_problem = problem;
+            coordinator.survivors.found.lock().scan_problem = problem;
         }
         // Count the nodes before the adoption, so that it includes the reports of all others.
         let awaited_count = update_awaited_nodes(coordinator, first_new_node);
@@ -83,7 +83,7 @@ async fn search(coordinator: &LocalCoordinator) {
         }
         sleep(WAITING_INTERVAL).await;
     }
-    *coordinator.survivors.lock() = Default::default();
+    *coordinator.survivors.found.lock() = Default::default();
 }
 
 impl Deadline {
@@ -104,7 +104,7 @@ impl Deadline {
 /// Records and counts the nodes that have not reported yet, or whose copies cannot be read yet.
 fn update_awaited_nodes(coordinator: &LocalCoordinator, first_new_node: NodeId) -> usize {
     let (_, state) = coordinator.raft.state();
-    let mut found = coordinator.survivors.lock();
+    let mut found = coordinator.survivors.found.lock();
     let awaited = state.nodes.iter().filter(|(id, node)| {
         let is_readable = matches!(node.state, NodeState::Up | NodeState::Suspect);
         let has_reported = found.on_nodes.get(id).is_some_and(|report| !report.has_unsaved_parts);
@@ -137,8 +137,8 @@ async fn scan_storage(coordinator: &LocalCoordinator) -> Result<(), SearchError>
             jobs_without_records.insert(id.task.job);
         }
     }
-    survivors.lock().jobs_without_records = jobs_without_records;
-    survivors.lock().stored = stored;
+    survivors.found.lock().jobs_without_records = jobs_without_records;
+    survivors.found.lock().stored = stored;
     let Ok(bucket) = coordinator.output_copies.bucket() else { return Ok(()) };
     let mut entries = bucket.list_indexes().await?;
     entries.retain(|entry| {
@@ -151,7 +151,7 @@ async fn scan_storage(coordinator: &LocalCoordinator) -> Result<(), SearchError>
         Some(StoredPart { record, storage: DurableStorage::Bucket, index: Some(Arc::new(index)) })
     };
     let indexes = bucket.read_indexes(entries).await?;
-    survivors.lock().stored.extend(indexes.into_iter().filter_map(to_part));
+    survivors.found.lock().stored.extend(indexes.into_iter().filter_map(to_part));
     Ok(())
 }
 
@@ -192,7 +192,7 @@ async fn adopt(coordinator: &LocalCoordinator, survivor: &Survivor) -> Result<()
     let key = survivor.record.checkpoint_key();
     let is_of_checkpoint = |part: &StoredPart| part.record.checkpoint_key() == key;
     let indexes: Vec<Arc<ObjectIndex>> = {
-        let found = coordinator.survivors.lock();
+        let found = coordinator.survivors.found.lock();
         let parts = found.stored.iter().filter(|part| is_of_checkpoint(part));
         parts.filter_map(|part| part.index.clone()).collect()
     };
@@ -202,7 +202,7 @@ async fn adopt(coordinator: &LocalCoordinator, survivor: &Survivor) -> Result<()
             result.as_ref().err().and_then(|error| error.downcast_ref::<BucketError>());
         if matches!(bucket_error, Some(BucketError::Damaged(_))) {
             // The next round tries the checkpoint without this copy.
-            let mut found = coordinator.survivors.lock();
+            let mut found = coordinator.survivors.found.lock();
             found.stored.retain(|part| part.index.as_ref() != Some(&index));
             found.damaged.push(survivor.record.clone());
         }
@@ -210,7 +210,7 @@ async fn adopt(coordinator: &LocalCoordinator, survivor: &Survivor) -> Result<()
     }
     propose(coordinator, ClusterCommand::AdoptCheckpoint(Box::new(survivor.clone()))).await?;
     // The state now tracks these copies. If one turns out to be lost, it must not be added again.
-    coordinator.survivors.lock().stored.retain(|part| !is_of_checkpoint(part));
+    coordinator.survivors.found.lock().stored.retain(|part| !is_of_checkpoint(part));
     let task = survivor.record.id.task;
     tracing::info!(%task, step = survivor.record.step(), "found a checkpoint after the restore");
     Ok(())
