@@ -31,7 +31,6 @@ use yard_core::state::QuotaUsage;
 
 /// The result of holding resources for a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[expect(clippy::large_enum_variant, reason = "only returned and matched, never stored")]
 pub(crate) enum HoldOutcome {
     /// Every task has a hold.
     AllHeld,
