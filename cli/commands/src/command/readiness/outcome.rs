@@ -25,7 +25,7 @@ pub(super) struct Outcome {
     check: Check,
     verdict: Verdict,
     node: Option<String>,
-    pools: Vec<String>,
+    pools: Box<[String]>,
     /// Outcomes with the same problem and fix are reported together.
     problem: String,
     /// Text that differs between nodes, such as logs. Only that of the first node is reported.
@@ -70,7 +70,7 @@ impl Outcome {
             check,
             verdict: Verdict::Failed,
             node: None,
-            pools: Vec::new(),
+            pools: Box::default(),
             problem,
             details: "".into(),
             fix,
@@ -90,7 +90,7 @@ impl Outcome {
     }
 
     pub(super) fn for_pools(self, pools: Vec<String>) -> Outcome {
-        Outcome { pools, ..self }
+        Outcome { pools: pools.into(), ..self }
     }
 
     pub(super) fn with_details(self, details: impl Into<String>) -> Outcome {
@@ -123,7 +123,7 @@ pub(super) fn merge(mut outcomes: Vec<Outcome>, node_count: usize) -> Readiness 
             (details, [first_node, _, ..]) => format!("{problem}; on {first_node}: {details}"),
             (details, _) => format!("{problem}: {details}"),
         };
-        let (fix, pools) = (fix.clone(), group[0].pools.clone());
+        let (fix, pools) = (fix.clone(), group[0].pools.to_vec());
         match verdict {
             Verdict::Passed => {
                 readiness.passed.push(PassedCheck { check, node_count: nodes.len() as u32 });
