@@ -141,5 +141,6 @@ fn plan_from_source(
         source: Some(name),
         source_problem: None,
         wait_reason: None,
+        signed_attempt: None,
     }
 }
