@@ -24,7 +24,7 @@ use crate::inventory::InventoryError;
 use crate::kill_all::KillAllError;
 use crate::session::{SessionState, certificate};
 use crate::shutdown;
-use futures_util::future::LocalBoxFuture;
+use futures_util::future::BoxFuture;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -300,7 +300,7 @@ enum FailureCause {
 ///
 /// # Errors
 /// If it cannot start, or fails later.
-pub fn run(options: Options) -> LocalBoxFuture<'static, Result<(), ServiceError>> {
+pub fn run(options: Options) -> BoxFuture<'static, Result<(), ServiceError>> {
     Box::pin(async move {
         let mut signals = SignalReceiver::install().map_err(ServiceError::Signals)?;
         // The OOM killer should choose jobs before the agent. This fails without privileges.
