@@ -180,7 +180,8 @@ fn check_new(state: &HostState, role: Role, storage: &Storage) -> Option<Problem
     })
 }
 
-#[cfg(all(test, target_os = "linux"))]
+#[cfg(test)]
+#[cfg(target_os = "linux")]
 mod tests {
     use super::*;
     use std::fs;
@@ -210,7 +211,7 @@ mod tests {
         fs::create_dir(data.join("logs/2026")).unwrap();
         fs::write(data.join("trash"), "").unwrap();
         let [problem] = &check_new_node(data)[..] else { panic!("expected one problem") };
-        let taken = format!("contains {0}/logs/2026, {0}/trash, which", data.display());
+        let taken = format!("contains {0}/logs, {0}/trash, which", data.display());
         assert!(problem.message.contains(&taken), "{problem:?}");
         assert!(problem.fix.contains("`agent.config.directory`"), "{problem:?}");
 

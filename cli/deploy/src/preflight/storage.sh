@@ -9,7 +9,7 @@ is_expected_mount() {
     [ "$(systemctl is-enabled "$(systemd-escape --path --suffix=mount "$1")")" = enabled ]
 }
 
-# list_taken_names DIRECTORY: prints a foreign path for each name that a new agent would write to.
+# list_taken_names DIRECTORY: prints the foreign entries that a new agent would write to.
 list_taken_names() {
   for relative in $agent_markers; do
     [ ! -e "$1/$relative" ] || return 0
@@ -17,7 +17,8 @@ list_taken_names() {
   for relative in $agent_names; do
     entry="$1/${relative%/}"
     if [ -d "$entry" ] && [ "$relative" != "${relative%/}" ]; then
-      find "$entry/" -mindepth 1 -maxdepth 1 ! -name lost+found -print -quit
+      [ -z "$(find "$entry/" -mindepth 1 -maxdepth 1 ! -name lost+found -print -quit)" ] ||
+        echo "$entry"
     elif [ -e "$entry" ] || [ -L "$entry" ]; then
       echo "$entry"
     fi
