@@ -477,12 +477,15 @@ impl Round<'_> {
         });
         by_profile.map(move |(victim_profile, attempts)| {
             let policy = self.view.queues[victim_profile.job.queue].settings.policy();
-            let preemptible = attempts.iter().rev().filter(move |(.., started_at_ms)| {
+            let preemptible = attempts.iter().rev().filter(move |(_, id, started_at_ms)| {
                 let protected_until_ms = started_at_ms.saturating_add(policy.min_run_ms);
                 if protected_until_ms > rights.horizon_ms {
                     self.preemptions.wake_at(protected_until_ms);
                 }
-                protected_until_ms <= rights.horizon_ms || mutant!("min_run_ignored")
+                protected_until_ms <= rights.horizon_ms
+                    || rights.horizon_ms > self.now_ms
+                        && self.yields_at_ms(*id, rights.horizon_ms).is_some()
+                    || mutant!("min_run_ignored")
             });
             (
                 *victim_profile,

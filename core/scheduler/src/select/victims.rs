@@ -37,7 +37,7 @@ pub(crate) struct VictimSet {
     /// The attempts on the task's nodes that are already stopping, and that it waits for.
     pub(crate) awaited: Vec<AllocationId>,
     pub(crate) assignments: Vec<HeldAssignment>,
-    /// When all victims have reached their minimum run time; at least now.
+    /// When all victims have reached their minimum run time, or have ended; at least now.
     pub(crate) preemptible_at_ms: u64,
     /// When `victims` and `awaited` have released their resources at the latest; 0 if both are
     /// empty.
@@ -112,6 +112,19 @@ impl Round<'_> {
             Some(_) => expected_release_at_ms(job, allocation),
             None => stop_at_ms.saturating_add(job.compiled.stop_duration_ms()),
         }
+    }
+
+    /// When a running attempt reaches its minimum run time, if that is no later than `horizon_ms`.
+    /// Otherwise, for a later preemption, when the attempt has ended, if that is no later either.
+    /// Short attempts that backfill before a planned preemption then do not postpone it.
+    pub(crate) fn yields_at_ms(&self, id: AllocationId, horizon_ms: u64) -> Option<u64> {
+        let allocation = &self.view.allocations[id];
+        let preemptible_at_ms = self.view.preemptible_at_ms(allocation)?;
+        if preemptible_at_ms <= horizon_ms {
+            return Some(preemptible_at_ms);
+        }
+        let release_at_ms = expected_release_at_ms(&self.view.jobs[allocation.job], allocation);
+        (self.now_ms < horizon_ms && release_at_ms <= horizon_ms).then_some(release_at_ms)
     }
 
     /// The cheapest set of victims that the heuristic finds within an option.
@@ -280,7 +293,7 @@ impl<'t> VictimSelector<'t> {
             }
         }
         let preemptible_times_ms =
-            victims.iter().filter_map(|id| view.preemptible_at_ms(&view.allocations[*id]));
+            victims.iter().filter_map(|id| round.yields_at_ms(*id, self.rights.horizon_ms));
         let preemptible_at_ms = preemptible_times_ms.fold(round.now_ms, u64::max);
         let releases_ms = victims
             .iter()
@@ -420,8 +433,7 @@ impl<'t> VictimSelector<'t> {
         let lost_usage = workspace_victims
             .map(|victims| victims.usage_without_smallest(&allocation.quota_usage()))
             .unwrap_or_default();
-        let preemptible_at_ms = round.view.preemptible_at_ms(allocation);
-        preemptible_at_ms.is_some_and(|at_ms| at_ms <= self.rights.horizon_ms)
+        round.yields_at_ms(allocation_id, self.rights.horizon_ms).is_some()
             && round.may_preempt(self.rights, profile, &lost_usage)
     }
 
