@@ -43,7 +43,7 @@ def test_foreign_files_survive_an_upgrade_a_full_disk_and_destroy(lab: Lab, tmp_
     lab.root("head", "cp /bin/true /usr/local/bin/py-spy")
     before = lab.snapshot(lab.hosts)
     assert "agent.config.directory" in lab.deploy("--dry-run", code=1)
-    assert "/data/logs/2026, which Trainyard did not create" in lab.deploy(code=1)
+    assert "/data/logs, which Trainyard did not create" in lab.deploy(code=1)
     assert_same(lab.snapshot(lab.hosts), before)
     lab.root("head", "rmdir /data/logs/2026 /data/logs")
     lab.deploy()
