@@ -6,6 +6,7 @@
 use std::path::PathBuf;
 use std::{fs, io};
 use yard_agent_base::output_record::OutputRecord;
+use yard_agent_base::own_files;
 use yard_agent_base::paths::Paths;
 use yard_common::id::{AttemptNumber, JobId, TaskIndex};
 use yard_runtime::files;
@@ -38,7 +39,7 @@ impl AttemptKey {
     }
 
     pub(crate) fn enqueue(self, paths: &Paths) -> io::Result<()> {
-        fs::create_dir_all(paths.copy_queue())?;
+        own_files::create_directory(&paths.copy_queue(), 0o700)?;
         fs::File::create(self.queue_entry_path(paths))?;
         files::flush_directory(&paths.copy_queue()).map_err(io::Error::other)
     }

@@ -19,6 +19,7 @@ use std::{fs, io};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use yard_agent_base::lease_file::lease_id_if_unexpired;
+use yard_agent_base::own_files;
 use yard_agent_base::own_files::{RECEIPTS, VOLUME_CACHES};
 use yard_agent_base::paths::{Paths, parse_assignment_tag};
 use yard_agent_base::result_paths;
@@ -131,7 +132,7 @@ pub(super) fn save_receipt(
     attempt_id: TaskAttempt,
     version: &Hash,
 ) -> io::Result<()> {
-    fs::create_dir_all(paths.evacuation_receipts())?;
+    own_files::create_directory(&paths.evacuation_receipts(), 0o700)?;
     fs::write(paths.evacuation_receipts().join(receipt_name(attempt_id)), version)
 }
 
