@@ -38,14 +38,15 @@ RUN = "timeout 120 yard run --workdir / --"
 def test_foreign_files_survive_an_upgrade_a_full_disk_and_destroy(lab: Lab, tmp_path: Path) -> None:
     lab.up("head")
     lab.root("head", "mkdir -p /data /var/backups/yard; mount -t tmpfs -o size=8g,mode=755 d /data")
-    lab.root("head", "mkdir -p /data/datasets /data/logs/2026")
+    lab.root("head", "mkdir -p /data/datasets /data/logs/2026 /data/trash")
+    lab.root("head", "chown ubuntu /data/trash")
     lab.write(CLUSTER_FILE)
     lab.root("head", "cp /bin/true /usr/local/bin/py-spy")
     before = lab.snapshot(lab.hosts)
     assert "agent.config.directory" in lab.deploy("--dry-run", code=1)
-    assert "/data/logs, which Trainyard did not create" in lab.deploy(code=1)
+    assert "/data/logs, /data/trash, which Trainyard did not create" in lab.deploy(code=1)
     assert_same(lab.snapshot(lab.hosts), before)
-    lab.root("head", "rmdir /data/logs/2026 /data/logs")
+    lab.root("head", "rmdir /data/logs/2026 /data/logs /data/trash")
     lab.deploy()
     lab.laptop(f"echo x | yard secret set s; {RUN} echo hello")
 

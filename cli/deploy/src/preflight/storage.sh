@@ -16,7 +16,9 @@ list_taken_names() {
   done
   for relative in $agent_names; do
     entry="$1/${relative%/}"
-    if [ -d "$entry" ] && [ "$relative" != "${relative%/}" ]; then
+    # Another user's directory is foreign even if it is empty.
+    if [ -d "$entry" ] && [ "$relative" != "${relative%/}" ] &&
+      [ "$(stat -L -c %u "$entry")" = "$(id -u)" ]; then
       [ -z "$(find "$entry/" -mindepth 1 -maxdepth 1 ! -name lost+found -print -quit)" ] ||
         echo "$entry"
     elif [ -e "$entry" ] || [ -L "$entry" ]; then

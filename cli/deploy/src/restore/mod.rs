@@ -113,11 +113,7 @@ pub(crate) fn restore(
     if deployment.options.is_dry_run {
         if let Some(summary) = dry_run::verify(deployment, target, &source, options)? {
             check_backup(deployment, &prepared.plan, index, &summary)?;
-            if !summary.complete {
-                deployment
-                    .console
-                    .warn("the backup is incomplete; a restore lists the missing data");
-            }
+            describe_effects(deployment, &summary, &prepared.plan.coordinator_addresses[&index]);
         }
         deployment.console.note(&format!(
             "a real run begins by restoring {} on {}",
@@ -130,7 +126,12 @@ pub(crate) fn restore(
     let result =
         backup::fetch_and_verify(deployment, target, &source, options).and_then(|backup| {
             check_backup(deployment, &prepared.plan, index, &backup.summary)?;
-            confirm(deployment, &backup.summary, &prepared.plan.coordinator_addresses[&index])?;
+            let address = &prepared.plan.coordinator_addresses[&index];
+            describe_effects(deployment, &backup.summary, address);
+            for line in describe_retirements(deployment) {
+                deployment.console.line(&format!("  {line}"));
+            }
+            deployment.confirm("Restore the cluster?")?;
             replace_coordinators(deployment, prepared, target, &backup, &options.backup)
         });
     // An unencrypted copy has the cluster's keys.
@@ -282,7 +283,7 @@ fn check_backup(
 }
 
 /// `address` is that of the restored coordinator.
-fn confirm(deployment: &Deployment<'_>, backup: &Summary, address: &str) -> Result<(), Error> {
+fn describe_effects(deployment: &Deployment<'_>, backup: &Summary, address: &str) {
     let console = deployment.console;
     console.line(&format!(
         "The backup was made at {}, and has {}, {} and {}.",
@@ -310,8 +311,6 @@ fn confirm(deployment: &Deployment<'_>, backup: &Summary, address: &str) -> Resu
     if !backup.complete {
         console.warn("the backup is incomplete; the restore lists the missing data");
     }
-    describe_retirements(deployment).iter().for_each(|line| console.line(&format!("  {line}")));
-    deployment.confirm("Restore the cluster?")
 }
 
 fn replace_coordinators(
