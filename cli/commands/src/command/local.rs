@@ -11,6 +11,7 @@ use std::path::Path;
 use std::time::Duration;
 use yard_client::{Client, ClientError, Options, UNIMPLEMENTED};
 use yard_portal::device::Approval;
+use yard_present::cli_phrases::CHECK_COORDINATOR;
 use yard_present::view::doctor::{
     EXPIRY_WARNING_MS, Finding, certificate_expiry_finding, cluster_findings, coordinator_findings,
     cordon_findings, finding, finding_from_alarm, health_findings, relayed_node_findings,
@@ -23,6 +24,11 @@ use yard_runtime::ownership::{self, Entry, IDENTITY_FILES, Layout};
 use yard_sdk::context::{Contexts, Environment, SelectedContext, check_name};
 use yard_sdk::ssh_tunnel::{self, SshTunnel};
 use yard_sdk::{Cluster, ConnectOptions, now_wall_ms};
+
+/// The fix that `yard doctor` prints if no coordinator is reachable.
+const UNREACHABLE_FIX: &str = "check the address, and run `systemctl status yard-coordinator` on \
+    its host; start a local cluster with `yard dev`. If all coordinators are lost, run `yard \
+    deploy FILE --restore latest`";
 
 /// A context name that is derived from a host name is truncated to this many characters.
 const CONTEXT_NAME_LEN_MAX: usize = 63;
@@ -239,7 +245,9 @@ pub(crate) async fn doctor(global: &GlobalArgs, args: &DoctorArgs) -> Result<u8,
     let mut findings = Vec::new();
     // An error stops the checks, and is reported as the last finding.
     if let Err(failure) = run_doctor_checks(global, &mut findings).await {
-        findings.push(finding(failure.message, failure.fix));
+        // The usual fix refers to this command.
+        let fix = failure.fix.replace(CHECK_COORDINATOR, UNREACHABLE_FIX);
+        findings.push(finding(failure.message, fix));
         print_message("note: the remaining checks did not run");
     }
     let format = global.output.unwrap_or_default();

@@ -63,8 +63,11 @@ pub fn describe(problem: &CheckProblem) -> Finding {
 pub fn leftover_note(readiness: &Readiness) -> Option<String> {
     let ids: Vec<String> = readiness.leftover_job_ids.iter().map(u64::to_string).collect();
     let ids = ids.join(" ");
-    (!ids.is_empty())
-        .then(|| format!("cannot remove all test jobs; run: yard cancel {ids}; yard rm {ids}"))
+    (!ids.is_empty()).then(|| {
+        format!(
+            "cannot remove all test jobs; run: yard cancel {ids}; yard wait {ids}; yard rm {ids}"
+        )
+    })
 }
 
 /// Renders the report of `yard doctor --deep`. `other_findings` are those of `yard doctor`. The
