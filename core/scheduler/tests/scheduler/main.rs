@@ -2,7 +2,6 @@
 
 #![allow(clippy::unwrap_used)]
 
-
 mod budget;
 mod capabilities;
 mod explain;
