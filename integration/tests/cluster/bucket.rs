@@ -214,6 +214,20 @@ fn an_unreachable_bucket_is_reported_and_loses_nothing() {
 
 #[test]
 #[ignore = "slow: needs an S3 server"]
+fn a_large_output_is_copied_soon_after_the_bucket_admits_uploads() {
+    let fixture = Fixture::start(BucketKind::S3, NO_EXTRA_SETTINGS);
+    let credentials = fs::read(fixture.server.credentials_file()).unwrap();
+    fs::write(fixture.server.credentials_file(), "AKIAX:wrong").unwrap();
+    fixture.restart_with(NO_EXTRA_SETTINGS);
+    let args = ["--outputs=model", "--", "bash", "-ec", LARGE_OUTPUT_SCRIPT];
+    let job = fixture.cluster.submit(&args);
+    await_true("the copy fails", || fixture.log_of("n1").contains("cannot copy a job's results"));
+    fs::write(fixture.server.credentials_file(), credentials).unwrap();
+    await_true("the output is copied", || fixture.cluster.job(job)["outputs"][0]["copies"] == 1);
+}
+
+#[test]
+#[ignore = "slow: needs an S3 server"]
 fn a_damaged_object_is_reported_and_never_restored() {
     let fixture = Fixture::start(BucketKind::S3, NO_EXTRA_SETTINGS);
     let job = fixture.submit_training_job();

@@ -8,7 +8,7 @@
 //! the attempts that have a large output.
 
 use super::upload::Uploader;
-use super::{BACKGROUND_COPY_RETRY_DELAY, TaskAttempt, attempt, run_blocking};
+use super::{TaskAttempt, attempt, run_blocking};
 use crate::limits::{CODE_BYTES_MAX, CODE_FILES_MAX, LOG_REPLICA_HEAD_BYTES};
 use crate::session::SessionState;
 use std::collections::{BTreeMap, BTreeSet};
@@ -22,21 +22,33 @@ use yard_agent_base::paths::{Paths, parse_assignment_tag};
 use yard_agent_base::shim_dir::SHIM_INPUT_FILE;
 use yard_agent_shim::launch::ShimInput;
 use yard_proto::internal::Evacuate;
+use yard_runtime::backoff::Backoff;
 
-/// Copies the finished attempts that need an early copy. `retry_times` has the time of the next try
-/// for each attempt that was already checked; `None` means that no retry is needed. If the leader
-/// sends a new evacuation request, this function finishes the current attempt's copy before it
-/// returns, so that a drain does not restart a long upload.
+/// The shortest and the longest delay before a failed copy is retried. The first retries come soon,
+/// since a coordinator that has just started refuses uploads until it has checked the bucket.
+const RETRY_DELAY_MS_MIN: u64 = 5_000;
+const RETRY_DELAY_MS_MAX: u64 = 5 * 60_000;
+
+/// The next try of a copy that has failed.
+pub(super) struct Retry {
+    due_at: Instant,
+    backoff: Backoff,
+}
+
+/// Copies the finished attempts that need an early copy. `retries` has an entry for each attempt
+/// that was already checked; `None` means that no retry is needed. If the leader sends a new
+/// evacuation request, this function finishes the current attempt's copy before it returns, so that
+/// a drain does not restart a long upload.
 pub(super) async fn copy_finished_attempts(
     session: &SessionState,
-    retry_times: &mut BTreeMap<TaskAttempt, Option<Instant>>,
+    retries: &mut BTreeMap<TaskAttempt, Option<Retry>>,
     requests: &watch::Receiver<Evacuate>,
 ) {
     let Ok(mut attempts) = super::list_attempts(&session.paths).await else { return };
-    retry_times.retain(|attempt, _| attempts.binary_search(attempt).is_ok());
-    let is_due =
-        |retry_at: &Option<Instant>| retry_at.is_some_and(|due_at| due_at <= Instant::now());
-    attempts.retain(|attempt| retry_times.get(attempt).is_none_or(is_due));
+    retries.retain(|attempt, _| attempts.binary_search(attempt).is_ok());
+    let now = Instant::now();
+    let is_due = |retry: &Option<Retry>| retry.as_ref().is_some_and(|retry| retry.due_at <= now);
+    attempts.retain(|attempt| retries.get(attempt).is_none_or(is_due));
     if attempts.is_empty() {
         return;
     }
@@ -56,14 +68,19 @@ pub(super) async fn copy_finished_attempts(
         if requests.has_changed().unwrap_or(true) {
             return;
         }
-        let mut retry_at = None;
+        let mut retry = None;
         if needs_copy
             && let Some(problem) = attempt::copy_attempt(session, &uploader, attempt).await.first()
         {
             tracing::warn!(job = %attempt.job, why = problem.reason, "cannot copy a job's results");
-            retry_at = Some(Instant::now() + BACKGROUND_COPY_RETRY_DELAY);
+            let mut backoff = match retries.remove(&attempt).flatten() {
+                Some(previous) => previous.backoff,
+                None => Backoff::new(RETRY_DELAY_MS_MIN, RETRY_DELAY_MS_MAX),
+            };
+            let due_at = Instant::now() + backoff.next_delay(rand::random());
+            retry = Some(Retry { due_at, backoff });
         }
-        retry_times.insert(attempt, retry_at);
+        retries.insert(attempt, retry);
     }
 }
 

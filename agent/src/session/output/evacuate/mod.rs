@@ -70,8 +70,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How often to check for finished attempts that need an early copy, which is a copy before the
 /// node is drained.
 const SCAN_INTERVAL: Duration = Duration::from_secs(2);
-/// The delay before a failed early copy is retried. Also applies to the copies that a node makes
-/// while it is idle.
+/// The delay before a node retries a copy that it makes while it is idle.
 const BACKGROUND_COPY_RETRY_DELAY: Duration = Duration::from_secs(5 * 60);
 
 /// The leader's request, and the answer that the control stream reports.
@@ -99,10 +98,7 @@ impl EvacuationState {
 /// Serves evacuation requests until the future is dropped.
 pub(super) async fn run(session: &SessionState) -> Infallible {
     let mut requests = session.evacuation.request.subscribe();
-    // When to retry the early copy of each finished attempt that was checked; `None` means that no
-    // retry is needed.
-    let mut early_copy_retry_times: BTreeMap<TaskAttempt, Option<Instant>> = BTreeMap::new();
-    // The same kind of map for the copies that an idle node makes.
+    let mut early_copy_retries = BTreeMap::new();
     let mut idle_copy_retry_times = BTreeMap::new();
     let mut attempts_with_lost_metrics = BTreeSet::new();
     loop {
@@ -121,7 +117,7 @@ pub(super) async fn run(session: &SessionState) -> Infallible {
             || session.evacuation.may_power_off
         {
             if request.copy_after_each_attempt || request.has_bucket {
-                early_copy::copy_finished_attempts(session, &mut early_copy_retry_times, &requests)
+                early_copy::copy_finished_attempts(session, &mut early_copy_retries, &requests)
                     .await;
             }
             if session.evacuation.may_power_off {
