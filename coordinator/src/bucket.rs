@@ -14,7 +14,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::sync::{Mutex, MutexGuard, watch};
+use tokio::sync::{Mutex, MutexGuard, Notify, watch};
 use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 use yard_common::ErrorCode;
@@ -53,6 +53,8 @@ pub(crate) struct BucketHealth {
     later_incarnation_marker: watch::Sender<Option<String>>,
     usage: watch::Sender<Option<v1::BucketUsage>>,
     has_checked_access: watch::Sender<bool>,
+    /// Notified when a check passes after one that has failed.
+    access_restored: Notify,
     /// Held during an access check, since all checks use the same objects.
     check_lock: Mutex<()>,
 }
@@ -68,10 +70,14 @@ impl BucketHealth {
     ) -> Result<MutexGuard<'_, ()>, BucketError> {
         let guard = self.check_lock.lock().await;
         // Only a check of all operations can show that a problem is resolved.
-        if self.access_problem.borrow().is_some() {
+        let had_problem = self.access_problem.borrow().is_some();
+        if had_problem {
             check = AccessCheck::AllOperations;
         }
         let result = bucket.check_access(id, check).await;
+        if had_problem && result.is_ok() {
+            self.access_restored.notify_one();
+        }
         record_problem(&self.access_problem, result.as_ref().err().map(ToString::to_string));
         self.has_checked_access.send_replace(true);
         result.map(|()| guard)
@@ -130,7 +136,10 @@ pub(crate) async fn run(coordinator: Arc<LocalCoordinator>, stop: CancellationTo
                 record_problem(&health.index_problem, problem);
                 indexed_at = Some(Instant::now());
             }
-            sleep(interval.min(delay_max)).await;
+            // Otherwise this loop's problems would be shown for minutes after a key is corrected.
+            if timeout(interval.min(delay_max), health.access_restored.notified()).await.is_ok() {
+                indexed_at = None;
+            }
             let mut problem = None;
             if coordinator.is_leader() {
                 delay_max = COLLECTION_INTERVAL_MAX;

@@ -135,14 +135,15 @@ fn a_key_that_cannot_list_is_reported_and_admits_no_upload() {
     fs::write(server.credentials_file(), full_credentials).unwrap();
     await_true("the checkpoint is uploaded", || !server.chunk_paths().is_empty());
     assert_bucket_passes(&cluster);
+    cluster.yard(&["doctor"]).run_ok();
     let is_of_first_job = |path: &String| path.contains(&format!("-j{job}-"));
     let paths = server.chunk_paths();
     assert!(paths.iter().all(is_of_first_job), "a test job has left objects: {paths:?}");
 
+    // A coordinator keeps its key for as long as the bucket accepts it.
     fs::write(server.credentials_file(), "AKIAY:wrong").unwrap();
-    await_true("the wrong key is reported", || {
-        cluster.yard(&["doctor", "--deep"]).run().stdout.contains("cannot use the bucket")
-    });
+    cluster.kill(COORDINATOR);
+    cluster.start_stopped_daemons();
     let result = cluster.yard(&["doctor", "--deep"]).run_expecting(1);
     result.assert_stdout_has(&["not ready; failed: bucket; not tested: checkpoints (n1)"]);
 }
