@@ -7,6 +7,7 @@ use crate::world::bucket::{BucketKind, BucketServer};
 use crate::world::{COORDINATOR, Cluster, await_some, await_true};
 use serde_json::{Value, json};
 use std::fs;
+use yard_agent_base::shim_dir::SIGNED_ATTEMPT_FILE;
 
 /// Each rank saves a shard whenever the test changes the file `step`. That of rank 0 has 2.7 MB,
 /// and the others a few bytes. A rank verifies all shards that it resumes from, and then writes
@@ -120,11 +121,15 @@ impl Fixture {
         self.0.start_stopped_daemons();
     }
 
-    /// Stops the agents, and deletes their checkpoints.
+    /// Stops the agents, and deletes their checkpoints. The ranks keep running, so it also deletes
+    /// the proofs with which the agents would offer the ranks' own files.
     fn erase_nodes(&self, names: &[&str]) {
         for name in names {
             self.0.kill(name);
             fs::remove_dir_all(self.0.dev_path(name).join("checkpoints")).unwrap();
+            for shim in fs::read_dir(self.0.dev_path(name).join("shims")).unwrap().flatten() {
+                let _ = fs::remove_file(shim.path().join(SIGNED_ATTEMPT_FILE));
+            }
         }
     }
 
