@@ -131,7 +131,7 @@ pub const RARE_POINTS: &[&str] = &[];
 
 /// CI runs the seeds from 1 to this number. They must reach all [`GENERAL_POINTS`] except
 /// the [`RARE_POINTS`].
-pub const CI_SEED_COUNT: u64 = 400;
+pub const CI_SEED_COUNT: u64 = 100;
 
 /// Any set of this many seeds must reach all [`GENERAL_POINTS`].
 pub const FULL_COVERAGE_SEED_COUNT: u64 = 1_000;

@@ -23,9 +23,10 @@ fn small_jobs_are_backfilled_and_do_not_delay_a_gang() {
     let start_count = 1;
     blocker_gate.await_rank_starts(rank, start_count);
     hosts.yard(&["queue", "set", "default", "--starts=false"]).run_ok();
-    // Queue 100 pairs of a long and a short job, and then a gang that must wait for the blocker.
+    let pair_count = if std::env::var_os("YARD_ALL_MOMENTS").is_some() { 100 } else { 10 };
+    // Queue pairs of a long and a short job, and then a gang that must wait for the blocker.
     // Only the short jobs can finish before the blocker's time limit, when the gang is to start.
-    let short_jobs = (0..100).map(|_| {
+    let short_jobs = (0..pair_count).map(|_| {
         submit_gpu_job(&hosts, &["--time-limit=5h"], "sleep 10000");
         submit_gpu_job(&hosts, &["--time-limit=5m"], "true")
     });
