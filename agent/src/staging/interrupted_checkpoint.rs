@@ -60,6 +60,10 @@ pub(super) async fn save(staged: &StagedAssignment) {
             "cannot save the last checkpoint from before the restore: an older version started \
              the attempt"
         );
+        directory.warn(
+            "the cluster was restored. If this attempt saved a checkpoint while no coordinator was \
+             running, that one is lost, because an older version started the attempt",
+        );
         return;
     };
     let offer = PartOffer {
