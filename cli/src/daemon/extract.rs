@@ -46,7 +46,9 @@ fn extract(
                 "{source} is not a coordinator's data directory, nor that of an agent with \
                  checkpoints, or you cannot read it"
             );
-            let hint = "give a directory such as /var/lib/yard/coordinator, and run as its owner";
+            let hint = "run as root, with the `directory` of /etc/yard/agent.toml or the `folder` \
+                        of coordinator.toml; the defaults are /var/lib/yard/agent and \
+                        /var/lib/yard/coordinator";
             return Err(Failure::new(exit::FAILED, message, hint));
         }
     };

@@ -162,9 +162,18 @@ fn describe(
     let places = places.into_iter().flatten().collect::<Vec<_>>().join(" and ");
     let step = survivor.record.step().map(|step| format!(" of step {step}")).unwrap_or_default();
     let expiry = text::timestamp(expiry_wall_ms(state.incarnation));
+    let job = survivor.record.id.task.job;
+    let (location, source) = if is_in(DurableStorage::Bucket) {
+        ("", "--bucket SETTINGS_FILE")
+    } else if is_in(DurableStorage::Coordinators) {
+        (" as root on that coordinator", "/var/lib/yard/coordinator")
+    } else {
+        (" as root on such a node", "/var/lib/yard/agent")
+    };
     format!(
         "the checkpoint{step} from before the restore is not used, because {cause}. It is kept \
-         {places}, at most until {expiry}; `yard coordinator extract` copies its files"
+         {places}, at most until {expiry}. To copy its files, run{location}: yard coordinator \
+         extract {source} --job {job} --to recovered"
     )
 }
 
