@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep, timeout};
 use tonic::metadata::MetadataMap;
 use tonic::transport::Channel;
 use tonic::{Response, Status};
+use yard_common::id::Incarnation;
 use yard_common::limits::MEMBERS_MAX;
 use yard_proto::convert::error::ErrorStatus;
 use yard_proto::v1::StatusRequest;
@@ -32,6 +33,8 @@ const TRY_DURATION_MIN: Duration = Duration::from_millis(100);
 const WAIT_REPORT_DELAY: Duration = Duration::from_secs(1);
 /// The timeout for fetching the list of coordinators.
 const ROSTER_FETCH_TIMEOUT: Duration = Duration::from_secs(1);
+/// The timeout for identifying the server at an address that may be abandoned.
+const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The coordinators to call, the caller's identity, and the timeouts.
 #[derive(Clone, Debug)]
@@ -135,10 +138,12 @@ impl Client {
             fetched_roster: None,
             incarnation: options.life,
         };
+        let tls = ClientTls::new(&options.identity)?;
+        tls.follow_incarnation(Incarnation(options.life));
         Ok(Client {
             retry_timeout: options.patience,
             shared: Arc::new(SharedState {
-                tls: ClientTls::new(&options.identity)?,
+                tls,
                 ssh_tunnel: options.identity.ssh_tunnel().cloned(),
                 try_timeout: options.try_timeout,
                 on_wait: options.on_wait,
@@ -183,6 +188,18 @@ impl Client {
             self.follow_leader_hint(&leader.address);
         }
         Ok(())
+    }
+
+    /// Whether a coordinator from before the last known restore runs at `address`.
+    #[doc(hidden)]
+    pub async fn is_former_coordinator(&self, address: &str) -> bool {
+        let SharedState { tls, ssh_tunnel, .. } = &*self.shared;
+        let Ok(channel) = coordinator_channel(address, tls, ssh_tunnel.as_ref()) else {
+            return false;
+        };
+        let mut client = ClusterServiceClient::new(channel);
+        let result = timeout(PROBE_TIMEOUT, client.status(StatusRequest { brief: true })).await;
+        matches!(result, Ok(Err(status)) if tls::is_former_coordinator(&status))
     }
 
     /// The function that reports why a call waits.
@@ -294,6 +311,7 @@ impl Client {
         let mut coordinators = self.lock_coordinators();
         if incarnation >= coordinators.incarnation {
             coordinators.incarnation = incarnation;
+            self.shared.tls.follow_incarnation(Incarnation(incarnation));
             return None;
         }
         Some(incarnation)

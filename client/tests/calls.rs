@@ -22,7 +22,7 @@ use yard_runtime::identity::{
 use yard_runtime::shutdown::{CancellationToken, TokioTasks};
 use yard_runtime::tls::{ClientPolicy, ConnectionInfo, Incoming, ServerTls};
 
-const COORDINATOR: Principal = Principal::Member(MemberId(1));
+const COORDINATOR: Principal = Principal::Member(MemberId(7));
 const USER: Principal = Principal::User(PrincipalId(3));
 
 fn now_wall_ms() -> u64 {
@@ -310,6 +310,7 @@ async fn detailed_error_has_the_refused_field() {
 async fn refusal_from_an_earlier_incarnation_is_ignored() {
     let authority = new_authority();
     let mut tasks = new_tokio_tasks();
+    // The coordinators' ids do not reveal their incarnation here.
     let known_incarnation = 7;
     let revoked_user_script = |incarnation: u32| {
         let refusal =
@@ -344,6 +345,23 @@ async fn refusal_from_an_earlier_incarnation_is_ignored() {
     };
     let result = Client::connect(&options).unwrap().add_user(AddUserRequest::default()).await;
     assert!(matches!(result, Err(ClientError::Denied(_))), "{result:?}");
+}
+
+#[tokio::test]
+async fn a_coordinator_from_before_a_restore_receives_no_request() {
+    let authority = new_authority();
+    let mut tasks = new_tokio_tasks();
+    let (address, script) = start_coordinator(&mut tasks, &authority, Script::default()).await;
+    let address = address.to_string();
+    let options = Options::new(vec![address.clone()], issue_identity(&authority, USER));
+    assert!(!Client::connect(&options).unwrap().is_former_coordinator(&address).await);
+
+    let options = Options { life: 1_795_000_000, patience: Duration::ZERO, ..options };
+    let client = Client::connect(&options).unwrap();
+    let error = client.add_user(AddUserRequest::default()).await.unwrap_err();
+    assert!(error.to_string().contains("from before a restore"), "{error}");
+    assert_eq!(script.lock().unwrap().add_request_ids.len(), 0);
+    assert!(client.is_former_coordinator(&address).await);
 }
 
 #[tokio::test]

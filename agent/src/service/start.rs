@@ -110,6 +110,8 @@ impl AgentDaemon {
             listener: options.listen_for_peers(&identity).await,
         };
 
+        startup.tls.follow_incarnation(startup.driver.recovered_fence().incarnation);
+
         // Renew the lease before anything else: running ranks may have only seconds of it left.
         let leader_relay = watch::Sender::new(None);
         let cluster = Cluster::new(

@@ -13,7 +13,7 @@ use std::time::Duration;
 use tokio::time::{Instant, sleep};
 use yard_runtime::backoff::Backoff;
 use yard_runtime::shutdown::CancellationToken;
-use yard_runtime::tls::is_refused_for_overload;
+use yard_runtime::tls::{is_former_coordinator, is_refused_for_overload};
 
 const RETRY_DELAY_MS_MIN: u64 = 50;
 const RETRY_DELAY_MS_MAX: u64 = 1_000;
@@ -258,6 +258,9 @@ pub(crate) async fn maintain_stream(
             }
             error @ StreamError::OldIncarnation { .. } => {
                 tracing::warn!(address, %error, "ignoring a coordinator from before a restore");
+            }
+            StreamError::Status(status) if is_former_coordinator(&*status) => {
+                tracing::warn!(address, "ignoring a coordinator from before a restore");
             }
             StreamError::Status(status) if is_refused_for_overload(&*status) => {
                 tracing::debug!(address, "the coordinator is too busy for a new connection");

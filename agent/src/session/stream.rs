@@ -467,6 +467,7 @@ impl ControlStream<'_> {
         if coordinator_incarnation < node_incarnation {
             return Err(StreamError::OldIncarnation { coordinator_incarnation, node_incarnation });
         }
+        self.shared.cluster.tls.follow_incarnation(coordinator_incarnation);
         self.report_clock_skew(welcome.wall_ms);
         let leader = MemberId(welcome.member_id);
         if let Some(relay_address) = &self.route.relay_address {

@@ -212,40 +212,41 @@ async fn the_agent_follows_redirects_to_the_leader() {
     agent.stop().await.unwrap();
 }
 
-/// After a restore from a backup, a coordinator of the old incarnation (here coordinator 1) still
-/// runs. The agent ignores its messages, and connects to the next coordinator.
+/// After a restore from a backup, a coordinator of the old incarnation (here coordinator 2) still
+/// runs, and its id does not reveal that. The agent ignores its messages, and tries the next one.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_coordinator_of_an_earlier_incarnation_is_rejected() {
     let data_dir = DataDirectory::new();
-    let mut cluster = FakeCluster::start(2).await;
-    let incarnation = 9;
-    set_leader_and_incarnation(&cluster, 1, Some(2), incarnation);
-    set_leader_and_incarnation(&cluster, 2, None, incarnation);
+    let mut cluster = FakeCluster::start(3).await;
+    let incarnation = 2;
+    set_leader_and_incarnation(&cluster, 1, Some(3), incarnation);
+    set_leader_and_incarnation(&cluster, 2, Some(3), incarnation);
+    set_leader_and_incarnation(&cluster, 3, None, incarnation);
     join_cluster(&data_dir, &cluster).await;
     let agent = start_agent(&data_dir).await;
-    assert_eq!(cluster.wait_for_connection().await, 2);
-    for (generation, old_incarnation) in [(1, 0), (2, 8)] {
+    assert_eq!(cluster.wait_for_connection().await, 3);
+    for (generation, old_incarnation) in [(1, 0), (2, 1)] {
         let mut restored_set = desired_set(Generation(generation), &[]);
         restored_set.fence.incarnation = Incarnation(incarnation);
-        cluster.send_to_agent(2, desired_message(&restored_set, Vec::new())).await;
-        cluster.break_control_stream(2).await;
+        cluster.send_to_agent(3, desired_message(&restored_set, Vec::new())).await;
+        cluster.break_control_stream(3).await;
         let (leader_id, hello) = cluster.wait_for_hello().await;
         let current_fence = Fence::from_payload(&hello.fence).unwrap();
-        assert_eq!((leader_id, current_fence), (2, restored_set.fence));
-        // Both coordinators now treat coordinator 1 as the leader. An `old_incarnation` of 0 means
-        // that coordinator 1 does not report its incarnation at all.
-        set_leader_and_incarnation(&cluster, 1, None, old_incarnation);
-        set_leader_and_incarnation(&cluster, 2, Some(1), incarnation);
-        cluster.break_control_stream(2).await;
+        assert_eq!((leader_id, current_fence), (3, restored_set.fence));
+        // Both coordinators now treat coordinator 2 as the leader. An `old_incarnation` of 0 means
+        // that coordinator 2 does not report its incarnation at all.
+        set_leader_and_incarnation(&cluster, 2, None, old_incarnation);
+        set_leader_and_incarnation(&cluster, 3, Some(2), incarnation);
+        cluster.break_control_stream(3).await;
         for _ in 0..2 {
             assert_eq!(
                 cluster.wait_for_connection().await,
-                1,
+                2,
                 "the agent tries the old coordinator, and disconnects"
             );
         }
-        set_leader_and_incarnation(&cluster, 2, None, incarnation);
-        while cluster.wait_for_connection().await != 2 {}
+        set_leader_and_incarnation(&cluster, 3, None, incarnation);
+        while cluster.wait_for_connection().await != 3 {}
     }
     agent.stop().await.unwrap();
 }

@@ -199,17 +199,26 @@ fn check_former_coordinator_is_rejected(cluster: &Cluster, gate: &Gate) {
         cluster.yard(&["coordinator", "run", "--folder", &data_directory, "--listen", &address]);
     let former_coordinator = former_coordinator.spawn();
     await_true("the agent rejects the former coordinator", || {
-        agent_log(cluster).contains("belongs to cluster incarnation 1,")
+        agent_log(cluster).contains("ignoring a coordinator from before a restore")
     });
     for args in [&["ls"][..], &["--address", &address, "ls"]] {
         cluster
             .yard(args)
             .run_expecting(exit_code::UNREACHABLE)
-            .assert_stderr_has(&["belongs to incarnation 1 of the cluster"]);
+            .assert_stderr_has(&["from before a restore"]);
     }
     assert!(rank.is_alive(), "the former incarnation killed a rank");
     drop(former_coordinator);
     cluster.start_stopped_daemons();
+
+    let port = Port::reserve();
+    let other_address = port.address();
+    let args = ["coordinator", "run", "--folder", &data_directory, "--listen", &other_address];
+    let _former_coordinator = cluster.yard(&args).spawn();
+    await_true("doctor reports the former coordinator", || {
+        let result = cluster.yard(&["--address", &format!("{other_address},{address}"), "doctor"]);
+        result.run().stdout.contains(&format!("before the restore runs at {other_address}"))
+    });
     await_true("the agent is back", || {
         let node = cluster.json(&["node", "show", "n1"]);
         node["silent_ms"].as_u64().is_some_and(|heartbeat_age_ms| heartbeat_age_ms < 1_000)

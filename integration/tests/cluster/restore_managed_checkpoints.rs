@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used)]
 
 use crate::exit_code;
+use crate::managed_checkpoints::checkpoint_archives;
 use crate::world::bucket::{BucketKind, BucketServer};
 use crate::world::{COORDINATOR, Cluster, await_some, await_true};
 use serde_json::{Value, json};
@@ -225,6 +226,30 @@ fn jobs_resume_from_the_checkpoints_that_they_saved_while_no_coordinator_ran() {
     fixture
         .await_status_with(&[&format!("job {newer}: the checkpoint of step 30"), "kept on node"]);
     fixture.save(40, &[gang, damaged]);
+}
+
+#[test]
+fn an_old_coordinator_cannot_make_nodes_delete_the_checkpoints_that_they_keep() {
+    let fixture = Fixture::start(1);
+    let cluster = &fixture.0;
+    fixture.back_up();
+    let job = cluster.submit(&["job.yaml"]);
+    fixture.save(10, &[job]);
+    fixture.restore(&[]);
+    fixture.await_status_with(&["step 10", "kept on node", &format!("--job {job} --to")]);
+    let archives = checkpoint_archives(&cluster.dev_path("n1"));
+    assert!(!archives.is_empty());
+
+    cluster.kill(COORDINATOR);
+    fs::rename(cluster.dev_path(COORDINATOR), fixture.path("restored")).unwrap();
+    fs::rename(fixture.path("former"), cluster.dev_path(COORDINATOR)).unwrap();
+    let config_file = cluster.dev_path("coordinator.toml").display().to_string();
+    let _former = cluster.yard(&["coordinator", "run", "--config", &config_file]).spawn();
+    await_true("the node has rejected the old coordinator several times", || {
+        let log = fs::read_to_string(cluster.dev_path("n1.log")).unwrap();
+        log.matches("ignoring a coordinator from before a restore").count() >= 4
+    });
+    assert_eq!(checkpoint_archives(&cluster.dev_path("n1")), archives);
 }
 
 #[test]

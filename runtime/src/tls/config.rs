@@ -12,8 +12,10 @@ use rustls::pki_types::UnixTime;
 use rustls::server::{NoServerSessionStorage, ServerConfig};
 use rustls::version::TLS13;
 use std::fmt;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
+use yard_common::id::{Incarnation, MemberId};
 
 /// Why an identity cannot be used for connections.
 #[derive(Debug, thiserror::Error)]
@@ -86,6 +88,8 @@ pub struct ClientTls {
     is_deferrable: bool,
     /// The CAs that the server presented. Set only for a client from [`ClientTls::pinned`].
     pinned_trust: Arc<OnceLock<Trust>>,
+    /// The latest known incarnation of the cluster, or 0.
+    incarnation: Arc<AtomicU32>,
 }
 
 impl ClientTls {
@@ -94,8 +98,12 @@ impl ClientTls {
     /// # Errors
     /// If the identity cannot be used now.
     pub fn new(identity: &Identity) -> Result<Arc<ClientTls>, TlsError> {
-        let config = Arc::new(ArcSwap::from(client_config(identity)?));
-        Ok(Arc::new(ClientTls { config, is_deferrable: false, pinned_trust: Arc::default() }))
+        Ok(Arc::new(ClientTls {
+            config: Arc::new(ArcSwap::from(client_config(identity)?)),
+            is_deferrable: false,
+            pinned_trust: Arc::default(),
+            incarnation: Arc::default(),
+        }))
     }
 
     /// The same client, for connections that an overloaded server may refuse before it has spent
@@ -107,6 +115,7 @@ impl ClientTls {
             config: Arc::clone(&self.config),
             is_deferrable: true,
             pinned_trust: Arc::clone(&self.pinned_trust),
+            incarnation: Arc::clone(&self.incarnation),
         })
     }
 
@@ -121,7 +130,12 @@ impl ClientTls {
         let verifier = PinnedServerVerifier { fingerprint, pinned_trust: pinned_trust.clone() };
         let config = client_config_builder(Arc::new(verifier)).with_no_client_auth();
         let config = Arc::new(ArcSwap::from(apply_common_client_settings(config)));
-        Arc::new(ClientTls { config, is_deferrable: false, pinned_trust })
+        Arc::new(ClientTls {
+            config,
+            is_deferrable: false,
+            pinned_trust,
+            incarnation: Arc::default(),
+        })
     }
 
     /// The CAs that the server presented to a [`ClientTls::pinned`] client, once a handshake has
@@ -138,6 +152,19 @@ impl ClientTls {
     pub fn replace(&self, identity: &Identity) -> Result<(), TlsError> {
         self.config.store(client_config(identity)?);
         Ok(())
+    }
+
+    /// Makes future connections reject the coordinators of earlier incarnations. They still have
+    /// valid certificates, but must neither execute a request nor be believed.
+    #[doc(hidden)]
+    pub fn follow_incarnation(&self, incarnation: Incarnation) {
+        self.incarnation.fetch_max(incarnation.0, Ordering::Relaxed);
+    }
+
+    /// A restore numbers its coordinators from the new incarnation, which is the time in seconds.
+    pub(super) fn predates_restore(&self, coordinator: MemberId) -> bool {
+        let incarnation = self.incarnation.load(Ordering::Relaxed);
+        incarnation > 1 && coordinator.0 < u64::from(incarnation)
     }
 
     pub(super) fn config(&self) -> Arc<ClientConfig> {

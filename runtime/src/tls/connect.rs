@@ -106,6 +106,24 @@ pub enum ConnectError {
     },
 }
 
+/// The cause of a [`ConnectError::Dial`] after [`ClientTls::follow_incarnation`].
+#[derive(Debug, thiserror::Error)]
+#[error("the coordinator there is from before a restore of the cluster, and must be stopped")]
+struct FormerCoordinator;
+
+/// Whether an error, or one of its sources, rejects a coordinator from before a restore.
+#[doc(hidden)]
+#[must_use]
+pub fn is_former_coordinator(error: &(dyn Error + 'static)) -> bool {
+    let mut chain = std::iter::successors(Some(error), |&error| error.source());
+    chain.any(|error| match error.downcast_ref() {
+        Some(ConnectError::Dial(_, cause)) => {
+            cause.get_ref().is_some_and(|cause| cause.is::<FormerCoordinator>())
+        }
+        _ => false,
+    })
+}
+
 /// Opens a TCP connection, with keepalive and without Nagle's algorithm.
 ///
 /// # Errors
@@ -161,7 +179,7 @@ where
         let connector = TlsConnector::from(self.tls.config());
         let alpn_protocols = self.tls.alpn_protocols();
         let handshake_timeout = self.tls.handshake_timeout();
-        let expected = self.expected_server;
+        let (tls, expected) = (Arc::clone(&self.tls), self.expected_server);
         let address = format!("{host}:{port}");
         // A URI puts brackets around an IPv6 address, but sockets and TLS need it without them.
         let host = host.trim_start_matches('[').trim_end_matches(']').to_string();
@@ -181,7 +199,7 @@ where
                 Ok(Err(error)) => return Err(handshake_error(address, error)),
                 Err(_) => return Err(ConnectError::TimedOut(address)),
             };
-            check_server(&stream, address, expected)?;
+            check_server(&stream, address, &tls, expected)?;
             Ok(stream)
         }
     }
@@ -199,10 +217,11 @@ pub(super) fn handshake_error(address: String, error: io::Error) -> ConnectError
     }
 }
 
-/// Checks that the server speaks HTTP/2 and is the expected principal.
+/// Checks that the server speaks HTTP/2, is the expected principal, and predates no restore.
 pub(super) fn check_server<IO>(
     stream: &TlsStream<IO>,
     address: String,
+    tls: &ClientTls,
     expected: ExpectedServer,
 ) -> Result<(), ConnectError> {
     let (_, connection) = stream.get_ref();
@@ -214,6 +233,9 @@ pub(super) fn check_server<IO>(
     let server =
         leaf.and_then(|leaf| CertificateInfo::from_der(leaf).ok()).map(|peer| peer.principal);
     match server {
+        Some(Principal::Member(coordinator)) if tls.predates_restore(coordinator) => {
+            Err(ConnectError::Dial(address, io::Error::other(FormerCoordinator)))
+        }
         Some(server) if expected.accepts(server) => Ok(()),
         Some(server) => Err(ConnectError::OtherPeer { address, found: server, expected }),
         None => Err(ConnectError::Handshake(address, io::ErrorKind::InvalidData.into())),

@@ -31,6 +31,8 @@ mod verify;
 pub use accept::{Incoming, IncomingTcp, ListenerLimits};
 pub use bootstrap::{BootstrapError, connect_pinned};
 pub use config::{ClientPolicy, ClientTls, ServerTls, TlsError};
+#[doc(hidden)]
+pub use connect::is_former_coordinator;
 pub use connect::{
     ConnectError, Connector, ExpectedServer, channel, channel_over, dial_tcp, endpoint,
 };

@@ -309,6 +309,7 @@ async fn run_doctor_checks(
     let local_now_wall_ms = now_wall_ms();
     findings.extend(cluster_findings(&status, local_now_wall_ms));
     findings.extend(coordinator_findings(&status));
+    findings.extend(find_former_coordinators(&client, &options.addresses, &status).await);
     findings.extend(version_mismatch_finding(&status.members));
     findings.extend(status.alarms.iter().map(finding_from_alarm));
     view::backups::notes(&status).iter().for_each(|note| print_message(note));
@@ -355,6 +356,28 @@ async fn run_doctor_checks(
     }
     check_scheduling(&client, status.feature_level, findings).await;
     Ok(())
+}
+
+/// Probes the user's `addresses` that belong to no coordinator of a restored cluster.
+async fn find_former_coordinators(
+    client: &Client,
+    addresses: &[String],
+    status: &v1::StatusResponse,
+) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for address in addresses {
+        let is_current = status.members.iter().any(|coordinator| coordinator.address == *address);
+        if status.incarnation > 1 && !is_current && client.is_former_coordinator(address).await {
+            let problem = format!(
+                "a coordinator from before the restore runs at {address}, and accepts jobs that \
+                 will never start from users who do not know of the restore"
+            );
+            let fix = "list its host in the cluster file, even as a plain node, and run `yard \
+                       deploy`; or run `systemctl disable --now yard-coordinator` there";
+            findings.push(finding(problem, fix));
+        }
+    }
+    findings
 }
 
 /// Checks that each pool's lease is neither longer than the coordinators allow, nor too short for

@@ -173,7 +173,7 @@ impl SshConnector {
         for index in self.tunnel.route_order() {
             let failure = match self.tunnel.try_route(index, &request).await {
                 Ok(stream) => {
-                    check_server(&stream, address, self.expected_server)?;
+                    check_server(&stream, address, &self.tls, self.expected_server)?;
                     return Ok(TokioIo::new(stream));
                 }
                 Err(failure) => failure,
