@@ -256,11 +256,8 @@ pub(crate) async fn maintain_stream(
                 candidates.on_directly_reachable(route);
                 continue;
             }
-            error @ StreamError::OldIncarnation { .. } => {
+            error if is_from_before_restore(&error) => {
                 tracing::warn!(address, %error, "ignoring a coordinator from before a restore");
-            }
-            StreamError::Status(status) if is_former_coordinator(&*status) => {
-                tracing::warn!(address, "ignoring a coordinator from before a restore");
             }
             StreamError::Status(status) if is_refused_for_overload(&*status) => {
                 tracing::debug!(address, "the coordinator is too busy for a new connection");
@@ -280,6 +277,13 @@ pub(crate) async fn maintain_stream(
         }
         sleep(backoff.next_delay(rand::random()) + cluster.connections.random_stagger_delay())
             .await;
+    }
+}
+
+fn is_from_before_restore(error: &StreamError) -> bool {
+    match error {
+        StreamError::Status(status) => is_former_coordinator(&**status),
+        error => matches!(error, StreamError::OldIncarnation { .. }),
     }
 }
 
