@@ -126,7 +126,7 @@ fn paths_from_directory_walk() -> Vec<String> {
         for entry in entries.filter_map(Result::ok) {
             let name = entry.file_name().to_string_lossy().into_owned();
             let path = entry.path();
-            if name == ".git" || name.starts_with("target") {
+            if name == ".git" || (directory == root() && name.starts_with("target")) {
                 continue;
             }
             if path.is_dir() {
@@ -142,7 +142,10 @@ fn paths_from_directory_walk() -> Vec<String> {
 #[test]
 fn directory_walk_finds_the_files_that_rules_need() {
     let walked_paths = paths_from_directory_walk();
-    for path in ["Cargo.toml", "common/src/limits.rs", ".cargo/config.toml"] {
+    let named_like_build_output = "coordinator/src/api/jobs/files/targets.rs";
+    for path in
+        ["Cargo.toml", "common/src/limits.rs", ".cargo/config.toml", named_like_build_output]
+    {
         assert!(find_file(path).is_some(), "the rules do not read {path}");
         assert!(
             walked_paths.iter().any(|walked_path| walked_path == path),
