@@ -189,7 +189,8 @@ fn jobs_resume_from_the_checkpoints_on_the_nodes() {
     fixture.save(40, &[gang, queued]);
 
     let note = format!("job {newer}: the checkpoint of step 30");
-    fixture.await_status_with(&[&note, "does not have the job", "kept on node"]);
+    let command = format!("--job {newer} --to");
+    fixture.await_status_with(&[&note, "does not have the job", "kept on node", &command]);
     let job = newer.to_string();
     cluster.yard(&["why", &job]).run().assert_stderr_has(&["`yard cluster status` lists"]);
     let target = fixture.path("files");
@@ -236,7 +237,7 @@ fn an_old_coordinator_cannot_make_nodes_delete_the_checkpoints_that_they_keep() 
     let job = cluster.submit(&["job.yaml"]);
     fixture.save(10, &[job]);
     fixture.restore(&[]);
-    fixture.await_status_with(&["step 10", "kept on node", &format!("--job {job} --to")]);
+    fixture.await_status_with(&["step 10", "kept on node"]);
     let archives = checkpoint_archives(&cluster.dev_path("n1"));
     assert!(!archives.is_empty());
 
