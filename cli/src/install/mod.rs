@@ -370,6 +370,7 @@ mod tests {
         files
     }
 
+    #[yard_test::needs("py-spy")]
     #[test]
     fn installing_an_agent_into_an_image_is_idempotent() {
         let root = tempfile::tempdir().unwrap();

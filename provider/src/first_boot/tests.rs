@@ -111,6 +111,7 @@ fn invalid_settings_are_refused() {
     }
 }
 
+#[yard_test::needs("apt-config")]
 #[test]
 fn automatic_upgrades_are_off_unless_the_operator_allows_them() {
     for (settings_text, is_allowed) in [("", false), ("automatic_upgrades = true", true)] {

@@ -212,6 +212,7 @@ mod tests {
         file
     }
 
+    #[yard_test::needs("Open MPI")]
     #[test]
     fn the_runpath_of_a_program_selects_its_installation() {
         const DT_RUNPATH: u64 = 29;

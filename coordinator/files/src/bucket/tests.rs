@@ -68,6 +68,7 @@ fn a_bucket_needs_credentials_and_an_encrypted_endpoint() {
     assert_eq!(settings.endpoint.unwrap().0, "http://127.0.0.1:1");
 }
 
+#[yard_test::needs("ca-certificates")]
 #[test]
 fn an_invalid_credentials_file_is_named_but_not_quoted() {
     let directory = tempfile::tempdir().unwrap();
