@@ -22,8 +22,9 @@ step() {
   minutes=$((minutes + ${waiting_minutes:-0}))
   say "$name"
   status=0
-  { time timeout --foreground --kill-after=10s "${minutes}m" bash -euo pipefail -c '"$@"' step "$@" \
-    </dev/null 2>&3 3>&- || status=$?; } 3>&2 2>>"$YARD_STEPS/times"
+  # Without a subshell, `time` would include the CPU time of background jobs that finish meanwhile.
+  (time timeout --foreground --kill-after=10s "${minutes}m" bash -euo pipefail -c '"$@"' step "$@" \
+    </dev/null 2>&3 3>&-) 3>&2 2>>"$YARD_STEPS/times" || status=$?
   case "$status" in
     0) what="passed in $((SECONDS - began)) s" ;;
     124 | 137) what="took longer than $minutes minutes" ;;
