@@ -112,6 +112,17 @@ fn checkpoints_in_the_working_directory_cause_a_warning() {
 }
 
 #[test]
+fn why_names_a_saved_file_that_the_format_does_not_match() {
+    let cluster = Cluster::start(1);
+    let script = "echo weights > $YARD_CHECKPOINT_DIR/snapshot_iter_20.0";
+    write_job(&cluster, "checkpoint: {format: snapshot_iter_*}", script);
+    run_ok(&cluster, &["run", "job.yaml"]);
+    run_ok(&cluster, &["why", "0"]).assert_stdout_has(&[
+        "/snapshot_iter_20.0 does not match checkpoint.format (snapshot_iter_*)",
+    ]);
+}
+
+#[test]
 fn a_program_that_needs_a_shared_directory_is_warned_at_its_first_save() {
     let cluster = Cluster::start(2);
     let script = "if [ $YARD_RANK = 0 ]; then mkdir $YARD_CHECKPOINT_DIR/1.orbax-checkpoint-tmp; fi

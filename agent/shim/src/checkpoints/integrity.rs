@@ -2,13 +2,14 @@
 //! must stay cheap for checkpoints of hundreds of gigabytes.
 
 use serde_json::Value;
+use std::ffi::OsStr;
 use std::fs::{File, OpenOptions};
 use std::io::{self, BufReader, Read};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::Path;
 
 /// The signature of each entry of a zip archive, the format that `torch.save` writes.
-const ZIP_ENTRY_SIGNATURE: &[u8] = b"PK\x03\x04";
+pub(super) const ZIP_ENTRY_SIGNATURE: &[u8] = b"PK\x03\x04";
 /// The signature of the record that ends a zip archive.
 const ZIP_END_SIGNATURE: &[u8] = b"PK\x05\x06";
 /// The length of a zip archive's end record, without the comment that may follow it. The record's
@@ -19,41 +20,123 @@ const SAFETENSORS_PREFIX_BYTES: u64 = 8;
 /// The most JSON that is read, which is the safetensors library's limit for a header. A longer
 /// safetensors header is invalid, and a longer JSON file is not checked.
 const JSON_BYTES_MAX: u64 = 100_000_000;
-/// How much of the pickle at the start of a `torch.save` file is searched.
-const PICKLE_BYTES_MAX: u64 = 4 << 20;
+/// The opcode that ends a pickle.
+const PICKLE_STOP: u8 = b'.';
+/// How much of a file is read to recognize its format.
+const START_BYTES_MAX: u64 = 512;
+/// The first bytes of each format that has a fixed signature.
+const SIGNATURES: [(&[u8], FileFormat); 5] = [
+    (ZIP_ENTRY_SIGNATURE, FileFormat::Zip),
+    (b"\x89HDF\r\n\x1a\n", FileFormat::Hdf5),
+    (b"\x93NUMPY", FileFormat::Npy),
+    // The opcodes PROTO and FRAME. Before protocol 4, the start is too short to be a signature.
+    (b"\x80\x04\x95", FileFormat::Pickle),
+    (b"\x80\x05\x95", FileFormat::Pickle),
+];
+/// The extensions of binary files that are written whole, and of those that may be appended to. An
+/// empty file has no signature, so only its extension shows that it is truncated.
+const WHOLE_FILE_EXTENSIONS: [&str; 7] = ["pt", "pth", "ckpt", "bin", "npz", "keras", "zip"];
+const APPENDABLE_EXTENSIONS: [&str; 5] = ["pkl", "pickle", "h5", "hdf5", "npy"];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum FileFormat {
+    Zip,
+    Safetensors,
+    Hdf5,
+    Npy,
+    Pickle,
+    Json,
+}
+
+/// An open regular file, with its first bytes.
+struct OpenFile {
+    file: File,
+    len: u64,
+    start: Vec<u8>,
+}
+
+impl OpenFile {
+    /// Returns `None` if the path is not a regular file.
+    fn open(path: &Path) -> io::Result<Option<OpenFile>> {
+        if !path.metadata()?.is_file() {
+            return Ok(None);
+        }
+        let file = open_nonblocking(path)?;
+        let len = file.metadata()?.len();
+        let start = read_at(&file, 0, len.min(START_BYTES_MAX))?;
+        Ok(Some(OpenFile { file, len, start }))
+    }
+}
 
 /// Opens a file for reading, without blocking if it is a named pipe.
 pub(super) fn open_nonblocking(path: &Path) -> io::Result<File> {
     OpenOptions::new().read(true).custom_flags(nix::libc::O_NONBLOCK).open(path)
 }
 
-/// Checks the structure of an open file with this length.
-type StructureCheck = fn(&File, u64) -> io::Result<bool>;
-
-/// The check for the format that a file's extension names, if there is one.
-fn structure_check_for(path: &Path) -> Option<StructureCheck> {
-    match path.extension()?.to_str()? {
-        "pt" | "pth" | "ckpt" | "bin" | "npz" | "keras" | "zip" => Some(is_complete_zip),
-        "safetensors" => Some(is_complete_safetensors),
-        "json" => Some(is_complete_json),
-        _ => None,
+/// Whether a file is complete. A file of an unknown format counts as complete.
+pub(super) fn is_complete(path: &Path) -> io::Result<bool> {
+    let Some(OpenFile { file, len, start }) = OpenFile::open(path)? else { return Ok(true) };
+    let ends_in_signature = || SIGNATURES.iter().any(|(bytes, _)| bytes.starts_with(&start));
+    match recognize(path, &start) {
+        Some(FileFormat::Zip) => is_complete_zip(&file, len),
+        Some(FileFormat::Safetensors) => is_complete_safetensors(&file, len),
+        Some(FileFormat::Hdf5) => Ok(is_complete_hdf5(&start, len)),
+        Some(FileFormat::Npy) => Ok(npy_len(&start).is_some_and(|needed_len| needed_len <= len)),
+        Some(FileFormat::Pickle) => is_complete_pickle(&file, len, &start),
+        Some(FileFormat::Json) => Ok(len > 0 && is_complete_json(&file, len)?),
+        None => Ok(!(has_binary_extension(path) && ends_in_signature())),
     }
 }
 
-/// Whether a file's extension names a format that [`is_complete`] checks. Unlike a log, a file of
-/// such a format is useless until it is fully written.
-pub(super) fn has_known_format(path: &Path) -> bool {
-    structure_check_for(path).is_some()
+/// Whether a file has a format that is useless until it is fully written. Programs also append to
+/// files of other formats, such as logs, pickles and HDF5 tables.
+pub(super) fn is_written_whole(path: &Path) -> bool {
+    use FileFormat::{Json, Safetensors, Zip};
+    WHOLE_FILE_EXTENSIONS.contains(&extension(path))
+        || matches!(format_of(path), Some(Zip | Safetensors | Json))
 }
 
-/// Whether a file is complete. A file of an unknown format counts as complete.
-pub(super) fn is_complete(path: &Path) -> io::Result<bool> {
-    let Some(is_complete_in_format) = structure_check_for(path) else {
-        return path.metadata().map(|_| true);
-    };
-    let file = open_nonblocking(path)?;
-    let len = file.metadata()?.len();
-    Ok(len > 0 && is_complete_in_format(&file, len)?)
+/// Whether a file has the content or the extension of a format in which programs save models.
+pub(super) fn is_model_file(path: &Path) -> bool {
+    has_binary_extension(path) || format_of(path).is_some_and(|format| format != FileFormat::Json)
+}
+
+fn format_of(path: &Path) -> Option<FileFormat> {
+    let file = OpenFile::open(path).ok().flatten();
+    recognize(path, &file.map(|file| file.start).unwrap_or_default())
+}
+
+/// Recognizes a format by the file's first bytes, since a name such as `model.pth.tar` or
+/// `snapshot_iter_20` says nothing about it. JSON needs its extension: logs start with `{` too.
+fn recognize(path: &Path, start: &[u8]) -> Option<FileFormat> {
+    if let Some((_, format)) = SIGNATURES.iter().find(|(bytes, _)| start.starts_with(bytes)) {
+        return Some(*format);
+    }
+    let header = start.get(SAFETENSORS_PREFIX_BYTES as usize..).unwrap_or_default();
+    let header = String::from_utf8_lossy(header);
+    let is_safetensors = header.starts_with("{\"__metadata__\":")
+        || header.starts_with("{\"") && header.contains("\"data_offsets\":");
+    let has_header_len = integer_at(start, 0).is_some_and(|len| len <= JSON_BYTES_MAX);
+    match extension(path) {
+        "json" => Some(FileFormat::Json),
+        "safetensors" => Some(FileFormat::Safetensors),
+        _ => (is_safetensors && has_header_len).then_some(FileFormat::Safetensors),
+    }
+}
+
+/// A file's extension. PyTorch programs add `.tar` to files that are no tar archives, as in
+/// `checkpoint.pth.tar`.
+fn extension(path: &Path) -> &str {
+    let name = path.file_name().and_then(OsStr::to_str).unwrap_or_default();
+    if name.ends_with(".pth.tar") {
+        return "pth";
+    }
+    path.extension().and_then(OsStr::to_str).unwrap_or_default()
+}
+
+fn has_binary_extension(path: &Path) -> bool {
+    let extension = extension(path);
+    WHOLE_FILE_EXTENSIONS.contains(&extension) || APPENDABLE_EXTENSIONS.contains(&extension)
 }
 
 fn read_at(file: &File, offset: u64, len: u64) -> io::Result<Vec<u8>> {
@@ -61,12 +144,63 @@ fn read_at(file: &File, offset: u64, len: u64) -> io::Result<Vec<u8>> {
     file.read_exact_at(&mut bytes, offset).map(|()| bytes)
 }
 
+/// The little-endian 64-bit integer at `offset`.
+fn integer_at(bytes: &[u8], offset: usize) -> Option<u64> {
+    bytes.get(offset..)?.first_chunk().copied().map(u64::from_le_bytes)
+}
+
+/// The superblock of an HDF5 file has the file's length at the last flush, and a flag that is set
+/// while a writer has the file open. See "Format Signature and Superblock" in the HDF5 File Format
+/// Specification.
+fn is_complete_hdf5(start: &[u8], len: u64) -> bool {
+    const WRITE_ACCESS: u8 = 1;
+    let (address_size_offset, flags_offset, end_offset) = match start.get(8) {
+        None => return false,
+        Some(0) => (13, 20, 40),
+        Some(1) => (13, 20, 44),
+        Some(2 | 3) => (9, 11, 28),
+        Some(_) => return true,
+    };
+    let Some(flushed_len) = integer_at(start, end_offset) else { return false };
+    let is_closed = start[flags_offset] & WRITE_ACCESS == 0;
+    // The offsets above are those for addresses of 8 bytes, which is the library's default.
+    start[address_size_offset] != 8 || flushed_len == len || is_closed && flushed_len < len
+}
+
+/// The length that a `.npy` file must have at least; `None` if even its header is truncated. See
+/// `numpy.lib.format`.
+fn npy_len(start: &[u8]) -> Option<u64> {
+    let header_end = match *start.get(6..12)? {
+        [1, _, low, high, ..] => 10 + u64::from(u16::from_le_bytes([low, high])),
+        [_, _, a, b, c, d] => 12 + u64::from(u32::from_le_bytes([a, b, c, d])),
+        _ => return None,
+    };
+    let header = String::from_utf8_lossy(&start[..start.len().min(header_end as usize)]);
+    Some(header_end.saturating_add(npy_data_len(&header).unwrap_or(0)))
+}
+
+/// The size of the array that a header such as `{'descr': '<f4', 'shape': (3, 4), }` describes;
+/// `None` unless its elements are numbers.
+fn npy_data_len(header: &str) -> Option<u64> {
+    let (descr, _) = header.split_once("'descr': '")?.1.split_once('\'')?;
+    let element_bytes = descr.get(1..)?.strip_prefix(['b', 'i', 'u', 'f', 'c'])?.parse().ok()?;
+    let (shape, _) = header.split_once("'shape': (")?.1.split_once(')')?;
+    let mut dimensions = shape.split(',').map(str::trim).filter(|text| !text.is_empty());
+    dimensions.try_fold(element_bytes, |bytes: u64, text| bytes.checked_mul(text.parse().ok()?))
+}
+
+/// Checks only the last byte, since the opcodes are mixed with the data. So about one truncated
+/// file in 256 passes. If the first frame already ends a pickle, the file may continue with raw
+/// data, which cannot be checked.
+fn is_complete_pickle(file: &File, len: u64, start: &[u8]) -> io::Result<bool> {
+    const FIRST_FRAME_OFFSET: u64 = 11;
+    let first_frame_end = integer_at(start, 3).and_then(|len| len.checked_add(FIRST_FRAME_OFFSET));
+    let Some(first_frame_end) = first_frame_end.filter(|end| *end <= len) else { return Ok(false) };
+    let has_stop_before = |end: u64| read_at(file, end - 1, 1).map(|byte| byte == [PICKLE_STOP]);
+    Ok(has_stop_before(len)? || has_stop_before(first_frame_end)?)
+}
+
 fn is_complete_zip(file: &File, len: u64) -> io::Result<bool> {
-    let first_bytes = read_at(file, 0, len.min(ZIP_ENTRY_SIGNATURE.len() as u64))?;
-    if !ZIP_ENTRY_SIGNATURE.starts_with(&first_bytes) {
-        // Not a zip archive but a plain pickle or raw data, which cannot be checked.
-        return Ok(true);
-    }
     let tail_len = len.min(ZIP_END_RECORD_BYTES as u64 + u64::from(u16::MAX));
     let tail = read_at(file, len - tail_len, tail_len)?;
     // Search backwards for an end record whose comment length equals the number of bytes after it.
@@ -116,74 +250,4 @@ fn is_complete_json(file: &File, len: u64) -> io::Result<bool> {
         }
     }
     Ok(depth == 0 && !is_in_string)
-}
-
-/// The start of the pickle in a file that `torch.save` wrote. It is searched, never executed.
-pub(super) struct PicklePrefix {
-    bytes: Vec<u8>,
-    /// Whether `bytes` holds the whole pickle.
-    is_whole: bool,
-}
-
-impl PicklePrefix {
-    /// Reads the start of the pickle, which is the first entry of the archive and is not
-    /// compressed.
-    pub(super) fn read(path: &Path) -> io::Result<PicklePrefix> {
-        let mut bytes = Vec::new();
-        open_nonblocking(path)?.take(PICKLE_BYTES_MAX).read_to_end(&mut bytes)?;
-        let second_entry_offset = occurrence_offsets(&bytes, ZIP_ENTRY_SIGNATURE).nth(1);
-        bytes.truncate(second_entry_offset.unwrap_or(bytes.len()));
-        Ok(PicklePrefix { bytes, is_whole: second_entry_offset.is_some() })
-    }
-
-    /// Whether it is certain that no dictionary in the pickle has this key. Returns false if only a
-    /// part of the pickle was read.
-    pub(super) fn lacks_key(&self, key: &str) -> bool {
-        self.is_whole && occurrence_offsets(&self.bytes, key.as_bytes()).next().is_none()
-    }
-
-    /// The first string that is stored under this key.
-    pub(super) fn find_string(&self, key: &str) -> Option<String> {
-        self.values_of(key).find_map(|value_bytes| {
-            // The opcode BINUNICODE (`X`).
-            let (len_bytes, rest) = value_bytes.strip_prefix(b"X")?.split_first_chunk()?;
-            String::from_utf8(rest.get(..u32::from_le_bytes(*len_bytes) as usize)?.to_vec()).ok()
-        })
-    }
-
-    /// The first integer that is stored under this key. Opcodes are named as in Python's
-    /// `pickletools`.
-    pub(super) fn find_integer(&self, key: &str) -> Option<u64> {
-        self.values_of(key).find_map(|value_bytes| {
-            // The opcodes BININT1 (`K`), BININT2 (`M`) and BININT (`J`).
-            match *value_bytes {
-                [b'K', byte0, ..] => Some(byte0.into()),
-                [b'M', byte0, byte1, ..] => Some(u16::from_le_bytes([byte0, byte1]).into()),
-                [b'J', byte0, byte1, byte2, byte3, ..] => {
-                    i32::from_le_bytes([byte0, byte1, byte2, byte3]).try_into().ok()
-                }
-                _ => None,
-            }
-        })
-    }
-
-    /// For each occurrence of a key, the bytes that start with its value.
-    fn values_of(&self, key: &str) -> impl Iterator<Item = &[u8]> {
-        // The opcode `X` is BINUNICODE, which is followed by the string's length and its bytes.
-        let encoded_key = [b"X", &(key.len() as u32).to_le_bytes()[..], key.as_bytes()].concat();
-        let offsets: Vec<usize> = occurrence_offsets(&self.bytes, &encoded_key).collect();
-        offsets.into_iter().map(move |offset| match &self.bytes[offset + encoded_key.len()..] {
-            // Skip a BINPUT (`q`) or LONG_BINPUT (`r`), which stores the key in pickle's memo.
-            [b'q', _, rest @ ..] | [b'r', _, _, _, _, rest @ ..] => rest,
-            rest => rest,
-        })
-    }
-}
-
-fn occurrence_offsets<'a>(bytes: &'a [u8], needle: &'a [u8]) -> impl Iterator<Item = usize> + 'a {
-    bytes
-        .windows(needle.len())
-        .enumerate()
-        .filter(move |(_, window)| *window == needle)
-        .map(|(offset, _)| offset)
 }

@@ -1,7 +1,8 @@
 //! Finds the checkpoints of a given `checkpoint.format` in a directory, and decides which of them
 //! are complete.
 
-use super::integrity::{self, PicklePrefix};
+use super::integrity;
+use super::pickle_prefix::PicklePrefix;
 use crate::limits::{CHECKPOINT_DEPTH_MAX, CHECKPOINT_ENTRIES_MAX};
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, VecDeque};
@@ -66,6 +67,11 @@ impl CompleteCheckpoint {
 /// The last component of a path; empty if there is none, or if it is not UTF-8.
 pub(super) fn file_name(path: &Path) -> &str {
     path.file_name().and_then(|component| component.to_str()).unwrap_or_default()
+}
+
+/// Whether a name is that of a file which a program renames once it is written.
+pub(super) fn is_temporary(name: &str) -> bool {
+    name.starts_with("tmp-checkpoint-") || [".tmp", ".part"].iter().any(|end| name.ends_with(end))
 }
 
 /// Examines checkpoints, newest first, until two complete ones are found: the best one and its

@@ -12,6 +12,7 @@
 //! - `restore` finds the checkpoints that a cluster has no record of after a restore from a backup.
 //! - `sharing` checks that all nodes see the same directory, with a marker file for each node.
 //! - `cross_node_reads` recognizes training programs that read files that other nodes wrote.
+//! - `unusable_saves` recognizes a `checkpoint.format` that matches nothing that the program saves.
 //! - `layout` checks the files that make up a checkpoint, and `integrity` checks each file.
 //!
 //! `managed` is a second program, `yard checkpoint-archive`, for the checkpoints that the cluster
@@ -24,11 +25,13 @@ mod cross_node_reads;
 mod integrity;
 mod layout;
 pub mod managed;
+mod pickle_prefix;
 mod restore;
 mod resume;
 mod sharing;
 #[cfg(test)]
 mod tests;
+mod unusable_saves;
 mod watch;
 
 pub(crate) use watch::{EXIT_NODES_DISAGREE, FINISH_SIGNAL};

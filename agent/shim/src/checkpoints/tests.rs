@@ -25,6 +25,25 @@ fn safetensors_file() -> Vec<u8> {
     [&(header.len() as u64).to_le_bytes()[..], header, b"data"].concat()
 }
 
+/// The superblock that h5py writes in this version, followed by data up to 100 bytes.
+fn hdf5_file(version: u8, is_open: bool, flushed_len: u8) -> Vec<u8> {
+    let mut bytes = [&b"\x89HDF\r\n\x1a\n"[..], &[version], &[0; 91]].concat();
+    let offsets = if version == 0 { [13, 20, 40] } else { [9, 11, 28] };
+    for (offset, value) in offsets.into_iter().zip([8, is_open.into(), flushed_len]) {
+        bytes[offset] = value;
+    }
+    bytes
+}
+
+/// What `numpy.save` writes for an array of 2 by 3, without the header's padding.
+fn npy_file() -> Vec<u8> {
+    let header = b"{'descr': '<f4', 'fortran_order': False, 'shape': (2, 3), }\n";
+    [&b"\x93NUMPY\x01\0"[..], &[header.len() as u8, 0], header, &[0; 24]].concat()
+}
+
+/// `pickle.dumps({"step": 7}, protocol=4)`.
+const PICKLE: &[u8] = b"\x80\x04\x95\x0d\0\0\0\0\0\0\0}\x94\x8c\x04step\x94K\x07s.";
+
 /// A `trainer_state.json` that is hard to parse: it has a `NaN`, and closing brackets in a string.
 const TRAINER_STATE_JSON: &[u8] = br#"{"log": [{"loss": NaN, "note": "\"}]}"}]}"#;
 
@@ -102,12 +121,49 @@ fn a_file_that_is_truncated_at_any_byte_is_incomplete() {
         ("a.pt", torch_archive(&[])),
         ("a.safetensors", safetensors_file()),
         ("a.json", TRAINER_STATE_JSON.into()),
+        ("a.pth.tar", torch_archive(&[])),
+        ("a.h5", hdf5_file(0, false, 100)),
+        ("a.hdf5", hdf5_file(3, false, 100)),
+        ("a.npy", npy_file()),
+        ("a.pkl", PICKLE.into()),
     ] {
         for len in 0..=bytes.len() {
             fixture.write(name, &bytes[..len]);
             let is_complete = integrity::is_complete(&fixture.path_of(name)).unwrap();
             assert_eq!(is_complete, len == bytes.len(), "{name}, {len} bytes");
         }
+    }
+}
+
+#[test]
+fn a_truncated_file_is_recognized_whatever_its_name() {
+    let fixture = Fixture::new(Some("snapshot_iter_*"));
+    let formats = [torch_archive(&[]), safetensors_file(), hdf5_file(0, false, 100), npy_file()];
+    for bytes in formats.iter().map(Vec::as_slice).chain([PICKLE]) {
+        fixture.write("snapshot_iter_10", bytes);
+        fixture.write("snapshot_iter_20", &bytes[..bytes.len() - 1]);
+        let resume_from = fixture.choose_checkpoint().resume_from;
+        assert_eq!(resume_from, fixture.path_and_step("snapshot_iter_10", 10), "{bytes:?}");
+    }
+}
+
+#[test]
+fn a_file_with_more_data_is_complete_unless_its_writer_has_not_flushed_it() {
+    let fixture = Fixture::new(None);
+    for (bytes, expected) in [
+        (hdf5_file(0, true, 60), false),
+        (hdf5_file(3, true, 60), false),
+        (hdf5_file(0, true, 100), true),
+        (hdf5_file(0, false, 60), true),
+        ([PICKLE, b"raw data"].concat(), true),
+        ([npy_file(), npy_file()].concat(), true),
+        // Token ids that start like a safetensors file, and an unfinished line of a log.
+        (b"\x07\0\0\0\0\0\0\0{\"\0\0\0\0\0\0".to_vec(), true),
+        (b"{\"loss\": 1}\n{\"lo".to_vec(), true),
+    ] {
+        fixture.write("state", &bytes);
+        let is_complete = integrity::is_complete(&fixture.path_of("state")).unwrap();
+        assert_eq!(is_complete, expected, "{bytes:?}");
     }
 }
 

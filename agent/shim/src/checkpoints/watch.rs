@@ -9,6 +9,7 @@
 use super::cross_node_reads::{self, CrossNodeReadDetector};
 use super::layout::{self, Candidate, CompleteCheckpoint};
 use super::sharing::{self, SharingProblem};
+use super::unusable_saves::UnusableSaveDetector;
 use super::{CheckpointFilesInput, integrity};
 use crate::limits::{CHECKPOINT_INTERVAL_MS_MIN, CHECKPOINT_NOTE_PREFIX};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
@@ -57,8 +58,13 @@ pub(super) fn run(input: &CheckpointFilesInput) -> ExitCode {
         }
         return ExitCode::SUCCESS;
     };
-    let mut watcher =
-        Watcher { input, format, last_handled_step: None, intact_candidates: BTreeSet::new() };
+    let mut watcher = Watcher {
+        input,
+        format: &format,
+        last_handled_step: None,
+        intact_candidates: BTreeSet::new(),
+        unusable_saves: UnusableSaveDetector::new(input, &format),
+    };
     // Report the checkpoint that the attempt resumes from. The watcher then ignores checkpoints up
     // to that step. Do not report a managed checkpoint, which the cluster already knows. It may
     // also be another job's, as in fine-tuning. This job then counts its steps from 0, so its first
@@ -79,16 +85,12 @@ pub(super) fn run(input: &CheckpointFilesInput) -> ExitCode {
         if is_final_scan {
             break;
         }
+        watcher.warn_of_unusable_saves();
         let pause = pause.max(Duration::from_millis(CHECKPOINT_INTERVAL_MS_MIN));
         is_final_scan = wait_for_signal(&finish_signal_fd, pause);
     }
-    // A node that sees only its own files cannot know whether other nodes have found a checkpoint.
-    let sees_all_files = input.visibility() == layout::Visibility::FilesOfAllNodes;
-    let has_checkpoint = watcher.last_handled_step.is_some() || input.last_checkpoint.is_some();
-    if is_final_scan && !has_checkpoint && sees_all_files {
-        let directory = &input.directory;
-        let format = &watcher.format;
-        print_note(&format!("{directory} has no complete checkpoint in {format} format"));
+    if is_final_scan {
+        watcher.report_missing_checkpoint();
     }
     ExitCode::SUCCESS
 }
@@ -146,21 +148,46 @@ fn print_warning(text: &str) {
 
 struct Watcher<'a> {
     input: &'a CheckpointFilesInput,
-    format: CheckpointFormat,
+    format: &'a CheckpointFormat,
     /// The step of the last checkpoint that was reported, or whose report failed. A failed report
     /// is not retried. A checkpoint that the job deleted before its report does not count.
     last_handled_step: Option<u64>,
     /// The candidates (paths named like checkpoints) that were found fully written, and are not
     /// examined again. Some may hold only weights, and so are not complete checkpoints.
     intact_candidates: BTreeSet<Candidate>,
+    /// `None` once the task has a checkpoint.
+    unusable_saves: Option<UnusableSaveDetector<'a>>,
 }
 
 impl Watcher<'_> {
+    fn warn_of_unusable_saves(&mut self) {
+        let detector = self.unusable_saves.as_mut();
+        if let Some(warning) = detector.and_then(|detector| detector.poll(Instant::now())) {
+            print_warning(&format!("warning: {warning}"));
+        }
+    }
+
+    /// Prints a note if the ranks have exited without a checkpoint, unless a warning has said why.
+    fn report_missing_checkpoint(&self) {
+        let Some(detector) = self.unusable_saves.as_ref().filter(|saves| !saves.has_warned())
+        else {
+            return;
+        };
+        let directory = &self.input.directory;
+        let text = format!("{directory} has no complete checkpoint in {} format", self.format);
+        match detector.final_problem() {
+            Some(problem) => print_note(&format!("{text}: {problem}")),
+            // A node that sees only its own files cannot know whether another has a checkpoint.
+            None if self.input.visibility() == layout::Visibility::FilesOfThisNode => {}
+            None => print_note(&text),
+        }
+    }
+
     /// Scans the directory for complete checkpoints that are newer than `last_handled_step`.
     /// Returns the one that ranks highest by `CompleteCheckpoint::preference_key`.
     fn scan_for_new_checkpoint(&mut self) -> Option<CompleteCheckpoint> {
         let is_new = |step: u64| self.last_handled_step.is_none_or(|last_step| step > last_step);
-        let mut candidates = layout::list_candidates(&self.format, self.input.directory()).ok()?;
+        let mut candidates = layout::list_candidates(self.format, self.input.directory()).ok()?;
         // Ignore the managed checkpoints that the agent restored before the ranks started.
         if let Some(restored_at) = self.input.restored_at {
             candidates.retain(|candidate| {
@@ -176,7 +203,7 @@ impl Watcher<'_> {
         {
             if !self.intact_candidates.contains(&candidate) {
                 let Ok(complete_checkpoint) =
-                    layout::examine_candidate(&self.format, &candidate, self.input.visibility())
+                    layout::examine_candidate(self.format, &candidate, self.input.visibility())
                 else {
                     continue;
                 };
@@ -190,6 +217,10 @@ impl Watcher<'_> {
     }
 
     fn flush_and_report(&mut self, checkpoint: &CompleteCheckpoint) {
+        if self.unusable_saves.take().is_some_and(|detector| detector.has_warned()) {
+            let path = checkpoint.path.display();
+            print_warning(&format!("{path} is complete, so the earlier warning no longer applies"));
+        }
         // Flush the files, the checkpoint and its parent directory: frameworks do not call fsync,
         // and a reported checkpoint must survive a power failure. A managed checkpoint needs no
         // flush, because its copies survive.

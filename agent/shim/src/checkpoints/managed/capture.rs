@@ -335,8 +335,9 @@ impl SourceFile<'_> {
     /// Appending to a companion, such as a log, does not count as a change.
     fn was_overwritten(&self, scope: &Scope) -> bool {
         self.open(scope).and_then(|file| file.metadata()).is_ok_and(|current| {
-            let may_grow = !self.is_own && !integrity::has_known_format(self.path);
-            let is_appended = may_grow && current.len() > self.metadata.len();
+            let is_appended = !self.is_own
+                && current.len() > self.metadata.len()
+                && !integrity::is_written_whole(&scope.directory.join(self.path));
             let version = |metadata: &Metadata| (metadata.len(), metadata.modified().ok());
             current.ino() != self.metadata.ino()
                 || version(&current) != version(self.metadata) && !is_appended

@@ -8,8 +8,9 @@
 
 use super::names::{self, Relation};
 use super::{Scope, Survey, error_at};
-use crate::checkpoints::integrity::{self, PicklePrefix};
-use crate::checkpoints::layout::{self, file_name};
+use crate::checkpoints::integrity;
+use crate::checkpoints::layout::{self, file_name, is_temporary};
+use crate::checkpoints::pickle_prefix::PicklePrefix;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, Metadata};
 use std::io::{self, ErrorKind, Read};
@@ -312,11 +313,6 @@ fn best_checkpoint(scope: &Scope, format: &CheckpointFormat, path: &Path) -> Opt
     // Use only the file name, since the recorded path may be from another node. Both frameworks
     // save the best checkpoint next to the others.
     Some(path.with_file_name(Path::new(&best_path).file_name()?))
-}
-
-/// Whether a name is that of a file which a program renames once it is written.
-fn is_temporary(name: &str) -> bool {
-    name.starts_with("tmp-checkpoint-") || [".tmp", ".part"].iter().any(|end| name.ends_with(end))
 }
 
 /// Removes the `.` components of a relative path.
