@@ -7,11 +7,12 @@
 //! If the cluster has a bucket, a node that is not a spot VM also makes early copies, but only of
 //! the attempts that have a large output.
 
+use super::copy_schedule::CopySchedule;
 use super::upload::Uploader;
 use super::{TaskAttempt, attempt, run_blocking};
 use crate::limits::{CODE_BYTES_MAX, CODE_FILES_MAX, LOG_REPLICA_HEAD_BYTES};
 use crate::session::SessionState;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::{fs, io};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -22,33 +23,19 @@ use yard_agent_base::paths::{Paths, parse_assignment_tag};
 use yard_agent_base::shim_dir::SHIM_INPUT_FILE;
 use yard_agent_shim::launch::ShimInput;
 use yard_proto::internal::Evacuate;
-use yard_runtime::backoff::Backoff;
 
-/// The shortest and the longest delay before a failed copy is retried. The first retries come soon,
-/// since a coordinator that has just started refuses uploads until it has checked the bucket.
-const RETRY_DELAY_MS_MIN: u64 = 5_000;
-const RETRY_DELAY_MS_MAX: u64 = 5 * 60_000;
-
-/// The next try of a copy that has failed.
-pub(super) struct Retry {
-    due_at: Instant,
-    backoff: Backoff,
-}
-
-/// Copies the finished attempts that need an early copy. `retries` has an entry for each attempt
-/// that was already checked; `None` means that no retry is needed. If the leader sends a new
-/// evacuation request, this function finishes the current attempt's copy before it returns, so that
-/// a drain does not restart a long upload.
+/// Copies the finished attempts that need an early copy. If the leader sends a new evacuation
+/// request, this function finishes the current attempt's copy before it returns, so that a drain
+/// does not restart a long upload.
 pub(super) async fn copy_finished_attempts(
     session: &SessionState,
-    retries: &mut BTreeMap<TaskAttempt, Option<Retry>>,
+    schedule: &mut CopySchedule,
     requests: &watch::Receiver<Evacuate>,
 ) {
     let Ok(mut attempts) = super::list_attempts(&session.paths).await else { return };
-    retries.retain(|attempt, _| attempts.binary_search(attempt).is_ok());
+    schedule.retain(&attempts);
     let now = Instant::now();
-    let is_due = |retry: &Option<Retry>| retry.as_ref().is_some_and(|retry| retry.due_at <= now);
-    attempts.retain(|attempt| retries.get(attempt).is_none_or(is_due));
+    attempts.retain(|attempt| schedule.is_due(*attempt, now));
     if attempts.is_empty() {
         return;
     }
@@ -68,19 +55,14 @@ pub(super) async fn copy_finished_attempts(
         if requests.has_changed().unwrap_or(true) {
             return;
         }
-        let mut retry = None;
         if needs_copy
             && let Some(problem) = attempt::copy_attempt(session, &uploader, attempt).await.first()
         {
             tracing::warn!(job = %attempt.job, why = problem.reason, "cannot copy a job's results");
-            let mut backoff = match retries.remove(&attempt).flatten() {
-                Some(previous) => previous.backoff,
-                None => Backoff::new(RETRY_DELAY_MS_MIN, RETRY_DELAY_MS_MAX),
-            };
-            let due_at = Instant::now() + backoff.next_delay(rand::random());
-            retry = Some(Retry { due_at, backoff });
+            schedule.record_failure(attempt, Instant::now());
+        } else {
+            schedule.record_success(attempt);
         }
-        retries.insert(attempt, retry);
     }
 }
 

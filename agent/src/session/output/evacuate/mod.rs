@@ -23,6 +23,7 @@ mod attempt;
 mod batch;
 mod bucket_upload;
 mod checkpoint;
+mod copy_schedule;
 mod early_copy;
 mod local_data;
 mod log_archive;
@@ -37,8 +38,9 @@ pub(crate) use uncopied_data::describe_uncopied_data;
 
 use super::monitor::TaskAttempt;
 use crate::session::SessionState;
+use copy_schedule::CopySchedule;
 use futures_util::{StreamExt, stream};
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::future::pending;
 use std::time::{Duration, SystemTime};
@@ -70,8 +72,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// How often to check for finished attempts that need an early copy, which is a copy before the
 /// node is drained.
 const SCAN_INTERVAL: Duration = Duration::from_secs(2);
-/// The delay before a node retries a copy that it makes while it is idle.
-const BACKGROUND_COPY_RETRY_DELAY: Duration = Duration::from_secs(5 * 60);
 
 /// The leader's request, and the answer that the control stream reports.
 #[derive(Debug, Default)]
@@ -98,8 +98,8 @@ impl EvacuationState {
 /// Serves evacuation requests until the future is dropped.
 pub(super) async fn run(session: &SessionState) -> Infallible {
     let mut requests = session.evacuation.request.subscribe();
-    let mut early_copy_retries = BTreeMap::new();
-    let mut idle_copy_retry_times = BTreeMap::new();
+    let mut early_copies = CopySchedule::default();
+    let mut idle_copies = CopySchedule::default();
     let mut attempts_with_lost_metrics = BTreeSet::new();
     loop {
         let request = requests.borrow_and_update().clone();
@@ -117,12 +117,10 @@ pub(super) async fn run(session: &SessionState) -> Infallible {
             || session.evacuation.may_power_off
         {
             if request.copy_after_each_attempt || request.has_bucket {
-                early_copy::copy_finished_attempts(session, &mut early_copy_retries, &requests)
-                    .await;
+                early_copy::copy_finished_attempts(session, &mut early_copies, &requests).await;
             }
             if session.evacuation.may_power_off {
-                uncopied_data::copy_while_idle(session, &mut idle_copy_retry_times, &requests)
-                    .await;
+                uncopied_data::copy_while_idle(session, &mut idle_copies, &requests).await;
             }
             let _ = timeout(SCAN_INTERVAL, requests.changed()).await;
         } else {

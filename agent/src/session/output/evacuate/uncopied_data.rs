@@ -8,13 +8,12 @@
 //! **Invariant:** a receipt holds a hash of the copied files' versions, so it covers no later
 //! change. A lost or damaged receipt only keeps the node powered on.
 
+use super::copy_schedule::CopySchedule;
 use super::upload::Uploader;
-use super::{
-    BACKGROUND_COPY_RETRY_DELAY, TaskAttempt, attempt, list_attempts, local_data, run_blocking,
-};
+use super::{TaskAttempt, attempt, list_attempts, local_data, run_blocking};
 use crate::limits::CODE_BYTES_MAX;
 use crate::session::SessionState;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::{fs, io};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -70,11 +69,10 @@ fn describe_uncopied_files(paths: &Paths) -> io::Result<Option<String>> {
 }
 
 /// Copies the attempts whose outputs and logs are small, while the node is idle and has a lease.
-/// Stops once `evacuation_requests` has a new request. `retry_times` has the time of the next try
-/// for each attempt that was already checked; `None` means that no retry is needed.
+/// Stops once `evacuation_requests` has a new request.
 pub(super) async fn copy_while_idle(
     session: &SessionState,
-    retry_times: &mut BTreeMap<TaskAttempt, Option<Instant>>,
+    schedule: &mut CopySchedule,
     evacuation_requests: &watch::Receiver<Evacuate>,
 ) {
     let may_copy = || {
@@ -86,19 +84,15 @@ pub(super) async fn copy_while_idle(
         return;
     }
     let Ok(attempts) = list_attempts(&session.paths).await else { return };
-    let previous_count = retry_times.len();
-    retry_times.retain(|attempt_id, _| attempts.binary_search(attempt_id).is_ok());
-    if retry_times.len() < previous_count {
+    if schedule.retain(&attempts) {
         let paths = session.paths.clone();
         let attempts = attempts.clone();
         let _ = run_blocking(move || remove_receipts_except(&paths, &attempts)).await;
     }
     let uploader = Uploader::new(session);
     for attempt_id in attempts {
-        let is_due =
-            |retry_at: &Option<Instant>| retry_at.is_some_and(|due_at| due_at <= Instant::now());
         // The logs can change until they are exported.
-        if !retry_times.get(&attempt_id).is_none_or(is_due)
+        if !schedule.is_due(attempt_id, Instant::now())
             || attempt_id.pending_export(&session.paths).is_some()
         {
             continue;
@@ -108,7 +102,6 @@ pub(super) async fn copy_while_idle(
         }
         let paths = session.paths.clone();
         let uncopied_size = run_blocking(move || uncopied_bytes(&paths, attempt_id)).await;
-        let mut retry_at = None;
         // A copy is stored as a bundle, so the size limit of code bundles applies.
         let is_small = |bytes: u64| bytes <= CODE_BYTES_MAX;
         if uncopied_size.is_ok_and(|bytes| bytes.is_some_and(is_small))
@@ -120,9 +113,10 @@ pub(super) async fn copy_while_idle(
                 why = problem.reason,
                 "cannot copy a job's results"
             );
-            retry_at = Some(Instant::now() + BACKGROUND_COPY_RETRY_DELAY);
+            schedule.record_failure(attempt_id, Instant::now());
+        } else {
+            schedule.record_success(attempt_id);
         }
-        retry_times.insert(attempt_id, retry_at);
     }
 }
 
