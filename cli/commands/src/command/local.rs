@@ -369,8 +369,8 @@ async fn find_former_coordinators(
         let is_current = status.members.iter().any(|coordinator| coordinator.address == *address);
         if status.incarnation > 1 && !is_current && client.is_former_coordinator(address).await {
             let problem = format!(
-                "a coordinator from before the restore runs at {address}, and accepts jobs that \
-                 will never start from users who do not know of the restore"
+                "a coordinator from before the restore runs at {address}; jobs that users submit \
+                 to it never start"
             );
             let fix = "list its host in the cluster file, even as a plain node, and run `yard \
                        deploy`; or run `systemctl disable --now yard-coordinator` there";
