@@ -1,7 +1,7 @@
 //! Tests the job spec through its public API: a file becomes a job or a list of problems.
 //!
 //! `bad.yaml` has a mistake on nearly every line, and `bad.txt` is the expected report. `recipes/`
-//! has typical job files, each with its expected stored form in `<recipe>.json`. `YARD_BLESS=1`
+//! has typical job files, each with its expected stored form in `<recipe>.json`. `UPDATE=1`
 //! rewrites the expected files; review the diff before you commit it.
 #![allow(clippy::unwrap_used)] // Clippy exempts only `#[test]` functions, not their helpers.
 
@@ -39,14 +39,14 @@ fn parse_invalid(text: &str) -> Vec<Problem> {
     }
 }
 
-/// Compares `actual` with the fixture file `name`. `YARD_BLESS=1` rewrites the file first.
+/// Compares `actual` with the fixture file `name`. `UPDATE=1` rewrites the file first.
 fn assert_golden(name: &str, actual: &str) {
     let path = fixture_directory().join(name);
-    if std::env::var_os("YARD_BLESS").is_some() {
+    if std::env::var_os("UPDATE").is_some() {
         std::fs::write(&path, actual).unwrap();
     }
     let expected = std::fs::read_to_string(&path).unwrap_or_default();
-    assert_eq!(actual, expected, "{name} differs; YARD_BLESS=1 rewrites it");
+    assert_eq!(actual, expected, "{name} differs; UPDATE=1 rewrites it");
 }
 
 /// The name and text of each job file in `recipes/`, sorted by name.
