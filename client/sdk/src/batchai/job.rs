@@ -5,7 +5,7 @@ use super::cluster::ClusterProperties;
 use super::source::Field;
 use super::{Import, quote_with_expansion, to_valid_name, toolkit, volumes};
 use serde_json::{Map, Value, json};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use yard_common::environment::BATCH_AI_MOUNT_ROOT;
 use yard_common::spec::confidential::is_confidential;
@@ -77,7 +77,32 @@ pub(super) fn translate(
                 .into(),
         );
     }
+    note_undeclared_directories(job, import);
     Ok(())
+}
+
+/// Adds a note for each directory's variable that the job uses without declaring the directory. The
+/// shell would expand that variable to nothing.
+fn note_undeclared_directories(job: &Field<'_>, import: &mut Import) {
+    let text: String = import.fields.iter().map(|(_, value)| format!("{value} ")).collect();
+    let words: BTreeSet<&str> = text.split(|c: char| !c.is_alphanumeric() && c != '_').collect();
+    for (list_key, field, prefix) in [
+        ("inputDirectories", "inputs", "AZ_BATCHAI_INPUT_"),
+        ("outputDirectories", "outputs", "AZ_BATCHAI_OUTPUT_"),
+    ] {
+        let entries = job.get(list_key).items();
+        let declared_ids: Vec<String> =
+            entries.iter().filter_map(|entry| entry.get("id").read_text()).collect();
+        for id in words.iter().filter_map(|word| word.strip_prefix(prefix)) {
+            if !declared_ids.iter().any(|declared| declared.eq_ignore_ascii_case(id)) {
+                import.notes.push(format!(
+                    "${prefix}{id}: the job uses this variable, but {list_key} has no {id}, so it \
+                     is empty; add {field}: {{{}: PATH}}",
+                    id.to_lowercase()
+                ));
+            }
+        }
+    }
 }
 
 fn translate_image(job: &Field<'_>, import: &mut Import) -> Result<(), String> {

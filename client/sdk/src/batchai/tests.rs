@@ -36,6 +36,18 @@ fn processes_are_spread_over_the_nodes_and_get_all_gpus() {
 }
 
 #[test]
+fn a_variable_of_an_undeclared_directory_gets_a_note() {
+    let arguments = "--data=${AZ_BATCHAI_INPUT_DATASET}/a --to $AZ_BATCHAI_OUTPUT_MODEL";
+    let mut job = python_job("cntkSettings", json!({"commandLineArgs": arguments}));
+    job["inputDirectories"] = json!([{"id": "Code", "path": "/code"}]);
+    let mut notes = import(job, None, PROVIDER).unwrap().notes;
+    notes.retain(|note| note.starts_with("$AZ_BATCHAI_"));
+    assert_eq!(notes.len(), 2, "{notes:?}");
+    assert!(notes[0].ends_with("has no DATASET, so it is empty; add inputs: {dataset: PATH}"));
+    assert!(notes[1].ends_with("has no MODEL, so it is empty; add outputs: {model: PATH}"));
+}
+
+#[test]
 fn tensorflow_master_counts_as_one_of_the_workers() {
     let settings = json!({"masterCommandLineArgs": "m", "parameterServerCommandLineArgs": "p"});
     let job = import_job_fields(python_job("tensorFlowSettings", settings), "Standard_NC6");
