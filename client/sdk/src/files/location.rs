@@ -197,8 +197,8 @@ impl FileLocation {
         if place.root() == v1::FileRoot::Output {
             let (name, relative_path) = place.path.split_once('/').unwrap_or((&place.path, ""));
             refers_to_checkpoint = is_checkpoint(cluster, job_id, name).await?;
-            is_declared =
-                refers_to_checkpoint || declares_output(cluster, spec.as_ref(), job_id, name)?;
+            is_declared = refers_to_checkpoint
+                || declares_output(cluster, spec.as_ref(), job_id, name).await?;
             if name == CODE_DIRECTORY_NAME && !is_declared {
                 let root = v1::FileRoot::Code.into();
                 let path = relative_path.into();
@@ -317,7 +317,7 @@ pub(super) async fn fetch_spec(cluster: &Cluster, job_id: u64) -> Result<Option<
 /// If the job writes the output to a path of the user's choice, so that the cluster does not store
 /// it. Also if the job is a search without an output `best`, and `name` is `best`: the user
 /// probably meant to select the best trial.
-fn declares_output(
+async fn declares_output(
     cluster: &Cluster,
     spec: Option<&JobSpec>,
     job_id: u64,
@@ -330,7 +330,8 @@ fn declares_output(
     match spec.outputs.0.iter().find(|(output_name, _)| output_name.as_str() == name) {
         Some((_, output)) if !output.is_stored() => {
             let message = format!("job {job_id} writes {name} to a path of its own");
-            Err(Error::new(ErrorKind::NotFound, message, format!("yard show {job_id} prints it")))
+            let fix = fetch_unstored_output_hint(cluster, spec, job_id, name).await?;
+            Err(Error::new(ErrorKind::NotFound, message, fix))
         }
         None if name == "best" && spec.search.is_some() => {
             let fix = format!("write {job_id}:best:OUTPUT, or {job_id}:best: for all outputs");
@@ -351,9 +352,20 @@ pub(crate) async fn stored_outputs(cluster: &Cluster, job_id: u64) -> Result<Vec
     let (stored, not_stored): (Vec<_>, Vec<_>) =
         spec.outputs.0.iter().partition(|(_, output)| output.is_stored());
     for (name, _) in not_stored {
-        cluster.emit_note(format!("{name} is not downloaded: yard show {job_id} prints its path"));
+        let hint = fetch_unstored_output_hint(cluster, &spec, job_id, name.as_str()).await?;
+        cluster.emit_note(format!("{name} is not downloaded: {hint}"));
     }
     Ok(stored.into_iter().map(|(name, _)| name.to_string()).collect())
+}
+
+async fn fetch_unstored_output_hint(
+    cluster: &Cluster,
+    spec: &JobSpec,
+    job_id: u64,
+    name: &str,
+) -> Result<String, Error> {
+    let job = cluster.client.job(v1::GetJobRequest { job_id }).await?.job.unwrap_or_default();
+    Ok(output_path::unstored_output_hint(&job, spec, name).unwrap_or_default())
 }
 
 /// Splits a path into its root (outputs, logs or scratch) and the path relative to that root. The

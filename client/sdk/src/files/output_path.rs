@@ -9,6 +9,9 @@ use yard_common::spec::JobSpec;
 use yard_common::spec::storage::Output;
 use yard_common::spec::task_paths::shared_workdir;
 use yard_common::spec::text::Ident;
+use yard_present::text::shell_quote;
+use yard_present::view::outputs::path_set_in_job;
+use yard_proto::v1;
 use yard_runtime::download::join_relative;
 
 /// The name of the directory with a job's undeclared files. If the job has an output of this name,
@@ -94,9 +97,43 @@ pub(super) fn shared_path_warning(spec: &JobSpec, job_id: u64, name: &str) -> Op
     ))
 }
 
+/// Says how to read an output that the cluster does not store: with a command if it is on a volume,
+/// and otherwise at its path. Returns `None` for any other name.
+pub(super) fn unstored_output_hint(job: &v1::Job, spec: &JobSpec, name: &str) -> Option<String> {
+    let (_, output) = spec.outputs.0.iter().find(|(known_name, _)| known_name.as_str() == name)?;
+    let path = path_set_in_job(job, None, name, output)?;
+    let address = spec.mounts.iter().find_map(|mount| {
+        let rest = Path::new(&path).strip_prefix(mount.path.as_str()).ok()?.to_str()?;
+        let subdirectory = mount.sub.as_ref().map_or("", |sub| sub.as_str());
+        let volume_path = join_relative(subdirectory.trim_end_matches('/'), rest);
+        Some(shell_quote(&format!("mount:{}/{volume_path}", mount.name.as_ref()?)))
+    });
+    let hint = match address {
+        Some(address) => format!("run yard files get {address} --workspace {}", job.workspace),
+        None => format!("read it at {path}"),
+    };
+    let has_task_directories = job.task_count > 1 && matches!(output, Output::Under { .. });
+    Some(if has_task_directories { format!("{hint}, with a task's index for TASK") } else { hint })
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_output_on_a_volume_is_named_by_its_address_there() {
+        let yaml = "command: t
+mounts: [{name: all, path: /data}, {name: lab, sub: ana, path: /lab/}]
+outputs: {a: {under: /lab/runs}, b: {path: /data/my model}, c: {path: /scratch/c}, d: {}}";
+        let spec = JobSpec::from_yaml(yaml).unwrap();
+        let job = v1::Job { id: 8, name: "t".into(), workspace: "w".into(), ..v1::Job::default() };
+        let hint = |name| unstored_output_hint(&job, &spec, name);
+        let command = |address: &str| Some(format!("run yard files get {address} --workspace w"));
+        assert_eq!(hint("a"), command("mount:lab/ana/runs/w/_/t-8/a"));
+        assert_eq!(hint("b"), command("'mount:all/my model'"));
+        assert_eq!(hint("c").unwrap(), "read it at /scratch/c");
+        assert_eq!(hint("d"), None);
+    }
 
     fn resolve_in_job(path: &str) -> Result<OutputPath, Error> {
         let outputs = "{model_txt: {path: ./model.txt}, all: {path: out/}, top: {path: out/best}}";
