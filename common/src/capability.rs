@@ -129,6 +129,8 @@ capabilities! {
     /// it.
     CHECKPOINT_INDEX "checkpoint.index" "0.21.0" Always
         "keeping managed checkpoints that are newer than a restored backup",
+    SNAPSHOTS "checkpoint.path" "0.22.0" Always "checkpoint.path",
+    RESUME_ARGUMENTS "checkpoint.args" "0.22.0" Always "checkpoint.resume_args and from_step",
 }
 
 /// The major, minor and patch number of a version such as `0.5.0` or `0.5.0-rc1`.

@@ -220,7 +220,7 @@ pub const JOB_VARIABLES: &[VariableGroup] = &[
             (
                 "YARD_RESUME_FROM YARD_RESUME_STEP",
                 "With `checkpoint`, the task's last checkpoint and its step. They are empty and \
-                 `0` if there is none.",
+                 `0` if there is none. With `checkpoint.path`, the step is not set.",
             ),
             (
                 "YARD_RESUME_PREVIOUS YARD_RESUME_PREVIOUS_STEP",

@@ -281,6 +281,11 @@ pub const LOCALITY_KEYS_MAX: usize = 256;
 
 /// Length of the checkpoint location that a job reports.
 pub const CHECKPOINT_URI_BYTES_MAX: usize = 1_024;
+/// Entries of `checkpoint.path`.
+pub const CHECKPOINT_PATHS_MAX: usize = 16;
+/// The start of the name of the file in which a part of a snapshot has its modes and times. The
+/// node's position in the gang follows. Downloads omit these files.
+pub const SNAPSHOT_METADATA_PREFIX: &str = ".yard-snapshot-";
 /// How long a stop waits for a checkpoint, even if the job requests a longer wait: one hour.
 pub const CHECKPOINT_WAIT_MS_MAX: u64 = 3_600 * 1_000;
 /// How many parts of checkpoints from before a restore a node reports at a time. It keeps any

@@ -5,6 +5,7 @@ use bytes::Bytes;
 use parking_lot::Mutex;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
+use yard_common::limits::SNAPSHOT_METADATA_PREFIX;
 use yard_runtime::archive::{ContentId, Entry, EntryKind, Manifest, ManifestError};
 use yard_runtime::digest::Hash;
 
@@ -57,7 +58,11 @@ impl CheckpointTree {
                 let overflow_error = || ManifestError::Form("its files are too large".into());
                 offset = offset.checked_add(content.len).ok_or_else(overflow_error)?;
             }
-            for Entry { path, kind } in manifest.entries() {
+            let is_internal =
+                |entry: &&Entry| entry.path.starts_with(SNAPSHOT_METADATA_PREFIX.as_bytes());
+            for Entry { path, kind } in
+                manifest.entries().iter().filter(|entry| !is_internal(entry))
+            {
                 // Skip an entry whose parent is not a directory in the merged tree. That happens if
                 // an earlier part has a file where this part has a directory.
                 let parent = path.iter().rposition(|byte| *byte == b'/').map(|end| &path[..end]);

@@ -66,6 +66,7 @@ levels! {
     25 HELD_DIAGNOSES "0.20.0" "`auto_resume` decides about a failure while its job is on hold.",
     26 SURVIVING_CHECKPOINTS "0.21.0" "After a restore, jobs resume from managed checkpoints that \
         are newer than the backup.",
+    27 SNAPSHOTS "0.22.0" "Snapshots of `checkpoint.path`, and `checkpoint.resume_args`.",
 }
 
 /// The highest feature level that this version supports.

@@ -220,6 +220,9 @@ pub const JOB_CHECKPOINT_RECORDS_SOFT_MAX: usize = 16;
 /// Managed checkpoints of one task that are kept in durable storage. The oldest is dropped first. A
 /// task that has succeeded keeps only the newest.
 pub const DURABLE_CHECKPOINTS_MAX: usize = 3;
+/// An attempt that fails within this time, and before its first save, may have failed to load its
+/// snapshot.
+pub const SNAPSHOT_LOAD_MS_MAX: u64 = 10 * 60 * 1_000;
 /// If more than this many tasks of one job have managed checkpoints, those of a task are deleted
 /// when it finishes. This limits the stored files, whereas [`JOB_CHECKPOINT_RECORDS_SOFT_MAX`]
 /// limits only the records of reports.

@@ -92,6 +92,13 @@ pub enum PrepareError {
         /// The node.
         node: String,
     },
+    /// An entry of `checkpoint.path` is not deleted with the attempt, so no snapshot may be
+    /// restored to it.
+    #[error(
+        "checkpoint.path: {0} is not in the job's own copy of its code or image; name a path in \
+         that copy, or set checkpoint.dir instead if this one is on shared storage"
+    )]
+    CheckpointPathNotPrivate(PathBuf),
     /// A mount namespace cannot be created or entered.
     #[error(
         "node {node} cannot mount volumes privately for a job; run its agent as root, with \
@@ -225,6 +232,7 @@ impl PrepareError {
             | PrepareError::UnusableInterface { .. }
             | PrepareError::PeerNotListening { .. }
             | PrepareError::NulByte(_)
+            | PrepareError::CheckpointPathNotPrivate(_)
             | PrepareError::MissingInput { .. } => PrepareStep::Setup,
         }
     }

@@ -74,6 +74,8 @@ pub const SIGNED_ATTEMPT_FILE: &str = "signed-attempt";
 
 /// The file that names the checkpoint that the attempt resumes from, with notes for the user.
 pub const RESUME_CHOICE_FILE: &str = "resume";
+/// The file that says where the entries of `checkpoint.path` are on the node.
+pub const SNAPSHOT_PLAN_FILE: &str = "snapshot-plan";
 
 /// The scratch directory in which a spare node installs the job's packages ahead of time. It is in
 /// the spare's directory, not in a shim's.
@@ -82,6 +84,10 @@ pub const SPARE_SCRATCH_DIR: &str = "scratch";
 /// `code` are padding, so that paths such as `../results` and `../../results` do not lead to the
 /// scratch directory itself. There, results could not be distinguished from temporary files.
 pub const NESTED_CODE_DIR: &str = "yard-code/3/2/1/code";
+/// The first component of [`NESTED_CODE_DIR`].
+pub const CODE_TOP_DIR: &str = "yard-code";
+/// Where a job with `checkpoint.path` sees [`CODE_TOP_DIR`].
+pub const CODE_MOUNT_POINT: &str = "/run/yard-code";
 /// The symlink to [`NESTED_CODE_DIR`] in the scratch directory. Users refer to the code through it.
 pub const CODE_LINK: &str = "code";
 

@@ -13,9 +13,10 @@ use tokio::io::AsyncWriteExt;
 use tokio::process::{Child, Command};
 use yard_agent_base::account::{self, AccountPolicyRef, encode_account_argument};
 use yard_agent_base::paths::Paths;
-use yard_agent_base::shim_dir::{LAST_CAPTURE_FILE, SHIM_INPUT_FILE};
+use yard_agent_base::shim_dir::{LAST_CAPTURE_FILE, SHIM_INPUT_FILE, SNAPSHOT_PLAN_FILE};
 use yard_agent_base::task_files::open_for_appending;
 use yard_agent_shim::checkpoints::managed::{self, Directories, Request, Scope, Survey};
+use yard_agent_shim::checkpoints::snapshot::{SnapshotRequest, name_of};
 use yard_agent_shim::launch::ShimInput;
 use yard_agent_shim::shim::{checkpoint_accepted_at, read_checkpoint};
 use yard_common::id::NodeId;
@@ -28,6 +29,8 @@ use yard_core::checkpoints::ReportedCheckpoint;
 pub(crate) struct CheckpointDirectory {
     shim_input: ShimInput,
     shim_dir: PathBuf,
+    /// The first entry of `checkpoint.path`, as a path in a snapshot; `None` without snapshots.
+    pub(crate) first_snapshot_name: Option<String>,
     log_dir: PathBuf,
     agent_executable: PathBuf,
     format: Option<Box<str>>,
@@ -55,6 +58,11 @@ impl CheckpointDirectory {
             log_dir: paths.attempt_logs(shim_input.assignment.job, task, attempt),
             agent_executable: agent_executable.into(),
             format: settings.format.clone(),
+            first_snapshot_name: settings
+                .snapshots
+                .as_ref()
+                .and_then(|snapshots| snapshots.paths.first())
+                .map(|path| name_of(path)),
             on_node: Directories::below(&Directories::root_on_node(&shim_dir), settings, attempt),
             in_job: Directories::below(Path::new(&*settings.dir), settings, attempt),
             shim_dir,
@@ -78,6 +86,11 @@ impl CheckpointDirectory {
         let root = Directories::root_on_node(&self.shim_dir);
         DirBuilder::new().recursive(true).mode(0o700).create(&root)?;
         account.chown(&root).map_err(io::Error::other)
+    }
+
+    /// Whether the shim has prepared the job's `checkpoint.path`.
+    pub(crate) fn has_started(&self) -> bool {
+        self.shim_dir.join(SNAPSHOT_PLAN_FILE).exists()
     }
 
     /// The number of nodes of the attempt.
@@ -125,6 +138,7 @@ impl CheckpointDirectory {
             reporter: node,
             wall_ms: accepted_at.duration_since(SystemTime::UNIX_EPOCH).ok()?.as_millis() as u64,
             absent_positions: Default::default(),
+            snapshot: None,
         })
     }
 
@@ -151,6 +165,15 @@ impl CheckpointDirectory {
         self.start(request, archive).await?.response().await
     }
 
+    /// Like [`CheckpointDirectory::run`], for a request about snapshots.
+    pub(crate) async fn run_snapshot<T: DeserializeOwned>(
+        &self,
+        request: SnapshotRequest,
+        archive: Option<&File>,
+    ) -> io::Result<T> {
+        self.run(&Request::Snapshot(self.shim_dir.clone(), request), archive).await
+    }
+
     /// Starts `yard checkpoint-archive`, and sends it a request. The program receives `archive` as
     /// its stderr, because its stdout carries the response.
     pub(crate) async fn start(
@@ -158,21 +181,7 @@ impl CheckpointDirectory {
         request: &Request,
         archive: Option<&File>,
     ) -> io::Result<ArchiveProcess> {
-        let settings = &self.shim_input.settings;
-        let login = self.shim_input.assignment.login.as_deref().unwrap_or_default();
-        let mut command = Command::new(&self.agent_executable);
-        command
-            .arg("checkpoint-archive")
-            .arg(encode_account_argument(login, &settings.dropped_groups));
-        command.current_dir("/").env_clear().kill_on_drop(true);
-        command.stdin(Stdio::piped()).stdout(Stdio::piped());
-        command
-            .stderr(archive.map(File::try_clone).transpose()?.map_or(Stdio::null(), Stdio::from));
-        let mut child = command.spawn()?;
-        let mut line = serde_json::to_vec(request)?;
-        line.push(b'\n');
-        child.stdin.as_mut().expect("its stdin is piped").write_all(&line).await?;
-        Ok(ArchiveProcess(child))
+        ArchiveProcess::start(&self.agent_executable, &self.shim_input, request, archive).await
     }
 
     /// Like [`CheckpointDirectory::note`], but marks the message as a warning.
@@ -183,11 +192,16 @@ impl CheckpointDirectory {
     /// Writes a note to the stderr log of the gang's rank 0, where users look for it. Uses
     /// `prepare.err` instead if this node has no such log, or the log cannot take a second writer.
     pub(crate) fn note(&self, message: &str) {
-        // Without hole punching, a rank's log has segments, which allow only one writer.
-        let rank_log = self.log_dir.join("0.err");
-        let can_append = !self.shim_input.settings.lacks_hole_punching && rank_log.exists();
-        let path = if can_append { rank_log } else { self.log_dir.join("prepare.err") };
-        let line = format!("yard: {CHECKPOINT_NOTE_PREFIX}{message}\n");
+        write_note(&self.shim_input, &self.log_dir, message);
+    }
+
+    /// Like [`CheckpointDirectory::note`], but also writes to `prepare.err`, which `yard why` quotes.
+    pub(crate) fn lasting_note(&self, message: &str) {
+        // A message may contain the name of a file.
+        let message = message.replace('\n', " ");
+        self.note(&message);
+        let line = format!("{CHECKPOINT_NOTE_PREFIX}{message}\n");
+        let path = self.log_dir.join("prepare.err");
         let _ = open_for_appending(&path).and_then(|mut file| file.write_all(line.as_bytes()));
     }
 
@@ -204,6 +218,30 @@ impl CheckpointDirectory {
 }
 
 impl ArchiveProcess {
+    /// Starts the program as the user of an assignment. See [`CheckpointDirectory::start`].
+    pub(crate) async fn start(
+        agent_executable: &Path,
+        shim_input: &ShimInput,
+        request: &Request,
+        archive: Option<&File>,
+    ) -> io::Result<ArchiveProcess> {
+        let settings = &shim_input.settings;
+        let login = shim_input.assignment.login.as_deref().unwrap_or_default();
+        let mut command = Command::new(agent_executable);
+        command
+            .arg("checkpoint-archive")
+            .arg(encode_account_argument(login, &settings.dropped_groups));
+        command.current_dir("/").env_clear().kill_on_drop(true);
+        command.stdin(Stdio::piped()).stdout(Stdio::piped());
+        command
+            .stderr(archive.map(File::try_clone).transpose()?.map_or(Stdio::null(), Stdio::from));
+        let mut child = command.spawn()?;
+        let mut line = serde_json::to_vec(request)?;
+        line.push(b'\n');
+        child.stdin.as_mut().expect("its stdin is piped").write_all(&line).await?;
+        Ok(ArchiveProcess(child))
+    }
+
     /// Closes the program's input, and waits for its response.
     pub(crate) async fn response<T: DeserializeOwned>(self) -> io::Result<T> {
         let output = self.0.wait_with_output().await?;
@@ -212,4 +250,14 @@ impl ArchiveProcess {
         })?;
         response.map_err(io::Error::other)
     }
+}
+
+/// Writes a note to an attempt's logs. See [`CheckpointDirectory::note`].
+pub(crate) fn write_note(shim_input: &ShimInput, log_dir: &Path, message: &str) {
+    // Without hole punching, a rank's log has segments, which allow only one writer.
+    let rank_log = log_dir.join("0.err");
+    let can_append = !shim_input.settings.lacks_hole_punching && rank_log.exists();
+    let path = if can_append { rank_log } else { log_dir.join("prepare.err") };
+    let line = format!("yard: {CHECKPOINT_NOTE_PREFIX}{message}\n");
+    let _ = open_for_appending(&path).and_then(|mut file| file.write_all(line.as_bytes()));
 }

@@ -2,6 +2,7 @@
 //!
 //! - `directory`: an assignment's checkpoint directory, and the program that reads and writes it.
 //! - `capture`: writes a part to an archive.
+//! - `snapshot`: watches a job's `checkpoint.path`, and captures the parts of its snapshots.
 //! - `source`: reads an archive from this node, another node or durable storage.
 //! - `download`: reads an archive straight from the cluster's bucket.
 //!
@@ -11,10 +12,11 @@
 mod capture;
 mod directory;
 mod download;
+pub(crate) mod snapshot;
 mod source;
 
 pub(crate) use capture::{TryResult, try_capture};
-pub(crate) use directory::CheckpointDirectory;
+pub(crate) use directory::{ArchiveProcess, CheckpointDirectory, write_note};
 pub(crate) use source::{PartReader, SourceError};
 
 use crate::checkpoint_store::{ArchiveStore, NewArchive};

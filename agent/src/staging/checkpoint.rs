@@ -5,7 +5,7 @@
 //! **Invariant.** Ranks start with all parts of the chosen checkpoint, or not at all.
 
 use super::{Stage, StageContext, StageFuture, StagedAssignment, interrupted_checkpoint};
-use crate::checkpoints::{self, CheckpointDirectory, PartReader, SourceError};
+use crate::checkpoints::{self, CheckpointDirectory, PartReader, SourceError, snapshot};
 use crate::cluster::link;
 use crate::driver::StartFailure;
 use std::io;
@@ -16,11 +16,12 @@ use tokio::time::{Instant, sleep, timeout};
 use yard_agent_shim::checkpoints::managed::{
     PartOwner, Request, Survey, UnpackOutcome, write_resume_choice,
 };
+use yard_agent_shim::checkpoints::snapshot::{News, SnapshotRequest, unpack_order};
 use yard_common::cause::PrepareStep;
 use yard_common::limits::CHECKPOINT_START_WARNING_PREFIX;
 use yard_convert::wire::Payload;
 use yard_core::checkpoints::{
-    CheckpointEvent, NodeWork, PartLocation, ResumePlan, ResumePoint, SaveStatus,
+    CheckpointEvent, NodeWork, PartLocation, ResumePlan, ResumePoint, SaveStatus, SkipReason,
 };
 use yard_core::launch::LaunchSpec;
 use yard_proto::internal::GetResumePlanRequest;
@@ -34,6 +35,9 @@ const RESTORE_RETRY_DELAY: Duration = Duration::from_millis(500);
 const GANG_EXIT_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
 pub(super) struct CheckpointStage;
+
+/// Scans a job's `checkpoint.path` once more, before its files are collected as outputs.
+pub(super) struct LastScanStage;
 
 #[derive(Default)]
 struct RestoreProgress {
@@ -110,6 +114,29 @@ impl Stage for CheckpointStage {
     }
 }
 
+impl Stage for LastScanStage {
+    fn name(&self) -> &'static str {
+        "checkpoint"
+    }
+
+    fn applies_to(&self, launch: &LaunchSpec) -> bool {
+        launch.snapshots().is_some()
+    }
+
+    fn save<'a>(&'a self, staged: &'a StagedAssignment) -> StageFuture<'a, Vec<String>> {
+        Box::pin(async move {
+            // `CheckpointStage` repeats the request, and handles its result.
+            if let Ok(directory) = directory_of(staged)
+                && let Ok(News { notes, .. }) =
+                    directory.run_snapshot(SnapshotRequest::Finish, None).await
+            {
+                notes.iter().for_each(|note| directory.lasting_note(note));
+            }
+            Vec::new()
+        })
+    }
+}
+
 /// Reports that the ranks have exited, and waits until the attempt's last checkpoint is copied.
 async fn wait_until_copied(staged: &StagedAssignment) {
     let context = &staged.context;
@@ -141,6 +168,15 @@ async fn wait_until_copied(staged: &StagedAssignment) {
 /// adds a note for the user if the capture will omit older checkpoints.
 async fn survey_after_exit(staged: &StagedAssignment, directory: &CheckpointDirectory) -> bool {
     // If the survey fails, so will the capture, which reports the cause.
+    if directory.first_snapshot_name.is_some() {
+        let Ok(news) = directory.run_snapshot(SnapshotRequest::Finish, None).await else {
+            return true;
+        };
+        let cluster = &staged.context.cluster;
+        return snapshot::announce(cluster, directory, staged.shim_input.id, news)
+            .await
+            .has_new_files;
+    }
     let Ok(survey) = directory.survey().await else { return true };
     if let Some(path) = survey.omitted_path.filter(|_| staged.shim_input.assignment.node_rank == 0)
     {
@@ -217,11 +253,27 @@ async fn restore(staged: &StagedAssignment, directory: &CheckpointDirectory) -> 
     if let Some(attempt) = &plan.signed_attempt {
         interrupted_checkpoint::store_signed_attempt(&staged.shim_dir, attempt)?;
     }
+    finish_restore(staged, directory, &plan, progress.conflict).await
+}
+
+/// Records for the shim what the attempt resumes from, with the notes for the user.
+async fn finish_restore(
+    staged: &StagedAssignment,
+    directory: &CheckpointDirectory,
+    plan: &ResumePlan,
+    conflict: Option<PathBuf>,
+) -> io::Result<()> {
     let checkpoint = plan.checkpoint.as_ref().map(|point| (&*point.path, point.step));
     let mut resume_from = None;
-    if let Some((path, step)) = checkpoint {
-        let request = Request::FinishRestore(directory.scope_of_restore_directory((path, step)));
-        resume_from = Some((directory.run(&request, /* archive */ None).await?, step));
+    if let Some(point) = &plan.checkpoint {
+        let path = if directory.first_snapshot_name.is_some() {
+            let path = subdirectory_for(directory, point).join(&*point.path);
+            path.components().as_path().to_string_lossy().into()
+        } else {
+            let scope = directory.scope_of_restore_directory((&point.path, point.step));
+            directory.run(&Request::FinishRestore(scope), /* archive */ None).await?
+        };
+        resume_from = Some((path, point.step));
     }
     // The restored files are in an archive already. Mark them as captured, so that they do not
     // count as new files when the ranks exit.
@@ -229,10 +281,16 @@ async fn restore(staged: &StagedAssignment, directory: &CheckpointDirectory) -> 
     let mut notes = Vec::new();
     if staged.shim_input.assignment.node_rank == 0 {
         let attempt = staged.shim_input.chain.tasks().next().map_or(1, |(_, attempt)| attempt.0);
-        notes = resume_notes(attempt, &plan, progress.conflict);
+        notes = resume_notes(attempt, plan, directory.first_snapshot_name.is_some(), conflict);
         notes.extend(companion_note(directory, checkpoint).await);
     }
-    write_resume_choice(&staged.shim_dir, resume_from, notes)
+    write_resume_choice(&staged.shim_dir, resume_from, plan.source.is_some(), notes)
+}
+
+/// Where a checkpoint is unpacked, below the restore directory. For a job with `checkpoint.path`,
+/// another job's `$YARD_CHECKPOINT_DIR` becomes the first of those paths.
+fn subdirectory_for(directory: &CheckpointDirectory, point: &ResumePoint) -> PathBuf {
+    directory.first_snapshot_name.clone().filter(|_| !point.is_snapshot).unwrap_or_default().into()
 }
 
 /// A note that the *companions*, the other files that were restored with the checkpoint, will be
@@ -268,25 +326,21 @@ async fn unpack_parts(
     point: &ResumePoint,
     progress: &mut RestoreProgress,
 ) -> Result<(), RestoreError> {
-    // If several parts contain the same path, the part that is unpacked first wins. So unpack the
-    // part of this node's position first, and then that of position 0. The other parts follow from
-    // this node's position onwards, so that the nodes do not all read from the same source at the
-    // same time.
     let own_position = staged.shim_input.assignment.node_rank;
     let mut parts: Vec<&PartLocation> = point.parts.iter().collect();
     parts.retain(|part| !progress.unpacked_positions.contains(&part.id.position));
-    parts.sort_by_key(|part| {
-        let position = part.id.position;
-        (position != own_position, position != 0, position.wrapping_sub(own_position))
-    });
+    parts.sort_by_key(|part| unpack_order(part.id.position, own_position));
+    let destination = directory.on_node.restore.join(subdirectory_for(directory, point));
     for part in parts {
         // If this gang is smaller than the one that saved the checkpoint, its first node owns the
         // extra parts.
         let has_position = (part.id.position as usize) < directory.node_count();
         let owner_position = if has_position { part.id.position } else { 0 };
-        let owner =
-            if owner_position == own_position { PartOwner::ThisNode } else { PartOwner::OtherNode };
-        let conflict = unpack_part(&staged.context, directory, part, owner).await?;
+        // A snapshot has its own record of which node owns each file.
+        let is_own = owner_position == own_position && directory.first_snapshot_name.is_none();
+        let owner = if is_own { PartOwner::ThisNode } else { PartOwner::OtherNode };
+        let request = Request::Unpack(destination.clone(), part.hash.0, owner);
+        let conflict = unpack_part(&staged.context, directory, part, &request).await?;
         progress.conflict = progress.conflict.take().or(conflict);
         progress.unpacked_positions.push(part.id.position);
     }
@@ -299,14 +353,13 @@ async fn unpack_part(
     context: &StageContext,
     directory: &CheckpointDirectory,
     part: &PartLocation,
-    owner: PartOwner,
+    request: &Request,
 ) -> Result<Option<PathBuf>, RestoreError> {
     let mut reader = PartReader::new(&context.cluster, &context.checkpoints, part);
-    let request = Request::Unpack(directory.on_node.restore.clone(), part.hash.0, owner);
     loop {
         reader.check_has_source().map_err(RestoreError::Unreadable)?;
         let mut process =
-            directory.start(&request, /* archive */ None).await.map_err(RestoreError::Local)?;
+            directory.start(request, /* archive */ None).await.map_err(RestoreError::Local)?;
         let mut stdin = process.0.stdin.take().expect("its stdin is piped");
         let source_error = loop {
             match reader.next_piece().await {
@@ -329,21 +382,41 @@ async fn unpack_part(
 
 /// The notes for the user on where an attempt starts. `plan.source` is the task that
 /// `checkpoint.from` names.
-fn resume_notes(attempt: u32, plan: &ResumePlan, conflict: Option<PathBuf>) -> Vec<String> {
+fn resume_notes(
+    attempt: u32,
+    plan: &ResumePlan,
+    has_snapshots: bool,
+    conflict: Option<PathBuf>,
+) -> Vec<String> {
     let of_other_job = plan.source.as_ref().map(|task| format!(" of {task}")).unwrap_or_default();
+    let noun = |is_snapshot| if is_snapshot { "snapshot" } else { "step" };
     let start = match &plan.checkpoint {
-        Some(point) => format!("resumes from {} (step {}){of_other_job}", point.path, point.step),
+        Some(ResumePoint { path, step, is_snapshot, .. }) => {
+            format!("resumes from {path} ({} {step}){of_other_job}", noun(*is_snapshot))
+        }
         None => "starts from the beginning".to_string(),
     };
     let warning = |cause: &str| {
         format!("{CHECKPOINT_START_WARNING_PREFIX}{attempt} {start}, because {cause}")
     };
-    let start_note = match plan.unavailable_step {
-        Some(step) => Some(warning(&format!("no copy of step {step} is reachable"))),
+    let skip_cause = plan.skipped_snapshot.map(|(number, reason)| match reason {
+        SkipReason::Partial => format!("snapshot {number} is of an unfinished save"),
+        SkipReason::FailsToLoad => {
+            format!("attempts failed soon after restoring snapshot {number}")
+        }
+    });
+    let unavailable_cause = plan
+        .unavailable_step
+        .map(|step| format!("no copy of {} {step} is reachable", noun(has_snapshots)));
+    let start_note = match unavailable_cause.or(skip_cause) {
+        Some(cause) => Some(warning(&cause)),
         None if plan.checkpoint.is_some() => Some(format!("attempt {attempt} {start}")),
         None if plan.source.is_some() => {
             Some(warning(&format!("there is no checkpoint{of_other_job}")))
         }
+        None if attempt > 1 && has_snapshots => Some(warning(
+            "no earlier attempt finished a save in checkpoint.path that could be copied",
+        )),
         None if attempt > 1 => Some(warning(
             "no earlier attempt completed a checkpoint in $YARD_CHECKPOINT_DIR that could be \
              copied",

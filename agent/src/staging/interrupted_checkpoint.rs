@@ -66,6 +66,14 @@ pub(super) async fn save(staged: &StagedAssignment) {
         );
         return;
     };
+    if directory.first_snapshot_name.is_some() {
+        directory.warn(
+            "the cluster was restored. The job resumes from its last snapshot, which lacks any \
+             save that it made while no coordinator was running",
+        );
+        let _ = fs::remove_file(path);
+        return;
+    }
     let offer = PartOffer {
         attempt,
         position: staged.shim_input.assignment.node_rank,
@@ -120,6 +128,7 @@ async fn repeat_offer(
                     report: Some(report),
                     have_ranks_exited: true,
                     has_succeeded: false,
+                    obsolete_directories: None,
                 };
                 match capture(context, directory, &request).await {
                     Ok((new_file, archive)) => {

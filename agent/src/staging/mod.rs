@@ -22,6 +22,7 @@ pub(crate) mod prefetch;
 mod run;
 mod secrets;
 mod step_images;
+mod unpreserved_model;
 
 pub(crate) use batch::BatchServers;
 pub(crate) use run::run;
@@ -48,8 +49,8 @@ use yard_core::launch::LaunchSpec;
 /// inputs, which may be read from them. Of those three, the image is first, since other nodes wait
 /// for its layers.
 ///
-/// `CollectStage` and `OutputCopyStage` fetch nothing. `CollectStage` is at the bottom, so that it
-/// saves first. `OutputCopyStage` and `CheckpointStage` are at the top, so that they save last:
+/// `LastScanStage`, `CollectStage` and `OutputCopyStage` fetch nothing. The first two are at the
+/// bottom, so that they save first. `OutputCopyStage` and `CheckpointStage` are at the top, so that they save last:
 /// each waits for a copy, which may use up all the time that is allowed for saving.
 pub(crate) static STAGES: &[&dyn Stage] = &[
     &outputs::OutputCopyStage,
@@ -62,6 +63,7 @@ pub(crate) static STAGES: &[&dyn Stage] = &[
     &batch::BatchStage,
     &step_images::StepImageStage,
     &collect::CollectStage,
+    &checkpoint::LastScanStage,
 ];
 
 /// The stages that apply to an assignment.

@@ -4,7 +4,7 @@
 //! A stage *fetches* its data before the shim starts, *saves* what the ranks wrote after they have
 //! exited, and finally *releases* the data.
 
-use super::{StageContext, StageFuture, StagedAssignment, stages_of};
+use super::{StageContext, StageFuture, StagedAssignment, stages_of, unpreserved_model};
 use crate::driver::{StageRequest, StartFailure};
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -95,12 +95,18 @@ impl StageRunner {
                 self.fetches.insert(id, FetchHandle { cancel: cancel.clone(), done_rx });
                 self.tokio_tasks.spawn(async move {
                     let _done_tx = done_tx;
-                    tokio::select! {
-                        () = cancel.cancelled() => {}
-                        outcome = fetch(&context, id) => {
-                            // An error means that the driver has stopped.
-                            let _ = context.driver.report_fetch_result(id, outcome).await;
-                        }
+                    let Some(outcome) = cancel.run_until_cancelled(fetch(&context, id)).await
+                    else {
+                        return;
+                    };
+                    let (staged, outcome) = match outcome {
+                        Ok(staged) => (Some(staged), Ok(())),
+                        Err(failure) => (None, Err(failure)),
+                    };
+                    // An error means that the driver has stopped.
+                    let _ = context.driver.report_fetch_result(id, outcome).await;
+                    if let Some(staged) = staged {
+                        cancel.run_until_cancelled(unpreserved_model::watch(&staged)).await;
                     }
                 });
             }
@@ -136,7 +142,10 @@ impl StageRunner {
 
 /// Creates the account of the job's user if needed, and calls `fetch` on each stage of an
 /// assignment.
-async fn fetch(context: &Arc<StageContext>, id: AssignmentId) -> Result<(), StartFailure> {
+async fn fetch(
+    context: &Arc<StageContext>,
+    id: AssignmentId,
+) -> Result<StagedAssignment, StartFailure> {
     let staged = load_assignment(context, id)?;
     ensure_account(&staged).await?;
     for stage in stages_of(&staged.launch) {
@@ -150,7 +159,7 @@ async fn fetch(context: &Arc<StageContext>, id: AssignmentId) -> Result<(), Star
             }
         }
     }
-    Ok(())
+    Ok(staged)
 }
 
 /// Creates the account of the job's user, if this node creates accounts. The account must exist

@@ -34,7 +34,7 @@ pub(crate) fn warnings(prepared: &PreparedJob, bundle: Option<&CodeBundle>) -> V
     let spec_text = spec.to_json();
     let named_files = named_source_files(spec, &workdir);
     let mut warnings = Vec::new();
-    let has_format = checkpoint.format.is_some();
+    let has_format = checkpoint.format.is_some() && !checkpoint.has_snapshots();
     // With a `format`, the job does not report its checkpoints, so nodes find them only if it saves
     // to the managed directory. Do not warn if the job has an image or generated files: the program
     // may be in those, and they are not searched.

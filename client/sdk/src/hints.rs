@@ -158,19 +158,24 @@ impl<'a> FailedJob<'a> {
     fn unshared_checkpoint_hint(&self) -> Option<Hint> {
         let checkpoint = self.spec.checkpoint.as_ref()?;
         let is_multi_node = self.spec.nodes.max() > 1 || self.spec.roles.len() > 1;
+        let paths = checkpoint.path.iter().map(|path| path.as_str().trim_start_matches("./"));
+        let paths = paths.filter(|path| *path != ".").map(str::to_lowercase);
+        let directories: Vec<String> = paths.chain([checkpoint.dir.to_string()]).collect();
+        let place =
+            if checkpoint.has_snapshots() { "checkpoint.path" } else { "$YARD_CHECKPOINT_DIR" };
         let reports_missing_file = |line: &str| {
             let line = line.to_lowercase();
-            line.contains(checkpoint.dir.as_str())
+            directories.iter().any(|directory| line.contains(directory))
                 && MISSING_FILE_PHRASES.iter().any(|phrase| line.contains(phrase))
         };
         let applies = is_multi_node
             && checkpoint.is_managed()
             && self.error_text.lines().any(reports_missing_file);
         applies.then(|| Hint {
-            cause:
-                "a path in $YARD_CHECKPOINT_DIR is missing. Without checkpoint.dir, a node does \
-                    not see what other nodes write there during the attempt"
-                    .into(),
+            cause: format!(
+                "a path in {place} is missing. Without checkpoint.dir, a node does not see what \
+                 other nodes write there during the attempt"
+            ),
             fix: "create directories on every node; if ranks read each other's files, set \
                   checkpoint.dir to storage that all nodes share"
                 .into(),

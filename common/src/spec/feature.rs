@@ -208,6 +208,10 @@ features! {
     /// Text that tools store with a job.
     Annotations = "annotations" ["annotations"],
         "leave the field out, or use labels";
+    /// Snapshots of the paths to which a script saves, and the fields that came with them.
+    Snapshots = "checkpoint snapshots"
+        ["checkpoint.path", "checkpoint.resume_args", "checkpoint.keep", "checkpoint.from_step"],
+        "save to $YARD_CHECKPOINT_DIR, and set checkpoint.format and checkpoint.resume_flag";
 }
 
 const _: () = assert!(Feature::ALL.len() <= 64, "`Features` has only 64 bits");

@@ -9,16 +9,19 @@
 //! of those nodes that collects problems.
 
 mod checkpoint_format;
+mod checkpoint_path;
 
 pub use checkpoint_format::{CheckpointFormat, StepPattern};
+#[doc(hidden)]
+pub use checkpoint_path::expand_resume_argument;
 
 use super::declare::{keyword_enum, record};
 use super::json::Json;
 use super::json_schema::Schema;
 use super::problem::Issue;
 use super::producer::Producer;
-use super::scalar::parse_integer;
-use super::text::{AbsPath, Name, Word};
+use super::scalar::{Count, parse_integer};
+use super::text::{AbsPath, AnyPath, Name, Text, Word};
 use super::time::DurationMs;
 use super::tree::{Location, Node, Value};
 use super::walk::{FieldOutline, JsonDetail, MapView, Scalar, SpecValue, Walk, expand_short_form};
@@ -219,8 +222,17 @@ keyword_enum! {
 record! {
     /// Where checkpoints are stored, and how they are requested.
     pub struct Checkpoint reads "dir" check check_checkpoint {
-        /// Checkpoint directory, on storage that all nodes share. The default is a directory on
-        /// each node's own disk, which the cluster copies; it needs `format` or `mode: published`.
+        /// Directories or files to which the script saves, in its copy of the code or image. The
+        /// cluster takes a snapshot after each save, and restores it before the next attempt.
+        path: Vec<AnyPath> = Vec::new(),
+        /// Arguments that are appended to the command only after a restore, such as
+        /// `--init_from=resume`. `$YARD_RESUME_FROM` in them stands for the newest checkpoint.
+        resume_args: Vec<Text> = Vec::new(),
+        /// How many numbered saves, such as `step-100`, a snapshot of `path` includes in addition
+        /// to the best one. Defaults to 2.
+        keep: Option<Count<1, 1_000_000>> = None,
+        /// Checkpoint directory, on storage that all nodes share. Without it, the cluster copies
+        /// the checkpoints from each node's own disk.
         dir: AbsPath = AbsPath::constant(Checkpoint::MANAGED_DIR),
         /// With `simple`, all attempts share `dir`. With `published`, each attempt has its own
         /// subdirectory.
@@ -229,7 +241,8 @@ record! {
         /// the same values as `stop.signal`.
         signal: Option<Signal> = None,
         /// How long a stop waits for a checkpoint, and how long before the time limit one is
-        /// requested. With `format` but neither `signal` nor `every`, stops do not wait by default.
+        /// requested. With `path` or `format`, stops wait by default only if `signal` or `every`
+        /// is set.
         notice: DurationMs = Checkpoint::NOTICE_DEFAULT,
         /// Interval between periodic checkpoint requests, at least one second.
         every: Option<DurationMs> = None,
@@ -247,6 +260,9 @@ record! {
         /// Job whose newest checkpoint a task starts from until it has its own, such as `812`,
         /// `sweep[3]` or `tune:best`. Both jobs must omit `dir`.
         from: Option<Producer> = None,
+        /// Step of the checkpoint of `from` to start from, or the number of its snapshot, as
+        /// `yard show` lists them. Defaults to the newest.
+        from_step: Option<Count<0, { u32::MAX }>> = None,
     }
 }
 
@@ -258,13 +274,13 @@ impl Checkpoint {
     const NOTICE_DEFAULT: DurationMs = DurationMs::seconds(120);
 
     /// The effective `checkpoint.notice`: how long a stop waits for a checkpoint, in milliseconds.
-    /// (It is unrelated to a cloud's notice.) A job that has a `format`, but neither `signal` nor
-    /// `every`, is taken to save on its own schedule. A stop waits for such a job only if `notice`
-    /// differs from its default.
+    /// (It is unrelated to a cloud's notice.) A job that has a `path` or a `format`, but neither
+    /// `signal` nor `every`, is taken to save on its own schedule. A stop waits for such a job only
+    /// if `notice` differs from its default.
     #[must_use]
     pub fn wait_ms(&self) -> u64 {
-        let ignores_requests =
-            self.format.is_some() && self.signal.is_none() && self.every.is_none();
+        let is_unmodified = self.format.is_some() || self.has_snapshots();
+        let ignores_requests = is_unmodified && self.signal.is_none() && self.every.is_none();
         if ignores_requests && self.notice == Checkpoint::NOTICE_DEFAULT {
             0
         } else {
@@ -276,6 +292,12 @@ impl Checkpoint {
     #[must_use]
     pub fn is_managed(&self) -> bool {
         self.dir.as_str() == Checkpoint::MANAGED_DIR
+    }
+
+    /// Whether the cluster takes snapshots of the job's `path`.
+    #[must_use]
+    pub fn has_snapshots(&self) -> bool {
+        !self.path.is_empty()
     }
 
     /// Whether `format`, `resume_flag` or `per_task` is set. Agents and coordinators that predate
@@ -296,6 +318,7 @@ impl Checkpoint {
 
 fn check_checkpoint(checkpoint: &Checkpoint, map: &MapView<'_>, walk: &mut Walk<'_>) {
     check_not_zero("every", checkpoint.every, map, walk);
+    checkpoint_path::check(checkpoint, map, walk);
     if checkpoint.is_managed() {
         // An invalid `dir` is replaced by the default, and has been reported already.
         let has_invalid_dir = map.get("dir").is_some_and(|dir| {
@@ -326,11 +349,13 @@ fn check_checkpoint(checkpoint: &Checkpoint, map: &MapView<'_>, walk: &mut Walk<
 }
 
 fn check_managed_checkpoint(checkpoint: &Checkpoint, map: &MapView<'_>, walk: &mut Walk<'_>) {
-    if checkpoint.format.is_none() && checkpoint.mode != CheckpointMode::Published {
+    // An invalid `path` has been reported already.
+    let has_path = checkpoint.has_snapshots() || checkpoint_path::is_given(map);
+    if !has_path && checkpoint.format.is_none() && checkpoint.mode != CheckpointMode::Published {
         let message = "without dir, the cluster copies each checkpoint, and must know when one is \
                        complete";
-        let fix = "set format to huggingface, lightning or a pattern such as step-*.pt; or set \
-                   mode: published and call `yard report`; or set dir to shared storage";
+        let fix = "set path to the directory in which the script saves; or set mode: published and \
+                   call `yard report`; or set dir to shared storage";
         walk.report(map.location, String::new(), Issue::new(ErrorCode::Conflict, message, fix));
     }
     if let Some(node) = map.get("per_task").filter(|_| checkpoint.per_task == Some(false)) {

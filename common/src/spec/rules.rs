@@ -59,6 +59,7 @@ pub(crate) fn check_job(job: &JobFields, map: &MapView<'_>, walk: &mut Walk<'_>)
     checker.check_python_and_workdir();
     checker.check_mounts_do_not_overlap();
     checker.check_relative_inputs();
+    checker.check_checkpoint_path();
     checker.check_durations();
     checker.check_auto_resume();
     checker.check_annotations();
@@ -93,6 +94,22 @@ impl<'tree> RuleChecker<'_, '_, 'tree> {
             let suffix = problem.field.strip_prefix(key);
             !suffix.is_some_and(|suffix| suffix.is_empty() || suffix.starts_with(['.', '[']))
         })
+    }
+
+    /// Checks that a job with `checkpoint.path` has a private directory, to which a snapshot can be
+    /// restored without overwriting the user's own files.
+    fn check_checkpoint_path(&mut self) {
+        let job = self.job;
+        if job.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.has_snapshots())
+            && job.code.is_none()
+            && job.image.is_none()
+            && ["code", "image"].iter().all(|key| self.is_field_valid(key))
+        {
+            let message = "path must be in the job's own copy of its code or image, and the job \
+                           has neither";
+            let fix = "add code: .; or, for a directory on shared storage, set checkpoint.dir";
+            self.report_conflict("checkpoint", message, fix);
+        }
     }
 
     fn check_has_command(&mut self) {

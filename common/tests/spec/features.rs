@@ -41,6 +41,7 @@ fn example_for(feature: Feature) -> (&'static str, &'static str) {
         Feature::LaunchSteps => ("launch: steps", "launch"),
         Feature::Annotations => ("annotations: {a: b}", "annotations"),
         Feature::Code => ("code: .", "code"),
+        Feature::Snapshots => ("code: .\ncheckpoint: {path: out}", "checkpoint.path"),
         Feature::Packages => ("code: .\npython: uv.lock", "python"),
         Feature::InheritEnv => ("inherit_env: [all]", "inherit_env"),
         Feature::Secrets => ("secrets: {A: s}", "secrets"),
@@ -64,7 +65,7 @@ fn example_for(feature: Feature) -> (&'static str, &'static str) {
 fn prerequisites(feature: Feature) -> Features {
     match feature {
         Feature::MpiKinds => Features::NONE.with(Feature::LaunchMpi),
-        Feature::Packages => Features::NONE.with(Feature::Code),
+        Feature::Packages | Feature::Snapshots => Features::NONE.with(Feature::Code),
         _ => Features::NONE,
     }
 }

@@ -64,6 +64,7 @@ fn job_file_using(feature: Feature) -> Option<String> {
         Feature::Spares => Some("command: a\nspares: 1".into()),
         Feature::Secrets => Some("command: a\nsecrets: {A: b}".into()),
         Feature::Code => Some("command: a\ncode: .".into()),
+        Feature::Snapshots => Some("command: a\ncode: .\ncheckpoint: {path: out}".into()),
         Feature::Checkpoints => Some("command: a\ncheckpoint: {dir: /a, every: 1h}".into()),
         Feature::Outputs => Some("command: a\noutputs: [a]".into()),
         Feature::Inputs => Some("command: a\ninputs: {a: /a}".into()),

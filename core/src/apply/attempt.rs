@@ -211,8 +211,7 @@ impl State {
             }
             next_task = subrange.end();
             let ended = EndedAttempt { task, attempt, allocation: allocation_id, cause, hang };
-            let verdict =
-                self.retry_verdict(context.now_ms, &ended, subrange, status, relocation_timing);
+            let verdict = self.retry_verdict(context, &ended, subrange, status, relocation_timing);
             is_retried |= matches!(verdict, RetryVerdict::Retry { .. });
             self.apply_verdict(context, job_id, subrange, status, cause, verdict);
         }
@@ -232,7 +231,7 @@ impl State {
     /// Decides whether `tasks`, which begin with the task of `ended`, get another attempt.
     fn retry_verdict(
         &mut self,
-        now_ms: u64,
+        context: &mut Context,
         ended: &EndedAttempt<'_>,
         tasks: TaskRange,
         status: TaskStatus,
@@ -241,7 +240,7 @@ impl State {
         let EndedAttempt { task, attempt, allocation: allocation_id, cause, .. } = *ended;
         let allocation = self.allocations.get(allocation_id);
         let runtime_ms =
-            allocation.map_or(0, |allocation| allocation.current_task_runtime_ms(now_ms));
+            allocation.map_or(0, |allocation| allocation.current_task_runtime_ms(context.now_ms));
         let compiled = &self.jobs[task.job].compiled;
         let mut counts = reset_infra_after_long_run(
             self.feature_level,
@@ -266,9 +265,10 @@ impl State {
         // Only consecutive relocations are limited, so any other outcome resets their count.
         counts.relocation_count = None;
         // A failure costs no retry if it happened on a node that a resize had just added to the
-        // gang, or if a machine was scaled in or reclaimed.
+        // gang, if a machine was scaled in or reclaimed, or if a snapshot may not load.
         if self.has_failed_on_added_node(allocation_id, cause, runtime_ms)
             || self.try_grant_free_retry(allocation_id, task.job, tasks, cause, counts)
+            || self.retries_for_failed_load(context, task, cause, runtime_ms)
         {
             return RetryVerdict::Retry { delay_ms: 0, counts };
         }

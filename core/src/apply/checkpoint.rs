@@ -34,14 +34,14 @@ impl State {
         self.allocations[id].checkpoint_report_marker = Some(true);
         if let Some((task, _)) = self.managed_task_of(id) {
             // An empty `uri` stands for the checkpoint that the attempt resumed from.
-            if !report.uri.is_empty() {
+            if !report.uri.is_empty() && !self.jobs[job_id].compiled.has_snapshots() {
                 self.update_checkpoints(context, task, |record, state| {
                     record.on_report(state, node, &report.uri, report.step);
                 });
             }
             // The ranks may be stopped before the checkpoint is copied. After they have exited, the
             // attempt still waits for the copies.
-            return self.on_new_checkpoint(context, id, report);
+            return self.on_new_checkpoint(context, id, report.is_for_planned_stop);
         }
         // Ignore an older step of the same attempt: reports from two nodes of a gang may arrive out
         // of order. A new attempt may begin at any step.
@@ -52,23 +52,23 @@ impl State {
             return;
         }
         self.store_checkpoint(context, node, job_id, (task, attempt), report);
-        self.on_new_checkpoint(context, id, report);
+        self.on_new_checkpoint(context, id, report.is_for_planned_stop);
     }
 
     /// Handles a new checkpoint: a stop that waited for it proceeds, and an elastic gang may now be
     /// restarted on more nodes, since a restart loses the least work right after a checkpoint.
-    fn on_new_checkpoint(
+    pub(super) fn on_new_checkpoint(
         &mut self,
         context: &mut Context,
         id: AllocationId,
-        report: &CheckpointReport,
+        is_for_planned_stop: bool,
     ) {
         if self.feature_level >= feature::SHARING {
             self.allocations[id].checkpoint_at_ms = Some(context.now_ms);
         }
         // A stop keeps waiting until the checkpoint that it has requested arrives. A checkpoint
         // that was already in progress when the stop began may be many steps old.
-        if report.is_for_planned_stop {
+        if is_for_planned_stop {
             self.end_checkpoint_wait(context, id);
         }
         self.open_growth_window(context.now_ms, id);

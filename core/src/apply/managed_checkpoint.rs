@@ -10,10 +10,12 @@ use super::Context;
 use crate::checkpoints::{CheckpointEvent, Part, SaveStatus, TaskCheckpoints};
 use crate::command::{Object, Reply};
 use crate::event::Event;
-use crate::limits::JOB_CHECKPOINTED_TASKS_MAX;
+use crate::limits::{JOB_CHECKPOINTED_TASKS_MAX, SNAPSHOT_LOAD_MS_MAX};
 use crate::mutant;
+use crate::resume::needs_diagnosis;
 use crate::state::{Checkpoint, State};
 use std::collections::BTreeSet;
+use yard_common::ExitCause;
 use yard_common::id::{AllocationId, JobId, NodeId, TaskId, TaskRange};
 
 impl State {
@@ -45,6 +47,32 @@ impl State {
                 });
             }
             CheckpointEvent::Part(..) => {}
+            CheckpointEvent::SnapshotCaptured(id, archive, part_save) => {
+                if self.is_node_involved_in_task(node, id.task) {
+                    self.update_checkpoints(context, id.task, |record, state| {
+                        record.on_snapshot_captured(
+                            state.now_ms(),
+                            (node, *id),
+                            *archive,
+                            part_save,
+                        );
+                    });
+                }
+            }
+            CheckpointEvent::SaveSettled { assignment, sequence, has_exited } => {
+                let Some((task, _)) = self.managed_task_of(assignment.allocation) else {
+                    return Reply::Done;
+                };
+                let allocation = &self.allocations[assignment.allocation];
+                let position = allocation.assignment_index(node, assignment.group_index);
+                if let Some(position) = position
+                    && self.jobs[task.job].compiled.has_snapshots()
+                {
+                    self.update_checkpoints(context, task, |record, _| {
+                        record.on_save_settled(position as u32, *sequence, *has_exited);
+                    });
+                }
+            }
             CheckpointEvent::SourceChosen { allocation, number } => {
                 let Some((task, _)) = self.managed_task_of(*allocation) else { return Reply::Done };
                 self.update_checkpoints(context, task, |record, _| {
@@ -137,8 +165,10 @@ impl State {
     ) {
         let mut record = self.checkpoints.tasks.get(&task).cloned().unwrap_or_default();
         let old_safe_number = record.newest_safe().map(|checkpoint| checkpoint.number);
+        let old_save = last_snapshot_save(&record);
         change(&mut record, self);
         record.advance(self, task);
+        let new_save = last_snapshot_save(&record).filter(|save| Some(*save) != old_save);
         let safe_number = record.newest_safe().map(|checkpoint| checkpoint.number);
         if safe_number != old_safe_number {
             self.set_last_checkpoint_to_newest_safe(task, &record);
@@ -152,6 +182,36 @@ impl State {
             || self.checkpoints.tasks_of_job(task.job).nth(JOB_CHECKPOINTED_TASKS_MAX).is_none();
         let is_kept = !self.is_task_finished(task) || has_content && is_job_within_limit();
         self.store_task_checkpoints(context, task, is_kept.then_some(record));
+        if let Some((id, saved_at_ms)) = new_save {
+            let stop_times = self.allocations[id].stop_times();
+            let is_for_planned_stop =
+                stop_times.is_some_and(|times| saved_at_ms >= times.sent_at_ms);
+            self.allocations[id].checkpoint_report_marker = Some(true);
+            self.on_new_checkpoint(context, id, is_for_planned_stop);
+        }
+    }
+
+    /// Whether an attempt may have failed because its snapshot does not load, so that the task gets
+    /// another attempt without using a retry. That attempt may resume from an older snapshot.
+    pub(super) fn retries_for_failed_load(
+        &mut self,
+        context: &mut Context,
+        task: TaskId,
+        cause: ExitCause,
+        runtime_ms: u64,
+    ) -> bool {
+        let compiled = &self.jobs[task.job].compiled;
+        if !compiled.has_snapshots()
+            || !needs_diagnosis(cause)
+            || runtime_ms > SNAPSHOT_LOAD_MS_MAX
+            || compiled.retry.rules.iter().any(|rule| rule.pattern.matches(cause))
+        {
+            return false;
+        }
+        let Some(mut record) = self.checkpoints.tasks.get(&task).cloned() else { return false };
+        let is_retried = record.record_early_failure(self);
+        self.store_task_checkpoints(context, task, Some(record));
+        is_retried
     }
 
     fn is_task_finished(&self, task: TaskId) -> bool {
@@ -262,6 +322,12 @@ impl State {
         }
         nodes.into_iter().for_each(|node| self.bump_generation(context, node));
     }
+}
+
+/// The current attempt's allocation, and when the save of its last whole snapshot finished.
+fn last_snapshot_save(record: &TaskCheckpoints) -> Option<(AllocationId, u64)> {
+    let attempt = record.attempt.as_ref()?;
+    Some((attempt.allocation, attempt.snapshot_rounds.as_ref()?.saved_at_ms?))
 }
 
 /// The properties of a task's record on which the work of all its nodes depends.

@@ -4,12 +4,13 @@
 
 use super::{
     Archive, CheckpointProblem, CheckpointWarning, CurrentAttempt, DurableStorage,
-    ManagedCheckpoint, PartId, TaskCheckpoints,
+    ManagedCheckpoint, PartId, PartSave, TaskCheckpoints,
 };
 use crate::agent::AssignmentId;
+use crate::feature;
 use crate::limits::REASON_BYTES_MAX;
 use minicbor::{Decode, Encode};
-use yard_common::id::{AllocationId, NodeId};
+use yard_common::id::{AllocationId, FeatureLevel, NodeId};
 
 /// A task gets a warning when its job has deleted or overwritten this many checkpoints in a row
 /// before they were captured.
@@ -42,6 +43,35 @@ pub enum CheckpointEvent {
         #[n(1)]
         number: u64,
     },
+    /// A save in an assignment's `checkpoint.path` has settled, so a snapshot is due.
+    #[n(3)]
+    SaveSettled {
+        /// The assignment.
+        #[n(0)]
+        assignment: AssignmentId,
+        /// The node's [`PartSave::sequence`] for the save.
+        #[n(1)]
+        sequence: u64,
+        /// Whether the assignment's ranks have exited. The snapshot then waits for the others.
+        #[n(2)]
+        has_exited: bool,
+    },
+    /// The origin has written the archive of its part of a snapshot. It repeats the event while the
+    /// snapshot is incomplete.
+    #[n(4)]
+    SnapshotCaptured(#[n(0)] PartId, #[n(1)] Archive, #[n(2)] PartSave),
+}
+
+impl CheckpointEvent {
+    /// The feature level that introduced the event.
+    pub(crate) fn required_level(&self) -> FeatureLevel {
+        match self {
+            Self::Part(..) | Self::RanksExited { .. } | Self::SourceChosen { .. } => {
+                feature::MANAGED_STORAGE
+            }
+            Self::SaveSettled { .. } | Self::SnapshotCaptured(..) => feature::SNAPSHOTS,
+        }
+    }
 }
 
 /// What happened to a part. Its *origin* is the node that wrote its files. The strings describe the

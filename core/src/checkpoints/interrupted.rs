@@ -211,6 +211,7 @@ mod tests {
             mac: None,
         };
         let report = step.map(|step| ReportedCheckpoint {
+            snapshot: None,
             path: format!("step-{step}").into(),
             step,
             reporter: node,

@@ -6,7 +6,7 @@
 
 use super::{
     Archive, CheckpointProblem, CurrentAttempt, ManagedCheckpoint, Part, ReportedCheckpoint,
-    SaveStatus, TaskCheckpoints, replica,
+    SaveStatus, TaskCheckpoints, replica, snapshot,
 };
 use crate::mutant;
 use crate::state::{Allocation, Assignment, State};
@@ -31,6 +31,7 @@ impl TaskCheckpoints {
             has_new_files: false,
             announced_status: SaveStatus::RanksRunning,
             source_number: None,
+            snapshot_rounds: None,
         });
         self.choose_resume_point(state);
     }
@@ -48,7 +49,11 @@ impl TaskCheckpoints {
         for checkpoint in &mut self.checkpoints {
             let is_bypassed_or_newer =
                 checkpoint.was_bypassed || Some(checkpoint.number) > resume_number;
-            if checkpoint.is_safe && is_bypassed_or_newer && checkpoint.step() > resume_step {
+            if checkpoint.is_safe
+                && is_bypassed_or_newer
+                && checkpoint.step() > resume_step
+                && checkpoint.skip_reason().is_none()
+            {
                 checkpoint.was_bypassed = true;
                 unavailable_step = unavailable_step.max(checkpoint.step());
             }
@@ -60,7 +65,8 @@ impl TaskCheckpoints {
     }
 
     /// The checkpoint that an attempt would resume from now: the newest one that can be read, or a
-    /// bypassed one of a later step whose nodes have returned.
+    /// bypassed one of a later step whose nodes have returned. Some snapshots are skipped: see
+    /// [`ManagedCheckpoint::skip_reason`].
     #[must_use]
     pub fn best_available(&self, state: &State) -> Option<&ManagedCheckpoint> {
         let available = || {
@@ -69,8 +75,11 @@ impl TaskCheckpoints {
                 .filter(|checkpoint| checkpoint.is_resumable() && checkpoint.is_available(state))
                 .filter(|checkpoint| !mutant!("replica_not_read") || checkpoint.is_durable())
         };
-        let newest = available().next()?;
-        let bypassed = available()
+        let preferred = || available().filter(|checkpoint| checkpoint.skip_reason().is_none());
+        let Some(newest) = preferred().next() else {
+            return available().find(|checkpoint| checkpoint.is_last_resort());
+        };
+        let bypassed = preferred()
             .filter(|checkpoint| checkpoint.was_bypassed && checkpoint.step() > newest.step());
         Some(bypassed.max_by_key(|checkpoint| checkpoint.step()).unwrap_or(newest))
     }
@@ -85,17 +94,13 @@ impl TaskCheckpoints {
         if is_outdated {
             return;
         }
-        let assignments = (0..).zip(&state.allocations[attempt.allocation].assignments);
-        let finished_assignments = assignments.filter(|(_, assignment)| {
-            assignment.state == AssignmentState::Reaped
-                && assignment.exit_cause.is_some_and(|cause| cause.is_success())
-        });
         attempt.latest_report = Some(ReportedCheckpoint {
             path: path.into(),
             step,
             reporter,
             wall_ms: state.clock.wall_ms,
-            absent_positions: finished_assignments.map(|(position, _)| position).collect(),
+            absent_positions: attempt.finished_positions(state),
+            snapshot: None,
         });
         attempt.is_capture_due = true;
     }
@@ -108,6 +113,7 @@ impl TaskCheckpoints {
             self.warn_if_last_checkpoint_was_superseded(&attempt);
         }
         self.finish_capture(state);
+        self.request_due_snapshot(state);
         self.drop_lost_checkpoints(state);
         self.mark_safe_checkpoints(state);
         self.start_capture(state);
@@ -136,10 +142,13 @@ impl TaskCheckpoints {
         };
         let is_captured = checkpoint.parts.iter().all(|part| part.archive.is_some());
         let archives = checkpoint.parts.iter().filter_map(|part| part.archive);
-        if is_captured && Archive::have_all_rank_files(archives) {
+        if is_captured
+            && Archive::have_all_rank_files(archives)
+            && snapshot::try_complete(state, self.attempt.as_mut(), checkpoint)
+        {
             checkpoint.is_complete = true;
             self.superseded_count = 0;
-            return;
+            return self.record_start_over();
         }
         let Some(attempt) = &mut self.attempt else {
             self.checkpoints.remove(0);
@@ -219,6 +228,7 @@ impl TaskCheckpoints {
     /// arrive during a copy, only the last is captured, once the copy has finished.
     fn start_capture(&mut self, state: &State) {
         let is_copy_in_progress = self.is_copy_in_progress(state);
+        let snapshot_number = self.next_snapshot_number();
         let Some(attempt) = &mut self.attempt else { return };
         let allocation = &state.allocations[attempt.allocation];
         let is_after_exit = attempt.have_ranks_exited(allocation);
@@ -236,6 +246,10 @@ impl TaskCheckpoints {
             })
         };
         let mut report = attempt.latest_report.clone();
+        if let Some(report) = report.as_mut().filter(|report| report.snapshot.is_some()) {
+            report.step = snapshot_number;
+            report.absent_positions = attempt.finished_positions(state);
+        }
         // A node may finish, and delete its files, long before another node writes the final model.
         // The reported checkpoint then cannot be captured again. If the attempt has succeeded, its
         // other files must still be saved, so capture those without a report.
@@ -318,6 +332,16 @@ impl TaskCheckpoints {
 }
 
 impl CurrentAttempt {
+    /// The positions whose assignments have succeeded, and have deleted their files.
+    pub(super) fn finished_positions(&self, state: &State) -> BTreeSet<u32> {
+        let assignments = (0..).zip(&state.allocations[self.allocation].assignments);
+        let finished_assignments = assignments.filter(|(_, assignment)| {
+            assignment.state == AssignmentState::Reaped
+                && assignment.exit_cause.is_some_and(|cause| cause.is_success())
+        });
+        finished_assignments.map(|(position, _)| position).collect()
+    }
+
     /// Whether no node can report another checkpoint, or change its files.
     pub(super) fn have_ranks_exited(&self, allocation: &Allocation) -> bool {
         (0..).zip(&allocation.assignments).all(|(position, assignment)| {

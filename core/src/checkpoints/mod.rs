@@ -13,6 +13,7 @@
 //! what each node must do. `unconfirmed` runs on the nodes, and decides which replicas a node keeps
 //! although the leader no longer asks it to. `survivors` adds the checkpoints that are newer than a
 //! restored backup, and `interrupted` those that were never captured before the restore.
+//! `snapshot` has the rules for checkpoints that no job reports: snapshots of `checkpoint.path`.
 //!
 //! **Invariant.** A safe checkpoint is forgotten only if a newer one is safe, or if one of its
 //! parts has no copy left.
@@ -22,12 +23,17 @@ mod interrupted;
 mod lifecycle;
 mod replica;
 mod retention;
+mod snapshot;
 mod survivors;
 mod unconfirmed;
 mod work;
 
 pub use event::{CheckpointEvent, PartEvent};
 pub use interrupted::{InterruptedAttempt, OfferReply, PartOffer, SignedAttempt};
+pub use snapshot::{
+    DELETED_DIRECTORIES_MAX, Evidence, NodeSave, PartSave, ResumeCheck, SAVE_PAUSE_MS_MAX,
+    SkipReason, SnapshotFacts, SnapshotRounds, StartOver,
+};
 pub use survivors::{
     CopyPlace, NodeIndex, PartRecord, Survivor, SurvivorSearch, SurvivorVerdict, UnusableReason,
 };
@@ -92,6 +98,9 @@ pub struct TaskCheckpoints {
     /// was adopted since. No checkpoint up to this number is adopted: it was dropped on purpose.
     #[n(7)]
     pub known_number: Option<u64>,
+    /// The most advanced snapshot that an attempt was given and did not load.
+    #[n(8)]
+    pub start_over: Option<StartOver>,
 }
 
 /// What the catalog knows about a task's current attempt.
@@ -133,6 +142,9 @@ pub struct CurrentAttempt {
     /// `checkpoint.from` names that task, the *source*.
     #[n(10)]
     pub source_number: Option<u64>,
+    /// The saves that the nodes have announced; `None` until the first, and without snapshots.
+    #[n(11)]
+    pub snapshot_rounds: Option<SnapshotRounds>,
 }
 
 /// A checkpoint as the job has reported it.
@@ -141,7 +153,7 @@ pub struct ReportedCheckpoint {
     /// Its path, relative to `$YARD_CHECKPOINT_DIR`.
     #[n(0)]
     pub path: Box<str>,
-    /// The job's training step.
+    /// The job's training step. For a snapshot, its number among the task's snapshots, from 1.
     #[n(1)]
     pub step: u64,
     /// The node that reported it.
@@ -153,6 +165,9 @@ pub struct ReportedCheckpoint {
     /// The positions whose assignments had already finished, and so have no files of it.
     #[n(4)]
     pub absent_positions: BTreeSet<u32>,
+    /// Present if this is a snapshot, whose report the cluster has made from those of the nodes.
+    #[n(5)]
+    pub snapshot: Option<SnapshotFacts>,
 }
 
 /// One checkpoint, and the location of its parts.
@@ -352,11 +367,11 @@ impl ManagedCheckpoint {
         self.report.as_ref().map(|report| report.step)
     }
 
-    /// Whether the checkpoint is complete, and the job has reported it. Without a report, it holds
-    /// only other files, such as a final model.
+    /// Whether the checkpoint is complete, the job has reported it, and it is no partial snapshot.
+    /// Without a report, it holds only other files, such as a final model.
     #[must_use]
     pub fn is_resumable(&self) -> bool {
-        self.is_complete && self.report.is_some()
+        self.is_complete && self.report.is_some() && !self.is_partial()
     }
 
     /// Whether each part is in durable storage.

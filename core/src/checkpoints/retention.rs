@@ -18,7 +18,9 @@ impl TaskCheckpoints {
         let durable_count_max =
             if phase == Some(TaskPhase::Succeeded) { 1 } else { DURABLE_CHECKPOINTS_MAX };
         let mut kept_numbers = self.needed_numbers();
-        let durable = self.checkpoints.iter().filter(|checkpoint| checkpoint.is_durable());
+        // A partial snapshot takes the place of no other.
+        let whole = self.checkpoints.iter().filter(|checkpoint| !checkpoint.is_partial());
+        let durable = whole.filter(|checkpoint| checkpoint.is_durable());
         kept_numbers.extend(durable.take(durable_count_max).map(|checkpoint| checkpoint.number));
         self.checkpoints.retain(|checkpoint| kept_numbers.contains(&checkpoint.number));
 
@@ -63,11 +65,15 @@ impl TaskCheckpoints {
         let needed = [self.checkpoints.first(), newest_resumable, newest_safe, bypassed];
         // Keep the checkpoint that the current attempt resumes from until the attempt's first
         // report. By then, all nodes have read that checkpoint, since they do so before their ranks
-        // start.
+        // start. Only its first whole snapshot shows whether the attempt has loaded the checkpoint.
         let starting_attempt =
-            self.attempt.as_ref().filter(|attempt| attempt.latest_report.is_none());
+            self.attempt.as_ref().filter(|attempt| match &attempt.snapshot_rounds {
+                Some(rounds) => rounds.saved_at_ms.is_none(),
+                None => attempt.latest_report.is_none(),
+            });
         let resume_number = starting_attempt.and_then(|attempt| attempt.resume_number);
         let numbers = needed.into_iter().flatten().map(|checkpoint| checkpoint.number);
-        numbers.chain(self.uploading_number).chain(resume_number).collect()
+        let abandoned_number = self.start_over.map(|start_over| start_over.number);
+        numbers.chain(self.uploading_number).chain(resume_number).chain(abandoned_number).collect()
     }
 }

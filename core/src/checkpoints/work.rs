@@ -7,7 +7,7 @@
 
 use super::{
     Archive, ManagedCheckpoint, Part, PartId, PartRecord, ReportedCheckpoint, SignedAttempt,
-    TaskCheckpoints,
+    SkipReason, TaskCheckpoints,
 };
 use crate::agent::AssignmentId;
 use crate::state::{Allocation, State};
@@ -46,6 +46,10 @@ pub struct ManagedAssignment {
     /// What its attempt still waits for.
     #[n(2)]
     pub save_status: SaveStatus,
+    /// Whether the node must watch the assignment's `checkpoint.path`.
+    #[n(3)]
+    #[cbor(default)]
+    pub has_snapshots: bool,
 }
 
 /// A request to capture a part. It stays in the list until the checkpoint is *complete*: all parts
@@ -71,6 +75,10 @@ pub struct CaptureRequest {
     /// Whether the capture started after the attempt had succeeded.
     #[n(5)]
     pub has_succeeded: bool,
+    /// For a snapshot, the directories of old saves that the job has deleted on the first node, and
+    /// that this node must delete too.
+    #[n(6)]
+    pub obsolete_directories: Option<Vec<Box<str>>>,
 }
 
 /// An archive that a node needs.
@@ -202,6 +210,9 @@ pub struct ResumePlan {
     /// older than 0.21.1.
     #[n(6)]
     pub signed_attempt: Option<SignedAttempt>,
+    /// The number of a newer snapshot that the attempt does not resume from, and the reason.
+    #[n(7)]
+    pub skipped_snapshot: Option<(u64, SkipReason)>,
 }
 
 impl ResumePlan {
@@ -220,7 +231,7 @@ impl ResumePlan {
             step: None,
             is_in_bucket: false,
         };
-        let point = ResumePoint { path: "".into(), step: 0, parts: vec![part] };
+        let point = ResumePoint { path: "".into(), step: 0, parts: vec![part], is_snapshot: false };
         ResumePlan { checkpoint: Some(point), wait_reason: Some(reason), ..ResumePlan::default() }
     }
 }
@@ -237,6 +248,10 @@ pub struct ResumePoint {
     /// Its parts that have files, in the order of their assignments.
     #[n(2)]
     pub parts: Vec<PartLocation>,
+    /// Whether it is a snapshot. `step` is then its number.
+    #[n(3)]
+    #[cbor(default)]
+    pub is_snapshot: bool,
 }
 
 impl State {
@@ -282,6 +297,11 @@ impl State {
             checkpoint: available.and_then(|checkpoint| self.resume_point(task, checkpoint)),
             unavailable_step: attempt.unavailable_step,
             is_chosen_unavailable: attempt.resume_number.is_some() && available.is_none(),
+            skipped_snapshot: record
+                .checkpoints
+                .iter()
+                .take_while(|newer| Some(newer.number) > attempt.resume_number)
+                .find_map(|newer| newer.step().zip(newer.skip_reason())),
             ..ResumePlan::default()
         })
     }
@@ -320,7 +340,9 @@ impl State {
             }
             let assignment_id = Allocation::assignment_id(attempt.allocation, assignment);
             let save_status = attempt.announced_status;
-            work.assignments.push(ManagedAssignment { id: assignment_id, task, save_status });
+            let has_snapshots = self.jobs[task.job].compiled.has_snapshots();
+            let id = assignment_id;
+            work.assignments.push(ManagedAssignment { id, task, save_status, has_snapshots });
             let Some(checkpoint) = incomplete else { continue };
             let report = checkpoint.report.as_ref();
             // An assignment that had finished before the capture has no directory to read.
@@ -331,6 +353,11 @@ impl State {
             let is_only_assignment_on_node =
                 attempt.nodes.iter().filter(|other_node| **other_node == node).count() == 1;
             work.captures.push(CaptureRequest {
+                obsolete_directories: attempt
+                    .snapshot_rounds
+                    .as_ref()
+                    .filter(|_| position > 0)
+                    .map(|rounds| rounds.deleted_directories.clone()),
                 part: PartId { task, attempt: attempt.number, number: checkpoint.number, position },
                 assignment: assignment_id,
                 report: report.cloned(),
@@ -393,6 +420,7 @@ impl State {
             path: report.path.clone(),
             step: report.step,
             parts: parts.filter_map(|(id, part)| self.part_location(id, part)).collect(),
+            is_snapshot: report.snapshot.is_some(),
         })
     }
 

@@ -407,9 +407,9 @@ fn node_preconditions(command: &NodeCommand) -> Preconditions {
             Preconditions::issued_by(RequiredActor::AgentOrOperator(*node))
                 .with_required_level(feature::RECOVERY)
         }
-        NodeCommand::ReportCheckpointEvent { node, .. } => {
+        NodeCommand::ReportCheckpointEvent { node, event } => {
             Preconditions::issued_by(RequiredActor::Agent(*node))
-                .with_required_level(feature::MANAGED_STORAGE)
+                .with_required_level(event.required_level())
         }
         NodeCommand::PinImage { node, .. } => Preconditions::issued_by(RequiredActor::Agent(*node))
             .with_required_level(feature::IMAGES),
@@ -490,6 +490,12 @@ fn job_preconditions(command: &JobCommand) -> Preconditions {
 /// The feature level that introduced the newest feature that a job uses. The checks go from the
 /// newest features to the oldest.
 fn required_level_of_job(compiled: &CompiledJob) -> FeatureLevel {
+    let capabilities =
+        || compiled.shape.selector.required_capabilities.iter().flatten().map(|name| &**name);
+    let capability_level = capabilities().filter_map(capability::required_level).max();
+    if let Some(level) = capability_level.filter(|level| *level >= feature::SNAPSHOTS) {
+        return level;
+    }
     if compiled.has_steps() {
         return feature::STEPS;
     }
@@ -504,9 +510,6 @@ fn required_level_of_job(compiled: &CompiledJob) -> FeatureLevel {
     }) {
         return feature::EXPERIMENTS;
     }
-    let capabilities =
-        || compiled.shape.selector.required_capabilities.iter().flatten().map(|name| &**name);
-    let capability_level = capabilities().filter_map(capability::required_level).max();
     if let Some(level) = capability_level.filter(|level| *level > feature::SHARING) {
         return level;
     }

@@ -239,6 +239,13 @@ impl CompiledJob {
             && required_capabilities.any(|name| **name == *capability::MANAGED_CHECKPOINTS)
     }
 
+    /// Whether the job's managed checkpoints are snapshots of its `checkpoint.path`.
+    #[must_use]
+    pub fn has_snapshots(&self) -> bool {
+        let mut required_capabilities = self.shape.selector.required_capabilities.iter().flatten();
+        required_capabilities.any(|name| **name == *capability::SNAPSHOTS)
+    }
+
     /// Whether the job's command starts job steps (`launch: steps`).
     #[must_use]
     pub fn has_steps(&self) -> bool {

@@ -71,6 +71,8 @@ pub(crate) fn capabilities_for_fields(spec: &JobSpec, sources: &DataSources<'_>)
         (spec.checkpoint.as_ref().is_some_and(Checkpoint::needs_reports), capability::CHECKPOINT),
         (volumes.iter().any(MountSpec::has_tuning_options), capability::BUCKET_OPTIONS),
         (has_managed_checkpoints, capability::MANAGED_CHECKPOINTS),
+        (spec.checkpoint.as_ref().is_some_and(Checkpoint::has_snapshots), capability::SNAPSHOTS),
+        (spec.checkpoint.as_ref().is_some_and(has_resume_options), capability::RESUME_ARGUMENTS),
         (writes_to_server || !outputs.is_empty() || has_managed_checkpoints, capability::SAVE),
         (outputs.values().any(is_workdir_output), capability::PATH_OUTPUTS),
     ];
@@ -79,6 +81,10 @@ pub(crate) fn capabilities_for_fields(spec: &JobSpec, sources: &DataSources<'_>)
     field_capabilities
         .chain(volumes.iter().map(|volume| capability::for_mount_kind(&volume.kind)))
         .collect()
+}
+
+fn has_resume_options(checkpoint: &Checkpoint) -> bool {
+    !checkpoint.resume_args.is_empty() || checkpoint.from_step.is_some()
 }
 
 /// Whether the agent must set `YARD_PARAMS`, because the job has parameters and its command or

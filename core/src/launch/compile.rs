@@ -4,8 +4,8 @@ use super::data::{self, DataSources};
 use super::program::compile_command;
 use super::spec::{
     CheckpointSettings, GpuVisibility, LaunchSpec, LimitValue, LogSettings,
-    ManagedCheckpointSettings, PrepareCommand, Program, RendezvousPort, ResourceLimits, StartMode,
-    StopSettings, Variable,
+    ManagedCheckpointSettings, PrepareCommand, Program, RendezvousPort, ResourceLimits,
+    SnapshotSettings, StartMode, StopSettings, Variable,
 };
 use super::{
     Gang, LauncherSettings, Network, Tracker, find_launcher, search_and_batch, shared_temp,
@@ -129,14 +129,15 @@ fn job_variables(spec: &JobSpec) -> Vec<Variable> {
     spec.env.iter().map(|(name, value)| Variable::new(name.as_str(), value.as_str())).collect()
 }
 
-/// The command of the ranks, followed by the parameters of a trial. With `checkpoint.resume_flag`,
-/// the command must also accept further arguments, which the node appends once it has chosen the
-/// checkpoint.
+/// The command of the ranks, followed by the parameters of a trial. With `checkpoint.resume_flag`
+/// or `resume_args`, the command must also accept further arguments, which the node appends once it
+/// has chosen the checkpoint.
 fn rank_program(spec: &JobSpec, command: &run::Command) -> Program {
     let parameters = search_and_batch::parameter_arguments(spec);
-    let has_resume_flag =
-        spec.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.resume_flag.is_some());
-    let needs_more_arguments = has_resume_flag || !parameters.is_empty();
+    let has_resume_arguments = spec.checkpoint.as_ref().is_some_and(|checkpoint| {
+        checkpoint.resume_flag.is_some() || !checkpoint.resume_args.is_empty()
+    });
+    let needs_more_arguments = has_resume_arguments || !parameters.is_empty();
     // A shell line forwards arguments only if it is compiled with at least one. So compile it with
     // a dummy argument, and then remove that argument.
     let Some(dummy_argument) = "--".parse::<Text>().ok().filter(|_| needs_more_arguments) else {
@@ -206,6 +207,12 @@ fn compile_checkpoint_settings(checkpoint: &policy::Checkpoint) -> CheckpointSet
         managed: checkpoint
             .is_managed()
             .then_some(ManagedCheckpointSettings { copy_timeout_ms: checkpoint.max_grace.ms() }),
+        snapshots: checkpoint.has_snapshots().then(|| SnapshotSettings {
+            paths: checkpoint.path.iter().map(|path| path.as_str().into()).collect(),
+            keep_count: checkpoint.keep.map(|count| count.get()),
+        }),
+        resume_args: (!checkpoint.resume_args.is_empty())
+            .then(|| checkpoint.resume_args.iter().map(|word| word.as_str().into()).collect()),
         // The caller fills these in from the replicated state.
         are_reports_accepted: false,
         last_checkpoint: None,

@@ -65,8 +65,8 @@ pub(crate) use shared_temp::needs_shared_directory;
 pub use spec::{
     Argument, CheckpointSettings, CpuTopologyLevel, GpuVisibility, InterpreterKind, LaunchSpec,
     LimitValue, LogSettings, ManagedCheckpointSettings, MpiKind, MpiOptions, PrepareCommand,
-    Program, RANK_PIPES_DIR, RendezvousPort, ResourceLimits, Script, StartMode, StarterProgram,
-    StopSettings, Variable, Wrapper,
+    Program, RANK_PIPES_DIR, RendezvousPort, ResourceLimits, Script, SnapshotSettings, StartMode,
+    StarterProgram, StopSettings, Variable, Wrapper,
 };
 pub(crate) use volume::parse_stored_volume;
 pub use volume::workspace_volume;

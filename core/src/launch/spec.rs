@@ -149,6 +149,12 @@ impl LaunchSpec {
     pub fn managed_checkpoints(&self) -> Option<ManagedCheckpointSettings> {
         self.checkpoint.as_ref()?.managed
     }
+
+    /// The settings of snapshots; `None` unless the job has `checkpoint.path`.
+    #[must_use]
+    pub fn snapshots(&self) -> Option<&SnapshotSettings> {
+        self.checkpoint.as_ref()?.snapshots.as_ref()
+    }
 }
 
 /// A script that shadows a program: it runs the next program of the same name on `PATH`, with
@@ -465,6 +471,23 @@ pub struct CheckpointSettings {
     /// job sees a directory on its node's own disk.
     #[n(14)]
     pub managed: Option<ManagedCheckpointSettings>,
+    /// Present if the managed checkpoints are snapshots of `checkpoint.path`.
+    #[n(15)]
+    pub snapshots: Option<SnapshotSettings>,
+    /// Arguments that are appended to the ranks' command if the attempt resumes from a checkpoint.
+    #[n(16)]
+    pub resume_args: Option<Vec<Box<str>>>,
+}
+
+/// The files of which nodes take snapshots.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct SnapshotSettings {
+    /// The job's `checkpoint.path`, which has at least one entry.
+    #[n(0)]
+    pub paths: Vec<Box<str>>,
+    /// The job's `checkpoint.keep`.
+    #[n(1)]
+    pub keep_count: Option<u32>,
 }
 
 /// The settings of managed checkpoints.

@@ -129,6 +129,7 @@ const SCHEMAS: &[(FeatureLevel, u16)] = &[
     (feature::FLEET_LEASES, 49),
     (feature::HELD_DIAGNOSES, 49),
     (feature::SURVIVING_CHECKPOINTS, 49),
+    (feature::SNAPSHOTS, 49),
 ];
 
 /// How the state is hashed at a feature level.

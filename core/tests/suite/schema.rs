@@ -96,14 +96,18 @@ fn sample_state(level: FeatureLevel) -> State {
     if level >= feature::GUARANTEES {
         crate::guarantees::add_sample_records(&mut cluster);
     }
-    add_restore_fields(&mut cluster.state);
+    add_checkpoint_catalog_fields(&mut cluster);
     complete_digest(&mut cluster);
     cluster.state
 }
 
-/// Sets fields of the checkpoint catalog directly. A restore would set them too, but would also
-/// remove other sample records.
-fn add_restore_fields(state: &mut State) {
+/// Adds a snapshot, and sets the fields of a restore directly. A restore would set them too, but
+/// would also remove other sample records.
+fn add_checkpoint_catalog_fields(cluster: &mut TestCluster) {
+    if cluster.state.feature_level >= feature::SNAPSHOTS {
+        crate::managed_checkpoints::add_snapshot_records(cluster);
+    }
+    let state = &mut cluster.state;
     if state.feature_level >= feature::SURVIVING_CHECKPOINTS {
         let catalog = &mut state.checkpoints;
         catalog.survivor_search = Some(yard_core::checkpoints::SurvivorSearch::Finished);

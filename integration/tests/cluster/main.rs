@@ -94,6 +94,7 @@ mod secrets;
 mod setup;
 mod shim;
 mod slurm;
+mod snapshots;
 mod ssh_tunnel;
 mod stack_sampling;
 mod stacks;

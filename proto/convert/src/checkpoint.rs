@@ -21,6 +21,7 @@ pub fn task_checkpoint(job: &Job, task: TaskIndex) -> Option<v1::Checkpoint> {
         uri: checkpoint.uri.to_string(),
         step: checkpoint.step,
         reported: Some(checkpoint.committed_at.to_proto()),
+        is_snapshot: job.compiled.has_snapshots(),
     })
 }
 

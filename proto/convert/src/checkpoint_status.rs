@@ -8,7 +8,8 @@ use crate::task::TaskIndices;
 use std::collections::BTreeSet;
 use yard_common::id::{JobId, NodeId, TaskId, TaskIndex};
 use yard_core::checkpoints::{
-    CheckpointProblem, CheckpointWarning, DurableStorage, ManagedCheckpoint, Part, TaskCheckpoints,
+    CheckpointProblem, CheckpointWarning, DurableStorage, Evidence, ManagedCheckpoint, Part,
+    ResumeCheck, SkipReason, TaskCheckpoints,
 };
 use yard_core::state::{Job, State};
 use yard_proto::v1;
@@ -31,6 +32,7 @@ pub fn task_checkpoint_status(
         checkpoints: checkpoints.map(|checkpoint| stored_checkpoint(state, checkpoint)).collect(),
         resume_step: record.best_available(state).and_then(ManagedCheckpoint::step),
         warnings: warnings(state, record, is_finished(job, task)),
+        has_snapshots: job.compiled.has_snapshots(),
         ..v1::CheckpointStatus::default()
     };
     message.set_task_state(status.phase.state().into());
@@ -96,7 +98,24 @@ fn stored_checkpoint(state: &State, checkpoint: &ManagedCheckpoint) -> v1::Store
     } else {
         v1::CheckpointStorage::Coordinators
     };
+    let facts = checkpoint.snapshot_facts().filter(|_| checkpoint.is_complete);
+    let evidence = match facts.map(|facts| facts.evidence) {
+        None => v1::SnapshotEvidence::Unspecified,
+        Some(Evidence::Partial) => v1::SnapshotEvidence::Partial,
+        Some(Evidence::Unconfirmed) => v1::SnapshotEvidence::Unconfirmed,
+        Some(Evidence::Repeated) => v1::SnapshotEvidence::Repeated,
+        Some(Evidence::Declared) => v1::SnapshotEvidence::Declared,
+    };
+    let resume_check = match facts.and_then(|facts| facts.resume_check) {
+        None => v1::ResumeCheck::Unspecified,
+        Some(ResumeCheck::Loaded) => v1::ResumeCheck::Loaded,
+        Some(ResumeCheck::StartedOver) => v1::ResumeCheck::StartedOver,
+    };
     v1::StoredCheckpoint {
+        attempt: checkpoint.attempt.0,
+        path: checkpoint.report.as_ref().map(|report| report.path.to_string()).unwrap_or_default(),
+        evidence: evidence.into(),
+        resume_check: resume_check.into(),
         step: checkpoint.step(),
         is_safe: checkpoint.is_safe,
         size_bytes: sizes.fold(0, u64::saturating_add),
@@ -134,6 +153,7 @@ fn warnings(
     {
         warning.fallback = Some(fallback);
     }
+    warnings.extend(snapshot_warnings(record));
     if let Some(newest) = record.checkpoints.first()
         && is_task_finished
         && !newest.is_safe
@@ -142,6 +162,26 @@ fn warnings(
         warnings.push(warning_without_cause(NotCopied, newest.step()));
     }
     warnings
+}
+
+/// The warnings about snapshots that are intact, but that an attempt did not or would not use.
+fn snapshot_warnings(record: &TaskCheckpoints) -> impl Iterator<Item = v1::CheckpointWarning> {
+    let newest = record.checkpoints.iter().find(|checkpoint| checkpoint.is_complete);
+    let skipped = newest.and_then(|newest| {
+        let problem = match newest.skip_reason()? {
+            SkipReason::Partial => v1::CheckpointProblem::Partial,
+            SkipReason::FailsToLoad => v1::CheckpointProblem::FailsToLoad,
+        };
+        Some(warning_without_cause(problem, newest.step()))
+    });
+    let abandoned = record.start_over.map(|start_over| {
+        let step = record.checkpoint(start_over.number).and_then(ManagedCheckpoint::step);
+        v1::CheckpointWarning {
+            fallback: Some(v1::CheckpointFallback { attempt: start_over.attempt.0, step: None }),
+            ..warning_without_cause(v1::CheckpointProblem::StartedOver, step)
+        }
+    });
+    skipped.into_iter().chain(abandoned)
 }
 
 /// The step that the current attempt could not resume from, and where the attempt started instead.
@@ -198,6 +238,7 @@ mod tests {
             reporter: NodeId(1),
             wall_ms: 0,
             absent_positions: BTreeSet::new(),
+            snapshot: None,
         };
         ManagedCheckpoint {
             number: step,
@@ -249,6 +290,7 @@ mod tests {
             has_new_files: false,
             announced_status: yard_core::checkpoints::SaveStatus::RanksRunning,
             source_number: None,
+            snapshot_rounds: None,
         });
         let lost = v1::CheckpointWarning {
             fallback: Some(v1::CheckpointFallback { attempt: 2, step: Some(3) }),

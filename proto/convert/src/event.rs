@@ -58,9 +58,7 @@ pub fn event_to_proto(state: &State, event: &Event) -> Vec<EventBody> {
             };
             return array_index_ranges(state, *job, *tasks).into_iter().map(to_body).collect();
         }
-        Event::AllocationReleased(allocation) => {
-            EventBody::Freed(v1::Freed { allocation_id: allocation.0 })
-        }
+        Event::AllocationReleased(id) => EventBody::Freed(v1::Freed { allocation_id: id.0 }),
         Event::NodeStateChanged { node, state: node_state } => {
             node_state_changed(state, *node, *node_state)
         }
@@ -80,6 +78,7 @@ pub fn event_to_proto(state: &State, event: &Event) -> Vec<EventBody> {
                 tasks: single_task_range(job, task),
                 attempt: attempt.0,
                 step: *step,
+                is_snapshot: state.jobs.get(*job).is_some_and(|job| job.compiled.has_snapshots()),
             })
         }
         Event::StallChanged { job, task, attempt, stalled_since_ms, culprit } => {

@@ -19,6 +19,7 @@ mod transfer;
 mod undeclared;
 
 pub use collect::{CollectionWarnings, has_files_to_collect, main as collect_main};
+pub use new_files::CACHE_DIRECTORIES;
 pub use plan::{
     BaseDirectory, COLLECTION_PLAN_FILE, CollectionPlan, OutputSource, PathInBase, PathOutput,
     RETAINED_SCRATCH_DIRECTORY,

@@ -22,7 +22,7 @@ use yard_runtime::archive::{ContentId, EntryKind, StreamReader};
 use yard_runtime::digest::Sha256;
 
 /// Directories that tools generate and can rebuild.
-const CACHE_DIRECTORIES: [&str; 9] = [
+pub const CACHE_DIRECTORIES: [&str; 9] = [
     "__pycache__",
     ".cache",
     ".hypothesis",

@@ -1,6 +1,7 @@
 //! Detects truncated files by the structure of their format. Tensor data is never read: a check
 //! must stay cheap for checkpoints of hundreds of gigabytes.
 
+use nix::libc::{O_NOATIME, O_NONBLOCK};
 use serde_json::Value;
 use std::ffi::OsStr;
 use std::fs::{File, OpenOptions};
@@ -68,9 +69,11 @@ impl OpenFile {
     }
 }
 
-/// Opens a file for reading, without blocking if it is a named pipe.
+/// Opens a file for reading, without blocking if it is a named pipe. Reading keeps the access time
+/// of the user's own files, since it shows whether the job has loaded them.
 pub(super) fn open_nonblocking(path: &Path) -> io::Result<File> {
-    OpenOptions::new().read(true).custom_flags(nix::libc::O_NONBLOCK).open(path)
+    let open = |flags| OpenOptions::new().read(true).custom_flags(O_NONBLOCK | flags).open(path);
+    open(O_NOATIME).or_else(|_| open(0))
 }
 
 /// Whether a file is complete. A file of an unknown format counts as complete.

@@ -16,11 +16,12 @@
 //! - `layout` checks the files that make up a checkpoint, and `integrity` checks each file.
 //!
 //! `managed` is a second program, `yard checkpoint-archive`, for the checkpoints that the cluster
-//! copies.
+//! copies. `snapshot` has its operations for `checkpoint.path`, and the subcommand `restore`.
 //!
 //! **Invariants:** `yard checkpoint-files` runs as the job's user, so neither root nor the shim
 //! touches storage that the job controls, or that may hang. It deletes only its own marker files.
 
+mod archive_writer;
 mod cross_node_reads;
 mod integrity;
 mod layout;
@@ -29,6 +30,7 @@ mod pickle_prefix;
 mod restore;
 mod resume;
 mod sharing;
+pub mod snapshot;
 #[cfg(test)]
 mod tests;
 mod unusable_saves;
@@ -120,6 +122,9 @@ pub(crate) struct ResumeChoice {
     /// The checkpoint before that, `$YARD_RESUME_PREVIOUS`.
     #[serde(rename = "previous")]
     pub(crate) previous_checkpoint: Option<CheckpointLocation>,
+    /// Whether `resume_from` is a checkpoint of the job that `checkpoint.from` names.
+    #[serde(default)]
+    pub(crate) is_from_other_job: bool,
     /// Notes for the user.
     pub(crate) notes: Vec<String>,
 }
@@ -157,7 +162,11 @@ fn checkpoint_may_exist((uri, _): &CheckpointLocation) -> bool {
 /// standard input.
 #[must_use]
 pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
-    let failure = match (arguments.next().as_deref(), read_request::<CheckpointFilesInput>()) {
+    let subcommand = arguments.next();
+    if let (Some("restore"), Some(shim_dir)) = (subcommand.as_deref(), arguments.next()) {
+        return restore_snapshot(Path::new(&shim_dir));
+    }
+    let failure = match (subcommand.as_deref(), read_request::<CheckpointFilesInput>()) {
         (Some("watch"), Ok((input, _))) => return watch::run(&input),
         (Some("resume"), Ok((input, mut response_writer))) => {
             let result = resume::choose_and_prepare(&input).and_then(|choice| {
@@ -175,6 +184,19 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     };
     eprintln!("{CHECKPOINT_NOTE_PREFIX}{}", failure.reason);
     if failure.is_job_fault {
+        yard_agent_base::prepare_error::EXIT_JOB_ERROR.into()
+    } else {
+        ExitCode::FAILURE
+    }
+}
+
+fn restore_snapshot(shim_dir: &Path) -> ExitCode {
+    let Err(error) = snapshot::restore(shim_dir) else { return ExitCode::SUCCESS };
+    eprintln!("{CHECKPOINT_NOTE_PREFIX}cannot restore checkpoint.path: {error}");
+    // Another node may have more free space. Any other error would recur.
+    if [ErrorKind::PermissionDenied, ErrorKind::NotADirectory, ErrorKind::Other]
+        .contains(&error.kind())
+    {
         yard_agent_base::prepare_error::EXIT_JOB_ERROR.into()
     } else {
         ExitCode::FAILURE

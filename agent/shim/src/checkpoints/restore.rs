@@ -30,7 +30,12 @@ pub(super) fn choose_after_restore(input: &CheckpointFilesInput) -> Option<Resum
         "the cluster was restored from a backup; attempt {} resumes from {} (step {})",
         input.attempt, path, step
     );
-    Some(ResumeChoice { resume_from: Some(last), previous_checkpoint: previous, notes: vec![note] })
+    Some(ResumeChoice {
+        resume_from: Some(last),
+        previous_checkpoint: previous,
+        notes: vec![note],
+        ..ResumeChoice::default()
+    })
 }
 
 /// The entries of a directory whose names are a number between a prefix and a suffix, with their

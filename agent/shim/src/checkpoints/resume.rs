@@ -77,6 +77,7 @@ fn choose_from_reports(input: &CheckpointFilesInput) -> Result<ResumeChoice, Res
     else {
         let notes = unreported_checkpoints_note(input).into_iter().collect();
         return Ok(ResumeChoice {
+            is_from_other_job: false,
             resume_from: input.last_checkpoint.clone(),
             previous_checkpoint: previous,
             notes,
@@ -89,7 +90,7 @@ fn choose_from_reports(input: &CheckpointFilesInput) -> Result<ResumeChoice, Res
     );
     let Some((path, step)) = &previous else { return Err(cannot_resume_failure(input, &problem)) };
     let notes = vec![format!("{problem}; resuming from the previous one, {path} (step {step})")];
-    Ok(ResumeChoice { resume_from: previous, previous_checkpoint: None, notes })
+    Ok(ResumeChoice { resume_from: previous, notes, ..ResumeChoice::default() })
 }
 
 fn describe_last_checkpoint(
@@ -198,7 +199,12 @@ fn choose_from_directory(
     if input.node_index == 0 {
         notes.splice(0..0, start_note(input, format, resume_from.as_ref()));
     }
-    Ok(ResumeChoice { resume_from, previous_checkpoint: previous, notes })
+    Ok(ResumeChoice {
+        resume_from,
+        previous_checkpoint: previous,
+        notes,
+        ..ResumeChoice::default()
+    })
 }
 
 /// A note for the user on where the attempt starts; `None` for a first attempt that starts from the

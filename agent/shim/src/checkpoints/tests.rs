@@ -192,7 +192,8 @@ fn a_trainer_checkpoint_with_any_file_missing_or_truncated_is_set_aside() {
         })
         .unwrap();
         assert!(fixture.path_of("checkpoint-100").exists(), "only the first node sets it aside");
-        let ResumeChoice { resume_from, previous_checkpoint, notes } = fixture.choose_checkpoint();
+        let ResumeChoice { resume_from, previous_checkpoint, notes, .. } =
+            fixture.choose_checkpoint();
         assert_eq!(resume_from, fixture.path_and_step("checkpoint-10", 10), "{name}");
         assert_eq!(
             (second_node_choice.resume_from, previous_checkpoint),

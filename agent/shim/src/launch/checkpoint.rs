@@ -18,6 +18,7 @@ use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::shim_dir::RESUME_CHOICE_FILE;
 use yard_common::id::{AttemptNumber, TaskIndex};
 use yard_common::limits::CHECKPOINT_NOTE_PREFIX;
+use yard_common::spec::policy::expand_resume_argument;
 use yard_core::launch::CheckpointSettings;
 
 /// The checkpoint request file, in the assignment's scratch directory.
@@ -70,6 +71,13 @@ impl Sandbox {
         task: Option<(TaskIndex, AttemptNumber)>,
         (uri, step): (Box<str>, u64),
     ) -> Result<Box<str>, String> {
+        if settings.snapshots.is_some() {
+            return Err(
+                "a job with checkpoint.path gets a snapshot after each save, and reports no \
+                        checkpoints; remove the report, or use checkpoint.mode: published"
+                    .into(),
+            );
+        }
         if settings.managed.is_some() {
             return self.managed_checkpoint_location(settings, (&uri, step));
         }
@@ -145,7 +153,9 @@ impl Sandbox {
         let result = result.and_then(|text| Ok(serde_json::from_str::<ResumeChoice>(&text)?));
         let choice = result.map_err(|source| PrepareError::FileAccess { path, source })?;
         checkpoint.last_checkpoint = choice.resume_from;
-        if checkpoint.managed.is_some() {
+        self.resumes_from_other_job = choice.is_from_other_job;
+        // The step `RestoreSnapshot` completes the path of a snapshot.
+        if checkpoint.managed.is_some() && checkpoint.snapshots.is_none() {
             let directory =
                 Directories::below(Path::new(&*checkpoint.dir), checkpoint, attempt).restore;
             for (path, _) in checkpoint.last_checkpoint.iter_mut() {
@@ -153,10 +163,15 @@ impl Sandbox {
             }
         }
         checkpoint.previous_checkpoint = choice.previous_checkpoint;
-        let notes = choice.notes.iter().map(|note| format!("{CHECKPOINT_NOTE_PREFIX}{note}"));
-        self.notes.extend(notes.clone());
-        self.checkpoint_notes.extend(notes);
+        choice.notes.iter().for_each(|note| self.add_checkpoint_note(note));
         Ok(())
+    }
+
+    /// Adds a note for the log of the prepare steps, and for the stderr of the first rank.
+    pub(crate) fn add_checkpoint_note(&mut self, note: &str) {
+        let note = format!("{CHECKPOINT_NOTE_PREFIX}{note}");
+        self.notes.push(note.clone());
+        self.checkpoint_notes.push(note);
     }
 
     /// The program that watches for new checkpoints; `None` if this node needs none.
@@ -165,8 +180,10 @@ impl Sandbox {
         let is_needed = |settings: &&CheckpointSettings| {
             // With managed checkpoints, every node scans: each sees only its own files, and a rank
             // on any node may write the file that completes a checkpoint.
-            let scans_for_checkpoints =
-                settings.format.is_some() && (is_first_node || settings.managed.is_some());
+            // The agent itself watches a `checkpoint.path`.
+            let scans_for_checkpoints = settings.format.is_some()
+                && settings.snapshots.is_none()
+                && (is_first_node || settings.managed.is_some());
             // With managed checkpoints on several nodes, the first node's watcher warns if the job
             // appears to need a directory that all nodes share.
             let is_managed_gang =
@@ -187,13 +204,14 @@ impl Sandbox {
     ) -> Result<Process, PrepareError> {
         let (task, attempt) = self.first_task()?;
         let assignment = &self.shim_input.assignment;
+        let directory = self.checkpoint_directory(checkpoint_settings, task, attempt);
         let program_input = CheckpointFilesInput {
             configured_directory: checkpoint_settings.dir.to_string(),
-            directory: self
-                .checkpoint_directory(checkpoint_settings, task, attempt)
-                .to_string_lossy()
-                .into(),
-            format: checkpoint_settings.format.clone(),
+            directory: directory.to_string_lossy().into(),
+            format: checkpoint_settings
+                .format
+                .clone()
+                .filter(|_| checkpoint_settings.snapshots.is_none()),
             is_published_mode: checkpoint_settings.is_published_mode,
             task_id: format!("{}.{task}", assignment.job),
             attempt: attempt.0,
@@ -233,12 +251,15 @@ impl Sandbox {
         Ok(Process { stdin, variables, workdir: Some(c"/".into()), ..base_process })
     }
 
-    /// The arguments that pass the checkpoint's path with the job's `checkpoint.resume_flag`;
-    /// `None` if the job has no such flag, or no checkpoint to resume from.
-    pub(super) fn resume_arguments(&self) -> Option<Vec<String>> {
+    /// The job's `checkpoint.resume_args`, or its `resume_flag` with the checkpoint's path; `None`
+    /// if the job has neither, or no checkpoint to resume from.
+    pub(crate) fn resume_arguments(&self) -> Option<Vec<String>> {
         let checkpoint = self.launch.checkpoint.as_ref()?;
-        let (flag, (path, _)) =
-            checkpoint.resume_flag.as_ref().zip(checkpoint.last_checkpoint.as_ref())?;
+        let (path, _) = checkpoint.last_checkpoint.as_ref()?;
+        if let Some(arguments) = &checkpoint.resume_args {
+            return Some(arguments.iter().map(|text| expand_resume_argument(text, path)).collect());
+        }
+        let flag = checkpoint.resume_flag.as_ref()?;
         Some(if flag.ends_with('=') {
             vec![format!("{flag}{path}")]
         } else {

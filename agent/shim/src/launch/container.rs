@@ -3,6 +3,7 @@
 use super::Process;
 use super::environment::Variables;
 use super::sandbox::Sandbox;
+use rustix::fs::{Mode, OFlags, ResolveFlags, openat2};
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 use yard_agent_base::account::Account;
@@ -26,6 +27,13 @@ impl Container {
     pub(super) fn to_shim_path(&self, path: &Path) -> PathBuf {
         let root = format!("/proc/self/fd/{}/", self.root.directory.as_raw_fd());
         Path::new(&root).join(path.strip_prefix("/").unwrap_or(path))
+    }
+
+    /// Whether the job sees a directory at this path.
+    pub(crate) fn has_directory(&self, path: &Path) -> bool {
+        let flags = OFlags::PATH | OFlags::DIRECTORY | OFlags::CLOEXEC;
+        let resolve_flags = ResolveFlags::IN_ROOT | ResolveFlags::NO_MAGICLINKS;
+        openat2(&self.root.directory, path, flags, Mode::empty(), resolve_flags).is_ok()
     }
 
     /// Overrides the account's default variables with the image's, and sets `USER`, `LOGNAME` and

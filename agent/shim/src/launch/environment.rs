@@ -158,7 +158,10 @@ impl Sandbox {
             set_variable(env, "YARD_CHECKPOINT_DIR", directory.display());
             let (resume_from, resume_step) = checkpoint.last_checkpoint.clone().unwrap_or_default();
             set_variable(env, "YARD_RESUME_FROM", resume_from);
-            set_variable(env, "YARD_RESUME_STEP", resume_step);
+            // A snapshot has a number, but no training step.
+            if checkpoint.snapshots.is_none() {
+                set_variable(env, "YARD_RESUME_STEP", resume_step);
+            }
             let (previous_path, previous_step) =
                 checkpoint.previous_checkpoint.clone().unwrap_or_default();
             set_variable(env, "YARD_RESUME_PREVIOUS", previous_path);

@@ -17,7 +17,7 @@ use yard_agent_base::account::{self, Account};
 use yard_agent_base::cgroup::{Cgroup, OomCause};
 use yard_agent_base::paths::{Paths, assignment_tag, spare_tag};
 use yard_agent_base::prepare_error::PrepareError;
-use yard_agent_base::shim_dir::SPARE_SCRATCH_DIR;
+use yard_agent_base::shim_dir::{CODE_MOUNT_POINT, CODE_TOP_DIR, SPARE_SCRATCH_DIR};
 use yard_agent_sys as sys;
 use yard_agent_sys::{CgroupHandle, ProcessLimit};
 use yard_common::ExitCause;
@@ -76,6 +76,10 @@ pub(crate) struct Sandbox {
     /// Directories that are bind-mounted in that namespace, each as a pair of the path that the job
     /// sees and the path that the shim sees.
     pub(crate) temp_dir_mounts: Vec<(&'static str, PathBuf)>,
+    /// Whether the job sees its code below [`CODE_MOUNT_POINT`], on every node and in every attempt.
+    pub(crate) has_code_mount: bool,
+    /// Whether the restored checkpoint is one of the job that `checkpoint.from` names.
+    pub(crate) resumes_from_other_job: bool,
     /// Whether the shim and the job's processes are in an IPC namespace of their own.
     pub(crate) has_private_ipc: bool,
     /// The job's own `/dev/shm` and `/dev/mqueue`; empty if it shares the node's.
@@ -155,6 +159,8 @@ impl Sandbox {
             cgroup_handle: None,
             mount_namespace: None,
             temp_dir_mounts: Vec::new(),
+            has_code_mount: false,
+            resumes_from_other_job: false,
             has_private_ipc: false,
             private_ipc_directories: Vec::new(),
             image_handover_sockets: None,
@@ -225,7 +231,20 @@ impl Sandbox {
             let relative_path = path.strip_prefix(job_path).ok()?;
             Some(shim_path.join(relative_path))
         });
-        Some(bind_source.unwrap_or_else(|| path.to_path_buf()))
+        Some(bind_source.unwrap_or_else(|| self.undo_code_mount(path)))
+    }
+
+    /// The path by which the job knows a path of the node, if that is in its code.
+    pub(crate) fn apply_code_mount(&self, path: &Path) -> PathBuf {
+        let rest = path.strip_prefix(self.scratch_dir.join(CODE_TOP_DIR)).ok();
+        rest.filter(|_| self.has_code_mount)
+            .map_or(path.into(), |rest| Path::new(CODE_MOUNT_POINT).join(rest))
+    }
+
+    /// The inverse of [`Sandbox::apply_code_mount`].
+    pub(crate) fn undo_code_mount(&self, path: &Path) -> PathBuf {
+        let rest = path.strip_prefix(CODE_MOUNT_POINT).ok().filter(|_| self.has_code_mount);
+        rest.map_or(path.into(), |rest| self.scratch_dir.join(CODE_TOP_DIR).join(rest))
     }
 
     /// Kills every process that is in the cgroup now.

@@ -37,9 +37,11 @@ impl Step for SetUpCheckpoints {
         // `checkpoint.format`. Second, if the job has an image: the job would create the directory
         // inside the image, where it is deleted with the attempt.
         let needs_directory = |checkpoint: &&CheckpointSettings| {
-            checkpoint.is_published_mode
+            let is_needed = checkpoint.is_published_mode
                 || checkpoint.format.is_some()
-                || sandbox.launch.image.is_some()
+                || sandbox.launch.image.is_some();
+            // Scripts may refuse a `checkpoint.path` that exists.
+            is_needed && checkpoint.snapshots.is_none()
         };
         let Some(checkpoint) = sandbox.launch.checkpoint.as_ref().filter(needs_directory) else {
             return Ok(None);

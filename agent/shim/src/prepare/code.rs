@@ -43,7 +43,7 @@ impl Step for UnpackCode {
 
     fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
         if let Some(directory) = code_directory(sandbox) {
-            sandbox.set_variable("YARD_CODE_DIR", directory.display());
+            sandbox.set_variable("YARD_CODE_DIR", sandbox.apply_code_mount(&directory).display());
         }
         Ok(())
     }

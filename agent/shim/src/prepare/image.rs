@@ -14,7 +14,7 @@ use yard_agent_base::paths::Paths;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::python_package;
 use yard_agent_base::secret_files::SecretDirectory;
-use yard_agent_base::shim_dir::{STAGED_IMAGE_FILE, WRITABLE_LAYER_DIR};
+use yard_agent_base::shim_dir::{CODE_MOUNT_POINT, STAGED_IMAGE_FILE, WRITABLE_LAYER_DIR};
 use yard_agent_images::root::{
     ContainerGpus, ContainerRoot, ImageWorkdir, JobAccount, MappedPath, RootFsRequest, StagedImage,
 };
@@ -223,7 +223,10 @@ fn paths_to_bind_mount(sandbox: &Sandbox, image: &ImageSpec) -> Result<Vec<PathB
         .iter()
         .filter(|variable| *variable.name == *SHARED_TEMP_VARIABLE);
     paths.extend(shared_temp_variables.map(|variable| PathBuf::from(&*variable.value)));
-    paths.extend(launch_spec.checkpoint.as_ref().map(|checkpoint| PathBuf::from(&*checkpoint.dir)));
+    let checkpoint =
+        launch_spec.checkpoint.as_ref().filter(|settings| settings.snapshots.is_none());
+    paths.extend(checkpoint.map(|checkpoint| PathBuf::from(&*checkpoint.dir)));
+    paths.extend(sandbox.has_code_mount.then(|| CODE_MOUNT_POINT.into()));
     paths.extend(
         launch_spec.worker.as_ref().and_then(|worker| worker.shared_dir()).map(PathBuf::from),
     );

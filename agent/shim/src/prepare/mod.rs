@@ -33,6 +33,7 @@ mod scratch;
 mod scripts;
 mod secrets;
 mod shared_temp;
+mod snapshots;
 mod workdir;
 mod wrappers;
 
@@ -84,6 +85,7 @@ pub(crate) const PREPARE_STEPS: &[&dyn Step] = &[
     &command::RunPrepareCommand,
     &checkpoints::ChooseResumeCheckpoint,
     &checkpoints::PassResumeCheckpoint,
+    &snapshots::RestoreSnapshot,
     &metrics::RecordMetricBaseline,
     &network_check::ProbeTorch,
     &network_check::CheckNetwork,

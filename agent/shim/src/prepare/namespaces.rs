@@ -4,7 +4,7 @@
 
 use super::{Step, scratch};
 use crate::checkpoints::managed::Directories;
-use crate::launch::Sandbox;
+use crate::launch::{Sandbox, c_string};
 use nix::fcntl::{OFlag, open};
 use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, setns, unshare};
@@ -17,7 +17,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use yard_agent_base::prepare_error::PrepareError;
-use yard_agent_base::shim_dir::log;
+use yard_agent_base::shim_dir::{CODE_MOUNT_POINT, CODE_TOP_DIR, log};
 use yard_common::spec::policy::Checkpoint;
 
 /// The node's world-writable temporary directories. The first is the job's `TMPDIR`.
@@ -50,8 +50,8 @@ const IPC_SYSCTLS: [&str; 12] = [
 struct PrivateMounts {
     /// Mounted over the temporary directories; with `None`, the job shares the node's.
     tmp: Option<PathBuf>,
-    /// The directory for managed checkpoints.
-    checkpoint_dir: Option<PathBuf>,
+    /// The directory to which a job with managed checkpoints saves, and its mount point.
+    checkpoint_dir: Option<(PathBuf, &'static str)>,
     /// Mounted over `/etc/hosts`.
     hosts_file: Option<PathBuf>,
 }
@@ -94,17 +94,19 @@ impl Step for CreateNamespaces {
         let will_mount_volumes = !sandbox.launch.mounts.is_empty() && geteuid().is_root();
         // Every node and attempt sees its managed checkpoints at one path, since frameworks store
         // that path and send it to other ranks. Without a namespace, the job gets the node's path.
-        let has_managed_checkpoints = sandbox.launch.managed_checkpoints().is_some();
-        let checkpoint_dir =
-            has_managed_checkpoints.then(|| Directories::root_on_node(&sandbox.shim_dir));
+        let checkpoint_dir = checkpoint_mount(sandbox);
         let hosts_file =
             sandbox.launch.has_steps().then(|| write_hosts_file(sandbox)).transpose()?;
         let hosts_file = hosts_file.filter(|_| geteuid().is_root());
         let mut mounts = PrivateMounts { tmp: private_tmp, checkpoint_dir, hosts_file };
-        let is_checkpoint_dir_mounted =
-            has_managed_checkpoints && geteuid().is_root() && set_up_mounts(sandbox, &mounts);
+        let is_checkpoint_dir_mounted = mounts.checkpoint_dir.is_some()
+            && geteuid().is_root()
+            && set_up_mounts(sandbox, &mounts);
+        if mounts.checkpoint_dir.is_some() && sandbox.launch.snapshots().is_some() {
+            use_code_mount(sandbox, is_checkpoint_dir_mounted)?;
+        }
         if !is_checkpoint_dir_mounted {
-            if let Some((settings, path)) =
+            if let Some((settings, (path, _))) =
                 sandbox.launch.checkpoint.as_mut().zip(mounts.checkpoint_dir.take())
             {
                 settings.dir = path.to_string_lossy().into();
@@ -117,6 +119,32 @@ impl Step for CreateNamespaces {
         }
         scratch::chown_to_job_user(&sandbox.scratch_dir, &sandbox.account)
     }
+}
+
+/// The directory that has the job's managed checkpoints, and the path at which the job sees it. With
+/// `checkpoint.path`, that is its code. A path in an image is the same everywhere already.
+fn checkpoint_mount(sandbox: &Sandbox) -> Option<(PathBuf, &'static str)> {
+    sandbox.launch.managed_checkpoints()?;
+    if sandbox.launch.snapshots().is_none() {
+        return Some((Directories::root_on_node(&sandbox.shim_dir), Checkpoint::MANAGED_DIR));
+    }
+    sandbox.launch.code.as_ref().map(|_| (sandbox.scratch_dir.join(CODE_TOP_DIR), CODE_MOUNT_POINT))
+}
+
+/// Makes the ranks start in the mounted code, or says why they cannot.
+fn use_code_mount(sandbox: &mut Sandbox, is_mounted: bool) -> Result<(), PrepareError> {
+    sandbox.has_code_mount = is_mounted;
+    let workdir = sandbox.apply_code_mount(Path::new(&*sandbox.workdir.to_string_lossy()));
+    sandbox.workdir = c_string(&workdir.to_string_lossy())?;
+    if !is_mounted {
+        let cause = if geteuid().is_root() { "cannot mount it" } else { "does not run as root" };
+        sandbox.add_checkpoint_note(&format!(
+            "the code has another path in each attempt, because the agent of node {} {cause}; a \
+             script that stores absolute paths in its checkpoints may not resume",
+            sandbox.shim_input.settings.node_name
+        ));
+    }
+    Ok(())
 }
 
 /// The path of the job's copy of `/etc/hosts`.
@@ -289,10 +317,10 @@ fn mount_private_directories(mounts: &PrivateMounts) -> nix::Result<Vec<OwnedFd>
     const NONE: Option<&str> = None;
     // Later mounts on the node propagate into this namespace, but not the other way.
     mount(NONE, "/", NONE, MsFlags::MS_SLAVE | MsFlags::MS_REC, NONE)?;
-    if let Some(checkpoint_dir) = &mounts.checkpoint_dir {
+    if let Some((checkpoint_dir, mount_point)) = &mounts.checkpoint_dir {
         // The empty mount point stays on the node. If it cannot be created, the mount fails.
-        let _ = std::fs::create_dir(Checkpoint::MANAGED_DIR);
-        mount(Some(checkpoint_dir), Checkpoint::MANAGED_DIR, NONE, MsFlags::MS_BIND, NONE)?;
+        let _ = std::fs::create_dir(mount_point);
+        mount(Some(checkpoint_dir), *mount_point, NONE, MsFlags::MS_BIND, NONE)?;
     }
     if let Some(hosts_file) = &mounts.hosts_file {
         // Ignore errors: if the node has no `/etc/hosts`, the job must still get its other mounts.

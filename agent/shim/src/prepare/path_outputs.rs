@@ -112,21 +112,22 @@ fn build_collection_plan(sandbox: &Sandbox) -> Result<CollectionPlan, PrepareErr
 
 /// Converts a path relative to the working directory to an absolute one, as the job sees it. The
 /// result has no `.` components and no trailing slash.
-fn absolute_job_path(sandbox: &Sandbox, relative_path: &str) -> PathBuf {
+pub(super) fn absolute_job_path(sandbox: &Sandbox, relative_path: &str) -> PathBuf {
     Path::new(&*sandbox.workdir.to_string_lossy()).join(relative_path).components().collect()
 }
 
 /// Determines where the agent will find one of the job's directories when it collects outputs.
 /// The scratch directory and the image's writable layer are the *base directories*, which are
 /// deleted with the assignment. A user directory outlives the assignment.
-fn locate_directory(sandbox: &Sandbox, directory: &Path) -> OutputSource {
+pub(super) fn locate_directory(sandbox: &Sandbox, directory: &Path) -> OutputSource {
     let source_in_base = |base, path: &Path| {
         OutputSource::BaseDirectory(PathInBase { base, path: path.to_string_lossy().into_owned() })
     };
     if sandbox.is_on_volume(directory) {
         return OutputSource::Volume;
     }
-    if let Ok(relative_path) = directory.strip_prefix(&sandbox.scratch_dir) {
+    if let Ok(relative_path) = sandbox.undo_code_mount(directory).strip_prefix(&sandbox.scratch_dir)
+    {
         return source_in_base(BaseDirectory::Scratch, relative_path);
     }
     let Some(container) = &sandbox.container else { return OutputSource::UserDirectory };

@@ -1,7 +1,7 @@
 //! Captures this node's part of a checkpoint.
 
 use crate::checkpoints::{
-    CheckpointDirectory, TryResult, report_part_event, to_cause, try_capture,
+    CheckpointDirectory, TryResult, report_part_event, snapshot, to_cause, try_capture,
 };
 use crate::session::SessionState;
 use std::io;
@@ -38,7 +38,10 @@ pub(super) async fn run(session: Arc<SessionState>, request: CaptureRequest) {
     if let Ok(directory) = directory {
         let subject = request.report.as_ref().map_or_else(
             || "the files in the checkpoint directory".to_string(),
-            |report| format!("step {}", report.step),
+            |report| match report.snapshot {
+                Some(_) => format!("snapshot {}", report.step),
+                None => format!("step {}", report.step),
+            },
         );
         directory.warn(&format!("cannot copy {subject}: {cause}"));
     }
@@ -53,6 +56,10 @@ async fn capture_repeatedly(
     directory: &CheckpointDirectory,
     request: &CaptureRequest,
 ) -> io::Result<()> {
+    if directory.first_snapshot_name.is_some() {
+        let SessionState { cluster, checkpoints, .. } = session;
+        return snapshot::capture_repeatedly(cluster, checkpoints, directory, request).await;
+    }
     let deadline = Instant::now() + READY_TIMEOUT;
     let store = &session.checkpoints.store;
     let mut known_fingerprint = None;

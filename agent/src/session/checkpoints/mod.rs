@@ -14,13 +14,15 @@ mod copy;
 mod survivors;
 
 use super::SessionState;
+use crate::checkpoints::{CheckpointDirectory, snapshot};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 use survivors::Survivors;
-use tokio::time::{Instant, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 use yard_common::id::TaskId;
+use yard_core::agent::AssignmentId;
 use yard_core::checkpoints::{ArchiveDuty, NodeWork, PartId, UnconfirmedReplicas};
 use yard_runtime::digest::Hash;
 use yard_runtime::shutdown::CancellationToken;
@@ -28,12 +30,15 @@ use yard_runtime::shutdown::CancellationToken;
 /// How long a prefetched archive is kept after the node has stopped being a spare. Such a node is
 /// usually about to run the next attempt, which needs the archive.
 const PREFETCH_RETENTION: Duration = Duration::from_secs(10 * 60);
+/// How often an assignment with snapshots is checked for its start.
+const START_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How often expired archives are deleted while the work does not change.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
 
 /// One piece of work, which has its own Tokio task.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 enum Activity {
+    Watch(AssignmentId),
     Capture(PartId),
     Copy(PartId, Hash, ArchiveDuty),
 }
@@ -76,6 +81,11 @@ fn update_tasks(
     tasks: &mut BTreeMap<Activity, AbortOnDropHandle<()>>,
 ) {
     let mut old_tasks = std::mem::take(tasks);
+    for assignment in work.assignments.iter().filter(|assignment| assignment.has_snapshots) {
+        let activity = Activity::Watch(assignment.id);
+        let start = || AbortOnDropHandle::new(tokio::spawn(watch(session.clone(), assignment.id)));
+        tasks.insert(activity, old_tasks.remove(&activity).unwrap_or_else(start));
+    }
     for request in &work.captures {
         let activity = Activity::Capture(request.part);
         let start =
@@ -87,6 +97,18 @@ fn update_tasks(
         let start =
             || AbortOnDropHandle::new(tokio::spawn(copy::run(session.clone(), archive.clone())));
         tasks.entry(activity).or_insert_with(|| old_tasks.remove(&activity).unwrap_or_else(start));
+    }
+}
+
+/// Watches the `checkpoint.path` of an assignment, once the agent has created its directory.
+async fn watch(session: Arc<SessionState>, id: AssignmentId) {
+    loop {
+        match CheckpointDirectory::of(&session.paths, id, &session.agent_executable) {
+            Ok(directory) if directory.has_started() => {
+                return snapshot::watch(&session.cluster, &directory, id).await;
+            }
+            Ok(_) | Err(_) => sleep(START_POLL_INTERVAL).await,
+        }
     }
 }
 

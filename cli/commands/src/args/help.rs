@@ -24,7 +24,7 @@ pub(super) const HELP_CATEGORIES: [(&str, &str); 6] = [
     (
         "Run jobs",
         "run submit plan wait cancel retry set hold release suspend resume requeue checkpoint \
-         report exec step forward notebook ssh rm",
+         rehearse report exec step forward notebook ssh rm",
     ),
     (
         "Inspect jobs",

@@ -419,6 +419,12 @@ pub struct LogsArgs {
 }
 
 #[derive(Debug, Args)]
+pub struct RehearseArgs {
+    /// Job id, name, `last` or `@N` (Nth most recent); `JOB[INDEX]` for a task of an array
+    pub job: String,
+}
+
+#[derive(Debug, Args)]
 pub struct JobSelectionArgs {
     /// Job ids, names, `last` or `@N` (Nth most recent); `-` reads a list from stdin
     #[arg(value_name = "JOB", required = true)]

@@ -43,6 +43,7 @@ mod quotas;
 mod raise_level;
 mod readiness;
 mod references;
+mod rehearse;
 mod remove;
 mod retry;
 mod run;
@@ -199,6 +200,7 @@ async fn run_on_cluster(
         Command::Ssh(args) => ssh::ssh(session, global, args).await,
         Command::Events(args) => events::events(session, args).await,
         Command::Checkpoint(args) => job_control::checkpoint(session, args).await,
+        Command::Rehearse(args) => rehearse::run(session, args).await,
         Command::Cancel(args) => job_control::cancel(session, args).await,
         Command::Hold(args) => job_control::hold(session, args).await,
         Command::Release(args) => job_control::release(session, args).await,

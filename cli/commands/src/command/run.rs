@@ -85,6 +85,7 @@ pub(crate) async fn run(
             let selector_suffix = if prepared.spec.search.is_some() { ":best" } else { "" };
             let fetch_exit_code = download::fetch_outputs(
                 session,
+                &prepared.spec,
                 &format!("{}{selector_suffix}", response.job_id),
                 fetch_directory,
                 args.per_node,

@@ -33,6 +33,52 @@ pub struct ManagedCheckpoints {
     pub warning: Option<String>,
     /// For a whole array, the number of tasks that have warnings.
     pub warned_task_count: u32,
+    /// For a job with `checkpoint.path`, the snapshots that are kept, newest first. The steps above
+    /// are then the numbers of snapshots.
+    pub snapshots: Vec<Snapshot>,
+}
+
+/// A snapshot of a job's `checkpoint.path`.
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+pub struct Snapshot {
+    /// Its number, for `checkpoint.from_step` and `JOB:checkpoint@NUMBER`.
+    pub number: u64,
+    /// The attempt that saved it.
+    pub attempt: u32,
+    /// Its newest file or directory to resume from.
+    pub path: String,
+    /// Why its save is taken to be finished: `declared`, `repeated` or `unconfirmed`; or `partial`.
+    pub evidence: &'static str,
+    /// Whether its attempt had loaded the restored snapshot; null if unknown or not resumed.
+    pub has_resumed: Option<bool>,
+    /// Whether it has had a second copy.
+    pub is_safe: bool,
+    /// Its size.
+    pub size_bytes: u64,
+}
+
+impl Snapshot {
+    fn from_stored(stored: &v1::StoredCheckpoint) -> Option<Snapshot> {
+        Some(Snapshot {
+            number: stored.step?,
+            attempt: stored.attempt,
+            path: stored.path.clone(),
+            evidence: match stored.evidence() {
+                v1::SnapshotEvidence::Unspecified => return None,
+                v1::SnapshotEvidence::Partial => "partial",
+                v1::SnapshotEvidence::Unconfirmed => "unconfirmed",
+                v1::SnapshotEvidence::Repeated => "repeated",
+                v1::SnapshotEvidence::Declared => "declared",
+            },
+            has_resumed: match stored.resume_check() {
+                v1::ResumeCheck::Unspecified => None,
+                v1::ResumeCheck::Loaded => Some(true),
+                v1::ResumeCheck::StartedOver => Some(false),
+            },
+            is_safe: stored.is_safe,
+            size_bytes: stored.size_bytes,
+        })
+    }
 }
 
 impl From<&v1::CheckpointStatus> for ManagedCheckpoints {
@@ -61,6 +107,7 @@ impl From<&v1::CheckpointStatus> for ManagedCheckpoints {
             storage,
             warning: super::none_if_empty(&warnings(status, is_array_with_warnings).join("\n")),
             warned_task_count: status.warned_task_count,
+            snapshots: status.checkpoints.iter().filter_map(Snapshot::from_stored).collect(),
         }
     }
 }

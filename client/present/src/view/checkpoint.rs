@@ -17,5 +17,6 @@ pub(crate) fn describe(
     let step = checkpoint.step;
     let attempt = checkpoint.attempt;
     let uri = text::sanitize(&checkpoint.uri);
-    format!("step {step}, {age} ago ({task_prefix}attempt {attempt}): {uri}")
+    let noun = super::checkpoint_status::step_noun(checkpoint.is_snapshot);
+    format!("{noun} {step}, {age} ago ({task_prefix}attempt {attempt}): {uri}")
 }

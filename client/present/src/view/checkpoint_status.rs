@@ -8,7 +8,7 @@
 use super::output_warnings::LISTED_MAX;
 use crate::text;
 use yard_common::limits::CHECKPOINT_NOTE_PREFIX;
-use yard_proto::v1::{self, CheckpointProblem, CheckpointStorage};
+use yard_proto::v1::{self, CheckpointProblem, CheckpointStorage, SnapshotEvidence};
 
 /// The texts of a task's warnings. Each names the step at risk, the step from which the task would
 /// resume, and the fix. If the job is an array, each also names the task.
@@ -37,13 +37,15 @@ pub fn warnings(status: &v1::CheckpointStatus, is_array: bool) -> Vec<String> {
 pub(super) fn section(status: &v1::CheckpointStatus, is_array: bool) -> String {
     let task_suffix =
         if is_array { format!(" of task {}", status.task_index) } else { String::new() };
-    let lines: String = lines(status).iter().map(|line| format!("  {line}\n")).collect();
+    let lines = lines(status).into_iter().chain(snapshot_lines(status));
+    let lines: String = lines.map(|line| format!("  {line}\n")).collect();
     format!("\nmanaged checkpoints{task_suffix}\n{lines}")
 }
 
 /// A line for the newest safe checkpoint, and one for each of the following that exists: the
 /// job's stored last files, the checkpoint that is being copied, and the other durable steps.
 pub(super) fn lines(status: &v1::CheckpointStatus) -> Vec<String> {
+    let describe_copies = |checkpoint| describe_copies(status, checkpoint);
     let safe = newest_safe(status);
     let mut lines = vec![format!("safe: {}", safe.map_or("none".into(), describe_copies))];
     // A job that deletes its checkpoints before it exits leaves only its last files.
@@ -54,15 +56,42 @@ pub(super) fn lines(status: &v1::CheckpointStatus) -> Vec<String> {
     let safe_step = safe.and_then(|checkpoint| checkpoint.step);
     let older_steps = durable_steps(status).into_iter().filter(|step| Some(*step) != safe_step);
     let older_steps: Vec<String> = older_steps.map(|step| format!("step {step}")).collect();
-    if !older_steps.is_empty() {
+    if !older_steps.is_empty() && !status.has_snapshots {
         lines.push(format!("also in durable storage: {}", older_steps.join(", ")));
     }
     lines
 }
 
+/// A line for each snapshot that is kept, with its number, path, attempt and evidence.
+fn snapshot_lines(status: &v1::CheckpointStatus) -> Vec<String> {
+    let describe = |snapshot: &v1::StoredCheckpoint| {
+        let evidence = match snapshot.evidence() {
+            SnapshotEvidence::Unspecified => return None,
+            SnapshotEvidence::Partial => "partial: the save did not finish",
+            SnapshotEvidence::Unconfirmed => "unconfirmed: its files are closed and intact",
+            SnapshotEvidence::Repeated => "repeated: it has the files of earlier saves",
+            SnapshotEvidence::Declared => "declared: by the format, or by the job's success",
+        };
+        let (number, path) = (snapshot.step?, text::sanitize(&snapshot.path));
+        Some(format!("snapshot {number}: {path}, attempt {}, {evidence}", snapshot.attempt))
+    };
+    status.checkpoints.iter().filter_map(describe).collect()
+}
+
+/// What the `step` of a checkpoint counts.
+#[must_use]
+pub fn step_noun(is_snapshot: bool) -> &'static str {
+    if is_snapshot { "snapshot" } else { "step" }
+}
+
 /// The newest safe checkpoint that an attempt can resume from.
-pub(crate) fn newest_safe(status: &v1::CheckpointStatus) -> Option<&v1::StoredCheckpoint> {
-    status.checkpoints.iter().find(|checkpoint| checkpoint.is_safe && checkpoint.step.is_some())
+#[must_use]
+pub fn newest_safe(status: &v1::CheckpointStatus) -> Option<&v1::StoredCheckpoint> {
+    status.checkpoints.iter().find(|checkpoint| {
+        checkpoint.is_safe
+            && checkpoint.step.is_some()
+            && checkpoint.evidence() != SnapshotEvidence::Partial
+    })
 }
 
 /// The checkpoint that is still being copied: the newest one, unless that is already safe.
@@ -82,8 +111,8 @@ pub(crate) fn durable_steps(status: &v1::CheckpointStatus) -> Vec<u64> {
 }
 
 /// A checkpoint's step, size and locations: `step 5, 2GiB, on n1, n2 and the coordinators`.
-fn describe_copies(checkpoint: &v1::StoredCheckpoint) -> String {
-    let name = checkpoint_name(checkpoint.step);
+fn describe_copies(status: &v1::CheckpointStatus, checkpoint: &v1::StoredCheckpoint) -> String {
+    let name = checkpoint_name(status, checkpoint.step);
     if checkpoint.size_bytes == 0 {
         return name;
     }
@@ -104,23 +133,20 @@ fn describe_copies(checkpoint: &v1::StoredCheckpoint) -> String {
 }
 
 /// Names a stored checkpoint. One without a step has only the job's last files.
-fn checkpoint_name(step: Option<u64>) -> String {
-    step.map_or("the job's last files".into(), |step| format!("step {step}"))
-}
-
-fn describe_resume_point(step: Option<u64>) -> String {
-    step.map_or("the beginning".into(), |step| format!("step {step}"))
+fn checkpoint_name(status: &v1::CheckpointStatus, step: Option<u64>) -> String {
+    let noun = step_noun(status.has_snapshots);
+    step.map_or("the job's last files".into(), |step| format!("{noun} {step}"))
 }
 
 fn problem_and_fix(
     status: &v1::CheckpointStatus,
     warning: &v1::CheckpointWarning,
 ) -> (String, &'static str) {
-    let name = checkpoint_name(warning.step);
+    let name = checkpoint_name(status, warning.step);
     // The last capture of a job that succeeds includes the files after its last checkpoint.
     let files = match warning.step {
-        Some(step) if status.task_state() == v1::TaskState::Succeeded => {
-            format!("the job's last files (step {step})")
+        Some(_) if status.task_state() == v1::TaskState::Succeeded => {
+            format!("the job's last files ({name})")
         }
         Some(_) | None => name.clone(),
     };
@@ -144,6 +170,10 @@ fn problem_and_fix(
             format!("all copies of a part of {name} are lost"),
             "Before nodes are removed, drain them and wait until `yard show` lists a durable copy",
         ),
+        CheckpointProblem::KeepsBeingReplaced if status.has_snapshots => (
+            "the job began its next save before the previous one was copied".into(),
+            "Save less often",
+        ),
         CheckpointProblem::KeepsBeingReplaced => (
             format!("the job deleted or overwrote {name} before the copy"),
             "Save less often, keep at least two checkpoints, and give each its own name",
@@ -161,6 +191,19 @@ fn problem_and_fix(
             "Keep its nodes running until `yard show` lists the copy; to allow more time, raise \
              checkpoint.max_grace",
         ),
+        CheckpointProblem::StartedOver => (
+            format!("the job did not load {name}, which is kept"),
+            "Set checkpoint.resume_args to the arguments that make the script resume, and continue \
+             from that snapshot with checkpoint.from and checkpoint.from_step",
+        ),
+        CheckpointProblem::FailsToLoad => (
+            format!("attempts that resumed from {name} failed before their first save"),
+            "Check their logs, and checkpoint.resume_args",
+        ),
+        CheckpointProblem::Partial => (
+            format!("{name} is of a save that did not finish"),
+            "If the save is usable, a job can start from it with checkpoint.from_step",
+        ),
         CheckpointProblem::Unspecified => {
             (format!("{name} may be at risk"), "Upgrade `yard` to see the cause")
         }
@@ -171,6 +214,8 @@ fn problem_and_fix(
 /// checkpoint instead.
 fn consequence(status: &v1::CheckpointStatus, warning: &v1::CheckpointWarning) -> String {
     use v1::TaskState::{Cancelled, Failed, Succeeded};
+    let describe_resume_point =
+        |step: Option<u64>| step.map_or("the beginning".into(), |_| checkpoint_name(status, step));
     if let Some(v1::CheckpointFallback { attempt, step }) = warning.fallback {
         return format!("Attempt {attempt} started from {}", describe_resume_point(step));
     }
@@ -180,7 +225,7 @@ fn consequence(status: &v1::CheckpointStatus, warning: &v1::CheckpointWarning) -
     let readable_safe_step = safe_step.min(status.resume_step);
     if matches!(status.task_state(), Succeeded | Failed | Cancelled) {
         return readable_safe_step.map_or("No checkpoint is safe".into(), |step| {
-            format!("The newest safe checkpoint is step {step}")
+            format!("The newest safe checkpoint is {}", checkpoint_name(status, Some(step)))
         });
     }
     let mut consequence =
@@ -204,6 +249,7 @@ mod tests {
             nodes: nodes.iter().map(ToString::to_string).collect(),
             node_count: nodes.len() as u32,
             storage: storage.into(),
+            ..v1::StoredCheckpoint::default()
         }
     }
 

@@ -72,7 +72,8 @@ fn kind_and_description(event: &Event) -> (&'static str, String) {
             let tasks = task_range_suffix(checkpoint.tasks.as_ref());
             let attempt = checkpoint.attempt;
             let step = checkpoint.step;
-            ("saved", format!("{job_id}{tasks} attempt {attempt}: checkpoint of step {step}"))
+            let noun = if checkpoint.is_snapshot { "snapshot" } else { "checkpoint of step" };
+            ("saved", format!("{job_id}{tasks} attempt {attempt}: {noun} {step}"))
         }
         Some(What::Budget(change)) => ("budget", super::budget::describe_change(change)),
         // A finished job was removed from the replicated state.

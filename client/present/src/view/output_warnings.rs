@@ -33,6 +33,14 @@ pub fn render(job: &v1::Job, spec: &JobSpec, response: &v1::ListOutputsResponse)
             response.outputs.iter().filter(|row| row.name == name.as_str()).collect();
         let problems = output_problems(job, (name.as_str(), output), &rows, &response.outputs);
         lines.extend(problems.iter().map(|problem| format!("warning: output {name}: {problem}")));
+        let has_stored_checkpoint = job.checkpoint.is_some()
+            && spec.checkpoint.as_ref().is_some_and(Checkpoint::is_managed);
+        if has_stored_checkpoint && !problems.is_empty() && rows.iter().all(|row| row.files == 0) {
+            lines.push(format!(
+                "  for a model that was saved next to the checkpoints: yard files get {}:checkpoint",
+                job.id
+            ));
+        }
         let uncopied_rows =
             rows.iter().filter(|row| !job.is_array && row.files > 0 && row.copies == 0);
         lines.extend(uncopied_rows.take(LISTED_MAX).map(|row| {
@@ -132,7 +140,7 @@ pub(super) fn undeclared_paragraphs(
     response: &v1::ListOutputsResponse,
 ) -> Vec<String> {
     let mut rows_by_attempt: BTreeMap<_, Vec<&v1::JobOutput>> = BTreeMap::new();
-    for row in &response.undeclared {
+    for row in response.undeclared.iter().filter(|row| !is_in_snapshots(job, spec, row)) {
         rows_by_attempt.entry((row.task, Reverse(row.attempt))).or_default().push(row);
     }
     let shown_attempts = rows_by_attempt.values().take(LISTED_MAX);
@@ -152,6 +160,25 @@ pub(super) fn undeclared_paragraphs(
         paragraphs.push(format!("files are still being collected on {nodes}: yard show {job_id}"));
     }
     paragraphs
+}
+
+/// Whether all undeclared files of a row are in `checkpoint.path`, and the job has a snapshot.
+fn is_in_snapshots(job: &v1::Job, spec: &JobSpec, row: &v1::JobOutput) -> bool {
+    let workdir = Path::new(".").join(
+        spec.workdir.as_ref().filter(|_| spec.code.is_some()).map_or("", |path| path.as_str()),
+    );
+    let is_preserved = |entry: &v1::FileEntry| {
+        let mut paths = spec.checkpoint.iter().flat_map(|checkpoint| &checkpoint.path);
+        parent_entry_path(&entry.name).is_none()
+            && paths.any(|path| {
+                Path::new(".").join(&entry.name).starts_with(workdir.join(path.as_str()))
+            })
+    };
+    let listed_bytes: u64 = row.largest.iter().map(|entry| entry.size_bytes).sum();
+    job.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.is_snapshot)
+        && !row.largest.is_empty()
+        && row.largest.iter().all(is_preserved)
+        && (listed_bytes >= row.size_bytes || is_preserved(&v1::FileEntry::default()))
 }
 
 /// Describes the undeclared files of one attempt, which has one row per node.
@@ -200,11 +227,15 @@ fn describe_attempt_files(job: &v1::Job, spec: &JobSpec, rows: &[&v1::JobOutput]
             largest_name.replace('\n', "\\n")
         )
     });
-    if job.checkpoint.is_none() && spec.checkpoint.as_ref().is_some_and(Checkpoint::is_managed) {
-        fix.push_str(
-            "\n  if these are checkpoints, no attempt resumes from them: save them to \
-             $YARD_CHECKPOINT_DIR",
-        );
+    if let Some(checkpoint) = spec.checkpoint.as_ref().filter(|checkpoint| checkpoint.is_managed())
+        && job.checkpoint.is_none()
+    {
+        fix.push_str("\n  if these are checkpoints, no attempt resumes from them: ");
+        fix.push_str(if checkpoint.has_snapshots() {
+            "add them to checkpoint.path"
+        } else {
+            "save them to $YARD_CHECKPOINT_DIR"
+        });
     }
     format!(
         "{subject} wrote {written_files}\n  \

@@ -13,7 +13,7 @@ use yard_common::id::{AllocationId, LogIndex, NodeId, TaskId};
 use yard_common::spec::JobSpec;
 use yard_common::spec::producer::Producer;
 use yard_convert::TaskIndices;
-use yard_core::checkpoints::{CheckpointEvent, ResumePlan, TaskCheckpoints};
+use yard_core::checkpoints::{CheckpointEvent, ManagedCheckpoint, ResumePlan, TaskCheckpoints};
 use yard_core::command::{Actor, Command, NodeCommand, Role};
 use yard_core::state::{Job, State};
 
@@ -48,8 +48,14 @@ impl Api {
             Err(problem) => return Ok(ResumePlan { source_problem: Some(problem), ..plan }),
         };
         let source_record = state.checkpoints.tasks.get(&source.id);
-        let best_number =
-            source_record.and_then(|record| Some(record.best_available(&state)?.number));
+        let from_step = spec.checkpoint.as_ref().and_then(|settings| settings.from_step);
+        let best_number = match from_step.map(|step| u64::from(step.get())) {
+            None => source_record.and_then(|record| Some(record.best_available(&state)?.number)),
+            Some(step) => match number_of_step(&state, source.id, step) {
+                Ok(number) => Some(number),
+                Err(problem) => return Ok(ResumePlan { source_problem: Some(problem), ..plan }),
+            },
+        };
         if let Some(number) = best_number.filter(|_| chosen_number(&state, allocation).is_none()) {
             let event = CheckpointEvent::SourceChosen { allocation, number };
             let command = Command::Node(NodeCommand::ReportCheckpointEvent { node, event });
@@ -100,6 +106,24 @@ impl Api {
     }
 }
 
+/// The number of the checkpoint that `checkpoint.from_step` selects. The error is for the user.
+fn number_of_step(state: &State, source: TaskId, step: u64) -> Result<u64, String> {
+    let all =
+        state.checkpoints.tasks.get(&source).into_iter().flat_map(|record| &record.checkpoints);
+    let kept = all.filter(|checkpoint| checkpoint.is_complete && checkpoint.step().is_some());
+    let found = kept.clone().find(|checkpoint| checkpoint.step() == Some(step));
+    found.map(|checkpoint| checkpoint.number).ok_or_else(|| {
+        let mut steps: Vec<String> =
+            kept.filter_map(|kept| Some(kept.step()?.to_string())).collect();
+        steps.dedup();
+        let kept_steps = if steps.is_empty() { "none".into() } else { steps.join(", ") };
+        format!(
+            "{} does not keep from_step {step}; it keeps: {kept_steps}",
+            describe_task(state, source)
+        )
+    })
+}
+
 /// The number of the source's checkpoint that an attempt starts from, once it is chosen.
 fn chosen_number(state: &State, allocation: AllocationId) -> Option<u64> {
     let (_, record) = state.managed_task_of(allocation)?;
@@ -117,7 +141,10 @@ fn plan_from_source(
     let no_record = TaskCheckpoints::default();
     let record = state.checkpoints.tasks.get(&source.id).unwrap_or(&no_record);
     let resumable = || record.checkpoints.iter().filter(|checkpoint| checkpoint.is_resumable());
-    if chosen_number.is_none() && resumable().next().is_none() {
+    let is_usable = |checkpoint: &ManagedCheckpoint| {
+        checkpoint.skip_reason().is_none() || !checkpoint.is_available(state)
+    };
+    if chosen_number.is_none() && !resumable().any(is_usable) {
         if source.is_matched_by_index && state.has_resumable_checkpoint(source.id.job) {
             let unavailable_step = plan.unavailable_step.max(record.lost_step);
             return ResumePlan { source: Some(name), unavailable_step, ..plan };
@@ -142,5 +169,6 @@ fn plan_from_source(
         source_problem: None,
         wait_reason: None,
         signed_attempt: None,
+        skipped_snapshot: plan.skipped_snapshot,
     }
 }

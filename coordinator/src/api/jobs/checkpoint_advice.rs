@@ -114,6 +114,9 @@ fn no_checkpoint_note(
     let is_pending =
         matches!(status.phase, TaskPhase::Blocked | TaskPhase::Queued | TaskPhase::Backoff(_));
     let text = if is_stop_awaiting_checkpoint {
+        if checkpoint.has_snapshots() {
+            return None;
+        }
         "the job has not reported a checkpoint yet. If it never calls `yard report`, this \
          wait is useless: set checkpoint.format, or checkpoint.notice: 0s"
     } else if is_pending && checkpoint.is_managed() {
@@ -208,7 +211,7 @@ fn overlapping_attempts_warning(
         && compiled.checkpoint.is_some();
     // With `checkpoint.format`, no warning is needed: all attempts must share one directory, and
     // the shim verifies its files before each attempt.
-    (may_overlap && checkpoint.format.is_none()).then(|| {
+    (may_overlap && checkpoint.format.is_none() && !checkpoint.has_snapshots()).then(|| {
         let message = format!(
             "all attempts write to {}, so an attempt may load a partly written checkpoint, or \
              overlap with an earlier attempt on a partitioned node",
@@ -271,10 +274,13 @@ const PASS_ARGUMENTS_FIX: &str =
     "write the command as several lines, with \"$@\" after the program's arguments";
 
 fn unused_resume_flag_warning(spec: &JobSpec, checkpoint: &Checkpoint) -> Option<Warning> {
-    let flag = checkpoint.resume_flag.as_ref()?;
+    let (field, flag) = match &checkpoint.resume_flag {
+        Some(flag) => ("checkpoint.resume_flag", flag.as_str()),
+        None => ("checkpoint.resume_args", checkpoint.resume_args.first()?.as_str()),
+    };
     may_drop_arguments(spec.command.as_ref()?).then(|| {
         let message = format!("{flag} may not reach the training program, which would not resume");
-        warning("checkpoint.resume_flag", message, PASS_ARGUMENTS_FIX)
+        warning(field, message, PASS_ARGUMENTS_FIX)
     })
 }
 

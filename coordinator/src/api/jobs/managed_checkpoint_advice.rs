@@ -84,8 +84,9 @@ pub(super) fn explanation_warnings(
     // empty list does not prove that the task saved nothing.
     let has_saved_nothing = !is_array && status.checkpoints.is_empty() && warnings.is_empty();
     if has_saved_nothing && status.task_state() == v1::TaskState::Succeeded {
+        let place = if status.has_snapshots { "checkpoint.path" } else { "$YARD_CHECKPOINT_DIR" };
         warnings.push(format!(
-            "{CHECKPOINT_NOTE_PREFIX}nothing was stored from $YARD_CHECKPOINT_DIR, so a failure \
+            "{CHECKPOINT_NOTE_PREFIX}nothing was stored from {place}, so a failure \
              would have restarted the job from the beginning. Check that the program saves there"
         ));
     }

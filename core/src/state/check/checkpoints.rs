@@ -10,8 +10,8 @@ use yard_common::id::TaskId;
 const RULE: Rule = Rule::Checkpoints;
 /// How many checkpoints a task may keep in addition to the durable ones: the newest, the newest
 /// resumable, the newest safe, one that an attempt bypassed because it had no reachable copy, the
-/// one being uploaded, and the one being restored.
-const EXTRA_CHECKPOINTS_MAX: usize = 6;
+/// one being uploaded, the one being restored, and a snapshot that an attempt did not load.
+const EXTRA_CHECKPOINTS_MAX: usize = 7;
 
 pub(super) fn check(state: &State, checker: &mut Checker) {
     let catalog = &state.checkpoints;

@@ -31,6 +31,7 @@ fn safe_checkpoint(copy_count: usize) -> (State, Checkers) {
         durable: None,
     };
     let report = ReportedCheckpoint {
+        snapshot: None,
         path: "step-1".into(),
         step: 1,
         reporter: NodeId(0),

@@ -10,37 +10,18 @@
 use super::names;
 use super::select::{self, Selection, changed_at};
 use super::{CaptureInput, CaptureOutcome, CapturedArchive, Scope, error_at, foreign};
+use crate::checkpoints::archive_writer::{self, SourceFile};
 use crate::checkpoints::integrity;
 use crate::checkpoints::layout::{self, file_name};
-use std::cmp::Reverse;
-use std::collections::{BTreeMap, HashSet};
+use std::collections::BTreeMap;
 use std::fs::{self, File, Metadata};
-use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
+use std::io::{self, ErrorKind};
 use std::os::unix::ffi::{OsStrExt, OsStringExt};
-use std::os::unix::fs::{FileExt, MetadataExt};
-use std::path::{Path, PathBuf};
-use yard_common::limits::DISK_RESERVE_PERCENT;
+use std::os::unix::fs::MetadataExt;
+use std::path::PathBuf;
 use yard_common::spec::policy::CheckpointFormat;
-use yard_runtime::archive::{ContentId, Entry, EntryKind, Manifest};
+use yard_runtime::archive::{Entry, EntryKind};
 use yard_runtime::digest::{Hash, Sha256};
-
-/// How many files are opened before the copy starts, the largest first. A process can usually have
-/// at most 1,024 open files.
-const OPEN_FILES_MAX: usize = 900;
-/// The size of the buffer through which files are hashed.
-const HASH_BUFFER_BYTES: usize = 256 * 1024;
-
-/// A regular file of the part.
-struct SourceFile<'a> {
-    /// Relative to the checkpoint directory.
-    path: &'a Path,
-    /// The file's metadata when it was listed. Only that many bytes are read.
-    metadata: &'a Metadata,
-    /// Whether the file is one of the checkpoint's own, and not a companion such as a log.
-    is_own: bool,
-    /// The file, if it was opened before the copy started.
-    open_file: Option<File>,
-}
 
 /// Captures a part into `archive`, which is an empty file.
 pub(super) fn capture(input: &CaptureInput, archive: &File) -> io::Result<CaptureOutcome> {
@@ -65,14 +46,16 @@ pub(super) fn capture(input: &CaptureInput, archive: &File) -> io::Result<Captur
     if fingerprint_of(&select::select(scope)?) != fingerprint {
         return files_keep_changing();
     }
-    check_free_space(scope, &files)?;
-    let manifest_hash = match write_archive(scope, &selection, &files, archive) {
+    archive_writer::check_free_space(&scope.directory, &files)?;
+    let written = directories_and_links(scope, &selection)
+        .and_then(|other_entries| archive_writer::write(&other_entries, &files, archive));
+    let manifest_hash = match written {
         Err(error) if [ErrorKind::NotFound, ErrorKind::UnexpectedEof].contains(&error.kind()) => {
             return files_keep_changing();
         }
         result => result?,
     };
-    if files.iter().any(|file| file.was_overwritten(scope)) {
+    if files.iter().any(|file| was_overwritten(file, &selection)) {
         return files_keep_changing();
     }
     delete_orphaned_shards(input);
@@ -162,82 +145,15 @@ fn required_rank_file_count(input: &CaptureInput) -> u32 {
 }
 
 /// Returns the regular files of a selection, in the order of the archive. Opens the largest ones.
-fn open_files<'a>(scope: &Scope, selection: &'a Selection) -> Vec<SourceFile<'a>> {
+fn open_files(scope: &Scope, selection: &Selection) -> Vec<SourceFile> {
     let entries = selection.entries.iter().filter(|(_, entry)| entry.metadata.is_file());
-    let mut files: Vec<SourceFile<'a>> = entries
-        .map(|(path, entry)| SourceFile {
-            path,
-            metadata: &entry.metadata,
-            is_own: entry.is_own,
-            open_file: None,
+    let mut files: Vec<SourceFile> = entries
+        .map(|(path, entry)| {
+            SourceFile::new(path.clone(), scope.directory.join(path), entry.metadata.clone())
         })
         .collect();
-    files.sort_by_key(|file| Reverse(file.metadata.len()));
-    for file in files.iter_mut().take(OPEN_FILES_MAX) {
-        file.open_file = integrity::open_nonblocking(&scope.directory.join(file.path)).ok();
-    }
-    files.sort_by_key(|file| file.path.as_os_str().as_bytes());
+    archive_writer::open_largest(&mut files);
     files
-}
-
-/// Refuses a capture that would fill the disk, since the job needs space for its next checkpoint.
-fn check_free_space(scope: &Scope, files: &[SourceFile<'_>]) -> io::Result<()> {
-    let needed_bytes: u64 = files.iter().map(|file| file.metadata.len()).sum();
-    let free_bytes =
-        yard_agent_base::disk::free_bytes_above_reserve(&scope.directory, DISK_RESERVE_PERCENT);
-    if needed_bytes > free_bytes {
-        let needed_mib = needed_bytes.div_ceil(1 << 20);
-        let free_mib = free_bytes >> 20;
-        return Err(io::Error::other(format!(
-            "the disk is full: the archive needs {needed_mib} MiB, and {free_mib} MiB are free"
-        )));
-    }
-    Ok(())
-}
-
-/// Writes the archive, and returns the hash of its manifest.
-///
-/// The manifest comes first in an archive, but holds the hashes of the files. Its length does not
-/// depend on the hashes, so the files' offsets are known in advance. One thread can therefore copy
-/// the files while another hashes them.
-fn write_archive(
-    scope: &Scope,
-    selection: &Selection,
-    files: &[SourceFile<'_>],
-    archive: &File,
-) -> io::Result<Hash> {
-    let placeholder_hashes = (0..files.len()).map(|index| Manifest::hash_of(&index.to_le_bytes()));
-    let other_entries = directories_and_links(scope, selection)?;
-    let placeholder = build_manifest(&other_entries, files, placeholder_hashes)?;
-    let data_offset = Manifest::stream_prefix(&placeholder.to_bytes()).len() as u64;
-    let (copy_result, hashes) = std::thread::scope(|threads| {
-        let hasher = threads.spawn(|| files.iter().map(|file| file.hash(scope)).collect());
-        let copy_result = copy_files(scope, files.iter(), archive, data_offset);
-        (copy_result, hasher.join().expect("hashing does not panic"))
-    });
-    copy_result?;
-    let hashes: io::Result<Vec<Hash>> = hashes;
-    let hashes = hashes?;
-
-    // An archive stores identical files once, so the files after the first duplicate are copied
-    // again, at lower offsets. Empty files take no space, and so do not count as duplicates.
-    let mut seen_hashes = HashSet::new();
-    let is_distinct: Vec<bool> = files
-        .iter()
-        .zip(&hashes)
-        .map(|(file, hash)| seen_hashes.insert(hash) || file.metadata.len() == 0)
-        .collect();
-    if let Some(first_duplicate) = is_distinct.iter().position(|is_distinct| !is_distinct) {
-        let kept_bytes: u64 = files[..first_duplicate].iter().map(|file| file.metadata.len()).sum();
-        let later_files = files.iter().zip(&is_distinct).skip(first_duplicate);
-        let moved_files =
-            later_files.filter(|(_, is_distinct)| **is_distinct).map(|(file, _)| file);
-        archive.set_len(data_offset + kept_bytes)?;
-        copy_files(scope, moved_files, archive, data_offset + kept_bytes)?;
-    }
-    let manifest_bytes = build_manifest(&other_entries, files, hashes.iter().copied())?.to_bytes();
-    archive.write_all_at(&Manifest::stream_prefix(&manifest_bytes), 0)?;
-    Ok(Manifest::hash_of(&manifest_bytes))
 }
 
 fn directories_and_links(scope: &Scope, selection: &Selection) -> io::Result<Vec<Entry>> {
@@ -252,40 +168,6 @@ fn directories_and_links(scope: &Scope, selection: &Selection) -> io::Result<Vec
         entries.push(Entry { path: path.as_os_str().as_bytes().to_vec(), kind });
     }
     Ok(entries)
-}
-
-fn build_manifest(
-    other_entries: &[Entry],
-    files: &[SourceFile<'_>],
-    hashes: impl Iterator<Item = Hash>,
-) -> io::Result<Manifest> {
-    let file_entries = files.iter().zip(hashes).map(|(file, sha256)| Entry {
-        path: file.path.as_os_str().as_bytes().to_vec(),
-        kind: EntryKind::File {
-            content: ContentId { sha256, len: file.metadata.len() },
-            executable: file.metadata.mode() & 0o111 != 0,
-        },
-    });
-    Manifest::new(other_entries.iter().cloned().chain(file_entries).collect())
-        .map_err(io::Error::other)
-}
-
-/// Copies files to the archive, starting at `offset`. The kernel copies the data.
-fn copy_files<'a>(
-    scope: &Scope,
-    files: impl Iterator<Item = &'a SourceFile<'a>>,
-    mut archive: &File,
-    offset: u64,
-) -> io::Result<()> {
-    archive.seek(SeekFrom::Start(offset))?;
-    for file in files {
-        let mut source = file.open(scope)?;
-        source.rewind()?;
-        if io::copy(&mut source.take(file.metadata.len()), &mut archive)? < file.metadata.len() {
-            return Err(ErrorKind::UnexpectedEof.into());
-        }
-    }
-    Ok(())
 }
 
 /// Deletes this node's shards of earlier checkpoints. In Hugging Face's Trainer and in Lightning,
@@ -308,39 +190,15 @@ fn delete_orphaned_shards(input: &CaptureInput) {
     }
 }
 
-impl SourceFile<'_> {
-    fn open(&self, scope: &Scope) -> io::Result<File> {
-        match &self.open_file {
-            Some(file) => file.try_clone(),
-            None => integrity::open_nonblocking(&scope.directory.join(self.path)),
-        }
-        .map_err(error_at(self.path))
-    }
-
-    /// Hashes the file without moving its offset, which the copying thread uses.
-    fn hash(&self, scope: &Scope) -> io::Result<Hash> {
-        let file = self.open(scope)?;
-        let len = self.metadata.len();
-        let mut hasher = Sha256::default();
-        let mut buffer = vec![0; len.min(HASH_BUFFER_BYTES as u64) as usize];
-        for offset in (0..len).step_by(HASH_BUFFER_BYTES) {
-            let chunk = &mut buffer[..(len - offset).min(HASH_BUFFER_BYTES as u64) as usize];
-            file.read_exact_at(chunk, offset)?;
-            hasher.update(chunk);
-        }
-        Ok(hasher.finish())
-    }
-
-    /// Whether the file has changed since it was listed, so that its copy may mix two versions.
-    /// Appending to a companion, such as a log, does not count as a change.
-    fn was_overwritten(&self, scope: &Scope) -> bool {
-        self.open(scope).and_then(|file| file.metadata()).is_ok_and(|current| {
-            let is_appended = !self.is_own
-                && current.len() > self.metadata.len()
-                && !integrity::is_written_whole(&scope.directory.join(self.path));
-            let version = |metadata: &Metadata| (metadata.len(), metadata.modified().ok());
-            current.ino() != self.metadata.ino()
-                || version(&current) != version(self.metadata) && !is_appended
-        })
-    }
+/// Whether a file has changed since it was listed, so that its copy may mix two versions.
+/// Appending to a companion, such as a log, does not count as a change.
+fn was_overwritten(file: &SourceFile, selection: &Selection) -> bool {
+    file.open().and_then(|opened| opened.metadata()).is_ok_and(|current| {
+        let is_appended = !selection.entries[&file.name].is_own
+            && current.len() > file.metadata.len()
+            && !integrity::is_written_whole(&file.location);
+        let version = |metadata: &Metadata| (metadata.len(), metadata.modified().ok());
+        current.ino() != file.metadata.ino()
+            || version(&current) != version(&file.metadata) && !is_appended
+    })
 }

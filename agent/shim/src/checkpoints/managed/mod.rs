@@ -13,13 +13,15 @@
 
 mod capture;
 mod foreign;
-mod names;
+pub(super) mod names;
 mod select;
 #[cfg(test)]
 mod tests;
-mod unpack;
+pub(super) mod unpack;
 
 use super::ResumeChoice;
+use super::archive_writer::error_at;
+use super::snapshot::{self, SnapshotRequest};
 use serde::{Deserialize, Serialize};
 use std::fs::File;
 use std::io::{self, BufRead, BufReader};
@@ -62,6 +64,11 @@ pub enum Request {
     /// Prepares the restored checkpoint for the job, after all parts are unpacked. The response is
     /// the path to resume from, relative to [`Scope::directory`].
     FinishRestore(Scope),
+    /// An operation on the snapshots of the assignment with this shim directory.
+    Snapshot(PathBuf, SnapshotRequest),
+    /// Searches the working directory of a job without checkpoints for a model that was saved after
+    /// a time, in milliseconds since 1970. The response is an optional warning.
+    FindUnpreservedModel(PathBuf, u64),
 }
 
 /// The node that owns a restored part. The part's files are captured again by that node, and by
@@ -199,9 +206,10 @@ impl Directories {
 pub fn write_resume_choice(
     shim_dir: &Path,
     resume_from: Option<(Box<str>, u64)>,
+    is_from_other_job: bool,
     notes: Vec<String>,
 ) -> io::Result<()> {
-    let choice = ResumeChoice { resume_from, previous_checkpoint: None, notes };
+    let choice = ResumeChoice { resume_from, previous_checkpoint: None, is_from_other_job, notes };
     std::fs::write(shim_dir.join(RESUME_CHOICE_FILE), serde_json::to_vec(&choice)?)
 }
 
@@ -231,9 +239,13 @@ fn run(account_argument: &str) -> io::Result<serde_json::Value> {
     let mut input = BufReader::with_capacity(INPUT_BUFFER_BYTES, stdin);
     let mut line = String::new();
     input.read_line(&mut line)?;
+    let archive = File::from(io::stderr().as_fd().try_clone_to_owned()?);
     Ok(match serde_json::from_str(&line)? {
+        Request::Snapshot(shim_dir, request) => snapshot::serve(&shim_dir, &request, &archive)?,
+        Request::FindUnpreservedModel(workdir, since_wall_ms) => {
+            serde_json::to_value(snapshot::unpreserved_model_warning(&workdir, since_wall_ms))?
+        }
         Request::Capture(capture_input) => {
-            let archive = File::from(io::stderr().as_fd().try_clone_to_owned()?);
             serde_json::to_value(capture::capture(&capture_input, &archive)?)?
         }
         Request::Survey(scope, since) => serde_json::to_value(select::survey(&scope, since)?)?,
@@ -246,9 +258,4 @@ fn run(account_argument: &str) -> io::Result<serde_json::Value> {
             serde_json::to_value(resume_path)?
         }
     })
-}
-
-/// Adds a path to the message of an error, and keeps its kind.
-fn error_at(path: &Path) -> impl FnOnce(io::Error) -> io::Error {
-    move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }

@@ -11,10 +11,10 @@ use std::collections::BTreeMap;
 
 /// If a name does not contain the reported step, a number that follows one of these words
 /// identifies the checkpoint instead, as in `epoch-3`.
-const COUNTER_WORDS: [&str; 9] =
+pub(in crate::checkpoints) const COUNTER_WORDS: [&str; 9] =
     ["checkpoint", "ckpt", "ep", "epoch", "iter", "iteration", "round", "snapshot", "step"];
 /// A number that follows one of these words distinguishes the files of one checkpoint.
-const SHARD_WORDS: [&str; 9] =
+pub(in crate::checkpoints) const SHARD_WORDS: [&str; 9] =
     ["gpu", "node", "of", "part", "proc", "r", "rank", "shard", "worker"];
 
 /// How an entry relates to one checkpoint.

@@ -21,7 +21,7 @@ use yard_runtime::digest::Hash;
 const PARTIAL_FILE: &str = ".yard-partial";
 
 /// Unpacks one part.
-pub(super) fn unpack_part(
+pub(in crate::checkpoints) fn unpack_part(
     stream: impl Read,
     manifest_hash: Hash,
     directory: &Path,

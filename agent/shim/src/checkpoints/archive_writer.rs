@@ -1,0 +1,165 @@
+//! Writes files that a running job owns to the archive of a checkpoint's part.
+
+use super::integrity;
+use std::cmp::Reverse;
+use std::collections::HashSet;
+use std::fs::{File, Metadata};
+use std::io::{self, ErrorKind, Read, Seek, SeekFrom};
+use std::os::unix::ffi::OsStrExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
+use std::path::{Path, PathBuf};
+use yard_common::limits::DISK_RESERVE_PERCENT;
+use yard_runtime::archive::{ContentId, Entry, EntryKind, Manifest};
+use yard_runtime::digest::{Hash, Sha256};
+
+/// How many files are opened before the copy starts, the largest first. A process can usually have
+/// at most 1,024 open files.
+const OPEN_FILES_MAX: usize = 900;
+/// The size of the buffer through which files are hashed.
+const HASH_BUFFER_BYTES: usize = 256 * 1024;
+
+/// A regular file of the part.
+pub(super) struct SourceFile {
+    /// Its path in the archive.
+    pub(super) name: PathBuf,
+    /// Its path on the node.
+    pub(super) location: PathBuf,
+    /// The file's metadata when it was listed. Only that many bytes are read.
+    pub(super) metadata: Metadata,
+    /// The file, if it was opened before the copy started.
+    open_file: Option<File>,
+}
+
+impl SourceFile {
+    pub(super) fn new(name: PathBuf, location: PathBuf, metadata: Metadata) -> SourceFile {
+        SourceFile { name, location, metadata, open_file: None }
+    }
+
+    pub(super) fn open(&self) -> io::Result<File> {
+        match &self.open_file {
+            Some(file) => file.try_clone(),
+            None => integrity::open_nonblocking(&self.location),
+        }
+        .map_err(error_at(&self.name))
+    }
+
+    /// Hashes the file without moving its offset, which the copying thread uses.
+    fn hash(&self) -> io::Result<Hash> {
+        let file = self.open()?;
+        let len = self.metadata.len();
+        let mut hasher = Sha256::default();
+        let mut buffer = vec![0; len.min(HASH_BUFFER_BYTES as u64) as usize];
+        for offset in (0..len).step_by(HASH_BUFFER_BYTES) {
+            let chunk = &mut buffer[..(len - offset).min(HASH_BUFFER_BYTES as u64) as usize];
+            file.read_exact_at(chunk, offset)?;
+            hasher.update(chunk);
+        }
+        Ok(hasher.finish())
+    }
+}
+
+/// Opens the largest files, so that the copy succeeds even if the job deletes them meanwhile. Sorts
+/// `files` into the order of the archive.
+pub(super) fn open_largest(files: &mut [SourceFile]) {
+    files.sort_by_key(|file| Reverse(file.metadata.len()));
+    for file in files.iter_mut().take(OPEN_FILES_MAX) {
+        file.open_file = integrity::open_nonblocking(&file.location).ok();
+    }
+    files.sort_by(|left, right| left.name.as_os_str().cmp(right.name.as_os_str()));
+}
+
+/// Refuses a capture that would fill the disk, since the job needs space for its next checkpoint.
+pub(super) fn check_free_space(directory: &Path, files: &[SourceFile]) -> io::Result<()> {
+    let needed_bytes: u64 = files.iter().map(|file| file.metadata.len()).sum();
+    let free_bytes =
+        yard_agent_base::disk::free_bytes_above_reserve(directory, DISK_RESERVE_PERCENT);
+    if needed_bytes > free_bytes {
+        let needed_mib = needed_bytes.div_ceil(1 << 20);
+        let free_mib = free_bytes >> 20;
+        return Err(io::Error::other(format!(
+            "the disk is full: the archive needs {needed_mib} MiB, and {free_mib} MiB are free"
+        )));
+    }
+    Ok(())
+}
+
+/// Writes the archive, and returns the hash of its manifest.
+///
+/// The manifest comes first in an archive, but holds the hashes of the files. Its length does not
+/// depend on the hashes, so the files' offsets are known in advance. One thread can therefore copy
+/// the files while another hashes them.
+pub(super) fn write(
+    other_entries: &[Entry],
+    files: &[SourceFile],
+    archive: &File,
+) -> io::Result<Hash> {
+    let placeholder_hashes = (0..files.len()).map(|index| Manifest::hash_of(&index.to_le_bytes()));
+    let placeholder = build_manifest(other_entries, files, placeholder_hashes)?;
+    let data_offset = Manifest::stream_prefix(&placeholder.to_bytes()).len() as u64;
+    let (copy_result, hashes) = std::thread::scope(|threads| {
+        let hasher = threads.spawn(|| files.iter().map(SourceFile::hash).collect());
+        let copy_result = copy_files(files.iter(), archive, data_offset);
+        (copy_result, hasher.join().expect("hashing does not panic"))
+    });
+    copy_result?;
+    let hashes: io::Result<Vec<Hash>> = hashes;
+    let hashes = hashes?;
+
+    // An archive stores identical files once, so the files after the first duplicate are copied
+    // again, at lower offsets. Empty files take no space, and so do not count as duplicates.
+    let mut seen_hashes = HashSet::new();
+    let is_distinct: Vec<bool> = files
+        .iter()
+        .zip(&hashes)
+        .map(|(file, hash)| seen_hashes.insert(hash) || file.metadata.len() == 0)
+        .collect();
+    if let Some(first_duplicate) = is_distinct.iter().position(|is_distinct| !is_distinct) {
+        let kept_bytes: u64 = files[..first_duplicate].iter().map(|file| file.metadata.len()).sum();
+        let later_files = files.iter().zip(&is_distinct).skip(first_duplicate);
+        let moved_files =
+            later_files.filter(|(_, is_distinct)| **is_distinct).map(|(file, _)| file);
+        archive.set_len(data_offset + kept_bytes)?;
+        copy_files(moved_files, archive, data_offset + kept_bytes)?;
+    }
+    let manifest_bytes = build_manifest(other_entries, files, hashes.iter().copied())?.to_bytes();
+    archive.write_all_at(&Manifest::stream_prefix(&manifest_bytes), 0)?;
+    Ok(Manifest::hash_of(&manifest_bytes))
+}
+
+fn build_manifest(
+    other_entries: &[Entry],
+    files: &[SourceFile],
+    hashes: impl Iterator<Item = Hash>,
+) -> io::Result<Manifest> {
+    let file_entries = files.iter().zip(hashes).map(|(file, sha256)| Entry {
+        path: file.name.as_os_str().as_bytes().to_vec(),
+        kind: EntryKind::File {
+            content: ContentId { sha256, len: file.metadata.len() },
+            executable: file.metadata.mode() & 0o111 != 0,
+        },
+    });
+    Manifest::new(other_entries.iter().cloned().chain(file_entries).collect())
+        .map_err(io::Error::other)
+}
+
+/// Copies files to the archive, starting at `offset`. The kernel copies the data.
+fn copy_files<'a>(
+    files: impl Iterator<Item = &'a SourceFile>,
+    mut archive: &File,
+    offset: u64,
+) -> io::Result<()> {
+    archive.seek(SeekFrom::Start(offset))?;
+    for file in files {
+        let mut source = file.open()?;
+        source.rewind()?;
+        if io::copy(&mut source.take(file.metadata.len()), &mut archive)? < file.metadata.len() {
+            return Err(ErrorKind::UnexpectedEof.into());
+        }
+    }
+    Ok(())
+}
+
+/// Adds a path to the message of an error, and keeps its kind.
+pub(super) fn error_at(path: &Path) -> impl FnOnce(io::Error) -> io::Error {
+    move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
+}

@@ -1,0 +1,328 @@
+//! Snapshots of a job's `checkpoint.path`, as a node takes and restores them (docs/adr/0112).
+//!
+//! - `plan` says where the paths are, and `listing` reads them.
+//! - `tracker` decides when a save is finished, with `burst`, `history` and `names`. `state` stores
+//!   the tracker, and feeds it.
+//! - `capture` writes a part, without the saves that `retention` omits. `restore` puts a snapshot
+//!   back in place. `metadata` is what they exchange in addition to the files.
+//! - `unpreserved` finds models that are saved elsewhere.
+//!
+//! All of this runs as the job's user: `restore` as a prepare step, and the rest in
+//! `yard checkpoint-archive`, which the agent starts.
+
+mod burst;
+mod capture;
+mod history;
+mod listing;
+mod metadata;
+mod names;
+mod plan;
+mod restore;
+mod retention;
+mod state;
+#[cfg(test)]
+mod tests;
+mod tracker;
+mod unpreserved;
+
+pub use plan::name_of;
+pub(crate) use plan::{OUTPUTS_NAME, Plan, Root};
+
+use super::managed::CaptureOutcome;
+use capture::Selection;
+use listing::{Kind, Listing};
+use serde::{Deserialize, Serialize};
+use state::{State, Store};
+use std::fs::{self, File};
+use std::io;
+use std::path::Path;
+use std::time::{Duration, Instant};
+use tracker::Owner;
+use yard_agent_sys::{boot_clock_ms, wall_ms};
+use yard_core::checkpoints::{PartSave, ResumeCheck};
+
+/// The shortest pause between two scans, and the one while a save is in progress.
+const SCAN_PAUSE: Duration = Duration::from_millis(500);
+const BUSY_SCAN_PAUSE: Duration = Duration::from_millis(200);
+/// The ratio of the pause after a slow scan to the duration of that scan.
+const PAUSE_TO_SCAN_RATIO: u32 = 20;
+/// How often the working directory is searched for models, until the job has a save. A model is
+/// reported once it is that old, since the job may move it.
+const UNPRESERVED_INTERVAL_MS: u64 = 15_000;
+/// How often one capture scans for a moment between two saves.
+const CAPTURE_TRIES_MAX: u32 = 10;
+const CAPTURE_RETRY_PAUSE: Duration = Duration::from_millis(30);
+
+/// An operation on the snapshots of an assignment.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub enum SnapshotRequest {
+    /// Waits until there is [`News`].
+    Watch {
+        /// The sequence of the last save that the agent has reported; 0 if none.
+        known_sequence: u64,
+    },
+    /// Writes the archive of a part. The response is a [`SnapshotCapture`].
+    Capture {
+        /// The sequence of an earlier capture of this part, which is not repeated.
+        known_sequence: Option<u64>,
+        /// Whether the attempt has succeeded, so that its files are taken as they are.
+        has_succeeded: bool,
+        /// The directories of old saves to delete first, since the job has on the first node.
+        obsolete_directories: Vec<Box<str>>,
+    },
+    /// Scans once more after the ranks have exited, and keeps the files for a capture although the
+    /// outputs are moved away. The response is [`News`].
+    Finish,
+}
+
+/// What the agent must report.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct News {
+    /// The sequence of a save that has settled.
+    pub sequence: Option<u64>,
+    /// Messages for the user.
+    pub notes: Vec<String>,
+    /// Whether the ranks have exited.
+    pub has_exited: bool,
+    /// After the exit, whether any file has changed since the last capture.
+    pub has_new_files: bool,
+}
+
+/// The result of [`SnapshotRequest::Capture`].
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct SnapshotCapture {
+    /// What happened.
+    pub outcome: CaptureOutcome,
+    /// The node's [`PartSave`] at the end of the capture, in CBOR.
+    pub part_save: Vec<u8>,
+}
+
+/// The key by which a node at `own_position` orders the parts of a checkpoint. If several have the
+/// same path, the first wins: its own, and then that of the first node. The others follow from its
+/// own position onwards, so that the nodes do not all read from the same source at the same time.
+#[must_use]
+pub fn unpack_order(position: u32, own_position: u32) -> (bool, bool, u32) {
+    (position != own_position, position != 0, position.wrapping_sub(own_position))
+}
+
+/// A warning if a job without checkpoints has saved a model below its working directory, since
+/// `started_wall_ms` and not just now.
+pub(super) fn unpreserved_model_warning(workdir: &Path, started_wall_ms: u64) -> Option<String> {
+    let changed_wall_ms = started_wall_ms..wall_ms() - UNPRESERVED_INTERVAL_MS;
+    let model = unpreserved::find_model(workdir, &[], changed_wall_ms)?;
+    Some(format!(
+        "warning: the job has saved {}, but would start from the beginning after a node failure. To \
+         resume, add to the job file: checkpoint: {{path: {}}}",
+        model.display(),
+        unpreserved::suggested_path(&model)
+    ))
+}
+
+/// Restores the unpacked snapshot of the assignment with this shim directory.
+pub(super) fn restore(shim_dir: &Path) -> io::Result<()> {
+    restore::restore(&Plan::read(shim_dir)?, shim_dir, boot_clock_ms())
+}
+
+/// Performs a request, and returns its response. A capture writes to `archive`.
+pub(super) fn serve(
+    shim_dir: &Path,
+    request: &SnapshotRequest,
+    archive: &File,
+) -> io::Result<serde_json::Value> {
+    let store = Store::of(shim_dir);
+    Ok(match *request {
+        SnapshotRequest::Watch { known_sequence } => {
+            serde_json::to_value(watch(shim_dir, &store, known_sequence)?)?
+        }
+        // The ranks have never started.
+        SnapshotRequest::Finish if !store.exists() => serde_json::to_value(News::default())?,
+        SnapshotRequest::Finish => {
+            serde_json::to_value(finish(&Plan::read(shim_dir)?, &store, boot_clock_ms())?)?
+        }
+        SnapshotRequest::Capture { known_sequence, has_succeeded, ref obsolete_directories } => {
+            if store.exists() {
+                delete_obsolete_saves(&Plan::read(shim_dir)?, &store, obsolete_directories)?;
+            }
+            let request = (known_sequence, has_succeeded);
+            let mut capture = SnapshotCapture::not_ready("the ranks have not started");
+            for _ in (0..CAPTURE_TRIES_MAX).take_while(|_| store.exists()) {
+                capture =
+                    try_capture(&Plan::read(shim_dir)?, &store, request, archive, boot_clock_ms)?;
+                if !matches!(capture.outcome, CaptureOutcome::NotReady(_)) {
+                    break;
+                }
+                std::thread::sleep(CAPTURE_RETRY_PAUSE);
+            }
+            serde_json::to_value(capture)?
+        }
+    })
+}
+
+impl SnapshotCapture {
+    fn not_ready(cause: &str) -> SnapshotCapture {
+        SnapshotCapture { outcome: CaptureOutcome::NotReady(cause.into()), part_save: Vec::new() }
+    }
+}
+
+fn watch(shim_dir: &Path, store: &Store, known_sequence: u64) -> io::Result<News> {
+    let agent_pid = nix::unistd::getppid();
+    let mut next_search_at_ms = boot_clock_ms() + UNPRESERVED_INTERVAL_MS;
+    let mut pause = Duration::ZERO;
+    // The parent changes if the agent is killed.
+    while nix::unistd::getppid() == agent_pid && shim_dir.exists() {
+        std::thread::sleep(pause);
+        pause = SCAN_PAUSE;
+        if !store.exists() {
+            continue;
+        }
+        let plan = Plan::read(shim_dir)?;
+        let started_at = Instant::now();
+        let news = store.update(|state| {
+            let now_ms = boot_clock_ms();
+            store.scan(&plan, state, (now_ms, false))?;
+            if now_ms >= next_search_at_ms {
+                next_search_at_ms = now_ms + UNPRESERVED_INTERVAL_MS;
+                warn_of_unpreserved_model(&plan, state);
+            }
+            if state.tracker.burst.is_some() {
+                pause = BUSY_SCAN_PAUSE;
+            }
+            Ok(take_news(&plan, state, known_sequence))
+        })?;
+        if news != News::default() {
+            return Ok(news);
+        }
+        pause = pause.max(started_at.elapsed() * PAUSE_TO_SCAN_RATIO);
+    }
+    Ok(News { has_exited: true, ..News::default() })
+}
+
+fn warn_of_unpreserved_model(plan: &Plan, state: &mut State) {
+    let Some(workdir) = plan.workdir.as_ref().filter(|_| plan.position == 0) else { return };
+    if state.tracker.history.has_binary_save() {
+        return;
+    }
+    let preserved: Vec<&Path> = plan.roots.iter().map(|root| &*root.on_node).collect();
+    let changed_wall_ms = state.started_wall_ms..wall_ms() - UNPRESERVED_INTERVAL_MS;
+    if let Some(model) = unpreserved::find_model(&workdir.on_node, &preserved, changed_wall_ms) {
+        let note = format!(
+            "warning: the job has saved {}, which is outside checkpoint.path and would be lost \
+             with the node. If it is a checkpoint, write checkpoint: {{path: {}}}",
+            model.display(),
+            unpreserved::suggested_path(&model)
+        );
+        state.tracker.notes.entry("unpreserved".into()).or_insert(note);
+    }
+}
+
+fn take_news(plan: &Plan, state: &mut State, known_sequence: u64) -> News {
+    let tracker = &mut state.tracker;
+    if tracker.resume_check == Some(ResumeCheck::StartedOver) && plan.position == 0 {
+        let fix = if plan.has_resume_arguments {
+            "Check that the resume arguments reach the script, and make it load the checkpoint"
+        } else {
+            "Set checkpoint.resume_args to the arguments that make the script resume"
+        };
+        let note = format!("warning: the job did not load its checkpoint, and started over. {fix}");
+        tracker.notes.insert("started over".into(), note);
+    }
+    let new_notes =
+        tracker.notes.iter().filter(|(key, _)| state.printed_notes.insert((*key).clone()));
+    let due_sequence = tracker.due.map(|(sequence, _)| sequence);
+    News {
+        sequence: due_sequence.filter(|sequence| *sequence > known_sequence),
+        notes: new_notes.map(|(_, note)| note.clone()).collect(),
+        has_exited: state.final_listing.is_some(),
+        has_new_files: false,
+    }
+}
+
+fn finish(plan: &Plan, store: &Store, now_ms: u64) -> io::Result<News> {
+    store.update(|state| {
+        let mut listing = store.scan(plan, state, (now_ms, true))?;
+        if state.final_listing.is_none() {
+            keep_final_files(store, state, &mut listing)?;
+        }
+        let has_new_files = state::checksum(&state.tracker, &listing) != state.captured_checksum;
+        state.final_listing = Some(listing);
+        Ok(News { has_new_files, ..take_news(plan, state, /* known_sequence */ 0) })
+    })
+}
+
+/// Links this node's files into the state's directory, and changes `listing` to match. Deletes the
+/// restored files of other nodes, which would otherwise be collected as outdated duplicates.
+fn keep_final_files(store: &Store, state: &State, listing: &mut Listing) -> io::Result<()> {
+    let directory = store.directory.join("final");
+    let _ = fs::remove_dir_all(&directory);
+    fs::create_dir(&directory)?;
+    let files = listing.entries.iter_mut().filter(|(_, entry)| entry.kind != Kind::Directory);
+    for (index, (name, entry)) in files.enumerate() {
+        let link = directory.join(index.to_string());
+        if !state::is_own(&state.tracker, name, entry) {
+            if state.tracker.files[name].owner == Owner::OtherNode {
+                let _ = fs::remove_file(entry.path());
+            }
+        } else if entry.kind == Kind::File && fs::hard_link(entry.path(), &link).is_ok() {
+            entry.location = names::to_text(link.as_os_str());
+        }
+    }
+    Ok(())
+}
+
+/// Deletes this node's shards of saves that the job has deleted on the first node, as it would have
+/// on shared storage. The newest save always stays.
+fn delete_obsolete_saves(plan: &Plan, store: &Store, directories: &[Box<str>]) -> io::Result<()> {
+    store.update(|state| {
+        let tracker = &mut state.tracker;
+        for directory in directories.iter().filter(|_| state.final_listing.is_none()) {
+            let is_below = |name: &String| names::below(name, directory).is_some();
+            let mut new_names = tracker
+                .history
+                .save
+                .keys()
+                .chain(tracker.burst.iter().flat_map(|burst| &burst.files));
+            // Only listed files prove that the name is in a preserved path.
+            if !new_names.any(is_below)
+                && tracker.files.keys().any(is_below)
+                && let Some(root) = plan.locate(directory)
+                && fs::remove_dir_all(root.on_node).is_ok()
+            {
+                tracker.files.retain(|name, _| !is_below(name));
+            }
+        }
+        Ok(())
+    })
+}
+
+fn try_capture(
+    plan: &Plan,
+    store: &Store,
+    (known_sequence, has_succeeded): (Option<u64>, bool),
+    archive: &File,
+    clock: impl Fn() -> u64,
+) -> io::Result<SnapshotCapture> {
+    let scanned_at_ms = clock();
+    let has_format = plan.format.is_some();
+    let selected = store.update(|state| {
+        let listing = store.scan(plan, state, (scanned_at_ms, false))?;
+        let part_save = if has_succeeded {
+            Ok(state.tracker.describe_as_is(has_format, scanned_at_ms))
+        } else {
+            state.tracker.describe(has_format, scanned_at_ms)
+        };
+        Ok(part_save.map(|part_save| {
+            let is_new = Some(part_save.sequence) != known_sequence;
+            (is_new.then(|| Selection::new(plan, state, listing)), part_save)
+        }))
+    })?;
+    let (outcome, mut part_save): (_, PartSave) = match selected {
+        Err(cause) => return Ok(SnapshotCapture::not_ready(&cause)),
+        Ok((None, part_save)) => (CaptureOutcome::Unchanged, part_save),
+        Ok((Some(selection), part_save)) => (selection.write(plan, store, archive)?, part_save),
+    };
+    if let Some(save) = &mut part_save.save {
+        save.age_ms += clock().saturating_sub(scanned_at_ms);
+    }
+    let part_save = minicbor::to_vec(part_save).map_err(io::Error::other)?;
+    Ok(SnapshotCapture { outcome, part_save })
+}

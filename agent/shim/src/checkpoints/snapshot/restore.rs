@@ -1,0 +1,246 @@
+//! Moves a snapshot that the agent has unpacked to the paths at which the job saved it, and starts
+//! tracking those paths. This runs in the job's sandbox, as the last step before the ranks.
+
+use super::super::archive_writer::error_at;
+use super::super::managed::Directories;
+use super::listing::{Content, Listing};
+use super::metadata::{EntryMetadata, PartMetadata};
+use super::names;
+use super::plan::{OUTPUTS_NAME, Plan, Root};
+use super::state::{self, STATE_DIR, State, Store, UNREAD_SECONDS, WITNESS_DIR};
+use super::tracker::{self, Owner, RestoredSave, TrackedFile};
+use crate::file_clock::wait_for_tick;
+use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, utimensat};
+use std::collections::BTreeMap;
+use std::fs::{self, File, Permissions};
+use std::io::{self, ErrorKind};
+use std::os::fd::AsFd;
+use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
+use std::path::{Path, PathBuf};
+use yard_agent_sys::EXTRA_FD;
+use yard_common::limits::SNAPSHOT_METADATA_PREFIX;
+
+/// How many of the newest entries get change times in the order of their modification times.
+const ORDERED_ENTRIES_MAX: usize = 32;
+/// How many restored files are watched for a read.
+const WITNESSES_MAX: usize = 256;
+
+/// A restored file, symlink or directory.
+struct Restored {
+    path: PathBuf,
+    owner: Owner,
+    /// `None` for a checkpoint of another job that is no snapshot.
+    metadata: Option<EntryMetadata>,
+}
+
+pub(super) fn restore(plan: &Plan, shim_dir: &Path, now_ms: u64) -> io::Result<()> {
+    let unpacked = Directories::root_on_node(shim_dir);
+    let store = Store::of(shim_dir);
+    fs::create_dir_all(&store.directory)?;
+    let parts = read_parts(plan, &unpacked)?;
+    let restored = move_into_place(plan, &unpacked, &parts)?;
+    apply_metadata(&restored, &store)?;
+
+    let mut state = State { started_wall_ms: yard_agent_sys::wall_ms(), ..State::default() };
+    let tracker = &mut state.tracker;
+    let listing = Listing::read(plan)?;
+    for (name, entry) in listing.files() {
+        let file = restored.get(name);
+        let is_binary = file.and_then(|file| file.metadata).is_some_and(|file| file.is_binary);
+        let tracked = TrackedFile {
+            version: entry.version,
+            owner: file.map_or(Owner::Code, |file| file.owner),
+            content: Content { is_binary, ..Content::default() },
+            open_since_ms: None,
+            append_count: 0,
+            is_log: entry.is_output || names::is_log(name),
+        };
+        tracker.files.insert(name.clone(), tracked);
+    }
+    // The first scan finds these files missing, so that later snapshots record their deletion too.
+    for (name, modified_ns) in parts.iter().flat_map(|(_, part)| &part.deleted) {
+        let restored_ns = restored.get(name).and_then(|file| Some(file.metadata?.modified_ns));
+        if let Some(root) = plan.locate(name).filter(|_| restored_ns == *modified_ns) {
+            let path = writable_path(&root);
+            let _ = fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path));
+        }
+    }
+    if let Some((_, part)) = parts.iter().find(|(position, _)| *position == plan.position) {
+        tracker.history = part.history.clone();
+        tracker.history.forget_startup_files();
+        if part.node_count != plan.node_count {
+            tracker.history.shapes.clear();
+            tracker.history.save.clear();
+        }
+        // The next save has nothing to do with files that only another job's snapshot has.
+        tracker.history.save.retain(|name, _| tracker.files.contains_key(name));
+    }
+    if plan.is_resumed {
+        let counters = plan.own_resume_name.as_deref().and_then(tracker::counters_in);
+        tracker.restored = Some(RestoredSave { counters });
+        tracker.newest.finished_at_ms = Some(now_ms).filter(|_| !tracker.history.save.is_empty());
+        link_witnesses(plan, &restored, &store);
+    }
+    state.captured_checksum = state::checksum(&state.tracker, &listing);
+    store.write(&state)
+}
+
+/// The metadata of each part with its position, in the order in which the parts were unpacked.
+fn read_parts(plan: &Plan, unpacked: &Path) -> io::Result<Vec<(u32, PartMetadata)>> {
+    let mut parts = Vec::new();
+    for entry in fs::read_dir(unpacked)? {
+        let path = entry?.path();
+        let name = super::super::layout::file_name(&path);
+        let position = name.strip_prefix(SNAPSHOT_METADATA_PREFIX);
+        if let Some(position) = position.and_then(|text| text.parse::<u32>().ok()) {
+            parts.push((position, minicbor::decode(&fs::read(&path)?).map_err(io::Error::other)?));
+            fs::remove_file(&path)?;
+        }
+    }
+    parts.sort_by_key(|(position, _)| super::unpack_order(*position, plan.position));
+    Ok(parts)
+}
+
+fn move_into_place(
+    plan: &Plan,
+    unpacked: &Path,
+    parts: &[(u32, PartMetadata)],
+) -> io::Result<BTreeMap<String, Restored>> {
+    let mut restored = BTreeMap::new();
+    let mut pending = vec![(String::new(), unpacked.to_path_buf())];
+    while let Some((directory_name, directory)) = pending.pop() {
+        for entry in fs::read_dir(&directory)?.collect::<io::Result<Vec<_>>>()? {
+            let name = names::join(&directory_name, &names::to_text(&entry.file_name()));
+            if name == STATE_DIR {
+                continue;
+            }
+            let is_directory = entry.file_type()?.is_dir();
+            if is_directory {
+                pending.push((name.clone(), entry.path()));
+            }
+            let part = parts.iter().find_map(|(at, part)| Some((*at, *part.entries.get(&name)?)));
+            // If this gang is smaller than the one that saved, its first node owns the extra parts.
+            let position = part.map(|(position, _)| position).filter(|at| *at < plan.node_count);
+            let is_own = position.unwrap_or(0) == plan.position;
+            let root = plan.locate(&name);
+            let is_output = root.as_ref().is_some_and(|root| root.is_output);
+            let is_other_output = names::below(&name, OUTPUTS_NAME).is_some() && !is_output;
+            // Each node stores its own files of an output. The parents of a root are in no part.
+            if is_output && !is_own || is_other_output || is_directory && part.is_none() {
+                continue;
+            }
+            let root = root.ok_or_else(|| {
+                io::Error::other(format!("{name} is outside checkpoint.path; add its directory"))
+            })?;
+            let path = writable_path(&root);
+            place(&entry.path(), &path, is_directory).map_err(error_at(&root.in_job))?;
+            let owner = if is_own { Owner::ThisNode } else { Owner::OtherNode };
+            let metadata = part.map(|(_, metadata)| metadata);
+            restored.insert(name, Restored { path, owner, metadata });
+        }
+    }
+    Ok(restored)
+}
+
+/// A mounted image must be changed through its mount, and not in its writable layer.
+fn writable_path(root: &Root) -> PathBuf {
+    let image_root = PathBuf::from(format!("/proc/self/fd/{EXTRA_FD}"));
+    root.in_image.as_ref().map_or(root.on_node.clone(), |path| image_root.join(path))
+}
+
+/// Moves a file or a symlink, or creates a directory. Replaces what the job's code has there.
+fn place(source: &Path, destination: &Path, is_directory: bool) -> io::Result<()> {
+    destination.parent().map_or(Ok(()), fs::create_dir_all)?;
+    match destination.symlink_metadata() {
+        Ok(existing) if existing.is_dir() && is_directory => return Ok(()),
+        Ok(existing) if existing.is_dir() => fs::remove_dir_all(destination)?,
+        Ok(_) => fs::remove_file(destination)?,
+        Err(_) => {}
+    }
+    if is_directory {
+        return fs::create_dir(destination);
+    }
+    match fs::rename(source, destination) {
+        Err(error) if error.kind() == ErrorKind::CrossesDevices => {
+            match fs::read_link(source) {
+                Ok(target) => symlink(target, destination)?,
+                Err(_) => drop(fs::copy(source, destination)?),
+            }
+            fs::remove_file(source)
+        }
+        result => result,
+    }
+}
+
+/// Sets modes and times. Scripts find their newest checkpoint by its modification time, or by its
+/// change time. The latter cannot be set, so the entries are changed from the oldest to the newest.
+fn apply_metadata(restored: &BTreeMap<String, Restored>, store: &Store) -> io::Result<()> {
+    let clock = File::open(&store.directory)?;
+    let mut entries: Vec<&Restored> = restored.values().collect();
+    entries.sort_by_key(|entry| entry.metadata.map(|metadata| metadata.modified_ns));
+    for (index, Restored { path, metadata, .. }) in entries.iter().enumerate() {
+        if index + ORDERED_ENTRIES_MAX >= entries.len() {
+            wait_for_tick(clock.as_fd());
+        }
+        let current = path.symlink_metadata()?;
+        let modified_ns = metadata.map_or(current.mtime() * 1_000_000_000, |old| old.modified_ns);
+        let mode = metadata.map(|metadata| metadata.mode).filter(|_| !current.is_symlink());
+        let result = mode
+            .map_or(Ok(()), |mode| fs::set_permissions(path, Permissions::from_mode(mode)))
+            .and_then(|()| set_times(path, modified_ns));
+        // A directory of the image may belong to another user.
+        if !current.is_dir() {
+            result.map_err(error_at(path))?;
+        }
+    }
+    Ok(())
+}
+
+/// Also marks the file as unread.
+fn set_times(path: &Path, modified_ns: i64) -> io::Result<()> {
+    let times = Timestamps {
+        last_access: Timespec { tv_sec: UNREAD_SECONDS, tv_nsec: 0 },
+        last_modification: Timespec {
+            tv_sec: modified_ns.div_euclid(1_000_000_000),
+            tv_nsec: modified_ns.rem_euclid(1_000_000_000),
+        },
+    };
+    Ok(utimensat(CWD, path, &times, AtFlags::SYMLINK_NOFOLLOW)?)
+}
+
+/// Links the newest restored state files into [`WITNESS_DIR`], if the file system records reads.
+fn link_witnesses(plan: &Plan, restored: &BTreeMap<String, Restored>, store: &Store) {
+    let probe = store.directory.join("probe");
+    let records_reads = fs::write(&probe, "x").is_ok()
+        && set_times(&probe, (UNREAD_SECONDS + 1) * 1_000_000_000).is_ok()
+        && fs::read(&probe).is_ok()
+        && probe.metadata().is_ok_and(|metadata| metadata.atime() > UNREAD_SECONDS);
+    let directory = store.directory.join(WITNESS_DIR);
+    if !records_reads || fs::create_dir(&directory).is_err() {
+        return;
+    }
+    let is_binary = |file: &Restored| file.metadata.is_some_and(|metadata| metadata.is_binary);
+    let has_binary = restored.values().any(is_binary);
+    let mut files: Vec<(Option<i64>, PathBuf)> = restored
+        .iter()
+        .filter(|(name, file)| is_binary(file) == has_binary && !names::is_log(name))
+        .filter_map(|(name, file)| {
+            let root = plan.locate(name).filter(|root| !root.is_output)?;
+            let is_file = root.on_node.symlink_metadata().ok()?.is_file();
+            is_file.then(|| (file.metadata.map(|metadata| metadata.modified_ns), root.on_node))
+        })
+        .collect();
+    files.sort();
+    // A link changes the change time, so keep the order of `apply_metadata`.
+    let clock = File::open(&directory);
+    for (index, (_, path)) in
+        files.iter().enumerate().skip(files.len().saturating_sub(WITNESSES_MAX))
+    {
+        if let Ok(clock) = &clock
+            && index + ORDERED_ENTRIES_MAX >= files.len()
+        {
+            wait_for_tick(clock.as_fd());
+        }
+        let _ = fs::hard_link(path, directory.join(index.to_string()));
+    }
+}

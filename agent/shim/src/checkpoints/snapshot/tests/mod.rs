@@ -1,0 +1,189 @@
+//! Snapshots of real directories, with a fake clock.
+
+mod random_saves;
+mod restores;
+mod saves;
+
+use super::super::managed::{CaptureOutcome, Directories, PartOwner, UnpackOutcome, unpack};
+use super::state::Store;
+use super::*;
+use std::io::{Seek, Write};
+use std::path::PathBuf;
+use std::time::SystemTime;
+use tempfile::TempDir;
+use yard_core::checkpoints::{Evidence, NodeSave};
+use yard_runtime::digest::Hash;
+
+const SCAN_INTERVAL_MS: u64 = 250;
+/// Long enough for a save to settle.
+const SETTLE_MS: u64 = 3_000;
+/// The time at which the fake clock starts, in milliseconds since 1970.
+const START_MS: u64 = 1_700_000_000_000;
+
+/// One node of an attempt, whose job saves below `out`.
+struct Node {
+    directory: TempDir,
+    plan: Plan,
+    now_ms: u64,
+    known_sequence: u64,
+    /// The captured parts, oldest first.
+    parts: Vec<Part>,
+    notes: Vec<String>,
+}
+
+struct Part {
+    archive: File,
+    hash: Hash,
+    save: Option<NodeSave>,
+    deleted_directories: Vec<Box<str>>,
+}
+
+impl Node {
+    fn start() -> Node {
+        Node::with_plan(|_| {}).restored_from(&[])
+    }
+
+    /// A node whose ranks have not started.
+    fn with_plan(change: impl FnOnce(&mut Plan)) -> Node {
+        let directory = tempfile::tempdir().unwrap();
+        let root = |name: &str| {
+            let path = directory.path().join("code").join(name);
+            Root { name: name.into(), in_job: path.clone(), on_node: path, ..Root::default() }
+        };
+        let roots = vec![root("out"), Root { is_output: true, ..root("model") }];
+        let mut plan = Plan { roots, workdir: Some(root("")), node_count: 1, ..Plan::default() };
+        change(&mut plan);
+        Node { directory, plan, now_ms: START_MS, known_sequence: 0, parts: vec![], notes: vec![] }
+    }
+
+    /// Restores the parts in this order, and starts the ranks.
+    fn restored_from(mut self, parts: &[&Part]) -> Node {
+        let unpacked = Directories::root_on_node(self.directory.path());
+        for Part { archive, hash, .. } in parts {
+            let mut archive = archive;
+            archive.rewind().unwrap();
+            let outcome = unpack::unpack_part(archive, *hash, &unpacked, PartOwner::OtherNode);
+            assert!(matches!(outcome, Ok(UnpackOutcome::Unpacked { .. })), "{outcome:?}");
+        }
+        let save = parts.first().and_then(|part| part.save.as_ref());
+        self.plan.is_resumed = !parts.is_empty();
+        self.plan.own_resume_name = save.map(|save| save.path.to_string());
+        // Each attempt starts later than the previous one ended.
+        self.now_ms += u64::from(self.plan.is_resumed) * 86_400_000;
+        restore::restore(&self.plan, self.directory.path(), self.now_ms).unwrap();
+        self
+    }
+
+    /// The next attempt, on another node.
+    fn resumed(&self) -> Node {
+        let part = self.last_whole_part().expect("there is a snapshot");
+        Node::with_plan(|plan| plan.format.clone_from(&self.plan.format)).restored_from(&[part])
+    }
+
+    fn last_whole_part(&self) -> Option<&Part> {
+        let is_whole = |save: &NodeSave| save.evidence != Evidence::Partial;
+        self.parts.iter().rfind(|part| part.save.as_ref().is_some_and(is_whole))
+    }
+
+    fn last_save(&self) -> &NodeSave {
+        self.parts.last().and_then(|part| part.save.as_ref()).expect("there is a snapshot")
+    }
+
+    fn evidence(&self) -> Vec<Evidence> {
+        self.parts.iter().filter_map(|part| Some(part.save.as_ref()?.evidence)).collect()
+    }
+
+    fn path(&self, name: &str) -> PathBuf {
+        self.directory.path().join("code").join(name)
+    }
+
+    fn create(&self, name: &str) -> File {
+        fs::create_dir_all(self.path(name).parent().unwrap()).unwrap();
+        File::create(self.path(name)).unwrap()
+    }
+
+    fn write_to(&self, mut file: &File, bytes: &[u8]) {
+        file.write_all(bytes).unwrap();
+        file.set_modified(SystemTime::UNIX_EPOCH + Duration::from_millis(self.now_ms)).unwrap();
+    }
+
+    fn write_text(&self, name: &str, text: &str) {
+        self.write_to(&self.create(name), text.as_bytes());
+    }
+
+    fn append(&self, name: &str, text: &str) {
+        let file = File::options().append(true).create(true).open(self.path(name));
+        self.write_to(&file.unwrap(), text.as_bytes());
+    }
+
+    /// Writes a binary file of no known format.
+    fn write(&self, name: &str, text: &str) {
+        self.write_text(name, &format!("\0{text}"));
+    }
+
+    fn read(&self, name: &str) -> String {
+        fs::read_to_string(self.path(name)).unwrap_or_default().replace('\0', "")
+    }
+
+    /// Writes binary files, and waits until they have settled.
+    fn save(&mut self, names: &[&str], text: &str) {
+        names.iter().for_each(|name| self.write(name, text));
+        self.wait(SETTLE_MS);
+    }
+
+    /// The names of all files and symlinks, sorted.
+    fn files(&self) -> Vec<String> {
+        Listing::read(&self.plan).unwrap().files().map(|(name, _)| name.clone()).collect()
+    }
+
+    /// Lets time pass, while the node scans and captures as its agent would.
+    fn wait(&mut self, duration_ms: u64) {
+        let store = Store::of(self.directory.path());
+        let end_ms = self.now_ms + duration_ms;
+        while self.now_ms < end_ms {
+            // Scan less often during a long pause, to keep the tests fast.
+            let step_ms = if end_ms - self.now_ms > 10_000 { 2_000 } else { SCAN_INTERVAL_MS };
+            self.now_ms = end_ms.min(self.now_ms + step_ms);
+            let news = store.update(|state| {
+                store.scan(&self.plan, state, (self.now_ms, false))?;
+                Ok(take_news(&self.plan, state, self.known_sequence))
+            });
+            self.handle(news.unwrap());
+        }
+    }
+
+    fn exit(&mut self) -> News {
+        let news = finish(&self.plan, &Store::of(self.directory.path()), self.now_ms).unwrap();
+        self.handle(news.clone());
+        news
+    }
+
+    fn handle(&mut self, news: News) {
+        self.notes.extend(news.notes);
+        if let Some(sequence) = news.sequence.filter(|sequence| *sequence > self.known_sequence) {
+            self.known_sequence = sequence;
+            self.capture(/* has_succeeded */ false);
+        }
+    }
+
+    fn capture(&mut self, has_succeeded: bool) {
+        let (store, archive) = (Store::of(self.directory.path()), tempfile::tempfile().unwrap());
+        let capture =
+            try_capture(&self.plan, &store, (None, has_succeeded), &archive, || self.now_ms);
+        let SnapshotCapture { outcome, part_save } = capture.unwrap();
+        if let CaptureOutcome::Captured(captured) = outcome {
+            let PartSave { save, deleted_directories, .. } = minicbor::decode(&part_save).unwrap();
+            self.parts.push(Part {
+                archive,
+                hash: captured.manifest_hash,
+                save,
+                deleted_directories,
+            });
+        }
+    }
+
+    #[track_caller]
+    fn assert_note(&self, text: &str) {
+        assert!(self.notes.iter().any(|note| note.contains(text)), "{:?}", self.notes);
+    }
+}

@@ -1,0 +1,187 @@
+//! When a snapshot is taken, for the ways in which real programs save.
+
+use super::*;
+use Evidence::{Declared, Partial, Repeated, Unconfirmed};
+
+const PAIR: [&str; 2] = ["out/model", "out/optimizer"];
+
+#[test]
+fn a_fixed_name_gets_one_snapshot_per_save_and_a_configuration_gets_none() {
+    let mut node = Node::start();
+    node.wait(1_000);
+    node.write_text("out/args.yaml", "lr: 1");
+    node.wait(SETTLE_MS);
+    assert_eq!(node.evidence(), []);
+    node.save(&["out/ckpt"], "1");
+    node.save(&["out/ckpt"], "2");
+    node.wait(120_000);
+    assert_eq!(node.evidence(), [Unconfirmed, Repeated]);
+    assert_eq!(&*node.last_save().path, "out/ckpt");
+    assert_eq!(node.resumed().files(), ["out/args.yaml", "out/ckpt"]);
+}
+
+#[test]
+fn a_save_that_lacks_a_usual_file_is_awaited_and_then_stored_as_partial() {
+    let mut node = Node::start();
+    node.save(&PAIR, "1");
+    node.write(PAIR[0], "2");
+    node.wait(50_000);
+    assert_eq!(node.evidence(), [Unconfirmed]);
+    node.wait(20_000);
+    assert_eq!(node.evidence(), [Unconfirmed, Partial]);
+    node.assert_note("because it lacks out/optimizer, which earlier saves had");
+    node.save(&PAIR[1..], "2");
+    assert_eq!(node.evidence(), [Unconfirmed, Partial, Repeated]);
+}
+
+#[test]
+fn a_resumed_attempt_recognizes_an_interrupted_first_save() {
+    let mut node = Node::start();
+    node.save(&PAIR, "1");
+    let mut node = node.resumed();
+    node.write_text("out/args.yaml", "lr: 1");
+    node.wait(SETTLE_MS);
+    node.save(&PAIR[..1], "2");
+    node.exit();
+    assert_eq!(node.evidence(), []);
+}
+
+#[test]
+fn a_save_need_not_have_the_best_model_or_a_numbered_copy_of_the_last() {
+    let mut node = Node::start();
+    node.save(&["out/last.x", "out/checkpoint-1.x", "out/model_best.x"], "1");
+    node.save(&["out/last.x"], "2");
+    assert_eq!(node.evidence(), [Unconfirmed, Repeated]);
+    node.save(&["out/last.x", "out/checkpoint-3.x", "out/model_best.x"], "3");
+    assert_eq!(&*node.last_save().path, "out/last.x");
+}
+
+#[test]
+fn a_truncated_or_open_file_delays_the_snapshot_and_causes_a_warning() {
+    let mut node = Node::start();
+    node.write_text("out/checkpoint.pth.tar", "PK\x03\x04 and no end");
+    node.wait(70_000);
+    assert_eq!(node.evidence(), [Partial]);
+    node.assert_note("out/checkpoint.pth.tar is truncated");
+
+    let mut node = Node::start();
+    node.save(&["out/ckpt"], "1");
+    let file = node.create("out/ckpt");
+    node.write_to(&file, b"\0half");
+    node.wait(70_000);
+    assert_eq!(node.evidence(), [Unconfirmed]);
+    node.assert_note("no snapshot is taken while out/ckpt is open for writing");
+    drop(file);
+    node.wait(SETTLE_MS);
+    assert_eq!(node.evidence(), [Unconfirmed, Repeated]);
+}
+
+#[test]
+fn logs_neither_trigger_nor_delay_a_snapshot_and_are_part_of_it() {
+    let mut node = Node::start();
+    let open_log = node.create("out/train.txt");
+    for second in 0..30 {
+        node.write_to(&open_log, b"step\n");
+        node.append("out/losses.txt", "0.5\n");
+        node.write_text("out/status.json", &format!("{{\"second\": {second}}}"));
+        node.write("out/events.out.tfevents.1", &second.to_string());
+        if second % 10 == 1 {
+            node.write("out/ckpt", &second.to_string());
+        }
+        node.wait(1_000);
+    }
+    assert_eq!(node.evidence(), [Unconfirmed, Repeated, Repeated]);
+    let resumed = node.resumed();
+    assert_eq!((resumed.read("out/ckpt"), resumed.files().len()), ("21".into(), 5));
+    assert_eq!(resumed.read("out/train.txt").lines().count(), 24);
+}
+
+#[test]
+fn a_pointer_file_that_follows_its_save_is_in_the_snapshot() {
+    let mut node = Node::start();
+    for step in 1..=3 {
+        node.save(&[&format!("out/iter_{step}/shard")], "weights");
+        node.write_text("out/latest.txt", &step.to_string());
+        node.wait(SETTLE_MS);
+        assert_eq!(node.resumed().read("out/latest.txt"), step.to_string());
+    }
+    assert_eq!(node.evidence(), [Unconfirmed, Unconfirmed, Repeated, Repeated]);
+    assert_eq!(&*node.last_save().path, "out/iter_3");
+}
+
+#[test]
+fn tensorflow_resumes_from_the_prefix_of_its_files() {
+    let mut node = Node::start();
+    node.save(&["out/ckpt-2.data-00000-of-00001", "out/ckpt-2.index"], "weights");
+    assert_eq!(&*node.last_save().path, "out/ckpt-2");
+}
+
+#[test]
+fn state_that_is_only_text_is_preserved() {
+    let mut node = Node::start();
+    for step in 8..=10 {
+        node.write_text("out/step", &format!("{step}\n"));
+        node.wait(SETTLE_MS);
+        assert_eq!(node.resumed().read("out/step"), format!("{step}\n"));
+    }
+}
+
+#[test]
+fn a_program_that_is_never_quiet_gets_snapshots_between_its_saves() {
+    for (pause_ms, gap_ms) in [(0, 250), (750, 250), (250, 750)] {
+        let mut node = Node::start();
+        for step in 0..40 {
+            node.write(PAIR[0], &step.to_string());
+            node.wait(pause_ms);
+            node.write(PAIR[1], &step.to_string());
+            node.wait(gap_ms);
+        }
+        node.write(PAIR[0], "interrupted");
+        node.wait(SETTLE_MS);
+        assert!((1..=8).contains(&node.parts.len()), "{pause_ms}: {}", node.parts.len());
+        for part in &node.parts {
+            let restored = Node::with_plan(|_| {}).restored_from(&[part]);
+            assert_eq!(restored.read(PAIR[0]), restored.read(PAIR[1]), "{pause_ms}");
+        }
+    }
+}
+
+#[test]
+fn a_format_decides_when_a_save_is_finished() {
+    let mut node = Node::with_plan(|plan| plan.format = Some("s-*/DONE".into())).restored_from(&[]);
+    node.save(&["out/s-1/model"], "1");
+    assert_eq!(node.evidence(), []);
+    node.write_text("out/s-1/DONE", "");
+    node.wait(SETTLE_MS);
+    assert_eq!((node.evidence(), &*node.last_save().path), (vec![Declared], "out/s-1"));
+}
+
+#[test]
+fn the_last_files_can_be_captured_after_the_outputs_are_moved_away() {
+    let mut node = Node::start();
+    node.save(&["out/backup/weights"], "1");
+    assert!(!Node::start().exit().has_new_files);
+    fs::remove_dir_all(node.path("out/backup")).unwrap();
+    node.write("model/final", "2");
+    assert!(node.exit().has_new_files);
+    fs::rename(node.path("model"), node.path("collected")).unwrap();
+    node.capture(/* has_succeeded */ true);
+    let restored = Node::with_plan(|_| {}).restored_from(&[node.parts.last().unwrap()]);
+    assert_eq!(restored.files(), ["model/final"]);
+}
+
+#[test]
+fn a_model_outside_the_preserved_paths_is_found() {
+    let node = Node::start();
+    for name in ["out/a.pt", "data/b.pt", "notes.txt", "features.npy", "runs/exp1/ckpt.pt"] {
+        node.write_text(name, "x");
+    }
+    let find = |range| unpreserved::find_model(&node.path(""), &[&node.path("out")], range);
+    assert_eq!(find(0..1), None);
+    let model = find(0..u64::MAX).unwrap();
+    assert_eq!(
+        (unpreserved::suggested_path(&model), model),
+        ("runs".into(), "runs/exp1/ckpt.pt".into())
+    );
+    assert_eq!(unpreserved::suggested_path(Path::new("step-5/a.pt")), ".");
+}

@@ -1,0 +1,140 @@
+//! The prepare step for a job with `checkpoint.path`: finds those paths on the node, and moves the
+//! snapshot that the agent has unpacked into them.
+
+use super::path_outputs::{absolute_job_path, locate_directory};
+use super::{Step, StepProgram};
+use crate::checkpoints::snapshot::{OUTPUTS_NAME, Plan, Root, name_of};
+use crate::launch::{Process, Sandbox};
+use crate::limits::JOB_DIRECTORY_TIMEOUT_MS;
+use std::fs::{self, Permissions};
+use std::io;
+use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
+use yard_agent_base::prepare_error::PrepareError;
+use yard_agent_base::shim_dir::{SNAPSHOT_PLAN_FILE, WRITABLE_LAYER_DIR};
+use yard_agent_data::outputs::{BaseDirectory, OutputSource, PathInBase, cluster_stored_outputs};
+use yard_common::cause::PrepareStep;
+use yard_common::format_duration;
+use yard_core::launch::SnapshotSettings;
+
+/// This step follows the job's `prepare` command, whose files are made again in each attempt and so
+/// belong to no snapshot.
+pub(super) struct RestoreSnapshot;
+
+impl Step for RestoreSnapshot {
+    fn name(&self) -> &'static str {
+        "checkpoint"
+    }
+
+    fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
+        let Some(settings) = sandbox.launch.snapshots() else { return Ok(()) };
+        let plan = build_plan(sandbox, settings)?;
+        let path = sandbox.shim_dir.join(SNAPSHOT_PLAN_FILE);
+        let write = || -> io::Result<()> {
+            fs::write(&path, serde_json::to_vec(&plan)?)?;
+            fs::set_permissions(&path, Permissions::from_mode(0o644))
+        };
+        write().map_err(|source| PrepareError::FileAccess { path: path.clone(), source })?;
+        let Some(checkpoint) = &mut sandbox.launch.checkpoint else { return Ok(()) };
+        checkpoint.dir = plan.roots[0].in_job.to_string_lossy().into();
+        for (name, _) in checkpoint.last_checkpoint.iter_mut() {
+            *name = plan.locate(name).unwrap_or_default().in_job.to_string_lossy().into();
+        }
+        Ok(())
+    }
+
+    fn build_program(&self, sandbox: &Sandbox) -> Result<Option<StepProgram>, PrepareError> {
+        if sandbox.launch.snapshots().is_none() {
+            return Ok(None);
+        }
+        let shim_dir = sandbox.shim_dir.to_string_lossy();
+        let process =
+            sandbox.yard_program_process(&["yard", "checkpoint-files", "restore", &shim_dir])?;
+        // In an image, the files are copied instead of moved.
+        let timeout_ms = sandbox.remaining_prepare_ms().max(JOB_DIRECTORY_TIMEOUT_MS);
+        Ok(Some(StepProgram {
+            process: Process { workdir: Some(c"/".into()), gets_image_root: true, ..process },
+            name: "the restore of checkpoint.path",
+            timeout_ms,
+            timeout_message: format!(
+                "restoring checkpoint.path timed out after {}; raise prepare_timeout",
+                format_duration(timeout_ms)
+            ),
+            failure_kind: PrepareStep::Mount,
+            prints_own_error: true,
+        }))
+    }
+}
+
+fn build_plan(sandbox: &Sandbox, settings: &SnapshotSettings) -> Result<Plan, PrepareError> {
+    let mut roots = Vec::new();
+    for path in &settings.paths {
+        let not_private =
+            || PrepareError::CheckpointPathNotPrivate(absolute_job_path(sandbox, path));
+        roots.push(private_root(sandbox, path).ok_or_else(not_private)?);
+    }
+    for output in cluster_stored_outputs(&sandbox.launch) {
+        let root = match &output.workdir_path {
+            Some(path) => private_root(sandbox, path),
+            None => {
+                let directory = sandbox.output_directory(output)?;
+                let name = format!("{OUTPUTS_NAME}/{}", output.id);
+                Some(Root {
+                    name,
+                    in_job: directory.clone(),
+                    on_node: directory,
+                    ..Root::default()
+                })
+            }
+        };
+        // An output inside a checkpoint path needs no root of its own.
+        let is_covered =
+            |output: &Root| roots.iter().any(|root: &Root| output.in_job.starts_with(&root.in_job));
+        if let Some(root) = root.filter(|root| !is_covered(root)) {
+            roots.push(Root { is_output: true, ..root });
+        }
+    }
+    let checkpoint = sandbox.launch.checkpoint.as_ref();
+    let resume_name = checkpoint.and_then(|checkpoint| checkpoint.last_checkpoint.as_ref());
+    let assignment = &sandbox.shim_input.assignment;
+    Ok(Plan {
+        roots,
+        workdir: private_root(sandbox, "."),
+        position: assignment.node_rank,
+        node_count: assignment.nodes.len() as u32,
+        format: checkpoint.and_then(|checkpoint| checkpoint.format.clone()),
+        keep_count: settings.keep_count,
+        own_resume_name: resume_name
+            .filter(|_| !sandbox.resumes_from_other_job)
+            .map(|(name, _)| name.to_string()),
+        is_resumed: resume_name.is_some(),
+        has_resume_arguments: sandbox.resume_arguments().is_some(),
+    })
+}
+
+/// Locates a path of the job, which need not exist yet; `None` unless it is deleted with the
+/// attempt.
+fn private_root(sandbox: &Sandbox, declared_path: &str) -> Option<Root> {
+    let in_job = absolute_job_path(sandbox, declared_path);
+    if sandbox.is_on_volume(&in_job) {
+        return None;
+    }
+    // Only an existing directory of an image can be located, so start from the nearest one.
+    let exists =
+        |path: &&Path| sandbox.container.as_ref().is_none_or(|image| image.has_directory(path));
+    let directory = in_job.ancestors().find(exists)?;
+    let rest = in_job.strip_prefix(directory).ok()?.to_string_lossy();
+    let OutputSource::BaseDirectory(PathInBase { base, path }) =
+        locate_directory(sandbox, directory).join(&rest)
+    else {
+        return None;
+    };
+    let (base_directory, in_image) = match base {
+        BaseDirectory::Scratch => (sandbox.scratch_dir.clone(), None),
+        BaseDirectory::WritableLayer => {
+            (sandbox.shim_dir.join(WRITABLE_LAYER_DIR).join("upper"), Some(path.clone().into()))
+        }
+    };
+    let on_node = base_directory.join(path).components().collect();
+    Some(Root { name: name_of(declared_path), in_job, on_node, in_image, is_output: false })
+}

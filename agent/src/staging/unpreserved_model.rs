@@ -1,0 +1,62 @@
+//! Warns a job without `checkpoint` that saves a model while it runs. Its user would otherwise find
+//! out at the first node failure.
+
+use super::StagedAssignment;
+use crate::checkpoints::{ArchiveProcess, write_note};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, UNIX_EPOCH};
+use tokio::time::sleep;
+use yard_agent_base::shim_dir::WRITABLE_LAYER_DIR;
+use yard_agent_data::outputs::{BaseDirectory, COLLECTION_PLAN_FILE, CollectionPlan, PathInBase};
+use yard_agent_shim::checkpoints::managed::Request;
+
+/// The time before the first search, so that short jobs have none. It doubles up to the maximum.
+const PAUSE_MIN: Duration = Duration::from_secs(30);
+const PAUSE_MAX: Duration = Duration::from_secs(5 * 60);
+
+/// Searches the working directory from time to time, until it has warned.
+pub(super) async fn watch(staged: &StagedAssignment) {
+    let StagedAssignment { shim_input, launch, context, .. } = staged;
+    let mut tasks = shim_input.chain.tasks();
+    let (Some((task, attempt)), None) = (tasks.next(), tasks.next()) else { return };
+    let has_private_directory = launch.code.is_some() || launch.image.is_some();
+    let may_train = launch.worker.is_none() && shim_input.assignment.node_rank == 0;
+    if launch.checkpoint.is_some() || !has_private_directory || !may_train {
+        return;
+    }
+    let mut pause = PAUSE_MIN;
+    loop {
+        sleep(pause).await;
+        pause = PAUSE_MAX.min(pause * 2);
+        let Some(request) = request_for(staged) else { continue };
+        let process = ArchiveProcess::start(&context.agent_executable, shim_input, &request, None);
+        if let Ok(process) = process.await
+            && let Ok(Some(warning)) = process.response::<Option<String>>().await
+        {
+            let log_dir = context.paths.attempt_logs(shim_input.assignment.job, task, attempt);
+            return write_note(shim_input, &log_dir, &warning.replace('\n', " "));
+        }
+    }
+}
+
+/// `None` unless the ranks run, in a directory that is deleted with the attempt.
+fn request_for(staged: &StagedAssignment) -> Option<Request> {
+    let plan = CollectionPlan::read(&staged.shim_dir)?;
+    let started_at = staged.shim_dir.join(COLLECTION_PLAN_FILE).metadata().ok()?.modified().ok()?;
+    let PathInBase { base, path } = plan.undeclared_files_root?;
+    let workdir = match base {
+        BaseDirectory::Scratch => {
+            let below_code =
+                staged.launch.workdir.as_deref().filter(|_| staged.launch.code.is_some());
+            let below_code = Some(Path::new(below_code.unwrap_or_default()))
+                .filter(|path| path.is_relative())?;
+            PathBuf::from(plan.scratch_directory).join(path).join(below_code)
+        }
+        BaseDirectory::WritableLayer => {
+            staged.shim_dir.join(WRITABLE_LAYER_DIR).join("upper").join(path)
+        }
+    };
+    // The code's files may have the same time as the plan, which is written right after them.
+    let started_wall_ms = started_at.duration_since(UNIX_EPOCH).ok()?.as_millis() as u64 + 1;
+    Some(Request::FindUnpreservedModel(workdir, started_wall_ms))
+}

@@ -1,0 +1,97 @@
+//! The rules for `checkpoint.path`, `resume_args`, `keep` and `from_step`.
+
+use super::{Checkpoint, CheckpointMode};
+use crate::ErrorCode;
+use crate::limits::CHECKPOINT_PATHS_MAX;
+use crate::spec::problem::Issue;
+use crate::spec::tree::Value;
+use crate::spec::walk::{MapView, Walk};
+
+/// The spellings of the placeholder in `resume_args`. Braces need quotes in a YAML flow mapping.
+const RESUME_PLACEHOLDERS: [&str; 2] = ["${YARD_RESUME_FROM}", "$YARD_RESUME_FROM"];
+
+/// Replaces the placeholder in one of `checkpoint.resume_args` with the path of a checkpoint.
+#[must_use]
+pub fn expand_resume_argument(argument: &str, path: &str) -> String {
+    let [braced, bare] = RESUME_PLACEHOLDERS;
+    argument.replace(braced, bare).replace(bare, path)
+}
+
+/// Whether the job file has a value for `path`, valid or not.
+pub(super) fn is_given(map: &MapView<'_>) -> bool {
+    let is_empty = |value: &Value| matches!(value, Value::List(items) if items.is_empty());
+    map.get("path").is_some_and(|node| !node.is_null() && !is_empty(&node.value))
+}
+
+pub(super) fn check(checkpoint: &Checkpoint, map: &MapView<'_>, walk: &mut Walk<'_>) {
+    let mut reject = |key: &'static str, code, message: &str, fix: &str| {
+        if let Some(node) = map.get(key) {
+            walk.within(key, |walk| walk.reject(node, Issue::new(code, message, fix)));
+        }
+    };
+    let has_path = checkpoint.has_snapshots();
+    let conflicts = [
+        (
+            has_path && !checkpoint.is_managed(),
+            "path",
+            "path is on each node's own disk, but dir is on shared storage",
+            "remove one of them",
+        ),
+        (
+            has_path && checkpoint.mode == CheckpointMode::Published,
+            "path",
+            "with mode: published, the job saves to $YARD_CHECKPOINT_DIR and reports each save",
+            "remove checkpoint.mode",
+        ),
+        (
+            checkpoint.keep.is_some() && !is_given(map),
+            "keep",
+            "keep applies only to the snapshots of path",
+            "set path to the directory in which the script saves, or remove keep",
+        ),
+        (
+            !checkpoint.resume_args.is_empty() && checkpoint.resume_flag.is_some(),
+            "resume_flag",
+            "resume_args replaces resume_flag",
+            "add the flag to resume_args, followed by $YARD_RESUME_FROM",
+        ),
+        (
+            checkpoint.from_step.is_some() && map.get("from").is_none(),
+            "from_step",
+            "from_step selects a checkpoint of the job that from names",
+            "add from: JOB",
+        ),
+    ];
+    for (_, key, message, fix) in conflicts.into_iter().filter(|(applies, ..)| *applies) {
+        reject(key, ErrorCode::Conflict, message, fix);
+    }
+    if checkpoint.path.len() > CHECKPOINT_PATHS_MAX {
+        let message = format!("at most {CHECKPOINT_PATHS_MAX} paths are allowed");
+        reject("path", ErrorCode::OutOfRange, &message, "name a directory that contains them");
+    }
+    if let Some(message) = checkpoint.path.iter().find_map(|path| path_problem(path.as_str())) {
+        let fix = "name the directory in which the script saves, or write . for the whole working \
+                   directory";
+        reject("path", ErrorCode::BadPath, message, fix);
+    }
+    let mut arguments = checkpoint.resume_args.iter();
+    if arguments.any(|argument| expand_resume_argument(argument.as_str(), "").contains('$')) {
+        let message = "no shell expands these arguments, and the only placeholder is \
+                       $YARD_RESUME_FROM";
+        reject("resume_args", ErrorCode::BadPlaceholder, message, "write the value itself");
+    }
+}
+
+fn path_problem(path: &str) -> Option<&'static str> {
+    if path.contains(['*', '?']) {
+        Some("a path cannot be a pattern")
+    } else if path.contains('$') || path.starts_with('~') {
+        Some("variables and ~ are not expanded in this path")
+    } else if path.contains("://") {
+        Some("this is a URL, not a path")
+    } else if path.starts_with('/') && path.split('/').all(|part| ["", "."].contains(&part)) {
+        Some("the root directory cannot be preserved")
+    } else {
+        None
+    }
+}

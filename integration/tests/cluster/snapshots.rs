@@ -1,0 +1,199 @@
+//! Snapshots of `checkpoint.path`, for scripts that know nothing about the cluster.
+
+use crate::multi_host::hosts::MultiHostCluster;
+use crate::world::image::{Image, Layer};
+use crate::world::{Cluster, Home, await_some, await_true};
+use serde_json::Value;
+use std::fs;
+
+/// Continues from `out/ckpt` if it gets `--resume`, saves one step, and then waits. With
+/// `--finish`, it writes its model and exits instead.
+const FIXED_NAME_SCRIPT: &str = r#"
+step=0
+case "$*" in *--resume*) step=$(tr -d '\0' < out/ckpt); echo "loaded $step from $2";; esac
+mkdir -p out model
+[ -e model/best ] || echo "best of attempt $YARD_ATTEMPT" > model/best
+printf '\0%s' $((step + 1)) > out/ckpt
+[ $YARD_ATTEMPT = "$LAST_ATTEMPT" ] || exec sleep 1000
+echo final > out/final"#;
+
+/// Writes `train.sh`, and a job file that runs it. `fields` are further lines of that file.
+fn write_job(home: &Home, fields: &str, script: &str) {
+    let code = home.work_dir().join("code");
+    fs::create_dir_all(&code).expect("the disk has free space");
+    fs::write(code.join("train.sh"), script).expect("the disk has free space");
+    let job_file = format!(
+        "resources: {{cpus: 0.1, memory: 64MiB}}\ncode: code\ncommand: [sh, train.sh]\n{fields}\n"
+    );
+    fs::write(home.work_dir().join("job.yaml"), job_file).expect("the disk has free space");
+}
+
+fn submit(home: &Home, fields: &str, script: &str) -> String {
+    write_job(home, fields, script);
+    home.yard(&["submit", "job.yaml"]).run_ok().stdout.trim().into()
+}
+
+fn status(home: &Home, job: &str) -> Value {
+    home.yard(&["show", job, "-o", "json"]).run_ok().json()["managed_checkpoints"].take()
+}
+
+fn await_durable_snapshot(home: &Home, job: &str, number: u64) {
+    await_true(&format!("snapshot {number} is durable"), || {
+        status(home, job)["durable_step"] == number
+    });
+}
+
+fn read(home: &Home, path: &str) -> String {
+    fs::read_to_string(home.work_dir().join(path)).unwrap_or_else(|error| panic!("{path}: {error}"))
+}
+
+#[test]
+fn a_fixed_name_is_restored_in_place_and_the_outputs_of_all_attempts_are_fetched() {
+    let cluster = Cluster::start(1);
+    let home = &cluster.home;
+    let fields = "checkpoint: {path: out, resume_args: --resume $YARD_RESUME_FROM}\n\
+                  outputs: {model: {path: model}}\nenv: {LAST_ATTEMPT: 2}";
+    write_job(home, fields, FIXED_NAME_SCRIPT);
+    let run = cluster.yard(&["run", "job.yaml", "--fetch=results"]).spawn();
+    await_true("the job exists", || cluster.yard(&["show", "last"]).run().exit_code == 0);
+    let rehearsal = cluster.yard(&["rehearse", "last"]).run();
+    rehearsal.assert_stderr_has(&["restarting from the copy"]);
+    let run = run.wait();
+    assert_eq!(run.exit_code, 0, "{run}");
+    run.assert_stdout_has(&["loaded 1 from /", "/code/out/ckpt"]);
+    run.assert_stderr_has(&["attempt 2 resumes from out/ckpt (snapshot 1)"]);
+    assert_eq!(read(home, "results/model/best"), "best of attempt 1\n");
+    assert_eq!(read(home, "results/checkpoint/out/final"), "final\n");
+    assert!(!home.work_dir().join("results/checkpoint/.yard-snapshot-0").exists());
+}
+
+#[test]
+#[ignore = "waits for several saves to settle"]
+fn a_rehearsal_shows_that_a_job_starts_over_and_a_new_job_continues_from_the_kept_snapshot() {
+    let cluster = Cluster::start(1);
+    let home = &cluster.home;
+    let script = r#"step=10
+        case "$*" in *--resume*) step=$(($(ls out | tail -1 | cut -d- -f2) + 10)); cat out/*;; esac
+        [ $YARD_ATTEMPT = 1 ] && [ -z "$1" ] && step=50
+        mkdir -p out; printf '\0' > out/step-$step; exec sleep 1000"#;
+    let job = submit(home, "checkpoint: {path: out}", script);
+    let rehearsal = cluster.yard(&["rehearse", &job]).run_expecting(1);
+    rehearsal.assert_stderr_has(&["failed: attempt 2 did not load snapshot 1", "resume_args"]);
+    cluster.yard(&["why", &job]).run_ok().assert_stdout_has(&["did not load snapshot 1"]);
+    cluster.yard(&["cancel", &job]).run_ok();
+    cluster.yard(&["wait", &job]).run();
+
+    let fields = |step| {
+        format!("checkpoint: {{path: out, resume_args: --resume, from: {job}, from_step: {step}}}")
+    };
+    let refused = submit(home, &fields(9), script);
+    cluster.yard(&["wait", &refused]).run_expecting(125);
+    cluster
+        .yard(&["why", &refused])
+        .run_ok()
+        .assert_stdout_has(&["does not keep from_step 9; it keeps: 2, 1"]);
+    let continued = submit(home, &fields(1), script);
+    cluster
+        .yard(&["rehearse", &continued])
+        .run_ok()
+        .assert_stderr_has(&["passed: attempt 2 continued"]);
+    let listing =
+        ["snapshot 2: out/step-70, attempt 2, repeated", "snapshot 1: out/step-60, attempt 1"];
+    cluster.yard(&["show", &continued]).run_ok().assert_stdout_has(&listing);
+}
+
+#[test]
+#[ignore = "waits for several saves to settle"]
+fn a_snapshot_that_does_not_load_is_replaced_by_the_previous_one() {
+    let cluster = Cluster::start(1);
+    let script = r#"if [ -e ckpt ]; then grep -aq good ckpt && echo "loaded the good save"; exit; fi
+        printf '\0good' > ckpt
+        until [ -e $YARD_CHECKPOINT_REQUEST ]; do sleep 0.05; done
+        printf '\0corrupt' > ckpt; exec sleep 1000"#;
+    let job = submit(&cluster.home, "checkpoint: {path: .}", script);
+    await_durable_snapshot(&cluster.home, &job, 1);
+    cluster.yard(&["checkpoint", &job]).run_ok();
+    await_durable_snapshot(&cluster.home, &job, 2);
+    cluster.yard(&["requeue", &job]).run_ok();
+    cluster.yard(&["wait", &job]).run_ok();
+    let logs = cluster.yard(&["logs", &job]).run_ok();
+    logs.assert_stdout_has(&["loaded the good save"]);
+    logs.assert_stderr_has(&["attempt 4 resumes from ckpt (snapshot 1), because attempts failed"]);
+}
+
+#[test]
+#[ignore = "waits for the search of the working directory"]
+fn a_model_outside_the_path_causes_a_warning_with_the_line_to_write() {
+    let cluster = Cluster::start(1);
+    let script = "mkdir output; echo weights > output/ckpt.pt; exec sleep 1000";
+    let job = submit(&cluster.home, "checkpoint: {path: out}", script);
+    let without_checkpoint = submit(&cluster.home, "", &format!("sleep 1; {script}"));
+    await_true("the job without checkpoints has a warning", || {
+        let logs = cluster.yard(&["logs", &without_checkpoint]).run();
+        logs.stderr.contains("add to the job file: checkpoint: {path: output}")
+    });
+    let why = await_some("the warning", || {
+        Some(cluster.yard(&["why", &job]).run_ok())
+            .filter(|why| why.stdout.contains("output/ckpt.pt"))
+    });
+    why.assert_stdout_has(&["write checkpoint: {path: output}"]);
+}
+
+#[test]
+#[ignore = "waits for a lease to expire"]
+fn a_gang_survives_a_power_cut_during_a_save_with_a_late_rank_as_root() {
+    let mut hosts = MultiHostCluster::start_with_private_disks(3);
+    // Rank 1 saves 4 seconds after rank 0, and never makes its third save.
+    let script = r#"if [ -n "$1" ]; then echo "$PWD has" $(cat out/* | tr -d '\0'); exit; fi
+        mkdir out; echo $YARD_NODE_NAME
+        for step in 1 2 3; do
+          sleep $((YARD_RANK * 4))
+          [ $YARD_RANK$step = 13 ] || printf '\0rank%s:%s ' $YARD_RANK $step > out/rank$YARD_RANK
+          sleep $((10 - YARD_RANK * 4))
+        done
+        echo interrupted; exec sleep 1000"#;
+    let job =
+        submit(&hosts.home, "nodes: 2\ncheckpoint: {path: out, resume_args: --resume}", script);
+    let logs = await_some("rank 0 has made its third save", || {
+        let logs = hosts.yard(&["logs", &job, "--rank", "0"]).run().stdout;
+        logs.contains("interrupted").then_some(logs)
+    });
+    let host = hosts.host_numbers().find(|host| logs.contains(&hosts.node_name(*host)));
+    hosts.switch_host_off(host.expect("rank 0 has printed its node"));
+    hosts.yard(&["wait", &job]).run_ok();
+    let logs = hosts.yard(&["logs", &job]).run_ok();
+    let expected = "/run/yard-code/3/2/1/code has rank0:2 rank1:2\n";
+    assert_eq!(logs.stdout.matches(expected).count(), 2, "{logs}");
+}
+
+#[test]
+#[ignore = "waits for a save to settle"]
+fn paths_in_an_image_and_in_the_code_are_restored_as_root() {
+    let cluster = Cluster::start(1);
+    let home = &cluster.home;
+    let layer = Layer::new().directory("work", 0o777).directory("work/run", 0o777);
+    let layer = layer.file("work/run/obsolete", 0o666, "image");
+    let image = Image::busybox().with_layer(layer).write_layout(&home.work_dir().join("image"));
+    let script = r#"if [ -e /work/run/a/ckpt ]; then echo $(ls /work/run) $(cat /work/run/a/ckpt out/ckpt | tr -d '\0'); exit; fi
+        rm /work/run/obsolete; mkdir /work/run/a out
+        printf '\0image ' > /work/run/a/ckpt; printf '\0code' > out/ckpt; exec sleep 1000"#;
+    let job =
+        submit(home, &format!("image: '{image}'\ncheckpoint: {{path: [/work/run, out]}}"), script);
+    await_durable_snapshot(home, &job, 1);
+    cluster.yard(&["requeue", &job]).run_ok();
+    cluster.yard(&["wait", &job]).run_ok();
+    assert_eq!(cluster.yard(&["logs", &job]).run_ok().stdout, "a image code\n");
+}
+
+#[test]
+fn a_path_outside_the_jobs_own_copy_is_refused() {
+    let cluster = Cluster::start(1);
+    let refusal = cluster.yard(&["submit", "--set", "checkpoint.path=out", "--", "true"]).run();
+    refusal.assert_stderr_has(&["the job has neither", "add code: ."]);
+    let job = submit(&cluster.home, "checkpoint: {path: /srv/run}", "true");
+    cluster.yard(&["wait", &job]).run_expecting(125);
+    cluster
+        .yard(&["why", &job])
+        .run_ok()
+        .assert_stdout_has(&["/srv/run is not in the job's own copy"]);
+}
