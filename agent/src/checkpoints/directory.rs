@@ -195,7 +195,8 @@ impl CheckpointDirectory {
         write_note(&self.shim_input, &self.log_dir, message);
     }
 
-    /// Like [`CheckpointDirectory::note`], but also writes to `prepare.err`, which `yard why` quotes.
+    /// Like [`CheckpointDirectory::note`], but also writes to `prepare.err`, which `yard why`
+    /// quotes.
     pub(crate) fn lasting_note(&self, message: &str) {
         // A message may contain the name of a file.
         let message = message.replace('\n', " ");
@@ -256,7 +257,9 @@ impl ArchiveProcess {
 pub(crate) fn write_note(shim_input: &ShimInput, log_dir: &Path, message: &str) {
     // Without hole punching, a rank's log has segments, which allow only one writer.
     let rank_log = log_dir.join("0.err");
-    let can_append = !shim_input.settings.lacks_hole_punching && rank_log.exists();
+    // A rank's stderr log exists only once the rank has written to it.
+    let has_rank = rank_log.exists() || log_dir.join("0.out").exists();
+    let can_append = !shim_input.settings.lacks_hole_punching && has_rank;
     let path = if can_append { rank_log } else { log_dir.join("prepare.err") };
     let line = format!("yard: {CHECKPOINT_NOTE_PREFIX}{message}\n");
     let _ = open_for_appending(&path).and_then(|mut file| file.write_all(line.as_bytes()));

@@ -50,8 +50,8 @@ use yard_core::launch::LaunchSpec;
 /// for its layers.
 ///
 /// `LastScanStage`, `CollectStage` and `OutputCopyStage` fetch nothing. The first two are at the
-/// bottom, so that they save first. `OutputCopyStage` and `CheckpointStage` are at the top, so that they save last:
-/// each waits for a copy, which may use up all the time that is allowed for saving.
+/// bottom, so that they save first. `OutputCopyStage` and `CheckpointStage` are at the top, so that
+/// they save last: each waits for a copy, which may use up all the time that is allowed for saving.
 pub(crate) static STAGES: &[&dyn Stage] = &[
     &outputs::OutputCopyStage,
     &checkpoint::CheckpointStage,

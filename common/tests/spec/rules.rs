@@ -64,7 +64,7 @@ const MISTAKES: &[(&str, ErrorCode, &str)] = &[
     ("{command: a, code: ., checkpoint: {path: o, dir: /c}}", Conflict, "checkpoint.path"),
     ("{command: a, code: ., checkpoint: {path: o, mode: published}}", Conflict, "checkpoint.path"),
     ("{command: a, code: ., checkpoint: {path: 'out/*.pt'}}", BadPath, "checkpoint.path"),
-    ("{command: a, code: ., checkpoint: {path: $HOME/out}}", BadPath, "checkpoint.path"),
+    ("{command: a, code: ., checkpoint: {path: out/$RUN}}", BadPath, "checkpoint.path"),
     ("{command: a, checkpoint: {dir: /c, keep: 3}}", Conflict, "checkpoint.keep"),
     ("{command: a, checkpoint: {dir: /c, from_step: 3}}", Conflict, "checkpoint.from_step"),
     (

@@ -171,14 +171,16 @@ fn a_gang_survives_a_power_cut_during_a_save_with_a_late_rank_as_root() {
 fn paths_in_an_image_and_in_the_code_are_restored_as_root() {
     let cluster = Cluster::start(1);
     let home = &cluster.home;
-    let layer = Layer::new().directory("work", 0o777).directory("work/run", 0o777);
-    let layer = layer.file("work/run/obsolete", 0o666, "image");
+    let layer = Layer::new().directory("app", 0o777).directory("app/run", 0o777);
+    let layer = layer.file("app/run/obsolete", 0o666, "image");
     let image = Image::busybox().with_layer(layer).write_layout(&home.work_dir().join("image"));
-    let script = r#"if [ -e /work/run/a/ckpt ]; then echo $(ls /work/run) $(cat /work/run/a/ckpt out/ckpt | tr -d '\0'); exit; fi
-        rm /work/run/obsolete; mkdir /work/run/a out
-        printf '\0image ' > /work/run/a/ckpt; printf '\0code' > out/ckpt; exec sleep 1000"#;
+    let script = r#"if [ -e /app/run/a/ckpt ]; then
+          echo $(ls /app/run) $(cat /app/run/a/ckpt out/ckpt | tr -d '\0'); exit
+        fi
+        rm /app/run/obsolete; mkdir /app/run/a out
+        printf '\0image ' > /app/run/a/ckpt; printf '\0code' > out/ckpt; exec sleep 1000"#;
     let job =
-        submit(home, &format!("image: '{image}'\ncheckpoint: {{path: [/work/run, out]}}"), script);
+        submit(home, &format!("image: '{image}'\ncheckpoint: {{path: [/app/run, out]}}"), script);
     await_durable_snapshot(home, &job, 1);
     cluster.yard(&["requeue", &job]).run_ok();
     cluster.yard(&["wait", &job]).run_ok();

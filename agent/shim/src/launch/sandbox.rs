@@ -76,7 +76,8 @@ pub(crate) struct Sandbox {
     /// Directories that are bind-mounted in that namespace, each as a pair of the path that the job
     /// sees and the path that the shim sees.
     pub(crate) temp_dir_mounts: Vec<(&'static str, PathBuf)>,
-    /// Whether the job sees its code below [`CODE_MOUNT_POINT`], on every node and in every attempt.
+    /// Whether the job sees its code below [`CODE_MOUNT_POINT`], on every node and in every
+    /// attempt.
     pub(crate) has_code_mount: bool,
     /// Whether the restored checkpoint is one of the job that `checkpoint.from` names.
     pub(crate) resumes_from_other_job: bool,

@@ -121,8 +121,8 @@ impl Step for CreateNamespaces {
     }
 }
 
-/// The directory that has the job's managed checkpoints, and the path at which the job sees it. With
-/// `checkpoint.path`, that is its code. A path in an image is the same everywhere already.
+/// The directory that has the job's managed checkpoints, and the path at which the job sees it.
+/// With `checkpoint.path`, that is its code. A path in an image is the same everywhere already.
 fn checkpoint_mount(sandbox: &Sandbox) -> Option<(PathBuf, &'static str)> {
     sandbox.launch.managed_checkpoints()?;
     if sandbox.launch.snapshots().is_none() {

@@ -154,7 +154,7 @@ pub enum Command {
     Ssh(SshArgs),
     /// Ask running jobs to save a checkpoint
     Checkpoint(JobSelectionArgs),
-    /// Restart a running job from the copy of its checkpoint, and check that training continues
+    /// Restart a running job from its checkpoint, and check that training continues
     Rehearse(RehearseArgs),
     /// Report metrics or a checkpoint from inside a job
     Report(ReportArgs),

@@ -33,7 +33,8 @@ pub(super) async fn get(session: &Session, args: &FilesGetArgs) -> Result<u8, Fa
     Ok(exit_code(&summary))
 }
 
-/// Rejects `--fetch` if the job has neither outputs nor managed checkpoints, or if the download could overwrite files.
+/// Rejects `--fetch` if the job has neither outputs nor managed checkpoints, or if the download
+/// could overwrite files.
 pub(super) fn check_fetch_flag(prepared: &PreparedJob, destination: &Path) -> Result<(), Failure> {
     let Outputs(outputs) = &prepared.spec.outputs;
     let has_checkpoint = names_checkpoint(&prepared.spec, CheckpointName::NEWEST);

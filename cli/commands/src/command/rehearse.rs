@@ -116,7 +116,8 @@ impl Task<'_> {
         let status = explanation.managed_checkpoints.ok_or_else(|| {
             Failure::usage(
                 format!("the cluster keeps no copies of the checkpoints of job {}", self.job_id),
-                "set checkpoint.path; or, with checkpoint.dir, run `yard requeue` and compare the logs",
+                "set checkpoint.path; or, with checkpoint.dir, run `yard requeue` and compare the \
+                 logs",
             )
         })?;
         Ok((explanation.progress.map_or(0, |progress| progress.attempt), status))

@@ -37,7 +37,7 @@ pub fn render(job: &v1::Job, spec: &JobSpec, response: &v1::ListOutputsResponse)
             && spec.checkpoint.as_ref().is_some_and(Checkpoint::is_managed);
         if has_stored_checkpoint && !problems.is_empty() && rows.iter().all(|row| row.files == 0) {
             lines.push(format!(
-                "  for a model that was saved next to the checkpoints: yard files get {}:checkpoint",
+                "  for a model next to the checkpoints: yard files get {}:checkpoint",
                 job.id
             ));
         }

@@ -85,8 +85,8 @@ pub(super) fn check(checkpoint: &Checkpoint, map: &MapView<'_>, walk: &mut Walk<
 fn path_problem(path: &str) -> Option<&'static str> {
     if path.contains(['*', '?']) {
         Some("a path cannot be a pattern")
-    } else if path.contains('$') || path.starts_with('~') {
-        Some("variables and ~ are not expanded in this path")
+    } else if path.contains('$') {
+        Some("variables are not replaced in paths")
     } else if path.contains("://") {
         Some("this is a URL, not a path")
     } else if path.starts_with('/') && path.split('/').all(|part| ["", "."].contains(&part)) {

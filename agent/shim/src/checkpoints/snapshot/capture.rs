@@ -10,7 +10,7 @@ use super::metadata::{EntryMetadata, PartMetadata};
 use super::names;
 use super::plan::Plan;
 use super::retention::{self, Candidate};
-use super::state::{self, State, Store};
+use super::state::{self, Store, Tracking};
 use super::tracker::Tracker;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
@@ -36,7 +36,7 @@ pub(super) struct Selection {
 
 impl Selection {
     /// Also adds a note to the tracker if older saves are omitted.
-    pub(super) fn new(plan: &Plan, state: &mut State, listing: Listing) -> Selection {
+    pub(super) fn new(plan: &Plan, state: &mut Tracking, listing: Listing) -> Selection {
         let tracker = &mut state.tracker;
         let checksum = state::checksum(tracker, &listing);
         let omitted = omitted_entries(plan, tracker, &listing);

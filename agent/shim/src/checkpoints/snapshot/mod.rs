@@ -32,7 +32,7 @@ use super::managed::CaptureOutcome;
 use capture::Selection;
 use listing::{Kind, Listing};
 use serde::{Deserialize, Serialize};
-use state::{State, Store};
+use state::{Store, Tracking};
 use std::fs::{self, File};
 use std::io;
 use std::path::Path;
@@ -111,8 +111,8 @@ pub(super) fn unpreserved_model_warning(workdir: &Path, started_wall_ms: u64) ->
     let changed_wall_ms = started_wall_ms..wall_ms() - UNPRESERVED_INTERVAL_MS;
     let model = unpreserved::find_model(workdir, &[], changed_wall_ms)?;
     Some(format!(
-        "warning: the job has saved {}, but would start from the beginning after a node failure. To \
-         resume, add to the job file: checkpoint: {{path: {}}}",
+        "warning: the job has saved {}, but would start from the beginning after a node failure. \
+         To resume, add to the job file: checkpoint: {{path: {}}}",
         model.display(),
         unpreserved::suggested_path(&model)
     ))
@@ -197,7 +197,7 @@ fn watch(shim_dir: &Path, store: &Store, known_sequence: u64) -> io::Result<News
     Ok(News { has_exited: true, ..News::default() })
 }
 
-fn warn_of_unpreserved_model(plan: &Plan, state: &mut State) {
+fn warn_of_unpreserved_model(plan: &Plan, state: &mut Tracking) {
     let Some(workdir) = plan.workdir.as_ref().filter(|_| plan.position == 0) else { return };
     if state.tracker.history.has_binary_save() {
         return;
@@ -215,7 +215,7 @@ fn warn_of_unpreserved_model(plan: &Plan, state: &mut State) {
     }
 }
 
-fn take_news(plan: &Plan, state: &mut State, known_sequence: u64) -> News {
+fn take_news(plan: &Plan, state: &mut Tracking, known_sequence: u64) -> News {
     let tracker = &mut state.tracker;
     if tracker.resume_check == Some(ResumeCheck::StartedOver) && plan.position == 0 {
         let fix = if plan.has_resume_arguments {
@@ -251,7 +251,7 @@ fn finish(plan: &Plan, store: &Store, now_ms: u64) -> io::Result<News> {
 
 /// Links this node's files into the state's directory, and changes `listing` to match. Deletes the
 /// restored files of other nodes, which would otherwise be collected as outdated duplicates.
-fn keep_final_files(store: &Store, state: &State, listing: &mut Listing) -> io::Result<()> {
+fn keep_final_files(store: &Store, state: &Tracking, listing: &mut Listing) -> io::Result<()> {
     let directory = store.directory.join("final");
     let _ = fs::remove_dir_all(&directory);
     fs::create_dir(&directory)?;

@@ -7,7 +7,7 @@ use super::listing::{Content, Listing};
 use super::metadata::{EntryMetadata, PartMetadata};
 use super::names;
 use super::plan::{OUTPUTS_NAME, Plan, Root};
-use super::state::{self, STATE_DIR, State, Store, UNREAD_SECONDS, WITNESS_DIR};
+use super::state::{self, STATE_DIR, Store, Tracking, UNREAD_SECONDS, WITNESS_DIR};
 use super::tracker::{self, Owner, RestoredSave, TrackedFile};
 use crate::file_clock::wait_for_tick;
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, utimensat};
@@ -41,7 +41,7 @@ pub(super) fn restore(plan: &Plan, shim_dir: &Path, now_ms: u64) -> io::Result<(
     let restored = move_into_place(plan, &unpacked, &parts)?;
     apply_metadata(&restored, &store)?;
 
-    let mut state = State { started_wall_ms: yard_agent_sys::wall_ms(), ..State::default() };
+    let mut state = Tracking { started_wall_ms: yard_agent_sys::wall_ms(), ..Tracking::default() };
     let tracker = &mut state.tracker;
     let listing = Listing::read(plan)?;
     for (name, entry) in listing.files() {

@@ -28,7 +28,7 @@ pub(super) const WITNESS_DIR: &str = "witnesses";
 pub(super) const UNREAD_SECONDS: i64 = 1;
 
 #[derive(Clone, Debug, Default, Encode, Decode)]
-pub(super) struct State {
+pub(super) struct Tracking {
     #[n(0)]
     pub(super) tracker: Tracker,
     /// When the ranks started, in milliseconds since 1970.
@@ -60,14 +60,14 @@ impl Store {
         self.directory.join(STATE_FILE).exists()
     }
 
-    pub(super) fn write(&self, state: &State) -> io::Result<()> {
+    pub(super) fn write(&self, state: &Tracking) -> io::Result<()> {
         self.write_bytes(&minicbor::to_vec(state).map_err(io::Error::other)?)
     }
 
     /// Calls `change` with the state, under a lock, and stores the changes.
     pub(super) fn update<T>(
         &self,
-        change: impl FnOnce(&mut State) -> io::Result<T>,
+        change: impl FnOnce(&mut Tracking) -> io::Result<T>,
     ) -> io::Result<T> {
         let lock = File::open(&self.directory)?;
         lock.lock()?;
@@ -86,7 +86,7 @@ impl Store {
     pub(super) fn scan(
         &self,
         plan: &Plan,
-        state: &mut State,
+        state: &mut Tracking,
         (now_ms, has_exited): (u64, bool),
     ) -> io::Result<Listing> {
         if let Some(listing) = &state.final_listing {

@@ -1,6 +1,7 @@
 //! Decides from a sequence of scans when a program has finished a save. This module does no I/O.
 //!
-//! A file is either a *log*, which never triggers or delays a snapshot, or a *state file*. The rules:
+//! A file is either a *log*, which never triggers or delays a snapshot, or a *state file*. The
+//! rules:
 //!
 //! 1. A burst of changes *settles* when its files are closed, intact and quiet.
 //! 2. A burst that writes a slot of the newest save again begins the next save. Any other burst
@@ -156,7 +157,7 @@ pub(super) struct Checks {
 }
 
 impl Tracker {
-    pub(super) fn record(&mut self, scan: Scan, now_ms: u64) {
+    pub(super) fn record(&mut self, mut scan: Scan, now_ms: u64) {
         for name in scan.missing {
             let Some(file) = self.files.remove(&name) else { continue };
             if !file.is_log {
@@ -182,6 +183,13 @@ impl Tracker {
         }
         if scan.files.is_empty() {
             return;
+        }
+        // An empty file in the place of a binary one is the start of a save, and not a marker.
+        let binary_files = self.history.save.iter().filter(|(_, file)| file.is_binary);
+        let binary_slots: BTreeSet<String> =
+            binary_files.map(|(name, _)| names::slot(name)).collect();
+        for file in scan.files.iter_mut().filter(|file| file.version.len == 0) {
+            file.content.is_binary |= binary_slots.contains(&names::slot(&file.name));
         }
         self.detect_rewritten_text(&scan.files);
         let expected_slots = &self.history.usual_slots() | &self.history.save_slots();

@@ -99,8 +99,8 @@ fn file_name(index: usize, method: Method, save: usize) -> String {
     }
 }
 
-/// Runs a program. `may_resume_within_first_save` is whether a snapshot that is taken during the first
-/// save may be incomplete, since no earlier save shows which files to expect.
+/// Runs a program. `may_resume_within_first_save` is whether a snapshot that is taken during the
+/// first save may be incomplete, since no earlier save shows which files to expect.
 fn check(program: &Program, may_resume_within_first_save: bool) {
     let format = program.has_marker.then(|| "step-*/DONE".into());
     let node = Node::with_plan(|plan| plan.format = format).restored_from(&[]);
