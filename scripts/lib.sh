@@ -131,14 +131,14 @@ need_micromamba() {
 
 # need_training: PyTorch 2 for CPUs with the Hugging Face Trainer and Lightning, in $YARD_TRAINING.
 need_training() {
-  local modules=accelerate,lightning,tensorboard,transformers
+  local modules=accelerate,lightning,peft,tensorboard,transformers,trl
   if "$YARD_TRAINING/bin/python3" -c "import $modules" 2>/dev/null; then return; fi
   need_micromamba
   micromamba create --quiet --yes --prefix "$YARD_TRAINING" --channel conda-forge \
     python=3.12 pytorch-cpu=2.13 transformers=5.17 accelerate=1.13 lightning=2.6 pip ||
     die "cannot install PyTorch from conda-forge"
   # That of conda-forge needs another protobuf than its PyTorch.
-  "$YARD_TRAINING/bin/pip" install --quiet --root-user-action=ignore tensorboard
+  "$YARD_TRAINING/bin/pip" install --quiet --root-user-action=ignore tensorboard peft trl
 }
 
 # need_trackers: MLflow with its server, and the client of Weights & Biases, in target/trackers.

@@ -285,6 +285,7 @@ pub const CHECKPOINT_URI_BYTES_MAX: usize = 1_024;
 pub const CHECKPOINT_PATHS_MAX: usize = 16;
 /// The start of the name of the file in which a part of a snapshot has its modes and times. The
 /// node's position in the gang follows. Downloads omit these files.
+#[doc(hidden)]
 pub const SNAPSHOT_METADATA_PREFIX: &str = ".yard-snapshot-";
 /// How long a stop waits for a checkpoint, even if the job requests a longer wait: one hour.
 pub const CHECKPOINT_WAIT_MS_MAX: u64 = 3_600 * 1_000;

@@ -200,6 +200,8 @@ async fn submit_resuming_if_possible<F: Future<Output = Result<SubmittedRetry, E
         return submit(spec).await;
     }
     let earlier_source = fields["checkpoint"]["from"].take();
+    // That field selects a checkpoint of the earlier source.
+    fields["checkpoint"].as_object_mut().and_then(|checkpoint| checkpoint.remove("from_step"));
     fields["checkpoint"]["from"] = job_id.to_string().into();
     let problem = if original_job.archived {
         "is archived, and has no checkpoint"

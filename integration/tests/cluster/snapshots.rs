@@ -100,6 +100,13 @@ fn a_rehearsal_shows_that_a_job_starts_over_and_a_new_job_continues_from_the_kep
     let listing =
         ["snapshot 2: out/step-70, attempt 2, repeated", "snapshot 1: out/step-60, attempt 1"];
     cluster.yard(&["show", &continued]).run_ok().assert_stdout_has(&listing);
+
+    cluster.yard(&["cancel", &continued]).run_ok();
+    cluster.yard(&["wait", &continued]).run();
+    let retried = cluster.yard(&["retry", &continued]).run_ok().stdout.trim().to_string();
+    await_true("the retry resumes from the newest snapshot", || {
+        cluster.yard(&["logs", &retried]).run().stderr.contains("from out/step-70 (snapshot 2)")
+    });
 }
 
 #[test]

@@ -13,6 +13,7 @@
 mod erased_hosts;
 mod failures;
 mod hangs;
+mod recipes;
 mod stacks;
 mod straggler;
 

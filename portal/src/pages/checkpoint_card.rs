@@ -33,7 +33,10 @@ pub(super) async fn render(
             let urls = output_urls(job.id, query, no_node, newest_name);
             html! {
                 p {
-                    @if let Some(step) = step { "The newest checkpoint is step " (step) "." }
+                    @if let Some(step) = step {
+                        "The newest checkpoint is "
+                        (if listing.is_snapshot { "snapshot " } else { "step " }) (step) "."
+                    }
                     @else { "The job left files in its checkpoint directory." }
                 }
                 @for note in &listing.notes { p.muted { (note) } }

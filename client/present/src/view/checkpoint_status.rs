@@ -79,12 +79,14 @@ fn snapshot_lines(status: &v1::CheckpointStatus) -> Vec<String> {
 }
 
 /// What the `step` of a checkpoint counts.
+#[doc(hidden)]
 #[must_use]
 pub fn step_noun(is_snapshot: bool) -> &'static str {
     if is_snapshot { "snapshot" } else { "step" }
 }
 
 /// The newest safe checkpoint that an attempt can resume from.
+#[doc(hidden)]
 #[must_use]
 pub fn newest_safe(status: &v1::CheckpointStatus) -> Option<&v1::StoredCheckpoint> {
     status.checkpoints.iter().find(|checkpoint| {

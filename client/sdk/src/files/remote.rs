@@ -110,7 +110,8 @@ impl<'a> RemoteFiles<'a> {
                 || try_count == CHECKPOINT_TRIES_MAX
                 || !self.is_checkpoint_replaced().await
             {
-                let step_note = step.map(|step| format!("reading the checkpoint of step {step}"));
+                let noun = if root.is_snapshot { "snapshot" } else { "the checkpoint of step" };
+                let step_note = step.map(|step| format!("reading {noun} {step}"));
                 for note in step_note.iter().chain(&root.notes) {
                     self.cluster.emit_note(text::sanitize(note));
                 }

@@ -73,6 +73,11 @@ impl Api {
             let recorded = db.job(id, &all_workspaces)?.and_then(|record| record.goodput);
             Ok(recorded.filter(|goodput| goodput.has_progress_signal).or(measured))
         });
-        query.await
+        let mut goodput = query.await?;
+        // The history does not record when a job with snapshots saves, which the advice depends on.
+        if let Some(goodput) = goodput.as_mut().filter(|_| job.compiled.has_snapshots()) {
+            goodput.checkpoint_advice = None;
+        }
+        Ok(goodput)
     }
 }

@@ -242,8 +242,17 @@ fn finish(plan: &Plan, store: &Store, now_ms: u64) -> io::Result<News> {
         let mut listing = store.scan(plan, state, (now_ms, true))?;
         if state.final_listing.is_none() {
             keep_final_files(store, state, &mut listing)?;
+            if plan.position == 0 && store.has_read_restored() == Some(false) {
+                let note = "warning: the ranks exited without reading the restored checkpoint. If the \
+                    job has succeeded, it has not continued its training; check its logs";
+                state.tracker.notes.insert("unread".into(), note.into());
+            }
         }
-        let has_new_files = state::checksum(&state.tracker, &listing) != state.captured_checksum;
+        // A job that has deleted all its files keeps its last snapshot.
+        let has_files =
+            listing.files().any(|(name, entry)| state::is_own(&state.tracker, name, entry));
+        let has_new_files =
+            has_files && state::checksum(&state.tracker, &listing) != state.captured_checksum;
         state.final_listing = Some(listing);
         Ok(News { has_new_files, ..take_news(plan, state, /* known_sequence */ 0) })
     })
@@ -306,7 +315,13 @@ fn try_capture(
     let selected = store.update(|state| {
         let listing = store.scan(plan, state, (scanned_at_ms, false))?;
         let part_save = if has_succeeded {
-            Ok(state.tracker.describe_as_is(has_format, scanned_at_ms))
+            let mut part_save = state.tracker.describe_as_is(has_format, scanned_at_ms);
+            // If the job has deleted its save, as Keras does at the end, only other files remain.
+            let mut save_names = state.tracker.history.save.keys();
+            part_save
+                .save
+                .take_if(|_| !save_names.any(|name| state.tracker.files.contains_key(name)));
+            Ok(part_save)
         } else {
             state.tracker.describe(has_format, scanned_at_ms)
         };

@@ -109,6 +109,14 @@ impl Store {
         Ok(listing)
     }
 
+    /// Whether the job has read a restored file; `None` if that is unknown, or it has saved since.
+    pub(super) fn has_read_restored(&self) -> Option<bool> {
+        let witnesses = fs::read_dir(self.directory.join(WITNESS_DIR)).into_iter().flatten();
+        let access_times =
+            witnesses.flatten().filter_map(|file| Some(file.metadata().ok()?.atime()));
+        access_times.max().map(|seconds| seconds > UNREAD_SECONDS)
+    }
+
     fn write_bytes(&self, bytes: &[u8]) -> io::Result<()> {
         let new_path = self.directory.join("state.new");
         fs::write(&new_path, bytes)?;
@@ -122,15 +130,12 @@ impl Store {
             // A file that has just been deleted shows as a change in the next scan.
             file.is_some_and(|file| !integrity::is_complete(&file.path()).unwrap_or(true))
         };
-        let witnesses = fs::read_dir(self.directory.join(WITNESS_DIR)).into_iter().flatten();
-        let access_times =
-            witnesses.flatten().filter_map(|file| Some(file.metadata().ok()?.atime()));
         let new_names: Vec<&String> = burst_names().chain(tracker.history.save.keys()).collect();
         Checks {
             truncated_name: burst_names().find(is_truncated).cloned(),
             declared_names: declared_names(plan, &new_names),
             is_gang: plan.node_count > 1,
-            has_read_restored: access_times.max().map(|seconds| seconds > UNREAD_SECONDS),
+            has_read_restored: self.has_read_restored(),
         }
     }
 }

@@ -46,6 +46,7 @@ pub(crate) struct CheckpointFiles {
     user: PrincipalId,
     /// The name that refers to this checkpoint even after newer ones are saved.
     pub(crate) pinned_name: CheckpointName,
+    is_snapshot: bool,
     /// The parts that have files. A file's `part_index` is an index into this list.
     parts: Vec<PartLocation>,
     tree: Arc<CheckpointTree>,
@@ -87,6 +88,7 @@ impl Api {
                 step: checkpoint.step(),
                 number: Some(checkpoint.number),
             },
+            is_snapshot: checkpoint.snapshot_facts().is_some(),
             tree: self.checkpoint_tree(view.user, checkpoint, &parts).await?,
             parts,
             path: path.into(),
@@ -146,6 +148,7 @@ impl CheckpointFiles {
             page: Some(view.page_info(next_key)),
             pinned_name: self.pinned_name.to_string(),
             notes: self.notes(),
+            is_snapshot: self.is_snapshot,
         })
     }
 

@@ -121,6 +121,8 @@ fn an_unread_checkpoint_shows_that_the_job_started_over() {
     node.save(&["out/ckpt"], "1");
     let mount_flags = rustix::fs::statvfs(node.directory.path()).unwrap().f_flag;
     let records_reads = !mount_flags.contains(rustix::fs::StatVfsMountFlags::NOATIME);
+    let notes = node.resumed().exit().notes;
+    assert_eq!(notes.iter().any(|note| note.contains("exited without reading")), records_reads);
     for expected in [ResumeCheck::StartedOver, ResumeCheck::Loaded] {
         let mut resumed = node.resumed();
         if expected == ResumeCheck::Loaded {

@@ -162,12 +162,16 @@ fn the_last_files_can_be_captured_after_the_outputs_are_moved_away() {
     node.save(&["out/backup/weights"], "1");
     assert!(!Node::start().exit().has_new_files);
     fs::remove_dir_all(node.path("out/backup")).unwrap();
+    let mut without_model = node.resumed();
+    fs::remove_dir_all(without_model.path("out/backup")).unwrap();
+    assert!(!without_model.exit().has_new_files);
     node.write("model/final", "2");
     assert!(node.exit().has_new_files);
     fs::rename(node.path("model"), node.path("collected")).unwrap();
     node.capture(/* has_succeeded */ true);
     let restored = Node::with_plan(|_| {}).restored_from(&[node.parts.last().unwrap()]);
     assert_eq!(restored.files(), ["model/final"]);
+    assert_eq!(node.parts.last().unwrap().save, None);
 }
 
 #[test]
