@@ -400,7 +400,7 @@ fn resume_notes(
         format!("{CHECKPOINT_START_WARNING_PREFIX}{attempt} {start}, because {cause}")
     };
     let skip_cause = plan.skipped_snapshot.map(|(number, reason)| match reason {
-        SkipReason::Partial => format!("snapshot {number} is of an unfinished save"),
+        SkipReason::Partial => format!("snapshot {number} is partial"),
         SkipReason::FailsToLoad => {
             format!("attempts failed soon after restoring snapshot {number}")
         }

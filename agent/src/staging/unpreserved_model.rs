@@ -13,6 +13,8 @@ use yard_agent_shim::checkpoints::managed::Request;
 /// The time before the first search, so that short jobs have none. It doubles up to the maximum.
 const PAUSE_MIN: Duration = Duration::from_secs(30);
 const PAUSE_MAX: Duration = Duration::from_secs(5 * 60);
+/// How long a job must keep running after a search has found a model.
+const CONFIRMATION_DELAY: Duration = Duration::from_secs(15);
 
 /// Searches the working directory from time to time, until it has warned.
 pub(super) async fn watch(staged: &StagedAssignment) {
@@ -28,15 +30,23 @@ pub(super) async fn watch(staged: &StagedAssignment) {
     loop {
         sleep(pause).await;
         pause = PAUSE_MAX.min(pause * 2);
-        let Some(request) = request_for(staged) else { continue };
-        let process = ArchiveProcess::start(&context.agent_executable, shim_input, &request, None);
-        if let Ok(process) = process.await
-            && let Ok(Some(warning)) = process.response::<Option<String>>().await
-        {
+        if search(staged).await.is_none() {
+            continue;
+        }
+        // The job may have saved its final model, and be about to exit.
+        sleep(CONFIRMATION_DELAY).await;
+        if let Some(warning) = search(staged).await {
             let log_dir = context.paths.attempt_logs(shim_input.assignment.job, task, attempt);
             return write_note(shim_input, &log_dir, &warning.replace('\n', " "));
         }
     }
+}
+
+/// Returns the warning if there is a model. A search that fails finds none.
+async fn search(staged: &StagedAssignment) -> Option<String> {
+    let (executable, request) = (&staged.context.agent_executable, request_for(staged)?);
+    let process = ArchiveProcess::start(executable, &staged.shim_input, &request, None).await;
+    process.ok()?.response().await.ok()?
 }
 
 /// `None` unless the ranks run, in a directory that is deleted with the attempt.

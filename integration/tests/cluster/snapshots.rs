@@ -132,9 +132,9 @@ fn a_snapshot_that_does_not_load_is_replaced_by_the_previous_one() {
 #[ignore = "waits for the search of the working directory"]
 fn a_model_outside_the_path_causes_a_warning_with_the_line_to_write() {
     let cluster = Cluster::start(1);
-    let script = "mkdir output; echo weights > output/ckpt.pt; exec sleep 1000";
+    let script = "mkdir output; while sleep 1; do echo weights > output/ckpt.pt; done";
     let job = submit(&cluster.home, "checkpoint: {path: out}", script);
-    let without_checkpoint = submit(&cluster.home, "", &format!("sleep 1; {script}"));
+    let without_checkpoint = submit(&cluster.home, "", script);
     await_true("the job without checkpoints has a warning", || {
         let logs = cluster.yard(&["logs", &without_checkpoint]).run();
         logs.stderr.contains("add to the job file: checkpoint: {path: output}")

@@ -67,7 +67,7 @@ fn snapshot_lines(status: &v1::CheckpointStatus) -> Vec<String> {
     let describe = |snapshot: &v1::StoredCheckpoint| {
         let evidence = match snapshot.evidence() {
             SnapshotEvidence::Unspecified => return None,
-            SnapshotEvidence::Partial => "partial: the save did not finish",
+            SnapshotEvidence::Partial => "partial: a usual file is missing or truncated",
             SnapshotEvidence::Unconfirmed => "unconfirmed: its files are closed and intact",
             SnapshotEvidence::Repeated => "repeated: it has the files of earlier saves",
             SnapshotEvidence::Declared => "declared: by the format, or by the job's success",
@@ -203,7 +203,7 @@ fn problem_and_fix(
             "Check their logs, and checkpoint.resume_args",
         ),
         CheckpointProblem::Partial => (
-            format!("{name} is of a save that did not finish"),
+            format!("{name} is partial: a usual file is missing or truncated"),
             "If the save is usable, a job can start from it with checkpoint.from_step",
         ),
         CheckpointProblem::Unspecified => {

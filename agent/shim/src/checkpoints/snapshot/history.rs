@@ -167,10 +167,20 @@ impl History {
         let has_binary = self.has_binary_save();
         let files =
             || self.save.iter().filter(|(name, file)| exists(name) && file.is_binary == has_binary);
-        let len_max = files().map(|(_, file)| file.version.len).max()?;
+        let is_optimizer =
+            |name: &str| names::last_component(name).to_lowercase().contains("optim");
+        let (_, len_max) =
+            files().map(|(name, file)| (!is_optimizer(name), file.version.len)).max()?;
         let (name, _) = files().max_by_key(|(name, file)| {
-            let is_large = file.version.len >= len_max / 2;
-            (is_large, !names::is_best(name), names::is_last(name), file.version.modified_ns)
+            // Copies of one checkpoint differ slightly in size.
+            let is_large = file.version.len >= len_max - len_max / 10;
+            (
+                !is_optimizer(name),
+                is_large,
+                !names::is_best(name),
+                names::is_last(name),
+                file.version.modified_ns,
+            )
         })?;
         if let Some(entry) = names::numbered_entry(name, false).filter(|entry| entry.name != name) {
             return Some(entry.name);

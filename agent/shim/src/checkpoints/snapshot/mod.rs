@@ -38,7 +38,7 @@ use std::io;
 use std::path::Path;
 use std::time::{Duration, Instant};
 use tracker::Owner;
-use yard_agent_sys::{boot_clock_ms, wall_ms};
+use yard_agent_sys::boot_clock_ms;
 use yard_core::checkpoints::{PartSave, ResumeCheck};
 
 /// The shortest pause between two scans, and the one while a save is in progress.
@@ -46,8 +46,8 @@ const SCAN_PAUSE: Duration = Duration::from_millis(500);
 const BUSY_SCAN_PAUSE: Duration = Duration::from_millis(200);
 /// The ratio of the pause after a slow scan to the duration of that scan.
 const PAUSE_TO_SCAN_RATIO: u32 = 20;
-/// How often the working directory is searched for models, until the job has a save. A model is
-/// reported once it is that old, since the job may move it.
+/// How often the working directory is searched for models, until the job has a save. The warning
+/// needs two searches in a row that find one, since the job may be about to move it.
 const UNPRESERVED_INTERVAL_MS: u64 = 15_000;
 /// How often one capture scans for a moment between two saves.
 const CAPTURE_TRIES_MAX: u32 = 10;
@@ -106,10 +106,9 @@ pub fn unpack_order(position: u32, own_position: u32) -> (bool, bool, u32) {
 }
 
 /// A warning if a job without checkpoints has saved a model below its working directory, since
-/// `started_wall_ms` and not just now.
+/// `started_wall_ms`.
 pub(super) fn unpreserved_model_warning(workdir: &Path, started_wall_ms: u64) -> Option<String> {
-    let changed_wall_ms = started_wall_ms..wall_ms() - UNPRESERVED_INTERVAL_MS;
-    let model = unpreserved::find_model(workdir, &[], changed_wall_ms)?;
+    let model = unpreserved::find_model(workdir, &[], started_wall_ms)?;
     Some(format!(
         "warning: the job has saved {}, but would start from the beginning after a node failure. \
          To resume, add to the job file: checkpoint: {{path: {}}}",
@@ -167,6 +166,7 @@ impl SnapshotCapture {
 fn watch(shim_dir: &Path, store: &Store, known_sequence: u64) -> io::Result<News> {
     let agent_pid = nix::unistd::getppid();
     let mut next_search_at_ms = boot_clock_ms() + UNPRESERVED_INTERVAL_MS;
+    let mut has_found_model = false;
     let mut pause = Duration::ZERO;
     // The parent changes if the agent is killed.
     while nix::unistd::getppid() == agent_pid && shim_dir.exists() {
@@ -182,7 +182,11 @@ fn watch(shim_dir: &Path, store: &Store, known_sequence: u64) -> io::Result<News
             store.scan(&plan, state, (now_ms, false))?;
             if now_ms >= next_search_at_ms {
                 next_search_at_ms = now_ms + UNPRESERVED_INTERVAL_MS;
-                warn_of_unpreserved_model(&plan, state);
+                let warning = misplaced_model_warning(&plan, state);
+                let is_confirmed = std::mem::replace(&mut has_found_model, warning.is_some());
+                if let Some(warning) = warning.filter(|_| is_confirmed) {
+                    state.tracker.notes.entry("unpreserved".into()).or_insert(warning);
+                }
             }
             if state.tracker.burst.is_some() {
                 pause = BUSY_SCAN_PAUSE;
@@ -197,22 +201,18 @@ fn watch(shim_dir: &Path, store: &Store, known_sequence: u64) -> io::Result<News
     Ok(News { has_exited: true, ..News::default() })
 }
 
-fn warn_of_unpreserved_model(plan: &Plan, state: &mut Tracking) {
-    let Some(workdir) = plan.workdir.as_ref().filter(|_| plan.position == 0) else { return };
-    if state.tracker.history.has_binary_save() {
-        return;
-    }
+/// A warning if the job has no save yet, but has saved a model outside its preserved paths.
+fn misplaced_model_warning(plan: &Plan, state: &Tracking) -> Option<String> {
+    let is_searched = plan.position == 0 && !state.tracker.history.has_binary_save();
+    let workdir = plan.workdir.as_ref().filter(|_| is_searched)?;
     let preserved: Vec<&Path> = plan.roots.iter().map(|root| &*root.on_node).collect();
-    let changed_wall_ms = state.started_wall_ms..wall_ms() - UNPRESERVED_INTERVAL_MS;
-    if let Some(model) = unpreserved::find_model(&workdir.on_node, &preserved, changed_wall_ms) {
-        let note = format!(
-            "warning: the job has saved {}, which is outside checkpoint.path and would be lost \
-             with the node. If it is a checkpoint, write checkpoint: {{path: {}}}",
-            model.display(),
-            unpreserved::suggested_path(&model)
-        );
-        state.tracker.notes.entry("unpreserved".into()).or_insert(note);
-    }
+    let model = unpreserved::find_model(&workdir.on_node, &preserved, state.started_wall_ms)?;
+    Some(format!(
+        "warning: the job has saved {}, which is outside checkpoint.path and would be lost with \
+         the node. If it is a checkpoint, write checkpoint: {{path: {}}}",
+        model.display(),
+        unpreserved::suggested_path(&model)
+    ))
 }
 
 fn take_news(plan: &Plan, state: &mut Tracking, known_sequence: u64) -> News {
@@ -243,8 +243,9 @@ fn finish(plan: &Plan, store: &Store, now_ms: u64) -> io::Result<News> {
         if state.final_listing.is_none() {
             keep_final_files(store, state, &mut listing)?;
             if plan.position == 0 && store.has_read_restored() == Some(false) {
-                let note = "warning: the ranks exited without reading the restored checkpoint. If the \
-                    job has succeeded, it has not continued its training; check its logs";
+                let note = "warning: the ranks exited without reading the restored checkpoint. \
+                    If the job has succeeded, it has not continued its training; check \
+                    its logs";
                 state.tracker.notes.insert("unread".into(), note.into());
             }
         }

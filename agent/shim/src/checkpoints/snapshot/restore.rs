@@ -8,10 +8,10 @@ use super::metadata::{EntryMetadata, PartMetadata};
 use super::names;
 use super::plan::{OUTPUTS_NAME, Plan, Root};
 use super::state::{self, STATE_DIR, Store, Tracking, UNREAD_SECONDS, WITNESS_DIR};
-use super::tracker::{self, Owner, RestoredSave, TrackedFile};
+use super::tracker::{Owner, RestoredSave, TrackedFile};
 use crate::file_clock::wait_for_tick;
 use rustix::fs::{AtFlags, CWD, Timespec, Timestamps, utimensat};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, Permissions};
 use std::io::{self, ErrorKind};
 use std::os::fd::AsFd;
@@ -76,10 +76,9 @@ pub(super) fn restore(plan: &Plan, shim_dir: &Path, now_ms: u64) -> io::Result<(
         tracker.history.save.retain(|name, _| tracker.files.contains_key(name));
     }
     if plan.is_resumed {
-        let counters = plan.own_resume_name.as_deref().and_then(tracker::counters_in);
-        tracker.restored = Some(RestoredSave { counters });
+        tracker.restored = Some(RestoredSave { name: plan.own_resume_name.clone() });
         tracker.newest.finished_at_ms = Some(now_ms).filter(|_| !tracker.history.save.is_empty());
-        link_witnesses(plan, &restored, &store);
+        link_witnesses(plan, &restored, &tracker.history.save_slots(), &store);
     }
     state.captured_checksum = state::checksum(&state.tracker, &listing);
     store.write(&state)
@@ -209,7 +208,14 @@ fn set_times(path: &Path, modified_ns: i64) -> io::Result<()> {
 }
 
 /// Links the newest restored state files into [`WITNESS_DIR`], if the file system records reads.
-fn link_witnesses(plan: &Plan, restored: &BTreeMap<String, Restored>, store: &Store) {
+/// Only the best model and the files in `save_slots`, if that has any, count: a job that starts
+/// over still reads other files, such as a cached vocabulary.
+fn link_witnesses(
+    plan: &Plan,
+    restored: &BTreeMap<String, Restored>,
+    save_slots: &BTreeSet<String>,
+    store: &Store,
+) {
     let probe = store.directory.join("probe");
     let records_reads = fs::write(&probe, "x").is_ok()
         && set_times(&probe, (UNREAD_SECONDS + 1) * 1_000_000_000).is_ok()
@@ -224,6 +230,9 @@ fn link_witnesses(plan: &Plan, restored: &BTreeMap<String, Restored>, store: &St
     let mut files: Vec<(Option<i64>, PathBuf)> = restored
         .iter()
         .filter(|(name, file)| is_binary(file) == has_binary && !names::is_log(name))
+        .filter(|(name, _)| {
+            save_slots.is_empty() || names::is_best(name) || save_slots.contains(&names::slot(name))
+        })
         .filter_map(|(name, file)| {
             let root = plan.locate(name).filter(|root| !root.is_output)?;
             let is_file = root.on_node.symlink_metadata().ok()?.is_file();

@@ -13,6 +13,7 @@ use super::history::{Comparison, History, SavedFile};
 use super::listing::{Content, Version};
 use super::names;
 use minicbor::{Decode, Encode};
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_core::checkpoints::{
     DELETED_DIRECTORIES_MAX, Evidence, NodeSave, PartSave, ResumeCheck, SAVE_PAUSE_MS_MAX,
@@ -119,9 +120,9 @@ pub(super) struct NewestSave {
 
 #[derive(Clone, Debug, Default, Encode, Decode)]
 pub(super) struct RestoredSave {
-    /// The counters in its name, unless it is another job's.
+    /// The name that the attempt resumes from, unless it is another job's.
     #[n(0)]
-    pub(super) counters: Option<Vec<u64>>,
+    pub(super) name: Option<String>,
 }
 
 /// The differences between a listing and [`Tracker::files`].
@@ -481,14 +482,11 @@ impl Tracker {
         };
         if let Some(restored) = self.restored.take() {
             let name = self.history.resume_path(|_| true).unwrap_or_default();
-            let counters = counters_in(name);
-            let has_gone_back = counters.is_some() && counters < restored.counters;
-            self.resume_check = match checks.has_read_restored {
-                _ if has_gone_back => Some(ResumeCheck::StartedOver),
-                Some(false) => Some(ResumeCheck::StartedOver),
-                Some(true) => Some(ResumeCheck::Loaded),
-                None => (restored.counters.is_some() && counters > restored.counters)
-                    .then_some(ResumeCheck::Loaded),
+            let order = restored.name.and_then(|restored| compare_counters(name, &restored));
+            self.resume_check = match (order, checks.has_read_restored) {
+                (Some(Ordering::Less), _) | (_, Some(false)) => Some(ResumeCheck::StartedOver),
+                (Some(Ordering::Greater), _) | (_, Some(true)) => Some(ResumeCheck::Loaded),
+                (Some(Ordering::Equal) | None, None) => None,
             };
             if self.resume_check == Some(ResumeCheck::StartedOver) {
                 self.history.save_count = 0;
@@ -529,7 +527,11 @@ impl Tracker {
     }
 }
 
-/// The counters in the name of a file or directory that a program resumes from.
-pub(super) fn counters_in(name: &str) -> Option<Vec<u64>> {
-    names::numbered_entry(&format!("{name}/"), false).map(|entry| entry.counters)
+/// Compares the numbers of two files or directories that a program resumes from. `None` unless they
+/// are of one series: `fold1/epoch-0` follows `fold0/epoch-9`.
+fn compare_counters(new_name: &str, old_name: &str) -> Option<Ordering> {
+    let names = [new_name, old_name].map(|name| format!("{name}/"));
+    let [new, old] = names.each_ref().map(|name| names::numbered_entry(name, false));
+    let (new, old) = new.zip(old)?;
+    (new.series == old.series).then(|| new.counters.cmp(&old.counters))
 }

@@ -4,7 +4,6 @@ use super::super::integrity;
 use super::super::layout::{self, file_name, is_temporary};
 use super::listing::is_generated;
 use super::names;
-use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
@@ -14,18 +13,18 @@ const DATA_DIRECTORIES: [&str; 3] = ["cache", "data", "datasets"];
 /// The extensions that only models and training state have, unlike `.npy` or `.pkl`.
 const MODEL_EXTENSIONS: [&str; 7] = ["ckpt", "distcp", "keras", "pt", "pth", "safetensors", "tar"];
 
-/// A model file below `workdir` and outside `preserved`, relative to `workdir`, whose last change
-/// is within `changed_wall_ms`.
+/// A model file below `workdir` and outside `preserved`, relative to `workdir`, that has changed
+/// since `since_wall_ms`.
 pub(super) fn find_model(
     workdir: &Path,
     preserved: &[&Path],
-    changed_wall_ms: Range<u64>,
+    since_wall_ms: u64,
 ) -> Option<PathBuf> {
     let is_new_model = |path: &Path| {
         path.symlink_metadata().is_ok_and(|metadata| {
             let changed_ms = metadata.ctime() * 1_000 + metadata.ctime_nsec() / 1_000_000;
             metadata.is_file()
-                && u64::try_from(changed_ms).is_ok_and(|at_ms| changed_wall_ms.contains(&at_ms))
+                && u64::try_from(changed_ms).is_ok_and(|at_ms| at_ms >= since_wall_ms)
                 && is_model(path)
         })
     };

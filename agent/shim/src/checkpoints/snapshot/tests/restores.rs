@@ -116,8 +116,20 @@ fn a_lower_step_shows_that_the_job_started_over() {
 }
 
 #[test]
+fn a_lower_step_in_another_directory_is_no_start_over() {
+    let mut node = Node::start();
+    node.save(&["out/fold0/epoch_3"], "w");
+    let mut resumed = node.resumed();
+    resumed.read("out/fold0/epoch_3");
+    resumed.save(&["out/fold1/epoch_0"], "w");
+    assert_ne!(resumed.last_save().resume_check, Some(ResumeCheck::StartedOver));
+}
+
+#[test]
 fn an_unread_checkpoint_shows_that_the_job_started_over() {
     let mut node = Node::start();
+    node.save(&["out/vocabulary"], "words");
+    node.save(&["out/ckpt"], "0");
     node.save(&["out/ckpt"], "1");
     let mount_flags = rustix::fs::statvfs(node.directory.path()).unwrap().f_flag;
     let records_reads = !mount_flags.contains(rustix::fs::StatVfsMountFlags::NOATIME);
@@ -125,6 +137,7 @@ fn an_unread_checkpoint_shows_that_the_job_started_over() {
     assert_eq!(notes.iter().any(|note| note.contains("exited without reading")), records_reads);
     for expected in [ResumeCheck::StartedOver, ResumeCheck::Loaded] {
         let mut resumed = node.resumed();
+        resumed.read("out/vocabulary");
         if expected == ResumeCheck::Loaded {
             resumed.read("out/ckpt");
         }

@@ -110,6 +110,17 @@ fn a_pointer_file_that_follows_its_save_is_in_the_snapshot() {
 }
 
 #[test]
+fn the_largest_file_is_resumed_from_unless_it_is_the_optimizer() {
+    let mut node = Node::start();
+    for (name, len) in [("out/netG_epoch_3", 42), ("out/netD_epoch_3", 26), ("out/optim", 90)] {
+        node.write(name, &"w".repeat(len));
+        node.wait(SCAN_INTERVAL_MS);
+    }
+    node.wait(SETTLE_MS);
+    assert_eq!(&*node.last_save().path, "out/netG_epoch_3");
+}
+
+#[test]
 fn tensorflow_resumes_from_the_prefix_of_its_files() {
     let mut node = Node::start();
     node.save(&["out/ckpt-2.data-00000-of-00001", "out/ckpt-2.index"], "weights");
@@ -180,9 +191,9 @@ fn a_model_outside_the_preserved_paths_is_found() {
     for name in ["out/a.pt", "data/b.pt", "notes.txt", "features.npy", "runs/exp1/ckpt.pt"] {
         node.write_text(name, "x");
     }
-    let find = |range| unpreserved::find_model(&node.path(""), &[&node.path("out")], range);
-    assert_eq!(find(0..1), None);
-    let model = find(0..u64::MAX).unwrap();
+    let find = |since_ms| unpreserved::find_model(&node.path(""), &[&node.path("out")], since_ms);
+    assert_eq!(find(u64::MAX), None);
+    let model = find(0).unwrap();
     assert_eq!(
         (unpreserved::suggested_path(&model), model),
         ("runs".into(), "runs/exp1/ckpt.pt".into())
