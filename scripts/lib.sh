@@ -141,6 +141,26 @@ need_training() {
   "$YARD_TRAINING/bin/pip" install --quiet --root-user-action=ignore tensorboard peft trl
 }
 
+# need_recipes: the environments that only examples/recipes needs, in target/frameworks. Call
+# need_training first: DeepSpeed uses its PyTorch.
+need_recipes() {
+  local deepspeed="$PWD/target/frameworks/deepspeed" cntk="$PWD/target/frameworks/cntk" mpi
+  if [ ! -x "$deepspeed/bin/deepspeed" ]; then
+    "$YARD_TRAINING/bin/python3" -m venv --system-site-packages "$deepspeed"
+    DS_ACCELERATOR=cpu "$deepspeed/bin/pip" install --quiet deepspeed==0.20.3
+  fi
+  if LD_LIBRARY_PATH="$cntk/lib" "$cntk/bin/python3" -c 'import cntk' 2>/dev/null; then return; fi
+  need_micromamba
+  need_mpi
+  micromamba create --quiet --yes --prefix "$cntk" --channel conda-forge python=3.6.15 pip ||
+    die "cannot install Python 3.6 for CNTK from conda-forge"
+  "$cntk/bin/pip" install --quiet cntk==2.7
+  # CNTK was linked against Open MPI 1.10.
+  mpi="$(mpicxx.openmpi --showme:libdirs)"
+  ln -sf "$mpi/libmpi.so" "$cntk/lib/libmpi.so.12"
+  ln -sf "$mpi/libmpi_cxx.so" "$cntk/lib/libmpi_cxx.so.1"
+}
+
 # need_trackers: MLflow with its server, and the client of Weights & Biases, in target/trackers.
 need_trackers() {
   if [ -x target/trackers/bin/mlflow ]; then return; fi

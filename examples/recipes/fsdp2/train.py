@@ -6,7 +6,12 @@ import shutil
 import torch
 import torch.distributed as dist
 import torch.distributed.checkpoint as dcp
-from torch.distributed.checkpoint.state_dict import get_state_dict, set_state_dict
+from torch.distributed.checkpoint.state_dict import (
+    StateDictOptions,
+    get_model_state_dict,
+    get_state_dict,
+    set_state_dict,
+)
 from torch.distributed.device_mesh import init_device_mesh
 from torch.distributed.fsdp import fully_shard  # type: ignore[attr-defined, unused-ignore]
 
@@ -32,6 +37,7 @@ def main() -> None:
         dcp.load(state, checkpoint_id=args.resume)
         set_state_dict(model, optimizer, model_state_dict=weights, optim_state_dict=moments)
         last_step = int(state["step"])
+    print(f"starting at step {last_step}")
 
     for step in range(last_step + 1, args.steps + 1):
         torch.manual_seed(step * dist.get_world_size() + dist.get_rank())
@@ -47,6 +53,9 @@ def main() -> None:
             if dist.get_rank() == 0:
                 print(f"step {step} loss {loss.item():.4f}")
                 shutil.rmtree(f"checkpoints/step-{step - 2 * STEPS_PER_SAVE}", ignore_errors=True)
+    whole = get_model_state_dict(model, options=StateDictOptions(full_state_dict=True))
+    if dist.get_rank() == 0:
+        torch.save(whole, "checkpoints/model.pt")
     dist.destroy_process_group()
 
 

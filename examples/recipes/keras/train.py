@@ -16,9 +16,11 @@ def main() -> None:
     model = keras.Sequential(layers)
     model.compile("adam", "mse")
     backup = keras.callbacks.BackupAndRestore("backup")
-    model.fit(
-        inputs, inputs.sum(1), batch_size=8, epochs=args.epochs, callbacks=[backup], verbose=2
+    announce = keras.callbacks.LambdaCallback(
+        on_train_begin=lambda _: print(f"starting at step {int(model.optimizer.iterations)}")
     )
+    callbacks = [backup, announce]
+    model.fit(inputs, inputs.sum(1), epochs=args.epochs, callbacks=callbacks, verbose=2)
     model.save("model.keras")
 
 

@@ -1,12 +1,24 @@
 """Fine-tunes a LoRA adapter of a tiny, randomly initialized GPT-2 with TRL's SFTTrainer."""
 
 import argparse
+from typing import Any
 
 from datasets import Dataset
 from peft import LoraConfig
 from tokenizers import Tokenizer, models, pre_tokenizers
-from transformers import GPT2Config, GPT2LMHeadModel, PreTrainedTokenizerFast, set_seed
+from transformers import (
+    GPT2Config,
+    GPT2LMHeadModel,
+    PreTrainedTokenizerFast,
+    TrainerCallback,
+    set_seed,
+)
 from trl import SFTConfig, SFTTrainer
+
+
+class PrintFirstStep(TrainerCallback):
+    def on_train_begin(self, args: Any, state: Any, control: Any, **kwargs: Any) -> None:
+        print(f"starting at step {state.global_step}")
 
 
 def main() -> None:
@@ -28,6 +40,7 @@ def main() -> None:
         processing_class=tokenizer,
         train_dataset=Dataset.from_dict({"text": texts}),
         peft_config=LoraConfig(task_type="CAUSAL_LM"),
+        callbacks=[PrintFirstStep()],
         args=SFTConfig(
             output_dir="out",
             max_steps=args.steps,

@@ -1,64 +1,186 @@
-//! Rehearses the recipes in `examples/recipes/` on hosts that share no directory.
+//! Runs the recipes in `examples/recipes/` on two hosts that share no directory. The host of rank 0
+//! loses power and its disk. The job must continue from its save, and its final model must load.
 
-use super::{TRAINING_TIMEOUT, path_in_crate, python_bin_dir};
+use super::{path_in_crate, python_bin_dir, wait_until};
 use crate::multi_host::hosts::MultiHostCluster;
 use crate::world::installed_path;
+use serde_json::Value;
 use std::fs;
-use std::path::Path;
+use std::path::PathBuf;
+use std::process::Command;
 
-/// Checks that a recipe continues after a restart, and that its download has a file whose path
-/// contains each of `expected_files`. `length_flag` sets how long it trains.
-fn rehearse(name: &str, python_bin_dir: &Path, length_flag: &str, expected_files: &[&str]) {
-    let hosts = MultiHostCluster::start_with_private_disks(/* host_count */ 2);
-    let job_file = path_in_crate(&format!("../examples/recipes/{name}/job.yaml"));
-    let settings = [
-        "python=null".into(),
-        format!("args=[{length_flag}, '100000000']"),
-        format!("env.PATH={}:/usr/bin:/bin", python_bin_dir.display()),
-        "env.HF_HUB_OFFLINE=1".into(),
-        "env.HF_HUB_DISABLE_TELEMETRY=1".into(),
-        "resources.cpus=0.5".into(),
-    ];
-    let mut args = vec!["submit", job_file.to_str().expect("the path is UTF-8")];
-    args.extend(settings.iter().flat_map(|setting| ["--set", setting]));
-    hosts.yard(&args).run_ok();
-    let rehearsal = hosts.yard(&["rehearse", name]).timeout(TRAINING_TIMEOUT).run();
-    assert_eq!(rehearsal.exit_code, 0, "{rehearsal}\n{}", hosts.yard(&["logs", name]).run());
-    hosts.yard(&["cancel", name]).run_ok();
-    hosts.yard(&["wait", name]).run();
-    hosts.yard(&["files", "get", &format!("{name}:checkpoint")]).run_ok();
-    let paths = paths_below(&hosts.home.work_dir().join("checkpoint"));
-    for expected in expected_files {
-        assert!(paths.iter().any(|path| path.contains(expected)), "no {expected} in {paths:?}");
-    }
-}
+const POLL_INTERVAL_MS: u64 = 500;
 
-fn paths_below(path: &Path) -> Vec<String> {
-    let Ok(entries) = fs::read_dir(path) else { return vec![path.display().to_string()] };
-    entries.flatten().flat_map(|entry| paths_below(&entry.path())).collect()
+struct Recipe {
+    /// The name of its directory, and of its job.
+    name: &'static str,
+    /// The `bin` directory of the Python environment that replaces the job's `python`.
+    bin_dir: PathBuf,
+    rank_count: usize,
+    /// The flag that sets the length of the training, and its value after the power loss.
+    length_flag: &'static str,
+    length: u64,
+    /// Python code that loads the final model in the downloaded checkpoint.
+    load_model: &'static str,
 }
 
 #[test]
 #[ignore = "slow: needs PyTorch 2"]
 fn fsdp2_resumes() {
-    rehearse("fsdp2", &python_bin_dir(), "--steps", &["/.metadata", "/__0_0.", "/__1_0."]);
+    lose_a_host(&Recipe {
+        name: "fsdp2",
+        bin_dir: python_bin_dir(),
+        rank_count: 2,
+        length_flag: "--steps",
+        length: 2_000,
+        load_model: "import torch; torch.load('checkpoints/model.pt')['0.weight']",
+    });
 }
 
 #[test]
 #[ignore = "slow: needs PyTorch 2 and TRL"]
 fn trl_resumes() {
-    rehearse("trl", &python_bin_dir(), "--steps", &["/adapter_model.safetensors", "/optimizer.pt"]);
+    lose_a_host(&Recipe {
+        name: "trl",
+        bin_dir: python_bin_dir(),
+        rank_count: 1,
+        length_flag: "--steps",
+        length: 700,
+        load_model: "import safetensors.numpy as s; s.load_file('out/adapter_model.safetensors')",
+    });
+}
+
+#[test]
+#[ignore = "slow: needs DeepSpeed"]
+fn deepspeed_resumes() {
+    lose_a_host(&Recipe {
+        name: "deepspeed",
+        bin_dir: installed_path("frameworks/deepspeed/bin"),
+        rank_count: 2,
+        length_flag: "--steps",
+        length: 2_000,
+        load_model: "import torch; torch.load('checkpoints/model.pt')['0.weight']",
+    });
 }
 
 #[test]
 #[ignore = "slow: needs TensorFlow"]
 fn keras_resumes() {
-    rehearse("keras", &installed_path("frameworks/today/bin"), "--epochs", &[".weights.h5"]);
+    lose_a_host(&Recipe {
+        name: "keras",
+        bin_dir: installed_path("frameworks/today/bin"),
+        rank_count: 1,
+        length_flag: "--epochs",
+        length: 6,
+        load_model: "import keras; keras.saving.load_model('model.keras')",
+    });
 }
 
 #[test]
 #[ignore = "slow: needs TensorFlow"]
 fn tensorflow_resumes() {
-    let python_bin_dir = installed_path("frameworks/today/bin");
-    rehearse("tensorflow", &python_bin_dir, "--steps", &[".index", "checkpoints/checkpoint"]);
+    lose_a_host(&Recipe {
+        name: "tensorflow",
+        bin_dir: installed_path("frameworks/today/bin"),
+        rank_count: 2,
+        length_flag: "--steps",
+        length: 4_000,
+        load_model: "import tensorflow as tf; tf.saved_model.load('checkpoints/model').weights",
+    });
+}
+
+#[test]
+#[ignore = "slow: needs ChainerMN"]
+fn chainermn_resumes() {
+    lose_a_host(&Recipe {
+        name: "chainermn",
+        bin_dir: installed_path("frameworks/chainer/bin"),
+        rank_count: 2,
+        length_flag: "--steps",
+        length: 10_000,
+        load_model: "import numpy; numpy.load('checkpoints/model.npz')['0/W']",
+    });
+}
+
+#[test]
+#[ignore = "slow: needs CNTK"]
+fn cntk_resumes() {
+    lose_a_host(&Recipe {
+        name: "cntk",
+        bin_dir: installed_path("frameworks/cntk/bin"),
+        rank_count: 2,
+        length_flag: "--steps",
+        length: 8_000,
+        load_model: "import cntk; cntk.load_model('checkpoints/model.dnn')",
+    });
+}
+
+fn lose_a_host(recipe: &Recipe) {
+    let name = recipe.name;
+    let mut hosts = MultiHostCluster::start_with_private_disks(/* host_count */ 2);
+    submit(&hosts, recipe);
+    wait_until("a snapshot is safe", POLL_INTERVAL_MS, || {
+        job_details(&hosts, name)["managed_checkpoints"]["safe_step"].is_u64()
+    });
+
+    let is_on_n1 = job_details(&hosts, name)["attempts"][0]["shares"][0]["node"] == "n1";
+    let host: u8 = if is_on_n1 { 1 } else { 2 };
+    hosts.switch_host_off(host);
+    wait_until("the host is unreachable", POLL_INTERVAL_MS, || !hosts.is_up(host));
+    hosts.erase_disk(host);
+    hosts.switch_erased_host_on(host);
+    wait_until("the job has succeeded", POLL_INTERVAL_MS, || {
+        job_details(&hosts, name)["state"] == "Succeeded"
+    });
+
+    let logs = hosts.yard(&["logs", name, "--rank=all", "--attempt=2"]).run_ok();
+    let first_steps: Vec<u64> = logs.stdout.lines().filter_map(parse_first_step).collect();
+    assert!(first_steps.first().is_some_and(|step| *step > 0), "{logs}");
+    assert_eq!(first_steps, vec![first_steps[0]; recipe.rank_count], "{logs}");
+
+    hosts.yard(&["files", "get", &format!("{name}:checkpoint")]).run_ok();
+    let mut python = Command::new(recipe.bin_dir.join("python3"));
+    python.args(["-c", recipe.load_model]).current_dir(hosts.home.work_dir().join("checkpoint"));
+    // CNTK needs this to find its libraries.
+    python.env("LD_LIBRARY_PATH", recipe.bin_dir.with_file_name("lib"));
+    assert!(python.status().expect("Python runs").success(), "the model does not load");
+}
+
+/// Submits a recipe whose first attempt cannot finish before the power loss, even on a fast host.
+fn submit(hosts: &MultiHostCluster, recipe: &Recipe) {
+    let job_file = path_in_crate(&format!("../examples/recipes/{}/job.yaml", recipe.name));
+    let job_yaml = fs::read_to_string(&job_file).expect("the recipe has a job file");
+    assert!(job_yaml.lines().count() <= 12, "the job file is too long:\n{job_yaml}");
+    let command = job_yaml.lines().find_map(|line| line.strip_prefix("command: "));
+    let command = format!(
+        "{} {} $((YARD_ATTEMPT == 1 ? 100000000 : {}))",
+        command.expect("the job has a command"),
+        recipe.length_flag,
+        recipe.length
+    );
+    let settings: [String; 6] = [
+        "python=null".into(),
+        format!("command={}", Value::from(command)),
+        format!("env.PATH={}:/usr/bin:/bin", recipe.bin_dir.display()),
+        "env.HF_HUB_OFFLINE=1".into(),
+        "env.HF_HUB_DISABLE_TELEMETRY=1".into(),
+        "retry.backoff=0s..0s".into(),
+    ];
+    let job_file = job_file.display().to_string();
+    let set_flags = settings.iter().flat_map(|setting| ["--set", setting]);
+    let args: Vec<&str> =
+        ["submit", &job_file, "--cpus", "0.5"].into_iter().chain(set_flags).collect();
+    hosts.yard(&args).run_ok();
+}
+
+/// The JSON of `yard show`. Panics with the job's logs if it has failed.
+fn job_details(hosts: &MultiHostCluster, name: &str) -> Value {
+    let details: Value = hosts.yard(&["show", name, "-o", "json"]).run_ok().json();
+    assert!(details["state"] != "Failed", "{}", hosts.yard(&["logs", name, "--rank=all"]).run());
+    details
+}
+
+/// Parses the line that each rank of a recipe prints before it trains.
+fn parse_first_step(line: &str) -> Option<u64> {
+    line.split_once("starting at step ")?.1.parse().ok()
 }

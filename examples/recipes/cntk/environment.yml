@@ -1,0 +1,5 @@
+channels: [conda-forge]
+dependencies:
+  - python=3.6.15
+  - pip
+  - pip: [cntk==2.7]
