@@ -7,12 +7,14 @@
 
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
+use nix::fcntl::OFlag;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::{BTreeMap, BTreeSet};
-use std::fs::{self, DirBuilder, File};
+use std::fs::{self, DirBuilder, File, Permissions};
 use std::io::{self, Read, Seek, SeekFrom};
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt, fchown};
 use std::path::PathBuf;
+use std::sync::Arc;
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 use tokio_stream::wrappers::ReceiverStream;
@@ -38,9 +40,11 @@ pub(crate) struct ArchiveStore {
     /// The name prefix of the files that this process is writing. Temporary files with another
     /// prefix were left by an earlier agent process.
     temporary_prefix: String,
-    /// The hash of the latest capture of each part. These archives are protected from deletion,
-    /// because the leader lists an archive as needed only once its capture is committed.
-    captured_hashes: Mutex<BTreeMap<PartId, Hash>>,
+    /// The archives of the latest capture of each part. They are protected from deletion, because
+    /// the leader lists an archive as needed only once its capture is committed.
+    captured_hashes: Mutex<BTreeMap<PartId, Vec<Hash>>>,
+    /// The archives that this process has added. An older one may be from before a crash.
+    intact_hashes: Mutex<BTreeSet<Hash>>,
 }
 
 /// An archive that is being written under a temporary name. Dropping it removes that name, and so
@@ -50,10 +54,18 @@ pub(crate) struct NewArchive {
     path: PathBuf,
 }
 
+/// A temporary directory for the archives of one capture. The job's user can reach it only through
+/// `handle`. Dropping it deletes the archives that were not added to the store.
+pub(crate) struct NewArchives {
+    pub(crate) handle: File,
+    path: PathBuf,
+}
+
 impl ArchiveStore {
     pub(crate) fn new(directory: PathBuf) -> ArchiveStore {
         let temporary_prefix = format!("new-{:016x}-", rand::random::<u64>());
-        ArchiveStore { directory, temporary_prefix, captured_hashes: Mutex::default() }
+        let (captured_hashes, intact_hashes) = Default::default();
+        ArchiveStore { directory, temporary_prefix, captured_hashes, intact_hashes }
     }
 
     /// Opens an archive.
@@ -90,12 +102,10 @@ impl ArchiveStore {
 
     /// Creates the file for an archive. Fails unless the disk has space for `size_bytes`.
     pub(crate) fn create(&self, size_bytes: u64) -> io::Result<NewArchive> {
-        DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
+        let path = self.new_temporary_path()?;
         if size_bytes > disk::free_bytes_above_reserve(&self.directory, DISK_RESERVE_PERCENT) {
             return Err(io::ErrorKind::StorageFull.into());
         }
-        let name = format!("{}{:016x}", self.temporary_prefix, rand::random::<u64>());
-        let path = self.directory.join(name);
         let file = File::options().write(true).create_new(true).mode(0o600).open(&path)?;
         Ok(NewArchive { file, path })
     }
@@ -107,13 +117,73 @@ impl ArchiveStore {
         archive: NewArchive,
         hash: Hash,
     ) -> io::Result<()> {
-        self.lock_captured_hashes().insert(part, hash);
+        self.lock_captured_hashes().insert(part, vec![hash]);
         // The archive may exist already, if a job saves identical files twice. Do not replace it:
         // it may be a replica, which has been flushed.
         match fs::hard_link(&archive.path, self.directory.join(hex(&hash))) {
             Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
             result => result,
         }
+    }
+
+    /// Creates the directory for a capture of a snapshot's part.
+    pub(crate) fn create_directory(&self) -> io::Result<NewArchives> {
+        let path = self.new_temporary_path()?;
+        fs::create_dir(&path)?;
+        fs::set_permissions(&path, Permissions::from_mode(0o777))?;
+        Ok(NewArchives { handle: File::open(&path)?, path })
+    }
+
+    /// Protects archives that the capture of a part may reuse, and returns the intact ones.
+    pub(crate) fn reserve(&self, part: PartId, mut hashes: Vec<Hash>) -> Vec<Hash> {
+        let mut captured_hashes = self.lock_captured_hashes();
+        hashes.retain(|hash| self.is_intact(hash));
+        let reserved = captured_hashes.entry(part).or_default();
+        reserved.extend(&hashes);
+        reserved.sort_unstable();
+        reserved.dedup();
+        hashes
+    }
+
+    /// Adds the captured archives of a snapshot's part. Those that are not in `new` were reused.
+    pub(crate) async fn add_captures(
+        self: &Arc<Self>,
+        part: PartId,
+        new: NewArchives,
+        hashes: Vec<Hash>,
+    ) -> io::Result<()> {
+        self.lock_captured_hashes().insert(part, hashes.clone());
+        let store = Arc::clone(self);
+        let add_all = move || {
+            for hash in hashes {
+                let [from, to] = [&new.path, &store.directory].map(|dir| dir.join(hex(&hash)));
+                let flags = OFlag::O_NOFOLLOW.bits();
+                let file = match File::options().read(true).custom_flags(flags).open(&from) {
+                    Err(error) if error.kind() == io::ErrorKind::NotFound && to.exists() => {
+                        continue;
+                    }
+                    result => result?,
+                };
+                fchown(&file, Some(new.handle.metadata()?.uid()), None)?;
+                // An existing archive may be damaged, but may also be a replica that was flushed.
+                let is_replacement = to.exists();
+                if is_replacement {
+                    file.sync_all()?;
+                }
+                fs::rename(from, to)?;
+                store.intact_hashes.lock().insert(hash);
+            }
+            Ok(())
+        };
+        spawn_blocking(add_all).await?
+    }
+
+    /// Flushes an archive if it is known to be intact, and returns whether it is.
+    pub(crate) async fn flush_if_intact(&self, hash: &Hash) -> io::Result<bool> {
+        let Some(file) = self.open(hash).ok().filter(|_| self.is_intact(hash)) else {
+            return Ok(false);
+        };
+        spawn_blocking(move || file.sync_all().map(|()| true)).await?
     }
 
     /// Adds a verified archive, and flushes it.
@@ -124,7 +194,9 @@ impl ArchiveStore {
             fs::rename(&archive.path, directory.join(hex(&hash)))?;
             File::open(&directory)?.sync_all()
         };
-        spawn_blocking(flush_and_rename).await?
+        spawn_blocking(flush_and_rename).await??;
+        self.intact_hashes.lock().insert(hash);
+        Ok(())
     }
 
     /// Reads the index. It is empty if its file is missing or damaged.
@@ -178,7 +250,8 @@ impl ArchiveStore {
         // be deleted.
         let mut captured_hashes = self.lock_captured_hashes();
         captured_hashes.retain(|part, _| needed_parts.contains(part));
-        needed_hashes.extend(captured_hashes.values());
+        needed_hashes.extend(captured_hashes.values().flatten());
+        self.intact_hashes.lock().retain(|hash| needed_hashes.contains(hash));
         let mut needed_names: BTreeSet<String> = needed_hashes.iter().map(hex).collect();
         needed_names.insert(NodeIndex::FILE_NAME.into());
         for name in names {
@@ -188,7 +261,16 @@ impl ArchiveStore {
         }
     }
 
-    fn lock_captured_hashes(&self) -> MutexGuard<'_, BTreeMap<PartId, Hash>> {
+    fn is_intact(&self, hash: &Hash) -> bool {
+        self.intact_hashes.lock().contains(hash) && self.directory.join(hex(hash)).exists()
+    }
+
+    fn new_temporary_path(&self) -> io::Result<PathBuf> {
+        DirBuilder::new().recursive(true).mode(0o700).create(&self.directory)?;
+        Ok(self.directory.join(format!("{}{:016x}", self.temporary_prefix, rand::random::<u64>())))
+    }
+
+    fn lock_captured_hashes(&self) -> MutexGuard<'_, BTreeMap<PartId, Vec<Hash>>> {
         self.captured_hashes.lock()
     }
 }
@@ -196,6 +278,12 @@ impl ArchiveStore {
 impl Drop for NewArchive {
     fn drop(&mut self) {
         let _ = fs::remove_file(&self.path);
+    }
+}
+
+impl Drop for NewArchives {
+    fn drop(&mut self) {
+        let _ = fs::remove_dir_all(&self.path);
     }
 }
 
@@ -211,7 +299,8 @@ fn read_error(error: io::Error) -> Status {
 /// take seconds, so another thread closes it.
 fn delete_in_background(path: &std::path::Path) {
     let last_reference = File::open(path);
-    if let Err(error) = fs::remove_file(path) {
+    let result = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
+    if let Err(error) = result {
         tracing::warn!(path = %path.display(), %error, "cannot delete a checkpoint's archive");
     }
     spawn_blocking(move || drop(last_reference));

@@ -5,19 +5,32 @@
 //! it does not expire, but is deleted once the state no longer lists it. The exception is a *lost*
 //! job: one that was submitted after the backup from which the cluster was restored. Its copies
 //! expire, as its outputs do. A copy that a restored state has never listed is kept until it is
-//! obsolete (docs/adr/0106).
+//! obsolete (docs/adr/0106). A shared archive is a copy of its own, which is kept for as long as
+//! any part needs it.
 
 use crate::bundles::{BundleError, CopyLabel, EvacuatedCopy};
 use crate::limits::FINISHED_JOB_RETENTION_MS;
 use crate::member::LocalCoordinator;
 use crate::survivors;
+use std::collections::BTreeSet;
+use yard_core::checkpoints::{Part, PartId, SharedArchiveId};
 use yard_core::state::State;
 
-/// Whether the label names a checkpoint part that the state no longer lists, although its job still
-/// exists.
+/// The label of the part's shared archive with this hash, or else of its own archive.
+pub(crate) fn label_of(id: PartId, part: &Part, hash: &[u8]) -> CopyLabel {
+    match part.shared_archives().iter().find(|shared| shared.hash.0 == *hash) {
+        Some(shared) => CopyLabel::of_shared_archive(SharedArchiveId::new(id.task, shared.hash)),
+        None => CopyLabel::of_checkpoint_part(id, part.origin),
+    }
+}
+
+/// Whether the label names a checkpoint's archive that the state no longer lists, although its job
+/// still exists.
 pub(crate) fn is_dropped(state: &State, label: &CopyLabel) -> bool {
+    let catalog = &state.checkpoints;
     state.jobs.contains(label.job)
-        && label.checkpoint_part().is_some_and(|id| state.checkpoints.part(id).is_none())
+        && (label.checkpoint_part().is_some_and(|id| catalog.part(id).is_none())
+            || label.shared_archive().is_some_and(|id| !catalog.lists_shared_archive(id)))
 }
 
 /// Deletes this coordinator's copies of dropped checkpoints, and the expired ones of lost jobs.
@@ -36,6 +49,8 @@ pub(crate) async fn delete_dropped(coordinator: &LocalCoordinator) {
         let parts = copies.iter().filter_map(|(label, _)| label.checkpoint_part());
         let once_listed = coordinator.survivors.update_once_listed(&state, parts);
         let mut labels = Vec::new();
+        // The shared archives of the parts that are kept although the state does not list them.
+        let mut needed_labels = BTreeSet::new();
         for (label, stored_wall_ms) in copies {
             let age_ms = now_wall_ms.saturating_sub(stored_wall_ms);
             let was_listed = label.checkpoint_part().is_some_and(|id| once_listed.contains(&id));
@@ -43,8 +58,13 @@ pub(crate) async fn delete_dropped(coordinator: &LocalCoordinator) {
                 && (was_listed || !is_needed_survivor(coordinator, &state, &label).await?);
             if is_unneeded || is_expired(&state, &label, age_ms) {
                 labels.push(label);
+            } else if label.checkpoint_part().is_some_and(|id| state.checkpoints.part(id).is_none())
+                && let Some(copy) = describe(coordinator, &label).await?
+            {
+                needed_labels.extend(copy.shared_labels());
             }
         }
+        labels.retain(|label| !needed_labels.contains(label));
         store.remove_copies(labels).await
     };
     if let Err(error) = deletion.await {
@@ -64,11 +84,18 @@ async fn is_needed_survivor(
     {
         return Ok(false);
     }
-    let copy = coordinator.output_copies.describe_copy(label.clone()).await?;
-    let record = copy.and_then(|(owner, retention, _)| {
-        EvacuatedCopy { label: label.clone(), owner, retention: retention? }.part_record()
-    });
+    let record = describe(coordinator, label).await?.and_then(|copy| copy.part_record());
     Ok(!record.is_some_and(|record| state.is_survivor_obsolete(&record)))
+}
+
+async fn describe(
+    coordinator: &LocalCoordinator,
+    label: &CopyLabel,
+) -> Result<Option<EvacuatedCopy>, BundleError> {
+    let copy = coordinator.output_copies.describe_copy(label.clone()).await?;
+    Ok(copy.and_then(|(owner, retention, _)| {
+        Some(EvacuatedCopy { label: label.clone(), owner, retention: retention? })
+    }))
 }
 
 /// Whether a copy belongs to a job that is no longer in the state, and is older than the retention

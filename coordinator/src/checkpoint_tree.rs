@@ -35,6 +35,8 @@ pub(crate) struct PartManifest {
     pub(crate) bytes: Bytes,
     /// The offset in the archive at which the data of the files starts.
     pub(crate) data_offset: u64,
+    /// Whether it is that of a shared archive, which provides only contents.
+    pub(crate) is_shared: bool,
 }
 
 /// The most recently used trees. A download makes many calls, which all need the same tree.
@@ -58,8 +60,9 @@ impl CheckpointTree {
                 let overflow_error = || ManifestError::Form("its files are too large".into());
                 offset = offset.checked_add(content.len).ok_or_else(overflow_error)?;
             }
-            let is_internal =
-                |entry: &&Entry| entry.path.starts_with(SNAPSHOT_METADATA_PREFIX.as_bytes());
+            let is_internal = |entry: &&Entry| {
+                part.is_shared || entry.path.starts_with(SNAPSHOT_METADATA_PREFIX.as_bytes())
+            };
             for Entry { path, kind } in
                 manifest.entries().iter().filter(|entry| !is_internal(entry))
             {
@@ -143,6 +146,7 @@ mod tests {
         let parts = parts.map(|entries| PartManifest {
             bytes: Manifest::new(entries).unwrap().to_bytes().into(),
             data_offset: 100,
+            is_shared: false,
         });
         let tree = CheckpointTree::merge(Vec::new(), &parts).unwrap();
         let location = |path| tree.file(path).map(|file| (file.part_index, file.offset));

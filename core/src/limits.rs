@@ -220,6 +220,11 @@ pub const JOB_CHECKPOINT_RECORDS_SOFT_MAX: usize = 16;
 /// Managed checkpoints of one task that are kept in durable storage. The oldest is dropped first. A
 /// task that has succeeded keeps only the newest.
 pub const DURABLE_CHECKPOINTS_MAX: usize = 3;
+/// The shared archives of one part of a snapshot.
+pub const PART_SHARED_ARCHIVES_MAX: usize = 64;
+/// The parts of a large gang's snapshot divide this many shared archives among them, since the
+/// state lists each.
+pub const SNAPSHOT_SHARED_ARCHIVES_MAX: usize = 4_096;
 /// An attempt that fails within this time, and before its first save, may have failed to load its
 /// snapshot.
 pub const SNAPSHOT_LOAD_MS_MAX: u64 = 10 * 60 * 1_000;

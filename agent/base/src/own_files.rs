@@ -21,7 +21,10 @@ pub const DATA_DIRECTORY: Layout = &[
     Directory("metrics", &[File("#.#.#.#.#.last | #.#.#.#.#.more | #.#.#.#.#.new")]),
     Directory("bin", &[File("yard | .yard"), Tree("yard-python")]),
     Directory("trees", CODE_BUNDLES),
-    Directory("checkpoints", &[File(CHECKPOINT_ARCHIVE_NAMES), FileInPrivate("index")]),
+    Directory(
+        "checkpoints",
+        &[File(CHECKPOINT_ARCHIVE_NAMES), Tree("new-<16>-<16>"), FileInPrivate("index")],
+    ),
     Directory("cache", CACHE),
     Directory("locality", LOCALITY_KEYS),
     Directory("images", IMAGES),

@@ -63,6 +63,7 @@ pub(crate) async fn try_capture(
         entry_count: captured.entry_count,
         rank_file_count: captured.rank_file_count,
         required_rank_file_count: captured.required_rank_file_count,
+        shared: None,
     };
     Ok(TryResult::Captured(new_archive, archive, captured.fingerprint))
 }

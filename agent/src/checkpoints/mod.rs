@@ -31,6 +31,7 @@ use yard_core::checkpoints::{
     CheckpointEvent, NodeWork, PartEvent, PartId, PartLocation, PartRecord,
 };
 use yard_proto::internal::ReportCheckpointEventRequest;
+use yard_runtime::digest::Hash;
 
 /// The delay before an event is sent again, if no coordinator has accepted it.
 const REPORT_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -87,6 +88,13 @@ impl NodeCheckpoints {
         let work = self.work.borrow();
         let archive = work.as_ref()?.archives.iter().find(|archive| archive.location.id == id)?;
         Some(archive.location.clone())
+    }
+
+    /// The shared archives of the part that precedes `id`, if this node holds it. Older ones do not
+    /// count: the preceding part may be gone because one of them was found damaged.
+    pub(crate) fn shared_archives_before(&self, id: PartId) -> Vec<Hash> {
+        let previous = self.location_of(PartId { number: id.number.saturating_sub(1), ..id });
+        previous.iter().flat_map(|part| &part.shared).map(|shared| shared.hash.0).collect()
     }
 
     /// Waits until `work` lists the named node as a holder of a part, and returns that location.

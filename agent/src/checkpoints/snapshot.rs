@@ -6,12 +6,11 @@ use crate::cluster::Cluster;
 use std::io;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
-use yard_agent_shim::checkpoints::managed::CaptureOutcome;
 use yard_agent_shim::checkpoints::snapshot::{News, SnapshotCapture, SnapshotRequest};
-use yard_common::image::Digest;
 use yard_common::limits::CHECKPOINT_URI_BYTES_MAX;
 use yard_core::agent::AssignmentId;
-use yard_core::checkpoints::{Archive, CaptureRequest, CheckpointEvent, PartSave};
+use yard_core::checkpoints::{Archive, CaptureRequest, CheckpointEvent};
+use yard_runtime::digest::Hash;
 
 /// The delay after a scan has failed, for example because the disk is full.
 const WATCH_RETRY_DELAY: Duration = Duration::from_secs(5);
@@ -76,46 +75,47 @@ pub(crate) async fn capture_repeatedly(
     let mut last_capture: Option<(Archive, u64, Instant)> = None;
     loop {
         let have_ranks_exited = checkpoints.have_ranks_exited(request.part);
-        // The helper checks the free space, since only that process can see the size of the files.
-        let new_archive = checkpoints.store.create(/* size_bytes */ 0)?;
+        let mut earlier_hashes = checkpoints.shared_archives_before(request.part);
+        earlier_hashes.extend(last_capture.iter().flat_map(|(archive, ..)| hashes_of(archive)));
         let helper_request = SnapshotRequest::Capture {
-            known_sequence: last_capture.map(|(_, sequence, _)| sequence),
+            known_sequence: last_capture.as_ref().map(|(_, sequence, _)| *sequence),
             has_succeeded: request.has_succeeded,
             obsolete_directories: request.obsolete_directories.clone().unwrap_or_default(),
+            reusable_hashes: checkpoints.store.reserve(request.part, earlier_hashes),
         };
-        let SnapshotCapture { outcome, part_save } =
-            directory.run_snapshot(helper_request, Some(&new_archive.file)).await?;
-        let archive = match (outcome, last_capture) {
-            (CaptureOutcome::Captured(captured), _) => {
-                let size_bytes = new_archive.file.metadata()?.len();
-                checkpoints.store.add_capture(request.part, new_archive, captured.manifest_hash)?;
-                let (hash, entry_count) = (Digest(captured.manifest_hash), captured.entry_count);
-                Some(Archive { hash, size_bytes, entry_count, ..Archive::EMPTY })
+        // The helper checks the free space, since only that process can see the size of the files.
+        let new_archives = checkpoints.store.create_directory()?;
+        let response: Vec<u8> =
+            directory.run_snapshot(helper_request, Some(&new_archives.handle)).await?;
+        let capture = match (minicbor::decode(&response).map_err(io::Error::other)?, &last_capture)
+        {
+            (SnapshotCapture::Captured(archive, part_save), _) => {
+                let hashes = hashes_of(&archive);
+                checkpoints.store.add_captures(request.part, new_archives, hashes).await?;
+                Some((archive, part_save))
             }
-            (CaptureOutcome::Unchanged, Some((archive, _, reported_at))) => {
-                (reported_at.elapsed() >= REPEAT_INTERVAL).then_some(archive)
+            (SnapshotCapture::Unchanged(part_save), Some((archive, _, reported_at))) => {
+                (reported_at.elapsed() >= REPEAT_INTERVAL).then(|| (archive.clone(), part_save))
             }
-            (CaptureOutcome::NotReady(_), None) if have_ranks_exited => return Ok(()),
-            (CaptureOutcome::NotReady(cause), None) if Instant::now() > deadline => {
+            (SnapshotCapture::NotReady(_), None) if have_ranks_exited => return Ok(()),
+            (SnapshotCapture::NotReady(cause), None) if Instant::now() > deadline => {
                 return Err(io::Error::other(cause));
             }
-            (
-                CaptureOutcome::NotReady(_)
-                | CaptureOutcome::Unchanged
-                | CaptureOutcome::Superseded,
-                _,
-            ) => None,
+            (SnapshotCapture::NotReady(_) | SnapshotCapture::Unchanged(_), _) => None,
         };
-        if let Some(archive) = archive {
-            let part_save: PartSave = minicbor::decode(&part_save).map_err(io::Error::other)?;
+        if let Some((archive, part_save)) = capture {
             if !part_save.is_within_limits() {
                 let message = format!("its path has more than {CHECKPOINT_URI_BYTES_MAX} bytes");
                 return Err(io::Error::other(message));
             }
-            last_capture = Some((archive, part_save.sequence, Instant::now()));
+            last_capture = Some((archive.clone(), part_save.sequence, Instant::now()));
             report(cluster, CheckpointEvent::SnapshotCaptured(request.part, archive, part_save))
                 .await;
         }
         sleep(POLL_INTERVAL).await;
     }
+}
+
+fn hashes_of(archive: &Archive) -> Vec<Hash> {
+    archive.hashes().map(|hash| hash.0).collect()
 }

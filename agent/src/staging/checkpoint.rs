@@ -4,18 +4,16 @@
 //!
 //! **Invariant.** Ranks start with all parts of the chosen checkpoint, or not at all.
 
-use super::{Stage, StageContext, StageFuture, StagedAssignment, interrupted_checkpoint};
-use crate::checkpoints::{self, CheckpointDirectory, PartReader, SourceError, snapshot};
+use super::checkpoint_part::{RestoreError, unpack_part};
+use super::{Stage, StageFuture, StagedAssignment, interrupted_checkpoint};
+use crate::checkpoints::{self, CheckpointDirectory, snapshot};
 use crate::cluster::link;
 use crate::driver::StartFailure;
 use std::io;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
-use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, sleep, timeout};
-use yard_agent_shim::checkpoints::managed::{
-    PartOwner, Request, Survey, UnpackOutcome, write_resume_choice,
-};
+use yard_agent_shim::checkpoints::managed::{PartOwner, Request, Survey, write_resume_choice};
 use yard_agent_shim::checkpoints::snapshot::{News, SnapshotRequest, unpack_order};
 use yard_common::cause::PrepareStep;
 use yard_common::limits::CHECKPOINT_START_WARNING_PREFIX;
@@ -46,14 +44,6 @@ struct RestoreProgress {
     unpacked_positions: Vec<u32>,
     /// A file of which two parts have different versions.
     conflict: Option<PathBuf>,
-}
-
-/// Why a restore has stopped.
-enum RestoreError {
-    /// No copy of a part can be read now.
-    Unreadable(String),
-    /// This node cannot write the files.
-    Local(io::Error),
 }
 
 /// Why the job that `checkpoint.from` names provides no checkpoint.
@@ -339,45 +329,11 @@ async fn unpack_parts(
         // A snapshot has its own record of which node owns each file.
         let is_own = owner_position == own_position && directory.first_snapshot_name.is_none();
         let owner = if is_own { PartOwner::ThisNode } else { PartOwner::OtherNode };
-        let request = Request::Unpack(destination.clone(), part.hash.0, owner);
-        let conflict = unpack_part(&staged.context, directory, part, &request).await?;
+        let conflict = unpack_part(&staged.context, directory, part, (&destination, owner)).await?;
         progress.conflict = progress.conflict.take().or(conflict);
         progress.unpacked_positions.push(part.id.position);
     }
     Ok(())
-}
-
-/// Unpacks a part from the first source that has an intact copy. Returns a file of which another
-/// part has a different version, if there is one.
-async fn unpack_part(
-    context: &StageContext,
-    directory: &CheckpointDirectory,
-    part: &PartLocation,
-    request: &Request,
-) -> Result<Option<PathBuf>, RestoreError> {
-    let mut reader = PartReader::new(&context.cluster, &context.checkpoints, part);
-    loop {
-        reader.check_has_source().map_err(RestoreError::Unreadable)?;
-        let mut process =
-            directory.start(request, /* archive */ None).await.map_err(RestoreError::Local)?;
-        let mut stdin = process.0.stdin.take().expect("its stdin is piped");
-        let source_error = loop {
-            match reader.next_piece().await {
-                Ok(Some(piece)) if stdin.write_all(&piece).await.is_ok() => {}
-                // The part is complete, or the process has stopped reading. In the latter case, its
-                // response gives the cause.
-                Ok(_) => break None,
-                Err(error) => break Some(error),
-            }
-        };
-        drop(stdin);
-        let error = match process.response().await.map_err(RestoreError::Local)? {
-            UnpackOutcome::Unpacked { conflict } => return Ok(conflict),
-            UnpackOutcome::Interrupted => source_error,
-            UnpackOutcome::Damaged => None,
-        };
-        reader.skip_source(error.unwrap_or(SourceError::Lost("its copy is damaged".into()))).await;
-    }
 }
 
 /// The notes for the user on where an attempt starts. `plan.source` is the task that

@@ -9,6 +9,7 @@
 
 mod batch;
 mod checkpoint;
+mod checkpoint_part;
 mod code;
 mod collect;
 mod copy_queue;

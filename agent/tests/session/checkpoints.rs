@@ -36,6 +36,8 @@ async fn a_failed_replication_is_reported_again_while_the_work_still_lists_the_p
         is_durable: false,
         step: None,
         is_in_bucket: false,
+        shared: Vec::new(),
+        is_shared: false,
     };
     let archive = ArchiveWork {
         location,

@@ -94,7 +94,7 @@ impl Item {
             Item::Key(_) => ItemKind::Key,
             Item::Attempt(..) => ItemKind::Attempt,
             Item::Code(..) => ItemKind::Code,
-            Item::Output(label) if label.checkpoint_part().is_some() => ItemKind::Checkpoint,
+            Item::Output(label) if label.is_of_checkpoint() => ItemKind::Checkpoint,
             Item::Output(_) => ItemKind::Output,
             Item::Log(_) => ItemKind::Log,
         }

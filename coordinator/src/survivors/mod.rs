@@ -66,8 +66,9 @@ struct FoundCopies {
 struct StoredPart {
     record: PartRecord,
     storage: DurableStorage,
-    /// Present if the copy was found in the bucket, and so may have no stub.
-    index: Option<Arc<ObjectIndex>>,
+    /// If the copy was found in the bucket, and so may have no stubs, the indexes of its archives.
+    /// The part's own comes first, because its stub keeps the others from being deleted.
+    indexes: Vec<Arc<ObjectIndex>>,
 }
 
 /// When the checkpoints that have survived the last restore are no longer kept, in milliseconds

@@ -5,7 +5,7 @@
 
 use super::{StoredPart, expiry_wall_ms};
 use crate::bucket_index::local_copies;
-use crate::bundles::EvacuationQuota;
+use crate::bundles::{CopyLabel, EvacuationQuota};
 use crate::checkpoint_copies;
 use crate::limits::{SURVIVOR_IDLE_WAIT_MS, SURVIVOR_WAIT_MS_MAX};
 use crate::member::LocalCoordinator;
@@ -123,14 +123,17 @@ async fn scan_storage(coordinator: &LocalCoordinator) -> Result<(), SearchError>
     let (_, state) = coordinator.raft.state();
     let mut stored = Vec::new();
     let mut jobs_without_records = BTreeSet::new();
-    for copy in copies {
+    let local_labels: BTreeSet<&CopyLabel> = copies.iter().map(|copy| &copy.label).collect();
+    for copy in &copies {
         let Some(id) = copy.label.checkpoint_part() else { continue };
         let storage = match copy.retention.object {
             Some(_) => DurableStorage::Bucket,
             None => DurableStorage::Coordinators,
         };
         if let Some(record) = copy.part_record() {
-            stored.push(StoredPart { record, storage, index: None });
+            if copy.shared_labels().iter().all(|label| local_labels.contains(label)) {
+                stored.push(StoredPart { record, storage, indexes: Vec::new() });
+            }
         } else if checkpoint_copies::is_dropped(&state, &copy.label)
             && state.may_need_part_from_before_restore(id)
         {
@@ -146,12 +149,23 @@ async fn scan_storage(coordinator: &LocalCoordinator) -> Result<(), SearchError>
             && entry.incarnation < coordinator.incarnation
             && !survivors.is_job_removed(&state, entry.job)
     });
-    let to_part = |index: ObjectIndex| {
+    let all_indexes: Vec<_> =
+        bucket.read_indexes(entries).await?.into_iter().map(Arc::new).collect();
+    let by_label: BTreeMap<_, _> =
+        all_indexes.iter().map(|index| (&index.copy.label, index)).collect();
+    let to_part = |index: &Arc<ObjectIndex>| {
         let record = index.copy.part_record()?;
-        Some(StoredPart { record, storage: DurableStorage::Bucket, index: Some(Arc::new(index)) })
+        let mut indexes = vec![Arc::clone(index)];
+        for label in index.copy.shared_labels() {
+            match by_label.get(&label) {
+                Some(shared) => indexes.push(Arc::clone(shared)),
+                None if local_labels.contains(&label) => {}
+                None => return None,
+            }
+        }
+        Some(StoredPart { record, storage: DurableStorage::Bucket, indexes })
     };
-    let indexes = bucket.read_indexes(entries).await?;
-    survivors.found.lock().stored.extend(indexes.into_iter().filter_map(to_part));
+    survivors.found.lock().stored.extend(all_indexes.iter().filter_map(to_part));
     Ok(())
 }
 
@@ -194,7 +208,7 @@ async fn adopt(coordinator: &LocalCoordinator, survivor: &Survivor) -> Result<()
     let indexes: Vec<Arc<ObjectIndex>> = {
         let found = coordinator.survivors.found.lock();
         let parts = found.stored.iter().filter(|part| is_of_checkpoint(part));
-        parts.filter_map(|part| part.index.clone()).collect()
+        parts.flat_map(|part| part.indexes.clone()).collect()
     };
     for index in indexes {
         let result = rebuild_stub(coordinator, &index).await;
@@ -203,7 +217,7 @@ async fn adopt(coordinator: &LocalCoordinator, survivor: &Survivor) -> Result<()
         if matches!(bucket_error, Some(BucketError::Damaged(_))) {
             // The next round tries the checkpoint without this copy.
             let mut found = coordinator.survivors.found.lock();
-            found.stored.retain(|part| part.index.as_ref() != Some(&index));
+            found.stored.retain(|part| !part.indexes.contains(&index));
             found.damaged.push(survivor.record.clone());
         }
         result?;

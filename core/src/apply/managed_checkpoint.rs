@@ -53,7 +53,7 @@ impl State {
                         record.on_snapshot_captured(
                             state.now_ms(),
                             (node, *id),
-                            *archive,
+                            archive.clone(),
                             part_save,
                         );
                     });

@@ -134,7 +134,7 @@ impl TaskCheckpoints {
             checkpoint.is_complete && part.holders.contains(&node) && part.durable.is_none();
         match event {
             PartEvent::Captured(archive) if is_capturing => {
-                part.archive = Some(*archive);
+                part.archive = Some(archive.clone());
                 part.holders = if part.has_files() { vec![node] } else { Vec::new() };
             }
             PartEvent::Superseded if is_capturing => self.on_superseded(index),

@@ -132,7 +132,7 @@ impl InterruptedAttempt {
     /// Why the checkpoint is not complete; `None` if it is.
     #[must_use]
     pub fn problem(&self) -> Option<String> {
-        let archives = || self.0.values().filter_map(|offer| offer.archive);
+        let archives = || self.0.values().filter_map(|offer| offer.archive.as_ref());
         if self.missing_count() > 0 {
             let count = self.0.len() + self.missing_count();
             Some(format!("only {} of its {count} nodes still had their files", self.0.len()))
@@ -165,14 +165,16 @@ impl InterruptedAttempt {
         else {
             return OfferReply::Release;
         };
-        let Some(archive) = offer.archive else { return OfferReply::Capture(report.clone()) };
+        let Some(archive) = offer.archive.clone() else {
+            return OfferReply::Capture(report.clone());
+        };
         if self.is_capturing() {
             return OfferReply::Wait;
         }
         if archive.entry_count == 0 || self.problem().is_some() {
             return OfferReply::Release;
         }
-        let archives = self.0.values().filter_map(|offer| offer.archive);
+        let archives = self.0.values().filter_map(|offer| offer.archive.as_ref());
         OfferReply::Keep(Box::new(PartRecord {
             id: offer.part_id(restored),
             origin: offer.attempt.node,
@@ -198,7 +200,11 @@ mod tests {
     use yard_common::id::JobId;
 
     const RESTORED: Incarnation = Incarnation(1_800_000_000);
-    const FILES: Archive = Archive { entry_count: 1, ..Archive::EMPTY };
+    const FILES: Archive = {
+        let mut archive = Archive::EMPTY;
+        archive.entry_count = 1;
+        archive
+    };
 
     fn offer(position: u32, step: Option<u64>, archive: Option<Archive>) -> PartOffer {
         let node = NodeId(position);

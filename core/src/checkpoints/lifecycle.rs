@@ -141,7 +141,7 @@ impl TaskCheckpoints {
             return;
         };
         let is_captured = checkpoint.parts.iter().all(|part| part.archive.is_some());
-        let archives = checkpoint.parts.iter().filter_map(|part| part.archive);
+        let archives = checkpoint.parts.iter().filter_map(|part| part.archive.as_ref());
         if is_captured
             && Archive::have_all_rank_files(archives)
             && snapshot::try_complete(state, self.attempt.as_mut(), checkpoint)

@@ -14,6 +14,7 @@
 //! although the leader no longer asks it to. `survivors` adds the checkpoints that are newer than a
 //! restored backup, and `interrupted` those that were never captured before the restore.
 //! `snapshot` has the rules for checkpoints that no job reports: snapshots of `checkpoint.path`.
+//! `shared_archive` lets successive snapshots store an unchanged file once.
 //!
 //! **Invariant.** A safe checkpoint is forgotten only if a newer one is safe, or if one of its
 //! parts has no copy left.
@@ -23,6 +24,7 @@ mod interrupted;
 mod lifecycle;
 mod replica;
 mod retention;
+mod shared_archive;
 mod snapshot;
 mod survivors;
 mod unconfirmed;
@@ -30,6 +32,7 @@ mod work;
 
 pub use event::{CheckpointEvent, PartEvent};
 pub use interrupted::{InterruptedAttempt, OfferReply, PartOffer, SignedAttempt};
+pub use shared_archive::{SharedArchive, SharedArchiveId};
 pub use snapshot::{
     DELETED_DIRECTORIES_MAX, Evidence, NodeSave, PartSave, ResumeCheck, SAVE_PAUSE_MS_MAX,
     SkipReason, SnapshotFacts, SnapshotRounds, StartOver,
@@ -229,7 +232,7 @@ pub struct Part {
 }
 
 /// Describes the archive of a part.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Archive {
     /// The hash of its manifest. Knowing the hash allows a node to read the archive, so the hash is
     /// never shown to users.
@@ -249,6 +252,9 @@ pub struct Archive {
     /// number.
     #[n(4)]
     pub required_rank_file_count: u32,
+    /// The archives that have the contents of its larger files. A copy of the part includes them.
+    #[n(5)]
+    pub shared: Option<Vec<SharedArchive>>,
 }
 
 /// Where a durable copy is stored.
@@ -405,7 +411,7 @@ impl Part {
     /// Whether the part is captured and not empty.
     #[must_use]
     pub fn has_files(&self) -> bool {
-        self.archive.is_some_and(|archive| archive.entry_count > 0)
+        self.archive.as_ref().is_some_and(|archive| archive.entry_count > 0)
     }
 
     /// The holders that are not marked `Lost`.
@@ -431,10 +437,11 @@ impl Archive {
         entry_count: 0,
         rank_file_count: 0,
         required_rank_file_count: 0,
+        shared: None,
     };
 
     /// Whether the archives of a checkpoint together have the files of every rank.
-    fn have_all_rank_files(mut archives: impl Iterator<Item = Archive> + Clone) -> bool {
+    fn have_all_rank_files<'a>(mut archives: impl Iterator<Item = &'a Archive> + Clone) -> bool {
         let count: u64 = archives.clone().map(|archive| u64::from(archive.rank_file_count)).sum();
         archives.all(|archive| count >= u64::from(archive.required_rank_file_count))
     }

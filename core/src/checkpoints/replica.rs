@@ -53,6 +53,11 @@ pub(super) fn choose_target(
         .chain(sample_nodes(state, source_id))
         .filter(|id| !part.holders.contains(id) && can_hold(state, *id))
         .filter(|id| state.nodes[*id].pool == source.pool)
+        // An older agent would fetch the part without its shared archives.
+        .filter(|id| {
+            part.shared_archives().is_empty()
+                || state.nodes[*id].inventory.has_capability(capability::SNAPSHOTS)
+        })
         .min_by_key(|id| {
             let candidate = &state.nodes[*id];
             let is_same_zone = zone_of(state, candidate) == zone_of(state, source);

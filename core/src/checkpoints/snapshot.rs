@@ -8,7 +8,7 @@
 
 use super::{
     Archive, CurrentAttempt, ManagedCheckpoint, PartEvent, PartId, ReportedCheckpoint,
-    TaskCheckpoints,
+    SharedArchive, TaskCheckpoints,
 };
 use crate::limits::CHECKPOINT_URI_BYTES_MAX;
 use crate::state::State;
@@ -233,7 +233,11 @@ impl TaskCheckpoints {
         let newest =
             newest.filter(|newest| (newest.attempt, newest.number) == (id.attempt, id.number));
         let part = newest.and_then(|newest| newest.parts.get(id.position as usize));
-        if part.is_none_or(|part| part.origin != node) || !part_save.is_within_limits() {
+        let shared_count_max = SharedArchive::count_max(newest.map_or(0, |new| new.parts.len()));
+        if part.is_none_or(|part| part.origin != node)
+            || !part_save.is_within_limits()
+            || archive.shared().len() > shared_count_max
+        {
             return;
         }
         self.on_part_event(node, id, &PartEvent::Captured(archive));

@@ -163,10 +163,10 @@ impl Survivor {
         for (record, place) in copies {
             let new_survivor = || Survivor { record: record.clone(), parts: BTreeMap::new() };
             let survivor = survivors.entry(record.checkpoint_key()).or_insert_with(new_survivor);
-            let new_part = || part_without_copies(record.origin, record.archive);
+            let new_part = || part_without_copies(record.origin, record.archive.clone());
             let part = survivor.parts.entry(record.id.position).or_insert_with(new_part);
             match place {
-                _ if part.archive != Some(record.archive) => {}
+                _ if part.archive.as_ref() != Some(&record.archive) => {}
                 CopyPlace::Node(node) => part.holders.push(node),
                 CopyPlace::Durable(storage) => part.durable = part.durable.or(Some(storage)),
             }
@@ -199,7 +199,7 @@ impl State {
         checkpoint.is_complete.then_some(PartRecord {
             id,
             origin: part.origin,
-            archive: part.archive?,
+            archive: part.archive.clone()?,
             report: checkpoint.report.clone(),
             position_count: checkpoint.parts.len() as u32,
             stored_part_count: checkpoint.parts_with_files().count() as u32,
@@ -302,7 +302,7 @@ impl TaskCheckpoints {
         let PartId { task, attempt, number, .. } = record.id;
         let new_part = |position| match parts.get(&position) {
             Some(Part { origin, archive: Some(archive), .. }) => {
-                part_without_copies(*origin, *archive)
+                part_without_copies(*origin, archive.clone())
             }
             Some(Part { archive: None, .. }) | None => {
                 part_without_copies(record.origin, Archive::EMPTY)

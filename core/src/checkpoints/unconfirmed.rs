@@ -15,8 +15,8 @@ use yard_common::image::Digest;
 /// confirmed. The leader confirms a replica by changing the archive's duty to `Keep` or `Upload`.
 #[derive(Debug, Default)]
 pub struct UnconfirmedReplicas {
-    /// For each archive, since when the work has omitted it; `None` while it is listed.
-    omitted_since_ms: BTreeMap<Digest, Option<u64>>,
+    /// For the hashes of each part, since when the work has omitted it; `None` while it is listed.
+    omitted_since_ms: BTreeMap<Vec<Digest>, Option<u64>>,
 }
 
 impl UnconfirmedReplicas {
@@ -26,13 +26,13 @@ impl UnconfirmedReplicas {
             now_ms < *since_ms.get_or_insert(now_ms) + UNCONFIRMED_REPLICA_RETENTION_MS
         });
         for archive in &work.archives {
-            let hash = archive.location.hash;
+            let hashes = archive.location.hashes().collect();
             match archive.duty {
                 ArchiveDuty::Replicate => {
-                    self.omitted_since_ms.insert(hash, None);
+                    self.omitted_since_ms.insert(hashes, None);
                 }
                 ArchiveDuty::Keep | ArchiveDuty::Upload => {
-                    self.omitted_since_ms.remove(&hash);
+                    self.omitted_since_ms.remove(&hashes);
                 }
                 ArchiveDuty::Prefetch => {}
             }
@@ -41,7 +41,7 @@ impl UnconfirmedReplicas {
 
     /// The hashes of the archives that the node must keep, even if its work omits them.
     pub fn hashes(&self) -> impl Iterator<Item = Digest> {
-        self.omitted_since_ms.keys().copied()
+        self.omitted_since_ms.keys().flatten().copied()
     }
 }
 
@@ -71,6 +71,8 @@ mod tests {
             is_durable: false,
             step: None,
             is_in_bucket: false,
+            shared: Vec::new(),
+            is_shared: false,
         };
         let archive = duty.map(|duty| ArchiveWork {
             location,

@@ -6,8 +6,8 @@
 //! the survivors in its [`super::NodeIndex`].
 
 use super::{
-    Archive, ManagedCheckpoint, Part, PartId, PartRecord, ReportedCheckpoint, SignedAttempt,
-    SkipReason, TaskCheckpoints,
+    Archive, ManagedCheckpoint, Part, PartId, PartRecord, ReportedCheckpoint, SharedArchive,
+    SignedAttempt, SkipReason, TaskCheckpoints,
 };
 use crate::agent::AssignmentId;
 use crate::state::{Allocation, State};
@@ -147,6 +147,14 @@ pub struct PartLocation {
     /// Whether its durable copy is in the cluster's bucket.
     #[n(7)]
     pub is_in_bucket: bool,
+    /// Its shared archives, which are in the same places.
+    #[n(8)]
+    #[cbor(default)]
+    pub shared: Vec<SharedArchive>,
+    /// Whether `hash` and `size_bytes` are those of one of the part's shared archives.
+    #[n(9)]
+    #[cbor(default)]
+    pub is_shared: bool,
 }
 
 /// A node that has an archive.
@@ -230,6 +238,8 @@ impl ResumePlan {
             is_durable: false,
             step: None,
             is_in_bucket: false,
+            shared: Vec::new(),
+            is_shared: false,
         };
         let point = ResumePoint { path: "".into(), step: 0, parts: vec![part], is_snapshot: false };
         ResumePlan { checkpoint: Some(point), wait_reason: Some(reason), ..ResumePlan::default() }
@@ -427,7 +437,7 @@ impl State {
     /// Where the copies of a part are; `None` if it has no files.
     #[must_use]
     pub fn part_location(&self, id: PartId, part: &Part) -> Option<PartLocation> {
-        let archive = part.archive.filter(|_| part.has_files())?;
+        let archive = part.archive.as_ref().filter(|_| part.has_files())?;
         let checkpoint = self.checkpoints.tasks.get(&id.task)?.checkpoint(id.number);
         let holders = part.reachable_holders(self).map(|holder| {
             let node = &self.nodes[holder];
@@ -447,6 +457,8 @@ impl State {
             is_durable: part.durable.is_some(),
             is_in_bucket: part.durable == Some(super::DurableStorage::Bucket),
             step: checkpoint.and_then(ManagedCheckpoint::step),
+            shared: archive.shared().to_vec(),
+            is_shared: false,
         })
     }
 }

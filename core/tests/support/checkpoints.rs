@@ -10,6 +10,7 @@ pub const ARCHIVE: Archive = Archive {
     entry_count: 1,
     rank_file_count: 0,
     required_rank_file_count: 0,
+    shared: None,
 };
 
 /// Gives a job managed checkpoints.

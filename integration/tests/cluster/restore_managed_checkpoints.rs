@@ -8,6 +8,7 @@ use crate::world::bucket::{BucketKind, BucketServer};
 use crate::world::{COORDINATOR, Cluster, await_some, await_true};
 use serde_json::{Value, json};
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use yard_agent_base::shim_dir::SIGNED_ATTEMPT_FILE;
 
 /// Each rank saves a shard whenever the test changes the file `step`. That of rank 0 has 2.7 MB,
@@ -38,6 +39,29 @@ command: |
     until [ $(ls $prefix-$YARD_ATTEMPT-$step-* | wc -l) = $YARD_NUM_NODES ]; do sleep 0.02; done
     yard report --checkpoint step-$step --step $step
     touch $prefix-reported-$step
+  done
+"#;
+/// Like [`TRAINING_JOB_YAML`], with snapshots. Of its two large files, `base` never changes.
+const SNAPSHOT_JOB_YAML: &str = r#"
+resources: {cpus: 0.1, memory: 64MiB}
+stop: {grace: 0s}
+retry: {backoff: 0s..0s}
+code: code
+checkpoint: {path: out}
+command: |
+  set -eu
+  saved=0
+  if [ -e out ]; then
+    saved=$(head -1 out/last)
+    (printf '\0'; seq 1000000) | cmp - out/base
+    (echo $saved; printf '\0'; seq 200000) | cmp - out/last
+  fi
+  echo "$YARD_ATTEMPT $saved" > WORK_DIR/$YARD_JOB_ID-began-0
+  while sleep 0.1; do
+    read -r step < WORK_DIR/step && [ $step -gt $saved ] || continue
+    [ -e out ] || { mkdir out; (printf '\0'; seq 1000000) > out/base; sleep 3; }
+    (echo $step; printf '\0'; seq 200000) > out/last
+    saved=$step
   done
 "#;
 /// A restore raises attempt numbers by at least this much.
@@ -87,6 +111,25 @@ impl Fixture {
                 self.0.job(*job)["managed_checkpoints"]["durable_step"] == step
             });
         }
+    }
+
+    fn submit_snapshot_job(&self) -> u64 {
+        let work_dir = self.0.home.work_dir();
+        fs::create_dir(work_dir.join("code")).unwrap();
+        fs::write(work_dir.join("code/empty"), "").unwrap();
+        let job_file = SNAPSHOT_JOB_YAML.replace("WORK_DIR", &work_dir.display().to_string());
+        fs::write(work_dir.join("snapshots.yaml"), job_file).unwrap();
+        self.0.submit(&["snapshots.yaml"])
+    }
+
+    /// Lets that job save a step, and waits until its snapshot is durable.
+    fn save_snapshot(&self, step: u64, job: u64) {
+        self.set_step(step);
+        await_true(&format!("step {step} is durable"), || {
+            let status = self.0.job(job)["managed_checkpoints"].take();
+            let path = format!("{job}:checkpoint@{}/out/last", status["durable_step"]);
+            self.0.yard(&["files", "cat", &path]).run().stdout.starts_with(&format!("{step}\n"))
+        });
     }
 
     fn back_up(&self) {
@@ -359,4 +402,76 @@ fn a_missing_index_is_written_and_is_deleted_with_its_object() {
     fixture.0.yard(&["rm", &job, "--yes"]).run_ok();
     await_true("the index is deleted", || server.index_paths().is_empty());
     assert!(server.chunk_paths().is_empty());
+}
+
+#[test]
+#[ignore = "slow: restores a cluster"]
+fn snapshots_share_unchanged_files_on_nodes_and_coordinators() {
+    const BASE_BYTES: u64 = 6_888_897;
+    let large_file_count = |paths: Vec<std::path::PathBuf>| {
+        let sizes = paths.into_iter().filter_map(|path| Some(path.metadata().ok()?.len()));
+        sizes.filter(|size| *size > BASE_BYTES).count()
+    };
+    let fixture = Fixture::start(2);
+    let cluster = &fixture.0;
+    let job = fixture.submit_snapshot_job();
+    fixture.back_up();
+    fixture.save_snapshot(10, job);
+    let archive_inodes = || {
+        let paths = ["n1", "n2"].map(|node| checkpoint_archives(&cluster.dev_path(node))).concat();
+        let archives = paths.into_iter().filter_map(|path| path.metadata().ok());
+        let large = archives.filter(|archive| archive.len() > BASE_BYTES);
+        large.map(|archive| archive.ino()).collect::<Vec<_>>()
+    };
+    let first_inodes = archive_inodes();
+    assert_eq!(first_inodes.len(), 2);
+    for step in [20, 30, 40, 50] {
+        fixture.save_snapshot(step, job);
+    }
+    assert_eq!(archive_inodes(), first_inodes, "neither node has written the file again");
+    let bundles = || {
+        let entries = fs::read_dir(cluster.dev_path(COORDINATOR).join("outputs")).unwrap();
+        let paths = entries.flatten().map(|entry| entry.path());
+        paths.filter(|path| path.extension().is_some_and(|end| end == "pack")).collect::<Vec<_>>()
+    };
+    assert_eq!(large_file_count(bundles()), 1);
+    // Each of the three kept snapshots has its own archive, and one for `last`.
+    await_true("the archives of dropped snapshots are deleted", || bundles().len() == 7);
+
+    for (source, target) in [("n1", "from-node"), (COORDINATOR, "from-coordinator")] {
+        let directory = cluster.dev_path(source).display().to_string();
+        let args = ["coordinator", "extract", &directory, "--to", &fixture.path(target)];
+        cluster.yard(&args).run_ok();
+        let snapshots = fs::read_dir(fixture.path(&format!("{target}/{job}/0.1"))).unwrap();
+        let bases = snapshots.flatten().map(|snapshot| snapshot.path().join("part-0/out/base"));
+        assert!(bases.filter_map(|base| base.metadata().ok()).any(|base| base.len() == BASE_BYTES));
+    }
+    fixture.erase_nodes(&["n1", "n2"]);
+    fixture.restore(&["--copies-from", &fixture.path("former")]);
+    assert_eq!(fixture.resumed_step(job, 0), 50);
+}
+
+#[test]
+#[ignore = "slow: needs an S3 server"]
+fn a_snapshot_with_shared_files_is_extracted_and_resumed_from_the_bucket() {
+    let (fixture, server) = Fixture::start_with_bucket(1);
+    let job = fixture.submit_snapshot_job();
+    fixture.back_up();
+    fixture.save_snapshot(10, job);
+    let chunk_count = server.chunk_paths().len();
+    fixture.save_snapshot(20, job);
+    assert_eq!(server.chunk_paths().len(), chunk_count + 2, "its own archive, and that of `last`");
+
+    let items = fixture.bucket_items();
+    assert!(items.iter().all(|item| item["content"] == "checkpoint"), "{items:?}");
+    let result = fixture.extract_from_bucket(&["--to", &fixture.path("files")]);
+    assert_eq!(result.exit_code, 0, "{result}");
+    let newest = items.iter().max_by_key(|item| item["step"].as_u64()).unwrap();
+    let directory = format!("files/{}/out", newest["path"].as_str().unwrap());
+    assert_eq!(fixture.first_line(&format!("{directory}/last")), "20");
+    assert_eq!(fixture.first_line(&format!("{directory}/base")), "\u{0}1");
+
+    fixture.erase_nodes(&["n1"]);
+    fixture.restore(&[]);
+    assert_eq!(fixture.resumed_step(job, 0), 20);
 }

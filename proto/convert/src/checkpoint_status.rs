@@ -90,7 +90,7 @@ fn stored_checkpoint(state: &State, checkpoint: &ManagedCheckpoint) -> v1::Store
     let parts = || checkpoint.parts_with_files();
     let holders: BTreeSet<NodeId> =
         parts().flat_map(|part| part.reachable_holders(state)).collect();
-    let sizes = parts().filter_map(|part| part.archive).map(|archive| archive.size_bytes);
+    let sizes = parts().filter_map(|part| Some(part.archive.as_ref()?.total_bytes()));
     let storage = if !checkpoint.is_durable() {
         v1::CheckpointStorage::Unspecified
     } else if parts().any(|part| part.durable == Some(DurableStorage::Bucket)) {

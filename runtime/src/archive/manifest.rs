@@ -13,6 +13,10 @@ const PATH_BYTES_MAX: usize = 4_095;
 pub struct Manifest {
     #[n(0)]
     entries: Vec<Entry>,
+    /// The ascending indexes of the files whose contents are in shared archives, and not in this
+    /// one.
+    #[n(1)]
+    shared_indexes: Option<Vec<u32>>,
 }
 
 /// One file, directory or symlink.
@@ -83,9 +87,27 @@ impl Manifest {
     ///
     /// # Errors
     /// If the entries do not form a valid directory tree.
-    pub fn new(mut entries: Vec<Entry>) -> Result<Manifest, ManifestError> {
+    pub fn new(entries: Vec<Entry>) -> Result<Manifest, ManifestError> {
+        Manifest::with_shared_files(entries, &[])
+    }
+
+    /// Like [`Manifest::new`], with further files whose contents are in shared archives.
+    ///
+    /// # Errors
+    /// If all entries together do not form a valid directory tree.
+    #[doc(hidden)]
+    pub fn with_shared_files(
+        mut entries: Vec<Entry>,
+        shared_files: &[Entry],
+    ) -> Result<Manifest, ManifestError> {
+        entries.extend_from_slice(shared_files);
         entries.sort_unstable_by(|left, right| left.path.cmp(&right.path));
-        let manifest = Manifest { entries };
+        let index_of =
+            |file: &Entry| entries.partition_point(|entry| entry.path < file.path) as u32;
+        let mut indexes: Vec<u32> = shared_files.iter().map(index_of).collect();
+        indexes.sort_unstable();
+        let shared_indexes = Some(indexes).filter(|indexes| !indexes.is_empty());
+        let manifest = Manifest { entries, shared_indexes };
         manifest.validate()?;
         Ok(manifest)
     }
@@ -145,7 +167,13 @@ impl Manifest {
     #[must_use]
     pub fn contents(&self) -> Vec<ContentId> {
         let mut seen_hashes = HashSet::new();
-        let contents = self.files().map(|(_, content)| content);
+        let shared_indexes = self.shared_indexes.as_deref().unwrap_or_default();
+        let contents = (0..).zip(&self.entries).filter_map(|(index, entry)| match entry.kind {
+            EntryKind::File { content, .. } if shared_indexes.binary_search(&index).is_err() => {
+                Some(content)
+            }
+            EntryKind::File { .. } | EntryKind::Directory | EntryKind::Link(_) => None,
+        });
         contents.filter(|content| seen_hashes.insert(content.sha256)).collect()
     }
 

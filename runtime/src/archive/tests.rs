@@ -163,3 +163,23 @@ fn invalid_manifests_are_rejected() {
         minicbor::to_vec([vec![file_entry(b"b"), file_entry(b"a")]]).unwrap();
     assert!(matches!(Manifest::from_bytes(&unsorted_manifest_bytes), Err(ManifestError::Order(_))));
 }
+
+#[test]
+fn shared_contents_are_read_from_the_archives_that_follow() {
+    let file = |path: &str, data: &[u8]| {
+        let content = ContentId { sha256: Manifest::hash_of(data), len: data.len() as u64 };
+        Entry { path: path.into(), kind: EntryKind::File { content, executable: false } }
+    };
+    let stream_of = |manifest: Result<Manifest, ManifestError>, data: &[u8]| {
+        [&Manifest::stream_prefix(&manifest.unwrap().to_bytes()), data].concat()
+    };
+    let shared_files = [file("z", b"large"), file("a", b"large")];
+    let main = stream_of(Manifest::with_shared_files(vec![file("m", b"s")], &shared_files), b"s");
+    let shared = stream_of(Manifest::new(vec![file("0", b"x"), file("1", b"large")]), b"xlarge");
+    let target = tempfile::tempdir().unwrap();
+    unpack(&[&main[..], &shared].concat()[..], target.path(), MANIFEST_BYTES_MAX).unwrap();
+    let read = |name| std::fs::read_to_string(target.path().join(name)).unwrap();
+    assert_eq!(["a", "m", "z"].map(read), ["large", "s", "large"]);
+    let without_shared = unpack(&main[..], &target.path().join("part"), MANIFEST_BYTES_MAX);
+    assert!(matches!(without_shared, Err(ArchiveError::Stream(_))), "{without_shared:?}");
+}

@@ -14,27 +14,24 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 
+/// For each content, the path of every file that has it, and whether that file is executable.
+type FilesByContent = HashMap<ContentId, Vec<(PathBuf, bool)>>;
+
 /// Unpacks a stream into `directory`, which is created if necessary. Never overwrites a file. After
 /// an error, the directory is incomplete and must be discarded.
 ///
 /// # Errors
 /// If the stream ends early or is corrupt, or a file cannot be created.
 pub fn unpack(
-    reader: impl Read,
+    mut reader: impl Read,
     directory: &Path,
     manifest_bytes_max: usize,
 ) -> Result<Manifest, ArchiveError> {
-    let mut stream = StreamReader::open(reader, manifest_bytes_max)?;
+    let mut stream = StreamReader::open(&mut reader, manifest_bytes_max)?;
     let manifest = stream.manifest().clone();
     let path_of = |entry: &Entry| directory.join(OsStr::from_bytes(&entry.path));
-    let file_error_at = |path: &Path| {
-        let path = path.to_path_buf();
-        move |error| ArchiveError::File(path, error)
-    };
     DirBuilder::new().recursive(true).create(directory).map_err(file_error_at(directory))?;
-    // Identical files share one content in the archive. For each content id, this map has the path
-    // of every such file, and whether that file is executable.
-    let mut files_by_content: HashMap<ContentId, Vec<(PathBuf, bool)>> = HashMap::new();
+    let mut files_by_content = FilesByContent::new();
     for entry in manifest.entries() {
         match entry.kind {
             EntryKind::Directory => {
@@ -47,10 +44,31 @@ pub fn unpack(
             EntryKind::Link(_) => {}
         }
     }
-    for content_id in manifest.contents() {
-        let Some([(first_path, is_executable), duplicates @ ..]) =
-            files_by_content.get(&content_id).map(Vec::as_slice)
-        else {
+    create_files(&mut stream, &mut files_by_content)?;
+    while !files_by_content.is_empty() {
+        let mut shared_stream = StreamReader::open(&mut reader, manifest_bytes_max)?;
+        create_files(&mut shared_stream, &mut files_by_content)?;
+    }
+    // Symlinks are created last, so that none of the writes above can follow one.
+    for entry in manifest.entries() {
+        if let EntryKind::Link(target) = &entry.kind {
+            let path = path_of(entry);
+            std::os::unix::fs::symlink(OsStr::from_bytes(target), &path)
+                .map_err(file_error_at(&path))?;
+        }
+    }
+    Ok(manifest)
+}
+
+/// Creates the files whose contents the stream has, and removes them from `files_by_content`.
+fn create_files(
+    stream: &mut StreamReader<impl Read>,
+    files_by_content: &mut FilesByContent,
+) -> Result<(), ArchiveError> {
+    for content_id in stream.manifest().contents() {
+        let files = files_by_content.remove(&content_id).unwrap_or_default();
+        let [(first_path, is_executable), duplicates @ ..] = &files[..] else {
+            stream.copy_next_content(&mut io::sink())?;
             continue;
         };
         let mut file =
@@ -65,15 +83,11 @@ pub fn unpack(
             copy_file().map_err(file_error_at(path))?;
         }
     }
-    // Symlinks are created last, so that none of the writes above can follow one.
-    for entry in manifest.entries() {
-        if let EntryKind::Link(target) = &entry.kind {
-            let path = path_of(entry);
-            std::os::unix::fs::symlink(OsStr::from_bytes(target), &path)
-                .map_err(file_error_at(&path))?;
-        }
-    }
-    Ok(manifest)
+    Ok(())
+}
+
+fn file_error_at(path: &Path) -> impl FnOnce(io::Error) -> ArchiveError {
+    move |error| ArchiveError::File(path.into(), error)
 }
 
 fn create_new_file(path: &Path, is_executable: bool) -> io::Result<File> {

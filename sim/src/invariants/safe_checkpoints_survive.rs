@@ -124,7 +124,9 @@ impl ShownCheckpoint {
         copies: &CheckpointCopies,
     ) -> Result<(), String> {
         for (id, part) in checkpoint.identified_parts(task) {
-            let Some(archive) = part.archive.filter(|_| part.has_files()) else { continue };
+            let Some(archive) = part.archive.as_ref().filter(|_| part.has_files()) else {
+                continue;
+            };
             let key = ArchiveKey { part: id, hash: archive.hash };
             if !self.places.contains_key(&key) && !copies.was_protected(key) {
                 return Err(format!("{id:?} is shown as safe, but never had a second copy"));

@@ -251,6 +251,7 @@ impl World {
             entry_count: has_files.into(),
             rank_file_count: has_files.into(),
             required_rank_file_count: if lacks_rank_files { u32::MAX } else { 0 },
+            shared: None,
         })
     }
 

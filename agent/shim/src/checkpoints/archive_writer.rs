@@ -9,7 +9,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use yard_common::limits::DISK_RESERVE_PERCENT;
-use yard_runtime::archive::{ContentId, Entry, EntryKind, Manifest};
+use yard_runtime::archive::{ContentId, Entry, EntryKind, Manifest, ManifestError};
 use yard_runtime::digest::{Hash, Sha256};
 
 /// How many files are opened before the copy starts, the largest first. A process can usually have
@@ -41,6 +41,14 @@ impl SourceFile {
             None => integrity::open_nonblocking(&self.location),
         }
         .map_err(error_at(&self.name))
+    }
+
+    /// The file's entry in a manifest.
+    pub(super) fn entry(&self, content: ContentId) -> Entry {
+        Entry {
+            path: self.name.as_os_str().as_bytes().to_vec(),
+            kind: EntryKind::File { content, executable: self.metadata.mode() & 0o111 != 0 },
+        }
     }
 
     /// Hashes the file without moving its offset, which the copying thread uses.
@@ -83,18 +91,63 @@ pub(super) fn check_free_space(directory: &Path, files: &[SourceFile]) -> io::Re
     Ok(())
 }
 
-/// Writes the archive, and returns the hash of its manifest.
-///
-/// The manifest comes first in an archive, but holds the hashes of the files. Its length does not
-/// depend on the hashes, so the files' offsets are known in advance. One thread can therefore copy
-/// the files while another hashes them.
+/// Writes the archive of a part, and returns the hash of its manifest.
 pub(super) fn write(
     other_entries: &[Entry],
     files: &[SourceFile],
     archive: &File,
 ) -> io::Result<Hash> {
-    let placeholder_hashes = (0..files.len()).map(|index| Manifest::hash_of(&index.to_le_bytes()));
-    let placeholder = build_manifest(other_entries, files, placeholder_hashes)?;
+    write_with_shared_files(other_entries, &[], files, archive)
+}
+
+/// Like [`write()`], with further files whose contents are in shared archives.
+pub(super) fn write_with_shared_files(
+    other_entries: &[Entry],
+    shared_files: &[Entry],
+    files: &[SourceFile],
+    archive: &File,
+) -> io::Result<Hash> {
+    let build_manifest = |contents: &[ContentId]| {
+        let file_entries = files.iter().zip(contents).map(|(file, content)| file.entry(*content));
+        let entries = other_entries.iter().cloned().chain(file_entries).collect();
+        Manifest::with_shared_files(entries, shared_files)
+    };
+    Ok(write_files(files, archive, build_manifest)?.0)
+}
+
+/// Writes a shared archive, whose hash depends only on the files' contents. Returns that hash, and
+/// the content of each file.
+pub(super) fn write_shared(
+    files: &[SourceFile],
+    archive: &File,
+) -> io::Result<(Hash, Vec<ContentId>)> {
+    let to_entry = |(index, content): (usize, &ContentId)| Entry {
+        path: format!("{index:08}").into(),
+        kind: EntryKind::File { content: *content, executable: false },
+    };
+    write_files(files, archive, |contents| {
+        Manifest::new(contents.iter().enumerate().map(to_entry).collect())
+    })
+}
+
+/// The manifest comes first in an archive, but holds the hashes of the files. Its length does not
+/// depend on the hashes, so the files' offsets are known in advance. One thread can therefore copy
+/// the files while another hashes them.
+fn write_files(
+    files: &[SourceFile],
+    archive: &File,
+    build_manifest: impl Fn(&[ContentId]) -> Result<Manifest, ManifestError>,
+) -> io::Result<(Hash, Vec<ContentId>)> {
+    let contents_with = |hashes: Vec<Hash>| -> Vec<ContentId> {
+        let lens = files.iter().map(|file| file.metadata.len());
+        hashes.into_iter().zip(lens).map(|(sha256, len)| ContentId { sha256, len }).collect()
+    };
+    // A placeholder must differ from the hash of any shared file.
+    let placeholder_hash = |index: usize| {
+        std::array::from_fn(|byte| index.to_le_bytes().get(byte).copied().unwrap_or(0))
+    };
+    let placeholders = contents_with((0..files.len()).map(placeholder_hash).collect());
+    let placeholder = build_manifest(&placeholders).map_err(io::Error::other)?;
     let data_offset = Manifest::stream_prefix(&placeholder.to_bytes()).len() as u64;
     let (copy_result, hashes) = std::thread::scope(|threads| {
         let hasher = threads.spawn(|| files.iter().map(SourceFile::hash).collect());
@@ -121,25 +174,10 @@ pub(super) fn write(
         archive.set_len(data_offset + kept_bytes)?;
         copy_files(moved_files, archive, data_offset + kept_bytes)?;
     }
-    let manifest_bytes = build_manifest(other_entries, files, hashes.iter().copied())?.to_bytes();
+    let contents = contents_with(hashes);
+    let manifest_bytes = build_manifest(&contents).map_err(io::Error::other)?.to_bytes();
     archive.write_all_at(&Manifest::stream_prefix(&manifest_bytes), 0)?;
-    Ok(Manifest::hash_of(&manifest_bytes))
-}
-
-fn build_manifest(
-    other_entries: &[Entry],
-    files: &[SourceFile],
-    hashes: impl Iterator<Item = Hash>,
-) -> io::Result<Manifest> {
-    let file_entries = files.iter().zip(hashes).map(|(file, sha256)| Entry {
-        path: file.name.as_os_str().as_bytes().to_vec(),
-        kind: EntryKind::File {
-            content: ContentId { sha256, len: file.metadata.len() },
-            executable: file.metadata.mode() & 0o111 != 0,
-        },
-    });
-    Manifest::new(other_entries.iter().cloned().chain(file_entries).collect())
-        .map_err(io::Error::other)
+    Ok((Manifest::hash_of(&manifest_bytes), contents))
 }
 
 /// Copies files to the archive, starting at `offset`. The kernel copies the data.

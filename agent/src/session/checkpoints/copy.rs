@@ -89,11 +89,11 @@ async fn missing_copy_event(
     // The `PartReader` below starts with this node's copy only if this node is a holder. Otherwise
     // the event would name another copy, which may be the only intact one.
     let location = checkpoints.wait_until_holder(location.id, &cluster.node_name).await;
-    let result = checkpoints.store.open(&location.hash.0);
-    if !result.is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
-        return None;
-    }
-    let mut reader = PartReader::new(cluster, checkpoints, &location);
+    let missing = location.archives().find(|archive| {
+        let result = checkpoints.store.open(&archive.hash.0);
+        result.is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
+    })?;
+    let mut reader = PartReader::new(cluster, checkpoints, &missing);
     reader.skip_source_without_reporting(SourceError::Lost("it has no copy".into()))
 }
 
@@ -102,7 +102,7 @@ async fn prefetch(session: &SessionState, location: &PartLocation) {
     let _permit = session.checkpoints.prefetch_permits.acquire().await;
     let mut backoff = Backoff::new(RETRY_DELAY_MS_MIN, RETRY_DELAY_MS_MAX);
     while let Some(location) = session.checkpoints.location_of(location.id)
-        && session.checkpoints.store.open(&location.hash.0).is_err()
+        && location.hashes().any(|hash| session.checkpoints.store.open(&hash.0).is_err())
         && let Err(error) = fetch(session, &location).await
     {
         tracing::warn!(task = %location.id.task, %error, "cannot prefetch a checkpoint");
@@ -110,8 +110,19 @@ async fn prefetch(session: &SessionState, location: &PartLocation) {
     }
 }
 
-/// Stores a verified and flushed copy of an archive on this node.
+/// Stores a verified and flushed copy of a part on this node.
 async fn fetch(session: &SessionState, location: &PartLocation) -> io::Result<()> {
+    // The part's own archive comes last, because its flush also covers the directory.
+    for archive in location.archives().collect::<Vec<_>>().iter().rev() {
+        if !archive.is_shared || !session.checkpoints.store.flush_if_intact(&archive.hash.0).await?
+        {
+            fetch_archive(session, archive).await?;
+        }
+    }
+    Ok(())
+}
+
+async fn fetch_archive(session: &SessionState, location: &PartLocation) -> io::Result<()> {
     let store = &session.checkpoints.store;
     let hash = location.hash.0;
     let mut reader = PartReader::new(&session.cluster, &session.checkpoints, location);
@@ -199,15 +210,17 @@ async fn upload(session: &SessionState, location: &PartLocation) {
 /// Verifies this node's copy, and reports it as lost if it is missing or damaged. Returns whether
 /// the copy is intact. A copy that is only temporarily unreadable counts as intact.
 async fn verify_own_copy_or_report_loss(session: &SessionState, location: &PartLocation) -> bool {
-    let mut reader = PartReader::new(&session.cluster, &session.checkpoints, location);
-    let Ok(Err(error @ SourceError::Lost(_))) =
-        copy_and_verify(&mut reader, location, io::sink()).await
-    else {
-        return true;
-    };
-    // Skipping the copy reports its loss.
-    reader.skip_source(error).await;
-    false
+    for archive in location.archives() {
+        let mut reader = PartReader::new(&session.cluster, &session.checkpoints, &archive);
+        if let Ok(Err(error @ SourceError::Lost(_))) =
+            copy_and_verify(&mut reader, &archive, io::sink()).await
+        {
+            // Skipping the copy reports its loss.
+            reader.skip_source(error).await;
+            return false;
+        }
+    }
+    true
 }
 
 /// Writes a warning to the logs of the task's attempt, if the attempt runs on this node.
@@ -281,6 +294,8 @@ mod tests {
             is_durable: false,
             step: None,
             is_in_bucket: false,
+            shared: Vec::new(),
+            is_shared: false,
         };
         let archives = vec![ArchiveWork {
             location: location.clone(),

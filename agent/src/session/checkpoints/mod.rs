@@ -56,7 +56,8 @@ pub(crate) async fn run(session: Arc<SessionState>, stop: CancellationToken) {
         if let Some(work) = work {
             update_tasks(&session, &work, &mut tasks);
             let mut needed_hashes = prefetched.update(&work);
-            needed_hashes.extend(work.archives.iter().map(|archive| archive.location.hash.0));
+            let listed_hashes = work.archives.iter().flat_map(|archive| archive.location.hashes());
+            needed_hashes.extend(listed_hashes.map(|hash| hash.0));
             // Keep the replicas that the leader has not confirmed yet, even if the work no longer
             // lists them. The node's report of such a replica may be delayed, and still be
             // committed.
@@ -128,7 +129,8 @@ impl PrefetchedArchives {
         let mut listed: BTreeMap<TaskId, BTreeSet<Hash>> = BTreeMap::new();
         for archive in work.archives.iter().filter(|archive| archive.duty == ArchiveDuty::Prefetch)
         {
-            listed.entry(archive.location.id.task).or_default().insert(archive.location.hash.0);
+            let hashes = archive.location.hashes().map(|hash| hash.0);
+            listed.entry(archive.location.id.task).or_default().extend(hashes);
         }
         self.0.retain(|_, list| list.listed_at.elapsed() < PREFETCH_RETENTION);
         for (task, hashes) in listed {

@@ -77,7 +77,9 @@ impl Survivors {
         // The node may have been asked for a replica that it had not fetched yet.
         let is_missing = |error: std::io::Error| error.kind() == std::io::ErrorKind::NotFound;
         let survivors = &mut self.index.survivors;
-        survivors.retain(|record| !store.open(&record.archive.hash.0).is_err_and(is_missing));
+        survivors.retain(|record| {
+            !record.archive.hashes().any(|hash| store.open(&hash.0).is_err_and(is_missing))
+        });
         if self.index != self.stored_index {
             match store.write_index(&self.index).await {
                 Ok(()) => self.stored_index = self.index.clone(),
@@ -93,7 +95,7 @@ impl Survivors {
         if *self.report_tx.borrow() != report {
             self.report_tx.send_replace(report);
         }
-        survivors.iter().map(|record| record.archive.hash.0).collect()
+        survivors.iter().flat_map(|record| record.archive.hashes()).map(|hash| hash.0).collect()
     }
 
     /// Waits for a change. Cancelling this loses none.

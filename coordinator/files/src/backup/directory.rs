@@ -25,8 +25,8 @@ pub struct ScannedDirectory {
     code_locations: BTreeMap<(PrincipalId, Hash), CodeLocation>,
     /// Each output copy, with the path and the summary of its bundle file.
     pub(super) copies: Vec<(CopyLabel, PathBuf, BundleSummary)>,
-    /// Each checkpoint part in an agent's data directory, with the path of its archive.
-    pub(super) node_archives: Vec<(CopyLabel, PathBuf)>,
+    /// Each checkpoint part in an agent's data directory, with the paths of its archives.
+    pub(super) node_archives: Vec<(CopyLabel, Vec<PathBuf>)>,
     /// Each log replica, with the path of its file.
     pub(super) log_replicas: Vec<(StreamId, PathBuf)>,
     /// A description of each file or directory that cannot be read or identified, with the cause.

@@ -3,16 +3,19 @@
 use super::directory::{ScannedDirectory, read_manifest_bytes, read_replica_file};
 use super::item::ItemKey;
 use super::losses::{DataKind, Losses};
-use crate::bundles::{BundleSummary, CopyLabel};
+use crate::bundles::{BundleSummary, CopyLabel, EvacuatedCopy};
 use crate::limits::BACKUP_MANIFEST_BYTES_MAX;
 use crate::log_replicas::StreamId;
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, BufReader, Read, Seek, SeekFrom, Write};
 use std::path::{Path, PathBuf};
 use std::{error::Error, fs};
 use yard_common::id::JobId;
 use yard_core::checkpoints::PartId;
 use yard_runtime::archive::{Manifest, unpack};
+
+/// The path and the summary of each copy's bundle file.
+type CopiesByLabel<'a> = BTreeMap<&'a CopyLabel, (&'a Path, &'a BundleSummary)>;
 
 /// The outcome of an extraction.
 #[derive(Debug, Default)]
@@ -48,19 +51,24 @@ impl ScannedDirectory {
                 }
             };
         let mut written_paths = BTreeSet::new();
-        let bundles = self.copies.iter().map(|(label, path, summary)| (label, path, Some(summary)));
-        let archives = self.node_archives.iter().map(|(label, path)| (label, path, None));
-        for (label, path, summary) in
-            bundles.chain(archives).filter(|(label, ..)| is_wanted(label.job))
-        {
+        let bundles = self.copies.iter().filter(|(label, ..)| label.shared_archive().is_none());
+        let bundles = bundles.map(|(label, ..)| (label, None));
+        let archives = self.node_archives.iter().map(|(label, paths)| (label, Some(paths)));
+        let copies_by_label: CopiesByLabel<'_> =
+            self.copies.iter().map(|(label, path, summary)| (label, (&**path, summary))).collect();
+        for (label, paths) in bundles.chain(archives).filter(|(label, _)| is_wanted(label.job)) {
             let destination = target_dir.join(relative_path_of(label));
             if written_paths.contains(&destination) {
                 continue;
             }
-            let outcome = match summary {
-                Some(summary) => extract_copy(path, summary, &destination),
-                None => extract_archive(path, &destination),
+            let stream = match paths {
+                Some(paths) => concatenate(paths.iter().map(|path| Ok(fs::File::open(path)?))),
+                None => open_with_shared_archives(&copies_by_label, label),
             };
+            let outcome = stream.and_then(|stream| {
+                unpack(BufReader::new(stream), &destination, BACKUP_MANIFEST_BYTES_MAX)?;
+                Ok(())
+            });
             if outcome.is_ok() {
                 written_paths.insert(destination);
             } else {
@@ -95,14 +103,33 @@ pub(crate) fn relative_path_of(label: &CopyLabel) -> PathBuf {
     format!("{}/{task}.{}/node-{}/{name}", job.0, attempt.0, node.0).into()
 }
 
-/// Unpacks a copy from its bundle file. That file has the copy's file list (an archive manifest),
+/// The archive stream of a copy, followed by those of its shared archives.
+fn open_with_shared_archives(
+    copies: &CopiesByLabel<'_>,
+    label: &CopyLabel,
+) -> Result<Box<dyn Read>, Box<dyn Error>> {
+    let (_, BundleSummary { owner, retention, .. }) = copies[label];
+    let shared_labels = retention.clone().map_or_else(Vec::new, |retention| {
+        EvacuatedCopy { label: label.clone(), owner: *owner, retention }.shared_labels()
+    });
+    concatenate(std::iter::once(label).chain(&shared_labels).map(|label| {
+        let (path, summary) = copies.get(label).ok_or("some of its files are not stored here")?;
+        open_copy(path, summary)
+    }))
+}
+
+fn concatenate<R: Read + 'static>(
+    mut streams: impl Iterator<Item = Result<R, Box<dyn Error>>>,
+) -> Result<Box<dyn Read>, Box<dyn Error>> {
+    streams.try_fold(Box::new(io::empty()) as Box<dyn Read>, |earlier, next| {
+        Ok(Box::new(earlier.chain(next?)) as Box<dyn Read>)
+    })
+}
+
+/// Reads a copy from its bundle file. That file has the copy's file list (an archive manifest),
 /// followed by the files' data in archive order. So the archive stream can be rebuilt by putting a
 /// header in front of them.
-fn extract_copy(
-    path: &Path,
-    summary: &BundleSummary,
-    destination: &Path,
-) -> Result<(), Box<dyn Error>> {
+fn open_copy(path: &Path, summary: &BundleSummary) -> Result<impl Read + use<>, Box<dyn Error>> {
     // The bundle's first entry is the file list.
     let (list_content_id, list_offset) =
         *summary.content_offsets.first().ok_or("the copy has no file list")?;
@@ -114,17 +141,7 @@ fn extract_copy(
     let file_entries = &summary.content_offsets[1..];
     let data_len =
         file_entries.iter().fold(0, |sum: u64, (content, _)| sum.saturating_add(content.len));
-    unpack(
-        archive_header.as_slice().chain(BufReader::new(file).take(data_len)),
-        destination,
-        BACKUP_MANIFEST_BYTES_MAX,
-    )?;
-    Ok(())
-}
-
-fn extract_archive(path: &Path, destination: &Path) -> Result<(), Box<dyn Error>> {
-    unpack(BufReader::new(fs::File::open(path)?), destination, BACKUP_MANIFEST_BYTES_MAX)?;
-    Ok(())
+    Ok(io::Cursor::new(archive_header).chain(file.take(data_len)))
 }
 
 fn extract_log(path: &Path, stream: StreamId, target_dir: &Path) -> io::Result<()> {

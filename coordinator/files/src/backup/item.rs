@@ -33,7 +33,7 @@ impl ItemKey {
         match self {
             ItemKey::Code(..) => DataKind::Code,
             ItemKey::Copy(label) if label.is_output() || label.is_batch_copy() => DataKind::Outputs,
-            ItemKey::Copy(label) if label.checkpoint_part().is_some() => DataKind::Checkpoints,
+            ItemKey::Copy(label) if label.is_of_checkpoint() => DataKind::Checkpoints,
             ItemKey::Copy(_) | ItemKey::Log(..) => DataKind::Logs,
         }
     }

@@ -15,11 +15,12 @@ impl ScannedDirectory {
         let index: NodeIndex = minicbor::decode(&bytes).ok()?;
         let mut scanned = ScannedDirectory::default();
         for record in index.survivors.iter().chain(&index.listed) {
-            let path = directory.join(hex(&record.archive.hash.0));
+            let hashes = record.archive.hashes();
+            let paths: Vec<_> = hashes.map(|hash| directory.join(hex(&hash.0))).collect();
             // The index also lists the replicas that the node has not fetched yet.
-            if path.exists() {
+            if paths.iter().all(|path| path.exists()) {
                 let label = CopyLabel::of_checkpoint_part(record.id, record.origin);
-                scanned.node_archives.push((label, path));
+                scanned.node_archives.push((label, paths));
             }
         }
         Some(scanned)

@@ -3,6 +3,7 @@
 use super::index::{ObjectIndex, parse_object_name};
 use super::{Bucket, BucketError, BucketSettings};
 use crate::backup::relative_path_of;
+use crate::bundles::CopyLabel;
 use crate::env::Env;
 use object_store::path::Path;
 use std::collections::BTreeMap;
@@ -34,13 +35,23 @@ pub struct ListedObject {
     modified_wall_ms: u64,
     /// Whether it has the size that its index gives, and no damage mark.
     is_intact: bool,
+    /// For a part of a snapshot, the objects of its shared archives.
+    pub(super) shared: Vec<ListedObject>,
+}
+
+impl ListedObject {
+    /// A copy that was uploaded again has several objects. The one with the highest key is used.
+    fn preference_key(&self) -> (bool, u64) {
+        (self.is_intact, self.modified_wall_ms)
+    }
 }
 
 impl BucketItem {
     /// The size of its objects.
     #[must_use]
     pub fn size_bytes(&self) -> u64 {
-        self.objects.values().map(|object| object.size_bytes).sum()
+        let shared = self.objects.values().flat_map(|object| &object.shared);
+        self.objects.values().chain(shared).map(|object| object.size_bytes).sum()
     }
 
     /// When its last chunk was written, in milliseconds since 1970.
@@ -84,7 +95,7 @@ impl Bucket {
             indexes.extend(index.copy.retention.object.clone().map(|object| (object.name, index)));
         }
         let listing = self.list_objects().await?;
-        let mut items = BTreeMap::new();
+        let mut objects = Vec::new();
         for (name, size_bytes, modified_wall_ms) in listing.objects() {
             let job = parse_object_name(name).map(|(_, job)| job);
             let Some(job) = job.filter(|job| is_wanted(*job)) else { continue };
@@ -93,8 +104,24 @@ impl Bucket {
                 index.as_ref().and_then(|index| index.copy.retention.object.as_ref());
             let expected_bytes = indexed_object.map_or(size_bytes, |object| object.size_bytes);
             let is_intact = listing.has_intact(name, expected_bytes);
-            let object =
-                ListedObject { name: name.into(), size_bytes, modified_wall_ms, is_intact };
+            let (name, shared) = (name.into(), Vec::new());
+            let object = ListedObject { name, size_bytes, modified_wall_ms, is_intact, shared };
+            objects.push((job, object, index));
+        }
+        objects.sort_by_key(|(_, object, _)| object.preference_key());
+        let shared_objects: BTreeMap<CopyLabel, ListedObject> = objects
+            .extract_if(.., |(_, _, index)| {
+                index.as_ref().is_some_and(|index| index.copy.label.shared_archive().is_some())
+            })
+            .filter_map(|(_, object, index)| Some((index?.copy.label, object)))
+            .collect();
+        let mut items = BTreeMap::new();
+        for (job, mut object, index) in objects {
+            for label in index.iter().flat_map(|index| index.copy.shared_labels()) {
+                let shared = shared_objects.get(&label);
+                object.is_intact &= shared.is_some_and(|shared| shared.is_intact);
+                object.shared.extend(shared.cloned());
+            }
             add_object(&mut items, job, object, index);
         }
         let mut items: Vec<BucketItem> = items.into_values().collect();
@@ -122,9 +149,7 @@ fn add_object(
     let position = record.as_ref().map_or(0, |record| record.id.position);
     let new_item = BucketItem { job, path: path.clone(), index, record, objects: BTreeMap::new() };
     let objects = &mut items.entry(path).or_insert(new_item).objects;
-    // A copy that was uploaded again has several objects.
-    let preference = |object: &ListedObject| (object.is_intact, object.modified_wall_ms);
-    if objects.get(&position).is_none_or(|other| preference(other) < preference(&object)) {
+    if objects.get(&position).is_none_or(|other| other.preference_key() < object.preference_key()) {
         objects.insert(position, object);
     }
 }

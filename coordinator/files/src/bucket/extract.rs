@@ -67,16 +67,20 @@ impl Bucket {
         conflicting_parts.into_iter().map(keep_part).collect()
     }
 
-    /// Unpacks an object, and verifies the SHA-256 of each file.
+    /// Unpacks an object with its shared archives, and verifies the SHA-256 of each file.
     async fn unpack_object(
         &self,
         object: &ListedObject,
         directory: PathBuf,
     ) -> io::Result<Manifest> {
         let (chunk_tx, chunk_rx) = mpsc::channel(1);
+        let mut reads = Vec::new();
+        for ListedObject { name, size_bytes, .. } in std::iter::once(object).chain(&object.shared) {
+            let indices = 0..size_bytes.div_ceil(BUCKET_CHUNK_BYTES);
+            reads.extend(indices.map(|index| self.read_chunk(name, index)));
+        }
         let download = async move {
-            let indices = 0..object.size_bytes.div_ceil(BUCKET_CHUNK_BYTES);
-            let reads = stream::iter(indices).map(|index| self.read_chunk(&object.name, index));
+            let reads = stream::iter(reads);
             let mut chunks = reads.buffered(BUCKET_EXTRACTED_CHUNKS_MAX);
             while let Some(chunk) = chunks.next().await {
                 if chunk_tx.send(chunk).await.is_err() {

@@ -49,7 +49,7 @@ pub struct IndexEntry {
     pub incarnation: Incarnation,
     /// The object's job.
     pub job: JobId,
-    /// Whether the object is a part of a checkpoint.
+    /// Whether the object belongs to a checkpoint.
     pub is_checkpoint: bool,
     meta: ObjectMeta,
 }
@@ -58,7 +58,7 @@ impl Bucket {
     /// Writes the index of a complete object.
     pub async fn write_index(&self, index: &ObjectIndex) -> Result<(), BucketError> {
         let object = index.copy.retention.object.as_ref().expect("only an object has an index");
-        let path = self.index_path(&object.name, index.copy.label.checkpoint_part().is_some());
+        let path = self.index_path(&object.name, index.copy.label.is_of_checkpoint());
         self.put(&path, minicbor::to_vec(index).expect("writing to a vector cannot fail")).await
     }
 

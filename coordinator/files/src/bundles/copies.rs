@@ -344,13 +344,13 @@ impl BundleStore {
         .await
     }
 
-    /// The labels of all parts of managed checkpoints, including damaged copies. Each has the time
+    /// The labels of all archives of managed checkpoints, including damaged ones. Each has the time
     /// at which the copy was first stored, in milliseconds since 1970.
     pub async fn checkpoint_labels(&self) -> Result<Vec<(CopyLabel, u64)>, BundleError> {
         let list_parts = |index: &Index| -> Vec<(CopyLabel, u64)> {
             index
                 .copies_from(Bound::Unbounded)
-                .filter(|(_, copy)| copy.label.checkpoint_part().is_some())
+                .filter(|(_, copy)| copy.label.is_of_checkpoint())
                 .map(|(bundle, copy)| (copy.label.clone(), bundle.used_wall_ms))
                 .collect()
         };

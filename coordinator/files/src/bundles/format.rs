@@ -26,7 +26,7 @@ use std::sync::Arc;
 use yard_common::id::TaskId;
 use yard_common::id::{AttemptNumber, JobId, NodeId, PrincipalId, TaskIndex};
 use yard_core::batch::BatchCopy;
-use yard_core::checkpoints::{PartId, PartRecord};
+use yard_core::checkpoints::{PartId, PartRecord, SharedArchiveId};
 use yard_runtime::archive::ContentId;
 use yard_runtime::digest::{Hash, Sha256};
 
@@ -150,6 +150,13 @@ impl EvacuatedCopy {
         let record: PartRecord = minicbor::decode(&self.retention.output_listing).ok()?;
         (record.id == id).then_some(record)
     }
+
+    /// The labels of the shared archives that the copy's part needs.
+    #[must_use]
+    pub fn shared_labels(&self) -> Vec<CopyLabel> {
+        let Some(PartRecord { id, archive, .. }) = self.part_record() else { return Vec::new() };
+        archive.shared_ids(id.task).map(CopyLabel::of_shared_archive).collect()
+    }
 }
 
 impl CopyLabel {
@@ -165,6 +172,26 @@ impl CopyLabel {
     #[must_use]
     pub fn checkpoint_part(&self) -> Option<PartId> {
         PartId::from_copy_name(TaskId { job: self.job, index: self.task }, self.attempt, &self.name)
+    }
+
+    /// The label under which a shared archive is stored. It names no attempt or node, since the
+    /// snapshots of any may refer to the archive.
+    #[must_use]
+    pub fn of_shared_archive(id: SharedArchiveId) -> CopyLabel {
+        let TaskId { job, index: task } = id.task;
+        CopyLabel { job, task, attempt: AttemptNumber(0), node: NodeId(0), name: id.copy_name() }
+    }
+
+    /// The shared archive that the copy holds; `None` for any other copy.
+    #[must_use]
+    pub fn shared_archive(&self) -> Option<SharedArchiveId> {
+        SharedArchiveId::from_copy_name(TaskId { job: self.job, index: self.task }, &self.name)
+    }
+
+    /// Whether the copy holds a part of a managed checkpoint, or a shared archive.
+    #[must_use]
+    pub fn is_of_checkpoint(&self) -> bool {
+        self.checkpoint_part().is_some() || self.shared_archive().is_some()
     }
 
     /// The label of intermediate data of a batch scoring job. It names no task, attempt or node, so
@@ -184,7 +211,7 @@ impl CopyLabel {
     #[must_use]
     pub fn is_output(&self) -> bool {
         self.name != yard_proto::EVACUATED_LOGS_OUTPUT_NAME
-            && self.checkpoint_part().is_none()
+            && !self.is_of_checkpoint()
             && !self.is_batch_copy()
     }
 }

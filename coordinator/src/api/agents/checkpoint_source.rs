@@ -14,7 +14,7 @@ use yard_common::spec::JobSpec;
 use yard_common::spec::producer::Producer;
 use yard_convert::TaskIndices;
 use yard_core::checkpoints::{CheckpointEvent, ManagedCheckpoint, ResumePlan, TaskCheckpoints};
-use yard_core::command::{Actor, Command, NodeCommand, Role};
+use yard_core::command::{Actor, Command, NodeCommand, Role, capability};
 use yard_core::state::{Job, State};
 
 /// The task whose checkpoint an attempt starts from.
@@ -62,7 +62,16 @@ impl Api {
             self.write(Actor::Node(node), &self.random_request_id(), command).await?;
             state = self.fresh_state(/* min_index */ LogIndex(0)).await?;
         }
-        Ok(plan_from_source(&state, &source, chosen_number(&state, allocation), plan))
+        let mut plan = plan_from_source(&state, &source, chosen_number(&state, allocation), plan);
+        let reader = state.nodes.get(node);
+        let old_reader =
+            reader.filter(|node| !node.inventory.has_capability(capability::SNAPSHOTS));
+        let mut parts = plan.checkpoint.iter().flat_map(|point| &point.parts);
+        if let Some(old) = old_reader.filter(|_| parts.any(|part| !part.shared.is_empty())) {
+            plan.source_problem =
+                Some(format!("node {} cannot read snapshots; upgrade its agent", old.name));
+        }
+        Ok(plan)
     }
 
     /// Finds the source of a task, with the current permissions of the task's owner. The error is a

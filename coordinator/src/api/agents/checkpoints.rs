@@ -2,7 +2,7 @@
 
 use crate::api::Api;
 use crate::api::shared::refusal::Refusal;
-use crate::bundles::CopyLabel;
+use crate::checkpoint_copies;
 use crate::sessions::ResponseStream;
 use crate::survivors::{self, NodeReport};
 use futures_util::stream;
@@ -103,7 +103,7 @@ impl Api {
         let state = self.local_or_fresh_state(|state| state.checkpoints.part(id).is_some()).await?;
         let no_stub_error = || Refusal::without_error_code(Code::NotFound, "it has no stub");
         let part = state.checkpoints.part(id).ok_or_else(no_stub_error)?;
-        let label = CopyLabel::of_checkpoint_part(id, part.origin);
+        let label = checkpoint_copies::label_of(id, part, &request.manifest_hash);
         let copy = self.output_copies.describe_copy(label).await?;
         let object = copy
             .and_then(|(_, retention, _)| retention?.object)
@@ -122,8 +122,8 @@ impl Api {
         let state = self.fresh_state(/* min_index */ LogIndex(0)).await?;
         let no_copy_error = || Refusal::without_error_code(Code::NotFound, "it has no copy");
         let part = state.checkpoints.part(id).ok_or_else(no_copy_error)?;
-        let copy =
-            self.output_copies.open_copy(CopyLabel::of_checkpoint_part(id, part.origin)).await?;
+        let label = checkpoint_copies::label_of(id, part, &request.manifest_hash);
+        let copy = self.output_copies.open_copy(label).await?;
         let (_, reader) = copy
             .filter(|(manifest_hash, _)| *manifest_hash == *request.manifest_hash)
             .ok_or_else(no_copy_error)?;

@@ -55,7 +55,7 @@ impl Api {
         }
         // The bucket gets even the small parts of a checkpoint, so that it has the whole of it.
         let is_eligible = header.supports_bucket
-            && (header.size_bytes >= BUCKET_COPY_BYTES_MIN || label.checkpoint_part().is_some());
+            && (header.size_bytes >= BUCKET_COPY_BYTES_MIN || label.is_of_checkpoint());
         let mut local_bytes = header.size_bytes;
         let bucket = self.writable_bucket().ok().filter(|_| is_eligible);
         if let Some(bucket) = bucket {

@@ -75,9 +75,7 @@ impl Api {
             read_manifest_bytes(&mut messages, EVACUATED_LIST_BYTES_MAX).await?;
         // The version of a checkpoint's part is the hash of its file list.
         let version = admission.retention.version;
-        if admission.label.checkpoint_part().is_some()
-            && Manifest::hash_of(&file_list_bytes) != version
-        {
+        if admission.label.is_of_checkpoint() && Manifest::hash_of(&file_list_bytes) != version {
             return Err(storage_refusal(BundleError::Damaged(version)));
         }
         if let Some(upload) = &header.bucket_upload {
@@ -152,7 +150,8 @@ impl Api {
     }
 
     /// Admits a part of a managed checkpoint from a node that holds it. The part is stored under
-    /// the label of the node that wrote it, and is kept until its checkpoint is dropped.
+    /// the label of the node that wrote it, and is kept until its checkpoint is dropped. The
+    /// header's version selects one of the part's archives.
     async fn admit_checkpoint_part(
         &self,
         uploader: NodeId,
@@ -162,7 +161,7 @@ impl Api {
         let state = self.fresh_state(/* min_index */ LogIndex(0)).await?;
         let part = state.checkpoints.part(id).filter(|part| part.holders.contains(&uploader));
         let (part, archive) =
-            part.and_then(|part| Some((part, part.archive?))).ok_or_else(|| {
+            part.and_then(|part| Some((part, part.archive.as_ref()?))).ok_or_else(|| {
                 let message = "the node does not hold this checkpoint, or it is no longer needed";
                 Refusal::without_error_code(Code::FailedPrecondition, message)
             })?;
@@ -171,17 +170,19 @@ impl Api {
             // copies before the probe checks the free space.
             checkpoint_copies::delete_dropped(self).await;
         }
+        let shared = archive.shared().iter().find(|shared| shared.hash.0 == *header.version);
         let mut retention = EvacuationMetadata {
             expires_wall_ms: u64::MAX,
-            version: archive.hash.0,
+            version: shared.map_or(archive.hash, |shared| shared.hash).0,
             output_listing: Vec::new(),
             object: None,
         };
-        if let Some(record) = state.part_record(id) {
+        if let Some(record) = state.part_record(id).filter(|_| shared.is_none()) {
             retention.set_part_record(&record);
         }
         let owner = state.jobs[id.task.job].owner;
-        Ok(AcceptedCopy { owner, label: CopyLabel::of_checkpoint_part(id, part.origin), retention })
+        let label = checkpoint_copies::label_of(id, part, &retention.version);
+        Ok(AcceptedCopy { owner, label, retention })
     }
 }
 

@@ -8,8 +8,8 @@
 //! - `foreign` keeps the restored files of other nodes out of later archives.
 //!
 //! The request is one line of JSON on standard input, and the response is JSON on standard output.
-//! The archive of a capture is written to standard error, which is a file. The archive to unpack
-//! follows the request on standard input.
+//! The archive of a capture is written to standard error, which is a file, or a directory for
+//! a snapshot. The archive to unpack follows the request on standard input.
 
 mod capture;
 mod foreign;
@@ -61,6 +61,9 @@ pub enum Request {
     /// Unpacks one part, whose manifest has this hash, into a directory. The response is an
     /// [`UnpackOutcome`].
     Unpack(PathBuf, Hash, PartOwner),
+    /// Like [`Request::Unpack`], for the hashes of a part and of one of its shared archives. The
+    /// input is the part's own archive up to the end of its manifest, and then the shared one.
+    UnpackShared(PathBuf, Hash, Hash),
     /// Prepares the restored checkpoint for the job, after all parts are unpacked. The response is
     /// the path to resume from, relative to [`Scope::directory`].
     FinishRestore(Scope),
@@ -251,6 +254,9 @@ fn run(account_argument: &str) -> io::Result<serde_json::Value> {
         Request::Survey(scope, since) => serde_json::to_value(select::survey(&scope, since)?)?,
         Request::Unpack(directory, manifest_hash, owner) => {
             serde_json::to_value(unpack::unpack_part(input, manifest_hash, &directory, owner)?)?
+        }
+        Request::UnpackShared(directory, part_hash, hash) => {
+            serde_json::to_value(unpack::unpack_shared(input, [part_hash, hash], &directory)?)?
         }
         Request::FinishRestore(scope) => {
             let resume_path = unpack::finish_restore(&scope)?;

@@ -14,7 +14,7 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use yard_common::limits::EVACUATED_LIST_BYTES_MAX;
 use yard_common::spec::policy::CheckpointFormat;
-use yard_runtime::archive::{ArchiveError, ContentId, Entry, EntryKind, StreamReader};
+use yard_runtime::archive::{ArchiveError, ContentId, Entry, EntryKind, Manifest, StreamReader};
 use yard_runtime::digest::Hash;
 
 /// The name under which a file is written until its hash is verified.
@@ -27,7 +27,40 @@ pub(in crate::checkpoints) fn unpack_part(
     directory: &Path,
     owner: PartOwner,
 ) -> io::Result<UnpackOutcome> {
-    let result = unpack_entries(stream, manifest_hash, directory, owner);
+    let result = open(stream, manifest_hash).and_then(|reader| {
+        let manifest = reader.manifest().clone();
+        unpack_entries(&manifest, reader, directory, owner)
+    });
+    outcome_of(result, directory)
+}
+
+/// Creates the files of a part that have their contents in a shared archive. The stream has the
+/// part's manifest, and then that archive.
+pub(in crate::checkpoints) fn unpack_shared(
+    mut stream: impl Read,
+    [part_hash, shared_hash]: [Hash; 2],
+    directory: &Path,
+) -> io::Result<UnpackOutcome> {
+    let part_manifest = open(&mut stream, part_hash).map(|reader| reader.manifest().clone());
+    let result = part_manifest.and_then(|manifest| {
+        unpack_entries(&manifest, open(stream, shared_hash)?, directory, PartOwner::OtherNode)
+    });
+    outcome_of(result, directory)
+}
+
+fn open<R: Read>(stream: R, manifest_hash: Hash) -> Result<StreamReader<R>, ArchiveError> {
+    // A part is uploaded like an evacuated output, so the same limit applies to its manifest.
+    let reader = StreamReader::open(stream, EVACUATED_LIST_BYTES_MAX)?;
+    if reader.manifest_hash() != manifest_hash {
+        return Err(ArchiveError::Damaged(manifest_hash));
+    }
+    Ok(reader)
+}
+
+fn outcome_of(
+    result: Result<Option<PathBuf>, ArchiveError>,
+    directory: &Path,
+) -> io::Result<UnpackOutcome> {
     let _ = fs::remove_file(directory.join(PARTIAL_FILE));
     match result {
         Ok(conflict) => Ok(UnpackOutcome::Unpacked { conflict }),
@@ -64,28 +97,22 @@ pub(super) fn finish_restore(scope: &Scope) -> io::Result<PathBuf> {
     Ok(path.with_file_name(LAST_CKPT))
 }
 
-/// Creates the entries of a part that do not exist yet. Returns the path of the first conflict, if
-/// any: a file that already exists with another size, or a directory that exists as another type.
+/// Creates the entries of a part that do not exist yet, except the files whose contents `reader`
+/// lacks. Returns the path of the first conflict, if any: a file that already exists with another
+/// size, or a directory that exists as another type.
 fn unpack_entries(
-    stream: impl Read,
-    manifest_hash: Hash,
+    manifest: &Manifest,
+    mut reader: StreamReader<impl Read>,
     directory: &Path,
     owner: PartOwner,
 ) -> Result<Option<PathBuf>, ArchiveError> {
-    // A part is uploaded like an evacuated output, so the same limit applies to its manifest.
-    let manifest_bytes_max = EVACUATED_LIST_BYTES_MAX;
-    let mut reader = StreamReader::open(stream, manifest_bytes_max)?;
-    if reader.manifest_hash() != manifest_hash {
-        return Err(ArchiveError::Damaged(manifest_hash));
-    }
-    let manifest = reader.manifest().clone();
     let path_of = |entry: &Entry| directory.join(OsStr::from_bytes(&entry.path));
     let file_error = |path: &Path, error| ArchiveError::File(path.into(), error);
     fs::create_dir_all(directory).map_err(|error| file_error(directory, error))?;
     // A part's owner is the node that captures its files again in later checkpoints. Record the
     // paths in this node's parts, so that all other restored files can be marked as foreign.
     if owner == PartOwner::ThisNode {
-        foreign::record_owned_part(directory, &manifest)
+        foreign::record_owned_part(directory, manifest)
             .map_err(|error| file_error(directory, error))?;
     }
     let mut conflict = None;
@@ -123,7 +150,7 @@ fn unpack_entries(
     let partial_path = directory.join(PARTIAL_FILE);
     // An interrupted `finish_restore` may have left a directory there.
     let _ = fs::remove_dir_all(&partial_path);
-    for content in manifest.contents() {
+    for content in reader.manifest().contents() {
         let paths = missing_files.remove(&content).unwrap_or_default();
         let Some((first_path, _)) = paths.first() else {
             reader.copy_next_content(&mut io::sink())?;

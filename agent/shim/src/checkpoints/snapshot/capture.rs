@@ -1,10 +1,10 @@
-//! Writes this node's part of a snapshot to an archive.
+//! Selects the files of this node's part of a snapshot, and has them written to archives.
 //!
-//! **Invariant.** The archive has the state files as one scan found them, or the capture fails.
+//! **Invariant.** The part has the state files as one scan found them, or the capture fails.
 
 use super::super::archive_writer::{self, SourceFile};
 use super::super::integrity;
-use super::super::managed::{CaptureOutcome, CapturedArchive};
+use super::archives::{self, Destination, PartFiles};
 use super::listing::{Entry, Kind, Listing, Version};
 use super::metadata::{EntryMetadata, PartMetadata};
 use super::names;
@@ -18,6 +18,7 @@ use std::io::{self, ErrorKind, Read};
 use std::os::unix::ffi::OsStringExt;
 use std::path::{Path, PathBuf};
 use yard_common::limits::SNAPSHOT_METADATA_PREFIX;
+use yard_core::checkpoints::{Archive, SharedArchive};
 use yard_runtime::archive::{self, EntryKind};
 
 /// A file that was modified this recently may change again during the capture.
@@ -84,32 +85,32 @@ impl Selection {
         Selection { log_names: logs.cloned().collect(), entries, metadata, checksum }
     }
 
-    /// Writes the archive to an empty file.
+    /// Writes the archives. Returns `None` if the job has changed a file meanwhile.
     pub(super) fn write(
         &self,
         plan: &Plan,
         store: &Store,
-        archive: &File,
-    ) -> io::Result<CaptureOutcome> {
+        destination: Destination<'_>,
+    ) -> io::Result<Option<Archive>> {
         // A node runs one capture of an assignment at a time. A killed one leaves its copies.
         let copies = store.directory.join("copies");
         let _ = fs::remove_dir_all(&copies);
         fs::create_dir_all(&copies)?;
-        let result = self.write_with_copies(plan, &copies, archive);
+        let result = self.write_with_copies(plan, store, &copies, destination);
         let _ = fs::remove_dir_all(&copies);
         match result {
             Err(error)
                 if [ErrorKind::NotFound, ErrorKind::UnexpectedEof].contains(&error.kind()) =>
             {
-                Ok(CaptureOutcome::NotReady("the job keeps changing its files".into()))
+                Ok(None)
             }
             Err(error) => Err(error),
-            Ok(captured) => {
+            Ok(archive) => {
                 store.update(|state| {
                     state.captured_checksum = self.checksum;
                     Ok(())
                 })?;
-                Ok(CaptureOutcome::Captured(captured))
+                Ok(Some(archive))
             }
         }
     }
@@ -118,14 +119,15 @@ impl Selection {
     fn write_with_copies(
         &self,
         plan: &Plan,
+        store: &Store,
         copies: &Path,
-        archive: &File,
-    ) -> io::Result<CapturedArchive> {
+        destination: Destination<'_>,
+    ) -> io::Result<Archive> {
         let now_ms = yard_agent_sys::wall_ms();
         let is_recent = |entry: &Entry| {
             u64::try_from(entry.version.modified_ns / 1_000_000).unwrap_or(0) + RECENT_MS > now_ms
         };
-        let mut files = Vec::new();
+        let mut part = PartFiles::default();
         let regular_files = self.entries.iter().filter(|(_, entry)| entry.kind == Kind::File);
         for (index, (name, entry)) in regular_files.enumerate() {
             let is_log = self.log_names.contains(name);
@@ -143,31 +145,20 @@ impl Selection {
             if !is_copied && Version::of(&metadata) != entry.version {
                 return Err(ErrorKind::NotFound.into());
             }
-            files.push(SourceFile::new(names::to_path(name), location, metadata));
+            if !(is_log && is_copied) {
+                part.shareable.insert(part.files.len(), (entry.version, name));
+            }
+            part.files.push(SourceFile::new(names::to_path(name), location, metadata));
         }
         if !self.entries.is_empty() || !self.metadata.deleted.is_empty() {
             let name = format!("{SNAPSHOT_METADATA_PREFIX}{}", plan.position);
             let location = copies.join(&name);
             fs::write(&location, minicbor::to_vec(&self.metadata).map_err(io::Error::other)?)?;
-            files.push(SourceFile::new(name.into(), location.clone(), location.metadata()?));
+            part.files.push(SourceFile::new(name.into(), location.clone(), location.metadata()?));
         }
-        archive_writer::open_largest(&mut files);
-        archive_writer::check_free_space(copies, &files)?;
+        let shared_count_max = SharedArchive::count_max(plan.node_count as usize);
         let other_entries = self.directories_and_links(plan);
-        archive.set_len(0)?;
-        let manifest_hash = archive_writer::write(&other_entries, &files, archive)?;
-        for file in &files {
-            if Version::of(&file.open()?.metadata()?) != Version::of(&file.metadata) {
-                return Err(ErrorKind::NotFound.into());
-            }
-        }
-        Ok(CapturedArchive {
-            manifest_hash,
-            fingerprint: manifest_hash,
-            entry_count: (other_entries.len() + files.len()) as u32,
-            rank_file_count: 0,
-            required_rank_file_count: 0,
-        })
+        archives::write_part((&other_entries, part), shared_count_max, store, destination)
     }
 
     fn directories_and_links(&self, plan: &Plan) -> Vec<archive::Entry> {

@@ -60,7 +60,7 @@ pub(super) enum Kind {
 }
 
 /// Identifies the content of a file. A rename or a new hard link does not change it.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
 pub(super) struct Version {
     #[n(0)]
     pub(super) inode: u64,

@@ -3,15 +3,18 @@
 //! - `plan` says where the paths are, and `listing` reads them.
 //! - `tracker` decides when a save is finished, with `burst`, `history` and `names`. `state` stores
 //!   the tracker, and feeds it.
-//! - `capture` writes a part, without the saves that `retention` omits. `restore` puts a snapshot
+//! - `capture` selects a part, without the saves that `retention` omits. `restore` puts a snapshot
 //!   back in place. `metadata` is what they exchange in addition to the files.
+//! - `archives` writes a part, with the shared archives that `grouping` chooses.
 //! - `unpreserved` finds models that are saved elsewhere.
 //!
 //! All of this runs as the job's user: `restore` as a prepare step, and the rest in
 //! `yard checkpoint-archive`, which the agent starts.
 
+mod archives;
 mod burst;
 mod capture;
+mod grouping;
 mod history;
 mod listing;
 mod metadata;
@@ -28,9 +31,10 @@ mod unpreserved;
 pub use plan::name_of;
 pub(crate) use plan::{OUTPUTS_NAME, Plan, Root};
 
-use super::managed::CaptureOutcome;
+use archives::Destination;
 use capture::Selection;
 use listing::{Kind, Listing};
+use minicbor::{Decode, Encode};
 use serde::{Deserialize, Serialize};
 use state::{Store, Tracking};
 use std::fs::{self, File};
@@ -39,7 +43,8 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 use tracker::Owner;
 use yard_agent_sys::boot_clock_ms;
-use yard_core::checkpoints::{PartSave, ResumeCheck};
+use yard_core::checkpoints::{Archive, PartSave, ResumeCheck};
+use yard_runtime::digest::Hash;
 
 /// The shortest pause between two scans, and the one while a save is in progress.
 const SCAN_PAUSE: Duration = Duration::from_millis(500);
@@ -61,7 +66,7 @@ pub enum SnapshotRequest {
         /// The sequence of the last save that the agent has reported; 0 if none.
         known_sequence: u64,
     },
-    /// Writes the archive of a part. The response is a [`SnapshotCapture`].
+    /// Writes the archives of a part. The response is a [`SnapshotCapture`], in CBOR.
     Capture {
         /// The sequence of an earlier capture of this part, which is not repeated.
         known_sequence: Option<u64>,
@@ -69,6 +74,8 @@ pub enum SnapshotRequest {
         has_succeeded: bool,
         /// The directories of old saves to delete first, since the job has on the first node.
         obsolete_directories: Vec<Box<str>>,
+        /// The shared archives that the node has, and that need not be written again.
+        reusable_hashes: Vec<Hash>,
     },
     /// Scans once more after the ranks have exited, and keeps the files for a capture although the
     /// outputs are moved away. The response is [`News`].
@@ -89,12 +96,17 @@ pub struct News {
 }
 
 /// The result of [`SnapshotRequest::Capture`].
-#[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct SnapshotCapture {
-    /// What happened.
-    pub outcome: CaptureOutcome,
-    /// The node's [`PartSave`] at the end of the capture, in CBOR.
-    pub part_save: Vec<u8>,
+#[derive(Clone, Debug, Encode, Decode)]
+pub enum SnapshotCapture {
+    /// The archives are written.
+    #[n(0)]
+    Captured(#[n(0)] Archive, #[n(1)] PartSave),
+    /// The files still have the known sequence.
+    #[n(1)]
+    Unchanged(#[n(0)] PartSave),
+    /// The job is still writing its files. The text is the reason, for the user.
+    #[n(2)]
+    NotReady(#[n(0)] String),
 }
 
 /// The key by which a node at `own_position` orders the parts of a checkpoint. If several have the
@@ -122,11 +134,11 @@ pub(super) fn restore(shim_dir: &Path) -> io::Result<()> {
     restore::restore(&Plan::read(shim_dir)?, shim_dir, boot_clock_ms())
 }
 
-/// Performs a request, and returns its response. A capture writes to `archive`.
+/// Performs a request, and returns its response. A capture creates its archives in `directory`.
 pub(super) fn serve(
     shim_dir: &Path,
     request: &SnapshotRequest,
-    archive: &File,
+    directory: &File,
 ) -> io::Result<serde_json::Value> {
     let store = Store::of(shim_dir);
     Ok(match *request {
@@ -138,29 +150,29 @@ pub(super) fn serve(
         SnapshotRequest::Finish => {
             serde_json::to_value(finish(&Plan::read(shim_dir)?, &store, boot_clock_ms())?)?
         }
-        SnapshotRequest::Capture { known_sequence, has_succeeded, ref obsolete_directories } => {
+        SnapshotRequest::Capture {
+            known_sequence,
+            has_succeeded,
+            ref obsolete_directories,
+            ref reusable_hashes,
+        } => {
             if store.exists() {
                 delete_obsolete_saves(&Plan::read(shim_dir)?, &store, obsolete_directories)?;
             }
             let request = (known_sequence, has_succeeded);
-            let mut capture = SnapshotCapture::not_ready("the ranks have not started");
+            let destination = Destination { directory, reusable_hashes };
+            let mut capture = SnapshotCapture::NotReady("the ranks have not started".into());
             for _ in (0..CAPTURE_TRIES_MAX).take_while(|_| store.exists()) {
-                capture =
-                    try_capture(&Plan::read(shim_dir)?, &store, request, archive, boot_clock_ms)?;
-                if !matches!(capture.outcome, CaptureOutcome::NotReady(_)) {
+                let plan = Plan::read(shim_dir)?;
+                capture = try_capture(&plan, &store, request, destination, boot_clock_ms)?;
+                if !matches!(capture, SnapshotCapture::NotReady(_)) {
                     break;
                 }
                 std::thread::sleep(CAPTURE_RETRY_PAUSE);
             }
-            serde_json::to_value(capture)?
+            serde_json::to_value(minicbor::to_vec(capture).map_err(io::Error::other)?)?
         }
     })
-}
-
-impl SnapshotCapture {
-    fn not_ready(cause: &str) -> SnapshotCapture {
-        SnapshotCapture { outcome: CaptureOutcome::NotReady(cause.into()), part_save: Vec::new() }
-    }
 }
 
 fn watch(shim_dir: &Path, store: &Store, known_sequence: u64) -> io::Result<News> {
@@ -308,7 +320,7 @@ fn try_capture(
     plan: &Plan,
     store: &Store,
     (known_sequence, has_succeeded): (Option<u64>, bool),
-    archive: &File,
+    destination: Destination<'_>,
     clock: impl Fn() -> u64,
 ) -> io::Result<SnapshotCapture> {
     let scanned_at_ms = clock();
@@ -331,14 +343,21 @@ fn try_capture(
             (is_new.then(|| Selection::new(plan, state, listing)), part_save)
         }))
     })?;
-    let (outcome, mut part_save): (_, PartSave) = match selected {
-        Err(cause) => return Ok(SnapshotCapture::not_ready(&cause)),
-        Ok((None, part_save)) => (CaptureOutcome::Unchanged, part_save),
-        Ok((Some(selection), part_save)) => (selection.write(plan, store, archive)?, part_save),
+    let (archive, mut part_save): (_, PartSave) = match selected {
+        Err(cause) => return Ok(SnapshotCapture::NotReady(cause)),
+        Ok((None, part_save)) => (None, part_save),
+        Ok((Some(selection), part_save)) => match selection.write(plan, store, destination)? {
+            Some(archive) => (Some(archive), part_save),
+            None => {
+                return Ok(SnapshotCapture::NotReady("the job keeps changing its files".into()));
+            }
+        },
     };
     if let Some(save) = &mut part_save.save {
         save.age_ms += clock().saturating_sub(scanned_at_ms);
     }
-    let part_save = minicbor::to_vec(part_save).map_err(io::Error::other)?;
-    Ok(SnapshotCapture { outcome, part_save })
+    Ok(match archive {
+        Some(archive) => SnapshotCapture::Captured(archive, part_save),
+        None => SnapshotCapture::Unchanged(part_save),
+    })
 }

@@ -27,20 +27,33 @@ pub(crate) async fn upload_checkpoint_part(
 ) -> Result<DurableStorage, UploadFailure> {
     let id = location.id;
     let attempt = TaskAttempt { job: id.task.job, task: id.task.index, number: id.attempt };
-    let copy = CopySpec {
-        name: id.copy_name(),
-        source: CopySource::CheckpointArchive(location.hash.0),
-        size_bytes: location.size_bytes,
-        // A part has no expiry time: the coordinators keep it while its checkpoint is needed.
-        expires_at_wall_ms: 0,
-        version: location.hash.0,
-        allocation_id: 0,
-        is_empty: false,
-    };
-    let output_listing = None;
-    let result = Uploader::new(session).store(attempt, &copy, output_listing).await;
-    result
-        .map_err(|problem| UploadFailure { is_full: !problem.is_temporary, cause: problem.reason })
+    let uploader = Uploader::new(session);
+    let mut storage = DurableStorage::Bucket;
+    // The part's own archive comes last, so that no stored part lacks a shared archive.
+    for archive in location.archives().collect::<Vec<_>>().iter().rev() {
+        let copy = CopySpec {
+            name: id.copy_name(),
+            source: CopySource::CheckpointArchive(archive.hash.0),
+            size_bytes: archive.size_bytes,
+            // A part has no expiry time: the coordinators keep it while its checkpoint is needed.
+            expires_at_wall_ms: 0,
+            version: archive.hash.0,
+            allocation_id: 0,
+            is_empty: false,
+        };
+        match uploader.store(attempt, &copy, /* listing */ None).await {
+            Ok(DurableStorage::Bucket) => {}
+            // The coordinators also serve the archives that are in the bucket.
+            Ok(DurableStorage::Coordinators) => storage = DurableStorage::Coordinators,
+            Err(problem) => {
+                return Err(UploadFailure {
+                    is_full: !problem.is_temporary,
+                    cause: problem.reason,
+                });
+            }
+        }
+    }
+    Ok(storage)
 }
 
 /// Waits until each part that blocks the machine's deletion is uploaded or has a failed upload, for
@@ -57,5 +70,6 @@ pub(super) async fn wait_for_uploads(session: &SessionState) -> Option<Evacuatio
     let reason = format!(
         "a checkpoint of job {job} has no durable copy yet; `yard show {job}` gives the cause"
     );
-    Some(EvacuationProblem::permanent(Some(job), part.size_bytes, reason))
+    let size_bytes = part.archives().map(|archive| archive.size_bytes).sum();
+    Some(EvacuationProblem::permanent(Some(job), size_bytes, reason))
 }

@@ -47,7 +47,7 @@ pub(crate) struct CheckpointFiles {
     /// The name that refers to this checkpoint even after newer ones are saved.
     pub(crate) pinned_name: CheckpointName,
     is_snapshot: bool,
-    /// The parts that have files. A file's `part_index` is an index into this list.
+    /// The archives of all parts. A file's `part_index` is an index into this list.
     parts: Vec<PartLocation>,
     tree: Arc<CheckpointTree>,
     /// The requested path, relative to the checkpoint's root.
@@ -77,10 +77,11 @@ impl Api {
         }
         let task = TaskId { job: job_id, index: task_position(job, place.task, place.task_index)? };
         let checkpoint = select_checkpoint(&view.state, task, name, place.attempt)?;
-        let parts: Vec<PartLocation> = checkpoint
-            .identified_parts(task)
-            .filter_map(|(part_id, part)| view.state.part_location(part_id, part))
-            .collect();
+        let mut parts: Vec<PartLocation> = Vec::new();
+        for (part_id, part) in checkpoint.identified_parts(task) {
+            let location = view.state.part_location(part_id, part);
+            parts.extend(location.iter().flat_map(PartLocation::archives));
+        }
         Ok(Some(CheckpointFiles {
             api: self.clone(),
             user: view.user,
@@ -106,7 +107,7 @@ impl Api {
         if let Some(tree) = self.checkpoint_trees.get(&part_hashes) {
             return Ok(tree);
         }
-        let archives = checkpoint.parts.iter().filter_map(|part| part.archive);
+        let archives = checkpoint.parts.iter().filter_map(|part| part.archive.as_ref());
         let entry_count: u64 = archives.map(|archive| u64::from(archive.entry_count)).sum();
         if entry_count > CHECKPOINT_ENTRIES_MAX {
             let message = format!(

@@ -4,15 +4,17 @@ mod random_saves;
 mod restores;
 mod saves;
 
-use super::super::managed::{CaptureOutcome, Directories, PartOwner, UnpackOutcome, unpack};
+use super::super::managed::{Directories, PartOwner, UnpackOutcome, unpack};
 use super::state::Store;
 use super::*;
-use std::io::{Seek, Write};
+use std::collections::BTreeMap;
+use std::io::Write;
 use std::path::PathBuf;
 use std::time::SystemTime;
 use tempfile::TempDir;
 use yard_core::checkpoints::{Evidence, NodeSave};
-use yard_runtime::digest::Hash;
+use yard_runtime::archive::manifest_byte_range;
+use yard_runtime::digest::hex;
 
 const SCAN_INTERVAL_MS: u64 = 250;
 /// Long enough for a save to settle.
@@ -32,8 +34,11 @@ struct Node {
 }
 
 struct Part {
-    archive: File,
-    hash: Hash,
+    archive: Archive,
+    /// The data of its own archive, and then of each shared one.
+    data: Vec<Vec<u8>>,
+    /// The size of the archives that its capture has written.
+    written_bytes: u64,
     save: Option<NodeSave>,
     deleted_directories: Vec<Box<str>>,
 }
@@ -59,11 +64,18 @@ impl Node {
     /// Restores the parts in this order, and starts the ranks.
     fn restored_from(mut self, parts: &[&Part]) -> Node {
         let unpacked = Directories::root_on_node(self.directory.path());
-        for Part { archive, hash, .. } in parts {
-            let mut archive = archive;
-            archive.rewind().unwrap();
-            let outcome = unpack::unpack_part(archive, *hash, &unpacked, PartOwner::OtherNode);
-            assert!(matches!(outcome, Ok(UnpackOutcome::Unpacked { .. })), "{outcome:?}");
+        for Part { archive, data, .. } in parts {
+            let (hash, own) = (archive.hash.0, &data[0][..]);
+            let mut outcomes =
+                vec![unpack::unpack_part(own, hash, &unpacked, PartOwner::OtherNode)];
+            let prefix = &own[..manifest_byte_range(own, usize::MAX).unwrap().unwrap().end];
+            for (shared, data) in archive.shared().iter().zip(&data[1..]) {
+                let stream = [prefix, data].concat();
+                outcomes.push(unpack::unpack_shared(&stream[..], [hash, shared.hash.0], &unpacked));
+            }
+            for outcome in outcomes {
+                assert!(matches!(outcome, Ok(UnpackOutcome::Unpacked { .. })), "{outcome:?}");
+            }
         }
         let save = parts.first().and_then(|part| part.save.as_ref());
         self.plan.is_resumed = !parts.is_empty();
@@ -167,18 +179,25 @@ impl Node {
     }
 
     fn capture(&mut self, has_succeeded: bool) {
-        let (store, archive) = (Store::of(self.directory.path()), tempfile::tempfile().unwrap());
+        let (store, new_archives) = (Store::of(self.directory.path()), TempDir::new().unwrap());
+        let previous = self.parts.last().into_iter();
+        let stored: BTreeMap<Hash, &Vec<u8>> = previous
+            .flat_map(|part| part.archive.hashes().map(|hash| hash.0).zip(&part.data))
+            .collect();
+        let destination = Destination {
+            directory: &File::open(new_archives.path()).unwrap(),
+            reusable_hashes: &Vec::from_iter(stored.keys().copied()),
+        };
         let capture =
-            try_capture(&self.plan, &store, (None, has_succeeded), &archive, || self.now_ms);
-        let SnapshotCapture { outcome, part_save } = capture.unwrap();
-        if let CaptureOutcome::Captured(captured) = outcome {
-            let PartSave { save, deleted_directories, .. } = minicbor::decode(&part_save).unwrap();
-            self.parts.push(Part {
-                archive,
-                hash: captured.manifest_hash,
-                save,
-                deleted_directories,
-            });
+            try_capture(&self.plan, &store, (None, has_succeeded), destination, || self.now_ms);
+        if let SnapshotCapture::Captured(archive, part_save) = capture.unwrap() {
+            let read = |hash: Hash| fs::read(new_archives.path().join(hex(&hash))).ok();
+            let written = archive.hashes().filter_map(|hash| read(hash.0));
+            let written_bytes = written.map(|data| data.len() as u64).sum();
+            let data_of = |hash: Hash| read(hash).unwrap_or_else(|| stored[&hash].clone());
+            let data = archive.hashes().map(|hash| data_of(hash.0)).collect();
+            let PartSave { save, deleted_directories, .. } = part_save;
+            self.parts.push(Part { archive, data, written_bytes, save, deleted_directories });
         }
     }
 

@@ -149,3 +149,21 @@ fn an_unread_checkpoint_shows_that_the_job_started_over() {
         assert_eq!(has_warned, records_reads && expected == ResumeCheck::StartedOver);
     }
 }
+
+#[test]
+fn unchanged_renamed_and_identical_files_are_written_once() {
+    const FILE_BYTES: u64 = 1 << 20;
+    let data = |letter: &str| letter.repeat(FILE_BYTES as usize);
+    let written_files = |node: &Node| node.parts.last().unwrap().written_bytes / FILE_BYTES;
+    let mut node = Node::start();
+    node.save(&["out/last", "out/best"], &data("a"));
+    assert_eq!(node.parts[0].archive.shared().len(), 1);
+    node.save(&["out/last"], &data("b"));
+    assert_eq!(written_files(&node), 1);
+    fs::rename(node.path("out/last"), node.path("out/previous")).unwrap();
+    node.save(&["out/last"], &data("c"));
+    assert_eq!((node.parts.len(), written_files(&node)), (3, 1));
+    let resumed = node.resumed();
+    let restored = ["out/best", "out/previous", "out/last"].map(|name| resumed.read(name));
+    assert!(restored == ["a", "b", "c"].map(data));
+}

@@ -9,6 +9,7 @@ use crate::api::Api;
 use crate::api::jobs::files::{AGENT_MESSAGE_TIMEOUT, response_stream};
 use crate::api::shared::refusal::Refusal;
 use crate::api::shared::stored_files::{StoredTreeReader, output_request};
+use crate::bundles::CopyLabel;
 use crate::checkpoint_tree::{ArchivedFile, PartManifest};
 use crate::limits::{EVACUATED_LIST_BYTES_MAX, LOG_READ_BYTES_MAX};
 use crate::sessions::{ResponseStream, call_agent, call_agent_for_small_response};
@@ -19,7 +20,7 @@ use std::ops::Range;
 use tonic::{Code, Status};
 use yard_common::ErrorCode;
 use yard_common::id::{NodeId, PrincipalId};
-use yard_core::checkpoints::{Holder, PartLocation};
+use yard_core::checkpoints::{Holder, PartLocation, SharedArchiveId};
 use yard_proto::internal::agent_data_message::Payload as AgentPayload;
 use yard_proto::internal::coordinator_data_message::Payload as Request;
 use yard_proto::internal::{AssignmentRef, ReadCheckpointArchiveRequest};
@@ -90,13 +91,18 @@ impl PartReader {
         // the part may become durable during the read, and its holders then delete their copies.
         sources.insert(if part.is_durable { 0 } else { sources.len() }, Source::DurableStorage);
         let id = part.id;
+        let label = if part.is_shared {
+            CopyLabel::of_shared_archive(SharedArchiveId::new(id.task, part.hash))
+        } else {
+            CopyLabel::of_checkpoint_part(id, part.origin)
+        };
         let assignment = AssignmentRef {
-            job_id: id.task.job.0,
-            task_index: id.task.index,
-            attempt: id.attempt.0,
+            job_id: label.job.0,
+            task_index: label.task,
+            attempt: label.attempt.0,
             ..AssignmentRef::default()
         };
-        let request = output_request(part.origin, &assignment, &id.copy_name());
+        let request = output_request(label.node, &assignment, &label.name);
         PartReader {
             stored_copy: StoredTreeReader::new(&api, request),
             api,
@@ -143,7 +149,9 @@ impl PartReader {
         let data_offset = range.end as u64;
         self.extend_prefix(&mut prefix, data_offset).await?;
         let bytes = prefix.get(range).filter(|bytes| Manifest::hash_of(bytes) == self.part.hash.0);
-        Ok(bytes.map(|bytes| PartManifest { bytes: Bytes::copy_from_slice(bytes), data_offset }))
+        let is_shared = self.part.is_shared;
+        let bytes = bytes.map(Bytes::copy_from_slice);
+        Ok(bytes.map(|bytes| PartManifest { bytes, data_offset, is_shared }))
     }
 
     /// Reads until `prefix` has the first `len` bytes of the archive, or the whole archive.
