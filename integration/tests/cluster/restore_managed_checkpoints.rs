@@ -8,7 +8,6 @@ use crate::world::bucket::{BucketKind, BucketServer};
 use crate::world::{COORDINATOR, Cluster, await_some, await_true};
 use serde_json::{Value, json};
 use std::fs;
-use std::os::unix::fs::MetadataExt;
 use yard_agent_base::shim_dir::SIGNED_ATTEMPT_FILE;
 
 /// Each rank saves a shard whenever the test changes the file `step`. That of rank 0 has 2.7 MB,
@@ -406,29 +405,19 @@ fn a_missing_index_is_written_and_is_deleted_with_its_object() {
 
 #[test]
 #[ignore = "slow: restores a cluster"]
-fn snapshots_share_unchanged_files_on_nodes_and_coordinators() {
+fn snapshots_share_unchanged_files_on_coordinators_and_survive_a_restore() {
     const BASE_BYTES: u64 = 6_888_897;
     let large_file_count = |paths: Vec<std::path::PathBuf>| {
         let sizes = paths.into_iter().filter_map(|path| Some(path.metadata().ok()?.len()));
         sizes.filter(|size| *size > BASE_BYTES).count()
     };
-    let fixture = Fixture::start(2);
+    let fixture = Fixture::start(1);
     let cluster = &fixture.0;
     let job = fixture.submit_snapshot_job();
     fixture.back_up();
-    fixture.save_snapshot(10, job);
-    let archive_inodes = || {
-        let paths = ["n1", "n2"].map(|node| checkpoint_archives(&cluster.dev_path(node))).concat();
-        let archives = paths.into_iter().filter_map(|path| path.metadata().ok());
-        let large = archives.filter(|archive| archive.len() > BASE_BYTES);
-        large.map(|archive| archive.ino()).collect::<Vec<_>>()
-    };
-    let first_inodes = archive_inodes();
-    assert_eq!(first_inodes.len(), 2);
-    for step in [20, 30, 40, 50] {
+    for step in [10, 20, 30, 40, 50] {
         fixture.save_snapshot(step, job);
     }
-    assert_eq!(archive_inodes(), first_inodes, "neither node has written the file again");
     let bundles = || {
         let entries = fs::read_dir(cluster.dev_path(COORDINATOR).join("outputs")).unwrap();
         let paths = entries.flatten().map(|entry| entry.path());
@@ -446,7 +435,7 @@ fn snapshots_share_unchanged_files_on_nodes_and_coordinators() {
         let bases = snapshots.flatten().map(|snapshot| snapshot.path().join("part-0/out/base"));
         assert!(bases.filter_map(|base| base.metadata().ok()).any(|base| base.len() == BASE_BYTES));
     }
-    fixture.erase_nodes(&["n1", "n2"]);
+    fixture.erase_nodes(&["n1"]);
     fixture.restore(&["--copies-from", &fixture.path("former")]);
     assert_eq!(fixture.resumed_step(job, 0), 50);
 }

@@ -1,10 +1,12 @@
 //! Snapshots of `checkpoint.path`, for scripts that know nothing about the cluster.
 
+use crate::managed_checkpoints::checkpoint_archives;
 use crate::multi_host::hosts::MultiHostCluster;
 use crate::world::image::{Image, Layer};
 use crate::world::{Cluster, Home, await_some, await_true};
 use serde_json::Value;
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 
 /// Continues from `out/ckpt` if it gets `--resume`, saves one step, and then waits. With
 /// `--finish`, it writes its model and exits instead.
@@ -171,6 +173,42 @@ fn a_gang_survives_a_power_cut_during_a_save_with_a_late_rank_as_root() {
     let logs = hosts.yard(&["logs", &job]).run_ok();
     let expected = "/run/yard-code/3/2/1/code has rank0:2 rank1:2\n";
     assert_eq!(logs.stdout.matches(expected).count(), 2, "{logs}");
+}
+
+#[test]
+fn an_unchanged_file_is_copied_once_and_its_damaged_copies_are_skipped_as_root() {
+    let hosts = MultiHostCluster::start(2);
+    let script = r#"base() { printf '\0'; seq 200000; }
+        if [ -e base ]; then base | cmp - base && echo "loaded $(tr -d '\0' < last)"; exit; fi
+        base > base; printf '\0first' > last
+        until [ -e $YARD_CHECKPOINT_REQUEST ]; do sleep 0.05; done
+        printf '\0second' > last; mv base best; cp best base; exec sleep 1000"#;
+    let job = submit(&hosts.home, "checkpoint: {path: .}", script);
+    let large_archives = || {
+        let directories =
+            hosts.host_numbers().map(|host| hosts.home.path(&format!("n{host}/agent")));
+        let paths = directories.flat_map(|directory| checkpoint_archives(&directory));
+        let archives = paths.filter_map(|path| Some((path.metadata().ok()?, path)));
+        let large = archives.filter(|(metadata, _)| metadata.len() > 1 << 20);
+        large.map(|(metadata, path)| (metadata.ino(), path)).collect::<Vec<_>>()
+    };
+    await_durable_snapshot(&hosts.home, &job, 1);
+    let first_archives = large_archives();
+    assert_eq!(first_archives.len(), 2, "the job's node and the replica's have one each");
+    hosts.yard(&["checkpoint", &job]).run_ok();
+    await_durable_snapshot(&hosts.home, &job, 2);
+    let archives = large_archives();
+    assert_eq!(archives.len(), 2, "`best` and its copy share the archive of the first snapshot");
+    assert!(archives.iter().any(|archive| first_archives.contains(archive)), "it was sent again");
+
+    for (_, path) in archives {
+        let mut bytes = fs::read(&path).expect("the test can read the archive");
+        *bytes.last_mut().expect("the archive has a file") ^= 1;
+        fs::write(path, bytes).expect("the test can write the archive");
+    }
+    hosts.yard(&["requeue", &job]).run_ok();
+    hosts.yard(&["wait", &job]).run_ok();
+    assert_eq!(hosts.yard(&["logs", &job]).run_ok().stdout, "loaded second\n");
 }
 
 #[test]

@@ -88,7 +88,13 @@ fn is_superseded(input: &CaptureInput, selection: &Selection) -> bool {
     let is_overwritten = is_name_reused
         && !is_lightning_file
         && selection.own_entries().any(|(_, metadata)| is_newer_than_report(metadata));
-    is_overwritten || selection.has_later_checkpoint && has_lost_entries(selection)
+    // With a format, other ranks may still add files after the report.
+    let has_changed_directory = input.scope.format.is_none()
+        && selection
+            .own_entries()
+            .any(|(_, metadata)| metadata.is_dir() && changed_at(metadata) > input.reported_at);
+    is_overwritten
+        || (selection.has_later_checkpoint || has_changed_directory) && has_lost_entries(selection)
 }
 
 /// Whether entries were deleted from a directory of the checkpoint. A deletion is the only reason

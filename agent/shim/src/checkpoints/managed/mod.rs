@@ -14,6 +14,8 @@
 mod capture;
 mod foreign;
 pub(super) mod names;
+#[cfg(test)]
+mod random_reports;
 mod select;
 #[cfg(test)]
 mod tests;

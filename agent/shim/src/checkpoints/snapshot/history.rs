@@ -165,8 +165,9 @@ impl History {
     /// files for which `exists` is true are considered.
     pub(super) fn resume_path(&self, exists: impl Fn(&str) -> bool) -> Option<&str> {
         let has_binary = self.has_binary_save();
-        let files =
-            || self.save.iter().filter(|(name, file)| exists(name) && file.is_binary == has_binary);
+        let files = self.save.iter().filter(|(name, file)| exists(name) && file.is_binary == has_binary);
+        let candidates = without_exported_models(files.collect());
+        let files = || candidates.iter().copied();
         let is_optimizer =
             |name: &str| names::last_component(name).to_lowercase().contains("optim");
         let (_, len_max) =
@@ -193,4 +194,22 @@ impl History {
         };
         Some(stem.filter(is_prefix).unwrap_or(name))
     }
+}
+
+/// If a save has a numbered checkpoint, and no file such as `last.ckpt`, keeps only the numbered
+/// files. The others, such as a final model, lack the state of the training.
+fn without_exported_models<'a>(
+    files: Vec<(&'a String, &'a SavedFile)>,
+) -> Vec<(&'a String, &'a SavedFile)> {
+    let entry_of = |name: &'a str| names::numbered_entry(name, false).map(|entry| entry.name);
+    let numbered: Vec<_> = files.iter().copied().filter(|(name, _)| entry_of(name).is_some()).collect();
+    let len_max = files.iter().map(|(_, file)| file.version.len).max().unwrap_or(0);
+    // Small numbered files may be predictions instead.
+    let is_large = numbered.iter().map(|(_, file)| file.version.len).sum::<u64>() >= len_max / 2;
+    let is_named_checkpoint = numbered.iter().filter_map(|(name, _)| entry_of(name)).any(|entry| {
+        ["checkpoint", "ckpt"].iter().any(|word| names::last_component(entry).starts_with(word))
+    });
+    let has_last = files.iter().any(|(name, _)| names::is_last(name));
+    let has_only_best = numbered.iter().all(|(name, _)| names::is_best(name));
+    if (is_large || is_named_checkpoint) && !has_last && !has_only_best { numbered } else { files }
 }

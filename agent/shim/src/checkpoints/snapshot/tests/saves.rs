@@ -121,6 +121,20 @@ fn the_largest_file_is_resumed_from_unless_it_is_the_optimizer() {
 }
 
 #[test]
+fn a_numbered_save_is_resumed_from_rather_than_the_final_model() {
+    for (numbered, len, expected) in [
+        ("out/step-7/weights", 90, "out/step-7"),
+        ("out/ckpt-7", 9, "out/ckpt-7"),
+        ("out/predictions-epoch-7", 9, "out/model"),
+    ] {
+        let mut node = Node::start();
+        node.save(&[numbered], &"w".repeat(len));
+        node.save(&["out/model"], &"w".repeat(100));
+        assert_eq!(&*node.last_save().path, expected);
+    }
+}
+
+#[test]
 fn tensorflow_resumes_from_the_prefix_of_its_files() {
     let mut node = Node::start();
     node.save(&["out/ckpt-2.data-00000-of-00001", "out/ckpt-2.index"], "weights");
