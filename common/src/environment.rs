@@ -220,7 +220,8 @@ pub const JOB_VARIABLES: &[VariableGroup] = &[
             (
                 "YARD_RESUME_FROM YARD_RESUME_STEP",
                 "With `checkpoint`, the task's last checkpoint and its step. They are empty and \
-                 `0` if there is none. With `checkpoint.path`, the step is not set.",
+                 `0` if there is none. With `checkpoint.path`, the step is the number in \
+                 the checkpoint's name, and is not set if that has none.",
             ),
             (
                 "YARD_RESUME_PREVIOUS YARD_RESUME_PREVIOUS_STEP",

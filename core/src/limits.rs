@@ -226,7 +226,7 @@ pub const PART_SHARED_ARCHIVES_MAX: usize = 64;
 /// state lists each.
 pub const SNAPSHOT_SHARED_ARCHIVES_MAX: usize = 4_096;
 /// An attempt that fails within this time, and before its first save, may have failed to load its
-/// snapshot.
+/// checkpoint.
 pub const SNAPSHOT_LOAD_MS_MAX: u64 = 10 * 60 * 1_000;
 /// If more than this many tasks of one job have managed checkpoints, those of a task are deleted
 /// when it finishes. This limits the stored files, whereas [`JOB_CHECKPOINT_RECORDS_SOFT_MAX`]

@@ -55,7 +55,8 @@ pub const CODE_BUNDLES: Layout = &[Tree("<32>"), File("<64> | <64>.<16>.part")];
 /// The archives in `checkpoints`.
 pub const CHECKPOINT_ARCHIVE_NAMES: &str = "<64> | new-<16>-<16>";
 /// `cache`: a directory for each kind of entry.
-pub const CACHE: Layout = &[Directory("packages | inputs | public | images | trash", CACHE_KIND)];
+pub const CACHE: Layout =
+    &[Directory("packages | inputs | public | images | libraries | trash", CACHE_KIND)];
 /// The directory of one kind of cache entries: a directory for each account.
 pub const CACHE_KIND: Layout = &[Directory("#", CACHE_ENTRIES)];
 /// An account's cache entries of one kind.

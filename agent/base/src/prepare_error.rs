@@ -99,6 +99,22 @@ pub enum PrepareError {
          that copy, or set checkpoint.dir instead if this one is on shared storage"
     )]
     CheckpointPathNotPrivate(PathBuf),
+    /// This node has only its own disk where another node of the gang has a mount.
+    #[error(
+        "checkpoint: {directory} is on the local disk of node {node}, but on a FUSE mount on node \
+         {other_node}; an operator must mount that file system on {node}"
+    )]
+    CheckpointMountMissing {
+        /// The job's `checkpoint.dir`.
+        directory: String,
+        /// This node.
+        node: String,
+        /// A node that has the mount.
+        other_node: String,
+    },
+    /// The task's checkpoint is not in `checkpoint.dir`. The text has the cause and the fix.
+    #[error("checkpoint: {0}")]
+    CannotResume(String),
     /// A mount namespace cannot be created or entered.
     #[error(
         "node {node} cannot mount volumes privately for a job; run its agent as root, with \
@@ -214,7 +230,9 @@ impl PrepareError {
             | PrepareError::RootAccount { .. }
             | PrepareError::AccountLookup { .. } => PrepareStep::Account,
             PrepareError::MissingWorkdir { .. } => PrepareStep::Workdir,
-            PrepareError::NoMountNamespace { .. } => PrepareStep::Mount,
+            PrepareError::NoMountNamespace { .. } | PrepareError::CheckpointMountMissing { .. } => {
+                PrepareStep::Mount
+            }
             PrepareError::PassSecrets(_) => PrepareStep::Secret,
             PrepareError::ImageNotReady(_) => PrepareStep::Image,
             PrepareError::FileAccess { source, .. } if is_disk_full(source) => PrepareStep::Disk,
@@ -233,6 +251,7 @@ impl PrepareError {
             | PrepareError::PeerNotListening { .. }
             | PrepareError::NulByte(_)
             | PrepareError::CheckpointPathNotPrivate(_)
+            | PrepareError::CannotResume(_)
             | PrepareError::MissingInput { .. } => PrepareStep::Setup,
         }
     }

@@ -46,6 +46,7 @@ pub(crate) async fn try_capture(
         node_count: directory.node_count(),
         reported_at: accepted_at.unwrap_or(committed_at),
         known_fingerprint,
+        kept_steps: request.kept_steps.clone().unwrap_or_default(),
     };
     // The helper `yard checkpoint-archive` checks the free space, since only that process can see
     // the size of the files.

@@ -2,6 +2,7 @@
 //! resumes from its *restore directory*. The job owns these directories, so the agent accesses them
 //! only through `yard checkpoint-archive`, which runs as the job's user.
 
+use super::late_files::CapturedPart;
 use serde::de::DeserializeOwned;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write};
@@ -13,7 +14,9 @@ use tokio::io::AsyncWriteExt;
 use tokio::process::{Child, Command};
 use yard_agent_base::account::{self, AccountPolicyRef, encode_account_argument};
 use yard_agent_base::paths::Paths;
-use yard_agent_base::shim_dir::{LAST_CAPTURE_FILE, SHIM_INPUT_FILE, SNAPSHOT_PLAN_FILE};
+use yard_agent_base::shim_dir::{
+    CAPTURED_PART_FILE, LAST_CAPTURE_FILE, SHIM_INPUT_FILE, SNAPSHOT_PLAN_FILE,
+};
 use yard_agent_base::task_files::open_for_appending;
 use yard_agent_shim::checkpoints::managed::{self, Directories, Request, Scope, Survey};
 use yard_agent_shim::checkpoints::snapshot::{SnapshotRequest, name_of};
@@ -23,6 +26,7 @@ use yard_common::id::NodeId;
 use yard_common::limits::CHECKPOINT_NOTE_PREFIX;
 use yard_core::agent::AssignmentId;
 use yard_core::checkpoints::ReportedCheckpoint;
+use yard_core::feature;
 
 /// The checkpoint directory of one assignment. With `checkpoint.mode: published`, the save and
 /// restore directories are subdirectories of it. Otherwise all three are the same directory.
@@ -116,6 +120,30 @@ impl CheckpointDirectory {
         let record = serde_json::to_vec(&(time, checkpoint)).unwrap_or_default();
         // Without the record, the files are captured once more when the ranks exit.
         let _ = fs::write(self.shim_dir.join(LAST_CAPTURE_FILE), record);
+    }
+
+    /// Whether the job has only a `checkpoint.format`, and the cluster accepts the events of
+    /// [`super::late_files`].
+    pub(crate) fn may_have_late_files(&self) -> bool {
+        self.format.is_some()
+            && self.first_snapshot_name.is_none()
+            && self.shim_input.assignment.feature_level >= feature::SNAPSHOTS
+    }
+
+    /// Whether this is the first of several nodes.
+    pub(crate) fn leads_gang(&self) -> bool {
+        self.shim_input.assignment.node_rank == 0 && self.node_count() > 1
+    }
+
+    /// Records the last part that this node has captured. Without the record, late files of that
+    /// checkpoint go unnoticed.
+    pub(crate) fn record_captured_part(&self, part: &CapturedPart) {
+        let record = serde_json::to_vec(part).unwrap_or_default();
+        let _ = fs::write(self.shim_dir.join(CAPTURED_PART_FILE), record);
+    }
+
+    pub(crate) fn captured_part(&self) -> Option<CapturedPart> {
+        serde_json::from_slice(&fs::read(self.shim_dir.join(CAPTURED_PART_FILE)).ok()?).ok()
     }
 
     /// When this node's shim accepted the checkpoint report of `step`. That time is earlier and

@@ -3,6 +3,7 @@
 //! - `directory`: an assignment's checkpoint directory, and the program that reads and writes it.
 //! - `capture`: writes a part to an archive.
 //! - `snapshot`: watches a job's `checkpoint.path`, and captures the parts of its snapshots.
+//! - `late_files`: finds the files that a job with only `checkpoint.format` writes after a capture.
 //! - `source`: reads an archive from this node, another node or durable storage.
 //! - `download`: reads an archive straight from the cluster's bucket.
 //!
@@ -12,6 +13,7 @@
 mod capture;
 mod directory;
 mod download;
+pub(crate) mod late_files;
 pub(crate) mod snapshot;
 mod source;
 

@@ -6,7 +6,7 @@
 
 use super::checkpoint_part::{RestoreError, unpack_part};
 use super::{Stage, StageFuture, StagedAssignment, interrupted_checkpoint};
-use crate::checkpoints::{self, CheckpointDirectory, snapshot};
+use crate::checkpoints::{self, CheckpointDirectory, late_files, snapshot};
 use crate::cluster::link;
 use crate::driver::StartFailure;
 use std::io;
@@ -167,6 +167,8 @@ async fn survey_after_exit(staged: &StagedAssignment, directory: &CheckpointDire
             .await
             .has_new_files;
     }
+    let StageContext { cluster, checkpoints, .. } = &*staged.context;
+    late_files::check_after_exit(cluster, checkpoints, directory, staged.shim_input.id).await;
     let Ok(survey) = directory.survey().await else { return true };
     if let Some(path) = survey.omitted_path.filter(|_| staged.shim_input.assignment.node_rank == 0)
     {
@@ -355,10 +357,10 @@ fn resume_notes(
     let warning = |cause: &str| {
         format!("{CHECKPOINT_START_WARNING_PREFIX}{attempt} {start}, because {cause}")
     };
-    let skip_cause = plan.skipped_snapshot.map(|(number, reason)| match reason {
+    let skip_cause = plan.skipped_step.map(|(number, reason)| match reason {
         SkipReason::Partial => format!("snapshot {number} is partial"),
         SkipReason::FailsToLoad => {
-            format!("attempts failed soon after restoring snapshot {number}")
+            format!("attempts failed soon after restoring {} {number}", noun(has_snapshots))
         }
     });
     let unavailable_cause = plan

@@ -129,6 +129,7 @@ async fn repeat_offer(
                     have_ranks_exited: true,
                     has_succeeded: false,
                     obsolete_directories: None,
+                    kept_steps: None,
                 };
                 match capture(context, directory, &request).await {
                     Ok((new_file, archive)) => {

@@ -16,7 +16,16 @@ use yard_agent_base::logs::{StreamKind, WriterId};
 use yard_agent_shim::launch::TaskParams;
 
 /// Variables that differ between machines.
-const HOST_SPECIFIC_VARIABLES: [&str; 5] = ["HOME", "LOGNAME", "SHELL", "USER", "OMPI_MCA_mtl"];
+const HOST_SPECIFIC_VARIABLES: [&str; 8] = [
+    "HF_HOME",
+    "HOME",
+    "LOGNAME",
+    "SHELL",
+    "USER",
+    "OMPI_MCA_mtl",
+    "TORCHINDUCTOR_CACHE_DIR",
+    "TRITON_CACHE_DIR",
+];
 
 /// A fake `mpirun`: prints its arguments and its environment, and starts nothing.
 const FAKE_MPIRUN_SCRIPT: &str = "#!/bin/sh\n\

@@ -195,7 +195,8 @@ pub async fn warnings(cluster: &Cluster, job_id: u64, spec: &JobSpec) -> Vec<Str
         || is_gang
         || is_search_or_batch
         || uses_gpus
-        || has_signaled_or_managed_checkpoints;
+        || has_signaled_or_managed_checkpoints
+        || spec.outputs.0.values().any(Output::is_stored);
     if !can_have_warnings {
         return Vec::new();
     }

@@ -226,7 +226,8 @@ record! {
         /// cluster takes a snapshot after each save, and restores it before the next attempt.
         path: Vec<AnyPath> = Vec::new(),
         /// Arguments that are appended to the command only after a restore, such as
-        /// `--init_from=resume`. `$YARD_RESUME_FROM` in them stands for the newest checkpoint.
+        /// `--init_from=resume`. `$YARD_RESUME_FROM` in them stands for the newest checkpoint,
+        /// and `$YARD_RESUME_STEP` for its step.
         resume_args: Vec<Text> = Vec::new(),
         /// How many numbered saves, such as `step-100`, a snapshot of `path` includes in addition
         /// to the best one. Defaults to 2.

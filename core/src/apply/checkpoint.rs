@@ -36,6 +36,9 @@ impl State {
             // An empty `uri` stands for the checkpoint that the attempt resumed from.
             if !report.uri.is_empty() && !self.jobs[job_id].compiled.has_snapshots() {
                 self.update_checkpoints(context, task, |record, state| {
+                    if state.verifies_resumes(job_id) {
+                        record.check_report_for_start_over(report.step);
+                    }
                     record.on_report(state, node, &report.uri, report.step);
                 });
             }

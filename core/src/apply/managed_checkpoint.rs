@@ -7,7 +7,7 @@
 //! by node, and notifies the nodes whose work has changed.
 
 use super::Context;
-use crate::checkpoints::{CheckpointEvent, Part, SaveStatus, TaskCheckpoints};
+use crate::checkpoints::{CheckpointEvent, KEPT_STEPS_MAX, Part, SaveStatus, TaskCheckpoints};
 use crate::command::{Object, Reply};
 use crate::event::Event;
 use crate::limits::{JOB_CHECKPOINTED_TASKS_MAX, SNAPSHOT_LOAD_MS_MAX};
@@ -73,6 +73,12 @@ impl State {
                     });
                 }
             }
+            CheckpointEvent::LateFiles { allocation, step } => {
+                self.on_late_files(context, node, *allocation, *step);
+            }
+            CheckpointEvent::StepsKept { allocation, steps } => {
+                self.on_steps_kept(context, node, *allocation, steps);
+            }
             CheckpointEvent::SourceChosen { allocation, number } => {
                 let Some((task, _)) = self.managed_task_of(*allocation) else { return Reply::Done };
                 self.update_checkpoints(context, task, |record, _| {
@@ -98,6 +104,33 @@ impl State {
             }
         }
         Reply::Done
+    }
+
+    fn on_late_files(&mut self, context: &mut Context, node: NodeId, id: AllocationId, step: u64) {
+        if let Some((task, _)) = self.managed_task_of(id)
+            && self.allocations[id].assignments.iter().any(|assignment| assignment.node == node)
+            && !self.jobs[task.job].compiled.has_snapshots()
+        {
+            self.update_checkpoints(context, task, |record, _| record.on_late_files(step));
+        }
+    }
+
+    fn on_steps_kept(
+        &mut self,
+        context: &mut Context,
+        node: NodeId,
+        id: AllocationId,
+        steps: &[u64],
+    ) {
+        let Some((task, _)) = self.managed_task_of(id) else { return };
+        self.update_checkpoints(context, task, |record, _| {
+            if let Some(attempt) = &mut record.attempt
+                && attempt.nodes.first() == Some(&node)
+                && steps.len() <= KEPT_STEPS_MAX
+            {
+                attempt.kept_steps = Some(steps.into());
+            }
+        });
     }
 
     /// Advances the checkpoints of the tasks whose attempt or nodes this command has changed.
@@ -191,8 +224,8 @@ impl State {
         }
     }
 
-    /// Whether an attempt may have failed because its snapshot does not load, so that the task gets
-    /// another attempt without using a retry. That attempt may resume from an older snapshot.
+    /// Whether an attempt may have failed because its checkpoint does not load, so that the task
+    /// gets another attempt without using a retry. That attempt may resume from an older one.
     pub(super) fn retries_for_failed_load(
         &mut self,
         context: &mut Context,
@@ -201,7 +234,7 @@ impl State {
         runtime_ms: u64,
     ) -> bool {
         let compiled = &self.jobs[task.job].compiled;
-        if !compiled.has_snapshots()
+        if !self.verifies_resumes(task.job)
             || !needs_diagnosis(cause)
             || runtime_ms > SNAPSHOT_LOAD_MS_MAX
             || compiled.retry.rules.iter().any(|rule| rule.pattern.matches(cause))
@@ -338,6 +371,7 @@ struct Summary {
     uploading_number: Option<u64>,
     allocation: Option<AllocationId>,
     save_status: Option<SaveStatus>,
+    kept_steps: Option<Vec<u64>>,
 }
 
 fn summarize(record: &TaskCheckpoints) -> Summary {
@@ -355,6 +389,7 @@ fn summarize(record: &TaskCheckpoints) -> Summary {
         uploading_number: record.uploading_number,
         allocation: record.attempt.as_ref().map(|attempt| attempt.allocation),
         save_status: record.attempt.as_ref().map(|attempt| attempt.announced_status),
+        kept_steps: record.attempt.as_ref().and_then(|attempt| attempt.kept_steps.clone()),
     }
 }
 

@@ -15,6 +15,8 @@ use yard_common::id::{AllocationId, FeatureLevel, NodeId};
 /// A task gets a warning when its job has deleted or overwritten this many checkpoints in a row
 /// before they were captured.
 const SUPERSEDED_COUNT_BEFORE_WARNING: u32 = 3;
+/// The most steps in [`CheckpointEvent::StepsKept`]. A full list says nothing about older steps.
+pub const KEPT_STEPS_MAX: usize = 64;
 
 /// A node's report about managed checkpoints.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -60,6 +62,28 @@ pub enum CheckpointEvent {
     /// snapshot is incomplete.
     #[n(4)]
     SnapshotCaptured(#[n(0)] PartId, #[n(1)] Archive, #[n(2)] PartSave),
+    /// For a job with only `checkpoint.format`: a node has files of a checkpoint that its captured
+    /// part lacks.
+    #[n(5)]
+    LateFiles {
+        /// The attempt's allocation.
+        #[n(0)]
+        allocation: AllocationId,
+        /// The step of the checkpoint.
+        #[n(1)]
+        step: u64,
+    },
+    /// For the same jobs: the checkpoints that remain on the first node. Scripts delete old ones
+    /// only on rank 0, so the other nodes delete the rest at their next capture.
+    #[n(6)]
+    StepsKept {
+        /// The attempt's allocation.
+        #[n(0)]
+        allocation: AllocationId,
+        /// The steps up to the last captured one, highest first.
+        #[n(1)]
+        steps: Vec<u64>,
+    },
 }
 
 impl CheckpointEvent {
@@ -69,7 +93,10 @@ impl CheckpointEvent {
             Self::Part(..) | Self::RanksExited { .. } | Self::SourceChosen { .. } => {
                 feature::MANAGED_STORAGE
             }
-            Self::SaveSettled { .. } | Self::SnapshotCaptured(..) => feature::SNAPSHOTS,
+            Self::SaveSettled { .. }
+            | Self::SnapshotCaptured(..)
+            | Self::LateFiles { .. }
+            | Self::StepsKept { .. } => feature::SNAPSHOTS,
         }
     }
 }

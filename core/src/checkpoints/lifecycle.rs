@@ -32,6 +32,7 @@ impl TaskCheckpoints {
             announced_status: SaveStatus::RanksRunning,
             source_number: None,
             snapshot_rounds: None,
+            kept_steps: None,
         });
         self.choose_resume_point(state);
     }
@@ -65,7 +66,7 @@ impl TaskCheckpoints {
     }
 
     /// The checkpoint that an attempt would resume from now: the newest one that can be read, or a
-    /// bypassed one of a later step whose nodes have returned. Some snapshots are skipped: see
+    /// bypassed one of a later step whose nodes have returned. Some are skipped: see
     /// [`ManagedCheckpoint::skip_reason`].
     #[must_use]
     pub fn best_available(&self, state: &State) -> Option<&ManagedCheckpoint> {
@@ -103,6 +104,17 @@ impl TaskCheckpoints {
             snapshot: None,
         });
         attempt.is_capture_due = true;
+    }
+
+    /// Makes another capture of the attempt's last checkpoint due, if it has this step. A capture
+    /// that is in progress includes the late files already.
+    pub(crate) fn on_late_files(&mut self, step: u64) {
+        let Some((attempt, newest)) = self.attempt.as_mut().zip(self.checkpoints.first()) else {
+            return;
+        };
+        attempt.is_capture_due |= newest.is_complete
+            && newest.save_id() == (attempt.number, Some(step))
+            && attempt.latest_report.as_ref().is_some_and(|latest| latest.step == step);
     }
 
     /// Makes all transitions of the task's checkpoints that the state of the cluster allows.
@@ -148,7 +160,7 @@ impl TaskCheckpoints {
         {
             checkpoint.is_complete = true;
             self.superseded_count = 0;
-            return self.record_start_over();
+            return self.check_snapshot_for_start_over();
         }
         let Some(attempt) = &mut self.attempt else {
             self.checkpoints.remove(0);
@@ -283,6 +295,7 @@ impl TaskCheckpoints {
             has_failed_upload: false,
             was_bypassed: false,
             is_after_exit,
+            load_failure_count: None,
         };
         self.checkpoints.insert(0, checkpoint);
     }

@@ -15,6 +15,7 @@
 //! restored backup, and `interrupted` those that were never captured before the restore.
 //! `snapshot` has the rules for checkpoints that no job reports: snapshots of `checkpoint.path`.
 //! `shared_archive` lets successive snapshots store an unchanged file once.
+//! `verification` handles checkpoints that an attempt does not load.
 //!
 //! **Invariant.** A safe checkpoint is forgotten only if a newer one is safe, or if one of its
 //! parts has no copy left.
@@ -28,19 +29,21 @@ mod shared_archive;
 mod snapshot;
 mod survivors;
 mod unconfirmed;
+mod verification;
 mod work;
 
-pub use event::{CheckpointEvent, PartEvent};
+pub use event::{CheckpointEvent, KEPT_STEPS_MAX, PartEvent};
 pub use interrupted::{InterruptedAttempt, OfferReply, PartOffer, SignedAttempt};
 pub use shared_archive::{SharedArchive, SharedArchiveId};
 pub use snapshot::{
     DELETED_DIRECTORIES_MAX, Evidence, NodeSave, PartSave, ResumeCheck, SAVE_PAUSE_MS_MAX,
-    SkipReason, SnapshotFacts, SnapshotRounds, StartOver,
+    SnapshotFacts, SnapshotRounds,
 };
 pub use survivors::{
     CopyPlace, NodeIndex, PartRecord, Survivor, SurvivorSearch, SurvivorVerdict, UnusableReason,
 };
 pub use unconfirmed::UnconfirmedReplicas;
+pub use verification::{SkipReason, StartOver};
 pub use work::{
     ArchiveDuty, ArchiveWork, CaptureRequest, Holder, ManagedAssignment, NodeWork, PartLocation,
     ResumePlan, ResumePoint, SaveStatus,
@@ -101,7 +104,7 @@ pub struct TaskCheckpoints {
     /// was adopted since. No checkpoint up to this number is adopted: it was dropped on purpose.
     #[n(7)]
     pub known_number: Option<u64>,
-    /// The most advanced snapshot that an attempt was given and did not load.
+    /// The most advanced checkpoint that an attempt was given and did not load.
     #[n(8)]
     pub start_over: Option<StartOver>,
 }
@@ -148,6 +151,9 @@ pub struct CurrentAttempt {
     /// The saves that the nodes have announced; `None` until the first, and without snapshots.
     #[n(11)]
     pub snapshot_rounds: Option<SnapshotRounds>,
+    /// The steps of the last [`CheckpointEvent::StepsKept`].
+    #[n(12)]
+    pub kept_steps: Option<Vec<u64>>,
 }
 
 /// A checkpoint as the job has reported it.
@@ -205,6 +211,9 @@ pub struct ManagedCheckpoint {
     /// Whether its capture started after all ranks had exited.
     #[n(8)]
     pub is_after_exit: bool,
+    /// How many attempts resumed from it, and failed before their first save; `None` for none.
+    #[n(9)]
+    pub load_failure_count: Option<u8>,
 }
 
 /// One assignment's files of a checkpoint.

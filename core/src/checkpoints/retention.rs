@@ -20,8 +20,12 @@ impl TaskCheckpoints {
         let mut kept_numbers = self.needed_numbers();
         // A partial snapshot takes the place of no other.
         let whole = self.checkpoints.iter().filter(|checkpoint| !checkpoint.is_partial());
-        let durable = whole.filter(|checkpoint| checkpoint.is_durable());
-        kept_numbers.extend(durable.take(durable_count_max).map(|checkpoint| checkpoint.number));
+        let mut durable: Vec<_> = whole.filter(|checkpoint| checkpoint.is_durable()).collect();
+        if state.verifies_resumes(task.job) {
+            // An earlier copy of a save lacks its late files, so it is no use as a fallback.
+            durable.dedup_by_key(|checkpoint| checkpoint.save_id());
+        }
+        kept_numbers.extend(durable.iter().take(durable_count_max).map(|kept| kept.number));
         self.checkpoints.retain(|checkpoint| kept_numbers.contains(&checkpoint.number));
 
         let may_resume = phase.is_some_and(|phase| !phase.state().is_terminal());
@@ -66,11 +70,7 @@ impl TaskCheckpoints {
         // Keep the checkpoint that the current attempt resumes from until the attempt's first
         // report. By then, all nodes have read that checkpoint, since they do so before their ranks
         // start. Only its first whole snapshot shows whether the attempt has loaded the checkpoint.
-        let starting_attempt =
-            self.attempt.as_ref().filter(|attempt| match &attempt.snapshot_rounds {
-                Some(rounds) => rounds.saved_at_ms.is_none(),
-                None => attempt.latest_report.is_none(),
-            });
+        let starting_attempt = self.attempt.as_ref().filter(|attempt| !attempt.has_saved());
         let resume_number = starting_attempt.and_then(|attempt| attempt.resume_number);
         let numbers = needed.into_iter().flatten().map(|checkpoint| checkpoint.number);
         let abandoned_number = self.start_over.map(|start_over| start_over.number);

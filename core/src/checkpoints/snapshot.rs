@@ -2,7 +2,7 @@
 //!
 //! The job reports nothing. Each node announces the saves that it observes, and describes its
 //! newest save with each part that it captures. This module decides whether the parts belong to one
-//! save, and records what became of a snapshot when an attempt resumed from it.
+//! save.
 //!
 //! **Invariant.** A snapshot that is known to lack files replaces no other, and is never chosen.
 
@@ -14,15 +14,12 @@ use crate::limits::CHECKPOINT_URI_BYTES_MAX;
 use crate::state::State;
 use minicbor::{Decode, Encode};
 use std::collections::BTreeMap;
-use yard_common::id::{AttemptNumber, NodeId};
+use yard_common::id::NodeId;
 
 /// How long the rest of a save is awaited. The snapshot is then stored as [`Evidence::Partial`].
 pub const SAVE_PAUSE_MS_MAX: u64 = 60_000;
 /// The most [`PartSave::deleted_directories`].
 pub const DELETED_DIRECTORIES_MAX: usize = 16;
-/// A snapshot is skipped once this many attempts that resumed from it have failed early. A single
-/// failure may have any cause.
-const LOAD_FAILURES_MAX: u8 = 2;
 
 /// Why a save is taken to be finished, from the weakest evidence to the strongest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
@@ -52,18 +49,6 @@ pub enum ResumeCheck {
     /// The attempt saved without reading them, or saved a lower step.
     #[n(1)]
     StartedOver,
-}
-
-/// Why attempts do not resume from a snapshot.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-#[cbor(index_only)]
-pub enum SkipReason {
-    /// Its evidence is [`Evidence::Partial`].
-    #[n(0)]
-    Partial,
-    /// Attempts that resumed from it have repeatedly failed before their first save.
-    #[n(1)]
-    FailsToLoad,
 }
 
 /// What a node has observed when it captures its part.
@@ -118,20 +103,6 @@ pub struct SnapshotFacts {
     /// Whether the attempt that saved it had loaded its own restored snapshot.
     #[n(2)]
     pub resume_check: Option<ResumeCheck>,
-    /// How many attempts resumed from it, and failed before their first save.
-    #[n(3)]
-    pub load_failure_count: u8,
-}
-
-/// A snapshot that an attempt did not load. It is kept for as long as the job.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
-pub struct StartOver {
-    /// The attempt that started over.
-    #[n(0)]
-    pub attempt: AttemptNumber,
-    /// The snapshot's [`ManagedCheckpoint::number`].
-    #[n(1)]
-    pub number: u64,
 }
 
 /// The saves of an attempt's nodes. The maps are keyed by position.
@@ -187,27 +158,7 @@ impl ManagedCheckpoint {
     /// Whether this is a snapshot of a save that did not finish.
     #[must_use]
     pub fn is_partial(&self) -> bool {
-        self.skip_reason() == Some(SkipReason::Partial)
-    }
-
-    /// Why attempts do not resume from this checkpoint, although it may be readable.
-    #[must_use]
-    pub fn skip_reason(&self) -> Option<SkipReason> {
-        let facts = self.snapshot_facts()?;
-        if facts.evidence == Evidence::Partial {
-            return Some(SkipReason::Partial);
-        }
-        (facts.load_failure_count >= LOAD_FAILURES_MAX).then_some(SkipReason::FailsToLoad)
-    }
-
-    /// Whether a skipped snapshot is still better than starting from the beginning. If a finished
-    /// save fails to load, the job is at fault, and must fail rather than discard its training.
-    pub(super) fn is_last_resort(&self) -> bool {
-        self.snapshot_facts().is_some_and(|facts| match facts.evidence {
-            Evidence::Partial => false,
-            Evidence::Unconfirmed => facts.save_count > 1,
-            Evidence::Repeated | Evidence::Declared => true,
-        })
+        self.snapshot_facts().is_some_and(|facts| facts.evidence == Evidence::Partial)
     }
 }
 
@@ -281,7 +232,6 @@ impl TaskCheckpoints {
                 evidence: Evidence::Unconfirmed,
                 save_count: 0,
                 resume_check: None,
-                load_failure_count: 0,
             }),
         });
         attempt.is_capture_due = true;
@@ -291,50 +241,6 @@ impl TaskCheckpoints {
     pub(super) fn next_snapshot_number(&self) -> u64 {
         let numbers = self.checkpoints.iter().filter_map(ManagedCheckpoint::step);
         numbers.chain(self.lost_step).max().unwrap_or(0).saturating_add(1)
-    }
-
-    /// If the newest snapshot shows that its attempt started over, keeps the restored snapshot,
-    /// unless a more advanced one is kept already.
-    pub(super) fn record_start_over(&mut self) {
-        let newest_facts = self.checkpoints.first().and_then(ManagedCheckpoint::snapshot_facts);
-        if newest_facts.and_then(|facts| facts.resume_check) != Some(ResumeCheck::StartedOver) {
-            return;
-        }
-        let Some(attempt) = &self.attempt else { return };
-        let Some(number) = attempt.resume_number else { return };
-        let save_count_of = |number| Some(self.checkpoint(number)?.snapshot_facts()?.save_count);
-        if save_count_of(number) > self.start_over.and_then(|kept| save_count_of(kept.number)) {
-            self.start_over = Some(StartOver { attempt: attempt.number, number });
-        }
-    }
-
-    /// Records that the current attempt has failed soon after its start. Returns whether it counts
-    /// as a failure to load its snapshot, and the task has an alternative to that snapshot.
-    pub(crate) fn record_early_failure(&mut self, state: &State) -> bool {
-        let Some(attempt) = &self.attempt else { return false };
-        let rounds = attempt.snapshot_rounds.as_ref();
-        let has_saved = rounds.is_some_and(|rounds| rounds.saved_at_ms.is_some());
-        let Some(number) = attempt.resume_number.filter(|_| !has_saved) else { return false };
-        let mut untried = self.checkpoints.iter().filter(|other| other.number != number);
-        let has_other = untried.any(|other| {
-            other.is_resumable() && other.skip_reason().is_none() && other.is_available(state)
-        });
-        let may_start_over = !self.checkpoints.iter().any(ManagedCheckpoint::is_last_resort);
-        let has_fallen_back = self
-            .checkpoints
-            .iter()
-            .any(|other| other.skip_reason() == Some(SkipReason::FailsToLoad));
-        let resumed = self.checkpoints.iter_mut().find(|resumed| resumed.number == number);
-        let facts = resumed.and_then(|resumed| resumed.report.as_mut()?.snapshot.as_mut());
-        let Some(facts) = facts.filter(|facts| facts.load_failure_count < LOAD_FAILURES_MAX) else {
-            return false;
-        };
-        facts.load_failure_count += 1;
-        if has_fallen_back && !has_other && !may_start_over {
-            // No snapshot loads, so `yard retry` with a corrected job must get the newest.
-            facts.load_failure_count = LOAD_FAILURES_MAX;
-        }
-        has_other || may_start_over
     }
 }
 
@@ -386,7 +292,6 @@ pub(super) fn try_complete(
         evidence,
         save_count: first.save_count,
         resume_check: first.resume_check,
-        load_failure_count: 0,
     });
     true
 }

@@ -332,6 +332,7 @@ impl TaskCheckpoints {
             has_failed_upload: false,
             was_bypassed,
             is_after_exit: false,
+            load_failure_count: None,
         };
         self.checkpoints.insert(index, checkpoint);
         self.last_number = self.last_number.max(number);

@@ -46,10 +46,6 @@ pub struct ManagedAssignment {
     /// What its attempt still waits for.
     #[n(2)]
     pub save_status: SaveStatus,
-    /// Whether the node must watch the assignment's `checkpoint.path`.
-    #[n(3)]
-    #[cbor(default)]
-    pub has_snapshots: bool,
 }
 
 /// A request to capture a part. It stays in the list until the checkpoint is *complete*: all parts
@@ -79,6 +75,9 @@ pub struct CaptureRequest {
     /// that this node must delete too.
     #[n(6)]
     pub obsolete_directories: Option<Vec<Box<str>>>,
+    /// For other checkpoints, the [`super::CurrentAttempt::kept_steps`] of the first node.
+    #[n(7)]
+    pub kept_steps: Option<Vec<u64>>,
 }
 
 /// An archive that a node needs.
@@ -218,9 +217,9 @@ pub struct ResumePlan {
     /// older than 0.21.1.
     #[n(6)]
     pub signed_attempt: Option<SignedAttempt>,
-    /// The number of a newer snapshot that the attempt does not resume from, and the reason.
+    /// The step of the last checkpoint that was skipped on the way to `checkpoint`, and the reason.
     #[n(7)]
-    pub skipped_snapshot: Option<(u64, SkipReason)>,
+    pub skipped_step: Option<(u64, SkipReason)>,
 }
 
 impl ResumePlan {
@@ -307,11 +306,12 @@ impl State {
             checkpoint: available.and_then(|checkpoint| self.resume_point(task, checkpoint)),
             unavailable_step: attempt.unavailable_step,
             is_chosen_unavailable: attempt.resume_number.is_some() && available.is_none(),
-            skipped_snapshot: record
+            skipped_step: record
                 .checkpoints
                 .iter()
                 .take_while(|newer| Some(newer.number) > attempt.resume_number)
-                .find_map(|newer| newer.step().zip(newer.skip_reason())),
+                .filter_map(|newer| newer.step().zip(newer.skip_reason()))
+                .last(),
             ..ResumePlan::default()
         })
     }
@@ -350,9 +350,7 @@ impl State {
             }
             let assignment_id = Allocation::assignment_id(attempt.allocation, assignment);
             let save_status = attempt.announced_status;
-            let has_snapshots = self.jobs[task.job].compiled.has_snapshots();
-            let id = assignment_id;
-            work.assignments.push(ManagedAssignment { id, task, save_status, has_snapshots });
+            work.assignments.push(ManagedAssignment { id: assignment_id, task, save_status });
             let Some(checkpoint) = incomplete else { continue };
             let report = checkpoint.report.as_ref();
             // An assignment that had finished before the capture has no directory to read.
@@ -368,6 +366,7 @@ impl State {
                     .as_ref()
                     .filter(|_| position > 0)
                     .map(|rounds| rounds.deleted_directories.clone()),
+                kept_steps: attempt.kept_steps.clone().filter(|_| position > 0),
                 part: PartId { task, attempt: attempt.number, number: checkpoint.number, position },
                 assignment: assignment_id,
                 report: report.cloned(),

@@ -246,6 +246,14 @@ impl CompiledJob {
         required_capabilities.any(|name| **name == *capability::SNAPSHOTS)
     }
 
+    /// Whether the job has `checkpoint.path`, `format` or `resume_flag`. The capability of the last
+    /// two also covers `per_task`, which has no use with managed checkpoints.
+    pub(crate) fn resumes_unmodified_program(&self) -> bool {
+        let mut required_capabilities = self.shape.selector.required_capabilities.iter().flatten();
+        self.has_snapshots()
+            || required_capabilities.any(|name| **name == *capability::CHECKPOINT_RESUME)
+    }
+
     /// Whether the job's command starts job steps (`launch: steps`).
     #[must_use]
     pub fn has_steps(&self) -> bool {

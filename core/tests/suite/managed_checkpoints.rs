@@ -1,6 +1,7 @@
 //! Managed checkpoints: their capture, copies, retention and restore (docs/adr/0088). After each
 //! command, the test cluster also checks that every node whose work has changed was notified.
 
+mod formats;
 mod snapshots;
 
 pub(crate) use snapshots::add_sample_records as add_snapshot_records;

@@ -5,6 +5,7 @@ use crate::multi_host::hosts::MultiHostCluster;
 use crate::world::{Cluster, await_true};
 use std::fs;
 use std::path::Path;
+use std::process::{Child, Command};
 
 /// The YAML of a job with checkpoints, which is retried once if it fails.
 fn job_file(
@@ -142,4 +143,40 @@ fn unshared_checkpoint_directory_is_detected_at_start_or_on_resume_as_root() {
     let expected_error =
         format!("saved on node n{saving_host}), does not exist on node n{other_host}");
     assert!(why.contains(&expected_error), "{why}");
+}
+
+/// A FUSE server, which is killed when this is dropped.
+struct FuseServer(Child);
+
+impl Drop for FuseServer {
+    fn drop(&mut self) {
+        let _ = self.0.kill().and_then(|()| self.0.wait());
+    }
+}
+
+#[test]
+#[ignore = "slow: needs rclone"]
+fn a_gang_leaves_a_node_that_lacks_the_fuse_mount_of_its_checkpoints_as_root() {
+    let hosts = MultiHostCluster::start(3);
+    let [source, mount_point] = ["source", "mount"].map(|name| hosts.home.path(name));
+    for directory in [&source, &mount_point] {
+        fs::create_dir(directory).expect("the disk has free space");
+    }
+    fs::write(source.join("mounted"), "").expect("the disk has free space");
+    // The first host has only the empty mount point.
+    let _servers = [2, 3].map(|host| {
+        let pid = hosts.agent(host).pid.to_string();
+        let mut command = Command::new("nsenter");
+        command.args(["--mount", "--target", &pid, "rclone", "--config=/dev/null", "mount"]);
+        let server = FuseServer(command.args([&source, &mount_point]).spawn().expect("it starts"));
+        let marker = format!("/proc/{pid}/root{}/mounted", mount_point.display());
+        await_true("rclone has mounted the directory", || Path::new(&marker).exists());
+        server
+    });
+    let script = "echo $YARD_ATTEMPT $YARD_LAST_CAUSE; test -e $YARD_CHECKPOINT_DIR/mounted";
+    let run =
+        hosts.yard_run_command(&job_file(&mount_point, "format: s-*", "nodes: 2", script)).run_ok();
+    assert_eq!(run.stdout.matches("2 PrepareFailed(Mount)\n").count(), 2, "{run}");
+    let log = hosts.yard(&["logs", "last", "--prepare", "--attempt", "1"]).run_ok();
+    log.assert_stderr_has(&["is on the local disk of node n1, but on a FUSE mount on node n"]);
 }

@@ -2,6 +2,8 @@
 //!
 //! The suffix `_as_root` marks a test that needs root.
 
+mod formats;
+
 use crate::multi_host::hosts::MultiHostCluster;
 use crate::world::{COORDINATOR, Cluster, Home, await_some, await_true};
 use serde_json::Value;

@@ -75,7 +75,7 @@ fn a_rehearsal_shows_that_a_job_starts_over_and_a_new_job_continues_from_the_kep
     let cluster = Cluster::start(1);
     let home = &cluster.home;
     let script = r#"step=10
-        case "$*" in *--resume*) step=$(($(ls out | tail -1 | cut -d- -f2) + 10)); cat out/*;; esac
+        case "$*" in *--resume*) step=$(($2 + 10)); cat out/step-$YARD_RESUME_STEP;; esac
         [ $YARD_ATTEMPT = 1 ] && [ -z "$1" ] && step=50
         mkdir -p out; printf '\0' > out/step-$step; exec sleep 1000"#;
     let job = submit(home, "checkpoint: {path: out}", script);
@@ -86,7 +86,9 @@ fn a_rehearsal_shows_that_a_job_starts_over_and_a_new_job_continues_from_the_kep
     cluster.yard(&["wait", &job]).run();
 
     let fields = |step| {
-        format!("checkpoint: {{path: out, resume_args: --resume, from: {job}, from_step: {step}}}")
+        format!(
+            "checkpoint: {{path: out, resume_args: --resume $YARD_RESUME_STEP, from: {job}, from_step: {step}}}"
+        )
     };
     let refused = submit(home, &fields(9), script);
     cluster.yard(&["wait", &refused]).run_expecting(125);

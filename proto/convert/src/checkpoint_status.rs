@@ -153,7 +153,7 @@ fn warnings(
     {
         warning.fallback = Some(fallback);
     }
-    warnings.extend(snapshot_warnings(record));
+    warnings.extend(resume_warnings(record));
     if let Some(newest) = record.checkpoints.first()
         && is_task_finished
         && !newest.is_safe
@@ -164,16 +164,25 @@ fn warnings(
     warnings
 }
 
-/// The warnings about snapshots that are intact, but that an attempt did not or would not use.
-fn snapshot_warnings(record: &TaskCheckpoints) -> impl Iterator<Item = v1::CheckpointWarning> {
-    let newest = record.checkpoints.iter().find(|checkpoint| checkpoint.is_complete);
-    let skipped = newest.and_then(|newest| {
-        let problem = match newest.skip_reason()? {
-            SkipReason::Partial => v1::CheckpointProblem::Partial,
-            SkipReason::FailsToLoad => v1::CheckpointProblem::FailsToLoad,
-        };
-        Some(warning_without_cause(problem, newest.step()))
-    });
+/// The warnings about checkpoints that can be read, but that an attempt did not or would not use.
+fn resume_warnings(record: &TaskCheckpoints) -> impl Iterator<Item = v1::CheckpointWarning> {
+    let complete = record.checkpoints.iter().filter(|checkpoint| checkpoint.is_complete);
+    let warning_for = |(index, checkpoint): (usize, &ManagedCheckpoint)| {
+        let is_newest = index == 0;
+        if checkpoint.is_partial() {
+            let problem = v1::CheckpointProblem::Partial;
+            return is_newest.then(|| warning_without_cause(problem, checkpoint.step()));
+        }
+        // A newer checkpoint shows that a single failure had another cause.
+        let has_failed = is_newest && checkpoint.load_failure_count.is_some()
+            || checkpoint.skip_reason() == Some(SkipReason::FailsToLoad);
+        has_failed.then(|| v1::CheckpointWarning {
+            fallback: start_of_attempt(record),
+            ..warning_without_cause(v1::CheckpointProblem::FailsToLoad, checkpoint.step())
+        })
+    };
+    let mut skipped: Vec<_> = complete.enumerate().filter_map(warning_for).collect();
+    skipped.dedup();
     let abandoned = record.start_over.map(|start_over| {
         let step = record.checkpoint(start_over.number).and_then(ManagedCheckpoint::step);
         v1::CheckpointWarning {
@@ -187,13 +196,17 @@ fn snapshot_warnings(record: &TaskCheckpoints) -> impl Iterator<Item = v1::Check
 /// The step that the current attempt could not resume from, and where the attempt started instead.
 /// `None` if it skipped no step, or once the checkpoint that it did resume from has been dropped.
 fn skipped_step(record: &TaskCheckpoints) -> Option<(u64, v1::CheckpointFallback)> {
+    record.attempt.as_ref()?.unavailable_step.zip(start_of_attempt(record))
+}
+
+/// Where the current attempt started; `None` once that checkpoint has been dropped.
+fn start_of_attempt(record: &TaskCheckpoints) -> Option<v1::CheckpointFallback> {
     let attempt = record.attempt.as_ref()?;
     let resumed_step = match attempt.resume_number {
         Some(number) => record.checkpoint(number)?.step(),
         None => None,
     };
-    let fallback = v1::CheckpointFallback { attempt: attempt.number.0, step: resumed_step };
-    Some((attempt.unavailable_step?, fallback))
+    Some(v1::CheckpointFallback { attempt: attempt.number.0, step: resumed_step })
 }
 
 fn recorded_warning(warning: &CheckpointWarning) -> v1::CheckpointWarning {
@@ -250,6 +263,50 @@ mod tests {
             has_failed_upload: false,
             was_bypassed: false,
             is_after_exit: false,
+            load_failure_count: None,
+        }
+    }
+
+    /// Attempt 2, which resumes from the checkpoint with this number.
+    fn attempt_from(number: u64) -> CurrentAttempt {
+        CurrentAttempt {
+            allocation: AllocationId(1),
+            number: AttemptNumber(2),
+            nodes: Vec::new(),
+            resume_number: Some(number),
+            unavailable_step: None,
+            latest_report: None,
+            is_capture_due: false,
+            exited_positions: BTreeSet::new(),
+            has_new_files: false,
+            announced_status: yard_core::checkpoints::SaveStatus::RanksRunning,
+            source_number: None,
+            snapshot_rounds: None,
+            kept_steps: None,
+        }
+    }
+
+    #[test]
+    fn each_checkpoint_that_failed_to_load_is_named_with_the_start_of_the_attempt() {
+        for (failure_counts, resumed_step, expected_steps) in [
+            ([Some(1), None, None], 3, &[3][..]),
+            ([Some(2), Some(2), None], 1, &[3, 2]),
+            ([None, Some(1), None], 2, &[]),
+        ] {
+            let with_count = |(step, load_failure_count)| ManagedCheckpoint {
+                load_failure_count,
+                ..checkpoint(step, Some(DurableStorage::Bucket))
+            };
+            let record = TaskCheckpoints {
+                checkpoints: [3, 2, 1].into_iter().zip(failure_counts).map(with_count).collect(),
+                attempt: Some(attempt_from(resumed_step)),
+                ..TaskCheckpoints::default()
+            };
+            let warning_for = |step: &u64| v1::CheckpointWarning {
+                fallback: Some(v1::CheckpointFallback { attempt: 2, step: Some(resumed_step) }),
+                ..warning_without_cause(v1::CheckpointProblem::FailsToLoad, Some(*step))
+            };
+            assert!(resume_warnings(&record).eq(expected_steps.iter().map(warning_for)));
         }
     }
 
@@ -278,20 +335,7 @@ mod tests {
         record.lost_step = Some(5);
         record.warning =
             Some(CheckpointWarning { number: 5, step: Some(5), problem: CheckpointProblem::Lost });
-        record.attempt = Some(CurrentAttempt {
-            allocation: AllocationId(1),
-            number: AttemptNumber(2),
-            nodes: Vec::new(),
-            resume_number: Some(3),
-            unavailable_step: Some(5),
-            latest_report: None,
-            is_capture_due: false,
-            exited_positions: BTreeSet::new(),
-            has_new_files: false,
-            announced_status: yard_core::checkpoints::SaveStatus::RanksRunning,
-            source_number: None,
-            snapshot_rounds: None,
-        });
+        record.attempt = Some(CurrentAttempt { unavailable_step: Some(5), ..attempt_from(3) });
         let lost = v1::CheckpointWarning {
             fallback: Some(v1::CheckpointFallback { attempt: 2, step: Some(3) }),
             ..warning_without_cause(v1::CheckpointProblem::Lost, Some(5))

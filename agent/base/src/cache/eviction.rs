@@ -6,7 +6,7 @@
 
 use super::entry::COMPLETE_MARKER;
 use super::request::keys_in_use;
-use super::{DIGEST_HEX_LEN, is_entry_key, locality};
+use super::{DIGEST_HEX_LEN, is_entry_key, libraries, locality};
 use crate::disk;
 use crate::limits::{
     CACHE_DISK_PERCENT_DEFAULT, CACHE_FREE_DISK_PERCENT_MIN, DIRECTORY_DEPTH_MAX,
@@ -38,6 +38,9 @@ const LOG_TARGET: &str = "yard_agent::cache::keeper";
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the entries are scanned.
 const SCAN_INTERVAL: Duration = Duration::from_secs(30);
+/// An entry of libraries that is in use is retired only if it has at least one in this many bytes of
+/// the cache. Replacing a smaller one would free little.
+const RETIRED_SHARE_DIVISOR: u64 = 4;
 
 /// Tracks the node's cache, reports its contents, and evicts entries.
 #[derive(Debug)]
@@ -73,7 +76,7 @@ struct MeasuredSize {
 /// A cache entry found by a scan. Entries sort in eviction order.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct ScannedEntry {
-    /// The time of the last use, in seconds since 1970; 0 if the entry is incomplete.
+    /// The time of the last use, in seconds since 1970; 0 if the entry is incomplete or retired.
     last_used_at_s: i64,
     path: PathBuf,
     bytes: u64,
@@ -130,7 +133,7 @@ impl CacheManager {
     /// `protected_paths` while the cache exceeds its budget or the disk is low on space. Does
     /// nothing unless `SCAN_INTERVAL` has passed, the locality keys have changed, or the disk is
     /// low on space. Stops early if `should_continue` returns false. Blocks.
-    fn scan_and_evict_if_due(
+    pub(super) fn scan_and_evict_if_due(
         &self,
         protected_paths: &dyn Fn() -> Vec<PathBuf>,
         should_continue: &dyn Fn() -> bool,
@@ -229,7 +232,12 @@ impl CacheManager {
                         "evicted a cache entry"
                     );
                 }
-                Ok(false) => {}
+                Ok(false) => {
+                    let is_large = entry.bytes >= remaining_bytes / RETIRED_SHARE_DIVISOR;
+                    if is_large && libraries::is_library_entry(&entry.path) {
+                        libraries::retire(&entry.path);
+                    }
+                }
                 Err(error) => {
                     tracing::warn!(
                         target: LOG_TARGET,
@@ -296,9 +304,10 @@ impl ScanState {
         let last_used_at_s = marker.map_or(0, |marker| marker.stx_mtime.tv_sec);
         let inode = fstat(&entry_fd).ok()?.st_ino;
         // A complete entry whose name is a hash is immutable. Other entries, such as the Python
-        // installers' download cache, may grow with each use.
-        let is_immutable =
-            path.file_name().is_some_and(|name| is_entry_key(&name.to_string_lossy()));
+        // installers' download cache and those of libraries, may grow with each use.
+        let is_library_entry = libraries::is_library_entry(&path);
+        let is_immutable = !is_library_entry
+            && path.file_name().is_some_and(|name| is_entry_key(&name.to_string_lossy()));
         let inode_and_last_use = (inode, if is_immutable { 0 } else { last_used_at_s });
         let is_complete = last_used_at_s > 0;
         let known_size = self
@@ -309,7 +318,12 @@ impl ScanState {
         if is_complete {
             self.sizes.insert(path.clone(), MeasuredSize { inode_and_last_use, bytes });
         }
-        Some(ScannedEntry { last_used_at_s, path, bytes })
+        let is_retired = is_library_entry && libraries::is_retired(&path);
+        Some(ScannedEntry {
+            last_used_at_s: if is_retired { 0 } else { last_used_at_s },
+            path,
+            bytes,
+        })
     }
 }
 

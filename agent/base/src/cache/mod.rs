@@ -7,6 +7,7 @@
 //!     whole              completion marker; its modification time is the last use
 //! cache/public/65533/    input copies for all accounts, created by an unprivileged user
 //! cache/images/0/        images for all accounts, owned by root; see `yard_agent_images`
+//! cache/libraries/1000/  downloaded models and compiled kernels; see `libraries`
 //! ```
 //!
 //! - `entry`: locking and filling an entry, for programs that run as the job's user.
@@ -25,6 +26,7 @@
 
 mod entry;
 mod eviction;
+pub mod libraries;
 mod locality;
 mod request;
 
@@ -53,11 +55,18 @@ pub enum CacheKind {
     /// Image layers and metadata. Root keeps them in its own directory, for the jobs of all
     /// accounts.
     Images,
+    /// The caches that the libraries of jobs fill themselves.
+    Libraries,
 }
 
 impl CacheKind {
-    const ALL: [CacheKind; 4] =
-        [CacheKind::Packages, CacheKind::Inputs, CacheKind::PublicInputs, CacheKind::Images];
+    const ALL: [CacheKind; 5] = [
+        CacheKind::Packages,
+        CacheKind::Inputs,
+        CacheKind::PublicInputs,
+        CacheKind::Images,
+        CacheKind::Libraries,
+    ];
 
     /// The name of this kind's directory in the cache, and of its file in a shim's directory.
     pub fn name(self) -> &'static str {
@@ -66,6 +75,7 @@ impl CacheKind {
             CacheKind::Inputs => "inputs",
             CacheKind::PublicInputs => "public",
             CacheKind::Images => "images",
+            CacheKind::Libraries => "libraries",
         }
     }
 
@@ -74,7 +84,7 @@ impl CacheKind {
         match self {
             CacheKind::Packages | CacheKind::Inputs | CacheKind::Images => 0o700,
             // Any user who knows an entry's name can reach it.
-            CacheKind::PublicInputs => 0o711,
+            CacheKind::PublicInputs | CacheKind::Libraries => 0o711,
         }
     }
 }

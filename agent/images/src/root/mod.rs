@@ -6,6 +6,7 @@
 //! - `namespaces` creates the namespaces, and `tree` the mounts.
 //! - `owners` decides which files of the image the job owns.
 //! - `host_paths` opens the node's paths that the job sees.
+//! - `library_cache` adds the user's cache of models and kernels.
 //! - `accounts` writes the files in `/etc`.
 //! - `gpus`, `cdi` and `compat` add devices and their drivers.
 //! - `nccl` finds the node's NCCL configuration.
@@ -26,6 +27,7 @@ mod cdi;
 mod compat;
 mod gpus;
 mod host_paths;
+mod library_cache;
 mod namespaces;
 mod nccl;
 mod owners;
@@ -33,6 +35,7 @@ mod probe;
 mod tree;
 
 pub use gpus::ContainerGpus;
+pub use library_cache::{HUB_CACHE_DIRECTORY, LIBRARY_CACHE_MOUNT_POINT};
 pub use probe::probe_image_capabilities;
 
 use crate::store::{self, LAYER_ROOT_DIRECTORY};
@@ -147,6 +150,9 @@ pub struct RootFsRequest {
     /// The file to copy to `/etc/hosts`; `None` for the node's.
     #[n(17)]
     pub hosts_file: Option<String>,
+    /// The user's entry in the node's cache for libraries, which the job cannot replace.
+    #[n(18)]
+    pub library_cache: Option<String>,
 }
 
 /// A path of the node, and where the container sees it.
@@ -374,6 +380,7 @@ fn build_root(request: &RootFsRequest) -> Result<ContainerRoot, SetupError> {
     info.env.extend(device_edits.env);
     let system_binds = tree.create_mount_points(system_binds)?;
     let job_binds = tree.create_mount_points(job_binds)?;
+    let cache_binds = library_cache::prepare(&tree, request).unwrap_or_default();
     let device_binds = tree.create_mount_points(device_binds)?;
     let (proc_binds, system_binds) =
         system_binds.into_iter().partition(|(bind, _)| bind.target == Path::new("/proc"));
@@ -389,6 +396,7 @@ fn build_root(request: &RootFsRequest) -> Result<ContainerRoot, SetupError> {
         hook.run(Path::new(&request.writable_layer_directory), tree.mount_point())
     })?;
     tree::attach_binds(proc_binds)?;
+    tree::attach_binds(cache_binds)?;
     tree::attach_binds(job_binds)?;
     Ok(ContainerRoot { info, directory: tree.pivot_into()?, mount_namespace, user_namespace })
 }

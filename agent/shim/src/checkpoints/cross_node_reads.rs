@@ -2,10 +2,11 @@
 //! a shared directory, but with managed checkpoints each node has its own directory.
 
 use super::layout::{self, file_name};
+use super::pickle_prefix::PicklePrefix;
 use super::{CheckpointFilesInput, integrity};
 use std::io::Read;
 use std::path::Path;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 /// The time between two scans of the directory.
 pub(super) const SCAN_INTERVAL: Duration = Duration::from_secs(2);
@@ -14,6 +15,10 @@ const ORBAX_NAME_PARTS: [&str; 4] =
     [".orbax-checkpoint-tmp", "_CHECKPOINT_METADATA", "ocdbt.process_", "manifest.ocdbt"];
 /// How many bytes are read from each file of a Hugging Face Trainer: its arguments and its state.
 const TRAINER_FILE_BYTES_MAX: u64 = 64 << 10;
+/// How many `.ckpt` files one scan reads.
+const LIGHTNING_FILES_MAX: usize = 4;
+/// The start of the key under which Lightning stores a `ModelCheckpoint` that monitors a metric.
+const LIGHTNING_MONITOR_KEY: &str = "ModelCheckpoint{'monitor': '";
 
 /// Scans a checkpoint directory periodically, until it finds the files of a program that needs a
 /// shared directory.
@@ -21,6 +26,8 @@ pub(super) struct CrossNodeReadDetector<'a> {
     directory: &'a Path,
     /// `None` if no further scan is needed.
     next_scan_at: Option<Instant>,
+    /// When the last scan started.
+    last_scan_at: SystemTime,
 }
 
 impl<'a> CrossNodeReadDetector<'a> {
@@ -28,29 +35,74 @@ impl<'a> CrossNodeReadDetector<'a> {
     /// and only on the first node.
     pub(super) fn new(input: &'a CheckpointFilesInput) -> Self {
         let is_active = input.is_managed && input.node_names.len() > 1 && input.node_index == 0;
-        Self { directory: input.directory(), next_scan_at: is_active.then(Instant::now) }
+        Self {
+            directory: input.directory(),
+            next_scan_at: is_active.then(Instant::now),
+            last_scan_at: SystemTime::UNIX_EPOCH,
+        }
     }
 
     pub(super) fn is_active(&self) -> bool {
         self.next_scan_at.is_some()
     }
 
-    /// Scans the directory if a scan is due. Returns a warning at most once.
+    /// Scans the directory if a scan is due. Returns a message at most once.
     pub(super) fn poll(&mut self, is_final_scan: bool) -> Option<String> {
         if self.next_scan_at? > Instant::now() && !is_final_scan {
             return None;
         }
-        let mut warning = None;
-        // A directory that cannot be listed has no checkpoint to warn about.
-        let _ = layout::walk(self.directory, |path| {
-            if warning.is_none() {
-                warning = warning_for(path);
-            }
-            warning.is_none()
-        });
+        let last_scan_at = std::mem::replace(&mut self.last_scan_at, SystemTime::now());
+        // The scans overlap, since files are timed by a coarser clock.
+        let warning = find_message(self.directory, last_scan_at - SCAN_INTERVAL);
         self.next_scan_at = warning.is_none().then(|| Instant::now() + SCAN_INTERVAL);
         warning
     }
+}
+
+/// A message for the user, with its label, if a file at or below `root` is of a program that reads
+/// other nodes' files. Skips the `.ckpt` files that are older than `modified_after`.
+pub(super) fn find_message(root: &Path, modified_after: SystemTime) -> Option<String> {
+    let mut message = None;
+    let mut lightning_file_count = 0;
+    let mut visit = |path: &Path| {
+        let is_new = || {
+            let modified_at = path.metadata().and_then(|metadata| metadata.modified());
+            modified_at.is_ok_and(|modified_at| modified_at >= modified_after)
+        };
+        if message.is_none() {
+            message = warning_for(path).map(|warning| format!("warning: {warning}"));
+        }
+        if message.is_none()
+            && file_name(path).ends_with(".ckpt")
+            && lightning_file_count < LIGHTNING_FILES_MAX
+            && is_new()
+        {
+            lightning_file_count += 1;
+            message = lightning_message(path);
+        }
+        message.is_none()
+    };
+    if root.is_file() {
+        visit(root);
+    }
+    // A directory that cannot be listed has no checkpoint to warn about.
+    let _ = layout::walk(root, visit);
+    message
+}
+
+/// No file shows whether a Lightning script will load its best checkpoint. One that monitors a
+/// metric probably does, so it gets a warning, and any other a note.
+fn lightning_message(checkpoint: &Path) -> Option<String> {
+    let file = if checkpoint.is_dir() { checkpoint.join("meta.pt") } else { checkpoint.into() };
+    let pickle =
+        PicklePrefix::read(&file).ok().filter(|pickle| pickle.contains("best_model_path"))?;
+    let label = if pickle.contains(LIGHTNING_MONITOR_KEY) { "warning: " } else { "" };
+    Some(format!(
+        "{label}if the script loads a checkpoint on every rank after training, as \
+         trainer.test(ckpt_path=\"best\") does, it will fail, because each node has only the files \
+         that it saved. In that case, save to a checkpoint.dir that all nodes share, or test in a \
+         separate job"
+    ))
 }
 
 fn warning_for(path: &Path) -> Option<String> {
@@ -159,5 +211,15 @@ mod tests {
         assert!(!has_warning(b"load_best_model_at_endq\x88\x89", "\"checkpoint-7\""));
         let saves_on_each = b"save_on_each_node\x94\x88load_best_model_at_end\x94\x88";
         assert!(!has_warning(saves_on_each, "\"checkpoint-7\""));
+    }
+
+    #[test]
+    fn a_lightning_checkpoint_gets_a_warning_if_it_monitors_a_metric_and_otherwise_a_note() {
+        let message_for = |pickle: &str| detect(2, &[("logs/last.ckpt", pickle.as_bytes())]);
+        let monitoring = message_for("ModelCheckpoint{'monitor': 'val/acc'} best_model_path");
+        assert!(monitoring.unwrap().starts_with("warning: if the script loads"));
+        let plain = message_for("ModelCheckpoint{'monitor': None} best_model_path");
+        assert!(plain.unwrap().starts_with("if the script loads"));
+        assert_eq!(message_for("state_dict"), None);
     }
 }

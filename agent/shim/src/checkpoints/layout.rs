@@ -69,6 +69,18 @@ pub(super) fn file_name(path: &Path) -> &str {
     path.file_name().and_then(|component| component.to_str()).unwrap_or_default()
 }
 
+/// The path that a program is given to load a checkpoint. TensorFlow restores the prefix `ckpt-2`
+/// from `ckpt-2.index` and `ckpt-2.data-*`, and silently restores nothing from the index file.
+pub(super) fn path_to_load(checkpoint: &Path) -> PathBuf {
+    let prefix = file_name(checkpoint).strip_suffix(".index").filter(|prefix| {
+        let data_prefix = format!("{prefix}.data-");
+        let siblings = checkpoint.parent().and_then(|parent| fs::read_dir(parent).ok());
+        let mut paths = siblings.into_iter().flatten().flatten().map(|entry| entry.path());
+        paths.any(|path| file_name(&path).starts_with(&data_prefix))
+    });
+    prefix.map_or(checkpoint.into(), |prefix| checkpoint.with_file_name(prefix))
+}
+
 /// Whether a name is that of a file which a program renames once it is written.
 pub(super) fn is_temporary(name: &str) -> bool {
     name.starts_with("tmp-checkpoint-") || [".tmp", ".part"].iter().any(|end| name.ends_with(end))

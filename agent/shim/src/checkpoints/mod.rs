@@ -36,6 +36,7 @@ mod tests;
 mod unusable_saves;
 mod watch;
 
+pub(crate) use sharing::Storage;
 pub(crate) use watch::{EXIT_NODES_DISAGREE, FINISH_SIGNAL};
 
 use minicbor::{Decode, Encode};
@@ -45,7 +46,7 @@ use std::path::Path;
 use std::process::ExitCode;
 use yard_agent_base::cache::read_request;
 use yard_agent_base::helper::record::CheckpointLocation;
-use yard_common::limits::CHECKPOINT_NOTE_PREFIX;
+use yard_common::limits::{CHECKPOINT_NOTE_PREFIX, CHECKPOINT_START_OVER_PREFIX};
 use yard_common::spec::policy::CheckpointFormat;
 
 /// The input of the program.
@@ -111,6 +112,18 @@ pub(crate) struct CheckpointFilesInput {
     /// node.
     #[n(16)]
     pub(crate) restored_at: Option<std::time::SystemTime>,
+    /// Whether `last_checkpoint` is one of the job that `checkpoint.from` names.
+    #[n(17)]
+    #[cbor(default)]
+    pub(crate) resumes_from_other_job: bool,
+    /// Whether the command gets `checkpoint.resume_args` or `resume_flag`.
+    #[n(18)]
+    #[cbor(default)]
+    pub(crate) has_resume_arguments: bool,
+    /// Whether the shim handles [`ResumeChoice::deferred_failure`]. An older one would ignore it.
+    #[n(19)]
+    #[cbor(default)]
+    pub(crate) can_defer_failure: bool,
 }
 
 /// The result of the `resume` subcommand.
@@ -127,6 +140,13 @@ pub(crate) struct ResumeChoice {
     pub(crate) is_from_other_job: bool,
     /// Notes for the user.
     pub(crate) notes: Vec<String>,
+    /// The file system of `checkpoint.dir` on this node, if the nodes must share it.
+    #[serde(default)]
+    pub(crate) storage: Storage,
+    /// Why the attempt cannot resume. The job is at fault, unless the other nodes show that this
+    /// one lacks a mount.
+    #[serde(default)]
+    pub(crate) deferred_failure: Option<String>,
 }
 
 impl CheckpointFilesInput {
@@ -149,6 +169,17 @@ impl CheckpointFilesInput {
     fn node_name(&self) -> &str {
         self.node_names.get(self.node_index).map_or("", String::as_str)
     }
+}
+
+/// The warning for an attempt that has not continued its training, with the setting that fixes it.
+fn start_over_warning(has_resume_arguments: bool) -> String {
+    let fix = if has_resume_arguments {
+        "Check that the resume arguments reach the script, and make it load the checkpoint"
+    } else {
+        "Set checkpoint.resume_args to the arguments that make the script resume, such as \
+         [--resume, $YARD_RESUME_FROM]"
+    };
+    format!("warning: {CHECKPOINT_START_OVER_PREFIX}its checkpoint, and started over. {fix}")
 }
 
 /// Whether a checkpoint may exist. Only a local path can be checked; any other URI is assumed to

@@ -28,7 +28,11 @@ impl PicklePrefix {
     /// Whether it is certain that no dictionary in the pickle has this key. Returns false if only a
     /// part of the pickle was read.
     pub(super) fn lacks_key(&self, key: &str) -> bool {
-        self.is_whole && occurrence_offsets(&self.bytes, key.as_bytes()).next().is_none()
+        self.is_whole && !self.contains(key)
+    }
+
+    pub(super) fn contains(&self, text: &str) -> bool {
+        occurrence_offsets(&self.bytes, text.as_bytes()).next().is_some()
     }
 
     /// The first string that is stored under this key.

@@ -8,7 +8,8 @@
 
 use super::layout::{self, CompleteCheckpoint, LAST_CKPT, ScanResult, file_name};
 use super::{
-    CheckpointFilesInput, CheckpointLocation, ResumeChoice, checkpoint_may_exist, restore, sharing,
+    CheckpointFilesInput, CheckpointLocation, ResumeChoice, Storage, checkpoint_may_exist, restore,
+    sharing,
 };
 use crate::limits::CHECKPOINT_NOTES_MAX;
 use std::fs;
@@ -37,9 +38,20 @@ pub(super) fn choose_and_prepare(
         let _ = fs::create_dir_all(input.directory());
         notes.extend(shared_files_note(input));
     }
-    let mut choice = match input.parse_format() {
-        Some(format) => choose_from_directory(input, &format)?,
-        None => choose_from_reports(input)?,
+    let storage = Storage::of(input);
+    let result = match input.parse_format() {
+        Some(format) => choose_from_directory(input, &format),
+        None => choose_from_reports(input),
+    };
+    let mut choice = match result {
+        // The checkpoint may be missing only because this node lacks the mount.
+        Err(ResumeFailure { reason, is_job_fault: true })
+            if storage == Storage::LocalDisk && input.can_defer_failure =>
+        {
+            let deferred_failure = Some(reason);
+            return Ok(ResumeChoice { storage, deferred_failure, ..ResumeChoice::default() });
+        }
+        result => ResumeChoice { storage, ..result? },
     };
     choice.notes.splice(0..0, notes);
     choice.notes.truncate(CHECKPOINT_NOTES_MAX);
@@ -77,10 +89,10 @@ fn choose_from_reports(input: &CheckpointFilesInput) -> Result<ResumeChoice, Res
     else {
         let notes = unreported_checkpoints_note(input).into_iter().collect();
         return Ok(ResumeChoice {
-            is_from_other_job: false,
             resume_from: input.last_checkpoint.clone(),
             previous_checkpoint: previous,
             notes,
+            ..ResumeChoice::default()
         });
     };
     let problem = format!(
@@ -182,7 +194,8 @@ fn choose_from_directory(
     } else if sharing::is_on_fuse(input.directory()) {
         wait_for_directory_cleanup(&scan);
     }
-    let to_location = |path: &Path, step| (path.to_string_lossy().into(), step);
+    let to_location =
+        |path: &Path, step| (layout::path_to_load(path).to_string_lossy().into(), step);
     let newest = scan.complete_checkpoints.first();
     let resume_from = newest.map(|newest| {
         to_location(stale_last_ckpt_path.as_deref().unwrap_or(&newest.path), newest.step)

@@ -4,9 +4,13 @@
 //! While it prepares, each node writes a *marker*: a file that holds the step from which it
 //! resumes. Ranks start only when all nodes are prepared, so from then on the first node must find
 //! every marker.
+//!
+//! FUSE mounts get no markers. Instead, the nodes compare their [`Storage`] before the ranks start.
 
 use super::{CheckpointFilesInput, CheckpointLocation};
-use nix::sys::statfs::{FUSE_SUPER_MAGIC, statfs};
+use minicbor::{Decode, Encode};
+use nix::sys::statfs::{FUSE_SUPER_MAGIC, FsType, statfs};
+use serde::{Deserialize, Serialize};
 use std::fs;
 use std::io::{self, Read, Write};
 use std::path::{Path, PathBuf};
@@ -20,6 +24,29 @@ const MARKER_POLL_INTERVAL: Duration = Duration::from_millis(100);
 const MESSAGE_NODES_MAX: usize = 4;
 /// How many bytes of a marker are read.
 const MARKER_BYTES_MAX: u64 = 32;
+/// The types of ext4, XFS, Btrfs, ZFS, tmpfs and overlayfs.
+const LOCAL_FILE_SYSTEMS: [FsType; 6] = [
+    FsType(0xEF53),
+    FsType(0x5846_5342),
+    FsType(0x9123_683E),
+    FsType(0x2FC1_2FC1),
+    FsType(0x0102_1994),
+    FsType(0x794C_7630),
+];
+
+/// The file system on which a node finds `checkpoint.dir`.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode, Serialize, Deserialize)]
+#[cbor(index_only)]
+pub(crate) enum Storage {
+    /// Any other file system, such as NFS. Also used if the node has not checked.
+    #[default]
+    #[n(0)]
+    Other,
+    #[n(1)]
+    LocalDisk,
+    #[n(2)]
+    Fuse,
+}
 
 /// A problem that the markers reveal. Each variant holds the names of the affected nodes, as text.
 #[derive(Debug, PartialEq, Eq)]
@@ -28,6 +55,28 @@ pub(super) enum SharingProblem {
     NotShared(String),
     /// These nodes chose a different checkpoint than the first node.
     DifferentStep(String),
+}
+
+impl Storage {
+    /// The storage of the directory, or of its nearest existing ancestor.
+    pub(super) fn of(input: &CheckpointFilesInput) -> Storage {
+        let mut paths = Path::new(&input.configured_directory).ancestors();
+        let stats =
+            input.should_check_dir_is_shared.then(|| paths.find_map(|path| statfs(path).ok()));
+        match stats.flatten().map(|stats| stats.filesystem_type()) {
+            Some(FUSE_SUPER_MAGIC) => Storage::Fuse,
+            Some(kind) if LOCAL_FILE_SYSTEMS.contains(&kind) => Storage::LocalDisk,
+            Some(_) | None => Storage::Other,
+        }
+    }
+
+    /// The position in `gang` of a node that has a mount where this one has only its own disk.
+    pub(crate) fn find_missing_mount(
+        self,
+        mut gang: impl Iterator<Item = Storage>,
+    ) -> Option<usize> {
+        gang.position(|other| self == Storage::LocalDisk && other == Storage::Fuse)
+    }
 }
 
 /// Whether a path is on a FUSE file system. No markers are written there: FUSE clients cache

@@ -3,7 +3,7 @@
 //!
 //! A damaged checkpoint is *set aside*: moved into the directory `.set-aside`.
 
-use super::sharing::{self, SharingProblem};
+use super::sharing::{self, SharingProblem, Storage};
 use super::{CheckpointFilesInput, ResumeChoice, integrity, resume};
 use std::fs;
 use std::path::PathBuf;
@@ -310,4 +310,35 @@ fn an_empty_file_of_any_type_is_not_a_checkpoint() {
     fixture.write("step-2.pkl", b"");
     let _ = fixture.choose_checkpoint();
     assert!(fixture.path_of("step-1.pkl").exists() && !fixture.path_of("step-2.pkl").exists());
+}
+
+#[test]
+fn tensorflow_resumes_from_its_prefix_in_a_shared_directory() {
+    let fixture = Fixture::new(Some("ckpt-*.index"));
+    ["ckpt-2.index", "ckpt-2.data-00000-of-00001"]
+        .iter()
+        .for_each(|name| fixture.write(name, b"w"));
+    assert_eq!(fixture.choose_checkpoint().resume_from, fixture.path_and_step("ckpt-2", 2));
+}
+
+#[test]
+fn only_a_local_disk_next_to_a_fuse_mount_is_a_missing_mount() {
+    let gang = [Storage::LocalDisk, Storage::Other, Storage::Fuse];
+    let missing_mounts = gang.map(|storage| storage.find_missing_mount(gang.into_iter()));
+    assert_eq!(missing_mounts, [Some(2), None, None]);
+    assert_eq!(Storage::LocalDisk.find_missing_mount(gang.into_iter().take(2)), None);
+}
+
+#[test]
+fn a_checkpoint_that_is_missing_on_a_local_disk_is_not_yet_blamed_on_the_job() {
+    let mut fixture = Fixture::new(None);
+    fixture.input.configured_directory = "/dev/shm/yard-no-such-directory".into();
+    fixture.input.directory.clone_from(&fixture.input.configured_directory);
+    fixture.input.last_checkpoint = fixture.path_and_step("s2", 2);
+    fixture.input.should_check_dir_is_shared = true;
+    assert!(resume::choose_and_prepare(&fixture.input).is_err(), "an older shim needs the error");
+    fixture.input.can_defer_failure = true;
+    let ResumeChoice { storage, deferred_failure, .. } = fixture.choose_checkpoint();
+    assert_eq!(storage, Storage::LocalDisk);
+    assert!(deferred_failure.unwrap().contains("does not exist on node n1"));
 }

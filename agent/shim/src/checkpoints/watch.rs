@@ -10,7 +10,7 @@ use super::cross_node_reads::{self, CrossNodeReadDetector};
 use super::layout::{self, Candidate, CompleteCheckpoint};
 use super::sharing::{self, SharingProblem};
 use super::unusable_saves::UnusableSaveDetector;
-use super::{CheckpointFilesInput, integrity};
+use super::{CheckpointFilesInput, integrity, start_over_warning};
 use crate::limits::{CHECKPOINT_INTERVAL_MS_MIN, CHECKPOINT_NOTE_PREFIX};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigSet, Signal};
@@ -68,7 +68,7 @@ pub(super) fn run(input: &CheckpointFilesInput) -> ExitCode {
     // Report the checkpoint that the attempt resumes from. The watcher then ignores checkpoints up
     // to that step. Do not report a managed checkpoint, which the cluster already knows. It may
     // also be another job's, as in fine-tuning. This job then counts its steps from 0, so its first
-    // checkpoints would be ignored.
+    // checkpoints would be ignored. TensorFlow's prefix is no file, so the first scan reports that.
     if let Some((path, step)) = input.last_checkpoint.as_ref().filter(|_| !input.is_managed) {
         watcher.flush_and_report(&CompleteCheckpoint { path: PathBuf::from(&**path), step: *step });
     }
@@ -128,8 +128,8 @@ fn wait_for_signal(signal_fd: &SignalFd, timeout: Duration) -> bool {
 }
 
 fn warn_of_cross_node_reads(detector: &mut CrossNodeReadDetector<'_>, is_final_scan: bool) {
-    if let Some(warning) = detector.poll(is_final_scan) {
-        print_warning(&format!("warning: {warning}"));
+    if let Some(message) = detector.poll(is_final_scan) {
+        print_warning(&message);
     }
 }
 
@@ -216,10 +216,22 @@ impl Watcher<'_> {
         new_checkpoints.into_iter().max_by_key(CompleteCheckpoint::preference_key)
     }
 
+    /// Whether this is the attempt's first checkpoint, and has a lower step than the restored one.
+    fn shows_start_over(&self, checkpoint: &CompleteCheckpoint) -> bool {
+        let input = self.input;
+        self.last_handled_step.is_none()
+            && input.node_index == 0
+            && !input.resumes_from_other_job
+            && input.last_checkpoint.as_ref().is_some_and(|(_, step)| checkpoint.step < *step)
+    }
+
     fn flush_and_report(&mut self, checkpoint: &CompleteCheckpoint) {
         if self.unusable_saves.take().is_some_and(|detector| detector.has_warned()) {
             let path = checkpoint.path.display();
             print_warning(&format!("{path} is complete, so the earlier warning no longer applies"));
+        }
+        if self.shows_start_over(checkpoint) {
+            print_warning(&start_over_warning(self.input.has_resume_arguments));
         }
         // Flush the files, the checkpoint and its parent directory: frameworks do not call fsync,
         // and a reported checkpoint must survive a power failure. A managed checkpoint needs no

@@ -5,6 +5,7 @@
 use super::Sandbox;
 use super::task::{Process, c_string};
 use crate::checkpoints::managed::{self, Directories};
+use crate::checkpoints::snapshot::save_number;
 use crate::checkpoints::{CheckpointFilesInput, ResumeChoice};
 use nix::fcntl::{OFlag, open, openat};
 use nix::sys::stat::Mode;
@@ -154,6 +155,8 @@ impl Sandbox {
         let choice = result.map_err(|source| PrepareError::FileAccess { path, source })?;
         checkpoint.last_checkpoint = choice.resume_from;
         self.resumes_from_other_job = choice.is_from_other_job;
+        self.checkpoint_storage = choice.storage;
+        self.resume_failure = choice.deferred_failure;
         // The step `RestoreSnapshot` completes the path of a snapshot.
         if checkpoint.managed.is_some() && checkpoint.snapshots.is_none() {
             let directory =
@@ -186,8 +189,9 @@ impl Sandbox {
                 && (is_first_node || settings.managed.is_some());
             // With managed checkpoints on several nodes, the first node's watcher warns if the job
             // appears to need a directory that all nodes share.
-            let is_managed_gang =
-                settings.managed.is_some() && self.shim_input.assignment.nodes.len() > 1;
+            let is_managed_gang = settings.managed.is_some()
+                && settings.snapshots.is_none()
+                && self.shim_input.assignment.nodes.len() > 1;
             scans_for_checkpoints
                 || is_first_node && (settings.should_check_dir_is_shared || is_managed_gang)
         };
@@ -226,6 +230,9 @@ impl Sandbox {
             allocation_id: self.shim_input.id.allocation.0,
             is_managed: checkpoint_settings.managed.is_some(),
             restored_at: checkpoint_settings.managed.map(|_| managed::restored_at(&self.shim_dir)),
+            resumes_from_other_job: self.resumes_from_other_job,
+            has_resume_arguments: self.resume_arguments().is_some(),
+            can_defer_failure: true,
         };
         let bytes = minicbor::to_vec(&program_input).expect("writing to memory does not fail");
         let path = self.shim_dir.join(subcommand);
@@ -251,13 +258,26 @@ impl Sandbox {
         Ok(Process { stdin, variables, workdir: Some(c"/".into()), ..base_process })
     }
 
+    /// `$YARD_RESUME_STEP`: 0 without a checkpoint. A snapshot has no step, so the number in the
+    /// name of its save is used; `None` if that has none.
+    pub(crate) fn resume_step(&self) -> Option<u64> {
+        let checkpoint = self.launch.checkpoint.as_ref()?;
+        match &checkpoint.last_checkpoint {
+            Some((path, _)) if checkpoint.snapshots.is_some() => save_number(path),
+            Some((_, step)) => Some(*step),
+            None => Some(0),
+        }
+    }
+
     /// The job's `checkpoint.resume_args`, or its `resume_flag` with the checkpoint's path; `None`
     /// if the job has neither, or no checkpoint to resume from.
     pub(crate) fn resume_arguments(&self) -> Option<Vec<String>> {
         let checkpoint = self.launch.checkpoint.as_ref()?;
         let (path, _) = checkpoint.last_checkpoint.as_ref()?;
         if let Some(arguments) = &checkpoint.resume_args {
-            return Some(arguments.iter().map(|text| expand_resume_argument(text, path)).collect());
+            let step = self.resume_step().unwrap_or(0);
+            let expanded = arguments.iter().map(|text| expand_resume_argument(text, path, step));
+            return Some(expanded.collect());
         }
         let flag = checkpoint.resume_flag.as_ref()?;
         Some(if flag.ends_with('=') {

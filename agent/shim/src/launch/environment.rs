@@ -1,8 +1,8 @@
 //! The environment of a rank. Nothing is inherited from the agent. The documented variables are set
 //! first, then those of the prepare steps ([`crate::prepare`]), the launcher's, and the job's own
 //! `env`. Later ones override earlier ones. Finally, the Python environment is activated, NCCL's
-//! and PyTorch's diagnostics (the *library state*) are configured, search paths such as `PATH` are
-//! extended, and the [`assignment_marker`] is added.
+//! and PyTorch's diagnostics (the *library state*) and the libraries' caches are configured, search
+//! paths such as `PATH` are extended, and the [`assignment_marker`] is added.
 
 use super::sandbox::Sandbox;
 use super::shim_input::NodeSettings;
@@ -74,6 +74,7 @@ impl Sandbox {
             }
         }
         self.add_library_state_variables(context, &mut env);
+        self.add_library_cache_variables(&mut env);
         if let Some(container) = &self.container {
             let mut job_names = self.launch.env.iter().map(|variable| &*variable.name);
             container.add_cuda_compat_library_path(
@@ -156,10 +157,9 @@ impl Sandbox {
         if let Some(checkpoint) = &self.launch.checkpoint {
             let directory = self.checkpoint_directory(checkpoint, context.task, context.attempt);
             set_variable(env, "YARD_CHECKPOINT_DIR", directory.display());
-            let (resume_from, resume_step) = checkpoint.last_checkpoint.clone().unwrap_or_default();
+            let (resume_from, _) = checkpoint.last_checkpoint.clone().unwrap_or_default();
             set_variable(env, "YARD_RESUME_FROM", resume_from);
-            // A snapshot has a number, but no training step.
-            if checkpoint.snapshots.is_none() {
+            if let Some(resume_step) = self.resume_step() {
                 set_variable(env, "YARD_RESUME_STEP", resume_step);
             }
             let (previous_path, previous_step) =

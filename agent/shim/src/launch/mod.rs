@@ -28,6 +28,7 @@ mod cpus;
 mod environment;
 pub(crate) mod interface;
 mod legacy_spec;
+mod library_cache;
 mod library_state;
 mod metrics;
 mod mpi;

@@ -1,5 +1,6 @@
 //! The information that the nodes of a gang exchange before their first task.
 
+use crate::checkpoints::Storage;
 use minicbor::{Decode, Encode};
 use yard_core::launch::MpiKind;
 
@@ -25,4 +26,8 @@ pub(crate) struct GangOffer {
     #[n(3)]
     #[cbor(default)]
     pub(crate) can_all_reduce: bool,
+    /// The file system on which the node finds `checkpoint.dir`.
+    #[n(4)]
+    #[cbor(default)]
+    pub(crate) checkpoint_storage: Storage,
 }

@@ -5,10 +5,12 @@ use super::GangOffer;
 use super::checkpoint::CheckpointRequester;
 use super::container::Container;
 use super::environment::Variables;
+use super::library_cache::LibraryCache;
 use super::mpi::PmixSetup;
 use super::open_mpi::PmixCompatibleOpenMpi;
 use super::port::ReservedPort;
 use super::shim_input::ShimInput;
+use crate::checkpoints::Storage;
 use std::ffi::{CString, OsString};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
@@ -81,6 +83,12 @@ pub(crate) struct Sandbox {
     pub(crate) has_code_mount: bool,
     /// Whether the restored checkpoint is one of the job that `checkpoint.from` names.
     pub(crate) resumes_from_other_job: bool,
+    /// The file system on which this node finds `checkpoint.dir`.
+    pub(crate) checkpoint_storage: Storage,
+    /// Why the attempt cannot resume, if that is reported only after the gang's barrier.
+    pub(crate) resume_failure: Option<String>,
+    /// The user's entry in the node's cache, for the caches of libraries.
+    pub(crate) library_cache: Option<LibraryCache>,
     /// Whether the shim and the job's processes are in an IPC namespace of their own.
     pub(crate) has_private_ipc: bool,
     /// The job's own `/dev/shm` and `/dev/mqueue`; empty if it shares the node's.
@@ -162,6 +170,9 @@ impl Sandbox {
             temp_dir_mounts: Vec::new(),
             has_code_mount: false,
             resumes_from_other_job: false,
+            checkpoint_storage: Storage::default(),
+            resume_failure: None,
+            library_cache: None,
             has_private_ipc: false,
             private_ipc_directories: Vec::new(),
             image_handover_sockets: None,
@@ -301,6 +312,7 @@ impl Sandbox {
             mpi_kind,
             pmix_nonce: self.pmix_compatible_open_mpi.as_ref().map(|_| rand::random()),
             can_all_reduce: self.has_torch,
+            checkpoint_storage: self.checkpoint_storage,
         }
     }
 

@@ -91,3 +91,35 @@ impl Step for PassResumeCheckpoint {
         sandbox.apply_resume_choice()
     }
 }
+
+/// Fails if this node lacks a FUSE mount under `checkpoint.dir` that another node has. Only this
+/// node fails, so that the next attempt avoids it.
+pub(super) struct CheckCheckpointMount;
+
+impl Step for CheckCheckpointMount {
+    fn name(&self) -> &'static str {
+        "checkpoint.dir"
+    }
+
+    fn needs_gang_barrier(&self) -> bool {
+        true
+    }
+
+    fn prepare(&self, sandbox: &mut Sandbox) -> Result<(), PrepareError> {
+        let gang = sandbox.gang_offers.iter().map(|offer| offer.checkpoint_storage);
+        let position = sandbox.checkpoint_storage.find_missing_mount(gang);
+        let other_node =
+            position.and_then(|position| sandbox.shim_input.assignment.nodes.get(position));
+        if let Some((other_node, checkpoint)) = other_node.zip(sandbox.launch.checkpoint.as_ref()) {
+            return Err(PrepareError::CheckpointMountMissing {
+                directory: checkpoint.dir.to_string(),
+                node: sandbox.shim_input.settings.node_name.clone(),
+                other_node: other_node.name.clone(),
+            });
+        }
+        sandbox
+            .resume_failure
+            .take()
+            .map_or(Ok(()), |reason| Err(PrepareError::CannotResume(reason)))
+    }
+}

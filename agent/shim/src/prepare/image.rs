@@ -149,7 +149,7 @@ pub(crate) fn build_job_step_root_fs_request(
     })
 }
 
-fn read_staged_image(sandbox: &Sandbox) -> Result<StagedImage, PrepareError> {
+pub(super) fn read_staged_image(sandbox: &Sandbox) -> Result<StagedImage, PrepareError> {
     let bytes =
         fs::read(sandbox.shim_dir.join(STAGED_IMAGE_FILE)).map_err(PrepareError::ImageNotReady)?;
     minicbor::decode(&bytes).map_err(|error| PrepareError::ImageNotReady(io::Error::other(error)))
@@ -189,6 +189,7 @@ fn build_root_fs_request(
             .uses_image_workdir
             .then(|| ImageWorkdir(staged_image.image.config.workdir.clone())),
         devices: staged_image.devices,
+        library_cache: sandbox.library_cache.as_ref().map(|cache| path_to_string(&cache.entry)),
         needs_rdma_devices: !gpu_uuids.is_empty() || assignment.nodes.len() > 1,
         gpus: (!gpu_uuids.is_empty()).then_some(ContainerGpus {
             uuids: gpu_uuids,

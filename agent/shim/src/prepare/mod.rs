@@ -18,6 +18,7 @@ mod egress;
 mod gang;
 mod image;
 mod inputs;
+mod library_cache;
 mod library_state;
 mod limits;
 mod log_directory;
@@ -79,6 +80,7 @@ pub(crate) const PREPARE_STEPS: &[&dyn Step] = &[
     &inputs::UseCachedCopies,
     &packages::InstallPackages,
     &packages::ActivateEnvironment,
+    &library_cache::OpenLibraryCache,
     &image::MountImage,
     &image::ReceiveImageNamespace,
     &path_outputs::SetOutputVariables,
@@ -90,6 +92,7 @@ pub(crate) const PREPARE_STEPS: &[&dyn Step] = &[
     &network_check::ProbeTorch,
     &network_check::CheckNetwork,
     &network_check::MeasureAllReduce,
+    &checkpoints::CheckCheckpointMount,
     &library_state::SetUpLibraryState,
     &path_outputs::WriteCollectionPlan,
 ];

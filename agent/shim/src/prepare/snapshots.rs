@@ -40,6 +40,15 @@ impl Step for RestoreSnapshot {
         for (name, _) in checkpoint.last_checkpoint.iter_mut() {
             *name = plan.locate(name).unwrap_or_default().in_job.to_string_lossy().into();
         }
+        let mut arguments = checkpoint.resume_args.iter().flatten();
+        if arguments.any(|argument| argument.contains("YARD_RESUME_STEP"))
+            && sandbox.resume_step().is_none()
+        {
+            sandbox.add_checkpoint_note(
+                "warning: $YARD_RESUME_STEP in checkpoint.resume_args is 0, because the name of \
+                 the restored save has no number",
+            );
+        }
         Ok(())
     }
 

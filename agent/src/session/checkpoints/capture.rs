@@ -1,5 +1,6 @@
 //! Captures this node's part of a checkpoint.
 
+use crate::checkpoints::late_files::CapturedPart;
 use crate::checkpoints::{
     CheckpointDirectory, TryResult, report_part_event, snapshot, to_cause, try_capture,
 };
@@ -71,6 +72,16 @@ async fn capture_repeatedly(
                 store.add_capture(request.part, file, archive.hash.0)?;
                 let checkpoint = request.report.as_ref().map(|report| (&*report.path, report.step));
                 directory.record_capture(started_at - FILE_TIME_LAG_MAX, checkpoint);
+                if let Some((path, step)) = checkpoint {
+                    directory.record_captured_part(&CapturedPart {
+                        path: path.into(),
+                        step,
+                        started_at: started_at - FILE_TIME_LAG_MAX,
+                        finished_at: SystemTime::now(),
+                        fingerprint,
+                        archive_hash: (archive.entry_count > 0).then_some(archive.hash.0),
+                    });
+                }
                 known_fingerprint = Some(fingerprint);
                 report_part_event(&session.cluster, request.part, PartEvent::Captured(archive))
                     .await;

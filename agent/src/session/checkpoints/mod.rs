@@ -14,7 +14,7 @@ mod copy;
 mod survivors;
 
 use super::SessionState;
-use crate::checkpoints::{CheckpointDirectory, snapshot};
+use crate::checkpoints::{CheckpointDirectory, late_files, snapshot};
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -30,7 +30,7 @@ use yard_runtime::shutdown::CancellationToken;
 /// How long a prefetched archive is kept after the node has stopped being a spare. Such a node is
 /// usually about to run the next attempt, which needs the archive.
 const PREFETCH_RETENTION: Duration = Duration::from_secs(10 * 60);
-/// How often an assignment with snapshots is checked for its start.
+/// How often an assignment is checked for its start.
 const START_POLL_INTERVAL: Duration = Duration::from_millis(250);
 /// How often expired archives are deleted while the work does not change.
 const CLEANUP_INTERVAL: Duration = Duration::from_secs(60);
@@ -82,7 +82,7 @@ fn update_tasks(
     tasks: &mut BTreeMap<Activity, AbortOnDropHandle<()>>,
 ) {
     let mut old_tasks = std::mem::take(tasks);
-    for assignment in work.assignments.iter().filter(|assignment| assignment.has_snapshots) {
+    for assignment in &work.assignments {
         let activity = Activity::Watch(assignment.id);
         let start = || AbortOnDropHandle::new(tokio::spawn(watch(session.clone(), assignment.id)));
         tasks.insert(activity, old_tasks.remove(&activity).unwrap_or_else(start));
@@ -101,10 +101,14 @@ fn update_tasks(
     }
 }
 
-/// Watches the `checkpoint.path` of an assignment, once the agent has created its directory.
+/// Watches the checkpoints of an assignment, once the agent has created its directory.
 async fn watch(session: Arc<SessionState>, id: AssignmentId) {
     loop {
         match CheckpointDirectory::of(&session.paths, id, &session.agent_executable) {
+            Ok(directory) if directory.first_snapshot_name.is_none() => {
+                let SessionState { cluster, checkpoints, .. } = &*session;
+                return late_files::watch(cluster, checkpoints, &directory, id).await;
+            }
             Ok(directory) if directory.has_started() => {
                 return snapshot::watch(&session.cluster, &directory, id).await;
             }

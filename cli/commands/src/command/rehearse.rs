@@ -7,7 +7,7 @@ use crate::output::print_message;
 use crate::session::Session;
 use std::time::Duration;
 use yard_present::text::sanitize;
-use yard_present::view::checkpoint_status::{newest_safe, step_noun};
+use yard_present::view::checkpoint_status::{is_start_over_warning, newest_safe, step_noun};
 use yard_proto::v1::{self, ResumeCheck, SnapshotEvidence, TaskState};
 use yard_sdk::select::resolve_one;
 
@@ -108,7 +108,11 @@ impl Task<'_> {
         let explanation =
             self.session.client.explain(request).await?.explanation.unwrap_or_default();
         for remark in yard_present::view::remark::classified(&explanation).task {
-            if remark.kind() == v1::RemarkKind::Warning && !self.warnings.contains(&remark.text) {
+            // The verdict reports a start-over.
+            if remark.kind() == v1::RemarkKind::Warning
+                && !is_start_over_warning(&remark.text)
+                && !self.warnings.contains(&remark.text)
+            {
                 print_message(&format!("warning: {}", sanitize(&remark.text)));
                 self.warnings.push(remark.text);
             }

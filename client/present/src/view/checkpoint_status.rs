@@ -7,7 +7,7 @@
 
 use super::output_warnings::LISTED_MAX;
 use crate::text;
-use yard_common::limits::CHECKPOINT_NOTE_PREFIX;
+use yard_common::limits::{CHECKPOINT_NOTE_PREFIX, CHECKPOINT_START_OVER_PREFIX};
 use yard_proto::v1::{self, CheckpointProblem, CheckpointStorage, SnapshotEvidence};
 
 /// The texts of a task's warnings. Each names the step at risk, the step from which the task would
@@ -31,6 +31,14 @@ pub fn warnings(status: &v1::CheckpointStatus, is_array: bool) -> Vec<String> {
         ));
     }
     warnings
+}
+
+/// Whether the text of a remark is a warning that an attempt started over.
+#[doc(hidden)]
+#[must_use]
+pub fn is_start_over_warning(text: &str) -> bool {
+    let text = text.strip_prefix(CHECKPOINT_NOTE_PREFIX);
+    text.is_some_and(|text| text.starts_with(CHECKPOINT_START_OVER_PREFIX))
 }
 
 /// The section of `yard show`.
@@ -194,13 +202,13 @@ fn problem_and_fix(
              checkpoint.max_grace",
         ),
         CheckpointProblem::StartedOver => (
-            format!("the job did not load {name}, which is kept"),
-            "Set checkpoint.resume_args to the arguments that make the script resume, and continue \
-             from that snapshot with checkpoint.from and checkpoint.from_step",
+            format!("{CHECKPOINT_START_OVER_PREFIX}{name}, which is kept"),
+            "Set or correct checkpoint.resume_args, such as [--resume, $YARD_RESUME_FROM]; a new \
+             job continues from that checkpoint with checkpoint.from and checkpoint.from_step",
         ),
         CheckpointProblem::FailsToLoad => (
-            format!("attempts that resumed from {name} failed before their first save"),
-            "Check their logs, and checkpoint.resume_args",
+            format!("an attempt failed while loading {name}, or before its first save"),
+            "Check the logs of that attempt, and the arguments with which it resumed",
         ),
         CheckpointProblem::Partial => (
             format!("{name} is partial: a usual file is missing or truncated"),

@@ -7,14 +7,15 @@ use crate::spec::problem::Issue;
 use crate::spec::tree::Value;
 use crate::spec::walk::{MapView, Walk};
 
-/// The spellings of the placeholder in `resume_args`. Braces need quotes in a YAML flow mapping.
-const RESUME_PLACEHOLDERS: [&str; 2] = ["${YARD_RESUME_FROM}", "$YARD_RESUME_FROM"];
-
-/// Replaces the placeholder in one of `checkpoint.resume_args` with the path of a checkpoint.
+/// Replaces the placeholders in one of `checkpoint.resume_args` with the path and the step of a
+/// checkpoint. Braces are optional, since they need quotes in a YAML flow mapping.
 #[must_use]
-pub fn expand_resume_argument(argument: &str, path: &str) -> String {
-    let [braced, bare] = RESUME_PLACEHOLDERS;
-    argument.replace(braced, bare).replace(bare, path)
+pub fn expand_resume_argument(argument: &str, path: &str, step: u64) -> String {
+    let replace = |text: &str, name: &str, value: &str| {
+        let bare = format!("${name}");
+        text.replace(&format!("${{{name}}}"), &bare).replace(&bare, value)
+    };
+    replace(&replace(argument, "YARD_RESUME_STEP", &step.to_string()), "YARD_RESUME_FROM", path)
 }
 
 /// Whether the job file has a value for `path`, valid or not.
@@ -75,9 +76,9 @@ pub(super) fn check(checkpoint: &Checkpoint, map: &MapView<'_>, walk: &mut Walk<
         reject("path", ErrorCode::BadPath, message, fix);
     }
     let mut arguments = checkpoint.resume_args.iter();
-    if arguments.any(|argument| expand_resume_argument(argument.as_str(), "").contains('$')) {
-        let message = "no shell expands these arguments, and the only placeholder is \
-                       $YARD_RESUME_FROM";
+    if arguments.any(|argument| expand_resume_argument(argument.as_str(), "", 0).contains('$')) {
+        let message = "no shell expands these arguments, and the only placeholders are \
+                       $YARD_RESUME_FROM and $YARD_RESUME_STEP";
         reject("resume_args", ErrorCode::BadPlaceholder, message, "write the value itself");
     }
 }
@@ -93,5 +94,16 @@ fn path_problem(path: &str) -> Option<&'static str> {
         Some("the root directory cannot be preserved")
     } else {
         None
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn both_placeholders_are_replaced_with_and_without_braces() {
+        let argument = "$YARD_RESUME_FROM,${YARD_RESUME_STEP}0,$YARD_RESUME_STEP";
+        assert_eq!(expand_resume_argument(argument, "out/e_7", 7), "out/e_7,70,7");
     }
 }

@@ -178,6 +178,6 @@ fn plan_from_source(
         source_problem: None,
         wait_reason: None,
         signed_attempt: None,
-        skipped_snapshot: plan.skipped_snapshot,
+        skipped_step: plan.skipped_step,
     }
 }

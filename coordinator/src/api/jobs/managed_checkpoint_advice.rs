@@ -90,7 +90,25 @@ pub(super) fn explanation_warnings(
              would have restarted the job from the beginning. Check that the program saves there"
         ));
     }
+    let stderr_tail = explanation.failure.as_ref().map(|failure| &*failure.stderr_tail);
+    let stderr_tail = String::from_utf8_lossy(stderr_tail.unwrap_or_default());
+    if !status.has_snapshots && stderr_tail.lines().any(is_failed_removal_of_directory) {
+        warnings.push(format!(
+            "{CHECKPOINT_NOTE_PREFIX}the job tried to remove $YARD_CHECKPOINT_DIR, as Keras's \
+             BackupAndRestore does after training, but that directory is a mount point. Let the \
+             script save to a directory in its code, and write checkpoint: {{path: backup}}"
+        ));
+    }
     warnings
+}
+
+/// Whether a line of stderr is an error about the managed directory itself. The job owns that
+/// directory, so only its removal or renaming can be refused.
+fn is_failed_removal_of_directory(line: &str) -> bool {
+    let names_directory = line
+        .split(['\'', '"', ';', ':', ' ', '‘', '’'])
+        .any(|word| word.trim_end_matches('/') == Checkpoint::MANAGED_DIR);
+    names_directory && ["Permission denied", "resource busy"].iter().any(|text| line.contains(text))
 }
 
 fn is_managed(spec: &JobSpec) -> bool {
@@ -107,6 +125,18 @@ mod tests {
     fn parse(checkpoint: &str, fields: &str) -> JobSpec {
         JobSpec::from_yaml(&format!("{checkpoint}\n{fields}"))
             .unwrap_or_else(|problems| panic!("{problems}"))
+    }
+
+    #[test]
+    fn only_an_error_about_the_directory_itself_counts_as_its_removal() {
+        for (line, expected) in [
+            ("PermissionError: [Errno 13] Permission denied: '/run/yard-checkpoint'", true),
+            ("rmdir: '/run/yard-checkpoint/': Device or resource busy", true),
+            ("PermissionError: [Errno 13] Permission denied: '/run/yard-checkpoint/a'", false),
+            ("saving to /run/yard-checkpoint", false),
+        ] {
+            assert_eq!(is_failed_removal_of_directory(line), expected, "{line}");
+        }
     }
 
     #[test]

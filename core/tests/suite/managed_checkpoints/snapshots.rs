@@ -37,7 +37,7 @@ fn job_with_snapshots(node_count: u32) -> CompiledJob {
     compiled
 }
 
-fn send(cluster: &mut TestCluster, node: NodeId, event: CheckpointEvent) {
+pub(super) fn send(cluster: &mut TestCluster, node: NodeId, event: CheckpointEvent) {
     let command = Command::Node(NodeCommand::ReportCheckpointEvent { node, event });
     cluster.apply_ok(Actor::Node(node), command);
 }
@@ -67,6 +67,8 @@ pub(crate) fn add_sample_records(cluster: &mut TestCluster) {
     capture(cluster, node, 1, NodeSave { resume_check, ..save(Repeated, 2) });
     let record = cluster.state.checkpoints.tasks.get_mut(&TaskId { job, index: 0 }).unwrap();
     record.start_over = Some(StartOver { attempt: AttemptNumber(1), number: 1 });
+    record.checkpoints[0].load_failure_count = Some(1);
+    record.attempt.as_mut().unwrap().kept_steps = Some(vec![1]);
 }
 
 impl Training {
@@ -90,19 +92,19 @@ impl Training {
         self.upload();
     }
 
-    fn end_attempt(&mut self, cause: ExitCause) {
+    pub(super) fn end_attempt(&mut self, cause: ExitCause) {
         self.report_exit(A, cause, NO_FINAL_FILES);
         self.reap();
     }
 
     /// Requeues the task, and returns the plan of its next attempt.
-    fn restart(&mut self) -> ResumePlan {
+    pub(super) fn restart(&mut self) -> ResumePlan {
         self.requeue();
         self.end_attempt(SUCCESS);
         self.start_attempt(&[A])
     }
 
-    fn phase(&self) -> TaskPhase {
+    pub(super) fn phase(&self) -> TaskPhase {
         self.cluster.state.jobs[self.task.job].tasks.get(0).unwrap().phase
     }
 }
@@ -138,7 +140,7 @@ fn a_partial_snapshot_is_kept_but_replaces_no_other() {
     assert_eq!(training.states(), "5:durable 3:durable 2:durable 1:durable");
     let plan = training.restart();
     assert_eq!((resume_number(&plan), plan.unavailable_step), (Some(3), None));
-    assert_eq!(plan.skipped_snapshot, Some((5, SkipReason::Partial)));
+    assert_eq!(plan.skipped_step, Some((5, SkipReason::Partial)));
 }
 
 #[test]
@@ -167,7 +169,7 @@ fn an_unconfirmed_first_save_that_fails_twice_gives_way_to_the_beginning() {
     training.end_attempt(ERROR);
     let plan = training.start_attempt(&[A]);
     assert_eq!(
-        (resume_number(&plan), plan.skipped_snapshot),
+        (resume_number(&plan), plan.skipped_step),
         (None, Some((1, SkipReason::FailsToLoad)))
     );
     training.end_attempt(ERROR);

@@ -4,7 +4,7 @@
 use super::{JobRunner, directory_entries};
 use crate::exit_code;
 use crate::world::gate::Gate;
-use crate::world::image::Image;
+use crate::world::image::{Image, Layer};
 use crate::world::{Cluster, await_true, create_private_dir};
 use std::fs;
 
@@ -212,4 +212,27 @@ fn a_batch_worker_runs_in_an_image() {
     jobs.await_success(&job);
     let location = format!("{job}:results/results.jsonl");
     assert_eq!(cluster.yard(&["files", "cat", &location]).run_ok().stdout, results);
+}
+
+#[test]
+fn models_and_kernels_are_cached_between_jobs_unless_the_image_has_its_own() {
+    let (cluster, reference) = start_with_image();
+    let jobs = JobRunner(&cluster.home);
+    let append_to = |directories: &str| {
+        format!(
+            "for d in {directories}; do mkdir -p $d; echo x >> $d/f; wc -l < $d/f; done | xargs"
+        )
+    };
+    let in_image = append_to("~/.cache/huggingface/hub $TORCHINDUCTOR_CACHE_DIR $TRITON_CACHE_DIR");
+    for count in 1..=2 {
+        let counts = jobs.run(&format!("image: '{reference}'"), &in_image);
+        assert_eq!(counts, format!("{count} {count} {count}\n"));
+        assert_eq!(jobs.run("", &append_to("$TORCHINDUCTOR_CACHE_DIR")), format!("{count}\n"));
+    }
+    let layer = Layer::new().file("root/.cache/huggingface/hub/f", 0o644, "baked");
+    let config = serde_json::json!({"Env": ["TORCHINDUCTOR_CACHE_DIR=/own"]});
+    let image = Image::busybox().with_layer(layer).with_config(config);
+    let fields = format!("image: '{}'", image.write_layout(&cluster.home.path("baked")));
+    let script = "echo $(cat ~/.cache/huggingface/hub/f) $TORCHINDUCTOR_CACHE_DIR";
+    assert_eq!(jobs.run(&fields, script), "baked /own\n");
 }

@@ -48,6 +48,7 @@ fn safe_checkpoint(copy_count: usize) -> (State, Checkers) {
         has_failed_upload: false,
         was_bypassed: false,
         is_after_exit: false,
+        load_failure_count: None,
     };
     let mut state = TestCluster::new().state;
     let record = TaskCheckpoints { checkpoints: vec![checkpoint], ..TaskCheckpoints::default() };

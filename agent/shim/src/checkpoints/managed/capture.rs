@@ -9,7 +9,7 @@
 
 use super::names;
 use super::select::{self, Selection, changed_at};
-use super::{CaptureInput, CaptureOutcome, CapturedArchive, Scope, error_at, foreign};
+use super::{CaptureInput, CaptureOutcome, CapturedArchive, Scope, error_at, foreign, recheck};
 use crate::checkpoints::archive_writer::{self, SourceFile};
 use crate::checkpoints::integrity;
 use crate::checkpoints::layout::{self, file_name};
@@ -23,9 +23,14 @@ use yard_common::spec::policy::CheckpointFormat;
 use yard_runtime::archive::{Entry, EntryKind};
 use yard_runtime::digest::{Hash, Sha256};
 
+/// Temporary files with the stored text of pointer files, by the paths of those pointers. They are
+/// deleted when this is dropped.
+struct PinnedPointers(BTreeMap<PathBuf, (PathBuf, Metadata)>);
+
 /// Captures a part into `archive`, which is an empty file.
 pub(super) fn capture(input: &CaptureInput, archive: &File) -> io::Result<CaptureOutcome> {
     let scope = &input.scope;
+    recheck::delete_pruned_checkpoints(scope, &input.kept_steps);
     let mut selection = select::select(scope)?;
     if is_superseded(input, &selection) {
         return Ok(CaptureOutcome::Superseded);
@@ -37,7 +42,8 @@ pub(super) fn capture(input: &CaptureInput, archive: &File) -> io::Result<Captur
     let files_keep_changing =
         || Ok(CaptureOutcome::NotReady("the checkpoint's files keep changing".into()));
     foreign::omit_foreign_files(scope, &mut selection)?;
-    let files = open_files(scope, &selection);
+    let pinned = PinnedPointers::write(scope, &selection)?;
+    let files = open_files(scope, &selection, &pinned);
     let required_rank_file_count = required_rank_file_count(input);
     if let Some(path) = find_truncated_file(scope, &selection) {
         return Ok(CaptureOutcome::NotReady(format!("{} is truncated", path.display())));
@@ -67,6 +73,26 @@ pub(super) fn capture(input: &CaptureInput, archive: &File) -> io::Result<Captur
         rank_file_count: own_names.filter(|name| layout::is_rank_file(name)).count() as u32,
         required_rank_file_count,
     }))
+}
+
+impl PinnedPointers {
+    fn write(scope: &Scope, selection: &Selection) -> io::Result<PinnedPointers> {
+        let mut pinned = PinnedPointers(BTreeMap::new());
+        let pointers = selection.pointers.iter().filter(|pointer| pointer.is_pinned);
+        for (index, pointer) in pointers.enumerate() {
+            let location = scope.directory.join(format!(".yard-pointer-{index}"));
+            let metadata = fs::write(&location, &pointer.text).and_then(|()| location.metadata());
+            let metadata = metadata.map_err(error_at(&location))?;
+            pinned.0.insert(pointer.path.clone(), (location, metadata));
+        }
+        Ok(pinned)
+    }
+}
+
+impl Drop for PinnedPointers {
+    fn drop(&mut self) {
+        self.0.values().for_each(|(location, _)| drop(fs::remove_file(location)));
+    }
 }
 
 /// Whether the job has deleted or overwritten files of the checkpoint. Some nodes never have any
@@ -115,11 +141,16 @@ fn has_lost_entries(selection: &Selection) -> bool {
     })
 }
 
-fn fingerprint_of(selection: &Selection) -> Hash {
+pub(super) fn fingerprint_of(selection: &Selection) -> Hash {
     let mut hasher = Sha256::default();
     for (path, metadata) in selection.own_entries().filter(|(_, metadata)| !metadata.is_dir()) {
         hasher.update(path.as_os_str().as_bytes());
         hasher.update(format!("\0{} {:?}\0", metadata.len(), metadata.modified().ok()).as_bytes());
+    }
+    for pointer in &selection.pointers {
+        // A pinned pointer stays the same in a part, however often the job updates it.
+        let text = if pointer.is_pinned { "" } else { &pointer.text };
+        hasher.update(format!("{}\0{text}\0", pointer.path.display()).as_bytes());
     }
     hasher.finish()
 }
@@ -151,11 +182,13 @@ fn required_rank_file_count(input: &CaptureInput) -> u32 {
 }
 
 /// Returns the regular files of a selection, in the order of the archive. Opens the largest ones.
-fn open_files(scope: &Scope, selection: &Selection) -> Vec<SourceFile> {
+fn open_files(scope: &Scope, selection: &Selection, pinned: &PinnedPointers) -> Vec<SourceFile> {
     let entries = selection.entries.iter().filter(|(_, entry)| entry.metadata.is_file());
     let mut files: Vec<SourceFile> = entries
         .map(|(path, entry)| {
-            SourceFile::new(path.clone(), scope.directory.join(path), entry.metadata.clone())
+            let original = || (scope.directory.join(path), entry.metadata.clone());
+            let (location, metadata) = pinned.0.get(path).cloned().unwrap_or_else(original);
+            SourceFile::new(path.clone(), location, metadata)
         })
         .collect();
     archive_writer::open_largest(&mut files);

@@ -3,7 +3,8 @@
 //!
 //! - `select` decides which files of the checkpoint directory belong to a checkpoint, and `names`
 //!   infers from a file's name which checkpoint it belongs to.
-//! - `capture` writes them to an archive.
+//! - `pointers` keeps files such as `latest` consistent with that selection.
+//! - `capture` writes them to an archive, and `recheck` finds what the job has changed since.
 //! - `unpack` restores the archives of all parts into one directory.
 //! - `foreign` keeps the restored files of other nodes out of later archives.
 //!
@@ -14,8 +15,10 @@
 mod capture;
 mod foreign;
 pub(super) mod names;
+mod pointers;
 #[cfg(test)]
 mod random_reports;
+mod recheck;
 mod select;
 #[cfg(test)]
 mod tests;
@@ -60,6 +63,8 @@ pub enum Request {
     Capture(CaptureInput),
     /// Lists the directory, to find files that changed after a time. The response is a [`Survey`].
     Survey(Scope, SystemTime),
+    /// Lists a checkpoint whose capture started at this time. The response is a [`Recheck`].
+    Recheck(Scope, SystemTime),
     /// Unpacks one part, whose manifest has this hash, into a directory. The response is an
     /// [`UnpackOutcome`].
     Unpack(PathBuf, Hash, PartOwner),
@@ -120,6 +125,18 @@ pub struct Survey {
     pub omitted_path: Option<String>,
 }
 
+/// The state of a checkpoint's files after its capture.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Recheck {
+    /// What [`CapturedArchive::fingerprint`] would be now.
+    pub fingerprint: Hash,
+    /// Whether the job has written one of those files since, and has not begun a later checkpoint.
+    pub has_new_files: bool,
+    /// For a pattern, the steps of this checkpoint and of the newest earlier ones, highest first.
+    /// Empty if this node has no entry that matches for this checkpoint.
+    pub kept_steps: Vec<u64>,
+}
+
 /// The input of a capture.
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct CaptureInput {
@@ -134,6 +151,9 @@ pub struct CaptureInput {
     /// The [`CapturedArchive::fingerprint`] of an earlier capture of this part. If the files still
     /// have this fingerprint, no archive is written.
     pub known_fingerprint: Option<Hash>,
+    /// The [`Recheck::kept_steps`] of the first node, if this is another node.
+    #[serde(default)]
+    pub kept_steps: Vec<u64>,
 }
 
 /// The result of a capture.
@@ -154,7 +174,8 @@ pub enum CaptureOutcome {
 pub struct CapturedArchive {
     /// The hash of its manifest.
     pub manifest_hash: Hash,
-    /// A hash of the names, sizes and modification times of the checkpoint's own files.
+    /// A hash of the names, sizes and modification times of the checkpoint's own files, and of what
+    /// its pointer files name.
     pub fingerprint: Hash,
     /// The number of its files, directories and links.
     pub entry_count: u32,
@@ -214,7 +235,7 @@ pub fn write_resume_choice(
     is_from_other_job: bool,
     notes: Vec<String>,
 ) -> io::Result<()> {
-    let choice = ResumeChoice { resume_from, previous_checkpoint: None, is_from_other_job, notes };
+    let choice = ResumeChoice { resume_from, is_from_other_job, notes, ..ResumeChoice::default() };
     std::fs::write(shim_dir.join(RESUME_CHOICE_FILE), serde_json::to_vec(&choice)?)
 }
 
@@ -254,6 +275,7 @@ fn run(account_argument: &str) -> io::Result<serde_json::Value> {
             serde_json::to_value(capture::capture(&capture_input, &archive)?)?
         }
         Request::Survey(scope, since) => serde_json::to_value(select::survey(&scope, since)?)?,
+        Request::Recheck(scope, since) => serde_json::to_value(recheck::recheck(&scope, since)?)?,
         Request::Unpack(directory, manifest_hash, owner) => {
             serde_json::to_value(unpack::unpack_part(input, manifest_hash, &directory, owner)?)?
         }

@@ -66,6 +66,7 @@ fn check(is_numbered: bool, operations: &[(Operation, usize)]) {
         node_count: 1,
         reported_at,
         known_fingerprint: None,
+        kept_steps: Vec::new(),
     };
     let CaptureOutcome::Captured(part) = capture::capture(&input, &archive).unwrap() else {
         let deletes =

@@ -7,6 +7,7 @@
 //! and expect them after a restart.
 
 use super::names::{self, Relation};
+use super::pointers::{self, Pointer};
 use super::{Scope, Survey, error_at};
 use crate::checkpoints::integrity;
 use crate::checkpoints::layout::{self, file_name, is_temporary};
@@ -32,6 +33,7 @@ pub(super) struct Selection {
     pub(super) has_later_checkpoint: bool,
     /// The entries of other checkpoints.
     pub(super) omitted_paths: BTreeSet<PathBuf>,
+    pub(super) pointers: Vec<Pointer>,
 }
 
 #[derive(Debug)]
@@ -99,7 +101,9 @@ impl Selection {
 
 /// Selects the entries of this node's part.
 pub(super) fn select(scope: &Scope) -> io::Result<Selection> {
+    let mut pointers = pointers::read_all(scope);
     let mut roots = find_roots(scope)?;
+    pointers::resolve(scope, &mut pointers, &mut roots.excluded);
     // If a selected symlink points into an excluded checkpoint, include that checkpoint too. It may
     // contain further symlinks, so repeat until nothing is added.
     loop {
@@ -109,7 +113,7 @@ pub(super) fn select(scope: &Scope) -> io::Result<Selection> {
             links.filter_map(|(path, _)| link_target(scope, path).ok().flatten()).collect();
         roots.excluded.retain(|root| !targets.iter().any(|target| target.starts_with(root)));
         if roots.excluded.len() == selection.omitted_paths.len() {
-            return Ok(selection);
+            return Ok(Selection { pointers, ..selection });
         }
     }
 }
@@ -119,6 +123,7 @@ fn walk(scope: &Scope, roots: &Roots) -> io::Result<Selection> {
         entries: BTreeMap::new(),
         has_later_checkpoint: roots.has_later_checkpoint,
         omitted_paths: roots.excluded.clone(),
+        pointers: Vec::new(),
     };
     let mut pending_directories = vec![(PathBuf::new(), roots.own.contains(Path::new("")))];
     while let Some((directory, is_directory_own)) = pending_directories.pop() {

@@ -1,9 +1,11 @@
 //! Tests of capture and restore, on real directories. A *companion* is a file that a part includes
 //! although it belongs to no checkpoint, such as a log.
 
+mod formats;
+
 use super::{
     CaptureInput, CaptureOutcome, CapturedArchive, PartOwner, Scope, UnpackOutcome, capture,
-    foreign, select, unpack,
+    foreign, recheck, select, unpack,
 };
 use std::fs::{self, File};
 use std::io::{Read, Seek};
@@ -60,6 +62,7 @@ impl Node {
             node_count: 2,
             reported_at,
             known_fingerprint: None,
+            kept_steps: Vec::new(),
         }
     }
 

@@ -4,7 +4,7 @@
 //! file is kept, and unpacking a part again completes an interrupted restore.
 
 use super::{PartOwner, Scope, UnpackOutcome, error_at, foreign};
-use crate::checkpoints::layout::LAST_CKPT;
+use crate::checkpoints::layout::{self, LAST_CKPT};
 use std::collections::{HashMap, HashSet};
 use std::ffi::OsStr;
 use std::fs::{self, File};
@@ -81,7 +81,13 @@ pub(super) fn finish_restore(scope: &Scope) -> io::Result<PathBuf> {
     let checkpoint = scope.directory.join(&path);
     let last_ckpt = checkpoint.with_file_name(LAST_CKPT);
     if scope.parse_format() != Some(CheckpointFormat::Lightning) || last_ckpt.exists() {
-        return Ok(path);
+        let load_path = layout::path_to_load(&checkpoint);
+        let is_prefix = load_path != checkpoint;
+        return Ok(if is_prefix {
+            path.with_file_name(layout::file_name(&load_path))
+        } else {
+            path
+        });
     }
     // Copy rather than link: Lightning may overwrite `last.ckpt` in place.
     let copy = || {

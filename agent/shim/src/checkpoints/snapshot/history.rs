@@ -165,7 +165,8 @@ impl History {
     /// files for which `exists` is true are considered.
     pub(super) fn resume_path(&self, exists: impl Fn(&str) -> bool) -> Option<&str> {
         let has_binary = self.has_binary_save();
-        let files = self.save.iter().filter(|(name, file)| exists(name) && file.is_binary == has_binary);
+        let files =
+            self.save.iter().filter(|(name, file)| exists(name) && file.is_binary == has_binary);
         let candidates = without_exported_models(files.collect());
         let files = || candidates.iter().copied();
         let is_optimizer =
@@ -202,7 +203,8 @@ fn without_exported_models<'a>(
     files: Vec<(&'a String, &'a SavedFile)>,
 ) -> Vec<(&'a String, &'a SavedFile)> {
     let entry_of = |name: &'a str| names::numbered_entry(name, false).map(|entry| entry.name);
-    let numbered: Vec<_> = files.iter().copied().filter(|(name, _)| entry_of(name).is_some()).collect();
+    let numbered: Vec<_> =
+        files.iter().copied().filter(|(name, _)| entry_of(name).is_some()).collect();
     let len_max = files.iter().map(|(_, file)| file.version.len).max().unwrap_or(0);
     // Small numbered files may be predictions instead.
     let is_large = numbered.iter().map(|(_, file)| file.version.len).sum::<u64>() >= len_max / 2;

@@ -28,9 +28,12 @@ mod tests;
 mod tracker;
 mod unpreserved;
 
+pub(crate) use names::save_number;
 pub use plan::name_of;
 pub(crate) use plan::{OUTPUTS_NAME, Plan, Root};
+pub(super) use retention::mentions;
 
+use super::cross_node_reads;
 use archives::Destination;
 use capture::Selection;
 use listing::{Kind, Listing};
@@ -40,8 +43,8 @@ use state::{Store, Tracking};
 use std::fs::{self, File};
 use std::io;
 use std::path::Path;
-use std::time::{Duration, Instant};
-use tracker::Owner;
+use std::time::{Duration, Instant, SystemTime};
+use tracker::{Owner, Tracker};
 use yard_agent_sys::boot_clock_ms;
 use yard_core::checkpoints::{Archive, PartSave, ResumeCheck};
 use yard_runtime::digest::Hash;
@@ -194,6 +197,10 @@ fn watch(shim_dir: &Path, store: &Store, known_sequence: u64) -> io::Result<News
             store.scan(&plan, state, (now_ms, false))?;
             if now_ms >= next_search_at_ms {
                 next_search_at_ms = now_ms + UNPRESERVED_INTERVAL_MS;
+                // A program that waits for the files of other nodes may never finish a save.
+                if state.tracker.due.is_none() {
+                    note_cross_node_reads(&plan, &mut state.tracker);
+                }
                 let warning = misplaced_model_warning(&plan, state);
                 let is_confirmed = std::mem::replace(&mut has_found_model, warning.is_some());
                 if let Some(warning) = warning.filter(|_| is_confirmed) {
@@ -227,20 +234,32 @@ fn misplaced_model_warning(plan: &Plan, state: &Tracking) -> Option<String> {
     ))
 }
 
+/// Adds a note if the job appears to read files that only other nodes have.
+fn note_cross_node_reads(plan: &Plan, tracker: &mut Tracker) {
+    const KEY: &str = "cross-node reads";
+    if plan.position > 0 || plan.node_count < 2 || tracker.notes.contains_key(KEY) {
+        return;
+    }
+    let mut roots = plan.roots.iter().filter(|root| !root.is_output);
+    let message = roots.find_map(|root| {
+        let message = cross_node_reads::find_message(&root.on_node, SystemTime::UNIX_EPOCH)?;
+        Some(message.replace(&*root.on_node.to_string_lossy(), &root.in_job.to_string_lossy()))
+    });
+    tracker.notes.extend(message.map(|message| (KEY.into(), message)));
+}
+
 fn take_news(plan: &Plan, state: &mut Tracking, known_sequence: u64) -> News {
     let tracker = &mut state.tracker;
     if tracker.resume_check == Some(ResumeCheck::StartedOver) && plan.position == 0 {
-        let fix = if plan.has_resume_arguments {
-            "Check that the resume arguments reach the script, and make it load the checkpoint"
-        } else {
-            "Set checkpoint.resume_args to the arguments that make the script resume"
-        };
-        let note = format!("warning: the job did not load its checkpoint, and started over. {fix}");
+        let note = super::start_over_warning(plan.has_resume_arguments);
         tracker.notes.insert("started over".into(), note);
+    }
+    let due_sequence = tracker.due.map(|(sequence, _)| sequence);
+    if due_sequence > Some(known_sequence) {
+        note_cross_node_reads(plan, tracker);
     }
     let new_notes =
         tracker.notes.iter().filter(|(key, _)| state.printed_notes.insert((*key).clone()));
-    let due_sequence = tracker.due.map(|(sequence, _)| sequence);
     News {
         sequence: due_sequence.filter(|sequence| *sequence > known_sequence),
         notes: new_notes.map(|(_, note)| note.clone()).collect(),

@@ -204,6 +204,14 @@ pub(super) fn numbered_entry(name: &str, accepts_any_number: bool) -> Option<Num
     })
 }
 
+/// The number of the save at `path`, as in `netG_epoch_5.pth` or `5_net_G.pth`. Only the last
+/// component counts, and `resnet50.pt` has none.
+pub(crate) fn save_number(path: &str) -> Option<u64> {
+    let numbers = numbers_in(last_component(path), /* is_directory */ false);
+    let guess = guess_counter(&numbers).filter(|number| number.role == Role::Other);
+    counters_of(&numbers).last().or(guess.map(|number| number.value))
+}
+
 fn counters_of(numbers: &[Number]) -> impl Iterator<Item = u64> {
     numbers.iter().filter(|number| number.role == Role::Counter).map(|number| number.value)
 }
@@ -319,6 +327,19 @@ mod tests {
         }
         assert_eq!(entry_of("o/mlp.0.40", true), Some(("o/mlp.0.40", "mlp.0.40")));
         assert_eq!(entry_of("o/shard3.pt", true), None);
+    }
+
+    #[test]
+    fn the_number_of_a_save_is_in_its_own_name() {
+        for (path, expected) in [
+            ("out/netG_epoch_5.pth", Some(5)),
+            ("out/5_net_G.pth", Some(5)),
+            ("out/epoch=1-step=20-loss=0.25.ckpt", Some(20)),
+            ("out/500", Some(500)),
+            ("run_3/resnet50.pt", None),
+        ] {
+            assert_eq!(save_number(path), expected, "{path}");
+        }
     }
 
     #[test]

@@ -81,7 +81,7 @@ fn references_of(file: &Candidate<'_>) -> Option<String> {
 
 /// Whether `text` has `stem` as a whole number: `ckpt-10` does not mention `ckpt-1`. A stem that is
 /// only a number must be the whole text, or the end of a path.
-fn mentions(text: &str, stem: &str) -> bool {
+pub(in crate::checkpoints) fn mentions(text: &str, stem: &str) -> bool {
     let is_digit = |character: char| character.is_ascii_digit();
     text.match_indices(stem).any(|(start, _)| {
         let (before, after) = (&text[..start], &text[start + stem.len()..]);

@@ -314,7 +314,10 @@ impl Tracker {
             Evidence::Unconfirmed
         };
         // A job that has deleted all files of its save may be about to write the next.
-        let path = declared_name.as_deref().or(self.history.resume_path(exists));
+        let path = self.history.resume_path(exists);
+        // TensorFlow loads a prefix, although the format names its index file.
+        let is_index = |name: &&str| path.is_some() && name.strip_suffix(".index") == path;
+        let path = declared_name.as_deref().filter(|name| !is_index(name)).or(path);
         let path = path.or(self.history.resume_path(|_| true));
         let save = path.zip(*finished_at_ms).map(|(path, finished_at_ms)| NodeSave {
             path: path.into(),

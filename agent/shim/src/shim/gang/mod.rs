@@ -420,6 +420,7 @@ mod tests {
             mpi_kind,
             pmix_nonce: Some(7),
             can_all_reduce: true,
+            ..GangOffer::default()
         };
         let bytes = minicbor::to_vec(&offer).unwrap();
         assert_eq!(minicbor::decode::<GangOffer>(&bytes).unwrap(), offer);

@@ -55,6 +55,7 @@ use yard_core::portal::NotificationTrigger;
 use yard_core::stall::{Outliers, find_outliers};
 use yard_core::state::{Allocation, Job, State, TaskPhase, TaskStatus};
 use yard_present::text;
+use yard_present::view::checkpoint_status::is_start_over_warning;
 use yard_present::view::{progress, remark, search};
 use yard_proto::v1;
 use yard_proto::v1::constraint::What as ConstraintKind;
@@ -230,6 +231,14 @@ impl Api {
             explanation,
             covers_whole_job,
         );
+        let mut recorded =
+            explanation.managed_checkpoints.iter().flat_map(|status| &status.warnings);
+        if recorded.any(|warning| warning.problem() == v1::CheckpointProblem::StartedOver) {
+            // That warning repeats the node's, and also names the kept checkpoint.
+            remarks.retain(|remark| !is_start_over_warning(&remark.text));
+        }
+        let output_warnings = self.earlier_output_warnings(view, (id, job), (task, status)).await;
+        remarks.extend(output_warnings.into_iter().map(remark::warning));
         for task_remark in
             remarks.into_iter().chain(checkpoint_warnings.into_iter().map(remark::warning))
         {

@@ -71,7 +71,7 @@ impl Api {
         Ok(response)
     }
 
-    async fn list_attempt_outputs(
+    pub(super) async fn list_attempt_outputs(
         &self,
         view: &View,
         location: &AttemptLocation,

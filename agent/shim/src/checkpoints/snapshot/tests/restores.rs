@@ -167,3 +167,22 @@ fn unchanged_renamed_and_identical_files_are_written_once() {
     let restored = ["out/best", "out/previous", "out/last"].map(|name| resumed.read(name));
     assert!(restored == ["a", "b", "c"].map(data));
 }
+
+#[test]
+fn tensorflow_resumes_from_its_prefix_although_the_format_names_the_index() {
+    let mut node =
+        Node::with_plan(|plan| plan.format = Some("ckpt-*.index".into())).restored_from(&[]);
+    node.save(&["out/ckpt-2.data-00000-of-00001", "out/ckpt-2.index"], "w");
+    let NodeSave { path, evidence, .. } = node.last_save();
+    assert_eq!((&**path, *evidence), ("out/ckpt-2", Evidence::Declared));
+}
+
+#[test]
+fn a_gang_that_may_load_its_best_checkpoint_is_warned_at_its_first_save() {
+    for node_count in [1, 2] {
+        let mut node = Node::with_plan(|plan| plan.node_count = node_count).restored_from(&[]);
+        node.save(&["out/v0/last.ckpt"], "ModelCheckpoint{'monitor': 'loss'} best_model_path");
+        let has_warned = node.notes.iter().any(|note| note.starts_with("warning: if the script"));
+        assert_eq!(has_warned, node_count == 2);
+    }
+}

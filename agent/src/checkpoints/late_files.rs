@@ -1,0 +1,142 @@
+//! Watches the last captured checkpoint of a job with only `checkpoint.format` (docs/adr/0112).
+//!
+//! The format shows when one rank has finished a save. Another rank may write its file after the
+//! capture, and the cluster then copies the checkpoint again. The same checks tell the other nodes
+//! which checkpoints rank 0 has deleted.
+
+use super::{CheckpointDirectory, NodeCheckpoints, report};
+use crate::cluster::Cluster;
+use serde::{Deserialize, Serialize};
+use std::time::{Duration, SystemTime};
+use tokio::time::{Instant, sleep};
+use yard_agent_shim::checkpoints::managed::{Recheck, Request};
+use yard_core::agent::AssignmentId;
+use yard_core::checkpoints::CheckpointEvent;
+use yard_runtime::digest::Hash;
+
+/// The shortest time between two checks, and how long late files must be unchanged.
+const CHECK_INTERVAL_MIN: Duration = Duration::from_secs(1);
+/// The ratio of the time since the capture to the pause between two checks.
+const AGE_TO_PAUSE_RATIO: u32 = 10;
+/// How long after its capture a checkpoint is checked.
+const WATCH_DURATION: Duration = Duration::from_secs(10 * 60);
+/// How many further copies of one checkpoint a node requests. A log in it would change forever.
+const COPIES_MAX: u32 = 3;
+
+/// A part that this node has captured.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(crate) struct CapturedPart {
+    /// The checkpoint's path, relative to the directory.
+    pub(crate) path: String,
+    pub(crate) step: u64,
+    /// The times of the capture.
+    pub(crate) started_at: SystemTime,
+    pub(crate) finished_at: SystemTime,
+    /// The fingerprint of the captured files.
+    pub(crate) fingerprint: Hash,
+    /// `None` if the archive is empty.
+    pub(crate) archive_hash: Option<Hash>,
+}
+
+/// What the checks of one part have found.
+struct Watch {
+    part: CapturedPart,
+    next_check_at: Instant,
+    /// The fingerprint of the late files at the last check.
+    late_fingerprint: Option<Hash>,
+    has_requested_copy: bool,
+    /// How many copies this node has requested of the part's step.
+    copy_count: u32,
+}
+
+/// Runs until it is aborted. Returns immediately for any other job.
+pub(crate) async fn watch(
+    cluster: &Cluster,
+    checkpoints: &NodeCheckpoints,
+    directory: &CheckpointDirectory,
+    id: AssignmentId,
+) {
+    let allocation = id.allocation;
+    let mut current: Option<Watch> = None;
+    let mut reported_steps = Vec::new();
+    while directory.may_have_late_files() {
+        sleep(CHECK_INTERVAL_MIN).await;
+        let Some(part) = directory.captured_part() else { continue };
+        let previous = current.take();
+        let watch = current.insert(Watch::of(part, previous));
+        let age = watch.part.finished_at.elapsed().unwrap_or_default();
+        if age > WATCH_DURATION || Instant::now() < watch.next_check_at {
+            continue;
+        }
+        let Some((is_late, recheck)) = check(checkpoints, directory, id, &watch.part).await else {
+            continue;
+        };
+        let late_fingerprint = is_late.then_some(recheck.fingerprint);
+        let has_settled = late_fingerprint == watch.late_fingerprint;
+        watch.late_fingerprint = late_fingerprint;
+        if has_settled {
+            watch.next_check_at = Instant::now() + age / AGE_TO_PAUSE_RATIO;
+        }
+        if is_late && has_settled && !watch.has_requested_copy && watch.copy_count < COPIES_MAX {
+            watch.has_requested_copy = true;
+            watch.copy_count += 1;
+            report(cluster, CheckpointEvent::LateFiles { allocation, step: watch.part.step }).await;
+        }
+        let steps = recheck.kept_steps;
+        if directory.leads_gang() && !steps.is_empty() && steps != reported_steps {
+            reported_steps.clone_from(&steps);
+            report(cluster, CheckpointEvent::StepsKept { allocation, steps }).await;
+        }
+    }
+}
+
+/// Requests another copy if the ranks have exited with files that the last one lacks.
+pub(crate) async fn check_after_exit(
+    cluster: &Cluster,
+    checkpoints: &NodeCheckpoints,
+    directory: &CheckpointDirectory,
+    id: AssignmentId,
+) {
+    if let Some(part) = directory.captured_part().filter(|_| directory.may_have_late_files())
+        && let Some((true, _)) = check(checkpoints, directory, id, &part).await
+    {
+        let event = CheckpointEvent::LateFiles { allocation: id.allocation, step: part.step };
+        report(cluster, event).await;
+    }
+}
+
+impl Watch {
+    /// Continues `previous` if it is the watch of this part, and otherwise starts a new one.
+    fn of(part: CapturedPart, previous: Option<Watch>) -> Watch {
+        let copy_count = match previous {
+            Some(previous) if previous.part == part => return previous,
+            Some(previous) if previous.part.step == part.step => previous.copy_count,
+            Some(_) | None => 0,
+        };
+        let next_check_at = Instant::now();
+        Watch { part, next_check_at, late_fingerprint: None, has_requested_copy: false, copy_count }
+    }
+}
+
+/// Lists the files again, and returns whether the cluster's copy lacks some. `None` if the listing
+/// fails; the next capture then reports the cause.
+async fn check(
+    checkpoints: &NodeCheckpoints,
+    directory: &CheckpointDirectory,
+    id: AssignmentId,
+    part: &CapturedPart,
+) -> Option<(bool, Recheck)> {
+    let scope = directory.scope_of_save_directory(Some((&part.path, part.step)));
+    let request = Request::Recheck(scope, part.started_at);
+    let recheck: Recheck = directory.run(&request, /* archive */ None).await.ok()?;
+    let work = checkpoints.work.borrow();
+    let work = work.as_ref()?;
+    // A capture that is in progress notices the changes itself.
+    let is_capturing = work.captures.iter().any(|capture| capture.assignment == id);
+    // The cluster ignores a repeated capture that arrives after those of all other nodes.
+    let was_ignored = part
+        .archive_hash
+        .is_some_and(|hash| work.archives.iter().all(|stored| stored.location.hash.0 != hash));
+    let has_changed = recheck.has_new_files && recheck.fingerprint != part.fingerprint;
+    Some((!is_capturing && (has_changed || was_ignored), recheck))
+}

@@ -1,0 +1,96 @@
+//! Jobs with only a `checkpoint.format`: late files, deletions, and resumes that go wrong.
+
+use super::*;
+
+fn await_durable_step(home: &Home, job: &str, step: u64) {
+    await_true(&format!("step {step} is durable"), || {
+        show(home, job)["managed_checkpoints"]["durable_step"] == step
+    });
+}
+
+#[test]
+fn a_start_over_and_the_outputs_of_an_earlier_attempt_cause_one_warning_each() {
+    let cluster = Cluster::start(1);
+    let script = r#"cd $YARD_CHECKPOINT_DIR
+        if [ $YARD_ATTEMPT = 1 ]; then
+          echo w | tee $YARD_OUTPUT_MODEL/best > s-100; exit 1
+        fi
+        echo w | tee $YARD_OUTPUT_MODEL/config > s-10"#;
+    let fields = "checkpoint: {format: s-*}\noutputs: [model]\nretry: {user: 1, backoff: 0s..0s}";
+    let job = submit(&cluster.home, fields, script);
+    cluster.yard(&["wait", &job]).run_ok();
+    let logs = cluster.yard(&["logs", &job]).run_ok();
+    logs.assert_stderr_has(&["and started over. Set checkpoint.resume_args"]);
+    for command in ["why", "show"] {
+        let result = cluster.yard(&[command, &job]).run_ok();
+        let download = format!("yard files get {job}:model --attempt 1");
+        result.assert_stdout_has(&["did not load step 100, which is kept", &download]);
+        assert_eq!(result.stdout.matches("did not load").count(), 1, "{result}");
+    }
+}
+
+#[test]
+#[ignore = "waits for several saves and attempts"]
+fn a_checkpoint_that_does_not_load_is_replaced_by_the_previous_one() {
+    let cluster = Cluster::start(1);
+    let script = r#"cd $YARD_CHECKPOINT_DIR
+        if [ -n "$YARD_RESUME_FROM" ]; then grep good $YARD_RESUME_FROM || exit; exec sleep 1000; fi
+        echo good > s-1
+        until [ -e $OLDPWD/go ]; do sleep 0.05; done
+        echo corrupt > s-2; exec sleep 1000"#;
+    let job = submit(&cluster.home, "checkpoint: {format: s-*}", script);
+    await_durable_step(&cluster.home, &job, 1);
+    fs::write(cluster.home.work_dir().join("go"), "").expect("the disk has free space");
+    await_durable_step(&cluster.home, &job, 2);
+    cluster.yard(&["requeue", &job]).run_ok();
+    let logs = await_some("an attempt has loaded the good checkpoint", || {
+        Some(cluster.yard(&["logs", &job]).run()).filter(|logs| logs.stdout.contains("good"))
+    });
+    logs.assert_stderr_has(&["(step 1), because attempts failed soon after restoring step 2"]);
+    let why = cluster.yard(&["why", &job]).run_ok();
+    why.assert_stdout_has(&["failed while loading step 2", "Attempt 4 started from step 1"]);
+}
+
+#[test]
+#[ignore = "waits for several saves"]
+fn a_late_shard_is_copied_and_a_deleted_checkpoint_is_deleted_on_all_nodes() {
+    let cluster = Cluster::start(2);
+    // Each rank saves step N once the file `go-RANK-N` exists. Only rank 0 deletes step 1.
+    let script = r#"ck=$YARD_CHECKPOINT_DIR
+        if [ -n "$YARD_RESUME_FROM" ]; then echo resumed $(ls $YARD_RESUME_FROM); exit; fi
+        for step in 1 2 3; do
+          until [ -e go-$YARD_RANK-$step ]; do sleep 0.05; done
+          mkdir $ck/s-$step; echo w > $ck/s-$step/rank$YARD_RANK
+          if [ $YARD_RANK$step = 02 ]; then rm -r $ck/s-1; fi
+        done
+        while [ -e $ck/s-1 ]; do sleep 0.05; done
+        echo pruned; exec sleep 1000"#;
+    let job = submit(&cluster.home, "nodes: 2\ncheckpoint: {format: s-*/rank0}", script);
+    let allow = |rank: u32, step: u64| {
+        let path = cluster.home.work_dir().join(format!("go-{rank}-{step}"));
+        fs::write(path, "").expect("the disk has free space");
+    };
+    let safe_bytes = || show(&cluster.home, &job)["managed_checkpoints"]["size_bytes"].as_u64();
+    for step in 1..=3 {
+        allow(0, step);
+        await_durable_step(&cluster.home, &job, step);
+        let bytes_without_shard = safe_bytes();
+        allow(1, step);
+        await_true("the late shard is safe", || safe_bytes() > bytes_without_shard);
+    }
+    await_true("both nodes have deleted step 1", || {
+        cluster.yard(&["logs", &job]).run().stdout.matches("pruned").count() == 2
+    });
+    cluster.yard(&["requeue", &job]).run_ok();
+    cluster.yard(&["wait", &job]).run_ok();
+    let logs = cluster.yard(&["logs", &job]).run_ok();
+    assert_eq!(logs.stdout.matches("resumed rank0 rank1\n").count(), 2, "{logs}");
+}
+
+#[test]
+fn why_explains_a_failed_removal_of_the_checkpoint_directory_as_root() {
+    let cluster = Cluster::start(1);
+    let job = submit(&cluster.home, "checkpoint: {format: s-*}", "rmdir $YARD_CHECKPOINT_DIR");
+    cluster.yard(&["wait", &job]).run_expecting(1);
+    cluster.yard(&["why", &job]).run_ok().assert_stdout_has(&["checkpoint: {path: backup}"]);
+}
