@@ -301,7 +301,7 @@ pub const CHECKPOINT_START_WARNING_PREFIX: &str = "warning: attempt ";
 /// Follows [`CHECKPOINT_NOTE_PREFIX`] in both warnings about an attempt that started over: the
 /// node's, and the one that names the kept checkpoint. `yard why` prints only one of them.
 #[doc(hidden)]
-pub const CHECKPOINT_START_OVER_PREFIX: &str = "the job did not load ";
+pub const CHECKPOINT_START_OVER_PREFIX: &str = "the job did not continue from ";
 /// The prefix of messages about the container image in the same log. `yard run` searches for it.
 pub const IMAGE_NOTE_PREFIX: &str = "image: ";
 

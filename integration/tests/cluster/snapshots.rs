@@ -80,8 +80,9 @@ fn a_rehearsal_shows_that_a_job_starts_over_and_a_new_job_continues_from_the_kep
         mkdir -p out; printf '\0' > out/step-$step; exec sleep 1000"#;
     let job = submit(home, "checkpoint: {path: out}", script);
     let rehearsal = cluster.yard(&["rehearse", &job]).run_expecting(1);
-    rehearsal.assert_stderr_has(&["failed: attempt 2 did not load snapshot 1", "resume_args"]);
-    cluster.yard(&["why", &job]).run_ok().assert_stdout_has(&["did not load snapshot 1"]);
+    rehearsal
+        .assert_stderr_has(&["failed: attempt 2 did not continue from snapshot 1", "resume_args"]);
+    cluster.yard(&["why", &job]).run_ok().assert_stdout_has(&["did not continue from snapshot 1"]);
     cluster.yard(&["cancel", &job]).run_ok();
     cluster.yard(&["wait", &job]).run();
 

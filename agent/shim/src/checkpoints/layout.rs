@@ -83,7 +83,9 @@ pub(super) fn path_to_load(checkpoint: &Path) -> PathBuf {
 
 /// Whether a name is that of a file which a program renames once it is written.
 pub(super) fn is_temporary(name: &str) -> bool {
-    name.starts_with("tmp-checkpoint-") || [".tmp", ".part"].iter().any(|end| name.ends_with(end))
+    name.starts_with("tmp-checkpoint-")
+        || name.contains(".orbax-checkpoint-tmp")
+        || [".tmp", ".part"].iter().any(|end| name.ends_with(end))
 }
 
 /// Examines checkpoints, newest first, until two complete ones are found: the best one and its

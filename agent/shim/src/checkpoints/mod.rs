@@ -195,7 +195,7 @@ fn checkpoint_may_exist((uri, _): &CheckpointLocation) -> bool {
 pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     let subcommand = arguments.next();
     if let (Some("restore"), Some(shim_dir)) = (subcommand.as_deref(), arguments.next()) {
-        return restore_snapshot(Path::new(&shim_dir));
+        return restore_snapshot(Path::new(&shim_dir), arguments.next());
     }
     let failure = match (subcommand.as_deref(), read_request::<CheckpointFilesInput>()) {
         (Some("watch"), Ok((input, _))) => return watch::run(&input),
@@ -221,8 +221,16 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     }
 }
 
-fn restore_snapshot(shim_dir: &Path) -> ExitCode {
-    let Err(error) = snapshot::restore(shim_dir) else { return ExitCode::SUCCESS };
+/// For a job with an image, the process starts as root, and gets the job's `account`.
+fn restore_snapshot(shim_dir: &Path, account: Option<String>) -> ExitCode {
+    let restore = || {
+        if let Some(account) = account {
+            snapshot::enter_writable_layer(shim_dir)?;
+            managed::switch_account(&account)?;
+        }
+        snapshot::restore(shim_dir)
+    };
+    let Err(error) = restore() else { return ExitCode::SUCCESS };
     eprintln!("{CHECKPOINT_NOTE_PREFIX}cannot restore checkpoint.path: {error}");
     // Another node may have more free space. Any other error would recur.
     if [ErrorKind::PermissionDenied, ErrorKind::NotADirectory, ErrorKind::Other]

@@ -414,15 +414,20 @@ impl Sandbox {
         subcommand: &str,
         stdin: File,
     ) -> Result<Process, PrepareError> {
+        Ok(Process { stdin: Some(stdin), ..self.root_process(&["yard", subcommand])? })
+    }
+
+    /// A `yard` process that runs as root, outside the job's image and without its variables.
+    pub(crate) fn root_process(&self, argv: &[&str]) -> Result<Process, PrepareError> {
         let (task, attempt) = self.first_task()?;
-        let argv = ["yard", subcommand].map(str::to_string);
+        let argv: Vec<String> = argv.iter().map(ToString::to_string).collect();
         let base_process = new_yard_process(
             &argv,
             &Variables::new(),
             self.create_task_files(task, attempt)?.stream_paths("prepare"),
         )?;
         let workdir = Some(c"/".into());
-        Ok(Process { stdin: Some(stdin), workdir, is_privileged: true, ..base_process })
+        Ok(Process { workdir, is_privileged: true, ..base_process })
     }
 
     /// The process that unpacks the job's code from `archive` into `destination`.

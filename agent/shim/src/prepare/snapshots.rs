@@ -10,8 +10,9 @@ use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
+use yard_agent_base::account::encode_account_argument;
 use yard_agent_base::prepare_error::PrepareError;
-use yard_agent_base::shim_dir::{SNAPSHOT_PLAN_FILE, WRITABLE_LAYER_DIR};
+use yard_agent_base::shim_dir::SNAPSHOT_PLAN_FILE;
 use yard_agent_data::outputs::{BaseDirectory, OutputSource, PathInBase, cluster_stored_outputs};
 use yard_common::cause::PrepareStep;
 use yard_common::format_duration;
@@ -57,8 +58,16 @@ impl Step for RestoreSnapshot {
             return Ok(None);
         }
         let shim_dir = sandbox.shim_dir.to_string_lossy();
-        let process =
-            sandbox.yard_program_process(&["yard", "checkpoint-files", "restore", &shim_dir])?;
+        let mut argv = vec!["yard", "checkpoint-files", "restore", &shim_dir];
+        let login = sandbox.shim_input.assignment.login.as_deref().unwrap_or_default();
+        let account = encode_account_argument(login, &sandbox.shim_input.settings.dropped_groups);
+        // Only root can enter the writable layer. The program then switches to the job's user.
+        let process = if sandbox.container.is_some() {
+            argv.push(&account);
+            sandbox.root_process(&argv)?
+        } else {
+            sandbox.yard_program_process(&argv)?
+        };
         // In an image, the files are copied instead of moved.
         let timeout_ms = sandbox.remaining_prepare_ms().max(JOB_DIRECTORY_TIMEOUT_MS);
         Ok(Some(StepProgram {
@@ -140,9 +149,7 @@ fn private_root(sandbox: &Sandbox, declared_path: &str) -> Option<Root> {
     };
     let (base_directory, in_image) = match base {
         BaseDirectory::Scratch => (sandbox.scratch_dir.clone(), None),
-        BaseDirectory::WritableLayer => {
-            (sandbox.shim_dir.join(WRITABLE_LAYER_DIR).join("upper"), Some(path.clone().into()))
-        }
+        BaseDirectory::WritableLayer => (".".into(), Some(path.clone().into())),
     };
     let on_node = base_directory.join(path).components().collect();
     Some(Root { name: name_of(declared_path), in_job, on_node, in_image, is_output: false })

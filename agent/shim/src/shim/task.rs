@@ -701,8 +701,11 @@ pub(super) fn start_with_stdio(
     let extra_fd = image_root_fd.or(extra_fd);
     // Privileged processes start outside of the job's mounts, and get the namespace as a descriptor
     // instead: see `sys::JobMountNamespace`.
-    let (mount_namespace, extra_fd) =
-        if process.is_privileged { (None, mount_namespace) } else { (mount_namespace, extra_fd) };
+    let (mount_namespace, extra_fd) = if process.is_privileged {
+        (None, image_root_fd.or(mount_namespace))
+    } else {
+        (mount_namespace, extra_fd)
+    };
     sys::start(&Program {
         executable_paths: &process.executable_paths,
         arguments: &process.argv,

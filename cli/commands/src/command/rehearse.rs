@@ -53,7 +53,8 @@ pub(crate) async fn run(session: &Session, args: &RehearseArgs) -> Result<u8, Fa
             break (attempt, status);
         } else if has_finished(&status) {
             print_message(&format!(
-                "{selected}: the job has finished, so there is nothing to restart"
+                "{selected}: the job has finished, so there is nothing to restart; `yard why \
+                 {selected}` shows its result"
             ));
             return Ok(exit::FAILED);
         }
@@ -85,8 +86,8 @@ pub(crate) async fn run(session: &Session, args: &RehearseArgs) -> Result<u8, Fa
             format!("{selected}: passed: attempt {attempt} continued from {name}")
         }
         Some(Verdict::StartedOver) => format!(
-            "{selected}: failed: attempt {attempt} did not load {name}, and started over; set \
-             checkpoint.resume_args to the arguments that make the script resume"
+            "{selected}: failed: attempt {attempt} did not continue from {name}, but started \
+             over; set checkpoint.resume_args to the arguments that make the script resume"
         ),
         Some(Verdict::Unknown) => format!(
             "{selected}: not verified: attempt {attempt} saved again, but its node does not record \

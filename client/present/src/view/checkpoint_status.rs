@@ -203,8 +203,9 @@ fn problem_and_fix(
         ),
         CheckpointProblem::StartedOver => (
             format!("{CHECKPOINT_START_OVER_PREFIX}{name}, which is kept"),
-            "Set or correct checkpoint.resume_args, such as [--resume, $YARD_RESUME_FROM]; a new \
-             job continues from that checkpoint with checkpoint.from and checkpoint.from_step",
+            "It did not read the files, or counts its steps from 0 again. Set or correct \
+             checkpoint.resume_args, such as [--resume, $YARD_RESUME_FROM]; a new job continues \
+             from that checkpoint with checkpoint.from and checkpoint.from_step",
         ),
         CheckpointProblem::FailsToLoad => (
             format!("an attempt failed while loading {name}, or before its first save"),

@@ -256,3 +256,24 @@ fn stacks_are_read_from_an_image_with_and_without_a_user_namespace() {
         await_stacks(&hosts.home, &job, &["rank 0 on n1 in load_batch at train.py:3", "sleeping"]);
     }
 }
+
+#[test]
+fn snapshots_of_a_path_in_the_image_are_restored_for_a_user() {
+    let (hosts, _) = start_host_with_account_ann("");
+    let layer = Layer::new().directory("app", 0o755).directory("open", 0o777);
+    let reference = Image::busybox().with_layer(layer).write_layout(&hosts.home.path("layout"));
+    let jobs = [("root: true", "/app/out"), ("", "/open/out")].map(|(option, path)| {
+        let job_file = format!(
+            "image: {{ref: '{reference}', {option}}}\ncheckpoint: {{path: {path}}}\n\
+             resources: {{cpus: 0.1, memory: 64MiB}}\nretry: {{user: 1, backoff: 0s..0s}}\n\
+             command: |\n  cd /; [ ! -e {path} ] || exec cat {path}/step-1\n  \
+             mkdir {path}; echo saved > {path}/step-1; exit 1\n"
+        );
+        fs::write(hosts.home.work_dir().join("job.yaml"), job_file).expect("the disk has space");
+        hosts.yard(&["submit", "job.yaml"]).run_ok().stdout.trim().to_string()
+    });
+    for job in jobs {
+        hosts.yard(&["wait", &job]).run_ok();
+        assert_eq!(hosts.yard(&["logs", &job]).run_ok().stdout, "saved\n");
+    }
+}

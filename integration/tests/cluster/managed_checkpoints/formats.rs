@@ -24,8 +24,8 @@ fn a_start_over_and_the_outputs_of_an_earlier_attempt_cause_one_warning_each() {
     for command in ["why", "show"] {
         let result = cluster.yard(&[command, &job]).run_ok();
         let download = format!("yard files get {job}:model --attempt 1");
-        result.assert_stdout_has(&["did not load step 100, which is kept", &download]);
-        assert_eq!(result.stdout.matches("did not load").count(), 1, "{result}");
+        result.assert_stdout_has(&["did not continue from step 100, which is kept", &download]);
+        assert_eq!(result.stdout.matches("did not continue").count(), 1, "{result}");
     }
 }
 

@@ -257,16 +257,24 @@ pub fn main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     }
 }
 
+/// Switches to the account that `encode_account_argument` has written, if it names one.
+pub(super) fn switch_account(argument: &str) -> io::Result<()> {
+    let identity = resolve_account_argument(argument).map_err(io::Error::other)?;
+    identity.as_ref().map_or(Ok(()), become_user)
+}
+
 fn run(account_argument: &str) -> io::Result<serde_json::Value> {
-    if let Some(identity) = resolve_account_argument(account_argument).map_err(io::Error::other)? {
-        become_user(&identity)?;
-    }
     let stdin = File::from(io::stdin().as_fd().try_clone_to_owned()?);
     let mut input = BufReader::with_capacity(INPUT_BUFFER_BYTES, stdin);
     let mut line = String::new();
     input.read_line(&mut line)?;
     let archive = File::from(io::stderr().as_fd().try_clone_to_owned()?);
-    Ok(match serde_json::from_str(&line)? {
+    let request = serde_json::from_str(&line)?;
+    if let Request::Snapshot(shim_dir, _) = &request {
+        snapshot::enter_writable_layer(shim_dir)?;
+    }
+    switch_account(account_argument)?;
+    Ok(match request {
         Request::Snapshot(shim_dir, request) => snapshot::serve(&shim_dir, &request, &archive)?,
         Request::FindUnpreservedModel(workdir, since_wall_ms) => {
             serde_json::to_value(snapshot::unpreserved_model_warning(&workdir, since_wall_ms))?

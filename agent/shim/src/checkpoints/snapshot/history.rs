@@ -154,8 +154,15 @@ impl History {
         }
         // Next to a file such as `last.ckpt`, programs number only their best saves.
         let has_last = self.save.iter().any(|(name, file)| file.is_binary && names::is_last(name));
+        // A directory such as `checkpoint-500` is self-contained. Other files are exported models.
+        let has_directory = slots.iter().any(|slot| slot.contains("checkpoint-*/"));
+        let is_export = |slot: &str| {
+            has_directory && !slot.contains('*') && !names::is_last(slot) && !is_optimizer(slot)
+        };
         let is_optional = |slot: &str| {
-            names::is_best(slot) || has_last && names::last_component(slot).contains('*')
+            names::is_best(slot)
+                || has_last && names::last_component(slot).contains('*')
+                || is_export(slot)
         };
         let missing_slot = usual.difference(&slots).find(|slot| !is_optional(slot));
         missing_slot.map_or(Comparison::Complete, |slot| Comparison::Lacks(slot.clone()))
@@ -169,8 +176,6 @@ impl History {
             self.save.iter().filter(|(name, file)| exists(name) && file.is_binary == has_binary);
         let candidates = without_exported_models(files.collect());
         let files = || candidates.iter().copied();
-        let is_optimizer =
-            |name: &str| names::last_component(name).to_lowercase().contains("optim");
         let (_, len_max) =
             files().map(|(name, file)| (!is_optimizer(name), file.version.len)).max()?;
         let (name, _) = files().max_by_key(|(name, file)| {
@@ -195,6 +200,10 @@ impl History {
         };
         Some(stem.filter(is_prefix).unwrap_or(name))
     }
+}
+
+fn is_optimizer(name: &str) -> bool {
+    names::last_component(name).to_lowercase().contains("optim")
 }
 
 /// If a save has a numbered checkpoint, and no file such as `last.ckpt`, keeps only the numbered

@@ -29,6 +29,7 @@ mod tracker;
 mod unpreserved;
 
 pub(crate) use names::save_number;
+pub(super) use plan::enter_writable_layer;
 pub use plan::name_of;
 pub(crate) use plan::{OUTPUTS_NAME, Plan, Root};
 pub(super) use retention::mentions;
@@ -42,11 +43,12 @@ use serde::{Deserialize, Serialize};
 use state::{Store, Tracking};
 use std::fs::{self, File};
 use std::io;
+use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 use tracker::{Owner, Tracker};
 use yard_agent_sys::boot_clock_ms;
-use yard_core::checkpoints::{Archive, PartSave, ResumeCheck};
+use yard_core::checkpoints::{Archive, Evidence, PartSave, ResumeCheck};
 use yard_runtime::digest::Hash;
 
 /// The shortest pause between two scans, and the one while a save is in progress.
@@ -283,8 +285,11 @@ fn finish(plan: &Plan, store: &Store, now_ms: u64) -> io::Result<News> {
         // A job that has deleted all its files keeps its last snapshot.
         let has_files =
             listing.files().any(|(name, entry)| state::is_own(&state.tracker, name, entry));
-        let has_new_files =
-            has_files && state::checksum(&state.tracker, &listing) != state.captured_checksum;
+        // If the job has succeeded, a last snapshot replaces a partial one of the same files.
+        let save = state.tracker.describe_as_is(plan.format.is_some(), now_ms).save;
+        let has_new_files = has_files
+            && (state::checksum(&state.tracker, &listing) != state.captured_checksum
+                || save.is_some_and(|save| save.evidence == Evidence::Partial));
         state.final_listing = Some(listing);
         Ok(News { has_new_files, ..take_news(plan, state, /* known_sequence */ 0) })
     })
@@ -296,6 +301,11 @@ fn keep_final_files(store: &Store, state: &Tracking, listing: &mut Listing) -> i
     let directory = store.directory.join("final");
     let _ = fs::remove_dir_all(&directory);
     fs::create_dir(&directory)?;
+    // A link would let the user run a setuid program of the image.
+    let is_users_file = |path: &Path| {
+        let uid = nix::unistd::geteuid().as_raw();
+        path.symlink_metadata().is_ok_and(|file| file.is_file() && file.uid() == uid)
+    };
     let files = listing.entries.iter_mut().filter(|(_, entry)| entry.kind != Kind::Directory);
     for (index, (name, entry)) in files.enumerate() {
         let link = directory.join(index.to_string());
@@ -303,7 +313,7 @@ fn keep_final_files(store: &Store, state: &Tracking, listing: &mut Listing) -> i
             if state.tracker.files[name].owner == Owner::OtherNode {
                 let _ = fs::remove_file(entry.path());
             }
-        } else if entry.kind == Kind::File && fs::hard_link(entry.path(), &link).is_ok() {
+        } else if is_users_file(&entry.path()) && fs::hard_link(entry.path(), &link).is_ok() {
             entry.location = names::to_text(link.as_os_str());
         }
     }

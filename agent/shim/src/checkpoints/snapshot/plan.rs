@@ -5,7 +5,7 @@ use super::names;
 use serde::{Deserialize, Serialize};
 use std::path::{Component, Path, PathBuf};
 use std::{fs, io};
-use yard_agent_base::shim_dir::SNAPSHOT_PLAN_FILE;
+use yard_agent_base::shim_dir::{SNAPSHOT_PLAN_FILE, WRITABLE_LAYER_DIR};
 use yard_common::spec::policy::CheckpointFormat;
 
 /// The directory of a snapshot that has the outputs which are not below the working directory.
@@ -39,8 +39,8 @@ pub(crate) struct Root {
     pub(crate) name: String,
     /// Its path as the job sees it.
     pub(crate) in_job: PathBuf,
-    /// Its path on the node. For a path in an image, that is in the writable layer, which has only
-    /// the files that the job wrote.
+    /// Its path on the node. For a path in an image, that is relative to the writable layer, which
+    /// has only the files that the job wrote. See [`enter_writable_layer`].
     pub(crate) on_node: PathBuf,
     /// Its path relative to the root of the image, if it is in one.
     pub(crate) in_image: Option<PathBuf>,
@@ -54,6 +54,17 @@ pub fn name_of(declared_path: &str) -> String {
     let is_normal = |component: &Component<'_>| matches!(component, Component::Normal(_));
     let path: PathBuf = Path::new(declared_path).components().filter(is_normal).collect();
     names::to_text(path.as_os_str())
+}
+
+/// Makes the writable layer of an assignment's image the current directory, if there is one.
+///
+/// The layer may have setuid programs, so only root can reach it by its path. Call this before
+/// switching to the job's user. The kernel then hides the directory from that user's processes.
+pub(in crate::checkpoints) fn enter_writable_layer(shim_dir: &Path) -> io::Result<()> {
+    match std::env::set_current_dir(shim_dir.join(WRITABLE_LAYER_DIR).join("upper")) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
+    }
 }
 
 impl Plan {

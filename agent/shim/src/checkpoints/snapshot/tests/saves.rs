@@ -135,6 +135,27 @@ fn a_numbered_save_is_resumed_from_rather_than_the_final_model() {
 }
 
 #[test]
+fn a_checkpoint_directory_is_complete_without_the_model_that_was_exported_once() {
+    let mut node = Node::start();
+    node.save(&["out/checkpoint-4/weights", "out/unet/weights", "out/index"], "1");
+    node.save(&["out/checkpoint-8/weights", "out/9.orbax-checkpoint-tmp/weights"], "2");
+    assert_eq!(node.evidence(), [Unconfirmed, Repeated]);
+    assert_eq!(&*node.last_save().path, "out/checkpoint-8");
+}
+
+#[test]
+fn a_job_that_replaces_its_saves_by_a_model_gets_a_last_snapshot() {
+    let mut node = Node::start();
+    node.save(&["out/mlp.1"], "1");
+    node.save(&["out/model"], "2");
+    fs::remove_file(node.path("out/mlp.1")).unwrap();
+    node.wait(SETTLE_MS);
+    node.capture(/* has_succeeded */ false);
+    assert_eq!(node.last_save().evidence, Partial);
+    assert!(node.exit().has_new_files);
+}
+
+#[test]
 fn tensorflow_resumes_from_the_prefix_of_its_files() {
     let mut node = Node::start();
     node.save(&["out/ckpt-2.data-00000-of-00001", "out/ckpt-2.index"], "weights");
