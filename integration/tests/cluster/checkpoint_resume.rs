@@ -145,7 +145,7 @@ fn unshared_checkpoint_directory_is_detected_at_start_or_on_resume_as_root() {
     assert!(why.contains(&expected_error), "{why}");
 }
 
-/// A FUSE server, which is killed when this is dropped.
+/// The `nsenter` of a FUSE server. The server itself is killed with its host.
 struct FuseServer(Child);
 
 impl Drop for FuseServer {
@@ -167,15 +167,16 @@ fn a_gang_leaves_a_node_that_lacks_the_fuse_mount_of_its_checkpoints_as_root() {
     let _servers = [2, 3].map(|host| {
         let pid = hosts.agent(host).pid.to_string();
         let mut command = Command::new("nsenter");
-        command.args(["--mount", "--target", &pid, "rclone", "--config=/dev/null", "mount"]);
+        command.args(["--mount", "--pid", "--target", &pid]);
+        command.args(["rclone", "--config=/dev/null", "mount"]);
         let server = FuseServer(command.args([&source, &mount_point]).spawn().expect("it starts"));
         let marker = format!("/proc/{pid}/root{}/mounted", mount_point.display());
         await_true("rclone has mounted the directory", || Path::new(&marker).exists());
         server
     });
     let script = "echo $YARD_ATTEMPT $YARD_LAST_CAUSE; test -e $YARD_CHECKPOINT_DIR/mounted";
-    let run =
-        hosts.yard_run_command(&job_file(&mount_point, "format: s-*", "nodes: 2", script)).run_ok();
+    let job_yaml = job_file(&mount_point, "format: s-*", "nodes: 2\npreflight: true", script);
+    let run = hosts.yard_run_command(&job_yaml).run_ok();
     assert_eq!(run.stdout.matches("2 PrepareFailed(Mount)\n").count(), 2, "{run}");
     let log = hosts.yard(&["logs", "last", "--prepare", "--attempt", "1"]).run_ok();
     log.assert_stderr_has(&["is on the local disk of node n1, but on a FUSE mount on node n"]);

@@ -88,7 +88,8 @@ fn a_rehearsal_shows_that_a_job_starts_over_and_a_new_job_continues_from_the_kep
 
     let fields = |step| {
         format!(
-            "checkpoint: {{path: out, resume_args: --resume $YARD_RESUME_STEP, from: {job}, from_step: {step}}}"
+            "checkpoint: {{path: out, resume_args: --resume $YARD_RESUME_STEP, from: {job}, \
+             from_step: {step}}}"
         )
     };
     let refused = submit(home, &fields(9), script);

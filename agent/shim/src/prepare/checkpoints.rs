@@ -93,7 +93,7 @@ impl Step for PassResumeCheckpoint {
 }
 
 /// Fails if this node lacks a FUSE mount under `checkpoint.dir` that another node has. Only this
-/// node fails, so that the next attempt avoids it.
+/// node fails, so that the next attempt avoids it. A gang without a barrier is not checked.
 pub(super) struct CheckCheckpointMount;
 
 impl Step for CheckCheckpointMount {
