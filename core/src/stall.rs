@@ -44,6 +44,8 @@ pub struct IdleTimer {
     last_counters: ActivityCounters,
     idle_ms: u64,
     was_active: bool,
+    /// Whether the next sample ignores new logs.
+    ignores_next_logs: bool,
     cpu_bucket: LeakyBucket,
     io_bucket: LeakyBucket,
     net_bucket: LeakyBucket,
@@ -67,6 +69,7 @@ impl IdleTimer {
             last_counters: counters,
             idle_ms: 0,
             was_active: false,
+            ignores_next_logs: false,
             cpu_bucket: LeakyBucket::default(),
             io_bucket: LeakyBucket::default(),
             net_bucket: LeakyBucket::default(),
@@ -114,7 +117,8 @@ impl IdleTimer {
             STALL_NOISE_BYTES_PER_S,
             NOISE_BURST_BYTES,
         );
-        let has_new_logs = counters.log_bytes != previous_counters.log_bytes;
+        let has_new_logs = !std::mem::take(&mut self.ignores_next_logs)
+            && counters.log_bytes != previous_counters.log_bytes;
         self.was_active =
             has_new_logs || counters.is_gpu_busy || is_cpu_active || is_io_active || is_net_active;
         let extended_idle_ms = self.idle_ms.saturating_add(elapsed_ms.min(STALL_SAMPLE_GAP_MS_MAX));
@@ -132,6 +136,11 @@ impl IdleTimer {
             (counters.cpu_us, counters.io_bytes, counters.net_bytes) =
                 (u64::MAX, u64::MAX, u64::MAX);
         }
+    }
+
+    /// Makes the next sample ignore new logs, because they only answer a probe.
+    pub fn discount_probe_logs(&mut self) {
+        self.ignores_next_logs = true;
     }
 
     /// Records activity without a sample. It is called on an assignment's timer when one of its

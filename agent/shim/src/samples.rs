@@ -7,6 +7,7 @@
 //! an assignment shows no other activity, or shortly after its usage was queried.
 
 mod fake_load;
+mod probe_effects;
 mod processes;
 mod progress;
 mod sockets;
@@ -67,6 +68,7 @@ struct SamplerState {
     /// The time of the last usage query, by the boot clock; 0 if there was none.
     last_query_at_ms: AtomicU64,
     progress: ProgressTrackers,
+    probe_usage: probe_effects::ProbeUsage,
 }
 
 /// A running assignment to sample.
@@ -232,6 +234,7 @@ impl UsageSampler {
         let mut new_histories = BTreeMap::new();
         let progress = &self.state.progress;
         progress.retain(running_assignments);
+        self.state.probe_usage.retain(running_assignments);
         let was_queried_recently = self.was_queried_recently(boot_clock_ms());
         let mut node_sample = NodeSample { gpus, bytes_by_socket_inode: None };
         let mut outcome = SamplingOutcome {
@@ -245,7 +248,8 @@ impl UsageSampler {
             if let Some(history) = &mut old_history
                 && progress.was_probed_after(assignment.id, history.latest_sample.taken_at_ms)
             {
-                history.discount_probe_activity();
+                history
+                    .discount_probe_activity(self.probe_progress(paths, *assignment).output_age_ms);
             }
             let known_info = old_history.as_ref().map(|history| history.info.clone());
             let read_info = || read_assignment_info(paths, assignment.id, self.fake_gpu_load);
@@ -356,10 +360,17 @@ impl AssignmentInfo {
 
 impl SampleHistory {
     /// Keeps a probe from counting as activity: each timer that currently shows idle time ignores
-    /// the next sample's CPU time, I/O and traffic. New logs and a busy GPU still count.
-    fn discount_probe_activity(&mut self) {
-        self.idle_timer.discount_probe_activity();
-        self.rank_idle_timers.values_mut().for_each(IdleTimer::discount_probe_activity);
+    /// the next sample's CPU time, I/O and traffic. A busy GPU still counts. So do new logs, if
+    /// `output_age_ms`, which omits the lines that answer a probe, shows any since the last sample.
+    fn discount_probe_activity(&mut self, output_age_ms: Option<u64>) {
+        let sample_age_ms = boot_clock_ms().saturating_sub(self.latest_sample.taken_at_ms);
+        let has_own_logs = output_age_ms.is_some_and(|age_ms| age_ms <= sample_age_ms);
+        for timer in self.rank_idle_timers.values_mut().chain([&mut self.idle_timer]) {
+            timer.discount_probe_activity();
+            if !has_own_logs {
+                timer.discount_probe_logs();
+            }
+        }
     }
 
     /// Takes a new sample, and appends it to `old_history` if there is one.

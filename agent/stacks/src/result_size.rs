@@ -1,5 +1,6 @@
 //! Reduces a node's collected stacks to a size limit. Detail is removed gradually, so that every
-//! rank keeps its main thread for as long as possible.
+//! rank keeps its main thread for as long as possible. Each rank is summarized first, since the
+//! removed frames, threads and processes may be those that show what it waits for.
 
 use crate::CollectedStacks;
 use crate::assemble::merge_equal_stacks;
@@ -94,6 +95,7 @@ pub(crate) fn trim(result: &mut CollectedStacks, bytes_max: usize) {
     result.problems.push(format!(
         "the node's stacks exceed {limit_kib} KiB, so some frames and threads are omitted"
     ));
+    result.ranks.iter_mut().for_each(yard_watchdog::attach_summary);
     for detail in &DETAIL_LEVELS {
         result.ranks.iter_mut().for_each(|rank| reduce_rank(rank, detail));
         if fits(&result.ranks) {
@@ -150,6 +152,7 @@ fn reduce_thread(thread: &mut Thread, detail: &Detail, stack_count_max: usize) {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use yard_watchdog::probe::{NodeProbeAnswer, ProbeAnswer};
     use yard_watchdog::stack::{Frame, Process};
 
     /// Ranks that poll in `MPI_Allreduce`, with different inner frames in each of 20 samples.
@@ -193,5 +196,32 @@ mod tests {
         assert!(minicbor::to_vec(&result.ranks).unwrap().len() <= 1_024);
         let expected = format!("the node's last {} ranks are omitted", 16 - result.ranks.len());
         assert_eq!(result.problems.last(), Some(&expected));
+    }
+
+    #[test]
+    fn trimming_does_not_hide_a_wait_for_the_gpu() {
+        let mut result = polling_ranks(16);
+        for stack in
+            result.ranks.iter_mut().flat_map(|rank| &mut rank.processes[0].threads[0].stacks)
+        {
+            stack.python_frames.push(Frame { file: "/job/train.py".into(), ..Frame::default() });
+            stack.native_frames.retain(|frame| frame.function != "MPI_Allreduce");
+            stack.native_frames.iter_mut().for_each(|frame| frame.object = "/libtorch.so".into());
+            stack.native_frames[0].object = "/usr/lib/libcuda.so.1".into();
+        }
+        let decisions = |result: &CollectedStacks| {
+            let probe = Ok(ProbeAnswer { ranks: result.ranks.clone(), ..ProbeAnswer::default() });
+            let groups =
+                yard_watchdog::fold::evidence(&[NodeProbeAnswer { node: "n1".into(), probe }])
+                    .groups;
+            groups
+                .iter()
+                .map(|group| (group.ranks.len(), group.is_communicating))
+                .collect::<Vec<_>>()
+        };
+        assert_eq!(decisions(&result), [(16, true)]);
+        trim(&mut result, 16 * 1_024);
+        assert!(result.ranks[0].processes[0].threads[0].stacks[0].native_frames.len() < 15);
+        assert_eq!(decisions(&result), [(16, true)]);
     }
 }

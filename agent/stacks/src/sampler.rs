@@ -268,6 +268,7 @@ fn to_process(
         counters: counters.or_else(|| Some(stat.as_ref()?.counters()))?,
         threads: assemble::threads(pid, samples, table),
         problem: observation.and_then(|observation| observation.problem.clone()),
+        ..Process::default()
     };
     if let Some(stat) = stat.filter(|_| samples.is_empty() && request.sample_count > 0) {
         process.threads = assemble::threads(pid, &[kernel_sample(pid, &stat)], table);

@@ -206,6 +206,14 @@ fn sampling_does_not_interrupt_a_wait_even_if_frames_need_the_frame_pointer() {
     }
 }
 
+#[test]
+fn code_without_unwind_tables_is_unwound_by_frame_pointers() {
+    let directory = compile(&["-O0", "-fno-asynchronous-unwind-tables", "-fno-unwind-tables"]);
+    let result = start_compiled(&directory, "spin")
+        .wait_for_stack(WITHOUT_PY_SPY, |stack| has_function(&stack.native_frames, "spin"));
+    assert!(has_function(&main_stack(&result).native_frames, "main"), "{result:#?}");
+}
+
 #[cfg(target_arch = "x86_64")]
 #[test]
 fn a_call_that_a_pause_interrupts_is_restarted() {

@@ -5,6 +5,8 @@
 //! thread is unwound from the two registers that the kernel shows: its stack pointer and its
 //! program counter. It is paused only if a frame needs another register, and the pause would not
 //! affect its system call.
+//!
+//! Code without call frame information, such as the vDSO on AArch64, is unwound by frame pointers.
 
 use crate::elf::{Bytes, CodeAddress, Objects, UnwindEntry};
 use crate::limits::{EXPRESSION_STEPS_MAX, NATIVE_FRAMES_MAX, STACK_COPY_BYTES_MAX};
@@ -17,6 +19,12 @@ use nix::errno::Errno;
 const STACK_POINTER: usize = if cfg!(target_arch = "aarch64") { 31 } else { 7 };
 /// The index of the program counter in [`Registers`], where it is the last entry.
 const PROGRAM_COUNTER: usize = if cfg!(target_arch = "aarch64") { 32 } else { 16 };
+/// The DWARF number of the frame pointer.
+const FRAME_POINTER: usize = if cfg!(target_arch = "aarch64") { 29 } else { 6 };
+/// The DWARF number of the register with the return address of a leaf function, if there is one.
+const LINK_REGISTER: Option<usize> = if cfg!(target_arch = "aarch64") { Some(30) } else { None };
+/// A register that points further above the stack pointer than this is not a frame pointer.
+const FRAME_BYTES_MAX: u64 = 1 << 20;
 /// The bits of a return address without AArch64's pointer authentication code.
 const ADDRESS_MASK: u64 = if cfg!(target_arch = "aarch64") { (1 << 48) - 1 } else { u64::MAX };
 
@@ -83,6 +91,7 @@ impl Unwinder<'_> {
         let mut addresses = Vec::new();
         let mut context = UnwindContext::new();
         let mut is_return_address = false;
+        let mut is_stack_pointer_exact = true;
         while addresses.len() < NATIVE_FRAMES_MAX {
             // A return address may already belong to the next line or function, so look up the byte
             // before it.
@@ -95,8 +104,19 @@ impl Unwinder<'_> {
             };
             let code = self.objects.locate(self.pid, mapping, instruction);
             addresses.push(code.clone());
-            let Some(address) = code.address else { break };
-            let Some(entry) = code.object.unwind_entry(address) else { break };
+            let address = code.address.filter(|_| is_stack_pointer_exact);
+            let rules = address.and_then(|at| Some((at, code.object.unwind_entry(at)?)));
+            let Some((address, entry)) = rules else {
+                match caller_by_frame_pointer(&registers, stack, mapping, addresses.len() == 1) {
+                    Ok(caller_registers) => registers = caller_registers,
+                    Err(end) => return (addresses, end),
+                }
+                is_return_address = true;
+                // On AArch64, the saved frame pointer may be anywhere in its frame. The rules of
+                // the callers need the stack pointer, so their frame pointers are followed too.
+                is_stack_pointer_exact = LINK_REGISTER.is_none();
+                continue;
+            };
             // The frame that a signal has interrupted continues at its program counter, which is
             // therefore not a return address.
             is_return_address = !entry.frame_description.is_signal_trampoline();
@@ -109,6 +129,35 @@ impl Unwinder<'_> {
         }
         (addresses, StackEnd::NoCaller)
     }
+}
+
+/// The registers of the caller of a frame in `mapping`, without call frame information. A frame
+/// pointer points to the caller's frame pointer, which the return address follows.
+fn caller_by_frame_pointer(
+    registers: &Registers,
+    stack: &StackCopy,
+    mapping: &CodeMapping,
+    is_innermost: bool,
+) -> Result<Registers, StackEnd> {
+    let value_of = |index: usize| registers[index].ok_or(StackEnd::UnknownRegister);
+    let (frame_pointer, stack_pointer) = (value_of(FRAME_POINTER)?, value_of(STACK_POINTER)?);
+    let link = LINK_REGISTER.filter(|_| is_innermost).and_then(|index| registers[index]);
+    let link = link.map(|address| address & ADDRESS_MASK);
+    let mut caller: Registers = [None; _];
+    // A leaf function saves no frame pointer, so following it would skip the calling library.
+    if link.is_some_and(|address| !mapping.addresses.contains(&address)) {
+        caller[FRAME_POINTER] = Some(frame_pointer);
+        caller[STACK_POINTER] = Some(stack_pointer);
+        caller[PROGRAM_COUNTER] = link;
+        return Ok(caller);
+    }
+    if frame_pointer.wrapping_sub(stack_pointer) > FRAME_BYTES_MAX {
+        return Err(StackEnd::NoCaller);
+    }
+    caller[FRAME_POINTER] = Some(stack.word_at(frame_pointer)?);
+    caller[STACK_POINTER] = Some(frame_pointer.wrapping_add(16));
+    caller[PROGRAM_COUNTER] = Some(stack.word_at(frame_pointer.wrapping_add(8))? & ADDRESS_MASK);
+    Ok(caller)
 }
 
 impl StackCopy {

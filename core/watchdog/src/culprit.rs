@@ -1,6 +1,7 @@
 //! Finds the rank that the others wait for. If the stacks are ambiguous, no rank is named.
 
 use crate::fold::Observation;
+use crate::frames::CallKind;
 use crate::rank::{RankSummary, Status};
 use crate::stack::ThreadState;
 use std::collections::BTreeMap;
@@ -50,11 +51,7 @@ pub(crate) fn find(observation: &Observation) -> Option<(&RankSummary, Reason)> 
         return absent_rank(&non_communicating, communicating.len())
             .map(|summary| (summary, Reason::Absent));
     }
-    let lagging_ranks = &observation.lagging_nccl_ranks;
-    let lagging =
-        ranks.iter().copied().find(|summary| Some(&summary.rank) == lagging_ranks.first());
-    let is_at_most_half_lagging = 2 * lagging_ranks.len() <= ranks.len();
-    if let Some(summary) = lagging.filter(|_| is_at_most_half_lagging) {
+    if let Some(summary) = only_lagging_rank(observation, &ranks) {
         return Some((summary, Reason::Mismatched));
     }
     // The culprit may be one of the ranks whose stacks are missing.
@@ -68,7 +65,36 @@ pub(crate) fn find(observation: &Observation) -> Option<(&RankSummary, Reason)> 
     if let [only_waiting] = communicating[..] {
         return Some((only_waiting, Reason::Mismatched));
     }
-    odd_one_out(&communicating).map(|summary| (summary, Reason::Mismatched))
+    rank_in_another_call(&communicating).map(|summary| (summary, Reason::Mismatched))
+}
+
+/// The rank that NCCL reports as behind, if there is just one. NCCL does not count sends and
+/// receives, so the stages that wait for a pipeline's culprit are behind too.
+fn only_lagging_rank<'a>(
+    observation: &Observation,
+    ranks: &[&'a RankSummary],
+) -> Option<&'a RankSummary> {
+    let lagging_ranks = &observation.lagging_nccl_ranks;
+    let rank = lagging_ranks.first().filter(|_| lagging_ranks.len() == 1 && ranks.len() > 1)?;
+    ranks.iter().copied().find(|summary| summary.rank == *rank && !waits_for_one_peer(summary))
+}
+
+/// The single rank whose call differs from the collectives in which all others wait.
+///
+/// A rank runs ahead of its GPU, so the place in which it blocks says nothing about the cause. And
+/// the stages of a pipeline are in different calls wherever it has stopped.
+fn rank_in_another_call<'a>(communicating: &[&'a RankSummary]) -> Option<&'a RankSummary> {
+    let odd_rank = odd_one_out(communicating)?;
+    let is_conclusive = |summary: &&RankSummary| {
+        summary.rank == odd_rank.rank
+            || summary.call_path_hash != odd_rank.call_path_hash && !waits_for_one_peer(summary)
+    };
+    let has_gpu_wait = communicating.iter().any(|summary| summary.waits_for_gpu);
+    (!has_gpu_wait && communicating.iter().all(is_conclusive)).then_some(odd_rank)
+}
+
+fn waits_for_one_peer(summary: &RankSummary) -> bool {
+    summary.status == Status::Communicating(CallKind::PointToPoint)
 }
 
 /// The ranks of the *main* job step: the one with the highest number of communicating ranks. In a

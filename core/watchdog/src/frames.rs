@@ -3,6 +3,7 @@
 
 use crate::evidence::Location;
 use crate::stack::{Frame, SampledStack, ThreadState};
+use minicbor::{Decode, Encode};
 use std::hash::{DefaultHasher, Hash, Hasher};
 
 /// Python files whose functions communicate with other ranks.
@@ -44,20 +45,26 @@ pub(crate) struct Call {
     /// The function, as the program called it.
     pub(crate) name: String,
     pub(crate) kind: CallKind,
+    /// Whether the call is [`CallKind::Indirect`], and waits for a GPU. The stack does not show
+    /// whether that GPU computes, or waits for another rank.
+    pub(crate) waits_for_gpu: bool,
     /// How many of the innermost Python frames belong to the call. These frames differ between
     /// ranks in the same call, so [`call_path_hash`] omits them.
     inner_frame_count: usize,
 }
 
 /// How a call involves other ranks.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Encode, Decode)]
 pub(crate) enum CallKind {
     /// All ranks of a group must make the same call.
+    #[n(0)]
     Collective,
     /// Ranks make different calls, such as `send` and `recv`.
+    #[n(1)]
     PointToPoint,
     /// The call waits for earlier work, which may include collectives. NCCL's collectives are
     /// asynchronous, so a rank waits for them in its next `.item()` or `synchronize`.
+    #[n(2)]
     Indirect,
 }
 
@@ -93,7 +100,15 @@ pub(crate) fn communication_call(stack: &SampledStack) -> Option<Call> {
     } else {
         innermost_python.or(library_frame).map_or("", |frame| &frame.function)
     };
-    Some(Call { name: name.to_string(), kind: CallKind::Indirect, inner_frame_count: 0 })
+    let waits_for_gpu = library_frame.is_none() || native_frames.iter().any(is_in_device_library);
+    let kind = CallKind::Indirect;
+    Some(Call { name: name.to_string(), kind, waits_for_gpu, inner_frame_count: 0 })
+}
+
+/// Whether a stack only asks if the GPU has finished, as `cudaEventQuery` and `Event.query` do.
+pub(crate) fn polls_gpu(stack: &SampledStack) -> bool {
+    stack.native_frames.iter().any(|frame| frame.function.contains("Query"))
+        || stack.python_frames.first().is_some_and(|frame| frame.function == "query")
 }
 
 /// Where a stack is. The file and the line are those of the innermost frame of the job's own code.
@@ -102,8 +117,11 @@ pub(crate) fn locate(stack: &SampledStack, call: Option<&Call>) -> Location {
     let frames = shown_frames(stack);
     // A program that is installed as a package has no frames that count as the job's own. Then use
     // the innermost frame of a package other than PyTorch.
-    let is_application =
-        |frame: &&Frame| is_package(&frame.file) && !frame.file.contains("-packages/torch/");
+    let is_application = |frame: &&Frame| {
+        is_package(&frame.file)
+            && !is_generated(&frame.file)
+            && !frame.file.contains("-packages/torch/")
+    };
     let frame = own_frames(stack)
         .next()
         .or_else(|| frames.iter().find(is_application))
@@ -130,18 +148,26 @@ pub(crate) fn own_frames(stack: &SampledStack) -> impl Iterator<Item = &Frame> {
     frames.filter(move |frame| is_own(frame))
 }
 
-/// Identifies the path of calls, with their lines, that leads to where a stack is.
+/// Identifies the path of calls, with their lines, that leads to where a stack is. Hashes from
+/// different nodes are compared, so this is FNV-1a, which does not depend on the compiler.
 pub(crate) fn call_path_hash(stack: &SampledStack, call: Option<&Call>) -> u64 {
-    let mut hasher = DefaultHasher::new();
-    call.map(|call| &call.name).hash(&mut hasher);
+    let mut hash: u64 = 0xcbf2_9ce4_8422_2325;
+    let mut add = |bytes: &[u8]| {
+        for byte in bytes.iter().chain(&[0xff]) {
+            hash = (hash ^ u64::from(*byte)).wrapping_mul(0x0100_0000_01b3);
+        }
+    };
+    add(call.map_or("", |call| &call.name).as_bytes());
     let is_python = !stack.python_frames.is_empty();
     let inner_frame_count =
         call.map_or(0, |call| call.inner_frame_count) + inner_native_frame_count(stack);
     let frames = shown_frames(stack).iter().skip(inner_frame_count);
     for frame in frames.filter(|frame| is_python || is_own_native(frame)) {
-        (&frame.function, file_name(&frame.file), frame.line).hash(&mut hasher);
+        add(frame.function.as_bytes());
+        add(file_name(&frame.file).as_bytes());
+        add(&frame.line.to_le_bytes());
     }
-    hasher.finish()
+    hash
 }
 
 /// Identifies what a stack is doing, more coarsely than [`call_path_hash`]. It omits what varies
@@ -194,7 +220,7 @@ fn named_call(name: &str, inner_frame_count: usize) -> Option<Call> {
     }
     let is_point_to_point = POINT_TO_POINT_CALLS.iter().any(|part| lowercase_name.contains(part));
     let kind = if is_point_to_point { CallKind::PointToPoint } else { CallKind::Collective };
-    Some(Call { name: name.to_string(), kind, inner_frame_count })
+    Some(Call { name: name.to_string(), kind, waits_for_gpu: false, inner_frame_count })
 }
 
 /// The name of an MPI function, without the prefix of the profiling interface.
@@ -213,12 +239,28 @@ fn is_in_communication_or_device_library(frame: &Frame) -> bool {
     let library = file_name(&frame.object);
     COMMUNICATION_FUNCTIONS.iter().any(|prefix| frame.function.starts_with(prefix))
         || COMMUNICATION_LIBRARIES.iter().any(|prefix| library.starts_with(prefix))
-        || DEVICE_LIBRARIES.iter().any(|prefix| library.starts_with(prefix))
+        || is_in_device_library(frame)
+}
+
+fn is_in_device_library(frame: &Frame) -> bool {
+    DEVICE_LIBRARIES.iter().any(|prefix| file_name(&frame.object).starts_with(prefix))
         || frame.function.contains("BlockUntilReady")
 }
 
 fn is_package(path: &str) -> bool {
-    path.contains("/site-packages/") || path.contains("/dist-packages/")
+    path.contains("/site-packages/") || path.contains("/dist-packages/") || is_generated(path)
+}
+
+/// Whether `torch.compile` has generated a file. Inductor's cache directory is configurable, but
+/// its files are always `XY/cXY...py`, named after a hash.
+fn is_generated(path: &str) -> bool {
+    const INDUCTOR_NAME_LEN: usize = 52;
+    let mut components = path.rsplit('/');
+    let name = components.next().and_then(|name| name.strip_suffix(".py")).unwrap_or_default();
+    let is_inductor = name.len() == INDUCTOR_NAME_LEN
+        && name.starts_with('c')
+        && name.get(1..3) == components.next();
+    is_inductor || path.starts_with("<eval_with_key>")
 }
 
 impl Frame {

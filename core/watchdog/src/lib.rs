@@ -9,6 +9,7 @@
 //! - `fixtures`: stacks for tests
 //! - [`fold`]: the answers of all nodes, with equal stacks folded
 //! - `frames`: the job's own code and the communication calls in a stack
+//! - `gpu_tests`: tests with the stacks of GPU jobs
 //! - `restart_timeout`: how long a hang must last before the attempt is restarted
 //! - `rank`: what one rank is doing
 //! - [`goodput`]: how a task's time divides into training and overhead
@@ -34,5 +35,9 @@ pub mod stack;
 pub mod straggler;
 pub mod verdict;
 
+pub use rank::attach_summary;
+
 #[cfg(test)]
 mod fixtures;
+#[cfg(test)]
+mod gpu_tests;

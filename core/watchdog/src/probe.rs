@@ -58,6 +58,9 @@ pub struct ProbeAnswer {
     /// fix.
     #[n(6)]
     pub problems: Vec<String>,
+    /// How many collectives the job has launched, by NCCL's RAS status; `None` if it is unknown.
+    #[n(10)]
+    pub nccl_launch_count: Option<u64>,
 }
 
 /// The progress of an attempt, from its metrics, checkpoints and log counters.

@@ -4,6 +4,7 @@ use crate::evidence::Location;
 use crate::frames::{self, Call, CallKind};
 use crate::restart_timeout::{LONG_RESTART_TIMEOUT_MS, remaining_sleep_ms};
 use crate::stack::{Frame, Process, RankStacks, SampledStack, Thread, ThreadState};
+use minicbor::{Decode, Encode};
 use std::collections::BTreeSet;
 
 /// A thread is working if one probe samples it in this many different *activities*: places in the
@@ -19,74 +20,126 @@ const NETWORK_WAIT_PATHS: [&str; 3] = ["/socket.py", "/ssl.py", "/http/client.py
 /// Parts of the paths of Python debuggers. These pause a program from within, so its thread state
 /// does not show the pause.
 const DEBUGGER_PATHS: [&str; 2] = ["/bdb.py", "/pydevd"];
+/// The end of the path of the file that is on the stack while `torch.compile` compiles a graph.
+const COMPILER_PATHS: [&str; 1] = ["torch/_inductor/compile_fx.py"];
 
 /// Identifies a rank by its job step, if any, and its rank number. The number alone is not unique,
 /// because each job step numbers its ranks from 0.
 pub(crate) type RankKey = (Option<String>, u32);
 
-/// What one rank is doing.
-#[derive(Clone, Debug, Default)]
+/// What one rank is doing. A node may encode it for the coordinator; see [`attach_summary`].
+#[derive(Clone, Debug, Default, Encode, Decode)]
 pub(crate) struct RankSummary {
+    #[cbor(skip)]
     pub(crate) rank: u32,
     /// The number and name of the job step (`launch: steps`) that started the rank, if any.
+    #[cbor(skip)]
     pub(crate) step: Option<String>,
+    #[cbor(skip)]
     pub(crate) node: String,
     /// Whether the rank is in a communication call, is elsewhere, or has exited.
+    #[n(0)]
     pub(crate) status: Status,
+    #[n(1)]
     pub(crate) location: Location,
     /// Equal for ranks that reached their location through the same calls.
+    #[n(2)]
     pub(crate) call_path_hash: u64,
     /// The state of the thread at `location`.
+    #[n(3)]
     pub(crate) thread_state: ThreadState,
     /// Whether the rank, or a child that it waits for, is stopped by a signal.
+    #[n(4)]
     pub(crate) is_stopped: bool,
+    #[n(5)]
     pub(crate) is_debugged: bool,
     /// Whether the stacks of any thread show work, as opposed to waiting or polling.
+    #[n(6)]
     pub(crate) stacks_show_work: bool,
     /// Whether any thread of any process is running in its most frequent stack.
+    #[n(7)]
     pub(crate) has_running_thread: bool,
     /// Whether the thread at `location` is in an installed package, or waits for a subprocess.
+    #[n(8)]
     is_in_package_or_subprocess: bool,
+    #[n(9)]
     pub(crate) is_python: bool,
     /// The number of the main thread's samples that have frames.
+    #[n(10)]
     pub(crate) sample_count: u32,
     /// How many of those samples are in a communication call.
+    #[n(11)]
     pub(crate) communicating_sample_count: u32,
     /// Where the main thread is most often when it does not communicate. This may be a sleep or a
     /// poll.
+    #[n(12)]
     pub(crate) non_communicating_location: Location,
     /// The sum over all processes of the rank.
+    #[n(13)]
     pub(crate) io_bytes: u64,
     /// The sum over all processes of the rank.
+    #[n(14)]
     pub(crate) page_faults: u64,
+    /// Whether the thread at `location` waits for a GPU, outside any named communication call.
+    #[n(15)]
+    pub(crate) waits_for_gpu: bool,
 }
 
 /// Whether a rank waits for others.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub(crate) enum Status {
     /// Its stacks could not be read.
     #[default]
+    #[n(0)]
     Unknown,
     /// It has no process.
+    #[n(1)]
     Exited,
     /// It is in a communication call in most samples.
-    Communicating(CallKind),
+    #[n(2)]
+    Communicating(#[n(0)] CallKind),
     /// It is outside communication calls in most samples.
+    #[n(3)]
     NotCommunicating,
+}
+
+/// Stores what a rank's stacks show in its first process, so that trimming them afterwards changes
+/// no decision.
+pub fn attach_summary(stacks: &mut RankStacks) {
+    let summary = RankSummary::of_processes(&stacks.processes);
+    if let Some(program) = stacks.processes.first_mut() {
+        program.rank_summary = minicbor::to_vec(summary).expect("writing to memory does not fail");
+    }
 }
 
 impl RankSummary {
     pub(crate) fn new(node: &str, stacks: &RankStacks) -> RankSummary {
+        let program = stacks.processes.first();
+        let attached = program.and_then(|program| minicbor::decode(&program.rank_summary).ok());
         let mut summary = RankSummary {
             rank: stacks.rank,
             step: stacks.step.clone(),
             node: node.to_string(),
-            ..RankSummary::default()
+            ..attached.unwrap_or_else(|| RankSummary::of_processes(&stacks.processes))
         };
-        let Some((main_process, children)) = stacks.processes.split_first() else {
+        let Some(program) = program else { return summary };
+        summary.io_bytes = summary.io_bytes.saturating_sub(program.probe_usage.io_bytes);
+        summary.page_faults = summary.page_faults.saturating_sub(program.probe_usage.page_faults);
+        if program.has_no_peers && summary.waits_for_gpu && summary.is_communicating() {
+            summary.status = Status::NotCommunicating;
+            summary.communicating_sample_count = 0;
+            // Unlike a call on the CPU, one kernel never runs for many minutes.
+            summary.is_in_package_or_subprocess = false;
+        }
+        summary
+    }
+
+    fn of_processes(processes: &[Process]) -> RankSummary {
+        let mut summary = RankSummary::default();
+        let Some((main_process, children)) = processes.split_first() else {
             return RankSummary { status: Status::Exited, ..summary };
         };
-        for process in &stacks.processes {
+        for process in processes {
             summary.io_bytes = summary.io_bytes.saturating_add(process.counters.io_bytes);
             summary.page_faults = summary.page_faults.saturating_add(process.counters.page_faults);
             summary.is_debugged |= is_main_thread_always(process, ThreadState::Debugged);
@@ -102,6 +155,15 @@ impl RankSummary {
         summary.update_from_stack(main_stack);
         if summary.status == Status::NotCommunicating && !summary.is_stopped {
             summary.follow_wait(main_stack, main_process, children);
+        }
+        // On GPUs, another thread compiles the backward pass while the main thread waits for it.
+        let mut other_stacks = main_process.threads.iter().skip(1).filter_map(typical_stack);
+        if main_stack.state == ThreadState::Lock
+            && summary.waits_for_gpu
+            && other_stacks.any(|stack| frames::is_inside(stack, &COMPILER_PATHS))
+        {
+            summary.status = Status::NotCommunicating;
+            summary.is_in_package_or_subprocess = true;
         }
         summary
     }
@@ -142,6 +204,7 @@ impl RankSummary {
             None if has_frames(stack) => Status::NotCommunicating,
             None => Status::Unknown,
         };
+        self.waits_for_gpu = call.as_ref().is_some_and(|call| call.waits_for_gpu);
         self.location = frames::locate(stack, call.as_ref());
         self.call_path_hash = frames::call_path_hash(stack, call.as_ref());
         let waits_for_network =
@@ -255,6 +318,7 @@ fn is_main_thread_always(process: &Process, state: ThreadState) -> bool {
 /// Whether a thread's samples show work. Any of these signs is enough:
 /// - at least [`WORKING_ACTIVITIES_MIN`] different activities;
 /// - two or more activities, including a layer of a neural network;
+/// - two or more activities, including a blocking wait for a GPU, which therefore has returned;
 /// - two or more source lines, and at least one sample in a collective, or in a call that may wait
 ///   for one ([`CallKind::Indirect`]).
 fn shows_work(thread: &Thread) -> bool {
@@ -262,6 +326,7 @@ fn shows_work(thread: &Thread) -> bool {
     let mut source_lines = BTreeSet::new();
     let mut was_in_model_layer = false;
     let mut was_in_collective = false;
+    let mut was_blocked_on_gpu = false;
     for stack in thread.stacks.iter().filter(|stack| has_frames(stack)) {
         let call = frames::communication_call(stack);
         // Collect the current line of the job's own code. A stack that could not be unwound that
@@ -270,6 +335,12 @@ fn shows_work(thread: &Thread) -> bool {
             .extend(frames::own_frames(stack).next().map(|frame| (&frame.function, frame.line)));
         match call {
             Some(Call { kind: CallKind::PointToPoint, .. }) => {}
+            // A native stack that is unwound only in part would look like another activity.
+            Some(Call { waits_for_gpu: true, .. }) if !stack.python_frames.is_empty() => {
+                activities.insert(frames::activity_hash(stack));
+                was_in_collective = true;
+                was_blocked_on_gpu |= !frames::polls_gpu(stack);
+            }
             Some(_) => was_in_collective = true,
             None => {
                 activities.insert(frames::activity_hash(stack));
@@ -278,6 +349,6 @@ fn shows_work(thread: &Thread) -> bool {
         }
     }
     activities.len() >= WORKING_ACTIVITIES_MIN
-        || was_in_model_layer && activities.len() > 1
+        || (was_in_model_layer || was_blocked_on_gpu) && activities.len() > 1
         || was_in_collective && source_lines.len() > 1
 }

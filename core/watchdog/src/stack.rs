@@ -41,6 +41,20 @@ pub struct Process {
     /// Why the process has no frames, or fewer than it could have.
     #[n(4)]
     pub problem: Option<String>,
+    /// For a rank's program whose stacks were trimmed: the facts that the complete stacks of the
+    /// rank showed, from `attach_summary`. Otherwise empty.
+    #[n(5)]
+    #[cbor(default, with = "minicbor::bytes")]
+    pub rank_summary: Vec<u8>,
+    /// The part of `counters` that earlier probes have caused, by requesting dumps.
+    #[n(6)]
+    #[cbor(default)]
+    pub probe_usage: ProcessCounters,
+    /// For a rank's program: whether no process of its assignment listens on a TCP port. Each
+    /// member of an NCCL communicator does, so this program's GPU waits for no other rank.
+    #[n(7)]
+    #[cbor(default)]
+    pub has_no_peers: bool,
 }
 
 /// Counters since the start of a process, over all its threads.

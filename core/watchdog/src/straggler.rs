@@ -58,7 +58,16 @@ pub fn find_in(observation: &Observation) -> Option<Straggler> {
         >= SIGNIFICANCE_SQUARED * 2 * mean_percent * (100 - mean_percent);
     // In a large gang, some rank is far from the median by chance. So the straggler must also wait
     // less than the second-slowest rank, by at least a third of its gap to the median.
-    let is_apart_from_next = 3 * (waiting_percent(others[0]) - lowest_percent) >= gap_percent;
+    let is_gap_after = |count: usize| {
+        ranks.get(count).is_some_and(|next| {
+            3 * (waiting_percent(next) - waiting_percent(ranks[count - 1])) >= gap_percent
+        })
+    };
+    // Or all ranks of its node are that far from the others, because they share the cause.
+    let is_on_same_node = |summary: &&&RankSummary| summary.node == slowest.node;
+    let node_rank_count = ranks.iter().filter(is_on_same_node).count();
+    let is_node_slowest = ranks.iter().take_while(is_on_same_node).count() == node_rank_count;
+    let is_apart_from_next = is_gap_after(1) || is_node_slowest && is_gap_after(node_rank_count);
     (gap_percent >= GAP_PERCENT_MIN && is_significant && is_apart_from_next).then(|| Straggler {
         rank: slowest.rank,
         node: slowest.node.clone(),

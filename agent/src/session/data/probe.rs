@@ -13,6 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::timeout;
+use yard_agent_base::listening_ports::listening_addresses;
 use yard_agent_shim::samples::RunningAssignment;
 use yard_agent_stacks::StackRequest;
 use yard_common::state::AssignmentState;
@@ -81,27 +82,41 @@ fn collect_probe(
     let sampler = &session.usage_sampler;
     let target = sampler.probe_target(&session.paths, running).ok_or_else(not_running_error)?;
     let sampling_ms = request.sample_interval_ms.saturating_mul(request.sample_count.into());
-    let stacks = (request.sample_count > 0).then(|| {
+    let collect_stacks = |sample_count| {
         yard_agent_stacks::collect(&StackRequest {
             pids: target.pids.clone(),
             first_rank: target.first_rank,
             rank_count: target.rank_count,
-            sample_count: request.sample_count,
+            sample_count,
             sample_interval_ms: request.sample_interval_ms,
             timeout_ms: sampling_ms.saturating_add(STACKS_TIMEOUT_MS),
         })
-    });
-    let stacks = stacks.unwrap_or_default();
+    };
+    let has_stacks = request.sample_count > 0;
+    let mut stacks = has_stacks.then(|| collect_stacks(request.sample_count)).unwrap_or_default();
+    let has_no_listener = has_stacks && listening_addresses(&target.pids).is_empty();
+    for program in stacks.ranks.iter_mut().filter_map(|rank| rank.processes.first_mut()) {
+        program.has_no_peers = has_no_listener;
+    }
+    sampler.attach_probe_usage(running.id, &mut stacks.ranks);
     // Collect the state of the libraries after the stacks. Collecting that state makes the ranks
     // write dumps, and the stacks should not show the threads that write them.
-    let libraries = request.collects_library_state.then(|| {
+    let libraries = if request.collects_library_state {
         sampler.discount_probe_activity(running.id);
         library_state::collect(&session.paths, running.id, &target)
-    });
-    let libraries = libraries.unwrap_or_default();
+    } else if has_stacks {
+        library_state::count_launches(&session.paths, running.id, &target)
+    } else {
+        library_state::LibraryState::default()
+    };
+    if !libraries.kept_files.is_empty() {
+        let counters_only = collect_stacks(/* sample_count */ 0);
+        sampler.record_probe_usage(running.id, &stacks.ranks, &counters_only.ranks);
+    }
     Ok(ProbeAnswer {
         ranks: stacks.ranks,
         lagging_nccl_ranks: libraries.lagging_nccl_ranks,
+        nccl_launch_count: libraries.nccl_launch_count,
         kept_files: libraries.kept_files,
         problems: [stacks.problems, libraries.problems].concat(),
         // The progress is read last, so that it includes any training step during the sampling.

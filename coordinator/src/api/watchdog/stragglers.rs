@@ -15,6 +15,7 @@ use crate::usage_samples::fetch_samples;
 use std::time::Duration;
 use tonic::Code;
 use yard_common::ErrorCode;
+use yard_common::condition::ConditionKind;
 use yard_common::id::{AllocationId, TaskIndex};
 use yard_core::command::Role;
 use yard_core::state::{Job, State, TaskPhase};
@@ -140,7 +141,8 @@ impl Api {
         )
         .await;
         let mut straggler = straggler::find_in(&observation);
-        let first_problem = observation.evidence().problems.into_iter().next();
+        let first_problem = describe_slow_gpu(state, id)
+            .or_else(|| observation.evidence().problems.into_iter().next());
         let mut problem = first_problem.filter(|_| straggler.is_none()).unwrap_or_default();
         let masker = secret_masker(self, state, job).await;
         mask_texts(masker.as_ref(), [&mut problem]);
@@ -191,4 +193,23 @@ impl Api {
 fn measurable_allocation(state: &State, job: &Job, task: TaskIndex) -> Option<AllocationId> {
     let TaskPhase::Running(id) = job.tasks.get(task)?.phase else { return None };
     state.allocations.get(id)?.hung_or_stalled_since_ms().is_none().then_some(id)
+}
+
+/// Describes a GPU of the attempt that its node reports as slow. The rank of that GPU waits in the
+/// driver like all others, so its stacks never make it the straggler.
+fn describe_slow_gpu(state: &State, id: AllocationId) -> Option<String> {
+    state.allocations[id].assignments.iter().find_map(|assignment| {
+        let conditions = &state.nodes.get(assignment.node)?.inventory.conditions;
+        conditions.iter().find_map(|condition| {
+            let index = condition.device_index?;
+            let is_granted = assignment.gpus.devices.contains(index.into());
+            (condition.kind == ConditionKind::GpuSlow && is_granted).then(|| {
+                let node = yard_convert::node_name(state, assignment.node);
+                format!(
+                    "stacks do not show a slow GPU, but GPU {index} of {node} is slow: {}",
+                    condition.reason
+                )
+            })
+        })
+    })
 }

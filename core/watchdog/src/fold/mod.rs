@@ -35,6 +35,8 @@ pub struct Observation {
     pub(crate) output_age_ms: Option<u64>,
     /// The ranks that NCCL reports as missing, or as behind the others.
     pub(crate) lagging_nccl_ranks: BTreeSet<u32>,
+    /// How many collectives the job has launched, if NCCL reports that.
+    pub(crate) nccl_launch_count: Option<u64>,
     /// Whether a node did not answer.
     pub(crate) is_incomplete: bool,
     /// The example of each group: its lowest rank, and the threads of that rank.
@@ -91,6 +93,7 @@ impl Observation {
             self.novel_output_age_ms.into_iter().chain(report.novel_output_age_ms).min();
         self.output_age_ms = self.output_age_ms.into_iter().chain(report.output_age_ms).min();
         self.lagging_nccl_ranks.extend(&report.lagging_nccl_ranks);
+        self.nccl_launch_count = self.nccl_launch_count.max(report.nccl_launch_count);
         let free_count = DIAGNOSTIC_FILES_MAX.saturating_sub(self.kept_files.len());
         self.kept_files.extend(report.kept_files.iter().take(free_count).cloned());
     }

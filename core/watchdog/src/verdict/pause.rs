@@ -56,6 +56,8 @@ pub(super) struct Pause {
     was_library_state_requested: bool,
     /// The ranks that NCCL reported as missing or behind in the latest library state.
     lagging_nccl_ranks: BTreeSet<u32>,
+    /// The highest number of launched collectives that NCCL has reported.
+    nccl_launch_count: Option<u64>,
     /// The files in which the nodes saved the latest library state.
     kept_files: BTreeSet<String>,
     /// The last progress, if the attempt had a rhythm.
@@ -219,7 +221,10 @@ impl Pause {
         let is_debugged = observation.ranks.values().any(|summary| summary.is_debugged);
         let is_certain =
             !is_debugged && restart_timeout::is_certain_hang(observation, &working_ranks);
-        let is_working = is_debugged || !working_ranks.is_empty();
+        let has_launched_collectives = self.nccl_launch_count.is_some()
+            && observation.nccl_launch_count > self.nccl_launch_count;
+        self.nccl_launch_count = self.nccl_launch_count.max(observation.nccl_launch_count);
+        let is_working = is_debugged || !working_ranks.is_empty() || has_launched_collectives;
         let has_output_in_pause = self.novel_output_at_ms > self.since_ms + AGE_TOLERANCE_MS;
         let recent_since_ms = previous_at_ms.min(now_ms.saturating_sub(AGE_TOLERANCE_MS));
         let has_new_output = has_output_in_pause && self.novel_output_at_ms > recent_since_ms;

@@ -1,6 +1,7 @@
 //! Reads the new bytes of an attempt's logs, with the times at which they were written.
 
 use crate::limits::PROGRESS_LOG_BYTES_MAX;
+use crate::samples::probe_effects::without_probe_lines;
 use std::collections::BTreeMap;
 use yard_agent_base::logs::{
     AttemptLogs, LogPiece, StreamInfo, StreamKind, StreamTimestamps, WriterId,
@@ -67,8 +68,11 @@ fn read_stream(
         match reader.read(offset, (end_offset - offset) as usize) {
             Ok(LogPiece::Bytes(bytes)) if !bytes.is_empty() => {
                 offset += bytes.len() as u64;
-                chunks.push(LogChunk { log, bytes, follows_gap, written_wall_ms });
-                follows_gap = false;
+                let bytes = without_probe_lines(bytes);
+                if !bytes.is_empty() {
+                    chunks.push(LogChunk { log, bytes, follows_gap, written_wall_ms });
+                    follows_gap = false;
+                }
             }
             Ok(LogPiece::Gap { resume_offset, .. }) if resume_offset > offset => {
                 offset = resume_offset;

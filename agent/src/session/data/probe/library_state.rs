@@ -19,6 +19,8 @@ use yard_core::agent::AssignmentId;
 
 /// How long the libraries have to answer. PyTorch polls its pipe once a second.
 const TIMEOUT: Duration = Duration::from_secs(4);
+/// How long NCCL has to answer if only its counts are needed. A healthy job answers immediately.
+const COUNT_TIMEOUT: Duration = Duration::from_secs(1);
 const DUMP_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// How many nodes of a gang query their local RAS server. Each server reports the status of the
 /// whole job, but one is not enough, since its process may be stopped and unable to answer.
@@ -28,6 +30,7 @@ const RAS_NODE_COUNT: u32 = 2;
 #[derive(Debug, Default)]
 pub(super) struct LibraryState {
     pub(super) lagging_nccl_ranks: Vec<u32>,
+    pub(super) nccl_launch_count: Option<u64>,
     /// The files that were saved in the attempt's log directory, each as `logs/NAME`.
     pub(super) kept_files: Vec<String>,
     pub(super) problems: Vec<String>,
@@ -46,6 +49,7 @@ pub(super) fn collect(paths: &Paths, id: AssignmentId, target: &ProbeTarget) -> 
     if let Some(address) = ras_address(&shim_dir, target) {
         let result = ras_client::query(address, deadline).and_then(|status| {
             collected.lagging_nccl_ranks = ras_status::lagging_ranks(&status);
+            collected.nccl_launch_count = ras_status::launch_count(&status);
             let name = format!("{KEPT_RAS_PREFIX}{}.{}", target.first_rank, status.extension());
             keep_file(&log_directory, &name, status.text.as_bytes(), recorders.owner).map(|()| name)
         });
@@ -70,6 +74,18 @@ pub(super) fn collect(paths: &Paths, id: AssignmentId, target: &ProbeTarget) -> 
     collected.problems.extend(dumps.problems);
     collected.kept_files.iter_mut().for_each(|name| name.insert_str(0, "logs/"));
     collected
+}
+
+/// Asks NCCL only how many collectives the job has launched, and keeps no file.
+pub(super) fn count_launches(
+    paths: &Paths,
+    id: AssignmentId,
+    target: &ProbeTarget,
+) -> LibraryState {
+    let status = ras_address(&paths.shim_dir(id), target)
+        .and_then(|address| ras_client::query(address, Instant::now() + COUNT_TIMEOUT).ok());
+    let nccl_launch_count = status.and_then(|status| ras_status::launch_count(&status));
+    LibraryState { nccl_launch_count, ..LibraryState::default() }
 }
 
 /// The loopback address of this assignment's RAS server; `None` if it has none, or if this node is

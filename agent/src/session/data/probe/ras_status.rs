@@ -1,6 +1,7 @@
 //! Finds the *lagging* ranks in the status report of NCCL's RAS (reliability, availability and
 //! serviceability) subsystem. A rank lags if it is missing, or has launched fewer collectives of
-//! one type than most ranks of its communicator.
+//! one type than most ranks of its communicator. A rank that is ahead of another one in any
+//! communicator waits for that one, so it is a victim even if it is behind elsewhere.
 //!
 //! NCCL numbers ranks per communicator. The job's rank numbers are taken from the *world*
 //! communicator, which includes all processes. If there is none, no rank is reported.
@@ -55,18 +56,47 @@ pub(super) fn lagging_ranks(status: &RasStatus) -> Vec<u32> {
     ranks.unwrap_or_default().into_iter().take(LAGGING_NCCL_RANKS_MAX).collect()
 }
 
+/// How many collectives the job has launched: the highest count of each type in each communicator.
+/// `None` for the text format, which has counts only if they differ.
+pub(super) fn launch_count(status: &RasStatus) -> Option<u64> {
+    let communicators = serde_json::from_str::<JsonStatus>(&status.text).ok()?.communicators;
+    let mut highest_counts: BTreeMap<(usize, &str), u64> = BTreeMap::new();
+    for (index, communicator) in communicators.iter().enumerate() {
+        for (name, count) in communicator.ranks.iter().flat_map(|rank| &rank.collective_counts) {
+            let highest_count = highest_counts.entry((index, name)).or_default();
+            *highest_count = (*count).max(*highest_count);
+        }
+    }
+    Some(highest_counts.into_values().fold(0, u64::saturating_add))
+}
+
 impl Communicator {
     fn members(&self) -> impl Iterator<Item = &Member> {
         self.ranks.iter().chain(&self.missing_ranks)
     }
 
-    fn lagging_members(&self) -> Vec<&Member> {
-        // For each type of collective, how many ranks have launched each number of them.
+    /// For each type of collective, how many ranks have launched each number of them.
+    fn count_frequencies(&self) -> BTreeMap<&str, BTreeMap<u64, u64>> {
         let mut frequencies: BTreeMap<&str, BTreeMap<u64, u64>> = BTreeMap::new();
         for (name, count) in self.ranks.iter().flat_map(|member| &member.collective_counts) {
             *frequencies.entry(name).or_default().entry(*count).or_default() += 1;
         }
-        let usual_counts: BTreeMap<&str, u64> = frequencies
+        frequencies
+    }
+
+    /// The members that have launched a collective that another member has not.
+    fn waiting_members(&self) -> Vec<&Member> {
+        let frequencies = self.count_frequencies();
+        let is_ahead = |member: &&Member| {
+            let mut counts = member.collective_counts.iter();
+            counts.any(|(name, count)| frequencies[name.as_str()].keys().next() < Some(count))
+        };
+        self.ranks.iter().filter(is_ahead).collect()
+    }
+
+    fn lagging_members(&self) -> Vec<&Member> {
+        let usual_counts: BTreeMap<&str, u64> = self
+            .count_frequencies()
             .into_iter()
             .map(|(name, frequencies)| (name, usual_count(frequencies.into_iter())))
             .collect();
@@ -104,15 +134,37 @@ fn from_json(text: &str) -> Option<BTreeSet<u32>> {
     if !responding_members.all(|member| job_ranks.contains_key(&member.device())) {
         return None;
     }
-    let lagging_members = communicators.iter().flat_map(Communicator::lagging_members);
-    Some(lagging_members.filter_map(|member| job_ranks.get(&member.device()).copied()).collect())
+    let mut lagging_ranks = BTreeSet::new();
+    // For each rank, the number of communicators in which it waits.
+    let mut wait_counts: BTreeMap<_, usize> = BTreeMap::new();
+    for member in communicators.iter().flat_map(Communicator::waiting_members) {
+        *wait_counts.entry(member.device()).or_default() += 1;
+    }
+    for communicator in &communicators {
+        // A rank that has called another type of collective is both behind and ahead here.
+        let waiting_here: BTreeSet<_> =
+            communicator.waiting_members().into_iter().map(Member::device).collect();
+        let waits_elsewhere = |device: &_| {
+            wait_counts
+                .get(device)
+                .is_some_and(|count| *count > waiting_here.contains(device).into())
+        };
+        let devices = communicator.lagging_members().into_iter().map(Member::device);
+        let devices = devices.filter(|device| !waits_elsewhere(device));
+        lagging_ranks.extend(devices.filter_map(|device| job_ranks.get(&device).copied()));
+    }
+    Some(lagging_ranks)
 }
 
 /// Reads the text format. It does not list all ranks of a communicator, so rank numbers cannot be
-/// translated, and only world communicators are examined.
+/// translated, and only world communicators are examined. If the counts of another communicator
+/// differ too, a rank that is behind may be waiting there, so only missing ranks are reported.
 fn from_text(text: &str) -> Option<BTreeSet<u32>> {
     let heading_prefix = format!("#{}-", world_communicator_group(text)?);
     let mut lagging_ranks = BTreeSet::new();
+    let has_other_mismatch = text.lines().any(|line| {
+        line.starts_with('#') && line.ends_with("MISMATCH") && !line.starts_with(&heading_prefix)
+    });
     let mut buckets: Vec<CountBucket> = Vec::new();
     let mut heading = "";
     let mut is_in_count_list = false;
@@ -129,7 +181,8 @@ fn from_text(text: &str) -> Option<BTreeSet<u32>> {
                 let usual_count = usual_count(frequencies);
                 let behind =
                     buckets.drain(..).filter(|bucket| bucket.collective_count < usual_count);
-                lagging_ranks.extend(behind.flat_map(|bucket| bucket.ranks));
+                lagging_ranks
+                    .extend(behind.flat_map(|bucket| bucket.ranks).filter(|_| !has_other_mismatch));
                 is_in_count_list = false;
             }
             ["Rank", rank, "--", ..] if heading.ends_with("INCOMPLETE") => {
@@ -227,6 +280,23 @@ mod tests {
     }
 
     #[test]
+    fn a_rank_that_waits_in_one_group_is_not_blamed_for_lagging_in_another() {
+        // A mesh of 2 x 2, in which rank 3 has stopped. Rank 2 waits for it, and rank 0 for rank 2.
+        let communicators = [
+            communicator(&[(70, Some(1)), (71, Some(1)), (72, Some(1)), (73, Some(1))]),
+            communicator(&[(70, Some(9)), (71, Some(9))]),
+            communicator(&[(72, Some(9)), (73, Some(8))]),
+            communicator(&[(70, Some(5)), (72, Some(4))]),
+            communicator(&[(71, Some(5)), (73, Some(4))]),
+        ];
+        assert_eq!(lagging_in(&communicators), [3]);
+        let text = json!({"communicators": communicators}).to_string();
+        let broadcast_count = 5;
+        let expected = broadcast_count + 1 + 9 + 9 + 5 + 5;
+        assert_eq!(launch_count(&RasStatus { text, is_json: true }), Some(expected));
+    }
+
+    #[test]
     fn ranks_do_not_lag_because_one_is_ahead() {
         let world = communicator(&[(70, Some(5)), (71, Some(6)), (72, Some(5))]);
         assert_eq!(lagging_in(&[world]), NO_RANKS);
@@ -263,7 +333,9 @@ Warnings
   Rank 1 has launched up to operation 3 -- GPU 1 managed by process 75 on node 10.0.0.2
   Rank 0 has not launched any operations -- GPU 0 managed by process 74 on node 10.0.0.2
 ";
-        assert_eq!(lagging_ranks(&RasStatus { text: text.into(), is_json: false }), [2, 3, 7]);
+        assert_eq!(lagging_ranks(&RasStatus { text: text.into(), is_json: false }), [7]);
+        let (world, _) = text.split_once("#1-2").unwrap();
+        assert_eq!(lagging_ranks(&RasStatus { text: world.into(), is_json: false }), [2, 3, 7]);
         assert_eq!(
             lagging_ranks(&RasStatus { text: text.into(), is_json: true }),
             NO_RANKS,
