@@ -5,8 +5,8 @@ from __future__ import annotations
 import re
 import time
 
-from cluster import Json, Skipped, require
-from fleet import Fleet
+from .cluster import Json, Skipped, require
+from .fleet import Fleet
 
 BRIDGES = ("docker", "virbr", "br-", "cni")
 # Each node builds the MPI program for itself.
@@ -80,7 +80,13 @@ def all_reduce(fleet: Fleet, image: str) -> str:
     ranks = cluster.results(job)
     require(len(ranks) == gpus * len(nodes), f"only {len(ranks)} ranks reported a result")
     require(all(rank["is_correct"] for rank in ranks), "the all-reduce gave a wrong sum")
-    used = set(re.findall(r"Using network (\S+)", cluster.logs(job, "--rank", "all")))
+    logs = cluster.logs(job, "--rank", "all")
+    used = set(re.findall(r"Using network (\S+)", logs))
+    is_slow = "Socket" in used and any(fleet.survey(node)["has_fast_network"] for node in nodes)
+    is_warned = "warning: NCCL uses TCP" in logs
+    warning = "was warned" if is_warned else "was not warned"
+    require(not is_slow, f"NCCL uses TCP although a node has InfiniBand or EFA; the job {warning}")
+    require(not is_warned, f"the job was warned of TCP, but NCCL uses {', '.join(used)}")
     rate = min(rank["bus_gbit"] for rank in ranks)
     return f"all-reduce on {len(ranks)} GPUs over {', '.join(used) or '?'}: {rate:.1f} Gbit/s"
 

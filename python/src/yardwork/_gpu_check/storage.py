@@ -7,8 +7,8 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
-from cluster import Failed, Json, require
-from fleet import Fleet
+from .cluster import Failed, Json, require
+from .fleet import Fleet
 
 # A private image needs no more than a POSIX shell.
 SHELL = ["/bin/sh", "-c"]

@@ -6,8 +6,8 @@ import os
 import pwd
 from pathlib import Path
 
-from cluster import Failed, Json, Skipped, require, temporary_cluster
-from fleet import Fleet
+from .cluster import Failed, Json, Skipped, require, temporary_cluster
+from .fleet import Fleet
 
 # How long jobs that must overlap keep their GPUs.
 HOLD_S = 8

@@ -1,4 +1,4 @@
-"""What the ranks of `scripts/gpu-check` run: `probe.py NAME ARGUMENT...` prints one JSON result.
+"""What the ranks of `yard-gpu-check` run: `probe.py NAME ARGUMENT...` prints one JSON result.
 
 It runs on nodes and in images, so it needs only the standard library of Python 3.8.
 """
@@ -32,6 +32,7 @@ EXTRA_DEVICES = ("nvidia-caps-imex-channels/*", "gdrdrv", "nvidia-fs*", "infinib
 NVIDIA_VENDOR = "0x10de"
 MPS = "/tmp/nvidia-mps"
 CONNECT_TIMEOUT_S = 60
+TRANSPORT_CHECK_S = 12
 # The ioctls for the IPv4 address and the netmask of an interface.
 SIOCGIFADDR, SIOCGIFNETMASK = 0x8915, 0x891B
 BUCKET_FILES = 200
@@ -40,8 +41,16 @@ MIB = 1 << 20
 
 def survey() -> dict[str, Any]:
     programs = [name for name in ("mpicc", "mpirun", "ray") if shutil.which(name)]
-    programs += ["torch"] if importlib.util.find_spec("torch") else []
-    return {"programs": programs, "interfaces": [name for _, name in socket.if_nameindex()]}
+    programs += filter(importlib.util.find_spec, ("torch", "deepspeed", "vllm"))
+    return {
+        "programs": programs,
+        "interfaces": [name for _, name in socket.if_nameindex()],
+        "has_fast_network": any(
+            "ACTIVE" in (port / "state").read_text()
+            and "Ethernet" not in (port / "link_layer").read_text()
+            for port in Path("/sys/class/infiniband").glob("*/ports/*")
+        ),
+    }
 
 
 def links() -> dict[str, Any]:
@@ -80,6 +89,30 @@ def smi() -> dict[str, Any]:
         return {"uuids": None}
     listed = subprocess.run(["nvidia-smi", "-L"], capture_output=True, text=True, check=False)
     return {"uuids": re.findall(r"UUID: ([\w-]+)", listed.stdout)}
+
+
+def output_of(*command: str) -> str:
+    """The stdout of a command; empty if it is not installed."""
+    if not shutil.which(command[0]):
+        return ""
+    done = subprocess.run(command, capture_output=True, text=True, errors="replace", check=False)
+    return done.stdout
+
+
+def driver_status() -> dict[str, Any]:
+    status = output_of("nvidia-smi", "-q")
+    return {
+        "graphics_process_count": len(re.findall(r"Type\s+: (?:C\+)?G\b", status)),
+        "fabric_states": re.findall(r"\n\s+Fabric\n\s+State\s+: (.*)", status),
+    }
+
+
+def xids() -> dict[str, Any]:
+    errors = re.findall(r"NVRM: Xid \(.*?\): (\d+)(.*)", output_of("dmesg"))
+    return {
+        "nonfatal": sorted({number for number, text in errors if " Nonfatal " in text}),
+        "others": sorted({number for number, text in errors if " Nonfatal " not in text}),
+    }
 
 
 def driver_parts() -> dict[str, Any]:
@@ -162,6 +195,40 @@ def cuda(hold_s: str) -> dict[str, Any]:
         "device_files": glob.glob("/dev/nvidia[0-9]*"),
         "has_capabilities": bool(re.search(r"Cap(Eff|Amb):\s*0*[1-9a-f]", status)),
     }
+
+
+def indices(hold_s: str) -> dict[str, Any]:
+    """Like `cuda`, and also asks NVML for the GPUs at the indices in CUDA_VISIBLE_DEVICES."""
+    nvml, found = ctypes.CDLL("libnvidia-ml.so.1"), []
+    nvml.nvmlInit_v2()
+    for index in os.environ["CUDA_VISIBLE_DEVICES"].split(","):
+        gpu, name = ctypes.c_void_p(), ctypes.create_string_buffer(96)
+        if not index.isdigit() or nvml.nvmlDeviceGetHandleByIndex_v2(int(index), ctypes.byref(gpu)):
+            sys.exit(f"NVML has no GPU with the index {index}")
+        nvml.nvmlDeviceGetUUID(gpu, name, len(name))
+        found.append(name.value.decode())
+    return {**cuda(hold_s), "nvml": found}
+
+
+def affinity(hold_s: str) -> dict[str, Any]:
+    """This rank's CPUs, and those near its GPU."""
+    library, address = ctypes.CDLL("libcuda.so.1"), ctypes.create_string_buffer(32)
+    if library.cuInit(0) or library.cuDeviceGetPCIBusId(address, len(address), 0):
+        sys.exit("CUDA does not report the PCI address of the GPU")
+    text = Path("/sys/bus/pci/devices", address.value.decode().lower(), "local_cpulist").read_text()
+    ranges = [(int(a), int(b or a)) for a, b in re.findall(r"(\d+)(?:-(\d+))?", text)]
+    local_cpus = [cpu for first, last in ranges for cpu in range(first, last + 1)]
+    time.sleep(float(hold_s))
+    return {"cpus": sorted(os.sched_getaffinity(0)), "local_cpus": local_cpus}
+
+
+def torch() -> dict[str, Any]:
+    return {"has_cuda": importlib.import_module("torch").cuda.is_available()}
+
+
+def vllm() -> dict[str, Any]:
+    platform = importlib.import_module("vllm.platforms").current_platform
+    return {"gpus": [platform.get_device_uuid(0)[len("GPU-") :]]}
 
 
 def compat() -> dict[str, Any]:
@@ -265,6 +332,8 @@ def nccl() -> dict[str, Any]:
     # The bus bandwidth, as nccl-tests define it.
     bits = rounds * count * 32 * 2 * (size - 1) / size
     result = {"is_correct": is_correct, "bus_gbit": bits / (time.monotonic() - began) / 1e9}
+    # The agents check NCCL's transport every few seconds.
+    time.sleep(TRANSPORT_CHECK_S)
     dist.destroy_process_group()
     return result
 
@@ -337,6 +406,7 @@ def write(seconds: str) -> dict[str, Any]:
 
 PROBES: list[Callable[..., dict[str, Any]]] = [
     *(survey, smi, driver_parts, control, extra, mps, homes, cuda, compat),
+    *(driver_status, xids, indices, affinity, torch, vllm),
     *(links, connect, nccl, unresolved, ray),
     *(bucket, copy, large, write),
 ]

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import re
 
-from cluster import require
-from fleet import Fleet
+from .cluster import require
+from .fleet import Fleet
 
 
 def nccl_hang(fleet: Fleet) -> str:

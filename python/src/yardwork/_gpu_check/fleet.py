@@ -5,7 +5,7 @@ from __future__ import annotations
 from argparse import Namespace
 from typing import Any
 
-from cluster import Cluster, Json, Skipped
+from .cluster import Cluster, Json, Skipped
 
 # Prints a result like `job/probe.py`, but needs only `sh`.
 LIST_MISSING = (
@@ -28,10 +28,11 @@ class Fleet:
         return self.cluster.json("node", "show", node)
 
     def gpus(self, node: str) -> list[str]:
-        """The UUIDs of a node's GPUs. Skips the check if it has none."""
-        uuids = [gpu["uuid"] for gpu in self.show(node)["gpus"]]
-        if not uuids:
-            raise Skipped(f"{node} has no GPUs; the check `inventory` shows why")
+        """The UUIDs of a node's GPUs. Skips the check if it has none, or a job would wait for one."""
+        gpus = self.show(node)["gpus"]
+        if not gpus or not all(gpu["healthy"] for gpu in gpus):
+            raise Skipped(f"{node} has no GPUs or unusable ones; the check `inventory` shows why")
+        uuids = [gpu["uuid"] for gpu in gpus]
         return uuids
 
     def check_image(self, node: str, image: str) -> None:
@@ -49,6 +50,13 @@ class Fleet:
         if (node, image) not in self.surveys:
             self.surveys[node, image] = self.cluster.probe([node], "survey", image=image)[0]
         return self.surveys[node, image]
+
+    def image_with(self, node: str, program: str) -> str:
+        """`host` or the image of `--image`, whichever has a program. Otherwise skips the check."""
+        for image in filter(None, ("host", self.options.image)):
+            if program in self.survey(node, image)["programs"]:
+                return str(image)
+        raise Skipped(f"needs {program} in this Python environment, on the node or in --image")
 
     def option(self, name: str) -> Any:
         """The value of an option. Skips the check if it was not given."""

@@ -1,4 +1,4 @@
-"""Runs the checks of `scripts/gpu-check`, and prints one result for each."""
+"""Runs the checks, prints one result for each, and writes the report."""
 
 from __future__ import annotations
 
@@ -10,13 +10,13 @@ from collections import Counter
 from collections.abc import Callable, Iterator
 from functools import partial
 
-import gpus
-import library_state
-import network
-import storage
-from cluster import Cluster, Failed, Skipped, existing_cluster, require, temporary_cluster
-from fleet import Fleet
+from .. import _program
+from . import gpus, hangs, host, library_state, network, storage
+from .cluster import Cluster, Failed, Skipped, existing_cluster, require, temporary_cluster
+from .fleet import Fleet
+from .report import Report
 
+REPORT = "gpu-check-report.txt"
 # These run on each node.
 NODE_CHECKS: dict[str, Callable[[Fleet, str], str]] = {
     "inventory": gpus.inventory,
@@ -25,6 +25,13 @@ NODE_CHECKS: dict[str, Callable[[Fleet, str], str]] = {
     "sharing": gpus.sharing,
     "whole-node": gpus.whole_node,
     "drain": gpus.drain,
+    "desktop": host.desktop,
+    "fabric": host.fabric,
+    "xids": host.xids,
+    "gpu-ids": host.gpu_ids,
+    "deepspeed": host.deepspeed,
+    "vllm": host.vllm,
+    "cpus": host.cpus,
     "image-cuda": gpus.image_cuda,
     "compat": gpus.compat,
     "extra-devices": gpus.extra_devices,
@@ -42,6 +49,11 @@ FLEET_CHECKS: dict[str, Callable[[Fleet], str]] = {
     "nccl": network.nccl,
     "image-nccl": network.image_nccl,
     "nccl-hang": library_state.nccl_hang,
+    "hang-loader": hangs.loader,
+    "hang-pipeline": hangs.pipeline,
+    "evaluation": partial(hangs.healthy_pause, "evaluation"),
+    "compilation": partial(hangs.healthy_pause, "compilation"),
+    "initialization": hangs.initialization,
     "mpi": network.mpi,
     "mpirun": network.mpirun,
     "registry": storage.registry,
@@ -54,7 +66,7 @@ FLEET_CHECKS: dict[str, Callable[[Fleet], str]] = {
 
 def parse_options() -> argparse.Namespace:
     parser = argparse.ArgumentParser(
-        prog="scripts/gpu-check",
+        prog="yard-gpu-check",
         description="Verifies GPUs, containers, networks, registries and buckets on real hardware. "
         "A check that lacks an option or a program is skipped. "
         "Exits with 1 if a check fails, or if all are skipped.",
@@ -69,6 +81,7 @@ def parse_options() -> argparse.Namespace:
     add("--nodes", type=names, metavar="A,B", help="nodes to check [default: two idle GPU nodes]")
     add("--queue", help="queue for the jobs")
     add("--only", type=names, metavar="A,B", help="run only these checks")
+    add("--report", default=REPORT, metavar="FILE", help=f"file for the report [default: {REPORT}]")
     add("--timeout", type=int, default=900, metavar="SECONDS", help="per job [default: 900]")
     add("--image", metavar="REF", help="image with bash and python3, ideally CUDA and PyTorch")
     add("--unplug", metavar="NODE:LINK", help="link whose cable you will unplug when asked")
@@ -110,8 +123,10 @@ def checks(fleet: Fleet) -> Iterator[tuple[str, str, Callable[[], str]]]:
         yield name, "", partial(on_fleet, fleet)
 
 
-def run(fleet: Fleet) -> Counter[str]:
+def run(fleet: Fleet, report: Report) -> Counter[str]:
     counts: Counter[str] = Counter()
+    for node in fleet.nodes:
+        report.add_node(fleet.show(node))
     for name, node, check in checks(fleet):
         if fleet.options.only and name not in fleet.options.only:
             continue
@@ -121,11 +136,15 @@ def run(fleet: Fleet) -> Counter[str]:
             verdict, detail = "skipped", str(reason)
         except (Failed, OSError) as reason:
             verdict, detail = "FAILED", str(reason)
+        except (LookupError, ValueError) as error:
+            # Real hardware may answer in a way that no fake has. The other checks still count.
+            verdict, detail = "FAILED", f"unexpected answer: {error!r}"
         finally:
             fleet.cluster.cancel_jobs()
         counts[verdict] += 1
         label = f"{name} on {node}" if node else name
         print(f"{verdict:8} {label}: " + detail.replace("\n", "\n" + " " * 11), flush=True)
+        report.add_result(verdict, name, node, detail)
     return counts
 
 
@@ -135,17 +154,25 @@ def main() -> int:
     for number in (signal.SIGTERM, signal.SIGHUP):
         signal.signal(number, signal.default_int_handler)
     connect = existing_cluster if options.cluster else temporary_cluster
+    program = os.environ.get("YARD_BIN") or _program._path()
+    # Jobs use this installation's packages, and the agent its py-spy, even without activation.
+    os.environ.update(_program._python_environment())
     try:
-        with connect(os.environ["YARD_BIN"], options.timeout) as cluster:
+        with (
+            open(options.report, "w", buffering=1) as file,
+            Report(file, options) as report,
+            connect(program, options.timeout) as cluster,
+        ):
             if options.queue:
                 cluster.defaults["queue"] = options.queue
-            counts = run(Fleet(cluster, options, options.nodes or choose_nodes(cluster)))
-    except Failed as error:
+            counts = run(Fleet(cluster, options, options.nodes or choose_nodes(cluster)), report)
+    except (Failed, OSError) as error:
         print(f"error: {error}", file=sys.stderr)
         return 1
     except KeyboardInterrupt:
         return 130
     print(f"\n{counts['passed']} passed, {counts['FAILED']} failed, {counts['skipped']} skipped")
+    print(f"{options.report} has these results without names or addresses, for a bug report")
     if not counts["passed"] and not counts["FAILED"]:
         print("error: nothing was verified, because every check was skipped", file=sys.stderr)
     return 0 if counts["passed"] and not counts["FAILED"] else 1

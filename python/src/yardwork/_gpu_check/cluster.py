@@ -54,7 +54,8 @@ class Cluster:
         # Fields that every job gets.
         self.defaults: Json = {}
         self.unfinished: set[str] = set()
-        shutil.copytree(Path(__file__).with_name("job"), directory / "job")
+        ignore = shutil.ignore_patterns("__pycache__")
+        shutil.copytree(Path(__file__).with_name("job"), directory / "job", ignore=ignore)
 
     def call(
         self, *words: str, stdin: str = "", timeout_s: int = COMMAND_TIMEOUT_S
@@ -147,9 +148,19 @@ class Cluster:
         deadline = time.monotonic() + self.timeout_s
         while not condition():
             if self.json("show", job)["state"] in ("Succeeded", "Failed", "Cancelled"):
+                # The condition may have been met just before the job finished.
+                if condition():
+                    return
                 raise Failed(f"expected {what}, but {self.failure(job)}")
             require(time.monotonic() < deadline, f"job {job}: timed out waiting for {what}")
             time.sleep(1)
+
+    def pin_jobs(self) -> None:
+        """Restarts a temporary cluster, with an agent that gives jobs exclusive CPUs."""
+        self.yard("dev", "stop")
+        config = self.directory / "data/yard/dev/n1.toml"
+        config.write_text(config.read_text().replace("cpus_bound = false", "cpus_bound = true"))
+        self.yard("dev", "--detach")
 
     def cancel_jobs(self) -> None:
         """Cancels what a check has left."""

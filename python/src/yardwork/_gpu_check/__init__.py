@@ -1,0 +1,1 @@
+"""`yard-gpu-check`: verifies on real hardware what the test suite can only fake."""
