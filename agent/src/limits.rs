@@ -135,6 +135,8 @@ pub const BURN_IN_TIMEOUT_MS: u64 = 3_600_000;
 pub const BURN_IN_OUTPUT_BYTES_MAX: usize = 16 * 1_024;
 /// Entries of `health.ignored_links`; a longer list is rejected.
 pub const IGNORED_LINKS_MAX: usize = 64;
+/// Entries of `health.desktop_programs`; a longer list is rejected.
+pub const DESKTOP_PROGRAMS_MAX: usize = 64;
 /// GPU driver errors (XIDs) that wait to be processed; further ones are dropped. That is tolerable,
 /// because the kernel repeats serious errors.
 pub const XID_QUEUE_LEN_MAX: usize = 256;

@@ -86,9 +86,9 @@ pub const JOB_VARIABLES: &[VariableGroup] = &[
             ),
             (
                 "CUDA_VISIBLE_DEVICES",
-                "The UUIDs of the attempt's GPUs on this node, in the same order for all ranks; \
-                 empty without GPUs. [`visible` and `ids`](job-file.md#resources) in \
-                 `resources.gpus` change the value.",
+                "The attempt's GPUs on this node, as [indices or UUIDs](../job-runtime.md#gpu-ids), \
+                 in the same order for all ranks; empty without GPUs. [`visible` and \
+                 `ids`](job-file.md#resources) in `resources.gpus` change the value.",
             ),
             (
                 "YARD_JOB_ID YARD_JOB_NAME YARD_WORKSPACE YARD_EXPERIMENT YARD_OWNER",
@@ -264,11 +264,16 @@ pub const JOB_VARIABLES: &[VariableGroup] = &[
                 "TF_CONFIG",
                 "`tensorflow`: the cluster and this rank's task, if the job has several ranks.",
             ),
+            (
+                "YARD_GPU_INDICES",
+                "`deepspeed`: the CUDA indices of the attempt's GPUs, if they do not start at 0.",
+            ),
             ("RAY_ADDRESS", "`ray`: the address of the Ray head."),
             (
                 "NCCL_SOCKET_IFNAME GLOO_SOCKET_IFNAME",
                 "Launchers other than `plain`, `custom` and MPI: the [network \
-                 interface](../launchers.md#the-network), if one was selected.",
+                 interface](../launchers.md#the-network), if one was selected. \
+                 `NCCL_SOCKET_IFNAME` in the node's `/etc/nccl.conf` replaces an automatic choice.",
             ),
             (
                 "OMPI_<SETTING> PRTE_<SETTING>",

@@ -182,6 +182,27 @@ wide_id!(/// A join or login token. Its secret is stored only as a hash.
 wide_id!(/// One boot of a machine's kernel.
     BootId);
 
+impl ClusterId {
+    /// The bits that mark a cluster as created by version 0.22 or later, and their value. The ids of
+    /// older clusters are random, so one in 2^40 has the mark (docs/adr/0115).
+    const MARK_MASK: u128 = 0xff_ffff_ffff << 48;
+    const MARK: u128 = 0x79_6172_6401 << 48;
+
+    /// The id of a new cluster.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn generate(random_bits: u128) -> ClusterId {
+        ClusterId::from_u128(random_bits & !ClusterId::MARK_MASK | ClusterId::MARK)
+    }
+
+    /// Whether the cluster's jobs get the indices of their GPUs by default, rather than UUIDs.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn defaults_to_gpu_indices(self) -> bool {
+        self.to_u128() & ClusterId::MARK_MASK == ClusterId::MARK
+    }
+}
+
 /// A task's position within its job; a job that is not an array has the single task 0. If an
 /// array's indices have gaps, the position differs from the array index that users see.
 pub type TaskIndex = u32;

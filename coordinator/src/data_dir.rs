@@ -215,7 +215,7 @@ async fn bootstrap_cluster(
 ) -> Result<(ClusterId, Identity), InitError> {
     let data_dir = DataDir::new(directory);
     let random_bits = u128::from(env.random()) << 64 | u128::from(env.random());
-    let cluster = ClusterId::from_u128(random_bits);
+    let cluster = ClusterId::generate(random_bits);
     let authority = Authority::create(cluster, env.wall_ms())?;
     authority.save(&data_dir.authority)?;
     let identity = issue_identity(

@@ -118,7 +118,7 @@ def test_a_guide_works_as_written(
     *commands, teardown = guide_commands(cloud.name)
     output = "".join(lab.type(cloud, module, command) for command in commands)
     assert "tunnels through SSH" in output
-    assert f"{cluster_file['admin']} has GPU-" in output
+    assert f"{cluster_file['admin']} has 0" in output
     model = lab.hosts("laptop", "find", module, "-name", "model.json")
     assert json.loads(lab.hosts("laptop", "cat", model))
     assert len(cloud.running()) >= 2 and all(map(cloud.is_spot, cloud.requests))

@@ -63,7 +63,12 @@ impl EventLoop {
                 && cpu_milli > 0
                 && self.options.cgroups.has_cpusets()
             {
-                self.cpu_allocator.allocate(id, cpu_milli, shim_dir)?;
+                self.cpu_allocator.allocate(
+                    id,
+                    cpu_milli,
+                    &shim_input.assignment.gpus,
+                    shim_dir,
+                )?;
             }
         }
         let shim = ShimHandle::launch(shim_dir.to_path_buf(), id, &mut self.standby_shims)?;

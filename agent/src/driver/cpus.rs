@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::path::Path;
-use yard_agent_base::cgroup::{CpuList, CpuTopology};
+use yard_agent_base::cgroup::{CpuList, CpuTopology, GrantedGpu};
 use yard_agent_base::shim_dir::CPUS_FILE;
 use yard_core::agent::AssignmentId;
 
@@ -33,9 +33,9 @@ impl CpuAllocator {
         }
     }
 
-    /// Allocates `cpu_milli / 1000` whole CPUs, and records them in `shim_dir`. Allocates nothing
-    /// if `cpu_milli` is not a whole number of CPUs, or if too few CPUs are free, as can happen on
-    /// a host with two agents.
+    /// Allocates `cpu_milli / 1000` whole CPUs near `gpus`, and records them in `shim_dir`.
+    /// Allocates nothing if `cpu_milli` is not a whole number of CPUs, or if too few CPUs are free,
+    /// as can happen on a host with two agents.
     ///
     /// # Errors
     /// If the allocation cannot be written.
@@ -43,6 +43,7 @@ impl CpuAllocator {
         &mut self,
         id: AssignmentId,
         cpu_milli: u64,
+        gpus: &[GrantedGpu],
         shim_dir: &Path,
     ) -> io::Result<()> {
         if !cpu_milli.is_multiple_of(1_000) {
@@ -51,7 +52,10 @@ impl CpuAllocator {
         let mut allocated_cpus = CpuList::default();
         self.cpus_by_assignment.values().for_each(|cpus| allocated_cpus.extend_from(cpus));
         let cpu_count = usize::try_from(cpu_milli / 1_000).unwrap_or(usize::MAX);
-        let Some(cpus) = self.topology.choose_cpus(&allocated_cpus, cpu_count) else {
+        let local_cpus: Vec<CpuList> =
+            gpus.iter().filter_map(|gpu| gpu.local_cpus.as_ref()?.parse().ok()).collect();
+        let Some(cpus) = self.topology.choose_cpus_near(&allocated_cpus, cpu_count, &local_cpus)
+        else {
             return Ok(());
         };
         std::fs::write(shim_dir.join(CPUS_FILE), cpus.to_string())?;
@@ -76,18 +80,18 @@ mod tests {
         let first_dir = tempfile::tempdir().unwrap();
         let second_dir = tempfile::tempdir().unwrap();
         let mut allocator = CpuAllocator::for_this_node();
-        allocator.allocate(id(1), 1_500, first_dir.path()).unwrap();
+        allocator.allocate(id(1), 1_500, &[], first_dir.path()).unwrap();
         assert!(!first_dir.path().join(CPUS_FILE).exists(), "fractional CPUs are not exclusive");
-        allocator.allocate(id(1), 1_000, first_dir.path()).unwrap();
+        allocator.allocate(id(1), 1_000, &[], first_dir.path()).unwrap();
         let first_cpus = std::fs::read_to_string(first_dir.path().join(CPUS_FILE)).unwrap();
         let mut restarted_allocator = CpuAllocator::for_this_node();
         restarted_allocator.restore(id(1), first_dir.path());
         let cpu_count = CpuList::of_this_process().len() as u64;
-        restarted_allocator.allocate(id(2), cpu_count * 1_000, second_dir.path()).unwrap();
+        restarted_allocator.allocate(id(2), cpu_count * 1_000, &[], second_dir.path()).unwrap();
         assert!(!second_dir.path().join(CPUS_FILE).exists(), "one CPU is already allocated");
         if cpu_count > 1 {
             restarted_allocator
-                .allocate(id(2), (cpu_count - 1) * 1_000, second_dir.path())
+                .allocate(id(2), (cpu_count - 1) * 1_000, &[], second_dir.path())
                 .unwrap();
             let mut combined_cpus: CpuList =
                 std::fs::read_to_string(second_dir.path().join(CPUS_FILE))
@@ -99,7 +103,7 @@ mod tests {
             assert_eq!(combined_cpus, CpuList::of_this_process());
         }
         restarted_allocator.free(id(1));
-        restarted_allocator.allocate(id(3), 1_000, first_dir.path()).unwrap();
+        restarted_allocator.allocate(id(3), 1_000, &[], first_dir.path()).unwrap();
         assert_eq!(std::fs::read_to_string(first_dir.path().join(CPUS_FILE)).unwrap(), first_cpus);
     }
 }

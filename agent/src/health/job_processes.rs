@@ -15,11 +15,29 @@ pub(crate) struct JobProcessMatcher {
     /// The `yard` executable. A shim's command line begins with `yard shim`.
     yard_executable: PathBuf,
     proc_dir: PathBuf,
+    /// The setting `health.desktop_programs`.
+    pub(super) desktop_programs: Vec<String>,
 }
 
 impl JobProcessMatcher {
     pub(crate) fn new(cgroup_name: Option<String>, yard_executable: PathBuf) -> JobProcessMatcher {
-        JobProcessMatcher { cgroup_name, yard_executable, proc_dir: PathBuf::from("/proc") }
+        JobProcessMatcher {
+            cgroup_name,
+            yard_executable,
+            proc_dir: PathBuf::from("/proc"),
+            desktop_programs: Vec::new(),
+        }
+    }
+
+    /// Whether a process runs a program of a desktop that uses CUDA, such as a remote desktop.
+    pub(super) fn is_desktop_program(&self, pid: u32) -> bool {
+        // The kernel truncates the name of a process to this length.
+        const NAME_BYTES_MAX: usize = 15;
+        let name = std::fs::read_to_string(self.proc_dir.join(pid.to_string()).join("comm"));
+        let name = name.as_deref().unwrap_or_default().trim_end();
+        let is_match =
+            |program: &String| program[..program.floor_char_boundary(NAME_BYTES_MAX)] == *name;
+        self.desktop_programs.iter().any(is_match)
     }
 
     /// Whether a process is running and belongs to no job. A process that has exited or cannot be
@@ -94,6 +112,7 @@ mod tests {
             cgroup_name: Some("yard-n1".into()),
             yard_executable: "/usr/bin/yard".into(),
             proc_dir,
+            desktop_programs: Vec::new(),
         };
         (temp_dir, matcher)
     }

@@ -46,6 +46,15 @@ impl KmsgCursor {
     }
 }
 
+/// An XID error in the kernel log.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(super) struct LoggedXid {
+    pub(super) pci_address: String,
+    pub(super) number: u32,
+    /// Whether the driver calls the error `Nonfatal`. It states that for the errors of NVLink 5.
+    pub(super) is_nonfatal: bool,
+}
+
 /// A reader of the kernel log that skips messages that were already read.
 #[derive(Debug)]
 pub(super) struct KmsgReader {
@@ -82,8 +91,8 @@ impl KmsgReader {
         self.position
     }
 
-    /// Returns the GPU's PCI address and the XID of each error since the last call.
-    pub(super) fn read_new_xids(&mut self) -> Vec<(String, u32)> {
+    /// Returns the errors since the last call.
+    pub(super) fn read_new_xids(&mut self) -> Vec<LoggedXid> {
         let mut xids = Vec::new();
         let mut buffer = vec![0; MESSAGE_BYTES_MAX];
         for _ in 0..MESSAGES_MAX {
@@ -119,7 +128,7 @@ impl KmsgReader {
 
 /// Parses a line such as `NVRM: Xid (PCI:0000:17:00): 79, pid=1234, GPU has fallen off the bus.`
 /// For a MIG instance, the instance follows the address: `(PCI:0000:17:00 GPU-I:05)`.
-fn parse_xid(line: &str) -> Option<(String, u32)> {
+fn parse_xid(line: &str) -> Option<LoggedXid> {
     // Match only at the start of the message, so that another program's line cannot be mistaken for
     // the driver's.
     let message = line.split_once(';').map_or(line, |(_, message)| message);
@@ -132,7 +141,13 @@ fn parse_xid(line: &str) -> Option<(String, u32)> {
     if address.len() > PCI_ADDRESS_BYTES_MAX || !address.chars().all(is_address_char) {
         return None;
     }
-    Some((address.to_ascii_lowercase(), xid_digits.parse().ok()?))
+    // The severity follows the number and the unit: `145, RLW_RXPIPE Nonfatal XC0 i0 Link 13`.
+    let is_nonfatal = matches!(
+        after_location.split_whitespace().take(4).collect::<Vec<_>>()[..],
+        [_, unit, "Nonfatal", containment] if !unit.contains('=') && containment.starts_with("XC")
+    );
+    let number = xid_digits.parse().ok()?;
+    Some(LoggedXid { pci_address: address.to_ascii_lowercase(), number, is_nonfatal })
 }
 
 /// Whether two PCI addresses name the same device. The kernel omits the function number, and NVML
@@ -173,7 +188,23 @@ mod tests {
             ("", None),
         ] {
             let expected = expected.map(|(address, xid)| (address.to_string(), xid));
-            assert_eq!(parse_xid(line), expected, "{line}");
+            assert_eq!(
+                parse_xid(line).map(|xid| (xid.pci_address, xid.number)),
+                expected,
+                "{line}"
+            );
+        }
+    }
+
+    #[test]
+    fn the_severity_of_nvlink_errors_is_read_but_not_from_a_process_name() {
+        for (text, is_nonfatal) in [
+            ("145, RLW_REMAP Nonfatal XC0 i0 Link 02 (0x4 0x1)", true),
+            ("149, NETIR_LINK_EVT Fatal XC0 i0 Link 00 (0x2 0x0)", false),
+            ("48, pid=7, name=a Nonfatal XC0", false),
+        ] {
+            let xid = parse_xid(&format!("NVRM: Xid (PCI:0000:17:00): {text}")).unwrap();
+            assert_eq!(xid.is_nonfatal, is_nonfatal, "{text}");
         }
     }
 
@@ -194,7 +225,7 @@ mod tests {
         assert_eq!(kmsg.read_new_xids(), []);
         file.write_all((xid_line(79) + &xid_line(45)).as_bytes()).unwrap();
         let new_xids = |kmsg: &mut KmsgReader| -> Vec<u32> {
-            kmsg.read_new_xids().into_iter().map(|(_, xid)| xid).collect()
+            kmsg.read_new_xids().into_iter().map(|xid| xid.number).collect()
         };
         assert_eq!(new_xids(&mut kmsg), [79, 45]);
         // The next agent reads the messages that were logged while no agent ran.

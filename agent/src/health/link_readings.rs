@@ -44,6 +44,7 @@ fn read_port(device_dir: &Path, device: &str, port: &str) -> Option<LinkReading>
         match (read_state_name("state").as_deref(), read_state_name("phys_state").as_deref()) {
             (Some("ACTIVE" | "ACTIVE_DEFER"), _) => LinkState::Up,
             (_, Some("Disabled")) if !is_roce => LinkState::Disabled,
+            (Some(state), Some("LinkUp")) => LinkState::Inactive(format!("{state}, LinkUp")),
             (Some(state), Some(physical)) => LinkState::Down(format!("{state}, {physical}")),
             (None, _) | (_, None) => LinkState::Down("its state cannot be read".into()),
         };
@@ -153,7 +154,7 @@ mod tests {
         }
         let expected = [
             "a/1 Up true Some(400000) Some(7)",
-            "b/1 Down(\"INIT, LinkUp\") true Some(400000) None",
+            "b/1 Inactive(\"INIT, LinkUp\") true Some(400000) None",
             "c/1 Disabled true Some(2500) None",
         ];
         assert_eq!(summaries(sysfs.path()), expected);

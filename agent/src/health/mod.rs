@@ -4,11 +4,13 @@
 //! ```text
 //!   probe         a thread that scans all GPUs through NVML, in rounds --> session::health
 //!   uvm           creates /dev/nvidia-uvm if it is missing; if that fails, GPUs are unhealthy
+//!   fabric        checks the NVSwitch fabric; until it is ready, GPUs are unhealthy
 //!   xids          a thread that waits for GPU driver errors (XIDs) --> session::health
 //!   preflight     before a job: checks that its GPUs are usable, and runs the custom check
 //!   custom_check  a program that the operator configures
 //!   burn_in       a long test that the operator configures for repaired nodes
 //!   links         a Tokio task that polls the network links --> session::health
+//!   tcp_fallback  warns a gang whose NCCL uses TCP although the node has InfiniBand or EFA
 //! ```
 //!
 //! **Invariants:** NVML is called only on detached threads, so a hung GPU driver blocks only those
@@ -19,6 +21,7 @@
 pub(crate) mod burn_in;
 mod burn_in_process;
 pub(crate) mod custom_check;
+mod fabric;
 mod job_processes;
 mod kmsg;
 mod link_readings;
@@ -26,6 +29,7 @@ pub(crate) mod links;
 mod nvml;
 pub(crate) mod preflight;
 pub(crate) mod probe;
+pub(crate) mod tcp_fallback;
 mod uvm;
 pub(crate) mod xids;
 
@@ -65,6 +69,10 @@ pub struct Options {
     pub hang_timeout: Duration,
     /// Whether GPUs are checked before each job that uses them.
     pub checks_gpus_before_jobs: bool,
+    /// Whether GPUs are unusable while their NVSwitch fabric is not ready.
+    pub checks_fabric: bool,
+    /// The names of the programs that belong to a desktop even though they use only CUDA.
+    pub desktop_programs: Vec<String>,
     /// Overrides of the built-in XID rules.
     pub xid_overrides: XidOverrides,
     /// The custom health check: a program and its arguments. Empty if there is none.
@@ -75,7 +83,7 @@ pub struct Options {
     pub burn_in_timeout: Duration,
     /// The names of the network links that are not monitored. A final `*` matches any text.
     pub ignored_links: Vec<String>,
-    /// The directory from which the state of network links is read.
+    /// The directory from which the state of network links, and the CPUs near GPUs, are read.
     pub sysfs_root: PathBuf,
     /// The path of the kernel log.
     pub kmsg_path: PathBuf,
@@ -92,6 +100,10 @@ impl Default for Options {
             probe_interval: Duration::from_secs(10),
             hang_timeout: Duration::from_millis(crate::limits::GPU_PROBE_TIMEOUT_MS),
             checks_gpus_before_jobs: true,
+            checks_fabric: true,
+            desktop_programs: ["gnome-remote-desktop-daemon", "dcvagent", "nxnode.bin", "sunshine"]
+                .map(String::from)
+                .into(),
             xid_overrides: XidOverrides::default(),
             custom_check_argv: Vec::new(),
             burn_in_argv: Vec::new(),

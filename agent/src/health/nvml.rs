@@ -19,7 +19,7 @@ use nvml_wrapper::sys_exports::field_id::{
 };
 use nvml_wrapper::{Device, Nvml};
 use std::collections::BTreeMap;
-use yard_agent_sys::legacy_gpu_memory;
+use yard_agent_sys::{GpuFabric, gpu_fabric, legacy_gpu_memory};
 use yard_common::Bytes;
 use yard_common::gpu::GpuDevice;
 use yard_health::{DriverResponse, GpuReading, PciLink, RecoveryAction};
@@ -94,6 +94,7 @@ pub(crate) struct GpuDetails {
     pub(crate) throttle_reasons: String,
     /// The connections to the node's other GPUs.
     pub(crate) connections: Vec<GpuPeerConnection>,
+    pub(crate) fabric: GpuFabric,
 }
 
 /// The connection from one GPU to another.
@@ -163,8 +164,10 @@ pub(super) fn scan_gpus(
         }
     }
     operation_tracker.begin(/* gpu_uuid */ None);
-    scan.nvlink_domain =
-        responsive_gpus.first().and_then(|(_, gpu)| yard_agent_sys::nvlink_domain(gpu));
+    scan.nvlink_domain = scan.details.first().and_then(|gpu| match &gpu.fabric {
+        GpuFabric::Ready { domain } => domain.clone(),
+        GpuFabric::Unknown | GpuFabric::Unregistered | GpuFabric::Failed { .. } => None,
+    });
     if !responsive_gpus.iter().all(|(uuid, _)| cache.connections_by_uuid.contains_key(uuid)) {
         cache.connections_by_uuid = read_topology(nvml, &responsive_gpus);
     }
@@ -279,8 +282,9 @@ fn read_memory_bytes(device: &Device<'_>) -> Result<(u64, u64), NvmlError> {
     }
 }
 
-/// Returns the pids that use a GPU, or `None` if the driver does not list them.
-fn read_pids(device: &Device<'_>) -> Result<Option<Vec<u32>>, NvmlError> {
+/// Returns the pids that use a GPU, each with whether it uses the GPU for graphics; `None` if the
+/// driver does not list them.
+fn read_pids(device: &Device<'_>) -> Result<Option<BTreeMap<u32, bool>>, NvmlError> {
     let compute_processes = match device.running_compute_processes() {
         Err(NvmlError::FailedToLoadSymbol(_)) => device.running_compute_processes_v2(),
         result => result,
@@ -293,11 +297,11 @@ fn read_pids(device: &Device<'_>) -> Result<Option<Vec<u32>>, NvmlError> {
         return Ok(None);
     };
     let graphics_processes = ignore_error_unless_lost(graphics_processes)?.unwrap_or_default();
-    let mut pids: Vec<u32> =
-        compute_processes.iter().chain(&graphics_processes).map(|process| process.pid).collect();
-    pids.sort_unstable();
-    pids.dedup();
-    pids.truncate(GPU_PROCESSES_MAX);
+    let mut pids = BTreeMap::new();
+    for (processes, is_graphics) in [(compute_processes, false), (graphics_processes, true)] {
+        let processes = processes.into_iter().take(GPU_PROCESSES_MAX / 2);
+        pids.extend(processes.map(|process| (process.pid, is_graphics)));
+    }
     Ok(Some(pids))
 }
 
@@ -346,10 +350,15 @@ fn take_reading(
         throttle_reasons.map(describe_abnormal_throttling).unwrap_or_default();
     let pids = read_pids(device)?;
     reading.can_list_processes = pids.is_some();
-    let pids = pids.unwrap_or_default();
-    reading.foreign_processes =
-        pids.iter().copied().filter(|pid| job_processes.is_foreign(*pid)).collect();
-    reading.processes = pids;
+    for (pid, is_graphics) in pids.unwrap_or_default() {
+        let is_foreign = job_processes.is_foreign(pid);
+        if is_foreign && (is_graphics || job_processes.is_desktop_program(pid)) {
+            reading.desktop_processes.push(pid);
+            continue;
+        }
+        reading.processes.push(pid);
+        reading.foreign_processes.extend(is_foreign.then_some(pid));
+    }
     Ok(reading)
 }
 
@@ -422,6 +431,7 @@ fn read_details(device: &Device<'_>, uuid: String, name: &str) -> GpuDetails {
             .map(format_throttle_reasons)
             .unwrap_or_default(),
         connections: Vec::new(),
+        fabric: gpu_fabric(device),
     }
 }
 

@@ -99,13 +99,9 @@ fn first_problem(readings: &[GpuReading], request: &PreflightRequest) -> Option<
                     (None, None) if request.is_exclusive && !reading.processes.is_empty() => {
                         (format!("in use by process {} of another job", reading.processes[0]), true)
                     }
-                    (None, None) if request.is_exclusive && reading.is_dirty() => (
-                        format!(
-                            "{} MiB are in use, but by no process",
-                            reading.used_memory_bytes >> 20
-                        ),
-                        true,
-                    ),
+                    (None, None) if request.is_exclusive && reading.is_dirty() => {
+                        (reading.dirty_reason(), true)
+                    }
                     (None, None) => return None,
                 }
             }

@@ -105,8 +105,9 @@ impl GpuProbe {
     /// If the thread cannot be spawned.
     pub(crate) fn start(
         options: &Options,
-        job_process_matcher: JobProcessMatcher,
+        mut job_process_matcher: JobProcessMatcher,
     ) -> std::io::Result<GpuProbe> {
+        job_process_matcher.desktop_programs.clone_from(&options.desktop_programs);
         // Until the first round has finished, NVML counts as not having answered in time.
         let initial_result = ProbeResult {
             round_number: 0,
@@ -303,7 +304,9 @@ fn run_probe_loop(
         if !scan.devices.is_empty() {
             operation_tracker.begin(/* gpu_uuid */ None);
             // CUDA needs the device file for unified virtual memory (UVM).
-            scan.unusable_reason = uvm_device.create_and_diagnose(options);
+            scan.unusable_reason = uvm_device
+                .create_and_diagnose(options)
+                .or_else(|| super::fabric::diagnose(&scan.details, options));
         }
         if scan.unusable_reason.is_some() {
             scan.devices.iter_mut().for_each(|device| device.healthy = false);

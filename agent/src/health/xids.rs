@@ -2,7 +2,7 @@
 //! library, NVML, delivers only the errors that occur while a listener is registered. The kernel
 //! log has all of them, but may not be readable.
 
-use super::kmsg::{KmsgCursor, KmsgReader, is_same_device};
+use super::kmsg::{KmsgCursor, KmsgReader, LoggedXid, is_same_device};
 use super::{NvmlUnloadFlag, Options};
 use crate::inventory::gpu;
 use crate::limits::XID_QUEUE_LEN_MAX;
@@ -38,6 +38,8 @@ pub(crate) struct XidEvent {
     /// The UUID of the physical GPU, even in MIG mode.
     pub(crate) gpu_uuid: String,
     pub(crate) number: u32,
+    /// Whether the kernel log calls the error nonfatal. NVML does not report that.
+    pub(crate) is_nonfatal: bool,
 }
 
 /// A stream of XID errors.
@@ -192,7 +194,11 @@ impl XidListener {
                 return Ok(());
             }
             match event_set.wait(EVENT_TIMEOUT_MS) {
-                Ok(event) => self.handle_event(&event, state),
+                Ok(event) => {
+                    // The log already has the same error, and only the log has its severity.
+                    self.poll_kernel_log(state);
+                    self.handle_event(&event, state);
+                }
                 Err(NvmlError::Timeout) => {}
                 // A lost GPU may fail the wait instead of causing an event. The caller then polls
                 // the kernel log.
@@ -219,7 +225,7 @@ impl XidListener {
         };
         let gpu_uuid = event.device.uuid().ok().or_else(only_gpu_uuid);
         if let (Some(gpu_uuid), Some(number)) = (gpu_uuid, number) {
-            let xid = XidEvent { gpu_uuid, number };
+            let xid = XidEvent { gpu_uuid, number, is_nonfatal: false };
             if state.deduplicator.record_if_new(&xid, XidSource::Nvml, Instant::now()) {
                 self.report(xid);
             }
@@ -234,13 +240,13 @@ impl XidListener {
         };
         let logged_xids = kmsg.read_new_xids();
         let has_new_xids = !logged_xids.is_empty();
-        for (address, number) in logged_xids {
+        for LoggedXid { pci_address: address, number, is_nonfatal } in logged_xids {
             let entry = state
                 .uuids_by_address
                 .iter()
                 .find(|(nvml_address, _)| is_same_device(&address, nvml_address));
             let Some((_, gpu_uuid)) = entry else { continue };
-            let xid = XidEvent { gpu_uuid: gpu_uuid.clone(), number };
+            let xid = XidEvent { gpu_uuid: gpu_uuid.clone(), number, is_nonfatal };
             if state.deduplicator.record_if_new(&xid, XidSource::KernelLog, Instant::now()) {
                 self.report(xid);
             }
@@ -267,7 +273,12 @@ impl XidListener {
     fn report(&self, xid: XidEvent) {
         let gpu = xid.gpu_uuid.clone();
         let number = xid.number;
-        tracing::warn!(gpu, xid = number, "the GPU driver reported an XID error");
+        tracing::warn!(
+            gpu,
+            xid = number,
+            nonfatal = xid.is_nonfatal,
+            "the GPU driver reported an XID error"
+        );
         if self.xid_tx.try_send(xid).is_err() {
             tracing::error!(gpu, xid = number, "dropped an XID error: the queue is full");
         }
@@ -300,6 +311,17 @@ impl Deduplicator {
         self.0.retain(|reported| {
             now.saturating_duration_since(reported.reported_at) < DUPLICATE_WINDOW
         });
+        // NVML repeats nonfatal errors without their severity. If a fatal one is among them, the
+        // kernel log reports it.
+        let nonfatal_xid = XidEvent { is_nonfatal: true, ..xid.clone() };
+        if let Some(reported) = self.0.iter_mut().find(|reported| reported.xid == nonfatal_xid) {
+            if xid.is_nonfatal {
+                reported.reported_at = now;
+            }
+            if xid.is_nonfatal || source == XidSource::Nvml {
+                return false;
+            }
+        }
         let mut duplicates = self.0.iter_mut().filter(|reported| reported.xid == *xid);
         let is_new = match source {
             // The log may have several lines for one error, so any repetition is a duplicate.
@@ -374,7 +396,7 @@ mod tests {
         let started_at = Instant::now();
         let mut deduplicator = Deduplicator::default();
         let mut is_new = |number, source, after_ms| {
-            let xid = XidEvent { gpu_uuid: "a".into(), number };
+            let xid = XidEvent { gpu_uuid: "a".into(), number, is_nonfatal: false };
             deduplicator.record_if_new(&xid, source, started_at + Duration::from_millis(after_ms))
         };
         assert!(is_new(79, XidSource::KernelLog, 0));
@@ -386,5 +408,20 @@ mod tests {
         // An error that NVML missed, and a separate one later.
         assert!(is_new(94, XidSource::KernelLog, 1_000));
         assert!(is_new(94, XidSource::Nvml, 9_000));
+    }
+
+    #[test]
+    fn a_nonfatal_error_hides_its_events_in_nvml_but_not_a_fatal_error() {
+        let started_at = Instant::now();
+        let mut deduplicator = Deduplicator::default();
+        let mut is_new = |source, is_nonfatal, after_s| {
+            let xid = XidEvent { gpu_uuid: "a".into(), number: 145, is_nonfatal };
+            deduplicator.record_if_new(&xid, source, started_at + Duration::from_secs(after_s))
+        };
+        for after_s in [0, 4, 8] {
+            assert_eq!(is_new(XidSource::KernelLog, true, after_s), after_s == 0);
+            assert!(!is_new(XidSource::Nvml, false, after_s + 2));
+        }
+        assert!(is_new(XidSource::KernelLog, false, 11));
     }
 }

@@ -4,8 +4,8 @@
 use crate::driver::{HealthCheckOptions, HealthCheckRequest};
 use crate::health;
 use crate::limits::{
-    BURN_IN_TIMEOUT_MS, GPU_PROBE_TIMEOUT_MS, HEALTH_CHECK_ARGUMENTS_MAX, IGNORED_LINKS_MAX,
-    NODE_ASSIGNMENTS_MAX, XID_RULES_MAX,
+    BURN_IN_TIMEOUT_MS, DESKTOP_PROGRAMS_MAX, GPU_PROBE_TIMEOUT_MS, HEALTH_CHECK_ARGUMENTS_MAX,
+    IGNORED_LINKS_MAX, NODE_ASSIGNMENTS_MAX, XID_RULES_MAX,
 };
 use std::path::PathBuf;
 use std::time::Duration;
@@ -80,6 +80,12 @@ pub(super) fn read(section: &mut Section<'_>) -> health::Options {
     options.dev_dir = section.path("dev_dir", &options.dev_dir);
     section.describe_next_key("Program that creates /dev/nvidia-uvm if it is missing");
     options.nvidia_modprobe = section.path("nvidia_modprobe", &options.nvidia_modprobe);
+    section.describe_next_key("Whether GPU jobs wait until the NVSwitch fabric is ready");
+    options.checks_fabric = section.flag("fabric", options.checks_fabric);
+    section.describe_next_key("Programs of a desktop that use CUDA, and do not block a GPU");
+    let default_programs = std::mem::take(&mut options.desktop_programs);
+    options.desktop_programs =
+        section.list_or("desktop_programs", default_programs, DESKTOP_PROGRAMS_MAX, "\"sunshine\"");
     let mut actions_by_xid = std::collections::BTreeMap::new();
     // If two rules name the same XID, the last one wins.
     actions_by_xid.extend(rules.into_iter().map(|rule| (rule.xid, rule.action)));

@@ -28,6 +28,7 @@ use yard_agent_shim::samples::FakeGpuLoad;
 use yard_agent_volumes::proxy::Proxy;
 use yard_common::Bytes;
 use yard_common::id::{BootId, Sequence};
+use yard_common::spec::gpus::GpuIds;
 use yard_common::spec::text::{AbsPath, Name, NodeLabel};
 use yard_runtime::config::{self, ConfigError, Section, Setting};
 use yard_runtime::identity::Identity;
@@ -73,6 +74,8 @@ pub struct Options {
     pub fake_gpu_count: Option<u16>,
     /// The utilization that fake GPUs report while they run a job; `None`: it is not reported.
     pub fake_gpu_load: Option<FakeGpuLoad>,
+    /// How `CUDA_VISIBLE_DEVICES` names the GPUs of jobs that make no choice.
+    pub gpu_ids: GpuIds,
     /// `PATH` of jobs.
     pub job_search_path: String,
     /// The directory in which the shims of a gang find each other, if all nodes share this machine.
@@ -141,6 +144,7 @@ impl Options {
             resource_overrides: inventory::ResourceOverrides::default(),
             fake_gpu_count: None,
             fake_gpu_load: None,
+            gpu_ids: GpuIds::Auto,
             job_search_path: driver::DriverOptions::DEFAULT_JOB_SEARCH_PATH.into(),
             gang_dir: None,
             shared_dir: None,
@@ -239,6 +243,7 @@ impl Options {
         root.describe_next_key("The cgroup that the agent creates; default: named after the node");
         options.cgroup_name_override = root.optional("cgroup", "a cgroup name, or \"none\"");
         options.read_job_restrictions(root);
+        options.gpu_ids = read_gpu_ids(root);
         root.describe_next_key("How long the agent may be down after a planned stop");
         let window_range_ms = 1_000..=MAINTENANCE_MS_MAX;
         options.maintenance_window_ms =
@@ -474,6 +479,24 @@ fn read_volume_programs(root: &mut Section<'_>) -> Vec<(String, String)> {
 fn read_fake_gpu_load(root: &mut Section<'_>) -> Option<FakeGpuLoad> {
     root.describe_next_key("Utilization of a job's fake GPUs in percent, for testing");
     root.optional("gpus_fake_load", "a percentage such as \"90\"")
+}
+
+fn read_gpu_ids(root: &mut Section<'_>) -> GpuIds {
+    root.describe_next_key(
+        "GPU ids in CUDA_VISIBLE_DEVICES: index, uuid, or auto for the cluster's default",
+    );
+    let expected = "\"auto\", \"index\" or \"uuid\"";
+    let text: String = root.value_or("gpu_ids", GpuIds::Auto.as_str().to_string(), expected);
+    let ids = GpuIds::ALL.iter().copied().find(|ids| ids.as_str() == text);
+    if ids.is_none() {
+        root.report_invalid(
+            "gpu_ids",
+            &text,
+            "unknown kind of GPU id",
+            &format!("write {expected}"),
+        );
+    }
+    ids.unwrap_or(GpuIds::Auto)
 }
 
 /// Reads `gpus_fake` and `gpus`, and returns the number of fake GPUs. Returns `None` if the node

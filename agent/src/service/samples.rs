@@ -2,9 +2,11 @@
 //! stop making progress, do not exit after a kill, or are slow to prepare.
 
 use crate::driver::AssignmentStatus;
+use crate::health::tcp_fallback::TransportChecks;
 use crate::limits::REPORTED_SUSPECTS_MAX;
 use crate::session::metrics::SampleRound;
 use crate::session::{AssignmentDelays, SessionState};
+use parking_lot::Mutex;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -29,6 +31,8 @@ pub(super) async fn run(
     stop: CancellationToken,
 ) {
     let mut next_sample_delay = DEFAULT_SAMPLE_DELAY;
+    let transport_checks =
+        Arc::new(Mutex::new(TransportChecks::new(session.gpus.sysfs_root.clone())));
     loop {
         tokio::select! {
             () = stop.cancelled() => return,
@@ -51,7 +55,9 @@ pub(super) async fn run(
         let gpu_usage = gpu_usage_by_uuid(&session.node_details.borrow());
         let paths = session.paths.clone();
         let sampler = session.usage_sampler.clone();
+        let transport_checks = transport_checks.clone();
         let sampling_task = tokio::task::spawn_blocking(move || {
+            transport_checks.lock().run_round(&paths, &sampler, &running_assignments);
             (
                 sampler.sample_all(&paths, &running_assignments, &gpu_usage),
                 sampler.latest_reports(&gpu_usage),

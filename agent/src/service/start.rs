@@ -149,6 +149,12 @@ impl AgentDaemon {
             checkpoints: NodeCheckpoints::new(&paths),
             paths,
             agent_executable: options.yard_executable.clone(),
+            gpus: crate::session::gpus::GpuSettings {
+                ids: options.gpu_ids,
+                cluster: startup.identity_file.cluster,
+                isolates_gpus: startup.cgroups.isolates_gpus(),
+                sysfs_root: options.health.sysfs_root.clone(),
+            },
             usage_sampler: UsageSampler::new(options.fake_gpu_load),
             cache: Arc::new(options.create_cache_manager()),
             images: options.create_image_manager(&startup.cgroups),

@@ -76,6 +76,8 @@ pub(super) fn decode(
     if session.accounts.is_some() && details.login.is_none() {
         details.login = Some(default_login(&details.owner));
     }
+    session.gpus.choose_ids(&mut details, &session.inventory.borrow());
+    session.gpus.add_local_cpus(&mut details.gpus, &session.node_details.borrow().gpus);
     Some((id, AssignmentDetails { feature_level, ..details }))
 }
 
@@ -228,7 +230,7 @@ fn resolve_gpus(uuids: Vec<String>, inventory: &Inventory) -> Result<Vec<Granted
         let Some(index) = position.and_then(|position| u32::try_from(position).ok()) else {
             return Err(DetailsError::UnknownGpu(uuid.chars().take(LABEL_BYTES_MAX).collect()));
         };
-        granted_gpus.push(GrantedGpu { uuid, index });
+        granted_gpus.push(GrantedGpu { uuid, index, local_cpus: None });
     }
     granted_gpus.sort_by_key(|gpu| gpu.index);
     Ok(granted_gpus)

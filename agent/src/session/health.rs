@@ -403,6 +403,11 @@ impl HealthMonitor {
 
     /// Handles an Xid, an error event from the GPU driver. Fails if the agent's driver has exited.
     async fn on_xid(&mut self, xid: &XidEvent) -> Result<(), DriverError> {
+        if xid.is_nonfatal && !self.condition_tracker.acts_on_nonfatal_xid(xid.number) {
+            // The driver may still recommend a recovery action.
+            self.probe.request_round();
+            return Ok(());
+        }
         let probe_result = self.probe.latest_result();
         let mig_instances = probe_result
             .scan

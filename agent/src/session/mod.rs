@@ -26,6 +26,7 @@ pub(crate) mod control;
 mod data;
 mod detail;
 pub(crate) mod disk_space;
+pub(crate) mod gpus;
 pub(crate) mod health;
 pub(crate) mod inventory_report;
 pub(crate) mod leader_timeout;
@@ -88,6 +89,8 @@ pub(crate) struct SessionState {
     pub(crate) paths: Paths,
     /// The path of the agent's own executable.
     pub(crate) agent_executable: PathBuf,
+    /// How the node names the GPUs of jobs, and finds the CPUs near them.
+    pub(crate) gpus: gpus::GpuSettings,
     /// Samples the resource usage of assignments.
     pub(crate) usage_sampler: UsageSampler,
     /// Limits the number of probes that sample stacks concurrently.

@@ -154,7 +154,7 @@ impl JobLog {
 
     /// Appends a line with the prefix `yard:`, and writes it to the agent's log too.
     pub(crate) fn append(&self, message: &str) {
-        tracing::warn!(job = %self.job, notice = message, "volume notice for a job");
+        tracing::warn!(job = %self.job, notice = message, "notice for a job");
         let line = format!("{NODE_LINE_PREFIX}{message}\n");
         // On a full disk, the message is still in the agent's log.
         let _ = append_note(&self.path, &line);

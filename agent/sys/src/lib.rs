@@ -31,7 +31,7 @@ pub use file_mapping::map_file_permanently;
 pub use fs_identity::{FsIdentityGuard, open_as_root_or_owner};
 pub use job_mounts::JobMountNamespace;
 pub use mounts::{make_id_mapped, make_read_only};
-pub use nvml::{legacy_gpu_memory, nvlink_domain};
+pub use nvml::{GpuFabric, gpu_fabric, legacy_gpu_memory};
 pub use pmix::{
     PmixError, PmixEvent, PmixLibraryServer, PmixNamespace, PmixReply, is_supported_pmix,
 };

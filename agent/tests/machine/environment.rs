@@ -53,7 +53,7 @@ async fn capture_environments(launcher: &str, writer: WriterId) -> [BTreeMap<Str
          env: {{OWN: '${{HOME}}'}}\ncheckpoint: {{dir: /share/checkpoints}}\n\
          resources: {{gpus: {{count: 2, visible: rank}}}}"
     ));
-    let gpu = |index: u32| GrantedGpu { uuid: format!("GPU-{index}"), index };
+    let gpu = |index: u32| GrantedGpu { uuid: format!("GPU-{index}"), index, local_cpus: None };
     job_assignment.gpus = (0..2).map(gpu).collect();
     job_assignment.params =
         vec![TaskParams { task: 0, params: vec![("lr".into(), "0.1".into())], json_values: None }];

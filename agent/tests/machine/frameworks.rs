@@ -45,7 +45,7 @@ async fn run_and_read_logs(yaml: &str) -> String {
         GangNode { name: "n0".into(), address: "10.0.0.1".into(), rank_count: 1, ..this_node };
     job_assignment.nodes.insert(0, first_node);
     job_assignment.node_rank = 1;
-    let gpu = |index: u32| GrantedGpu { uuid: format!("GPU-{index}"), index };
+    let gpu = |index: u32| GrantedGpu { uuid: format!("GPU-{index}"), index, local_cpus: None };
     job_assignment.gpus = (0..2).map(gpu).collect();
     node.start_assignment(1, job_assignment).await;
     node.wait_until(|reports| reports.is_reaped(assignment_id(1))).await;

@@ -195,7 +195,9 @@ async fn a_job_opens_its_own_gpus_and_no_others_as_root() {
         let cpu_milli = 0;
         let mut details = details_with_cpus(yaml, job_id, cpu_milli);
         let gpus = granted_uuids.into_iter().zip(0..);
-        details.gpus = gpus.map(|(uuid, index)| GrantedGpu { uuid: uuid.into(), index }).collect();
+        details.gpus = gpus
+            .map(|(uuid, index)| GrantedGpu { uuid: uuid.into(), index, local_cpus: None })
+            .collect();
         node.send_desired_set(
             vec![run_entry(allocation)],
             vec![(assignment_id(allocation), details)],

@@ -24,7 +24,7 @@ async fn a_rank_has_the_job_variables_but_not_the_agent_environment() {
     details.gpus = ["GPU-a", "GPU-b"]
         .into_iter()
         .zip(0..)
-        .map(|(uuid, index)| GrantedGpu { uuid: uuid.into(), index })
+        .map(|(uuid, index)| GrantedGpu { uuid: uuid.into(), index, local_cpus: None })
         .collect();
     details.last_exit_cause = Some(ExitCause::NodeLost);
     // The job's queue allows a shorter time limit than the job requests.

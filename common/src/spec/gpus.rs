@@ -32,11 +32,13 @@ keyword_enum! {
 
 keyword_enum! {
     /// How a rank's GPUs are identified in `CUDA_VISIBLE_DEVICES`.
-    pub enum GpuIds("uuid or index") {
+    pub enum GpuIds("auto, uuid or index") {
         /// By UUID.
         Uuid = "uuid",
         /// By position, for libraries that parse integers.
         Index = "index",
+        /// As the node's setting `gpu_ids` selects.
+        Auto = "auto",
     }
 }
 
@@ -122,8 +124,9 @@ record! {
         /// GPUs in `CUDA_VISIBLE_DEVICES`: all of the job's GPUs on the node, or only the rank's
         /// share.
         visible: Visible = Visible::Node,
-        /// Whether `CUDA_VISIBLE_DEVICES` contains UUIDs or indices.
-        ids: GpuIds = GpuIds::Uuid,
+        /// Whether `CUDA_VISIBLE_DEVICES` contains UUIDs or indices. With `auto`, a cluster that
+        /// was created by version 0.22 or later uses indices, and an older one uses UUIDs.
+        ids: GpuIds = GpuIds::Auto,
     }
 }
 
@@ -134,7 +137,7 @@ impl Gpus {
         model: Vec::new(),
         memory: GpuMemory::ANY,
         visible: Visible::Node,
-        ids: GpuIds::Uuid,
+        ids: GpuIds::Auto,
     };
 
     /// Reads the items of a short form. Each is a count, a model, or both. All counts must agree,

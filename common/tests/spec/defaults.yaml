@@ -17,7 +17,7 @@ ranks_per_node: auto
 resources:
   cpus: auto
   memory: auto
-  gpus: { count: 0, model: [], memory: 0B, visible: node, ids: uuid }
+  gpus: { count: 0, model: [], memory: 0B, visible: node, ids: auto }
   mig: null
   disk: null
 exclusive: false

@@ -134,6 +134,13 @@ impl ConditionTracker {
         verdict
     }
 
+    /// Whether an XID that the driver has marked as nonfatal is to be recorded. It is only if the
+    /// operator has chosen an action for it. Otherwise the driver's recovery action decides.
+    #[must_use]
+    pub fn acts_on_nonfatal_xid(&self, xid: u32) -> bool {
+        self.xid_overrides.has_override(xid)
+    }
+
     /// Applies a requested health check: clears the sticky conditions of devices that respond, have
     /// no processes and need no recovery. Conditions that only a reboot clears remain. Returns
     /// whether any condition was cleared.
@@ -374,9 +381,7 @@ fn device_conditions(
         conditions.push((ConditionKind::GpuForeignProcess, reason));
     }
     if reading.is_dirty() {
-        let reason =
-            format!("{} MiB in use by no visible process", reading.used_memory_bytes >> 20);
-        conditions.push((ConditionKind::GpuMemoryLeaked, reason));
+        conditions.push((ConditionKind::GpuMemoryLeaked, reading.dirty_reason()));
     }
     if let Some(link) = reading.degraded_link() {
         let reason = format!("the PCI link uses {} of {} lanes", link.width, link.width_max);

@@ -1,11 +1,12 @@
 //! Derives the conditions of network links from successive readings of their state.
 //!
 //! **Invariants:** only a link that has been up can be down, so a port without a cable raises
-//! nothing. Only a *critical* link blocks new work. Speed alone never does.
+//! nothing, and a cabled one that never came up only warns. Only a *critical* link blocks new work.
+//! Speed alone never does.
 
 use crate::condition_tracker::truncated_reason;
 use minicbor::{Decode, Encode};
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use yard_common::condition::ConditionKind;
 use yard_core::command::Condition;
 
@@ -49,6 +50,8 @@ pub enum LinkState {
     Up,
     /// The link cannot carry traffic. The value is the kernel's name for its state.
     Down(String),
+    /// Like `Down`, but the physical link is up, as on InfiniBand without a subnet manager.
+    Inactive(String),
     /// An administrator has switched the link off.
     Disabled,
 }
@@ -65,6 +68,10 @@ pub struct LinkHistory {
     /// The sequence number of the last operator request to accept the links as they are.
     #[n(2)]
     pub reset_number: u32,
+    /// The links that were inactive at that request, and so raise no warning.
+    #[n(3)]
+    #[cbor(default)]
+    accepted_inactive_links: BTreeSet<String>,
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
@@ -113,6 +120,9 @@ impl LinkTracker {
         *self = LinkTracker::new(LinkHistory { reset_number, ..LinkHistory::default() });
         self.update_known_links(readings);
         self.history.links.values_mut().for_each(|link| link.is_rate_accepted = true);
+        let inactive = readings.iter().filter(|reading| inactive_state(reading).is_some());
+        self.history.accepted_inactive_links =
+            inactive.take(LINKS_MAX).map(|reading| reading.name.clone()).collect();
     }
 
     /// Forgets the links whose names satisfy `is_ignored`.
@@ -137,6 +147,17 @@ impl LinkTracker {
             });
             for (kind, reason) in lasting_problem.into_iter().chain(link.flapping_problem(name)) {
                 reasons_by_kind.entry(kind).or_default().push(reason);
+            }
+        }
+        for reading in &readings {
+            let LinkReading { name, .. } = reading;
+            if let Some(state) = inactive_state(reading)
+                && find_reading(&previous_readings, name).and_then(inactive_state).is_some()
+                && !self.history.links.contains_key(name)
+                && !self.history.accepted_inactive_links.contains(name)
+            {
+                let reason = format!("{name} is cabled, but has never been active ({state})");
+                reasons_by_kind.entry(ConditionKind::LinkDegraded).or_default().push(reason);
             }
         }
         let previous_conditions = std::mem::take(&mut self.history.conditions);
@@ -209,7 +230,7 @@ impl KnownLink {
         };
         match &reading.state {
             LinkState::Disabled => None,
-            LinkState::Down(state) => {
+            LinkState::Down(state) | LinkState::Inactive(state) => {
                 let kind = condition_kind_for(reading.is_needed_by_gangs, ConditionKind::LinkDown);
                 Some((kind, format!("{name} is down ({state})")))
             }
@@ -228,6 +249,13 @@ impl KnownLink {
                 Some((ConditionKind::LinkSlow, reason))
             }
         }
+    }
+}
+
+fn inactive_state(reading: &LinkReading) -> Option<&str> {
+    match &reading.state {
+        LinkState::Inactive(state) => Some(state),
+        LinkState::Up | LinkState::Down(_) | LinkState::Disabled => None,
     }
 }
 

@@ -59,10 +59,12 @@ pub struct GpuReading {
     pub throttle_reason: String,
     /// Whether the driver can list the processes that use the GPU.
     pub can_list_processes: bool,
-    /// The ids of the processes that use the GPU.
+    /// The ids of the processes that use the GPU, except for those of a desktop.
     pub processes: Vec<u32>,
     /// The ids of the processes in `processes` that belong to no attempt.
     pub foreign_processes: Vec<u32>,
+    /// The ids of the processes outside any attempt that use the GPU for a desktop.
+    pub desktop_processes: Vec<u32>,
 }
 
 impl GpuReading {
@@ -85,18 +87,34 @@ impl GpuReading {
             can_list_processes: true,
             processes: Vec::new(),
             foreign_processes: Vec::new(),
+            desktop_processes: Vec::new(),
         }
     }
 
     /// Whether the GPU is *dirty*: much of its memory is in use, although no process uses the GPU.
+    /// A desktop may use up to half of the memory.
     #[must_use]
     pub fn is_dirty(&self) -> bool {
         const DRIVER_RESERVE_BYTES: u64 = 1 << 30;
         let is_usage_attributable = self.can_list_processes && !self.uses_system_memory;
         // The driver itself may use the fixed reserve plus 2% of the GPU's memory.
-        let exceeds_reserve =
-            self.used_memory_bytes > DRIVER_RESERVE_BYTES + self.total_memory_bytes / 50;
+        let mut reserve_bytes = DRIVER_RESERVE_BYTES + self.total_memory_bytes / 50;
+        if !self.desktop_processes.is_empty() {
+            reserve_bytes = reserve_bytes.max(self.total_memory_bytes / 2);
+        }
+        let exceeds_reserve = self.used_memory_bytes > reserve_bytes;
         is_usage_attributable && self.processes.is_empty() && exceeds_reserve
+    }
+
+    /// Describes the memory in use on a dirty GPU.
+    #[must_use]
+    pub fn dirty_reason(&self) -> String {
+        let used_mib = self.used_memory_bytes >> 20;
+        if self.desktop_processes.is_empty() {
+            format!("{used_mib} MiB in use by no visible process")
+        } else {
+            format!("{used_mib} MiB in use by desktop programs, more than half; close some of them")
+        }
     }
 
     /// The PCI link, if it has fewer lanes than its maximum while the GPU is busy. An idle GPU

@@ -201,6 +201,10 @@ pub enum XidOverridesError {
 }
 
 impl XidOverrides {
+    pub(crate) fn has_override(&self, xid: u32) -> bool {
+        self.0.contains_key(&xid)
+    }
+
     /// Validates the overrides from a configuration.
     ///
     /// # Errors

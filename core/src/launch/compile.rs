@@ -94,6 +94,7 @@ pub fn compile(
         gpu_visibility: GpuVisibility {
             is_per_rank: gpu_settings.visible == Visible::Rank,
             uses_indices: gpu_settings.ids == GpuIds::Index,
+            is_automatic: gpu_settings.ids == GpuIds::Auto,
         },
         rendezvous_port: has_rendezvous_port.then_some(RendezvousPort { fixed_port }),
         exits_with_retry_rule: exits_with_retry_rule(spec),

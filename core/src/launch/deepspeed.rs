@@ -25,12 +25,32 @@ pub(super) const DEEPSPEED: Launcher = Launcher {
 ///
 /// Each node's one rank is its `deepspeed` program. So `$YARD_WORLD_SIZE` is the number of nodes,
 /// and `$YARD_RANK` is this node's index.
+///
+/// DeepSpeed overwrites `CUDA_VISIBLE_DEVICES` with the numbers of its slots. If the job can open
+/// other GPUs, `--include` therefore selects its own. Of the other nodes, only the count matters.
 const WRAPPER_SCRIPT: &str = r#"hosts=$YARD_JOB_TEMP/deepspeed.hosts
+indices=$YARD_GPU_INDICES
+for word; do
+    case $word in
+    -i | -e | --include* | --exclude* | --num_gpus* | --num_accelerators* | --num_nodes*)
+        [ -z "$indices" ] || echo "yard: warning: with $word, deepspeed may use the GPUs of" \
+            "other jobs instead of GPUs $indices; remove that flag" >&2
+        indices= ;;
+    *.py) break ;;
+    esac
+done
+[ -z "$indices" ] || each=$((${indices##*,} + 1))
+include=
 node=0
 while [ "$node" -lt "$YARD_WORLD_SIZE" ]; do
     echo "node-$node slots=$each"
+    include=${include:+$include@}node-$node:$indices
     node=$((node + 1))
 done >"$hosts"
+if [ -n "$indices" ]; then
+    export CUDA_DEVICE_ORDER=PCI_BUS_ID
+    set -- --include "$include" "$@"
+fi
 exec "$next" --hostfile "$hosts" --no_ssh --node_rank "$YARD_RANK" \
     --master_addr "$YARD_MASTER_ADDR" --master_port "$YARD_MASTER_PORT" "$@"
 "#;

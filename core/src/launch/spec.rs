@@ -524,6 +524,10 @@ pub struct GpuVisibility {
     /// Whether GPUs are identified by index rather than by UUID.
     #[n(1)]
     pub uses_indices: bool,
+    /// Whether the job leaves that choice to the node, which may then set `uses_indices`.
+    #[n(2)]
+    #[cbor(default)]
+    pub is_automatic: bool,
 }
 
 /// The rendezvous port on which the first rank listens.

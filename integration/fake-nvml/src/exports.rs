@@ -40,6 +40,8 @@ const VALUE_TYPE_U32: c_uint = 1;
 const ERROR_TYPE_UNCORRECTED: c_uint = 1;
 /// The value of a mode, such as MIG or ECC, that is on.
 const MODE_ENABLED: c_uint = 1;
+/// The `nvmlGpuFabricState_t` of a GPU that waits for Fabric Manager: "in progress".
+const FABRIC_STATE_PENDING: u8 = 2;
 /// The `nvmlGpuFabricState_t` of a GPU that has joined its fabric.
 const FABRIC_STATE_COMPLETED: u8 = 3;
 /// The `nvmlGpuTopologyLevel_t` of two GPUs that are connected through several PCIe switches.
@@ -219,7 +221,8 @@ fn list_graphics_processes(
     count: *mut c_uint,
     out: *mut nvmlProcessInfo_t,
 ) -> ReturnCode {
-    resolve_gpu(device).map_or_else(|code| code, |_| write_processes(&[], count, out))
+    resolve_gpu(device)
+        .map_or_else(|code| code, |gpu| write_processes(&gpu.graphics_pids, count, out))
 }
 
 /// Writes the processes to the array `out`. `count` holds the array's capacity on entry, and the
@@ -354,11 +357,11 @@ exports! {
         }
     }
     fn nvmlDeviceGetGpuFabricInfo(device: nvmlDevice_t, out: *mut nvmlGpuFabricInfo_t) {
-        write_property(device, out, |_| nvmlGpuFabricInfo_t {
+        write_property(device, out, |gpu| nvmlGpuFabricInfo_t {
             clusterUuid: [0xab; 16],
             status: 0,
             cliqueId: 7,
-            state: FABRIC_STATE_COMPLETED,
+            state: if gpu.is_fabric_pending { FABRIC_STATE_PENDING } else { FABRIC_STATE_COMPLETED },
         })
     }
     fn nvmlDeviceGetUtilizationRates(device: nvmlDevice_t, out: *mut nvmlUtilization_t) {

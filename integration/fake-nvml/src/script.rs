@@ -40,6 +40,10 @@ pub struct Gpu {
     pub mig_profiles: Vec<String>,
     /// The compute processes that run on this GPU.
     pub pids: Vec<u32>,
+    /// The graphics processes that run on this GPU.
+    pub graphics_pids: Vec<u32>,
+    /// Whether the GPU still waits for Fabric Manager.
+    pub is_fabric_pending: bool,
     /// The errors that this GPU has raised, as (sequence number, XID). An XID is an error code of
     /// NVIDIA's driver.
     pub xids: Vec<(u32, u32)>,
@@ -65,6 +69,8 @@ impl Gpu {
             is_hung: false,
             mig_profiles: Vec::new(),
             pids: Vec::new(),
+            graphics_pids: Vec::new(),
+            is_fabric_pending: false,
             xids: Vec::new(),
         }
     }
@@ -110,6 +116,11 @@ impl Gpu {
                 "hang" => gpu.is_hung = number > 0,
                 "mig" => gpu.mig_profiles = split_list(value).map(String::from).collect(),
                 "pids" => gpu.pids = split_list(value).filter_map(|pid| pid.parse().ok()).collect(),
+                "graphics" => {
+                    gpu.graphics_pids =
+                        split_list(value).filter_map(|pid| pid.parse().ok()).collect();
+                }
+                "fabric_pending" => gpu.is_fabric_pending = number > 0,
                 "xids" => gpu.xids = split_list(value).filter_map(parse_xid).collect(),
                 _ => {}
             }
@@ -130,6 +141,7 @@ impl Gpu {
             ("width", self.pcie_lane_count.into()),
             ("lost", self.is_lost.into()),
             ("hang", self.is_hung.into()),
+            ("fabric_pending", self.is_fabric_pending.into()),
         ];
         for (key, value) in numeric_fields {
             // Writing to a string cannot fail.
@@ -141,7 +153,9 @@ impl Gpu {
         let pids = pids.join(",");
         let xids = xids.join(",");
         let mig = self.mig_profiles.join(",");
-        let _ = write!(line, " mig={mig} pids={pids} xids={xids}");
+        let graphics: Vec<String> = self.graphics_pids.iter().map(u32::to_string).collect();
+        let graphics = graphics.join(",");
+        let _ = write!(line, " mig={mig} pids={pids} graphics={graphics} xids={xids}");
         if let Some(numa_node) = self.numa_node {
             let _ = write!(line, " numa={numa_node}");
         }
@@ -296,8 +310,10 @@ fn listener_marker_path(script_path: &Path) -> PathBuf {
     script_path.with_extension("listening")
 }
 
+/// A job may have inherited only the library's directory, and then reads the file `gpus` there.
 fn script_path_from_env() -> Option<PathBuf> {
-    std::env::var_os("YARD_FAKE_NVML").map(PathBuf::from)
+    let next_to_library = || Some(Path::new(&std::env::var_os("LD_LIBRARY_PATH")?).join("gpus"));
+    std::env::var_os("YARD_FAKE_NVML").map(PathBuf::from).or_else(next_to_library)
 }
 
 /// Reads the current GPUs from the script.

@@ -3,6 +3,9 @@
 //!
 //! A `Gate` keeps a job running until the test opens it.
 
+mod hardware_check;
+mod hosts;
+
 use crate::exit_code;
 use crate::world::gate::Gate;
 use crate::world::process::await_pids;
@@ -19,6 +22,8 @@ const ONLY_RANK: u32 = 0;
 /// Resource flags small enough for all jobs of a test to run concurrently, and the `--` that
 /// precedes the command.
 const SMALL_JOB_FLAGS: [&str; 5] = ["--cpus", "0.1", "--memory", "32MiB", "--"];
+/// With UUIDs, `CUDA_VISIBLE_DEVICES` shows which GPUs a job has received.
+const UUID_SETTING: &str = "gpu_ids = \"uuid\"\n";
 /// Frequent checks keep the tests fast. The timeout is so long that only a hanging call reaches it.
 const HEALTH_CONFIG: &str = "\n[health]\nevery_ms = 200\ntimeout_ms = 5000\n";
 const NO_HEALTH_SETTINGS: &str = "";
@@ -86,6 +91,7 @@ impl GpuCluster {
         fake_nvml.write().expect("a file can be written");
         let config_file = cluster.dev_path("n1.toml");
         let mut text = fs::read_to_string(&config_file).expect("the configuration file exists");
+        text.push_str(UUID_SETTING);
         text.push_str(HEALTH_CONFIG);
         text.push_str(health_settings);
         fs::write(&config_file, text).expect("a file can be written");
@@ -645,71 +651,6 @@ fn busy_gpu_prevents_a_stall_warning() {
     await_true("the job counts as stalled", || fixture.cluster.job(job)["silent_attempts"] == 1);
     fixture.cluster.yard(&["cancel", &job.to_string()]).run_ok();
     assert_eq!(fixture.cluster.wait(job), exit_code::JOB_WITHOUT_EXIT_CODE);
-}
-
-/// A mock `libcuda` whose GPUs are those of `CUDA_VISIBLE_DEVICES`. In that variable, each UUID
-/// takes 41 characters including its comma, and has its last two digits at offset 38.
-const MOCK_CUDA: &str = r#"
-#include <stdio.h>
-#include <stdlib.h>
-#include <string.h>
-#define VISIBLE getenv("CUDA_VISIBLE_DEVICES")
-int cuInit() { return 0; }
-int cuDeviceGetCount(int *count) { *count = (strlen(VISIBLE) + 1) / 41; return 0; }
-int cuDeviceGet(int *device, int index) { *device = index; return 0; }
-int cuDeviceGetUuid_v2(unsigned char *uuid, int device) {
-    return sscanf(VISIBLE + 41 * device + 38, "%2hhx", uuid + 15) != 1;
-}
-int cuCtxCreate_v2() { return 0; }
-int cuMemAlloc_v2() { return 0; }
-int cuMemsetD8_v2() { return 0; }
-int cuCtxSynchronize() { return 0; }
-"#;
-
-/// Runs `scripts/gpu-check`. NVML and CUDA are mocks, and the script must detect that there are no
-/// device files.
-#[test]
-#[ignore = "slow: jobs hold their GPUs for several seconds; needs cc and python3"]
-fn the_gpu_check_script_reports_passed_failed_and_skipped_checks() {
-    let home = Home::new();
-    std::os::unix::fs::symlink(fake_nvml_path(), home.path("libnvidia-ml.so.1"))
-        .expect("a link can be created");
-    FakeGpuScript::new(&home.path("gpus"), 2)
-        .and_then(|fake_nvml| fake_nvml.write())
-        .expect("the file can be written");
-    fs::write(home.path("cuda.c"), MOCK_CUDA).expect("a file can be written");
-    let mut cc = Command::new("cc");
-    cc.args(["-shared", "-fPIC", "-o", "libcuda.so.1", "cuda.c"]).current_dir(home.path(""));
-    assert!(cc.status().expect("install cc").success());
-    let mut gpu_check =
-        Command::new(Path::new(env!("CARGO_MANIFEST_DIR")).join("../scripts/gpu-check"));
-    gpu_check.env("YARD_BIN", crate::world::yard::program()).env("LD_LIBRARY_PATH", home.path(""));
-    let result =
-        gpu_check.env("YARD_FAKE_NVML", home.path("gpus")).output().expect("the script can be run");
-    let stdout = String::from_utf8_lossy(&result.stdout);
-    for line in [
-        "passed   inventory on n1",
-        "FAILED   devices on n1: a rank cannot open /dev/nvidiactl (",
-        "run `nvidia-modprobe -u -c 0`",
-        "passed   isolation on n1",
-        "passed   sharing on n1",
-        "passed   whole-node on n1",
-        "passed   drain on n1",
-        "skipped  compat on n1: needs --image",
-        " links on n1: ",
-        "skipped  link-down: needs --unplug",
-        "skipped  nccl: needs --cluster and two nodes",
-    ] {
-        assert!(
-            stdout.contains(line),
-            "{line}: {stdout}{}",
-            String::from_utf8_lossy(&result.stderr)
-        );
-    }
-    assert_eq!(result.status.code(), Some(1));
-    let result = gpu_check.args(["--only", "compat"]).output().expect("the script can be run");
-    assert!(String::from_utf8_lossy(&result.stderr).contains("nothing was verified"), "{result:?}");
-    assert_eq!(result.status.code(), Some(1));
 }
 
 #[test]

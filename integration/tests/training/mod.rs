@@ -10,6 +10,7 @@
 //! | `YARD_TRIALS` | power-loss runs per example with a shared directory; 10 by default |
 //! | `YARD_SEED` | chooses which host is powered off, and when |
 
+mod deepspeed;
 mod erased_hosts;
 mod failures;
 mod hangs;

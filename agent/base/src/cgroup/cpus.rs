@@ -1,10 +1,10 @@
 //! Selects exclusive CPUs for jobs.
 //!
-//! If possible, all of a job's CPUs come from one NUMA node. Best fit selects it: the NUMA node
-//! with the fewest free CPUs that still suffice. Whole cores are preferred to single hardware
-//! threads.
+//! Each GPU of a job gets an equal share of its CPUs, from those near that GPU. Otherwise all CPUs
+//! come from one NUMA node if possible. Best fit selects it: the NUMA node with the fewest free
+//! CPUs that still suffice. Whole cores are preferred to single hardware threads.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::Path;
 use std::str::FromStr;
@@ -132,6 +132,33 @@ impl CpuTopology {
         CpuTopology { numa_nodes, cores }
     }
 
+    /// Like [`CpuTopology::choose_cpus`], for a job with GPUs. `local_cpus` has the CPUs near each
+    /// of them. If too few of those are free, the remainder comes from any NUMA node.
+    pub fn choose_cpus_near(
+        &self,
+        taken_cpus: &CpuList,
+        count: usize,
+        local_cpus: &[CpuList],
+    ) -> Option<CpuList> {
+        let usable_cpus: BTreeSet<u32> =
+            self.numa_nodes.iter().flat_map(CpuList::numbers).collect();
+        let mut gpu_counts: BTreeMap<&BTreeSet<u32>, usize> = BTreeMap::new();
+        local_cpus.iter().for_each(|cpus| *gpu_counts.entry(&cpus.0).or_default() += 1);
+        let mut chosen = BTreeSet::new();
+        for (near_cpus, gpu_count) in gpu_counts {
+            let free_cpus = &(&(near_cpus & &usable_cpus) - &taken_cpus.0) - &chosen;
+            let share = count.saturating_mul(gpu_count).div_ceil(local_cpus.len());
+            let share = share.min(count - chosen.len()).min(free_cpus.len());
+            let other_cpus = CpuList(&usable_cpus - &free_cpus);
+            chosen.extend(self.choose_cpus(&other_cpus, share).unwrap_or_default().0);
+        }
+        if chosen.len() < count || count == 0 {
+            let unavailable_cpus = CpuList(&taken_cpus.0 | &chosen);
+            chosen.extend(self.choose_cpus(&unavailable_cpus, count - chosen.len())?.0);
+        }
+        Some(CpuList(chosen))
+    }
+
     /// Selects `count` CPUs that are not in `taken_cpus`; `None` if too few are free or `count` is
     /// 0.
     pub fn choose_cpus(&self, taken_cpus: &CpuList, count: usize) -> Option<CpuList> {
@@ -216,6 +243,28 @@ mod tests {
             let chosen = two_numa_node_topology().choose_cpus(&cpu_list(taken), count);
             let expected = (expected != "none").then(|| cpu_list(expected));
             assert_eq!(chosen, expected, "{count} CPUs, with {taken:?} taken");
+        }
+    }
+
+    #[test]
+    fn cpus_are_near_the_gpus_if_any_are_free_there() {
+        let (first, second) = ("0-3,8-11", "4-7,12-15");
+        for (taken, count, gpus, expected) in [
+            // Best fit alone would choose the first NUMA node.
+            ("0,8", 4, &[second][..], "4-5,12-13"),
+            ("", 8, &[first, second, second, second], "0,4-6,8,12-14"),
+            ("", 1, &[first, second], "0"),
+            ("4-6,12-14", 4, &[second], "0,7-8,15"),
+            // The kernel lists all CPUs for a device whose NUMA node is unknown.
+            ("4,12", 2, &["0-15"], "5,13"),
+            ("4,12", 2, &[], "5,13"),
+            ("0-14", 2, &[second], "none"),
+        ] {
+            let local_cpus: Vec<CpuList> = gpus.iter().copied().map(cpu_list).collect();
+            let chosen =
+                two_numa_node_topology().choose_cpus_near(&cpu_list(taken), count, &local_cpus);
+            let expected = (expected != "none").then(|| cpu_list(expected));
+            assert_eq!(chosen, expected, "{count} CPUs near {gpus:?}, with {taken:?} taken");
         }
     }
 

@@ -123,6 +123,9 @@ pub struct GrantedGpu {
     /// The GPU's index in the node's inventory.
     #[n(1)]
     pub index: u32,
+    /// The CPUs of the GPU's socket or NUMA node, as a list such as `0-3,8`; `None` if unknown.
+    #[n(2)]
+    pub local_cpus: Option<String>,
 }
 
 #[cfg(test)]
@@ -147,7 +150,7 @@ mod tests {
     }
 
     fn granted_gpu(uuid: &str) -> GrantedGpu {
-        GrantedGpu { uuid: uuid.into(), index: 0 }
+        GrantedGpu { uuid: uuid.into(), index: 0, local_cpus: None }
     }
 
     #[test]

@@ -12,17 +12,25 @@ use std::process::Command;
 use yard_agent_base::cgroup::GpuDeviceFiles;
 use yard_common::limits::IMAGE_NOTE_PREFIX;
 
-/// The name prefixes of the driver's compute, video and management libraries, as in NVIDIA's
-/// container toolkit.
-const DRIVER_LIBRARY_PREFIXES: [&str; 16] = [
+/// The name prefixes of the driver's compute, graphics, video and management libraries, as in
+/// NVIDIA's container toolkit.
+const DRIVER_LIBRARY_PREFIXES: [&str; 28] = [
+    "libEGL_nvidia.so",
+    "libGLESv1_CM_nvidia.so",
+    "libGLESv2_nvidia.so",
+    "libGLX_nvidia.so",
     "libcuda.so",
     "libcudadebugger.so",
     "libnvcuvid.so",
     "libnvidia-allocator.so",
     "libnvidia-cfg.so",
     "libnvidia-compiler.so",
+    "libnvidia-eglcore.so",
     "libnvidia-encode.so",
     "libnvidia-fatbinaryloader.so",
+    "libnvidia-glcore.so",
+    "libnvidia-glsi.so",
+    "libnvidia-glvkspirv.so",
     "libnvidia-gpucomp.so",
     "libnvidia-ml.so",
     "libnvidia-nscq.so",
@@ -31,13 +39,21 @@ const DRIVER_LIBRARY_PREFIXES: [&str; 16] = [
     "libnvidia-opticalflow.so",
     "libnvidia-pkcs11",
     "libnvidia-ptxjitcompiler.so",
+    "libnvidia-rtcore.so",
+    "libnvidia-tileiras.so",
+    "libnvidia-tls.so",
+    "libnvoptix.so",
 ];
-/// The driver's programs.
-const DRIVER_PROGRAMS: [&str; 4] = [
+/// The driver's programs, and the files through which EGL, Vulkan and OptiX find its libraries.
+const DRIVER_FILES: [&str; 8] = [
     "/usr/bin/nvidia-smi",
     "/usr/bin/nvidia-debugdump",
     "/usr/bin/nvidia-cuda-mps-control",
     "/usr/bin/nvidia-cuda-mps-server",
+    "/usr/share/glvnd/egl_vendor.d/10_nvidia.json",
+    "/usr/share/vulkan/icd.d/nvidia_icd.json",
+    "/etc/vulkan/icd.d/nvidia_icd.json",
+    "/usr/share/nvidia/nvoptix.bin",
 ];
 /// The device files that a process needs in order to use any GPU.
 const CONTROL_DEVICES: [&str; 3] = ["/dev/nvidiactl", "/dev/nvidia-uvm", "/dev/nvidia-uvm-tools"];
@@ -217,9 +233,7 @@ fn edits_without_cdi(minors: &[u32], tree: &ImageTree) -> MergedEdits {
         });
     }
     let devices = minors.iter().map(|minor| PathBuf::from(format!("/dev/nvidia{minor}")));
-    for path in
-        DRIVER_PROGRAMS.iter().map(PathBuf::from).filter(|path| path.exists()).chain(devices)
-    {
+    for path in DRIVER_FILES.iter().map(PathBuf::from).filter(|path| path.exists()).chain(devices) {
         let is_read_only = !path.starts_with("/dev");
         files.push(FileMount { source: path.clone(), target: path, is_read_only });
     }
@@ -296,10 +310,15 @@ mod tests {
             libcuda.so.1 (libc6) => /lib/i386-linux-gnu/libcuda.so.1
             libcuda.so.1 (libc6,x86-64) => /lib/x86_64-linux-gnu/libcuda.so.1
             libcuda.so (libc6,x86-64) => /usr/local/cuda/lib64/stubs/libcuda.so
-            libnvidia-ml.so.1 (libc6,AArch64) => /lib/libnvidia-ml.so.1";
+            libnvidia-ml.so.1 (libc6,AArch64) => /lib/libnvidia-ml.so.1
+            libnvidia-tileiras.so.590.1 (libc6,x86-64) => /lib/libnvidia-tileiras.so.590.1
+            libEGL.so.1 (libc6,x86-64) => /lib/libEGL.so.1
+            libEGL_nvidia.so.0 (libc6,x86-64) => /lib/libEGL_nvidia.so.0";
         let expected = [
             ("libcuda.so.1", "/lib/x86_64-linux-gnu/libcuda.so.1".into()),
             ("libnvidia-ml.so.1", "/lib/libnvidia-ml.so.1".into()),
+            ("libnvidia-tileiras.so.590.1", "/lib/libnvidia-tileiras.so.590.1".into()),
+            ("libEGL_nvidia.so.0", "/lib/libEGL_nvidia.so.0".into()),
         ];
         assert_eq!(parse_driver_libraries(listing), expected);
     }

@@ -29,7 +29,7 @@ mod gpus;
 mod host_paths;
 mod library_cache;
 mod namespaces;
-mod nccl;
+pub mod nccl;
 mod owners;
 mod probe;
 mod tree;

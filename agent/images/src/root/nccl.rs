@@ -20,15 +20,20 @@ pub(super) fn node_files() -> Vec<String> {
     if !is_public_file(CONFIG_PATH) {
         return Vec::new();
     }
-    let mut bytes = Vec::new();
-    let _ = File::open(CONFIG_PATH).map(|file| file.take(TEXT_BYTES_MAX).read_to_end(&mut bytes));
-    let text = String::from_utf8_lossy(&bytes);
-    let named_files = FILE_VARIABLES.iter().filter_map(|variable| {
-        // NCCL uses the first line that sets a variable.
-        text.lines().find_map(|line| line.strip_prefix(variable)?.strip_prefix('='))
-    });
+    let named_files = FILE_VARIABLES.into_iter().filter_map(configured_value);
     let named_files = named_files.filter(|path| is_public_file(path));
-    std::iter::once(CONFIG_PATH).chain(named_files).map(String::from).collect()
+    std::iter::once(CONFIG_PATH.to_string()).chain(named_files).collect()
+}
+
+/// The value that the node's configuration file gives to a variable of NCCL.
+#[must_use]
+pub fn configured_value(variable: &str) -> Option<String> {
+    let file = is_public_file(CONFIG_PATH).then(|| File::open(CONFIG_PATH))?.ok()?;
+    let mut bytes = Vec::new();
+    file.take(TEXT_BYTES_MAX).read_to_end(&mut bytes).ok()?;
+    let text = String::from_utf8_lossy(&bytes);
+    // NCCL uses the first line that sets a variable.
+    text.lines().find_map(|line| line.strip_prefix(variable)?.strip_prefix('=')).map(String::from)
 }
 
 fn is_public_file(path: &str) -> bool {

@@ -13,6 +13,7 @@ use std::path::Path;
 use yard_agent_base::cgroup::GrantedGpu;
 use yard_agent_base::python_package;
 use yard_agent_base::shim_dir::METRICS_SOCKET;
+use yard_agent_images::root::nccl;
 use yard_core::launch::Variable;
 
 /// The variables of one process.
@@ -58,6 +59,9 @@ impl Sandbox {
             set_variable(&mut env, "YARD_MASTER_PORT", context.rendezvous_port);
         }
         add_expanded_variables(&self.launch.launcher_variables, &mut env);
+        if self.launch.interface.is_none() {
+            prefer_configured_interface(&mut env, nccl::configured_value);
+        }
         let job_env = self.launch.env.iter();
         env.extend(job_env.map(|variable| (variable.name.to_string(), variable.value.to_string())));
         match &self.virtual_env {
@@ -232,6 +236,16 @@ impl Sandbox {
             // By default, CUDA numbers the GPUs fastest first.
             set_variable(env, "CUDA_DEVICE_ORDER", "PCI_BUS_ID");
         }
+        // DeepSpeed numbers its GPUs from 0, unless its wrapper passes these indices.
+        let is_deepspeed = self.launch.wrappers.iter().any(|wrapper| &*wrapper.name == "deepspeed");
+        if is_deepspeed && !visible_gpus.iter().any(|gpu| gpu.uuid.starts_with("MIG-")) {
+            let indices = visible_gpus.iter().map(|gpu| self.cuda_index_of(gpu, is_in_image));
+            let indices: Vec<usize> = indices.collect();
+            if !indices.iter().copied().eq(0..indices.len()) {
+                let indices: Vec<String> = indices.iter().map(usize::to_string).collect();
+                set_variable(env, "YARD_GPU_INDICES", indices.join(","));
+            }
+        }
     }
 
     /// A GPU's name in `CUDA_VISIBLE_DEVICES`.
@@ -255,6 +269,15 @@ impl Sandbox {
         } else {
             gpu.index as usize
         }
+    }
+}
+
+/// Replaces a detected interface with the one that the operator has chosen for NCCL, which would
+/// otherwise prefer the variable to its configuration file.
+fn prefer_configured_interface(env: &mut Variables, configured_value: fn(&str) -> Option<String>) {
+    const NAME: &str = "NCCL_SOCKET_IFNAME";
+    if env.contains_key(NAME) {
+        env.extend(configured_value(NAME).map(|interface| (NAME.to_string(), interface)));
     }
 }
 
@@ -293,5 +316,14 @@ mod tests {
         for local_rank in [2, u32::MAX] {
             assert!(gpus_of_rank(&gpus, local_rank, 2).is_empty(), "{local_rank}");
         }
+    }
+
+    #[test]
+    fn the_interface_in_nccls_configuration_replaces_a_detected_one() {
+        let mut env = Variables::from([("NCCL_SOCKET_IFNAME".into(), "=eth0".into())]);
+        prefer_configured_interface(&mut env, |_| None);
+        assert_eq!(env["NCCL_SOCKET_IFNAME"], "=eth0");
+        prefer_configured_interface(&mut env, |_| Some("bond0".into()));
+        assert_eq!(env["NCCL_SOCKET_IFNAME"], "bond0");
     }
 }

@@ -38,10 +38,7 @@ impl Sandbox {
         let Some(port) = &self.nccl_ras_port else { return };
         let directory = self.shim_dir.join(FLIGHT_RECORDER_DIR);
         let path_of = |name: &str| directory.join(name).display().to_string();
-        // Set only the new name of this setting, since PyTorch warns whenever the old name is set.
-        if !env.contains_key("TORCH_NCCL_TRACE_BUFFER_SIZE") {
-            set_default(env, &["TORCH_FR_BUFFER_SIZE"], FLIGHT_RECORDER_ENTRY_COUNT);
-        }
+        set_buffer_size(env);
         let dump_path = path_of(&dump_prefix(context.task, context.attempt));
         set_default(
             env,
@@ -66,9 +63,38 @@ impl Sandbox {
     }
 }
 
+/// Sets the size of the flight recorder. PyTorch before 2.8 reads only the old name of this setting,
+/// and later versions warn if it is set. The images of NVIDIA and PyTorch state their version.
+fn set_buffer_size(env: &mut Variables) {
+    let version = env.get("PYTORCH_VERSION").and_then(|text| {
+        let mut numbers = text.split('.').map(|number| number.parse::<u32>().ok());
+        numbers.next()?.zip(numbers.next()?)
+    });
+    let names = ["TORCH_FR_BUFFER_SIZE", "TORCH_NCCL_TRACE_BUFFER_SIZE"];
+    let is_old = version.is_some_and(|version| version < (2, 8));
+    if !names.iter().any(|name| env.contains_key(*name)) {
+        set_default(env, &names[..=usize::from(is_old)], FLIGHT_RECORDER_ENTRY_COUNT);
+    }
+}
+
 /// Sets each variable in `names` to `value`, unless any of these variables is already set.
 fn set_default(env: &mut Variables, names: &[&str], value: &str) {
     if !names.iter().any(|name| env.contains_key(*name)) {
         env.extend(names.iter().map(|name| (name.to_string(), value.to_string())));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_an_old_pytorch_gets_the_old_name_of_the_buffer_size() {
+        for (version, is_old) in [("2.6.0a0+ecf3bae", true), ("2.10.0", false), ("", false)] {
+            let mut env = Variables::from([("PYTORCH_VERSION".into(), version.into())]);
+            set_buffer_size(&mut env);
+            assert!(env.contains_key("TORCH_FR_BUFFER_SIZE"));
+            assert_eq!(env.contains_key("TORCH_NCCL_TRACE_BUFFER_SIZE"), is_old, "{version}");
+        }
     }
 }

@@ -33,7 +33,14 @@ def measure(rank: int, size: int, store: str) -> str:
     numbers[0].item()
     sent = ROUNDS * BYTES * 2 * (size - 1) / size
     rate = sent * 8 / (time.monotonic() - began) / 1e9
-    return f"all-reduce over {size} nodes with {backend}: {rate:.2f} Gbit/s"
+    transport = f" over {nccl_transport()}" if has_gpu else ""
+    return f"all-reduce over {size} nodes with {backend}{transport}: {rate:.2f} Gbit/s"
+
+
+def nccl_transport() -> str:
+    """NCCL keeps the RDMA devices open if it uses them."""
+    files = [os.path.realpath(f"/proc/self/fd/{name}") for name in os.listdir("/proc/self/fd")]
+    return "RDMA" if any("/infiniband/uverbs" in file for file in files) else "TCP"
 
 
 def give_up() -> None:

@@ -139,3 +139,15 @@ fn a_reset_accepts_the_present_state_but_no_later_change() {
     readings[2] = up("c", 100);
     assert_eq!(node.poll_twice(&readings).len(), 1);
 }
+
+#[test]
+fn a_cabled_port_that_was_never_active_warns_until_it_is_accepted() {
+    let mut node = Node::new();
+    let inactive = |name| LinkReading { state: LinkState::Inactive("INIT".into()), ..down(name) };
+    let readings = [up("a", 400), inactive("b")];
+    let expected = ["LinkDegraded: b is cabled, but has never been active (INIT)"];
+    assert_eq!(node.poll_twice(&readings), expected);
+    node.tracker.reset(/* reset_number */ 1, &readings);
+    assert_eq!(node.poll_twice(&readings), NO_CONDITIONS);
+    assert_eq!(node.poll_twice(&[inactive("a"), inactive("b")]), ["LinkDown: a is down (INIT)"]);
+}

@@ -202,7 +202,8 @@ fn start_with_gpus() -> (Cluster, String) {
         let other_lines: Vec<&str> =
             settings.lines().filter(|line| !line.starts_with("gpus")).collect();
         format!(
-            "gpus_fake = 3\n{}\n[images]\ncdi_dirs = [{cdi_dir:?}]\n{EXTRA_DEVICES_SETTING}",
+            "gpus_fake = 3\ngpu_ids = \"uuid\"\n{}\n\
+             [images]\ncdi_dirs = [{cdi_dir:?}]\n{EXTRA_DEVICES_SETTING}",
             other_lines.join("\n")
         )
     });

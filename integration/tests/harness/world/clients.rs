@@ -335,8 +335,8 @@ fn submit_request(request_id: u128, file_number: u64, fields: String) -> v1::Sub
 fn gpu_locking_job_fields(gpu_lock_dir: &Path, file_number: u64) -> String {
     let dir = gpu_lock_dir.display();
     let command = format!(
-        "exec 9>{dir}/$CUDA_VISIBLE_DEVICES; flock -n 9 || echo $YARD_JOB_ID >>{dir}/twice; \
-         exec sleep 0.05"
+        "exec 9>{dir}/$YARD_NODE_NAME-$CUDA_VISIBLE_DEVICES; \
+         flock -n 9 || echo $YARD_JOB_ID >>{dir}/twice; exec sleep 0.05"
     );
     let gpus = if can_job_start(file_number) { 1 } else { GPU_COUNT + 1 };
     let resources = format!("resources: {{ gpus: {gpus}, cpus: 0.1, memory: 32MiB }}\n");
