@@ -141,7 +141,7 @@ need_training() {
   "$YARD_TRAINING/bin/pip" install --quiet --root-user-action=ignore tensorboard peft trl
 }
 
-# need_recipes: the environments that only the recipes and the tests of DeepSpeed need, in target/frameworks. Call
+# need_recipes: the environments of DeepSpeed and CNTK, in target/frameworks. Call
 # need_training first: DeepSpeed uses its PyTorch.
 need_recipes() {
   local deepspeed="$PWD/target/frameworks/deepspeed" cntk="$PWD/target/frameworks/cntk" mpi

@@ -240,6 +240,8 @@ pub const HANG_GROUPS_LISTED_MAX: usize = 256;
 /// How long an attempt with `auto_resume` must have run before an explanation warns that it has no
 /// regular rhythm of progress, in milliseconds.
 pub const RHYTHM_EXPECTED_AFTER_MS: u64 = 60_000;
+/// The running jobs whose nodes one request probes for their step and loss. Older jobs show none.
+pub const TRAINING_STATUSES_MAX: usize = 100;
 /// How long the measurement of an attempt's *straggler*, the rank that slows the others down, is
 /// cached, in milliseconds.
 pub const STRAGGLER_CACHE_MS: u64 = 60_000;

@@ -11,17 +11,20 @@ use std::time::Duration;
 use tokio::time::timeout;
 use yard_common::capability;
 use yard_common::id::AllocationId;
+use yard_common::state::NodeState;
 use yard_core::state::State;
 use yard_proto::internal::agent_data_message::Payload as AgentPayload;
 use yard_proto::internal::{ProbeAssignmentRequest, coordinator_data_message};
 use yard_watchdog::fold::Observation;
-use yard_watchdog::probe::{NodeProbeAnswer, ProbeAnswer, ProbeRequest};
+use yard_watchdog::probe::{NodeProbeAnswer, ProbeAnswer, ProbeRequest, TrainingStatus};
 use yard_watchdog::stack::{Process, RankStacks};
 
 /// How long a node may take to answer a probe without stacks.
 const PROGRESS_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long a node may take to answer a probe with stacks, in addition to the sampling itself.
 const STACKS_TIMEOUT: Duration = Duration::from_secs(40);
+/// How long a list of jobs waits for their steps.
+const TRAINING_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// Probes the nodes of an attempt, and combines their answers into one observation. The observation
 /// is empty if the attempt is over.
@@ -57,6 +60,33 @@ pub(crate) async fn for_each_answer_within(
         for node in pending_nodes {
             consume(NodeProbeAnswer { node, probe: Err("the node does not answer".into()) });
         }
+    }
+}
+
+/// The step and the loss of a running attempt. Programs log them on their first rank, or on the
+/// last stage of a pipeline, so only the first and the last node are probed.
+pub(crate) async fn probe_training(
+    coordinator: &LocalCoordinator,
+    state: &State,
+    id: AllocationId,
+) -> Option<TrainingStatus> {
+    let allocation = state.allocations.get(id)?;
+    let (task, attempt) = allocation.remaining_chain().tasks().next()?;
+    let nodes: Vec<_> = allocation.assignments.iter().map(|it| (it.node, it.group_index)).collect();
+    let key = (allocation.job, task, attempt);
+    let locations = assignment_locations(&state.jobs[allocation.job], id, &nodes, key);
+    let locations = &locations;
+    let probe = |index: Option<usize>| async move {
+        let is_up = |node| state.nodes.get(node).is_some_and(|node| node.state == NodeState::Up);
+        let location = locations.get(index?).filter(|location| is_up(location.node))?;
+        let answer = probe_node(coordinator, state, location, ProbeRequest::default());
+        timeout(TRAINING_TIMEOUT, answer).await.ok()?.ok()?.training
+    };
+    let last_index = locations.len().checked_sub(1).filter(|index| *index > 0);
+    let (first, last) = tokio::join!(probe(Some(0)), probe(last_index));
+    match (first, last) {
+        (Some(first), _) if first.step.is_some() => Some(first),
+        (first, last) => last.or(first),
     }
 }
 

@@ -420,6 +420,11 @@ pub const RESUMES_WITHOUT_PROGRESS_MAX: u32 = 3;
 pub const PROGRESS_RUNTIME_MS_MIN: u64 = 60_000;
 /// How many times in all `auto_resume` restarts one task.
 pub const RESUMES_MAX: u32 = 10_000;
+/// How many times `auto_resume` restarts a task for an uncertain hang at one step. A further hang
+/// at that step is only reported.
+pub const UNCERTAIN_RESTARTS_PER_STEP_MAX: usize = 2;
+/// Like [`UNCERTAIN_RESTARTS_PER_STEP_MAX`], for all steps together, until the task gets further.
+pub const UNCERTAIN_RESTARTS_MAX: usize = 8;
 /// How long a failed task waits for its diagnosis. After that, its error counts as unknown.
 pub const DIAGNOSIS_TIMEOUT_MS: u64 = 60_000;
 /// The most tasks of one job for which `auto_resume` keeps a record. The retry policy decides about

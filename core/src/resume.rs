@@ -1,17 +1,31 @@
-//! `auto_resume`: whether a task restarts after a hang or an error that is probably transient
-//! (docs/adr/0098).
+//! `auto_resume`: whether a task restarts after a hang or an error (docs/adr/0098, docs/adr/0114).
 //!
 //! A task restarts at most `RESUMES_MAX` times in all, and at most `RESUMES_WITHOUT_PROGRESS_MAX`
 //! times in a row without making progress. These restarts use none of its retries. If `auto_resume`
 //! declines, the job's `retry` policy decides as usual.
 //!
 //! A *step* in this module is a training step.
+//!
+//! - `saves`: whether checkpoints show that training has advanced
+//! - `uncertain`: the restarts for hangs that may be silent work
+//! - `streak`: the nodes that consecutive failures have in common
+//! - `legacy`: the decision below the feature level `RESUME_RULES`
+
+mod legacy;
+mod saves;
+mod streak;
+mod uncertain;
+
+pub use saves::Saves;
+pub use streak::FailureStreak;
+pub use uncertain::UncertainRestarts;
 
 use crate::limits::{RESUMES_MAX, RESUMES_WITHOUT_PROGRESS_MAX};
 use crate::mutant;
 use crate::state::Job;
-use crate::watchdog::{Diagnosis, ErrorKind};
+use crate::watchdog::{Diagnosis, ErrorKind, Pace};
 use minicbor::{Decode, Encode};
+use saves::is_beyond;
 use yard_common::ExitCause;
 use yard_common::id::{AllocationId, AttemptNumber, TaskIndex};
 use yard_common::spec::JobSpec;
@@ -35,9 +49,19 @@ pub struct ResumeRecord {
     /// The highest step at which an attempt has failed.
     #[n(4)]
     pub highest_failed_step: Option<u64>,
-    /// The step of the last checkpoint that a failed attempt saved.
+    /// The highest [`Saves::position`] at a failure. Below the feature level `RESUME_RULES`, the
+    /// step of the last checkpoint that a failed attempt saved; the fields below are `None` then.
     #[n(5)]
     pub checkpoint_step: Option<u64>,
+    /// The pace that the task's attempts have shown.
+    #[n(6)]
+    pub pace: Option<Pace>,
+    /// The latest restarts for uncertain hangs.
+    #[n(7)]
+    pub uncertain_restarts: Option<UncertainRestarts>,
+    /// The latest consecutive failures; `None` for a task on one node.
+    #[n(8)]
+    pub streak: Option<FailureStreak>,
 }
 
 /// A failed attempt that the leader has yet to diagnose.
@@ -52,6 +76,9 @@ pub struct UndiagnosedAttempt {
     /// The step of the attempt's last checkpoint; `None` if it saved none.
     #[n(2)]
     pub checkpoint_step: Option<u64>,
+    /// The task's checkpoints at the failure. Always `None` below the feature level `RESUME_RULES`.
+    #[n(3)]
+    pub saves: Option<Saves>,
 }
 
 /// A failure, and what `auto_resume` did about it.
@@ -76,7 +103,7 @@ pub enum ResumeDecision {
     /// The task restarts.
     #[n(0)]
     Resume,
-    /// The error is not a transient one.
+    /// The error is not a transient one, and training had not advanced to a new checkpoint.
     #[n(1)]
     NotTransient,
     /// The previous failure was the same error at the same step.
@@ -106,8 +133,8 @@ pub fn follows_queue_default(spec: &JobSpec) -> bool {
 }
 
 impl Job {
-    /// The `auto_resume` record of a task; `None` if `auto_resume` has handled no failure of the
-    /// task, or the record was dropped after the task finished.
+    /// The `auto_resume` record of a task; `None` if it knows neither a failure nor the pace of
+    /// the task, or the record was dropped after the task finished.
     #[must_use]
     pub fn resume_record(&self, task: TaskIndex) -> Option<&ResumeRecord> {
         self.resumes.as_ref()?.get(&task)
@@ -132,30 +159,29 @@ impl ResumeRecord {
         self.last_failure.as_ref().is_some_and(|failure| failure.attempt >= attempt)
     }
 
-    /// Decides whether to restart after a failure, and remembers that failure. `checkpoint_step` is
-    /// the step of the last checkpoint that the failed attempt saved.
-    pub fn record_failure(
+    /// Decides whether to restart after a failure, and remembers that failure.
+    pub(crate) fn record_failure(
         &mut self,
         attempt: AttemptNumber,
         diagnosis: Diagnosis,
-        checkpoint_step: Option<u64>,
+        saves: Option<Saves>,
     ) -> ResumeDecision {
-        // A program that does not number its checkpoints reports each as step 0.
-        let has_new_checkpoint =
-            checkpoint_step > self.checkpoint_step || checkpoint_step == Some(0);
-        // If the checkpoint's step is higher than the step of the failure, the program evidently
-        // counts its steps per epoch, but numbers its checkpoints across epochs. Two failures at
-        // the same step number may then be in different epochs.
-        let is_step_ambiguous = has_new_checkpoint && checkpoint_step > diagnosis.step;
+        let has_trained = saves.is_some_and(|saves| saves.show_training(self, &diagnosis));
+        let has_advanced = has_trained || saves.is_some_and(|saves| saves.show_advance(self));
         // A program may keep checkpoints that the cluster does not know of, so a failure at a later
         // step than all before it counts as progress too.
-        let has_progressed = has_new_checkpoint || diagnosis.step > self.highest_failed_step;
+        let has_progressed = has_advanced || is_beyond(diagnosis.step, self.highest_failed_step);
+        // A checkpoint without a step may be the same one, saved again.
+        let has_newer_step = has_trained || has_advanced && saves.is_some_and(Saves::has_step);
+        let is_repeated = self.is_repeated(&diagnosis) && !has_newer_step;
+        // A repeated error may still be a node's, until the gang has tried other nodes.
+        let may_try_other_nodes = self.streak.as_ref().is_some_and(FailureStreak::may_try_others);
         let is_at_limit = self.resume_count >= RESUMES_MAX
             || !has_progressed && self.resumes_without_progress >= RESUMES_WITHOUT_PROGRESS_MAX;
-        let decision = if diagnosis.kind == ErrorKind::Program && !mutant!("program_error_resumed")
-        {
+        let is_final_error = diagnosis.kind == ErrorKind::Program && !has_trained;
+        let decision = if is_final_error && !mutant!("program_error_resumed") {
             ResumeDecision::NotTransient
-        } else if self.is_repeated(&diagnosis) && !is_step_ambiguous {
+        } else if is_repeated && !may_try_other_nodes {
             ResumeDecision::Repeated
         } else if is_at_limit && !mutant!("resumed_without_progress") {
             ResumeDecision::NoProgress
@@ -165,15 +191,52 @@ impl ResumeRecord {
         if has_progressed {
             self.resumes_without_progress = 0;
         }
-        if decision == ResumeDecision::Resume {
-            self.resume_count = self.resume_count.saturating_add(1);
-            self.resumes_without_progress += u32::from(!has_progressed);
-        }
-        self.undiagnosed = None;
-        self.checkpoint_step = checkpoint_step.or(self.checkpoint_step);
+        self.resumes_without_progress +=
+            u32::from(decision == ResumeDecision::Resume && !has_progressed);
+        self.checkpoint_step = self.checkpoint_step.max(saves.map(|saves| saves.position));
         self.highest_failed_step = self.highest_failed_step.max(diagnosis.step);
-        self.last_failure = Some(DiagnosedFailure { attempt, diagnosis, decision });
+        self.remember(DiagnosedFailure { attempt, diagnosis, decision }, has_progressed);
         decision
+    }
+
+    /// Remembers a restart for an uncertain hang, which counts toward none of the limits that end
+    /// a task.
+    pub(crate) fn record_uncertain_hang(
+        &mut self,
+        attempt: AttemptNumber,
+        diagnosis: Diagnosis,
+        saves: Option<Saves>,
+    ) {
+        let earlier_restarts = self.uncertain_restarts.take();
+        let has_progressed = earlier_restarts
+            .as_ref()
+            .is_none_or(|restarts| restarts.are_left_behind(diagnosis.step, saves));
+        let mut restarts = earlier_restarts.filter(|_| !has_progressed).unwrap_or_default();
+        restarts.add(diagnosis.step, saves);
+        self.uncertain_restarts = Some(restarts);
+        let decision = ResumeDecision::Resume;
+        self.remember(DiagnosedFailure { attempt, diagnosis, decision }, has_progressed);
+    }
+
+    /// Merges the pace of the running attempt with that of the earlier ones.
+    pub(crate) fn record_pace(&mut self, pace: Pace) {
+        let known = self.pace.unwrap_or_default();
+        self.pace = Some(Pace {
+            interval_ms: pace.interval_ms,
+            longest_pause_ms: pace.longest_pause_ms.max(known.longest_pause_ms),
+            startup_ms: pace.startup_ms.max(known.startup_ms),
+        });
+    }
+
+    fn remember(&mut self, failure: DiagnosedFailure, has_progressed: bool) {
+        if let Some(streak) = &mut self.streak {
+            let previous = self.last_failure.as_ref().map(|previous| &previous.diagnosis);
+            streak.judge(&failure.diagnosis, previous, has_progressed);
+        }
+        let is_resumed = failure.decision == ResumeDecision::Resume;
+        self.resume_count = self.resume_count.saturating_add(is_resumed.into());
+        self.undiagnosed = None;
+        self.last_failure = Some(failure);
     }
 
     /// Whether the last failure was the same error at the same step. Returns `false` if the job has

@@ -5,10 +5,11 @@
 //! attempt history takes it from the command.
 
 use crate::encoding::chained_hash;
+use crate::feature;
 use crate::state::Allocation;
 use minicbor::bytes::ByteVec;
 use minicbor::{Decode, Encode};
-use yard_common::id::{AllocationId, AttemptNumber, JobId, NodeId, TaskIndex};
+use yard_common::id::{AllocationId, AttemptNumber, FeatureLevel, JobId, NodeId, TaskIndex};
 
 /// A conclusion of the leader's watchdog about one attempt.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -49,6 +50,23 @@ pub enum Conclusion {
     /// The attempt has ended, and this is why.
     #[n(3)]
     Diagnosed(#[n(0)] Diagnosis),
+    /// The running attempt has this pace, which the task's later attempts inherit.
+    #[n(4)]
+    Paced(#[n(0)] Pace),
+}
+
+/// How fast a task usually makes progress, and for how long it is known to pause.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct Pace {
+    /// The usual time between two signs of progress.
+    #[n(0)]
+    pub interval_ms: u64,
+    /// The longest pause after which an attempt made progress again.
+    #[n(1)]
+    pub longest_pause_ms: u64,
+    /// The longest time that an attempt needed to begin its regular progress.
+    #[n(2)]
+    pub startup_ms: u64,
 }
 
 /// A running attempt's lack of progress.
@@ -67,6 +85,10 @@ pub struct Hang {
     /// will not.
     #[n(3)]
     pub restart_at_ms: Option<u64>,
+    /// `Some(true)` if the attempt might still continue without help. Always `None` below the
+    /// feature level `RESUME_RULES`.
+    #[n(4)]
+    pub uncertain_marker: Option<bool>,
 }
 
 /// The rank that caused a hang or a failure. Each text has at most `CULPRIT_TEXT_BYTES_MAX` bytes.
@@ -106,6 +128,10 @@ pub struct Diagnosis {
     /// for.
     #[n(3)]
     pub culprit: Option<Culprit>,
+    /// `Some(true)` for a GPU error that is no evidence about the culprit's node, because a bug of
+    /// the program can cause it too. Always `None` below the feature level `RESUME_RULES`.
+    #[n(4)]
+    pub ambiguous_marker: Option<bool>,
 }
 
 /// The kinds of errors that `auto_resume` distinguishes.
@@ -138,10 +164,29 @@ pub enum ErrorKind {
     Unknown,
 }
 
+impl WatchdogCommand {
+    /// The feature level that the conclusion needs.
+    #[must_use]
+    pub fn required_level(&self) -> FeatureLevel {
+        let needs_resume_rules = match &self.conclusion {
+            Conclusion::Hung(hang) => hang.uncertain_marker.is_some(),
+            Conclusion::Diagnosed(diagnosis) => diagnosis.ambiguous_marker.is_some(),
+            Conclusion::Paced(_) => true,
+            Conclusion::Recovered | Conclusion::Restart => false,
+        };
+        if needs_resume_rules { feature::RESUME_RULES } else { feature::AUTO_RESUME }
+    }
+}
+
 impl Diagnosis {
     /// The diagnosis of an attempt whose logs could not be read, or were not diagnosed in time.
-    pub const UNKNOWN: Diagnosis =
-        Diagnosis { kind: ErrorKind::Unknown, signature: 0, step: None, culprit: None };
+    pub const UNKNOWN: Diagnosis = Diagnosis {
+        kind: ErrorKind::Unknown,
+        signature: 0,
+        step: None,
+        culprit: None,
+        ambiguous_marker: None,
+    };
 
     /// The diagnosis of an attempt that was stopped for a hang or a stall. `hang` is `None` if
     /// `stall.kill` stopped it before the watchdog had examined it.
@@ -155,7 +200,27 @@ impl Diagnosis {
             signature: chained_hash(0, &function_and_file),
             step: hang.and_then(|hang| hang.step),
             culprit,
+            ambiguous_marker: None,
         }
+    }
+
+    /// The culprit's node, unless no node can cause this kind of error.
+    #[must_use]
+    pub fn suspected_node(&self) -> Option<NodeId> {
+        match self.kind {
+            ErrorKind::Program | ErrorKind::Storage | ErrorKind::Unknown => None,
+            ErrorKind::Hang
+            | ErrorKind::CollectiveTimeout
+            | ErrorKind::Gpu
+            | ErrorKind::Network
+            | ErrorKind::Crash => self.culprit.as_ref().map(|culprit| culprit.node),
+        }
+    }
+
+    /// Whether the error itself is evidence about the culprit's node: its GPU or driver has failed.
+    #[must_use]
+    pub fn shows_node_fault(&self) -> bool {
+        self.kind == ErrorKind::Gpu && self.ambiguous_marker.is_none()
     }
 }
 

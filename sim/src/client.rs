@@ -192,7 +192,7 @@ impl World {
             self.workload.draw_submission(request_number, wall_ms, &known_jobs);
         self.maybe_make_search_or_batch_job(&mut submission.compiled, &mut behavior);
         self.maybe_manage_checkpoints(&mut submission.compiled, &mut behavior);
-        self.maybe_enable_auto_resume(&mut submission.compiled);
+        self.maybe_enable_auto_resume(&mut submission.compiled, &behavior);
         let should_submit = known_jobs.is_empty() || self.workload.draw_below(100) < 62;
         let choice = if should_submit {
             (Command::Job(JobCommand::Submit(Box::new(submission))), Some(behavior))

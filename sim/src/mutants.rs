@@ -383,6 +383,7 @@ pub const MUTANTS: &[Mutant] = &[
         "a late restart stops an attempt that has recovered",
         "watchdog_stops_justified",
     ),
+    mutant("any_culprit_blamed", "the node of any culprit gets an incident", "incidents_justified"),
     mutant(
         "program_error_resumed",
         "auto_resume restarts a task after an error of its program",

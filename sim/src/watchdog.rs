@@ -5,6 +5,7 @@
 //! Only seeds from [`FIRST_WATCHDOG_SEED`] on have such jobs and commands, so that lower seeds
 //! still reproduce the same runs.
 
+use crate::ground_truth::JobBehavior;
 use crate::rng::{Rng, hash_words};
 use crate::world::{Phase, World};
 use yard_common::ExitCause;
@@ -12,6 +13,7 @@ use yard_common::id::{AllocationId, NodeId};
 use yard_common::state::TaskState;
 use yard_core::command::{Command, Object};
 use yard_core::event::{ApplyResult, Event};
+use yard_core::feature;
 use yard_core::job::CompiledJob;
 use yard_core::resume::ResumeDecision;
 use yard_core::state::{Allocation, State};
@@ -35,13 +37,20 @@ const ERROR_KINDS: [ErrorKind; 7] = [
 
 impl World {
     /// Gives `auto_resume` to about half of the jobs.
-    pub(crate) fn maybe_enable_auto_resume(&mut self, compiled: &mut CompiledJob) {
+    pub(crate) fn maybe_enable_auto_resume(
+        &mut self,
+        compiled: &mut CompiledJob,
+        behavior: &JobBehavior,
+    ) {
         // Simulated tasks stall at random even after the last fault, and their checkpoints preserve
         // no work. So a long task would be stopped by `stall.kill` and resumed forever.
         let might_never_finish =
             compiled.stall_timeout_ms.is_some() && compiled.checkpoint.is_some();
         if self.scenario.has_watchdog && !might_never_finish && self.rng.chance_permille(500) {
-            compiled.auto_resume_marker = Some(true);
+            // So would a task that always fails, since each attempt saves a higher step.
+            let always_fails = behavior.failure_rates.error_permille >= 1_000;
+            compiled.auto_resume_marker =
+                (!always_fails || compiled.checkpoint.is_none()).then_some(true);
         }
     }
 
@@ -59,7 +68,10 @@ impl World {
             }));
             commands.extend(self.draw_repeated_command());
         }
-        for command in commands {
+        for mut command in commands {
+            if state.feature_level >= feature::RESUME_RULES {
+                weaken_evidence(&mut command);
+            }
             self.watchdog_commands.push_front(command.clone());
             self.propose_as_leader(leader_index, Command::Watchdog(Box::new(command)));
         }
@@ -124,6 +136,18 @@ impl World {
     }
 }
 
+/// Makes the hangs of half of the attempts uncertain, and the GPU errors of a quarter ambiguous.
+fn weaken_evidence(command: &mut WatchdogCommand) {
+    let quarter = hash_words(&[command.allocation.0]) % 4;
+    match &mut command.conclusion {
+        Conclusion::Hung(hang) => hang.uncertain_marker = (quarter < 2).then_some(true),
+        Conclusion::Diagnosed(diagnosis) => {
+            diagnosis.ambiguous_marker = (quarter == 0).then_some(true);
+        }
+        Conclusion::Recovered | Conclusion::Restart | Conclusion::Paced(_) => {}
+    }
+}
+
 /// The coverage point that an event of `command` has reached, given the state after it.
 fn coverage_point(state: &State, command: &Command, event: &Event) -> Option<&'static str> {
     let is_from_watchdog = matches!(command, Command::Watchdog(_));
@@ -173,7 +197,13 @@ fn draw_placed_attempt_command(
         (false, 0..40) | (true, 0..10) => {
             let culprit = draw_culprit(rng, node);
             let step = draw_step(rng);
-            Conclusion::Hung(Hang { since_ms: now_ms, step, culprit, restart_at_ms: Some(now_ms) })
+            Conclusion::Hung(Hang {
+                since_ms: now_ms,
+                step,
+                culprit,
+                restart_at_ms: Some(now_ms),
+                uncertain_marker: None,
+            })
         }
         (true, 10..70) | (false, 40) => Conclusion::Restart,
         (true, 70..85) | (false, 41) => Conclusion::Recovered,
@@ -191,6 +221,7 @@ fn draw_diagnosis(rng: &mut Rng, node: NodeId) -> Diagnosis {
         signature: rng.between(1, 2),
         step: draw_step(rng),
         culprit: draw_culprit(rng, node),
+        ambiguous_marker: None,
     }
 }
 

@@ -197,6 +197,11 @@ impl AttemptLogs {
         self.open_unlisted(yard_steps::record::RECORDS_FILE)
     }
 
+    /// Opens the last output of the attempt's failed steps for reading; `None` if there is none.
+    pub fn open_step_tails(&self) -> Option<LogStreamReader> {
+        self.open_unlisted(yard_steps::tails::TAILS_FILE)
+    }
+
     /// Opens a file of the attempt that [`AttemptLogs::streams`] does not list.
     fn open_unlisted(&self, name: &str) -> Option<LogStreamReader> {
         let path = self.directory.join(name);

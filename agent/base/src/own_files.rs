@@ -46,7 +46,7 @@ pub const JOB_LOGS: Layout = &[ATTEMPT_LOGS[0], FileInPrivate("keep"), File("#-#
 pub const ATTEMPT_LOGS: Layout = &[TreeWith(
     "#.#",
     "#.out* | #.err* | launcher.out* | launcher.err* | prepare.out* | prepare.err* | outputs | \
-     .outputs | .result-paths | findings | delivery | turns | stacks-#",
+     .outputs | .result-paths | findings | delivery | turns | stacks-# | step-tails",
 )];
 /// `receipts`.
 pub const RECEIPTS: Layout = &[File("#.#.#")];

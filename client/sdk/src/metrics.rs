@@ -109,7 +109,8 @@ pub async fn latest_values(
     for id_batch in job_ids.chunks(JOBS_PER_REQUEST) {
         let mut page = Some(v1::Page::default());
         while page.is_some() {
-            let request = v1::LatestMetricsRequest { job_ids: id_batch.into(), page };
+            let request =
+                v1::LatestMetricsRequest { job_ids: id_batch.into(), page, training: false };
             let response = match cluster.client.latest_metrics(request).await {
                 // Coordinators before 0.6.0 have no metrics.
                 Err(yard_client::ClientError::Refused(refusal))
@@ -137,6 +138,20 @@ pub async fn latest_values_or_warn(cluster: &Cluster, job_ids: &[u64]) -> Vec<v1
     let response = latest_values(cluster, job_ids).await.inspect_err(warn).unwrap_or_default();
     response.warnings.into_iter().for_each(|text| cluster.emit_warning(text));
     response.tasks
+}
+
+/// The step and the loss of those of `jobs` that are running. They are optional, so the result is
+/// empty after an error.
+#[doc(hidden)]
+pub async fn training_statuses(cluster: &Cluster, jobs: &[&v1::Job]) -> Vec<v1::TrainingStatus> {
+    let is_training = |job: &&v1::Job| job.state() == v1::JobState::Running && !job.is_array;
+    let job_ids: Vec<u64> =
+        jobs.iter().copied().filter(is_training).map(|job| job.id).take(JOBS_PER_REQUEST).collect();
+    if job_ids.is_empty() {
+        return Vec::new();
+    }
+    let request = v1::LatestMetricsRequest { job_ids, page: None, training: true };
+    cluster.client.latest_metrics(request).await.unwrap_or_default().training
 }
 
 pub(crate) fn next_page_request(page_info: Option<v1::PageInfo>) -> Option<v1::Page> {

@@ -102,25 +102,32 @@ pub(super) async fn read_failure_stacks(
     coordinator: &LocalCoordinator,
     location: &AssignmentLocation,
 ) -> Option<ProbeAnswer> {
-    // In a request for the prepare log, the special rank `FAILURE_STACKS_LOCAL_RANK` selects the
-    // stacks.
+    let file = (FAILURE_STACKS_LOCAL_RANK, FAILURE_STACKS_BYTES_MAX);
+    minicbor::decode(&read_file(coordinator, location, file, /* tail_lines */ 0).await?).ok()
+}
+
+/// Reads the last lines of a file that no rank writes, or all of it for 0. In a request for the
+/// prepare log, a special local rank selects such a file. `None` if it has more than `bytes_max`.
+pub(super) async fn read_file(
+    coordinator: &LocalCoordinator,
+    location: &AssignmentLocation,
+    (local_rank, bytes_max): (u32, usize),
+    tail_lines: u32,
+) -> Option<Vec<u8>> {
     let stream = LogStream::Stderr.into();
     let request = ReadLogsRequest {
-        sources: vec![LogSource {
-            local_rank: FAILURE_STACKS_LOCAL_RANK,
-            stream,
-            ..LogSource::default()
-        }],
+        sources: vec![LogSource { local_rank, stream, ..LogSource::default() }],
         read_prepare_log: true,
+        tail_lines,
         ..ReadLogsRequest::default()
     };
     let mut bytes = Vec::new();
     read_chunks(coordinator, location, request, |chunk| {
         bytes.extend_from_slice(&chunk.data);
-        bytes.len() <= FAILURE_STACKS_BYTES_MAX
+        bytes.len() <= bytes_max
     })
     .await?;
-    minicbor::decode(&bytes).ok()
+    Some(bytes)
 }
 
 /// Passes each chunk to `consume`. Returns `None` on any error, or if `consume` returns false.

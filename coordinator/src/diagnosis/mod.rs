@@ -1,16 +1,19 @@
 //! Diagnoses a failed attempt from its nodes' logs and stacks (docs/adr/0098).
 //!
 //! Usually the logs of the node that failed first show the error. The logs of all nodes are read
-//! only if that node shows no error, or one that another rank's failure may have caused. Stacks are
-//! read only if a collective timed out. Each node's answer is reduced to a few facts as it arrives,
-//! so a large gang needs little memory.
+//! only if that node shows no error, one that another rank's failure may have caused, or one that
+//! would count against it. Stacks are read only if a collective timed out. Each node's answer is
+//! reduced to a few facts as it arrives, so a large gang needs little memory.
 //!
 //! A *log rank* is a process that the cluster started, and so has its own logs. If it is a launcher
 //! such as `torchrun`, it runs several of the program's ranks, its *workers*. A *step* here is a
-//! training step, not a job step.
+//! training step, except in `job_steps`.
 
+mod job_steps;
 mod logs;
 mod step;
+
+pub(crate) use job_steps::step_stderr_tail;
 
 use crate::assignment_location::{AssignmentLocation, assignment_locations};
 use crate::attempts::{AllocationRecord, AssignmentFailure};
@@ -21,16 +24,19 @@ use crate::limits::{
 use crate::lost_nodes::is_lost_or_removed;
 use crate::member::LocalCoordinator;
 use futures_util::{StreamExt, stream};
+use job_steps::StepRanks;
 use logs::{AssignmentLogs, read_failure_stacks};
 use std::collections::BTreeSet;
 use std::time::Duration;
 use tokio::time::{Instant, timeout_at};
 use yard_common::ExitCause;
 use yard_common::id::{AllocationId, AttemptNumber, JobId, NodeId, TaskIndex};
+use yard_core::feature;
 use yard_core::limits::{CULPRIT_TEXT_BYTES_MAX, EVIDENCE_BYTES_MAX};
 use yard_core::state::State;
 use yard_core::watchdog::{Culprit, Diagnosis, ErrorKind};
-use yard_watchdog::errors::{self, Exit, Postmortem};
+use yard_watchdog::counters::reconcile_steps;
+use yard_watchdog::errors::{self, Exit, Postmortem, RankError};
 use yard_watchdog::evidence::{Evidence, Location};
 use yard_watchdog::fold::Observation;
 use yard_watchdog::probe::NodeProbeAnswer;
@@ -83,6 +89,17 @@ struct DiagnosisContext<'a> {
     record: &'a AllocationRecord,
     assignments: &'a [AssignmentLocation],
     first_failure: AssignmentFailure,
+    log_source: LogSource,
+}
+
+/// Whose logs a diagnosis is based on.
+enum LogSource {
+    /// The ranks of the attempt's assignments.
+    Ranks,
+    /// The ranks of a job step.
+    JobStep(StepRanks),
+    /// A script that runs job steps on several nodes. Its log may have the errors of any of them.
+    Script,
 }
 
 /// A rank that may be the culprit, with its node and its location in the source code.
@@ -103,9 +120,14 @@ pub(crate) async fn worker_stderr_tail(
     let logs = AssignmentLogs::read(coordinator, assignment, TAIL_LINES).await?;
     let stderr = logs.first_stderr()?;
     let (rank, lines) = errors::worker_lines(&stderr, rank)?;
+    Some((rank, last_lines(&lines)))
+}
+
+/// The part of a log that a failure report quotes.
+fn last_lines(lines: &[&str]) -> Vec<u8> {
     let last_lines = &lines[lines.len().saturating_sub(FAILURE_TAIL_LINES as usize)..];
     let tail = (last_lines.join("\n") + "\n").into_bytes();
-    Some((rank, tail[tail.len().saturating_sub(FAILURE_TAIL_BYTES_MAX)..].to_vec()))
+    tail[tail.len().saturating_sub(FAILURE_TAIL_BYTES_MAX)..].to_vec()
 }
 
 /// Diagnoses an attempt from its logs, and from its stacks if a collective timed out.
@@ -121,60 +143,95 @@ pub(crate) async fn diagnose(
     let first_failure = *record.root_failure_of(attempt.task).ok_or(Unavailable::Temporarily)?;
     let key = (attempt.job, attempt.task, attempt.number);
     let assignments = assignment_locations(job, attempt.allocation, &record.assignments, key);
-    let context = DiagnosisContext {
+    let mut context = DiagnosisContext {
         coordinator,
         state: &state,
         attempt,
         record: &record,
         assignments: &assignments,
         first_failure,
+        log_source: LogSource::Ranks,
     };
-    let postmortem = context.read_logs().await?;
+    let mut postmortem = context.read_logs().await?;
+    if job.compiled.has_steps() {
+        let failed_step = context.read_failed_step().await;
+        // The script may have survived the step, and then failed in a program of its own.
+        match failed_step.filter(|(of_step, _)| !postmortem.has_exception_besides(of_step)) {
+            Some((of_step, ranks)) => {
+                postmortem = of_step;
+                context.log_source = LogSource::JobStep(ranks);
+            }
+            None if assignments.len() > 1 => context.log_source = LogSource::Script,
+            None => {}
+        }
+    }
     let Some(cause) = postmortem.root_cause() else {
         // A launcher has failed, and no rank has logged an error.
         let diagnosis = Diagnosis { kind: ErrorKind::Program, ..Diagnosis::UNKNOWN };
         return Ok(DiagnosisResult { diagnosis, evidence: None, is_informative: false });
     };
-    let mut evidence = None;
-    let culprit = match cause.kind {
-        errors::ErrorKind::CollectiveTimeout => {
-            let stacks = context.read_stacks(&postmortem).await;
-            let awaited = context.awaited_rank(&postmortem, &stacks);
-            evidence = (!stacks.groups.is_empty()).then(|| stacks.to_bytes(EVIDENCE_BYTES_MAX));
-            awaited
-        }
-        // Both ends of a connection report its loss, so neither can be named as the culprit.
-        errors::ErrorKind::Network => None,
-        errors::ErrorKind::Program
-        | errors::ErrorKind::Gpu
-        | errors::ErrorKind::Storage
-        | errors::ErrorKind::Crash => context.node_of(cause.log_rank).map(|node| LocatedRank {
-            rank: cause.rank,
-            node,
-            location: cause.location.clone(),
-        }),
-    };
+    let (culprit, evidence) = context.find_culprit(&postmortem, cause).await;
     // Prefer the training step in the logs of the culprit, not in those of `cause.rank`. After a
     // timeout, `cause.rank` is merely the rank that happened to report the timeout first.
     let culprit_log_rank = culprit.as_ref().map(|culprit| postmortem.log_rank_of(culprit.rank));
-    let step = match postmortem.step(culprit_log_rank) {
-        Some(step) => Some(step),
-        None => step::without_logs(coordinator, job, attempt).await,
-    };
-    let is_first_failure = record.global_rank_of(&state, &first_failure) == Some(cause.rank);
+    let reported_step = step::in_metrics(coordinator, attempt).await;
+    let is_first_failure = !matches!(context.log_source, LogSource::JobStep(_))
+        && record.global_rank_of(&state, &first_failure) == Some(cause.rank);
+    let is_ambiguous = cause.kind == errors::ErrorKind::Gpu
+        && state.feature_level >= feature::RESUME_RULES
+        && !context.is_fault_of_one_node(&postmortem, cause);
     Ok(DiagnosisResult {
         is_informative: cause.kind != errors::ErrorKind::Program || !is_first_failure,
         diagnosis: Diagnosis {
             kind: stored_kind(cause.kind),
             signature: cause.signature(culprit.as_ref().map(|culprit| &culprit.location)),
-            step,
+            step: reconcile_steps(reported_step, postmortem.step(culprit_log_rank)),
             culprit: culprit.map(LocatedRank::into_culprit),
+            ambiguous_marker: is_ambiguous.then_some(true),
         },
         evidence,
     })
 }
 
 impl DiagnosisContext<'_> {
+    /// The rank that caused `cause`, if it is known, and the encoded stacks that show it.
+    async fn find_culprit(
+        &self,
+        postmortem: &Postmortem,
+        cause: &RankError,
+    ) -> (Option<LocatedRank>, Option<Vec<u8>>) {
+        match cause.kind {
+            errors::ErrorKind::CollectiveTimeout => {
+                // Nodes sample stacks when the script fails, long after the ranks of its step.
+                let stacks = match self.log_source {
+                    LogSource::Ranks => self.read_stacks(postmortem).await,
+                    LogSource::JobStep(_) | LogSource::Script => Evidence::default(),
+                };
+                let evidence =
+                    (!stacks.groups.is_empty()).then(|| stacks.to_bytes(EVIDENCE_BYTES_MAX));
+                (self.awaited_rank(postmortem, &stacks), evidence)
+            }
+            // Both ends of a connection report its loss, so neither can be named as the culprit.
+            errors::ErrorKind::Network => (None, None),
+            errors::ErrorKind::Program
+            | errors::ErrorKind::Gpu
+            | errors::ErrorKind::Storage
+            | errors::ErrorKind::Crash => {
+                let location = cause.location.clone();
+                let node = self.node_of(cause.log_rank);
+                (node.map(|node| LocatedRank { rank: cause.rank, node, location }), None)
+            }
+        }
+    }
+
+    /// Whether `cause` is the fault of a GPU, and no other node has such an error. GPUs of several
+    /// nodes do not fail at the same time, so the program has caused those errors.
+    fn is_fault_of_one_node(&self, postmortem: &Postmortem, cause: &RankError) -> bool {
+        let node = self.node_of(cause.log_rank);
+        cause.is_gpu_fault()
+            && postmortem.log_ranks_with_gpu_faults().all(|rank| self.node_of(rank) == node)
+    }
+
     /// Reads the logs of the assignment that failed first, and those of other assignments if the
     /// cause or the step is still unknown.
     async fn read_logs(&self) -> Result<Postmortem, Unavailable> {
@@ -190,8 +247,9 @@ impl DiagnosisContext<'_> {
             return Err(if is_gone { Unavailable::Permanently } else { Unavailable::Temporarily });
         };
         let mut postmortem = self.add_logs(Postmortem::default(), failed_index, logs).await?;
-        let needs_all_nodes =
-            postmortem.root_cause().is_none_or(|cause| cause.kind.may_be_consequence());
+        let needs_all_nodes = postmortem
+            .root_cause()
+            .is_none_or(|cause| cause.kind.may_be_consequence() || cause.is_gpu_fault());
         let mut indexes = BTreeSet::new();
         if needs_all_nodes {
             indexes.extend(0..self.assignments.len().min(DIAGNOSIS_NODES_MAX));
@@ -289,7 +347,12 @@ impl DiagnosisContext<'_> {
             Some(LocatedRank { rank, node, location: Location::default() })
         };
         let last_assignment = self.assignments.last()?;
-        let log_rank_count = last_assignment.first_rank.saturating_add(last_assignment.rank_count);
+        let log_rank_count = match &self.log_source {
+            LogSource::JobStep(ranks) => ranks.count,
+            LogSource::Ranks | LogSource::Script => {
+                last_assignment.first_rank.saturating_add(last_assignment.rank_count)
+            }
+        };
         // The only rank that has reported neither a timeout nor a lost connection.
         let quiet_rank = postmortem.only_quiet_rank(log_rank_count);
         // If only one rank was sampled, it may have been waiting too, for a rank that was not
@@ -331,7 +394,11 @@ impl DiagnosisContext<'_> {
                 .checked_sub(assignment.first_rank)
                 .is_some_and(|rank| rank < assignment.rank_count)
         };
-        self.assignments.iter().find(has_rank).map(|assignment| assignment.node)
+        match &self.log_source {
+            LogSource::Ranks => self.assignments.iter().find(has_rank).map(|found| found.node),
+            LogSource::JobStep(ranks) => ranks.nodes.get(&log_rank).copied(),
+            LogSource::Script => None,
+        }
     }
 
     fn name_of(&self, node: NodeId) -> String {

@@ -182,6 +182,9 @@ impl Round<'_> {
         };
         // Also avoid nodes that the cloud may reclaim soon, but never a surviving node.
         request.avoided_nodes.extend(&self.cache.at_risk_nodes);
+        let streak = job.resume_record(task.index).and_then(|record| record.streak.as_ref());
+        let leaving_nodes = streak.map_or(&[][..], |streak| &streak.leaving_nodes);
+        request.avoided_nodes.extend(leaving_nodes);
         request.avoided_nodes.retain(|node_id| {
             shortage.usable_survivors.iter().all(|(survivor, _)| survivor != node_id)
         });
@@ -194,7 +197,9 @@ impl Round<'_> {
         if !must_wait {
             request.locality_savings =
                 self.find_locality_savings(task.job, job, &request, &options);
-            if let Some((gang, demands)) = self.choose_repaired_gang(&mut request, &mut options) {
+            if let Some((gang, demands)) =
+                self.choose_repaired_gang(&mut request, &mut options, leaving_nodes)
+            {
                 self.allocate(&request, &demands, &gang);
                 let tasks = vec![TaskRange::one(task.index)];
                 let assignments = assignments_in_rank_order(repair, &gang);
@@ -359,6 +364,7 @@ impl Round<'_> {
         &mut self,
         request: &mut PlacementRequest<'_>,
         options: &mut PoolOptions<'r>,
+        leaving_nodes: &[NodeId],
     ) -> Option<(Gang, Vec<Demand<'r>>)> {
         let nodes_max: usize =
             request.shape.groups.iter().map(|group| group.nodes_max as usize).sum();
@@ -373,9 +379,13 @@ impl Round<'_> {
             choice.as_ref().map_or(0, |(gang, _)| gang.assignments.len())
         };
         let mut best_choice = choose_with_demands(self, request);
-        // If the gang is below its maximum size, try again without avoiding any node.
-        if gang_size(&best_choice) < nodes_max && !request.avoided_nodes.is_empty() {
-            request.avoided_nodes.clear();
+        // While the gang is below its maximum size, avoid fewer nodes: only those that it is to
+        // leave after repeated failures, then half as many, and finally none.
+        let mut leaving_nodes = leaving_nodes.to_vec();
+        leaving_nodes.retain(|node| request.avoided_nodes.contains(node));
+        while gang_size(&best_choice) < nodes_max && !request.avoided_nodes.is_empty() {
+            request.avoided_nodes.clone_from(&leaving_nodes);
+            leaving_nodes.truncate(leaving_nodes.len() / 2);
             let with_avoided_nodes = choose_with_demands(self, request);
             if gang_size(&with_avoided_nodes) > gang_size(&best_choice) {
                 best_choice = with_avoided_nodes;

@@ -205,12 +205,12 @@ impl State {
             self.jobs[job_id].tasks.first_range_within(next_task, tasks.end())
         {
             let task = TaskId { job: job_id, index: subrange.first };
-            if self.may_auto_resume(task, cause) {
+            let ended = EndedAttempt { task, attempt, allocation: allocation_id, cause, hang };
+            if self.may_auto_resume(&ended) {
                 // `auto_resume` decides about each task separately.
                 subrange = TaskRange::one(task.index);
             }
             next_task = subrange.end();
-            let ended = EndedAttempt { task, attempt, allocation: allocation_id, cause, hang };
             let verdict = self.retry_verdict(context, &ended, subrange, status, relocation_timing);
             is_retried |= matches!(verdict, RetryVerdict::Retry { .. });
             self.apply_verdict(context, job_id, subrange, status, cause, verdict);
@@ -224,7 +224,8 @@ impl State {
             self.begin_repair(context.now_ms, allocation_id, tasks.first, cause);
         }
         if let Some(hang) = hang {
-            self.blame_hang(context, TaskId { job: job_id, index: tasks.first }, cause, hang);
+            let task = TaskId { job: job_id, index: tasks.first };
+            self.blame_hang(context, task, attempt, cause, hang);
         }
     }
 
@@ -272,7 +273,7 @@ impl State {
         {
             return RetryVerdict::Retry { delay_ms: 0, counts };
         }
-        if self.may_auto_resume(task, cause)
+        if self.may_auto_resume(ended)
             && let Some(verdict) = self.auto_resume_verdict(ended, runtime_ms, counts)
         {
             return verdict;

@@ -6,6 +6,7 @@ use crate::detail::cordon;
 use crate::feature;
 use crate::incidents::{DAY_MS, Incident, IncidentKind};
 use crate::limits::{CULPRIT_WINDOW_MS, CULPRITS_TO_CORDON};
+use crate::mutant;
 use crate::state::{Node, State};
 use crate::watchdog::{Diagnosis, ErrorKind};
 use yard_common::id::{JobId, NodeId};
@@ -34,13 +35,20 @@ impl State {
 
     /// Counts a gang's hang or error against the node of the rank that caused it. A task on one
     /// node is no evidence against that node, since no other node runs the same program for
-    /// comparison.
+    /// comparison. Nor is a failure that the program may have caused, unless `is_confirmed`: the
+    /// node also ran the culprit of the previous failure, at another step.
     pub(super) fn record_culprit(
         &mut self,
         context: &mut Context,
         job: JobId,
         diagnosis: &Diagnosis,
+        is_confirmed: bool,
     ) {
+        let has_evidence =
+            is_confirmed || diagnosis.shows_node_fault() || mutant!("any_culprit_blamed");
+        if self.feature_level >= feature::RESUME_RULES && !has_evidence {
+            return;
+        }
         let kind = match diagnosis.kind {
             ErrorKind::Hang | ErrorKind::CollectiveTimeout => IncidentKind::Hang,
             ErrorKind::Gpu | ErrorKind::Network | ErrorKind::Crash => IncidentKind::Error,

@@ -179,24 +179,6 @@ impl State {
         self.insert_repair(now_ms, task, repair);
     }
 
-    /// Removes the node that caused a task's failure from the surviving nodes of its repair, so
-    /// that the scheduler searches for a replacement. The node is removed only if it has at least
-    /// two recent incidents, or at least one if the gang has a spare. If no replacement is free,
-    /// the gang may get the same node again.
-    pub(super) fn replace_culprit_node(&mut self, now_ms: u64, task: TaskId, culprit: NodeId) {
-        let Some(mut repair) = self.repairs.get(&task).cloned() else { return };
-        let incident_count =
-            self.nodes.get(culprit).map_or(0, |node| node.recent_incidents(now_ms).count());
-        let incidents_to_replace = if repair.spares.is_empty() { 2 } else { 1 };
-        if incident_count < incidents_to_replace {
-            return;
-        }
-        for (_, node) in &mut repair.assignments {
-            node.take_if(|node| *node == culprit);
-        }
-        self.repairs.insert(task, repair);
-    }
-
     fn insert_repair(&mut self, now_ms: u64, task: TaskId, repair: Repair) {
         for at_ms in repair.timer_times_ms().into_iter().filter(|at_ms| *at_ms > now_ms) {
             self.timers.set(at_ms, Timer::Repair(task));

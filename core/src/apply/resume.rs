@@ -8,16 +8,14 @@
 use super::Context;
 use crate::command::Object;
 use crate::feature;
-use crate::limits::{
-    DIAGNOSIS_TIMEOUT_MS, PROGRESS_RUNTIME_MS_MIN, RESUME_RECORDS_MAX, RESUME_RECORDS_SOFT_MAX,
-};
+use crate::limits::{DIAGNOSIS_TIMEOUT_MS, PROGRESS_RUNTIME_MS_MIN, RESUME_RECORDS_SOFT_MAX};
 use crate::resume::{ResumeDecision, ResumeRecord, UndiagnosedAttempt, needs_diagnosis};
 use crate::retry::{self, RetryCounts, RetryVerdict};
 use crate::state::{State, TaskPhase, Timer};
-use crate::watchdog::{Diagnosis, Hang};
+use crate::watchdog::{Diagnosis, Hang, Pace};
 use yard_common::ExitCause;
 use yard_common::id::{AllocationId, AttemptNumber, JobId, TaskId, TaskIndex, TaskRange};
-use yard_common::state::TaskState;
+use yard_common::state::{NodeState, TaskState};
 
 /// An attempt that has just ended.
 pub(super) struct EndedAttempt<'a> {
@@ -31,17 +29,22 @@ pub(super) struct EndedAttempt<'a> {
 
 impl State {
     /// Whether `auto_resume` decides about this task's next attempt. The retry policy decides
-    /// instead if a rule of `retry.on` matches the cause.
-    pub(super) fn may_auto_resume(&self, task: TaskId, cause: ExitCause) -> bool {
+    /// instead if a rule of `retry.on` matches the cause, except after an uncertain hang.
+    pub(super) fn may_auto_resume(&self, ended: &EndedAttempt<'_>) -> bool {
+        let EndedAttempt { task, cause, .. } = *ended;
         let job = &self.jobs[task.job];
-        let can_store_record = || {
-            job.resume_record(task.index).is_some()
-                || job.resumes.as_ref().is_none_or(|records| records.len() < RESUME_RECORDS_MAX)
-        };
+        let has_rule = || job.compiled.retry.rules.iter().any(|rule| rule.pattern.matches(cause));
         job.compiled.auto_resumes()
             && (cause == ExitCause::Stalled || needs_diagnosis(cause))
-            && !job.compiled.retry.rules.iter().any(|rule| rule.pattern.matches(cause))
-            && can_store_record()
+            && (self.was_restarted_on_suspicion(ended) || !has_rule())
+            && job.can_store_resume_record(task.index)
+    }
+
+    /// Whether the watchdog has stopped an attempt that the job's own settings would let continue.
+    fn was_restarted_on_suspicion(&self, ended: &EndedAttempt<'_>) -> bool {
+        ended.cause == ExitCause::Stalled
+            && ended.hang.is_some_and(|hang| hang.uncertain_marker.is_some())
+            && self.jobs[ended.task.job].compiled.stall_timeout_ms.is_none()
     }
 
     /// The verdict of `auto_resume`; `None` if the retry policy is to decide. A hang is decided
@@ -58,18 +61,72 @@ impl State {
         let checkpoint_step = self
             .checkpoint_step_of(task, attempt)
             .filter(|step| *step > 0 || runtime_ms >= PROGRESS_RUNTIME_MS_MIN);
-        if cause == ExitCause::Stalled {
-            let diagnosis = Diagnosis::of_hang(hang);
-            let decision = self.update_resume_record(task, |record| {
-                record.record_failure(attempt, diagnosis, checkpoint_step)
-            });
-            let verdict = RetryVerdict::Retry { delay_ms: 0, counts };
-            return (decision == ResumeDecision::Resume).then_some(verdict);
+        let mut failed = UndiagnosedAttempt { attempt, allocation, checkpoint_step, saves: None };
+        if self.feature_level >= feature::RESUME_RULES {
+            failed.saves = self.saves_of(task, attempt, allocation);
+            self.extend_failure_streak(task, allocation, runtime_ms);
         }
+        if cause != ExitCause::Stalled {
+            self.update_resume_record(task, |record| record.undiagnosed = Some(failed));
+            return Some(RetryVerdict::Retry { delay_ms: DIAGNOSIS_TIMEOUT_MS, counts });
+        }
+        let diagnosis = Diagnosis::of_hang(hang);
+        let restart = RetryVerdict::Retry { delay_ms: 0, counts };
+        if self.was_restarted_on_suspicion(ended) {
+            self.update_resume_record(task, |record| {
+                record.record_uncertain_hang(attempt, diagnosis, failed.saves);
+            });
+            return Some(restart);
+        }
+        (self.decide_resume(task, failed, diagnosis) == ResumeDecision::Resume).then_some(restart)
+    }
+
+    fn decide_resume(
+        &mut self,
+        task: TaskId,
+        failed: UndiagnosedAttempt,
+        diagnosis: Diagnosis,
+    ) -> ResumeDecision {
+        let has_rules = self.feature_level >= feature::RESUME_RULES;
+        let UndiagnosedAttempt { attempt, checkpoint_step, saves, .. } = failed;
         self.update_resume_record(task, |record| {
-            record.undiagnosed = Some(UndiagnosedAttempt { attempt, allocation, checkpoint_step });
+            if has_rules {
+                record.record_failure(attempt, diagnosis, saves)
+            } else {
+                record.record_failure_by_legacy_rules(attempt, diagnosis, checkpoint_step)
+            }
+        })
+    }
+
+    /// Adds the nodes of a gang that has just failed to its task's streak.
+    fn extend_failure_streak(&mut self, task: TaskId, id: AllocationId, runtime_ms: u64) {
+        let Some(allocation) = self.allocations.get(id) else { return };
+        if self.jobs[task.job].compiled.shape.is_single_node() {
+            return;
+        }
+        let mut nodes: Vec<_> = allocation.assignments.iter().map(|it| it.node).collect();
+        nodes.sort_unstable();
+        nodes.dedup();
+        let pool = nodes.iter().find_map(|node| self.nodes.get(*node)).map(|node| node.pool);
+        let free_nodes = self.nodes.iter().filter(|(id, node)| {
+            let is_usable = node.state == NodeState::Up && !node.is_cordoned;
+            let is_spare = || allocation.spares().iter().any(|spare| spare.node == *id);
+            is_usable && Some(node.pool) == pool && (node.allocations.is_empty() || is_spare())
         });
-        Some(RetryVerdict::Retry { delay_ms: DIAGNOSIS_TIMEOUT_MS, counts })
+        let free_node_count = free_nodes.take(nodes.len()).count() as u32;
+        self.update_resume_record(task, |record| {
+            record.streak.get_or_insert_default().add(nodes, runtime_ms, free_node_count);
+        });
+    }
+
+    /// Stores the pace of a running task. In an array, only tasks that have failed get a record.
+    pub(super) fn on_pace(&mut self, task: TaskId, pace: Pace) {
+        let job = &self.jobs[task.job];
+        if job.compiled.auto_resumes()
+            && (job.compiled.array.is_none() || job.resume_record(task.index).is_some())
+        {
+            self.update_resume_record(task, |record| record.record_pace(pace));
+        }
     }
 
     /// The step of the last checkpoint, if this attempt saved it.
@@ -97,20 +154,18 @@ impl State {
         }
         let undiagnosed = record.and_then(|record| record.undiagnosed);
         let Some(undiagnosed) = undiagnosed.filter(|awaited| awaited.attempt == attempt) else {
-            return self.record_culprit(context, task.job, diagnosis);
+            return self
+                .record_culprit(context, task.job, diagnosis, /* is_confirmed */ false);
         };
-        let decision = self.update_resume_record(task, |record| {
-            record.record_failure(attempt, diagnosis.clone(), undiagnosed.checkpoint_step)
-        });
+        let decision = self.decide_resume(task, undiagnosed, diagnosis.clone());
         // An error that repeats at the same training step is the program's fault, so no node is
         // blamed for it.
         if decision != ResumeDecision::Repeated {
-            self.record_culprit(context, task.job, diagnosis);
+            let is_confirmed = self.is_culprit_confirmed(task, attempt);
+            self.record_culprit(context, task.job, diagnosis, is_confirmed);
         }
         self.end_wait_for_diagnosis(context, task, decision);
-        if let Some(culprit) = &diagnosis.culprit {
-            self.replace_culprit_node(context.now_ms, task, culprit.node);
-        }
+        self.leave_suspect_nodes(context.now_ms, task, diagnosis);
         context.emit_changed(Object::Job(task.job));
     }
 
@@ -120,6 +175,7 @@ impl State {
         &mut self,
         context: &mut Context,
         task: TaskId,
+        attempt: AttemptNumber,
         cause: ExitCause,
         hang: &Hang,
     ) {
@@ -129,12 +185,47 @@ impl State {
             last_failure.is_some_and(|failure| failure.decision == ResumeDecision::Repeated);
         let was_stopped =
             matches!(cause, ExitCause::Stalled | ExitCause::TimedOut | ExitCause::Cancelled);
-        let Some(culprit) = hang.culprit.as_ref().filter(|_| was_stopped && !is_program_at_fault)
-        else {
+        if was_stopped && !is_program_at_fault {
+            let diagnosis = Diagnosis::of_hang(Some(hang));
+            let is_confirmed = self.is_culprit_confirmed(task, attempt);
+            self.record_culprit(context, task.job, &diagnosis, is_confirmed);
+            self.leave_suspect_nodes(context.now_ms, task, &diagnosis);
+        }
+    }
+
+    /// Whether the failure of `attempt` has confirmed the suspicion of its culprit's node.
+    fn is_culprit_confirmed(&self, task: TaskId, attempt: AttemptNumber) -> bool {
+        let record = self.jobs[task.job].resume_record(task.index);
+        let streak =
+            record.filter(|it| it.has_diagnosed(attempt)).and_then(|it| it.streak.as_ref());
+        streak.is_some_and(|streak| streak.is_culprit_confirmed)
+    }
+
+    /// Removes the nodes that the next attempt should avoid from the task's repair, so that the
+    /// scheduler searches for replacements. If none is free, the gang may get the same nodes again.
+    fn leave_suspect_nodes(&mut self, now_ms: u64, task: TaskId, diagnosis: &Diagnosis) {
+        let Some(mut repair) = self.repairs.get(&task).cloned() else { return };
+        let incident_count =
+            |node| self.nodes.get(node).map_or(0, |node| node.recent_incidents(now_ms).count());
+        let has_spare = !repair.spares.is_empty();
+        let record = self.jobs[task.job].resume_record(task.index);
+        let streak = record.and_then(|record| record.streak.as_ref());
+        let mut leaving_nodes = streak.map(|it| it.leaving_nodes.clone()).unwrap_or_default();
+        if self.feature_level < feature::RESUME_RULES {
+            let culprit = diagnosis.culprit.as_ref().map(|culprit| culprit.node);
+            let incidents_to_replace = if has_spare { 1 } else { 2 };
+            leaving_nodes.extend(culprit.filter(|it| incident_count(*it) >= incidents_to_replace));
+        } else if leaving_nodes.is_empty() {
+            let culprit = diagnosis.suspected_node();
+            leaving_nodes.extend(culprit.filter(|node| has_spare || incident_count(*node) > 1));
+        }
+        if leaving_nodes.is_empty() {
             return;
-        };
-        self.record_culprit(context, task.job, &Diagnosis::of_hang(Some(hang)));
-        self.replace_culprit_node(context.now_ms, task, culprit.node);
+        }
+        for (_, node) in &mut repair.assignments {
+            node.take_if(|node| leaving_nodes.contains(node));
+        }
+        self.repairs.insert(task, repair);
     }
 
     /// Handles the end of the backoff of `tasks`. Those that still wait for a diagnosis are treated

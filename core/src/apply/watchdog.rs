@@ -27,18 +27,25 @@ impl State {
         let is_running = job.tasks.get(command.task).is_some_and(|status| {
             status.attempt == command.attempt && status.phase == TaskPhase::Running(id)
         }) && self.is_current_task(id, command);
+        let task = TaskId { job: command.job, index: command.task };
         match &command.conclusion {
             Conclusion::Diagnosed(diagnosis) => {
-                let task = TaskId { job: command.job, index: command.task };
                 self.on_diagnosis(context, task, command.attempt, diagnosis);
             }
-            Conclusion::Hung(_) | Conclusion::Recovered | Conclusion::Restart if !is_running => {}
+            Conclusion::Hung(_)
+            | Conclusion::Recovered
+            | Conclusion::Restart
+            | Conclusion::Paced(_)
+                if !is_running => {}
+            Conclusion::Paced(pace) => self.on_pace(task, *pace),
             Conclusion::Hung(hang) => self.set_hang(context, id, Some(hang.clone())),
             Conclusion::Recovered => self.set_hang(context, id, None),
             Conclusion::Restart => {
-                let still_hangs =
-                    self.allocations[id].hang.is_some() || mutant!("recovered_attempt_restarted");
-                if auto_resumes && still_hangs {
+                let may_restart = self.allocations[id].hang.as_ref().map(|hang| {
+                    hang.uncertain_marker.is_none()
+                        || self.uncertain_restart_count(task, hang.step).is_some()
+                });
+                if auto_resumes && may_restart.unwrap_or(mutant!("recovered_attempt_restarted")) {
                     self.stop_hung_attempt(context, id);
                 }
             }
@@ -87,7 +94,7 @@ fn check_limits(command: &WatchdogCommand) -> Result<(), Rejection> {
     let culprit = match &command.conclusion {
         Conclusion::Hung(hang) => hang.culprit.as_ref(),
         Conclusion::Diagnosed(diagnosis) => diagnosis.culprit.as_ref(),
-        Conclusion::Recovered | Conclusion::Restart => None,
+        Conclusion::Recovered | Conclusion::Restart | Conclusion::Paced(_) => None,
     };
     let Some(Culprit { function, file, .. }) = culprit else { return Ok(()) };
     check_max_bytes("function", function.as_bytes(), CULPRIT_TEXT_BYTES_MAX)?;

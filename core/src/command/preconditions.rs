@@ -99,7 +99,7 @@ pub fn required_level(command: &Command) -> FeatureLevel {
 pub fn preconditions(command: &Command) -> Preconditions {
     match command {
         Command::Sharing(command) => sharing_preconditions(command),
-        Command::Watchdog(_) => BY_LEADER.with_required_level(feature::AUTO_RESUME),
+        Command::Watchdog(command) => BY_LEADER.with_required_level(command.required_level()),
         Command::Plan(plan) if needs_guarantees_level(plan) => {
             BY_LEADER.marked_as_new_work().with_required_level(feature::GUARANTEES)
         }

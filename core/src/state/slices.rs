@@ -130,6 +130,7 @@ const SCHEMAS: &[(FeatureLevel, u16)] = &[
     (feature::HELD_DIAGNOSES, 49),
     (feature::SURVIVING_CHECKPOINTS, 49),
     (feature::SNAPSHOTS, 49),
+    (feature::RESUME_RULES, 49),
 ];
 
 /// How the state is hashed at a feature level.

@@ -16,6 +16,10 @@ use yard_core::retry::{CausePattern, RetryRule};
 use yard_core::sharing::QueuePolicy;
 use yard_core::watchdog::{Conclusion, ErrorKind, WatchdogCommand};
 
+mod rules;
+
+pub(crate) use rules::add_rule_records;
+
 const FAILURE: ExitCause = ExitCause::Exited(1);
 
 /// A test cluster with two nodes, and a job that runs on them.
@@ -37,8 +41,12 @@ impl Training {
     }
 
     fn with_auto_resume() -> Training {
+        Training::with_auto_resume_in(TestCluster::new())
+    }
+
+    fn with_auto_resume_in(cluster: TestCluster) -> Training {
         let checkpoint = Some(CheckpointPolicy { wait_ms: 0, total_wait_ms_max: 0 });
-        Training::new(with_auto_resume(CompiledJob { checkpoint, ..gang_of(2, 1) }))
+        Training::in_cluster(cluster, with_auto_resume(CompiledJob { checkpoint, ..gang_of(2, 1) }))
     }
 
     fn start(&mut self) -> AllocationId {
@@ -165,7 +173,7 @@ fn a_hung_gang_restarts_on_its_nodes_until_it_hangs_twice_at_one_step() {
         (&*training.task_states(), training.decision()),
         ("0:Failed", ResumeDecision::Repeated)
     );
-    assert_eq!(training.incidents(nodes[1]), [IncidentKind::Hang]);
+    assert_eq!(training.incidents(nodes[1]), [], "a hang that repeats is the program's");
 }
 
 #[test]
@@ -201,14 +209,16 @@ fn transient_errors_are_retried_for_as_long_as_checkpoints_advance() {
 }
 
 #[test]
-fn the_same_error_at_the_same_step_fails_the_task_despite_a_newer_checkpoint() {
-    let mut training = Training::with_auto_resume();
-    training.run_failing_attempt(ErrorKind::Gpu, 15, Some(10));
-    training.run_failing_attempt(ErrorKind::Gpu, 15, Some(13));
-    assert_eq!(
-        (&*training.task_states(), training.decision()),
-        ("0:Failed", ResumeDecision::Repeated)
-    );
+fn a_newer_checkpoint_rules_out_a_repeat_at_or_above_the_resume_rules_feature_level() {
+    for (level, decision) in [
+        (feature::SNAPSHOTS, ResumeDecision::Repeated),
+        (feature::RESUME_RULES, ResumeDecision::Resume),
+    ] {
+        let mut training = Training::with_auto_resume_in(TestCluster::at_level(level));
+        training.run_failing_attempt(ErrorKind::Gpu, 400, Some(40));
+        training.run_failing_attempt(ErrorKind::Gpu, 400, Some(80));
+        assert_eq!(training.decision(), decision);
+    }
 }
 
 #[test]
@@ -251,7 +261,7 @@ fn the_failures_of_a_job_without_auto_resume_cordon_no_node() {
     for _ in 0..CULPRITS_TO_CORDON {
         let allocation = training.start();
         training.cluster.end_all_ranks(allocation, FAILURE);
-        training.cluster.conclude(job, allocation, error_at(ErrorKind::Crash, 1, nodes[1]));
+        training.cluster.conclude(job, allocation, error_at(ErrorKind::Gpu, 1, nodes[1]));
     }
     assert_eq!(training.incidents(nodes[1]).len(), CULPRITS_TO_CORDON);
     assert!(!training.cluster.state.nodes[nodes[1]].is_cordoned);

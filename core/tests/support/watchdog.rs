@@ -16,13 +16,32 @@ pub fn culprit_on(node: NodeId) -> Culprit {
 /// A hang at `step`, caused by a rank on `node`.
 pub fn hang_at(step: u64, node: NodeId) -> Conclusion {
     let culprit = Some(culprit_on(node));
-    Conclusion::Hung(Hang { since_ms: 1, step: Some(step), culprit, restart_at_ms: None })
+    Conclusion::Hung(Hang {
+        since_ms: 1,
+        step: Some(step),
+        culprit,
+        restart_at_ms: None,
+        uncertain_marker: None,
+    })
+}
+
+/// A hang that may be silent work of a rank on `node`.
+pub fn uncertain_hang_at(step: Option<u64>, node: NodeId) -> Conclusion {
+    let culprit = Some(culprit_on(node));
+    let uncertain_marker = Some(true);
+    Conclusion::Hung(Hang { since_ms: 1, step, culprit, restart_at_ms: None, uncertain_marker })
 }
 
 /// An error at `step`, caused by a rank on `node`.
 pub fn error_at(kind: ErrorKind, step: u64, node: NodeId) -> Conclusion {
     let culprit = Some(culprit_on(node));
-    Conclusion::Diagnosed(Diagnosis { kind, signature: 7, step: Some(step), culprit })
+    Conclusion::Diagnosed(Diagnosis {
+        kind,
+        signature: 7,
+        step: Some(step),
+        culprit,
+        ambiguous_marker: None,
+    })
 }
 
 impl TestCluster {

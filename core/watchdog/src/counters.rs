@@ -3,12 +3,16 @@
 //!
 //! A counter *advances* when it shows a higher value that it has not shown recently. So a redrawn
 //! bar does not count as progress, and neither do ranks that repeat their values in a shared log.
+//! A number that has never advanced may be a setting, and gives no step.
 
 mod line;
+mod loss;
 mod tokens;
 
 pub(crate) use line::CounterKey;
+pub(crate) use loss::Loss;
 
+use crate::probe::TrainingStatus;
 use line::{Kind, Purpose, Reading};
 use minicbor::{Decode, Encode};
 
@@ -25,14 +29,30 @@ const UNKNOWN_EPOCH_LEN: u64 = 1_000_000;
 /// The last training step in the text of one log; `None` if it has no step counter.
 #[must_use]
 pub fn last_step(log_text: &str) -> Option<u64> {
-    let mut counters = Counters::default();
-    log_text.split(is_line_end).for_each(|line| counters.read_line(line));
-    Some(counters.main()?.step()?.number)
+    Some(Counters::of(log_text).main()?.step()?.number)
+}
+
+/// The current step, given the last one in a job's metrics and the one in its logs. The metrics
+/// decide. The logs only refine them, if they evidently count the same steps more often.
+#[must_use]
+pub fn reconcile_steps(reported: Option<u64>, logged: Option<u64>) -> Option<u64> {
+    // Metrics without step numbers have step 0.
+    let Some(reported) = reported.filter(|step| *step > 0) else { return logged };
+    logged
+        .filter(|logged| (reported..reported.saturating_mul(2)).contains(logged))
+        .or(Some(reported))
 }
 
 /// Whether a character ends a line. Progress bars redraw with carriage returns or backspaces.
 pub(crate) fn is_line_end(character: char) -> bool {
     matches!(character, '\n' | '\r' | '\x08')
+}
+
+/// The part of a line that the job has written. Trainyard's own notes are no evidence.
+pub(crate) fn before_own_note(line: &str) -> &str {
+    // The prefix is `yard_common::log_labels::NODE_LINE_PREFIX`.
+    let mut notes = line.match_indices("yard: ").map(|(index, _)| &line[..index]);
+    notes.find(|before| !before.ends_with(char::is_alphabetic)).unwrap_or(line)
 }
 
 /// A training step, which can be compared with those of the job's other attempts.
@@ -53,6 +73,12 @@ pub(crate) struct Counters {
     /// The epoch that the last line such as `Epoch 3/10` announced.
     #[n(1)]
     announced_epoch: Option<u64>,
+    /// That epoch, as the line numbers it.
+    #[n(2)]
+    shown_epoch: Option<u64>,
+    /// The last training loss.
+    #[n(3)]
+    pub(crate) loss: Option<Loss>,
 }
 
 /// One counter.
@@ -98,10 +124,25 @@ struct Position {
 }
 
 impl Counters {
-    /// Updates the counters that the line shows.
-    pub(crate) fn read_line(&mut self, text: &str) {
+    /// The counters in the text of one log.
+    pub(crate) fn of(log_text: &str) -> Counters {
+        let mut counters = Counters::default();
+        for line in log_text.split(is_line_end) {
+            counters.read_line(line);
+        }
+        counters
+    }
+
+    /// Updates the counters that the line shows. Returns whether it has a training loss, but no
+    /// step. The Hugging Face `Trainer` prints such lines next to a bar without a label.
+    pub(crate) fn read_line(&mut self, text: &str) -> bool {
+        // A note of Trainyard may follow a progress bar, which has no line ending.
+        let text = before_own_note(text);
         let line = line::parse(text);
-        self.announced_epoch = line.announced_epoch.or(self.announced_epoch);
+        if line.announced_epoch.is_some() {
+            self.announced_epoch = line.announced_epoch;
+            self.shown_epoch = line.epoch;
+        }
         for reading in &line.readings {
             let epoch = match reading.key.kind {
                 Kind::Epoch => None,
@@ -110,6 +151,51 @@ impl Counters {
             };
             self.record(reading, epoch, line.mentions_training);
         }
+        let Some(loss) = loss::find(text) else { return false };
+        let has_step = line.readings.iter().any(|reading| reading.key.kind != Kind::Epoch);
+        // A loss next to another counter than that of training may be that of an evaluation.
+        let main =
+            self.main().filter(|main| main.mentions_training && main.key.kind != Kind::Epoch);
+        let is_training =
+            !has_step || main.is_none_or(|main| line.readings.iter().any(|it| it.key == main.key));
+        if is_training && self.loss.as_ref().is_none_or(|known| loss.may_replace(known)) {
+            self.loss = Some(loss);
+        }
+        !has_step
+    }
+
+    /// Records that the latest bar belongs to training, although its lines do not say so.
+    pub(crate) fn confirm_latest_bar(&mut self) {
+        let is_candidate = |key: CounterKey| {
+            key.kind == Kind::Bar && key.purpose == Purpose::Training && !key.is_nested
+        };
+        if let Some(bar) = self.all.iter_mut().rfind(|counter| is_candidate(counter.key)) {
+            bar.mentions_training = true;
+        }
+    }
+
+    /// The position of the main counter as the log shows it, without its age and the loss. `None`
+    /// if the counter may count other work than training.
+    pub(crate) fn shown_position(&self) -> Option<TrainingStatus> {
+        let counter = self.main().filter(|counter| counter.advance_count > 0)?;
+        let Position { epoch, value, .. } = counter.reached;
+        let is_other_work = counter.key.purpose != Purpose::Training
+            || counter.is_finished()
+                && !counter.mentions_training
+                && counter.key.kind != Kind::Step;
+        if is_other_work {
+            return None;
+        }
+        let status = TrainingStatus::default();
+        if counter.key.kind == Kind::Epoch {
+            return Some(TrainingStatus { epoch: Some(value), ..status });
+        }
+        let epoch = epoch.filter(|_| counter.is_per_epoch());
+        let shown_epoch = self.shown_epoch.filter(|_| epoch == self.announced_epoch).or(epoch);
+        // Without an epoch, the value of a counter that starts again is no step.
+        let step = counter.step().map(|_| value);
+        let total_steps = step.and(counter.key.total);
+        Some(TrainingStatus { epoch: shown_epoch, step, total_steps, ..status })
     }
 
     /// The counter that most probably counts training steps.
@@ -192,10 +278,9 @@ impl Counter {
 
     fn step_at(&self, Position { epoch, value, .. }: Position) -> Option<Step> {
         let exact = |number| Some(Step { number, is_exact: true });
-        let is_per_epoch = self.has_reset || !self.spans_epochs && self.key.kind != Kind::Step;
         match (self.key.kind, epoch) {
             (Kind::Epoch, _) => exact(value).filter(|_| !self.has_decimal_values),
-            (_, Some(epoch)) if is_per_epoch => {
+            (_, Some(epoch)) if self.is_per_epoch() => {
                 // Do not use an epoch length that this attempt has observed. The next attempt would
                 // not know that length, so the steps of the two could not be compared.
                 let epoch_len = self.key.total.unwrap_or(UNKNOWN_EPOCH_LEN);
@@ -227,16 +312,20 @@ impl Counter {
         is_expected_to_continue && (is_fast_bar || self.advance_count >= RHYTHM_ADVANCE_COUNT)
     }
 
+    fn is_per_epoch(&self) -> bool {
+        self.has_reset || !self.spans_epochs && self.key.kind != Kind::Step
+    }
+
     fn is_finished(&self) -> bool {
         self.recent.last().is_some_and(|position| Some(position.value) == self.key.total)
     }
 
     fn may_be_main(&self) -> bool {
-        // A number that never changed may be a setting, as in `steps: 1000` or `batch 32`.
-        let is_counting = self.advance_count > 0
-            || self.key.kind == Kind::Step && !self.key.is_plural
-            || self.key.total.is_some() && (self.mentions_training || !self.is_finished())
-            || self.key.kind == Kind::Batch && self.first.epoch.is_some();
+        // Settings have plural names, and two of them may look like an advance, as in
+        // `accumulation steps = 1` and `optimization steps = 400`.
+        let advances_min = if self.key.is_plural { RHYTHM_ADVANCE_COUNT } else { 1 };
+        let is_counting = self.advance_count >= advances_min
+            || self.key.kind == Kind::Bar && self.mentions_training;
         is_counting && (self.key.purpose == Purpose::Training || self.key.kind == Kind::Step)
     }
 
@@ -253,7 +342,8 @@ impl Counter {
             is_fine_grained,
             self.key.purpose == Purpose::Training,
             !self.key.is_nested || self.reached.epoch.is_some(),
-            self.mentions_training || is_global_step || !self.is_finished(),
+            self.mentions_training || is_global_step,
+            self.has_reset || is_global_step || !self.is_finished(),
             self.step().is_some_and(|step| step.is_exact),
             // Prefer a counter that runs across epochs. One that counts within an epoch may count
             // batches, which differ from optimizer steps if gradients are accumulated.

@@ -23,6 +23,8 @@ use stream::LoggedError;
 /// [`crate::probe::ProbeAnswer`]. Older agents return the prepare log.
 pub const FAILURE_STACKS_LOCAL_RANK: u32 = 2;
 
+/// The identity of an error of which only a non-zero exit is known.
+const PLAIN_EXIT: &str = "exit";
 const SIGABRT: i32 = 6;
 const SIGBUS: i32 = 7;
 const SIGKILL: i32 = 9;
@@ -99,6 +101,8 @@ pub struct Postmortem {
     worker_count: u32,
     /// The rank that the others waited for, if a timeout's message names it.
     awaited_rank: Option<u32>,
+    /// Whether it is unknown which log rank failed first.
+    is_unordered: bool,
 }
 
 /// Whether a log contains the failure summary of `torchrun`. The summary follows the workers' own
@@ -151,13 +155,20 @@ impl Exit {
             Some(signal @ (SIGABRT | SIGBUS | SIGKILL | SIGSEGV)) => {
                 (ErrorKind::Crash, format!("signal {signal}"))
             }
-            _ => (ErrorKind::Program, "exit".to_string()),
+            _ => (ErrorKind::Program, PLAIN_EXIT.to_string()),
         };
         LoggedError { kind, identity, location: Location::default() }
     }
 }
 
 impl RankError {
+    /// Whether the rank's GPU or driver has reported its own failure. A bug of the program can
+    /// cause any other error.
+    #[must_use]
+    pub fn is_gpu_fault(&self) -> bool {
+        self.kind == ErrorKind::Gpu && patterns::is_gpu_fault(&self.identity)
+    }
+
     /// A hash that is equal for the same error in different attempts. It omits addresses, process
     /// ids, times, ranks and hosts. For a timeout, `awaited` is the source location of the rank
     /// that the others waited for.
@@ -180,6 +191,20 @@ impl RankError {
 }
 
 impl Postmortem {
+    /// A postmortem whose logs are added in any order. A plain exit may then be the consequence of
+    /// an error that another rank has logged.
+    #[must_use]
+    pub fn unordered() -> Postmortem {
+        Postmortem { is_unordered: true, ..Postmortem::default() }
+    }
+
+    /// Adds a log rank that the kernel has killed for exceeding the job's memory limit.
+    pub fn add_out_of_memory(&mut self, log_rank: u32) {
+        let (kind, identity) = (ErrorKind::Program, "out of memory".to_string());
+        let location = Location::default();
+        self.errors.insert(0, RankError { kind, rank: log_rank, log_rank, location, identity });
+    }
+
     /// Adds the logs of one log rank. Begin with the log rank that failed first.
     pub fn add(&mut self, tail: &LogTail<'_>) {
         let stdout = stream::read(tail.stdout);
@@ -228,9 +253,25 @@ impl Postmortem {
     pub fn root_cause(&self) -> Option<&RankError> {
         // A rank's own error takes precedence over those that may be its consequences.
         self.errors.iter().min_by_key(|error| match error.kind {
+            ErrorKind::Program if self.is_unordered && error.identity == PLAIN_EXIT => 1,
             ErrorKind::Program | ErrorKind::Gpu | ErrorKind::Storage | ErrorKind::Crash => 0,
-            ErrorKind::CollectiveTimeout => 1,
-            ErrorKind::Network => 2,
+            ErrorKind::CollectiveTimeout => 2,
+            ErrorKind::Network => 3,
+        })
+    }
+
+    /// The log ranks whose GPU or driver has reported its own failure.
+    pub fn log_ranks_with_gpu_faults(&self) -> impl Iterator<Item = u32> {
+        self.errors.iter().filter(|error| error.is_gpu_fault()).map(|error| error.log_rank)
+    }
+
+    /// Whether the root cause is an exception of the program that no rank of `other` has logged.
+    #[must_use]
+    pub fn has_exception_besides(&self, other: &Postmortem) -> bool {
+        self.root_cause().is_some_and(|cause| {
+            cause.kind == ErrorKind::Program
+                && cause.location != Location::default()
+                && other.errors.iter().all(|error| error.identity != cause.identity)
         })
     }
 

@@ -13,6 +13,7 @@
 //! - `restart_timeout`: how long a hang must last before the attempt is restarted
 //! - `rank`: what one rank is doing
 //! - [`goodput`]: how a task's time divides into training and overhead
+//! - `mutant`: deliberate bugs that the property tests must catch
 //! - [`probe`]: a node's answer when it is asked about an assignment
 //! - [`rhythm`]: an attempt's progress, from its logs, metrics and checkpoints
 //! - [`stack`]: the processes, threads and stacks of ranks
@@ -27,6 +28,7 @@ pub mod evidence;
 pub mod fold;
 mod frames;
 pub mod goodput;
+mod mutant;
 pub mod probe;
 mod rank;
 mod restart_timeout;

@@ -58,9 +58,32 @@ pub struct ProbeAnswer {
     /// fix.
     #[n(6)]
     pub problems: Vec<String>,
+    /// The step and the loss, for users; `None` if this node has seen neither.
+    #[n(7)]
+    pub training: Option<TrainingStatus>,
     /// How many collectives the job has launched, by NCCL's RAS status; `None` if it is unknown.
-    #[n(10)]
+    #[n(8)]
     pub nccl_launch_count: Option<u64>,
+}
+
+/// How far training is, as the job itself shows it. Doubtful numbers are omitted.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
+pub struct TrainingStatus {
+    /// The epoch, if `step` counts within one or is unknown.
+    #[n(0)]
+    pub epoch: Option<u64>,
+    /// The last step.
+    #[n(1)]
+    pub step: Option<u64>,
+    /// The number up to which `step` counts.
+    #[n(2)]
+    pub total_steps: Option<u64>,
+    /// The time since the last step.
+    #[n(3)]
+    pub age_ms: Option<u64>,
+    /// The last training loss in the logs, as a decimal number.
+    #[n(4)]
+    pub loss: Option<String>,
 }
 
 /// The progress of an attempt, from its metrics, checkpoints and log counters.

@@ -83,6 +83,9 @@ pub(crate) struct RankSummary {
     /// Whether the thread at `location` waits for a GPU, outside any named communication call.
     #[n(15)]
     pub(crate) waits_for_gpu: bool,
+    /// If the rank waits for a pool of worker processes: their part of `io_bytes`.
+    #[n(16)]
+    pub(crate) pool_io_bytes: Option<u64>,
 }
 
 /// Whether a rank waits for others.
@@ -226,6 +229,10 @@ impl RankSummary {
         let waits_for_subprocess = main_stack.state == ThreadState::Child
             || frames::is_inside(main_stack, &["/subprocess.py"]);
         let waits_for_worker = frames::is_inside(main_stack, &WORKER_WAIT_PATHS);
+        if frames::is_inside(main_stack, &["/multiprocessing/pool.py", "/futures/process.py"]) {
+            let io_bytes = children.iter().map(|child| child.counters.io_bytes);
+            self.pool_io_bytes = Some(io_bytes.fold(0, u64::saturating_add));
+        }
         if waits_for_subprocess || waits_for_worker {
             self.is_stopped =
                 children.iter().any(|child| is_main_thread_always(child, ThreadState::Stopped));

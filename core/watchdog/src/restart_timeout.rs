@@ -42,24 +42,28 @@ pub(crate) fn is_certain_hang(
         }
         // No rank communicates, so none is blocked in a call that waits for the culprit.
         Some((_, Reason::Different)) => false,
-        Some((_, Reason::Exited | Reason::Mismatched)) | None => {
-            // Ranks that never leave their collectives are deadlocked if a rank has exited, or if
-            // they are in different collectives.
-            let has_exited = matches!(culprit, Some((_, Reason::Exited)));
+        // Ranks in different collectives may belong to different process groups, or one of the
+        // calls may be slow.
+        Some((_, Reason::Mismatched)) | None => false,
+        // Ranks that never leave their collectives are deadlocked if a rank has exited.
+        Some((_, Reason::Exited)) => {
             let live_ranks =
                 || observation.ranks.values().filter(|summary| summary.status != Status::Exited);
             let is_always_in_collective = |summary: &RankSummary| {
                 summary.status == Status::Communicating(CallKind::Collective)
                     && summary.communicating_sample_count == summary.sample_count
             };
-            let collectives: BTreeSet<&String> =
-                live_ranks().map(|summary| &summary.location.function).collect();
             working_ranks.is_empty()
                 && !observation.is_incomplete
                 && live_ranks().all(is_always_in_collective)
-                && (has_exited || collectives.len() > 1)
         }
     }
+}
+
+/// Whether the awaited rank sleeps, and so continues by itself, however late.
+pub(crate) fn is_culprit_asleep(observation: &Observation) -> bool {
+    matches!(culprit::find(observation), Some((summary, Reason::Absent))
+        if remaining_sleep_ms(summary).is_some())
 }
 
 /// Chooses the timeout for a hang that is not certain, from the stacks alone.

@@ -8,8 +8,8 @@
 mod cadence;
 mod log;
 
-use crate::counters::{Counter, RHYTHM_ADVANCE_COUNT};
-use crate::probe::{Progress, ProgressSpan};
+use crate::counters::{Counter, RHYTHM_ADVANCE_COUNT, reconcile_steps};
+use crate::probe::{Progress, ProgressSpan, TrainingStatus};
 use cadence::Cadence;
 use log::Log;
 use minicbor::{Decode, Encode};
@@ -84,6 +84,11 @@ impl Tracker {
         if change.has_unseen_line {
             self.novel_output_at_ms = self.novel_output_at_ms.max(Some(at_ms));
         }
+        if change.has_separate_loss
+            && let Some(log) = self.main_log_id().and_then(|id| self.logs.get_mut(&id))
+        {
+            log.counters.confirm_latest_bar();
+        }
         if change.has_advanced {
             self.record_progress(at_ms, had_rhythm);
         }
@@ -115,13 +120,37 @@ impl Tracker {
     #[must_use]
     pub fn progress(&self, now_ms: u64) -> Option<Progress> {
         let logged_step = self.main_counter().and_then(|(counter, _)| counter.step());
-        let reported_step = self.reports().next().map(|reports| reports.step);
+        let metrics_step = self.metrics.as_ref().map(|metrics| metrics.step);
+        let step = reconcile_steps(metrics_step, logged_step.map(|step| step.number));
         Some(Progress {
-            step: logged_step.map(|step| step.number).or(reported_step),
+            step: step.or(self.checkpoints.as_ref().map(|checkpoints| checkpoints.step)),
             age_ms: now_ms.saturating_sub(self.progress_at_ms?),
             interval_ms: self.interval_ms(),
             longest_pause_ms: self.longest_pause_ms,
         })
+    }
+
+    /// The step and the loss, for users; `None` if neither is known.
+    #[must_use]
+    pub fn training_status(&self, now_ms: u64) -> Option<TrainingStatus> {
+        let main_log = self.main_log_id().and_then(|id| self.logs.get(&id));
+        let age_of = |cadence: &Cadence| Some(now_ms.saturating_sub(cadence.last_at_ms));
+        let logged = main_log.and_then(|log| {
+            let age_ms = age_of(log.main_counter()?.1);
+            Some(TrainingStatus { age_ms, ..log.counters.shown_position()? })
+        });
+        let mut status = logged.unwrap_or_default();
+        if let Some(metrics) = self.metrics.as_ref().filter(|metrics| metrics.step > 0) {
+            let global_step = status.step.filter(|_| status.epoch.is_none());
+            let step = reconcile_steps(Some(metrics.step), global_step);
+            if step != global_step {
+                status =
+                    TrainingStatus { step, age_ms: age_of(&metrics.cadence), ..Default::default() };
+            }
+        }
+        let mut logs = main_log.into_iter().chain(self.logs.values());
+        status.loss = logs.find_map(|log| Some(log.counters.loss.as_ref()?.text.clone()));
+        (status != TrainingStatus::default()).then_some(status)
     }
 
     /// The first and the last advance of the *main counter*, the one that most probably counts
@@ -167,10 +196,16 @@ impl Tracker {
     }
 
     fn main_counter(&self) -> Option<(&Counter, &Cadence)> {
+        self.logs.get(&self.main_log_id()?)?.main_counter()
+    }
+
+    /// The log that has the main counter.
+    fn main_log_id(&self) -> Option<LogId> {
         // `max_by_key` returns the last of equal candidates. Iterate in reverse, so that the log of
         // the lowest rank wins a tie.
-        let candidates = self.logs.values().rev().filter_map(Log::main_counter);
-        candidates.max_by_key(|(counter, _)| counter.main_counter_priority())
+        let logs = self.logs.iter().rev();
+        let candidates = logs.filter_map(|(id, log)| Some((*id, log.main_counter()?.0)));
+        candidates.max_by_key(|(_, counter)| counter.main_counter_priority()).map(|(id, _)| id)
     }
 
     /// The cadences that have become rhythms.

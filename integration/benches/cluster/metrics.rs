@@ -91,7 +91,8 @@ fn measure_load() {
     let client = runtime.block_on(async { cluster.client() });
     let job_id = submit_reporting_array(&cluster);
     let take_snapshot = || {
-        let request = v1::LatestMetricsRequest { job_ids: vec![job_id], page: None };
+        let request =
+            v1::LatestMetricsRequest { job_ids: vec![job_id], page: None, training: false };
         let response =
             runtime.block_on(client.latest_metrics(request)).expect("the coordinator responds");
         LoadSnapshot {

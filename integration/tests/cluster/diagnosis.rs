@@ -90,6 +90,44 @@ fn auto_resume_restarts_after_transient_errors_unless_they_repeat_without_progre
 }
 
 #[test]
+fn a_banner_is_no_step_and_any_error_is_retried_after_a_new_checkpoint() {
+    let cluster = Cluster::start(2);
+    let saves = cluster.home.work_dir();
+    let fields =
+        format!("nodes: 2\nauto_resume: true\ncheckpoint: {{ dir: {saves:?}, mode: published }}");
+    // As with the Hugging Face `Trainer`, only rank 0 logs steps. Attempt 3 has no new save.
+    let script = format!(
+        "echo 'Gradient Accumulation steps = 1'; echo 'Total optimization steps = 400'\n\
+         last=$((YARD_ATTEMPT < 3 ? YARD_ATTEMPT * 40 : 80)); saved={:?}-$YARD_ATTEMPT\n\
+         if [ $YARD_RANK = 0 ]; then\n\
+           touch $YARD_CHECKPOINT_DIR/$last; yard report --checkpoint $last --step $last --wait\n\
+           steps $((last + 5))\n\
+           touch $saved; exec sleep 600\n\
+         fi\n\
+         until [ -e $saved ]; do sleep 0.05; done; raise 'hub.NewError: try again'; exit 1",
+        cluster.home.path("saved")
+    );
+    let job = run_script(&cluster, &fields, &script);
+    assert_outcome(&cluster, &job, "Failed", 3);
+    assert_why_has(&cluster, &job, &["(last step: 85)", "not continued past a new checkpoint"]);
+}
+
+#[test]
+fn ls_shows_the_step_its_age_and_the_loss_of_a_progress_bar() {
+    let cluster = Cluster::start(1);
+    let bar = r"printf '\r 5%%|# | %s/60 [00:03<00:06, 6.5it/s, loss=0.%s]' $step $step >&2";
+    let script = format!("for step in $(seq 25); do {bar}; done; exec sleep 600");
+    cluster.submit(&["--", "sh", "-c", &script]);
+    await_true("the step is listed", || {
+        let table = cluster.yard(&["ls"]).run_ok().stdout;
+        table.contains("25/60 (") && table.trim_end().ends_with(" ago)  0.25")
+    });
+    let listed = cluster.yard(&["ls", "-o", "jsonl"]).run_ok().stdout;
+    let training = &serde_json::from_str::<Value>(&listed).expect("the job is JSON")["training"];
+    assert!(training["step"] == 25 && training["loss"] == 0.25, "{training}");
+}
+
+#[test]
 fn a_dry_run_notes_that_the_queue_turns_auto_resume_on() {
     let cluster = Cluster::start(1);
     let has_note = || {

@@ -1,6 +1,8 @@
 //! Tests of Slurm's commands on a development cluster, without a real Slurm. The comparison with
 //! real Slurm, and the tests of third-party clients, are in `integration/slurm`.
 
+mod failures;
+
 use crate::world::gate::Gate;
 use crate::world::image::Image;
 use crate::world::yard::YardCommand;

@@ -1,7 +1,6 @@
 //! DeepSpeed's real launcher, on fake GPUs. Its accelerator for CPUs handles
 //! `CUDA_VISIBLE_DEVICES` with the same code as that for CUDA.
 
-use super::python_bin_dir;
 use crate::world::{Cluster, installed_path};
 
 #[test]

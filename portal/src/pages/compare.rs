@@ -133,7 +133,7 @@ async fn read_run(viewer: &AuthenticatedUser, selected_run: &SelectedJob) -> Res
 /// ignored, because reading the metrics reports it too.
 async fn read_packages(viewer: &AuthenticatedUser, job_id: u64) -> Vec<String> {
     let page = Some(v1::Page { size: 1, ..Default::default() });
-    let request = v1::LatestMetricsRequest { job_ids: vec![job_id], page };
+    let request = v1::LatestMetricsRequest { job_ids: vec![job_id], page, training: false };
     let tasks = viewer.client.latest_metrics(request).await.unwrap_or_default().tasks;
     tasks.into_iter().flat_map(|task| task.packages).collect()
 }

@@ -52,10 +52,11 @@ pub(super) async fn summary_page(
             Ok(task_charts::render(&viewer, &frame).await)
         }
     };
-    let (status, priced_attempts, steps, goodput, stacks, charts, ()) = tokio::join!(
+    let (status, priced_attempts, steps, training, goodput, stacks, charts, ()) = tokio::join!(
         status::render(&viewer, &frame, spec.as_ref()),
         usage::PricedAttempts::load(&viewer, &frame),
         progress::StepProgress::load(&viewer, &frame),
+        progress::load_training(&viewer, &frame),
         goodput_card::load(&viewer, &frame),
         stacks_card::render(&viewer, &frame),
         charts,
@@ -66,6 +67,7 @@ pub(super) async fn summary_page(
     let measurements = stats::Measurements {
         priced_attempts: &priced_attempts,
         steps,
+        training,
         goodput: goodput.as_ref(),
         start_in_ms: status.start_in_ms,
     };

@@ -110,7 +110,7 @@ async fn can_rank_by_metrics(viewer: &AuthenticatedUser, frame: &JobFrame) -> bo
         return false;
     }
     let page = Some(v1::Page { size: PROBED_TASKS_MAX, ..Default::default() });
-    let request = v1::LatestMetricsRequest { job_ids: vec![frame.job.id], page };
+    let request = v1::LatestMetricsRequest { job_ids: vec![frame.job.id], page, training: false };
     match viewer.client.latest_metrics(request).await {
         Ok(response) => response.tasks.iter().any(|task| !task.values.is_empty()),
         Err(error) => {

@@ -13,6 +13,7 @@
 //! - [`protocol`] has the messages between a client and the shims.
 //! - [`ledger`] decides which nodes, CPUs and GPUs a step gets.
 //! - [`record`] is the format in which the first node logs its steps.
+//! - `tails` is the format in which each node keeps the last output of failed steps.
 //! - [`client`] runs a step.
 //! - [`limits`] has the limits.
 #![forbid(unsafe_code)]
@@ -22,6 +23,8 @@ pub mod ledger;
 pub mod limits;
 pub mod protocol;
 pub mod record;
+#[doc(hidden)]
+pub mod tails;
 
 /// The environment variable with the path of the shim's socket for steps.
 pub const SOCKET_VARIABLE: &str = "YARD_STEP_SOCKET";

@@ -139,6 +139,10 @@ pub enum Event {
     /// The answer to [`Request::Terminate`].
     #[n(15)]
     Terminating,
+    /// The rank whose exit follows has failed after the kernel had killed a process at the job's
+    /// memory limit.
+    #[n(16)]
+    OutOfMemory,
 }
 
 /// A command for a running step.
@@ -441,4 +445,8 @@ pub struct Outcome {
     /// Whether the step was terminated from outside.
     #[n(1)]
     pub is_canceled: bool,
+    /// `Some(true)` if a rank has failed for lack of memory.
+    #[n(2)]
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub out_of_memory_marker: Option<bool>,
 }

@@ -63,7 +63,7 @@ mod tests {
 
     #[test]
     fn the_last_complete_line_of_each_step_counts() {
-        let canceled = Some(Outcome { exit: None, is_canceled: true });
+        let canceled = Some(Outcome { exit: None, is_canceled: true, out_of_memory_marker: None });
         let record = |id, number, outcome| StepRecord { id, number, outcome, ..Default::default() };
         let lines = [
             record(0, None, None),

@@ -179,12 +179,14 @@ impl HungAttempt {
             step,
             culprit: self.culprit(),
             restart_at_ms,
+            uncertain_marker: None,
         }))
     }
 
     fn timeout_diagnosis(self) -> WatchdogCommand {
         let kind = ErrorKind::CollectiveTimeout;
-        let diagnosis = Diagnosis { kind, signature: 0, step: self.step, culprit: self.culprit() };
+        let diagnosis =
+            Diagnosis { kind, step: self.step, culprit: self.culprit(), ..Diagnosis::UNKNOWN };
         self.command(Conclusion::Diagnosed(diagnosis))
     }
 }

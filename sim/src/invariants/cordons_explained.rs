@@ -42,7 +42,7 @@ impl CordonsExplained {
         let culprit = match &command.conclusion {
             Conclusion::Hung(hang) => hang.culprit.as_ref(),
             Conclusion::Diagnosed(diagnosis) => diagnosis.culprit.as_ref(),
-            Conclusion::Recovered | Conclusion::Restart => None,
+            Conclusion::Recovered | Conclusion::Restart | Conclusion::Paced(_) => None,
         };
         if let Some(culprit) = culprit {
             *self.culprit_counts.entry(culprit.node).or_default() += 1;

@@ -28,7 +28,7 @@
 //!   [`start_dates_respected`]
 //! - **P9**: a machine's fault is never charged to a job, nor a job's to a machine:
 //!   [`losses_explained`], [`retries_within_budget`], [`cordons_explained`], [`gangs_repaired`],
-//!   [`boots_in_order`], [`watchdog_stops_justified`]
+//!   [`boots_in_order`], [`watchdog_stops_justified`], [`incidents_justified`]
 //! - **P10**: a managed checkpoint that was shown as safe is never lost while a copy of each of its
 //!   parts survives: [`safe_checkpoints_survive`], [`checkpoint_work_announced`]
 
@@ -50,6 +50,7 @@ pub mod fences_increase;
 pub mod gang_all_or_nothing;
 pub mod gangs_repaired;
 pub mod gpu_not_oversubscribed;
+pub mod incidents_justified;
 pub mod leader_fenced;
 pub mod losses_explained;
 pub mod maintenance_not_penalized;
@@ -231,6 +232,7 @@ pub fn all_invariants() -> InvariantSet {
         Box::<gang_all_or_nothing::GangAllOrNothing>::default(),
         Box::<gangs_repaired::GangsRepaired>::default(),
         Box::<gpu_not_oversubscribed::GpuNotOversubscribed>::default(),
+        Box::<incidents_justified::IncidentsJustified>::default(),
         Box::<leader_fenced::LeaderFenced>::default(),
         Box::<maintenance_not_penalized::MaintenanceNotPenalized>::default(),
         Box::<cloud_notice_drains_node::CloudNoticeDrainsNode>::default(),

@@ -49,7 +49,7 @@ impl WatchdogStopsJustified {
         match command.conclusion {
             Conclusion::Hung(_) => drop(self.hung_attempts.insert(subject)),
             Conclusion::Recovered => drop(self.hung_attempts.remove(&subject)),
-            Conclusion::Restart | Conclusion::Diagnosed(_) => {}
+            Conclusion::Restart | Conclusion::Diagnosed(_) | Conclusion::Paced(_) => {}
         }
         for event in &step.result.events {
             let Event::TaskStateChanged { job, tasks, state: TaskState::Stopping, .. } = event

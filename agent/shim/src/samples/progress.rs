@@ -126,8 +126,8 @@ impl UsageSampler {
         })
     }
 
-    /// Observes a running task now. Returns a `ProbeAnswer` in which only the progress and the
-    /// output ages are set.
+    /// Observes a running task now. Returns a `ProbeAnswer` in which only the progress, the
+    /// output ages and the training status are set.
     pub fn probe_progress(&self, paths: &Paths, running: RunningAssignment) -> ProbeAnswer {
         let Some(info) = read_assignment_info(paths, running.id, self.fake_gpu_load) else {
             return ProbeAnswer::default();
@@ -139,6 +139,7 @@ impl UsageSampler {
             progress: task_tracker.tracker.progress(now_ms),
             novel_output_age_ms: task_tracker.tracker.novel_output_age_ms(now_ms),
             output_age_ms: task_tracker.tracker.output_age_ms(now_ms),
+            training: task_tracker.tracker.training_status(now_ms),
             ..ProbeAnswer::default()
         }
     }

@@ -238,6 +238,7 @@ impl LogFiles {
         Ok(match local_rank {
             Finding::FINDINGS_FILE_LOCAL_RANK => logs.open_findings(),
             yard_steps::record::RECORDS_LOCAL_RANK => logs.open_step_records(),
+            yard_steps::tails::TAILS_LOCAL_RANK => logs.open_step_tails(),
             FAILURE_STACKS_LOCAL_RANK => {
                 logs.open_failure_stacks(self.attempt_ref.assignment_id.group_index)
             }

@@ -54,6 +54,10 @@ pub(crate) async fn ls(session: &Session, args: &LsArgs) -> Result<u8, Failure> 
             view::metrics::add_summary_columns(&mut listing, &row_metrics);
         }
     }
+    if !matches!(format, Format::Name | Format::Csv) {
+        let statuses = yard_sdk::metrics::training_statuses(session, &Vec::from_iter(&jobs)).await;
+        view::training::add_to_listing(&mut listing, &jobs, &statuses, format);
+    }
     print_to_stdout(&listing.render_with_numbers(format))?;
     Ok(0)
 }

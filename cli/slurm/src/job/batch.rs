@@ -44,9 +44,9 @@ pub(super) async fn supervise(
         node_name,
     );
     let files = StdioFiles::open(settings, &pattern_values)?;
-    // Until `_tail` is dropped, it copies the script's new output from the files to this process's
+    // Until `tail` is dropped, it copies the script's new output from the files to this process's
     // stdout and stderr, so that `yard logs` shows it.
-    let _tail = Tail::start(&files);
+    let tail = Tail::start(&files);
     let log =
         |message: &str| drop(writeln!(&files.stderr, "{}-{node_name}: {message}", super::LOG_NAME));
     let last_cause = job.node_variables.get("YARD_LAST_CAUSE").map_or("", String::as_str);
@@ -81,17 +81,24 @@ pub(super) async fn supervise(
     let signal_shell = |signal| kill_process(pid, signal).unwrap_or_default();
     let signal_timer = time_limit::send_signal_when_due(connection, settings.signal, signal_shell);
     tokio::select! {
-        exit = wait(&mut shell) => return exit,
+        exit = wait(&mut shell) => {
+            drop(tail);
+            if exit.as_ref().is_ok_and(|exit| !exit.is_success()) {
+                files.note_error_file(node_name);
+            }
+            return exit;
+        }
         never = signal_timer => match never {},
         _ = terminations.recv() => {}
     }
+    log(&cancellation_message(pattern_values.raw_job_id, node_name).await);
+    stop(shell, pid).await
+}
+
+async fn cancellation_message(job_id: u64, node_name: &str) -> String {
     let reason = if has_reached_time_limit().await { " DUE TO TIME LIMIT" } else { "" };
     let now = format_local(yard_sdk::now_wall_ms());
-    log(&format!(
-        "error: *** JOB {} ON {node_name} CANCELLED AT {now}{reason} ***",
-        pattern_values.raw_job_id
-    ));
-    stop(shell, pid).await
+    format!("error: *** JOB {job_id} ON {node_name} CANCELLED AT {now}{reason} ***")
 }
 
 fn write_script(directory: &Path, content: &[u8]) -> io::Result<PathBuf> {

@@ -12,6 +12,7 @@ use std::sync::mpsc::{self, RecvTimeoutError};
 use std::thread::JoinHandle;
 use std::time::Duration;
 use tokio::process::Command;
+use yard_common::log_labels::NODE_LINE_PREFIX;
 
 /// How often the files are checked for new output.
 const POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -52,6 +53,15 @@ impl StdioFiles {
             failure
         })?;
         Ok(StdioFiles { stdin, stdout, stderr, stdout_path, stderr_path })
+    }
+
+    /// Names the file of the script's errors in this process's stderr, for `yard why`.
+    pub(super) fn note_error_file(&self, node_name: &str) {
+        let path = self.stderr_path.as_ref().unwrap_or(&self.stdout_path);
+        if let Ok(path) = std::path::absolute(path) {
+            let note = format!("the script has failed; see {} on {node_name}", path.display());
+            let _ = writeln!(io::stderr(), "{NODE_LINE_PREFIX}{note}");
+        }
     }
 
     pub(super) fn attach<'a>(&self, command: &'a mut Command) -> io::Result<&'a mut Command> {

@@ -50,8 +50,9 @@ pub(super) const GROUPS: &[Group] = &[
     group(
         SBATCH,
         Support::Supported,
-        "array|a= error|e= export= get-user-env=? ignore-pbs input|i= kill-on-invalid-dep= \
-         no-requeue open-mode= output|o= parsable requeue test-only wait|W wrap=",
+        "array|a= auto-resume error|e= export= get-user-env=? ignore-pbs input|i= \
+         kill-on-invalid-dep= no-requeue open-mode= output|o= parsable requeue test-only wait|W \
+         wrap=",
     ),
     group(
         SRUN,

@@ -217,6 +217,7 @@ impl Entry {
         let state = match step.state() {
             StepState::Unspecified | StepState::Waiting | StepState::Running => State::Running,
             StepState::Succeeded => State::Completed,
+            _ if cause.kind() == ExitKind::OutOfMemory => State::OutOfMemory,
             StepState::Failed if cause.kind() != ExitKind::Signaled => State::Failed,
             StepState::Failed | StepState::Cancelled => State::Cancelled,
         };

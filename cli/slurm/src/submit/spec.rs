@@ -126,6 +126,9 @@ pub(super) fn build(
         job_file["retry"] = json!("none");
         job_file["auto_resume"] = json!(false);
     }
+    if options.has("auto-resume") {
+        job_file["auto_resume"] = json!(true);
+    }
     // Pass a raised stack limit on to the job. Fortran programs need `ulimit -s unlimited`, which
     // users set before they submit.
     match getrlimit(Resource::Stack).current {

@@ -86,6 +86,35 @@ impl From<Option<&v1::TaskMetrics>> for LatestMetrics {
     }
 }
 
+/// The key that `yard ls` adds to a job.
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+pub struct JobTraining {
+    /// Null unless the job is running, and shows a step or a loss.
+    pub training: Option<TrainingStatus>,
+}
+
+/// The step and the loss of a running job, from its metrics and its logs.
+#[derive(Clone, Debug, Serialize, JsonSchema)]
+pub struct TrainingStatus {
+    /// The epoch, if `step` counts within it or is unknown.
+    pub epoch: Option<u64>,
+    /// The last step.
+    pub step: Option<u64>,
+    /// The number up to which `step` counts.
+    pub total_steps: Option<u64>,
+    /// The time since the last step.
+    pub age_ms: Option<u64>,
+    /// The last training loss.
+    pub loss: Option<MetricValue>,
+}
+
+impl From<&v1::TrainingStatus> for TrainingStatus {
+    fn from(status: &v1::TrainingStatus) -> Self {
+        let v1::TrainingStatus { epoch, step, total_steps, age_ms, loss, .. } = *status;
+        Self { epoch, step, total_steps, age_ms, loss: loss.map(Into::into) }
+    }
+}
+
 /// How far a task's training is.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct TrainingProgress {

@@ -48,6 +48,9 @@ pub fn add_facts_and_hint(report: &mut v1::FailureReport, task: &str, has_auto_r
         ResumeDecision::Pending | ResumeDecision::Resume => {
             report.hint = "no action is needed: auto_resume handles this failure".into();
         }
+        _ if has_auto_resume && is_hang => {
+            report.hint += "; if the pause is intended, raise stall.kill above its length";
+        }
         _ if has_auto_resume || !is_transient(diagnosis.kind()) => {}
         _ => {
             let failure = if is_hang { "a hang" } else { "such an error" };
@@ -71,6 +74,14 @@ pub fn hint_at_release(report: &mut v1::FailureReport, job_id: u64) {
 pub fn add_retry_requirement(report: &mut v1::FailureReport) {
     if report.hint.contains(AUTO_RESUME_ADVICE) {
         report.hint += &format!(" ({RETRY_REQUIREMENT})");
+    }
+}
+
+/// Names the option of `sbatch` in a report's hint, if the hint advises setting `auto_resume`.
+#[doc(hidden)]
+pub fn add_slurm_option(report: &mut v1::FailureReport) {
+    if report.hint.contains(AUTO_RESUME_ADVICE) {
+        report.hint += " (for a Slurm job: sbatch --auto-resume)";
     }
 }
 
@@ -132,10 +143,15 @@ fn describe_decision(resume: v1::ResumeStatus, diagnosis: &v1::Diagnosis) -> Opt
     let restarts = text::count(u64::from(resume.resume_count), "restart");
     Some(match resume.decision() {
         ResumeDecision::Pending => "waiting for the diagnosis of the ranks' logs".into(),
+        ResumeDecision::Resume if diagnosis.kind() == FailureKind::Program => {
+            format!("restarted, because training had reached a new checkpoint ({restarts} so far)")
+        }
         ResumeDecision::Resume => {
             format!("restarted, because the failure is probably transient ({restarts} so far)")
         }
-        ResumeDecision::NotTransient => "not restarted, because the error is not transient".into(),
+        ResumeDecision::NotTransient => "not restarted, because the error is not transient, and \
+            training had not continued past a new checkpoint"
+            .into(),
         ResumeDecision::Repeated => {
             format!(
                 "not restarted, because the same error occurred at step {} twice",

@@ -81,6 +81,8 @@ pub mod submission;
 pub mod teardown;
 pub mod timeline;
 pub mod top;
+#[doc(hidden)]
+pub mod training;
 pub mod unsatisfiable;
 pub mod usage;
 pub mod utilization;

@@ -35,6 +35,19 @@ pub fn describe_notable(steps: &[v1::Step]) -> Vec<String> {
     lines
 }
 
+/// The warning for a job that has succeeded although its last step failed.
+#[doc(hidden)]
+#[must_use]
+pub fn describe_hidden_failure(steps: &[v1::Step]) -> Option<String> {
+    let mut completed = steps.iter().filter(|step| step.state() != v1::StepState::Cancelled);
+    let number =
+        completed.next_back().filter(|step| step.state() == v1::StepState::Failed)?.number?;
+    Some(format!(
+        "step {number} failed, but the script exited with 0, so the job has succeeded and is not \
+         restarted. If a pipe or a later command hides the exit code, add `set -eo pipefail`"
+    ))
+}
+
 fn describe(step: &v1::Step) -> String {
     let name = single_line(&step.name);
     // A step has no number until it starts.

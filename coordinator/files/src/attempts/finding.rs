@@ -61,7 +61,7 @@ impl AllocationRecord {
                 finding.hang = None;
                 finding.evidence = None;
             }
-            Conclusion::Restart => {}
+            Conclusion::Restart | Conclusion::Paced(_) => {}
             Conclusion::Diagnosed(diagnosis) => finding.diagnosis = Some(diagnosis.clone()),
         }
         if self.findings.len() > ALLOCATION_FINDINGS_MAX {
@@ -79,6 +79,7 @@ impl AllocationRecord {
         let end = self.end_of(command.task);
         let fits_attempt_state = match command.conclusion {
             Conclusion::Hung(_) | Conclusion::Recovered | Conclusion::Restart => end.is_none(),
+            Conclusion::Paced(_) => false,
             Conclusion::Diagnosed(_) => {
                 end.is_some_and(|end| !end.cause.is_success())
                     && finding.is_none_or(|finding| finding.diagnosis.is_none())
@@ -114,7 +115,13 @@ mod tests {
     use yard_core::limits::EVIDENCE_BYTES_MAX;
 
     const ATTEMPT: AttemptNumber = AttemptNumber(1);
-    const HANG: Hang = Hang { since_ms: 1, step: Some(20), culprit: None, restart_at_ms: None };
+    const HANG: Hang = Hang {
+        since_ms: 1,
+        step: Some(20),
+        culprit: None,
+        restart_at_ms: None,
+        uncertain_marker: None,
+    };
 
     /// Applies a conclusion about task 0 of the allocation `id`, with the largest valid evidence.
     fn conclude(history: &AttemptHistory, id: u64, at_ms: u64, conclusion: Conclusion) {

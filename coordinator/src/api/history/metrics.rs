@@ -116,6 +116,7 @@ impl Api {
         let visible_workspaces = view.history_scopes(ALL_WORKSPACES)?;
         let (mut visible_jobs, jobs_to_check_in_history): (BTreeSet<u64>, _) =
             request.job_ids.into_iter().partition(|id| view.job(*id).is_ok());
+        let training_jobs = if request.training { visible_jobs.clone() } else { BTreeSet::new() };
         let read_future = self.history.read(move |db| {
             for id in jobs_to_check_in_history {
                 let job = JobId(id);
@@ -130,6 +131,8 @@ impl Api {
             db.read_latest(&visible_jobs, first_task, tasks_max)
         });
         let (mut response, next_task) = read_future.await?;
+        response.training =
+            self.training_statuses(&view.state, training_jobs, &response.tasks).await;
         let extra_problems = None;
         response.warnings.extend(self.history_warnings(extra_problems));
         let next_key =

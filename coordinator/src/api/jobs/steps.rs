@@ -15,7 +15,7 @@ use tokio::time::timeout;
 use tonic::Code;
 use yard_common::ExitCause;
 use yard_common::id::{AttemptNumber, JobId, NodeId, TaskIndex};
-use yard_core::state::{Job, TaskStatus};
+use yard_core::state::{Job, TaskPhase, TaskStatus};
 use yard_present::view::{remark, steps};
 use yard_proto::convert::page;
 use yard_proto::internal::agent_data_message::Payload as AgentPayload;
@@ -56,7 +56,10 @@ impl Api {
         // Ignore errors: the explanation already reports an unavailable node.
         let steps =
             self.read_steps(view, (id, job), task, status.attempt).await.unwrap_or_default();
-        steps::describe_notable(&steps).into_iter().map(remark::note).collect()
+        let hidden_failure =
+            steps::describe_hidden_failure(&steps).filter(|_| status.phase == TaskPhase::Succeeded);
+        let notes = steps::describe_notable(&steps).into_iter().map(remark::note);
+        notes.chain(hidden_failure.map(remark::warning)).collect()
     }
 
     async fn read_steps(
@@ -136,6 +139,8 @@ fn step_to_proto(record: StepRecord, is_attempt_over: bool) -> v1::Step {
         None if record.number.is_some() => v1::StepState::Running,
         None => v1::StepState::Waiting,
     };
+    let is_out_of_memory = record.outcome.is_some_and(|it| it.out_of_memory_marker.is_some());
+    let cause = if is_out_of_memory { Some(ExitCause::OutOfMemory) } else { exit.map(Into::into) };
     v1::Step {
         number: record.number,
         name: record.name,
@@ -146,6 +151,6 @@ fn step_to_proto(record: StepRecord, is_attempt_over: bool) -> v1::Step {
         gpus: record.gpus,
         started_wall_ms: record.started_wall_ms,
         finished_wall_ms: record.finished_wall_ms,
-        cause: exit.map(|exit| ExitCause::from(exit).into()),
+        cause: cause.map(Into::into),
     }
 }

@@ -4,12 +4,14 @@
 //! - `stacks`: samples the stacks of a running attempt, or reads those of a hang or failure
 //! - `stragglers`: measures the slow rank of a gang
 //! - `remarks`: explains why `auto_resume` does not restart a running attempt
+//! - `training`: the step and the loss of running jobs
 //! - `message`: converts evidence to API messages
 
 mod message;
 mod remarks;
 mod stacks;
 mod stragglers;
+mod training;
 
 use crate::api::Api;
 use crate::api::jobs::task_position;

@@ -7,7 +7,7 @@ use crate::probes::for_each_answer_within;
 use std::collections::BTreeSet;
 use std::time::Duration;
 use yard_common::capability;
-use yard_common::id::AllocationId;
+use yard_common::id::{AllocationId, TaskId};
 use yard_common::spec::JobSpec;
 use yard_common::state::NodeState;
 use yard_core::state::{Allocation, Job, State, TaskPhase, TaskStatus};
@@ -26,6 +26,11 @@ const IDLE_WITHOUT_RHYTHM: &str = "auto_resume does not restart this attempt: no
 const LONG_COMPUTATION: &str = "auto_resume does not restart this attempt: no rank waits for \
     another, and one is in a single long computation, which may be intended. If it is, print a \
     step counter during it. `stall.kill` stops the attempt only once it is inactive";
+const RESTARTS_USED_UP: &str = "auto_resume does not restart this attempt: earlier restarts did \
+    not get past this pause, so it may be silent work, such as an evaluation. If it is not, cancel \
+    the job. With `stall.kill`, a job that keeps hanging fails instead";
+const BLOCKED_SHUTDOWN: &str = "the odd rank is shutting down its process group, probably after \
+    an exception, which Python prints only after that call has returned";
 const AWAITING_NEXT_PROBE: &str = "auto_resume has scheduled no restart, because the last probe of \
     the nodes was incomplete. The next probe follows within 10 minutes";
 
@@ -51,6 +56,9 @@ impl Api {
         let Some(allocation) = state.allocations.get(id) else { return Vec::new() };
         let hang = explanation.progress.as_ref().and_then(|progress| progress.hang.as_ref());
         let mut remarks = Vec::new();
+        if allocation.culprit().is_some_and(|it| &*it.function == "destroy_process_group") {
+            remarks.push(remark::note(BLOCKED_SHUTDOWN));
+        }
         if !job.compiled.auto_resumes() {
             if hang.is_some() && job.compiled.retry.infra == 0 {
                 remarks.push(remark::note(diagnosis::RETRY_REQUIREMENT));
@@ -62,6 +70,15 @@ impl Api {
         }
         let now_ms = self.raft.local_cluster_ms().max(state.now_ms());
         let mut warnings = node_warnings(state, allocation, now_ms);
+        let task = allocation.remaining_chain().tasks().next();
+        if let Some(((index, _), hang)) = task.zip(hang)
+            && hang.restart_cluster_ms.is_none()
+            && state
+                .uncertain_restart_count(TaskId { job: allocation.job, index }, hang.step)
+                .is_none()
+        {
+            warnings.push(RESTARTS_USED_UP.into());
+        }
         let needs_probe = match hang {
             Some(hang) => {
                 hang.restart_cluster_ms.is_none() && allocation.stall_stop_at_ms.is_none()

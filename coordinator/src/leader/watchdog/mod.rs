@@ -101,6 +101,14 @@ fn needs_watch(state: &State, allocation: &Allocation, now_ms: u64) -> bool {
     let is_old = |started_at_ms: u64| started_at_ms + WATCHED_AGE_MS_MIN <= now_ms;
     allocation.task_started_at_ms.is_some_and(is_old) && {
         let compiled = &state.jobs[allocation.job].compiled;
-        round::has_several_ranks(allocation, compiled) || compiled.stall_timeout_ms.is_some()
+        // A large array is too costly to watch, except for the tasks that have already failed.
+        let has_resume_records =
+            state.jobs[allocation.job].resumes.is_some()
+                && allocation.remaining_chain().tasks().next().is_some_and(|(task, _)| {
+                    state.jobs[allocation.job].resume_record(task).is_some()
+                });
+        round::has_several_ranks(allocation, compiled)
+            || compiled.stall_timeout_ms.is_some()
+            || compiled.auto_resumes() && (compiled.array.is_none() || has_resume_records)
     }
 }

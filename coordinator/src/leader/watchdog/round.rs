@@ -5,23 +5,28 @@ use crate::masking::mask_culprit;
 use crate::member::LocalCoordinator;
 use crate::probes::observe_attempt;
 use std::sync::Arc;
-use yard_common::id::{AllocationId, AttemptNumber, JobId, TaskIndex};
+use yard_common::id::{AllocationId, AttemptNumber, JobId, TaskId, TaskIndex};
 use yard_common::spec::JobSpec;
 use yard_common::spec::policy::Stall;
 use yard_common::state::NodeState;
 use yard_core::command::{Actor, Command};
+use yard_core::feature;
 use yard_core::job::CompiledJob;
 use yard_core::limits::EVIDENCE_BYTES_MAX;
-use yard_core::state::{Allocation, Job, State};
-use yard_core::watchdog::{Conclusion, Culprit, ErrorKind, Hang, WatchdogCommand};
+use yard_core::state::{Allocation, State};
+use yard_core::watchdog::{Conclusion, Culprit, Hang, Pace, WatchdogCommand};
 use yard_watchdog::evidence::{self, Evidence};
 use yard_watchdog::fold::Observation;
-use yard_watchdog::verdict::{self, Attempt, TRIAGE_REQUEST, Triage, Verdict, Watch};
+use yard_watchdog::verdict::{
+    self, Attempt, History, TRIAGE_REQUEST, Triage, UncertainRestart, Verdict, Watch,
+};
 
 /// The shortest time between two updates of a committed hang, unless the attempt is restarted.
 const UPDATE_INTERVAL_MS_MIN: u64 = 30_000;
 /// A hang's restart time counts as changed only if it has moved by more than this.
 const RESTART_TIME_TOLERANCE_MS: u64 = 15_000;
+/// A pace is committed again only if one of its times has grown by half, and well beyond this.
+const PACE_NOISE_MS: u64 = 10_000;
 
 /// How long a gang with `auto_resume` and without a rhythm may write no output before it is probed,
 /// unless the job changes `stall.warn`. Some programs, such as Lightning with its Rich progress
@@ -59,13 +64,13 @@ impl WatchedAttempt {
             auto_resumes: job.compiled.auto_resumes(),
             stall_warn_ms: silence_limit_ms(&stall, job.compiled.auto_resumes()),
             stall_kill_ms: job.compiled.stall_timeout_ms,
-            previous_hang_step: previous_hang_step(job, task),
             ..Attempt::default()
         };
         let committed_hang = allocation.hang.as_deref().map(|hang| verdict::Hang {
             since_ms: hang.since_ms,
             step: hang.step,
             restart_at_ms: hang.restart_at_ms,
+            is_certain: false,
         });
         let is_enabled = stall.warn.is_some() || stall.kill.is_some() || attempt.auto_resumes;
         Some(WatchedAttempt {
@@ -115,7 +120,38 @@ impl WatchedAttempt {
                 })
         });
         self.attempt.stalled_since_ms = allocation.stalled_since_ms();
+        let step = self.watch.as_ref().and_then(Watch::paused_step);
+        self.attempt.history = history(&state, TaskId { job: self.job, index: self.task }, step);
         Some(now_ms)
+    }
+
+    fn command(&self, conclusion: Conclusion, evidence: Option<&Evidence>) -> WatchdogCommand {
+        WatchdogCommand {
+            job: self.job,
+            task: self.task,
+            attempt: self.number,
+            allocation: self.allocation,
+            conclusion,
+            evidence: evidence.map(|evidence| evidence.to_bytes(EVIDENCE_BYTES_MAX).into()),
+        }
+    }
+
+    /// The attempt's pace, if its task's next attempts would learn something from it.
+    fn new_pace(&self, state: &State) -> Option<Pace> {
+        let verdict::Pace { interval_ms, longest_pause_ms, startup_ms } =
+            self.watch.as_ref()?.pace()?;
+        let job = state.jobs.get(self.job)?;
+        let record = job.resume_record(self.task);
+        let is_stored = self.attempt.auto_resumes
+            && state.feature_level >= feature::RESUME_RULES
+            && (job.compiled.array.is_none() || record.is_some());
+        let has_grown = |new_ms: u64, known_ms: u64| new_ms / 3 * 2 > known_ms.max(PACE_NOISE_MS);
+        let is_new = record.and_then(|record| record.pace).is_none_or(|known| {
+            has_grown(interval_ms, known.interval_ms)
+                || has_grown(longest_pause_ms, known.longest_pause_ms)
+                || has_grown(startup_ms, known.startup_ms)
+        });
+        (is_stored && is_new).then_some(Pace { interval_ms, longest_pause_ms, startup_ms })
     }
 }
 
@@ -133,6 +169,10 @@ pub(super) async fn run(
                 watched.is_round_due_now = true;
                 break;
             }
+        }
+        let new_pace = watched.new_pace(&coordinator.raft.state().1);
+        if let Some(pace) = new_pace {
+            commit(&coordinator, watched.command(Conclusion::Paced(pace), None)).await;
         }
     }
     watched
@@ -183,18 +223,10 @@ fn commands_for_verdict(
 ) -> Vec<WatchdogCommand> {
     let (_, state) = coordinator.raft.state();
     let Some(allocation) = watched.running_allocation(&state) else { return Vec::new() };
-    let command = |conclusion, evidence: Option<&Evidence>| WatchdogCommand {
-        job: watched.job,
-        task: watched.task,
-        attempt: watched.number,
-        allocation: watched.allocation,
-        conclusion,
-        evidence: evidence.map(|evidence| evidence.to_bytes(EVIDENCE_BYTES_MAX).into()),
-    };
     let committed_hang = allocation.hang.as_deref();
     let hang = match verdict {
         Verdict::Alive if committed_hang.is_some() => {
-            return vec![command(Conclusion::Recovered, None)];
+            return vec![watched.command(Conclusion::Recovered, None)];
         }
         Verdict::Alive | Verdict::Undecided => return Vec::new(),
         Verdict::Hung(hang) | Verdict::Restart(hang) => hang,
@@ -206,13 +238,15 @@ fn commands_for_verdict(
         step: hang.step,
         culprit: culprit.and_then(|culprit| stored_culprit(&state, allocation, culprit)),
         restart_at_ms: hang.restart_at_ms,
+        uncertain_marker: (!hang.is_certain && state.feature_level >= feature::RESUME_RULES)
+            .then_some(true),
     };
     let may_update = watched.last_proposed_at_ms + UPDATE_INTERVAL_MS_MIN <= now_ms;
     let should_report = committed_hang
         .is_none_or(|committed_hang| may_update && differs_significantly(committed_hang, &hang));
-    let report = || command(Conclusion::Hung(hang), Some(&evidence));
+    let report = || watched.command(Conclusion::Hung(hang), Some(&evidence));
     if matches!(verdict, Verdict::Restart(_)) {
-        return vec![report(), command(Conclusion::Restart, None)];
+        return vec![report(), watched.command(Conclusion::Restart, None)];
     }
     should_report.then(report).into_iter().collect()
 }
@@ -268,7 +302,21 @@ fn running_task(allocation: &Allocation) -> Option<(TaskIndex, AttemptNumber)> {
     allocation.remaining_chain().tasks().next().filter(|_| is_running)
 }
 
-fn previous_hang_step(job: &Job, task: TaskIndex) -> Option<u64> {
-    let diagnosis = &job.resumes.as_ref()?.get(&task)?.last_failure.as_ref()?.diagnosis;
-    diagnosis.step.filter(|_| diagnosis.kind == ErrorKind::Hang)
+/// What the earlier attempts of a task have shown. The task pauses at `step`.
+fn history(state: &State, task: TaskId, step: Option<u64>) -> History {
+    let job = &state.jobs[task.job];
+    let record = job.resume_record(task.index);
+    let pace = record.and_then(|record| record.pace).map(|pace| verdict::Pace {
+        interval_ms: pace.interval_ms,
+        longest_pause_ms: pace.longest_pause_ms,
+        startup_ms: pace.startup_ms,
+    });
+    // An attempt may fail before the leader has learned its pace.
+    let last_failure = record.and_then(|record| record.last_failure.as_ref());
+    let has_made_steps = last_failure.is_some_and(|failure| failure.diagnosis.step.is_some())
+        || record.is_some_and(|record| record.highest_failed_step.is_some());
+    History {
+        pace: pace.or(has_made_steps.then(verdict::Pace::default)),
+        uncertain_restart: UncertainRestart::after(state.uncertain_restart_count(task, step)),
+    }
 }

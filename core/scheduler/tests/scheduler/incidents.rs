@@ -4,8 +4,11 @@
 use crate::node_failures::schedule;
 use crate::support::watchdog::*;
 use crate::support::*;
+use proptest::prelude::*;
+use yard_common::ExitCause;
 use yard_common::id::*;
 use yard_core::job::GangSizing;
+use yard_core::watchdog::{Conclusion, Diagnosis, ErrorKind};
 
 const CPU_COUNT: u64 = 4;
 /// The training steps at which a gang hangs.
@@ -31,8 +34,8 @@ fn add_incident(cluster: &mut TestCluster, node: NodeId, other_node: NodeId) {
     let job = cluster.submit(with_auto_resume(gang_of(2, CPU_COUNT)));
     let allocation = cluster.place(job, TaskRange::one(0), &[node, other_node]);
     cluster.start_all_ranks(allocation);
-    let hang_step = 1;
-    cluster.hang_and_stop_for_restart(allocation, hang_step, node);
+    cluster.end_all_ranks(allocation, ExitCause::Exited(1));
+    cluster.conclude(job, allocation, error_at(ErrorKind::Gpu, /* step */ 1, node));
     cluster.cancel(job, None);
 }
 
@@ -85,4 +88,51 @@ fn a_spare_replaces_a_node_after_its_first_hang() {
     let spare = cluster.state.allocations[first].spares()[0].node;
     cluster.hang_and_stop_for_restart(first, FIRST_HANG_STEP, first_nodes[1]);
     assert_eq!(start_gang(&mut cluster).1, [first_nodes[0], spare]);
+}
+
+/// Fails a running gang with a timeout at `step`. `named_node` is the node of the culprit, if any.
+fn time_out(cluster: &mut TestCluster, id: AllocationId, step: u64, named_node: Option<NodeId>) {
+    let job = cluster.state.allocations[id].job;
+    cluster.end_all_ranks(id, ExitCause::Exited(1));
+    let (kind, culprit) = (ErrorKind::CollectiveTimeout, named_node.map(culprit_on));
+    let diagnosis = Diagnosis { kind, step: Some(step), culprit, ..Diagnosis::UNKNOWN };
+    cluster.conclude(job, id, Conclusion::Diagnosed(diagnosis));
+}
+
+#[test]
+fn an_error_counts_as_repeated_only_after_the_gang_has_tried_free_nodes() {
+    let (mut cluster, _) = cluster_of(4);
+    let job = cluster.submit(with_auto_resume(gang_of(2, CPU_COUNT)));
+    let gangs = [(); 3].map(|()| {
+        let (allocation, nodes) = start_gang(&mut cluster);
+        time_out(&mut cluster, allocation, /* step */ 5, None);
+        nodes
+    });
+    assert!(gangs[0] == gangs[1] && gangs[2].iter().all(|node| !gangs[0].contains(node)));
+    assert_eq!(cluster.task_states(job), "0:Failed");
+}
+
+proptest! {
+    /// Every attempt on one bad node fails, and names no culprit or any rank of the gang.
+    #[test]
+    fn a_gang_that_keeps_failing_leaves_the_bad_node(
+        gang_size in 2..10usize,
+        free_count in 1..3usize,
+        bad_index in 0..10usize,
+        named_ranks in prop::collection::vec(prop::option::of(0..10usize), 40),
+    ) {
+        let (mut cluster, nodes) = cluster_of(gang_size + free_count);
+        cluster.submit(with_auto_resume(gang_of(gang_size as u32, CPU_COUNT)));
+        let mut has_left = false;
+        for (step, named_rank) in (0..).step_by(10).zip(named_ranks) {
+            let (allocation, gang) = start_gang(&mut cluster);
+            has_left = !gang.contains(&nodes[bad_index % gang_size]);
+            if has_left {
+                break;
+            }
+            let named_node = named_rank.map(|rank| gang[rank % gang_size]);
+            time_out(&mut cluster, allocation, step, named_node);
+        }
+        prop_assert!(has_left);
+    }
 }

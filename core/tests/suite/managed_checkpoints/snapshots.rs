@@ -187,6 +187,21 @@ fn a_failure_after_a_save_is_not_blamed_on_the_snapshot() {
 }
 
 #[test]
+fn with_auto_resume_a_snapshot_earns_a_retry_unless_a_crash_handler_saved_it() {
+    for (save_count, age_ms, is_retried) in [(2, 0, true), (1, 6_000, true), (1, 500, false)] {
+        let mut training = Training::with_snapshots(&[A]);
+        let job = training.task.job;
+        training.cluster.state.jobs[job].compiled.make_mut().auto_resume_marker = Some(true);
+        training.cluster.advance_time(INTERVAL_MS);
+        training.snapshot(NodeSave { age_ms, ..save(Repeated, save_count) });
+        training.end_attempt(ERROR);
+        let error = watchdog::error_at(yard_core::watchdog::ErrorKind::Program, 45, A);
+        training.cluster.conclude(job, training.allocation, error);
+        assert_eq!(training.phase() == TaskPhase::Queued, is_retried, "{save_count}, {age_ms}");
+    }
+}
+
+#[test]
 fn the_most_advanced_snapshot_is_kept_if_attempts_start_over() {
     let mut training = Training::with_snapshots(&[A]);
     training.snapshot(save(Repeated, 50));

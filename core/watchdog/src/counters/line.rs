@@ -147,13 +147,14 @@ pub(super) fn parse(text: &str) -> Line {
         return Line::default();
     }
     let epoch_reading = readings.iter().find(|reading| reading.key.kind == Kind::Epoch).copied();
-    let is_heading = readings.len() == 1 && has_word(&tokens[..1], &["epoch"]);
+    let is_epoch_bar = is_epoch_bar(&tokens);
+    let is_heading = readings.len() == 1 && (is_epoch_bar || has_word(&tokens[..1], &["epoch"]));
     Line {
         epoch: epoch_reading.map(|epoch| epoch.value),
         // Keras prints `Epoch 1/10` for epoch 0, so subtract 1 from a heading that has a total.
-        announced_epoch: epoch_reading
-            .filter(|_| is_heading)
-            .map(|epoch| epoch.value.saturating_sub(epoch.key.total.is_some().into())),
+        announced_epoch: epoch_reading.filter(|_| is_heading).map(|epoch| {
+            epoch.value.saturating_sub((epoch.key.total.is_some() && !is_epoch_bar).into())
+        }),
         mentions_training: has_word(&tokens, TRAINING_WORDS),
         readings,
     }
@@ -164,10 +165,18 @@ fn read_counter(text: &str, tokens: &[Token<'_>], index: usize) -> Option<Readin
     let Token::Number { value, millionths } = tokens[index] else { return None };
     let before = &tokens[..index];
     let (total, after) = read_total(&tokens[index + 1..])?;
-    let name = name_before(before).filter(|_| !is_measurement(after));
+    // timm begins its lines with `Train: 13 [ 50/100 ...`, where 13 is the epoch.
+    let name = match (before, after) {
+        (
+            [.., Token::Word("Train"), Token::Symbol(b':'), Token::Space],
+            [Token::Space, Token::Symbol(b'['), ..],
+        ) if total.is_none() => parse_name("epoch"),
+        _ => name_before(before).filter(|_| !is_measurement(after)),
+    };
     let is_bar = name.is_none() && is_bar(text, before, total, after);
     let kind = match name {
         Some(name) => name.kind,
+        None if is_bar && is_epoch_bar(tokens) => Kind::Epoch,
         None if is_bar => Kind::Bar,
         None if total.is_some() && is_counting_fraction(tokens, before, after) => {
             Kind::CountOfTotal
@@ -302,6 +311,13 @@ fn is_bar(text: &str, before: &[Token<'_>], total: Option<u64>, after: &[Token<'
     is_tqdm || is_rich || is_keras
 }
 
+/// Whether a line is a bar that counts epochs, as in `Epochs:  33%|###   | 1/3`.
+fn is_epoch_bar(line: &[Token<'_>]) -> bool {
+    use Token::{Number, Space, Symbol, Word};
+    matches!(line, [Word(label), Symbol(b':'), Space, Number { .. }, Symbol(b'%'), ..]
+        if is_among(label, &["epoch", "epochs"]))
+}
+
 /// Whether a fraction without a name counts work.
 fn is_counting_fraction(line: &[Token<'_>], before: &[Token<'_>], after: &[Token<'_>]) -> bool {
     use Token::{Number, Space, Symbol, Word};
@@ -333,6 +349,10 @@ fn skip_earlier_bar<'a>(before: &'a [Token<'a>]) -> &'a [Token<'a>] {
 /// Whether a bar counts bytes, as that of a download does.
 fn counts_bytes(text: &str, line: &[Token<'_>]) -> bool {
     text.contains("B/s") && !has_word(line, TRAINING_WORDS)
+}
+
+pub(super) fn is_evaluation_word(word: &str) -> bool {
+    is_among(word, EVALUATION_WORDS)
 }
 
 fn skip_space<'a>(tokens: &'a [Token<'a>]) -> &'a [Token<'a>] {

@@ -8,18 +8,12 @@ fn log_of(template: &str) -> String {
     (10..=20).map(line).collect()
 }
 
-fn counters_of(log: &str) -> Counters {
-    let mut counters = Counters::default();
-    log.split(is_line_end).for_each(|line| counters.read_line(line));
-    counters
-}
-
 fn advance_count(log: &str) -> u64 {
-    counters_of(log).all.iter().map(|counter| counter.advance_count).sum()
+    Counters::of(log).all.iter().map(|counter| counter.advance_count).sum()
 }
 
 fn shows_rhythm(log: &str) -> bool {
-    counters_of(log).all.iter().any(Counter::shows_rhythm)
+    Counters::of(log).all.iter().any(Counter::shows_rhythm)
 }
 
 #[test]
@@ -64,6 +58,7 @@ fn common_formats_give_the_step_and_a_rhythm() {
         ("[titan] 2026-12-30 - INFO - \x1b[31mstep: {N}  \x1b[32mloss:  8.1  memory: 9.1GiB", 20),
         ("step 0: train loss 4.2, val loss 4.3\niter {N}: loss 2.4, time 31.5ms, mfu 3.1%", 20),
         ("Epoch: [1]  [ {N}/500]  eta: 0:01:10  lr: 0.1  loss: 6.9 (6.9)", 520),
+        ("Train: 13 [ {N}/100 ( 50%)]  Loss: 4.21 (4.30)  Time: 0.1s", 1_320),
     ] {
         let log = log_of(template);
         assert_eq!(last_step(&log), Some(step), "{template}");
@@ -162,16 +157,29 @@ fn fractional_epochs_are_progress_without_a_step() {
 }
 
 #[test]
-fn one_line_gives_a_step_unless_it_is_a_setting() {
-    assert_eq!(last_step("step 400"), Some(400));
-    assert_eq!(last_step("Total optimization steps = 900\nNum Epochs = 3\nbatch: 32"), None);
+fn banners_and_notes_of_trainyard_give_no_step() {
+    for log in [
+        "Num Epochs = 3\nGradient Accumulation steps = 1\nTotal optimization steps = 400\n",
+        "Continuing training from epoch 1\nContinuing training from global step 40\nbatch: 32",
+        "yard: resuming from step 2\n50%yard: the checkpoint of step 3 is safe\n",
+    ] {
+        assert_eq!(last_step(log), None, "{log}");
+    }
+    assert_eq!(last_step("backyard: step 399\nbackyard: step 400"), Some(400));
+}
+
+#[test]
+fn logs_only_refine_the_step_of_the_metrics() {
+    for (reported, logged, step) in [(200, 210, 210), (200, 40, 200), (200, 800, 200), (0, 7, 7)] {
+        assert_eq!(reconcile_steps(Some(reported), Some(logged)), Some(step));
+    }
 }
 
 #[test]
 fn malformed_lines_and_many_counters_stay_within_the_limits() {
     let odd_lines = "\x1b[é1/2\x1b\nstep 99999999999999999999999/\n1,\n1.\nepoch 9 batch 9\x1b[\n";
     let many: String = (100..200).map(|total| format!("[1/{total}]\n")).collect();
-    assert_eq!(counters_of(&(many + odd_lines)).all.len(), COUNTERS_MAX);
+    assert_eq!(Counters::of(&(many + odd_lines)).all.len(), COUNTERS_MAX);
 }
 
 /// Lightning 2.6 draws the new epoch's bar once with the number of the old epoch.

@@ -2,9 +2,26 @@
 
 use super::ErrorKind;
 
+/// The patterns by which a GPU or its driver reports its own failure.
+const GPU_FAULTS: &[&str] = &[
+    "unspecified launch failure",
+    "uncorrectable ecc error",
+    "uncorrectable nvlink error",
+    "cuda*error: unknown error",
+    "cuda unknown error",
+    "cuda*busy or unavailable",
+    "cuda*system not yet initialized",
+    "cuda_error_launch_failed",
+    "cuda_error_ecc_uncorrectable",
+    "gpu is lost",
+    "fallen off the bus",
+];
+/// PyTorch's message if CUDA is unavailable. It is raised as a `ValueError`.
+const NO_GPUS: &str = "only supported with gpus, no gpus found";
+
 /// The lowercase patterns of each kind of error, in order of precedence. `*` splits a pattern into
 /// parts, and a line matches if it contains all of them, in any order.
-const PATTERNS: [(ErrorKind, &[&str]); 6] = [
+const PATTERNS: [(ErrorKind, &[&str]); 7] = [
     // These resemble transient errors, but a restart repeats them.
     (
         ErrorKind::Program,
@@ -30,32 +47,22 @@ const PATTERNS: [(ErrorKind, &[&str]); 6] = [
             "cudnn_status_internal_error*allocation_failed",
         ],
     ),
+    (ErrorKind::Gpu, GPU_FAULTS),
+    // A bug of the program or of its environment can cause these too.
     (
         ErrorKind::Gpu,
         &[
-            "unspecified launch failure",
             "illegal memory access",
             "illegal instruction was encountered",
-            "uncorrectable ecc error",
-            "uncorrectable nvlink error",
-            "invalid access of peer gpu memory",
             "cuda*misaligned address",
             "cuda*launch timed out",
-            "cuda*error: unknown error",
-            "cuda unknown error",
-            "cuda*busy or unavailable",
-            "cuda*system not yet initialized",
-            "cuda_error_launch_failed",
             "cuda_error_illegal_address",
-            "cuda_error_ecc_uncorrectable",
             "cublas_status_execution_failed",
             "cublas_status_internal_error",
             "cudnn_status_execution_failed",
             "cudnn_status_internal_error",
-            "gpu is lost",
-            "fallen off the bus",
             "memory access fault by gpu",
-            "watchdog got stuck",
+            NO_GPUS,
         ],
     ),
     (
@@ -74,6 +81,8 @@ const PATTERNS: [(ErrorKind, &[&str]); 6] = [
             "nccl timeout in: ",
             "runtimeerror: socket timeout",
             "deadline_exceeded*barrier timed out",
+            // Every rank that waits for a stuck one may print this.
+            "watchdog got stuck",
         ],
     ),
     (
@@ -106,6 +115,7 @@ const PATTERNS: [(ErrorKind, &[&str]); 6] = [
             "exceptions.serviceunavailable",
             "exceptions.internalservererror",
             "errorcode:serverbusy",
+            "429*too many requests",
         ],
     ),
     (
@@ -168,6 +178,11 @@ const PATTERNS: [(ErrorKind, &[&str]); 6] = [
             "mpid*communication error",
             "transport error: endpoint timeout",
             "ud endpoint*unhandled timeout error",
+            // A rank reports this when its peer has failed.
+            "invalid access of peer gpu memory",
+            "httpx.*timeout",
+            "httpx.remoteprotocolerror",
+            "httpx.readerror",
         ],
     ),
 ];
@@ -218,6 +233,12 @@ pub(super) fn exception_type(line: &str) -> Option<&str> {
 
 pub(super) fn is_program_exception(line: &str) -> bool {
     exception_type(line).is_some_and(|name| PROGRAM_EXCEPTIONS.contains(&name))
+        && !line.to_ascii_lowercase().contains(NO_GPUS)
+}
+
+/// Whether a pattern that [`find`] has returned shows a fault of the GPU or its driver.
+pub(super) fn is_gpu_fault(pattern: &str) -> bool {
+    GPU_FAULTS.contains(&pattern)
 }
 
 pub(super) fn is_stop_or_child_failure(line: &str) -> bool {

@@ -3,12 +3,12 @@
 
 use super::launcher::LauncherReport;
 use super::{ErrorKind, patterns};
-use crate::counters::{is_line_end, last_step};
+use crate::counters::{Counters, before_own_note, is_line_end};
 use crate::evidence::Location;
 use std::collections::BTreeMap;
 
-/// A program has survived an error if it logs this many different steps afterwards.
-const SURVIVED_STEPS_MIN: usize = 3;
+/// A program has survived an error if its step advances this often afterwards.
+const SURVIVED_ADVANCES_MIN: u64 = 2;
 /// A program has survived an error if this many ordinary lines follow it.
 const SURVIVED_LINES_MIN: usize = 200;
 /// Only this many bytes of a line are examined.
@@ -70,7 +70,7 @@ pub(super) fn read(text: &str) -> StreamReport {
     let mut has_device_assertion = false;
     for line in text.split(is_line_end) {
         let line = without_colors(&line[..line.floor_char_boundary(LINE_BYTES_MAX)]);
-        let (rank, line) = split_rank_prefix(&line);
+        let (rank, line) = split_rank_prefix(before_own_note(&line));
         if line.trim().is_empty() || report.launcher.read_line(line) {
             continue;
         }
@@ -227,9 +227,8 @@ fn has_survived(later_text: &str, worker_count: u32) -> bool {
     if worker_count > 1 {
         return later_text.lines().count() >= SURVIVED_LINES_MIN * worker_count as usize;
     }
-    let mut steps: Vec<u64> = later_text.lines().filter_map(last_step).collect();
-    steps.dedup();
-    steps.len() >= SURVIVED_STEPS_MIN || later_text.lines().count() >= SURVIVED_LINES_MIN
+    let advance_count = Counters::of(later_text).main().map_or(0, |counter| counter.advance_count);
+    advance_count >= SURVIVED_ADVANCES_MIN || later_text.lines().count() >= SURVIVED_LINES_MIN
 }
 
 /// Parses `  File "/code/train.py", line 7, in main`, unless the file belongs to a library.

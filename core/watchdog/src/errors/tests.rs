@@ -57,6 +57,12 @@ fn exceptions_are_classified_with_and_without_a_traceback() {
         (Gpu, "RuntimeError: CUDA error: CUBLAS_STATUS_EXECUTION_FAILED"),
         (Gpu, "RuntimeError: cuDNN error: CUDNN_STATUS_EXECUTION_FAILED"),
         (Network, PEER_CLOSED),
+        (Gpu, "ValueError: ProcessGroupNCCL is only supported with GPUs, no GPUs found!"),
+        (Network, "RuntimeError: CUDA error: Invalid access of peer GPU memory over nvlink"),
+        (CollectiveTimeout, "RuntimeError: ProcessGroupNCCL's watchdog got stuck for 480 seconds"),
+        (Network, "httpx.ReadTimeout: timed out"),
+        (Network, "httpx.RemoteProtocolError: Server disconnected without sending a response."),
+        (Storage, "requests.exceptions.HTTPError: 429 Client Error: Too Many Requests for url: /"),
         (Network, "torch.distributed.DistBackendError: NCCL error in: NCCLUtils.cpp:77, remote"),
         (Network, "torch.distributed.DistNetworkError: Failed to recv, got 0 bytes."),
         (Network, "ConnectionResetError: [Errno 104] Connection reset by peer"),
@@ -238,4 +244,21 @@ fn the_step_is_the_culprits_and_never_comes_from_a_traceback() {
     let postmortem = gang(&["step 19\nstep 20\n", &failed, ""], 1, Exit::Code(1));
     assert_eq!(postmortem.step(Some(1)), Some(19));
     assert_eq!(postmortem.step(Some(2)), Some(20));
+}
+
+#[test]
+fn only_a_failure_that_the_gpu_reports_about_itself_is_a_gpu_fault() {
+    assert!(cause_of(&traceback(LAUNCH_FAILURE)).is_gpu_fault());
+    for exception in [
+        "RuntimeError: CUDA error: an illegal memory access was encountered",
+        "RuntimeError: CUDA error: CUBLAS_STATUS_EXECUTION_FAILED",
+        "ValueError: ProcessGroupNCCL is only supported with GPUs, no GPUs found!",
+    ] {
+        assert!(!cause_of(&traceback(exception)).is_gpu_fault(), "{exception}");
+    }
+}
+
+#[test]
+fn a_note_of_trainyard_is_no_error() {
+    assert_eq!(cause_of("yard: mounts: /data: Input/output error\n").kind, Program);
 }

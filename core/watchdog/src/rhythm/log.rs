@@ -2,7 +2,7 @@
 //! such as `step 400`. A counter's *cadence* records the times at which it advanced.
 
 use super::cadence::{Advance, Cadence};
-use crate::counters::{Counter, CounterKey, Counters, is_line_end};
+use crate::counters::{Counter, CounterKey, Counters, before_own_note, is_line_end};
 use minicbor::{Decode, Encode};
 
 /// The bytes at the start of a line that are examined.
@@ -14,7 +14,7 @@ const RECENT_FINGERPRINTS_MAX: usize = 128;
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
 pub(super) struct Log {
     #[n(0)]
-    counters: Counters,
+    pub(super) counters: Counters,
     /// The cadence of each of `counters`.
     #[n(1)]
     cadences: Vec<(CounterKey, Cadence)>,
@@ -27,11 +27,14 @@ pub(super) struct Log {
 }
 
 /// The signs of progress in newly appended bytes of a log.
+#[derive(Default)]
 pub(super) struct LogChange {
     /// Whether a counter has advanced.
     pub(super) has_advanced: bool,
     /// Whether a line was not a repeat of a recent one.
     pub(super) has_unseen_line: bool,
+    /// Whether a line had a training loss, but no step.
+    pub(super) has_separate_loss: bool,
 }
 
 impl Log {
@@ -44,11 +47,11 @@ impl Log {
             self.unfinished_line.clear();
             pieces.next();
         }
-        let mut has_unseen_line = false;
+        let mut change = LogChange::default();
         let mut line = std::mem::take(&mut self.unfinished_line);
         for (index, piece) in pieces.enumerate() {
             if index > 0 {
-                has_unseen_line |= self.read_line(&line);
+                self.read_line(&line, &mut change);
                 line.clear();
             }
             let free_bytes = LINE_BYTES_MAX.saturating_sub(line.len());
@@ -57,10 +60,10 @@ impl Log {
         // A progress bar ends its line only when it is redrawn, so read the unfinished line too;
         // reading it again later is harmless. Skip it if it may end in the middle of a number.
         if !line.ends_with(|last: char| last.is_ascii_digit() || matches!(last, ',' | '/' | '.')) {
-            has_unseen_line |= self.read_line(&line);
+            self.read_line(&line, &mut change);
         }
         self.unfinished_line = line;
-        LogChange { has_advanced: self.update_cadences(at_ms), has_unseen_line }
+        LogChange { has_advanced: self.update_cadences(at_ms), ..change }
     }
 
     pub(super) fn main_counter(&self) -> Option<(&Counter, &Cadence)> {
@@ -79,12 +82,12 @@ impl Log {
         self.cadences.iter().find(|(key, _)| *key == counter.key).map(|(_, cadence)| cadence)
     }
 
-    /// Returns whether the line is new.
-    fn read_line(&mut self, line: &str) -> bool {
+    fn read_line(&mut self, line: &str, change: &mut LogChange) {
+        let line = before_own_note(line);
         if line.is_empty() {
-            return false;
+            return;
         }
-        self.counters.read_line(line);
+        change.has_separate_loss |= self.counters.read_line(line);
         let fingerprint = fingerprint_of(line);
         let is_new = !self.recent_fingerprints.contains(&fingerprint);
         if is_new {
@@ -93,7 +96,7 @@ impl Log {
             }
             self.recent_fingerprints.push(fingerprint);
         }
-        is_new
+        change.has_unseen_line |= is_new;
     }
 
     /// Returns whether a counter has advanced.

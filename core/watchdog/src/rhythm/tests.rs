@@ -162,3 +162,43 @@ fn a_stored_tracker_continues_and_unobserved_time_is_no_pause() {
     attempt.train(10..11, 0);
     assert_eq!(attempt.progress().longest_pause_ms, 1_000);
 }
+
+/// The epoch, step, total and loss that users see.
+type Shown = (Option<u64>, Option<u64>, Option<u64>, Option<String>);
+
+fn shown(tracker: &Tracker) -> Shown {
+    let status = tracker.training_status(0).unwrap_or_default();
+    (status.epoch, status.step, status.total_steps, status.loss)
+}
+
+#[test]
+fn users_see_the_step_and_the_loss_as_the_job_shows_them() {
+    let loss = || Some("0.4".to_string());
+    for (template, expected) in [
+        ("\r5%|# | {N}/60 [00:03<00:06, 6it/s, loss=0.4]", (None, Some(9), Some(60), loss())),
+        ("\rEpoch 2: 5%|# | {N}/40 [00:03<00:06, 6it/s]", (Some(2), Some(9), Some(40), None)),
+        ("Epoch 2/5\n{N}/40 ━━━ 3s 5ms/step - loss: 0.4\n", (Some(2), Some(9), Some(40), loss())),
+        ("epoch 3 batch {N} loss 0.4\n", (Some(3), Some(9), None, loss())),
+        ("epoch {N} loss 0.4\n", (Some(9), None, None, loss())),
+        ("\rLoading shards: 5%|# | {N}/60 [00:03<00:06, 6it/s]", (None, None, None, None)),
+        ("\r5%|# | {N}/9 [00:03<00:06, 6it/s]", (None, None, None, None)),
+    ] {
+        let mut attempt = Attempt::default();
+        (1..=9).for_each(|step| attempt.print(1_000, &template.replace("{N}", &step.to_string())));
+        assert_eq!(shown(&attempt.tracker), expected, "{template}");
+    }
+}
+
+/// The `Trainer` draws a bar without a label on stderr, and prints its loss on stdout.
+#[test]
+fn a_final_evaluation_does_not_replace_the_step_of_the_hugging_face_trainer() {
+    let mut tracker = Tracker::default();
+    let mut print = |id, text: &str| tracker.record_log(id, text.as_bytes(), false, 0);
+    for step in 0..=6 {
+        print(1, &format!("\r5%|# | {step}/6 [00:03<00:06, 6it/s]"));
+        print(0, "{'loss': '0.4', 'epoch': '0.5'}\n");
+    }
+    print(0, "{'train_runtime': '3', 'train_loss': '0.9', 'epoch': '1'}\n");
+    (0..20).for_each(|batch| print(1, &format!("\r5%|# | {batch}/50 [00:03<00:06, 6it/s]")));
+    assert_eq!(shown(&tracker), (None, Some(6), Some(6), Some("0.4".into())));
+}

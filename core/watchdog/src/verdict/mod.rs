@@ -11,7 +11,10 @@
 //! *New output* is a log line that differs from its rank's recent lines. *Silence* is time without
 //! progress and without new output. *Quiet* time is time without a sign of life.
 
+mod history;
 mod pause;
+
+pub use history::{History, Pace, UncertainRestart};
 
 use crate::fold::Observation;
 use crate::probe::{ProbeRequest, Progress};
@@ -54,8 +57,8 @@ pub struct Attempt {
     pub stall_warn_ms: u64,
     /// The job's `stall.kill`.
     pub stall_kill_ms: Option<u64>,
-    /// The step at which the task's previous attempt was stopped as hung, if it was.
-    pub previous_hang_step: Option<u64>,
+    /// What the task's earlier attempts have shown.
+    pub history: History,
     /// Whether a node lists the attempt as suspect.
     pub is_suspected: bool,
     /// Since when the nodes report all ranks as inactive, if they do.
@@ -73,6 +76,8 @@ pub struct Hang {
     pub step: Option<u64>,
     /// When the attempt is to be restarted; `None` if it is not.
     pub restart_at_ms: Option<u64>,
+    /// Whether the attempt cannot continue without help. Any other hang may be silent work.
+    pub is_certain: bool,
 }
 
 /// The result of a round.
@@ -108,6 +113,10 @@ pub struct Watch {
     false_alarm_count: u32,
     /// The longest time without a sign of life among those hangs.
     longest_false_alarm_ms: u64,
+    /// The attempt's age when it was last seen to have had no rhythm yet.
+    startup_ms: u64,
+    /// The attempt's own pace; `None` until it has a rhythm.
+    pace: Option<Pace>,
 }
 
 impl Attempt {
@@ -128,7 +137,9 @@ impl Watch {
     /// Begins to watch an attempt. `reported` is the hang that an earlier leader reported.
     #[must_use]
     pub fn new(attempt: &Attempt, reported: Option<Hang>) -> Watch {
-        let limit_ms = attempt.silence_limit_ms().filter(|_| reported.is_none());
+        // With `auto_resume`, the pace is learned early, in case the attempt fails soon.
+        let limit_ms =
+            attempt.silence_limit_ms().filter(|_| reported.is_none() && !attempt.auto_resumes);
         Watch {
             pause: reported.map(Pause::from_report),
             next_round_at_ms: attempt.started_at_ms.saturating_add(limit_ms.unwrap_or(0)),
@@ -141,6 +152,18 @@ impl Watch {
     #[must_use]
     pub fn next_round_at_ms(&self) -> u64 {
         self.next_round_at_ms
+    }
+
+    /// The pace that the attempt has shown, for its task's next attempts.
+    #[must_use]
+    pub fn pace(&self) -> Option<Pace> {
+        self.pace
+    }
+
+    /// The step at which the attempt pauses, if it does and has step numbers.
+    #[must_use]
+    pub fn paused_step(&self) -> Option<u64> {
+        self.pause.as_ref()?.step()
     }
 
     /// Decides from the answers to [`TRIAGE_REQUEST`] whether stacks are needed.
@@ -222,6 +245,9 @@ impl Watch {
     ) -> Option<&mut Pause> {
         let silence_ms = silence_ms(observation, attempt, now_ms);
         let rhythm = observation.progress.filter(|progress| progress.interval_ms.is_some());
+        self.record_pace(observation, attempt, now_ms);
+        let inherited_rhythm = self.inherited_rhythm(observation, attempt, now_ms);
+        let rhythm = rhythm.or(inherited_rhythm);
         let is_suspect = attempt.stalled_since_ms.is_some()
             || match rhythm {
                 Some(progress) => progress.is_overdue(),
@@ -246,7 +272,9 @@ impl Watch {
             self.pause = Some(Pause::new(since_ms));
         }
         let pause = self.pause.as_mut()?;
+        pause.inherit_rhythm(inherited_rhythm);
         pause.record_progress(observation, now_ms);
+        pause.limit_excuse_by_output(attempt);
         Some(pause)
     }
 
@@ -266,7 +294,11 @@ impl Watch {
                 .overdue_after_ms()
                 .filter(|_| attempt.is_suspected)
                 .map(|after_ms| after_ms.saturating_sub(progress.age_ms)),
-            _ => attempt.silence_limit_ms().map(|limit_ms| limit_ms.saturating_sub(silence_ms)),
+            _ => {
+                let limit_ms = attempt.silence_limit_ms();
+                let until_limit_ms = limit_ms.map(|limit_ms| limit_ms.saturating_sub(silence_ms));
+                until_limit_ms.into_iter().chain(self.startup_round_ms(attempt, now_ms)).min()
+            }
         };
         let wait_ms = remaining_ms.unwrap_or(IDLE_ROUND_INTERVAL_MS).max(ROUND_INTERVAL_MS_MIN);
         self.next_round_at_ms = now_ms.saturating_add(wait_ms);
@@ -306,5 +338,7 @@ fn round_interval_ms(pause_length_ms: u64) -> u64 {
     (pause_length_ms / 2).clamp(ROUND_INTERVAL_MS_MIN, ROUND_INTERVAL_MS_MAX)
 }
 
+#[cfg(test)]
+mod rule_tests;
 #[cfg(test)]
 mod tests;

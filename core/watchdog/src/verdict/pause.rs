@@ -3,9 +3,11 @@
 //! A *clear* sign of life, such as work in the stacks, substantial I/O or new output, means that
 //! the pause is no hang. A *weak* one, such as little I/O or repeated output, only delays the
 //! restart. A hang is *certain* if the attempt cannot continue without help, whatever it logs.
+//! New output is a clear sign only for a limited time after the last progress.
 
-use super::{Attempt, Hang};
+use super::{Attempt, Hang, UncertainRestart};
 use crate::fold::Observation;
+use crate::mutant;
 use crate::probe::Progress;
 use crate::rank::{RankKey, RankSummary, Status};
 use crate::restart_timeout::{
@@ -36,6 +38,11 @@ const OBSERVATION_MS_MIN: u64 = 2 * 60_000;
 const RESTART_PAUSE_FACTOR: u64 = 3;
 /// Unless a hang is certain, a restart waits for this multiple of the usual interval of progress.
 const RESTART_INTERVAL_FACTOR: u64 = 30;
+/// The timeout of an uncertain hang at a step at which the task was already restarted. It equals
+/// PyTorch's timeout for Gloo's collectives.
+const REPEATED_RESTART_TIMEOUT_MS: u64 = 30 * 60_000;
+/// New output excuses missing progress for this long, unless the job is known to pause for longer.
+const OUTPUT_EXCUSE_MS: u64 = 5 * 60_000;
 /// The time that a rank gets after a sleep to make progress.
 const WAKE_UP_MS: u64 = 60_000;
 /// How often in a row a probe is repeated because a node did not answer, or was busy.
@@ -62,7 +69,11 @@ pub(super) struct Pause {
     kept_files: BTreeSet<String>,
     /// The last progress, if the attempt had a rhythm.
     rhythm: Option<Progress>,
+    /// Whether `rhythm` is that of the task's earlier attempts.
+    is_rhythm_inherited: bool,
     novel_output_at_ms: u64,
+    /// Whether the latest new output came too late to be a clear sign of life.
+    is_output_unexcused: bool,
     /// When a probe last showed work in the stacks, substantial I/O or a debugger.
     worked_at_ms: u64,
     /// When a probe last showed a rank in a place that was not yet in `places`.
@@ -98,6 +109,7 @@ struct SampleTimes {
 struct RankCounters {
     io_bytes: u64,
     page_faults: u64,
+    pool_io_bytes: Option<u64>,
 }
 
 impl Pause {
@@ -179,6 +191,34 @@ impl Pause {
         });
     }
 
+    /// Continues with the rhythm of the task's earlier attempts, if the attempt is judged by it.
+    pub(super) fn inherit_rhythm(&mut self, rhythm: Option<Progress>) {
+        self.is_rhythm_inherited = rhythm.is_some();
+        self.rhythm = rhythm.or(self.rhythm);
+    }
+
+    /// Ignores the new output that comes too long after the last progress. A thread that logs may
+    /// keep running during a deadlock.
+    pub(super) fn limit_excuse_by_output(&mut self, attempt: &Attempt) {
+        if self.has_rhythm() && !mutant::is_chosen("output_excuses_forever") {
+            let usual_ms = OUTPUT_EXCUSE_MS.min(attempt.stall_kill_ms.unwrap_or(u64::MAX));
+            let excuse_ms = usual_ms.max(self.tolerated_pause_ms(attempt));
+            let excused_until_ms = self.since_ms.saturating_add(excuse_ms);
+            self.is_output_unexcused = self.novel_output_at_ms > excused_until_ms;
+            self.has_weak_sign_of_life |= self.is_output_unexcused;
+            self.novel_output_at_ms = self.novel_output_at_ms.min(excused_until_ms);
+        }
+    }
+
+    /// The length of a pause that the task's pace makes plausible.
+    fn tolerated_pause_ms(&self, attempt: &Attempt) -> u64 {
+        let own_ms = self.rhythm.map_or(0, |progress| progress.longest_pause_ms);
+        let pace = attempt.history.pace.filter(|_| !mutant::is_chosen("pauses_forgotten"));
+        let longest_ms = own_ms.max(pace.map_or(0, |pace| pace.longest_pause_ms));
+        let intervals_ms = self.interval_ms().saturating_mul(RESTART_INTERVAL_FACTOR);
+        longest_ms.saturating_mul(RESTART_PAUSE_FACTOR).max(intervals_ms)
+    }
+
     /// Whether to discard an incomplete observation. The missing node may have the culprit, or the
     /// only sign of life.
     pub(super) fn should_repeat_probe(&mut self, observation: &Observation) -> bool {
@@ -208,6 +248,7 @@ impl Pause {
         let is_observed =
             |summary: &&RankSummary| summary.status != Status::Unknown || summary.page_faults > 0;
         for summary in observation.ranks.values().filter(is_observed) {
+            self.record_pool_tasks(summary, now_ms);
             if self.record_counters(summary, now_ms.saturating_sub(previous_at_ms)) {
                 working_ranks.insert(summary.key());
             }
@@ -225,7 +266,8 @@ impl Pause {
             && observation.nccl_launch_count > self.nccl_launch_count;
         self.nccl_launch_count = self.nccl_launch_count.max(observation.nccl_launch_count);
         let is_working = is_debugged || !working_ranks.is_empty() || has_launched_collectives;
-        let has_output_in_pause = self.novel_output_at_ms > self.since_ms + AGE_TOLERANCE_MS;
+        let has_output_in_pause =
+            !self.is_output_unexcused && self.novel_output_at_ms > self.since_ms + AGE_TOLERANCE_MS;
         let recent_since_ms = previous_at_ms.min(now_ms.saturating_sub(AGE_TOLERANCE_MS));
         let has_new_output = has_output_in_pause && self.novel_output_at_ms > recent_since_ms;
         self.certain_probe_count = if is_certain { self.certain_probe_count + 1 } else { 0 };
@@ -253,8 +295,15 @@ impl Pause {
     ) -> Hang {
         let may_restart =
             attempt.auto_resumes && attempt.is_reachable && !observation.is_incomplete;
-        let restart_at_ms = if self.is_certain() {
+        // A long sleep is almost always a hang, but the job would continue after it.
+        let is_certain = self.is_certain() && !restart_timeout::is_culprit_asleep(observation)
+            || mutant::is_chosen("every_hang_is_certain");
+        let restart_at_ms = if self.is_certain() && is_certain {
             Some(self.restart_at_ms.map_or(now_ms, |restart_at_ms| restart_at_ms.min(now_ms)))
+        } else if self.is_certain() && attempt.history.uncertain_restart == UncertainRestart::First
+        {
+            let due_at_ms = self.restart_at_ms.map_or(now_ms, |at_ms| at_ms.min(now_ms));
+            Some(due_at_ms.max(self.since_ms.saturating_add(self.tolerated_pause_ms(attempt))))
         } else {
             self.uncertain_restart_at_ms(observation, attempt)
         };
@@ -262,37 +311,54 @@ impl Pause {
             self.since_ms.saturating_add(attempt.stall_kill_ms.unwrap_or(0));
         self.restart_at_ms =
             restart_at_ms.filter(|_| may_restart).map(|at_ms| at_ms.max(earliest_restart_at_ms));
-        Hang { since_ms: self.since_ms, step: self.step(), restart_at_ms: self.restart_at_ms }
+        Hang {
+            since_ms: self.since_ms,
+            step: self.step(),
+            restart_at_ms: self.restart_at_ms,
+            is_certain,
+        }
     }
 
     fn uncertain_restart_at_ms(&self, observation: &Observation, attempt: &Attempt) -> Option<u64> {
-        // The previous restart may have interrupted a healthy pause, which now recurs.
-        let is_repeated = self.step().is_some() && self.step() == attempt.previous_hang_step;
-        let timeout_ms = match restart_timeout::choose(observation, self.has_rhythm()) {
-            RestartTimeout::Short if !self.has_weak_sign_of_life && !is_repeated => {
-                SHORT_RESTART_TIMEOUT_MS
-            }
-            RestartTimeout::Short | RestartTimeout::Long => LONG_RESTART_TIMEOUT_MS,
-            RestartTimeout::Unlimited => return None,
+        let is_doubtful = self.has_weak_sign_of_life || self.is_rhythm_inherited;
+        let timeout = restart_timeout::choose(observation, self.has_rhythm());
+        let timeout_ms = match (timeout, attempt.history.uncertain_restart) {
+            (RestartTimeout::Unlimited, _) | (_, UncertainRestart::Never) => return None,
+            (_, UncertainRestart::Repeated) => REPEATED_RESTART_TIMEOUT_MS,
+            (RestartTimeout::Short, _) if !is_doubtful => SHORT_RESTART_TIMEOUT_MS,
+            (RestartTimeout::Short | RestartTimeout::Long, _) => LONG_RESTART_TIMEOUT_MS,
         };
-        let longest_pause_ms = self.rhythm.map_or(0, |progress| progress.longest_pause_ms);
         let first_sampled_at_ms = self.sample_times?.first_at_ms;
         let deadlines_ms = [
             self.alive_at_ms().max(self.moved_at_ms) + timeout_ms,
-            self.since_ms.saturating_add(longest_pause_ms.saturating_mul(RESTART_PAUSE_FACTOR)),
-            self.since_ms
-                .saturating_add(self.interval_ms().saturating_mul(RESTART_INTERVAL_FACTOR)),
+            self.since_ms.saturating_add(self.tolerated_pause_ms(attempt)),
             first_sampled_at_ms + OBSERVATION_MS_MIN,
             self.restart_not_before_ms,
         ];
         deadlines_ms.into_iter().max()
     }
 
+    /// Defers the restart if the rank waits for a pool of workers, and a task has completed: both
+    /// the workers and the rank itself have used their pipes since the last probe.
+    fn record_pool_tasks(&mut self, summary: &RankSummary, now_ms: u64) {
+        let Some(pool_bytes) = summary.pool_io_bytes else { return };
+        self.has_weak_sign_of_life = true;
+        let Some(previous) = self.counters.get(&summary.key()) else { return };
+        let new_pool_bytes = pool_bytes.saturating_sub(previous.pool_io_bytes.unwrap_or(u64::MAX));
+        if new_pool_bytes > 0 && summary.io_bytes.saturating_sub(previous.io_bytes) > new_pool_bytes
+        {
+            self.moved_at_ms = now_ms;
+        }
+    }
+
     /// Records the rank's I/O and page faults. Returns whether its I/O rate or its stacks clearly
     /// show work.
     fn record_counters(&mut self, summary: &RankSummary, elapsed_ms: u64) -> bool {
-        let counters =
-            RankCounters { io_bytes: summary.io_bytes, page_faults: summary.page_faults };
+        let counters = RankCounters {
+            io_bytes: summary.io_bytes,
+            page_faults: summary.page_faults,
+            pool_io_bytes: summary.pool_io_bytes,
+        };
         let previous = self.counters.insert(summary.key(), counters).unwrap_or(counters);
         let per_s = |count: u64, previous_count: u64| {
             count.saturating_sub(previous_count).saturating_mul(1_000) / elapsed_ms.max(1)
@@ -332,7 +398,7 @@ impl Pause {
         self.certain_probe_count >= 2
     }
 
-    fn step(&self) -> Option<u64> {
+    pub(super) fn step(&self) -> Option<u64> {
         self.rhythm?.step
     }
 

@@ -19,7 +19,7 @@ const ATTEMPT: Attempt = Attempt {
     auto_resumes: true,
     stall_warn_ms: 600_000,
     stall_kill_ms: None,
-    previous_hang_step: None,
+    history: History { pace: None, uncertain_restart: UncertainRestart::First },
     is_suspected: true,
     stalled_since_ms: None,
     is_reachable: true,
@@ -106,7 +106,7 @@ fn assert_restarted(outcome: &Outcome, earliest_s: u64) {
 
 #[test]
 fn certain_hangs_are_restarted_as_soon_as_they_are_reported() {
-    for stack in [own_code("load", 8, Stopped), sleep(8, 3_600), distributed("barrier", 9)] {
+    for stack in [own_code("load", 8, Stopped), sleep(8, 3_600)] {
         assert_restarted(&run_with_awaited_rank(&ATTEMPT, |_| stack.clone()), 30);
     }
     // A rank without processes has exited.
@@ -125,12 +125,56 @@ fn idle_and_spinning_ranks_get_three_minutes() {
 }
 
 #[test]
+fn different_collectives_may_only_be_slow() {
+    assert_restarted(&run_with_awaited_rank(&ATTEMPT, |_| distributed("gather_object", 9)), 180);
+}
+
+#[test]
+fn a_repeated_hang_gets_half_an_hour_and_a_further_one_only_a_report() {
+    for stack in [own_code("load", 8, Lock), sleep(8, 9_000)] {
+        let run_as = |uncertain_restart| {
+            let attempt = Attempt { history: History { pace: None, uncertain_restart }, ..ATTEMPT };
+            run_with_awaited_rank(&attempt, |_| stack.clone())
+        };
+        assert_restarted(&run_as(UncertainRestart::Repeated), 1_800);
+        let outcome = run_as(UncertainRestart::Never);
+        assert!(outcome.reported_s.is_some() && outcome.restarted_s.is_none(), "{outcome:?}");
+    }
+}
+
+#[test]
+fn a_pool_that_completes_tasks_is_not_restarted() {
+    let pool = format!("{STDLIB}/multiprocessing/pool.py");
+    let run_pool = |bytes_per_s: u64| {
+        run_with_rhythm(&ATTEMPT, |elapsed_s| {
+            let parent = python(&[("wait", &pool, 9), ("main", "/job/a.py", 9)], Lock);
+            let mut processes = [frozen(parent), frozen(own_code("score", 8, Running))].concat();
+            processes.iter_mut().for_each(|it| it.counters.io_bytes = bytes_per_s * elapsed_s);
+            answers_with_rank_2(processes)
+        })
+    };
+    assert_eq!(run_pool(5).restarted_s, None);
+    assert_restarted(&run_pool(0), 600);
+}
+
+#[test]
+fn a_resumed_single_rank_that_never_makes_a_step_is_restarted() {
+    for (startup_ms, restarted_s) in [(5_000, 600), (400_000, 1_200)] {
+        let pace = Some(Pace { interval_ms: 1_000, longest_pause_ms: 0, startup_ms });
+        let history = History { pace, ..History::default() };
+        let attempt = Attempt { has_several_ranks: false, history, ..ATTEMPT };
+        let loads = |_| answers([frozen(own_code("load", 8, Lock))]);
+        let outcome = run(Watch::new(&attempt, None), &attempt, loads);
+        let expected_s = restarted_s..restarted_s + 30;
+        assert!(outcome.restarted_s.is_some_and(|at_s| expected_s.contains(&at_s)), "{outcome:?}");
+    }
+}
+
+#[test]
 fn doubtful_hangs_get_ten_minutes() {
     assert_restarted(&run_with_awaited_rank(&ATTEMPT, |_| own_code("upload", 8, Socket)), 600);
     assert_restarted(&run_with_awaited_rank(&ATTEMPT, |_| python(&[], Lock)), 600);
     assert_restarted(&run_with_rhythm(&ATTEMPT, |_| answers([frozen(sleep(8, 3_600))])), 600);
-    let repeated = Attempt { previous_hang_step: Some(20), ..ATTEMPT };
-    assert_restarted(&run_with_awaited_rank(&repeated, |_| own_code("load", 8, Lock)), 600);
     let repeats_a_line = |_| {
         let mut probes = answers_with_rank_2(frozen(own_code("load", 8, Lock)));
         first_probe(&mut probes).output_age_ms = Some(0);
@@ -201,11 +245,6 @@ fn work_during_a_pause_is_not_a_hang() {
         processes[0].counters.io_bytes = elapsed_s << 20;
         answers_with_rank_2(processes)
     };
-    let prints = |_| {
-        let mut probes = answers_with_rank_2(frozen(own_code("generate", 8, Running)));
-        first_probe(&mut probes).novel_output_age_ms = Some(4_000);
-        probes
-    };
     for outcome in [
         run_with_rhythm(&ATTEMPT, |_| {
             answers_with_rank_2(sampled(functions.map(|name| (2, own_code(name, 8, Running)))))
@@ -217,10 +256,25 @@ fn work_during_a_pause_is_not_a_hang() {
             answers_with_rank_2(sampled([(9, sleep(8, 0)), (1, all_reduce(9))]))
         }),
         run_with_rhythm(&ATTEMPT, saves),
-        run_with_rhythm(&ATTEMPT, prints),
         run_with_awaited_rank(&ATTEMPT, |_| own_code("load", 8, Debugged)),
     ] {
         assert!(outcome.reported_s.is_none() && outcome.sampling_count < 40, "{outcome:?}");
+    }
+}
+
+#[test]
+fn new_output_excuses_a_pause_for_five_minutes_or_until_stall_kill() {
+    for (stall_kill_ms, excuse_s) in [(None, 300), (Some(120_000), 120)] {
+        let outcome = run_with_rhythm(&Attempt { stall_kill_ms, ..ATTEMPT }, |_| {
+            let mut probes = answers_with_rank_2(frozen(own_code("generate", 8, Running)));
+            first_probe(&mut probes).novel_output_age_ms = Some(4_000);
+            first_probe(&mut probes).output_age_ms = Some(4_000);
+            probes
+        });
+        let is_soon_after = |at_s: u64, due_s: u64| (due_s..due_s + 130).contains(&at_s);
+        assert!(outcome.reported_s.is_some_and(|at| is_soon_after(at, excuse_s)), "{outcome:?}");
+        let due_s = excuse_s + 600;
+        assert!(outcome.restarted_s.is_some_and(|at| is_soon_after(at, due_s)), "{outcome:?}");
     }
 }
 
@@ -275,7 +329,8 @@ fn gang_without_a_rhythm_is_reported_only_if_a_rank_is_awaited_or_all_are_inacti
 #[test]
 fn new_leader_keeps_the_reported_deadline_and_notices_progress() {
     let restart_at_ms = Some(LAST_STEP_AT_MS + 400_000);
-    let reported = Some(Hang { since_ms: LAST_STEP_AT_MS, step: Some(20), restart_at_ms });
+    let reported =
+        Some(Hang { since_ms: LAST_STEP_AT_MS, step: Some(20), restart_at_ms, is_certain: false });
     let observe =
         |age_s| with_rhythm(answers_with_rank_2(frozen(own_code("load", 8, Lock))), age_s);
     assert_restarted(&run(Watch::new(&ATTEMPT, reported), &ATTEMPT, observe), 400);

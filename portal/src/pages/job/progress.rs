@@ -19,6 +19,14 @@ pub(super) struct StepProgress {
     pub(super) step_ms: Option<f64>,
 }
 
+/// The step and the loss of a running job that is not an array.
+pub(super) async fn load_training(
+    viewer: &AuthenticatedUser,
+    frame: &JobFrame,
+) -> Option<v1::TrainingStatus> {
+    yard_sdk::metrics::training_statuses(viewer, &[&frame.job]).await.pop()
+}
+
 impl StepProgress {
     /// `None` for a whole array, and for a task without metrics.
     pub(super) async fn load(viewer: &AuthenticatedUser, frame: &JobFrame) -> Option<StepProgress> {
@@ -27,7 +35,7 @@ impl StepProgress {
             return None;
         }
         let page = Some(v1::Page { size: TASKS_MAX, ..Default::default() });
-        let request = v1::LatestMetricsRequest { job_ids: vec![job.id], page };
+        let request = v1::LatestMetricsRequest { job_ids: vec![job.id], page, training: false };
         let tasks = viewer.client.call(request).await.ok()?.tasks;
         let task = frame.task.unwrap_or(0);
         let latest = tasks.into_iter().find(|metrics| metrics.task == task)?;

@@ -15,6 +15,7 @@ const UNKNOWN: &str = "–";
 pub(super) struct Measurements<'a> {
     pub(super) priced_attempts: &'a PricedAttempts,
     pub(super) steps: Option<StepProgress>,
+    pub(super) training: Option<v1::TrainingStatus>,
     pub(super) goodput: Option<&'a v1::Goodput>,
     /// The estimated time until a waiting task starts.
     pub(super) start_in_ms: Option<u64>,
@@ -31,7 +32,7 @@ pub(super) fn render(frame: &JobFrame, measurements: &Measurements<'_>) -> Marku
     let usage = measurements.priced_attempts.usage(frame);
     html! {
         div #job-stats .stats {
-            (progress_card(frame, measurements.steps))
+            (progress_card(frame, measurements.steps, measurements.training))
             (finish_card(frame, measurements, &usage))
             (duration_card(frame, measurements.priced_attempts, &usage))
             (usage_card(frame, measurements.priced_attempts, &usage))
@@ -57,17 +58,32 @@ fn progress(frame: &JobFrame, steps: Option<StepProgress>) -> Option<Progress> {
     })
 }
 
-fn progress_card(frame: &JobFrame, steps: Option<StepProgress>) -> Markup {
+fn progress_card(
+    frame: &JobFrame,
+    steps: Option<StepProgress>,
+    training: Option<v1::TrainingStatus>,
+) -> Markup {
+    let steps = steps.or_else(|| {
+        let status = training.filter(|status| status.epoch.is_none())?;
+        let total = status.total_steps.filter(|total| *total > 0);
+        Some(StepProgress { current: status.step?, total, step_ms: None })
+    });
+    let status = training.as_ref().map(view::training::describe);
     let Some(Progress { done, total, noun }) = progress(frame, steps) else {
-        return match steps {
-            Some(steps) => stat_card("Progress", steps.current, "steps; no total is reported"),
-            None if frame.job.attempt == 0 => stat_card("Progress", UNKNOWN, "not started"),
-            None => stat_card("Progress", UNKNOWN, "no steps are known"),
+        return match (steps, status) {
+            (Some(steps), Some(status)) => stat_card("Progress", steps.current, status),
+            (Some(steps), None) => {
+                stat_card("Progress", steps.current, "steps; no total is reported")
+            }
+            (None, Some(status)) => stat_card("Progress", UNKNOWN, status),
+            (None, None) if frame.job.attempt == 0 => stat_card("Progress", UNKNOWN, "not started"),
+            (None, None) => stat_card("Progress", UNKNOWN, "no steps are known"),
         };
     };
     let percent = (u128::from(done) * 100 / u128::from(total)).min(100);
     let detail = html! {
         (done) " of " (text::count(total, noun))
+        @if let Some(status) = status { br; (status) }
         (html::meter(done as f64 / total as f64))
     };
     stat_card("Progress", format!("{percent}%"), detail)
@@ -239,6 +255,7 @@ mod tests {
             let steps =
                 Some(StepProgress { current: 40, total: Some(100), step_ms: Some(1_000.0) });
             let measurements = Measurements {
+                training: None,
                 priced_attempts: &priced_attempts,
                 steps,
                 goodput: None,

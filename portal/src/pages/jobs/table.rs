@@ -51,6 +51,7 @@ pub(super) struct JobRow {
 struct StatusDetails<'a> {
     wait_reason: Option<&'a WaitReason>,
     metrics: Option<&'a v1::TaskMetrics>,
+    training: Option<&'a v1::TrainingStatus>,
     array_summary: Option<&'a JobSummary>,
 }
 
@@ -115,9 +116,10 @@ async fn render(
     });
     let array_ids = ids_where(|job| job.is_array && job.state() != JobState::Queued);
     let reason_cache = &viewer.session.reason_cache;
-    let (reasons, latest_metrics, array_summaries) = tokio::join!(
+    let (reasons, latest_metrics, trainings, array_summaries) = tokio::join!(
         reason_cache.get_and_refresh(&viewer.client, &viewer.app.explain_lock, &jobs),
         yard_sdk::metrics::latest_values_or_warn(viewer, &ids_with_metrics),
+        yard_sdk::metrics::training_statuses(viewer, &jobs),
         row_details::jobs::summaries(&viewer.session.row_details, &viewer.client, &array_ids),
     );
     let details_of = |job_id: u64| StatusDetails {
@@ -125,6 +127,7 @@ async fn render(
         metrics: latest_metrics
             .iter()
             .find(|metrics| metrics.job_id == job_id && !metrics.values.is_empty()),
+        training: trainings.iter().find(|training| training.job_id == job_id),
         array_summary: array_summaries.get(&job_id),
     };
     let body = html! {
@@ -166,7 +169,12 @@ fn status_cell(job: &v1::Job, details: &StatusDetails<'_>, now: &v1::Stamp) -> M
         @else if job.is_array { (array_status(job, details.array_summary)) }
         @else if let Some(metrics) = details.metrics {
             (view::metrics::summarize_values(metrics, METRICS_SHOWN_MAX))
+            @if let Some(training) = details.training {
+                @let step = v1::TrainingStatus { loss: None, ..*training };
+                p.muted { (view::training::describe(&step)) }
+            }
         }
+        @else if let Some(training) = details.training { (view::training::describe(training)) }
         @else if job.ended.is_some() { (job.cause.as_ref().map_or(text::NONE.into(), text::cause)) }
         @else { span.muted { "on " (view::job::nodes_cell(job)) } }
         @if let (Some(fraction), JobState::Running) = (completed_fraction, job.state()) {

@@ -154,7 +154,7 @@ async fn load_latest_metrics(viewer: &AuthenticatedUser, runs: &mut [Run]) -> Re
     let job_ids = Vec::from_iter(runs.iter().map(|run| run.job_id).collect::<BTreeSet<_>>());
     let mut run_by_task: BTreeMap<_, _> =
         runs.iter_mut().map(|run| ((run.job_id, run.task.unwrap_or(0)), run)).collect();
-    let mut request = v1::LatestMetricsRequest { job_ids, page: None };
+    let mut request = v1::LatestMetricsRequest { job_ids, page: None, training: false };
     for _ in 0..METRIC_PAGES_MAX {
         let response = viewer.client.latest_metrics(request.clone()).await?;
         viewer.add_warnings(

@@ -92,16 +92,19 @@ pub async fn run(
         exits: vec![None; launch.ranks.len()],
         first_failure: None,
         is_canceled: false,
+        is_out_of_memory: false,
         output_error: None,
         nodes_writing_input: BTreeSet::new(),
         unconfirmed_terminations: None,
         deadlines: BTreeSet::new(),
     };
     let run_result = step.prepare_start_and_follow(grant, launch).await;
-    let outcome = match &run_result {
-        Ok(exit) => Outcome { exit: Some(*exit), is_canceled: step.is_canceled },
-        Err(error) => Outcome { exit: None, is_canceled: matches!(error, StepError::Canceled) },
+    let (exit, is_canceled) = match &run_result {
+        Ok(exit) => (Some(*exit), step.is_canceled),
+        Err(error) => (None, matches!(error, StepError::Canceled)),
     };
+    let out_of_memory_marker = step.is_out_of_memory.then_some(true);
+    let outcome = Outcome { exit, is_canceled, out_of_memory_marker };
     step.finish(outcome).await;
     run_result?;
     match step.output_error {
@@ -128,6 +131,7 @@ struct Step<'a> {
     /// The failure for which the other ranks are terminated.
     first_failure: Option<Exit>,
     is_canceled: bool,
+    is_out_of_memory: bool,
     output_error: Option<io::Error>,
     /// The nodes that have not yet confirmed the last chunk of stdin with `Event::InputWritten`.
     nodes_writing_input: BTreeSet<u32>,
@@ -236,6 +240,7 @@ impl Step<'_> {
             Event::Exited(rank, exit) => self.on_exit(node, rank, exit, launch),
             Event::Command(StepCommand::Signal(signal)) => self.broadcast(&Request::Signal(signal)),
             Event::Command(StepCommand::Cancel) => self.cancel(),
+            Event::OutOfMemory => self.is_out_of_memory = true,
             Event::Stopping => self.cancel(),
             Event::Terminating => {
                 self.unconfirmed_terminations.as_mut().map(|nodes| nodes.remove(&node));

@@ -2,7 +2,9 @@
 //! budgets.
 //!
 //! - A hang or an error counts as *transient*. The exception is an error whose diagnosis blames the
-//!   program, and arrives before the task has stopped waiting for it.
+//!   program, and arrives before the task has stopped waiting for it. Even that is transient if a
+//!   checkpoint was saved since the last such error.
+//! - An uncertain hang is always excusable.
 //! - Each sign of progress excuses one transient fault. Such a sign is an attempt that saved a
 //!   checkpoint, or a new training step at which an attempt hung or failed. Without progress, at
 //!   most [`RESUMES_WITHOUT_PROGRESS_MAX`] transient faults in a row are excusable.
@@ -26,7 +28,13 @@ pub(super) struct ResumeHistory {
     failed_steps: BTreeSet<u64>,
     /// The number of attempts that saved a checkpoint.
     saving_attempt_count: u32,
-    /// The number of infrastructure faults before the last of those attempts.
+    /// Whether an attempt has saved a checkpoint since the last error of the program.
+    has_new_checkpoint: bool,
+    /// The attempts that were reported to have an uncertain hang.
+    uncertain_attempts: BTreeSet<AttemptNumber>,
+    /// The number of those that were stopped for it.
+    uncertain_hang_count: u32,
+    /// The number of infrastructure faults before the last attempt that saved a checkpoint.
     pub(super) excusable_infra_count: u32,
 }
 
@@ -35,26 +43,37 @@ impl ResumeHistory {
     /// infrastructure faults of the earlier attempts.
     pub(super) fn record_checkpointed_attempt(&mut self, infra_fault_count: u32) {
         self.saving_attempt_count += 1;
+        self.has_new_checkpoint = true;
         self.excusable_infra_count = infra_fault_count;
     }
 
     pub(super) fn record_user_fault(&mut self, attempt: AttemptNumber, cause: ExitCause) {
         let is_error = matches!(cause, ExitCause::Exited(_) | ExitCause::Signaled(_));
-        self.transient_fault_count += u32::from(is_error || cause == ExitCause::Stalled);
+        if cause == ExitCause::Stalled && self.uncertain_attempts.contains(&attempt) {
+            self.uncertain_hang_count += 1;
+        } else {
+            self.transient_fault_count += u32::from(is_error || cause == ExitCause::Stalled);
+        }
         self.undiagnosed_attempt = is_error.then_some(attempt);
     }
 
     pub(super) fn record_conclusion(&mut self, command: &WatchdogCommand) {
         match &command.conclusion {
-            Conclusion::Hung(hang) => self.failed_steps.extend(hang.step),
+            Conclusion::Hung(hang) => {
+                self.failed_steps.extend(hang.step);
+                self.uncertain_attempts.extend(hang.uncertain_marker.map(|_| command.attempt));
+            }
             Conclusion::Diagnosed(diagnosis) => {
                 self.failed_steps.extend(diagnosis.step);
                 let awaited = self.undiagnosed_attempt.take_if(|number| *number == command.attempt);
-                if awaited.is_some() && diagnosis.kind == ErrorKind::Program {
+                if awaited.is_some()
+                    && diagnosis.kind == ErrorKind::Program
+                    && !std::mem::take(&mut self.has_new_checkpoint)
+                {
                     self.transient_fault_count -= 1;
                 }
             }
-            Conclusion::Recovered | Conclusion::Restart => {}
+            Conclusion::Recovered | Conclusion::Restart | Conclusion::Paced(_) => {}
         }
     }
 
@@ -72,6 +91,6 @@ impl ResumeHistory {
         let progress_count = self.saving_attempt_count + self.failed_steps.len() as u32;
         let resumes_max = progress_count + (progress_count + 1) * RESUMES_WITHOUT_PROGRESS_MAX;
         let undiagnosed_count = u32::from(self.undiagnosed_attempt.is_some());
-        self.transient_fault_count.min(resumes_max + undiagnosed_count)
+        self.transient_fault_count.min(resumes_max + undiagnosed_count) + self.uncertain_hang_count
     }
 }

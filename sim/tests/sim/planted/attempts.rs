@@ -5,6 +5,7 @@
 use super::*;
 use yard_common::state::TaskState;
 use yard_core::agent::{AssignmentId, ChainLink, Exit, ObservedExit, Report, ReportKind};
+use yard_core::incidents::{Incident, IncidentKind};
 use yard_core::watchdog::{Conclusion, Hang, WatchdogCommand};
 use yard_sim::clock::US_PER_SECOND;
 use yard_sim::ground_truth::Execution;
@@ -20,6 +21,7 @@ planted! {
     "retries_within_budget": detects_free_retry_after_growth_when_an_old_node_fails_first,
     "watchdog_stops_justified": detects_restart_without_auto_resume,
     "watchdog_stops_justified": detects_restart_after_recovery,
+    "incidents_justified": detects_incident_without_evidence,
     "losses_explained": detects_lost_attempt_without_a_fault,
     "losses_explained": detects_two_lost_attempts_for_one_fault,
     "gangs_repaired": detects_gang_blamed_for_a_lost_node,
@@ -247,7 +249,13 @@ fn observe_watchdog_stop(auto_resumes: bool, has_recovered: bool) -> MaybeViolat
         let command = Command::Watchdog(Box::new(command));
         checkers.observe_command((LEADER, command), Ok(Reply::Done), events, &cluster.state)
     };
-    let hang = Hang { since_ms: 0, step: None, culprit: None, restart_at_ms: None };
+    let hang = Hang {
+        since_ms: 0,
+        step: None,
+        culprit: None,
+        restart_at_ms: None,
+        uncertain_marker: None,
+    };
     assert_eq!(observe(Conclusion::Hung(hang), vec![]), None);
     if has_recovered {
         assert_eq!(observe(Conclusion::Recovered, vec![]), None);
@@ -255,6 +263,21 @@ fn observe_watchdog_stop(auto_resumes: bool, has_recovered: bool) -> MaybeViolat
     let tasks = TaskRange::one(0);
     let stop = Event::TaskStateChanged { job, tasks, state: TaskState::Stopping, cause: None };
     observe(Conclusion::Restart, vec![stop])
+}
+
+fn detects_incident_without_evidence() -> MaybeViolation {
+    let mut cluster = TestCluster::new();
+    let job = cluster.submit(ONE_NODE, |_| {});
+    cluster.commit_plan();
+    let allocation = cluster.first_allocation();
+    let node = cluster.state.allocations[allocation].assignments[0].node;
+    let incident = Incident { at_ms: cluster.state.now_ms(), kind: IncidentKind::Hang, job: None };
+    cluster.state.nodes[node].incidents.get_or_insert_default().record(incident);
+    let (attempt, conclusion) = (AttemptNumber(1), Conclusion::Restart);
+    let command = WatchdogCommand { job, task: 0, attempt, allocation, conclusion, evidence: None };
+    let command = (LEADER, Command::Watchdog(Box::new(command)));
+    let events = vec![Event::ObjectChanged(Object::Node(node))];
+    Checkers::with_leader().observe_command(command, Ok(Reply::Done), events, &cluster.state)
 }
 
 fn detects_restart_without_auto_resume() -> MaybeViolation {

@@ -2,8 +2,9 @@
 
 use super::image::ImagePreparation;
 use super::streams::RankStreams;
+use super::tails::TailRecorder;
 use super::{Context, RETRY_INTERVAL_MS, mpi};
-use crate::launch::{Process, ReservedPort, ShimDuty};
+use crate::launch::{Process, ReservedPort, Sandbox, ShimDuty};
 use crate::shim::rank_server::RankServer;
 use crate::shim::signals::GracefulStop;
 use crate::shim::task::{operation_name, start_with_stdio};
@@ -18,6 +19,7 @@ use yard_agent_sys::{SessionKind, StartError, StartOperation, WaitStatus};
 use yard_common::limits::RANKS_PER_NODE_MAX;
 use yard_steps::limits::{CHUNK_BYTES_MAX, OUTPUT_WINDOW_BYTES};
 use yard_steps::protocol::{Event, Exit, NodeLaunch, Prepared, Request, Variables};
+use yard_steps::tails::StepTail;
 
 /// A process is started only if the lease is valid for longer than this. Otherwise the start waits
 /// for a renewal, because an expiry during the start would fail it.
@@ -54,6 +56,7 @@ pub(super) struct LocalStep {
     /// Present once the stop signal has been sent.
     stop: Option<Stop>,
     has_client: bool,
+    tails: TailRecorder,
 }
 
 enum Phase {
@@ -119,6 +122,7 @@ impl LocalStep {
             is_input_closed: false,
             stop: None,
             has_client: true,
+            tails: TailRecorder::new(&launch, context.sandbox),
             launch,
         })
     }
@@ -165,6 +169,13 @@ impl LocalStep {
         if self.has_client { events } else { Vec::new() }
     }
 
+    /// Takes the last output of the ranks, once all have exited and one of them has failed.
+    pub(super) fn take_failure_tail(&mut self) -> Option<StepTail> {
+        let is_over = !matches!(self.phase, Phase::Starting(_))
+            && self.ranks.iter().all(|rank| rank.is_exit_reported);
+        is_over.then(|| self.tails.take_if_failed())?
+    }
+
     /// Handles a reaped process. Returns whether it is one that the shim has started for the step.
     pub(super) fn on_process_exit(&mut self, pid: i32, status: WaitStatus) -> bool {
         let is_running_rank = |rank: &&mut Rank| rank.pid == Some(pid) && rank.exit.is_none();
@@ -201,7 +212,11 @@ impl LocalStep {
                 self.unconfirmed_output_bytes = self.unconfirmed_output_bytes.saturating_sub(bytes);
                 self.output_written_at_ms = sys::boot_clock_ms();
             }
-            Request::Signal(signal) => self.signal_processes(signal),
+            Request::Signal(signal) => {
+                self.tails.is_signaled |=
+                    matches!(signal, libc::SIGINT | libc::SIGKILL | libc::SIGTERM);
+                self.signal_processes(signal);
+            }
             Request::Terminate => {
                 context.into_iter().for_each(|context| self.begin_stop(context));
                 self.events.push(Event::Terminating);
@@ -213,6 +228,7 @@ impl LocalStep {
             }
             Request::Disconnected => {
                 self.has_client = false;
+                self.tails.is_signaled = true;
                 // Ranks that have received the stop signal keep their grace period.
                 if self.stop.is_none() && self.rank_pids().next().is_some() {
                     self.signal_processes(libc::SIGKILL);
@@ -243,7 +259,7 @@ impl LocalStep {
         if may_send {
             self.read_output();
         }
-        self.report_exits();
+        self.report_exits(context.map(|context| context.sandbox));
         if let Some(server) = &mut self.mpi_server {
             self.events.extend(mpi::serve(server, self.launch.ranks[0].rank));
         }
@@ -377,6 +393,9 @@ impl LocalStep {
             return;
         }
         self.fail_start("the step was stopped before it started".into());
+        // Ranks that have already exited did so by themselves.
+        self.report_exits(Some(context.sandbox));
+        self.tails.is_signaled = true;
         let rank_pids: Vec<i32> = self.rank_pids().collect();
         let step_pids = self.all_pids();
         let mut graceful_stop = GracefulStop::default();
@@ -451,6 +470,9 @@ impl LocalStep {
         let chunks = self.ranks[local_rank].streams.read_output();
         let has_output = !chunks.is_empty();
         for (stream, bytes) in chunks.into_iter().filter(|_| !self.discards_output) {
+            if !self.ranks[local_rank].is_exit_reported {
+                self.tails.record_output(local_rank, stream, &bytes);
+            }
             self.unconfirmed_output_bytes += bytes.len() as u64;
             self.events.push(Event::Output(
                 self.launch.ranks[local_rank].rank,
@@ -463,7 +485,7 @@ impl LocalStep {
 
     /// Reports the ranks that have exited. The last exit also kills the processes that the ranks
     /// have left behind, which could keep the step's GPUs busy.
-    fn report_exits(&mut self) {
+    fn report_exits(&mut self, sandbox: Option<&Sandbox>) {
         let has_unreported_exit = |rank: &Rank| rank.exit.is_some() && !rank.is_exit_reported;
         // A rank's shell may exit on the stop signal while the program below it is still saving its
         // state. So no exit is reported until the stop has finished waiting for such programs.
@@ -487,6 +509,7 @@ impl LocalStep {
             self.ranks[local_rank].is_exit_reported = true;
             self.ranks[local_rank].streams.close_input();
             self.mpi_server.iter_mut().for_each(|server| server.on_rank_exit(local_rank as u32));
+            self.events.extend(self.tails.record_exit(local_rank, exit, sandbox));
             self.events.push(Event::Exited(self.launch.ranks[local_rank].rank, exit));
         }
         // Dropping a PMIx server makes its process exit. That process would otherwise keep the

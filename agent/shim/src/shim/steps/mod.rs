@@ -7,7 +7,7 @@
 //! - `clients` has the connections of this node's clients.
 //! - `registry` grants resources, and records the steps.
 //! - `local_step` runs this node's part of a step, with `streams` for the ranks' standard streams,
-//!   `image` for its container, and `mpi` for its MPI server.
+//!   `image` for its container, `mpi` for its MPI server, and `tails` for its last output.
 //!
 //! **Invariant:** a step's processes are started like ranks: as the job's user, in the assignment's
 //! cgroup, and under the lease. So whatever kills the attempt kills them.
@@ -18,6 +18,7 @@ mod local_step;
 mod mpi;
 mod registry;
 mod streams;
+mod tails;
 
 use super::gang::GangNetwork;
 use super::run::Shim;
@@ -35,6 +36,7 @@ use yard_agent_sys as sys;
 use yard_agent_sys::WaitStatus;
 use yard_steps::limits::GANG_BACKLOG_BYTES_MAX;
 use yard_steps::protocol::{Event, FromNode, JOB_FIRST_NODE, JobInfo, JobNode, Request};
+use yard_steps::tails::StepTail;
 
 /// The interval between retries while a step waits for the lease, the agent or another node.
 const RETRY_INTERVAL_MS: u64 = 100;
@@ -80,6 +82,8 @@ pub(super) struct Steps {
     /// Whether too many messages to other nodes are unacknowledged. While that is so, the shim
     /// reads neither the clients' requests nor the ranks' stdout and stderr.
     is_congested: bool,
+    /// The last output of the latest steps that have failed on this node.
+    failure_tails: Vec<StepTail>,
 }
 
 impl Steps {
@@ -93,6 +97,7 @@ impl Steps {
             registry: (own_node == JOB_FIRST_NODE).then(|| Registry::new(sandbox)),
             local_steps: BTreeMap::new(),
             is_congested: false,
+            failure_tails: Vec::new(),
         }
     }
 
@@ -184,10 +189,14 @@ impl Steps {
         }
     }
 
-    fn advance_local_steps(&mut self, context: Option<Context<'_>>) {
+    fn advance_local_steps(&mut self, context: Option<Context<'_>>, sandbox: &Sandbox) {
         self.local_steps.retain(|client, step| {
             let may_send = !self.is_congested;
             step.advance(context, may_send);
+            // The tails are stored before the exits are sent, so before the attempt can fail.
+            if let Some(tail) = step.take_failure_tail() {
+                tails::store(&mut self.failure_tails, tail, sandbox);
+            }
             self.events.extend(step.take_events().into_iter().map(|event| (*client, event)));
             !step.is_over()
         });
@@ -231,7 +240,7 @@ impl Shim {
         while let Some((client, request)) = steps.requests.pop_front() {
             steps.handle_request(client, request, context);
         }
-        steps.advance_local_steps(context);
+        steps.advance_local_steps(context, sandbox);
         if let Some(registry) = &mut steps.registry {
             match context {
                 Some(context) if !context.task.has_sent_stop_signal => {}

@@ -15,7 +15,7 @@ use yard_steps::protocol::{Event, Grant, JOB_FIRST_NODE, Outcome, Request, StepC
 use yard_steps::record::{RECORDS_FILE, StepRecord};
 
 /// The outcome of a step whose client has not reported one.
-const CANCELED: Outcome = Outcome { exit: None, is_canceled: true };
+const CANCELED: Outcome = Outcome { exit: None, is_canceled: true, out_of_memory_marker: None };
 
 /// The events to send, each with its recipient.
 type Events = Vec<(ClientId, Event)>;

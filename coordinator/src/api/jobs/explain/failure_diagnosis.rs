@@ -4,7 +4,7 @@ use super::failure_report::task_label;
 use crate::api::Api;
 use crate::assignment_location::assignment_locations;
 use crate::attempts::AllocationRecord;
-use crate::diagnosis::{FailedAttempt, diagnose, worker_stderr_tail};
+use crate::diagnosis::{FailedAttempt, diagnose, step_stderr_tail, worker_stderr_tail};
 use crate::masking::mask_culprit;
 use bytes::Bytes;
 use std::time::Duration;
@@ -69,6 +69,9 @@ impl Api {
             &task_label(id, job, task),
             job.compiled.auto_resumes(),
         );
+        if job.compiled.has_steps() {
+            diagnosis::add_slurm_option(report);
+        }
         if job.blockers.hold_reason.is_some() {
             diagnosis::hint_at_release(report, id.0);
         }
@@ -77,6 +80,9 @@ impl Api {
         }
         if tail.is_empty() {
             tail = self.failure_stderr_tail(id, task, report.attempt).await;
+        }
+        if job.compiled.has_steps() {
+            tail = self.add_merged_output((id, task), report, tail).await;
         }
         tail
     }
@@ -142,6 +148,12 @@ impl Api {
         else {
             return Bytes::new();
         };
+        if job.compiled.has_steps() {
+            report.rank = Some(culprit.rank);
+            report.node = record.node_names.name_of(state, culprit.node);
+            let tail = timeout(DIAGNOSIS_TIMEOUT, step_stderr_tail(self, location, culprit.rank));
+            return tail.await.ok().flatten().unwrap_or_default().into();
+        }
         let local_rank = local_rank.unwrap_or(0);
         report.rank = Some(location.first_rank + local_rank);
         report.node = record.node_names.name_of(state, culprit.node);

@@ -17,7 +17,7 @@ use yard_common::id::{AllocationId, AttemptNumber, JobId, NodeId, TaskIndex};
 use yard_common::log_labels::NODE_LINE_PREFIX;
 use yard_proto::internal::agent_data_message::Payload as AgentPayload;
 use yard_proto::internal::{AssignmentRef, LogSource, ReadLogsRequest, coordinator_data_message};
-use yard_proto::v1::LogStream;
+use yard_proto::v1::{FailureReport, LogStream};
 
 /// How long an explanation waits for the stderr lines. They are optional, and must not delay the
 /// rest of the explanation.
@@ -56,6 +56,33 @@ impl Api {
         .await
     }
 
+    /// Completes the stderr in the report of a job that runs steps. Slurm merges a script's stderr
+    /// into its stdout by default, so the end of stdout is added if stderr has only notes.
+    pub(crate) async fn add_merged_output(
+        &self,
+        (job, task): (JobId, TaskIndex),
+        report: &mut FailureReport,
+        stderr_tail: Bytes,
+    ) -> Bytes {
+        // The errors may be in either stream.
+        report.hint =
+            report.hint.replace(" --stderr", "").replace("end of stderr", "end of the logs");
+        let attempt = AttemptNumber(report.attempt);
+        let has_only_notes = String::from_utf8_lossy(&stderr_tail)
+            .lines()
+            .all(|line| line.starts_with(NODE_LINE_PREFIX));
+        let journal_entry = self.attempts.find_attempt(job, task, attempt);
+        let first_assignment = journal_entry
+            .filter(|_| has_only_notes && attempt.0 > 0)
+            .and_then(|(id, record)| Some((id, *record.assignments.first()?)));
+        let Some((allocation, node)) = first_assignment else { return stderr_tail };
+        let source = LogSource { stream: LogStream::Stdout.into(), ..LogSource::default() };
+        let is_prepare_log = false;
+        let stdout_tail =
+            self.read_tail((job, task, attempt), allocation, node, source, is_prepare_log).await;
+        [stdout_tail, stderr_tail].concat().into()
+    }
+
     /// The `yard: ` messages at the end of the stderr of a successful attempt's first rank, for
     /// example that orphaned processes were killed. A message about failing or lost writes to a
     /// volume is included even if other output follows it, as long as it is among the last lines.
@@ -82,10 +109,23 @@ impl Api {
     /// which the node wrote before the ranks started.
     pub(crate) async fn read_log_tail(
         &self,
+        attempt_key: (JobId, TaskIndex, AttemptNumber),
+        allocation: AllocationId,
+        node_and_group: (NodeId, u8),
+        local_rank: u32,
+        is_prepare_log: bool,
+    ) -> Bytes {
+        let stream = LogStream::Stderr.into();
+        let source = LogSource { local_rank, stream, ..LogSource::default() };
+        self.read_tail(attempt_key, allocation, node_and_group, source, is_prepare_log).await
+    }
+
+    async fn read_tail(
+        &self,
         (job, task, attempt): (JobId, TaskIndex, AttemptNumber),
         allocation: AllocationId,
         (node, group_index): (NodeId, u8),
-        local_rank: u32,
+        source: LogSource,
         is_prepare_log: bool,
     ) -> Bytes {
         let assignment = AssignmentRef {
@@ -95,10 +135,9 @@ impl Api {
             task_index: task,
             attempt: attempt.0,
         };
-        let stream = LogStream::Stderr.into();
         let request = ReadLogsRequest {
             assignment: Some(assignment),
-            sources: vec![LogSource { local_rank, stream, ..LogSource::default() }],
+            sources: vec![source],
             tail_lines: FAILURE_TAIL_LINES,
             read_prepare_log: is_prepare_log,
             ..ReadLogsRequest::default()
@@ -171,7 +210,7 @@ impl Api {
         let rank = first_rank.saturating_add(source.local_rank);
         let mut replicas = ReplicaReader::new(job, task, attempt);
         let from_offset = 0;
-        let (_, text) = replicas.read_tail(self, rank, LogStream::Stderr, from_offset).await?;
+        let (_, text) = replicas.read_tail(self, rank, source.stream(), from_offset).await?;
         let text = &text[last_lines_offset(&text, FAILURE_TAIL_LINES)..];
         append_to_tail(&mut tail, text);
         Some(tail)
