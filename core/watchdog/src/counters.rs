@@ -192,9 +192,9 @@ impl Counters {
         }
         let epoch = epoch.filter(|_| counter.is_per_epoch());
         let shown_epoch = self.shown_epoch.filter(|_| epoch == self.announced_epoch).or(epoch);
-        // Without an epoch, the value of a counter that starts again is no step.
-        let step = counter.step().map(|_| value);
-        let total_steps = step.and(counter.key.total);
+        let total_steps = counter.key.total;
+        // The value of a counter that starts again tells nothing without an epoch or a total.
+        let step = (counter.step().is_some() || total_steps.is_some()).then_some(value);
         Some(TrainingStatus { epoch: shown_epoch, step, total_steps, ..status })
     }
 

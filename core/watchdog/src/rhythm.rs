@@ -141,7 +141,8 @@ impl Tracker {
         });
         let mut status = logged.unwrap_or_default();
         if let Some(metrics) = self.metrics.as_ref().filter(|metrics| metrics.step > 0) {
-            let global_step = status.step.filter(|_| status.epoch.is_none());
+            let counted_step = self.main_counter().and_then(|(counter, _)| counter.exact_step());
+            let global_step = counted_step.filter(|step| status.step == Some(*step));
             let step = reconcile_steps(Some(metrics.step), global_step);
             if step != global_step {
                 status =

@@ -172,6 +172,16 @@ fn shown(tracker: &Tracker) -> Shown {
 }
 
 #[test]
+fn users_see_the_position_of_a_bar_that_starts_again_in_each_epoch() {
+    let mut tracker = Tracker::default();
+    for batch in (0..=5).chain(0..=2) {
+        let bar = format!("\rloss 0.4:  20%|##  | {batch}/5 [00:00<00:00,  9.06it/s]\r");
+        tracker.record_log(0, bar.as_bytes(), false, 0);
+    }
+    assert_eq!(shown(&tracker), (None, Some(2), Some(5), Some("0.4".into())));
+}
+
+#[test]
 fn users_see_the_step_and_the_loss_as_the_job_shows_them() {
     let loss = || Some("0.4".to_string());
     for (template, expected) in [
