@@ -67,7 +67,7 @@ levels! {
     26 SURVIVING_CHECKPOINTS "0.21.0" "After a restore, jobs resume from managed checkpoints that \
         are newer than the backup.",
     27 SNAPSHOTS "0.22.0" "Snapshots of `checkpoint.path`, and `checkpoint.resume_args`.",
-    28 RESUME_RULES "0.22.0" "`auto_resume` retries any error after progress, fails no job for an \
+    28 RESUME_RULES "0.23.0" "`auto_resume` retries any error after progress, fails no job for an \
         uncertain hang, and blames a node only on evidence.",
 }
 
@@ -95,12 +95,11 @@ mod tests {
 
     #[test]
     fn every_new_level_has_its_own_version() {
-        // Versions before 0.3.0 covered several levels each, and 0.22.0 has two.
+        // Versions before 0.3.0 covered several levels each.
         let later_levels = &LEVELS[IMAGES.0 as usize..];
         for (previous_level, level) in later_levels.iter().zip(&later_levels[1..]) {
             let is_newer = major_and_minor(previous_level.version) < major_and_minor(level.version);
-            let is_exempt = level.number == RESUME_RULES;
-            assert!(is_newer || is_exempt, "level {} needs a new minor version", level.name);
+            assert!(is_newer, "level {} needs a new minor version", level.name);
         }
         let newest_level = LEVELS.last().unwrap();
         let current_version = env!("CARGO_PKG_VERSION");

@@ -125,7 +125,7 @@ record! {
         /// share.
         visible: Visible = Visible::Node,
         /// Whether `CUDA_VISIBLE_DEVICES` contains UUIDs or indices. With `auto`, a cluster that
-        /// was created by version 0.22 or later uses indices, and an older one uses UUIDs.
+        /// was created by version 0.23 or later uses indices, and an older one uses UUIDs.
         ids: GpuIds = GpuIds::Auto,
     }
 }
