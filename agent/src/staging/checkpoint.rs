@@ -5,7 +5,7 @@
 //! **Invariant.** Ranks start with all parts of the chosen checkpoint, or not at all.
 
 use super::checkpoint_part::{RestoreError, unpack_part};
-use super::{Stage, StageFuture, StagedAssignment, interrupted_checkpoint};
+use super::{Stage, StageContext, StageFuture, StagedAssignment, interrupted_checkpoint};
 use crate::checkpoints::{self, CheckpointDirectory, late_files, snapshot};
 use crate::cluster::link;
 use crate::driver::StartFailure;

@@ -18,8 +18,6 @@ use yard_core::watchdog::{Conclusion, ErrorKind, WatchdogCommand};
 
 mod rules;
 
-pub(crate) use rules::add_rule_records;
-
 const FAILURE: ExitCause = ExitCause::Exited(1);
 
 /// A test cluster with two nodes, and a job that runs on them.
@@ -136,6 +134,9 @@ pub(crate) fn add_sample_records(cluster: &mut TestCluster) {
     let queue = QueueConfig { policy: Some(policy), ..QueueConfig::default() };
     let add_queue = ConfigCommand::AddQueue("unattended".into(), queue);
     cluster.apply_ok(cluster.admin_actor(), Command::Config(add_queue));
+    if cluster.state.feature_level >= feature::RESUME_RULES {
+        rules::add_rule_records(cluster);
+    }
 }
 
 #[test]

@@ -93,9 +93,6 @@ fn sample_state(level: FeatureLevel) -> State {
     if level >= feature::AUTO_RESUME {
         crate::auto_resume::add_sample_records(&mut cluster);
     }
-    if level >= feature::RESUME_RULES {
-        crate::auto_resume::add_rule_records(&mut cluster);
-    }
     if level >= feature::GUARANTEES {
         crate::guarantees::add_sample_records(&mut cluster);
     }

@@ -172,7 +172,7 @@ fn a_usage_query_enables_traffic_sampling_temporarily() {
 #[test]
 fn the_usage_that_a_probe_causes_does_not_count_as_activity() {
     let mut history = history_of(&[fake_sample(0, 0, 0, 0), fake_sample(5_000, 0, 0, 0)]);
-    history.discount_probe_activity();
+    history.discount_probe_activity(/* output_age_ms */ None);
     for (taken_at_ms, cpu_us, idle_ms) in [(10_000, 9_000_000, 10_000), (15_000, 18_000_000, 0)] {
         let sample = fake_sample(taken_at_ms, 0, cpu_us, 0);
         let info = history.info.clone();

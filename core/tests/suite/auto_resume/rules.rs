@@ -5,9 +5,9 @@ use yard_core::watchdog::{Diagnosis, Pace};
 
 /// Adds a task with a pace, a restart for an uncertain hang, and a failure after a checkpoint to
 /// the sample state of `schema.rs`.
-pub(crate) fn add_rule_records(cluster: &mut TestCluster) {
+pub(super) fn add_rule_records(cluster: &mut TestCluster) {
     let holds = cluster.state.scheduler_holds.iter().map(|(_, hold)| hold.clone()).collect();
-    let nodes = ["r1", "r2"].map(|name| cluster.join_node(name, NODE_CPU_COUNT, NO_GPUS));
+    let nodes = ["paced1", "paced2"].map(|name| cluster.join_node(name, NODE_CPU_COUNT, NO_GPUS));
     let checkpoint = Some(CheckpointPolicy { wait_ms: 0, total_wait_ms_max: 0 });
     let job = cluster.submit(with_auto_resume(CompiledJob { checkpoint, ..gang_of(2, 1) }));
     let first = cluster.place(job, TaskRange::one(0), &nodes);
@@ -102,6 +102,8 @@ fn uncertain_restarts_at_falling_steps_are_limited() {
     for count in 0..=UNCERTAIN_RESTARTS_MAX {
         let allocation = training.start();
         let is_restarted = training.try_uncertain_restart(allocation, Some(99 - 5 * count as u64));
+        // The culprit alternates, so that no node is cordoned.
+        training.nodes.reverse();
         assert_eq!(is_restarted, count < UNCERTAIN_RESTARTS_MAX);
     }
 }

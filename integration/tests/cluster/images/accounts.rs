@@ -266,14 +266,15 @@ fn snapshots_of_a_path_in_the_image_are_restored_for_a_user() {
         let job_file = format!(
             "image: {{ref: '{reference}', {option}}}\ncheckpoint: {{path: {path}}}\n\
              resources: {{cpus: 0.1, memory: 64MiB}}\nretry: {{user: 1, backoff: 0s..0s}}\n\
-             command: |\n  cd /; [ ! -e {path} ] || exec cat {path}/step-1\n  \
-             mkdir {path}; echo saved > {path}/step-1; exit 1\n"
+             shell: [/bin/sh, -c]\ncommand: |\n  cd /; [ ! -e {path} ] || \
+             exec cat {path}/step-1\n  mkdir {path}; echo saved > {path}/step-1; exit 1\n"
         );
         fs::write(hosts.home.work_dir().join("job.yaml"), job_file).expect("the disk has space");
         hosts.yard(&["submit", "job.yaml"]).run_ok().stdout.trim().to_string()
     });
     for job in jobs {
-        hosts.yard(&["wait", &job]).run_ok();
-        assert_eq!(hosts.yard(&["logs", &job]).run_ok().stdout, "saved\n");
+        hosts.yard(&["wait", &job]).run();
+        let why = hosts.yard(&["why", &job]).run();
+        assert_eq!(hosts.yard(&["logs", &job]).run_ok().stdout, "saved\n", "{why}");
     }
 }
