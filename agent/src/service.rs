@@ -9,6 +9,7 @@
 //! **Invariant:** a storage error stops the agent only. Its shims and their ranks keep running.
 
 mod health;
+mod option_values;
 mod options;
 mod planned_stop;
 pub mod power_off;

@@ -86,7 +86,8 @@ pub const JOB_VARIABLES: &[VariableGroup] = &[
             ),
             (
                 "CUDA_VISIBLE_DEVICES",
-                "The attempt's GPUs on this node, as [indices or UUIDs](../job-runtime.md#gpu-ids), \
+                "The attempt's GPUs on this node, as \
+                 [indices or UUIDs](../job-runtime.md#gpu-ids), \
                  in the same order for all ranks; empty without GPUs. [`visible` and \
                  `ids`](job-file.md#resources) in `resources.gpus` change the value.",
             ),

@@ -183,8 +183,8 @@ wide_id!(/// One boot of a machine's kernel.
     BootId);
 
 impl ClusterId {
-    /// The bits that mark a cluster as created by version 0.23 or later, and their value. The ids of
-    /// older clusters are random, so one in 2^40 has the mark (docs/adr/0115).
+    /// The bits that mark a cluster as created by version 0.23 or later, and their value. The ids
+    /// of older clusters are random, so one in 2^40 has the mark (docs/adr/0115).
     const MARK_MASK: u128 = 0xff_ffff_ffff << 48;
     const MARK: u128 = 0x79_6172_6401 << 48;
 

@@ -20,6 +20,7 @@ pub const PLACEHOLDERS: &[&str] = &[
     "YARD_PARAMS",
     "YARD_ATTEMPT",
     "YARD_LAST_CAUSE",
+    "YARD_GPU_INDICES",
     "YARD_ROLE",
     "YARD_RANK",
     "YARD_LOCAL_RANK",

@@ -43,7 +43,7 @@ const MODE_ENABLED: c_uint = 1;
 /// The `nvmlGpuFabricState_t` of a GPU that waits for Fabric Manager: "in progress".
 const FABRIC_STATE_PENDING: u8 = 2;
 /// The `nvmlGpuFabricState_t` of a GPU that has joined its fabric.
-const FABRIC_STATE_COMPLETED: u8 = 3;
+const FABRIC_STATE_READY: u8 = 3;
 /// The `nvmlGpuTopologyLevel_t` of two GPUs that are connected through several PCIe switches.
 const TOPOLOGY_MULTIPLE_SWITCHES: c_uint = 20;
 /// Values of `Gpu::row_remap_state`.
@@ -361,7 +361,7 @@ exports! {
             clusterUuid: [0xab; 16],
             status: 0,
             cliqueId: 7,
-            state: if gpu.is_fabric_pending { FABRIC_STATE_PENDING } else { FABRIC_STATE_COMPLETED },
+            state: if gpu.is_fabric_pending { FABRIC_STATE_PENDING } else { FABRIC_STATE_READY },
         })
     }
     fn nvmlDeviceGetUtilizationRates(device: nvmlDevice_t, out: *mut nvmlUtilization_t) {

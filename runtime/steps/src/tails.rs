@@ -4,7 +4,7 @@
 use crate::protocol::{Exit, Stream};
 use minicbor::{Decode, Encode};
 
-/// The name of the file in the attempt's log directory. It has a list of [`StepTail`], oldest first.
+/// The name of the file in the attempt's log directory. It lists [`StepTail`]s, oldest first.
 pub const TAILS_FILE: &str = "step-tails";
 /// In a request for a node's prepare log, this local rank selects [`TAILS_FILE`].
 pub const TAILS_LOCAL_RANK: u32 = 4;

@@ -38,8 +38,8 @@ const LOG_TARGET: &str = "yard_agent::cache::keeper";
 const SPACE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the entries are scanned.
 const SCAN_INTERVAL: Duration = Duration::from_secs(30);
-/// An entry of libraries that is in use is retired only if it has at least one in this many bytes of
-/// the cache. Replacing a smaller one would free little.
+/// An entry of libraries that is in use is retired only if it has at least one in this many bytes
+/// of the cache. Replacing a smaller one would free little.
 const RETIRED_SHARE_DIVISOR: u64 = 4;
 
 /// Tracks the node's cache, reports its contents, and evicts entries.

@@ -63,8 +63,8 @@ impl Sandbox {
     }
 }
 
-/// Sets the size of the flight recorder. PyTorch before 2.8 reads only the old name of this setting,
-/// and later versions warn if it is set. The images of NVIDIA and PyTorch state their version.
+/// Sets the size of the flight recorder. PyTorch before 2.8 reads only the old name of this
+/// setting, and later versions warn if it is set. NVIDIA's and PyTorch's images state the version.
 fn set_buffer_size(env: &mut Variables) {
     let version = env.get("PYTORCH_VERSION").and_then(|text| {
         let mut numbers = text.split('.').map(|number| number.parse::<u32>().ok());

@@ -93,7 +93,8 @@ fn collect_probe(
         })
     };
     let has_stacks = request.sample_count > 0;
-    let mut stacks = has_stacks.then(|| collect_stacks(request.sample_count)).unwrap_or_default();
+    let mut stacks =
+        if has_stacks { collect_stacks(request.sample_count) } else { Default::default() };
     let has_no_listener = has_stacks && listening_addresses(&target.pids).is_empty();
     for program in stacks.ranks.iter_mut().filter_map(|rank| rank.processes.first_mut()) {
         program.has_no_peers = has_no_listener;

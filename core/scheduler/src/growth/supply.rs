@@ -44,6 +44,8 @@ const BUILT_IN_CAPABILITIES: &[&str] = &[
     capability::CHECKPOINT_RESUME,
     capability::CHECKPOINT_DIR_PER_TASK,
     capability::MANAGED_CHECKPOINTS,
+    capability::SNAPSHOTS,
+    capability::RESUME_ARGUMENTS,
     capability::FENCING,
     capability::PROBE,
 ];
@@ -352,7 +354,12 @@ fn expected_inventory(
     let available_capability =
         |name: &str| Capability { name: name.into(), details: "".into(), unavailable_reason: None };
     let capabilities = match &resources.capabilities {
-        Some(known) => known.iter().map(|name| available_capability(name)).collect(),
+        Some(known) => {
+            // The shape may have been measured before an upgrade.
+            let mut names: BTreeSet<&str> = known.iter().map(|name| &**name).collect();
+            names.extend(BUILT_IN_CAPABILITIES);
+            names.into_iter().map(available_capability).collect()
+        }
         None => requirements.capabilities.iter().map(|name| available_capability(name)).collect(),
     };
     Inventory {
