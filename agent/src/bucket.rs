@@ -4,14 +4,17 @@
 //! **Invariant.** No error and no log line contains such a URL.
 
 use bytes::Bytes;
-use reqwest::{Client, RequestBuilder, Response, Url};
+use futures_util::stream::{self, BoxStream, StreamExt};
+use reqwest::{Client, RequestBuilder, Response, StatusCode, Url};
+use std::ops::Range;
 use std::time::Duration;
 use tokio::sync::OnceCell;
 use tokio::task::spawn_blocking;
+use tonic::Status;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the transfer of one chunk may take.
-const CHUNK_TIMEOUT: Duration = Duration::from_secs(3 * 60);
+/// How long the transfer of one chunk may take. Many share a link, which may be slow.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(10 * 60);
 
 /// The HTTP client of one upload or download, which is built on first use.
 #[derive(Default)]
@@ -19,28 +22,27 @@ pub(crate) struct BucketClient(OnceCell<Client>);
 
 impl BucketClient {
     /// Writes a chunk.
-    pub(crate) async fn put(&self, url: &str, data: Bytes) -> Result<(), String> {
-        let (client, url) = self.client_for(url).await?;
+    pub(crate) async fn put(&self, url: &str, data: Bytes) -> Result<(), Status> {
+        let (client, url) = self.client_for(url).await.map_err(Status::unavailable)?;
         // Azure requires this header, and the other services ignore it.
         let request = client.put(url.clone()).header("x-ms-blob-type", "BlockBlob").body(data);
         send(request, &url).await.map(drop)
     }
 
-    /// Reads a chunk from `offset` on, and passes its pieces to `consume` until that returns false.
+    /// Reads a range of a chunk, which must not be empty.
     pub(crate) async fn get(
         &self,
         url: &str,
-        offset: u64,
-        mut consume: impl FnMut(Bytes) -> bool,
-    ) -> Result<(), String> {
-        let (client, url) = self.client_for(url).await?;
-        let request = client.get(url.clone()).header("range", format!("bytes={offset}-"));
-        let mut response = send(request, &url).await?;
-        while let Some(piece) =
-            response.chunk().await.map_err(|error| describe_without_url(error, &url))?
-            && consume(piece)
-        {}
-        Ok(())
+        range: Range<u64>,
+    ) -> Result<BoxStream<'static, Result<Bytes, Status>>, Status> {
+        let (client, url) = self.client_for(url).await.map_err(Status::unavailable)?;
+        let range = format!("bytes={}-{}", range.start, range.end - 1);
+        let response = send(client.get(url.clone()).header("range", range), &url).await?;
+        let next_piece = |(mut response, url): (Response, Url)| async move {
+            let piece = response.chunk().await.map_err(|error| unreachable_error(error, &url))?;
+            Ok(piece.map(|piece| (piece, (response, url))))
+        };
+        Ok(stream::try_unfold((response, url), next_piece).boxed())
     }
 
     async fn client_for(&self, url: &str) -> Result<(&Client, Url), String> {
@@ -58,7 +60,8 @@ impl BucketClient {
 fn build_client(is_encrypted: bool) -> Result<Client, String> {
     // An error only means that rustls already has a default `CryptoProvider`.
     let _ = rustls::crypto::ring::default_provider().install_default();
-    let mut builder = Client::builder().redirect(reqwest::redirect::Policy::none());
+    // HTTP/2 would send all chunks over one connection, whose rate clouds limit.
+    let mut builder = Client::builder().http1_only().redirect(reqwest::redirect::Policy::none());
     // A proxy could read unencrypted data and URLs.
     if !is_encrypted {
         builder = builder.no_proxy();
@@ -69,8 +72,9 @@ fn build_client(is_encrypted: bool) -> Result<Client, String> {
     })
 }
 
-async fn send(request: RequestBuilder, url: &Url) -> Result<Response, String> {
-    let mut response = request.send().await.map_err(|error| describe_without_url(error, url))?;
+/// Fails with `ResourceExhausted` if the bucket is overloaded or throttles the request.
+async fn send(request: RequestBuilder, url: &Url) -> Result<Response, Status> {
+    let mut response = request.send().await.map_err(|error| unreachable_error(error, url))?;
     let status = response.status();
     if status.is_success() {
         return Ok(response);
@@ -78,11 +82,10 @@ async fn send(request: RequestBuilder, url: &Url) -> Result<Response, String> {
     // Report only the error code, since the rest of the body may repeat the URL's signature.
     let body = response.chunk().await.ok().flatten().unwrap_or_default();
     let code = error_code(&String::from_utf8_lossy(&body)).map(|code| format!(" ({code})"));
-    Err(format!(
-        "the bucket at {} responds with {status}{}",
-        url.authority(),
-        code.unwrap_or_default()
-    ))
+    let code = code.unwrap_or_default();
+    let message = format!("the bucket at {} responds with {status}{code}", url.authority());
+    let is_busy = status == StatusCode::TOO_MANY_REQUESTS || status.is_server_error();
+    Err(if is_busy { Status::resource_exhausted(message) } else { Status::unavailable(message) })
 }
 
 /// The code in the XML body of an error response, such as `AccessDenied`.
@@ -91,13 +94,13 @@ fn error_code(body: &str) -> Option<&str> {
     code.bytes().all(|byte| byte.is_ascii_alphanumeric()).then_some(code)
 }
 
-fn describe_without_url(error: reqwest::Error, url: &Url) -> String {
+fn unreachable_error(error: reqwest::Error, url: &Url) -> Status {
     let error = error.without_url();
     let mut cause: &dyn std::error::Error = &error;
     while let Some(source) = cause.source() {
         cause = source;
     }
-    format!("cannot reach the bucket at {}: {cause}", url.authority())
+    Status::unavailable(format!("cannot reach the bucket at {}: {cause}", url.authority()))
 }
 
 #[cfg(test)]

@@ -205,12 +205,18 @@ pub const SAMPLE_ROUNDS_MAX: usize = 32;
 
 // --- Managed checkpoints and the bucket ------------------------------------------------------
 
-/// Parts of checkpoints that other nodes download from this one concurrently. Further nodes use
+/// Chunks of checkpoints that other nodes download from this one concurrently. Further nodes use
 /// another copy, or try again.
-pub const PEER_CHECKPOINT_DOWNLOADS_MAX: usize = 16;
-/// Chunks of 16 MiB that a node uploads to the cluster's bucket concurrently, and that the download
-/// of one checkpoint part requests ahead.
-pub const BUCKET_CONCURRENT_CHUNKS_MAX: usize = 4;
+pub const PEER_CHECKPOINT_DOWNLOADS_MAX: usize = 128;
+/// Chunks of checkpoints that this node downloads concurrently, for all its jobs.
+pub const CHUNK_DOWNLOADS_MAX: usize = 64;
+/// The fewest and the most chunks of 16 MiB that a node uploads to the cluster's bucket
+/// concurrently. Between these, it is one for each [`MEMORY_BYTES_PER_CHUNK_UPLOAD`].
+pub const CHUNK_UPLOADS_MIN: u64 = 4;
+/// See [`CHUNK_UPLOADS_MIN`].
+pub const CHUNK_UPLOADS_MAX: u64 = 64;
+/// See [`CHUNK_UPLOADS_MIN`].
+pub const MEMORY_BYTES_PER_CHUNK_UPLOAD: u64 = 1 << 30;
 
 // --- Spares ----------------------------------------------------------------------------------
 

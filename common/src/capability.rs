@@ -131,6 +131,10 @@ capabilities! {
         "keeping managed checkpoints that are newer than a restored backup",
     SNAPSHOTS "checkpoint.path" "0.22.0" Always "checkpoint.path",
     RESUME_ARGUMENTS "checkpoint.args" "0.22.0" Always "checkpoint.resume_args and from_step",
+    /// A job with managed checkpoints requires this capability if all nodes have it at submission.
+    /// Its large files are then hashed in chunks, which older agents cannot verify.
+    CHECKPOINT_CHUNKS "checkpoint.chunks" "0.24.0" Always "checkpoints that are hashed in chunks",
+    RESTORE_OWN_PART "checkpoint.own" "0.24.0" Always "checkpoint.restore: own",
 }
 
 /// The major, minor and patch number of a version such as `0.5.0` or `0.5.0-rc1`.

@@ -358,6 +358,9 @@ pub const OUTPUT_ROWS_MAX: usize = 256;
 /// output with more cannot be evacuated, so its node's VM is not deleted. A part with more cannot
 /// be captured.
 pub const EVACUATED_FILES_MAX: usize = 250_000;
+/// The shortest notice that a cloud gives before it reclaims a spot VM.
+#[doc(hidden)]
+pub const SPOT_NOTICE_MS_MIN: u64 = 30_000;
 /// Size of the file list of one evacuated copy. A longer list is refused.
 pub const EVACUATED_LIST_BYTES_MAX: usize = 48 << 20;
 

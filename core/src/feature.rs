@@ -69,6 +69,8 @@ levels! {
     27 SNAPSHOTS "0.22.0" "Snapshots of `checkpoint.path`, and `checkpoint.resume_args`.",
     28 RESUME_RULES "0.23.0" "`auto_resume` retries any error after progress, fails no job for an \
         uncertain hang, and blames a node only on evidence.",
+    29 LARGE_CHECKPOINTS "0.24.0" "Large files of checkpoints are verified in chunks, replicas are \
+        balanced, and a restore does not time out while it advances.",
 }
 
 /// The highest feature level that this version supports.

@@ -23,7 +23,7 @@ pub const DATA_DIRECTORY: Layout = &[
     Directory("trees", CODE_BUNDLES),
     Directory(
         "checkpoints",
-        &[File(CHECKPOINT_ARCHIVE_NAMES), Tree("new-<16>-<16>"), FileInPrivate("index")],
+        &[File(CHECKPOINT_ARCHIVE_NAMES), Tree(CHECKPOINT_DIRECTORY_NAMES), FileInPrivate("index")],
     ),
     Directory("cache", CACHE),
     Directory("locality", LOCALITY_KEYS),
@@ -53,7 +53,9 @@ pub const RECEIPTS: Layout = &[File("#.#.#")];
 /// `trees`: a directory for each boot. Older agents stored the bundles directly in `trees`.
 pub const CODE_BUNDLES: Layout = &[Tree("<32>"), File("<64> | <64>.<16>.part")];
 /// The archives in `checkpoints`.
-pub const CHECKPOINT_ARCHIVE_NAMES: &str = "<64> | new-<16>-<16>";
+pub const CHECKPOINT_ARCHIVE_NAMES: &str = "<64> | new-<16>-<16> | partial-<64>";
+/// The directories in `checkpoints`: captures, and the downloaded contents of restores.
+pub const CHECKPOINT_DIRECTORY_NAMES: &str = "new-<16>-<16> | restore-#-#-#";
 /// `cache`: a directory for each kind of entry.
 pub const CACHE: Layout =
     &[Directory("packages | inputs | public | images | libraries | trash", CACHE_KIND)];

@@ -47,11 +47,11 @@ pub(crate) async fn try_capture(
         reported_at: accepted_at.unwrap_or(committed_at),
         known_fingerprint,
         kept_steps: request.kept_steps.clone().unwrap_or_default(),
+        uses_chunks: directory.uses_chunks(),
     };
     // The helper `yard checkpoint-archive` checks the free space, since only that process can see
     // the size of the files.
-    let required_free_bytes = 0;
-    let new_archive = store.create(required_free_bytes)?;
+    let new_archive = store.create()?;
     let captured = match directory.run(&Request::Capture(input), Some(&new_archive.file)).await? {
         CaptureOutcome::Captured(captured) => captured,
         CaptureOutcome::Unchanged => return Ok(TryResult::Unchanged),

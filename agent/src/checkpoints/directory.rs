@@ -45,7 +45,7 @@ pub(crate) struct CheckpointDirectory {
 }
 
 /// A running `yard checkpoint-archive`. It is killed when this is dropped.
-pub(crate) struct ArchiveProcess(pub(crate) Child);
+pub(crate) struct ArchiveProcess(Child);
 
 impl CheckpointDirectory {
     /// Finds the directory of an assignment. Fails if the assignment is gone.
@@ -130,6 +130,14 @@ impl CheckpointDirectory {
             && self.shim_input.assignment.feature_level >= feature::SNAPSHOTS
     }
 
+    /// Whether large files are hashed in chunks, because all who may read them can verify those.
+    pub(crate) fn uses_chunks(&self) -> bool {
+        let assignment = &self.shim_input.assignment;
+        let settings = assignment.launch.as_ref().and_then(|launch| launch.managed_checkpoints());
+        settings.is_some_and(|settings| settings.may_use_chunks)
+            && assignment.feature_level >= feature::LARGE_CHECKPOINTS
+    }
+
     /// Whether this is the first of several nodes.
     pub(crate) fn leads_gang(&self) -> bool {
         self.shim_input.assignment.node_rank == 0 && self.node_count() > 1
@@ -190,7 +198,8 @@ impl CheckpointDirectory {
         request: &Request,
         archive: Option<&File>,
     ) -> io::Result<T> {
-        self.start(request, archive).await?.response().await
+        let (executable, input) = (&self.agent_executable, &self.shim_input);
+        ArchiveProcess::start(executable, input, request, archive).await?.response().await
     }
 
     /// Like [`CheckpointDirectory::run`], for a request about snapshots.
@@ -202,16 +211,6 @@ impl CheckpointDirectory {
         self.run(&Request::Snapshot(self.shim_dir.clone(), request), archive).await
     }
 
-    /// Starts `yard checkpoint-archive`, and sends it a request. The program receives `archive` as
-    /// its stderr, because its stdout carries the response.
-    pub(crate) async fn start(
-        &self,
-        request: &Request,
-        archive: Option<&File>,
-    ) -> io::Result<ArchiveProcess> {
-        ArchiveProcess::start(&self.agent_executable, &self.shim_input, request, archive).await
-    }
-
     /// Like [`CheckpointDirectory::note`], but marks the message as a warning.
     pub(crate) fn warn(&self, message: &str) {
         self.note(&format!("warning: {message}"));
@@ -220,7 +219,7 @@ impl CheckpointDirectory {
     /// Writes a note to the stderr log of the gang's rank 0, where users look for it. Uses
     /// `prepare.err` instead if this node has no such log, or the log cannot take a second writer.
     pub(crate) fn note(&self, message: &str) {
-        write_note(&self.shim_input, &self.log_dir, message);
+        write_note(&self.shim_input, &self.log_dir, &format!("{CHECKPOINT_NOTE_PREFIX}{message}"));
     }
 
     /// Like [`CheckpointDirectory::note`], but also writes to `prepare.err`, which `yard why`
@@ -247,7 +246,8 @@ impl CheckpointDirectory {
 }
 
 impl ArchiveProcess {
-    /// Starts the program as the user of an assignment. See [`CheckpointDirectory::start`].
+    /// Starts the program as the user of an assignment. The program receives `archive` as its
+    /// stderr, because its stdout carries the response.
     pub(crate) async fn start(
         agent_executable: &Path,
         shim_input: &ShimInput,
@@ -289,6 +289,6 @@ pub(crate) fn write_note(shim_input: &ShimInput, log_dir: &Path, message: &str) 
     let has_rank = rank_log.exists() || log_dir.join("0.out").exists();
     let can_append = !shim_input.settings.lacks_hole_punching && has_rank;
     let path = if can_append { rank_log } else { log_dir.join("prepare.err") };
-    let line = format!("yard: {CHECKPOINT_NOTE_PREFIX}{message}\n");
+    let line = format!("yard: {message}\n");
     let _ = open_for_appending(&path).and_then(|mut file| file.write_all(line.as_bytes()));
 }

@@ -4,31 +4,33 @@
 //! - `capture`: writes a part to an archive.
 //! - `snapshot`: watches a job's `checkpoint.path`, and captures the parts of its snapshots.
 //! - `late_files`: finds the files that a job with only `checkpoint.format` writes after a capture.
-//! - `source`: reads an archive from this node, another node or durable storage.
-//! - `download`: reads an archive straight from the cluster's bucket.
+//! - `download`: reads archives in chunks, from this node, other nodes or durable storage.
 //!
 //! `session::checkpoints` captures and copies checkpoints. `staging::checkpoint` restores one
 //! before an attempt, and delays the attempt's end until its last one is copied.
 
 mod capture;
 mod directory;
-mod download;
+pub(crate) mod download;
 pub(crate) mod late_files;
 pub(crate) mod snapshot;
-mod source;
 
 pub(crate) use capture::{TryResult, try_capture};
 pub(crate) use directory::{ArchiveProcess, CheckpointDirectory, write_note};
-pub(crate) use source::{PartReader, SourceError};
 
 use crate::checkpoint_store::{ArchiveStore, NewArchive};
 use crate::cluster::{Cluster, link};
-use std::sync::Arc;
+use crate::limits::CHUNK_DOWNLOADS_MAX;
+use download::Progress;
+use std::collections::BTreeMap;
+use std::sync::atomic::Ordering;
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 use tokio::sync::{Mutex, Semaphore, mpsc, oneshot, watch};
 use tokio::time::sleep;
 use yard_agent_base::paths::Paths;
 use yard_convert::wire::Payload;
+use yard_core::agent::AssignmentId;
 use yard_core::checkpoints::{
     CheckpointEvent, NodeWork, PartEvent, PartId, PartLocation, PartRecord,
 };
@@ -46,6 +48,10 @@ pub(crate) struct NodeCheckpoints {
     pub(crate) store: Arc<ArchiveStore>,
     /// Allows only one prefetch of an archive at a time.
     pub(crate) prefetch_permits: Semaphore,
+    /// Limits the chunks that all downloads have in transit.
+    download_permits: Semaphore,
+    /// The progress of the restores that are in progress.
+    restores: parking_lot::Mutex<BTreeMap<AssignmentId, Weak<Progress>>>,
     pub(crate) new_survivor_tx: mpsc::Sender<NewSurvivor>,
     pub(crate) new_survivor_rx: Mutex<mpsc::Receiver<NewSurvivor>>,
 }
@@ -66,9 +72,42 @@ impl NodeCheckpoints {
             work: watch::Sender::new(None),
             store,
             prefetch_permits: Semaphore::new(1),
+            download_permits: Semaphore::new(CHUNK_DOWNLOADS_MAX),
+            restores: parking_lot::Mutex::default(),
             new_survivor_tx,
             new_survivor_rx: Mutex::new(new_survivor_rx),
         })
+    }
+
+    /// Begins to publish the progress of an assignment's restore, until the result is dropped.
+    pub(crate) fn track_restore(&self, id: AssignmentId) -> Arc<Progress> {
+        let progress = Arc::default();
+        let mut restores = self.restores.lock();
+        restores.retain(|_, progress| progress.strong_count() > 0);
+        restores.insert(id, Arc::downgrade(&progress));
+        progress
+    }
+
+    /// The finished and the total bytes of an assignment's restore.
+    pub(crate) fn restore_progress(&self, id: AssignmentId) -> Option<(u64, u64)> {
+        let progress = self.restores.lock().get(&id)?.upgrade()?;
+        let Progress { done_bytes, total_bytes } = &*progress;
+        Some((done_bytes.load(Ordering::Relaxed), total_bytes.load(Ordering::Relaxed)))
+    }
+
+    /// Deletes this node's copy of an archive. Returns the event that reports its loss, unless the
+    /// node is not listed as a holder.
+    pub(crate) fn discard_copy(
+        &self,
+        node_name: &str,
+        archive: &PartLocation,
+        cause: &str,
+    ) -> Option<PartEvent> {
+        let cause = format!("node {node_name}: {cause}");
+        tracing::warn!(task = %archive.id.task, cause, "cannot read a copy of a checkpoint");
+        self.store.discard(&archive.hash.0);
+        let holder = archive.holders.iter().find(|holder| *holder.name == *node_name)?;
+        Some(PartEvent::CopyLost { holder: Some(holder.node), cause: to_cause(&cause) })
     }
 
     /// A part that has no durable copy yet, and for which this machine must not be deleted.

@@ -82,6 +82,7 @@ pub(crate) async fn capture_repeatedly(
             has_succeeded: request.has_succeeded,
             obsolete_directories: request.obsolete_directories.clone().unwrap_or_default(),
             reusable_hashes: checkpoints.store.reserve(request.part, earlier_hashes),
+            uses_chunks: directory.uses_chunks(),
         };
         // The helper checks the free space, since only that process can see the size of the files.
         let new_archives = checkpoints.store.create_directory()?;

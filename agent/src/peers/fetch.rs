@@ -50,8 +50,11 @@ pub(crate) enum FetchError {
     /// The node does not have the content.
     #[error("{0}")]
     NotFound(String),
-    /// The call failed for any other reason: for example, the node is busy, denies access or
-    /// does not respond.
+    /// The node serves too many others.
+    #[error("{0}")]
+    Busy(String),
+    /// The call failed for any other reason: for example, the node denies access or does not
+    /// respond.
     #[error("{0}")]
     CallFailed(String),
 }
@@ -66,7 +69,9 @@ pub(crate) async fn fetch_code(
     // The source serves the bundle under a random name, and knowing that name authorizes the
     // download.
     let request = FetchRequest { serving_name: source.serving_name.clone(), offset };
-    open_stream(tls, source, |mut client| async move { client.fetch(request).await }).await
+    PeerConnection::new(tls, source)?
+        .open_stream(|mut client| async move { client.fetch(request).await })
+        .await
 }
 
 /// Fetches an image blob from another node of the gang.
@@ -75,54 +80,67 @@ pub(crate) async fn fetch_blob(
     source: &ContentSource,
     request: FetchBlobRequest,
 ) -> Result<Streaming<ContentPiece>, FetchError> {
-    open_stream(tls, source, |mut client| async move { client.fetch_blob(request).await }).await
+    PeerConnection::new(tls, source)?
+        .open_stream(|mut client| async move { client.fetch_blob(request).await })
+        .await
 }
 
-/// Fetches a part of a managed checkpoint from a node that holds it.
-pub(crate) async fn fetch_checkpoint_part(
-    tls: &Arc<ClientTls>,
-    source: &ContentSource,
-    request: ReadCheckpointPartRequest,
-) -> Result<Streaming<ContentPiece>, FetchError> {
-    let call = |mut client: PeerServiceClient<Channel>| async move {
-        client.fetch_checkpoint_part(request).await
-    };
-    open_stream(tls, source, call).await
+/// A connection to another node. It is opened on first use.
+pub(crate) struct PeerConnection {
+    client: PeerServiceClient<Channel>,
+    is_connected: Arc<AtomicBool>,
 }
 
-async fn open_stream<F: Future<Output = Result<Response<Streaming<ContentPiece>>, Status>>>(
-    tls: &Arc<ClientTls>,
-    source: &ContentSource,
-    call: impl FnOnce(PeerServiceClient<Channel>) -> F,
-) -> Result<Streaming<ContentPiece>, FetchError> {
-    let port = u16::try_from(source.port).unwrap_or(0);
-    let address = host_and_port(&source.address, port).ok_or(FetchError::Unreachable)?;
-    let expected_server = ExpectedServer::Only(Principal::Node(NodeId(source.node_id)));
-    let is_connected = Arc::new(AtomicBool::new(false));
-    let connected_flag = Arc::clone(&is_connected);
-    let dial_and_set_flag = move |host, port| {
-        let connected_flag = Arc::clone(&connected_flag);
-        async move {
-            let socket = dial_tcp(host, port).await?;
-            connected_flag.store(true, Ordering::Relaxed);
-            Ok(socket)
-        }
-    };
-    let channel = channel_over(&address, tls, expected_server, dial_and_set_flag);
-    let channel = channel.map_err(|error| FetchError::CallFailed(error.to_string()))?;
-    let mut pending_call = pin!(call(PeerServiceClient::new(channel)));
-    let response = match timeout(CONNECT_TIMEOUT, &mut pending_call).await {
-        Err(_) if !is_connected.load(Ordering::Relaxed) => return Err(FetchError::Unreachable),
-        // The node is reachable, but may be too busy with its ranks to respond quickly.
-        Err(_) => timeout(RESPONSE_TIMEOUT, pending_call).await,
-        result => result,
-    };
-    let response =
-        response.map_err(|_| FetchError::CallFailed("the node does not respond".into()))?;
-    response.map(Response::into_inner).map_err(|status| match status.code() {
-        Code::NotFound => FetchError::NotFound(status.message().into()),
-        _ => FetchError::CallFailed(describe_status(&status)),
-    })
+impl PeerConnection {
+    pub(crate) fn new(tls: &Arc<ClientTls>, source: &ContentSource) -> Result<Self, FetchError> {
+        let port = u16::try_from(source.port).unwrap_or(0);
+        let address = host_and_port(&source.address, port).ok_or(FetchError::Unreachable)?;
+        let expected_server = ExpectedServer::Only(Principal::Node(NodeId(source.node_id)));
+        let is_connected = Arc::new(AtomicBool::new(false));
+        let connected_flag = Arc::clone(&is_connected);
+        let dial_and_set_flag = move |host, port| {
+            let connected_flag = Arc::clone(&connected_flag);
+            async move {
+                let socket = dial_tcp(host, port).await?;
+                connected_flag.store(true, Ordering::Relaxed);
+                Ok(socket)
+            }
+        };
+        let channel = channel_over(&address, tls, expected_server, dial_and_set_flag);
+        let channel = channel.map_err(|error| FetchError::CallFailed(error.to_string()))?;
+        Ok(PeerConnection { client: PeerServiceClient::new(channel), is_connected })
+    }
+
+    /// Fetches a range of the archive of a managed checkpoint.
+    pub(crate) async fn fetch_checkpoint_part(
+        &self,
+        request: ReadCheckpointPartRequest,
+    ) -> Result<Streaming<ContentPiece>, FetchError> {
+        self.open_stream(|mut client| async move { client.fetch_checkpoint_part(request).await })
+            .await
+    }
+
+    async fn open_stream<F: Future<Output = Result<Response<Streaming<ContentPiece>>, Status>>>(
+        &self,
+        call: impl FnOnce(PeerServiceClient<Channel>) -> F,
+    ) -> Result<Streaming<ContentPiece>, FetchError> {
+        let mut pending_call = pin!(call(self.client.clone()));
+        let response = match timeout(CONNECT_TIMEOUT, &mut pending_call).await {
+            Err(_) if !self.is_connected.load(Ordering::Relaxed) => {
+                return Err(FetchError::Unreachable);
+            }
+            // The node is reachable, but may be too busy with its ranks to respond quickly.
+            Err(_) => timeout(RESPONSE_TIMEOUT, pending_call).await,
+            result => result,
+        };
+        let response =
+            response.map_err(|_| FetchError::CallFailed("the node does not respond".into()))?;
+        response.map(Response::into_inner).map_err(|status| match status.code() {
+            Code::NotFound => FetchError::NotFound(status.message().into()),
+            Code::ResourceExhausted => FetchError::Busy(describe_status(&status)),
+            _ => FetchError::CallFailed(describe_status(&status)),
+        })
+    }
 }
 
 /// Sends content to another node.

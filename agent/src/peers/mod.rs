@@ -24,7 +24,7 @@ mod listener;
 mod tests;
 
 pub(crate) use arbiters::{Arbiter, poll_arbiters};
-pub(crate) use fetch::{FetchError, fetch_blob, fetch_checkpoint_part, fetch_code};
+pub(crate) use fetch::{FetchError, PeerConnection, fetch_blob, fetch_code};
 pub(crate) use listener::{PeerListener, ServedContent};
 
 use crate::cluster::roster::Roster;

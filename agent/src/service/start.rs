@@ -600,6 +600,7 @@ impl Startup {
             file_server: session.file_server.clone(),
             batch_servers: staging::BatchServers::adopt(session.clone()),
             step_image_servers: staging::StepImageServers::default(),
+            session: session.clone(),
         });
         let spare_rx = session.spare_assignments.subscribe();
         let prefetch = staging::prefetch::run(context.clone(), spare_rx, self.tasks.stop_token());

@@ -2,30 +2,42 @@
 //! that the cluster has chosen. After the ranks exit, it waits until their last checkpoint is
 //! copied.
 //!
-//! **Invariant.** Ranks start with all parts of the chosen checkpoint, or not at all.
+//! **Invariant.** Ranks start with all parts of the chosen checkpoint, or not at all. Only
+//! `checkpoint.restore: own` omits files.
 
-use super::checkpoint_part::{RestoreError, unpack_part};
+use super::checkpoint_files::FileRestore;
 use super::{Stage, StageContext, StageFuture, StagedAssignment, interrupted_checkpoint};
+use crate::checkpoints::download::{DownloadError, Progress};
 use crate::checkpoints::{self, CheckpointDirectory, late_files, snapshot};
 use crate::cluster::link;
 use crate::driver::StartFailure;
+use std::convert::Infallible;
 use std::io;
 use std::path::PathBuf;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 use tokio::time::{Instant, sleep, timeout};
-use yard_agent_shim::checkpoints::managed::{PartOwner, Request, Survey, write_resume_choice};
-use yard_agent_shim::checkpoints::snapshot::{News, SnapshotRequest, unpack_order};
+use yard_agent_shim::checkpoints::managed::{Request, Survey, write_resume_choice};
+use yard_agent_shim::checkpoints::snapshot::{News, SnapshotRequest};
 use yard_common::cause::PrepareStep;
 use yard_common::limits::CHECKPOINT_START_WARNING_PREFIX;
 use yard_convert::wire::Payload;
 use yard_core::checkpoints::{
-    CheckpointEvent, NodeWork, PartLocation, ResumePlan, ResumePoint, SaveStatus, SkipReason,
+    CheckpointEvent, NodeWork, ResumePlan, ResumePoint, SaveStatus, SkipReason,
 };
+use yard_core::feature;
 use yard_core::launch::LaunchSpec;
 use yard_proto::internal::GetResumePlanRequest;
 
-/// How long a part is retried while none of its copies can be read.
+/// The name of the stage.
+pub(crate) const NAME: &str = "checkpoint";
+/// How long a restore that does not advance is retried.
 const RESTORE_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
+/// The same if the checkpoint is in the bucket, which may throttle a large gang for minutes.
+const BUCKET_RETRY_TIMEOUT: Duration = Duration::from_secs(5 * 60);
+/// The shortest interval at which a restore reports that it advances.
+const PROGRESS_INTERVAL_MIN: Duration = Duration::from_secs(15);
 /// The delay between two tries.
 const RESTORE_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// How long a node whose ranks have exited waits for the ranks of the other nodes to exit. If
@@ -37,15 +49,6 @@ pub(super) struct CheckpointStage;
 /// Scans a job's `checkpoint.path` once more, before its files are collected as outputs.
 pub(super) struct LastScanStage;
 
-#[derive(Default)]
-struct RestoreProgress {
-    /// The parts that are unpacked, each identified by the position in the gang of the node that
-    /// saved it.
-    unpacked_positions: Vec<u32>,
-    /// A file of which two parts have different versions.
-    conflict: Option<PathBuf>,
-}
-
 /// Why the job that `checkpoint.from` names provides no checkpoint.
 #[derive(Debug, thiserror::Error)]
 #[error("checkpoint.from: {0}")]
@@ -53,11 +56,15 @@ struct CheckpointFromError(String);
 
 impl Stage for CheckpointStage {
     fn name(&self) -> &'static str {
-        "checkpoint"
+        NAME
     }
 
     fn applies_to(&self, launch: &LaunchSpec) -> bool {
         launch.managed_checkpoints().is_some()
+    }
+
+    fn fetches_in_background(&self) -> bool {
+        true
     }
 
     fn fetch<'a>(
@@ -79,7 +86,13 @@ impl Stage for CheckpointStage {
                      agent's data directory and its parents searchable by all users"
                 )))
             })?;
-            restore(staged, &directory).await.map_err(|error| restore_failure(&error))
+            let progress = staged.context.checkpoints.track_restore(staged.shim_input.id);
+            tokio::select! {
+                result = restore(staged, &directory, &progress) => {
+                    result.map_err(|error| restore_failure(&error))
+                }
+                never = report_progress(staged, &progress) => match never {},
+            }
         })
     }
 
@@ -106,7 +119,7 @@ impl Stage for CheckpointStage {
 
 impl Stage for LastScanStage {
     fn name(&self) -> &'static str {
-        "checkpoint"
+        NAME
     }
 
     fn applies_to(&self, launch: &LaunchSpec) -> bool {
@@ -201,8 +214,14 @@ fn restore_failure(error: &io::Error) -> StartFailure {
 }
 
 /// Restores the attempt's checkpoint, if it has one, and records the result for the shim.
-async fn restore(staged: &StagedAssignment, directory: &CheckpointDirectory) -> io::Result<()> {
-    let mut progress = RestoreProgress::default();
+async fn restore(
+    staged: &StagedAssignment,
+    directory: &CheckpointDirectory,
+    progress: &Arc<Progress>,
+) -> io::Result<()> {
+    let mut files = FileRestore::new(staged, directory, progress);
+    let mut conflict = None;
+    let mut most_bytes = 0;
     let mut deadline = Instant::now() + RESTORE_RETRY_TIMEOUT;
     let mut last_cause = "its nodes are lost".to_string();
     let mut has_waited = false;
@@ -225,27 +244,60 @@ async fn restore(staged: &StagedAssignment, directory: &CheckpointDirectory) -> 
             return Err(io::Error::other(format!("cannot restore the checkpoint: {last_cause}")));
         }
         let Some(point) = &plan.checkpoint else { break plan };
-        let unpacked_count_before = progress.unpacked_positions.len();
-        match unpack_parts(staged, directory, point, &mut progress).await {
-            Ok(()) => break plan,
-            Err(RestoreError::Unreadable(cause)) => {
+        match files
+            .run(point, directory.on_node.restore.join(subdirectory_for(directory, point)))
+            .await
+        {
+            Ok(path) => {
+                conflict = path;
+                break plan;
+            }
+            Err(DownloadError::Unreadable(cause)) => {
                 last_cause = format!("step {}: {cause}", point.step)
             }
-            Err(RestoreError::Local(error)) => {
+            Err(DownloadError::Local(error)) => {
                 let message =
                     format!("cannot restore the checkpoint of step {}: {error}", point.step);
                 return Err(io::Error::other(message));
             }
         }
-        if progress.unpacked_positions.len() > unpacked_count_before {
-            deadline = Instant::now() + RESTORE_RETRY_TIMEOUT;
+        let done_bytes = progress.done_bytes.load(Ordering::Relaxed);
+        if done_bytes > most_bytes {
+            most_bytes = done_bytes;
+            let uses_bucket = point.parts.iter().any(|part| part.is_in_bucket);
+            deadline = Instant::now()
+                + if uses_bucket { BUCKET_RETRY_TIMEOUT } else { RESTORE_RETRY_TIMEOUT };
         }
         sleep(RESTORE_RETRY_DELAY).await;
     };
     if let Some(attempt) = &plan.signed_attempt {
         interrupted_checkpoint::store_signed_attempt(&staged.shim_dir, attempt)?;
     }
-    finish_restore(staged, directory, &plan, progress.conflict).await
+    finish_restore(staged, directory, &plan, conflict).await
+}
+
+/// Renews the attempt's `prepare_timeout` for as long as the restore advances.
+async fn report_progress(staged: &StagedAssignment, progress: &Progress) -> Infallible {
+    if staged.shim_input.assignment.feature_level < feature::LARGE_CHECKPOINTS {
+        return std::future::pending().await;
+    }
+    let timeout = Duration::from_millis(staged.launch.prepare_timeout_ms.unwrap_or(0));
+    let (mut total_bytes, mut reported_bytes) = (0, 0);
+    loop {
+        sleep(PROGRESS_INTERVAL_MIN.max(timeout / 4)).await;
+        // A node that downloads its part for the gang counts that first, with another total.
+        let new_total_bytes = progress.total_bytes.load(Ordering::Relaxed);
+        if std::mem::replace(&mut total_bytes, new_total_bytes) != new_total_bytes {
+            reported_bytes = 0;
+        }
+        let done_bytes = progress.done_bytes.load(Ordering::Relaxed);
+        if done_bytes > reported_bytes {
+            reported_bytes = done_bytes;
+            let allocation = staged.shim_input.id.allocation;
+            let event = CheckpointEvent::RestoreAdvanced { allocation };
+            checkpoints::report(&staged.context.cluster, event).await;
+        }
+    }
 }
 
 /// Records for the shim what the attempt resumes from, with the notes for the user.
@@ -309,33 +361,6 @@ async fn request_plan(staged: &StagedAssignment) -> io::Result<ResumePlan> {
     let call = |mut client: link::Client| async move { client.get_resume_plan(request).await };
     let response = link::call_any_coordinator_leader_first(&staged.context.cluster, call).await;
     ResumePlan::from_payload(&response.map_err(io::Error::other)?.plan).map_err(io::Error::other)
-}
-
-/// Unpacks the parts that are not unpacked yet.
-async fn unpack_parts(
-    staged: &StagedAssignment,
-    directory: &CheckpointDirectory,
-    point: &ResumePoint,
-    progress: &mut RestoreProgress,
-) -> Result<(), RestoreError> {
-    let own_position = staged.shim_input.assignment.node_rank;
-    let mut parts: Vec<&PartLocation> = point.parts.iter().collect();
-    parts.retain(|part| !progress.unpacked_positions.contains(&part.id.position));
-    parts.sort_by_key(|part| unpack_order(part.id.position, own_position));
-    let destination = directory.on_node.restore.join(subdirectory_for(directory, point));
-    for part in parts {
-        // If this gang is smaller than the one that saved the checkpoint, its first node owns the
-        // extra parts.
-        let has_position = (part.id.position as usize) < directory.node_count();
-        let owner_position = if has_position { part.id.position } else { 0 };
-        // A snapshot has its own record of which node owns each file.
-        let is_own = owner_position == own_position && directory.first_snapshot_name.is_none();
-        let owner = if is_own { PartOwner::ThisNode } else { PartOwner::OtherNode };
-        let conflict = unpack_part(&staged.context, directory, part, (&destination, owner)).await?;
-        progress.conflict = progress.conflict.take().or(conflict);
-        progress.unpacked_positions.push(part.id.position);
-    }
-    Ok(())
 }
 
 /// The notes for the user on where an attempt starts. `plan.source` is the task that

@@ -9,7 +9,8 @@
 
 mod batch;
 mod checkpoint;
-mod checkpoint_part;
+mod checkpoint_files;
+mod checkpoint_selection;
 mod code;
 mod collect;
 mod copy_queue;
@@ -22,10 +23,12 @@ mod outputs;
 pub(crate) mod prefetch;
 mod run;
 mod secrets;
+mod spot_copy;
 mod step_images;
 mod unpreserved_model;
 
 pub(crate) use batch::BatchServers;
+pub(crate) use checkpoint::NAME as CHECKPOINT_STAGE_NAME;
 pub(crate) use run::run;
 pub(crate) use step_images::StepImageServers;
 
@@ -35,6 +38,7 @@ use crate::cluster::Cluster;
 use crate::code_cache::CodeCache;
 use crate::driver::{self, StartFailure};
 use crate::file_server::FileServer;
+use crate::session::SessionState;
 use crate::volume_health::VolumeMounter;
 use std::path::PathBuf;
 use std::pin::Pin;
@@ -48,12 +52,13 @@ use yard_core::launch::LaunchSpec;
 ///
 /// Secrets are fetched before volumes, which need them. Volumes come before the image, code and
 /// inputs, which may be read from them. Of those three, the image is first, since other nodes wait
-/// for its layers.
+/// for its layers. A checkpoint is restored while those stages fetch.
 ///
-/// `LastScanStage`, `CollectStage` and `OutputCopyStage` fetch nothing. The first two are at the
-/// bottom, so that they save first. `OutputCopyStage` and `CheckpointStage` are at the top, so that
-/// they save last: each waits for a copy, which may use up all the time that is allowed for saving.
+/// `LastScanStage` and `CollectStage` fetch nothing, and are at the bottom so that they save first.
+/// The three stages at the top save last: each waits for a copy, which may use up all the time that
+/// is allowed for saving.
 pub(crate) static STAGES: &[&dyn Stage] = &[
+    &spot_copy::SpotCopyStage,
     &outputs::OutputCopyStage,
     &checkpoint::CheckpointStage,
     &secrets::SecretsStage,
@@ -101,6 +106,8 @@ pub(crate) struct StageContext {
     pub(crate) file_server: Arc<FileServer>,
     pub(crate) batch_servers: BatchServers,
     pub(crate) step_image_servers: StepImageServers,
+    /// For the uploads of outputs.
+    pub(crate) session: Arc<SessionState>,
 }
 
 /// The assignment that a stage works on.
@@ -121,6 +128,11 @@ pub(crate) trait Stage: Send + Sync {
     /// Whether the stage has any work for an assignment.
     fn applies_to(&self, launch: &LaunchSpec) -> bool;
 
+    /// Whether the stage fetches concurrently with the others. None of them may need its data.
+    fn fetches_in_background(&self) -> bool {
+        false
+    }
+
     /// Fetches the data, before the shim starts. The future is dropped if the assignment is
     /// released first.
     fn fetch<'a>(&'a self, _: &'a StagedAssignment) -> StageFuture<'a, Result<(), StartFailure>> {
@@ -131,6 +143,11 @@ pub(crate) trait Stage: Send + Sync {
     /// reported as reaped until this returns. Returns messages that describe any lost data.
     fn save<'a>(&'a self, _: &'a StagedAssignment) -> StageFuture<'a, Vec<String>> {
         Box::pin(async { Vec::new() })
+    }
+
+    /// Whether data counts as lost if [`Stage::save`] is cancelled at its deadline.
+    fn must_finish_save(&self) -> bool {
+        true
     }
 
     /// Called when [`Stage::save`] was cancelled at its deadline.

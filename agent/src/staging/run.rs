@@ -1,10 +1,12 @@
 //! Runs the stages that the driver requests. Different assignments are staged concurrently, and the
-//! stages of one assignment run in sequence.
+//! stages of one assignment run in sequence, except those that fetch in the background.
 //!
 //! A stage *fetches* its data before the shim starts, *saves* what the ranks wrote after they have
 //! exited, and finally *releases* the data.
 
-use super::{StageContext, StageFuture, StagedAssignment, stages_of, unpreserved_model};
+use super::{
+    Stage, StageContext, StageFuture, StagedAssignment, prefetch, stages_of, unpreserved_model,
+};
 use crate::driver::{StageRequest, StartFailure};
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -25,6 +27,8 @@ use yard_runtime::shutdown::CancellationToken;
 
 /// A stage that takes longer is reported as slow.
 const SLOW_STAGE_THRESHOLD: Duration = Duration::from_millis(500);
+/// If a background stage takes this much longer, the job's Python packages are installed meanwhile.
+const PACKAGE_PREFETCH_DELAY: Duration = Duration::from_secs(2);
 
 /// Runs until `stop` is cancelled. Unfinished work is repeated when the agent restarts.
 pub(crate) async fn run(
@@ -148,18 +152,44 @@ async fn fetch(
 ) -> Result<StagedAssignment, StartFailure> {
     let staged = load_assignment(context, id)?;
     ensure_account(&staged).await?;
-    for stage in stages_of(&staged.launch) {
-        let started_wall_ms = sys::wall_ms();
-        let mut stage_fetch = stage.fetch(&staged);
-        match timeout(SLOW_STAGE_THRESHOLD, &mut stage_fetch).await {
-            Ok(outcome) => outcome?,
-            Err(_) => {
-                let _ = context.driver.report_slow_stage(id, stage.name(), started_wall_ms).await;
-                stage_fetch.await?;
+    let started_wall_ms = sys::wall_ms();
+    let (background_stages, stages): (Vec<_>, Vec<_>) =
+        stages_of(&staged.launch).partition(|stage| stage.fetches_in_background());
+    let background_done = CancellationToken::new();
+    let background = async {
+        for stage in &background_stages {
+            stage.fetch(&staged).await?;
+        }
+        background_done.cancel();
+        Ok(())
+    };
+    let foreground = async {
+        for stage in stages {
+            fetch_stage(&staged, stage).await?;
+        }
+        if let Some(stage) = background_stages.first()
+            && timeout(SLOW_STAGE_THRESHOLD, background_done.cancelled()).await.is_err()
+        {
+            let _ = context.driver.report_slow_stage(id, stage.name(), started_wall_ms).await;
+            if timeout(PACKAGE_PREFETCH_DELAY, background_done.cancelled()).await.is_err() {
+                prefetch::install_packages_early(&staged).await?;
             }
         }
-    }
+        Ok(())
+    };
+    tokio::try_join!(background, foreground)?;
     Ok(staged)
+}
+
+async fn fetch_stage(staged: &StagedAssignment, stage: &dyn Stage) -> Result<(), StartFailure> {
+    let started_wall_ms = sys::wall_ms();
+    let mut stage_fetch = stage.fetch(staged);
+    if let Ok(outcome) = timeout(SLOW_STAGE_THRESHOLD, &mut stage_fetch).await {
+        return outcome;
+    }
+    let id = staged.shim_input.id;
+    let _ = staged.context.driver.report_slow_stage(id, stage.name(), started_wall_ms).await;
+    stage_fetch.await
 }
 
 /// Creates the account of the job's user, if this node creates accounts. The account must exist
@@ -188,7 +218,8 @@ async fn save(
             Some(losses) => all_losses.extend(losses),
             None => {
                 stage.on_save_timeout(&staged);
-                all_losses.push(format!("{}: timed out before everything was saved", stage.name()));
+                let loss = format!("{}: timed out before everything was saved", stage.name());
+                all_losses.extend(stage.must_finish_save().then_some(loss));
             }
         }
     }

@@ -9,6 +9,7 @@ use tokio::time::sleep;
 use yard_agent_base::shim_dir::WRITABLE_LAYER_DIR;
 use yard_agent_data::outputs::{BaseDirectory, COLLECTION_PLAN_FILE, CollectionPlan, PathInBase};
 use yard_agent_shim::checkpoints::managed::Request;
+use yard_common::limits::CHECKPOINT_NOTE_PREFIX;
 
 /// The time before the first search, so that short jobs have none. It doubles up to the maximum.
 const PAUSE_MIN: Duration = Duration::from_secs(30);
@@ -37,7 +38,8 @@ pub(super) async fn watch(staged: &StagedAssignment) {
         sleep(CONFIRMATION_DELAY).await;
         if let Some(warning) = search(staged).await {
             let log_dir = context.paths.attempt_logs(shim_input.assignment.job, task, attempt);
-            return write_note(shim_input, &log_dir, &warning.replace('\n', " "));
+            let note = format!("{CHECKPOINT_NOTE_PREFIX}{}", warning.replace('\n', " "));
+            return write_note(shim_input, &log_dir, &note);
         }
     }
 }

@@ -45,6 +45,7 @@ async fn a_failed_replication_is_reported_again_while_the_work_still_lists_the_p
         blocks_vm_deletion: false,
         has_failed_upload: false,
         record: None,
+        is_early_replica: false,
     };
     let work = NodeWork { archives: vec![archive], ..NodeWork::default() };
     let message = CheckpointWork { payload: work.to_payload().unwrap() };

@@ -212,6 +212,9 @@ features! {
     Snapshots = "checkpoint snapshots"
         ["checkpoint.path", "checkpoint.resume_args", "checkpoint.keep", "checkpoint.from_step"],
         "save to $YARD_CHECKPOINT_DIR, and set checkpoint.format and checkpoint.resume_flag";
+    /// Restoring only a node's own part of a managed checkpoint.
+    RestoreScope = "partial restores" ["checkpoint.restore"],
+        "leave the field out";
 }
 
 const _: () = assert!(Feature::ALL.len() <= 64, "`Features` has only 64 bits");

@@ -219,6 +219,16 @@ keyword_enum! {
     }
 }
 
+keyword_enum! {
+    /// Which files of a managed checkpoint a node restores.
+    pub enum RestoreScope("all or own") {
+        /// The files of all nodes.
+        All = "all",
+        /// The files that its position in the gang has saved, and the small ones of other nodes.
+        Own = "own",
+    }
+}
+
 record! {
     /// Where checkpoints are stored, and how they are requested.
     pub struct Checkpoint reads "dir" check check_checkpoint {
@@ -264,6 +274,9 @@ record! {
         /// Step of the checkpoint of `from` to start from, or the number of its snapshot, as
         /// `yard show` lists them. Defaults to the newest.
         from_step: Option<Count<0, { u32::MAX }>> = None,
+        /// With `own`, each node restores only the files that it saved, and the small files of the
+        /// others. Only without `dir`. Defaults to `all`.
+        restore: Option<RestoreScope> = None,
     }
 }
 
@@ -293,6 +306,13 @@ impl Checkpoint {
     #[must_use]
     pub fn is_managed(&self) -> bool {
         self.dir.as_str() == Checkpoint::MANAGED_DIR
+    }
+
+    /// Whether `restore` is `own`.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn restores_own_part(&self) -> bool {
+        self.restore == Some(RestoreScope::Own)
     }
 
     /// Whether the cluster takes snapshots of the job's `path`.

@@ -67,6 +67,7 @@ const MISTAKES: &[(&str, ErrorCode, &str)] = &[
     ("{command: a, code: ., checkpoint: {path: out/$RUN}}", BadPath, "checkpoint.path"),
     ("{command: a, checkpoint: {dir: /c, keep: 3}}", Conflict, "checkpoint.keep"),
     ("{command: a, checkpoint: {dir: /c, from_step: 3}}", Conflict, "checkpoint.from_step"),
+    ("{command: a, checkpoint: {dir: /c, restore: own}}", Conflict, "checkpoint.restore"),
     (
         "{command: a, checkpoint: {dir: /c, resume_args: $X}}",
         BadPlaceholder,

@@ -79,14 +79,11 @@ impl State {
             CheckpointEvent::StepsKept { allocation, steps } => {
                 self.on_steps_kept(context, node, *allocation, steps);
             }
+            CheckpointEvent::RestoreAdvanced { allocation } => {
+                self.renew_prepare_timeout(context.now_ms, node, *allocation);
+            }
             CheckpointEvent::SourceChosen { allocation, number } => {
-                let Some((task, _)) = self.managed_task_of(*allocation) else { return Reply::Done };
-                self.update_checkpoints(context, task, |record, _| {
-                    let attempt = record.attempt.as_mut();
-                    if let Some(attempt) = attempt.filter(|attempt| attempt.nodes.contains(&node)) {
-                        attempt.source_number.get_or_insert(*number);
-                    }
-                });
+                self.on_source_chosen(context, node, *allocation, *number);
             }
             CheckpointEvent::RanksExited { assignment, has_new_files } => {
                 let Some((task, _)) = self.managed_task_of(assignment.allocation) else {
@@ -104,6 +101,22 @@ impl State {
             }
         }
         Reply::Done
+    }
+
+    fn on_source_chosen(
+        &mut self,
+        context: &mut Context,
+        node: NodeId,
+        id: AllocationId,
+        number: u64,
+    ) {
+        let Some((task, _)) = self.managed_task_of(id) else { return };
+        self.update_checkpoints(context, task, |record, _| {
+            let attempt = record.attempt.as_mut();
+            if let Some(attempt) = attempt.filter(|attempt| attempt.nodes.contains(&node)) {
+                attempt.source_number.get_or_insert(number);
+            }
+        });
     }
 
     fn on_late_files(&mut self, context: &mut Context, node: NodeId, id: AllocationId, step: u64) {

@@ -4,7 +4,7 @@
 use super::Context;
 use crate::command::Stamp;
 use crate::feature;
-use crate::limits::TIMERS_PER_APPLY_MAX;
+use crate::limits::{READY_TIMEOUT_SLACK_MS, TIMERS_PER_APPLY_MAX};
 use crate::mutant;
 use crate::state::{Assignment, State, Timer};
 use yard_common::ExitCause;
@@ -150,6 +150,28 @@ impl State {
         let ready_timeout_cause = ExitCause::PrepareFailed(PrepareStep::Barrier);
         let cause = if is_task_running { ExitCause::TimedOut } else { ready_timeout_cause };
         self.begin_stop(context, id, cause);
+    }
+
+    /// Gives an attempt that `node` is preparing its whole `prepare_timeout` again. The limit of
+    /// its queue still counts from the placement.
+    pub(super) fn renew_prepare_timeout(&mut self, now_ms: u64, node: NodeId, id: AllocationId) {
+        let Some(allocation) = self.allocations.get(id) else { return };
+        let is_preparing = allocation.started_task_count == 0
+            && allocation.stop_cause.is_none()
+            && allocation.assignments.iter().any(|assignment| assignment.node == node);
+        let Some(old_at_ms) = allocation.deadline_at_ms.filter(|_| is_preparing) else { return };
+        let job = &self.jobs[allocation.job];
+        let queue_ms_max =
+            self.queues.get(job.queue).and_then(|queue| queue.settings.prepare_ms_max());
+        let at_ms = now_ms
+            .saturating_add(job.compiled.prepare_timeout_ms)
+            .min(allocation.granted_at_ms.saturating_add(queue_ms_max.unwrap_or(u64::MAX)))
+            .saturating_add(READY_TIMEOUT_SLACK_MS);
+        if at_ms > old_at_ms {
+            self.allocations[id].deadline_at_ms = Some(at_ms);
+            self.timers.cancel(old_at_ms, Timer::Deadline(id));
+            self.timers.set(at_ms, Timer::Deadline(id));
+        }
     }
 
     /// Moves a running attempt's deadline after its time limit has changed.

@@ -11,6 +11,7 @@ use crate::feature;
 use crate::limits::REASON_BYTES_MAX;
 use minicbor::{Decode, Encode};
 use yard_common::id::{AllocationId, FeatureLevel, NodeId};
+use yard_common::image::Digest;
 
 /// A task gets a warning when its job has deleted or overwritten this many checkpoints in a row
 /// before they were captured.
@@ -84,12 +85,23 @@ pub enum CheckpointEvent {
         #[n(1)]
         steps: Vec<u64>,
     },
+    /// A node has received more of the checkpoint that an attempt resumes from. That renews the
+    /// attempt's `prepare_timeout`.
+    #[n(7)]
+    RestoreAdvanced {
+        /// The attempt's allocation.
+        #[n(0)]
+        allocation: AllocationId,
+    },
 }
 
 impl CheckpointEvent {
     /// The feature level that introduced the event.
     pub(crate) fn required_level(&self) -> FeatureLevel {
         match self {
+            Self::Part(_, PartEvent::ReplicatedEarly(_)) | Self::RestoreAdvanced { .. } => {
+                feature::LARGE_CHECKPOINTS
+            }
             Self::Part(..) | Self::RanksExited { .. } | Self::SourceChosen { .. } => {
                 feature::MANAGED_STORAGE
             }
@@ -144,6 +156,10 @@ pub enum PartEvent {
         #[n(1)]
         cause: Box<str>,
     },
+    /// Like [`PartEvent::Replicated`], for a replica that was requested while the origin could
+    /// still replace the archive. The value is the hash of the archive that was fetched.
+    #[n(8)]
+    ReplicatedEarly(#[n(0)] Digest),
 }
 
 impl TaskCheckpoints {
@@ -157,23 +173,33 @@ impl TaskCheckpoints {
         let Some(part) = checkpoint.parts.get_mut(id.position as usize) else { return };
         let is_capturing = !checkpoint.is_complete && part.origin == node;
         let is_replicating = part.replica_target == Some(node);
+        let has_replica = is_replicating
+            && if let PartEvent::ReplicatedEarly(hash) = event {
+                part.archive.as_ref().is_some_and(|archive| archive.hash == *hash)
+            } else {
+                checkpoint.is_complete
+            };
         let is_uploading =
             checkpoint.is_complete && part.holders.contains(&node) && part.durable.is_none();
         match event {
             PartEvent::Captured(archive) if is_capturing => {
+                // A repeated event must not forget an early replica.
+                if part.archive.as_ref() != Some(archive) || part.holders.len() < 2 {
+                    part.holders = if archive.entry_count > 0 { vec![node] } else { Vec::new() };
+                }
                 part.archive = Some(archive.clone());
-                part.holders = if part.has_files() { vec![node] } else { Vec::new() };
             }
             PartEvent::Superseded if is_capturing => self.on_superseded(index),
             PartEvent::CaptureFailed(cause) if is_capturing => {
                 self.warn(index, CheckpointProblem::CaptureFailed(truncated(cause)));
                 self.checkpoints.remove(index);
             }
-            PartEvent::Replicated if is_replicating => {
+            PartEvent::Replicated | PartEvent::ReplicatedEarly(_) if has_replica => {
                 part.replica_target = None;
                 part.holders.push(node);
             }
-            PartEvent::ReplicationFailed if is_replicating => {
+            // An early replica also fails if the origin replaces the archive. Its node retries.
+            PartEvent::ReplicationFailed if is_replicating && checkpoint.is_complete => {
                 part.replica_target = None;
                 part.skips_replica = true;
             }
@@ -198,6 +224,7 @@ impl TaskCheckpoints {
             | PartEvent::Superseded
             | PartEvent::CaptureFailed(_)
             | PartEvent::Replicated
+            | PartEvent::ReplicatedEarly(_)
             | PartEvent::ReplicationFailed
             | PartEvent::Uploaded(_)
             | PartEvent::UploadFailed { .. }

@@ -5,11 +5,11 @@
 //! A part's *holders* are the nodes that have a copy of it.
 
 use super::{
-    Archive, CheckpointProblem, CurrentAttempt, ManagedCheckpoint, Part, ReportedCheckpoint,
-    SaveStatus, TaskCheckpoints, replica, snapshot,
+    Archive, CheckpointProblem, CurrentAttempt, DurableStorage, ManagedCheckpoint, Part,
+    ReportedCheckpoint, SaveStatus, TaskCheckpoints, replica, snapshot,
 };
-use crate::mutant;
 use crate::state::{Allocation, Assignment, State};
+use crate::{feature, mutant};
 use std::collections::BTreeSet;
 use yard_common::id::{AllocationId, AttemptNumber, NodeId, TaskId};
 use yard_common::state::AssignmentState;
@@ -129,7 +129,7 @@ impl TaskCheckpoints {
         self.drop_lost_checkpoints(state);
         self.mark_safe_checkpoints(state);
         self.start_capture(state);
-        self.choose_replica_targets(state);
+        self.choose_replica_targets(state, task);
         self.choose_upload(state);
         self.apply_retention(state, task);
         if let Some((status, attempt)) = self.save_status(state).zip(self.attempt.as_mut()) {
@@ -223,6 +223,10 @@ impl TaskCheckpoints {
                 && checkpoint.parts_with_files().all(has_second_copy);
             if has_become_safe {
                 checkpoint.is_safe = true;
+                let report = checkpoint.report.as_ref();
+                checkpoint.copy_duration_ms = report
+                    .filter(|_| state.feature_level >= feature::LARGE_CHECKPOINTS)
+                    .map(|report| state.clock.wall_ms.saturating_sub(report.wall_ms));
                 self.lost_step = None;
             }
             let is_resolved = |warning: &mut super::CheckpointWarning| {
@@ -296,31 +300,24 @@ impl TaskCheckpoints {
             was_bypassed: false,
             is_after_exit,
             load_failure_count: None,
+            copy_duration_ms: None,
         };
         self.checkpoints.insert(0, checkpoint);
     }
 
     /// Gives each part that lacks a second copy a node for its replica.
-    fn choose_replica_targets(&mut self, state: &State) {
-        let allocation =
-            self.attempt.as_ref().map(|attempt| &state.allocations[attempt.allocation]);
+    fn choose_replica_targets(&mut self, state: &State, task: TaskId) {
+        let mut parts = self.checkpoints.iter().flat_map(|checkpoint| &checkpoint.parts);
+        let context = replica::TaskContext {
+            allocation: self.attempt.as_ref().map(|attempt| &state.allocations[attempt.allocation]),
+            is_chunked: state
+                .jobs
+                .get(task.job)
+                .is_some_and(|job| job.compiled.has_chunked_checkpoints()),
+            uses_bucket: parts.any(|part| part.durable == Some(DurableStorage::Bucket)),
+        };
         for checkpoint in &mut self.checkpoints {
-            // A safe checkpoint that loses a copy normally gets a durable one soon, so it gets new
-            // replicas only while its upload fails.
-            let needs_replicas =
-                checkpoint.is_complete && (!checkpoint.is_safe || checkpoint.has_failed_upload);
-            for (position, part) in checkpoint.parts.iter_mut().enumerate() {
-                let needs_replica = needs_replicas
-                    && !part.skips_replica
-                    && part.durable.is_none()
-                    && part.reachable_holders(state).count() == 1;
-                if !needs_replica {
-                    part.replica_target = None;
-                } else if !part.replica_target.is_some_and(|node| replica::can_hold(state, node)) {
-                    part.replica_target = replica::choose_target(state, allocation, position, part);
-                    part.skips_replica = part.replica_target.is_none();
-                }
-            }
+            replica::choose_targets(state, &context, checkpoint);
         }
     }
 

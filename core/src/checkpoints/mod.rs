@@ -214,6 +214,10 @@ pub struct ManagedCheckpoint {
     /// How many attempts resumed from it, and failed before their first save; `None` for none.
     #[n(9)]
     pub load_failure_count: Option<u8>,
+    /// The time from its report until it was safe, in milliseconds. Always `None` below the feature
+    /// level `LARGE_CHECKPOINTS`.
+    #[n(10)]
+    pub copy_duration_ms: Option<u64>,
 }
 
 /// One assignment's files of a checkpoint.

@@ -4,9 +4,11 @@
 //! pools. The cost of a choice does not depend on the size of the cluster: only a sample of the
 //! nodes is considered.
 
-use super::Part;
+use super::{ManagedCheckpoint, Part};
 use crate::command::capability;
+use crate::feature;
 use crate::state::{Allocation, Node, State};
+use std::collections::BTreeMap;
 use yard_common::id::NodeId;
 
 /// How many nodes of the gang are considered.
@@ -16,8 +18,68 @@ const SAMPLE_POINT_COUNT: u64 = 16;
 /// How many nodes are considered at each of those ids.
 const NODES_PER_SAMPLE_POINT: usize = 4;
 
+/// A node holds the replicas of two checkpoints while the newer one is copied.
+const REPLICAS_PER_DISK_MIN: u64 = 2;
+
+/// What the choice needs to know about the task.
+pub(super) struct TaskContext<'a> {
+    /// That of its current attempt.
+    pub(super) allocation: Option<&'a Allocation>,
+    /// Whether its parts may have chunks, which older agents cannot verify.
+    pub(super) is_chunked: bool,
+    /// Whether one of its checkpoints is in the bucket, which survives the loss of a zone.
+    pub(super) uses_bucket: bool,
+}
+
+/// Sets or clears the `replica_target` of each part of a checkpoint.
+pub(super) fn choose_targets(
+    state: &State,
+    context: &TaskContext<'_>,
+    checkpoint: &mut ManagedCheckpoint,
+) {
+    let is_complete = checkpoint.is_complete;
+    // A safe checkpoint that loses a copy normally gets a durable one soon, so it gets new replicas
+    // only while its upload fails.
+    let needs_replicas = is_complete && (!checkpoint.is_safe || checkpoint.has_failed_upload);
+    // A node that is about to be reclaimed does not wait for the captures of the other nodes.
+    let is_urgent = |part: &Part| {
+        !is_complete
+            && context.is_chunked
+            && state.feature_level >= feature::LARGE_CHECKPOINTS
+            && state.nodes.get(part.origin).is_some_and(|origin| origin.notice.is_some())
+    };
+    let mut unassigned_positions = Vec::new();
+    for (position, part) in checkpoint.parts.iter_mut().enumerate() {
+        let needs_replica = (needs_replicas || is_urgent(part))
+            && !part.skips_replica
+            && part.durable.is_none()
+            && part.reachable_holders(state).count() == 1;
+        part.replica_target.take_if(|node| !needs_replica || !can_hold(state, *node));
+        if needs_replica && part.replica_target.is_none() {
+            unassigned_positions.push(position);
+        }
+    }
+    if unassigned_positions.is_empty() {
+        return;
+    }
+    let mut replica_counts: BTreeMap<NodeId, u32> = BTreeMap::new();
+    for part in &checkpoint.parts {
+        for node in part.nodes().filter(|node| *node != part.origin) {
+            *replica_counts.entry(node).or_default() += 1;
+        }
+    }
+    for position in unassigned_positions {
+        let part = &mut checkpoint.parts[position];
+        part.replica_target = choose_target(state, context, &replica_counts, position, part);
+        part.skips_replica = is_complete && part.replica_target.is_none();
+        if let Some(node) = part.replica_target {
+            *replica_counts.entry(node).or_default() += 1;
+        }
+    }
+}
+
 /// Whether a node can take a replica, and is not about to leave the cluster.
-pub(super) fn can_hold(state: &State, id: NodeId) -> bool {
+fn can_hold(state: &State, id: NodeId) -> bool {
     state.nodes.get(id).is_some_and(|node| {
         node.accepts_work(state.now_ms())
             && node.notice.is_none()
@@ -25,16 +87,20 @@ pub(super) fn can_hold(state: &State, id: NodeId) -> bool {
     })
 }
 
-/// Chooses a node in another zone if there is one, or else in another rack. Among equals, a spare
-/// is best, since it may need the part anyway; then a node of the gang, so that no other job is
-/// disturbed. `position` is the part's index in its checkpoint. Returns `None` if no node can fetch
-/// the part.
-pub(super) fn choose_target(
+/// Chooses the node with the fewest replicas of the checkpoint, among those whose disks are large
+/// enough. Then prefers another zone, unless the task uses the bucket, since traffic between zones
+/// is charged; and then another rack. Among equals, a spare is best, since it may need the part
+/// anyway; then a node of the gang, so that no other job is disturbed.
+///
+/// `position` is the part's index in its checkpoint. Returns `None` if no node can fetch the part.
+fn choose_target(
     state: &State,
-    allocation: Option<&Allocation>,
+    context: &TaskContext<'_>,
+    replica_counts: &BTreeMap<NodeId, u32>,
     position: usize,
     part: &Part,
 ) -> Option<NodeId> {
+    let allocation = context.allocation;
     let source_id = part.reachable_holders(state).next()?;
     let source = &state.nodes[source_id];
     // No node can fetch the part unless the source listens for other agents.
@@ -53,16 +119,24 @@ pub(super) fn choose_target(
         .chain(sample_nodes(state, source_id))
         .filter(|id| !part.holders.contains(id) && can_hold(state, *id))
         .filter(|id| state.nodes[*id].pool == source.pool)
-        // An older agent would fetch the part without its shared archives.
+        // An older agent would omit the shared archives, or take chunks for damage.
         .filter(|id| {
-            part.shared_archives().is_empty()
-                || state.nodes[*id].inventory.has_capability(capability::SNAPSHOTS)
+            let inventory = &state.nodes[*id].inventory;
+            (part.shared_archives().is_empty() || inventory.has_capability(capability::SNAPSHOTS))
+                && (!context.is_chunked || inventory.has_capability(capability::CHECKPOINT_CHUNKS))
         })
         .min_by_key(|id| {
             let candidate = &state.nodes[*id];
             let is_same_zone = zone_of(state, candidate) == zone_of(state, source);
             let is_same_rack = label_of(candidate, "rack") == label_of(source, "rack");
-            (is_same_zone, is_same_rack)
+            if state.feature_level < feature::LARGE_CHECKPOINTS {
+                return (false, 0, is_same_zone, is_same_rack);
+            }
+            let part_bytes = part.archive.as_ref().map_or(0, super::Archive::total_bytes);
+            let is_too_small =
+                candidate.inventory.amounts.disk_bytes / REPLICAS_PER_DISK_MIN < part_bytes;
+            let replica_count = replica_counts.get(id).copied().unwrap_or(0);
+            (is_too_small, replica_count, is_same_zone != context.uses_bucket, is_same_rack)
         })
 }
 

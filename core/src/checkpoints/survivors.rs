@@ -333,6 +333,7 @@ impl TaskCheckpoints {
             was_bypassed,
             is_after_exit: false,
             load_failure_count: None,
+            copy_duration_ms: None,
         };
         self.checkpoints.insert(index, checkpoint);
         self.last_number = self.last_number.max(number);

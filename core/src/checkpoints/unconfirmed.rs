@@ -80,6 +80,7 @@ mod tests {
             blocks_vm_deletion: false,
             has_failed_upload: false,
             record: None,
+            is_early_replica: false,
         });
         let work = NodeWork { archives: Vec::from_iter(archive), ..NodeWork::default() };
         replicas.update(&work, now_ms);

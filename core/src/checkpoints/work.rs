@@ -99,6 +99,11 @@ pub struct ArchiveWork {
     /// and for a prefetch.
     #[n(4)]
     pub record: Option<PartRecord>,
+    /// Whether this is a replica of a part whose checkpoint is still incomplete. The node then
+    /// reports it with [`super::PartEvent::ReplicatedEarly`].
+    #[n(5)]
+    #[cbor(default)]
+    pub is_early_replica: bool,
 }
 
 /// What a node does with an archive.
@@ -240,7 +245,13 @@ impl ResumePlan {
             shared: Vec::new(),
             is_shared: false,
         };
-        let point = ResumePoint { path: "".into(), step: 0, parts: vec![part], is_snapshot: false };
+        let point = ResumePoint {
+            path: "".into(),
+            step: 0,
+            parts: vec![part],
+            is_snapshot: false,
+            node_count: 1,
+        };
         ResumePlan { checkpoint: Some(point), wait_reason: Some(reason), ..ResumePlan::default() }
     }
 }
@@ -261,6 +272,10 @@ pub struct ResumePoint {
     #[n(3)]
     #[cbor(default)]
     pub is_snapshot: bool,
+    /// The size of the gang that saved it; 0 if the coordinator is older than 0.24.0.
+    #[n(4)]
+    #[cbor(default)]
+    pub node_count: u32,
 }
 
 impl State {
@@ -288,6 +303,7 @@ impl State {
                     blocks_vm_deletion: false,
                     has_failed_upload: false,
                     record: None,
+                    is_early_replica: false,
                 }
             }));
         }
@@ -413,6 +429,7 @@ impl State {
             blocks_vm_deletion,
             has_failed_upload: checkpoint.has_failed_upload,
             record: self.part_record(id),
+            is_early_replica: duty == ArchiveDuty::Replicate && !checkpoint.is_complete,
         })
     }
 
@@ -430,6 +447,7 @@ impl State {
             step: report.step,
             parts: parts.filter_map(|(id, part)| self.part_location(id, part)).collect(),
             is_snapshot: report.snapshot.is_some(),
+            node_count: checkpoint.parts.len() as u32,
         })
     }
 

@@ -246,6 +246,20 @@ impl CompiledJob {
         required_capabilities.any(|name| **name == *capability::SNAPSHOTS)
     }
 
+    /// Whether the job's managed checkpoints may have files that are hashed in chunks.
+    #[must_use]
+    pub fn has_chunked_checkpoints(&self) -> bool {
+        let mut required_capabilities = self.shape.selector.required_capabilities.iter().flatten();
+        required_capabilities.any(|name| **name == *capability::CHECKPOINT_CHUNKS)
+    }
+
+    /// Whether the job has `checkpoint.restore: own`.
+    #[must_use]
+    pub fn restores_own_part(&self) -> bool {
+        let mut required_capabilities = self.shape.selector.required_capabilities.iter().flatten();
+        required_capabilities.any(|name| **name == *capability::RESTORE_OWN_PART)
+    }
+
     /// Whether the job has `checkpoint.path`, `format` or `resume_flag`. The capability of the last
     /// two also covers `per_task`, which has no use with managed checkpoints.
     pub(crate) fn resumes_unmodified_program(&self) -> bool {

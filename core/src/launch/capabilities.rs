@@ -31,6 +31,7 @@ pub(crate) fn capabilities_for_fields(spec: &JobSpec, sources: &DataSources<'_>)
     let is_workdir_output = |output: &Output| matches!(output, Output::Workdir(_));
     let outputs = &spec.outputs.0;
     let has_managed_checkpoints = spec.checkpoint.as_ref().is_some_and(Checkpoint::is_managed);
+    let restores_own_part = spec.checkpoint.as_ref().is_some_and(Checkpoint::restores_own_part);
     let batch = spec.batch.as_ref();
     let has_items_variable = batch.is_some_and(|batch| batch.split_items_variable().is_some());
     // Each rule has a condition, and the capability that it requires.
@@ -73,6 +74,7 @@ pub(crate) fn capabilities_for_fields(spec: &JobSpec, sources: &DataSources<'_>)
         (has_managed_checkpoints, capability::MANAGED_CHECKPOINTS),
         (spec.checkpoint.as_ref().is_some_and(Checkpoint::has_snapshots), capability::SNAPSHOTS),
         (spec.checkpoint.as_ref().is_some_and(has_resume_options), capability::RESUME_ARGUMENTS),
+        (restores_own_part, capability::RESTORE_OWN_PART),
         (writes_to_server || !outputs.is_empty() || has_managed_checkpoints, capability::SAVE),
         (outputs.values().any(is_workdir_output), capability::PATH_OUTPUTS),
     ];

@@ -205,9 +205,12 @@ fn compile_checkpoint_settings(checkpoint: &policy::Checkpoint) -> CheckpointSet
         is_published_mode: checkpoint.mode == policy::CheckpointMode::Published,
         format: checkpoint.format.as_ref().map(|format| format.to_string().into()),
         resume_flag: checkpoint.resume_flag.as_ref().map(|flag| flag.as_str().into()),
-        managed: checkpoint
-            .is_managed()
-            .then_some(ManagedCheckpointSettings { copy_timeout_ms: checkpoint.max_grace.ms() }),
+        managed: checkpoint.is_managed().then_some(ManagedCheckpointSettings {
+            copy_timeout_ms: checkpoint.max_grace.ms(),
+            // The caller fills this in from the compiled job.
+            may_use_chunks: false,
+            restores_own_part: checkpoint.restores_own_part(),
+        }),
         snapshots: checkpoint.has_snapshots().then(|| SnapshotSettings {
             paths: checkpoint.path.iter().map(|path| path.as_str().into()).collect(),
             keep_count: checkpoint.keep.map(|count| count.get()),

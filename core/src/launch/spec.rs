@@ -496,6 +496,15 @@ pub struct ManagedCheckpointSettings {
     /// How long a stopped attempt waits for the copy of its last checkpoint, in milliseconds.
     #[n(0)]
     pub copy_timeout_ms: u64,
+    /// Whether all nodes that may run the job can verify chunks. The cluster must also be at the
+    /// feature level `LARGE_CHECKPOINTS`.
+    #[n(1)]
+    #[cbor(default)]
+    pub may_use_chunks: bool,
+    /// Whether `checkpoint.restore` is `own`.
+    #[n(2)]
+    #[cbor(default)]
+    pub restores_own_part: bool,
 }
 
 /// How the ranks' logs, their stdout and stderr, are stored.

@@ -2,6 +2,7 @@
 //! command, the test cluster also checks that every node whose work has changed was notified.
 
 mod formats;
+mod large;
 mod snapshots;
 
 pub(crate) use snapshots::add_sample_records as add_snapshot_records;

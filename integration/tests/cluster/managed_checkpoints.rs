@@ -3,6 +3,7 @@
 //! The suffix `_as_root` marks a test that needs root.
 
 mod formats;
+mod large;
 
 use crate::multi_host::hosts::MultiHostCluster;
 use crate::world::{COORDINATOR, Cluster, Home, await_some, await_true};

@@ -154,6 +154,7 @@ fn warnings(
         warning.fallback = Some(fallback);
     }
     warnings.extend(resume_warnings(record));
+    warnings.extend(crate::checkpoint_size::size_warnings(state, record));
     if let Some(newest) = record.checkpoints.first()
         && is_task_finished
         && !newest.is_safe
@@ -264,6 +265,7 @@ mod tests {
             was_bypassed: false,
             is_after_exit: false,
             load_failure_count: None,
+            copy_duration_ms: None,
         }
     }
 

@@ -282,6 +282,7 @@ fn with_compiled_timeouts(mut launch: LaunchSpec, compiled: &CompiledJob) -> Lau
         checkpoint.time_limit_lead_ms = policy.wait_ms;
         if let Some(managed) = &mut checkpoint.managed {
             managed.copy_timeout_ms = policy.total_wait_ms_max;
+            managed.may_use_chunks = compiled.has_chunked_checkpoints();
         }
     }
     launch

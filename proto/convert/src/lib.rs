@@ -17,6 +17,7 @@
 #![forbid(unsafe_code)]
 
 mod checkpoint;
+mod checkpoint_size;
 mod checkpoint_status;
 mod config;
 mod diagnosis;

@@ -1,8 +1,8 @@
 //! Builds the manifest and the archive stream of a directory.
 
-use super::ArchiveError;
 use super::manifest::{ContentId, Entry, EntryKind, Manifest};
-use crate::digest::Sha256;
+use super::{ArchiveError, ContentHasher};
+use crate::digest::Hash;
 use std::collections::{BTreeMap, HashMap};
 use std::fs::File;
 use std::io::{self, Read, Write};
@@ -66,7 +66,8 @@ pub fn build_manifest(
 /// # Errors
 /// If the file cannot be read.
 pub fn hash_file(path: &Path) -> io::Result<ContentId> {
-    copy_hashed(&mut File::open(path)?, &mut io::sink())
+    let sha256 = ContentHasher::kind_of_hash(/* is_chunked */ false);
+    copy_hashed(&mut File::open(path)?, &mut io::sink(), &sha256)
 }
 
 /// Writes each distinct file content for which `should_write` is true to `writer`, in the order of
@@ -113,26 +114,32 @@ pub fn write_contents_with_overrides(
         // A file that has grown since the manifest was built must not shift the offsets of later
         // contents.
         let mut limited_file = (&mut file).take(content_id.len);
-        if copy_hashed(&mut limited_file, writer).map_err(ArchiveError::Stream)? != content_id {
+        let copied = copy_hashed(&mut limited_file, writer, &content_id.sha256);
+        if copied.map_err(ArchiveError::Stream)? != content_id {
             return Err(ArchiveError::Changed(path));
         }
     }
     Ok(())
 }
 
-/// Copies until end of file, and returns the hash and length of the copied bytes.
-pub(super) fn copy_hashed(reader: &mut dyn Read, writer: &mut dyn Write) -> io::Result<ContentId> {
-    let mut hasher = Sha256::default();
+/// Copies until end of file, and returns the hash and length of the copied bytes. The hash is of
+/// the same kind as `expected`.
+pub(super) fn copy_hashed(
+    reader: &mut dyn Read,
+    writer: &mut dyn Write,
+    expected: &Hash,
+) -> io::Result<ContentId> {
+    let mut hasher = ContentHasher::default();
     let mut copied_len = 0;
     let mut buffer = vec![0; BUFFER_BYTES];
     loop {
         let read_len = match reader.read(&mut buffer) {
-            Ok(0) => return Ok(ContentId { sha256: hasher.finish(), len: copied_len }),
+            Ok(0) => return Ok(ContentId { sha256: hasher.finish(expected), len: copied_len }),
             Ok(read_len) => read_len,
             Err(error) if error.kind() == io::ErrorKind::Interrupted => continue,
             Err(error) => return Err(error),
         };
-        hasher.update(&buffer[..read_len]);
+        hasher.update(expected, &buffer[..read_len]);
         writer.write_all(&buffer[..read_len])?;
         copied_len += read_len as u64;
     }

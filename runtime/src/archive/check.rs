@@ -2,8 +2,8 @@
 
 use super::manifest::{ContentId, Manifest};
 use super::read::manifest_byte_range;
-use super::{ArchiveError, HEADER_BYTES};
-use crate::digest::{Hash, Sha256};
+use super::{ArchiveError, ContentHasher, HEADER_BYTES};
+use crate::digest::Hash;
 
 /// Verifies an archive stream as it arrives, in chunks of any length.
 #[derive(Debug)]
@@ -17,7 +17,7 @@ pub struct StreamChecker {
     /// the manifest is parsed.
     remaining_contents: Option<std::vec::IntoIter<ContentId>>,
     /// Hashes the file content that is being received.
-    content_hasher: Sha256,
+    content_hasher: ContentHasher,
     /// How many bytes of the current content have been received.
     received_len: u64,
 }
@@ -32,7 +32,7 @@ impl StreamChecker {
             manifest_bytes_max,
             prefix: Vec::new(),
             remaining_contents: None,
-            content_hasher: Sha256::default(),
+            content_hasher: ContentHasher::default(),
             received_len: 0,
         }
     }
@@ -56,7 +56,7 @@ impl StreamChecker {
             while let Some(content) = contents.as_slice().first()
                 && content.len == self.received_len
             {
-                if std::mem::take(&mut self.content_hasher).finish() != content.sha256 {
+                if !self.content_hasher.verify(&content.sha256) {
                     return Err(ArchiveError::Damaged(content.sha256));
                 }
                 contents.next();
@@ -75,7 +75,7 @@ impl StreamChecker {
                 usize::try_from(content.len - self.received_len).unwrap_or(usize::MAX);
             let (content_bytes, after_content) =
                 unconsumed.split_at(missing_len.min(unconsumed.len()));
-            self.content_hasher.update(content_bytes);
+            self.content_hasher.update(&content.sha256, content_bytes);
             self.received_len += content_bytes.len() as u64;
             unconsumed = after_content;
         }

@@ -1,12 +1,18 @@
 //! The manifest of an archive: the files, directories and symlinks that it contains.
 
+use super::chunk::{CHUNK_BYTES, Chunk, chunks_of};
 use super::{HEADER_BYTES, MAGIC};
 use crate::digest::{Hash, Sha256};
+use minicbor::bytes::ByteVec;
 use minicbor::{Decode, Encode};
 use std::collections::{HashMap, HashSet};
 
 /// The longest path that Linux accepts: `PATH_MAX` without the terminating NUL.
 const PATH_BYTES_MAX: usize = 4_095;
+/// File systems share blocks between two files only at offsets that are multiples of this size.
+const ALIGNMENT_BYTES: usize = 4_096;
+/// From this length to 64 KiB, the CBOR header of a byte string has the same size.
+const PADDING_BYTES_MIN: usize = 256;
 
 /// The entries of a directory tree, sorted by path. The manifest's hash identifies the whole tree.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Encode, Decode)]
@@ -17,6 +23,13 @@ pub struct Manifest {
     /// one.
     #[n(1)]
     shared_indexes: Option<Vec<u32>>,
+    /// The hashes of the chunks of each chunked file that is stored in this archive, in the order
+    /// of `entries`.
+    #[n(2)]
+    chunk_hashes: Option<ByteVec>,
+    /// Aligns the first content, so that it can be a reflink of its file.
+    #[n(3)]
+    padding: Option<ByteVec>,
 }
 
 /// One file, directory or symlink.
@@ -54,7 +67,7 @@ pub enum EntryKind {
 /// Identifies the content of a file, by its hash and length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct ContentId {
-    /// The hash of the content.
+    /// The SHA-256 of the content. A large file of a checkpoint has the hash of its chunks instead.
     #[cbor(n(0), with = "minicbor::bytes")]
     pub sha256: Hash,
     /// The length in bytes.
@@ -107,9 +120,25 @@ impl Manifest {
         let mut indexes: Vec<u32> = shared_files.iter().map(index_of).collect();
         indexes.sort_unstable();
         let shared_indexes = Some(indexes).filter(|indexes| !indexes.is_empty());
-        let manifest = Manifest { entries, shared_indexes };
+        let manifest = Manifest { entries, shared_indexes, ..Manifest::default() };
         manifest.validate()?;
         Ok(manifest)
+    }
+
+    /// Adds the hashes of the chunks, which `chunk_hashes` has for each chunked content.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_chunk_hashes(mut self, chunk_hashes: &HashMap<ContentId, Vec<Hash>>) -> Manifest {
+        let hashes = self.stored_files().filter_map(|content| chunk_hashes.get(&content));
+        let bytes: Vec<u8> = hashes.flat_map(|hashes| hashes.as_flattened()).copied().collect();
+        if !bytes.is_empty() {
+            self.chunk_hashes = Some(bytes.into());
+            self.padding = Some(vec![0; PADDING_BYTES_MIN].into());
+            let len = HEADER_BYTES + self.to_bytes().len();
+            let missing_len = len.next_multiple_of(ALIGNMENT_BYTES) - len;
+            self.padding = Some(vec![0; PADDING_BYTES_MIN + missing_len].into());
+        }
+        self
     }
 
     /// Decodes and validates an untrusted manifest.
@@ -167,14 +196,38 @@ impl Manifest {
     #[must_use]
     pub fn contents(&self) -> Vec<ContentId> {
         let mut seen_hashes = HashSet::new();
+        self.stored_files().filter(|content| seen_hashes.insert(content.sha256)).collect()
+    }
+
+    /// The chunks of [`Manifest::contents`], in the order in which the archive stores them.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn chunks(&self) -> Vec<Chunk> {
+        let bytes = self.chunk_hashes.as_deref().map_or(&[][..], Vec::as_slice);
+        let (mut remaining_hashes, _) = bytes.as_chunks();
+        let mut seen_hashes = HashSet::new();
+        let mut chunks = Vec::new();
+        for content in self.stored_files() {
+            let count = if content.is_chunked() { content.len.div_ceil(CHUNK_BYTES) } else { 0 };
+            let count = count.min(remaining_hashes.len() as u64) as usize;
+            let hashes;
+            (hashes, remaining_hashes) = remaining_hashes.split_at(count);
+            if seen_hashes.insert(content.sha256) {
+                chunks.extend(chunks_of(content, hashes));
+            }
+        }
+        chunks
+    }
+
+    /// The content of each file that is not left to a shared archive.
+    fn stored_files(&self) -> impl Iterator<Item = ContentId> {
         let shared_indexes = self.shared_indexes.as_deref().unwrap_or_default();
-        let contents = (0..).zip(&self.entries).filter_map(|(index, entry)| match entry.kind {
+        (0..).zip(&self.entries).filter_map(|(index, entry)| match entry.kind {
             EntryKind::File { content, .. } if shared_indexes.binary_search(&index).is_err() => {
                 Some(content)
             }
             EntryKind::File { .. } | EntryKind::Directory | EntryKind::Link(_) => None,
-        });
-        contents.filter(|content| seen_hashes.insert(content.sha256)).collect()
+        })
     }
 
     /// The total size of all files, in bytes.

@@ -16,12 +16,15 @@
 
 mod build;
 mod check;
+mod chunk;
 mod manifest;
 mod read;
 mod unpack;
 
 pub use build::{build_manifest, hash_file, write_contents, write_contents_with_overrides};
 pub use check::StreamChecker;
+#[doc(hidden)]
+pub use chunk::{CHUNK_BYTES, CHUNKED_BYTES_MIN, Chunk, ContentHasher};
 pub use manifest::{ContentId, Entry, EntryKind, Manifest, ManifestError};
 pub use read::{StreamReader, manifest_byte_range};
 pub use unpack::unpack;
@@ -54,7 +57,7 @@ pub enum ArchiveError {
     /// The manifest is invalid.
     #[error(transparent)]
     Manifest(#[from] ManifestError),
-    /// A file's content, or the manifest, has the wrong SHA-256. The value is the expected hash.
+    /// A file's content, or the manifest, has the wrong hash. The value is the expected one.
     #[error("a received file is corrupt: its SHA-256 is not {}", crate::digest::hex(.0))]
     Damaged(Hash),
     /// A file has changed since the manifest was built.

@@ -83,7 +83,8 @@ impl<R: Read> StreamReader<R> {
     ) -> Result<Option<ContentId>, ArchiveError> {
         let Some(expected_id) = self.remaining_contents.next() else { return Ok(None) };
         let mut content_reader = (&mut self.reader).take(expected_id.len);
-        let actual_id = copy_hashed(&mut content_reader, writer).map_err(ArchiveError::Stream)?;
+        let actual_id = copy_hashed(&mut content_reader, writer, &expected_id.sha256)
+            .map_err(ArchiveError::Stream)?;
         if actual_id.len < expected_id.len {
             return Err(ArchiveError::Stream(std::io::ErrorKind::UnexpectedEof.into()));
         }

@@ -1,5 +1,6 @@
 //! Writes files that a running job owns to the archive of a checkpoint's part.
 
+use super::file_hashes::{FileHash, hash_files};
 use super::integrity;
 use std::cmp::Reverse;
 use std::collections::HashSet;
@@ -10,13 +11,11 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use yard_common::limits::DISK_RESERVE_PERCENT;
 use yard_runtime::archive::{ContentId, Entry, EntryKind, Manifest, ManifestError};
-use yard_runtime::digest::{Hash, Sha256};
+use yard_runtime::digest::Hash;
 
 /// How many files are opened before the copy starts, the largest first. A process can usually have
 /// at most 1,024 open files.
 const OPEN_FILES_MAX: usize = 900;
-/// The size of the buffer through which files are hashed.
-const HASH_BUFFER_BYTES: usize = 256 * 1024;
 
 /// A regular file of the part.
 pub(super) struct SourceFile {
@@ -50,20 +49,6 @@ impl SourceFile {
             kind: EntryKind::File { content, executable: self.metadata.mode() & 0o111 != 0 },
         }
     }
-
-    /// Hashes the file without moving its offset, which the copying thread uses.
-    fn hash(&self) -> io::Result<Hash> {
-        let file = self.open()?;
-        let len = self.metadata.len();
-        let mut hasher = Sha256::default();
-        let mut buffer = vec![0; len.min(HASH_BUFFER_BYTES as u64) as usize];
-        for offset in (0..len).step_by(HASH_BUFFER_BYTES) {
-            let chunk = &mut buffer[..(len - offset).min(HASH_BUFFER_BYTES as u64) as usize];
-            file.read_exact_at(chunk, offset)?;
-            hasher.update(chunk);
-        }
-        Ok(hasher.finish())
-    }
 }
 
 /// Opens the largest files, so that the copy succeeds even if the job deletes them meanwhile. Sorts
@@ -91,13 +76,15 @@ pub(super) fn check_free_space(directory: &Path, files: &[SourceFile]) -> io::Re
     Ok(())
 }
 
-/// Writes the archive of a part, and returns the hash of its manifest.
+/// Writes the archive of a part, and returns the hash of its manifest. With `uses_chunks`, large
+/// files are hashed in chunks.
 pub(super) fn write(
     other_entries: &[Entry],
     files: &[SourceFile],
     archive: &File,
+    uses_chunks: bool,
 ) -> io::Result<Hash> {
-    write_with_shared_files(other_entries, &[], files, archive)
+    write_with_shared_files(other_entries, &[], files, archive, uses_chunks)
 }
 
 /// Like [`write()`], with further files whose contents are in shared archives.
@@ -106,13 +93,14 @@ pub(super) fn write_with_shared_files(
     shared_files: &[Entry],
     files: &[SourceFile],
     archive: &File,
+    uses_chunks: bool,
 ) -> io::Result<Hash> {
     let build_manifest = |contents: &[ContentId]| {
         let file_entries = files.iter().zip(contents).map(|(file, content)| file.entry(*content));
         let entries = other_entries.iter().cloned().chain(file_entries).collect();
         Manifest::with_shared_files(entries, shared_files)
     };
-    Ok(write_files(files, archive, build_manifest)?.0)
+    Ok(write_files(files, archive, uses_chunks, build_manifest)?.0)
 }
 
 /// Writes a shared archive, whose hash depends only on the files' contents. Returns that hash, and
@@ -120,42 +108,42 @@ pub(super) fn write_with_shared_files(
 pub(super) fn write_shared(
     files: &[SourceFile],
     archive: &File,
+    uses_chunks: bool,
 ) -> io::Result<(Hash, Vec<ContentId>)> {
     let to_entry = |(index, content): (usize, &ContentId)| Entry {
         path: format!("{index:08}").into(),
         kind: EntryKind::File { content: *content, executable: false },
     };
-    write_files(files, archive, |contents| {
+    write_files(files, archive, uses_chunks, |contents| {
         Manifest::new(contents.iter().enumerate().map(to_entry).collect())
     })
 }
 
 /// The manifest comes first in an archive, but holds the hashes of the files. Its length does not
 /// depend on the hashes, so the files' offsets are known in advance. One thread can therefore copy
-/// the files while another hashes them.
+/// the files while others hash them.
 fn write_files(
     files: &[SourceFile],
     archive: &File,
+    uses_chunks: bool,
     build_manifest: impl Fn(&[ContentId]) -> Result<Manifest, ManifestError>,
 ) -> io::Result<(Hash, Vec<ContentId>)> {
-    let contents_with = |hashes: Vec<Hash>| -> Vec<ContentId> {
-        let lens = files.iter().map(|file| file.metadata.len());
-        hashes.into_iter().zip(lens).map(|(sha256, len)| ContentId { sha256, len }).collect()
+    let encode_manifest = |hashes: &[FileHash]| -> io::Result<Vec<u8>> {
+        let contents: Vec<ContentId> = hashes.iter().map(|hash| hash.content).collect();
+        let chunked = hashes.iter().filter(|hash| hash.content.is_chunked());
+        let chunk_hashes = chunked.map(|hash| (hash.content, hash.chunk_hashes.clone())).collect();
+        let manifest = build_manifest(&contents).map_err(io::Error::other)?;
+        Ok(manifest.with_chunk_hashes(&chunk_hashes).to_bytes())
     };
-    // A placeholder must differ from the hash of any shared file.
-    let placeholder_hash = |index: usize| {
-        std::array::from_fn(|byte| index.to_le_bytes().get(byte).copied().unwrap_or(0))
-    };
-    let placeholders = contents_with((0..files.len()).map(placeholder_hash).collect());
-    let placeholder = build_manifest(&placeholders).map_err(io::Error::other)?;
-    let data_offset = Manifest::stream_prefix(&placeholder.to_bytes()).len() as u64;
+    let placeholder = |(index, file)| FileHash::placeholder(index, file, uses_chunks);
+    let placeholders: Vec<FileHash> = files.iter().enumerate().map(placeholder).collect();
+    let data_offset = Manifest::stream_prefix(&encode_manifest(&placeholders)?).len() as u64;
     let (copy_result, hashes) = std::thread::scope(|threads| {
-        let hasher = threads.spawn(|| files.iter().map(SourceFile::hash).collect());
+        let hasher = threads.spawn(|| hash_files(files, uses_chunks));
         let copy_result = copy_files(files.iter(), archive, data_offset);
         (copy_result, hasher.join().expect("hashing does not panic"))
     });
     copy_result?;
-    let hashes: io::Result<Vec<Hash>> = hashes;
     let hashes = hashes?;
 
     // An archive stores identical files once, so the files after the first duplicate are copied
@@ -164,7 +152,7 @@ fn write_files(
     let is_distinct: Vec<bool> = files
         .iter()
         .zip(&hashes)
-        .map(|(file, hash)| seen_hashes.insert(hash) || file.metadata.len() == 0)
+        .map(|(file, hash)| seen_hashes.insert(hash.content) || file.metadata.len() == 0)
         .collect();
     if let Some(first_duplicate) = is_distinct.iter().position(|is_distinct| !is_distinct) {
         let kept_bytes: u64 = files[..first_duplicate].iter().map(|file| file.metadata.len()).sum();
@@ -174,13 +162,14 @@ fn write_files(
         archive.set_len(data_offset + kept_bytes)?;
         copy_files(moved_files, archive, data_offset + kept_bytes)?;
     }
-    let contents = contents_with(hashes);
-    let manifest_bytes = build_manifest(&contents).map_err(io::Error::other)?.to_bytes();
+    let contents = hashes.iter().map(|hash| hash.content).collect();
+    let manifest_bytes = encode_manifest(&hashes)?;
     archive.write_all_at(&Manifest::stream_prefix(&manifest_bytes), 0)?;
     Ok((Manifest::hash_of(&manifest_bytes), contents))
 }
 
-/// Copies files to the archive, starting at `offset`. The kernel copies the data.
+/// Copies files to the archive, starting at `offset`. The kernel copies the data, or makes a
+/// reflink if the file system has them and the offset is aligned.
 fn copy_files<'a>(
     files: impl Iterator<Item = &'a SourceFile>,
     mut archive: &File,

@@ -23,6 +23,7 @@
 
 mod archive_writer;
 mod cross_node_reads;
+mod file_hashes;
 mod integrity;
 mod layout;
 pub mod managed;

@@ -4,16 +4,13 @@
 //! The leader sends each node its *work*, a list that gives the node a *duty* for each archive:
 //! to keep, prefetch, replicate or upload it.
 
-use crate::checkpoints::{
-    CheckpointDirectory, NodeCheckpoints, PartReader, SourceError, report_part_event, to_cause,
-};
+use crate::checkpoints::download::{DownloadError, download_archives};
+use crate::checkpoints::{CheckpointDirectory, NodeCheckpoints, report_part_event, to_cause};
 use crate::cluster::Cluster;
 use crate::session::SessionState;
 use crate::session::output::{UploadFailure, upload_checkpoint_part};
-use bytes::Bytes;
-use std::io::{self, Write};
+use std::io::{self, BufRead, BufReader};
 use std::sync::Arc;
-use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 use tokio::time::sleep;
 use yard_common::limits::EVACUATED_LIST_BYTES_MAX;
@@ -35,8 +32,8 @@ const REPEAT_BACKOFF_MS_MAX: u64 = 160_000;
 const FAILED_UPLOADS_BEFORE_REPORT: u32 = 5;
 /// How many uploads must fail before this node verifies its own copy of the archive.
 const FAILED_UPLOADS_BEFORE_VERIFICATION: u32 = 2;
-/// How many received pieces may wait for the thread that verifies and writes them.
-const QUEUED_PIECES_MAX: usize = 8;
+/// The size of the buffer through which that copy is verified.
+const VERIFY_BUFFER_BYTES: usize = 256 * 1024;
 
 /// Performs one duty for an archive.
 pub(super) async fn run(session: Arc<SessionState>, work: ArchiveWork) {
@@ -47,7 +44,7 @@ pub(super) async fn run(session: Arc<SessionState>, work: ArchiveWork) {
             ArchiveDuty::Keep => return report_if_missing(&session, &location).await,
             ArchiveDuty::Prefetch => return prefetch(&session, &location).await,
             ArchiveDuty::Upload => upload(&session, &location).await,
-            ArchiveDuty::Replicate => replicate(&session, &location).await,
+            ArchiveDuty::Replicate => replicate(&session, &location, work.is_early_replica).await,
         }
         // The reported result normally ends the duty, which aborts this Tokio task. But the state
         // may withdraw the duty, ignore the result, and assign the duty again, all between two
@@ -58,8 +55,9 @@ pub(super) async fn run(session: Arc<SessionState>, work: ArchiveWork) {
     }
 }
 
-async fn replicate(session: &SessionState, location: &PartLocation) {
+async fn replicate(session: &SessionState, location: &PartLocation, is_early: bool) {
     let event = match fetch(session, location).await {
+        Ok(()) if is_early => PartEvent::ReplicatedEarly(location.hash),
         Ok(()) => PartEvent::Replicated,
         Err(error) => {
             let task = location.id.task;
@@ -86,15 +84,12 @@ async fn missing_copy_event(
     checkpoints: &NodeCheckpoints,
     location: &PartLocation,
 ) -> Option<PartEvent> {
-    // The `PartReader` below starts with this node's copy only if this node is a holder. Otherwise
-    // the event would name another copy, which may be the only intact one.
     let location = checkpoints.wait_until_holder(location.id, &cluster.node_name).await;
     let missing = location.archives().find(|archive| {
         let result = checkpoints.store.open(&archive.hash.0);
         result.is_err_and(|error| error.kind() == io::ErrorKind::NotFound)
     })?;
-    let mut reader = PartReader::new(cluster, checkpoints, &missing);
-    reader.skip_source_without_reporting(SourceError::Lost("it has no copy".into()))
+    checkpoints.discard_copy(&cluster.node_name, &missing, "it has no copy")
 }
 
 async fn prefetch(session: &SessionState, location: &PartLocation) {
@@ -111,60 +106,8 @@ async fn prefetch(session: &SessionState, location: &PartLocation) {
 }
 
 /// Stores a verified and flushed copy of a part on this node.
-async fn fetch(session: &SessionState, location: &PartLocation) -> io::Result<()> {
-    // The part's own archive comes last, because its flush also covers the directory.
-    for archive in location.archives().collect::<Vec<_>>().iter().rev() {
-        if !archive.is_shared || !session.checkpoints.store.flush_if_intact(&archive.hash.0).await?
-        {
-            fetch_archive(session, archive).await?;
-        }
-    }
-    Ok(())
-}
-
-async fn fetch_archive(session: &SessionState, location: &PartLocation) -> io::Result<()> {
-    let store = &session.checkpoints.store;
-    let hash = location.hash.0;
-    let mut reader = PartReader::new(&session.cluster, &session.checkpoints, location);
-    loop {
-        reader.check_has_source().map_err(io::Error::other)?;
-        let archive = store.create(location.size_bytes)?;
-        let file = archive.file.try_clone()?;
-        match copy_and_verify(&mut reader, location, file).await? {
-            Ok(()) => return store.add_durably(archive, hash).await,
-            Err(error) => reader.skip_source(error).await,
-        }
-    }
-}
-
-/// Reads the archive from the reader's current source, verifies it, and writes it to `output`. The
-/// outer error means that `output` failed, and the inner one that the source did.
-async fn copy_and_verify(
-    reader: &mut PartReader<'_>,
-    location: &PartLocation,
-    mut output: impl Write + Send + 'static,
-) -> io::Result<Result<(), SourceError>> {
-    let mut checker = StreamChecker::new(location.hash.0, EVACUATED_LIST_BYTES_MAX);
-    let (piece_tx, mut piece_rx) = mpsc::channel::<Bytes>(QUEUED_PIECES_MAX);
-    let writer = spawn_blocking(move || -> io::Result<bool> {
-        while let Some(piece) = piece_rx.blocking_recv() {
-            if checker.update(&piece).is_err() {
-                return Ok(false);
-            }
-            output.write_all(&piece)?;
-        }
-        Ok(checker.is_complete())
-    });
-    loop {
-        match reader.next_piece().await {
-            Ok(Some(piece)) if piece_tx.send(piece.clone()).await.is_ok() => {}
-            Ok(_) => break,
-            Err(error) => return Ok(Err(error)),
-        }
-    }
-    drop(piece_tx);
-    let is_intact = writer.await??;
-    Ok(if is_intact { Ok(()) } else { Err(SourceError::Lost("its copy is damaged".into())) })
+async fn fetch(session: &SessionState, location: &PartLocation) -> Result<(), DownloadError> {
+    download_archives(&session.cluster, &session.checkpoints, location, &Arc::default()).await
 }
 
 /// Uploads an archive, and retries until it is stored or found damaged.
@@ -211,14 +154,28 @@ async fn upload(session: &SessionState, location: &PartLocation) {
 /// the copy is intact. A copy that is only temporarily unreadable counts as intact.
 async fn verify_own_copy_or_report_loss(session: &SessionState, location: &PartLocation) -> bool {
     for archive in location.archives() {
-        let mut reader = PartReader::new(&session.cluster, &session.checkpoints, &archive);
-        if let Ok(Err(error @ SourceError::Lost(_))) =
-            copy_and_verify(&mut reader, &archive, io::sink()).await
-        {
-            // Skipping the copy reports its loss.
-            reader.skip_source(error).await;
-            return false;
+        let (store, hash) = (Arc::clone(&session.checkpoints.store), archive.hash.0);
+        let verify = move || {
+            let mut checker = StreamChecker::new(hash, EVACUATED_LIST_BYTES_MAX);
+            let mut reader = BufReader::with_capacity(VERIFY_BUFFER_BYTES, store.open(&hash)?);
+            while let piece @ [_, ..] = reader.fill_buf()? {
+                let len = piece.len();
+                if checker.update(piece).is_err() {
+                    return Ok(false);
+                }
+                reader.consume(len);
+            }
+            io::Result::Ok(checker.is_complete())
+        };
+        let cause = match spawn_blocking(verify).await {
+            Ok(Ok(false)) => "its copy is damaged",
+            Ok(Err(error)) if error.kind() == io::ErrorKind::NotFound => "it has no copy",
+            Ok(Ok(true) | Err(_)) | Err(_) => continue,
+        };
+        if let Some(event) = session.checkpoints.discard_copy(&session.node_name, &archive, cause) {
+            report_part_event(&session.cluster, location.id, event).await;
         }
+        return false;
     }
     true
 }
@@ -303,6 +260,7 @@ mod tests {
             blocks_vm_deletion: false,
             has_failed_upload: false,
             record: None,
+            is_early_replica: false,
         }];
         checkpoints.work.send_replace(Some(NodeWork { archives, ..NodeWork::default() }));
         location

@@ -3,8 +3,10 @@
 use super::{DataError, Reply, ReplySender, ServeError};
 use crate::bucket::BucketClient;
 use bytes::Bytes;
+use futures_util::StreamExt;
 use std::time::Duration;
 use tokio::time::timeout;
+use tonic::Status;
 use yard_proto::internal::{CheckBucketUrlsRequest, CheckBucketUrlsResponse};
 
 /// Large enough to need full-sized packets, which a wrong MTU drops.
@@ -21,20 +23,22 @@ pub(super) async fn handle_request(
     let write_and_read = async {
         let client = BucketClient::default();
         client.put(&request.upload_url, written.clone()).await?;
+        let mut pieces = client.get(&request.download_url, 0..OBJECT_BYTES as u64).await?;
         let mut read = Vec::new();
-        let append = |piece: Bytes| {
-            read.extend_from_slice(&piece);
-            read.len() <= OBJECT_BYTES
-        };
-        client.get(&request.download_url, /* offset */ 0, append).await?;
+        while read.len() <= OBJECT_BYTES
+            && let Some(piece) = pieces.next().await
+        {
+            read.extend_from_slice(&piece?);
+        }
         if written == read {
             Ok(())
         } else {
-            Err("the bucket returns other data than was written".to_string())
+            Err(Status::data_loss("the bucket returns other data than was written"))
         }
     };
     let result = timeout(TIMEOUT, write_and_read).await;
-    let result = result.unwrap_or_else(|_| Err("the bucket does not respond in time".into()));
-    result.map_err(DataError::io)?;
+    let result = result
+        .unwrap_or_else(|_| Err(Status::deadline_exceeded("the bucket does not respond in time")));
+    result.map_err(|status| DataError::io(status.message().to_string()))?;
     Ok(replies.send(Reply::BucketChecked(CheckBucketUrlsResponse {})).await?)
 }

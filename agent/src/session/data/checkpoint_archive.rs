@@ -19,7 +19,8 @@ use std::time::Duration;
 use tokio::time::Instant;
 use yard_common::limits::LOG_READ_BYTES_MAX;
 use yard_proto::internal::{FileData, ReadCheckpointArchiveRequest};
-use yard_runtime::digest::{Hash, Sha256};
+use yard_runtime::archive::ContentHasher;
+use yard_runtime::digest::Hash;
 
 /// How often an empty piece is sent while a large file is verified, so that no reader times out.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(5);
@@ -30,21 +31,21 @@ pub(super) async fn handle_request(
     request: ReadCheckpointArchiveRequest,
     replies: &ReplySender,
 ) -> Result<(), ServeError> {
-    let manifest_hash = Hash::try_from(&*request.manifest_hash)
-        .map_err(|_| DataError::not_allowed("a hash must be 32 bytes long"))?;
+    let manifest_hash = parse_hash(&request.manifest_hash)?;
     let archive = session.checkpoints.store.open(&manifest_hash).map_err(read_error)?;
     let archive = Arc::new(archive);
     if !request.file_hash.is_empty() {
-        let mut hasher = Sha256::default();
+        let file_hash = parse_hash(&request.file_hash)?;
+        let mut hasher = ContentHasher::default();
         let mut last_reply_at = Instant::now();
         for range in piece_ranges(request.file_start..request.file_end) {
-            hasher.update(&read_piece(&archive, range).await?);
+            hasher.update(&file_hash, &read_piece(&archive, range).await?);
             if last_reply_at.elapsed() > KEEPALIVE_INTERVAL {
                 replies.send(Reply::File(FileData::default())).await?;
                 last_reply_at = Instant::now();
             }
         }
-        if hasher.finish() != *request.file_hash {
+        if !hasher.verify(&file_hash) {
             return Err(DataError::not_found("its copy is damaged").into());
         }
     }
@@ -53,6 +54,10 @@ pub(super) async fn handle_request(
         replies.send(Reply::File(FileData { data, ..FileData::default() })).await?;
     }
     Ok(())
+}
+
+fn parse_hash(bytes: &[u8]) -> Result<Hash, DataError> {
+    Hash::try_from(bytes).map_err(|_| DataError::not_allowed("a hash must be 32 bytes long"))
 }
 
 fn piece_ranges(range: Range<u64>) -> impl Iterator<Item = Range<u64>> {

@@ -15,7 +15,8 @@ mod replicate;
 
 pub(crate) use evacuate::{BatchUpload, BatchUploader};
 pub(crate) use evacuate::{
-    EvacuationState, UploadFailure, describe_uncopied_data, upload_checkpoint_part,
+    EvacuationState, UploadFailure, copy_large_outputs_on_spot_vm, describe_uncopied_data,
+    is_spot_vm, upload_checkpoint_part,
 };
 pub(crate) use lost_logs::LostLogs;
 

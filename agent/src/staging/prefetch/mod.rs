@@ -13,7 +13,9 @@ mod packages;
 use super::code::CodeStage;
 use super::image::ImageStage;
 use super::run::ensure_account;
+use super::secrets::SecretsStage;
 use super::{Stage, StageContext, StagedAssignment};
+use crate::driver::StartFailure;
 use crate::driver::write_shim_input;
 use crate::limits::PREFETCH_TRIES_MAX;
 use crate::session::SpareAssignmentMap;
@@ -74,6 +76,27 @@ pub(crate) async fn run(
         }
     }
     while tokio_tasks.join_next().await.is_some() {}
+}
+
+/// Installs the packages of an assignment that is still being staged, so that its shim finds them
+/// in the cache. If that fails, the shim tries again and reports the cause.
+pub(super) async fn install_packages_early(staged: &StagedAssignment) -> Result<(), StartFailure> {
+    if staged.launch.package_file.is_none() {
+        return Ok(());
+    }
+    let (release, stop) = Default::default();
+    let prefetch =
+        Prefetch { context: staged.context.clone(), id: staged.shim_input.id, release, stop };
+    let _cancel_on_drop = prefetch.release.clone().drop_guard();
+    let details = staged.shim_input.assignment.clone();
+    // Its own Tokio task cleans up even if the assignment is released meanwhile.
+    let _ = tokio::spawn(async move {
+        let _ = prefetch.fetch(&details).await;
+        remove_directory(prefetch.context.paths.spare_dir(prefetch.id), &prefetch.stop).await;
+    })
+    .await;
+    // The cleanup has removed the assignment's secrets.
+    if SecretsStage.applies_to(&staged.launch) { SecretsStage.fetch(staged).await } else { Ok(()) }
 }
 
 /// The prefetch for one assignment.

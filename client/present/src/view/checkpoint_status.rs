@@ -7,7 +7,9 @@
 
 use super::output_warnings::LISTED_MAX;
 use crate::text;
-use yard_common::limits::{CHECKPOINT_NOTE_PREFIX, CHECKPOINT_START_OVER_PREFIX};
+use yard_common::limits::{
+    CHECKPOINT_NOTE_PREFIX, CHECKPOINT_START_OVER_PREFIX, SPOT_NOTICE_MS_MIN,
+};
 use yard_proto::v1::{self, CheckpointProblem, CheckpointStorage, SnapshotEvidence};
 
 /// The texts of a task's warnings. Each names the step at risk, the step from which the task would
@@ -169,8 +171,8 @@ fn problem_and_fix(
         ),
         CheckpointProblem::UploadFailed => (
             format!("cannot upload {files} to durable storage: {cause}"),
-            "The upload is retried. If the storage is full, remove finished jobs with `yard rm`; \
-             otherwise ask an operator to check it",
+            "The upload is retried. The storage needs space for two checkpoints; if it is full, \
+             remove finished jobs with `yard rm`, or ask an operator for a bucket",
         ),
         CheckpointProblem::CopyLost => (
             format!("a copy of {name} is missing or damaged: {cause}"),
@@ -215,10 +217,35 @@ fn problem_and_fix(
             format!("{name} is partial: a usual file is missing or truncated"),
             "If the save is usable, a job can start from it with checkpoint.from_step",
         ),
+        CheckpointProblem::DiskTooSmall => disk_problem_and_fix(&name, warning),
+        CheckpointProblem::SlowerThanNotice => notice_problem_and_fix(&name, warning),
         CheckpointProblem::Unspecified => {
             (format!("{name} may be at risk"), "Upgrade `yard` to see the cause")
         }
     }
+}
+
+fn disk_problem_and_fix(name: &str, warning: &v1::CheckpointWarning) -> (String, &'static str) {
+    let [needed, available] = [warning.needed_bytes, warning.available_bytes].map(text::bytes);
+    (
+        format!(
+            "to resume from {name} and save again, each node needs {needed} of disk space, but \
+             one has only {available}"
+        ),
+        "Use larger disks, or set checkpoint.restore: own if each rank loads only its node's files",
+    )
+}
+
+fn notice_problem_and_fix(name: &str, warning: &v1::CheckpointWarning) -> (String, &'static str) {
+    let [size, size_in_time] = [warning.needed_bytes, warning.available_bytes].map(text::bytes);
+    let [copy, notice] = [warning.copy_duration_ms, SPOT_NOTICE_MS_MIN].map(text::duration);
+    (
+        format!(
+            "{name} took {copy} to become safe, with {size} per node. A spot notice can be as \
+             short as {notice}, which is enough for {size_in_time}"
+        ),
+        "Save regularly instead of relying on a save at the notice, or use a faster network",
+    )
 }
 
 /// Says where the task has resumed or would resume. For a finished task, names its newest safe

@@ -286,14 +286,22 @@ fn push_size_and_spares(blocks: &mut Vec<Block>, job: &v1::Job, progress: &v1::P
 pub fn describe_slow_step(preparing_step: &v1::PreparingStep, now: v1::Stamp) -> String {
     let step_name = text::sanitize(&preparing_step.step);
     let node = &preparing_step.node;
-    let elapsed = text::duration(now.wall_ms.saturating_sub(preparing_step.since_wall_ms));
+    let elapsed_ms = now.wall_ms.saturating_sub(preparing_step.since_wall_ms);
+    let elapsed = text::duration(elapsed_ms);
+    let bytes_per_second = preparing_step.done_bytes.saturating_mul(1_000).checked_div(elapsed_ms);
+    let remaining_bytes = preparing_step.total_bytes.saturating_sub(preparing_step.done_bytes);
+    let estimate = bytes_per_second.filter(|rate| *rate > 0 && remaining_bytes > 0).map(|rate| {
+        let time_left = text::duration(remaining_bytes.div_ceil(rate).saturating_mul(1_000));
+        format!(", at {}/s, about {time_left} left", text::bytes(rate))
+    });
+    let estimate = estimate.unwrap_or_default();
     let progress_suffix = match preparing_step.total_bytes {
         0 => String::new(),
         total_bytes => {
             format!(" {}", super::images::progress_bar(preparing_step.done_bytes, total_bytes))
         }
     };
-    format!("preparing on {node}: {step_name}{progress_suffix}, for {elapsed}")
+    format!("preparing on {node}: {step_name}{progress_suffix}, for {elapsed}{estimate}")
 }
 
 /// Adds the details of a stall: its duration, when the attempt will be killed, and which ranks

@@ -1,4 +1,4 @@
-//! The rules for `checkpoint.path`, `resume_args`, `keep` and `from_step`.
+//! The rules for `checkpoint.path`, `resume_args`, `keep`, `from_step` and `restore`.
 
 use super::{Checkpoint, CheckpointMode};
 use crate::ErrorCode;
@@ -61,6 +61,12 @@ pub(super) fn check(checkpoint: &Checkpoint, map: &MapView<'_>, walk: &mut Walk<
             "from_step",
             "from_step selects a checkpoint of the job that from names",
             "add from: JOB",
+        ),
+        (
+            checkpoint.restore.is_some() && !checkpoint.is_managed(),
+            "restore",
+            "nothing is restored if the checkpoints are in dir, on shared storage",
+            "remove checkpoint.restore",
         ),
     ];
     for (_, key, message, fix) in conflicts.into_iter().filter(|(applies, ..)| *applies) {

@@ -8,8 +8,8 @@ use minicbor::bytes::ByteVec;
 use minicbor::{Decode, Encode};
 use std::collections::{BTreeSet, VecDeque};
 use yard_common::id::{JobId, PrincipalId};
-use yard_runtime::archive::ContentId;
-use yard_runtime::digest::{Hash, Sha256};
+use yard_runtime::archive::{ContentHasher, ContentId};
+use yard_runtime::digest::Hash;
 
 /// Identifies an item.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Encode, Decode)]
@@ -119,13 +119,13 @@ pub(super) struct ContentVerifier {
     pending_contents: VecDeque<ContentId>,
     /// How many bytes of the first pending content have arrived.
     received_bytes: u64,
-    hasher: Sha256,
+    hasher: ContentHasher,
 }
 
 impl ContentVerifier {
     pub(super) fn new(contents: &[ContentId]) -> ContentVerifier {
         let pending_contents = contents.iter().filter(|content| content.len > 0).copied().collect();
-        ContentVerifier { pending_contents, received_bytes: 0, hasher: Sha256::default() }
+        ContentVerifier { pending_contents, received_bytes: 0, hasher: ContentHasher::default() }
     }
 
     /// Consumes the next bytes. Returns false if a content has the wrong hash, or there are too
@@ -136,10 +136,10 @@ impl ContentVerifier {
             let missing_len =
                 usize::try_from(content.len - self.received_bytes).unwrap_or(usize::MAX);
             let (chunk, rest) = data.split_at(missing_len.min(data.len()));
-            self.hasher.update(chunk);
+            self.hasher.update(&content.sha256, chunk);
             self.received_bytes += chunk.len() as u64;
             if self.received_bytes == content.len {
-                if std::mem::take(&mut self.hasher).finish() != content.sha256 {
+                if !self.hasher.verify(&content.sha256) {
                     return false;
                 }
                 self.pending_contents.pop_front();

@@ -277,11 +277,11 @@ impl BundleScan {
 
 /// Checks the content in `range` against its hash.
 pub(super) fn check_hash(file: &dyn File, hash: Hash, range: ByteRange) -> Result<(), ReadFault> {
-    let mut hasher = Sha256::default();
+    let mut hasher = yard_runtime::archive::ContentHasher::default();
     for piece in split_range(range) {
-        hasher.update(&read_exact(file, piece)?);
+        hasher.update(&hash, &read_exact(file, piece)?);
     }
-    if hasher.finish() == hash { Ok(()) } else { Err(hash_mismatch_fault(&hash)) }
+    if hasher.verify(&hash) { Ok(()) } else { Err(hash_mismatch_fault(&hash)) }
 }
 
 /// Splits a range into pieces of at most `BUNDLE_READ_BYTES_MAX`.

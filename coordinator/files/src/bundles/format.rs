@@ -27,8 +27,8 @@ use yard_common::id::TaskId;
 use yard_common::id::{AttemptNumber, JobId, NodeId, PrincipalId, TaskIndex};
 use yard_core::batch::BatchCopy;
 use yard_core::checkpoints::{PartId, PartRecord, SharedArchiveId};
-use yard_runtime::archive::ContentId;
-use yard_runtime::digest::{Hash, Sha256};
+use yard_runtime::archive::{ContentHasher, ContentId};
+use yard_runtime::digest::Hash;
 
 /// The first and last bytes of every bundle. The last digits are the format version.
 const MAGIC: u64 = u64::from_le_bytes(*b"ydpack01");
@@ -332,7 +332,7 @@ pub(super) struct Verifier {
     content_index: usize,
     /// The number of bytes of the current content that `hasher` has received.
     hashed_bytes: u64,
-    hasher: Sha256,
+    hasher: ContentHasher,
 }
 
 impl Verifier {
@@ -348,7 +348,7 @@ impl Verifier {
             let remaining_len =
                 usize::try_from(content.len - self.hashed_bytes).unwrap_or(usize::MAX);
             let (part, rest) = data.split_at(remaining_len.min(data.len()));
-            self.hasher.update(part);
+            self.hasher.update(&content.sha256, part);
             self.hashed_bytes += part.len() as u64;
             data = rest;
         }
@@ -366,7 +366,7 @@ impl Verifier {
         while let Some(content) = contents.get(self.content_index)
             && content.len == self.hashed_bytes
         {
-            if std::mem::take(&mut self.hasher).finish() != content.sha256 {
+            if !self.hasher.verify(&content.sha256) {
                 return Err(BundleError::Damaged(content.sha256));
             }
             self.content_index += 1;

@@ -167,6 +167,8 @@ pub struct BundleStore {
     pub file_list_cache: FileListCache,
     /// Decides where each node downloads from when many nodes need the same code concurrently.
     pub download_sources: DownloadSources,
+    /// The limit on the evacuated copies of all users.
+    pub evacuated_bytes_max: u64,
 }
 
 impl BundleStore {
@@ -174,6 +176,7 @@ impl BundleStore {
     pub fn new(path: PathBuf, env: Arc<dyn Env>, settings: StoreSettings) -> BundleStore {
         BundleStore {
             env,
+            evacuated_bytes_max: settings.evacuated_bytes_max,
             index: Arc::new(Mutex::new(Index::new(path, settings))),
             read_permits: Arc::new(Semaphore::new(CODE_READERS_MAX)),
             evacuation_write_permits: Arc::new(Semaphore::new(EVACUATED_WRITERS_MAX)),

@@ -63,13 +63,21 @@ impl Api {
             state = self.fresh_state(/* min_index */ LogIndex(0)).await?;
         }
         let mut plan = plan_from_source(&state, &source, chosen_number(&state, allocation), plan);
-        let reader = state.nodes.get(node);
-        let old_reader =
-            reader.filter(|node| !node.inventory.has_capability(capability::SNAPSHOTS));
         let mut parts = plan.checkpoint.iter().flat_map(|point| &point.parts);
-        if let Some(old) = old_reader.filter(|_| parts.any(|part| !part.shared.is_empty())) {
-            plan.source_problem =
-                Some(format!("node {} cannot read snapshots; upgrade its agent", old.name));
+        let source_job = state.jobs.get(source.id.job);
+        let is_chunked = source_job.is_some_and(|job| job.compiled.has_chunked_checkpoints());
+        let needed_capability = if is_chunked && plan.checkpoint.is_some() {
+            Some(capability::CHECKPOINT_CHUNKS)
+        } else {
+            parts.any(|part| !part.shared.is_empty()).then_some(capability::SNAPSHOTS)
+        };
+        if let Some((reader, needed)) = state.nodes.get(node).zip(needed_capability)
+            && !reader.inventory.has_capability(needed)
+        {
+            plan.source_problem = Some(format!(
+                "node {} cannot read this checkpoint; upgrade its agent",
+                reader.name
+            ));
         }
         Ok(plan)
     }

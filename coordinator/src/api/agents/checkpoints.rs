@@ -128,11 +128,17 @@ impl Api {
             .filter(|(manifest_hash, _)| *manifest_hash == *request.manifest_hash)
             .ok_or_else(no_copy_error)?;
         let env = Arc::clone(&self.env);
+        let end =
+            if request.len == 0 { u64::MAX } else { request.offset.saturating_add(request.len) };
         let read_piece = move |offset: u64| {
             let reader = Arc::clone(&reader);
             let env = Arc::clone(&env);
             async move {
-                let data = reader.read_piece(&*env, offset).await.map_err(read_error)?;
+                if offset >= end {
+                    return Ok(None);
+                }
+                let mut data = reader.read_piece(&*env, offset).await.map_err(read_error)?;
+                data.truncate(usize::try_from(end - offset).unwrap_or(usize::MAX));
                 let next_offset = offset + data.len() as u64;
                 let piece = ContentPiece { data, size_bytes: reader.len(), source: None };
                 Ok((next_offset > offset).then_some((piece, next_offset)))

@@ -102,6 +102,22 @@ pub(super) fn explanation_warnings(
     warnings
 }
 
+/// A warning if the coordinators, which allow a user `quota_bytes`, cannot store a task's next
+/// checkpoint: they keep the previous one until then.
+pub(super) fn quota_warning(status: &v1::CheckpointStatus, quota_bytes: u64) -> Option<String> {
+    let size_bytes = status.checkpoints.iter().map(|checkpoint| checkpoint.size_bytes).max()?;
+    let needed_bytes = size_bytes.saturating_mul(2);
+    let is_running = status.task_state() == v1::TaskState::Running;
+    let [needed, quota] = [needed_bytes, quota_bytes].map(yard_present::text::bytes);
+    (is_running && needed_bytes > quota_bytes).then(|| {
+        format!(
+            "{CHECKPOINT_NOTE_PREFIX}replacing the durable copy takes {needed} on the \
+             coordinators, but you may use only {quota}. Ask an operator to configure a bucket, or \
+             to raise evacuated_mib"
+        )
+    })
+}
+
 /// Whether a line of stderr is an error about the managed directory itself. The job owns that
 /// directory, so only its removal or renaming can be refused.
 fn is_failed_removal_of_directory(line: &str) -> bool {
@@ -137,6 +153,16 @@ mod tests {
         ] {
             assert_eq!(is_failed_removal_of_directory(line), expected, "{line}");
         }
+    }
+
+    #[test]
+    fn the_first_checkpoint_gets_a_warning_if_the_second_would_exceed_the_quota() {
+        let first = v1::StoredCheckpoint { size_bytes: 100 << 30, ..Default::default() };
+        let mut status = v1::CheckpointStatus { checkpoints: vec![first], ..Default::default() };
+        status.set_task_state(v1::TaskState::Running);
+        let warning = quota_warning(&status, 128 << 30).unwrap();
+        assert!(warning.contains("takes 200GiB on the coordinators, but you may use only 128GiB"));
+        assert_eq!(quota_warning(&status, 256 << 30), None);
     }
 
     #[test]

@@ -102,6 +102,13 @@ impl Api {
         Ok(PutOutputResponse { is_stored: true, ..Default::default() })
     }
 
+    /// How much one user may store on the coordinators; `None` if checkpoints go to a bucket.
+    pub(crate) fn checkpoint_quota_bytes(&self, state: &State) -> Option<u64> {
+        let bytes_max = self.output_copies.evacuated_bytes_max;
+        let has_bucket = self.output_copies.bucket().is_ok();
+        (!has_bucket).then(|| if has_several_submitters(state) { bytes_max / 2 } else { bytes_max })
+    }
+
     /// Admits the item list or a finished batch of a batch scoring job. The copy has no expiry:
     /// `crate::batch_copies` deletes it when it is no longer needed.
     async fn admit_batch_copy(

@@ -472,6 +472,24 @@ fn a_node_at_risk_of_reclaim_runs_jobs_only_if_no_other_has_capacity() {
 }
 
 #[test]
+fn preparation_that_keeps_failing_opens_the_circuit_breaker() {
+    let mut simulation = Simulation::new(|_| ());
+    let job = simulation.submit_gang(1);
+    simulation.run(60 * MINUTE_MS, |_, _, _| VmBehavior::Healthy);
+    for _ in 0..2 {
+        assert!(!simulation.managed_pool().is_breaker_tripped());
+        let (allocation, _) = simulation.cluster.state.allocations.iter().next().unwrap();
+        let cause = yard_common::ExitCause::PrepareFailed(yard_common::cause::PrepareStep::Mount);
+        simulation.cluster.end_all_ranks(allocation, cause);
+        simulation.run(10 * MINUTE_MS, |_, _, _| VmBehavior::Healthy);
+        assert!(simulation.is_placed(job));
+    }
+    simulation.run(10 * MINUTE_MS, |_, _, _| VmBehavior::Healthy);
+    let waste = simulation.managed_pool().waste.as_ref().unwrap();
+    assert_eq!(waste.breaker_cause, Some(BreakerTripCause::NoJobs));
+}
+
+#[test]
 fn a_pool_whose_machines_never_get_a_job_opens_its_circuit_breaker() {
     let mut simulation = Simulation::new(|_| ());
     for _ in 0..3 {

@@ -46,6 +46,8 @@ const BUILT_IN_CAPABILITIES: &[&str] = &[
     capability::MANAGED_CHECKPOINTS,
     capability::SNAPSHOTS,
     capability::RESUME_ARGUMENTS,
+    capability::CHECKPOINT_CHUNKS,
+    capability::RESTORE_OWN_PART,
     capability::FENCING,
     capability::PROBE,
 ];

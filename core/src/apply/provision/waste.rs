@@ -20,6 +20,7 @@
 use super::failures::exponential_backoff_ms;
 use crate::apply::Context;
 use crate::command::Object;
+use crate::feature;
 use crate::launch::file_server_exports_by_node;
 use crate::limits::{
     BREAKER_PAUSE_MS, BREAKER_PAUSE_MS_MAX, EARLY_LOSSES_MAX, OFFERING_AVOIDANCE_MS, PROBATION_MS,
@@ -29,8 +30,9 @@ use crate::mutant;
 use crate::provision::{
     BreakerTripCause, Machine, MachinePhase, ManagedPool, Offering, OrderId, RebootOrRemovalReason,
 };
-use crate::state::{Assignment, State};
+use crate::state::{Allocation, State};
 use std::collections::BTreeSet;
+use yard_common::ExitCause;
 use yard_common::id::{AllocationId, MachineId, NodeId, PoolId};
 use yard_common::state::{AssignmentState, NodeState};
 
@@ -229,18 +231,28 @@ impl State {
     }
 
     /// Whether a node prepares or runs a job. Holding resources is not enough: the rest of a gang
-    /// holds them while it waits for an unreachable node.
+    /// holds them while it waits for an unreachable node. Neither is repeating a preparation that
+    /// has failed.
     fn is_running_job(&self, id: NodeId) -> bool {
         let node = &self.nodes[id];
-        let mut assignments = node
-            .allocations
-            .iter()
-            .flat_map(|(allocation_id, ())| &self.allocations[*allocation_id].assignments);
-        let is_active = |assignment: &Assignment| {
-            assignment.node == id
-                && matches!(assignment.state, AssignmentState::Preparing | AssignmentState::Running)
+        let is_active = |allocation: &Allocation| {
+            let assignments = allocation.assignments.iter();
+            assignments.filter(|assignment| assignment.node == id).any(|assignment| {
+                assignment.state == AssignmentState::Running
+                    || assignment.state == AssignmentState::Preparing
+                        && !self.repeats_failed_preparation(allocation)
+            })
         };
-        node.state == NodeState::Up && assignments.any(is_active)
+        let mut allocations = node.allocations.iter().map(|(id, ())| &self.allocations[*id]);
+        node.state == NodeState::Up && allocations.any(is_active)
+    }
+
+    fn repeats_failed_preparation(&self, allocation: &Allocation) -> bool {
+        let task = allocation.chain.tasks().next();
+        let status = task.and_then(|(index, _)| self.jobs[allocation.job].tasks.get(index));
+        self.feature_level >= feature::LARGE_CHECKPOINTS
+            && status
+                .is_some_and(|status| matches!(status.cause, Some(ExitCause::PrepareFailed(_))))
     }
 
     /// Adds to the time in which a pool paid for machines and ran no job, and opens its circuit

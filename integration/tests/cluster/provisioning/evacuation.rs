@@ -200,12 +200,12 @@ fn evacuation_restarts_after_the_agent_is_killed() {
 
 #[test]
 #[ignore = "slow: copies 300 MiB several times"]
-fn a_spot_machine_copies_a_large_output_right_after_the_job() {
+fn a_job_on_a_spot_machine_succeeds_only_when_its_large_output_is_copied() {
     let cluster = Cluster::start(1);
     create_local_pool(&cluster, "p", &["--max", "1", "--idle", "1h", "--spot"]);
     let script = "cd $YARD_OUTPUT_MODEL; head -c 300M /dev/urandom > weights; sha256sum weights";
     let job = run_in_pool(&cluster, &["--outputs", "model"], script);
-    await_output_and_log_copies(&cluster);
+    assert_eq!(stored_copies(&cluster, COORDINATOR, "pack").len(), 2, "the output and the logs");
     local_agent(&cluster, &await_machines(&cluster, "p", 1, "Idle")[0]).kill();
     await_empty_pool(&cluster);
     assert_output_matches_logged_checksum(&cluster, &job);

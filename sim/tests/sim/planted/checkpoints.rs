@@ -49,6 +49,7 @@ fn safe_checkpoint(copy_count: usize) -> (State, Checkers) {
         was_bypassed: false,
         is_after_exit: false,
         load_failure_count: None,
+        copy_duration_ms: None,
     };
     let mut state = TestCluster::new().state;
     let record = TaskCheckpoints { checkpoints: vec![checkpoint], ..TaskCheckpoints::default() };

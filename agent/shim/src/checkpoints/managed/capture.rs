@@ -53,8 +53,9 @@ pub(super) fn capture(input: &CaptureInput, archive: &File) -> io::Result<Captur
         return files_keep_changing();
     }
     archive_writer::check_free_space(&scope.directory, &files)?;
-    let written = directories_and_links(scope, &selection)
-        .and_then(|other_entries| archive_writer::write(&other_entries, &files, archive));
+    let written = directories_and_links(scope, &selection).and_then(|other_entries| {
+        archive_writer::write(&other_entries, &files, archive, input.uses_chunks)
+    });
     let manifest_hash = match written {
         Err(error) if [ErrorKind::NotFound, ErrorKind::UnexpectedEof].contains(&error.kind()) => {
             return files_keep_changing();

@@ -5,12 +5,12 @@
 //!   infers from a file's name which checkpoint it belongs to.
 //! - `pointers` keeps files such as `latest` consistent with that selection.
 //! - `capture` writes them to an archive, and `recheck` finds what the job has changed since.
-//! - `unpack` restores the archives of all parts into one directory.
+//! - `unpack` moves the downloaded files of all parts into one directory.
 //! - `foreign` keeps the restored files of other nodes out of later archives.
 //!
 //! The request is one line of JSON on standard input, and the response is JSON on standard output.
 //! The archive of a capture is written to standard error, which is a file, or a directory for
-//! a snapshot. The archive to unpack follows the request on standard input.
+//! a snapshot. For a restore, standard error is the directory of the downloaded contents.
 
 mod capture;
 mod foreign;
@@ -29,7 +29,7 @@ use super::archive_writer::error_at;
 use super::snapshot::{self, SnapshotRequest};
 use serde::{Deserialize, Serialize};
 use std::fs::File;
-use std::io::{self, BufRead, BufReader};
+use std::io;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -41,8 +41,8 @@ use yard_common::id::AttemptNumber;
 use yard_core::launch::CheckpointSettings;
 use yard_runtime::digest::Hash;
 
-/// The size of the buffer for standard input, through which whole archives pass.
-const INPUT_BUFFER_BYTES: usize = 256 * 1024;
+/// See [`UnpackInput`].
+pub const MANIFEST_SUFFIX: &str = ".manifest";
 
 /// The directories of an attempt with managed checkpoints.
 ///
@@ -65,12 +65,9 @@ pub enum Request {
     Survey(Scope, SystemTime),
     /// Lists a checkpoint whose capture started at this time. The response is a [`Recheck`].
     Recheck(Scope, SystemTime),
-    /// Unpacks one part, whose manifest has this hash, into a directory. The response is an
-    /// [`UnpackOutcome`].
-    Unpack(PathBuf, Hash, PartOwner),
-    /// Like [`Request::Unpack`], for the hashes of a part and of one of its shared archives. The
-    /// input is the part's own archive up to the end of its manifest, and then the shared one.
-    UnpackShared(PathBuf, Hash, Hash),
+    /// Creates the files of a checkpoint from its downloaded contents. The response is a path that
+    /// several parts have with different sizes or types, if there is one.
+    Unpack(UnpackInput),
     /// Prepares the restored checkpoint for the job, after all parts are unpacked. The response is
     /// the path to resume from, relative to [`Scope::directory`].
     FinishRestore(Scope),
@@ -154,6 +151,8 @@ pub struct CaptureInput {
     /// The [`Recheck::kept_steps`] of the first node, if this is another node.
     #[serde(default)]
     pub kept_steps: Vec<u64>,
+    /// Whether large files are hashed in chunks.
+    pub uses_chunks: bool,
 }
 
 /// The result of a capture.
@@ -185,18 +184,17 @@ pub struct CapturedArchive {
     pub required_rank_file_count: u32,
 }
 
-/// The result of unpacking a part.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum UnpackOutcome {
-    /// All files are restored.
-    Unpacked {
-        /// A path that an earlier part has too, with another size or type.
-        conflict: Option<PathBuf>,
-    },
-    /// The stream ended early.
-    Interrupted,
-    /// The archive does not match its hashes.
-    Damaged,
+/// The input of a restore. The program receives a directory with the manifest of each part, and the
+/// contents that are not empty. Each is named after its hash, in hexadecimal; a manifest has
+/// [`MANIFEST_SUFFIX`] in addition.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct UnpackInput {
+    /// Where the files are created.
+    pub directory: PathBuf,
+    /// The hash of each part's manifest, and its owner. The first part with a path provides it.
+    pub parts: Vec<(Hash, PartOwner)>,
+    /// Whether files whose contents were not downloaded are omitted, instead of being an error.
+    pub may_omit_files: bool,
 }
 
 impl Directories {
@@ -264,10 +262,8 @@ pub(super) fn switch_account(argument: &str) -> io::Result<()> {
 }
 
 fn run(account_argument: &str) -> io::Result<serde_json::Value> {
-    let stdin = File::from(io::stdin().as_fd().try_clone_to_owned()?);
-    let mut input = BufReader::with_capacity(INPUT_BUFFER_BYTES, stdin);
     let mut line = String::new();
-    input.read_line(&mut line)?;
+    io::stdin().read_line(&mut line)?;
     let archive = File::from(io::stderr().as_fd().try_clone_to_owned()?);
     let request = serde_json::from_str(&line)?;
     if let Request::Snapshot(shim_dir, _) = &request {
@@ -284,12 +280,7 @@ fn run(account_argument: &str) -> io::Result<serde_json::Value> {
         }
         Request::Survey(scope, since) => serde_json::to_value(select::survey(&scope, since)?)?,
         Request::Recheck(scope, since) => serde_json::to_value(recheck::recheck(&scope, since)?)?,
-        Request::Unpack(directory, manifest_hash, owner) => {
-            serde_json::to_value(unpack::unpack_part(input, manifest_hash, &directory, owner)?)?
-        }
-        Request::UnpackShared(directory, part_hash, hash) => {
-            serde_json::to_value(unpack::unpack_shared(input, [part_hash, hash], &directory)?)?
-        }
+        Request::Unpack(input) => serde_json::to_value(unpack::unpack(&input, &archive)?)?,
         Request::FinishRestore(scope) => {
             let resume_path = unpack::finish_restore(&scope)?;
             foreign::record_foreign_files(&scope)?;

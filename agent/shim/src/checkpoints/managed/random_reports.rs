@@ -67,14 +67,17 @@ fn check(is_numbered: bool, operations: &[(Operation, usize)]) {
         reported_at,
         known_fingerprint: None,
         kept_steps: Vec::new(),
+        uses_chunks: true,
     };
-    let CaptureOutcome::Captured(part) = capture::capture(&input, &archive).unwrap() else {
+    let CaptureOutcome::Captured(_) = capture::capture(&input, &archive).unwrap() else {
         let deletes =
             operations.iter().any(|(operation, _)| matches!(operation, Operation::Delete));
         return assert!(deletes || !is_numbered && !operations.is_empty(), "the save is intact");
     };
     archive.rewind().unwrap();
-    unpack::unpack_part(archive, part.manifest_hash, restored.path(), PartOwner::ThisNode).unwrap();
+    let mut bytes = Vec::new();
+    std::io::Read::read_to_end(&mut archive, &mut bytes).unwrap();
+    unpack::unpack_archives(&[&bytes], restored.path(), PartOwner::ThisNode);
     for name in FILE_NAMES {
         let text = fs::read_to_string(restored.path().join(saved).join(name));
         assert_eq!(text.ok().as_deref(), Some("saved"), "{name}");

@@ -4,8 +4,8 @@
 mod formats;
 
 use super::{
-    CaptureInput, CaptureOutcome, CapturedArchive, PartOwner, Scope, UnpackOutcome, capture,
-    foreign, recheck, select, unpack,
+    CaptureInput, CaptureOutcome, CapturedArchive, PartOwner, Scope, capture, foreign, recheck,
+    select, unpack,
 };
 use std::fs::{self, File};
 use std::io::{Read, Seek};
@@ -13,6 +13,7 @@ use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 use tempfile::TempDir;
+use yard_runtime::archive::{CHUNK_BYTES, Manifest, manifest_byte_range};
 
 /// The checkpoint directory as the job sees it.
 const JOB_DIRECTORY: &str = "/run/yard-checkpoint";
@@ -63,16 +64,16 @@ impl Node {
             reported_at,
             known_fingerprint: None,
             kept_steps: Vec::new(),
+            uses_chunks: true,
         }
     }
 
-    fn unpack(&self, part: &Part) -> UnpackOutcome {
+    fn unpack(&self, part: &Part) -> Option<PathBuf> {
         self.unpack_for(PartOwner::OtherNode, part)
     }
 
-    fn unpack_for(&self, owner: PartOwner, part: &Part) -> UnpackOutcome {
-        let hash = part.summary.manifest_hash;
-        unpack::unpack_part(&part.bytes[..], hash, self.0.path(), owner).unwrap()
+    fn unpack_for(&self, owner: PartOwner, part: &Part) -> Option<PathBuf> {
+        unpack::unpack_archives(&[&part.bytes], self.0.path(), owner)
     }
 
     /// The paths of all files and links, sorted.
@@ -107,7 +108,7 @@ fn capture_part(input: &CaptureInput) -> Part {
 /// Captures a part, and restores it on an empty node.
 fn restored(input: &CaptureInput) -> Node {
     let node = Node::with_files(&[]);
-    assert_eq!(node.unpack(&capture_part(input)), UnpackOutcome::Unpacked { conflict: None });
+    assert_eq!(node.unpack(&capture_part(input)), None);
     node
 }
 
@@ -139,26 +140,36 @@ fn identical_and_empty_files_are_restored_with_their_contents() {
 }
 
 #[test]
-fn the_first_part_wins_a_conflict_and_a_damaged_part_leaves_no_partial_file() {
+fn large_files_are_chunked_and_aligned_only_if_all_agents_can_verify_them() {
+    let node = Node::with_files(&["s-1/small"]);
+    let large: Vec<u8> = [vec![1; CHUNK_BYTES as usize], vec![2; 5]].concat();
+    for name in ["s-1/a", "s-1/a-copy"] {
+        node.write(name, &large);
+    }
+    for (uses_chunks, chunk_count) in [(true, 3), (false, 2)] {
+        let part = capture_part(&CaptureInput { uses_chunks, ..node.input(None, ("s-1", 1)) });
+        let manifest_range = manifest_byte_range(&part.bytes, usize::MAX).unwrap().unwrap();
+        assert_eq!(manifest_range.end.is_multiple_of(4_096), uses_chunks);
+        let manifest = Manifest::from_bytes(&part.bytes[manifest_range]).unwrap();
+        assert_eq!(manifest.chunks().len(), chunk_count);
+        let target = Node::with_files(&[]);
+        target.unpack(&part);
+        assert!(fs::read(target.path("s-1/a-copy")).unwrap() == large);
+    }
+}
+
+#[test]
+fn the_first_part_wins_a_conflict() {
     let [first, second] = ["first", "the second"].map(|text| {
         let node = Node::with_files(&[&format!("s-1/{text}")]);
         node.write("s-1/common", text.as_bytes());
         capture_part(&node.input(None, ("s-1", 1)))
     });
     let target = Node::with_files(&[]);
-    assert_eq!(target.unpack(&first), UnpackOutcome::Unpacked { conflict: None });
-
-    let mut damaged = Part { summary: second.summary.clone(), bytes: second.bytes.clone() };
-    *damaged.bytes.last_mut().unwrap() ^= 1;
-    assert_eq!(target.unpack(&damaged), UnpackOutcome::Damaged);
-    damaged.bytes.pop();
-    assert_eq!(target.unpack(&damaged), UnpackOutcome::Interrupted);
+    assert_eq!(target.unpack(&first), None);
     assert_eq!(target.files(), ["s-1/common", "s-1/first"]);
 
-    assert_eq!(
-        target.unpack(&second),
-        UnpackOutcome::Unpacked { conflict: Some("s-1/common".into()) }
-    );
+    assert_eq!(target.unpack(&second), Some("s-1/common".into()));
     assert_eq!(target.files(), ["s-1/common", "s-1/first", "s-1/the second"]);
     assert_eq!(fs::read(target.path("s-1/common")).unwrap(), b"first");
 }
@@ -170,7 +181,7 @@ fn a_part_is_not_unpacked_through_the_symlink_of_an_earlier_one() {
     symlink(outside.0.path(), target.path("logs")).unwrap();
     let node = Node::with_files(&["logs/events", "s-1/a"]);
     let part = capture_part(&node.input(None, ("s-1", 1)));
-    assert_eq!(target.unpack(&part), UnpackOutcome::Unpacked { conflict: Some("logs".into()) });
+    assert_eq!(target.unpack(&part), Some("logs".into()));
     assert!(target.path("s-1/a").exists() && !outside.path("events").exists());
 }
 

@@ -28,6 +28,8 @@ pub(super) struct Destination<'a> {
     pub(super) directory: &'a File,
     /// The shared archives that the node has, and that need not be written again.
     pub(super) reusable_hashes: &'a [Hash],
+    /// Whether large files are hashed in chunks.
+    pub(super) uses_chunks: bool,
 }
 
 /// The regular files of a part.
@@ -75,7 +77,8 @@ pub(super) fn write_part(
         let mut contents = Vec::new();
         let archive = destination.create(files, |archive| {
             let hash;
-            (hash, contents) = archive_writer::write_shared(files, archive)?;
+            (hash, contents) =
+                archive_writer::write_shared(files, archive, destination.uses_chunks)?;
             Ok(hash)
         })?;
         record.shared.push((archive, versions.iter().copied().zip(contents).collect()));
@@ -86,7 +89,13 @@ pub(super) fn write_part(
         shared_files.iter().map(|(version, file)| file.entry(*contents[version])).collect();
     let own_files = &own_files.sources;
     let SharedArchive { hash, size_bytes } = destination.create(own_files, |archive| {
-        archive_writer::write_with_shared_files(other_entries, &shared_entries, own_files, archive)
+        archive_writer::write_with_shared_files(
+            other_entries,
+            &shared_entries,
+            own_files,
+            archive,
+            destination.uses_chunks,
+        )
     })?;
     // A truncated record cannot be decoded, which only makes the next capture read all files.
     fs::write(record_path, minicbor::to_vec(&record).map_err(io::Error::other)?)?;

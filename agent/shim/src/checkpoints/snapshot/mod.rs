@@ -81,6 +81,8 @@ pub enum SnapshotRequest {
         obsolete_directories: Vec<Box<str>>,
         /// The shared archives that the node has, and that need not be written again.
         reusable_hashes: Vec<Hash>,
+        /// Whether large files are hashed in chunks.
+        uses_chunks: bool,
     },
     /// Scans once more after the ranks have exited, and keeps the files for a capture although the
     /// outputs are moved away. The response is [`News`].
@@ -116,7 +118,7 @@ pub enum SnapshotCapture {
 
 /// The key by which a node at `own_position` orders the parts of a checkpoint. If several have the
 /// same path, the first wins: its own, and then that of the first node. The others follow from its
-/// own position onwards, so that the nodes do not all read from the same source at the same time.
+/// own position onwards.
 #[must_use]
 pub fn unpack_order(position: u32, own_position: u32) -> (bool, bool, u32) {
     (position != own_position, position != 0, position.wrapping_sub(own_position))
@@ -160,12 +162,13 @@ pub(super) fn serve(
             has_succeeded,
             ref obsolete_directories,
             ref reusable_hashes,
+            uses_chunks,
         } => {
             if store.exists() {
                 delete_obsolete_saves(&Plan::read(shim_dir)?, &store, obsolete_directories)?;
             }
             let request = (known_sequence, has_succeeded);
-            let destination = Destination { directory, reusable_hashes };
+            let destination = Destination { directory, reusable_hashes, uses_chunks };
             let mut capture = SnapshotCapture::NotReady("the ranks have not started".into());
             for _ in (0..CAPTURE_TRIES_MAX).take_while(|_| store.exists()) {
                 let plan = Plan::read(shim_dir)?;

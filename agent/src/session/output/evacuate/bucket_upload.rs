@@ -12,22 +12,33 @@ use super::unsaved::{EvacuationProblem, UNKNOWN_SIZE};
 use super::upload::query_coordinator;
 use crate::bucket::BucketClient;
 use crate::cluster::link;
-use crate::limits::{BUCKET_CONCURRENT_CHUNKS_MAX, EVACUATED_LIST_BYTES_MAX};
+use crate::limits::{
+    CHUNK_UPLOADS_MAX, CHUNK_UPLOADS_MIN, EVACUATED_LIST_BYTES_MAX, MEMORY_BYTES_PER_CHUNK_UPLOAD,
+};
 use bytes::Bytes;
+use parking_lot::Mutex;
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 use tokio::sync::{Semaphore, mpsc};
 use tokio::task::{JoinError, JoinSet};
-use tokio::time::sleep;
-use tonic::Code;
+use tokio::time::{Instant, sleep};
+use tonic::{Code, Status};
 use yard_proto::internal::put_output_request::Payload;
 use yard_proto::internal::{BucketUpload, PutOutputRequest};
 use yard_proto::{BUCKET_BLOCK_BYTES, BUCKET_CHUNK_BYTES};
 use yard_runtime::archive::{ArchiveError, Manifest, StreamChecker, manifest_byte_range};
+use yard_runtime::backoff::Backoff;
 
-/// The delay before each further try of a chunk.
-const RETRY_DELAYS: [Duration; 2] = [Duration::from_millis(250), Duration::from_secs(1)];
+/// The shortest and the longest delay before another try of a chunk.
+const RETRY_DELAY_MS_MIN: u64 = 250;
+const RETRY_DELAY_MS_MAX: u64 = 15_000;
+/// An upload fails, and its finished chunks are lost, if none has finished for this long.
+const STALL_TIMEOUT: Duration = Duration::from_secs(5 * 60);
+/// How often a chunk is tried while no chunk has finished and the bucket does not throttle. The
+/// cause is then probably the configuration, which users should see soon.
+const TRIES_WITHOUT_PROGRESS_MAX: usize = 3;
 const CHANGED_FILE_CAUSE: &str = "the archive is incomplete, or a file changed during the upload";
 
 /// Limits the chunks that all uploads of a node hold in memory.
@@ -45,7 +56,12 @@ pub(super) struct UploadedObject {
 /// The data that the uploads of one archive's chunks share.
 struct Upload {
     id: Bytes,
-    coordinator: link::Client,
+    /// Any of these can presign a URL. The first has directed the archive to the bucket.
+    coordinators: Vec<link::Client>,
+    /// How often a coordinator has failed to. It selects the one to ask.
+    presign_failure_count: AtomicUsize,
+    /// When the last chunk was finished.
+    progress_at: Mutex<Option<Instant>>,
     /// The message that identifies the archive to the coordinator. To request a chunk's URL, the
     /// node sends this message with the upload's id and the chunk's index added.
     header_message: PutOutputRequest,
@@ -64,7 +80,13 @@ struct StubBuilder {
 
 impl Default for ChunkPermits {
     fn default() -> ChunkPermits {
-        ChunkPermits(Arc::new(Semaphore::new(BUCKET_CONCURRENT_CHUNKS_MAX)))
+        let memory = sysinfo::System::new().map(|mut system| {
+            system.refresh_memory();
+            system.total_memory()
+        });
+        let count = memory.unwrap_or(0) / MEMORY_BYTES_PER_CHUNK_UPLOAD;
+        let count = count.clamp(CHUNK_UPLOADS_MIN, CHUNK_UPLOADS_MAX);
+        ChunkPermits(Arc::new(Semaphore::new(count as usize)))
     }
 }
 
@@ -76,16 +98,23 @@ impl UploadedObject {
 }
 
 /// Uploads the archive that arrives in `pieces`. `header_message` identifies the archive to
-/// `coordinator`, which presigns the URL of each chunk.
+/// `coordinators`, which presign the URL of each chunk.
 pub(super) async fn upload_to_bucket(
     permits: &ChunkPermits,
-    coordinator: link::Client,
+    coordinators: Vec<link::Client>,
     header_message: PutOutputRequest,
     mut pieces: mpsc::Receiver<Bytes>,
 ) -> Result<UploadedObject, EvacuationProblem> {
     let id = Bytes::copy_from_slice(&rand::random::<[u8; 16]>());
     let bucket = BucketClient::default();
-    let upload = Arc::new(Upload { id: id.clone(), coordinator, header_message, bucket });
+    let upload = Arc::new(Upload {
+        id: id.clone(),
+        coordinators,
+        presign_failure_count: AtomicUsize::new(0),
+        progress_at: Mutex::new(None),
+        header_message,
+        bucket,
+    });
     let mut builder = StubBuilder::default();
     let mut chunk_uploads = JoinSet::new();
     let mut piece = Bytes::new();
@@ -129,28 +158,52 @@ impl Upload {
         index: u64,
         data: Bytes,
     ) -> Result<(), EvacuationProblem> {
-        for delay in RETRY_DELAYS {
-            match self.put_chunk(index, data.clone()).await {
-                Err(problem) if problem.is_temporary => sleep(delay).await,
-                result => return result,
+        let started_at = Instant::now();
+        let mut backoff = Backoff::new(RETRY_DELAY_MS_MIN, RETRY_DELAY_MS_MAX);
+        let mut try_count = 0;
+        loop {
+            let failure = match self.presign(index).await? {
+                Ok(url) => self.bucket.put(&url, data.clone()).await.err(),
+                Err(status) => Some(status),
+            };
+            let Some(status) = failure else {
+                *self.progress_at.lock() = Some(Instant::now());
+                return Ok(());
+            };
+            try_count += 1;
+            let progress_at = *self.progress_at.lock();
+            let is_hopeless = progress_at.is_none()
+                && status.code() != Code::ResourceExhausted
+                && try_count >= TRIES_WITHOUT_PROGRESS_MAX;
+            // One chunk may keep failing while others advance, but those end too.
+            let waiting_since = progress_at.unwrap_or(started_at).max(started_at);
+            if is_hopeless || waiting_since.elapsed() > STALL_TIMEOUT {
+                return Err(temporary_problem(status.message()));
             }
+            sleep(backoff.next_delay(rand::random())).await;
         }
-        self.put_chunk(index, data).await
     }
 
-    async fn put_chunk(&self, chunk_index: u64, data: Bytes) -> Result<(), EvacuationProblem> {
+    /// Requests the URL of a chunk. The inner error may be gone at the next try.
+    async fn presign(&self, chunk_index: u64) -> Result<Result<String, Status>, EvacuationProblem> {
         let upload = BucketUpload { id: self.id.clone(), chunk_index };
         let message = with_upload(self.header_message.clone(), upload);
-        let result = query_coordinator(Ok(self.coordinator.clone()), message).await;
-        let response = result.map_err(|status| {
-            let problem =
-                temporary_problem(&format!("cannot get a URL of the bucket: {}", status.message()));
-            EvacuationProblem { is_temporary: status.code() != Code::ResourceExhausted, ..problem }
-        })?;
-        if response.is_job_removed {
-            return Err(temporary_problem("the job was removed during the upload"));
+        let failure_count = self.presign_failure_count.load(Ordering::Relaxed);
+        let coordinator = self.coordinators[failure_count % self.coordinators.len()].clone();
+        match query_coordinator(Ok(coordinator), message).await {
+            Ok(response) if response.is_job_removed => {
+                Err(temporary_problem("the job was removed during the upload"))
+            }
+            Ok(response) => Ok(Ok(response.chunk_url)),
+            Err(status) => {
+                let reason = format!("cannot get a URL of the bucket: {}", status.message());
+                if status.code() == Code::ResourceExhausted {
+                    return Err(EvacuationProblem::permanent(None, UNKNOWN_SIZE, reason));
+                }
+                self.presign_failure_count.fetch_max(failure_count + 1, Ordering::Relaxed);
+                Ok(Err(Status::unavailable(reason)))
+            }
         }
-        self.bucket.put(&response.chunk_url, data).await.map_err(|cause| temporary_problem(&cause))
     }
 }
 

@@ -12,6 +12,7 @@ use super::upload::Uploader;
 use super::{TaskAttempt, attempt, run_blocking};
 use crate::limits::{CODE_BYTES_MAX, CODE_FILES_MAX, LOG_REPLICA_HEAD_BYTES};
 use crate::session::SessionState;
+use crate::uncopied_outputs::AttemptKey;
 use std::collections::BTreeSet;
 use std::{fs, io};
 use tokio::sync::watch;
@@ -64,6 +65,25 @@ pub(super) async fn copy_finished_attempts(
             schedule.record_success(attempt);
         }
     }
+}
+
+/// Whether the leader has said that this node is a spot VM.
+pub(crate) fn is_spot_vm(session: &SessionState) -> bool {
+    session.evacuation.request.borrow().copy_after_each_attempt
+}
+
+/// Copies the files of an attempt whose ranks have just exited, if it has a large output.
+pub(crate) async fn copy_large_outputs_on_spot_vm(
+    session: &SessionState,
+    key: AttemptKey,
+) -> Result<(), String> {
+    let attempt = TaskAttempt { job: key.job, task: key.task, number: key.attempt };
+    let paths = session.paths.clone();
+    if !run_blocking(move || Ok(has_large_output(&paths, attempt))).await.unwrap_or(true) {
+        return Ok(());
+    }
+    let problems = attempt::copy_attempt(session, &Uploader::new(session), attempt).await;
+    problems.into_iter().next().map_or(Ok(()), |problem| Err(problem.reason))
 }
 
 /// The attempts of the assignments that still have a shim directory. Their files may still change.

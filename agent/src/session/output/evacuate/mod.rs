@@ -34,6 +34,7 @@ mod upload;
 
 pub(crate) use batch::{BatchUpload, BatchUploader};
 pub(crate) use checkpoint::{UploadFailure, upload_checkpoint_part};
+pub(crate) use early_copy::{copy_large_outputs_on_spot_vm, is_spot_vm};
 pub(crate) use uncopied_data::describe_uncopied_data;
 
 use super::monitor::TaskAttempt;

@@ -246,7 +246,8 @@ impl<'a> Uploader<'a> {
         }
     }
 
-    /// Uploads the archive of a copy to the bucket, with URLs from `coordinator`.
+    /// Uploads the archive of a copy to the bucket, with URLs from `coordinator`, or from the
+    /// others if that one fails.
     async fn upload_object(
         &self,
         copy: &CopySpec,
@@ -255,9 +256,12 @@ impl<'a> Uploader<'a> {
     ) -> Result<UploadedObject, EvacuationProblem> {
         let (piece_tx, piece_rx) = mpsc::channel(QUEUED_PIECES_MAX);
         let permits = &self.session.evacuation.chunk_permits;
+        let members = self.session.cluster.roster_store.subscribe().borrow().members.clone();
+        let others = members.iter().flat_map(|(id, address)| self.get_or_connect(*id, address));
+        let coordinators = [coordinator].into_iter().chain(others).collect();
         let (archive_result, upload_result) = tokio::join!(
             stream_archive(self.session, copy, piece_tx),
-            upload_to_bucket(permits, coordinator, query_message, piece_rx)
+            upload_to_bucket(permits, coordinators, query_message, piece_rx)
         );
         archive_result.map_err(archive_problem).and(upload_result)
     }

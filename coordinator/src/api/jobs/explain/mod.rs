@@ -225,12 +225,18 @@ impl Api {
         remarks.extend(self.reported_metrics_note((id, job), named_task).await.map(remark::note));
         let task_id = yard_common::id::TaskId { job: id, index: task };
         remarks.extend(crate::survivors::task_remarks(self, state, task_id));
-        let checkpoint_warnings = managed_checkpoint_advice::explanation_warnings(
+        let mut checkpoint_warnings = managed_checkpoint_advice::explanation_warnings(
             state,
             (id, job),
             explanation,
             covers_whole_job,
         );
+        if let Some(status) = &explanation.managed_checkpoints
+            && let Some(quota_bytes) = self.checkpoint_quota_bytes(state)
+        {
+            checkpoint_warnings
+                .extend(managed_checkpoint_advice::quota_warning(status, quota_bytes));
+        }
         let mut recorded =
             explanation.managed_checkpoints.iter().flat_map(|status| &status.warnings);
         if recorded.any(|warning| warning.problem() == v1::CheckpointProblem::StartedOver) {

@@ -11,7 +11,10 @@ use yard_common::id::QueueId;
 use yard_common::spec::JobSpec;
 use yard_common::spec::batch::Batch;
 use yard_core::command::JobSubmission;
-use yard_core::command::capability::{BATCH, BATCH_MANIFESTS, IMAGE, IMAGE_USER, LAUNCH, PROBE};
+use yard_core::command::capability::{
+    BATCH, BATCH_MANIFESTS, CHECKPOINT_CHUNKS, IMAGE, IMAGE_USER, LAUNCH, MANAGED_CHECKPOINTS,
+    PROBE,
+};
 use yard_core::feature;
 use yard_core::job::CompiledJob;
 use yard_core::state::{Node, State};
@@ -44,6 +47,14 @@ pub(super) fn avoid_old_agents_if_possible(
         {
             compiled = restricted_job;
         }
+    }
+    // Older agents would take chunks for damage. They are only slower, so they keep their share of
+    // the jobs, which then use no chunks.
+    if compiled.has_managed_checkpoints()
+        && state.feature_level >= feature::LARGE_CHECKPOINTS
+        && !has_old_agent(state, MANAGED_CHECKPOINTS, CHECKPOINT_CHUNKS)
+    {
+        compiled.require_capability(CHECKPOINT_CHUNKS);
     }
     compiled
 }

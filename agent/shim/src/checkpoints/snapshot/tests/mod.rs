@@ -4,7 +4,7 @@ mod random_saves;
 mod restores;
 mod saves;
 
-use super::super::managed::{Directories, PartOwner, UnpackOutcome, unpack};
+use super::super::managed::{Directories, PartOwner, unpack};
 use super::state::Store;
 use super::*;
 use std::collections::BTreeMap;
@@ -13,7 +13,6 @@ use std::path::PathBuf;
 use std::time::SystemTime;
 use tempfile::TempDir;
 use yard_core::checkpoints::{Evidence, NodeSave};
-use yard_runtime::archive::manifest_byte_range;
 use yard_runtime::digest::hex;
 
 const SCAN_INTERVAL_MS: u64 = 250;
@@ -64,18 +63,9 @@ impl Node {
     /// Restores the parts in this order, and starts the ranks.
     fn restored_from(mut self, parts: &[&Part]) -> Node {
         let unpacked = Directories::root_on_node(self.directory.path());
-        for Part { archive, data, .. } in parts {
-            let (hash, own) = (archive.hash.0, &data[0][..]);
-            let mut outcomes =
-                vec![unpack::unpack_part(own, hash, &unpacked, PartOwner::OtherNode)];
-            let prefix = &own[..manifest_byte_range(own, usize::MAX).unwrap().unwrap().end];
-            for (shared, data) in archive.shared().iter().zip(&data[1..]) {
-                let stream = [prefix, data].concat();
-                outcomes.push(unpack::unpack_shared(&stream[..], [hash, shared.hash.0], &unpacked));
-            }
-            for outcome in outcomes {
-                assert!(matches!(outcome, Ok(UnpackOutcome::Unpacked { .. })), "{outcome:?}");
-            }
+        for part in parts {
+            let archives: Vec<&[u8]> = part.data.iter().map(Vec::as_slice).collect();
+            unpack::unpack_archives(&archives, &unpacked, PartOwner::OtherNode);
         }
         let save = parts.first().and_then(|part| part.save.as_ref());
         self.plan.is_resumed = !parts.is_empty();
@@ -187,6 +177,7 @@ impl Node {
         let destination = Destination {
             directory: &File::open(new_archives.path()).unwrap(),
             reusable_hashes: &Vec::from_iter(stored.keys().copied()),
+            uses_chunks: true,
         };
         let capture =
             try_capture(&self.plan, &store, (None, has_succeeded), destination, || self.now_ms);

@@ -12,7 +12,7 @@ use bytes::{Bytes, BytesMut};
 use futures_util::{StreamExt, stream};
 use std::ops::Range;
 use yard_proto::v1::{FileResult, ListTreeResponse, ReadFilesResponse, RequestedFile};
-use yard_runtime::digest::Sha256;
+use yard_runtime::archive::ContentHasher;
 use yard_runtime::download::join_relative;
 
 /// The size limit of a group's range, and of the sum of its files. A group is sent as one message.
@@ -107,9 +107,9 @@ async fn read_group(mut reader: PartReader, group: FileGroup) -> Vec<FileResult>
     let verified_data = |file: ArchivedFile| -> Option<Bytes> {
         let start = (file.offset - group.range.start) as usize;
         let file_data = data.get(start..start + file.content.len as usize)?;
-        let mut hasher = Sha256::default();
-        hasher.update(file_data);
-        (hasher.finish() == file.content.sha256).then(|| data.slice_ref(file_data))
+        let mut hasher = ContentHasher::default();
+        hasher.update(&file.content.sha256, file_data);
+        hasher.verify(&file.content.sha256).then(|| data.slice_ref(file_data))
     };
     let result_of = |(index, file): &(u32, ArchivedFile)| match verified_data(*file) {
         Some(file_data) => FileResult::read(*index, file_data),

@@ -5,6 +5,10 @@
 //! **Invariant.** A file gets its final name only when it is completely written. The node's own
 //! captures are not flushed, so a crash may damage them. Every reader verifies the hashes.
 
+mod partial;
+
+pub(crate) use partial::Partial;
+
 use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
 use nix::fcntl::OFlag;
@@ -19,9 +23,7 @@ use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
-use yard_agent_base::disk;
-use yard_agent_base::own_files::CHECKPOINT_ARCHIVE_NAMES;
-use yard_common::limits::DISK_RESERVE_PERCENT;
+use yard_agent_base::own_files::{CHECKPOINT_ARCHIVE_NAMES, CHECKPOINT_DIRECTORY_NAMES};
 use yard_core::checkpoints::{NodeIndex, PartId};
 use yard_proto::internal::{ContentPiece, ReadCheckpointPartRequest};
 use yard_runtime::digest::{Hash, hex};
@@ -31,7 +33,7 @@ use yard_runtime::ownership::matches;
 /// The size of the pieces in which archives are read.
 const PIECE_BYTES: usize = yard_common::limits::LOG_READ_BYTES_MAX;
 /// How many pieces are read before their receiver asks for them.
-const READ_AHEAD_PIECES: usize = 8;
+const READ_AHEAD_PIECES: usize = 2;
 
 /// The directory of archives.
 #[derive(Debug)]
@@ -45,6 +47,8 @@ pub(crate) struct ArchiveStore {
     captured_hashes: Mutex<BTreeMap<PartId, Vec<Hash>>>,
     /// The archives that this process has added. An older one may be from before a crash.
     intact_hashes: Mutex<BTreeSet<Hash>>,
+    /// The entries that are kept for a while although the leader does not list them.
+    retained: partial::RetainedEntries,
 }
 
 /// An archive that is being written under a temporary name. Dropping it removes that name, and so
@@ -64,8 +68,8 @@ pub(crate) struct NewArchives {
 impl ArchiveStore {
     pub(crate) fn new(directory: PathBuf) -> ArchiveStore {
         let temporary_prefix = format!("new-{:016x}-", rand::random::<u64>());
-        let (captured_hashes, intact_hashes) = Default::default();
-        ArchiveStore { directory, temporary_prefix, captured_hashes, intact_hashes }
+        let (captured_hashes, intact_hashes, retained) = Default::default();
+        ArchiveStore { directory, temporary_prefix, captured_hashes, intact_hashes, retained }
     }
 
     /// Opens an archive.
@@ -73,7 +77,7 @@ impl ArchiveStore {
         File::open(self.directory.join(hex(hash)))
     }
 
-    /// Streams the archive that a request names. Fails with `NotFound` if this node lacks it.
+    /// Streams the range that a request names. Fails with `NotFound` if this node lacks it.
     pub(crate) fn stream(
         &self,
         request: &ReadCheckpointPartRequest,
@@ -82,11 +86,13 @@ impl ArchiveStore {
             .map_err(|_| Status::invalid_argument("a hash must be 32 bytes long"))?;
         let mut file = self.open(&hash).map_err(read_error)?;
         file.seek(SeekFrom::Start(request.offset)).map_err(read_error)?;
+        self.retained.renew(&hex(&hash));
+        let mut file = file.take(if request.len == 0 { u64::MAX } else { request.len });
         let (piece_tx, piece_rx) = mpsc::channel(READ_AHEAD_PIECES);
         spawn_blocking(move || {
             loop {
                 let mut data = Vec::with_capacity(PIECE_BYTES);
-                let piece = match (&file).take(PIECE_BYTES as u64).read_to_end(&mut data) {
+                let piece = match file.by_ref().take(PIECE_BYTES as u64).read_to_end(&mut data) {
                     Ok(0) => return,
                     Ok(_) => Ok(ContentPiece { data: data.into(), ..ContentPiece::default() }),
                     Err(error) => Err(read_error(error)),
@@ -100,12 +106,9 @@ impl ArchiveStore {
         Ok(ReceiverStream::new(piece_rx).boxed())
     }
 
-    /// Creates the file for an archive. Fails unless the disk has space for `size_bytes`.
-    pub(crate) fn create(&self, size_bytes: u64) -> io::Result<NewArchive> {
+    /// Creates the file for a capture.
+    pub(crate) fn create(&self) -> io::Result<NewArchive> {
         let path = self.new_temporary_path()?;
-        if size_bytes > disk::free_bytes_above_reserve(&self.directory, DISK_RESERVE_PERCENT) {
-            return Err(io::ErrorKind::StorageFull.into());
-        }
         let file = File::options().write(true).create_new(true).mode(0o600).open(&path)?;
         Ok(NewArchive { file, path })
     }
@@ -243,7 +246,8 @@ impl ArchiveStore {
         let list_names = move || -> io::Result<Vec<String>> {
             let entries = fs::read_dir(directory)?.flatten();
             let names = entries.filter_map(|entry| entry.file_name().into_string().ok());
-            Ok(names.filter(|name| matches(CHECKPOINT_ARCHIVE_NAMES, name)).collect())
+            let patterns = [CHECKPOINT_ARCHIVE_NAMES, CHECKPOINT_DIRECTORY_NAMES];
+            Ok(names.filter(|name| patterns.iter().any(|pattern| matches(pattern, name))).collect())
         };
         let Ok(Ok(names)) = spawn_blocking(list_names).await else { return };
         // Hold the lock until the end, or a new capture with the hash of an unneeded archive could
@@ -254,9 +258,27 @@ impl ArchiveStore {
         self.intact_hashes.lock().retain(|hash| needed_hashes.contains(hash));
         let mut needed_names: BTreeSet<String> = needed_hashes.iter().map(hex).collect();
         needed_names.insert(NodeIndex::FILE_NAME.into());
-        for name in names {
-            if !needed_names.contains(&name) && !name.starts_with(&self.temporary_prefix) {
-                delete_in_background(&self.directory.join(name));
+        let is_unneeded = |name: &String| {
+            !needed_names.contains(name) && !name.starts_with(&self.temporary_prefix)
+        };
+        let names = names.into_iter().filter(is_unneeded).collect();
+        self.retained.delete_unless_retained(names, |name| self.delete_in_background(name));
+    }
+
+    /// Removes an entry's name now. Freeing its blocks can take seconds, so another thread does.
+    fn delete_in_background(&self, name: &str) {
+        let delete = || {
+            let path = self.new_temporary_path()?;
+            fs::rename(self.directory.join(name), &path)?;
+            spawn_blocking(move || fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path)));
+            io::Result::Ok(())
+        };
+        if let Some(error) = delete().err().filter(|error| error.kind() != io::ErrorKind::NotFound)
+        {
+            // A rename can fail on a full disk, where a removal still works.
+            let path = self.directory.join(name);
+            if fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path)).is_err() {
+                tracing::warn!(path = %path.display(), %error, "cannot delete an archive");
             }
         }
     }
@@ -293,15 +315,4 @@ fn read_error(error: io::Error) -> Status {
     } else {
         Status::unavailable(format!("cannot read its copy: {error}"))
     }
-}
-
-/// Removes a file's name now. Its blocks are freed when its last descriptor is closed, which can
-/// take seconds, so another thread closes it.
-fn delete_in_background(path: &std::path::Path) {
-    let last_reference = File::open(path);
-    let result = if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) };
-    if let Err(error) = result {
-        tracing::warn!(path = %path.display(), %error, "cannot delete a checkpoint's archive");
-    }
-    spawn_blocking(move || drop(last_reference));
 }
