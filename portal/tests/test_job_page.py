@@ -47,7 +47,8 @@ def test_a_restarted_job_shows_its_progress_and_folds_the_old_failure(page):
         page.goto(f"jobs/{job}")
         stats = page.locator("#job-stats")
         expect(stats).to_contain_text("in 2 attempts")
-        expect(stats).to_contain_text(re.compile(r"\d+ of 9000 steps\s*Estimated finish\s*in \d"))
+        progress = r"\d+ of 9000 steps\s*last step \S+ ago, loss [\d.]+\s*Estimated finish\s*in \d"
+        expect(stats).to_contain_text(re.compile(progress))
         traceback = page.locator(".excerpt")
         expect(traceback).to_be_hidden()
         page.get_by_text("Earlier, in attempt 1").click()

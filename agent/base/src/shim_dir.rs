@@ -69,6 +69,8 @@ pub const FLIGHT_RECORDER_DIR: &str = "flight-recorder";
 pub const NCCL_RAS_PORT_FILE: &str = "nccl-ras-port";
 /// The file that records when the files in [`MANAGED_CHECKPOINT_DIR`] were last captured.
 pub const LAST_CAPTURE_FILE: &str = "last-capture";
+/// An empty file, which is written whenever a save in `checkpoint.path` has settled.
+pub const LAST_SAVE_FILE: &str = "last-save";
 /// The file that describes the last captured part, so that later changes of its files are noticed.
 pub const CAPTURED_PART_FILE: &str = "captured-part";
 /// The file that proves to a restored cluster that this node has run the attempt.

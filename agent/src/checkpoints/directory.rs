@@ -15,7 +15,7 @@ use tokio::process::{Child, Command};
 use yard_agent_base::account::{self, AccountPolicyRef, encode_account_argument};
 use yard_agent_base::paths::Paths;
 use yard_agent_base::shim_dir::{
-    CAPTURED_PART_FILE, LAST_CAPTURE_FILE, SHIM_INPUT_FILE, SNAPSHOT_PLAN_FILE,
+    CAPTURED_PART_FILE, LAST_CAPTURE_FILE, LAST_SAVE_FILE, SHIM_INPUT_FILE, SNAPSHOT_PLAN_FILE,
 };
 use yard_agent_base::task_files::open_for_appending;
 use yard_agent_shim::checkpoints::managed::{self, Directories, Request, Scope, Survey};
@@ -120,6 +120,12 @@ impl CheckpointDirectory {
         let record = serde_json::to_vec(&(time, checkpoint)).unwrap_or_default();
         // Without the record, the files are captured once more when the ranks exit.
         let _ = fs::write(self.shim_dir.join(LAST_CAPTURE_FILE), record);
+    }
+
+    /// Records a save in `checkpoint.path`, which hang detection counts as progress.
+    pub(crate) fn record_save(&self) {
+        let file = File::create(self.shim_dir.join(LAST_SAVE_FILE));
+        let _ = file.and_then(|file| file.set_modified(SystemTime::now()));
     }
 
     /// Whether the job has only a `checkpoint.format`, and the cluster accepts the events of

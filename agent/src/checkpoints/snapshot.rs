@@ -58,6 +58,7 @@ pub(crate) async fn announce(
     news.notes.iter().for_each(|note| directory.lasting_note(note));
     if let Some(sequence) = news.sequence {
         let has_exited = news.has_exited;
+        directory.record_save();
         report(cluster, CheckpointEvent::SaveSettled { assignment, sequence, has_exited }).await;
     }
     news

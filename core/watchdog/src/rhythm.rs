@@ -25,6 +25,8 @@ pub enum ReportKind {
     Metrics,
     /// The steps of its checkpoints.
     Checkpoints,
+    /// The saves in its `checkpoint.path`, which have no steps.
+    Saves,
 }
 
 /// Reported steps that have arrived together.
@@ -62,6 +64,8 @@ pub struct Tracker {
     /// The end of the last period in which the job was not observed.
     #[n(7)]
     unobserved_until_ms: u64,
+    #[n(8)]
+    saves: Option<Reports>,
 }
 
 /// The last step and the cadence of one [`ReportKind`].
@@ -101,6 +105,7 @@ impl Tracker {
         let slot = match kind {
             ReportKind::Metrics => &mut self.metrics,
             ReportKind::Checkpoints => &mut self.checkpoints,
+            ReportKind::Saves => &mut self.saves,
         };
         // As with a counter, the first value is not an advance.
         let new_advance_count = count.saturating_sub(slot.is_none().into());
@@ -193,7 +198,7 @@ impl Tracker {
     }
 
     fn reports(&self) -> impl Iterator<Item = &Reports> {
-        self.metrics.iter().chain(&self.checkpoints)
+        self.metrics.iter().chain(&self.checkpoints).chain(&self.saves)
     }
 
     fn main_counter(&self) -> Option<(&Counter, &Cadence)> {

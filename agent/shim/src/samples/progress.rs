@@ -18,6 +18,7 @@ use std::fs;
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::Path;
+use std::time::SystemTime;
 use yard_agent_base::logs::AttemptLogs;
 use yard_agent_base::metric_spool::SpoolFile;
 use yard_agent_base::paths::Paths;
@@ -85,6 +86,9 @@ struct TaskTracker {
     /// The time of the last observation; `None` before the first.
     #[n(5)]
     observed_at_ms: Option<u64>,
+    /// When the last save in `checkpoint.path` that was seen had settled.
+    #[n(6)]
+    saved_at: Option<SystemTime>,
 }
 
 impl UsageSampler {
@@ -274,7 +278,16 @@ impl TaskTracker {
             self.tracker.record_steps(ReportKind::Checkpoints, steps);
             self.checkpoint_number = Some(report.number);
         }
-        !chunks.is_empty() || !metric_steps.is_empty() || checkpoint.is_some()
+        let saved_at = shim_dir.join(LAST_SAVE_FILE).metadata().and_then(|file| file.modified());
+        let saved_at = saved_at.ok().filter(|time| Some(*time) != self.saved_at);
+        if let Some(time) = saved_at {
+            let age_ms = time.elapsed().unwrap_or_default().as_millis().try_into();
+            let at_ms = time_ms_at_age(age_ms.unwrap_or(u64::MAX));
+            self.tracker
+                .record_steps(ReportKind::Saves, ReportedSteps { step: 0, count: 1, at_ms });
+            self.saved_at = saved_at;
+        }
+        !chunks.is_empty() || !metric_steps.is_empty() || checkpoint.is_some() || saved_at.is_some()
     }
 
     fn save(&self, shim_dir: &Path) {

@@ -28,6 +28,14 @@ pub fn describe(status: &TrainingStatus) -> String {
     Vec::from_iter(step.into_iter().chain(loss)).join(", ")
 }
 
+/// Such as `last step 3s ago, loss 0.31`, for a place that shows the step already.
+#[must_use]
+pub fn describe_last_step(status: &TrainingStatus) -> String {
+    let age = status.age_ms.map(|age_ms| format!("last step {} ago", text::duration(age_ms)));
+    let loss = status.loss.map(|loss| format!("loss {}", format_number(loss)));
+    Vec::from_iter(age.into_iter().chain(loss)).join(", ")
+}
+
 /// Adds the key `training` to the listing of `jobs`. A table gets the columns `STEP` and `LOSS` if
 /// any job has a status.
 pub fn add_to_listing(

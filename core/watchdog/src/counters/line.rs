@@ -194,7 +194,7 @@ fn read_counter(text: &str, tokens: &[Token<'_>], index: usize) -> Option<Readin
     // The words that describe a fraction may follow it, as in `[12/60] compiling`.
     let is_described_after = kind == Kind::CountOfTotal && !has_word(tokens, TRAINING_WORDS);
     let label = if is_described_after { tokens } else { skip_earlier_bar(before) };
-    let purpose = if has_word(label, PREPARATION_WORDS) || is_bar && counts_bytes(text, tokens) {
+    let purpose = if has_word(label, PREPARATION_WORDS) || is_bar && counts_data(text, tokens) {
         Purpose::Preparation
     } else if has_word(label, EVALUATION_WORDS) && !has_word(label, &["loss"]) {
         Purpose::Evaluation
@@ -346,9 +346,9 @@ fn skip_earlier_bar<'a>(before: &'a [Token<'a>]) -> &'a [Token<'a>] {
     &before[bar_end.filter(|_| has_bar).unwrap_or(0)..]
 }
 
-/// Whether a bar counts bytes, as that of a download does.
-fn counts_bytes(text: &str, line: &[Token<'_>]) -> bool {
-    text.contains("B/s") && !has_word(line, TRAINING_WORDS)
+/// Whether a bar counts bytes or examples, as those of downloads and of the `datasets` library do.
+fn counts_data(text: &str, line: &[Token<'_>]) -> bool {
+    text.contains("B/s") && !has_word(line, TRAINING_WORDS) || text.contains(" examples/s]")
 }
 
 pub(super) fn is_evaluation_word(word: &str) -> bool {

@@ -172,6 +172,16 @@ fn shown(tracker: &Tracker) -> Shown {
 }
 
 #[test]
+fn saves_give_a_rhythm_but_no_step() {
+    let mut tracker = Tracker::default();
+    for at_ms in [8_000, 16_000, 24_000, 32_000] {
+        tracker.record_steps(ReportKind::Saves, ReportedSteps { step: 0, count: 1, at_ms });
+    }
+    let progress = tracker.progress(33_000).unwrap();
+    assert_eq!((progress.step, progress.interval_ms), (None, Some(8_000)));
+}
+
+#[test]
 fn users_see_the_position_of_a_bar_that_starts_again_in_each_epoch() {
     let mut tracker = Tracker::default();
     for batch in (0..=5).chain(0..=2) {
@@ -191,6 +201,7 @@ fn users_see_the_step_and_the_loss_as_the_job_shows_them() {
         ("epoch 3 batch {N} loss 0.4\n", (Some(3), Some(9), None, loss())),
         ("epoch {N} loss 0.4\n", (Some(9), None, None, loss())),
         ("\rLoading shards: 5%|# | {N}/60 [00:03<00:06, 6it/s]", (None, None, None, None)),
+        ("\rPacking: 5%|# | {N}/60 [00:03<00:06, 6 examples/s]", (None, None, None, None)),
         ("\r5%|# | {N}/9 [00:03<00:06, 6it/s]", (None, None, None, None)),
     ] {
         let mut attempt = Attempt::default();

@@ -231,8 +231,8 @@ impl Watch {
             Some(at_ms) => round_interval_ms(length_ms).min(at_ms.saturating_sub(now_ms)),
             None => (length_ms / 2).clamp(ROUND_INTERVAL_MS_MIN, IDLE_ROUND_INTERVAL_MS),
         };
-        self.next_round_at_ms =
-            now_ms + if should_restart { ROUND_INTERVAL_MS_MIN } else { backoff_ms };
+        let is_urgent = should_restart || pause.may_be_certain();
+        self.next_round_at_ms = now_ms + if is_urgent { ROUND_INTERVAL_MS_MIN } else { backoff_ms };
         if should_restart { Verdict::Restart(hang) } else { Verdict::Hung(hang) }
     }
 

@@ -153,6 +153,11 @@ impl Pause {
         self.quiet_probe_count >= 2 || self.is_certain()
     }
 
+    /// Whether one probe has shown a certain hang, which the next one must confirm.
+    pub(super) fn may_be_certain(&self) -> bool {
+        self.certain_probe_count == 1
+    }
+
     /// When the pause is to be reported as a hang, if nothing changes. `quiet_threshold_ms` is the
     /// minimum time without a sign of life that earlier false alarms call for.
     pub(super) fn report_at_ms(&self, attempt: &Attempt, quiet_threshold_ms: u64) -> u64 {

@@ -171,6 +171,16 @@ fn a_resumed_single_rank_that_never_makes_a_step_is_restarted() {
 }
 
 #[test]
+fn a_stopped_rank_without_a_rhythm_is_restarted_as_soon_as_it_is_reported() {
+    let started_at_ms = LAST_STEP_AT_MS - 600_000;
+    let stalled_since_ms = Some(started_at_ms);
+    let attempt = Attempt { started_at_ms, has_several_ranks: false, stalled_since_ms, ..ATTEMPT };
+    let stopped = |_| answers([frozen(own_code("train", 8, Stopped))]);
+    let outcome = run(Watch::new(&attempt, None), &attempt, stopped);
+    assert!(outcome.restarted_s.is_some_and(|at_s| at_s < 60), "{outcome:?}");
+}
+
+#[test]
 fn doubtful_hangs_get_ten_minutes() {
     assert_restarted(&run_with_awaited_rank(&ATTEMPT, |_| own_code("upload", 8, Socket)), 600);
     assert_restarted(&run_with_awaited_rank(&ATTEMPT, |_| python(&[], Lock)), 600);

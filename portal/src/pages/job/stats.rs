@@ -83,7 +83,7 @@ fn progress_card(
     let percent = (u128::from(done) * 100 / u128::from(total)).min(100);
     let detail = html! {
         (done) " of " (text::count(total, noun))
-        @if let Some(status) = status { br; (status) }
+        @if let Some(training) = &training { br; (view::training::describe_last_step(training)) }
         (html::meter(done as f64 / total as f64))
     };
     stat_card("Progress", format!("{percent}%"), detail)

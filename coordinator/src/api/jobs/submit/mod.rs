@@ -673,7 +673,7 @@ fn resume_without_checkpoint_warning(spec: &JobSpec) -> Option<Warning> {
     }
     let message = "the job has no checkpoint field, so each restart begins from the start, unless \
                    the program resumes automatically";
-    let fix = "set checkpoint.format or checkpoint.dir";
+    let fix = "set checkpoint.path to the directory in which the program saves";
     Some(Warning { field: "auto_resume".into(), message: message.into(), fix: fix.into() })
 }
 
