@@ -22,6 +22,7 @@ use std::time::SystemTime;
 use yard_agent_base::logs::AttemptLogs;
 use yard_agent_base::metric_spool::SpoolFile;
 use yard_agent_base::paths::Paths;
+use yard_agent_base::shim_dir::LAST_SAVE_FILE;
 use yard_agent_sys::{boot_clock_ms, wall_ms};
 use yard_common::id::{AttemptNumber, JobId, TaskIndex};
 use yard_core::agent::AssignmentId;

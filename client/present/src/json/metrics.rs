@@ -86,10 +86,10 @@ impl From<Option<&v1::TaskMetrics>> for LatestMetrics {
     }
 }
 
-/// The key that `yard ls` adds to a job.
+/// The key that `yard ls` adds to a running job.
 #[derive(Clone, Debug, Serialize, JsonSchema)]
 pub struct JobTraining {
-    /// Null unless the job is running, and shows a step or a loss.
+    /// Null unless the job shows a step or a loss.
     pub training: Option<TrainingStatus>,
 }
 

@@ -50,8 +50,10 @@ pub fn add_to_listing(
     }
     for (row, job) in listing.rows.iter_mut().zip(jobs) {
         let status = statuses.iter().find(|status| status.job_id == job.id);
-        let training = status.map(json::TrainingStatus::from);
-        json::add_fields(&mut row.value, json::JobTraining { training });
+        if job.state() == v1::JobState::Running {
+            let training = status.map(json::TrainingStatus::from);
+            json::add_fields(&mut row.value, json::JobTraining { training });
+        }
         if has_columns {
             let loss = status.and_then(|status| status.loss).map(format_number);
             let cells = [status.and_then(position_and_age), loss];
