@@ -26,7 +26,7 @@ pub(super) struct History {
     /// How many saves the training has made since it last started from the beginning.
     #[n(3)]
     pub(super) save_count: u64,
-    /// The size of each slot in the save before the newest.
+    /// The size of the largest file of each slot in the save before the newest.
     #[n(4)]
     previous_lens: BTreeMap<String, u64>,
 }
@@ -110,8 +110,7 @@ impl History {
 
     pub(super) fn begin_save(&mut self, files: BTreeMap<String, SavedFile>) {
         let previous = std::mem::replace(&mut self.save, files);
-        self.previous_lens =
-            previous.iter().map(|(name, file)| (names::slot(name), file.version.len)).collect();
+        self.previous_lens = largest_lens(&previous);
     }
 
     /// Forgets the small files that the job wrote before its first save, such as its arguments. A
@@ -136,9 +135,11 @@ impl History {
         has_exited: bool,
         is_verified: impl Fn(&str) -> bool,
     ) -> Option<&String> {
+        let lens = largest_lens(&self.save);
         let has_shrunk = |(name, file): &(&String, &SavedFile)| {
-            let len = file.version.len;
-            let previous_len = self.previous_lens.get(&names::slot(name)).copied().unwrap_or(0);
+            let slot = names::slot(name);
+            let len = lens[&slot];
+            let previous_len = self.previous_lens.get(&slot).copied().unwrap_or(0);
             let is_much_smaller = previous_len >= STEADY_BYTES_MIN && len < previous_len / 10 * 9;
             len < previous_len
                 && (len == 0
@@ -200,6 +201,16 @@ impl History {
         };
         Some(stem.filter(is_prefix).unwrap_or(name))
     }
+}
+
+/// Files whose names are hashes share a slot, and cannot be paired with those of another save.
+fn largest_lens(files: &BTreeMap<String, SavedFile>) -> BTreeMap<String, u64> {
+    let mut lens = BTreeMap::new();
+    for (name, file) in files {
+        let len: &mut u64 = lens.entry(names::slot(name)).or_default();
+        *len = file.version.len.max(*len);
+    }
+    lens
 }
 
 fn is_optimizer(name: &str) -> bool {

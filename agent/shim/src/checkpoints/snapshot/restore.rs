@@ -68,7 +68,8 @@ pub(super) fn restore(plan: &Plan, shim_dir: &Path, now_ms: u64) -> io::Result<(
     if let Some((_, part)) = parts.iter().find(|(position, _)| *position == plan.position) {
         tracker.history = part.history.clone();
         tracker.history.forget_startup_files();
-        if part.node_count != plan.node_count {
+        // The gang must not wait for a node whose files were no save, such as a configuration.
+        if part.node_count != plan.node_count || part.history.save_count == 0 {
             tracker.history.shapes.clear();
             tracker.history.save.clear();
         }

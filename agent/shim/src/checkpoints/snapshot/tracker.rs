@@ -506,6 +506,7 @@ impl Tracker {
         self.newest.declared_name = checks.declared_names.iter().flatten().find(has_files).cloned();
         if self.newest.declared_name.is_some() {
             self.newest.finished_at_ms.get_or_insert(changed_at_ms);
+            self.history.save_count = self.history.save_count.max(1);
         }
         let is_verified =
             |name: &str| self.files.get(name).is_some_and(|file| file.content.is_written_whole);

@@ -235,3 +235,30 @@ fn a_model_outside_the_preserved_paths_is_found() {
     );
     assert_eq!(unpreserved::suggested_path(Path::new("step-5/a.pt")), ".");
 }
+
+#[test]
+fn files_that_differ_only_in_a_hash_are_compared_by_the_largest() {
+    let mut node = Node::start();
+    for (step, lens) in [(1, [100, 9_000]), (2, [9_000, 100]), (3, [100, 100])] {
+        for (digit, len) in ["a", "b"].into_iter().zip(lens) {
+            node.write(&format!("out/{step}/d/{}", digit.repeat(32)), &"w".repeat(len));
+        }
+        node.wait(SETTLE_MS);
+    }
+    assert_eq!(node.evidence(), [Unconfirmed, Repeated]);
+}
+
+#[test]
+fn a_node_that_wrote_only_a_configuration_has_no_save_after_a_restore_either() {
+    let mut node = Node::start();
+    node.write_text("out/config.yaml", "lr: 1");
+    node.wait(SETTLE_MS);
+    node.capture(/* has_succeeded */ false);
+    for name in ["out/config.yaml", "out/second/config.yaml"] {
+        let mut resumed = Node::with_plan(|_| {}).restored_from(&[&node.parts[0]]);
+        resumed.write_text(name, "lr: 1");
+        resumed.wait(SETTLE_MS);
+        resumed.capture(/* has_succeeded */ false);
+        assert_eq!(resumed.parts[0].save, None, "{name}");
+    }
+}
