@@ -7,6 +7,7 @@
 //! method.
 
 mod cluster;
+mod copies;
 mod faults;
 mod formula;
 mod options;
@@ -82,7 +83,7 @@ impl Runner<'_> {
     fn poisson_rows(&mut self) -> Vec<Row> {
         let node_count = self.options.nodes.unwrap_or(options::POISSON_NODES_DEFAULT);
         let faults = self.options.poisson_faults(node_count);
-        let timing = self.options.program_timing(faults.mean_gap_ms());
+        let timing = self.options.program_timing(node_count, faults.mean_gap_ms());
         let scenario = self.options.scenario(node_count, faults.cluster_node_count(), timing);
         let draw_faults = |seed| faults.draw(seed);
         if self.options.compare {
@@ -105,7 +106,7 @@ impl Runner<'_> {
             ));
         }
         let job_share = f64::from(node_count) / f64::from(cluster_nodes);
-        let timing = self.options.program_timing(trace.mean_gap_ms() / job_share);
+        let timing = self.options.program_timing(node_count, trace.mean_gap_ms() / job_share);
         let scenario = self.options.scenario(node_count, cluster_nodes, timing);
         let draw_faults = |seed| trace.schedule(cluster_nodes, hang_percent, seed);
         Ok(self.compare_mechanisms(&scenario, &draw_faults))

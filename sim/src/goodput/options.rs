@@ -1,5 +1,6 @@
 //! The command line of `yard-sim goodput`.
 
+use super::copies::CopyOptions;
 use super::faults::PoissonFaults;
 use super::formula;
 use super::program::ProgramTiming;
@@ -18,7 +19,7 @@ pub struct Options {
     /// than 0.002.
     #[arg(long, conflicts_with_all = [
         "trace", "compare", "nodes", "start", "save", "interval", "hang_percent",
-        "gpu_fault_percent", "other_jobs",
+        "gpu_fault_percent", "other_jobs", "checkpoint_gb",
     ])]
     pub(super) reference: bool,
     /// Replay this fault trace, in the JSON format of InfiniteHBD-Trace. Implies --compare.
@@ -60,6 +61,9 @@ pub struct Options {
     /// Time for which saving a checkpoint blocks the program.
     #[arg(long, default_value = "2s", value_parser = parse_duration)]
     save: DurationMs,
+    /// The copies of a managed checkpoint.
+    #[command(flatten)]
+    copies: CopyOptions,
     /// Training time between two checkpoints [default: the optimum, by Young and Daly].
     #[arg(long, value_parser = parse_duration)]
     interval: Option<DurationMs>,
@@ -96,13 +100,16 @@ impl Options {
         }
     }
 
-    /// The timing of a program that is interrupted every `mean_gap_ms` on average.
-    pub(super) fn program_timing(&self, mean_gap_ms: f64) -> ProgramTiming {
-        let save_ms = self.save.ms();
+    /// The timing of a program that is interrupted every `mean_gap_ms` on average. Each checkpoint
+    /// is safe only after its copy, which loses as much work as starting that much later.
+    pub(super) fn program_timing(&self, node_count: u32, mean_gap_ms: f64) -> ProgramTiming {
+        let copies = self.copies.timing(node_count);
+        let save_ms = self.save.ms() + copies.slowdown_ms;
         let interval_ms = self
             .interval
             .map_or_else(|| formula::best_interval_ms(save_ms, mean_gap_ms), DurationMs::ms);
-        ProgramTiming { start_ms: self.start.ms(), save_ms, interval_ms }
+        let start_ms = self.start.ms() + copies.restore_ms + copies.until_safe_ms;
+        ProgramTiming { start_ms, save_ms, interval_ms: interval_ms.max(copies.until_safe_ms) }
     }
 
     /// The scenario in which every recovery [`Mechanism`] is enabled.
