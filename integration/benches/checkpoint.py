@@ -2,8 +2,9 @@
 
 usage: checkpoint.py YARD
 
-A coordinator and its agents run on loopback, and share one disk. $YARD_CHECKPOINT_MIB sets the
-size of the checkpoint; the default is 2,048.
+A coordinator and its agents run on loopback, and share one disk. $YARD_CHECKPOINT_MIB lists the
+sizes of the checkpoint; the default is "1024 4096". $YARD_BASELINE_BIN names another release to
+measure in the same run.
 """
 
 from __future__ import annotations
@@ -18,7 +19,7 @@ import sys
 import tempfile
 import time
 from collections.abc import Callable, Iterator
-from contextlib import ExitStack, contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -29,8 +30,6 @@ from tar_over_tls import seconds_to_copy
 
 TIMEOUT_SECONDS = 900
 POLL_SECONDS = 0.1
-# Memory is also measured for a checkpoint that is this many times smaller.
-SIZE_RATIO = 8
 
 
 @dataclass
@@ -40,6 +39,7 @@ class CopyTimes:
     reported: float
     safe: float
     durable: float
+    cpu_seconds_until_safe: float
 
 
 def wait_until(description: str, condition: Callable[[], object]) -> float:
@@ -97,11 +97,11 @@ class Cluster:
         self.cleanup.callback(daemon.kill)
         self.daemons[name] = daemon
 
-    def start_coordinator(self) -> None:
+    def start_coordinator(self, settings: str) -> None:
         config = self.home / "coordinator.toml"
         config.write_text(
             f'folder = "{self.home}/coordinator"\nlisten = "{self.address}"\n'
-            "longest_lease_ms = 60000\n"
+            f"longest_lease_ms = 60000\n{settings}"
         )
         self.yard("coordinator", "init", self.address, f"--config={config}", "--name=bench")
         self.start_daemon("coordinator", "coordinator")
@@ -120,18 +120,30 @@ class Cluster:
         self.start_daemon("agent", name)
         wait_until(f"{name} is up", lambda: self.show("node", "show", name)["capabilities"])
 
+    def cpu_seconds(self) -> float:
+        """The CPU time of the daemons and their shims, with that of the helpers that have ended."""
+        ticks = 0
+        for process in Path("/proc").glob("[0-9]*"):
+            with suppress(OSError):
+                if bytes(self.home) in (process / "cmdline").read_bytes():
+                    fields = (process / "stat").read_text().rpartition(")")[2].split()
+                    ticks += sum(map(int, fields[11:15]))
+        return ticks / os.sysconf("SC_CLK_TCK")
+
     def peak_memory_mib(self, name: str) -> float:
         status = Path(f"/proc/{self.daemons[name].pid}/status").read_text()
         return int(status.split("VmHWM:")[1].split()[0]) / 1024
 
 
 @contextmanager
-def training_job(program: str, size_mib: int, activity: str) -> Iterator[Cluster]:
+def training_job(
+    program: str, size_mib: int, activity: str, coordinator_settings: str = ""
+) -> Iterator[Cluster]:
     """Runs `checkpoint_job.py` on the node `origin`, in a new cluster with the node `replica`."""
     with ExitStack() as cleanup:
         home = Path(cleanup.enter_context(tempfile.TemporaryDirectory(prefix="yard-bench-")))
         cluster = Cluster(program, home, cleanup)
-        cluster.start_coordinator()
+        cluster.start_coordinator(coordinator_settings)
         cluster.add_node("origin")
         cluster.add_node("replica")
         cluster.yard("node", "drain", "replica")
@@ -164,45 +176,56 @@ def await_copies(cluster: Cluster) -> CopyTimes:
             sys.exit(f"the checkpoint has a warning: {checkpoints['warning']}")
         return bool(checkpoints.get(field))
 
+    cpu_start = cluster.cpu_seconds()
     safe = wait_until("the checkpoint is safe", lambda: has_step("safe_step"))
+    cpu_seconds = cluster.cpu_seconds() - cpu_start
     durable = wait_until("the checkpoint is durable", lambda: has_step("durable_step"))
     if not list(cluster.home.glob("replica/checkpoints/*")):
         sys.exit("the checkpoint was not copied to the other node")
-    return CopyTimes(event_times(cluster, "reported")[0], safe, durable)
+    return CopyTimes(event_times(cluster, "reported")[0], safe, durable, cpu_seconds)
 
 
-def seconds_to_restore(cluster: Cluster, drained_nodes: list[str]) -> float:
-    """The time from `yard resume` to the program's start, on a node that is not drained."""
+def suspend(cluster: Cluster, drained_nodes: list[str]) -> None:
     cluster.yard("suspend", "last")
     wait_until("the job stops", lambda: cluster.show("show", "last")["state"] == "Queued")
     for node in drained_nodes:
         cluster.yard("node", "drain", node)
     os.sync()
+
+
+def seconds_to_resume(cluster: Cluster) -> float:
+    """The time from `yard resume` to the program's start."""
     start = time.time()
     cluster.yard("resume", "last")
     wait_until("the job resumes", lambda: max(event_times(cluster, "resumed"), default=0) > start)
     return max(event_times(cluster, "resumed")) - start
 
 
-def seconds_for_tar(size_mib: int) -> float:
+def seconds_for_cp_and_tar(size_mib: int) -> tuple[float, float]:
+    """Each copy is flushed to disk."""
     with tempfile.TemporaryDirectory(prefix="yard-bench-") as directory:
         source = Path(directory, "source")
         write_checkpoint(source, size_mib)
-        return seconds_to_copy(source, Path(directory, "destination"), flush=True)
+        start = time.monotonic()
+        subprocess.run(["cp", "-r", source, Path(directory, "copy")], check=True)
+        subprocess.run(["sync", "--file-system", directory], check=True)
+        cp_seconds = time.monotonic() - start
+        return cp_seconds, seconds_to_copy(source, Path(directory, "destination"), flush=True)
 
 
-def measure_copies(program: str, size_mib: int) -> None:
-    prefix = f"checkpoint_{size_mib}mib"
-    tar_seconds = seconds_for_tar(size_mib)
-    figure(f"{prefix}_tar_over_tls", tar_seconds, "s")
+def measure_copies(program: str, size_mib: int, prefix: str) -> None:
     with training_job(program, size_mib, "idle") as cluster:
         times = await_copies(cluster)
         figure(f"{prefix}_until_safe", times.safe - times.reported, "s")
-        figure(f"{prefix}_until_safe_vs_tar", (times.safe - times.reported) / tar_seconds, "x")
+        figure(f"{prefix}_until_safe_cpu", times.cpu_seconds_until_safe, "s")
         figure(f"{prefix}_until_durable", times.durable - times.reported, "s")
-        figure(f"{prefix}_restore_on_same_node", seconds_to_restore(cluster, ["replica"]), "s")
+        suspend(cluster, ["replica"])
+        figure(f"{prefix}_restore_on_same_node", seconds_to_resume(cluster), "s")
         cluster.add_node("newcomer")
-        figure(f"{prefix}_restore_on_new_node", seconds_to_restore(cluster, ["origin"]), "s")
+        suspend(cluster, ["origin"])
+        cpu_start = cluster.cpu_seconds()
+        figure(f"{prefix}_restore_on_new_node", seconds_to_resume(cluster), "s")
+        figure(f"{prefix}_restore_on_new_node_cpu", cluster.cpu_seconds() - cpu_start, "s")
         for name in cluster.daemons:
             figure(f"{prefix}_peak_memory_{name}", cluster.peak_memory_mib(name), "MiB")
 
@@ -225,10 +248,16 @@ def measure_slowdown(program: str, size_mib: int) -> None:
 
 def main() -> None:
     (program,) = sys.argv[1:]
-    size_mib = int(os.environ.get("YARD_CHECKPOINT_MIB", "2048"))
-    measure_copies(program, size_mib // SIZE_RATIO)
-    measure_copies(program, size_mib)
-    measure_slowdown(program, size_mib)
+    sizes_mib = [int(size) for size in os.environ.get("YARD_CHECKPOINT_MIB", "1024 4096").split()]
+    for size_mib in sizes_mib:
+        prefix = f"checkpoint_{size_mib}mib"
+        cp_seconds, tar_seconds = seconds_for_cp_and_tar(size_mib)
+        figure(f"{prefix}_cp", cp_seconds, "s")
+        figure(f"{prefix}_tar_over_tls", tar_seconds, "s")
+        measure_copies(program, size_mib, prefix)
+        if baseline := os.environ.get("YARD_BASELINE_BIN"):
+            measure_copies(baseline, size_mib, f"{prefix}_baseline")
+    measure_slowdown(program, sizes_mib[0])
 
 
 if __name__ == "__main__":
