@@ -129,6 +129,11 @@ pub const BUCKET_CONCURRENT_INDEX_READS_MAX: usize = 16;
 pub const BUCKET_EXTRACTED_CHUNKS_MAX: usize = 4;
 /// Bytes of the description of a failed request. A longer one is truncated.
 pub const BUCKET_ERROR_BYTES_MAX: usize = 300;
+/// Bytes of a response with credentials. A longer one is an error.
+pub const BUCKET_CREDENTIALS_BYTES_MAX: usize = 64 << 10;
+/// URLs that are signed concurrently; further requests wait. Without a key, each signature is a
+/// call to Google, which counts against a quota.
+pub const BUCKET_CONCURRENT_SIGNATURES_MAX: usize = 32;
 /// The newest pins that are kept in addition to the last one of each day. The limit applies to
 /// scheduled and to manual backups separately.
 pub const BUCKET_NEWEST_PINS_MAX: usize = 2;

@@ -1,7 +1,7 @@
 //! Checks that the bucket permits the operations that the cluster needs. Services grant them
 //! separately: a key that can write may be unable to list, which an upload needs only at its end.
 
-use super::client::Transport;
+use super::transport::{self, Transport};
 use super::{Bucket, BucketError};
 use crate::env::run_blocking;
 use http::Method;
@@ -33,8 +33,8 @@ pub struct CheckUrls {
 
 impl Bucket {
     /// Checks this coordinator's access. Two checks of one coordinator must not overlap, since they
-    /// use the same object. After a failure, the credentials file is read again, so a key can be
-    /// replaced without a restart.
+    /// use the same object. After a failure, the credentials are obtained again, so replaced or
+    /// revoked ones need no restart.
     pub async fn check_access(
         &self,
         coordinator: MemberId,
@@ -46,7 +46,7 @@ impl Bucket {
             result = self.check_other_operations(&path).await;
         }
         if result.is_err() {
-            *self.client.lock() = None;
+            self.client.reset();
         }
         result
     }
@@ -90,7 +90,7 @@ impl Bucket {
         }
         let endpoint = self.settings.endpoint.clone();
         let transport = run_blocking(&*self.env, move || Transport::new(endpoint.as_ref())).await;
-        let Transport(http) = transport.map_err(|error| self.unusable(error))?;
+        let Transport { http, .. } = transport.map_err(|error| self.unusable(error))?;
         // Azure requires this header, and the other services ignore it.
         let upload = http.put(self.presign(Method::PUT, path).await?);
         let upload = upload.header("x-ms-blob-type", "BlockBlob").body(CONTENTS);
@@ -103,7 +103,8 @@ impl Bucket {
     async fn send_presigned(&self, request: reqwest::RequestBuilder) -> Result<(), BucketError> {
         let mut delays = URL_RETRY_DELAYS.into_iter();
         loop {
-            let response = request.try_clone().expect("its body is no stream").send().await;
+            let response =
+                transport::send(request.try_clone().expect("its body is no stream")).await;
             let cause = match response.map(|response| response.status()) {
                 Ok(status) if status.is_success() => return Ok(()),
                 Ok(status) => format!("the server responds with {status}"),

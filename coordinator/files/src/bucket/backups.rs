@@ -105,7 +105,7 @@ impl Bucket {
 
     /// Another handle with the same client, for the directory `root`.
     fn with_root(&self, root: Path) -> Bucket {
-        let client = self.client.lock().clone().into();
+        let client = self.client.clone();
         let env = Arc::clone(&self.env);
         Bucket {
             settings: self.settings.clone(),

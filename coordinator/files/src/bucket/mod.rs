@@ -21,40 +21,46 @@ mod access;
 mod backups;
 mod client;
 mod contents;
+mod credentials;
+mod endpoint;
+mod expiring;
 mod extract;
 mod garbage;
+mod identity;
 mod index;
+mod issuer;
 mod pins;
 mod read;
+mod reply;
+mod sas;
 mod settings;
 #[cfg(test)]
 mod tests;
+mod transport;
 
-use crate::env::{Env, run_blocking};
+use crate::env::Env;
 use crate::limits::BUCKET_ERROR_BYTES_MAX;
 pub use access::{AccessCheck, CheckUrls};
 pub use backups::{BackupDownload, BackupUpload, FindBackupError};
-use client::Client;
+use client::{Client, LazyClient};
 pub use contents::{BucketItem, ListedObject};
+pub use credentials::{BucketCredentials, IdentitySettings};
+pub use endpoint::BucketEndpoint;
 use futures_util::TryStreamExt;
 pub use garbage::{Collection, Listing};
 use http::Method;
+pub use identity::credentials_response;
 pub use index::{IndexEntry, ObjectIndex};
 use minicbor::{Decode, Encode};
 use object_store::path::Path;
 use object_store::{ObjectMeta, ObjectStoreExt, PutPayload};
-use parking_lot::Mutex;
-pub use settings::{BucketEndpoint, BucketSettings, BucketUrl};
+pub use settings::{BucketSettings, BucketUrl};
 use std::fmt::Display;
 use std::sync::Arc;
-use std::time::Duration;
 use thiserror::Error;
 use yard_common::id::{ClusterId, Incarnation, JobId, WorkspaceId};
 use yard_proto::BUCKET_CHUNK_BYTES;
 use yard_runtime::digest::{Hash, hex};
-
-/// How long a presigned URL is valid. Nodes request a new one for each try of each chunk.
-const URL_LIFETIME: Duration = Duration::from_secs(15 * 60);
 
 /// The object that holds the archive stream of a copy.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
@@ -99,8 +105,7 @@ pub struct Bucket {
     env: Arc<dyn Env>,
     /// The directory of this cluster.
     root: Path,
-    /// Created on first use, so that a coordinator starts even if its credentials are unusable.
-    client: Mutex<Option<Arc<dyn Client>>>,
+    client: LazyClient,
     block_cache: read::BlockCache,
 }
 
@@ -129,7 +134,7 @@ impl Bucket {
     /// Creates a handle for a cluster's directory in the bucket, without contacting the bucket.
     pub fn new(settings: BucketSettings, cluster: ClusterId, env: Arc<dyn Env>) -> Bucket {
         let root = Path::from(format!("{}/{cluster}", settings.url.prefix));
-        Bucket { settings, env, root, client: Mutex::default(), block_cache: Default::default() }
+        Bucket { settings, env, root, client: Default::default(), block_cache: Default::default() }
     }
 
     /// A URL with which its holder can write one chunk of an object.
@@ -187,20 +192,12 @@ impl Bucket {
         self.path(&format!("objects/{name}/{chunk_index:08}"))
     }
 
-    async fn client(&self) -> Result<Arc<dyn Client>, BucketError> {
-        if let Some(client) = self.client.lock().clone() {
-            return Ok(client);
-        }
-        let settings = self.settings.clone();
-        let client = run_blocking(&*self.env, move || client::build(&settings)).await;
-        let client = client.map_err(|error| self.unusable(error))?;
-        *self.client.lock() = Some(Arc::clone(&client));
-        Ok(client)
+    async fn client(&self) -> Result<Arc<Client>, BucketError> {
+        self.client.get(&self.settings, &*self.env).await.map_err(|error| self.unusable(error))
     }
 
     async fn presign(&self, method: Method, path: &Path) -> Result<String, BucketError> {
-        let url = self.client().await?.signed_url(method, path, URL_LIFETIME).await;
-        Ok(url.map_err(|error| self.request_error(&error))?.into())
+        self.client().await?.presign(method, path).await.map_err(|cause| self.unusable(cause))
     }
 
     async fn put(&self, path: &Path, data: Vec<u8>) -> Result<(), BucketError> {
@@ -216,13 +213,8 @@ impl Bucket {
         Ok(entries)
     }
 
-    /// Describes a failed request by its innermost cause: the outer ones only repeat the request.
     fn request_error(&self, error: &object_store::Error) -> BucketError {
-        let mut cause: &dyn std::error::Error = error;
-        while let Some(source) = cause.source() {
-            cause = source;
-        }
-        self.unusable(cause)
+        self.unusable(transport::root_cause(error))
     }
 
     fn unusable(&self, cause: impl Display) -> BucketError {

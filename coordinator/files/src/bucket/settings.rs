@@ -1,7 +1,9 @@
 //! The `[bucket]` table of a coordinator's configuration file.
 
+use super::credentials::BucketCredentials;
+use super::endpoint::{BucketEndpoint, Service};
 use std::fmt;
-use std::path::PathBuf;
+use std::path::Path;
 use std::str::FromStr;
 use yard_runtime::config::Section;
 
@@ -16,10 +18,12 @@ const SIZE_MIB_MAX: u64 = 1 << 40;
 pub struct BucketSettings {
     /// The bucket, and the prefix of all keys.
     pub url: BucketUrl,
-    /// The file with the access key.
-    pub credentials_file: PathBuf,
+    /// Where the credentials come from.
+    pub credentials: BucketCredentials,
     /// Replaces the cloud's public endpoint.
     pub endpoint: Option<BucketEndpoint>,
+    /// Whether the name of an S3 bucket is in the host name of its URLs, rather than in the path.
+    pub is_virtual_hosted: bool,
     /// The region of an S3 bucket.
     pub region: String,
     /// The limit on the total size of the objects for which one coordinator stores stubs.
@@ -38,20 +42,9 @@ pub struct BucketUrl {
     pub(super) prefix: String,
 }
 
-/// The URL of a storage server, without a trailing slash.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct BucketEndpoint(pub(super) String);
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Service {
-    S3,
-    Azure,
-    Google,
-}
-
 impl BucketSettings {
-    /// Reads the table, and reports its problems to `section`. Returns `None` if `url` or
-    /// `credentials_file` is missing or invalid. Other problems do not prevent a result.
+    /// Reads the table, and reports its problems to `section`. Returns `None` if `url` or a
+    /// required setting is missing or invalid. Other problems do not prevent a result.
     pub fn from_section(section: &mut Section<'_>) -> Option<BucketSettings> {
         section.describe_next_key(
             "Bucket for checkpoints and large outputs; the same on all coordinators",
@@ -60,16 +53,15 @@ impl BucketSettings {
             "url",
             "\"s3://BUCKET/PREFIX\", \"az://CONTAINER/PREFIX\" or \"gs://BUCKET/PREFIX\"",
         );
-        section.describe_next_key("File with the bucket's access key, with mode 0600");
-        let credentials_file: Option<PathBuf> = match url {
-            Some(_) => section.required("credentials_file", "a path"),
-            None => section.optional("credentials_file", "a path"),
-        };
+        let service = url.as_ref().map(|url| url.service);
+        let credentials = BucketCredentials::from_section(section, service);
         section.describe_next_key("Storage server, if it is not the cloud's public one");
         let endpoint: Option<BucketEndpoint> =
             section.optional("endpoint", "a URL such as \"https://storage.example:9000\"");
         section.describe_next_key("Whether the endpoint may use HTTP without TLS");
         let allows_http = section.flag("allow_http", false);
+        section.describe_next_key("Whether an S3 bucket's name goes in front of the host name");
+        let is_virtual_hosted = section.flag("virtual_hosted", false);
         section.describe_next_key("Region of an S3 bucket");
         let region = section.value_or("region", "us-east-1".to_string(), "the name of a region");
         section.describe_next_key(
@@ -87,25 +79,43 @@ impl BucketSettings {
             let fix = "use https://, or add allow_http = true";
             section.report_invalid("endpoint", &endpoint.0, message, fix);
         }
+        if is_virtual_hosted && service.is_some_and(|service| service != Service::S3) {
+            let message = "only S3 buckets have virtual-hosted addresses";
+            section.report_invalid("virtual_hosted", "true", message, "remove it");
+        } else if is_virtual_hosted && endpoint.as_ref().is_some_and(|e| e.ip_address().is_some()) {
+            let message = "the bucket's name cannot go in front of an IP address";
+            let fix = "remove it, or write a host name in `endpoint`";
+            section.report_invalid("virtual_hosted", "true", message, fix);
+        }
         Some(BucketSettings {
             url: url?,
-            credentials_file: credentials_file?,
+            credentials: credentials?,
             endpoint,
+            is_virtual_hosted,
             region,
             bytes_max: size_mib << 20,
             delete_after_ms,
             backup_days,
         })
     }
-}
 
-impl Service {
-    fn scheme(self) -> &'static str {
-        match self {
-            Service::S3 => "s3",
-            Service::Azure => "az",
-            Service::Google => "gs",
+    /// The socket from which the coordinator receives its credentials, if it has one.
+    #[must_use]
+    pub fn credentials_socket(&self) -> Option<&Path> {
+        match &self.credentials {
+            BucketCredentials::File(_) => None,
+            BucketCredentials::Identity(identity) => identity.socket.as_deref(),
         }
+    }
+
+    /// The settings for a command that root runs. Root can reach the metadata service, and the
+    /// socket may not be installed yet, as during a restore on a new VM.
+    #[must_use]
+    pub fn without_credentials_socket(mut self) -> BucketSettings {
+        if let BucketCredentials::Identity(identity) = &mut self.credentials {
+            identity.socket = None;
+        }
+        self
     }
 }
 
@@ -139,27 +149,5 @@ impl fmt::Display for BucketUrl {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         let separator = if self.prefix.is_empty() { "" } else { "/" };
         write!(formatter, "{}://{}{separator}{}", self.service.scheme(), self.bucket, self.prefix)
-    }
-}
-
-impl BucketEndpoint {
-    pub(super) fn is_plain_http(&self) -> bool {
-        self.0.starts_with("http://")
-    }
-}
-
-impl FromStr for BucketEndpoint {
-    type Err = String;
-
-    fn from_str(text: &str) -> Result<BucketEndpoint, String> {
-        let url = reqwest::Url::parse(text).map_err(|error| error.to_string())?;
-        if !matches!(url.scheme(), "http" | "https") {
-            return Err("the URL must begin with https:// or http://".into());
-        }
-        let has_login = !url.username().is_empty() || url.password().is_some();
-        if has_login || url.query().is_some() || url.fragment().is_some() {
-            return Err("the URL must have no user, password, query or fragment".into());
-        }
-        Ok(BucketEndpoint(url.as_str().trim_end_matches('/').into()))
     }
 }

@@ -1,6 +1,9 @@
 //! Tests of the bucket's settings, and of the rules for deleting its objects. The tests with real
 //! servers are in `integration/tests/cluster/bucket.rs`.
 
+mod credentials;
+mod fake_cloud;
+
 use super::garbage::{DeletionRule, longest_gap_ms, owning_object};
 use super::*;
 use crate::limits::BUCKET_RESTORE_GRACE_MS;
@@ -76,7 +79,7 @@ fn an_invalid_credentials_file_is_named_but_not_quoted() {
     yard_runtime::files::write_durably(&file, b"\"sesame\"", 0o600).unwrap();
     for scheme in ["s3", "az", "gs"] {
         let text = format!("url = '{scheme}://b'\ncredentials_file = '{}'", file.display());
-        let error = client::build(&parse(&text).unwrap().unwrap()).unwrap_err().to_string();
+        let error = client::build(&parse(&text).unwrap().unwrap()).err().unwrap().to_string();
         assert!(error.contains("/key must contain") && !error.contains("sesame"), "{error}");
     }
 }
