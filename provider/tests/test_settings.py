@@ -103,6 +103,18 @@ def test_gcp_logins_can_be_allowed_by_a_setting_or_a_patch(provider: Provider, c
     assert login_settings(cloud.requests[0]) == expected
 
 
+def test_gcp_spot_vms_get_the_notice_period_and_learn_it(provider: Provider, cloud: Fake) -> None:
+    provider.configure(cloud.config(preemption_notice="60s"))
+    assert 'write "120s" or 0' in provider.test(f"--shape {cloud.shape}", 64)
+    provider.configure(cloud.config(preemption_notice="120s"))
+    provider.test(f"--shape {cloud.shape} --spot")
+    provider.test(f"--shape {cloud.shape}")
+    spot, on_demand = cloud.requests
+    assert spot["scheduling"]["preemptionNoticeDuration"] == {"seconds": "120"}
+    assert login_settings(spot)["yard-preemption-notice-seconds"] == "120"
+    assert "preemption" not in json.dumps([on_demand["scheduling"], login_settings(on_demand)])
+
+
 def test_the_gcp_condition_excludes_the_head() -> None:
     from fake_gcp import condition_allows
 

@@ -118,6 +118,20 @@ async fn gcp_reports_maintenance_and_preemption() {
 }
 
 #[tokio::test]
+async fn gcp_uses_the_notice_period_that_the_provider_has_requested() {
+    let server = MetadataServer::start(&[
+        (GCP_PREEMPTED_PATH, "FALSE"),
+        (GCP_MAINTENANCE_PATH, "NONE"),
+        ("/computeMetadata/v1/instance/attributes/yard-preemption-notice-seconds", "120"),
+    ]);
+    let mut gcp = EventSource::new(CloudProvider::Gcp);
+    assert_eq!(poll_and_summarize(&mut gcp, &server).await, Ok(vec![]));
+    server.set_response(GCP_PREEMPTED_PATH, "TRUE");
+    let events = poll_and_summarize(&mut gcp, &server).await.unwrap();
+    assert_eq!(events, ["Gone GCP preemption in 120"]);
+}
+
+#[tokio::test]
 async fn invalid_oversized_and_late_responses_are_errors() {
     let server = MetadataServer::start(&[(AZURE_NAME_PATH, "vm")]);
     let mut azure = EventSource::new(CloudProvider::Azure);

@@ -15,6 +15,9 @@ use yard_core::provision::{CapacityType, ProviderError};
 const PROTECTED_POINTERS: &[&str] =
     &["/name", "/labels/yard-cluster", "/machineType", "/metadata/items/0", "/disks/0/autoDelete"];
 
+/// The metadata key from which the agent reads the VM's preemption notice period, in seconds.
+const NOTICE_METADATA_KEY: &str = "yard-preemption-notice-seconds";
+
 /// The request ID of a VM's create request, formatted as a UUID. It makes the request idempotent,
 /// and identifies the resulting operation.
 pub(super) fn request_id(key: &VmKey) -> String {
@@ -37,6 +40,7 @@ pub(super) fn create_vm_body(
     let common_settings = &vm_settings.common;
     let provisioning_model = provisioning_model(vm, settings, reservation);
     let is_standard = provisioning_model == "STANDARD";
+    let notice_seconds = vm_settings.preemption_notice_ms / 1_000;
     let subnet = vm_settings.subnet.as_ref().ok_or_else(|| missing_setting("subnet", &vm.pool))?;
     let disk = boot_disk(vm, settings, machine_type)?;
     let policies_json =
@@ -60,6 +64,8 @@ pub(super) fn create_vm_body(
             "automaticRestart": false,
             "provisioningModel": provisioning_model,
             "instanceTerminationAction": (!is_standard).then_some("DELETE"),
+            "preemptionNoticeDuration": (provisioning_model == "SPOT" && notice_seconds > 0)
+                .then(|| json!({"seconds": notice_seconds.to_string()})),
         },
         "reservationAffinity": common_settings.reservation(vm).map(reservation_affinity),
         "resourcePolicies": vm_settings.placement_policy.as_deref().map(policies_json),
@@ -74,6 +80,7 @@ pub(super) fn create_vm_body(
     // agent would create accounts for their users in privileged groups such as `docker`.
     set_default_metadata(&mut body, "block-project-ssh-keys", !vm_settings.allows_project_ssh_keys);
     set_default_metadata(&mut body, "enable-oslogin", vm_settings.uses_os_login);
+    publish_preemption_notice(&mut body);
     // New disks, including those that a patch adds, are deleted with the VM.
     for disk in objects_at(&mut body, "/disks").filter(|disk| disk["source"].is_null()) {
         let pointer_to_disk_itself = "";
@@ -134,6 +141,17 @@ fn boot_disk(
         "provisionedIops": performance.iops.map(|iops| iops.to_string()),
         "labels": common_settings.all_tags(vm),
     }))
+}
+
+/// Copies the notice period, which a patch may have set, to the VM's metadata. The notice itself
+/// does not say when the shutdown begins.
+fn publish_preemption_notice(body: &mut Value) {
+    let seconds = body["scheduling"]["preemptionNoticeDuration"]["seconds"].number_or_zero() as u64;
+    if let Some(Value::Array(items)) = body.pointer_mut("/metadata/items")
+        && seconds > 0
+    {
+        items.push(json!({"key": NOTICE_METADATA_KEY, "value": seconds.to_string()}));
+    }
 }
 
 /// Sets a flag in the VM's metadata, unless the operator's patch has set it.

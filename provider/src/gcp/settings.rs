@@ -15,6 +15,8 @@ use yard_runtime::config::Section;
 const DEFAULT_VISIBILITY_DELAY_MS: u64 = 60_000;
 /// The most local SSDs that Google attaches to a VM on request.
 const LOCAL_SSDS_MAX: u64 = 32;
+/// The only notice period that Google offers for spot VMs, other than none.
+const PREEMPTION_NOTICE_MS: u64 = 120_000;
 
 /// The settings of the `gcp` driver.
 #[derive(Clone, Debug)]
@@ -36,6 +38,8 @@ pub(super) struct VmSettings {
     pub(super) disk_performance: DiskPerformance,
     /// The number of local SSDs, for machine types that include none.
     pub(super) local_ssd_count: u64,
+    /// The time from a spot VM's preemption notice until its shutdown begins.
+    pub(super) preemption_notice_ms: u64,
     pub(super) subnet: Option<String>,
     pub(super) placement_policy: Option<String>,
     /// Whether to request gVNIC, Google's faster alternative to VirtIO networking. This matters
@@ -120,6 +124,7 @@ impl VmSettings {
         section.describe_next_key("Local SSDs, which are billed, for shapes that include none");
         self.local_ssd_count =
             section.number("local_ssds", self.local_ssd_count, 0..=LOCAL_SSDS_MAX);
+        self.read_preemption_notice(section);
         // Google Cloud calls tags *labels*, and restricts their characters.
         let is_invalid_char =
             |c: char| c.is_uppercase() || !(c.is_alphanumeric() || "-_".contains(c));
@@ -163,5 +168,19 @@ impl VmSettings {
         self.uses_os_login = section.flag("os_login", self.uses_os_login);
         section.describe_next_key("Changes to the request that creates a VM");
         override_optional(section, "patch", &mut self.patch, "a JSON Patch or a JSON Merge Patch");
+    }
+
+    fn read_preemption_notice(&mut self, section: &mut Section<'_>) {
+        const KEY: &str = "preemption_notice";
+        section.describe_next_key("Notice before the shutdown of a spot VM: 0 or \"120s\"");
+        let notice_ms =
+            section.duration_ms(KEY, self.preemption_notice_ms, 0..=PREEMPTION_NOTICE_MS);
+        if [0, PREEMPTION_NOTICE_MS].contains(&notice_ms) {
+            self.preemption_notice_ms = notice_ms;
+        } else {
+            let value = yard_common::format_duration(notice_ms);
+            let message = "Google offers no such notice period";
+            section.report_invalid(KEY, &value, message, "write \"120s\" or 0");
+        }
     }
 }
