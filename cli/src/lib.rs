@@ -43,8 +43,8 @@ pub fn main_with_settings(build: BuildInfo, setting_names: &'static [&'static st
 }
 
 /// Runs an internal subprogram, such as a shim, if the first argument names one. Only agents,
-/// launchers and package scripts start these. Call this before any thread starts: a shim must be
-/// single-threaded.
+/// launchers, systemd and package scripts start these. Call this before any thread starts: a shim
+/// must be single-threaded.
 fn run_internal_subprogram(build: BuildInfo) -> Option<ExitCode> {
     let mut arguments = std::env::args_os();
     // Skip this if the program runs as a Slurm command: the first argument of `sbatch` or `srun`
@@ -53,11 +53,10 @@ fn run_internal_subprogram(build: BuildInfo) -> Option<ExitCode> {
         .next()
         .filter(|program| !yard_cli::is_slurm_command(program))
         .and(arguments.next())?;
-    if name == "package" {
-        let result = install::package::run(&Vec::from_iter(arguments), build.version);
-        return Some(
-            result.map_or_else(|failure| report_failure(&failure), |()| ExitCode::SUCCESS),
-        );
-    }
-    yard_agent::run_subprogram(&name, arguments)
+    let result = match name.to_str() {
+        Some("package") => install::package::run(&Vec::from_iter(arguments), build.version),
+        Some("bucket-credentials") => daemon::bucket_credentials::run(&Vec::from_iter(arguments)),
+        _ => return yard_agent::run_subprogram(&name, arguments),
+    };
+    Some(result.map_or_else(|failure| report_failure(&failure), |()| ExitCode::SUCCESS))
 }

@@ -1,5 +1,11 @@
-# The bucket for checkpoints and large outputs, and a key that opens nothing else. The coordinator
-# signs URLs for the nodes, for which it needs a key instead of a role.
+# The bucket for checkpoints and large outputs, and a role that opens nothing else. The head VM
+# assumes that role for the coordinator, which never gets the head VM's own credentials.
+
+locals {
+  # A cluster whose coordinator uses a key has it in bucket.key, and must not lose it by an apply.
+  has_key_file   = try(length(file("${path.module}/bucket.key")) > 0, false)
+  has_bucket_key = coalesce(var.create_bucket_key, local.has_key_file)
+}
 
 resource "aws_s3_bucket" "cluster" {
   bucket_prefix = "${var.name}-"
@@ -14,15 +20,8 @@ resource "aws_s3_bucket_public_access_block" "cluster" {
   restrict_public_buckets = true
 }
 
-resource "aws_iam_user" "bucket" {
-  # User names are shared by all regions, and the bucket's name is unique.
-  name = aws_s3_bucket.cluster.bucket
-}
-
-resource "aws_iam_user_policy" "bucket" {
-  name = "bucket"
-  user = aws_iam_user.bucket.name
-  policy = jsonencode({
+locals {
+  bucket_policy = jsonencode({
     Version = "2012-10-17"
     Statement = [
       {
@@ -39,6 +38,54 @@ resource "aws_iam_user_policy" "bucket" {
   })
 }
 
+resource "aws_iam_role" "bucket" {
+  name_prefix = "${var.name}-bucket-"
+  assume_role_policy = jsonencode({
+    Version = "2012-10-17"
+    Statement = [{
+      Effect    = "Allow"
+      Action    = "sts:AssumeRole"
+      Principal = { AWS = aws_iam_role.provider.arn }
+    }]
+  })
+}
+
+resource "aws_iam_role_policy" "bucket" {
+  name   = "bucket"
+  role   = aws_iam_role.bucket.id
+  policy = local.bucket_policy
+}
+
+resource "aws_iam_role_policy" "assume_bucket_role" {
+  name = "assume-bucket-role"
+  role = aws_iam_role.provider.id
+  policy = jsonencode({
+    Version = "2012-10-17"
+    Statement = [{
+      Effect   = "Allow"
+      Action   = ["sts:AssumeRole"]
+      Resource = [aws_iam_role.bucket.arn]
+    }]
+  })
+}
+
+resource "aws_iam_user" "bucket" {
+  count = local.has_bucket_key ? 1 : 0
+
+  # User names are shared by all regions, and the bucket's name is unique.
+  name = aws_s3_bucket.cluster.bucket
+}
+
+resource "aws_iam_user_policy" "bucket" {
+  count = local.has_bucket_key ? 1 : 0
+
+  name   = "bucket"
+  user   = aws_iam_user.bucket[0].name
+  policy = local.bucket_policy
+}
+
 resource "aws_iam_access_key" "bucket" {
-  user = aws_iam_user.bucket.name
+  count = local.has_bucket_key ? 1 : 0
+
+  user = aws_iam_user.bucket[0].name
 }

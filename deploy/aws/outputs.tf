@@ -18,7 +18,7 @@ locals {
 }
 
 output "cluster_file" {
-  description = "The file for `yard deploy`. Save it in this directory, next to bucket.key."
+  description = "The file for `yard deploy`."
   value = templatefile("${path.module}/cluster.yaml.tftpl", {
     name            = var.name
     admin           = var.admin
@@ -28,6 +28,7 @@ output "cluster_file" {
     region          = var.region
     account         = data.aws_caller_identity.current.account_id
     bucket          = aws_s3_bucket.cluster.bucket
+    bucket_role     = aws_iam_role.bucket.arn
     subnets         = [for zone in local.zones_by_cost : aws_subnet.private[zone].id]
     security_group  = aws_security_group.nodes.id
     image           = local.pool_image
@@ -38,8 +39,8 @@ output "cluster_file" {
 }
 
 output "bucket_key" {
-  description = "The contents of bucket.key."
-  value       = "${aws_iam_access_key.bucket.id}:${aws_iam_access_key.bucket.secret}"
+  description = "The contents of bucket.key. It is empty without `create_bucket_key`."
+  value       = join("", [for key in aws_iam_access_key.bucket : "${key.id}:${key.secret}"])
   sensitive   = true
 }
 

@@ -1,5 +1,12 @@
-# The bucket for checkpoints and large outputs. A key opens a whole storage account, so the bucket
+# The bucket for checkpoints and large outputs. The coordinator gets tokens of the head VM's
+# identity that only Azure Storage accepts. A key would open a whole storage account, so the bucket
 # is the only container of its account.
+
+locals {
+  # A cluster whose coordinator uses a key has it in bucket.key, and must not lose it by an apply.
+  has_key_file   = try(length(file("${path.module}/bucket.key")) > 0, false)
+  has_bucket_key = var.create_bucket && coalesce(var.create_bucket_key, local.has_key_file)
+}
 
 # Its random ID makes the account's name unique in Azure.
 resource "terraform_data" "unique" {}
@@ -18,7 +25,7 @@ resource "azurerm_storage_account" "bucket" {
   account_replication_type        = "LRS"
   min_tls_version                 = "TLS1_2"
   allow_nested_items_to_be_public = false
-  shared_access_key_enabled       = true
+  shared_access_key_enabled       = local.has_bucket_key
 
   network_rules {
     default_action             = "Deny"
@@ -36,4 +43,17 @@ resource "azurerm_storage_container" "bucket" {
   name                  = "cluster"
   storage_account_id    = azurerm_storage_account.bucket[0].id
   container_access_type = "private"
+}
+
+resource "azurerm_role_assignment" "bucket" {
+  for_each = var.create_bucket ? {
+    "Storage Blob Data Contributor" = azurerm_storage_container.bucket[0].id
+    # The keys that sign URLs for the nodes belong to the account. They add no other permission.
+    "Storage Blob Delegator" = azurerm_storage_account.bucket[0].id
+  } : {}
+
+  role_definition_name = each.key
+  scope                = each.value
+  principal_id         = azurerm_linux_virtual_machine.head.identity[0].principal_id
+  principal_type       = "ServicePrincipal"
 }

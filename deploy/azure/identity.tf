@@ -9,7 +9,7 @@ locals {
   role_name_suffix = "(${var.name}, ${var.subscription_id})"
 }
 
-# The pools' VMs have their own group, so that the provider cannot change the head or the bucket.
+# The pools' VMs have their own group, so that the provider cannot change the head VM.
 resource "azurerm_resource_group" "pool_vms" {
   provider = azurerm.pool_vms
   name     = "${var.name}-vms"

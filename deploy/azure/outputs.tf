@@ -7,7 +7,7 @@ locals {
 }
 
 output "cluster_file" {
-  description = "The file for `yard deploy`. Save it in this directory, next to bucket.key."
+  description = "The file for `yard deploy`."
   value = templatefile("${path.module}/cluster.yaml.tftpl", {
     name            = var.name
     admin           = var.admin
@@ -15,6 +15,8 @@ output "cluster_file" {
     private_address = local.head_private_address
     identity_file   = local.has_private_key ? local.private_key_file : null
     container       = one(azurerm_storage_container.bucket[*].name)
+    storage_account = one(azurerm_storage_account.bucket[*].name)
+    evacuated_mib   = max(var.head_disk_gib - 30, 10) * 1024
     subscription    = var.subscription_id
     resource_group  = azurerm_resource_group.pool_vms.name
     region          = var.region
@@ -27,10 +29,11 @@ output "cluster_file" {
 }
 
 output "bucket_key" {
-  description = "The contents of bucket.key. It is empty without a bucket."
+  description = "The contents of bucket.key. It is empty without `create_bucket_key`."
   sensitive   = true
   value = join("", [
     for account in azurerm_storage_account.bucket : "${account.name}:${account.primary_access_key}"
+    if local.has_bucket_key
   ])
 }
 

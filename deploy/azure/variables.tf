@@ -138,3 +138,9 @@ variable "create_bucket" {
   type        = bool
   default     = true
 }
+
+variable "create_bucket_key" {
+  description = "Whether the bucket also has a permanent key. Default: while bucket.key is here."
+  type        = bool
+  default     = null
+}

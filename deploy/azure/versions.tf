@@ -15,6 +15,8 @@ provider "azurerm" {
   subscription_id = var.subscription_id
   # The default registers dozens of unrelated services, which is slow in a new subscription.
   resource_provider_registrations = "core"
+  # The storage account may have no key.
+  storage_use_azuread = true
 
   features {
     storage {

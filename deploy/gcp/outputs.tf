@@ -11,7 +11,7 @@ locals {
 }
 
 output "cluster_file" {
-  description = "The file for `yard deploy`. Save it in this directory, next to bucket.key."
+  description = "The file for `yard deploy`."
   value = templatefile("${path.module}/cluster.yaml.tftpl", {
     name            = var.name
     admin           = var.admin
@@ -19,6 +19,8 @@ output "cluster_file" {
     private_address = google_compute_address.head_private.address
     identity_file   = local.has_private_key ? local.private_key_file : null
     bucket_url      = one(google_storage_bucket.cluster[*].url)
+    bucket_account  = one(google_service_account.bucket[*].email)
+    evacuated_mib   = max(var.head_disk_gib - 30, 10) * 1024
     project         = var.project
     # The provider's zone must not change while it has VMs, and the head's never does.
     default_zone = google_compute_instance.head.zone
@@ -27,11 +29,12 @@ output "cluster_file" {
     image        = coalesce(var.pool_image, local.default_pool_image)
     shapes       = var.pool_shapes
     pool_max     = var.pool_max
+    disk_gib     = var.pool_disk_gib
   })
 }
 
 output "bucket_key" {
-  description = "The contents of bucket.key. It is empty without a bucket."
+  description = "The contents of bucket.key. It is empty without `create_bucket_key`."
   sensitive   = true
   value = join("", [
     for key in google_service_account_key.bucket : base64decode(key.private_key)

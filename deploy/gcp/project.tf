@@ -1,7 +1,7 @@
 # What the other resources need from the project.
 
 resource "google_project_service" "required" {
-  for_each = toset(["cloudresourcemanager", "compute", "iam", "storage"])
+  for_each = toset(["cloudresourcemanager", "compute", "iam", "iamcredentials", "storage"])
 
   service = "${each.key}.googleapis.com"
   # Disabling an API would also affect resources that are not the cluster's.

@@ -135,6 +135,18 @@ variable "pool_max" {
   }
 }
 
+variable "pool_disk_gib" {
+  description = "Size of each pool VM's disk, in GiB. See \"Size the pool's disks\" in the manual."
+  type        = number
+  # Four such disks and the head's fit into the usual SSD quota of 500 GB.
+  default = 100
+
+  validation {
+    condition     = var.pool_disk_gib >= 50 && floor(var.pool_disk_gib) == var.pool_disk_gib
+    error_message = "pool_disk_gib must be a whole number of at least 50."
+  }
+}
+
 variable "pool_image" {
   description = "Image of the pools' VMs. Default: Ubuntu 24.04 with NVIDIA's driver 580."
   type        = string
@@ -156,4 +168,10 @@ variable "force_destroy_bucket" {
   description = "Whether `tofu destroy` deletes the bucket even if it has checkpoints and outputs."
   type        = bool
   default     = true
+}
+
+variable "create_bucket_key" {
+  description = "Whether the bucket also has a permanent key. Default: while bucket.key is here."
+  type        = bool
+  default     = null
 }

@@ -25,7 +25,8 @@ CREATE_FAULTS = "lost", "capacity", "late capacity", "quota"
 class Reply(Exception):
     def __init__(self, body="", status=200, **headers):
         is_text = isinstance(body, str)
-        self.body, self.status = (body if is_text else json.dumps(body)).encode(), status
+        self.body = (body if is_text else json.dumps(body)).encode(errors="surrogateescape")
+        self.status = status
         self.headers = {"Content_Type": "text/xml" if is_text else "application/json"} | headers
 
 
@@ -33,8 +34,9 @@ class Handler(BaseHTTPRequestHandler):
     def serve(self):
         url, size = urlsplit(self.path), int(self.headers.get("Content-Length", 0))
         self.route, self.query = url.path, dict(parse_qsl(url.query))
-        self.body, self.fault = self.rfile.read(size).decode(), None
-        if len(self.body.encode()) < size or not self.headers:
+        data = self.rfile.read(size)
+        self.body, self.fault = data.decode(errors="surrogateescape"), None
+        if len(data) < size or not self.headers:
             return
         self.form = dict(parse_qsl(self.body, keep_blank_values=True))
         reply = self.server.cloud.respond(self)
@@ -46,7 +48,7 @@ class Handler(BaseHTTPRequestHandler):
                 self.end_headers()
                 self.wfile.write(reply.body)
 
-    do_GET = do_PUT = do_POST = do_DELETE = serve
+    do_GET = do_HEAD = do_PUT = do_POST = do_DELETE = serve
 
     def log_message(self, *_):
         pass

@@ -25,6 +25,7 @@ printf '[Service]\\nEnvironment=YARD_FAKE_NVML=/etc/fake-gpus\\n' \\
 printf '#!/bin/sh\\necho "$(id -un) has $CUDA_VISIBLE_DEVICES"\\n' >/usr/bin/nvidia-smi
 chmod 755 /usr/bin/nvidia-smi
 install -D -m 644 /dev/null /usr/lib/python3/dist-packages/ensurepip.py
+touch /usr/bin/g++ /usr/bin/python3-config && chmod 755 /usr/bin/g++ /usr/bin/python3-config
 """
 
 

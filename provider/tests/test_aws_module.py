@@ -16,7 +16,7 @@ import pytest
 import yaml
 from fake import Fake
 from harness import Provider, until, yard
-from modules import REPOSITORY, start_provider
+from modules import REPOSITORY, start_provider, to_toml
 
 HEAD_IMAGE = "/aws/service/canonical/ubuntu/server/24.04/stable/current/amd64/hvm/ebs-gp3/ami-id"
 POOL_IMAGE = (
@@ -52,7 +52,7 @@ class Account:
 
     def __init__(self, url: str, directory: Path) -> None:
         self.url, self.directory = url, directory
-        left_out = shutil.ignore_patterns(".terraform*", "*.tfstate*", "*.tfvars")
+        left_out = shutil.ignore_patterns(".terraform*", "*.tfstate*", "*.tfvars", "bucket.key")
         shutil.copytree(REPOSITORY / "deploy/aws", directory, ignore=left_out)
         endpoints = "\n".join(f'{name} = "{url}"' for name in [*INVENTORY, "ssm", "sts"])
         (directory / "moto_override.tf").write_text(OVERRIDE % (url, endpoints))
@@ -162,7 +162,8 @@ def test_the_aws_module_serves_a_pool_and_leaves_nothing(
     before = account.inventory()
     account.tofu("init", f"-plugin-dir={os.environ['YARD_TOFU']}/plugins")
     account.tofu("apply", "-auto-approve")
-    assert [call for call, items in account.inventory().items() if items == before[call]] == []
+    unchanged = [call for call, items in account.inventory().items() if items == before[call]]
+    assert unchanged == ["list_users"]
     cluster = yaml.safe_load(account.tofu("output", "-raw", "cluster_file"))
     assert cluster["ssh"]["identity_file"] == "~/.ssh/id_ed25519"
 
@@ -197,8 +198,14 @@ def test_the_aws_module_serves_a_pool_and_leaves_nothing(
     assert cloud.live() == [head]
     provider.kill()
 
-    s3 = account.client("s3", account.tofu("output", "-raw", "bucket_key"))
-    bucket = cluster["coordinator"]["config"]["bucket"]["url"].split("/")[2]
+    table = cluster["coordinator"]["config"]["bucket"]
+    table |= {"metadata_endpoint": cloud.url, "iam_endpoint": account.url}
+    (config := account.directory / "coordinator.toml").touch(0o644)
+    config.write_text(to_toml({"bucket": table}))
+    key = "{name}:{secret}:{token}".format(**json.loads(yard(f"bucket-credentials {config}")))
+    with pytest.raises(ClientError, match="AccessDenied|UnauthorizedOperation"):
+        account.client("ec2", key).run_instances(ImageId="ami-0000000b", MinCount=1, MaxCount=1)
+    s3, bucket = account.client("s3", key), table["url"].split("/")[2]
     s3.put_object(Bucket=bucket, Key="yard/checkpoint", Body=b"weights")
     assert s3.get_object(Bucket=bucket, Key="yard/checkpoint")["Body"].read() == b"weights"
     with pytest.raises(ClientError, match="AccessDenied"):

@@ -11,7 +11,8 @@ from pathlib import Path
 
 import pytest
 import yaml
-from fake import EXAMPLES, Fake, Handler, Reply
+from fake import EXAMPLES, Fake
+from fake_bucket import Bucket
 from harness import Provider, until, yard
 from lab import Lab
 from modules import (
@@ -46,8 +47,6 @@ def test_a_guide_orders_spot_gpus_with_a_price(
     (module / "cluster.yaml").write_bytes(
         (REPOSITORY / f"deploy/{cloud.name}/tests/cluster.yaml").read_bytes()
     )
-    (module / "bucket.key").touch(0o600)
-    (module / "bucket.key").write_bytes(bucket_key(cloud))
     (tmp_path / "ssh").write_text("#!/bin/sh\necho no such host >&2\nexit 255\n")
     (tmp_path / "ssh").chmod(0o755)
     monkeypatch.setenv("PATH", f"{tmp_path}:{os.environ['PATH']}")
@@ -68,27 +67,12 @@ def test_a_guide_orders_spot_gpus_with_a_price(
     provider.empty()
 
 
-class Bucket(Fake):
-    """Accepts the coordinator's access check. The guides' jobs are too small for the bucket."""
-
-    def handle(self, request: Handler) -> None:
-        assert request.command == "PUT" and request.headers["Authorization"]
-        self.requests.append(request.route)
-        raise Reply(ETag='"1"')
-
-
 @pytest.fixture
 def lab(tmp_path: Path) -> Iterator[Lab]:
     hosts = Lab(tmp_path)
     with hosts.cleanup:
         hosts.start()
         yield hosts
-
-
-def bucket_key(cloud: Fake) -> bytes:
-    if cloud.name != "gcp":
-        return b"name:c2VjcmV0"
-    return Path(cloud.keys["key_file"]).read_bytes()
 
 
 @pytest.mark.slow
@@ -103,7 +87,9 @@ def test_a_guide_works_as_written(
     redirect_provider(cluster_file, cloud, "127.0.0.1:9")
     # The containers see this machine's disks in /sys.
     cluster_file["provider"]["config"]["first_boot"]["local_disks"] = "never"
-    cluster_file["coordinator"]["config"]["bucket"] |= {"endpoint": bucket.url, "allow_http": True}
+    # The fake serves only S3, so every cloud gets the bucket of the AWS module.
+    s3_table = mock_output("aws")["coordinator"]["config"]["bucket"]
+    cluster_file["coordinator"]["config"]["bucket"] = bucket.redirect(s3_table)
     [head] = cluster_file["hosts"]
     login, address = head["host"].split("@")[0], lab.hosts("address", "head")
     head |= {"host": f"{login}@{address}", "address": address}
@@ -111,7 +97,6 @@ def test_a_guide_works_as_written(
     lab.hosts("root", "head", "sh", "-c", rename)
     module = f"trainyard/deploy/{cloud.name}"
     lab.write(f"{module}/cluster.yaml", yaml.safe_dump(cluster_file).encode())
-    lab.write(f"{module}/bucket.key", bucket_key(cloud))
     for name in "job.yaml", "train.py":
         lab.write(f"trainyard/examples/pool/{name}", (EXAMPLES / "pool" / name).read_bytes())
 
@@ -128,4 +113,5 @@ def test_a_guide_works_as_written(
     lab.type(cloud, module, teardown, answer=f"{cluster_file['name']}\n")
     assert cloud.resources() == []
     find = "find /etc/yard /var/lib/yard /usr/local/bin -type f 2>/dev/null; nft list ruleset"
+    find += "; find /etc/systemd/system /run -maxdepth 2 -name 'yard-bucket*'"
     assert lab.hosts("root", "head", "sh", "-c", find) == ""

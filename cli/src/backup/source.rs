@@ -56,6 +56,7 @@ fn open_url(text: &str, settings: Option<BucketSettings>) -> Result<Source, Fail
         let fix = "add the [bucket] table to /etc/yard/coordinator.toml, or pass --config FILE";
         Failure::new(exit::FAILED, message, fix)
     })?;
+    let settings = settings.without_credentials_socket();
     let (found_tx, found_rx) = mpsc::channel();
     let (part_tx, part_rx) = mpsc::sync_channel(1);
     let download = async move {

@@ -58,6 +58,7 @@ async fn open_bucket(config_file: &Path, cluster: Option<&str>) -> Result<Bucket
         let message = format!("{} has no [bucket] table", config_file.display());
         Failure::new(exit::USAGE, message, "add the table: docs/operating/bucket.md")
     })?;
+    let settings = settings.without_credentials_socket();
     let clusters = Bucket::list_clusters(settings.clone(), Arc::new(SystemEnv)).await;
     let clusters = clusters.map_err(bucket_failure)?;
     let is_selected = |id: &&ClusterId| cluster.is_none_or(|cluster| id.to_string() == cluster);

@@ -2,6 +2,7 @@
 
 pub(crate) mod address;
 pub(crate) mod agent;
+pub(crate) mod bucket_credentials;
 pub(crate) mod coordinator;
 pub(crate) mod extract;
 mod extract_bucket;

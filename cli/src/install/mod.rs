@@ -12,11 +12,13 @@
 //! | `service` | the steps that the provider and the portal share |
 //! | `provider`, `portal` | the installation of each of these services |
 //! | `metadata` | the firewall rule that protects the cloud identity of a provider's host |
+//! | `bucket_socket` | the socket that gives a coordinator credentials for only its bucket |
 //! | `py_spy` | the copy of `py-spy` next to the program |
 //! | `systemd` | calls of `systemctl` |
 //! | `remove` | the `uninstall` commands |
 
 pub(crate) mod account;
+mod bucket_socket;
 mod layout;
 mod metadata;
 mod mounts;
@@ -238,6 +240,9 @@ pub(crate) fn install_coordinator(args: &InstallArgs, user: Option<&str>) -> Res
         },
     ]);
     steps.extend(layout.unit_steps(&args.root, Daemon::Coordinator, unit_text));
+    if let Some(socket) = options.bucket.as_ref().and_then(|bucket| bucket.credentials_socket()) {
+        steps.extend(bucket_socket::install_steps(socket, paths, &user)?);
+    }
     let has_identity = unit::coordinator_identity_file(&options.data_dir).exists();
     let exit_code = install(args, layout, Daemon::Coordinator, paths, steps, has_identity)?;
     if !is_new_config && options.user.is_none() {
@@ -311,6 +316,9 @@ fn install(
         (None, Daemon::Agent) | (_, Daemon::Provider | Daemon::Portal) => {}
     }
     let Some(has_changed) = apply_or_print_steps(args, layout, paths, steps)? else { return Ok(0) };
+    if daemon == Daemon::Coordinator {
+        bucket_socket::activate()?;
+    }
     let unit_name = daemon.unit_name();
     if !has_identity {
         print_message(&format!(

@@ -5,7 +5,7 @@
 //! its paths first, and keeps foreign files.
 
 use super::layout::Layout;
-use super::{Daemon, check_privileges, has_unit, install_paths, systemd};
+use super::{Daemon, bucket_socket, check_privileges, has_unit, install_paths, systemd};
 use crate::daemon::{agent, coordinator};
 use crate::purge::{self, Target};
 use std::path::{Path, PathBuf};
@@ -115,6 +115,7 @@ pub(crate) fn uninstall_coordinator(args: &UninstallArgs) -> Result<u8, Failure>
     print_data_deletion_summary(args, &config_path, data_dir, &contents, &targets)?;
     confirm("Continue?", args.yes)?;
     stop_and_disable(Daemon::Coordinator)?;
+    bucket_socket::remove()?;
     remove_unit(Daemon::Coordinator)?;
     if args.purge {
         // A reset checks that no coordinator runs, and deletes the keys and certificates first.

@@ -271,7 +271,7 @@ fn start_settings(
 
 /// The sandbox of a service that needs only its directory and the network. It omits
 /// `MemoryDenyWriteExecute`, because the service may run interpreters with a JIT compiler.
-const SERVICE_SANDBOX: &str = "\
+pub(super) const SERVICE_SANDBOX: &str = "\
 CapabilityBoundingSet=
 NoNewPrivileges=yes
 ProtectSystem=strict

@@ -15,8 +15,11 @@ coordinator:
     bucket:
       url: s3://yard-1/yard
       region: us-east-1
-      credentials_file: /etc/yard/bucket.key
-  files: { bucket.key: ./bucket.key }
+      credentials: instance-role
+      metadata_endpoint: http://169.254.169.254
+      identity: arn:aws:iam::123456789012:role/yard-bucket
+      # The coordinator cannot reach the metadata service, and so cannot create VMs.
+      credentials_socket: /run/yard-bucket.sock
 provider:
   name: aws
   restrict_metadata: true
@@ -40,10 +43,11 @@ pools:
     spot: true
     max: 4
     create_accounts: true
-    # Jobs with `python:` need this package, which Ubuntu does not install by default.
+    # `python:` needs venv. Triton and torch.compile need a compiler and Python's headers.
     setup_command: >-
-      python3 -c 'import ensurepip' || { apt-get update &&
-      NEEDRESTART_SUSPEND=1 apt-get install -y -o DPkg::Lock::Timeout=300 python3-venv; }
+      python3 -c 'import ensurepip' && command -v g++ && command -v python3-config ||
+      { apt-get update && NEEDRESTART_SUSPEND=1 apt-get install -y -o DPkg::Lock::Timeout=300
+      python3-venv python3-dev build-essential; }
     price:
       g6.xlarge: 0.35
       g4dn.xlarge: 0.22

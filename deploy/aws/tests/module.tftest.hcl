@@ -35,6 +35,11 @@ override_resource {
   values = { id = "sg-0000000b" }
 }
 
+override_resource {
+  target = aws_iam_role.bucket
+  values = { arn = "arn:aws:iam::123456789012:role/yard-bucket", id = "yard-bucket" }
+}
+
 variables {
   ssh_cidrs           = ["198.51.100.7/32"]
   ssh_public_key_file = "tests/key.pub"
@@ -88,8 +93,18 @@ run "defaults" {
     error_message = "The output differs from tests/cluster.yaml:\n${output.cluster_file}"
   }
   assert {
-    condition     = output.bucket_key == "KEY:SECRET" && !strcontains(output.cluster_file, "SECRET")
-    error_message = "Only bucket_key may have the key, as KEY_ID:SECRET_KEY."
+    condition     = output.bucket_key == "" && length(aws_iam_user.bucket) == 0
+    error_message = "An organization may forbid IAM users."
+  }
+  assert {
+    condition = alltrue([
+      one(jsondecode(aws_iam_role.bucket.assume_role_policy).Statement).Principal
+      == { AWS = aws_iam_role.provider.arn },
+      one(jsondecode(aws_iam_role_policy.assume_bucket_role.policy).Statement).Resource
+      == [aws_iam_role.bucket.arn],
+      aws_iam_role_policy.bucket.role == "yard-bucket",
+    ])
+    error_message = "Only the head VM may assume the bucket's role, and it may assume no other."
   }
   assert {
     condition = alltrue([
@@ -124,10 +139,10 @@ run "defaults" {
     error_message = "The role must name its actions, and the resources that it changes."
   }
   assert {
-    condition = flatten(jsondecode(aws_iam_user_policy.bucket.policy).Statement[*].Resource) == [
+    condition = flatten(jsondecode(aws_iam_role_policy.bucket.policy).Statement[*].Resource) == [
       "arn:aws:s3:::yard-1", "arn:aws:s3:::yard-1/*",
     ]
-    error_message = "The bucket's key must open only that bucket."
+    error_message = "The bucket's role must open only that bucket."
   }
   assert {
     condition = alltrue([
@@ -157,5 +172,15 @@ run "a_new_image_and_other_zones_keep_the_head" {
       aws_instance.head.ami == "ami-12345678" && aws_subnet.public.availability_zone == "us-east-1b"
     )
     error_message = "A later apply must not replace the head VM."
+  }
+}
+
+run "with_a_key" {
+  variables {
+    create_bucket_key = true
+  }
+  assert {
+    condition     = output.bucket_key == "KEY:SECRET" && !strcontains(output.cluster_file, "SECRET")
+    error_message = "Only bucket_key may have the key, as KEY_ID:SECRET_KEY."
   }
 }

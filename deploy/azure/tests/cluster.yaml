@@ -14,8 +14,11 @@ coordinator:
   config:
     bucket:
       url: az://cluster/yard
-      credentials_file: /etc/yard/bucket.key
-  files: { bucket.key: ./bucket.key }
+      credentials: managed-identity
+      metadata_endpoint: http://169.254.169.254
+      account: yard1
+      # The coordinator cannot reach the metadata service, and so cannot create VMs.
+      credentials_socket: /run/yard-bucket.sock
 provider:
   name: azure
   restrict_metadata: true
@@ -40,9 +43,10 @@ pools:
     spot: true
     max: 4
     create_accounts: true
-    # Jobs with `python:` need this package, which Ubuntu does not install by default.
+    # `python:` needs venv. Triton and torch.compile need a compiler and Python's headers.
     setup_command: >-
-      python3 -c 'import ensurepip' || { apt-get update &&
-      NEEDRESTART_SUSPEND=1 apt-get install -y -o DPkg::Lock::Timeout=300 python3-venv; }
+      python3 -c 'import ensurepip' && command -v g++ && command -v python3-config ||
+      { apt-get update && NEEDRESTART_SUSPEND=1 apt-get install -y -o DPkg::Lock::Timeout=300
+      python3-venv python3-dev build-essential; }
     price:
       Standard_NC24ads_A100_v4: 0.75

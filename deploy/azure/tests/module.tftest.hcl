@@ -41,6 +41,11 @@ mock_provider "azurerm" {
       primary_access_key = "SECRET"
     }
   }
+  mock_resource "azurerm_storage_container" {
+    defaults = {
+      id = "/subscriptions/s/resourceGroups/g/providers/Microsoft.Storage/storageAccounts/a/blobServices/default/containers/cluster"
+    }
+  }
 }
 
 mock_provider "azurerm" {
@@ -89,12 +94,23 @@ run "invalid_variables_are_refused" {
 
 run "defaults" {
   assert {
-    condition     = output.cluster_file == file("tests/cluster.yaml")
+    # The account's name is random.
+    condition = (
+      replace(output.cluster_file, "/yard[0-9a-f]{8}/", "yard1") == file("tests/cluster.yaml")
+    )
     error_message = "The output differs from tests/cluster.yaml:\n${output.cluster_file}"
   }
   assert {
-    condition     = can(regex("^yard[0-9a-f]{8}:SECRET$", output.bucket_key))
-    error_message = "bucket_key must be ACCOUNT:ACCOUNT_KEY."
+    condition = (
+      output.bucket_key == "" && !azurerm_storage_account.bucket[0].shared_access_key_enabled
+    )
+    error_message = "An organization may forbid account keys."
+  }
+  assert {
+    condition = {
+      for role, assignment in azurerm_role_assignment.bucket : role => basename(assignment.scope)
+    } == { "Storage Blob Data Contributor" = "cluster", "Storage Blob Delegator" = "a" }
+    error_message = "The head VM may use only the blobs of the container."
   }
   assert {
     condition = alltrue([
@@ -153,6 +169,20 @@ run "defaults" {
   }
 }
 
+run "with_a_key" {
+  variables {
+    create_bucket_key = true
+  }
+  assert {
+    condition     = can(regex("^yard[0-9a-f]{8}:SECRET$", output.bucket_key))
+    error_message = "bucket_key must be ACCOUNT:ACCOUNT_KEY."
+  }
+  assert {
+    condition     = azurerm_storage_account.bucket[0].shared_access_key_enabled
+    error_message = "The account must accept its key."
+  }
+}
+
 run "another_key_keeps_the_head" {
   command = plan
   variables {
@@ -179,14 +209,21 @@ run "the_longest_name_fits" {
 run "without_a_bucket" {
   variables {
     create_bucket = false
+    head_disk_gib = 2030
     pool_shapes = [
       { name = "Standard_NC40ads_H100_v5", price = 2 },
       { name = "Standard_NC24ads_A100_v4", price = 0.75 },
     ]
   }
   assert {
-    condition     = output.bucket_key == "" && !strcontains(output.cluster_file, "bucket")
+    condition     = output.bucket_key == "" && !strcontains(output.cluster_file, "bucket.")
     error_message = "The outputs must not refer to a bucket."
+  }
+  assert {
+    condition = (
+      yamldecode(output.cluster_file).coordinator.config == { evacuated_mib = 2000 * 1024 }
+    )
+    error_message = "Checkpoints must be able to use the head VM's disk."
   }
   assert {
     condition     = yamldecode(output.cluster_file).pools.gpu.shape == var.pool_shapes[*].name

@@ -14,8 +14,11 @@ coordinator:
   config:
     bucket:
       url: gs://yard-1/yard
-      credentials_file: /etc/yard/bucket.key
-  files: { bucket.key: ./bucket.key }
+      credentials: attached-service-account
+      metadata_endpoint: http://169.254.169.254
+      identity: yard-bucket@yard-lab.iam.gserviceaccount.com
+      # The coordinator cannot reach the metadata service, and so cannot create VMs.
+      credentials_socket: /run/yard-bucket.sock
 provider:
   name: gcp
   restrict_metadata: true
@@ -30,8 +33,9 @@ provider:
       metadata_endpoint: http://169.254.169.254
       subnet: projects/yard-lab/regions/us-central1/subnetworks/vms
       image: "projects/ubuntu-os-accelerator-images/global/images/family/ubuntu-accelerator-2404-amd64-with-nvidia-580"
-      # Four such disks and the head's fit into the usual SSD quota of 500 GB.
+      # Large checkpoints need more: see "Size the pool's disks" in docs/operating/clouds.md.
       disk: 100GiB
+      preemption_notice: 120s
 pools:
   gpu:
     provider: gcp
@@ -40,9 +44,10 @@ pools:
     spot: true
     max: 4
     create_accounts: true
-    # Jobs with `python:` need this package, which Ubuntu does not install by default.
+    # `python:` needs venv. Triton and torch.compile need a compiler and Python's headers.
     setup_command: >-
-      python3 -c 'import ensurepip' || { apt-get update &&
-      NEEDRESTART_SUSPEND=1 apt-get install -y -o DPkg::Lock::Timeout=300 python3-venv; }
+      python3 -c 'import ensurepip' && command -v g++ && command -v python3-config ||
+      { apt-get update && NEEDRESTART_SUSPEND=1 apt-get install -y -o DPkg::Lock::Timeout=300
+      python3-venv python3-dev build-essential; }
     price:
       g2-standard-4: 0.35

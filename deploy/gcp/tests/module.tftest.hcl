@@ -30,6 +30,7 @@ override_resource {
   target = google_service_account.bucket
   values = {
     name   = "projects/yard-lab/serviceAccounts/yard-bucket@yard-lab.iam.gserviceaccount.com"
+    email  = "yard-bucket@yard-lab.iam.gserviceaccount.com"
     member = "serviceAccount:yard-bucket@yard-lab.iam.gserviceaccount.com"
   }
 }
@@ -57,11 +58,12 @@ run "invalid_variables_are_refused" {
     head_disk_gib       = 8
     pool_shapes         = []
     pool_max            = 0
+    pool_disk_gib       = 10
     pool_image          = "Ubuntu 24.04"
   }
   expect_failures = [
     var.project, var.ssh_cidrs, var.ssh_public_key_file, var.name, var.admin, var.head_size,
-    var.head_disk_gib, var.pool_shapes, var.pool_max, var.pool_image,
+    var.head_disk_gib, var.pool_shapes, var.pool_max, var.pool_disk_gib, var.pool_image,
   ]
 }
 
@@ -79,8 +81,19 @@ run "defaults" {
     error_message = "The output differs from tests/cluster.yaml:\n${output.cluster_file}"
   }
   assert {
-    condition     = jsondecode(output.bucket_key).private_key == "SECRET"
-    error_message = "bucket_key must be the JSON key."
+    condition     = output.bucket_key == "" && length(google_service_account_key.bucket) == 0
+    error_message = "An organization may forbid keys."
+  }
+  assert {
+    condition = {
+      for key, grant in google_service_account_iam_member.bucket :
+      one(google_project_iam_custom_role.bucket[key].permissions) =>
+      [regex("yard-\\w+@", grant.member), regex("yard-\\w+@", grant.service_account_id)]
+      } == {
+      "iam.serviceAccounts.getAccessToken" = ["yard-provider@", "yard-bucket@"]
+      "iam.serviceAccounts.signBlob"       = ["yard-bucket@", "yard-bucket@"]
+    }
+    error_message = "The bucket's account must have no permission on the provider's."
   }
   assert {
     condition = alltrue([
@@ -144,10 +157,23 @@ run "defaults" {
       google_storage_bucket.cluster[0].public_access_prevention == "enforced",
       google_storage_bucket.cluster[0].soft_delete_policy[0].retention_duration_seconds == 0,
       strcontains(google_storage_bucket_iam_member.cluster[0].member, ":yard-bucket@"),
-      strcontains(google_service_account_key.bucket[0].service_account_id, "/yard-bucket@"),
       strcontains(google_project_iam_member.provider.member, ":yard-provider@"),
     ])
-    error_message = "The bucket must be private, and its key must open nothing else."
+    error_message = "The bucket must be private, and its account must open nothing else."
+  }
+}
+
+run "with_a_key" {
+  variables {
+    create_bucket_key = true
+  }
+  assert {
+    condition     = jsondecode(output.bucket_key).private_key == "SECRET"
+    error_message = "bucket_key must be the JSON key."
+  }
+  assert {
+    condition     = can(regex("/yard-bucket@", google_service_account_key.bucket[0].service_account_id))
+    error_message = "The key must open only the bucket."
   }
 }
 
@@ -172,13 +198,21 @@ run "other_zones_keep_the_head" {
 run "without_a_bucket" {
   variables {
     create_bucket = false
+    head_disk_gib = 2030
+    pool_disk_gib = 1000
   }
   assert {
-    condition     = output.bucket_key == "" && !strcontains(output.cluster_file, "bucket")
+    condition     = output.bucket_key == "" && !strcontains(output.cluster_file, "bucket.")
     error_message = "The outputs must not refer to a bucket."
   }
   assert {
-    condition     = length(google_service_account_key.bucket) == 0
-    error_message = "An organization may forbid keys."
+    condition = (
+      yamldecode(output.cluster_file).coordinator.config == { evacuated_mib = 2000 * 1024 }
+    )
+    error_message = "Checkpoints must be able to use the head VM's disk."
+  }
+  assert {
+    condition     = yamldecode(output.cluster_file).provider.config.gcp.disk == "1000GiB"
+    error_message = "The pool's disks must have the size of pool_disk_gib."
   }
 }

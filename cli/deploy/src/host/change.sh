@@ -225,6 +225,9 @@ list_service_files() {
     "/etc/systemd/system/multi-user.target.wants/yard-$1.service" \
     "$site_drop_in" "$site_environment" "$site_ca"
   [ "$1" != agent ] || list_existing /etc/systemd/logind.conf.d/50-yard.conf
+  [ "$1" != coordinator ] || list_existing /etc/systemd/system/yard-bucket-credentials.socket \
+    /etc/systemd/system/yard-bucket-credentials@.service \
+    /etc/systemd/system/multi-user.target.wants/yard-bucket-credentials.socket
 }
 
 # list_remaining_files: prints what remove_metadata_rule and remove_remaining_files delete.

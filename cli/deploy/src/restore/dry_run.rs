@@ -38,6 +38,14 @@ pub(super) fn verify(
         let backup = backup::fetch_and_verify(deployment, target, source, options)?;
         return Ok(Some(backup.summary));
     }
+    // On this computer, the metadata service would be that of another VM, or of none.
+    let bucket = backup::planned_bucket(deployment, target);
+    let uses_identity = bucket.is_some_and(|bucket| bucket.get("metadata_endpoint").is_some());
+    if uses_identity && matches!(source, Source::Bucket(_)) {
+        let reason = "only the coordinator's host has credentials for the bucket";
+        deployment.console.warn(&format!("the backup and its key are not verified: {reason}"));
+        return Ok(None);
+    }
     // Only the Linux build can read backups.
     if !cfg!(target_os = "linux") {
         deployment.console.warn("the backup and its key are not verified: that needs Linux");
