@@ -35,7 +35,7 @@ pub(super) struct State {
     pub(super) throttled_count: usize,
     pub(super) retry_after_seconds: u64,
     /// The path and query of each request.
-    pub(super) requests: Vec<String>,
+    pub(super) targets: Vec<String>,
     /// The expiry of each credential. A name begins with `vm`, `bucket` or `key`.
     credentials: BTreeMap<String, Instant>,
     objects: BTreeMap<String, String>,
@@ -73,7 +73,7 @@ impl FakeCloud {
 
     /// The number of requests whose path or query contains `part`.
     pub(super) fn count(&self, part: &str) -> usize {
-        self.state().requests.iter().filter(|request| request.contains(part)).count()
+        self.state().targets.iter().filter(|request| request.contains(part)).count()
     }
 }
 
@@ -93,7 +93,7 @@ async fn serve(stream: TcpStream, state: Arc<Mutex<State>>) -> Option<()> {
     let request = Request { method: method.into(), url, headers, body };
     let response = {
         let mut state = state.lock();
-        state.requests.push(target.into());
+        state.targets.push(target.into());
         let (status, body) = match state.respond(&request) {
             Ok(body) => (200, body),
             Err(status) => (status, "<Error><Message>Refused.</Message></Error>".into()),
