@@ -354,4 +354,5 @@ class Cloud(Fake):
             REGION, "i-1", self.role_arn, None, 3600, None
         )
         keys = {"AccessKeyId": role.access_key_id, "SecretAccessKey": role.secret_access_key}
+        keys["Expiration"] = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(time.time() + 3600))
         return keys | {"Code": "Success", "Token": role.session_token}
