@@ -199,6 +199,11 @@ def test_the_aws_module_serves_a_pool_and_leaves_nothing(
     provider.kill()
 
     table = cluster["coordinator"]["config"]["bucket"]
+    # In AWS, a role as the principal stands for its sessions. moto needs the session's own ARN.
+    bucket_role = cloud.iam.get_role_by_arn(table["identity"])
+    session = f"arn:aws:sts::{cloud.settings['account']}:assumed-role/{role.name}/i-1"
+    trust_policy = bucket_role.assume_role_policy_document
+    bucket_role.assume_role_policy_document = trust_policy.replace(role.arn, session)
     table |= {"metadata_endpoint": cloud.url, "iam_endpoint": account.url}
     (config := account.directory / "coordinator.toml").touch(0o644)
     config.write_text(to_toml({"bucket": table}))
