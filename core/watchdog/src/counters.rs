@@ -191,7 +191,12 @@ impl Counters {
             return Some(TrainingStatus { epoch: Some(value), ..status });
         }
         let epoch = epoch.filter(|_| counter.is_per_epoch());
-        let shown_epoch = self.shown_epoch.filter(|_| epoch == self.announced_epoch).or(epoch);
+        // The next epoch may have been announced before its first step.
+        let as_announced = |epoch: u64| {
+            let epochs_behind = self.announced_epoch?.checked_sub(epoch)?;
+            self.shown_epoch?.checked_sub(epochs_behind)
+        };
+        let shown_epoch = epoch.and_then(as_announced).or(epoch);
         let total_steps = counter.key.total;
         // The value of a counter that starts again tells nothing without an epoch or a total.
         let step = (counter.step().is_some() || total_steps.is_some()).then_some(value);

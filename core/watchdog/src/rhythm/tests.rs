@@ -192,6 +192,16 @@ fn users_see_the_position_of_a_bar_that_starts_again_in_each_epoch() {
 }
 
 #[test]
+fn the_announcement_of_the_next_epoch_does_not_change_the_shown_one() {
+    let mut attempt = Attempt::default();
+    attempt.print(1_000, "Epoch 1/26\n");
+    for epoch in 2..=5 {
+        attempt.print(1_000, &format!("4/4 - 1s - 9ms/step - loss: 0.4\nEpoch {epoch}/26\n"));
+    }
+    assert_eq!(shown(&attempt.tracker), (Some(4), Some(4), Some(4), Some("0.4".into())));
+}
+
+#[test]
 fn users_see_the_step_and_the_loss_as_the_job_shows_them() {
     let loss = || Some("0.4".to_string());
     for (template, expected) in [
