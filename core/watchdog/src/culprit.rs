@@ -13,7 +13,7 @@ pub(crate) enum Reason {
     Stopped,
     /// It is absent from the communication: other ranks communicate, and it does not.
     Absent,
-    /// It has exited, and all remaining ranks communicate.
+    /// It has exited or is in `MPI_Finalize`, and all remaining ranks communicate.
     Exited,
     /// All remaining ranks communicate, and it is behind or in a different call.
     Mismatched,
@@ -59,6 +59,12 @@ pub(crate) fn find(observation: &Observation) -> Option<(&RankSummary, Reason)> 
         return None;
     }
     if let Some(first) = exited.first().filter(|_| exited.len() <= communicating.len()) {
+        return Some((first, Reason::Exited));
+    }
+    // A Python rank that has raised an exception waits there, instead of exiting.
+    let finalizing = select(|summary| summary.location.function == "MPI_Finalize");
+    if let Some(first) = finalizing.first().filter(|_| finalizing.len() * 2 <= communicating.len())
+    {
         return Some((first, Reason::Exited));
     }
     // A rank that makes an extra collective call waits alone, while the others finish.

@@ -101,6 +101,15 @@ fn exited_and_lagging_ranks_are_named() {
 }
 
 #[test]
+fn a_rank_that_finalizes_mpi_while_others_are_in_a_collective_has_left() {
+    let finalize = || mpi("PMPI_Finalize", "nanosleep");
+    let reduce = || mpi("PMPI_Allreduce", "poll");
+    assert_eq!(culprit_rank([reduce(), finalize()]), Some(1));
+    assert_eq!(culprit_rank([finalize(), reduce(), finalize()]), Some(1));
+    assert_eq!(culprit_rank([finalize(), finalize()]), None);
+}
+
+#[test]
 fn unanswered_nodes_are_reported_and_prevent_a_guess() {
     let mut probes = answers([90, 212, 212, 90, 90].map(|line| frozen(all_reduce(line))));
     probes[3].probe = Err("the node does not answer".into());
