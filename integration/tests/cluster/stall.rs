@@ -106,7 +106,9 @@ fn stalled_gang_is_flagged_and_its_outlier_rank_is_named() {
         let result = cluster.yard(args).run_ok();
         assert!(result.stdout.contains(expected), "{expected:?} is not in {result}");
     };
-    assert_prints(&["ls"], "  silent ");
+    // The watchdog may already have examined the stacks.
+    let listing = cluster.yard(&["ls"]).run_ok().stdout;
+    assert!(listing.contains("  silent ") || listing.contains("  hung "), "{listing}");
     assert_prints(&["why", &job.to_string()], "no rank wrote, computed or moved anything for");
 
     // The job stays flagged across restarts of the coordinator and an agent, and the stall event is
