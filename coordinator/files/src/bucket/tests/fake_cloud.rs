@@ -92,17 +92,17 @@ async fn serve(stream: TcpStream, state: Arc<Mutex<State>>) -> Option<()> {
     let body = String::from_utf8(body).unwrap();
     let request = Request { method: method.into(), url, headers, body };
     let response = {
-        let mut state = state.lock();
-        state.targets.push(target.into());
-        let (status, body) = match state.respond(&request) {
+        let mut cloud = state.lock();
+        cloud.targets.push(target.into());
+        let (status, body) = match cloud.respond(&request) {
             Ok(body) => (200, body),
             Err(status) => (status, "<Error><Message>Refused.</Message></Error>".into()),
         };
-        let date = state.now().strftime("%a, %d %b %Y %H:%M:%S GMT");
+        let date = cloud.now().strftime("%a, %d %b %Y %H:%M:%S GMT");
         format!(
             "HTTP/1.1 {status} -\r\nconnection: close\r\ndate: {date}\r\nlast-modified: {date}\r\n\
              etag: \"1\"\r\nretry-after: {}\r\ncontent-length: {}\r\n\r\n{body}",
-            state.retry_after_seconds,
+            cloud.retry_after_seconds,
             body.len()
         )
     };
