@@ -278,7 +278,8 @@ impl ArchiveStore {
             // A rename can fail on a full disk, where a removal still works.
             let path = self.directory.join(name);
             if fs::remove_file(&path).or_else(|_| fs::remove_dir_all(&path)).is_err() {
-                tracing::warn!(path = %path.display(), %error, "cannot delete an archive");
+                let path = path.display();
+                tracing::warn!(%path, %error, "cannot delete a checkpoint's archive");
             }
         }
     }

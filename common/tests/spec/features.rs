@@ -58,6 +58,7 @@ fn example_for(feature: Feature) -> (&'static str, &'static str) {
         Feature::AutoResume => ("auto_resume: true", "auto_resume"),
         Feature::Stalls => ("stall: {kill: 1h}", "stall.kill"),
         Feature::Notifications => ("notify: [{on: [ended], webhook: a}]", "notify"),
+        Feature::RestoreScope => ("checkpoint: {format: a-*, restore: own}", "checkpoint.restore"),
     }
 }
 

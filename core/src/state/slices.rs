@@ -131,6 +131,7 @@ const SCHEMAS: &[(FeatureLevel, u16)] = &[
     (feature::SURVIVING_CHECKPOINTS, 49),
     (feature::SNAPSHOTS, 49),
     (feature::RESUME_RULES, 49),
+    (feature::LARGE_CHECKPOINTS, 49),
 ];
 
 /// How the state is hashed at a feature level.

@@ -296,7 +296,7 @@ mod tests {
             problem: problem.into(),
             step: Some(40),
             cause: "the quota is used up".into(),
-            fallback: None,
+            ..v1::CheckpointWarning::default()
         };
         v1::CheckpointStatus {
             task_state: v1::TaskState::Running.into(),

@@ -45,7 +45,10 @@ fn a_node_whose_disk_is_too_small_is_the_last_choice_for_a_replica() {
 
 #[test]
 fn the_part_of_a_node_with_a_notice_is_replicated_before_the_others_are_captured() {
-    let mut training = Training::new(3, &[A, B]);
+    let mut training = Training::queued(3, gang_of(2, 1));
+    let mut compiled = with_managed_checkpoints(gang_of(2, 1));
+    compiled.require_capability(capability::CHECKPOINT_CHUNKS);
+    training.task.job = training.cluster.submit(compiled);
     for node in [A, B, C] {
         training.cluster.update_inventory(node, |inventory| {
             let name = capability::CHECKPOINT_CHUNKS.into();
@@ -55,8 +58,7 @@ fn the_part_of_a_node_with_a_notice_is_replicated_before_the_others_are_captured
             inventory.capabilities = Some(capabilities.into());
         });
     }
-    let compiled = training.cluster.state.jobs[training.task.job].compiled.make_mut();
-    compiled.require_capability(capability::CHECKPOINT_CHUNKS);
+    training.start_attempt(&[A, B]);
     let kind = NoticeKind::Down;
     let notice =
         NoticeReport { kind, name: "Reboot".into(), starts_in_ms: 90_000, drain_lead_ms: 9 };
