@@ -38,7 +38,7 @@ fn main() -> Result<ExitCode, Box<dyn Error>> {
 }
 
 fn print_process(process: &Process) {
-    let Process { pid, name, counters, threads, problem } = process;
+    let Process { pid, name, counters, threads, problem, .. } = process;
     println!("  process {pid} {name} {counters:?} {}", problem.as_deref().unwrap_or_default());
     for thread in threads {
         for stack in &thread.stacks {
