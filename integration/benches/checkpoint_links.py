@@ -90,7 +90,8 @@ class DelayedSide(asyncio.Protocol):
         assert isinstance(transport, asyncio.Transport)
         self.transport = transport
         if self.other is None:
-            transport.pause_reading()
+            # Some versions of asyncio start reading after this method, even if it has paused.
+            asyncio.get_running_loop().call_soon(transport.pause_reading)
             self.connecting = asyncio.ensure_future(self.connect())
 
     async def connect(self) -> None:

@@ -3,8 +3,8 @@
 
 use clap::{Args, value_parser};
 
-/// The CPU time per GB, in milliseconds, as docs/benchmarks/storage.md has measured it. The
-/// first includes the capture, and each includes both ends of the transfer.
+/// The assumed CPU time per GB, in milliseconds. The first includes the capture, and each includes
+/// both ends of the transfer. `scripts/bench checkpoint` measures both for a machine.
 const SAFE_CPU_MS_PER_GB: u64 = 2_000;
 const RESTORE_CPU_MS_PER_GB: u64 = 1_500;
 /// One GB takes this many milliseconds at 1 Gbit/s.
