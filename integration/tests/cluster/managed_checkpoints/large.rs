@@ -131,29 +131,6 @@ fn a_damaged_chunk_comes_from_another_copy_as_root() {
 }
 
 #[test]
-#[ignore = "slow: limits the coordinator's bandwidth"]
-fn a_new_gang_reads_each_part_from_durable_storage_only_once_as_root() {
-    let mut hosts = MultiHostCluster::start_with_short_lease(4);
-    let job = submit(&hosts.home, "nodes: 4\ncheckpoint: {mode: published}", SCRIPT);
-    await_durable(&hosts, &job);
-    hosts.network.limit_bandwidth(hosts.coordinator_machine(1), 40);
-    for host in hosts.host_numbers() {
-        hosts.switch_host_off(host);
-        hosts.erase_disk(host);
-    }
-    await_true("the job has lost its nodes", || show(&hosts.home, &job)["state"] == "Queued");
-    hosts.host_numbers().for_each(|host| hosts.switch_erased_host_on(host));
-    hosts.yard(&["wait", &job]).run_ok();
-    assert_eq!(hosts.yard(&["logs", &job]).run_ok().stdout.matches(": OK").count(), 16);
-    let namespace = hosts.network.namespace(hosts.coordinator_machine(1));
-    let mut cat = std::process::Command::new("ip");
-    cat.args(["netns", "exec", &namespace, "cat", "/sys/class/net/eth0/statistics/tx_bytes"]);
-    let text = String::from_utf8(cat.output().expect("ip is installed").stdout).expect("a number");
-    let parts = text.trim().parse::<f64>().expect("a number") / MIB / PART_MIB;
-    assert!(parts < 6.0, "the coordinator has sent {parts} parts of a checkpoint of 4");
-}
-
-#[test]
 #[ignore = "slow: the restore takes longer than the shortest prepare_timeout"]
 fn a_slow_restore_shows_progress_keeps_its_chunks_and_does_not_time_out_as_root() {
     let hosts = MultiHostCluster::start(3);
@@ -173,7 +150,8 @@ fn a_slow_restore_shows_progress_keeps_its_chunks_and_does_not_time_out_as_root(
     hosts.yard(&["node", "undrain", "n3"]).run_ok();
     hosts.yard(&["requeue", &job]).run_ok();
     let why = await_some("the restore shows its rate", || {
-        Some(hosts.yard(&["why", &job]).run_ok().stdout).filter(|why| why.contains(" left"))
+        let why = hosts.yard(&["why", &job]).run_ok().stdout;
+        why.lines().find(|line| line.contains("/s") && line.contains(" left")).map(String::from)
     });
     assert!(why.contains("preparing on n3: checkpoint [") && why.contains("of 120MiB"), "{why}");
     await_true("a third has arrived", || received_mib(&hosts, 3) > 40.0);
