@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import functools
+import re
 import sys
 from pathlib import Path
 from typing import Any
 
 from . import _bundle, _variables
 
+_NAME_CHARS_MAX = 40
 # The arguments are the bundle's name and the interpreters to try.
 _LAUNCH = """set -eu
 if [ ! -e "$YARD_CODE_DIR/.yard-attached/$0" ]; then
@@ -38,3 +41,15 @@ def bundle_job(bundle: Path, fields: dict[str, Any]) -> tuple[dict[str, Any], li
         fields = {**fields, "env": {"UV_PYTHON": version, **fields.get("env", {})}}
     command = ["/bin/sh", "-c", _LAUNCH, bundle.name, *pythons]
     return {**fields, "command": command}, [f"--attach={bundle}"]
+
+
+def job_name(function: object, default: str) -> str:
+    """The name of a function, class or callable object as a job's name; `default` for a lambda."""
+    while isinstance(function, functools.partial):
+        function = function.func
+    name = getattr(function, "__name__", None)
+    name = name if isinstance(name, str) else type(function).__name__
+    words = re.findall("[a-z0-9]+", name.lower()) if name.isidentifier() else []
+    name = "_".join(words)[:_NAME_CHARS_MAX]
+    # Commands would read a number as an id, and `last` as the newest job.
+    return name if name[:1].isalpha() and name != "last" else default
