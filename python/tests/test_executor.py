@@ -15,6 +15,8 @@ import pytest
 import yardwork as yard
 from yardwork._executor import _pool
 
+pytestmark = pytest.mark.usefixtures("shared_directory")
+
 
 @pytest.fixture(scope="module")
 def executor():

@@ -338,6 +338,7 @@ except ZeroDivisionError as error:
     assert "1 / x  # the line" in subprocess.check_output(command, text=True)
 
 
+@pytest.mark.usefixtures("shared_directory")
 def test_every_job_gets_the_environment_of_the_calling_interpreter(monkeypatch):
     monkeypatch.setenv("VIRTUAL_ENV", "/another")
     command = "python3 -c 'import sys; print(sys.prefix)'"
@@ -386,6 +387,7 @@ def test_a_trained_model_keeps_its_weights_and_its_optimizer(script):
 
 
 @pytest.mark.slow
+@pytest.mark.dev
 def test_a_notebook_finds_jupyter_on_the_callers_path_or_in_its_environment(run):
     for directory in ["tools", "environment/bin"]:
         Path(directory).mkdir(parents=True)

@@ -11,6 +11,9 @@ import pytest
 import yardwork as yard
 from hydra.test_utils import launcher_common_tests as suites
 
+# The tests compare shared directories with those that `hide` renames on the node.
+pytestmark = pytest.mark.dev
+
 YARD = "hydra/launcher=yard hydra.launcher.cpus=0.5"
 HEADER = """
 import hydra, json, logging, os, random, sys, time

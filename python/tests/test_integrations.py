@@ -30,6 +30,7 @@ def test_ssh_scp_and_rsync(run):
 
 
 @pytest.mark.slow
+@pytest.mark.dev
 def test_notebook(run):
     for arguments in [["--cpus=1"], ["notebook"]]:
         command = ["yard", "notebook", "--no-browser", *arguments]
@@ -53,6 +54,7 @@ def test_notebook(run):
 
 @pytest.mark.slow
 @pytest.mark.parametrize("work", ["kernel", "terminal"])
+@pytest.mark.dev
 def test_notebook_stops_when_idle_but_not_during_work(run, work):
     import websocket
 
@@ -123,6 +125,7 @@ trainer.train(resume_from_checkpoint=yard.resume_from())
 
 @pytest.mark.slow
 @pytest.mark.parametrize("script", [LIGHTNING, HUGGINGFACE], ids=["lightning", "huggingface"])
+@pytest.mark.dev
 def test_a_callback_saves_on_request_and_repeats_no_step(script, run, until):
     Path("train.py").write_text(TRAINING + script)
     Path("steps").touch()

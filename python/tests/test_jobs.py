@@ -7,6 +7,9 @@ from pathlib import Path
 import pytest
 import yardwork as yard
 
+# A job without `code` starts in the directory of its submission.
+pytestmark = pytest.mark.usefixtures("shared_directory")
+
 
 def test_the_guide():
     page = (Path(__file__).parents[2] / "docs/python-sdk.md").read_text()

@@ -13,6 +13,9 @@ import yardwork as yard
 from hypothesis import HealthCheck, Phase, example, given, settings
 from hypothesis import strategies as st
 
+# The items signal the caller, and use its credentials.
+pytestmark = pytest.mark.dev
+
 ATOMS = st.none() | st.booleans() | st.integers() | st.floats() | st.text() | st.binary()
 VALUES = st.recursive(
     ATOMS,

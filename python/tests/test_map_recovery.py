@@ -13,6 +13,8 @@ import pytest
 import yardwork as yard
 from yardwork._map._plan import format_tasks
 
+pytestmark = pytest.mark.usefixtures("shared_directory")
+
 
 def traced(action=None, at=None):
     """A function that logs its calls. For the item `at`, it runs `action` until `repair()`."""

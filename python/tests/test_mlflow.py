@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 import yardwork as yard
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.dev]
 
 # Prints its arguments, with the content in place of each existing path that follows `--read`.
 PROBE = """

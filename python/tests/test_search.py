@@ -68,6 +68,7 @@ def test_a_function_that_cannot_take_the_parameters_is_rejected():
 
 
 @pytest.mark.slow
+@pytest.mark.usefixtures("shared_directory")
 def test_a_sweep_keeps_the_types_of_its_parameters():
     values = ["10", None, 1e-5, False]
     job = yard.submit("echo $YARD_PARAMS", sweep={"x": values}).wait()
