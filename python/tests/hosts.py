@@ -96,7 +96,9 @@ class Hosts:
         (disk / "home").mkdir(parents=True)
         os.chown(disk / "home", _UID, _UID)
         # Jobs whose home is in /tmp use their host's /tmp, and so find an environment there.
-        home = "/tmp/ann" if any(_is_in(it, _TEMPORARY) for it in self._installed) else disk / "home"
+        home = (
+            "/tmp/ann" if any(_is_in(it, _TEMPORARY) for it in self._installed) else disk / "home"
+        )
         accounts = {"passwd": f"ann:x:{_UID}:{_UID}::{home}:/bin/sh", "group": f"ann:x:{_UID}:"}
         for file, line in {**accounts, "hosts": f"127.0.0.1 {' '.join(NAMES)}"}.items():
             (disk / file).write_text(f"{line}\n{Path('/etc', file).read_text()}")

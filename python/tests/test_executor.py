@@ -3,11 +3,14 @@ import functools
 import importlib
 import operator
 import os
+import pickle
 import signal
 import subprocess
 import sys
 import threading
 import time
+import tracemalloc
+import weakref
 from concurrent import futures
 from pathlib import Path
 
@@ -124,7 +127,7 @@ def test_shutdown_cancels_queued_calls_and_waits_for_running_ones(until):
     open_gate()
     executor.shutdown()
     assert running.result(timeout=0) == 0
-    assert yard.job("executor").wait(60, check=False).state == "Cancelled"
+    assert yard.job("wait").state == "Succeeded"
 
 
 def test_invalid_arguments_are_rejected():
@@ -153,10 +156,10 @@ def test_a_call_runs_again_after_a_requeue_and_fails_after_a_cancellation(run, u
         call = executor.submit(gate(), 1)
         until(Path("started").exists)
         Path("started").unlink()
-        run("yard requeue executor")
+        run("yard requeue wait")
         until(lambda: call.done() or Path("started").exists())
         assert not call.done()
-        run("yard cancel executor")
+        run("yard cancel wait")
         with pytest.raises(futures.BrokenExecutor, match="Cancelled"):
             call.result(timeout=60)
         with pytest.raises(futures.BrokenExecutor):
@@ -196,32 +199,102 @@ if {bool(interruption)}:
         until(Path("started").exists)
         os.killpg(caller.pid, interruption) if interruption else open_gate()
     assert Path("finished").exists() == (not interruption)
-    yard.job("executor").wait(120, check=False)
+    yard.job("system").wait(120, check=False)
 
 
 @pytest.mark.slow
-def test_a_call_on_a_lost_node_runs_on_another(run, until, kill_node):
+def test_a_call_on_a_lost_node_runs_on_another(until, kill_node):
     with yard.Executor(1) as executor:
         call = executor.submit(gate(), 1)
         until(Path("started").exists)
-        try:
-            kill_node(yard.job("executor").info()["nodes_held"][0])
-            open_gate()
-            assert call.result(timeout=300) == 1
-            assert "NodeLost" in str(yard.job("executor").info()["attempts"])
-        finally:
-            run("yard dev --detach")
+        kill_node(yard.job("wait").info()["nodes_held"][0])
+        open_gate()
+        assert call.result(timeout=300) == 1
+        assert "NodeLost" in str(yard.job("wait").info()["attempts"])
 
 
 def test_a_worker_frees_the_cached_model_of_an_earlier_function(run):
-    Path("main.py").write_text("""import functools, gc, sys, weakref, yardwork
+    Path("main.py").write_text("""import functools, sys, weakref, yardwork
 @functools.cache
 def load(): return set()
 def first(): sys.model = weakref.ref(load())
 def second():
-    gc.collect()
     return sys.model() is None
 with yardwork.Executor(1) as executor:
     executor.submit(first).result()
     assert executor.submit(second).result()""")
     run(f"{sys.executable} main.py")
+
+
+def test_each_call_starts_from_the_submitted_values_but_keeps_its_caches(run):
+    Path("own.py").write_text("SEEN = []\ndef add(x):\n    SEEN.append(x)\n    return SEEN")
+    Path("main.py").write_text("""import functools, os, own, yardwork
+def factory():
+    seen = []
+    return lambda x: seen.append(x) or seen
+history = []
+@functools.cache
+def token(): return os.urandom(8)
+@functools.cache
+def length(x): return len(history)
+def remember(x):
+    history.append(x)
+    return length(x), token()
+class Model:
+    fits = 0
+    def fit(self, x):
+        Model.fits += 1
+        return Model.fits, token()
+with yardwork.Executor(1) as executor:
+    for make in [factory, lambda: own.add]:
+        assert [executor.submit(make(), x).result() for x in range(3)] == [[0], [1], [2]]
+    for function in [remember, Model().fit]:
+        results = set(executor.map(function, range(3)))
+        assert [count for count, _ in results] == [1], (function, results)
+    tokens = {executor.submit(lambda f, n=n: f(), token).result() for n in range(3)}
+    assert len(tokens) == 1
+    history.append(0)
+    assert executor.submit(length, 0).result() == 1
+    history.append(0)
+    assert executor.submit(length, 0).result() == 2""")
+    assert run(f"{sys.executable} main.py") == ""
+
+
+def test_queued_calls_share_equal_arguments(executor):
+    wait, common = gate(), os.urandom(2 << 20)
+    function = functools.partial(lambda data, tag, *, again: wait(len(data) + len(tag)), common)
+    tracemalloc.start()
+    try:
+        calls = [executor.submit(function, "x" * n, again=[common[1:]]) for n in range(30)]
+        size, _ = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+        open_gate()
+    assert [call.result() for call in calls] == [len(common) + n for n in range(30)]
+    assert size < 4 * len(common)
+
+
+def test_exits_and_pickling_errors_fail_their_future(executor):
+    class ExitAtUnpickle:
+        def __reduce__(self):
+            return sys.exit, (3,)
+
+    assert "SystemExit: 3" in str(executor.submit(ExitAtUnpickle).exception(60))
+    assert executor.submit(sys.exit, 4).exception(60).code == 4
+    assert isinstance(executor.submit(id, threading.Lock()).exception(), pickle.PicklingError)
+
+
+def test_an_idle_worker_does_not_keep_its_last_result_alive(executor, until):
+    reference = weakref.ref(executor.submit(set).result())
+    until(lambda: reference() is None)
+
+
+def test_the_job_has_the_name_of_the_function_succeeds_and_reports_stray_files(capfd):
+    def save_Model(name):
+        Path(name).write_text("weights")
+
+    with yard.Executor(1, outputs={"kept": {"path": "kept.pt"}}) as executor:
+        list(executor.map(save_Model, ["stray.pt", "kept.pt"], chunksize=2))
+    job = yard.job("save_model")
+    assert job.state == "Succeeded" and "stray.pt" in capfd.readouterr().err
+    assert next(job.download("kept").rglob("kept.pt")).read_text() == "weights"

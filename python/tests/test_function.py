@@ -439,3 +439,61 @@ def test_a_process_pool_can_run_the_functions_and_classes_of_the_script(script):
         assert compare(double_all, 2) == [Point(0), Point(2)]
     """
     assert script(main) == ""
+
+
+def test_the_error_of_a_failed_import_reaches_the_caller(script):
+    Path("labels.txt").write_text("a")
+    Path("site-packages").mkdir()
+    Path("site-packages/only_here.py").touch()
+    main = """
+        import sys
+        sys.path.append(__file__.replace("main.py", "site-packages"))
+        import imports, reads
+        for module, kind in [(imports, ModuleNotFoundError), (reads, FileNotFoundError)]:
+            try:
+                yard.map(module.f, [1])
+            except kind as error:
+                print("raised", error, error.__cause__)
+    """
+    reads = "LABELS = open(__file__.replace('reads.py', 'labels.txt')).read()\ndef f(x): return x"
+    output = script(main, imports="import only_here\ndef f(x): return x", reads=reads)
+    assert "raised No module named 'only_here'" in output and "raised [Errno 2]" in output
+    assert output.count("fix: pass code='.'") == 2 and "is not on the node" not in output
+
+
+def test_the_arguments_and_settings_of_the_process_reach_the_nodes(script):
+    own = """
+        import argparse
+        parser = argparse.ArgumentParser()
+        parser.add_argument("--scale", type=int, required=True)
+        parser.add_argument("--api-key")
+        parser.parse_args()
+        def scale(x): return x * parser.parse_args().scale
+    """
+    main = """
+        import decimal, logging, numpy, sys
+        sys.argv += ["--scale", "10", "--api-key", "".join(reversed("1-elif-a-morf-yek-eht"))]
+        import own
+        logging.basicConfig(level=logging.INFO)
+        decimal.getcontext().prec = 3
+        numpy.seterr(divide="raise")
+        def work(x):
+            import numpy
+            logging.getLogger("mine").info("working")
+            return own.scale(x), decimal.Decimal(1) / 3, numpy.geterr()
+        assert compare(work)[0] == 10
+        assert "INFO:mine:working" in yard.job("work").logs()
+    """
+    assert "sys.argv has [withheld] in place of a credential" in script(main, own=own)
+    assert b"key-from-a-file" not in uploaded()
+
+
+def test_tasks_agree_on_the_order_of_a_set_and_the_caller_is_warned(capsys):
+    vocabulary, stop_words = set("abcdefghijklmnop"), {"a", "the"}
+
+    def order(word):
+        return list(vocabulary), word in stop_words, sorted(stop_words)
+
+    first, second = yard.map(order, "aa")
+    assert first == second
+    assert "the strings in vocabulary differently" in capsys.readouterr().err

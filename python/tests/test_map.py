@@ -84,3 +84,21 @@ def test_limits_are_checked_before_the_submission(monkeypatch):
     ]:
         with pytest.raises(yard.InvalidError, match=message):
             yard.map(len, items, **fields)
+
+
+def test_the_job_is_named_after_the_function_and_takes_outputs(capsys):
+    def save(item):
+        Path("kept.txt").write_text(item)
+        return item
+
+    assert yard.map(save, "a", outputs={"kept": {"path": "kept.txt"}}) == ["a"]
+    job = yard.job("save")
+    assert yard.job("map").id == job.id and "warning" not in capsys.readouterr().err
+    assert next(job.download("kept").rglob("kept.txt")).read_text() == "a"
+    assert "lacks" not in str(job.info()["spec"]["command"])
+
+
+def test_items_that_see_the_changes_of_earlier_items_get_a_warning(capsys):
+    history, table = [], {"a": 1}
+    assert yard.map(lambda x: history.append(table) or len(history), "ab", batch=2) == [1, 2]
+    assert "the calls have changed history;" in capsys.readouterr().err

@@ -216,20 +216,17 @@ def test_a_requeued_task_skips_its_finished_items(run, until):
 
 
 @pytest.mark.slow
-def test_the_results_on_a_lost_node_are_read_from_its_checkpoint(run, until, kill_node):
+def test_the_results_on_a_lost_node_are_read_from_its_checkpoint(until, kill_node):
     square = traced(lambda: time.sleep(600), at=2)
     slow = lambda item: (time.sleep(1.1), square(item))[1]
     with ThreadPoolExecutor() as threads:
         results = threads.submit(yard.map, slow, range(4), batch=4, retry="none")
         until(lambda: 2 in calls() and "safe: step 2" in yard.job("last").why())
         repair()
-        try:
-            kill_node(yard.job("last").info()["nodes_held"][0])
-            assert "NodeLost" in str(results.exception())
-            assert results.exception().partial_results == {0: 0, 1: 1}
-            assert yard.job("last").retry().result() == [0, 1, 4, 9]
-        finally:
-            run("yard dev --detach")
+        kill_node(yard.job("last").info()["nodes_held"][0])
+        assert "NodeLost" in str(results.exception())
+        assert results.exception().partial_results == {0: 0, 1: 1}
+        assert yard.job("last").retry().result() == [0, 1, 4, 9]
     assert calls() == [0, 1, 2, 2, 3]
 
 

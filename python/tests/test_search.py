@@ -14,20 +14,25 @@ def space_of(params):
     return search.info()["spec"]["search"]["params"]
 
 
-def test_a_function_gets_typed_parameters_and_returns_the_metric():
+def test_a_function_gets_typed_parameters_and_returns_the_metric(run):
     constants = {"none": None, "flag": True, "lr": 1e-5, "sizes": [64, "a"], "whole": 1.0}
 
     def objective(version, shape, kind, limit, **others):
-        assert json.dumps(others, sort_keys=True) == json.dumps(constants, sort_keys=True)
+        assert others.pop("weights") == {0: 1, 1: 2}
+        assert json.dumps(others) == json.dumps(constants)
         assert (shape, kind, limit) == ((2, 3), fractions.Fraction, math.inf)
         return {str: 1, int: 2}[type(version)]
 
     params = {name: [value] for name, value in constants.items()}
     params |= {"shape": [(2, 3)], "kind": [fractions.Fraction], "limit": math.inf}
+    params["weights"] = [{0: 1, 1: 2}]
     search = yard.search(objective, {"version": ["10", 10], **params}, goal="min").wait()
     assert [(row["version"], row["value"]) for row in search.results()] == [("10", 1), (10, 2)]
-    labels = {"shape": [2, 3], "kind": "Fraction", "limit": "inf"}
-    assert search.best.params == {"version": "10", **labels, **constants}
+    assert search.results()[0]["kind"] == "Fraction"
+    assert objective(**search.best.params) == 1
+    assert list(search.best.params) == ["version", *params]
+    line = f"import yardwork; print(yardwork.job({search.id}).best.params)"
+    assert run(f"python -c '{line}'") == f"{search.best.params}\n"
     assert search.info()["name"] == "objective"
 
 
@@ -50,6 +55,16 @@ def test_a_function_may_take_a_dict_and_report_or_yield_its_metrics(capsys):
     assert "warning" not in capsys.readouterr().err
 
 
+def test_a_dict_has_the_declared_order_and_a_generator_may_return_nested_metrics():
+    def train(config=None):
+        width, depth = config.values()
+        yield {"val": {"loss": 99}}
+        return {"val": {"loss": width - depth}}
+
+    search = yard.search(train, {"width": [8], "depth": [2]}, metric="val/loss", goal="min")
+    assert search.wait().best.value == 6
+
+
 @pytest.mark.slow
 def test_a_result_that_is_no_metric_fails_the_trial_with_the_fix():
     with pytest.raises(yard.JobFailedError, match="returned a tuple; return the value of 'value'"):
@@ -58,8 +73,12 @@ def test_a_result_that_is_no_metric_fails_the_trial_with_the_fix():
 
 def test_a_function_that_cannot_take_the_parameters_is_rejected():
     for function, fields, message in [
-        (lambda lr, depth: 0, {}, "missing a required argument: 'depth'"),
-        (lambda lr, epochs=3: 0, {}, "unexpected keyword argument 'size'"),
+        (lambda lr, size, depth: 0, {}, "missing a required argument: 'depth'"),
+        (lambda lr, epochs=3: 0, {}, "no argument 'size'"),
+        (lambda seed=None, lr=0.1, sizes=3: 0, {}, "no argument 'size'"),
+        (lambda seed, lr=0.1: 0, {}, "no argument 'size'"),
+        (lambda seed=None, rate=0.1: 0, {}, "no argument 'lr', 'size'"),
+        (lambda rate=0.1: 0, {}, "no argument 'lr', 'size'"),
         (lambda trial: trial.suggest_float("lr", 0, 1), {}, "space in advance"),
         (lambda config: 0, {"pass_": "flags"}, "does not take pass"),
     ]:

@@ -6,12 +6,13 @@ import json
 import math
 import os
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Literal, TypeVar, overload
 
 from ._admin import Pools, Queues, Secrets, Volumes
-from ._errors import InvalidError
+from ._errors import InvalidError, NotFoundError
 from ._job import Job, Search, Task
-from ._map._job import MAP_LABEL, MapJob
+from ._map._job import MAP_LABEL, UNNAMED_LABEL, MapJob
 from ._program import Program, flags, text
 from ._score._job import SCORE_LABEL, ScoreJob
 from ._score._scores import Scores
@@ -135,6 +136,7 @@ class Cluster:
         items: Iterable[Any] | os.PathLike[str],
         *,
         column: Hashable | None = None,
+        columns: Iterable[Hashable] | Literal[True] | None = None,
         batch: int | Mapping[str, Any] | None = None,
         workers: int | None = None,
         upload: bool = True,
@@ -144,14 +146,23 @@ class Cluster:
 
         If `function` is a class, each of the `workers` creates one object, and calls that. `items`
         is a list, a DataFrame, or the path of a table or directory; without `upload`, a path on the
-        nodes. `column` selects one column. After Ctrl-C, `job(id).result()` reattaches.
+        nodes. `column` selects one column. With `columns`, a list of names or True for all, the
+        function gets DataFrames instead of lists. After Ctrl-C, `job(id).result()` reattaches.
         """
+        from ._score._items import Selection
         from ._score._run import run_score
 
-        return run_score(self._program, function, items, column, batch, workers, upload, fields)
+        selection = Selection.of(column, columns)
+        return run_score(self._program, function, items, selection, batch, workers, upload, fields)
 
     def job(self, name: int | str) -> Job:
         """The job with an id or a name, or `"last"`, as a `Search`, `MapJob` or `ScoreJob`."""
+        if name == "map":
+            # Programs use this name for the newest map, although it has that of its function.
+            rows = self._program.rows("ls", "--all", "--limit=1", f"--label={UNNAMED_LABEL}=true")
+            with suppress(NotFoundError):
+                rows.append(self._program.json("show", "map"))
+            name = max((row["id"] for row in rows), default=name)
         job = self._program.json("show", "--", str(name))
         for label, kind in [(MAP_LABEL, MapJob), (SCORE_LABEL, ScoreJob)]:
             if label in (job["spec"] or {}).get("labels", {}):

@@ -200,8 +200,13 @@ class Search(Job):
     @property
     def best(self) -> Trial:
         """The best trial that has succeeded so far."""
-        if best := self.info()["search"]["best"]:
-            return Trial(self._program, best)
+        from ._search._choices import restore
+
+        info = self.info()
+        if best := info["search"]["best"]:
+            trial = Trial(self._program, best)
+            trial.params = restore(self, info, trial.params)
+            return trial
         raise NotFoundError(f"search {self} has no best trial", "call wait() first, or see why()")
 
 

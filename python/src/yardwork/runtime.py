@@ -13,7 +13,7 @@ import sys
 from collections.abc import Mapping
 from functools import lru_cache
 from threading import Lock
-from typing import SupportsFloat, SupportsInt
+from typing import Any, SupportsFloat, SupportsInt
 
 __all__ = [
     "attempt",
@@ -71,12 +71,12 @@ def report_checkpoint(path: str | os.PathLike[str], step: int, *, wait: bool = F
 
 
 def report(
-    metrics: Mapping[str, SupportsFloat] | None = None,
+    metrics: Mapping[str, SupportsFloat | Mapping[str, Any]] | None = None,
     /,
     *,
     step: SupportsInt | None = None,
     total_steps: SupportsInt | None = None,
-    **more: SupportsFloat,
+    **more: SupportsFloat | Mapping[str, Any],
 ) -> None:
     """Reports metrics, as in `report(loss=0.3, step=400)` or `report({"val/loss": tensor})`.
 
@@ -87,7 +87,7 @@ def report(
         if "YARD_JOB_ID" in os.environ:
             _warn("the node's agent is older than 0.6.0")
         return
-    fields = {name: _number(value) for name, value in {**(metrics or {}), **more}.items()}
+    fields = _flatten({**(metrics or {}), **more}, "")
     counts = {"step": step, "total_steps": total_steps, "_rank": rank()}
     fields.update({name: int(value) for name, value in counts.items() if value is not None})
     line = json.dumps(fields).encode() + b"\n"
@@ -110,6 +110,17 @@ def report(
 class _ReportError(subprocess.CalledProcessError):
     def __str__(self) -> str:
         return f"cannot report the checkpoint: {self.stderr.strip()}"
+
+
+def _flatten(metrics: Mapping[str, Any], prefix: str) -> dict[str, float | str | None]:
+    """As on the metrics socket, `{"val": {"loss": 1}}` is `val/loss`."""
+    fields = {}
+    for name, value in metrics.items():
+        if isinstance(value, Mapping):
+            fields.update(_flatten(value, f"{prefix}{name}/"))
+        else:
+            fields[f"{prefix}{name}"] = _number(value)
+    return fields
 
 
 def _number(value: SupportsFloat | None) -> float | str | None:

@@ -12,13 +12,14 @@ from dataclasses import dataclass
 from typing import Any
 
 from .._function import _bundle, _variables
+from ._pieces import Piece, Pieces
 
 
 @dataclass
 class Call:
     future: Future[Any]
     number: int
-    files: dict[str, bytes]
+    files: dict[str, list[Piece]]
     attempts: int = 0
 
     def start(self) -> bool:
@@ -34,7 +35,7 @@ class Packer:
         self._fields = fields
         self._lock = threading.RLock()
         self._call_count = 0
-        self._previous: dict[str, bytes] = {}
+        self._pieces = Pieces()
         self._printed: set[str] = set()
         # The job's bundle has the modules that are imported now, and the calls have later ones.
         self._module_count = len(sys.modules)
@@ -48,12 +49,14 @@ class Packer:
         args: tuple[Any, ...],
         kwargs: dict[str, Any],
     ) -> Call:
-        # A worker reuses the function of its previous call, and with it the function's caches.
+        # A worker is sent the function only if its previous call had another one.
         while type(function) is functools.partial:
             args, kwargs = (*function.args, *args), {**function.keywords, **kwargs}
             function = function.func
         with self._lock:
-            packed = _bundle.pack({"function": function, "arguments": (args, kwargs)}, {})
+            packed = _bundle.pack(
+                {"function": function, "arguments": (args, kwargs)}, {}, keeps_caches=True
+            )
             missing = _variables.missing_warnings(packed.facts["variables"], self._fields)
             for warning in [*packed.warnings, *missing]:
                 if warning not in self._printed:
@@ -62,13 +65,9 @@ class Packer:
             self._add_later_modules()
             facts = json.dumps(packed.facts).encode()
             files = {**packed.files, **self._later_modules, "facts": facts}
-            # Queued calls share one copy of a large function.
-            for name, data in self._previous.items():
-                if files.get(name) == data:
-                    files[name] = data
-            self._previous = files
+            pieces = {name: self._pieces.split(data) for name, data in files.items()}
             self._call_count += 1
-            return Call(future, self._call_count - 1, files)
+            return Call(future, self._call_count - 1, pieces)
 
     def _add_later_modules(self) -> None:
         if len(sys.modules) != self._module_count:

@@ -12,6 +12,7 @@ from .._errors import Error, JobFailedError
 from .._function import _bundle, _records
 from .._program import Program
 from ._call import Call
+from ._pieces import Piece
 from ._worker import GREETING, SERVE_VARIABLE
 
 _EXIT_SECONDS = 2
@@ -32,7 +33,7 @@ class Connection:
     def __init__(self, program: Program, worker: Worker, command: list[str]) -> None:
         self.worker = worker
         self._is_aborted = False
-        self._sent: dict[str, bytes] = {}
+        self._sent: dict[str, list[Piece]] = {}
         words = ["exec", str(worker), f"--attempt={worker.attempt}", "--no-pty", "--"]
         self._process, self._messages = program.connect(
             *words, "env", f"{SERVE_VARIABLE}=1", *command
@@ -49,11 +50,15 @@ class Connection:
 
     def run(self, call: Call) -> bool:
         """Completes the call's future. Returns False instead if the connection is lost."""
-        changed = {name: data for name, data in call.files.items() if self._sent.get(name) != data}
+        changed = {
+            name: [piece.data for piece in pieces]
+            for name, pieces in call.files.items()
+            if self._sent.get(name) != pieces
+        }
         message = {**dict.fromkeys(self._sent.keys() - call.files.keys()), **changed}
         self._sent = call.files
         with suppress(BrokenPipeError):
-            self._calls.write(_records.pack(_records.VALUE, call.number, pickle.dumps(message)))
+            pickle.dump((call.number, message), self._calls)
             self._calls.flush()
         record = next(_records.read(self._results), None)
         if record is None:
@@ -62,7 +67,7 @@ class Connection:
             self._set_result(call, record.payload)
         elif record.kind == _records.RAISED:
             description, pickled = pickle.loads(record.payload)
-            error = _bundle.remote_exception(f"task {self.worker} {description}", pickled)
+            error = _bundle.remote_base_exception(f"task {self.worker} {description}", pickled)
             call.future.set_exception(error)
         else:
             self.abort()
@@ -92,7 +97,7 @@ class Connection:
     def _set_result(self, call: Call, pickled: bytes) -> None:
         try:
             value = _bundle.loads(pickled)
-        except Exception as cause:  # noqa: BLE001
+        except BaseException as cause:  # noqa: BLE001
             message = f"cannot unpickle the result: {type(cause).__name__}: {cause}"
             error = Error(message, "return plain data, or install the missing package")
             error.__cause__ = cause

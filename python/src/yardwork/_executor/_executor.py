@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import concurrent.futures
 import itertools
+import sys
 import threading
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import ExitStack
 from typing import TYPE_CHECKING, Any, ParamSpec, TypeVar
 
 from .._cluster import Cluster
@@ -19,12 +21,13 @@ _P = ParamSpec("_P")
 _R = TypeVar("_R")
 # Each worker needs a thread and a process of `yard` here.
 _WORKERS_MAX = 256
+_DASK_SHUFFLE = "dataframe.shuffle.method"
 
 
 class Executor(concurrent.futures.Executor):
     """Runs calls on up to `max_workers` tasks of one job. Other keyword arguments are job fields.
 
-    The first call submits the job. `shutdown`, or a minute without calls, cancels it.
+    The first call submits the job. `shutdown`, or a minute without calls, finishes it.
     """
 
     def __init__(
@@ -33,7 +36,7 @@ class Executor(concurrent.futures.Executor):
         # The late imports keep `import yardwork` fast.
         from ._call import Packer
 
-        check_fields("Executor", fields)
+        check_fields("Executor", fields.keys() - {"outputs"})
         for field in fields.keys() & {"initializer", "initargs", "checkpoint"}:
             fix = "remove it; to load something once per worker, use functools.cache"
             if field == "checkpoint":
@@ -49,11 +52,16 @@ class Executor(concurrent.futures.Executor):
         self._packer = Packer(fields)
         self._pool: Pool | None = None
         self._is_shut_down = False
+        self._until_shutdown = ExitStack()
+        # Dask's default shuffles through a directory, which the workers do not share.
+        if (config := sys.modules.get("dask.config")) and not config.get(_DASK_SHUFFLE, None):
+            self._until_shutdown.enter_context(config.set({_DASK_SHUFFLE: "tasks"}))
 
     def submit(
         self, fn: Callable[_P, _R], /, *args: _P.args, **kwargs: _P.kwargs
     ) -> concurrent.futures.Future[_R]:
         """Schedules `fn(*args, **kwargs)`, with the values that all of them have now."""
+        from .._function._environment import job_name
         from ._pool import Pool
 
         self._check_open()
@@ -66,7 +74,8 @@ class Executor(concurrent.futures.Executor):
         with self._lock:
             self._check_open()
             while not (self._pool and self._pool.add(call)):
-                self._pool = Pool(self._program, self._max_workers, self._fields)
+                fields = {"name": job_name(fn, "executor"), **self._fields}
+                self._pool = Pool(self._program, self._max_workers, fields)
         return future
 
     def map(
@@ -78,6 +87,8 @@ class Executor(concurrent.futures.Executor):
         **options: Any,
     ) -> Iterator[_R]:
         """Yields the results in order. A worker gets `chunksize` items at a time."""
+        from .._function._environment import job_name
+
         if chunksize < 1:
             raise InvalidError(f"chunksize is {chunksize}", "use at least 1", field="chunksize")
         if chunksize == 1:
@@ -87,15 +98,17 @@ class Executor(concurrent.futures.Executor):
         def run_chunk(chunk: list[tuple[Any, ...]]) -> list[_R]:
             return [fn(*arguments) for arguments in chunk]
 
+        run_chunk.__name__ = job_name(fn, "executor")
         rows = zip(*iterables)
         chunks = iter(lambda: list(itertools.islice(rows, chunksize)), [])
         results = super().map(run_chunk, chunks, timeout=timeout, **options)
         return (value for chunk in results for value in chunk)
 
     def shutdown(self, wait: bool = True, *, cancel_futures: bool = False) -> None:
-        """Accepts no more calls, and cancels the job once the accepted ones have finished."""
+        """Accepts no more calls, and finishes the job once the accepted ones have finished."""
         with self._lock:
             self._is_shut_down = True
+            self._until_shutdown.close()
         if self._pool:
             self._pool.close(wait=wait, cancel_futures=cancel_futures)
 

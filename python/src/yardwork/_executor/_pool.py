@@ -15,6 +15,7 @@ import time
 from collections import deque
 from collections.abc import Callable
 from concurrent.futures import BrokenExecutor
+from contextlib import suppress
 from pathlib import Path
 from typing import Any
 
@@ -26,7 +27,9 @@ from .._job import _FINISHED, Job
 from .._program import Program
 from ._call import Call
 from ._connection import Connection, Worker
+from ._release import release_workers
 
+EXECUTOR_LABEL = "yard-executor"
 IDLE_SECONDS = 60
 # How often a call may lose its worker's node or task.
 _ATTEMPTS_MAX = 3
@@ -55,7 +58,8 @@ class Pool:
         self._directory = tempfile.TemporaryDirectory(prefix="yard-executor-")
         bundle = Path(self._directory.name, "executor.zip")
         _bundle.write(bundle, "_executor._worker", {})
-        self._fields, self._options = bundle_job(bundle, {"name": "executor", **fields})
+        labels = {**(fields.get("labels") or {}), EXECUTOR_LABEL: "true"}
+        self._fields, self._options = bundle_job(bundle, {**fields, "labels": labels})
         if fields.get("code"):
             self._fields["code"] = os.path.abspath(fields["code"])
         self._submit_job()
@@ -129,7 +133,11 @@ class Pool:
             self._poll_until_done()
         except Exception as error:  # noqa: BLE001
             self._stop(f"the executor's job {self._job} cannot run calls: {error}")
-        self._cancel_job()
+        is_released = False
+        with suppress(Error):
+            is_released = not self._broken and release_workers(self._program, self._job)
+        if not is_released:
+            self._cancel_job()
         for thread in self._threads:
             thread.join()
         self._directory.cleanup()
@@ -201,15 +209,17 @@ class Pool:
     def _serve(self) -> None:
         try:
             self._serve_workers()
-        except Exception as error:  # noqa: BLE001
-            self._stop(f"the executor cannot use its job {self._job}: {error}")
+        except BaseException as error:  # noqa: BLE001
+            # A future passes on the `SystemExit` of a callback.
+            cause = f"{type(error).__name__}: {error}"
+            self._stop(f"the executor cannot use its job {self._job}: {cause}")
 
     def _serve_workers(self) -> None:
         while connection := self._claim_worker():
             try:
                 if connection.open():
                     self._has_connected = True
-                    while (call := self._next_call(connection)) and self._run(connection, call):
+                    while self._run_next(connection):
                         pass
                 else:
                     with self._changed:
@@ -242,8 +252,10 @@ class Pool:
                     self._finish_call()
             return None
 
-    def _run(self, connection: Connection, call: Call) -> bool:
+    def _run_next(self, connection: Connection) -> bool:
         """Returns whether the connection can run another call."""
+        if not (call := self._next_call(connection)):
+            return False
         if not connection.run(call):
             self._needs_poll.set()
             with self._changed:

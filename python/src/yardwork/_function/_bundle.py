@@ -20,7 +20,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from .._errors import InvalidError, RemoteError
-from . import _pickler, _pickles, _random, _variables
+from . import _pickler, _pickles, _random, _settings, _variables
 from ._own import Usage, is_own_file
 from ._pretrained import WeightReferences
 from ._snapshot import Snapshot
@@ -31,8 +31,20 @@ _PACKAGE = "_yard_bundle"
 _SDK_DIRECTORY = Path(__file__).parent.parent
 _RUNTIME = [
     f"_function.{name}"
-    for name in ["_loader", "_pickles", "_pretrained", "_random", "_records", "_restore"]
+    for name in [
+        "_loader",
+        "_pickles",
+        "_pretrained",
+        "_random",
+        "_records",
+        "_restore",
+        "_settings",
+    ]
 ]
+
+
+class UnpicklableError(InvalidError, pickle.PicklingError):
+    """An object cannot be sent. The standard executors raise the second base class."""
 
 
 class Packed(NamedTuple):
@@ -77,9 +89,11 @@ def write(
             bundle.writestr(name, data)
 
 
-def pack(objects: Mapping[str, object], labels: Mapping[str, str]) -> Packed:
+def pack(
+    objects: Mapping[str, object], labels: Mapping[str, str], *, keeps_caches: bool = False
+) -> Packed:
     """Pickles objects, with the module variables that they use."""
-    usage = Usage()
+    usage = Usage(keeps_caches=keeps_caches)
     contents = _pickle_objects(objects, labels, usage, _pickler.survey)
     # The function's own data has priority over module variables, which an import re-creates.
     snapshot = Snapshot(usage, (BYTES_MAX - sum(map(len, contents.values()))) // 2)
@@ -96,8 +110,11 @@ def pack(objects: Mapping[str, object], labels: Mapping[str, str]) -> Packed:
         "generators": [name for name, value in values.items() if _random.is_generator(value)],
         "variables": sorted(read | snapshot.secrets),
         "lines": usage.lines,
+        "arguments": (arguments := _variables.arguments()),
+        "settings": _settings.read(),
     }
-    return Packed(contents, facts, [*snapshot.warnings(), *_secret_warnings(contents, labels)])
+    warnings = [*snapshot.warnings(), *_secret_warnings(contents, labels)]
+    return Packed(contents, facts, [*warnings, *_process_warnings(usage, arguments)])
 
 
 def sources() -> Iterator[tuple[str, Path]]:
@@ -125,13 +142,19 @@ def loads(data: bytes) -> Any:
 
 
 def remote_exception(description: str, pickled: bytes) -> Exception:
+    """`remote_base_exception`, but a `SystemExit` or the like must not stop the caller."""
+    error = remote_base_exception(description, pickled)
+    return error if isinstance(error, Exception) else RemoteError(description)
+
+
+def remote_base_exception(description: str, pickled: bytes) -> BaseException:
     """The exception from `_loader.dump_exception`, with `description` as its cause.
 
     An exception that cannot be re-created is replaced by that cause, a `RemoteError`.
     """
     remote = RemoteError(description)
-    with suppress(Exception):
-        if isinstance(original := loads(pickled), Exception):
+    with suppress(Exception, SystemExit):
+        if isinstance(original := loads(pickled), BaseException):
             original.__cause__ = remote
             return original
     return remote
@@ -176,7 +199,7 @@ def _pickle_objects(
         except (TypeError, pickle.PicklingError) as error:
             fix = "create locks, connections and open files inside the function"
             label = labels.get(name, f"the {name}")
-            raise InvalidError(f"cannot send {label}: {error}", fix) from error
+            raise UnpicklableError(f"cannot send {label}: {error}", fix) from error
         bytes_left -= len(data)
     return contents
 
@@ -192,6 +215,20 @@ def _secret_warnings(contents: dict[str, bytes], labels: Mapping[str, str]) -> I
                 ", and users who can read the job's files can read it\n"
                 f"  fix: read os.environ[{variable!r}] inside the function, and pass it in secrets"
             )
+
+
+def _process_warnings(usage: Usage, arguments: list[str]) -> Iterator[str]:
+    if usage.iterated_sets:
+        yield (
+            f"warning: the nodes order the strings in {', '.join(sorted(usage.iterated_sets))} "
+            "differently from this process\n  fix: if the order matters, use sorted() on the set"
+        )
+    reads_arguments = any(name == "argv" or name.startswith("parse_") for name in usage.names)
+    if reads_arguments and any(it.endswith(_variables.WITHHELD) for it in arguments):
+        yield (
+            f"warning: on the nodes, sys.argv has {_variables.WITHHELD} in place of a credential\n"
+            "  fix: read it from an environment variable, and pass that in secrets"
+        )
 
 
 def _package(directory: Path, place: str) -> Iterator[tuple[str, Path]]:

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import functools
+import os
 import re
+import shlex
 import sys
 from pathlib import Path
 from typing import Any
@@ -11,17 +13,6 @@ from typing import Any
 from . import _bundle, _variables
 
 _NAME_CHARS_MAX = 40
-# The arguments are the bundle's name and the interpreters to try.
-_LAUNCH = """set -eu
-if [ ! -e "$YARD_CODE_DIR/.yard-attached/$0" ]; then
-  echo "yard: the job's code lacks its function; retry without --code, or call Python again" >&2
-  exit 1
-fi
-for python; do
-  command -v "$python" >/dev/null && exec "$python" "$YARD_CODE_DIR/.yard-attached/$0"
-done
-echo "yard: the job has none of $*; set image or python" >&2
-exit 1"""
 
 
 def bundle_job(bundle: Path, fields: dict[str, Any]) -> tuple[dict[str, Any], list[str]]:
@@ -39,8 +30,13 @@ def bundle_job(bundle: Path, fields: dict[str, Any]) -> tuple[dict[str, Any], li
         pythons = ["python3", "python"]
     if fields.get("python"):
         fields = {**fields, "env": {"UV_PYTHON": version, **fields.get("env", {})}}
-    command = ["/bin/sh", "-c", _LAUNCH, bundle.name, *pythons]
-    return {**fields, "command": command}, [f"--attach={bundle}"]
+    # With a seed of its own, each task would order a set of strings differently.
+    seed = os.environ.get("PYTHONHASHSEED", "")
+    env = {"PYTHONHASHSEED": seed if seed.isdecimal() else "0", **(fields.get("env") or {})}
+    choices = [f"command -v {shlex.quote(python)}" for python in pythons[:-1]]
+    python = " || ".join([*choices, f"echo {pythons[-1]}"])
+    line = f'exec "$({python})" "$YARD_CODE_DIR/.yard-attached/{bundle.name}"'
+    return {**fields, "env": env, "command": ["/bin/sh", "-c", line]}, [f"--attach={bundle}"]
 
 
 def job_name(function: object, default: str) -> str:

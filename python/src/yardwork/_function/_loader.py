@@ -16,7 +16,7 @@ import zipfile
 from functools import lru_cache
 from typing import TYPE_CHECKING, Any
 
-from . import _random
+from . import _random, _settings
 
 if TYPE_CHECKING:
     from ._restore import Restorer
@@ -26,6 +26,7 @@ _PATH = __file__.rsplit("/", 3)[0]
 _NOTES_MAX = 20
 # What differs from the caller's process. The next result takes it to the caller.
 _notes: list[str] = []
+_noted: set[str] = set()
 # The files from `replace`.
 _replaced: dict[str, bytes] = {}
 
@@ -38,7 +39,7 @@ def start(worker: str) -> None:
     # The uploaded code comes first, since its modules have their data files next to them.
     sys.path[:1] = [os.environ["YARD_CODE_DIR"], os.path.join(_scratch(), "modules")]
     importlib.import_module("._pickles", __package__)
-    _cache_lines()
+    _apply_facts()
     main = importlib.import_module(f"..{worker}", __package__).main
     # Collecting the imported modules would slow down the exit of each task.
     gc.freeze()
@@ -55,13 +56,17 @@ def load(name: str) -> Any:
 
 
 def replace(files: dict[str, bytes | None]) -> None:
-    """Applies files that the caller has packed after the bundle. None withdraws such a file."""
+    """Applies files that the caller has packed after the bundle. None withdraws such a file.
+
+    The next `load` gives the user's modules the caller's values again.
+    """
+    _restorer.cache_clear()
     for name, data in files.items():
         if data is None:
             del _replaced[name]
         elif name == "facts":
             _facts().update(json.loads(data))
-            _cache_lines()
+            _apply_facts()
         elif name.startswith("modules/"):
             os.makedirs(os.path.dirname(path := os.path.join(_scratch(), name)), exist_ok=True)
             with open(path, "wb") as file:
@@ -69,8 +74,12 @@ def replace(files: dict[str, bytes | None]) -> None:
             importlib.invalidate_caches()
         else:
             _replaced[name] = data
-    if "state" in files:
-        _restorer.cache_clear()
+
+
+def module_variables() -> dict[str, Any]:
+    """The current values of the variables in the user's modules that the objects use, by label."""
+    restorer = _restorer()
+    return restorer.variables() if restorer else {}
 
 
 def seed(index: int) -> None:
@@ -85,9 +94,11 @@ def seed(index: int) -> None:
 
 
 def note(text: str) -> None:
-    """Logs a message, which the next result also takes to the caller."""
-    print(text, file=sys.stderr)
-    _notes.append(text)
+    """Logs a message, which the next result also takes to the caller. Repetitions are dropped."""
+    if text not in _noted:
+        _noted.add(text)
+        print(text, file=sys.stderr)
+        _notes.append(text)
 
 
 def has_notes() -> bool:
@@ -122,7 +133,7 @@ def dump_exception(error: BaseException) -> bytes:
     """Pickles an exception for `_bundle.remote_exception`. Empty if that is impossible."""
     try:
         return dumps(error)
-    except Exception:  # noqa: BLE001
+    except (Exception, SystemExit):  # noqa: BLE001
         return b""
 
 
@@ -157,7 +168,9 @@ def _restorer() -> Restorer | None:
     return restorer
 
 
-def _cache_lines() -> None:
+def _apply_facts() -> None:
+    sys.argv[:] = _facts()["arguments"]
+    _settings.write(_facts()["settings"])
     for file, known in _facts()["lines"].items():
         count = max(map(int, known), default=0)
         lines = [known.get(str(number), "\n") for number in range(1, count + 1)]

@@ -16,6 +16,7 @@ from typing import Any
 
 import cloudpickle
 
+from . import _sets
 from ._pickles import SCALARS
 from ._pretrained import WeightReferences
 from ._restore import is_generated, wrapped
@@ -79,8 +80,10 @@ def own_modules() -> dict[str, ModuleType]:
 class Usage:
     """What the code that is sent to a job may use. It errs on the side of too much."""
 
-    def __init__(self) -> None:
+    def __init__(self, *, keeps_caches: bool = False) -> None:
         self.modules = own_modules()
+        # Whether the job loads the code repeatedly, and must recognize each `functools.cache`.
+        self.keeps_caches = keeps_caches
         # The names and the string constants in the user's reachable code.
         self.names: set[str] = set()
         self.strings: set[str] = set()
@@ -88,6 +91,8 @@ class Usage:
         self.lines: dict[str, dict[int, str]] = {}
         # The globals that by-value functions take along.
         self.captured: dict[str, object] = {}
+        # The sets of strings whose order that code may depend on.
+        self.iterated_sets: set[str] = set()
         # Set if the objects do not fit into a bundle with the weights of their models.
         self.weights: WeightReferences | None = None
         self._namespaces = {id(vars(module)): module for module in self.modules.values()}
@@ -182,6 +187,7 @@ class Usage:
         self.names |= names
         self.strings |= strings
         self._add_lines(function, codes)
+        self.iterated_sets.update(_sets.iterated(function, codes))
         namespace = function.__globals__
         if module := self.module_of(function):
             used = set(namespace) if names & _ANY_GLOBAL else names & set(namespace)

@@ -3,20 +3,27 @@
 from __future__ import annotations
 
 import functools
+import hashlib
 import io
+import itertools
 import marshal
 import pickle
 import sys
 from collections.abc import Mapping
 from types import BuiltinMethodType, CodeType, FunctionType, MethodType, ModuleType
 from typing import Any
+from weakref import WeakKeyDictionary
 
 import cloudpickle
 
+from .._errors import InvalidError
 from . import _pickles
 from ._own import Usage
 
 _CACHED = type(functools.cache(len))
+# Unlike an `id`, a number is never reused for another cache.
+_cache_numbers: WeakKeyDictionary[object, int] = WeakKeyDictionary()
+_numbers = itertools.count()
 
 
 class TooLargeError(Exception):
@@ -35,12 +42,9 @@ def dumps(
 
     With `by_value`, the function `value` is not pickled by its name.
     """
-    file = _LimitedFile(bytes_max)
-    pickler = _ReferencingPickler(file) if references else _Pickler(file)
-    pickler.usage, pickler.references = usage, references or {}
+    pickler = (_ReferencingPickler if references else _Pickler)(usage, bytes_max, references)
     pickler.by_value = value if by_value else None
-    pickler.dump(value)
-    return file.getvalue()
+    return pickler.dumps(value)
 
 
 def survey(value: object, usage: Usage, bytes_max: int) -> bytes:
@@ -51,10 +55,7 @@ def survey(value: object, usage: Usage, bytes_max: int) -> bytes:
     try:
         return dumps(value, usage, bytes_max)
     except (TypeError, pickle.PicklingError):
-        pickler = _SurveyingPickler(file := _LimitedFile(bytes_max))
-        pickler.usage, pickler.by_value = usage, None
-        pickler.dump(value)
-        return file.getvalue()
+        return _SurveyingPickler(usage, bytes_max, None).dumps(value)
 
 
 class _LimitedFile(io.BytesIO):
@@ -68,20 +69,29 @@ class _LimitedFile(io.BytesIO):
 
 
 class _Pickler(cloudpickle.Pickler):
-    usage: Usage
-    references: Mapping[int, int]
-    by_value: object
+    def __init__(self, usage: Usage, bytes_max: int, references: Mapping[int, int] | None) -> None:
+        self._file = _LimitedFile(bytes_max)
+        super().__init__(self._file)
+        self.usage, self.references, self._bytes_max = usage, references or {}, bytes_max
+        self.by_value: object = None
+        self.keys_caches = usage.keeps_caches
+
+    def dumps(self, value: object) -> bytes:
+        self.dump(value)
+        return self._file.getvalue()
 
     def reducer_override(self, value: Any) -> Any:
         kind = type(value)
         if self.usage.weights and (reference := self.usage.weights.reduce(value)):
             return reference
+        _refuse_disk_shuffle(value if issubclass(kind, type) else kind)
         if kind is CodeType:
             # cloudpickle would drop the file's name, and with it the lines in tracebacks.
             return marshal.loads, (marshal.dumps(value),)
         if kind is _CACHED:
             if value is self.by_value or not _is_importable(value):
-                return _pickles.cached, (value.__wrapped__, value.cache_parameters())
+                key = self._cache_key(value) if self.keys_caches else None
+                return _pickles.cached, (value.__wrapped__, value.cache_parameters(), key)
             self.usage.add_definition(value)
         elif kind in (MethodType, BuiltinMethodType):
             # A copy of `from random import random` would repeat the same numbers in each task.
@@ -97,6 +107,13 @@ class _Pickler(cloudpickle.Pickler):
                 return self._dynamic_function_reduce(value)
         return super().reducer_override(value)
 
+    def _cache_key(self, function: Any) -> tuple[int, bytes]:
+        """Identifies a cache until the code or a value that its function uses changes."""
+        pickler = type(self)(self.usage, self._bytes_max, self.references)
+        pickler.keys_caches = False
+        digest = hashlib.sha256(pickler.dumps(function.__wrapped__)).digest()
+        return _cache_numbers.setdefault(function, next(_numbers)), digest
+
 
 class _ReferencingPickler(_Pickler):
     def persistent_id(self, value: object) -> int | None:
@@ -106,6 +123,16 @@ class _ReferencingPickler(_Pickler):
 class _SurveyingPickler(_Pickler):
     def persistent_id(self, value: object) -> int | None:
         return 0 if self.usage.add_if_variable(value) else None
+
+
+def _refuse_disk_shuffle(kind: type) -> None:
+    """Dask's `partd.File` names a directory, and is silently empty on a node that lacks it."""
+    if kind is getattr(sys.modules.get("partd"), "File", None):
+        raise InvalidError(
+            "cannot send Dask's disk shuffle, because the workers share no temporary directory",
+            "call dask.config.set({'dataframe.shuffle.method': 'tasks'}) before you create the "
+            "collection, and do not pass shuffle='disk' or shuffle_method='disk'",
+        )
 
 
 def _has_only_own_new(kind: type) -> bool:

@@ -27,6 +27,9 @@ _PACKAGES = ("yardwork._function", "_yard_bundle._function")
 _received: set[type] = set()
 # Weak, since the globals of a function that is no longer in use may have a model.
 _main_definitions: WeakValueDictionary[str, Any] = WeakValueDictionary()
+# The cached functions of an executor's worker, by key.
+caches: dict[object, Any] = {}
+_used_caches: set[object] = set()
 _printed: set[tuple[str, str]] = set()
 
 
@@ -77,8 +80,27 @@ def with_notes(value: object, bundle: str, notes: list[str]) -> object:
     return value
 
 
-def cached(function: Callable[..., object], settings: dict[str, Any]) -> object:
-    return functools.lru_cache(**settings)(function)
+def cached(function: Callable[..., object], settings: dict[str, Any], key: object) -> object:
+    """A function with `functools.lru_cache`. Functions with the same `key` share the cache."""
+    if key is None:
+        return functools.lru_cache(**settings)(function)
+    if key not in caches:
+        # The cache outlives `function`, whose globals a call may change.
+        def call_newest(*args: object, **kwargs: object) -> object:
+            return wrapper.__wrapped__(*args, **kwargs)
+
+        caches[key] = wrapper = functools.lru_cache(**settings)(call_newest)
+    _used_caches.add(key)
+    return functools.update_wrapper(caches[key], function)
+
+
+def drop_unused_caches() -> bool:
+    """Drops the caches that were not loaded since the last call. Returns whether any existed."""
+    unused = caches.keys() - _used_caches
+    for key in unused:
+        del caches[key]
+    _used_caches.clear()
+    return bool(unused)
 
 
 def new_tuple(kind: type[tuple[object, ...]], items: tuple[object, ...]) -> object:

@@ -30,7 +30,7 @@ def seed(seeds: dict[str, int], index: int) -> None:
     """Gives the item `index` random numbers of its own."""
     for name, base in seeds.items():
         number = base + index if name == "random" else (base + index) % (1 << 32)
-        _apply(name, partial(_seed, number))
+        when_imported(name, "random", partial(_seed, number))
 
 
 def get_state() -> dict[str, Any]:
@@ -47,7 +47,7 @@ def get_state() -> dict[str, Any]:
 def set_state(state: dict[str, Any]) -> None:
     """Continues where the caller's generators were."""
     for name, value in state.items():
-        _apply(name, partial(_set_state, value))
+        when_imported(name, "random", partial(_set_state, value))
 
 
 def is_generator(value: object) -> bool:
@@ -72,18 +72,21 @@ def _set_state(state: Any, module: Any) -> None:
         (module.setstate if module is random else module.set_state)(state)
 
 
-def _apply(name: str, action: Callable[[ModuleType], None]) -> None:
-    """Calls `action` with a module, now or on its import. Importing PyTorch takes seconds."""
+def when_imported(name: str, purpose: str, action: Callable[[ModuleType], None]) -> None:
+    """Calls `action` with a module, now or on its import. Importing PyTorch takes seconds.
+
+    It replaces a pending action with the same `purpose`.
+    """
     if module := sys.modules.get(name):
         action(module)
         return
     if _AfterImport not in sys.meta_path:
         sys.meta_path.insert(0, _AfterImport)
-    _AfterImport.actions[name] = action
+    _AfterImport.actions.setdefault(name, {})[purpose] = action
 
 
 class _AfterImport:
-    actions: dict[str, Callable[[ModuleType], None]] = {}  # noqa: RUF012
+    actions: dict[str, dict[str, Callable[[ModuleType], None]]] = {}  # noqa: RUF012
 
     @classmethod
     def find_spec(cls, name: str, path: Any = None, target: Any = None) -> ModuleSpec | None:
@@ -93,7 +96,8 @@ class _AfterImport:
 
             def execute_and_apply(module: ModuleType) -> None:
                 execute(module)
-                cls.actions[name](module)
+                for action in cls.actions[name].values():
+                    action(module)
 
             spec.loader.exec_module = execute_and_apply  # type: ignore[method-assign]
         return spec

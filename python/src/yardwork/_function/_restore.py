@@ -143,13 +143,9 @@ class Restorer:
         self._unfilled: list[int] = []
         for name, value in state.environment.items():
             os.environ.setdefault(name, value)
-        variables = []
-        for module, path, name, number in state.variables:
-            # If the function needs the module, its own import fails with the same error.
-            with suppress(Exception, SystemExit):
-                owner = importlib.import_module(module)
-                owner = functools.reduce(getattr, filter(None, path.split(".")), owner)
-                variables.append((owner, name, number))
+        self._errors: dict[int, BaseException] = {}
+        self._import_errors: dict[str, BaseException] = {}
+        self._variables = variables = self._import_modules()
         self._pair([(number, vars(owner).get(name, _MISSING)) for owner, name, number in variables])
         for _, _, number in variables:
             self.resolve(number)
@@ -172,8 +168,43 @@ class Restorer:
     def reference(self, number: int) -> Any:
         """`resolve` for a pickle that cannot do without the object."""
         if (result := self.resolve(number)) is _MISSING:
-            raise pickle.UnpicklingError(f"{self._records[number].label} is not on the node")
+            label = self._records[number].label
+            for module, error in self._import_errors.items():
+                if label.startswith(f"{module}."):
+                    raise error
+            raise self._errors.get(number) or pickle.UnpicklingError(f"{label} is not on the node")
         return result
+
+    def variables(self) -> dict[str, Any]:
+        """The current values of the restored variables, by label."""
+        return {
+            self._records[number].label: vars(owner).get(name)
+            for owner, name, number in self._variables
+        }
+
+    def _import_modules(self) -> list[tuple[Any, str, int]]:
+        """The owner, the name and the record of each variable that this node has an owner for.
+
+        A failed import is not fatal, since the state may have modules that the call never needs.
+        """
+        variables = []
+        for module, path, name, number in self._state.variables:
+            if module in self._import_errors:
+                continue
+            try:
+                owner = importlib.import_module(module)
+            except (Exception, SystemExit) as error:  # noqa: BLE001
+                self._import_errors[module] = error
+                cause = f"{type(error).__name__}: {error}"
+                self.notes.append(f"warning: a node cannot import {module}: {cause}")
+                continue
+            try:
+                owner = functools.reduce(getattr, filter(None, path.split(".")), owner)
+            except AttributeError as error:
+                self._note_failure(self._records[number], error)
+            else:
+                variables.append((owner, name, number))
+        return variables
 
     def _pair(self, roots: list[tuple[int, Any]]) -> None:
         pending, claimed = deque(roots), set()
@@ -216,13 +247,14 @@ class Restorer:
                 self._unfilled.append(number)
             elif record.kind == "wrapper":
                 _register(result, {key: self._create(part) for key, part in record.parts.items()})
-        except Exception as error:  # noqa: BLE001
-            result = found
-            self._note_failure(record, error)
+        except (Exception, SystemExit) as error:  # noqa: BLE001
+            result, self._errors[number] = found, error
+            if found is not _MISSING or not self._import_errors:
+                self._note_failure(record, error)
         self._results[number] = result
         return result
 
-    def _note_failure(self, record: Record, error: Exception) -> None:
+    def _note_failure(self, record: Record, error: BaseException) -> None:
         self.notes.append(
             f"warning: the nodes use the value that an import gives to {record.label}: "
             f"yours cannot be loaded there ({type(error).__name__}: {error})"

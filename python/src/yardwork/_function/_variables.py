@@ -1,11 +1,13 @@
-"""The caller's environment variables: which are secret, and which a job lacks."""
+"""The caller's environment variables and arguments: which are secret, and which a job lacks."""
 
 from __future__ import annotations
 
 import os
 import re
+import sys
 from collections.abc import Iterable
 from fnmatch import fnmatchcase
+from itertools import pairwise
 from typing import Any
 
 from .._credentials import is_credential, secret_name
@@ -16,6 +18,7 @@ _SECRET_CHARS_MIN = 8
 _SECRET_NAME = re.compile(
     r"((^|_)(KEY|PAT|PASS|AUTH)|CREDENTIALS|COOKIE|WEBHOOK(_URL)?)$", re.IGNORECASE
 )
+WITHHELD = "[withheld]"
 # A job has its own values of these.
 _NODE_VARIABLE = re.compile(
     r"PATH|HOME|USER|LOGNAME|SHELL|PWD|LANG|TERM|HOSTNAME|TMPDIR|TMP|DISPLAY|VIRTUAL_ENV|_"
@@ -44,6 +47,21 @@ def secrets() -> dict[str, str]:
         for name, value in os.environ.items()
         if len(value) >= _SECRET_CHARS_MIN and is_secret(name, value)
     }
+
+
+def arguments() -> list[str]:
+    """`sys.argv`, with `WITHHELD` in place of each value that looks like a credential."""
+    found = [str(argument) for argument in sys.argv[:1]]
+    known = secrets().values() if sys.argv[1:] else ()
+    for previous, argument in pairwise(map(str, sys.argv)):
+        name, equals, value = argument.partition("=")
+        if not equals or not re.fullmatch(r"[-+\w.]+", name) or not value.strip("="):
+            is_value = previous.startswith("-") and "=" not in previous and argument[:1] != "-"
+            name, value = previous if is_value else "", argument
+        is_named = is_secret_attribute(re.sub(r"\W", "_", name), value)
+        is_withheld = is_named or any(secret in argument for secret in known)
+        found.append(argument.removesuffix(value) + WITHHELD if is_withheld else argument)
+    return found
 
 
 def of_caller(names: Iterable[str]) -> dict[str, str]:

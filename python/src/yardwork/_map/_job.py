@@ -8,6 +8,8 @@ from .._job import Job
 
 # All jobs of a map, the first one and its retries, have the same value for this label.
 MAP_LABEL = "yard-map"
+# Marks a map without a `name` from the user.
+UNNAMED_LABEL = "yard-map-unnamed"
 
 
 class MapJob(Job):

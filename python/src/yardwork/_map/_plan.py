@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Mapping
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from .._errors import InvalidError
 from ._job import MAP_LABEL
@@ -58,8 +58,8 @@ class Plan(NamedTuple):
         return range(task * self.batch, min((task + 1) * self.batch, self.item_count))
 
 
-def check_fields(caller: str, fields: Mapping[str, Any]) -> None:
-    for field in fields.keys() & _RESERVED:
+def check_fields(caller: str, fields: Iterable[str]) -> None:
+    for field in set(fields).intersection(_RESERVED):
         fix = f"remove it, or use submit; each task of {caller} is one process"
         raise InvalidError(f"{caller} does not take {field}", fix, field=field)
 

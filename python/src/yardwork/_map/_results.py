@@ -68,7 +68,7 @@ class Results:
         for index in sorted(self.returned):
             try:
                 values[index] = _bundle.loads(self.returned[index])
-            except Exception as cause:  # noqa: BLE001
+            except (Exception, SystemExit) as cause:  # noqa: BLE001
                 errors[index] = UnreadableResultError(
                     f"cannot unpickle the result of items[{index}] of job {self._job_id}: "
                     f"{type(cause).__name__}: {cause}",
@@ -112,7 +112,10 @@ class Results:
             return Error(f"{summary}: the earlier job that had task {task} has been deleted")
         handle = Job(self._program, self._jobs[task]).task(task)
         if self._state(task) != "Succeeded":
-            return JobFailedError(f"{summary}:\n{handle.why()}")
+            why = handle.why()
+            lacks_function = "can't open file" in why and "/.yard-attached/" in why
+            fix = "retry without --code, which has replaced the function, or call map again"
+            return JobFailedError(f"{summary}:\n{why}", fix if lacks_function else None)
         if task in self._download_errors:
             cause = self._download_errors[task].message
             return Error(f"{summary}: cannot download those of task {handle}: {cause}")

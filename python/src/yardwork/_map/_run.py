@@ -13,12 +13,12 @@ from pathlib import Path
 from typing import Any
 
 from .._cluster import submit
-from .._errors import Error, RemoteError
+from .._errors import Error, InvalidError, RemoteError
 from .._function import _bundle
-from .._function._environment import bundle_job
+from .._function._environment import bundle_job, job_name
 from .._job import Job
 from .._program import Program
-from ._job import MAP_LABEL
+from ._job import MAP_LABEL, UNNAMED_LABEL
 from ._plan import Plan, check_fields, choose_batch
 from ._results import Outcome, Results, UnreadableResultError
 
@@ -39,7 +39,7 @@ def run_map(
     return_exceptions: bool,
     fields: dict[str, Any],
 ) -> list[Any]:
-    check_fields("map", fields)
+    check_fields("map", fields.keys() - {"outputs"})
     unpack = len(iterables) > 1
     items = list(zip(*iterables) if unpack else iterables[0])
     checkpoint = fields.get("checkpoint")
@@ -170,16 +170,17 @@ def _submit(
         indices = plan.items(task)
         objects[f"batch-{task}"] = items[indices.start : indices.stop]
         labels[f"batch-{task}"] = f"items[{indices.start}:{indices.start + plan.batch}]"
+    unnamed = {} if fields.get("name") else {UNNAMED_LABEL: "true"}
     fields = {
-        "name": "map",
+        "name": job_name(function, "map"),
         **fields,
         "array": {**fields["array"], "indices": f"0-{plan.task_count - 1}"},
-        "labels": {**(fields.get("labels") or {}), **plan.labels()},
-        "outputs": ["map"],
+        "labels": {**(fields.get("labels") or {}), **plan.labels(), **unnamed},
+        "outputs": _with_results(fields.get("outputs") or []),
     }
     with tempfile.TemporaryDirectory(prefix="yard-map-") as directory:
         bundle = Path(directory, "map.zip")
-        imports = ["_map._worker_checkpoints"]
+        imports = ["_map._worker_changes", "_map._worker_checkpoints"]
         _bundle.write(bundle, "_map._worker", objects, labels=labels, imports=imports)
         fields, options = bundle_job(bundle, fields)
         try:
@@ -190,6 +191,15 @@ def _submit(
                 for row in program.rows("ls", f"--label={MAP_LABEL}={plan.id}"):
                     _cancel(Job(program, row["id"]), _retry_advice(row["id"]))
             raise
+
+
+def _with_results(outputs: Any) -> Any:
+    """The user's outputs, and the one for the results."""
+    outputs = [outputs] if isinstance(outputs, str) else outputs
+    if "map" in outputs:
+        message = "outputs has the name map, which is reserved for the results"
+        raise InvalidError(message, "use another name", field="outputs")
+    return {**outputs, "map": {}} if isinstance(outputs, Mapping) else [*outputs, "map"]
 
 
 def _cancel(job: Job, advice: str) -> bool:

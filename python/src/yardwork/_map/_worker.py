@@ -13,6 +13,7 @@ from pathlib import Path
 from typing import IO
 
 from .._function import _loader, _pickles, _records
+from ._worker_changes import Changes
 from ._worker_checkpoints import ResultCheckpoints, claim_checkpoint_dir
 
 # Coordinators keep a copy of an output of up to 256 MiB.
@@ -37,6 +38,7 @@ def main() -> None:
             function, items = _loader.load("function"), _loader.load(f"batch-{task}")
             if settings["claim_checkpoint_dir"]:
                 claim_checkpoint_dir(settings["id"], _pickles.dumps(items))
+            changes = Changes(function) if len(items) > 1 else None
             for index, item in enumerate(items, first):
                 if index in finished:
                     continue
@@ -46,6 +48,8 @@ def main() -> None:
                 _loader.seed(index)
                 try:
                     value = function(*item) if settings["unpack"] else function(item)
+                    if changes and index == first + len(items) - 1:
+                        changes.report()
                     record = _records.pack(_records.VALUE, index, _loader.dumps(value))
                 except Exception as error:  # noqa: BLE001
                     description = f"{failure}:\n{_loader.describe(error)}"

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import itertools
 import json
 import os
 import re
 import sys
-from collections.abc import Mapping
+from collections.abc import Generator, Mapping
 from types import GeneratorType
 from typing import Any
 
@@ -24,17 +25,28 @@ def main() -> None:
         _loader.seed(int(os.environ["YARD_TASK_INDEX"]))
         result = function(**params) if settings["unpack"] else function(params)
         if isinstance(result, GeneratorType):
-            for step, value in enumerate(result, 1):
-                runtime.report(**{"step": step, **_metrics(value, settings["metric"])})
-        elif result is not None:
+            result = _report_steps(result, settings["metric"])
+        if result is not None:
             runtime.report(**_metrics(result, settings["metric"]))
     except Exception as error:  # noqa: BLE001
         sys.exit(_loader.describe(error))
 
 
+def _report_steps(steps: Generator[Any, None, Any], metric: str) -> Any:
+    """Reports what a generator yields, and returns what it returns."""
+    for step in itertools.count(1):
+        try:
+            value = next(steps)
+        except StopIteration as stop:
+            return stop.value
+        runtime.report(**{"step": step, **_metrics(value, metric)})
+    return None
+
+
 def _parameters(names: list[str]) -> dict[str, Any]:
     if "YARD_PARAMS" in os.environ:
-        return dict(json.loads(os.environ["YARD_PARAMS"]))
+        by_name = json.loads(os.environ["YARD_PARAMS"])
+        return {name: by_name[name] for name in [*names, *by_name] if name in by_name}
     # A coordinator before 0.14.0 sets only the texts, and gets only values that those identify.
     values = {}
     for name in names:
