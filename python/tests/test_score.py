@@ -1,3 +1,4 @@
+import base64
 import datetime
 import decimal
 import enum
@@ -8,6 +9,7 @@ import pickle
 import signal
 import subprocess
 import sys
+import zlib
 from pathlib import Path
 
 import numpy as np
@@ -16,15 +18,11 @@ import pyarrow as pa
 import pyarrow.parquet as pq
 import pytest
 import yardwork as yard
+from local_score import read
 from yardwork._function import _bundle
-from yardwork._program import Program
-from yardwork._score import _items, _run, _worker
+from yardwork._score import _results, _returned, _upload
 
 score = functools.partial(yard.score, workers=1)
-
-
-def read(items, column=None):
-    return _items.read(Program([]), items, column)
 
 
 class Color(enum.IntEnum):
@@ -38,12 +36,37 @@ def test_values_keep_their_types_in_both_directions():
         *[(1, 2), {1: 2}, {"$pickle": "a"}, {"error": "a"}, [{"a": [1.5, None]}], {3}],
         *[datetime.date(2026, 1, 2), decimal.Decimal("0.10"), json.loads("[" * 200 + "]" * 200)],
         *[np.float32(0.1), np.float64(1), np.arange(2, dtype="int8")],
+        *[
+            np.float32("nan"),
+            np.True_,
+            np.str_("a"),
+            np.uint64(2**64 - 1),
+            np.array(1),
+            np.ones(99),
+        ],
+        *[{"$float32": 1}, {"$ref": (np.float16(1), float("-inf"))}, np.ones((2, 1), "float32")],
     ]
     scores = score(lambda items: items, values, batch=10)
     assert list(map(repr, scores)) == list(map(repr, values)) and not scores.errors
     assert [type(value) for value in scores] == [type(value) for value in values]
     lines = yard.job("last").download("results").joinpath("results.jsonl").read_text().split("\n")
-    assert json.loads(lines[19])["result"] == [{"a": [1.5, None]}]
+    stored = [json.loads(line) for line in lines[:-1]]
+    assert stored[19]["result"] == [{"a": [1.5, None]}]
+    assert stored[22]["result"]["$text"] == "Decimal('0.10')"
+    assert stored[25] == {"item": {"row": 25, "value": 1.0}, "result": {"$float64": 1.0}}
+
+
+def test_the_results_of_an_earlier_release_can_be_read():
+    def encode(data):
+        return base64.b64encode(data).decode()
+
+    index = encode(zlib.compress(pickle.dumps(["a.jpg", "b.jpg"])))
+    rows = [{"item": [0, index], "result": {"$pickle": encode(pickle.dumps((1, 2)))}}]
+    rows.append({"error": "OSError: bad", "item": 1})
+    Path("results.jsonl").write_text("".join(json.dumps(row) + "\n" for row in rows))
+    scores, _ = _results.read(1, Path("results.jsonl"), is_remote=False)
+    assert (scores[0], scores.errors) == ((1, 2), {1: "OSError: bad"})
+    assert scores.paths == ["a.jpg", "b.jpg"]
 
 
 def test_a_class_is_created_once_and_cannot_disturb_the_protocol():
@@ -56,10 +79,10 @@ def test_a_class_is_created_once_and_cannot_disturb_the_protocol():
             subprocess.run("""cat; echo '{"id": 1, "error": "a"}'""", shell=True, check=True)
             print("scoring", items)
             self.calls += 1
-            return [(item * self.factor, self.calls) for item in items]
+            return [f"{item * self.factor} {self.calls}" for item in items]
 
     scores = score(functools.partial(Model, 10), range(3), batch=2)
-    assert scores == [(0, 1), (10, 1), (20, 2)]
+    assert scores == ["0 1", "10 1", "20 2"]
     assert "scoring [2]" in yard.job("last").logs()
 
 
@@ -75,8 +98,13 @@ def test_failed_items_are_marked_and_a_retry_scores_only_those(tmp_path, capsys)
     assert (scores[0], scores[3], list(scores.errors)) == (6, 2, [1, 2])
     assert isinstance(scores[1], yard.FailedItem) and "ZeroDivisionError" in scores[1].error
     assert "2 of 4 items failed, first items[1]: ZeroDivisionError" in capsys.readouterr().err
+    first = yard.job("invert")
+    assert yard.job("score").id == first.id
+    results = first.download("results")
+    assert json.loads((results / "failed.jsonl").read_text().split("\n")[0])["value"] == [0]
+    assert "by zero\\nitem: [0]" in (results / "results.jsonl").read_text()
+    assert first.partial_results() == {0: 6, 3: 2}
     (tmp_path / "repaired").touch()
-    first = yard.job("last")
     retry = first.retry()
     assert retry.result() == [6, 6, 2, 2]
     assert retry.retry() is retry
@@ -87,7 +115,8 @@ def test_a_script_gets_the_warnings_of_its_workers_with_plain_results(run):
     Path("lines.txt").write_text("a")
     Path("main.py").write_text("""import random, yardwork
 generator = random.Random(1)
-yardwork.score(lambda _: [generator.random()], "lines.txt", code=".", upload=False, workers=1)""")
+draw = lambda items: [generator.random() for _ in items]
+yardwork.score(draw, "lines.txt", code=".", upload=False, workers=1)""")
     assert "the same random numbers" in run("python main.py")
 
 
@@ -116,15 +145,19 @@ yardwork.score(mark, range(4), workers=1)"""
         caller.send_signal(signal.SIGINT)
         assert f"job {job} keeps running" in caller.stderr.read().decode()
     assert job.state == "Running" and job.retry() is job
+    with pytest.raises(yard.Error, match="while it is Running"):
+        job.partial_results()
     job.cancel()
-    with pytest.raises(yard.JobFailedError, match=r"\.retry\(\)"):
+    with pytest.raises(yard.JobFailedError, match=r"partial_results\(\).*\.retry\(\)"):
         job.result()
+    assert job.partial_results() == {0: (0, False), 1: (1, False)}
+    assert yard.job("last").id == job.id
     Path("continue").touch()
     assert job.retry().result() == [(0, False), (1, False), (2, True), (3, True)]
 
 
 def test_a_dataframe_keeps_its_index_in_any_process(monkeypatch):
-    monkeypatch.setattr(_run, "_INDEX_PIECE_LENGTH", 500)
+    monkeypatch.setattr(_upload, "_INDEX_PIECE_LENGTH", 500)
     times = pd.to_datetime([3, 1, 1, 2], utc=True)
     index = pd.MultiIndex.from_arrays([times, list("baac")], names=["time", "key"])
     frame = pd.DataFrame({"id": [2**60 + 1, 2, 3, 4], "x": 0.5}, index=index)
@@ -189,6 +222,7 @@ def test_parquet_and_tables_in_memory_keep_their_values():
 
 
 def test_a_function_returns_a_list_an_array_or_a_table():
+    split = functools.partial(_returned.split, items=[0, 1], checks=None)
     rows = [{"a": 1, "b": "x"}, {"a": 2, "b": "y"}]
     for returned in [
         rows,
@@ -196,11 +230,11 @@ def test_a_function_returns_a_list_an_array_or_a_table():
         pd.DataFrame(rows),
         {"a": np.array([1, 2]), "b": ["x", "y"]},
     ]:
-        assert _worker._split(returned, 2) == rows
-    assert _worker._split(np.eye(2), 2)[1].tolist() == [0, 1]
+        assert split(returned) == rows
+    assert split(np.eye(2))[1].tolist() == [0, 1]
     for returned in ["ab", None, {1, 2}, ([1, 2], [3, 4]), [1], {"a": "xy"}, np.float32(1), {}]:
         with pytest.raises((TypeError, ValueError), match="return"):
-            _worker._split(returned, 2)
+            split(returned)
 
 
 def test_to_pandas_changes_no_value():
@@ -212,8 +246,20 @@ def test_to_pandas_changes_no_value():
     assert frame["note"][0] is None and frame["v"][2].tolist() == [1, 1]
     assert list(frame["yard_error"].notna()) == [False, True, False]
     assert list(pd.DataFrame(scores)["error"]) == [1, "bad", 1]
-    assert list(map(type, yard.Scores([1, 0.5]).to_pandas()["result"])) == [int, float]
+    for zero, other in [(0, 0.5), (0, np.float32(0.5))]:
+        assert list(yard.Scores([zero, other]).to_pandas().nlargest(1, "result").index) == [1]
+    for exact in [[2**60 + 1, 0.5], [True, 0.5], [2**70, 1], [-1, 2**63 + 1]]:
+        assert list(map(repr, yard.Scores(exact).to_pandas()["result"])) == list(map(repr, exact))
     assert yard.Scores([pd.Timestamp(1), pd.NaT]).to_pandas()["result"].dtype.kind == "M"
+
+
+class LazyTable:
+    """Like a Dask DataFrame."""
+
+    columns = ("a", "b")
+
+    def __iter__(self):
+        return iter(self.columns)
 
 
 def test_bad_input_is_rejected_before_the_submission(monkeypatch):
@@ -234,6 +280,14 @@ def test_bad_input_is_rejected_before_the_submission(monkeypatch):
         (len, pd.DataFrame([[1, 2]], columns=["a", "a"]), {}, "several columns named 'a'"),
         (len, [1, (letter for letter in "a")], {}, r"items\[1:2\]"),
         (len, [1], {"batch": 0}, "batch is 0"),
+        (len, range(10_000_001), {}, "over 10,000,000 items"),
+        (len, np.zeros(1_000_001, "int8"), {"batch": 1}, "batch=2 or more"),
+        (len, np.zeros((1 << 18, 2)), {}, "upload=False"),
+        (len, [1], {"columns": True}, "has no columns"),
+        (len, "a.csv", {"columns": "id"}, "a list of different names"),
+        (len, "a.csv", {"columns": ["id"], "column": "id"}, "both set"),
+        (len, "a.csv", {"columns": ["id", "Text"]}, r"no column 'Text', only \['id', 'text'\]"),
+        (len, LazyTable(), {}, "yields the names of its columns"),
         (len, [1], {"workers": 0}, "batch.workers"),
         (len, [1], {"nodes": 2}, "does not take nodes"),
         (Path, [1], {}, "__call__"),
@@ -260,12 +314,9 @@ def test_a_skipped_row_that_shifts_the_results_gives_a_warning(name, content, li
     assert f"first in line {line}," in printed if line else not printed
 
 
-@pytest.mark.slow
-def test_a_reordered_table_of_results_gives_a_warning(capsys):
-    def score_sorted(items):
-        return pd.DataFrame({"n": items}).sort_values("n")
+def test_a_last_batch_of_one_item_is_scored_and_a_bad_item_fails_alone():
+    def invert(items):
+        return np.array([[1 / item] for item in items]).squeeze()
 
-    score(lambda items: score_sorted(items).sort_index(), [3, 1, 2], batch=3)
-    assert "warning" not in capsys.readouterr().err
-    score(score_sorted, [3, 1, 2], batch=3)
-    assert "sort_index()" in capsys.readouterr().err
+    scores = score(invert, [4, 2, 0, 1, 5], batch=2)
+    assert list(scores.errors) == [2] and scores[:2] + scores[3:] == [0.25, 0.5, 1, 0.2]

@@ -14,7 +14,7 @@ from ._errors import InvalidError, NotFoundError
 from ._job import Job, Search, Task
 from ._map._job import MAP_LABEL, UNNAMED_LABEL, MapJob
 from ._program import Program, flags, text
-from ._score._job import SCORE_LABEL, ScoreJob
+from ._score._job import SCORE_LABEL, UNNAMED_SCORE_LABEL, ScoreJob
 from ._score._scores import Scores
 from ._search import _space
 
@@ -157,11 +157,11 @@ class Cluster:
 
     def job(self, name: int | str) -> Job:
         """The job with an id or a name, or `"last"`, as a `Search`, `MapJob` or `ScoreJob`."""
-        if name == "map":
-            # Programs use this name for the newest map, although it has that of its function.
-            rows = self._program.rows("ls", "--all", "--limit=1", f"--label={UNNAMED_LABEL}=true")
+        if label := {"map": UNNAMED_LABEL, "score": UNNAMED_SCORE_LABEL}.get(str(name)):
+            # Programs use this name for the newest such job, although it has that of its function.
+            rows = self._program.rows("ls", "--all", "--limit=1", f"--label={label}=true")
             with suppress(NotFoundError):
-                rows.append(self._program.json("show", "map"))
+                rows.append(self._program.json("show", str(name)))
             name = max((row["id"] for row in rows), default=name)
         job = self._program.json("show", "--", str(name))
         for label, kind in [(MAP_LABEL, MapJob), (SCORE_LABEL, ScoreJob)]:

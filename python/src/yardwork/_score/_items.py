@@ -1,99 +1,235 @@
-"""Reads the `items` of `score`."""
+"""Reads the `items` of `score` at the caller, and checks their limits while it reads."""
 
 from __future__ import annotations
 
 import glob
-import importlib
-import importlib.util
+import itertools
 import json
+import math
 import os
 import sys
+from collections.abc import Callable, Iterator, Sized
+from contextlib import closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any
 
-from .._errors import InvalidError
-from .._function import _bundle
+from .._errors import Error, InvalidError
 from .._program import Program
-from ._rows import is_instance, is_ordered, rows
+from . import _csv, _pieces, _tables
+from ._rows import (
+    check_not_names,
+    choose_columns,
+    is_frame,
+    is_instance,
+    is_ordered,
+    is_pandas,
+    rows,
+    select,
+)
+from ._upload import ITEMS_MAX, Upload, check_count, check_size
 from ._values import detach_tensors
-from ._worker import select
 
-_PARQUET_SUFFIXES = (".parquet", ".pq", ".parq")
 _REMOTE_FIX = "if the nodes have this path, as on a volume, pass upload=False"
+# Each worker reads the directory of the bundle, which has an entry per piece.
+_BUNDLED_PIECES_MAX = 10_000
+_MANIFEST_PIECE_LENGTH = 1 << 20
 
 
-@dataclass
-class Items:
-    """The items that the caller uploads. Each of the kind `files` is a name and its content."""
+@dataclass(frozen=True)
+class Selection:
+    """The arguments `column` and `columns`."""
 
-    values: list[Any]
-    kind: Literal["values", "files"] = "values"
-    # A pandas index, or the paths of the files.
-    index: Any = None
+    column: Any = None
+    # The names of the columns to read, or None for all.
+    wanted: list[Any] | None = None
+    as_frames: bool = False
+
+    @staticmethod
+    def of(column: Any, columns: Any) -> Selection:
+        if column is not None and columns is not None:
+            raise InvalidError("column and columns are both set", "remove one", field="columns")
+        if is_ordered(column) and not isinstance(column, tuple):
+            column, columns = None, column
+        if columns is None:
+            return Selection(column, None if column is None else [column])
+        if columns is True:
+            return Selection(as_frames=True)
+        names = (
+            list(columns.tolist() if hasattr(columns, "tolist") else columns)
+            if is_ordered(columns)
+            else []
+        )
+        if not names or any(names.count(name) > 1 for name in names):
+            fix = "pass a list of different names, or True for all columns"
+            raise InvalidError(f"columns is {columns!r}", fix, field="columns")
+        return Selection(None, names, as_frames=True)
 
 
-def read(program: Program, items: Any, column: Any) -> Items:
+def read(
+    program: Program, items: Any, selection: Selection, file: Path, batch_size: Callable[[int], int]
+) -> Upload:
+    """Large items go to `file`. `batch_size` returns the size for a number of items."""
+    upload = Upload(
+        file, selection.column is not None, "frames" if selection.as_frames else "values"
+    )
     if isinstance(items, (str, os.PathLike)):
-        return _read_path(program, os.path.expanduser(items), column)
+        with as_invalid(os.fspath(items), selection):
+            _read_path(program, os.path.expanduser(items), selection, upload, batch_size)
+    elif is_frame(items):
+        with as_invalid("items", selection):
+            _read_frame(items, selection, upload, batch_size)
+    elif is_instance(items, "pyarrow", "Table") or is_instance(items, "pyarrow", "RecordBatch"):
+        with as_invalid("items", selection):
+            table = sys.modules["pyarrow"].table(items)
+            _read_table(_tables.ArrowTable(table, selection.wanted, selection.as_frames), upload)
+    else:
+        # An exception from the user's own iterator stays as it is.
+        _bundle_pieces(_read_values(items, selection), upload, batch_size)
+        upload.index = items.index if is_pandas(items) else None
+    return upload
+
+
+@contextmanager
+def as_invalid(name: str, selection: Selection) -> Iterator[None]:
+    """Raises the errors of the readers as `InvalidError`."""
+    try:
+        yield
+    except Error:
+        raise
+    except ImportError as error:
+        fix = "install the readers where the items are: pip install pyarrow pandas"
+        raise InvalidError(f"cannot read {name}: {error}", fix, field="items") from error
+    except LookupError as error:
+        field = "columns" if selection.as_frames else "column"
+        raise InvalidError(str(error), f"correct or remove {field}", field=field) from None
+    except (ValueError, OSError, NotImplementedError) as error:
+        raise InvalidError(f"cannot read {name}: {error}", field="items") from error
+
+
+def print_warnings(warnings: list[str]) -> None:
+    for warning in warnings:
+        print(f"warning: {warning}", file=sys.stderr)
+
+
+def _read_values(items: Any, selection: Selection) -> Any:
+    kind = type(items).__name__
     if not is_ordered(items):
         fix = "pass a list, a DataFrame, or the path of a file or directory"
-        raise InvalidError(f"items is a {type(items).__name__}", fix, field="items")
-    is_frame = is_instance(items, "pandas", "DataFrame")
-    index = items.index if is_frame or is_instance(items, "pandas", "Series") else None
-    if is_frame and column is not None:
-        _check_column(column, list(items.columns))
-        items = items[[column]]
-    try:
-        values = rows(items)
-    except ValueError as error:
-        raise InvalidError(f"cannot read items: {error}", field="items") from error
-    return Items(detach_tensors(_select_all(values, column)), index=index)
+        raise InvalidError(f"items is a {kind}", fix, field="items")
+    with as_invalid("items", selection):
+        check_not_names(items)
+    if selection.as_frames:
+        fix = "pass a DataFrame, an Arrow table, or a CSV or Parquet file; or remove columns"
+        raise InvalidError(f"items is a {kind}, which has no columns", fix, field="columns")
+    check_count(len(items) if isinstance(items, Sized) else 0)
+    is_array = is_instance(items, "numpy", "ndarray") and kind == "ndarray"
+    if is_array and not items.dtype.hasobject and selection.column is None:
+        check_size(items.nbytes)
+        return items
+    values = rows(items if hasattr(items, "__len__") else itertools.islice(items, ITEMS_MAX + 1))
+    check_count(len(values))
+    return _select_all(values, selection.column, 0)
 
 
-def _read_path(program: Program, path: str, column: Any) -> Items:
-    if os.path.exists(path) and Path(path).suffix.lower() in _PARQUET_SUFFIXES:
-        return _read_parquet(path, column)
-    if os.path.exists(path) and not os.path.isdir(path):
-        return Items(_select_all(_read_manifest(program, path), column))
-    paths = _list_files(path)
-    if column is not None:
-        fix = "remove column, or name one table; a directory of Parquet files must end in .parquet"
-        raise InvalidError(f"the items of {path} are files, without columns", fix, field="column")
-    size = sum(map(os.path.getsize, paths))
-    if size > _bundle.BYTES_MAX:
-        message = f"{path} has {size >> 20} MiB, and an upload at most {_bundle.BYTES_MAX >> 20}"
-        raise InvalidError(message, _REMOTE_FIX, field="items")
-    # The function may take a label from the name of a file's directory.
-    files = [(os.path.abspath(file).lstrip("/"), Path(file).read_bytes()) for file in paths]
-    return Items(files, "files", paths)
+def _read_frame(
+    frame: Any, selection: Selection, upload: Upload, batch_size: Callable[[int], int]
+) -> None:
+    check_count(len(frame))
+    names = choose_columns(selection.wanted, list(frame.columns))
+    upload.has_rows = selection.wanted is None and not selection.as_frames
+    convert = (lambda piece: piece) if selection.as_frames else _pieces.plain_columns
+    if not is_pandas(frame):
+        _bundle_pieces(convert(frame.select(names)), upload, batch_size)
+        return
+    upload.index = frame.index
+    if selection.wanted is not None:
+        frame = frame[names]
+    numbers = [dtype.itemsize for dtype in frame.dtypes if dtype.kind in "iuf"]
+    check_size(sum(numbers) * len(frame))
+    if _may_have_own_classes(frame):
+        _bundle_pieces(convert(frame), upload, batch_size)
+        return
+    size = _tables.piece_rows(len(frame), int(frame.memory_usage().sum()), selection.as_frames)
+    upload.write(convert(_pieces.cut(frame, row, row + size)) for row in range(0, len(frame), size))
 
 
-def _read_manifest(program: Program, path: str) -> list[Any]:
-    return [json.loads(line) for line in program.lines("items", "--", path)]
+def _may_have_own_classes(frame: Any) -> bool:
+    """Only the bundle can take the classes of the user's script to the nodes."""
+    dtypes = [*frame.dtypes, frame.index.dtype]
+    return (
+        type(frame) is not sys.modules["pandas"].DataFrame
+        or bool(frame.attrs)
+        or any(type(name) not in (str, int) for name in frame.columns)
+        or any(
+            dtype.kind not in "biufmM" and dtype.name not in ("str", "string") for dtype in dtypes
+        )
+    )
 
 
-def _read_parquet(path: str, column: Any) -> Items:
-    try:
-        parquet = importlib.import_module("pyarrow.parquet")
-    except ImportError as error:
-        message = f"cannot read {path}: {error}"
-        raise InvalidError(message, "pip install pyarrow", field="items") from error
-    try:
-        dataset = parquet.ParquetDataset(path)
-        stored_index = (dataset.schema.pandas_metadata or {}).get("index_columns", [])
-        names = [name for name in dataset.schema.names if name not in stored_index]
-        if column is not None:
-            _check_column(column, names)
-            names = [column]
-        table = dataset.read(names, use_pandas_metadata=True)
-        values = _select_all(table.select(names).to_pylist(), column)
-    except InvalidError:
-        raise
-    except (ValueError, OSError) as error:
-        raise InvalidError(f"cannot read {path} as Parquet: {error}", field="items") from error
-    has_index = stored_index and importlib.util.find_spec("pandas")
-    return Items(values, index=table.to_pandas().index if has_index else None)
+def _bundle_pieces(whole: Any, upload: Upload, batch_size: Callable[[int], int]) -> None:
+    count = _pieces.length(whole)
+    if count:
+        size = batch_size(count) * math.ceil(count / batch_size(count) / _BUNDLED_PIECES_MAX)
+        for first in range(0, count, size):
+            upload.add_to_bundle(detach_tensors(_pieces.cut(whole, first, first + size)))
+
+
+def _read_path(
+    program: Program,
+    path: str,
+    selection: Selection,
+    upload: Upload,
+    batch_size: Callable[[int], int],
+) -> None:
+    if not os.path.exists(path) and not glob.glob(path, recursive=True):
+        raise _no_file_error(path)
+    if table := _tables.open_table(path, selection.wanted, selection.as_frames):
+        _read_table(table, upload)
+    elif os.path.exists(path) and not os.path.isdir(path):
+        upload.has_rows = _csv.is_csv(path) and selection.column is None
+        upload.write(_manifest_pieces(program, path, selection.column))
+    else:
+        paths = _list_files(path)
+        check_count(len(paths))
+        check_size(sum(map(os.path.getsize, paths)))
+        # The function may take a label from the name of a file's directory.
+        files = [(os.path.abspath(file).lstrip("/"), Path(file).read_bytes()) for file in paths]
+        _bundle_pieces(files, upload, batch_size)
+        upload.kind, upload.index = "files", paths
+        upload.previews = paths[: len(upload.previews)]
+
+
+def _read_table(table: _tables.Table, upload: Upload) -> None:
+    check_count(sum(table.counts))
+    pieces = table.scan(needs_values=True)
+    if not table.as_frames:
+        # The nodes then need no Arrow.
+        pieces = (_pieces.plain_columns(it) if _pieces.is_arrow(it) else it for it in pieces)
+    upload.write(pieces)
+    if "dtypes" in table.facts:
+        upload.write(table.scan(needs_values=True))
+    upload.facts, upload.index = table.facts, table.index
+    upload.has_rows = not (table.as_frames or upload.has_column)
+    print_warnings(table.warnings)
+    if arrow := sys.modules.get("pyarrow"):
+        arrow.default_memory_pool().release_unused()
+
+
+def _manifest_pieces(program: Program, path: str, column: Any) -> Iterator[list[Any]]:
+    with closing(program.lines("items", "--", path)) as lines:
+        count = 0
+        while texts := list(_next_lines(lines)):
+            yield _select_all(json.loads(f"[{','.join(texts)}]"), column, count)
+            count += len(texts)
+
+
+def _next_lines(lines: Iterator[str]) -> Iterator[str]:
+    length = 0
+    for line in itertools.islice(lines, _csv.TEXT_ROWS):
+        yield line
+        if (length := length + len(line)) > _MANIFEST_PIECE_LENGTH:
+            return
 
 
 def _list_files(path: str) -> list[str]:
@@ -109,8 +245,7 @@ def _list_files(path: str) -> list[str]:
     else:
         paths = list(filter(os.path.isfile, glob.glob(path, recursive=True)))
     if not paths:
-        fix = f"check the path; {_REMOTE_FIX}"
-        raise InvalidError(f"cannot read items: found no file at {path}", fix, field="items")
+        raise _no_file_error(path)
     return sorted(set(paths), key=lambda file: file.split("/"))
 
 
@@ -130,18 +265,19 @@ def _walk(directory: str) -> tuple[list[str], list[str]]:
     return paths, skipped
 
 
-def _check_column(column: Any, names: list[Any]) -> None:
-    if column not in names:
-        message = f"the items have no column {column!r}"
-        raise InvalidError(message, f"use one of {names}", field="column")
+def _no_file_error(path: str) -> InvalidError:
+    fix = f"check the path; {_REMOTE_FIX}"
+    return InvalidError(f"cannot read items: found no file at {path}", fix, field="items")
 
 
-def _select_all(values: list[Any], column: Any) -> list[Any]:
+def _select_all(values: list[Any], column: Any, first_position: int) -> list[Any]:
+    if column is None:
+        return values
     selected: list[Any] = []
     try:
         for value in values:
             selected.append(select(value, column))
     except LookupError as error:
-        message = f"cannot use items[{len(selected)}]: {error}"
+        message = f"cannot use items[{first_position + len(selected)}]: {error}"
         raise InvalidError(message, "correct or remove column", field="column") from None
     return selected

@@ -10,6 +10,10 @@ from ._scores import Scores
 SCORE_LABEL = "yard-score"
 # All jobs of a `score`, the first one and its retries, have the same value for this label.
 SCORE_ID_LABEL = "yard-score-id"
+# A job has this label if the user has not named it, so that `yard.job("score")` finds it.
+UNNAMED_SCORE_LABEL = "yard-score-unnamed"
+# A job has this label if its function gets the rows of a table as dicts.
+ROWS_LABEL = "yard-score-rows"
 
 
 class ScoreJob(Job):
@@ -20,6 +24,12 @@ class ScoreJob(Job):
         from ._results import wait_for_scores
 
         return wait_for_scores(self._program, self, timeout)
+
+    def partial_results(self) -> dict[int, Any]:
+        """The results of a finished job, by the position of their item, even if it has failed."""
+        from ._partial import partial_results
+
+        return partial_results(self._program, self)
 
     def retry(self) -> ScoreJob:
         """Submits a job for the missing and failed items. Its `result()` has all items.

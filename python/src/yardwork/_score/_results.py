@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import base64
+import importlib
 import json
+import re
 import sys
 import tempfile
 import zlib
@@ -15,20 +17,26 @@ from .._function import _bundle
 from .._job import Job
 from .._program import Program
 from . import _values
-from ._job import SCORE_LABEL
+from ._collector import MISSING
+from ._job import ROWS_LABEL, SCORE_LABEL
 from ._scores import FailedItem, Scores
+from ._upload import INDEX_KEY
+
+_BLOCK_BYTES = 1 << 18
+_FIRST_NUMBER = re.compile(rb'[^\n]*"result":\{"\$((?:float|u?int)\d+)":-?\d')
+_COLUMNS_FIX = (
+    "the function got a list with a dict per row; for DataFrames, as model.predict needs, call "
+    "score with columns=True or a list of names"
+)
 
 
 def wait_for_scores(program: Program, job: Job, timeout: float | None) -> Scores:
     try:
         job.wait(timeout)
-        with tempfile.TemporaryDirectory(prefix="yard-score-") as directory:
-            path = Path(directory, "results.jsonl")
-            program.run("files", "get", job.output("results/results.jsonl"), str(path), quiet=True)
-            scores = _read(job, path)
+        labels = job.info()["spec"]["labels"]
+        scores, errors = download(program, job, labels[SCORE_LABEL])
     except JobFailedError as error:
-        fix = f"yard.job({job}).retry().result() scores the missing items with the same function"
-        raise JobFailedError(error.message, fix) from None
+        raise JobFailedError(error.message, _fix_for_failure(job)) from None
     except KeyboardInterrupt:
         print(
             f"job {job} keeps running: yard.job({job}).result() returns its results, and "
@@ -36,40 +44,94 @@ def wait_for_scores(program: Program, job: Job, timeout: float | None) -> Scores
             file=sys.stderr,
         )
         raise
-    if errors := scores.errors:
-        first = min(errors)
+    if errors:
+        position, text = min(errors.items())
+        fix = f"see .errors of the result; yard.job({job}).retry().result() tries them again"
+        if len(errors) == len(scores) and ROWS_LABEL in labels:
+            fix = _COLUMNS_FIX
+        text = text.replace(_values.ITEM_MARK, "\n  item: ")
         print(
-            f"warning: {len(errors)} of {len(scores)} items failed, first items[{first}]: "
-            f"{errors[first]}\n"
-            f"  fix: see .errors of the result; yard.job({job}).retry().result() tries them again",
+            f"warning: {len(errors)} of {len(scores)} items failed, first items[{position}]: "
+            f"{text}\n  fix: {fix}",
             file=sys.stderr,
         )
     return scores
 
 
-def _read(job: Job, path: Path) -> Scores:
-    is_uploaded = job.info()["spec"]["labels"][SCORE_LABEL] == "uploaded"
-    results: list[Any] = []
-    items = []
-    with path.open(encoding="utf-8", newline="\n") as file:
-        for line in file:
-            row = json.loads(line)
-            results.append(_result(job, len(results), row))
-            items.append(row["item"])
-    if not is_uploaded:
+def download(program: Program, job: Job, kind: str) -> tuple[Scores, dict[int, str]]:
+    """The merged results, and the stored errors by position. `kind` is the job's `SCORE_LABEL`."""
+    with tempfile.TemporaryDirectory(prefix="yard-score-") as directory:
+        path = Path(directory, "results.jsonl")
+        program.run("files", "get", job.output("results/results.jsonl"), str(path), quiet=True)
+        return read(job.id, path, is_remote=kind == "remote")
+
+
+def read(job_id: int, path: Path, *, is_remote: bool) -> tuple[Scores, dict[int, str]]:
+    scores, errors = Scores(), {}
+    # The items of a remote job, or else the parts of the pickled index.
+    items: list[Any] = []
+    with path.open("rb") as file:
+        while block := file.read(_BLOCK_BYTES) + file.readline():
+            if not is_remote and (numbers := _numpy_numbers(block)) is not None:
+                scores.extend(numbers)
+                continue
+            rows = json.loads(b"[" + block.rstrip(b"\n").replace(b"\n", b",") + b"]")
+            has_tags = b'"$' in block
+            for row in rows:
+                if "error" in row:
+                    errors[len(scores)] = text = row["error"]
+                    scores.append(FailedItem(text.rpartition(_values.ITEM_MARK)[0] or text))
+                else:
+                    result = row["result"]
+                    scores.append(_decode(job_id, len(scores), result) if has_tags else result)
+            listed = (row["item"] for row in rows)
+            items += listed if is_remote else filter(None, map(_index_part, listed))
+    if is_remote:
         # The caller has never seen these items, so paths and lines label their results.
-        return Scores(results, items if all(isinstance(item, str) for item in items) else None)
-    if index := "".join(item[1] for item in items if isinstance(item, list)):
-        return Scores(results, _bundle.loads(zlib.decompress(base64.b64decode(index))))
-    return Scores(results)
+        scores._index = items if all(isinstance(item, str) for item in items) else None
+    elif items:
+        scores._index = _bundle.loads(zlib.decompress(base64.b64decode("".join(items))))
+    return scores, errors
 
 
-def _result(job: Job, position: int, row: dict[str, Any]) -> Any:
-    if "error" in row:
-        return FailedItem(row["error"])
+def _fix_for_failure(job: Job) -> str:
+    info = job.info()
+    has_results = (info["batch"] or {}).get("done") or info["spec"]["batch"].get("from")
+    fix = f"yard.job({job}).retry().result() scores the missing items"
+    if has_results:
+        return f"yard.job({job}).partial_results() has the finished results, and {fix}"
+    if ROWS_LABEL in info["spec"]["labels"] and info["state"] == "Failed":
+        return f"{_COLUMNS_FIX}; after another failure, {fix}"
+    return fix
+
+
+def _numpy_numbers(block: bytes) -> Any:
+    """The results of lines that all have a NumPy number of one type, as an array; or else None.
+
+    Most models return that, and this is several times as fast as parsing each line.
+    """
+    first = _FIRST_NUMBER.match(block)
+    if not first or INDEX_KEY.encode() in block:
+        return None
+    texts = re.findall(rb'"result":\{"\$' + first[1] + rb'":([-+.e\d]+)\}\}\n', block)
+    if len(texts) != block.count(b"\n"):
+        return None
+    numbers = list(map(float if first[1].startswith(b"f") else int, texts))
+    return importlib.import_module("numpy").array(numbers, first[1].decode())
+
+
+def _index_part(item: Any) -> str | None:
+    """Jobs of 0.20.3 and earlier have the part in a list, after the position."""
+    if type(item) is int:
+        return None
+    part: str | None = item[1] if isinstance(item, list) else item.get(INDEX_KEY)
+    return part
+
+
+def _decode(job_id: int, position: int, result: Any) -> Any:
     try:
-        return _values.decode(row["result"], _bundle.loads)
+        return MISSING if result == MISSING else _values.decode(result, _bundle.loads)
     except Exception as error:
-        message = f"cannot read the result of items[{position}] of job {job}: {error!r}"
-        fix = f"install the package of its class, and call yard.job({job}).result()"
+        message = f"cannot read the result of items[{position}] of job {job_id}: {error!r}"
+        fix = f"install the package of its class, and call yard.job({job_id}).result()"
         raise Error(message, fix) from error

@@ -2,42 +2,42 @@
 
 from __future__ import annotations
 
-import base64
-import json
 import math
 import os
-import pickle
+import re
 import secrets
 import sys
 import tempfile
-import zlib
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 from .._cluster import submit
 from .._errors import InvalidError
 from .._function import _bundle
-from .._function._environment import bundle_job
+from .._function._environment import bundle_job, job_name
 from .._program import Program
-from . import _items
-from ._items import Items
-from ._job import SCORE_ID_LABEL, SCORE_LABEL, ScoreJob
+from . import _items, _remote
+from ._items import Selection
+from ._job import ROWS_LABEL, SCORE_ID_LABEL, SCORE_LABEL, UNNAMED_SCORE_LABEL, ScoreJob
+from ._pieces import ITEMS_FILE
 from ._rows import is_instance
 from ._scores import Scores
+from ._side_job import WORKER_IMPORTS as _WORKER_IMPORTS
+from ._upload import Upload, check_size
 from ._worker import unwrap
 
-# docs/benchmarks/python.md has the measurements behind these three defaults.
+# docs/benchmarks/python.md has the measurements behind these defaults.
 WORKERS_DEFAULT = 4
 BATCHES_DEFAULT = 32
 BATCH_DEFAULT_MAX = 256
-# The default for items that only the nodes can count.
+FRAME_BATCH_DEFAULT_MAX = 50_000
+# The default for items that only the workers count.
 BATCH_DEFAULT_REMOTE = 100
-# Each worker reads the directory of the bundle, which has an entry per chunk of items.
-_CHUNKS_MAX = 10_000
-# A line of a manifest has at most 1 MiB.
-_INDEX_PIECE_LENGTH = 1_000_000
-_WORKER_IMPORTS = ["_score._rows", "_score._values"]
+# The limits of docs/reference/batch-scoring.md.
+_BATCHES_MAX = 1_000_000
+_BATCH_MAX = 100_000
+_ATTACHED_BYTES_MAX = 8 << 20
 _RESERVED = {"command", "args", "array", "sweep", "search", "nodes", "ranks_per_node", "roles"}
 _RESERVED |= {"launch", "checkpoint"}
 
@@ -46,7 +46,7 @@ def run_score(
     program: Program,
     function: Any,
     items: Any,
-    column: Any,
+    selection: Selection,
     batch: int | Mapping[str, Any] | None,
     workers: int | None,
     upload: bool,
@@ -54,32 +54,47 @@ def run_score(
 ) -> Scores:
     settings = _batch_settings(batch, workers)
     _check(function, fields)
+    if not fields.get("name"):
+        labels = {**(fields.get("labels") or {}), UNNAMED_SCORE_LABEL: "true"}
+        fields = {**fields, "name": job_name(function, "score"), "labels": labels}
     path = os.fspath(items) if isinstance(items, (str, os.PathLike)) else None
     if path is None and not upload:
         raise InvalidError("upload is False, but items is not a path", "remove it", field="upload")
-    with tempfile.TemporaryDirectory(prefix="yard-score-") as directory:
-        bundle, manifest = Path(directory, "score.zip"), Path(directory, "score.jsonl")
-        if path is not None and (not upload or path.startswith(("$YARD_", "${YARD_"))):
-            settings = {"size": BATCH_DEFAULT_REMOTE, "workers": WORKERS_DEFAULT, **settings}
-            _write_bundle(bundle, function, {"kind": "remote", "column": column}, {}, {})
-            kind, attachments = "remote", []
+
+    def batch_size(count: int) -> int:
+        size_max = FRAME_BATCH_DEFAULT_MAX if selection.as_frames else BATCH_DEFAULT_MAX
+        size = int(settings.get("size", min(math.ceil(count / BATCHES_DEFAULT), size_max)))
+        if count > size * _BATCHES_MAX:
+            message = f"{count} items with batch={size} are over {_BATCHES_MAX} batches"
+            fix = f"pass batch={math.ceil(count / _BATCHES_MAX)} or more"
+            raise InvalidError(message, fix, field="batch")
+        return size
+
+    with tempfile.TemporaryDirectory(prefix="yard-score-") as name:
+        directory = Path(name)
+        bundle = directory / "score.zip"
+        if path is not None and (not upload or re.match(r"\$\{?YARD_", path)):
+            known = _remote.survey(program, path, selection, fields, directory / ITEMS_FILE)
         else:
-            local = _items.read(program, items, column)
-            if not local.values:
-                return Scores([], local.index)
-            settings = _with_defaults(settings, len(local.values))
-            _write_local_bundle(bundle, function, local, settings["size"])
-            manifest.write_text("".join(_manifest_lines(local)))
-            path = f"$YARD_CODE_DIR/.yard-attached/{manifest.name}"
-            kind, attachments = "uploaded", [f"--attach={manifest}"]
-        labels = {
-            **(fields.get("labels") or {}),
-            SCORE_LABEL: kind,
-            SCORE_ID_LABEL: secrets.token_hex(8),
-        }
-        fields = {"name": "score", **fields, "labels": labels, "batch": {**settings, "items": path}}
-        fields, options = bundle_job(bundle, fields)
-        job = ScoreJob(program, submit(program, fields, *options, *attachments).id)
+            known = _items.read(program, items, selection, directory / ITEMS_FILE, batch_size)
+        if known is None:
+            settings = {"size": BATCH_DEFAULT_REMOTE, "workers": WORKERS_DEFAULT, **settings}
+            remote = {"kind": "remote", "column": selection.column, "batch": int(settings["size"])}
+            _write_bundle(bundle, function, remote, {}, {})
+            labels, files = {SCORE_LABEL: "remote"}, []
+        elif not known.count:
+            return Scores([], known.index)
+        else:
+            size = batch_size(known.count)
+            worker_count = min(WORKERS_DEFAULT, math.ceil(known.count / size))
+            settings = {"workers": worker_count, **settings, "size": size}
+            files = _write_upload(bundle, function, known, selection.column, size)
+            path = f"$YARD_CODE_DIR/.yard-attached/{files[0].name}"
+            labels = {SCORE_LABEL: "uploaded", **({ROWS_LABEL: "true"} if known.has_rows else {})}
+        del known
+        labels = {**(fields.get("labels") or {}), **labels, SCORE_ID_LABEL: secrets.token_hex(8)}
+        fields = {**fields, "labels": labels, "batch": {**settings, "items": path}}
+        job = _submit(program, bundle, files, fields)
     print(
         f"submitted job {job} with workers={settings['workers']}, batch={settings['size']}; "
         f"to reattach: yard.job({job}).result()",
@@ -97,15 +112,10 @@ def _batch_settings(batch: int | Mapping[str, Any] | None, workers: int | None) 
         settings["workers"] = workers
     settings = {name: value for name, value in settings.items() if value is not None}
     size = settings.get("size", 1)
-    if not hasattr(size, "__index__") or size < 1:
-        raise InvalidError(f"batch is {size!r}", "use an integer of at least 1", field="batch")
+    if not hasattr(size, "__index__") or not 1 <= size <= _BATCH_MAX:
+        fix = f"use an integer from 1 to {_BATCH_MAX}"
+        raise InvalidError(f"batch is {size!r}", fix, field="batch")
     return settings
-
-
-def _with_defaults(settings: dict[str, Any], item_count: int) -> dict[str, Any]:
-    default_size = min(math.ceil(item_count / BATCHES_DEFAULT), BATCH_DEFAULT_MAX)
-    size = int(settings.get("size", default_size))
-    return {"workers": min(WORKERS_DEFAULT, math.ceil(item_count / size)), **settings, "size": size}
 
 
 def _check(function: Any, fields: dict[str, Any]) -> None:
@@ -128,40 +138,42 @@ def _check(function: Any, fields: dict[str, Any]) -> None:
         )
 
 
-def _write_local_bundle(path: Path, function: object, items: Items, batch_size: int) -> None:
-    count = len(items.values)
-    chunk_size = batch_size * math.ceil(count / batch_size / _CHUNKS_MAX)
-    chunks, labels = {}, {}
-    for number, first in enumerate(range(0, count, chunk_size)):
-        chunks[f"items-{number}"] = items.values[first : first + chunk_size]
-        labels[f"items-{number}"] = f"items[{first}:{first + chunk_size}]"
-    _write_bundle(path, function, {"kind": items.kind, "chunk_size": chunk_size}, chunks, labels)
+def _submit(program: Program, bundle: Path, files: list[Path], fields: dict[str, Any]) -> ScoreJob:
+    fields, options = bundle_job(bundle, fields)
+    if fields.get("code") or sum(file.stat().st_size for file in files) < _ATTACHED_BYTES_MAX:
+        options += [f"--attach={file}" for file in files]
+    else:
+        # `yard` holds attached files in memory three times, but it streams a directory.
+        fields["code"] = code = bundle.with_name("code")
+        (code / ".yard-attached").mkdir(parents=True)
+        (code / ".yardignore").write_text("!*\n/.yardignore\n")
+        for file in files:
+            file.rename(code / ".yard-attached" / file.name)
+    return ScoreJob(program, submit(program, fields, *options).id)
+
+
+def _write_upload(
+    bundle: Path, function: object, upload: Upload, column: Any, batch_size: int
+) -> list[Path]:
+    """Returns the files to attach besides the bundle, first the manifest."""
+    settings = {**upload.settings(), "column": column, "batch": min(batch_size, upload.count)}
+    pieces = {f"items-{number}": piece for number, piece in enumerate(upload.bundled)}
+    bounds = zip(pieces, upload.starts, upload.starts[1:], strict=False)
+    labels = {name: f"items[{start}:{stop}]" for name, start, stop in bounds}
+    _write_bundle(bundle, function, settings, pieces, labels)
+    manifest = bundle.with_suffix(".jsonl")
+    files = [manifest, *([upload.file] if upload.offsets else [])]
+    upload.write_manifest(manifest, sum(file.stat().st_size for file in [bundle, *files[1:]]))
+    check_size(sum(file.stat().st_size for file in [bundle, *files]))
+    return files
 
 
 def _write_bundle(
     path: Path,
     function: object,
     settings: dict[str, Any],
-    chunks: dict[str, list[Any]],
+    pieces: dict[str, Any],
     labels: dict[str, str],
 ) -> None:
-    objects = {"settings": settings, "function": function, **chunks}
+    objects = {"settings": settings, "function": function, **pieces}
     _bundle.write(path, "_score._worker", objects, labels=labels, imports=_WORKER_IMPORTS)
-
-
-def _manifest_lines(items: Items) -> Iterator[str]:
-    """A line per item with its position. The first lines add the pieces of the pickled index.
-
-    That puts the index into the results, which the cluster may keep longer than the upload.
-    """
-    text = ""
-    if items.index is not None:
-        text = base64.b64encode(zlib.compress(pickle.dumps(items.index), 1)).decode()
-    piece_count = math.ceil(len(text) / _INDEX_PIECE_LENGTH)
-    if piece_count > len(items.values):
-        message = "the index of the items exceeds 1 MB per row"
-        raise InvalidError(message, "call reset_index()", field="items")
-    for position in range(piece_count):
-        piece = text[position * _INDEX_PIECE_LENGTH : (position + 1) * _INDEX_PIECE_LENGTH]
-        yield json.dumps([position, piece]) + "\n"
-    yield from map("{}\n".format, range(piece_count, len(items.values)))

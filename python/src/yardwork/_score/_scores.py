@@ -75,12 +75,30 @@ def _columns(values: list[Any]) -> dict[Any, dict[int, Any]]:
 
 def _series(pandas: Any, cells: dict[int, Any], count: int) -> Any:
     """By default, pandas would turn None into NaN, and integers next to a gap into floats."""
-    values = importlib.import_module("numpy").empty(len(cells), dtype=object)
-    for position, value in enumerate(cells.values()):
-        values[position] = value
-    series = pandas.Series(values, index=list(cells), dtype=object)
-    if len({type(value) for value in values if value is not pandas.NaT}) == 1:
-        series = series.infer_objects()
+    numpy = importlib.import_module("numpy")
+    index = range(count) if len(cells) == count else list(cells)
+    values = list(cells.values())
+    kinds = set(map(type, values))
+    if (numbers := _numbers(numpy, values, kinds)) is not None:
+        series = pandas.Series(numbers, index=index)
+    else:
+        series = pandas.Series(numpy.fromiter(values, object, len(values)), index, dtype=object)
+        if len(kinds - {type(pandas.NaT)}) == 1:
+            series = series.infer_objects()
     if len(cells) < count and series.dtype.kind in "iub":
         series = series.convert_dtypes()
     return series.reindex(range(count))
+
+
+def _numbers(numpy: Any, values: list[Any], kinds: set[type]) -> Any:
+    """An array of numbers of any types, as from `max(0, x)`; None unless it has them exactly."""
+    integers = {kind for kind in kinds if kind is int or issubclass(kind, numpy.integer)}
+    floats = {kind for kind in kinds if kind is float or issubclass(kind, numpy.floating)}
+    if not kinds or kinds != integers | floats or numpy.timedelta64 in kinds:
+        return None
+    numbers = numpy.array(values)
+    if numbers.dtype.kind == "f" and integers:
+        pairs = zip(values, numbers.tolist(), strict=True)
+        if any(type(value) in integers and int(value) != number for value, number in pairs):
+            return None
+    return numbers if numbers.dtype.kind in "iuf" else None

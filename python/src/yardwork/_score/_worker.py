@@ -1,8 +1,4 @@
-"""The worker of `score`, which speaks the batch scoring protocol (docs/batch-scoring.md).
-
-If the caller has read the items, they are in the bundle, and the protocol carries their positions.
-So an item can have any type and size.
-"""
+"""The worker of `score`, which speaks the batch scoring protocol (docs/batch-scoring.md)."""
 
 from __future__ import annotations
 
@@ -10,15 +6,15 @@ import functools
 import json
 import os
 import sys
-import tempfile
-import zlib
-from collections.abc import Callable, Iterator, Mapping
-from contextlib import contextmanager
+from collections.abc import Callable, Mapping
+from contextlib import suppress
 from typing import Any, TextIO
 
 from .._function import _loader
-from . import _values
-from ._rows import is_instance, is_ordered, rows, rows_of_columns
+from . import _pieces, _returned, _values
+from ._order import Checks, Key
+from ._rows import is_frame, is_instance, is_pandas
+from ._sources import Source
 
 # The error of each failed item is stored, and may quote a whole item.
 _ERROR_LENGTH_MAX = 2000
@@ -27,16 +23,18 @@ _ERROR_LENGTH_MAX = 2000
 def main() -> None:
     requests, replies = _take_standard_streams()
     settings = _loader.load("settings")
-    load_failure = None
+    caller, step = None, "read the items"
     try:
-        function = _load_function()
+        source = Source(settings)
+        step = "load the function"
+        caller = Caller(_load_function(), source, settings["batch"])
     except Exception as error:  # noqa: BLE001
         # After an exit, the model would be loaded again for each item that is tried.
-        load_failure = f"cannot load the function: {_report(error)}"
+        failure = '"error":' + json.dumps(f"cannot {step}: {_report(error)}")
     for line in requests:
         request = json.loads(line)
-        reply = {"error": load_failure} if load_failure else _score(function, request, settings)
-        print(json.dumps({"id": request["id"], **reply}), file=replies, flush=True)
+        reply = _reply(caller, source, request["items"]) if caller else failure
+        print(f'{{"id":{request["id"]},{reply}}}', file=replies, flush=True)
 
 
 def unwrap(function: Any) -> Any:
@@ -44,15 +42,68 @@ def unwrap(function: Any) -> Any:
     return unwrap(function.func) if isinstance(function, functools.partial) else function
 
 
-def select(item: Any, column: Any) -> Any:
-    """The value of a row in `column`, or the whole item if that is None."""
-    if column is None:
-        return item
-    if not isinstance(item, Mapping):
-        raise LookupError(f"it is a {type(item).__name__}, and has no columns")  # noqa: TRY004
-    if column not in item:
-        raise LookupError(f"it has no column {column!r}, only {list(item)}")
-    return item[column]
+class Caller:
+    """Calls the function so that the size of a batch does not decide whether it is accepted."""
+
+    def __init__(self, function: Callable[[Any], Any], source: Source, batch_size: int) -> None:
+        self._function, self._source, self._batch_size = function, source, batch_size
+        # The numbers of items for which the function has returned as many results.
+        self._matched_counts: set[int] = set()
+        self._passed_checks: set[tuple[str, Key]] = set()
+
+    def results(self, entries: list[Any]) -> list[str]:
+        """The result of each entry, as JSON."""
+        try:
+            return self._checked_results(entries)
+        except Exception as error:
+            if len(entries) > 1:
+                if isinstance(error, _returned.CountError):
+                    _returned.warn_once(
+                        "the function returned another number of results than it got items, so "
+                        "batches were split until the numbers were equal\n  fix: return one result "
+                        "per item; to aggregate or filter, do so with the results"
+                    )
+                raise
+            # Much model code fails on a batch of one, as with `squeeze()`. Any batch may be split
+            # down to that size.
+            with suppress(Exception):
+                return self._checked_results(entries * 2)[:1]
+            raise
+
+    def _checked_results(self, entries: list[Any]) -> list[str]:
+        """Until the function has matched two sizes, a match by chance is tested with another."""
+        count = len(entries)
+        results, has_index = self._call(entries)
+        encoded = _values.encode_all(results)
+        is_odd_size = count != self._batch_size and not has_index
+        if self._matched_counts <= {count} and (
+            is_odd_size or (count > 1 and _returned.may_be_columns(results))
+        ):
+            other = entries[:-1] if count > 2 else [*entries, entries[0]]
+            try:
+                self._call(other)
+            except _returned.CountError as error:
+                fix = "for several outputs, return a dict of columns"
+                raise ValueError(f"{error}; {fix}") from None
+            except Exception:  # noqa: BLE001, S110
+                pass  # The function need not work for a size that the user has not chosen.
+            self._matched_counts.add(len(other))
+        self._matched_counts.add(count)
+        return encoded
+
+    def _call(self, entries: list[Any]) -> tuple[Any, bool]:
+        """The results, and whether the function has returned them with an index."""
+        with self._source.items(entries) as items:
+            # The function may sort or empty its argument.
+            given = items.copy(deep=False) if is_pandas(items) else items[:]
+            returned = self._function(items)
+            checks = Checks(functools.partial(self._call_again, entries), self._passed_checks)
+            parts = returned.values() if isinstance(returned, Mapping) else [returned]
+            return _returned.split(returned, given, checks), any(map(is_pandas, parts))
+
+    def _call_again(self, entries: list[Any], rows: slice, resets_index: bool) -> Any:
+        with self._source.items(entries[rows]) as items:
+            return self._function(items.reset_index(drop=True) if resets_index else items)
 
 
 def _take_standard_streams() -> tuple[TextIO, TextIO]:
@@ -65,7 +116,7 @@ def _take_standard_streams() -> tuple[TextIO, TextIO]:
     return requests, replies
 
 
-def _load_function() -> Callable[[list[Any]], Any]:
+def _load_function() -> Callable[[Any], Any]:
     function: Callable[..., Any] = _loader.load("function")
     if isinstance(unwrap(function), type):
         # All workers must build the same model.
@@ -77,89 +128,17 @@ def _load_function() -> Callable[[list[Any]], Any]:
     return function
 
 
-def _score(
-    function: Callable[[list[Any]], Any], request: dict[str, Any], settings: dict[str, Any]
-) -> dict[str, Any]:
+def _reply(caller: Caller, source: Source, entries: list[Any]) -> str:
+    """The members of the reply besides its id, as JSON."""
     try:
-        with _items(request["items"], settings) as items:
-            results = _split(function(items), len(request["items"]))
-        return {"results": [_values.encode(result) for result in results]}
+        return '"results":[' + ",".join(_values.add_notes(caller.results(entries))) + "]"
     except Exception as error:  # noqa: BLE001
-        return {"error": _report(error)}
-
-
-@contextmanager
-def _items(entries: list[Any], settings: dict[str, Any]) -> Iterator[list[Any]]:
-    """The items for the entries of a request. A file exists until its batch is scored."""
-    if settings["kind"] == "remote":
-        _loader.seed(_checksum(entries))
-        yield [select(entry, settings["column"]) for entry in entries]
-        return
-    positions = [entry[0] if isinstance(entry, list) else entry for entry in entries]
-    places = [divmod(position, settings["chunk_size"]) for position in positions]
-    # Nothing is cached, since the function may change an item that is later retried.
-    chunks = {chunk: _loader.load(f"items-{chunk}") for chunk in dict(places)}
-    items = [chunks[chunk][offset] for chunk, offset in places]
-    _loader.seed(positions[0])
-    if settings["kind"] == "values":
-        yield items
-        return
-    with tempfile.TemporaryDirectory(dir=os.environ["YARD_JOB_TEMP"]) as directory:
-        yield [_write_file(os.path.join(directory, name), content) for name, content in items]
-
-
-def _checksum(entries: list[Any]) -> int:
-    return zlib.crc32(json.dumps(entries).encode())
-
-
-def _write_file(path: str, content: bytes) -> str:
-    os.makedirs(os.path.dirname(path), exist_ok=True)
-    with open(path, "wb") as file:
-        file.write(content)
-    return path
-
-
-def _split(returned: Any, count: int) -> list[Any]:
-    """A result per item, from the return value for `count` items."""
-    if isinstance(returned, Mapping) and returned:
-        columns = {
-            name: _one_per_item(column, count, f"the function's result[{name!r}]")
-            for name, column in returned.items()
-        }
-        return rows_of_columns(columns, count)
-    if isinstance(returned, tuple):
-        # A pair of columns would pass for the results of two items.
-        raise TypeError("the function returned a tuple; return a list, or a dict of columns")
-    return _one_per_item(returned, count, "the function's result")
-
-
-def _one_per_item(values: Any, count: int, label: str) -> list[Any]:
-    rule = "the function gets a list of items, and must return one result per item"
-    if not is_ordered(values):
-        raise TypeError(f"{label} is a single {type(values).__name__}; {rule}")
-    results = rows(values)
-    if len(results) != count:
-        raise ValueError(f"{label} has {len(results)} values for {count} items; {rule}")
-    if _is_reordered(values):
-        _warn_of_order()
-    return results
-
-
-def _is_reordered(values: Any) -> bool:
-    """Whether a pandas object has the default index in another order, as after `sort_values`."""
-    if not any(is_instance(values, "pandas", name) for name in ["DataFrame", "Series"]):
-        return False
-    index, positions = values.index, list(range(len(values)))
-    return index.dtype == "int64" and list(index) != positions and sorted(index) == positions
-
-
-@functools.cache
-def _warn_of_order() -> None:
-    _loader.note(
-        "warning: the function returned reordered pandas rows, but results are matched to items by "
-        "position\n  fix: call .sort_index() to restore the order of the items, or "
-        ".reset_index(drop=True) if the order is right"
-    )
+        text = _report(error)
+    if len(entries) == 1:
+        with suppress(Exception), source.items(entries) as items:
+            item = _pieces.to_list(items, False)[0] if is_frame(items) else items[0]
+            text += _values.ITEM_MARK + json.dumps(_values.preview(item, 32), ensure_ascii=False)
+    return '"error":' + json.dumps(text)
 
 
 def _report(error: Exception) -> str:
