@@ -99,9 +99,9 @@ def test_pandas_and_numpy(executor, capsys):
 def test_every_batch_size(executor, batch, capsys):
     import sklearn
 
-    parts = pandas_and_numpy(), scikit_learn()
-    function = lambda n: [part(n) for part in parts]
     with sklearn.config_context(transform_output="pandas"):
+        parts = pandas_and_numpy(), scikit_learn()
+        function = lambda n: [part(n) for part in parts]
         local = list(map(function, ITEMS))
         assert_same(yard.map(function, ITEMS, batch=batch, max_running=2), local)
         assert_same(list(executor.map(function, ITEMS, chunksize=batch or 1)), local)

@@ -20,8 +20,6 @@ DIFFERENT = {
     "test_exit_at_task_unpickle",
     "test_exit_during_result_unpickle_in_result_handler",
     "test_shutdown_deadlock",
-    # The message differs.
-    "test_max_workers_negative",
 }
 SCRIPT = """
 import unittest, yardwork
@@ -44,7 +42,7 @@ class Tests(
     def setUp(self):
         super().setUp()
         # The tests with a timeout expect running workers.
-        if self._testMethodName.startswith(("test_first", "test_timeout", "test_map_timeout")):
+        if any(word in self._testMethodName for word in ["first", "timeout", "cancel"]):
             pids = set()
             while len(pids) < 3:
                 pids |= set(self.executor.map(worker, range(self.worker_count)))

@@ -45,7 +45,9 @@ class Executor(concurrent.futures.Executor):
         # Libraries such as Dask read this attribute of the standard executors.
         self._max_workers = TASKS_DEFAULT if max_workers is None else max_workers
         if not 1 <= self._max_workers <= _WORKERS_MAX:
-            fix = f"use 1 to {_WORKERS_MAX}; for more tasks, use map"
+            fix = (
+                f"max_workers must be greater than 0 and at most {_WORKERS_MAX}; for more, use map"
+            )
             raise InvalidError(f"max_workers is {max_workers}", fix, field="max_workers")
         self._program, self._fields = (cluster or Cluster())._program, fields
         self._lock = threading.Lock()

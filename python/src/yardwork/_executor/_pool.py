@@ -47,8 +47,8 @@ class Pool:
         self._changed = threading.Condition()
         self._needs_poll = threading.Event()
         self._queue: deque[Call] = deque()
-        # The calls that are queued or running, and when the last of them finished.
-        self._unfinished, self._idle_since = 0, time.monotonic()
+        # The calls that are queued or running.
+        self._unfinished = 0
         self._is_closing = self._is_stopped = self._has_connected = False
         self._broken: str | None = None
         self._connect_error = ""
@@ -63,6 +63,7 @@ class Pool:
         if fields.get("code"):
             self._fields["code"] = os.path.abspath(fields["code"])
         self._submit_job()
+        self._idle_since = time.monotonic()
         self._watcher = _start_thread(self._watch)
         atexit.register(self._at_exit)
 
