@@ -182,7 +182,7 @@ def test_the_files_of_a_directory_are_uploaded(capsys, tmp_path):
     assert read("pets/**/1.*").index == ["pets/dog/1.jpg"]
 
 
-def test_the_nodes_read_a_path_that_is_not_uploaded():
+def test_the_nodes_read_a_path_that_is_not_uploaded(shared_directory):
     Path("rows.jsonl").write_text('{"a": 1}\n{"b": 2}')
     scores = score(lambda items: items, Path("rows.jsonl").absolute(), column="a", upload=False)
     assert scores[0] == 1 and "no column 'a'" in scores.errors[1]
@@ -203,6 +203,13 @@ def test_tables_are_read_as_people_save_them(name, text, encoding):
     assert read(Path(name), "id").values == ["007", "8"]
 
 
+def test_tables_are_read_as_pandas_and_other_programs_write_them():
+    pd.DataFrame({"text": ["a", "b"]}).to_csv("a.csv")
+    assert read("a.csv").values[1] == {"Unnamed: 0": "1", "text": "b"}
+    Path("a.tsv").write_text('id\ttext\n1\t"Best" film\n')
+    assert read("a.tsv", "text").values == ['"Best" film']
+
+
 def test_parquet_and_tables_in_memory_keep_their_values():
     rows = [
         {"id": 2**60 + 1, "at": pd.Timestamp(1, tz="UTC"), "data": b"\xff"},
@@ -219,6 +226,7 @@ def test_parquet_and_tables_in_memory_keep_their_values():
         for items in [read("b.parquet", "text"), read(frame, "text"), read(frame["text"])]:
             assert items.values == ["x", "y"] and items.index.identical(index)
         assert read(frame).values[1]["n"] is pd.NA
+        assert read(pa.table(frame)).values == pa.table(frame).to_pylist()
 
 
 def test_a_function_returns_a_list_an_array_or_a_table():
@@ -304,8 +312,9 @@ def test_bad_input_is_rejected_before_the_submission(monkeypatch):
         ("a.tsv", 'a\tb\r5" disk\t2\r\t\r3"\t4\r'.encode("utf-16"), 3),
         ("a.csv", b'a,b\n"1""\n,\n",2\n\n3,4\n,\n,\n', None),
         ("a.csv", b"a\n;\n2\n", None),
+        ("a.csv", b"text\ngood\n\nbad\n", 3),
     ],
-    ids=["pandas", "excel", "utf-16", "last-rows", "one-column"],
+    ids=["pandas", "excel", "utf-16", "last-rows", "one-column", "empty-cell"],
 )
 def test_a_skipped_row_that_shifts_the_results_gives_a_warning(name, content, line, capsys):
     Path(name).write_bytes(content)

@@ -182,3 +182,29 @@ def test_a_table_that_has_changed_on_the_nodes_is_refused():
         FRAME[:5].to_parquet("a.parquet")
         with pytest.raises(OSError, match="has changed"):
             local_score._sources.Source({**known.settings(), "batch": 3})
+
+
+@pytest.mark.slow
+def test_the_finished_results_of_a_failed_job_on_a_remote_table_can_be_read(tmp_path):
+    def break_at_row_two(frame):
+        if 2 in frame.index:
+            (tmp_path / "broken").touch()
+        assert not (tmp_path / "broken").exists()
+        return frame.x
+
+    FRAME.to_parquet(path := tmp_path / "a.parquet")
+    with pytest.raises(yard.JobFailedError, match="partial_results"):
+        yard.score(break_at_row_two, path, columns=True, upload=False, workers=1, batch=2)
+    assert yard.job("last").partial_results() == dict(FRAME.x[:2])
+
+
+@pytest.mark.slow
+def test_tables_of_other_libraries():
+    import dask.dataframe
+    import scipy.sparse
+
+    with pytest.raises(yard.InvalidError, match=r"\.compute\(\)"):
+        yard.score(len, dask.dataframe.from_pandas(FRAME, npartitions=2))
+    matrix = scipy.sparse.csr_matrix(np.eye(3))
+    scores = local_score.score(scipy.sparse.vstack, matrix, batch=3)
+    assert np.array_equal(scipy.sparse.vstack(scores).toarray(), np.eye(3))

@@ -8,9 +8,10 @@ import json
 import math
 import os
 import sys
-from collections.abc import Callable, Iterator, Sized
+from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager
 from dataclasses import dataclass
+from operator import length_hint
 from pathlib import Path
 from typing import Any
 
@@ -82,6 +83,8 @@ def read(
     elif is_instance(items, "pyarrow", "Table") or is_instance(items, "pyarrow", "RecordBatch"):
         with as_invalid("items", selection):
             table = sys.modules["pyarrow"].table(items)
+            # In rows, a stored pandas index is a column like the others.
+            table = table if selection.as_frames else table.replace_schema_metadata()
             _read_table(_tables.ArrowTable(table, selection.wanted, selection.as_frames), upload)
     else:
         # An exception from the user's own iterator stays as it is.
@@ -122,12 +125,12 @@ def _read_values(items: Any, selection: Selection) -> Any:
     if selection.as_frames:
         fix = "pass a DataFrame, an Arrow table, or a CSV or Parquet file; or remove columns"
         raise InvalidError(f"items is a {kind}, which has no columns", fix, field="columns")
-    check_count(len(items) if isinstance(items, Sized) else 0)
+    check_count(count := length_hint(items))
     is_array = is_instance(items, "numpy", "ndarray") and kind == "ndarray"
     if is_array and not items.dtype.hasobject and selection.column is None:
         check_size(items.nbytes)
         return items
-    values = rows(items if hasattr(items, "__len__") else itertools.islice(items, ITEMS_MAX + 1))
+    values = rows(items if count else itertools.islice(items, ITEMS_MAX + 1))
     check_count(len(values))
     return _select_all(values, selection.column, 0)
 
@@ -145,8 +148,8 @@ def _read_frame(
     upload.index = frame.index
     if selection.wanted is not None:
         frame = frame[names]
-    numbers = [dtype.itemsize for dtype in frame.dtypes if dtype.kind in "iuf"]
-    check_size(sum(numbers) * len(frame))
+    dtypes = [dtype for dtype in frame.dtypes if is_instance(dtype, "numpy", "dtype")]
+    check_size(sum(dtype.itemsize for dtype in dtypes if dtype.kind in "iuf") * len(frame))
     if _may_have_own_classes(frame):
         _bundle_pieces(convert(frame), upload, batch_size)
         return

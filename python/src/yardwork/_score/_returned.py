@@ -7,7 +7,8 @@ batch fails, and is then split until it is known, at the latest for a single ite
 from __future__ import annotations
 
 import functools
-from collections.abc import Mapping, Sized
+from collections.abc import Mapping
+from operator import length_hint
 from typing import Any
 
 from .._function import _loader
@@ -38,7 +39,7 @@ def may_be_columns(results: Any) -> bool:
     """Whether `results` could also be columns, since one of them has a value for each item."""
     for result in results[:8]:
         values = [result, *result.values()] if isinstance(result, Mapping) else [result]
-        lengths = (len(it) for it in values if is_ordered(it) and isinstance(it, Sized))
+        lengths = (length_hint(it) for it in values if is_ordered(it))
         # The rows of a DataFrame that was built from columns have their numbers as keys.
         is_numbered = isinstance(result, Mapping) and list(result) == list(range(len(results)))
         if is_numbered or len(results) in lengths:

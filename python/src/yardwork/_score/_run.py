@@ -140,15 +140,17 @@ def _check(function: Any, fields: dict[str, Any]) -> None:
 
 def _submit(program: Program, bundle: Path, files: list[Path], fields: dict[str, Any]) -> ScoreJob:
     fields, options = bundle_job(bundle, fields)
-    if fields.get("code") or sum(file.stat().st_size for file in files) < _ATTACHED_BYTES_MAX:
+    size_bytes = sum(file.stat().st_size for file in [bundle, *files])
+    if fields.get("code") or size_bytes < _ATTACHED_BYTES_MAX:
         options += [f"--attach={file}" for file in files]
     else:
         # `yard` holds attached files in memory three times, but it streams a directory.
         fields["code"] = code = bundle.with_name("code")
         (code / ".yard-attached").mkdir(parents=True)
         (code / ".yardignore").write_text("!*\n/.yardignore\n")
-        for file in files:
+        for file in [bundle, *files]:
             file.rename(code / ".yard-attached" / file.name)
+        options.remove(f"--attach={bundle}")
     return ScoreJob(program, submit(program, fields, *options).id)
 
 
