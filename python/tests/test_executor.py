@@ -260,6 +260,36 @@ with yardwork.Executor(1) as executor:
     assert run(f"{sys.executable} main.py") == ""
 
 
+def test_variables_that_a_call_creates_are_reset_and_a_cached_setup_runs_again(run):
+    source = """import functools
+TABLE, MODEL = {}, None
+@functools.cache
+def fill(): TABLE["a"] = 1
+@functools.cache
+def load():
+    global MODEL
+    MODEL = "model"
+    return True
+class Counter:
+    def count(self):
+        Counter.calls = getattr(Counter, "calls", 0) + 1
+        return Counter.calls
+def call(_):
+    global NEW
+    NEW = globals().get("NEW", 0) + 1
+    call.calls = getattr(call, "calls", 0) + 1
+    fill(), load()
+    return TABLE.get("a"), MODEL, NEW, call.calls, Counter().count()
+"""
+    Path("own.py").write_text(source)
+    Path("main.py").write_text(f"""{source}import own, yardwork
+with yardwork.Executor(1) as executor:
+    for function in [call, own.call]:
+        results = list(executor.map(function, range(2)))
+        assert results == [(1, "model", 1, 1, 1)] * 2, results""")
+    assert run(f"{sys.executable} main.py") == ""
+
+
 def test_queued_calls_share_equal_arguments(executor):
     wait, common = gate(), os.urandom(2 << 20)
     function = functools.partial(lambda data, tag, *, again: wait(len(data) + len(tag)), common)

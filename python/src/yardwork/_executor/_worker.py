@@ -97,7 +97,8 @@ def _call(number: int, changes: dict[str, bytes | None]) -> bytes:
         if _pickles.drop_unused_caches():
             gc.collect()
         _loader.seed(number)
-        return _records.pack(_records.VALUE, number, _loader.dumps(function(*args, **kwargs)))
+        with _loader.dropping_new_variables():
+            return _records.pack(_records.VALUE, number, _loader.dumps(function(*args, **kwargs)))
     except BaseException as error:  # noqa: BLE001
         description = f"failed:\n{_loader.describe(error)}"
         return _records.pack_failure(_records.RAISED, number, description, error)

@@ -13,7 +13,10 @@ import linecache
 import os
 import sys
 import zipfile
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from functools import lru_cache
+from types import FunctionType, ModuleType
 from typing import TYPE_CHECKING, Any
 
 from . import _random, _settings
@@ -80,6 +83,28 @@ def module_variables() -> dict[str, Any]:
     """The current values of the variables in the user's modules that the objects use, by label."""
     restorer = _restorer()
     return restorer.variables() if restorer else {}
+
+
+@contextmanager
+def dropping_new_variables() -> Iterator[None]:
+    """Deletes the data that the block adds to the user's modules, classes and functions.
+
+    The next `load` could not reset it, since the caller has no such variable.
+    """
+    from . import _pickles
+
+    restorer = _restorer()
+    owners = [*_pickles.received_classes(), *(restorer.namespaces() if restorer else [])]
+    known = [set(vars(owner)) for owner in owners]
+    try:
+        yield
+    finally:
+        for owner, names in zip(owners, known):
+            for name in vars(owner).keys() - names:
+                is_code = issubclass(type(vars(owner)[name]), (FunctionType, ModuleType, type))
+                if not is_code and not name.startswith("__"):
+                    with suppress(AttributeError, TypeError):
+                        delattr(owner, name)
 
 
 def seed(index: int) -> None:

@@ -90,7 +90,8 @@ class _Pickler(cloudpickle.Pickler):
             return marshal.loads, (marshal.dumps(value),)
         if kind is _CACHED:
             if value is self.by_value or not _is_importable(value):
-                key = self._cache_key(value) if self.keys_caches else None
+                is_kept = self.keys_caches and not _pickles.is_setup(value.__wrapped__)
+                key = self._cache_key(value) if is_kept else None
                 return _pickles.cached, (value.__wrapped__, value.cache_parameters(), key)
             self.usage.add_definition(value)
         elif kind in (MethodType, BuiltinMethodType):

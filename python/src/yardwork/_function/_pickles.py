@@ -6,11 +6,14 @@ By value, it would overwrite the caller's class with copies of its methods and t
 
 from __future__ import annotations
 
+import dis
 import functools
 import io
 import pickle
 import sys
 from collections.abc import Callable
+from itertools import pairwise
+from types import CodeType, FunctionType
 from typing import Any
 from weakref import WeakValueDictionary
 
@@ -92,6 +95,32 @@ def cached(function: Callable[..., object], settings: dict[str, Any], key: objec
         caches[key] = wrapper = functools.lru_cache(**settings)(call_newest)
     _used_caches.add(key)
     return functools.update_wrapper(caches[key], function)
+
+
+def is_setup(function: object) -> bool:
+    """Whether a function assigns a global or returns nothing, and so is called for its effects.
+
+    A cache of such a function must not outlive the variables that the function has changed.
+    """
+    return isinstance(function, FunctionType) and _is_setup_code(function.__code__)
+
+
+@functools.lru_cache(maxsize=256)
+def _is_setup_code(code: CodeType) -> bool:
+    returns_value = False
+    for before, step in pairwise(dis.get_instructions(code)):
+        is_nonlocal = step.opname == "STORE_DEREF" and step.argval in code.co_freevars
+        if step.opname == "STORE_GLOBAL" or is_nonlocal:
+            return True
+        if step.opname == "RETURN_VALUE":
+            returns_value |= (before.opname, before.argval is None) != ("LOAD_CONST", True)
+        elif step.opname == "RETURN_CONST":
+            returns_value |= step.argval is not None
+    return not returns_value
+
+
+def received_classes() -> list[type]:
+    return list(_received)
 
 
 def drop_unused_caches() -> bool:

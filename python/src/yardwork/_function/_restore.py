@@ -182,6 +182,11 @@ class Restorer:
             for owner, name, number in self._variables
         }
 
+    def namespaces(self) -> list[Any]:
+        """The modules, classes and functions that have been restored."""
+        functions = [it for it in self._results.values() if type(it) is FunctionType]
+        return [*{id(owner): owner for owner, _, _ in self._variables}.values(), *functions]
+
     def _import_modules(self) -> list[tuple[Any, str, int]]:
         """The owner, the name and the record of each variable that this node has an owner for.
 
@@ -246,6 +251,8 @@ class Restorer:
             if record.kind in ("dict", "list", "object", "function"):
                 self._unfilled.append(number)
             elif record.kind == "wrapper":
+                if _pickles.is_setup(wrapped(result)) and hasattr(result, "cache_clear"):
+                    result.cache_clear()
                 _register(result, {key: self._create(part) for key, part in record.parts.items()})
         except (Exception, SystemExit) as error:  # noqa: BLE001
             result, self._errors[number] = found, error

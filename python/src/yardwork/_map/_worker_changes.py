@@ -5,12 +5,11 @@ Loading the function again for each item would make short items many times slowe
 
 from __future__ import annotations
 
+import pickle
 import zlib
 from contextlib import suppress
 from types import FunctionType, ModuleType
 from typing import Any
-
-import cloudpickle
 
 from .._function import _loader, _random
 
@@ -45,13 +44,8 @@ def _variables(function: Any) -> dict[str, Any]:
         for name, cell in zip(function.__code__.co_freevars, function.__closure__ or ()):
             with suppress(ValueError):
                 values[name] = cell.cell_contents
-    # None awaits a model that is loaded on first use. Generators have a warning of their own.
-    return {
-        name: value
-        for name, value in values.items()
-        if not (name.startswith("__") or value is None or _random.is_generator(value))
-        and not isinstance(value, (FunctionType, ModuleType, type))
-    }
+    # None awaits a model that is loaded on first use.
+    return {name: it for name, it in values.items() if it is not None and not name.startswith("__")}
 
 
 def _checksums(values: dict[str, Any]) -> dict[str, int]:
@@ -59,9 +53,19 @@ def _checksums(values: dict[str, Any]) -> dict[str, int]:
     checksums, bytes_left = {}, _BYTES_MAX
     for name, value in values.items():
         with suppress(Exception):
-            cloudpickle.Pickler(file := _Checksum(bytes_left)).dump(value)
+            _DataPickler(file := _Checksum(bytes_left), protocol=5).dump(value)
             checksums[name], bytes_left = file.value, file.bytes_left
     return checksums
+
+
+class _DataPickler(pickle.Pickler):
+    """Has only the ids of code, and of random generators, which have a warning of their own."""
+
+    def reducer_override(self, value: Any) -> Any:
+        is_code = issubclass(type(value), (FunctionType, ModuleType, type))
+        if value is not int and (is_code or _random.is_generator(value)):
+            return int, (id(value),)
+        return NotImplemented
 
 
 class _Checksum:
