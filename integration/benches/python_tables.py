@@ -78,9 +78,15 @@ def run_dask(source: str) -> dict[str, float]:
     return {"seconds": end - start, "running_seconds": end - started, "rows": len(results)}
 
 
+def resident_bytes(pid: int) -> int:
+    """Of a process and its children, such as `yard`."""
+    children = Path(f"/proc/{pid}/task/{pid}/children").read_text().split()
+    pages = sum(int(Path(f"/proc/{it}/statm").read_text().split()[1]) for it in [pid, *children])
+    return pages * os.sysconf("SC_PAGE_SIZE")
+
+
 def measure(row_count: int, *arguments: object) -> dict[str, float]:
     """Runs a measurement. Adds the peak memory of its processes, without the results."""
-    psutil = importlib.import_module("psutil")
     command = [sys.executable, "-B", __file__, "--run", json.dumps(arguments)]
     # The peaks until the job is submitted, and afterwards, when there are results.
     peaks = [0, 0]
@@ -88,10 +94,9 @@ def measure(row_count: int, *arguments: object) -> dict[str, float]:
         open("stderr", "w") as log,
         subprocess.Popen(command, stdout=subprocess.PIPE, stderr=log) as child,
     ):
-        process = psutil.Process(child.pid)
         while child.poll() is None:
-            with suppress(psutil.Error):
-                size = sum(it.memory_info().rss for it in [process, *process.children()])
+            with suppress(OSError):
+                size = resident_bytes(child.pid)
                 phase = "to reattach" in Path("stderr").read_text()
                 peaks[phase] = max(peaks[phase], size)
             time.sleep(0.05)

@@ -126,6 +126,13 @@ def test_a_damaged_table_is_refused_and_a_skipped_row_gives_a_warning(capsys):
         assert "first in line 3," in capsys.readouterr().err
 
 
+def test_a_secret_in_a_table_gives_a_warning(monkeypatch, capsys):
+    monkeypatch.setenv("HF_TOKEN", secret := "hf_" + "a1B2c3" * 6)
+    Path("a.csv").write_text(f"text\n{secret}\n")
+    read("a.csv")
+    assert "HF_TOKEN is uploaded with the items" in capsys.readouterr().err
+
+
 def test_a_large_table_is_refused_while_it_is_read(monkeypatch):
     monkeypatch.setattr(_bundle, "BYTES_MAX", 1 << 20)
     frame = pd.DataFrame(np.random.default_rng(0).random((60_000, 4)), columns=list("abcd"))

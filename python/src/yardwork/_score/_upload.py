@@ -5,6 +5,7 @@ from __future__ import annotations
 import base64
 import json
 import pickle
+import sys
 import zlib
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -76,12 +77,16 @@ class Upload:
     def write(self, pieces: Iterable[Any]) -> None:
         """Replaces the items. Only one piece at a time is in memory."""
         self.starts, self.offsets, self.previews = [0], [0], []
+        warnings: dict[str, None] = {}
         with self.file.open("wb") as file:
             for piece in pieces:
                 self._note(piece)
-                file.write(_pieces.dumps(piece))
+                file.write(data := _pieces.dumps(piece))
+                warnings.update(dict.fromkeys(_bundle._secret_warnings({"items": data}, {})))
                 self.offsets.append(file.tell())
                 check_size(file.tell())
+        for warning in warnings:
+            print(warning, file=sys.stderr)
 
     def settings(self) -> dict[str, Any]:
         """Those that `_sources.Source` reads."""
