@@ -67,5 +67,5 @@ def _download_code(program: Program, job: Job, directory: Path) -> tuple[Path | 
         return None, options
     # Outside of its repository, the ignore rules would exclude files that git tracks.
     (code / ".yardignore").unlink(missing_ok=True)
-    (code / ".yardignore").write_text("!*\n/.yardignore\n")
+    (code / ".yardignore").write_text("!*\n")
     return code, options

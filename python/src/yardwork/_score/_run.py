@@ -147,7 +147,7 @@ def _submit(program: Program, bundle: Path, files: list[Path], fields: dict[str,
         # `yard` holds attached files in memory three times, but it streams a directory.
         fields["code"] = code = bundle.with_name("code")
         (code / ".yard-attached").mkdir(parents=True)
-        (code / ".yardignore").write_text("!*\n/.yardignore\n")
+        (code / ".yardignore").write_text("!*\n")
         for file in [bundle, *files]:
             file.rename(code / ".yard-attached" / file.name)
         options.remove(f"--attach={bundle}")
