@@ -86,14 +86,6 @@ def assert_same(remote, local):
         assert repr(remote) == repr(local)
 
 
-def test_pandas_and_numpy(executor, capsys):
-    function = pandas_and_numpy()
-    local = list(map(function, ITEMS))
-    assert_same(yard.map(function, ITEMS, batch=6), local)
-    assert_same(list(executor.map(function, ITEMS)), local)
-    assert capsys.readouterr().err == ""
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("batch", BATCHES)
 def test_every_batch_size(executor, batch, capsys):

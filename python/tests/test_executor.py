@@ -316,7 +316,10 @@ def test_exits_and_pickling_errors_fail_their_future(executor):
 
 def test_an_idle_worker_does_not_keep_its_last_result_alive(executor, until):
     reference = weakref.ref(executor.submit(set).result())
-    until(lambda: reference() is None)
+    # An idle executor stops after a minute, which would also free the result.
+    deadline = time.monotonic() + _pool.IDLE_SECONDS / 4
+    until(lambda: reference() is None or time.monotonic() > deadline)
+    assert reference() is None
 
 
 def test_the_job_has_the_name_of_the_function_succeeds_and_reports_stray_files(capfd):
