@@ -205,9 +205,11 @@ pub const SAMPLE_ROUNDS_MAX: usize = 32;
 
 // --- Managed checkpoints and the bucket ------------------------------------------------------
 
-/// Chunks of checkpoints that other nodes download from this one concurrently. Further nodes use
-/// another copy, or try again.
+/// Chunks of checkpoints and inputs that other nodes download from this one concurrently. Further
+/// nodes use another copy, or try again.
 pub const PEER_CHECKPOINT_DOWNLOADS_MAX: usize = 128;
+/// Files of other jobs' outputs that one assignment keeps open for the next node of its gang.
+pub const SHARED_INPUT_FILES_MAX: usize = 128;
 /// Chunks of checkpoints that this node downloads concurrently, for all its jobs.
 pub const CHUNK_DOWNLOADS_MAX: usize = 64;
 /// The fewest and the most chunks of 16 MiB that a node uploads to the cluster's bucket

@@ -3,10 +3,11 @@
 use crate::limits::CACHED_CHECKPOINT_TREES_MAX;
 use bytes::Bytes;
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::ops::Range;
 use std::sync::Arc;
 use yard_common::limits::SNAPSHOT_METADATA_PREFIX;
-use yard_runtime::archive::{ContentId, Entry, EntryKind, Manifest, ManifestError};
+use yard_runtime::archive::{CHUNK_BYTES, ContentId, Entry, EntryKind, Manifest, ManifestError};
 use yard_runtime::digest::Hash;
 
 /// The files of a checkpoint. If several parts have a path, the first part provides it.
@@ -16,6 +17,8 @@ pub(crate) struct CheckpointTree {
     /// The entries of all parts.
     pub(crate) manifest: Manifest,
     files_by_hash: BTreeMap<Hash, ArchivedFile>,
+    /// The hashes of the chunks of each file that has them, by the hash of its data.
+    chunk_hashes: HashMap<Hash, Vec<Hash>>,
     /// The paths that several parts have in different versions.
     conflicts: BTreeSet<Vec<u8>>,
 }
@@ -50,9 +53,11 @@ impl CheckpointTree {
     ) -> Result<CheckpointTree, ManifestError> {
         let mut kinds_by_path: BTreeMap<Vec<u8>, EntryKind> = BTreeMap::new();
         let mut files_by_hash = BTreeMap::new();
+        let mut chunk_hashes = HashMap::new();
         let mut conflicts = BTreeSet::new();
         for (part_index, part) in parts.iter().enumerate() {
             let manifest = Manifest::from_bytes(&part.bytes)?;
+            chunk_hashes.extend(manifest.chunk_hashes());
             let mut offset = part.data_offset;
             for content in manifest.contents() {
                 let file = ArchivedFile { part_index, offset, content };
@@ -80,7 +85,7 @@ impl CheckpointTree {
         }
         let entries = kinds_by_path.into_iter().map(|(path, kind)| Entry { path, kind });
         let manifest = Manifest::new(entries.collect())?;
-        Ok(CheckpointTree { part_hashes, manifest, files_by_hash, conflicts })
+        Ok(CheckpointTree { part_hashes, manifest, files_by_hash, chunk_hashes, conflicts })
     }
 
     /// The location of a file; `None` unless `path` is a regular file.
@@ -89,6 +94,23 @@ impl CheckpointTree {
         let index = entries.binary_search_by(|entry| entry.path[..].cmp(path.as_bytes())).ok()?;
         let EntryKind::File { content, .. } = entries[index].kind else { return None };
         self.files_by_hash.get(&content.sha256).copied()
+    }
+
+    /// The hashes of a file's chunks; empty unless it is chunked.
+    pub(crate) fn chunk_hashes(&self, file: &ArchivedFile) -> &[Hash] {
+        self.chunk_hashes.get(&file.content.sha256).map_or(&[], Vec::as_slice)
+    }
+
+    /// The smallest range of an archive that contains `offset` of that archive and has its own
+    /// hash: a chunk of `file`, or all of it.
+    pub(crate) fn hashed_range_at(&self, file: &ArchivedFile, offset: u64) -> (Range<u64>, Hash) {
+        let end = file.offset + file.content.len;
+        let index = (offset - file.offset) / CHUNK_BYTES;
+        let Some(hash) = self.chunk_hashes(file).get(index as usize) else {
+            return (file.offset..end, file.content.sha256);
+        };
+        let start = file.offset + index * CHUNK_BYTES;
+        (start..end.min(start + CHUNK_BYTES), *hash)
     }
 
     /// A note for the user if the parts have different versions of a file.

@@ -4,8 +4,10 @@
 //! - `yard unpack DIRECTORY` runs as the job's user, and reads the bundle from standard input.
 //! - `yard pack LOGIN DIRECTORY` switches to the user `LOGIN`, and writes the bundle to standard
 //!   output. `LOGIN` may also name groups to drop: `ann:docker` is the user `ann` without the group
-//!   `docker`. With a third argument `evacuate`, only the number of files is limited.
+//!   `docker`. With a third argument `evacuate`, only the number of files is limited. With a
+//!   fourth, `chunks`, large files are hashed in chunks.
 
+use std::collections::HashMap;
 use std::error::Error;
 use std::ffi::OsStr;
 use std::fs::File;
@@ -17,10 +19,12 @@ use std::process::ExitCode;
 use yard_agent_base::account::resolve_account_argument;
 use yard_agent_sys::become_user;
 use yard_common::limits::{
-    CODE_BYTES_MAX, CODE_FILES_MAX, CODE_MANIFEST_BYTES_MAX, EVACUATED_FILES_MAX,
+    BATCHED_FILE_BYTES_MAX, CODE_BYTES_MAX, CODE_FILES_MAX, CODE_MANIFEST_BYTES_MAX,
+    EVACUATED_FILES_MAX,
 };
 use yard_runtime::archive::{
-    Entry, EntryKind, Manifest, ManifestError, build_manifest, hash_file, unpack, write_contents,
+    Entry, EntryKind, Manifest, ManifestError, build_manifest, hash_file, hash_files, unpack,
+    write_contents,
 };
 use yard_runtime::download::make_target_relative;
 
@@ -51,7 +55,7 @@ fn unpack_stdin_to(directory: &Path) -> Result<(), Box<dyn Error>> {
 #[must_use]
 pub fn pack_main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
     let (Some(account_argument), Some(directory)) = (arguments.next(), arguments.next()) else {
-        eprintln!("usage: pack LOGIN DIRECTORY [evacuate]");
+        eprintln!("usage: pack LOGIN DIRECTORY [evacuate [chunks]]");
         return ExitCode::from(EXIT_USAGE);
     };
     let (files_max, bytes_max) = if arguments.next().is_some_and(|mode| mode == "evacuate") {
@@ -60,34 +64,47 @@ pub fn pack_main(mut arguments: impl Iterator<Item = String>) -> ExitCode {
         // An ordinary output copy has the same limits as uploaded code.
         (CODE_FILES_MAX, CODE_BYTES_MAX)
     };
+    let uses_chunks = arguments.next().is_some_and(|mode| mode == "chunks");
     print_error_and_get_exit_code(
         "the directory cannot be read",
-        pack_to_stdout(&account_argument, Path::new(&directory), files_max, bytes_max),
+        pack_to_stdout(
+            &account_argument,
+            Path::new(&directory),
+            (files_max, bytes_max),
+            uses_chunks,
+        ),
     )
 }
 
 fn pack_to_stdout(
     account_argument: &str,
     directory: &Path,
-    files_max: usize,
-    bytes_max: u64,
+    (files_max, bytes_max): (usize, u64),
+    uses_chunks: bool,
 ) -> Result<(), Box<dyn Error>> {
     if let Some(identity) = resolve_account_argument(account_argument)? {
         become_user(&identity)?;
     }
     let mut stdout = File::from(io::stdout().as_fd().try_clone_to_owned()?);
     let mut total_bytes = 0u64;
+    let mut chunk_hashes = HashMap::new();
     let manifest = build_manifest(directory, files_max, |path| {
-        total_bytes = total_bytes.saturating_add(path.metadata()?.len());
+        let len = path.metadata()?.len();
+        total_bytes = total_bytes.saturating_add(len);
         if total_bytes > bytes_max {
             let limit_mib = bytes_max >> 20;
             return Err(io::Error::other(format!(
                 "the directory exceeds the copy limit of {limit_mib} MiB"
             )));
         }
-        hash_file(path)
+        if !uses_chunks || len <= BATCHED_FILE_BYTES_MAX as u64 {
+            return hash_file(path);
+        }
+        let hash = hash_files(&[len], &|_| File::open(path), uses_chunks)?.remove(0);
+        chunk_hashes.insert(hash.content, hash.chunk_hashes);
+        Ok(hash.content)
     })?;
-    let manifest = with_relative_links(&manifest, directory)?;
+    let manifest = with_relative_links(&manifest, directory)?.with_chunk_hashes(&chunk_hashes);
     // A bundle starts with a header and the manifest, followed by the contents of the files.
     stdout.write_all(&Manifest::stream_prefix(&manifest.to_bytes()))?;
     let include_every_file = |_: &_| true;

@@ -50,8 +50,8 @@ pub(crate) struct NodeCheckpoints {
     pub(crate) prefetch_permits: Semaphore,
     /// Limits the chunks that all downloads have in transit.
     download_permits: Semaphore,
-    /// The progress of the restores that are in progress.
-    restores: parking_lot::Mutex<BTreeMap<AssignmentId, Weak<Progress>>>,
+    /// The progress of the restores and other downloads of assignments, by the name of their stage.
+    downloads: parking_lot::Mutex<BTreeMap<(AssignmentId, String), Weak<Progress>>>,
     pub(crate) new_survivor_tx: mpsc::Sender<NewSurvivor>,
     pub(crate) new_survivor_rx: Mutex<mpsc::Receiver<NewSurvivor>>,
 }
@@ -73,24 +73,24 @@ impl NodeCheckpoints {
             store,
             prefetch_permits: Semaphore::new(1),
             download_permits: Semaphore::new(CHUNK_DOWNLOADS_MAX),
-            restores: parking_lot::Mutex::default(),
+            downloads: parking_lot::Mutex::default(),
             new_survivor_tx,
             new_survivor_rx: Mutex::new(new_survivor_rx),
         })
     }
 
-    /// Begins to publish the progress of an assignment's restore, until the result is dropped.
-    pub(crate) fn track_restore(&self, id: AssignmentId) -> Arc<Progress> {
+    /// Begins to publish the progress of an assignment's stage, until the result is dropped.
+    pub(crate) fn track_download(&self, id: AssignmentId, stage: &str) -> Arc<Progress> {
         let progress = Arc::default();
-        let mut restores = self.restores.lock();
-        restores.retain(|_, progress| progress.strong_count() > 0);
-        restores.insert(id, Arc::downgrade(&progress));
+        let mut downloads = self.downloads.lock();
+        downloads.retain(|_, progress| progress.strong_count() > 0);
+        downloads.insert((id, stage.into()), Arc::downgrade(&progress));
         progress
     }
 
-    /// The finished and the total bytes of an assignment's restore.
-    pub(crate) fn restore_progress(&self, id: AssignmentId) -> Option<(u64, u64)> {
-        let progress = self.restores.lock().get(&id)?.upgrade()?;
+    /// The finished and the total bytes of an assignment's stage.
+    pub(crate) fn download_progress(&self, id: AssignmentId, stage: &str) -> Option<(u64, u64)> {
+        let progress = self.downloads.lock().get(&(id, stage.into()))?.upgrade()?;
         let Progress { done_bytes, total_bytes } = &*progress;
         Some((done_bytes.load(Ordering::Relaxed), total_bytes.load(Ordering::Relaxed)))
     }

@@ -22,7 +22,8 @@ use yard_common::id::NodeId;
 use yard_common::limits::LOG_READ_BYTES_MAX;
 use yard_proto::internal::peer_service_client::PeerServiceClient;
 use yard_proto::internal::{
-    ContentPiece, ContentSource, FetchBlobRequest, FetchRequest, ReadCheckpointPartRequest,
+    ContentPiece, ContentSource, FetchBlobRequest, FetchInputChunkRequest, FetchRequest,
+    InputPiece, ReadCheckpointPartRequest,
 };
 use yard_runtime::identity::Principal;
 use yard_runtime::shutdown::CancellationToken;
@@ -120,10 +121,18 @@ impl PeerConnection {
             .await
     }
 
-    async fn open_stream<F: Future<Output = Result<Response<Streaming<ContentPiece>>, Status>>>(
+    /// Fetches a chunk of another job's output from the previous node of the gang.
+    pub(crate) async fn fetch_input_chunk(
+        &self,
+        request: FetchInputChunkRequest,
+    ) -> Result<Streaming<InputPiece>, FetchError> {
+        self.open_stream(|mut client| async move { client.fetch_input_chunk(request).await }).await
+    }
+
+    async fn open_stream<T, F: Future<Output = Result<Response<Streaming<T>>, Status>>>(
         &self,
         call: impl FnOnce(PeerServiceClient<Channel>) -> F,
-    ) -> Result<Streaming<ContentPiece>, FetchError> {
+    ) -> Result<Streaming<T>, FetchError> {
         let mut pending_call = pin!(call(self.client.clone()));
         let response = match timeout(CONNECT_TIMEOUT, &mut pending_call).await {
             Err(_) if !self.is_connected.load(Ordering::Relaxed) => {

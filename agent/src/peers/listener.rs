@@ -3,6 +3,7 @@
 use super::admission::{authenticate_node, authorize_link};
 use super::blobs::BlobRequest;
 use super::fetch::ContentSender;
+use super::inputs::{ChunkRequest, SharedInputs};
 use super::{
     Arbiter, SHIM_POLL_INTERVAL, SHIM_START_TIMEOUT, connect_to_starting_shim, read_shim_input,
     send_to_shim,
@@ -40,7 +41,8 @@ use yard_core::lease::VouchQuery;
 use yard_proto::internal::ReadCheckpointPartRequest;
 use yard_proto::internal::peer_service_server::{PeerService, PeerServiceServer};
 use yard_proto::internal::{
-    ContentPiece, FetchBlobRequest, FetchRequest, TunnelChunk, VouchRequest, VouchResponse,
+    ContentPiece, FetchBlobRequest, FetchInputChunkRequest, FetchRequest, InputPiece, TunnelChunk,
+    VouchRequest, VouchResponse,
 };
 use yard_runtime::digest::Hash;
 use yard_runtime::identity::{CertificateInfo, Identity, Principal};
@@ -64,6 +66,7 @@ pub(crate) struct ServedContent {
     pub(crate) code_cache: Arc<CodeCache>,
     pub(crate) images: Arc<ImageManager>,
     pub(crate) checkpoints: Arc<ArchiveStore>,
+    pub(crate) inputs: Arc<SharedInputs>,
 }
 
 /// Why the agent cannot listen.
@@ -104,7 +107,7 @@ impl PeerListener {
         stop: CancellationToken,
     ) {
         let PeerListener { incoming, tls } = self;
-        let ServedContent { code_cache, images, checkpoints } = content;
+        let ServedContent { code_cache, images, checkpoints, inputs } = content;
         let code_download_permits = Arc::new(Semaphore::new(PEER_DOWNLOADS_MAX));
         let blob_download_permits =
             Arc::new(Semaphore::new(PEER_DOWNLOADS_MAX * CONCURRENT_IMAGE_LAYERS_MAX));
@@ -113,7 +116,8 @@ impl PeerListener {
             code_cache,
             images,
             checkpoints,
-            checkpoint_download_permits: Arc::new(Semaphore::new(PEER_CHECKPOINT_DOWNLOADS_MAX)),
+            inputs,
+            chunk_download_permits: Arc::new(Semaphore::new(PEER_CHECKPOINT_DOWNLOADS_MAX)),
             arbiter,
             code_download_permits,
             blob_download_permits,
@@ -157,15 +161,16 @@ async fn reload_certificates(
 }
 
 /// The gRPC service: accepts *gang links*, the connections between the shims of a gang, serves code
-/// bundles, image blobs and checkpoints, and answers as an arbiter.
+/// bundles, image blobs, checkpoints and inputs, and answers as an arbiter.
 struct PeerServer {
     paths: Paths,
     code_cache: Arc<CodeCache>,
     images: Arc<ImageManager>,
     checkpoints: Arc<ArchiveStore>,
+    inputs: Arc<SharedInputs>,
     arbiter: Arbiter,
-    /// Limits the concurrent downloads of checkpoints from this node.
-    checkpoint_download_permits: Arc<Semaphore>,
+    /// Limits the concurrent downloads of chunks of checkpoints and inputs from this node.
+    chunk_download_permits: Arc<Semaphore>,
     /// Limits the concurrent downloads of code bundles from this node.
     code_download_permits: Arc<Semaphore>,
     /// Limits the concurrent downloads of image blobs from this node. There are more permits than
@@ -204,6 +209,12 @@ impl PeerServer {
     }
 }
 
+fn assignment_id(allocation_id: u64, group_index: u32) -> Result<AssignmentId, Status> {
+    let group_index =
+        u8::try_from(group_index).map_err(|_| Status::invalid_argument("no such group"))?;
+    Ok(AssignmentId { allocation: AllocationId(allocation_id), group_index })
+}
+
 /// Acquires a permit for one download, or fails if all are in use.
 fn acquire_permit(permits: &Arc<Semaphore>) -> Result<OwnedSemaphorePermit, Status> {
     let busy_error =
@@ -233,6 +244,7 @@ impl PeerService for PeerServer {
     type LinkStream = Pin<Box<dyn Stream<Item = Result<TunnelChunk, Status>> + Send>>;
     type FetchStream = ReceiverStream<Result<ContentPiece, Status>>;
     type FetchBlobStream = Self::FetchStream;
+    type FetchInputChunkStream = ReceiverStream<Result<InputPiece, Status>>;
     type FetchCheckpointPartStream =
         Pin<Box<dyn Stream<Item = Result<ContentPiece, Status>> + Send>>;
 
@@ -266,11 +278,7 @@ impl PeerService for PeerServer {
     ) -> Result<Response<Self::FetchBlobStream>, Status> {
         let caller = authenticate_request(&request)?;
         let FetchBlobRequest { allocation_id, group_index, key, offset } = request.into_inner();
-        let group_index =
-            u8::try_from(group_index).map_err(|_| Status::invalid_argument("no such group"))?;
-        let shim_dir = self
-            .paths
-            .shim_dir(AssignmentId { allocation: AllocationId(allocation_id), group_index });
+        let shim_dir = self.paths.shim_dir(assignment_id(allocation_id, group_index)?);
         let blob_request = BlobRequest {
             images: Arc::clone(&self.images),
             caller,
@@ -289,13 +297,33 @@ impl PeerService for PeerServer {
         request: Request<ReadCheckpointPartRequest>,
     ) -> Result<Response<Self::FetchCheckpointPartStream>, Status> {
         authenticate_request(&request)?;
-        let permit = acquire_permit(&self.checkpoint_download_permits)?;
+        let permit = acquire_permit(&self.chunk_download_permits)?;
         let pieces = self.checkpoints.stream(request.get_ref())?;
         let hold_permit = move |piece| {
             let _permit = &permit;
             piece
         };
         Ok(Response::new(Box::pin(pieces.map(hold_permit))))
+    }
+
+    async fn fetch_input_chunk(
+        &self,
+        request: Request<FetchInputChunkRequest>,
+    ) -> Result<Response<Self::FetchInputChunkStream>, Status> {
+        let caller = authenticate_request(&request)?;
+        let FetchInputChunkRequest { allocation_id, group_index, file_key, offset } =
+            request.into_inner();
+        let assignment = assignment_id(allocation_id, group_index)?;
+        let request = ChunkRequest {
+            shared_inputs: Arc::clone(&self.inputs),
+            caller,
+            assignment,
+            shim_dir: self.paths.shim_dir(assignment),
+            file_key: Hash::try_from(&*file_key)
+                .map_err(|_| Status::invalid_argument("a key must be 32 bytes long"))?,
+            offset,
+        };
+        Ok(Response::new(request.into_stream(acquire_permit(&self.chunk_download_permits)?)))
     }
 
     async fn vouch(

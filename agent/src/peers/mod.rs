@@ -3,6 +3,7 @@
 //! - *Gang links* carry the messages between the shims of a gang.
 //! - Code bundles and image blobs that many nodes need pass from node to node ([`mod@fetch`]).
 //! - Nodes fetch the parts of managed checkpoints from each other ([`mod@fetch`]).
+//! - Large outputs of other jobs pass along a gang ([`inputs`]).
 //! - A node without a lease asks other nodes whether they have none either ([`arbiters`]).
 //!
 //! Every agent listens on one TLS port. The nodes of a gang form a tree
@@ -18,6 +19,7 @@ mod admission;
 mod arbiters;
 mod blobs;
 mod fetch;
+mod inputs;
 mod link;
 mod listener;
 #[cfg(test)]
@@ -25,6 +27,7 @@ mod tests;
 
 pub(crate) use arbiters::{Arbiter, poll_arbiters};
 pub(crate) use fetch::{FetchError, PeerConnection, fetch_blob, fetch_code};
+pub(crate) use inputs::{InputShare, SharedInputs};
 pub(crate) use listener::{PeerListener, ServedContent};
 
 use crate::cluster::roster::Roster;

@@ -392,5 +392,10 @@ fn image_manager(paths: &Paths) -> Arc<ImageManager> {
 
 fn served_content(paths: &Paths, code_cache: Arc<CodeCache>) -> super::ServedContent {
     let checkpoints = crate::checkpoints::NodeCheckpoints::new(paths).store.clone();
-    super::ServedContent { code_cache, images: image_manager(paths), checkpoints }
+    super::ServedContent {
+        code_cache,
+        images: image_manager(paths),
+        checkpoints,
+        inputs: Arc::default(),
+    }
 }

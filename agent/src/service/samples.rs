@@ -122,11 +122,8 @@ fn publish_assignment_delays(session: &SessionState, statuses: &[AssignmentStatu
     let slow_step_of = |status: &AssignmentStatus| {
         let (job_id, allocation_id, group, node_name) = identifying_fields(status);
         let (step, since_wall_ms) = status.slow_prepare_step.clone()?;
-        let progress = if step == crate::staging::CHECKPOINT_STAGE_NAME {
-            session.checkpoints.restore_progress(status.id)
-        } else {
-            session.images.pull_progress(status.id)
-        };
+        let progress = session.checkpoints.download_progress(status.id, &step);
+        let progress = progress.or_else(|| session.images.pull_progress(status.id));
         let (done_bytes, total_bytes) = progress.unwrap_or_default();
         Some(v1::PreparingStep {
             job_id,

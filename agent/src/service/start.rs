@@ -147,6 +147,7 @@ impl AgentDaemon {
             cluster,
             driver: startup.driver.clone(),
             checkpoints: NodeCheckpoints::new(&paths),
+            shared_inputs: Arc::default(),
             paths,
             agent_executable: options.yard_executable.clone(),
             gpus: crate::session::gpus::GpuSettings {
@@ -560,6 +561,7 @@ impl Startup {
                     code_cache,
                     images: session.images.clone(),
                     checkpoints: session.checkpoints.store.clone(),
+                    inputs: session.shared_inputs.clone(),
                 },
                 session.arbiter.clone(),
                 (

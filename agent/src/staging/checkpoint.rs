@@ -6,12 +6,12 @@
 //! `checkpoint.restore: own` omits files.
 
 use super::checkpoint_files::FileRestore;
+use super::progress::renewing_timeout;
 use super::{Stage, StageContext, StageFuture, StagedAssignment, interrupted_checkpoint};
 use crate::checkpoints::download::{DownloadError, Progress};
 use crate::checkpoints::{self, CheckpointDirectory, late_files, snapshot};
 use crate::cluster::link;
 use crate::driver::StartFailure;
-use std::convert::Infallible;
 use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -26,18 +26,15 @@ use yard_convert::wire::Payload;
 use yard_core::checkpoints::{
     CheckpointEvent, NodeWork, ResumePlan, ResumePoint, SaveStatus, SkipReason,
 };
-use yard_core::feature;
 use yard_core::launch::LaunchSpec;
 use yard_proto::internal::GetResumePlanRequest;
 
 /// The name of the stage.
-pub(crate) const NAME: &str = "checkpoint";
+const NAME: &str = "checkpoint";
 /// How long a restore that does not advance is retried.
 const RESTORE_RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 /// The same if the checkpoint is in the bucket, which may throttle a large gang for minutes.
 const BUCKET_RETRY_TIMEOUT: Duration = Duration::from_secs(5 * 60);
-/// The shortest interval at which a restore reports that it advances.
-const PROGRESS_INTERVAL_MIN: Duration = Duration::from_secs(15);
 /// The delay between two tries.
 const RESTORE_RETRY_DELAY: Duration = Duration::from_millis(500);
 /// How long a node whose ranks have exited waits for the ranks of the other nodes to exit. If
@@ -86,13 +83,11 @@ impl Stage for CheckpointStage {
                      agent's data directory and its parents searchable by all users"
                 )))
             })?;
-            let progress = staged.context.checkpoints.track_restore(staged.shim_input.id);
-            tokio::select! {
-                result = restore(staged, &directory, &progress) => {
-                    result.map_err(|error| restore_failure(&error))
-                }
-                never = report_progress(staged, &progress) => match never {},
-            }
+            let progress = staged.context.checkpoints.track_download(staged.shim_input.id, NAME);
+            let restore = restore(staged, &directory, &progress);
+            renewing_timeout(staged, &progress, restore)
+                .await
+                .map_err(|error| restore_failure(&error))
         })
     }
 
@@ -274,30 +269,6 @@ async fn restore(
         interrupted_checkpoint::store_signed_attempt(&staged.shim_dir, attempt)?;
     }
     finish_restore(staged, directory, &plan, conflict).await
-}
-
-/// Renews the attempt's `prepare_timeout` for as long as the restore advances.
-async fn report_progress(staged: &StagedAssignment, progress: &Progress) -> Infallible {
-    if staged.shim_input.assignment.feature_level < feature::LARGE_CHECKPOINTS {
-        return std::future::pending().await;
-    }
-    let timeout = Duration::from_millis(staged.launch.prepare_timeout_ms.unwrap_or(0));
-    let (mut total_bytes, mut reported_bytes) = (0, 0);
-    loop {
-        sleep(PROGRESS_INTERVAL_MIN.max(timeout / 4)).await;
-        // A node that downloads its part for the gang counts that first, with another total.
-        let new_total_bytes = progress.total_bytes.load(Ordering::Relaxed);
-        if std::mem::replace(&mut total_bytes, new_total_bytes) != new_total_bytes {
-            reported_bytes = 0;
-        }
-        let done_bytes = progress.done_bytes.load(Ordering::Relaxed);
-        if done_bytes > reported_bytes {
-            reported_bytes = done_bytes;
-            let allocation = staged.shim_input.id.allocation;
-            let event = CheckpointEvent::RestoreAdvanced { allocation };
-            checkpoints::report(&staged.context.cluster, event).await;
-        }
-    }
 }
 
 /// Records for the shim what the attempt resumes from, with the notes for the user.

@@ -5,19 +5,25 @@
 //! `yard_agent_shim::prepare` later gives it to the job's user. The ranks start with a complete
 //! input, or not at all.
 
-use super::input_source::{CallError, FailoverClient, TaskOutput};
+use super::input_chunks::ChunkDownloader;
+use super::input_client::{CallError, FailoverClient};
+use super::input_source::TaskOutput;
+use super::progress::renewing_timeout;
 use super::{Stage, StageContext, StageFuture, StagedAssignment};
+use crate::checkpoints::download::Progress;
 use crate::driver::StartFailure;
 use nix::unistd::geteuid;
 use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
 use std::path::Path;
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use yard_agent_base::disk;
 use yard_agent_base::shim_dir::{JOB_INPUT_NOTES_FILE, JOB_INPUTS_DIR};
 use yard_agent_data::inputs::job_input_path;
+use yard_agent_shim::launch::ShimInput;
 use yard_common::cause::PrepareStep;
-use yard_common::id::JobId;
 use yard_common::limits::DISK_RESERVE_PERCENT;
 use yard_common::spec::producer::split_output_and_path;
 use yard_core::launch::{InputSpec, LaunchSpec};
@@ -49,34 +55,44 @@ impl Stage for InputsStage {
     ) -> StageFuture<'a, Result<(), StartFailure>> {
         let context = staged.context.clone();
         let shim_dir = staged.shim_dir.clone();
-        let job = staged.shim_input.assignment.job;
+        let shim_input = staged.shim_input.clone();
         let inputs = staged.launch.inputs.clone();
         Box::pin(async move {
             let runtime = tokio::runtime::Handle::current();
             let cancel = CancellationToken::new();
             let _cancel_on_drop = cancel.clone().drop_guard();
+            let progress = context.checkpoints.track_download(shim_input.id, self.name());
+            let own_progress = Arc::clone(&progress);
             // Use a blocking thread, because the files are written with blocking calls.
             let download_all = move || {
-                runtime.block_on(
-                    cancel.run_until_cancelled(download_inputs(&context, job, &inputs, &shim_dir)),
-                )
+                let download =
+                    download_inputs(&context, &shim_input, &inputs, &shim_dir, &own_progress);
+                runtime.block_on(cancel.run_until_cancelled(download))
             };
-            let result = tokio::task::spawn_blocking(download_all).await.ok().flatten();
+            let download = tokio::task::spawn_blocking(download_all);
+            let result = renewing_timeout(staged, &progress, download).await.ok().flatten();
             result.unwrap_or_else(|| Err(transient_failure("the download was interrupted".into())))
         })
+    }
+
+    fn release<'a>(&'a self, staged: &'a StagedAssignment) -> StageFuture<'a, ()> {
+        Box::pin(async { staged.context.session.shared_inputs.remove(staged.shim_input.id) })
     }
 }
 
 async fn download_inputs(
     context: &StageContext,
-    job: JobId,
+    shim_input: &ShimInput,
     inputs: &[InputSpec],
     shim_dir: &Path,
+    progress: &Progress,
 ) -> Result<(), StartFailure> {
+    let chunks = ChunkDownloader::new(context, shim_input);
+    let job = shim_input.assignment.job;
     let storage_error =
         |error: io::Error| transient_failure(format!("cannot store the job's inputs: {error}"));
     create_private_directory(&shim_dir.join(JOB_INPUTS_DIR)).map_err(storage_error)?;
-    let client = FailoverClient::new(context);
+    let client = FailoverClient::new(&context.cluster);
     let mut notes = Vec::new();
     for input in inputs {
         let Some(producer) = input.producer_job else { continue };
@@ -86,7 +102,8 @@ async fn download_inputs(
         let destination = job_input_path(shim_dir, input);
         destination.parent().map_or(Ok(()), create_readable_directory).map_err(storage_error)?;
         let (_output_name, path_in_output) = split_output_and_path(&input.path);
-        let source = OutputPath { client: &client, path: path_in_output };
+        let source =
+            OutputPath { client: &client, chunks: &chunks, progress, path: path_in_output };
         match source.download_all_tasks(location, &destination).await {
             Ok(report) => {
                 notes.push(format!("{label}: downloaded {} files", report.files));
@@ -159,7 +176,9 @@ impl From<CallError> for InputProblem {
 
 /// A path below an output of the producing job.
 struct OutputPath<'a> {
-    client: &'a FailoverClient<'a>,
+    client: &'a FailoverClient,
+    chunks: &'a ChunkDownloader,
+    progress: &'a Progress,
     path: &'a str,
 }
 
@@ -233,7 +252,9 @@ impl OutputPath<'_> {
         if nodes.is_empty() {
             return Err(InputProblem::Absent("it never ran on a node".into()));
         }
-        let output = TaskOutput { client: self.client, location, nodes };
+        let OutputPath { client, chunks, progress, .. } = *self;
+        let earlier_bytes = progress.done_bytes.load(Ordering::Relaxed);
+        let output = TaskOutput { client, location, nodes, chunks, progress, earlier_bytes };
         // Look up the output's root directory first. Every node creates that directory, so if it is
         // not found, the output is lost (`Unusable`) rather than `Absent`.
         let root_path = "";

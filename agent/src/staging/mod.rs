@@ -15,12 +15,15 @@ mod code;
 mod collect;
 mod copy_queue;
 mod image;
+mod input_chunks;
+mod input_client;
 mod input_source;
 mod inputs;
 mod interrupted_checkpoint;
 mod mounts;
 mod outputs;
 pub(crate) mod prefetch;
+mod progress;
 mod run;
 mod secrets;
 mod spot_copy;
@@ -28,7 +31,6 @@ mod step_images;
 mod unpreserved_model;
 
 pub(crate) use batch::BatchServers;
-pub(crate) use checkpoint::NAME as CHECKPOINT_STAGE_NAME;
 pub(crate) use run::run;
 pub(crate) use step_images::StepImageServers;
 

@@ -307,6 +307,13 @@ impl AgentService for FakeCoordinator {
         Err(Status::unimplemented("the fake coordinator has no batch scoring jobs"))
     }
 
+    async fn locate_input_chunk(
+        &self,
+        _: Request<internal::ReadInputRequest>,
+    ) -> Result<Response<internal::InputChunk>, Status> {
+        Err(Status::unimplemented("an older coordinator"))
+    }
+
     async fn read_input(
         &self,
         _: Request<yard_proto::internal::ReadInputRequest>,

@@ -122,7 +122,9 @@ pub const CACHED_TREES_MAX: usize = 8;
 // --- The cluster's bucket --------------------------------------------------------------------
 
 /// Number of blocks that a coordinator caches when it reads objects. A block has 4 MiB.
-pub const BUCKET_CACHED_BLOCKS_MAX: usize = 16;
+pub const BUCKET_CACHED_BLOCKS_MAX: usize = 32;
+/// Blocks that are fetched ahead of one sequential reader.
+pub const BUCKET_READ_AHEAD_BLOCKS_MAX: usize = 8;
 /// Indexes that are read from the bucket concurrently.
 pub const BUCKET_CONCURRENT_INDEX_READS_MAX: usize = 16;
 /// Chunks that an extraction downloads concurrently.

@@ -228,6 +228,47 @@ fn a_large_output_is_copied_soon_after_the_bucket_admits_uploads() {
 
 #[test]
 #[ignore = "slow: needs an S3 server"]
+fn a_large_input_comes_from_the_bucket_and_its_damaged_chunks_from_the_node() {
+    let coordinators = &[COORDINATOR, "coordinator-2", "coordinator-3"];
+    let fixture = Fixture::start_with_coordinators(coordinators, BucketKind::S3, NO_EXTRA_SETTINGS);
+    let cluster = &fixture.cluster;
+    let script =
+        "cd $YARD_OUTPUT_MODEL; seq 5000000 > weights; for n in $(seq 7); do ln weights $n; done";
+    let job = cluster.submit(&["--outputs=model", "--", "bash", "-ec", script]);
+    await_true("the output is copied", || cluster.job(job)["outputs"][0]["copies"] == 2);
+    let read_as_input = || {
+        let input = format!("--set=inputs.weights={job}:model/weights");
+        cluster.yard(&["run", &input, "--", "seq 5000000 | cmp - $YARD_INPUT_WEIGHTS"]).run_ok();
+    };
+    let node_copy = cluster.dev_path(&format!("n1/logs/{job}/0.1/outputs/model/weights"));
+    let weights = fs::read(&node_copy).unwrap();
+    fs::write(&node_copy, vec![0; weights.len()]).unwrap();
+    read_as_input();
+
+    fs::write(&node_copy, &weights).unwrap();
+    let chunk_paths = fixture.chunks_of(&job.to_string());
+    fixture.server.corrupt(chunk_paths.iter().find(|path| path.ends_with("/00000001")).unwrap());
+    read_as_input();
+    assert_eq!(fixture.log_of("n1").matches("a chunk of an input is damaged").count(), 1);
+}
+
+#[test]
+#[ignore = "slow: needs an S3 server"]
+fn a_repeated_download_from_the_bucket_replaces_only_the_large_file_that_differs() {
+    let fixture = Fixture::start(BucketKind::S3, NO_EXTRA_SETTINGS);
+    let job = fixture.run_job_with_large_output();
+    fixture.remove_node();
+    let download = || fixture.cluster.yard(&["files", "get", &format!("{job}:model")]).run_ok();
+    download();
+    let path = fixture.cluster.home.work_dir().join("model/weights");
+    let weights = fs::read(&path).unwrap();
+    fs::write(&path, vec![0; weights.len()]).unwrap();
+    download().assert_stderr_has(&["files that were already downloaded: 40"]);
+    assert!(fs::read(&path).unwrap() == weights);
+}
+
+#[test]
+#[ignore = "slow: needs an S3 server"]
 fn a_damaged_object_is_reported_and_never_restored() {
     let fixture = Fixture::start(BucketKind::S3, NO_EXTRA_SETTINGS);
     let job = fixture.submit_training_job();

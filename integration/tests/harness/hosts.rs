@@ -487,6 +487,15 @@ impl MultiHostCluster {
         assert!(result.status.success(), "{selector}: {}", String::from_utf8_lossy(&result.stderr));
     }
 
+    /// How much a machine has sent since it was switched on.
+    pub fn sent_mib(&self, machine: u8) -> f64 {
+        let namespace = self.network.namespace(machine);
+        let args = ["netns", "exec", &namespace, "cat", "/sys/class/net/eth0/statistics/tx_bytes"];
+        let output = Command::new("ip").args(args).output().expect("ip is installed");
+        let bytes = String::from_utf8_lossy(&output.stdout).trim().parse::<f64>();
+        bytes.expect("the machine has a network") / f64::from(1 << 20)
+    }
+
     /// Builds a `yard` command that runs as the user.
     pub fn yard(&self, args: &[&str]) -> YardCommand {
         self.home.yard(args)

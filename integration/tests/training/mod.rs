@@ -15,6 +15,7 @@ mod erased_hosts;
 mod failures;
 mod hangs;
 mod recipes;
+mod reshard;
 mod stacks;
 mod straggler;
 

@@ -74,7 +74,8 @@ pub fn hash_file(path: &Path) -> io::Result<ContentId> {
 /// the manifest. Does not write the stream's header or the manifest.
 ///
 /// # Errors
-/// If a file cannot be read or has changed since the manifest was built, or a write fails.
+/// If a file cannot be read or has changed since the manifest was built, or a write fails. A file
+/// that was hashed in chunks is not hashed again: only the receiver notices that it has changed.
 pub fn write_contents(
     root: &Path,
     manifest: &Manifest,
@@ -114,7 +115,12 @@ pub fn write_contents_with_overrides(
         // A file that has grown since the manifest was built must not shift the offsets of later
         // contents.
         let mut limited_file = (&mut file).take(content_id.len);
-        let copied = copy_hashed(&mut limited_file, writer, &content_id.sha256);
+        let copied = if content_id.is_chunked() {
+            let mut reader = io::BufReader::with_capacity(BUFFER_BYTES, limited_file);
+            io::copy(&mut reader, writer).map(|len| ContentId { len, ..content_id })
+        } else {
+            copy_hashed(&mut limited_file, writer, &content_id.sha256)
+        };
         if copied.map_err(ArchiveError::Stream)? != content_id {
             return Err(ArchiveError::Changed(path));
         }

@@ -12,7 +12,7 @@ use crate::digest::{Hash, Sha256};
 
 /// The size of each chunk of a chunked content, except the last.
 pub const CHUNK_BYTES: u64 = 8 << 20;
-/// The size from which the files of checkpoints are chunked.
+/// The size from which the files of checkpoints and of large outputs are chunked.
 pub const CHUNKED_BYTES_MIN: u64 = 1 << 20;
 
 type Mark = [u8; 8];
@@ -66,6 +66,22 @@ impl ContentHasher {
     #[must_use]
     pub fn kind_of_hash(is_chunked: bool) -> Hash {
         if is_chunked { marked(CHUNK_MARK, &blake3::Hasher::new()) } else { [0; 32] }
+    }
+
+    /// A value for `expected` that selects the hash of a whole chunked content.
+    #[must_use]
+    pub fn kind_of_chunked_content() -> Hash {
+        marked(CONTENT_MARK, &blake3::Hasher::new())
+    }
+
+    /// The hash of a chunk that has arrived in pieces.
+    #[must_use]
+    pub fn hash_of_chunk(pieces: &[impl AsRef<[u8]>]) -> Hash {
+        let mut hasher = blake3::Hasher::new();
+        for piece in pieces {
+            hasher.update(piece.as_ref());
+        }
+        marked(CHUNK_MARK, &hasher)
     }
 
     /// Adds bytes. `expected` must stay the same until [`ContentHasher::finish`].

@@ -67,7 +67,8 @@ pub enum EntryKind {
 /// Identifies the content of a file, by its hash and length.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct ContentId {
-    /// The SHA-256 of the content. A large file of a checkpoint has the hash of its chunks instead.
+    /// The SHA-256 of the content. A large file of a checkpoint or of a large output has the hash
+    /// of its chunks instead.
     #[cbor(n(0), with = "minicbor::bytes")]
     pub sha256: Hash,
     /// The length in bytes.
@@ -197,6 +198,19 @@ impl Manifest {
     pub fn contents(&self) -> Vec<ContentId> {
         let mut seen_hashes = HashSet::new();
         self.stored_files().filter(|content| seen_hashes.insert(content.sha256)).collect()
+    }
+
+    /// The hashes of the chunks of each content whose chunks can be verified separately.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn chunk_hashes(&self) -> HashMap<Hash, Vec<Hash>> {
+        let mut hashes = HashMap::<Hash, Vec<Hash>>::new();
+        if self.chunk_hashes.is_some() {
+            for chunk in self.chunks().iter().filter(|chunk| chunk.hash != chunk.content.sha256) {
+                hashes.entry(chunk.content.sha256).or_default().push(chunk.hash);
+            }
+        }
+        hashes
     }
 
     /// The chunks of [`Manifest::contents`], in the order in which the archive stores them.

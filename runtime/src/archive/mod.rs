@@ -17,6 +17,7 @@
 mod build;
 mod check;
 mod chunk;
+mod file_hashes;
 mod manifest;
 mod read;
 mod unpack;
@@ -25,6 +26,8 @@ pub use build::{build_manifest, hash_file, write_contents, write_contents_with_o
 pub use check::StreamChecker;
 #[doc(hidden)]
 pub use chunk::{CHUNK_BYTES, CHUNKED_BYTES_MIN, Chunk, ContentHasher};
+#[doc(hidden)]
+pub use file_hashes::{FileHash, hash_files};
 pub use manifest::{ContentId, Entry, EntryKind, Manifest, ManifestError};
 pub use read::{StreamReader, manifest_byte_range};
 pub use unpack::unpack;

@@ -2,12 +2,13 @@
 //!
 //! **Invariants.** Batches are only an optimization. If a batch has no result for a file, the
 //! caller reads that file with a separate call, which also reports the cause of a failure. An
-//! existing local file is kept only if the remote file has the same SHA-256.
+//! existing local file is kept only if the remote file has the same hash.
 
 use super::local_tree::LocalTree;
 use super::progress::ProgressMeter;
 use super::scan::RemoteFile;
 use super::{DownloadError, FileContent, FileRequest, RemoteDirectory, RemoteError};
+use crate::archive::{CHUNKED_BYTES_MIN, ContentHasher};
 use crate::digest::Hash;
 use bytes::Bytes;
 use futures_util::{StreamExt, TryStreamExt, stream};
@@ -43,6 +44,14 @@ pub(super) struct BatchResults {
     pub(super) remaining: Vec<PlannedFile>,
 }
 
+impl BatchResults {
+    fn append(&mut self, other: BatchResults) {
+        self.written.extend(other.written);
+        self.kept.extend(other.kept);
+        self.remaining.extend(other.remaining);
+    }
+}
+
 /// Downloads the small files among `files`. Also finds the files, of any size, that already exist
 /// locally with the right content.
 pub(super) async fn download_in_batches<R: RemoteDirectory>(
@@ -56,9 +65,7 @@ pub(super) async fn download_in_batches<R: RemoteDirectory>(
         .buffer_unordered(CONCURRENT_BATCHES_MAX);
     let mut results = BatchResults::default();
     while let Some(batch_results) = batches.try_next().await? {
-        results.written.extend(batch_results.written);
-        results.kept.extend(batch_results.kept);
-        results.remaining.extend(batch_results.remaining);
+        results.append(batch_results);
     }
     results.remaining.sort_by(|left, right| left.relative_path.cmp(&right.relative_path));
     Ok(results)
@@ -72,7 +79,7 @@ pub(super) async fn compare_in_batches<R: RemoteDirectory>(
 ) -> Result<Comparisons, DownloadError<R::Error>> {
     let mut comparisons = Comparisons::new();
     for files in split_into_batches(files) {
-        let mut requests = with_local_hashes(local_tree, files).await;
+        let mut requests = with_local_hashes(local_tree, files, sha256_kind()).await;
         requests.retain(|(_, hash)| hash.is_some());
         let record_comparisons = async |answers: Vec<(PlannedFile, FileContent)>| {
             for (file, content) in answers {
@@ -123,8 +130,30 @@ async fn download_batch<R: RemoteDirectory>(
     let requests = if local_tree.was_empty() {
         files.into_iter().map(|file| (file, None)).collect()
     } else {
-        with_local_hashes(local_tree, files).await
+        with_local_hashes(local_tree, files, sha256_kind()).await
     };
+    let mut results = request_files(remote, local_tree, requests, meter).await?;
+    if !local_tree.was_empty() {
+        // A stored copy knows only the hash of a large file's chunks.
+        let is_large = |file: &mut PlannedFile| file.remote.len >= CHUNKED_BYTES_MIN;
+        let large_files = results.remaining.extract_if(.., is_large).collect();
+        let kind = ContentHasher::kind_of_chunked_content();
+        let requests = with_local_hashes(local_tree, large_files, kind).await;
+        results.append(request_files(remote, local_tree, requests, meter).await?);
+    }
+    Ok(results)
+}
+
+fn sha256_kind() -> Hash {
+    ContentHasher::kind_of_hash(/* is_chunked */ false)
+}
+
+async fn request_files<R: RemoteDirectory>(
+    remote: &R,
+    local_tree: &LocalTree,
+    requests: Vec<FileWithHash>,
+    meter: &ProgressMeter<'_, R>,
+) -> Result<BatchResults, DownloadError<R::Error>> {
     // A large file is requested only if it has a local hash, since it may then be unchanged.
     let (requests, large_files): (Vec<_>, Vec<_>) =
         requests.into_iter().partition(|(file, hash)| {
@@ -198,7 +227,11 @@ async fn read_batch<R: RemoteDirectory>(
 }
 
 /// Pairs each file with the hash of its local file, if that has the expected size and mode.
-async fn with_local_hashes(local_tree: &LocalTree, files: Vec<PlannedFile>) -> Vec<FileWithHash> {
+async fn with_local_hashes(
+    local_tree: &LocalTree,
+    files: Vec<PlannedFile>,
+    kind: Hash,
+) -> Vec<FileWithHash> {
     let mut files = files.into_iter();
     let mut hashed_files = Vec::new();
     // A blocking task cannot be cancelled, so each one hashes only a limited amount of data.
@@ -210,7 +243,8 @@ async fn with_local_hashes(local_tree: &LocalTree, files: Vec<PlannedFile>) -> V
                 && let Some(file) = files.next()
             {
                 hashed_bytes = file.remote.len.saturating_add(hashed_bytes);
-                let hash = local_tree.hash_if_metadata_matches(&file.relative_path, &file.remote);
+                let hash =
+                    local_tree.hash_if_metadata_matches(&file.relative_path, &file.remote, &kind);
                 hashed_files.push((file, hash));
             }
             (files, hashed_files)

@@ -8,10 +8,12 @@
 use super::progress::ProgressMeter;
 use super::scan::RemoteFile;
 use super::{
-    DownloadError, DownloadOptions, LocatedEntry, RemoteDirectory, RemoteEntryKind, RemoteError,
+    ChunkedFile, DownloadError, DownloadOptions, LocatedEntry, RemoteDirectory, RemoteEntryKind,
+    RemoteError,
 };
+use crate::archive::{CHUNKED_BYTES_MIN, ContentHasher};
 use crate::digest::{Hash, Sha256, hex};
-use futures_util::StreamExt;
+use futures_util::{StreamExt, stream};
 use rustix::fs::OFlags;
 use std::fs::{self, File, OpenOptions, Permissions};
 use std::io::{self, Read, Seek, SeekFrom, Write};
@@ -178,11 +180,12 @@ impl LocalTree {
     }
 
     /// The hash of the local file at `path`, if that is a regular file with the size and the mode
-    /// that a download of `remote_file` would give it.
+    /// that a download of `remote_file` would give it. The hash is of the same kind as `kind`.
     pub(super) fn hash_if_metadata_matches(
         &self,
         path: &str,
         remote_file: &RemoteFile,
+        kind: &Hash,
     ) -> Option<Hash> {
         let local_path = self.local_path(path);
         let metadata = local_path.symlink_metadata().ok()?;
@@ -197,11 +200,11 @@ impl LocalTree {
         let mut file = File::open(&local_path).ok()?;
         let len = usize::try_from(remote_file.len).unwrap_or(usize::MAX);
         let mut buffer = vec![0; len.clamp(1, HASH_BUFFER_BYTES_MAX)];
-        let mut hasher = Sha256::default();
+        let mut hasher = ContentHasher::default();
         loop {
             match file.read(&mut buffer).ok()? {
-                0 => return Some(hasher.finish()),
-                read_bytes => hasher.update(&buffer[..read_bytes]),
+                0 => return Some(hasher.finish(kind)),
+                read_bytes => hasher.update(kind, &buffer[..read_bytes]),
             }
         }
     }
@@ -277,13 +280,29 @@ async fn fetch_resumable<R: RemoteDirectory>(
 ) -> Result<(u64, u64), DownloadError<R::Error>> {
     let partial_path = partial_file_path(local_path);
     let mut partial_file = open_partial_file(&partial_path).map_err(local_error(&partial_path))?;
-    let resume_offset = resumable_len(remote, file, &partial_file).await;
+    // The partial file of an input may have been written in chunks, and so have holes.
+    let resume_offset =
+        if options.is_job_input { 0 } else { resumable_len(remote, file, &partial_file).await };
     partial_file
         .set_len(resume_offset)
         .and_then(|()| partial_file.seek(SeekFrom::Start(resume_offset)))
         .map_err(local_error(&partial_path))?;
-    let mut chunks = remote.read(file.node, &file.path, resume_offset);
-    let mut stored_len = resume_offset;
+    let chunked_file = ChunkedFile {
+        node: file.node,
+        path: &file.path,
+        len: file.len,
+        local_file: &partial_file,
+        local_path: &partial_path,
+        on_written: &|len| meter.add_received(/* files */ 0, len),
+    };
+    let is_written = options.is_job_input
+        && file.len >= CHUNKED_BYTES_MIN
+        && remote.write_in_chunks(chunked_file).await?;
+    let (mut chunks, mut stored_len) = if is_written {
+        (stream::empty().boxed_local(), file.len)
+    } else {
+        (remote.read(file.node, &file.path, resume_offset), resume_offset)
+    };
     meter.add_kept(/* files */ 0, resume_offset);
     while let Some(chunk) = chunks.next().await {
         if chunk.is_err() && stored_len == 0 {

@@ -91,8 +91,35 @@ pub trait RemoteDirectory {
         async { Ok(stream::empty().boxed_local()) }
     }
 
+    /// Writes a large file many chunks at a time, in any order. Returns false, as it does by
+    /// default, to leave the file to [`RemoteDirectory::read`].
+    #[doc(hidden)]
+    fn write_in_chunks(
+        &self,
+        _file: ChunkedFile<'_>,
+    ) -> impl Future<Output = Result<bool, DownloadError<Self::Error>>> {
+        async { Ok(false) }
+    }
+
     /// Receives the progress of a download from this directory, up to five times per second.
     fn report_progress(&self, _progress: &DownloadProgress) {}
+}
+
+/// A file that [`RemoteDirectory::write_in_chunks`] is to download.
+#[doc(hidden)]
+pub struct ChunkedFile<'a> {
+    /// The index of the node.
+    pub node: usize,
+    /// The path, relative to the root.
+    pub path: &'a str,
+    /// The size in bytes.
+    pub len: u64,
+    /// The empty local file.
+    pub local_file: &'a std::fs::File,
+    /// Its path.
+    pub local_path: &'a std::path::Path,
+    /// Receives the length of each chunk that is written.
+    pub on_written: &'a dyn Fn(u64),
 }
 
 /// A file that [`RemoteDirectory::read_files`] is to read.

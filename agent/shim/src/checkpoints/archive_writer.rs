@@ -1,6 +1,5 @@
 //! Writes files that a running job owns to the archive of a checkpoint's part.
 
-use super::file_hashes::{FileHash, hash_files};
 use super::integrity;
 use std::cmp::Reverse;
 use std::collections::HashSet;
@@ -10,7 +9,9 @@ use std::os::unix::ffi::OsStrExt;
 use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use yard_common::limits::DISK_RESERVE_PERCENT;
-use yard_runtime::archive::{ContentId, Entry, EntryKind, Manifest, ManifestError};
+use yard_runtime::archive::{
+    ContentId, Entry, EntryKind, FileHash, Manifest, ManifestError, hash_files,
+};
 use yard_runtime::digest::Hash;
 
 /// How many files are opened before the copy starts, the largest first. A process can usually have
@@ -135,11 +136,12 @@ fn write_files(
         let manifest = build_manifest(&contents).map_err(io::Error::other)?;
         Ok(manifest.with_chunk_hashes(&chunk_hashes).to_bytes())
     };
-    let placeholder = |(index, file)| FileHash::placeholder(index, file, uses_chunks);
-    let placeholders: Vec<FileHash> = files.iter().enumerate().map(placeholder).collect();
+    let lens: Vec<u64> = files.iter().map(|file| file.metadata.len()).collect();
+    let placeholder = |(index, len)| FileHash::placeholder(index, len, uses_chunks);
+    let placeholders: Vec<FileHash> = lens.iter().copied().enumerate().map(placeholder).collect();
     let data_offset = Manifest::stream_prefix(&encode_manifest(&placeholders)?).len() as u64;
     let (copy_result, hashes) = std::thread::scope(|threads| {
-        let hasher = threads.spawn(|| hash_files(files, uses_chunks));
+        let hasher = threads.spawn(|| hash_files(&lens, &|index| files[index].open(), uses_chunks));
         let copy_result = copy_files(files.iter(), archive, data_offset);
         (copy_result, hasher.join().expect("hashing does not panic"))
     });

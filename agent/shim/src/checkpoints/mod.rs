@@ -23,7 +23,6 @@
 
 mod archive_writer;
 mod cross_node_reads;
-mod file_hashes;
 mod integrity;
 mod layout;
 pub mod managed;

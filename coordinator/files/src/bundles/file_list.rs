@@ -4,7 +4,7 @@
 
 use crate::limits::CACHED_TREES_MAX;
 use parking_lot::Mutex;
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::ops::Range;
 use std::sync::Arc;
 use yard_runtime::archive::{EntryKind, Manifest};
@@ -18,6 +18,8 @@ pub struct FileList {
     pub manifest: Manifest,
     /// The stream offset of each file's data, by the hash of that data.
     offsets_by_hash: BTreeMap<Hash, u64>,
+    /// The hashes of the chunks of each file that has them, by the hash of its data.
+    chunk_hashes: HashMap<Hash, Vec<Hash>>,
 }
 
 impl FileList {
@@ -31,7 +33,18 @@ impl FileList {
             offsets.insert(content.sha256, offset);
             offset = offset.checked_add(content.len)?;
         }
-        Some(FileList { list_hash: Manifest::hash_of(bytes), manifest, offsets_by_hash: offsets })
+        let (list_hash, chunk_hashes) = (Manifest::hash_of(bytes), manifest.chunk_hashes());
+        Some(FileList { list_hash, manifest, offsets_by_hash: offsets, chunk_hashes })
+    }
+
+    /// The hash of the manifest.
+    pub fn hash(&self) -> Hash {
+        self.list_hash
+    }
+
+    /// The hashes of the chunks of the data with this hash; empty unless it is chunked.
+    pub fn chunk_hashes(&self, hash: &Hash) -> &[Hash] {
+        self.chunk_hashes.get(hash).map_or(&[], Vec::as_slice)
     }
 
     /// The byte range of a file's data in the stream. Returns `None` unless `path` is a regular
@@ -40,7 +53,7 @@ impl FileList {
         self.hash_and_byte_range(path).map(|(_, range)| range)
     }
 
-    /// Like [`FileList::byte_range`], with the SHA-256 of the data.
+    /// Like [`FileList::byte_range`], with the hash of the data.
     pub fn hash_and_byte_range(&self, path: &str) -> Option<(Hash, Range<u64>)> {
         let entries = self.manifest.entries();
         let entry_index =

@@ -209,7 +209,9 @@ impl BundleStore {
 impl RemoteData {
     /// Reads the next bytes at `offset`. The error wraps a [`BucketError`].
     pub(super) async fn read_piece(&self, store: &BundleStore, offset: u64) -> io::Result<Bytes> {
-        let bucket = store.bucket().map_err(io::Error::other)?;
+        let bucket =
+            store.bucket.as_ref().ok_or(BucketError::NotConfigured).map_err(io::Error::other)?;
+        bucket.read_ahead(&self.object, &self.checksums, offset);
         bucket.read_piece(&self.object, &self.checksums, offset).await.map_err(|error| {
             tracing::warn!(%error, "cannot read a copy from the bucket");
             let is_damaged = matches!(error, BucketError::Damaged(_));

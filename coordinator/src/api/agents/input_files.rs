@@ -96,11 +96,11 @@ impl Api {
         let (view, file_location) =
             self.resolve_input(node, &request.location.unwrap_or_default())?;
         let file_location = Some(file_location);
-        let offset = request.offset;
+        let ReadInputRequest { offset, len, .. } = request;
         // A length of 0 reads to the end of the file.
         self.read_file_at(
             &view,
-            v1::ReadFileRequest { place: file_location, offset, len: 0, follow: false },
+            v1::ReadFileRequest { place: file_location, offset, len, follow: false },
         )
         .await
     }

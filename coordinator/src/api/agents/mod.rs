@@ -245,6 +245,16 @@ impl AgentService for Api {
         Ok(Response::new(self.read_input_file(node, request.into_inner()).await?))
     }
 
+    async fn locate_input_chunk(
+        &self,
+        request: Request<internal::ReadInputRequest>,
+    ) -> Result<Response<internal::InputChunk>, Status> {
+        let node = ApiCaller::from_request(&request).node()?;
+        let internal::ReadInputRequest { location, offset, .. } = request.into_inner();
+        let (view, location) = self.resolve_input(node, &location.unwrap_or_default())?;
+        Ok(Response::new(self.locate_chunk_at(&view, &location, offset).await?))
+    }
+
     /// Lists the directory tree of a job's input, when that input is an output of another job.
     async fn list_input_tree(
         &self,

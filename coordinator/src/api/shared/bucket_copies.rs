@@ -69,7 +69,12 @@ impl Api {
             local_bytes = 0;
         }
         store.check_evacuated_fits(owner, local_bytes, quota).await.map_err(storage_refusal)?;
-        Ok(PutOutputResponse { uses_bucket: bucket.is_some(), ..Default::default() })
+        let accepts_chunks = self.raft.state().1.feature_level >= feature::LARGE_CHECKPOINTS;
+        Ok(PutOutputResponse {
+            uses_bucket: bucket.is_some(),
+            accepts_chunks,
+            ..Default::default()
+        })
     }
 
     /// Presigns the upload of one chunk.

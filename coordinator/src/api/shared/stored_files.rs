@@ -136,6 +136,11 @@ impl StoredPath {
         }
     }
 
+    /// The path, relative to the root of the tree.
+    pub(crate) fn relative_path(&self) -> &str {
+        &self.path
+    }
+
     fn missing_error(&self) -> Refusal {
         Refusal::new(Code::NotFound, ErrorCode::NotFound, self.missing_message.clone())
     }
@@ -210,13 +215,7 @@ impl Api {
             let data = page.and_then(|page| minicbor::to_vec(page).ok()).unwrap_or_default().into();
             return ReadOutputResponse { data, ..ReadOutputResponse::default() };
         }
-        let assignment = AssignmentRef {
-            job_id: request.job_id,
-            task_index: request.task_index,
-            attempt: request.attempt,
-            ..AssignmentRef::default()
-        };
-        let label = copy_label(NodeId(request.node_id), &assignment, &request.name);
+        let label = label_in(request);
         let code_manifest_hash = Hash::try_from(&request.code_manifest_hash[..]).ok();
         if label.name.is_empty() && code_manifest_hash.is_none() {
             let listing =
@@ -337,6 +336,22 @@ impl Api {
         };
         directory_entries(&list.manifest, &stored_path.path)
             .ok_or_else(|| Refusal::not_found("directory", &stored_path.path))
+    }
+
+    /// The label and the file list of an output's copy, if that is in the bucket and this
+    /// coordinator has its stub.
+    pub(crate) async fn file_list_in_bucket(
+        &self,
+        stored_path: &StoredPath,
+    ) -> Option<(CopyLabel, Arc<FileList>)> {
+        let label = label_in(&stored_path.request);
+        let (_, retention, _) = self.output_copies.describe_copy(label.clone()).await.ok()??;
+        let manifest_hash = retention?.object?.manifest_hash;
+        if let Some(list) = self.output_copies.file_list_cache.get(&manifest_hash) {
+            return Some((label, list));
+        }
+        let list = StoredTreeReader::new(self, stored_path.request.clone()).file_list().await?;
+        Some((label, list))
     }
 
     /// Streams `len` bytes of a file from `offset` on. A length of 0 reads to the end of the file.
@@ -486,6 +501,16 @@ impl StoredTreeReader {
 
 fn is_non_empty(response: &ReadOutputResponse) -> bool {
     !response.names.is_empty() || !response.data.is_empty() || response.evacuated_listing.is_some()
+}
+
+fn label_in(request: &ReadOutputRequest) -> CopyLabel {
+    CopyLabel {
+        job: JobId(request.job_id),
+        task: request.task_index,
+        attempt: AttemptNumber(request.attempt),
+        node: NodeId(request.node_id),
+        name: request.name.as_str().into(),
+    }
 }
 
 fn copy_label(node: NodeId, assignment: &AssignmentRef, name: &str) -> CopyLabel {

@@ -131,6 +131,29 @@ fn a_damaged_chunk_comes_from_another_copy_as_root() {
 }
 
 #[test]
+#[ignore = "slow: limits the coordinator's bandwidth"]
+fn a_new_gang_reads_each_part_from_durable_storage_only_once_as_root() {
+    let mut hosts = MultiHostCluster::start_with_short_lease(4);
+    let job = submit(&hosts.home, "nodes: 4\ncheckpoint: {mode: published}", SCRIPT);
+    await_durable(&hosts, &job);
+    hosts.network.limit_bandwidth(hosts.coordinator_machine(1), 40);
+    for host in hosts.host_numbers() {
+        hosts.switch_host_off(host);
+        hosts.erase_disk(host);
+    }
+    // When most nodes are unreachable, the cluster suspects its own network and waits.
+    await_true("the nodes are confirmed dead", || {
+        hosts.yard(&["node", "confirm-dead", "--yes", "n1", "n2", "n3", "n4"]).run().exit_code == 0
+    });
+    await_true("the job has lost its nodes", || show(&hosts.home, &job)["state"] == "Queued");
+    hosts.host_numbers().for_each(|host| hosts.switch_erased_host_on(host));
+    hosts.yard(&["wait", &job]).run_ok();
+    assert_eq!(hosts.yard(&["logs", &job]).run_ok().stdout.matches(": OK").count(), 16);
+    let parts = hosts.sent_mib(hosts.coordinator_machine(1)) / PART_MIB;
+    assert!(parts < 6.0, "the coordinator has sent {parts} parts of a checkpoint of 4");
+}
+
+#[test]
 #[ignore = "slow: the restore takes longer than the shortest prepare_timeout"]
 fn a_slow_restore_shows_progress_keeps_its_chunks_and_does_not_time_out_as_root() {
     let hosts = MultiHostCluster::start(3);

@@ -10,6 +10,7 @@ mod egress;
 mod file_server;
 mod frameworks;
 mod images;
+mod large_inputs;
 mod links;
 mod mpi;
 mod recovery;

@@ -19,6 +19,7 @@
 //! changes. Data that cannot be listed, read or stored counts as unsaved. An answer does not rely
 //! on the node's own records of earlier copies: the coordinators report which copies they have.
 
+mod archive_stream;
 mod attempt;
 mod batch;
 mod bucket_upload;

@@ -3,28 +3,24 @@
 //! cluster's bucket. The archive is then streamed there, and the coordinators receive only its
 //! stub.
 
+use super::TaskAttempt;
+use super::archive_stream::{ArchiveSpec, PIECE_BYTES_MAX, stream_archive};
 use super::bucket_upload::{UploadedObject, upload_to_bucket};
 use super::unsaved::{EvacuationProblem, UNKNOWN_SIZE};
-use super::{TaskAttempt, log_archive, run_blocking};
 use crate::cluster::link;
-use crate::limits::{LOG_READ_BYTES_MAX, REPLICA_COUNT};
+use crate::limits::REPLICA_COUNT;
 use crate::session::SessionState;
-use bytes::{Bytes, BytesMut};
-use futures_util::StreamExt;
+use bytes::Bytes;
 use futures_util::future::join_all;
 use parking_lot::{Mutex, MutexGuard};
 use std::collections::BTreeMap;
-use std::io::{self, Write};
-use std::path::{Path, PathBuf};
-use std::process::Stdio;
+use std::io;
+use std::path::PathBuf;
 use std::time::Duration;
-use tokio::io::AsyncReadExt;
-use tokio::process::Command;
 use tokio::sync::mpsc;
 use tokio::time::{sleep, timeout};
 use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Code, Status};
-use yard_agent_base::account::encode_account_argument;
 use yard_agent_base::logs::AttemptLogs;
 use yard_agent_sys::wall_ms;
 use yard_common::id::MemberId;
@@ -33,7 +29,7 @@ use yard_core::checkpoints::DurableStorage;
 use yard_proto::internal::put_output_request::Payload;
 use yard_proto::internal::{
     AssignmentRef, EvacuatedCopyHeader, OutputHeader, OutputListing, PutOutputRequest,
-    PutOutputResponse, ReadCheckpointPartRequest,
+    PutOutputResponse,
 };
 use yard_runtime::digest::Hash;
 use yard_runtime::shutdown::CancellationToken;
@@ -44,14 +40,8 @@ use yard_runtime::shutdown::CancellationToken;
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a coordinator may take to respond after the last piece of an upload was queued.
 const UPLOAD_RESPONSE_TIMEOUT: Duration = STALL_TIMEOUT.saturating_mul(3);
-/// `yard pack` hashes all files before it prints anything. It is given `HASH_TIMEOUT_SECONDS_MIN`
-/// for that, plus one second per this many bytes.
-const HASH_BYTES_PER_SECOND: u64 = 5 << 20;
-const HASH_TIMEOUT_SECONDS_MIN: u64 = 300;
 /// The number of archive pieces that are queued for one coordinator.
 const QUEUED_PIECES_MAX: usize = 4;
-/// An archive is streamed in pieces of at most this size, the same limit as for reading logs.
-const PIECE_BYTES_MAX: usize = LOG_READ_BYTES_MAX;
 
 /// Describes one *copy*, a set of files that the coordinators store as one archive: one output of
 /// an attempt, its undeclared files, its logs, a batch's results, or a part of a checkpoint.
@@ -194,6 +184,8 @@ impl<'a> Uploader<'a> {
         // A coordinator that has chosen the bucket, and the object once it is uploaded.
         let mut bucket_coordinator = None;
         let mut object = None;
+        // The first answer decides, so that all coordinators get the same archive.
+        let mut accepts_chunks = None;
         loop {
             let mut targets = Vec::new();
             while targets.len() < tally.missing_replica_count() {
@@ -201,6 +193,9 @@ impl<'a> Uploader<'a> {
                 let client = self.get_or_connect(*id, address);
                 let response =
                     query_coordinator(client.clone(), header_for(None, PutPurpose::Query)).await;
+                if let Ok(response) = &response {
+                    accepts_chunks.get_or_insert(response.accepts_chunks);
+                }
                 match &response {
                     Ok(response) if response.uses_bucket => {
                         bucket_coordinator = client.clone().ok();
@@ -235,12 +230,15 @@ impl<'a> Uploader<'a> {
                 };
                 return Err(tally.first_problem.unwrap_or_else(no_coordinator_problem));
             }
+            let archive = ArchiveSpec { copy, uses_chunks: accepts_chunks == Some(true) };
             if let Some(coordinator) = bucket_coordinator.take().filter(|_| object.is_none()) {
                 let query_message = header_for(None, PutPurpose::Query);
-                object = Some(self.upload_object(copy, coordinator, query_message).await?);
+                object = Some(self.upload_object(archive, coordinator, query_message).await?);
             }
             let header_message = header_for(listing.clone(), PutPurpose::Upload);
-            for (id, response) in self.send(copy, object.as_ref(), targets, header_message).await? {
+            for (id, response) in
+                self.send(archive, object.as_ref(), targets, header_message).await?
+            {
                 tally.record_response(id, response);
             }
         }
@@ -250,7 +248,7 @@ impl<'a> Uploader<'a> {
     /// others if that one fails.
     async fn upload_object(
         &self,
-        copy: &CopySpec,
+        archive: ArchiveSpec<'_>,
         coordinator: link::Client,
         query_message: PutOutputRequest,
     ) -> Result<UploadedObject, EvacuationProblem> {
@@ -260,7 +258,7 @@ impl<'a> Uploader<'a> {
         let others = members.iter().flat_map(|(id, address)| self.get_or_connect(*id, address));
         let coordinators = [coordinator].into_iter().chain(others).collect();
         let (archive_result, upload_result) = tokio::join!(
-            stream_archive(self.session, copy, piece_tx),
+            stream_archive(self.session, archive, piece_tx),
             upload_to_bucket(permits, coordinators, query_message, piece_rx)
         );
         archive_result.map_err(archive_problem).and(upload_result)
@@ -269,7 +267,7 @@ impl<'a> Uploader<'a> {
     /// Sends the archive of a copy to coordinators, or only its stub if it is in the bucket.
     async fn send(
         &self,
-        copy: &CopySpec,
+        archive: ArchiveSpec<'_>,
         object: Option<&UploadedObject>,
         targets: Vec<(MemberId, link::Client)>,
         mut header_message: PutOutputRequest,
@@ -280,7 +278,7 @@ impl<'a> Uploader<'a> {
         }
         let produce_pieces = async move {
             let Some(object) = object else {
-                return stream_archive(self.session, copy, piece_tx).await;
+                return stream_archive(self.session, archive, piece_tx).await;
             };
             for piece in object.stub_data.chunks(PIECE_BYTES_MAX) {
                 // If all uploads have failed, their responses give the cause.
@@ -416,99 +414,6 @@ async fn send_to_all(
     };
     let ((), responses) = tokio::join!(feed_queues, join_all(calls));
     responses
-}
-
-/// Writes the archive of a copy to a channel. A closed channel does not count as an error.
-async fn stream_archive(
-    session: &SessionState,
-    copy: &CopySpec,
-    piece_tx: mpsc::Sender<Bytes>,
-) -> io::Result<()> {
-    match &copy.source {
-        CopySource::Directory { login, path } => {
-            let read_timeout = Duration::from_secs(
-                HASH_TIMEOUT_SECONDS_MIN + copy.size_bytes / HASH_BYTES_PER_SECOND,
-            );
-            let account = encode_account_argument(
-                login,
-                &session.temporary_mounts.account_policy.dropped_groups,
-            );
-            archive_directory(&session.agent_executable, &account, path, read_timeout, piece_tx)
-                .await
-        }
-        CopySource::CheckpointArchive(hash) => {
-            let request = ReadCheckpointPartRequest {
-                manifest_hash: hash.to_vec().into(),
-                ..ReadCheckpointPartRequest::default()
-            };
-            let to_io_error = |status: Status| io::Error::other(status.message().to_string());
-            let mut pieces = session.checkpoints.store.stream(&request).map_err(to_io_error)?;
-            while let Some(piece) = pieces.next().await
-                && piece_tx.send(piece.map_err(to_io_error)?.data).await.is_ok()
-            {}
-            Ok(())
-        }
-        CopySource::Logs(logs) => {
-            let logs = logs.clone();
-            match run_blocking(move || {
-                log_archive::write_archive(&logs, &mut ChannelWriter(piece_tx))
-            })
-            .await
-            {
-                Err(error) if error.kind() == io::ErrorKind::BrokenPipe => Ok(()),
-                write_result => write_result,
-            }
-        }
-    }
-}
-
-/// Runs `yard pack`, which reads the directory as the job's user and prints its archive. Each read
-/// from the process times out after `read_timeout`.
-async fn archive_directory(
-    agent_executable: &Path,
-    account: &str,
-    path: &Path,
-    read_timeout: Duration,
-    piece_tx: mpsc::Sender<Bytes>,
-) -> io::Result<()> {
-    let mut command = Command::new(agent_executable);
-    command.arg("pack").arg(account).arg(path).arg("evacuate").current_dir("/").env_clear();
-    command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let mut child = command.kill_on_drop(true).spawn()?;
-    let mut stdout = child.stdout.take().expect("its stdout is piped");
-    let mut is_stdout_open = true;
-    while is_stdout_open {
-        let mut piece = BytesMut::with_capacity(PIECE_BYTES_MAX);
-        while is_stdout_open && piece.len() < PIECE_BYTES_MAX {
-            let read_result = timeout(read_timeout, stdout.read_buf(&mut piece)).await;
-            is_stdout_open =
-                read_result.map_err(|_| io::Error::other("reading it takes too long"))?? > 0;
-        }
-        if !piece.is_empty() && piece_tx.send(piece.freeze()).await.is_err() {
-            return Ok(());
-        }
-    }
-    let output = child.wait_with_output().await?;
-    if output.status.success() {
-        return Ok(());
-    }
-    let cause = String::from_utf8_lossy(&output.stderr);
-    Err(io::Error::other(format!("{} ({})", cause.trim(), output.status)))
-}
-
-/// Writes to a channel from a blocking thread.
-struct ChannelWriter(mpsc::Sender<Bytes>);
-
-impl Write for ChannelWriter {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let piece = &bytes[..bytes.len().min(PIECE_BYTES_MAX)];
-        let send_result = self.0.blocking_send(Bytes::copy_from_slice(piece));
-        send_result.map(|()| piece.len()).map_err(|_| io::ErrorKind::BrokenPipe.into())
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
-    }
 }
 
 #[cfg(test)]

@@ -10,6 +10,7 @@
 mod batches;
 mod part_reader;
 
+use super::chunks::StoredChunks;
 use super::page_of;
 use crate::api::Api;
 use crate::api::jobs::task_position;
@@ -158,6 +159,19 @@ impl CheckpointFiles {
         Vec::from_iter(self.tree.conflict_note())
     }
 
+    /// The requested file in the durable copy of its archive, which need not exist. `None` if the
+    /// file is not chunked.
+    pub(super) fn stored_chunks(&self) -> Option<StoredChunks<'_>> {
+        let file = self.tree.file(&self.path)?;
+        let part = &self.parts[file.part_index];
+        Some(StoredChunks {
+            label: part_reader::label_of(part),
+            manifest_hash: part.hash.0,
+            range: file.offset..file.offset + file.content.len,
+            hashes: Some(self.tree.chunk_hashes(&file)).filter(|hashes| !hashes.is_empty())?,
+        })
+    }
+
     /// Streams `len` bytes of the requested file from `offset` on. A length of 0 reads to its end.
     pub(crate) fn read(
         &self,
@@ -176,7 +190,8 @@ impl CheckpointFiles {
         }
         let part = self.parts[file.part_index].clone();
         let range = file.offset + start..file.offset + end;
-        let reader = PartReader::new(self.api.clone(), self.user, part, range, Some(file));
+        let file = Some((Arc::clone(&self.tree), file));
+        let reader = PartReader::new(self.api.clone(), self.user, part, range, file);
         let read_piece = move |(mut reader, offset): (PartReader, u64)| async move {
             let Some(data) = reader.next_piece().await? else { return Ok(None) };
             let next_offset = offset + data.len() as u64;

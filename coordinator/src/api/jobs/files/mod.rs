@@ -3,6 +3,7 @@
 
 mod batches;
 pub(crate) mod checkpoint;
+mod chunks;
 mod earlier_outputs;
 mod one_by_one;
 mod output_list;

@@ -1,22 +1,23 @@
 //! Reads a range of the archive of a checkpoint's part, from durable storage or from a node.
 //!
 //! Each source verifies a file's data before sending it: a stored copy by its checksums, and a node
-//! by the hash of the file. So a read can continue with the next source where the previous one
-//! failed. If the caller names no file that contains the range, a node sends the data unverified,
-//! and the caller must verify it.
+//! by the hash of the file or of its chunk. So a read can continue with the next source where the
+//! previous one failed. If the caller names no file that contains the range, a node sends the data
+//! unverified, and the caller must verify it.
 
 use crate::api::Api;
 use crate::api::jobs::files::{AGENT_MESSAGE_TIMEOUT, response_stream};
 use crate::api::shared::refusal::Refusal;
 use crate::api::shared::stored_files::{StoredTreeReader, output_request};
 use crate::bundles::CopyLabel;
-use crate::checkpoint_tree::{ArchivedFile, PartManifest};
+use crate::checkpoint_tree::{ArchivedFile, CheckpointTree, PartManifest};
 use crate::limits::{EVACUATED_LIST_BYTES_MAX, LOG_READ_BYTES_MAX};
 use crate::sessions::{ResponseStream, call_agent, call_agent_for_small_response};
 use bytes::{Bytes, BytesMut};
 use futures_util::StreamExt;
 use std::collections::VecDeque;
 use std::ops::Range;
+use std::sync::Arc;
 use tonic::{Code, Status};
 use yard_common::ErrorCode;
 use yard_common::id::{NodeId, PrincipalId};
@@ -41,12 +42,14 @@ pub(super) struct PartReader {
     /// The bytes that remain to be read.
     range: Range<u64>,
     /// The file that contains the range; `None` if the caller verifies the data itself.
-    file: Option<ArchivedFile>,
+    file: Option<(Arc<CheckpointTree>, ArchivedFile)>,
     /// The sources that have not failed, starting with the current one.
     sources: VecDeque<Source>,
     stored_copy: StoredTreeReader,
     /// The response of the current source, if that is a node.
     node_pieces: Option<ResponseStream<Bytes>>,
+    /// The offset at which that response ends.
+    node_response_end: u64,
     /// Why each earlier source failed.
     failures: Vec<String>,
     /// Whether one of those sources may deliver the data later.
@@ -75,13 +78,22 @@ pub(super) async fn read_manifest(
     }
 }
 
+/// The label of an archive's durable copy.
+pub(super) fn label_of(part: &PartLocation) -> CopyLabel {
+    if part.is_shared {
+        CopyLabel::of_shared_archive(SharedArchiveId::new(part.id.task, part.hash))
+    } else {
+        CopyLabel::of_checkpoint_part(part.id, part.origin)
+    }
+}
+
 impl PartReader {
     pub(super) fn new(
         api: Api,
         user: PrincipalId,
         part: PartLocation,
         range: Range<u64>,
-        file: Option<ArchivedFile>,
+        file: Option<(Arc<CheckpointTree>, ArchivedFile)>,
     ) -> PartReader {
         // The first entry of `holders` is normally the node that saved the part. Try that node
         // last, since it may be training.
@@ -90,12 +102,7 @@ impl PartReader {
         // Durable storage is the first choice for a durable part. Otherwise it is the last resort:
         // the part may become durable during the read, and its holders then delete their copies.
         sources.insert(if part.is_durable { 0 } else { sources.len() }, Source::DurableStorage);
-        let id = part.id;
-        let label = if part.is_shared {
-            CopyLabel::of_shared_archive(SharedArchiveId::new(id.task, part.hash))
-        } else {
-            CopyLabel::of_checkpoint_part(id, part.origin)
-        };
+        let label = label_of(&part);
         let assignment = AssignmentRef {
             job_id: label.job.0,
             task_index: label.task,
@@ -112,6 +119,7 @@ impl PartReader {
             file,
             sources,
             node_pieces: None,
+            node_response_end: 0,
             failures: Vec::new(),
             has_transient_failure: false,
         }
@@ -177,8 +185,12 @@ impl PartReader {
 
     async fn read_on_node(&mut self, node: NodeId) -> Result<Bytes, Status> {
         let pieces = match self.node_pieces.take() {
-            Some(pieces) => pieces,
-            None => open_on_node(&self.api, node, self.user, self.node_request()).await?,
+            Some(pieces) if self.range.start < self.node_response_end => pieces,
+            Some(_) | None => {
+                let request = self.node_request();
+                self.node_response_end = request.end;
+                open_on_node(&self.api, node, self.user, request).await?
+            }
         };
         let piece = self.node_pieces.insert(pieces).next().await;
         piece.unwrap_or_else(|| Err(Status::unavailable("its response ended early")))
@@ -191,10 +203,12 @@ impl PartReader {
             end: self.range.end,
             ..ReadCheckpointArchiveRequest::default()
         };
-        if let Some(file) = self.file {
-            request.file_hash = file.content.sha256.to_vec().into();
-            request.file_start = file.offset;
-            request.file_end = file.offset + file.content.len;
+        if let Some((tree, file)) = &self.file {
+            let (range, hash) = tree.hashed_range_at(file, self.range.start);
+            request.file_hash = hash.to_vec().into();
+            request.file_start = range.start;
+            request.file_end = range.end;
+            request.end = request.end.min(range.end);
         }
         request
     }
