@@ -10,6 +10,7 @@ use crate::decode::with_unix_line_breaks;
 
 /// The separators that are detected in a file without a `sep=` line.
 pub(crate) const SEPARATORS: [char; 3] = [',', ';', '\t'];
+const TEXT_AFTER_QUOTE: &str = "unexpected text after the closing quote";
 
 /// One field of a record.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -133,7 +134,7 @@ impl<'a> Records<'a> {
             let consumed = &field_start[..field_start.len() - self.remaining.len()];
             column += consumed.chars().count() as u32;
             field_start = self.remaining;
-            let is_quoted = self.remaining.starts_with('"');
+            let is_quoted = self.remaining.starts_with('"') && !self.starts_with_literal_quote();
             let text =
                 if is_quoted { self.parse_quoted_field()? } else { self.parse_unquoted_field()? };
             fields.push(Field { text, column, is_quoted });
@@ -144,6 +145,15 @@ impl<'a> Records<'a> {
             self.skip_line_break();
             return Ok((line, fields));
         }
+    }
+
+    /// Whether the next field is like `"Best" film` in a TSV file, whose writers often quote
+    /// nothing.
+    fn starts_with_literal_quote(&self) -> bool {
+        let mut ahead = Records { ..*self };
+        self.is_verbatim
+            && self.separator == '\t'
+            && ahead.parse_quoted_field() == Err(TEXT_AFTER_QUOTE)
     }
 
     /// Skips the insignificant spaces around a value, but not a separator that is whitespace.
@@ -188,7 +198,7 @@ impl<'a> Records<'a> {
             Ok(value)
         } else {
             self.line = start_line;
-            Err("unexpected text after the closing quote")
+            Err(TEXT_AFTER_QUOTE)
         }
     }
 }

@@ -69,7 +69,7 @@ impl Table {
         let separator = records.separator;
         stream.advance(stream.lookahead().len() - records.remaining.len())?;
         let Row { line: header_line, fields: header, .. } =
-            next_record(stream, separator)?.unwrap_or_default();
+            next_record(stream, separator, /* has_one_column */ false)?.unwrap_or_default();
         let names = || header.iter().map(|field| field.text.trim());
         let mut seen_names = BTreeSet::new();
         if let Some(name) = names().find(|name| !name.is_empty() && !seen_names.insert(*name)) {
@@ -89,12 +89,16 @@ impl Table {
         stream: &mut TextStream<impl Read>,
     ) -> Result<Option<String>, ManifestError> {
         let row = loop {
-            let Some(row) = next_record(stream, self.separator)? else { return Ok(None) };
+            let row = next_record(stream, self.separator, self.keys.len() == 1)?;
+            let Some(row) = row else { return Ok(None) };
             let is_header_of_next_file = row.starts_file && self.equals_header(&row.fields);
             if !is_header_of_next_file {
                 break row;
             }
         };
+        if self.unchecked_header.is_some() {
+            self.name_index_columns(&row.fields);
+        }
         self.check_row(row.line, &row.fields)?;
         self.warn_about_row(&row);
         let fields = row.fields;
@@ -105,6 +109,20 @@ impl Table {
             Some(format!("{}:{}", key.as_ref()?, json::quote(&field.text)))
         });
         Ok(Some(format!("{{{}}}", members.collect::<Vec<_>>().join(","))))
+    }
+
+    /// Names the leading columns that have values but no name, such as the index that pandas
+    /// writes. The names are those of `pandas.read_csv`.
+    fn name_index_columns(&mut self, first_row: &[Field]) {
+        let unnamed_keys = self.keys.iter_mut().take_while(|key| key.is_none());
+        for (index, (key, field)) in unnamed_keys.zip(first_row).enumerate() {
+            let name = format!("Unnamed: {index}");
+            let numbered_names = (1..=self.names.len()).map(|number| format!("{name}.{number}"));
+            let mut names = std::iter::once(name.clone()).chain(numbered_names);
+            if !field.text.trim().is_empty() {
+                *key = names.find(|name| !self.names.contains(name)).map(|name| json::quote(&name));
+            }
+        }
     }
 
     fn equals_header(&self, fields: &[Field]) -> bool {
@@ -179,7 +197,7 @@ impl Table {
         };
         let Some(index) = self.keys.iter().zip(fields).position(lacks_name) else { return Ok(()) };
         let problem = format!("column {} has no name, but has a value in line {line}", index + 1);
-        let fix = "name the column, or leave it out; in pandas: to_csv(..., index=False)";
+        let fix = "name the column, or leave it out";
         Err(ManifestError::at_line(self.header_line, &problem, fix))
     }
 
@@ -232,10 +250,12 @@ fn records_of(stream: &TextStream<impl Read>, separator: char) -> Records<'_> {
     Records { remaining: stream.lookahead(), line: stream.line, separator, is_verbatim: true }
 }
 
-/// Consumes the next record that is not blank.
+/// Consumes the next record that is not blank. In a table with one column, an empty line is an
+/// empty row.
 fn next_record(
     stream: &mut TextStream<impl Read>,
     separator: char,
+    has_one_column: bool,
 ) -> Result<Option<Row>, ManifestError> {
     let mut starts_file = false;
     let mut empty_row_line = None;
@@ -254,7 +274,7 @@ fn next_record(
         if !fields.iter().all(Field::is_blank) {
             return Ok(Some(Row { line, fields, starts_file, empty_row_line }));
         }
-        if fields.len() > 1 {
+        if fields.len() > 1 || has_one_column {
             empty_row_line.get_or_insert(line);
         }
     }

@@ -29,6 +29,7 @@ fn every_format_encoding_and_line_break_gives_the_same_items() {
         ("a.tsv", "a, b\n5\" disk\n\"\"\n".into(), [r#"{"a, b":"5\" disk"}"#, r#"{"a, b":""}"#]),
         ("a.csv", "#TYPE A.B\nid,text\n007,\" größe, 😀\"\n,\"a\n\"\"b\"\"\"".into(), rows),
         ("a.csv", "a\n1\n\u{feff}\"a\"\n2\n".into(), [r#"{"a":"1"}"#, r#"{"a":"2"}"#]),
+        ("a.tsv", "a\n\"A\" b\n\"c\"\n".into(), [r#"{"a":"\"A\" b"}"#, r#"{"a":"c"}"#]),
         ("a.txt", "中文\nਪਰ".into(), [r#""中文""#, r#""ਪਰ""#]),
         ("a.jl", lines.clone(), rows),
         ("a.JsonLines", lines.clone(), rows),
@@ -53,10 +54,18 @@ fn every_format_encoding_and_line_break_gives_the_same_items() {
 }
 
 #[test]
+fn an_unnamed_index_gets_the_name_that_pandas_gives_it() {
+    let items = |text: &str| read("a.csv", text.as_bytes()).unwrap().0;
+    assert_eq!(items(",a\n0,x"), [r#"{"Unnamed: 0":"0","a":"x"}"#]);
+    assert_eq!(items(",Unnamed: 0\n0,1"), [r#"{"Unnamed: 0.1":"0","Unnamed: 0":"1"}"#]);
+}
+
+#[test]
 fn an_error_names_the_line_and_the_fix() {
     for (path, bytes, problem, fix) in [
         ("a.csv", &b"a,b,a\n1,2,3"[..], "line 1: two columns are named a", "rename"),
-        ("a.csv", b",a\n0,x", "line 1: column 1 has no name", "index=False"),
+        ("a.csv", b"a,\n0,x", "line 1: column 2 has no name", "name the column"),
+        ("a.csv", b"a,b\n\"Best\" film,1", "line 2: unexpected text after", "quotes"),
         ("a.csv", b"a,b\n\"x\ny\",1\n2", "line 4: the number of values is 1", "each column"),
         ("a.csv", b"a,b\r1,2\r1,2,3", "line 3: the number of values is 3", "quotes"),
         ("a.csv", b"a,b\n1,\"x\n2,y\n", "line 2: the quote is not closed", "quotes"),
@@ -95,6 +104,8 @@ fn probable_mistakes_get_a_warning() {
     assert!(warning("a.csv", "a,b\n1,2\na,b\n3,4").contains("line 3 equals the header"));
     assert!(warning("a.csv", "a,b\n1,2\n\u{feff}b,a\n3,4").contains("line 3 starts another file"));
     assert!(warning("a.csv", "a,b\n1,2\n,\n3,4").contains("skipped, first in line 3"));
+    assert!(warning("a.csv", "text\ngood\n\nbad\n").contains("skipped, first in line 3"));
+    assert_eq!(warning("a.csv", "text\ngood\n\n"), "");
     let table = "id\ttext\r\n1\ta\r\n";
     let (_, warnings) = read("a.txt", &encode_utf16(table, u16::to_le_bytes)).unwrap();
     assert!(warnings.concat().contains("rename the file to .tsv"));
