@@ -1,11 +1,14 @@
 //! Scores a batch with the user's scoring program, and isolates its bad items by bisection.
 //!
-//! **Invariant:** an item is recorded as failed only if the program afterwards scores another item
+//! **Invariant:** an item is recorded as failed only if the program afterwards scores other items
 //! successfully. So a broken program or node fails the worker, instead of marking all items as
 //! failed.
 //!
-//! A program can stop working without exiting, as after a CUDA error. So if it also fails on an
-//! item that it has scored before, it is restarted, and the failed item is tried again.
+//! A program can stop working without exiting, as after a CUDA error. So if it also fails on a
+//! request that it has scored before, it is restarted, and the failed item is tried again.
+//!
+//! A program can also fail on every request of one item, as model code with `squeeze()` does. So
+//! unless it has scored a single item, an item that fails alone is also tried among good items.
 
 use super::program::Reply;
 use super::{excerpt, io_error, log_to_stderr, report_warning};
@@ -41,15 +44,20 @@ pub(super) struct Scorer<P> {
     /// How many times an item is retried if it fails when sent alone.
     item_retries_max: u32,
     pub(super) program: P,
-    /// An item that the program has scored successfully. It is sent again to test whether the
-    /// program still works.
-    known_good_item: Option<String>,
+    /// The shortest request that the program has scored successfully; empty if there is none. It is
+    /// sent again to test whether the program still works.
+    known_good_items: Vec<String>,
     has_warned_of_restart: bool,
 }
 
 impl<P: ScoringProgram> Scorer<P> {
     pub(super) fn new(item_retries_max: u32, program: P) -> Scorer<P> {
-        Scorer { item_retries_max, program, known_good_item: None, has_warned_of_restart: false }
+        Scorer {
+            item_retries_max,
+            program,
+            known_good_items: Vec::new(),
+            has_warned_of_restart: false,
+        }
     }
 
     /// Scores items, and returns one outcome per item, in order.
@@ -59,7 +67,13 @@ impl<P: ScoringProgram> Scorer<P> {
         sample_items: &SampleItemsFn<'_>,
     ) -> io::Result<Vec<ItemOutcome>> {
         if let [item] = items {
-            let result = self.score_alone(item, sample_items)?;
+            let mut result = self.score_last(items, sample_items)?;
+            if result.is_err() && self.known_good_items.len() > 1 {
+                let others = self.known_good_items.iter().filter(|other| *other != item);
+                let others = others.take(self.known_good_items.len() - 1);
+                let request: Vec<String> = others.chain(items).cloned().collect();
+                result = self.score_last(&request, sample_items)?;
+            }
             if let Err(reason) = &result {
                 log_to_stderr(format_args!("item {} failed: {}", excerpt(item), excerpt(reason)));
             }
@@ -73,7 +87,7 @@ impl<P: ScoringProgram> Scorer<P> {
             }
             Err(reason) => reason,
         };
-        if self.known_good_item.is_none() {
+        if self.known_good_items.is_empty() {
             self.ensure_program_works(&reason, sample_items)?;
         }
         log_to_stderr(format_args!(
@@ -87,41 +101,52 @@ impl<P: ScoringProgram> Scorer<P> {
         Ok(outcomes)
     }
 
-    /// Scores one item, with retries. Returns its result, or the reason for its failure.
-    fn score_alone(
+    /// Scores the last item of a request whose other items are good, with retries. Returns its
+    /// result, or the reason for its failure.
+    fn score_last(
         &mut self,
-        item: &str,
+        request: &[String],
         sample_items: &SampleItemsFn<'_>,
     ) -> io::Result<Result<String, String>> {
         let mut has_tried_new_process = self.program.next_request_gets_new_process();
-        let mut result = self.send_one(item)?;
+        let mut result = self.send_for_last(request)?;
         for _ in 0..self.item_retries_max {
             if result.is_err() {
                 has_tried_new_process |= self.program.next_request_gets_new_process();
-                result = self.send_one(item)?;
+                result = self.send_for_last(request)?;
             }
         }
         let Err(reason) = result else { return Ok(result) };
-        // If the same process can still score another item, this item is at fault.
-        if !self.program.next_request_gets_new_process()
-            && let Some(known_good_item) = self.known_good_item.clone()
-            && self.send_one(&known_good_item)?.is_ok()
-        {
+        // If the same process can still score other items, this request is at fault.
+        if !self.program.next_request_gets_new_process() && self.scores_known_good_items()? {
             return Ok(Err(reason));
         }
         // The process has exited or no longer works. An earlier request may have caused that, so
         // the item gets at least one try in a new process.
         if !has_tried_new_process {
             self.restart_program(&reason);
-            if let Ok(result) = self.send_one(item)? {
+            if let Ok(result) = self.send_for_last(request)? {
                 return Ok(Ok(result));
             }
         }
         let has_recovered = self.ensure_program_works(&reason, sample_items)?;
-        if has_recovered { self.send_one(item) } else { Ok(Err(reason)) }
+        if has_recovered { self.send_for_last(request) } else { Ok(Err(reason)) }
     }
 
-    /// Fails unless the program can score some item: the known good one, or a sample. Restarts the
+    /// Whether the program still scores the known good items. Shorter requests are tried first, so
+    /// that many bad items do not cost a whole batch each.
+    fn scores_known_good_items(&mut self) -> io::Result<bool> {
+        let items = self.known_good_items.clone();
+        let short_lens = (1..items.len()).take(2);
+        for len in short_lens.chain([items.len()]).filter(|len| *len > 0) {
+            if self.send(&items[..len])?.is_ok() {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    }
+
+    /// Fails unless the program can score some items: the known good ones, or samples. Restarts the
     /// program if necessary. Returns true if the program has recovered: it had stopped working, or
     /// it has worked for the first time after a restart. `reason` is the failure that prompted the
     /// check.
@@ -130,22 +155,21 @@ impl<P: ScoringProgram> Scorer<P> {
         reason: &str,
         sample_items: &SampleItemsFn<'_>,
     ) -> io::Result<bool> {
-        let has_worked = self.known_good_item.is_some();
+        let has_worked = !self.known_good_items.is_empty();
         // A program that has never worked gets one restart too: its first item may have broken it.
         let restarts_max = if has_worked { RESTARTS_MAX } else { 1 };
-        if let Some(item) = self.known_good_item.clone()
-            && self.send_one(&item)?.is_ok()
-        {
+        if self.scores_known_good_items()? {
             return Ok(false);
         }
         let mut samples = sample_items()?;
         let mut new_process_count = 0;
         for round in 0..=restarts_max {
-            // The known good item has just failed, so it is tried again only after a restart.
-            let known_good_item = self.known_good_item.clone().filter(|_| round > 0);
-            for item in known_good_item.iter().chain(&samples) {
+            // The known good items have just failed, so they are tried again only after a restart.
+            let known_good = (has_worked && round > 0).then(|| self.known_good_items.clone());
+            let sample_requests = samples.chunks(1).chain(samples.chunks_exact(2));
+            for request in known_good.as_deref().into_iter().chain(sample_requests) {
                 new_process_count += usize::from(self.program.next_request_gets_new_process());
-                if self.send_one(item)?.is_ok() {
+                if self.send(request)?.is_ok() {
                     return Ok(has_worked || round > 0);
                 }
             }
@@ -158,7 +182,7 @@ impl<P: ScoringProgram> Scorer<P> {
             samples.rotate_left(1);
         }
         let advice = if has_worked {
-            "; it worked earlier, but restarts did not help, so check the node and its GPU"
+            "; even after a restart, it fails on items that it has scored before"
         } else {
             ""
         };
@@ -176,7 +200,7 @@ impl<P: ScoringProgram> Scorer<P> {
         self.program.kill();
         let reason = excerpt(reason);
         log_to_stderr(format_args!("restarting the program, which fails on every item: {reason}"));
-        if self.known_good_item.is_some() && !self.has_warned_of_restart {
+        if !self.known_good_items.is_empty() && !self.has_warned_of_restart {
             self.has_warned_of_restart = true;
             report_warning(&format!(
                 "batch: the program stopped working, and was restarted: {reason}"
@@ -184,14 +208,15 @@ impl<P: ScoringProgram> Scorer<P> {
         }
     }
 
-    fn send_one(&mut self, item: &str) -> io::Result<Result<String, String>> {
-        Ok(self.send(&[item.into()])?.map(|mut results| results.swap_remove(0)))
+    fn send_for_last(&mut self, items: &[String]) -> io::Result<Result<String, String>> {
+        Ok(self.send(items)?.map(|mut results| results.swap_remove(items.len() - 1)))
     }
 
     fn send(&mut self, items: &[String]) -> io::Result<Reply> {
         let reply = self.program.score(items)?;
-        if reply.is_ok() {
-            self.known_good_item = items.last().cloned();
+        let known_len = self.known_good_items.len();
+        if reply.is_ok() && (known_len == 0 || items.len() <= known_len) {
+            self.known_good_items = items.to_vec();
         }
         Ok(reply)
     }

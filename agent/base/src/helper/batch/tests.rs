@@ -165,7 +165,43 @@ fn a_broken_program_fails_the_worker_instead_of_its_items() {
     scorer.score(&numbered_items(0..4), &sample_items).unwrap();
     let error = scorer.score(&numbered_items(4..8), &sample_items).unwrap_err();
     assert!(error.to_string().contains("every item that was tried: no GPU"));
+    assert!(!error.to_string().contains("node"), "{error}");
     assert_eq!(scorer.program.restart_count, 4);
+}
+
+#[test]
+fn a_program_that_fails_on_short_requests_fails_only_bad_items() {
+    // The last batch has one item, and a worker may get it first. `""` means that no item is bad.
+    for (len_min, first_batch) in [(2, 0), (2, 3), (4, 0)] {
+        for bad_item in ["", "5", "8", "12"] {
+            let mut scorer = fake_scorer(2, |items, _| match items {
+                _ if items.iter().any(|item| item == bad_item) => Err("bad".into()),
+                _ if items.len() < len_min => Err("a single float".into()),
+                _ => Ok(items.to_vec()),
+            });
+            let sample_items = || Ok(["12", "9", "6", "3"].map(String::from).into());
+            for batch in numbered_items(0..13).chunks(4).cycle().skip(first_batch).take(4) {
+                for ItemOutcome { item, result } in scorer.score(batch, &sample_items).unwrap() {
+                    assert_eq!(result, if item == bad_item { Err("bad".into()) } else { Ok(item) });
+                }
+            }
+            assert_eq!(scorer.program.restart_count, 0);
+        }
+    }
+}
+
+#[test]
+fn a_batch_of_bad_items_does_not_repeat_a_good_batch_for_each() {
+    let mut good_item_count = 0;
+    let mut scorer = fake_scorer(0, |items, _| {
+        let is_good = items.iter().all(|item| item.len() < 3);
+        good_item_count += if is_good { items.len() } else { 0 };
+        if is_good { Ok(items.to_vec()) } else { Err("bad".into()) }
+    });
+    for items in [numbered_items(0..100), numbered_items(100..200)] {
+        scorer.score(&items, &|| Ok(Vec::new())).unwrap();
+    }
+    assert_eq!(good_item_count, 200);
 }
 
 #[test]
