@@ -93,6 +93,9 @@ pub(crate) const CHECKPOINT_NOTES_MAX: usize = 8;
 /// How many files and directories of a sandbox are checked for changes before the next task of a
 /// chain reuses it. If a sandbox has more, it is not reused, and so runs only one task.
 pub(crate) const REUSED_SANDBOX_ENTRIES_MAX: usize = 1_000_000;
+/// Up to this many files and directories of a sandbox are read again before each task. More are
+/// watched for changes, which takes one of the user's few `inotify` instances.
+pub(crate) const UNWATCHED_SANDBOX_ENTRIES_MAX: usize = 32;
 
 // --- Metrics ---------------------------------------------------------------------------------
 

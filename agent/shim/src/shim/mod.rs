@@ -28,6 +28,7 @@
 
 mod agent_commands;
 mod background_processes;
+mod change_watch;
 mod checkpoint;
 mod checkpoint_watcher;
 mod connections;

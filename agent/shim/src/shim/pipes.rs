@@ -404,7 +404,7 @@ pub(super) fn create_named_pipe(path: &Path, sandbox: &Sandbox) -> io::Result<Fi
 
 /// Creates an `inotify` instance that counts against the limit of the job's user, not of root. Each
 /// user may have only a few instances (128 by default), and the node's daemons need root's.
-fn create_inotify(sandbox: &Sandbox) -> Option<OwnedFd> {
+pub(super) fn create_inotify(sandbox: &Sandbox) -> Option<OwnedFd> {
     let own_uid = geteuid();
     if own_uid.is_root() {
         let (job_uid, _) = sandbox.owner_ids();

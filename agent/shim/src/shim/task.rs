@@ -11,6 +11,7 @@ use super::connections::ConnectionWatch;
 use super::failure_stacks::FailureSampling;
 use super::mpi_watch::MpiWatch;
 use super::pipes::LogPipes;
+use super::pipes::create_inotify;
 use super::pmi::PmiService;
 use super::rank_exit_pipes::RankExitPipes;
 use super::rank_server::RankServer;
@@ -246,8 +247,9 @@ impl Shim {
         let requester = self.sandbox.as_ref().and_then(Sandbox::checkpoint_requester);
         requester.iter().for_each(CheckpointRequester::remove_request);
         // A task that waits for the lease has passed this check already.
+        let create_inotify = || create_inotify(self.sandbox.as_ref()?);
         if self.is_waiting_for_lease
-            || self.sandbox_snapshot.as_ref().is_some_and(SandboxSnapshot::is_unchanged)
+            || self.sandbox_snapshot.as_mut().is_some_and(|it| it.is_unchanged(create_inotify))
         {
             return Ok(true);
         }
