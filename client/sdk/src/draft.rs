@@ -29,6 +29,7 @@ use yard_present::problems;
 
 mod advice;
 mod attach;
+mod changes;
 mod flags;
 mod inherit;
 mod rows;
@@ -37,6 +38,8 @@ mod source;
 mod terminal;
 mod timeouts;
 
+pub(crate) use attach::{ATTACHMENT_DIRECTORY, read_attachments};
+pub(crate) use changes::change_fields;
 pub(crate) use rows::IN_MEMORY_CODE;
 pub use rows::ROWS_DIRECTORY;
 pub use source::{JobFields, JobSource};

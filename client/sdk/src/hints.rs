@@ -10,6 +10,7 @@ use crate::draft::IN_MEMORY_CODE;
 use std::path::{Path, PathBuf};
 use yard_common::spec::JobSpec;
 use yard_present::text::shell_quote;
+use yard_present::view;
 use yard_proto::v1;
 
 /// The number of lines at the end of standard error that are examined.
@@ -47,7 +48,8 @@ struct FailedJob<'a> {
     missing_program: Option<&'a str>,
 }
 
-/// Adds a hint to the response's failure report, if the job has failed and a hint applies.
+/// Adds a hint to the response's failure report, if the job has failed and a hint applies. For a
+/// batch scoring job, also adds the warnings of its workers.
 ///
 /// The return value is not that hint, but the [`file_version_note`] of a waiting or running job.
 pub async fn add_failure_hint(
@@ -58,6 +60,13 @@ pub async fn add_failure_hint(
     let job_id = response.job.as_ref()?.id;
     let job = cluster.client.job(v1::GetJobRequest { job_id }).await.ok()?;
     let spec = JobSpec::from_json(&job.spec).ok()?;
+    if spec.batch.is_some() {
+        // Workers report their problems together with their metrics.
+        let worker_metrics = crate::metrics::latest_values_or_warn(cluster, &[job_id]).await;
+        for warning in view::metrics::warnings(&worker_metrics) {
+            view::remark::append(explanation, view::remark::warning(warning));
+        }
+    }
     let is_program_failure = |failure: &&mut v1::FailureReport| {
         use v1::ExitKind::{Exited, StartFailed};
         matches!(failure.cause.unwrap_or_default().kind(), Exited | StartFailed)

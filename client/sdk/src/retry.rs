@@ -1,24 +1,24 @@
-//! Submits a finished job again, or those of its tasks that failed. [`clone_job`] prepares such a
-//! job for editing instead.
+//! Submits a finished job again, or only its missing work, optionally with other fields or code.
+//! [`clone_job`] prepares such a job for editing instead.
 
 mod batch;
 mod clone;
+mod code;
 mod trials;
 
 pub use clone::{CloneScope, CloneSelection, ClonedJob, clone_job};
 
 use crate::cluster::Cluster;
-use crate::code::{self, CodeBundle, GeneratedFiles};
-use crate::draft::ROWS_DIRECTORY;
+use crate::code::{BUNDLE_MISSING_ERROR, CodeBundle};
+use crate::draft::{JobFields, change_fields};
 use crate::error::{Error, ErrorKind};
 use crate::hints::edit_command;
 use crate::key_order;
 use crate::select::{resolve, resolve_one};
-use crate::submit::check_python_package_list;
 use bytes::Bytes;
 use serde_json::{Value, json};
 use std::collections::BTreeSet;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::sync::Arc;
 use yard_client::new_request_id;
 use yard_common::id::TaskRange;
@@ -32,17 +32,27 @@ use yard_proto::convert::request_id_to_bytes;
 use yard_proto::v1;
 use yard_runtime::digest::Sha256;
 
+/// The label of the jobs of the Python SDK's `map`, whose tasks know their items.
+const MAP_LABEL: &str = "yard-map";
+
 /// The arguments of [`retry`].
 #[derive(Clone, Debug, Default)]
 pub struct RetryOptions {
     /// A selector of the job, or of some of its tasks.
     pub job: String,
-    /// Whether to repeat only the tasks, or the items of a batch scoring job, that failed.
+    /// Whether to repeat only the tasks, or the items of a batch scoring job, that failed. Unless
+    /// the job has succeeded, that includes those that were cancelled.
     pub failed: bool,
     /// Selectors of jobs that must succeed first.
     pub after: Vec<String>,
-    /// A directory that replaces the job's code.
+    /// A directory that replaces the job's code. The job's attached files are kept.
     pub code: Option<PathBuf>,
+    /// Files to attach. Each replaces the job's attached file of the same name.
+    pub attach: Vec<PathBuf>,
+    /// New values for the most common job fields, except for `code` and `workspace`.
+    pub fields: JobFields,
+    /// New values of the form `FIELD=VALUE`. They take precedence over `fields`.
+    pub set: Vec<String>,
     /// Adds this many trials to a search, instead of repeating it.
     pub trials: Option<u32>,
 }
@@ -113,38 +123,37 @@ pub async fn retry_with_request_id(
         None if partly_retried_search.is_some() => trials::spec_with_retries(&spec, job_id, &tasks),
         None => trials::spec_without_retries(cluster, spec),
     };
-    let specs: Result<Vec<String>, Error> = range_chunks
-        .iter()
-        .map(|range_chunk| retry_spec(&spec, range_chunk, &dependency_ids))
-        .collect();
-    let new_bundle = options
-        .code
-        .as_deref()
-        .map(|root| scan_replacement_code(cluster, &spec, root, &tasks))
-        .transpose()?;
+    let spec_for = |range_chunk: &&[TaskRange]| {
+        let spec = retry_spec(&spec, range_chunk, &dependency_ids)?;
+        change_fields(key_order::restore(spec, &response.spec), &options.fields, &options.set)
+    };
+    let specs = range_chunks.iter().map(spec_for).collect::<Result<Vec<String>, Error>>()?;
+    let replacement = code::replacement(cluster, &response, &specs[0], &tasks, options).await?;
+    let new_bundle = replacement.as_ref().map(|replacement| &replacement.bundle);
     if new_bundle.is_none() && response.code.is_some() {
         cluster.emit_note(format!("this runs the code of job {job_id}{UPLOAD_CURRENT_CODE}"));
     }
-    if let Some(bundle) = &new_bundle {
+    if let Some(bundle) = new_bundle {
         trials::warn_of_other_code(cluster, &spec, response.code.as_ref(), &bundle.code);
     }
-    if !tasks.is_empty() && search.is_none() {
-        note_partial_outputs(cluster, &job, &spec);
-        if let Ok(original_spec) = JobSpec::from_json(&response.spec) {
-            warn_of_task_count(cluster, &original_spec, &tasks);
-        }
+    if !tasks.is_empty()
+        && search.is_none()
+        && let Ok(original_spec) = JobSpec::from_json(&response.spec)
+    {
+        note_partial_outputs(cluster, &job, &original_spec);
+        warn_of_task_count(cluster, &original_spec, &tasks);
     }
-    for (mut spec, range_chunk) in specs?.into_iter().zip(range_chunks) {
+    for (mut spec, range_chunk) in specs.into_iter().zip(range_chunks) {
         if response.batch.is_some() {
-            let new_code = new_bundle.as_ref().map(|bundle| &bundle.code);
+            let new_code = new_bundle.map(|bundle| &bundle.code);
             spec = batch::continue_job(cluster, &response, &spec, options, new_code).await?;
         }
         let submit = |spec: String| {
             let spec = key_order::restore(spec, &response.spec);
             let code = response.code.clone();
-            submit_retry(cluster, request_id, spec, code, new_bundle.as_ref(), &job, range_chunk)
+            submit_retry(cluster, request_id, spec, code, new_bundle, &job, range_chunk)
         };
-        on_submitted(submit_resuming_if_possible(cluster, &job, spec, submit).await?);
+        on_submitted(submit_resuming_if_possible(cluster, &job, options, spec, submit).await?);
     }
     Ok(())
 }
@@ -153,7 +162,8 @@ pub async fn retry_with_request_id(
 /// data by that count would process the wrong data without failing.
 fn warn_of_task_count(cluster: &Cluster, original_spec: &JobSpec, tasks: &[TaskRange]) {
     let has_parameters = !original_spec.parameters(0).is_empty();
-    let is_plain_array = !has_parameters && original_spec.batch.is_none();
+    let is_map = original_spec.labels.keys().any(|label| label.as_str() == MAP_LABEL);
+    let is_plain_array = !has_parameters && !is_map && original_spec.batch.is_none();
     let selected_count: u32 = tasks.iter().map(|range| range.len).sum();
     let original_count = original_spec.task_count().unwrap_or(0);
     if is_plain_array && selected_count < original_count {
@@ -165,8 +175,8 @@ fn warn_of_task_count(cluster: &Cluster, original_spec: &JobSpec, tasks: &[TaskR
 }
 
 /// If the job declares outputs, notes that the new job has only those of the repeated tasks.
-fn note_partial_outputs(cluster: &Cluster, job: &v1::Job, spec: &str) {
-    if JobSpec::from_json(spec).is_ok_and(|parsed_spec| !parsed_spec.outputs.0.is_empty()) {
+fn note_partial_outputs(cluster: &Cluster, job: &v1::Job, spec: &JobSpec) {
+    if !spec.outputs.0.is_empty() {
         let v1::Job { id: job_id, name, .. } = job;
         cluster.emit_note(format!(
             "the name {name} will refer to the new job, which has only the repeated tasks; the \
@@ -177,10 +187,12 @@ fn note_partial_outputs(cluster: &Cluster, job: &v1::Job, spec: &str) {
 
 /// Submits `spec` with `submit`. If the original job uses managed checkpoints and did not succeed,
 /// the new job continues from its newest checkpoint, and the user gets a note. If that is not
-/// possible, because the job is a search or has no checkpoint, the user gets an explanation.
+/// possible, because the job is a search or has no checkpoint, the user gets an explanation. A
+/// `checkpoint.from` in `options` takes precedence.
 async fn submit_resuming_if_possible<F: Future<Output = Result<SubmittedRetry, Error>>>(
     cluster: &Cluster,
     original_job: &v1::Job,
+    options: &RetryOptions,
     spec: String,
     submit: impl Fn(String) -> F,
 ) -> Result<SubmittedRetry, Error> {
@@ -188,7 +200,8 @@ async fn submit_resuming_if_possible<F: Future<Output = Result<SubmittedRetry, E
     let has_managed_checkpoints = JobSpec::from_json(&spec).is_ok_and(|parsed_spec| {
         parsed_spec.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.is_managed())
     });
-    if !has_managed_checkpoints || original_job.state() == v1::JobState::Succeeded {
+    let sets_source = options.set.iter().any(|setting| setting.starts_with("checkpoint.from="));
+    if !has_managed_checkpoints || sets_source || original_job.state() == v1::JobState::Succeeded {
         return submit(spec).await;
     }
     let mut fields: Value = serde_json::from_str(&spec).unwrap_or_default();
@@ -276,37 +289,6 @@ async fn resolve_dependencies(
     Ok(dependency_ids)
 }
 
-/// Scans the directory that replaces the code of a job.
-fn scan_replacement_code(
-    cluster: &Cluster,
-    spec: &str,
-    root: &Path,
-    tasks: &[TaskRange],
-) -> Result<Arc<CodeBundle>, Error> {
-    let spec = JobSpec::from_json(spec).ok().filter(|spec| spec.code.is_some());
-    let Some(spec) = spec else {
-        let message = "cannot replace the code: the job was submitted without --code";
-        let fix = "omit --code: the job runs the current files in its working directory";
-        return Err(Error::invalid(message, fix));
-    };
-    if spec.inputs.values().any(|input| input.path.as_str() == ROWS_DIRECTORY) {
-        let message = "cannot replace the code: it contains the rows of --rows-per-task";
-        let array_flag = if tasks.is_empty() {
-            String::new()
-        } else {
-            format!(" with --array {}", format_ranges(tasks))
-        };
-        return Err(Error::invalid(message, format!("repeat the original submission{array_flag}")));
-    }
-    let bundle = code::scan(root, &GeneratedFiles::new())?;
-    check_python_package_list(&spec, &bundle)?;
-    let manifest_warning = crate::batch_manifest::check(&spec, Some(root), &bundle.generated)?;
-    manifest_warning.into_iter().for_each(|warning| cluster.emit_warning(warning));
-    bundle.summary().iter().for_each(|line| cluster.emit_note(line.clone()));
-    bundle.warnings.iter().for_each(|line| cluster.emit_warning(line.clone()));
-    Ok(Arc::new(bundle))
-}
-
 /// Fails if the spec has values that are hidden from this user because another user owns the job.
 /// The new job would run with `***` instead of the real values.
 fn check_no_hidden_values(spec: &str, job: &v1::Job) -> Result<(), Error> {
@@ -343,7 +325,7 @@ async fn submit_retry(
     let workspace = original_job.workspace.clone();
     let request =
         v1::SubmitRequest { request_id, workspace, spec, format, code, ..Default::default() };
-    let response = match code::submit(cluster, request, new_bundle).await {
+    let response = match crate::code::submit(cluster, request, new_bundle).await {
         Ok(response) => response,
         Err(error) if new_bundle.is_some() => return Err(error),
         Err(error) => return Err(explain_private_code(cluster, original_job, error).await),
@@ -368,7 +350,7 @@ async fn submit_retry(
 /// is checked only after a failure, because the submission succeeds if this user has uploaded the
 /// same files.
 async fn explain_private_code(cluster: &Cluster, job: &v1::Job, error: Error) -> Error {
-    if error.code.as_deref() != Some(code::BUNDLE_MISSING_ERROR) {
+    if error.code.as_deref() != Some(BUNDLE_MISSING_ERROR) {
         return error;
     }
     let response = cluster.client.who_am_i(v1::WhoAmIRequest {}).await;
@@ -399,7 +381,7 @@ async fn require_failed_tasks(
 ) -> Result<Vec<TaskRange>, Error> {
     let job_id = job.id;
     let tasks = if job.is_array {
-        failed_tasks(cluster, job_id, &selected_tasks).await?
+        failed_tasks(cluster, job, &selected_tasks).await?
     } else {
         selected_tasks
     };
@@ -413,14 +395,18 @@ async fn require_failed_tasks(
     Ok(tasks)
 }
 
-/// The failed tasks among `selected_tasks`, or among all tasks if that list is empty.
+/// The failed tasks among `selected_tasks`, or among all tasks if that list is empty. Unless the
+/// job has succeeded, its cancelled tasks are missing too, and so are included.
 async fn failed_tasks(
     cluster: &Cluster,
-    job_id: u64,
+    job: &v1::Job,
     selected_tasks: &[TaskRange],
 ) -> Result<Vec<TaskRange>, Error> {
-    let failed_ranges =
-        crate::inspect::list_task_ranges(cluster, job_id, &[v1::TaskState::Failed.into()]).await?;
+    let mut states = vec![v1::TaskState::Failed.into()];
+    if job.state() != v1::JobState::Succeeded {
+        states.push(v1::TaskState::Cancelled.into());
+    }
+    let failed_ranges = crate::inspect::list_task_ranges(cluster, job.id, &states).await?;
     let is_selected = |task: &u32| {
         selected_tasks.is_empty() || selected_tasks.iter().any(|range| range.contains(*task))
     };

@@ -86,6 +86,7 @@ mod restore;
 mod restore_checkpoints;
 mod restore_managed_checkpoints;
 mod restore_scheduled;
+mod retry_changes;
 mod retry_placement;
 mod run;
 mod scheduling;

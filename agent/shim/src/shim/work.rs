@@ -2,10 +2,14 @@
 //! the agent. A *grant* lists the *units* of work that the worker may do next.
 
 use super::run::Shim;
+use crate::launch::Sandbox;
 use nix::poll::{PollFd, PollFlags};
 use std::io::{ErrorKind, Read, Write};
 use std::os::fd::AsFd;
 use std::os::unix::net::{UnixListener, UnixStream};
+use yard_agent_base::cgroup::{OomCause, OomCounters};
+use yard_agent_base::helper::batch::KILL_QUERY;
+use yard_common::Bytes;
 use yard_core::agent::{Permit, Progress};
 use yard_core::batch::{WorkGrant, WorkReport, WorkUnit};
 use yard_metrics::report::LineSplitter;
@@ -20,6 +24,8 @@ pub(super) struct WorkSocket {
     sent_unit_count: u32,
     /// Whether the worker has reported on its most recent unit, and waits for the next one.
     is_worker_waiting: bool,
+    /// The cgroup's out-of-memory counters at the worker's last `KILL_QUERY`.
+    oom_counters: OomCounters,
 }
 
 impl WorkSocket {
@@ -30,8 +36,8 @@ impl WorkSocket {
     }
 
     /// Reads the worker's report. Only the first report for each unit is returned, so that a job
-    /// cannot flood the Raft log. `is_managed` means that the cluster stores the job's results.
-    fn receive_report(&mut self, is_managed: bool) -> Option<WorkReport> {
+    /// cannot flood the Raft log. Also answers a `KILL_QUERY`.
+    fn receive_report(&mut self, sandbox: &Sandbox) -> Option<WorkReport> {
         if let Some(Ok((stream, _))) = self.listener.as_ref().map(UnixListener::accept) {
             self.listener = None;
             self.stream = stream.set_nonblocking(true).ok().map(|()| stream);
@@ -45,6 +51,13 @@ impl WorkSocket {
                 return None;
             }
         };
+        if line == KILL_QUERY {
+            let reply = self.describe_oom_kill(sandbox).unwrap_or_default() + "\n";
+            self.stream.take_if(|stream| stream.write_all(reply.as_bytes()).is_err());
+            return None;
+        }
+        // Whether the cluster stores the job's results.
+        let is_managed = sandbox.launch.worker.as_ref().is_some_and(|worker| worker.is_managed());
         // The line holds the values of the last three fields below, in that order.
         let mut numbers = line.split(' ').map(|number| number.parse().ok());
         let report = WorkReport {
@@ -57,6 +70,27 @@ impl WorkSocket {
         };
         let was_waiting = std::mem::replace(&mut self.is_worker_waiting, true);
         (!was_waiting).then_some(report)
+    }
+
+    /// The cause and the fix, if the kernel has killed a process of the job for lack of memory since
+    /// the last call.
+    fn describe_oom_kill(&mut self, sandbox: &Sandbox) -> Option<String> {
+        let earlier = std::mem::replace(&mut self.oom_counters, sandbox.cgroup.oom_counters());
+        let assignment = &sandbox.shim_input.assignment;
+        let limit_bytes = assignment.amounts.memory_bytes;
+        let retry_command = format!("yard retry {} --failed", assignment.job);
+        Some(match self.oom_counters.oom_cause_since(earlier)? {
+            OomCause::Limit => format!(
+                "the program was killed at the job's memory limit of {}; to score failed items \
+                 with more memory: {retry_command} --memory {}",
+                Bytes(limit_bytes),
+                Bytes(limit_bytes.saturating_mul(2))
+            ),
+            OomCause::Node => format!(
+                "the program was killed within the job's memory limit, because the node ran out \
+                 of memory; to score failed items again: {retry_command}"
+            ),
+        })
     }
 
     /// Sends the next unit of `grant`, or the instruction to exit, if the worker is waiting.
@@ -92,9 +126,9 @@ impl Shim {
     /// Passes the worker's report to the agent, and the next granted unit to the worker.
     /// Disconnects the worker during a stop.
     pub(super) fn serve_batch_worker(&mut self) {
-        let worker = self.sandbox.as_ref().and_then(|sandbox| sandbox.launch.worker.as_ref());
-        let is_managed = worker.is_some_and(|worker| worker.is_managed());
-        if let Some(report) = self.work_socket.receive_report(is_managed) {
+        if let Some(sandbox) = &self.sandbox
+            && let Some(report) = self.work_socket.receive_report(sandbox)
+        {
             self.report_progress(Progress::Work(report));
         }
         if self.journal.is_stopping() {

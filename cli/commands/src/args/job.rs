@@ -524,12 +524,29 @@ pub struct RetryArgs {
     /// Finished job or array tasks, e.g. 812, last or '812[3,7]'
     #[arg(value_name = "JOB")]
     pub job: String,
-    /// Repeat only the failed tasks of an array, sweep or search, or the failed batch items
+    /// Repeat only the failed and cancelled tasks of an array, sweep or search, or the failed and
+    /// unfinished batch items
     #[arg(long)]
     pub failed: bool,
     /// Upload this directory and run it instead of the job's original code
     #[arg(long, value_name = "DIR")]
     pub code: Option<PathBuf>,
+    /// Add or replace this file under .yard-attached/ in the job's code; repeatable
+    #[arg(long, value_name = "FILE")]
+    pub attach: Vec<PathBuf>,
+    /// New memory per node, e.g. 64GiB
+    #[arg(long)]
+    pub memory: Option<String>,
+    /// New wall-clock limit per attempt, e.g. 2d
+    #[arg(long, value_name = "DURATION")]
+    pub time_limit: Option<String>,
+    /// Change any other job file field, e.g. resources.gpus=2; repeatable
+    #[arg(long, value_name = "FIELD=VALUE")]
+    pub set: Vec<String>,
+    /// Read more values of --set from stdin, as a JSON list. The Python SDK uses this, because
+    /// other users can see a command line.
+    #[arg(long, hide = true)]
+    pub set_from_stdin: bool,
     /// Start only after this job (id, name or `last`) has succeeded; repeatable
     #[arg(long, value_name = "JOB", value_delimiter = ',')]
     pub after: Vec<String>,

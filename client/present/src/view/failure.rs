@@ -225,6 +225,19 @@ impl Failure {
         }
         match (self.cause, self.cause.fault()) {
             _ if self.next == NextAction::Move => self.general_hint().into(),
+            (ExitCause::OutOfMemory, _) => {
+                let limit = self.limits.map(|limits| Bytes(limits.memory_bytes.saturating_mul(2)));
+                let limit = limit.map_or("SIZE".into(), |limit| limit.to_string());
+                format!("ask for more memory: {} --memory {limit}", self.retry_command())
+            }
+            (ExitCause::TimedOut, _) => {
+                let limit = self.time_limit_ms.and_then(|ms| DurationMs::new(ms.checked_mul(2)?));
+                format!(
+                    "raise time_limit: {} --time-limit {}; or save checkpoints and resume",
+                    self.retry_command(),
+                    limit.map_or("DURATION".into(), |limit| limit.to_string())
+                )
+            }
             (ExitCause::Stalled, _) => {
                 format!("read the last log lines: {}; or raise stall.kill", self.logs_command(""))
             }
@@ -283,9 +296,7 @@ impl Failure {
             _ if self.next == NextAction::Move => {
                 "nothing: the node lacks what the job needs, so the job moves to one that has it"
             }
-            (ExitCause::OutOfMemory, _) => "ask for more memory: resources.memory",
             (ExitCause::DiskFull, _) => "ask for more disk: resources.disk; or write less",
-            (ExitCause::TimedOut, _) => "raise time_limit, or save checkpoints and resume",
             (ExitCause::StartFailed(ENOENT | ENOTDIR), _) if self.has_image => {
                 "name a program that the image has, or set shell if it has no bash; to run a \
                  program from the current directory, add --workdir ."
@@ -321,6 +332,14 @@ impl Failure {
                 "run `yard release` if the job is held, or `yard resume` if it is suspended"
             }
             (_, Fault::Request) => "nothing: the job was stopped on request",
+        }
+    }
+
+    /// The command that repeats only the missing work of the task's job.
+    fn retry_command(&self) -> String {
+        match self.task.split_once('[') {
+            Some((array, _)) => format!("yard retry {array} --failed"),
+            None => format!("yard retry {}", self.task),
         }
     }
 
@@ -400,6 +419,16 @@ mod tests {
             note_for(PrepareStep::ImageRefused).unwrap().contains("expired registry credentials")
         );
         assert_eq!(note_for(PrepareStep::Secret), None);
+    }
+
+    #[test]
+    fn an_exceeded_limit_is_doubled_in_the_command_that_retries_the_job() {
+        let limits = Some(Amounts { memory_bytes: 100 << 20, ..Amounts::default() });
+        let hint = Failure { limits, ..failure(ExitCause::OutOfMemory) }.hint();
+        assert_eq!(hint, "ask for more memory: yard retry 8 --failed --memory 200MiB");
+        let timeout = Failure { time_limit_ms: Some(3_600_000), ..failure(ExitCause::TimedOut) };
+        let hint = Failure { task: "8".into(), ..timeout }.hint();
+        assert!(hint.contains(": yard retry 8 --time-limit 2h;"), "{hint}");
     }
 
     #[test]

@@ -83,7 +83,8 @@ pub fn scan(root: &Path, generated: &GeneratedFiles) -> Result<CodeBundle, Error
     Ok(bundle)
 }
 
-/// Builds a bundle from `entries`, which are below `root`, and from the generated files.
+/// Builds a bundle from `entries`, which are below `root`, and from the generated files, which
+/// replace entries with the same path.
 pub(crate) fn build_bundle(
     root: PathBuf,
     mut entries: Vec<Entry>,
@@ -92,6 +93,12 @@ pub(crate) fn build_bundle(
     let new_entry = |path: &Path, kind| Entry { path: path.as_os_str().as_bytes().to_vec(), kind };
     let mut directories: Vec<&Path> = generated.keys().filter_map(|path| path.parent()).collect();
     directories.dedup();
+    entries.retain(|entry| {
+        let path = Path::new(std::ffi::OsStr::from_bytes(&entry.path));
+        let is_generated_directory =
+            entry.kind == EntryKind::Directory && directories.contains(&path);
+        !is_generated_directory && !generated.contains_key(path)
+    });
     entries.extend(directories.into_iter().map(|path| new_entry(path, EntryKind::Directory)));
     for (path, bytes) in generated {
         let mut hasher = Sha256::default();

@@ -32,7 +32,7 @@ pub struct JobSource {
 }
 
 /// Overrides for common fields of the job file. The values use the job file's syntax.
-#[derive(Clone, Debug, Default)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct JobFields {
     /// Sets `name`.
     pub name: Option<String>,

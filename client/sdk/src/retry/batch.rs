@@ -42,9 +42,16 @@ pub(super) async fn continue_job(
     if options.failed && status.merged && !has_results(original, &batch) {
         return refuse("no longer has its results, so it cannot be completed");
     }
+    let original_batch = JobSpec::from_json(&original.spec).ok().and_then(|it| it.batch.clone());
     let mut earlier_jobs = Vec::new();
     if status.merged && !options.failed {
         cluster.emit_note(format!("job {job_id} is complete, so the new job scores all items"));
+    } else if original_batch.is_some_and(|old| old.size != batch.size || old.output != batch.output)
+    {
+        cluster.emit_warning(format!(
+            "batch.size or batch.output differs from that of job {job_id}, so the new job scores \
+             all items"
+        ));
     } else if supports_continuation(cluster).await? {
         let code = new_code.or(original.code.as_ref());
         earlier_jobs = find_earlier_jobs(cluster, original, &batch, code).await?;

@@ -24,7 +24,8 @@ pub enum CloneSelection {
     /// The task or trial with this index. For a batch scoring job, the index is ignored, and all
     /// workers are cloned.
     Task(u32),
-    /// The tasks, trials or batch items that failed.
+    /// The tasks, trials or batch items that failed. Unless the job has succeeded, that includes
+    /// those that were cancelled.
     Failed,
 }
 
@@ -228,7 +229,7 @@ async fn select_failed(
         let spec = parse_spec(&trials::spec_with_retries(&original.spec, job.id, &trials))?;
         return Ok(Selected { spec, scope: CloneScope::Trials(trials) });
     }
-    let mut tasks = failed_tasks(cluster, job.id, no_task_filter).await?;
+    let mut tasks = failed_tasks(cluster, &job, no_task_filter).await?;
     if tasks.is_empty() {
         return Err(refusal("no task has failed"));
     }

@@ -26,6 +26,7 @@ use scorer::Scorer;
 use std::fmt::Display;
 use std::io::{self, BufRead, BufReader, Write};
 use std::iter::Peekable;
+use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::str::FromStr;
@@ -38,6 +39,11 @@ pub const MANAGED_FLAG: &str = "--managed";
 /// Present if the job continues earlier jobs. It comes after any `MANAGED_FLAG` and its fields, and
 /// the fields of `Continuation` follow it.
 pub const FROM_FLAG: &str = "--from";
+/// The line with which the worker asks its shim why the program was killed. The shim replies with
+/// one line, which is empty unless the kernel has killed a process for lack of memory.
+pub const KILL_QUERY: &str = "killed";
+/// How long the worker waits for that reply.
+const KILL_QUERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The arguments that the shim passes, in this order. The command follows them.
 struct Settings {
@@ -116,7 +122,9 @@ fn run_worker(settings: &Settings, command: Vec<String>) -> io::Result<()> {
     let shim = connect(&settings.shim_socket)?;
     let mut shim_lines = BufReader::new(&shim).lines();
     // Start the program first, so that it loads its model while the items are listed.
-    let program = Program::start(command, settings.reply_timeout)?;
+    let mut program = Program::start(command, settings.reply_timeout)?;
+    let query_socket = shim.try_clone()?;
+    program.explain_kill = Box::new(move || query_kill_cause(&query_socket));
     let mut scorer = Scorer::new(settings.item_retries, program);
     let agent_client = |paths: &ManagedPaths| AgentClient {
         socket: paths.agent_socket.clone(),
@@ -172,6 +180,16 @@ fn run_worker(settings: &Settings, command: Vec<String>) -> io::Result<()> {
     }
     scorer.program.finish();
     Ok(())
+}
+
+/// Asks the shim, because a job in an image cannot read its own cgroup. The shim sends nothing else
+/// while the worker has a unit of work.
+fn query_kill_cause(mut shim: &UnixStream) -> Option<String> {
+    shim.write_all(format!("{KILL_QUERY}\n").as_bytes()).ok()?;
+    shim.set_read_timeout(Some(KILL_QUERY_TIMEOUT)).ok()?;
+    let line = BufReader::new(shim).lines().next();
+    shim.set_read_timeout(None).ok()?;
+    line?.ok().filter(|cause| !cause.is_empty())
 }
 
 fn format_totals_line(

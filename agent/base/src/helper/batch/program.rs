@@ -6,13 +6,16 @@ use super::scorer::ScoringProgram;
 use super::variables::PathVariables;
 use super::{error_context, excerpt, io_error, json, log_to_stderr, report_warning};
 use std::io::{self, BufRead, BufReader, Read, Write};
-use std::os::unix::process::CommandExt;
-use std::process::{Child, ChildStdout, Command, Stdio};
+use std::os::unix::process::{CommandExt, ExitStatusExt};
+use std::process::{Child, ChildStdout, Command, ExitStatus, Stdio};
 use std::sync::mpsc::{self, Receiver, RecvTimeoutError, Sender, SyncSender};
 use std::thread;
 use std::time::{Duration, Instant};
 
 const REPLY_BYTES_MAX: u64 = 256 << 20;
+const SIGKILL: i32 = 9;
+/// The exit code of a shell whose child was killed with `SIGKILL`.
+const EXIT_KILLED: i32 = 128 + SIGKILL;
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// How long the program's last output may take to arrive after its exit.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -37,6 +40,8 @@ pub(super) struct Program {
     variables: PathVariables,
     /// `None` after a crash or a timeout, until the next request restarts the program.
     process: Option<Process>,
+    /// Returns the cause of a `SIGKILL` that the program has just received, if it is known.
+    pub(super) explain_kill: Box<dyn Fn() -> Option<String>>,
 }
 
 /// A running instance of the program. Separate threads write and read its pipes, so that the
@@ -58,7 +63,17 @@ impl Program {
             reply_timeout,
             last_request_id: 0,
             variables: PathVariables::from_environment(),
+            explain_kill: Box::new(|| None),
         })
+    }
+
+    /// Why the program has exited unsuccessfully. A known cause is also reported as a warning.
+    fn describe_exit(&self, status: ExitStatus) -> String {
+        let was_killed = status.signal() == Some(SIGKILL) || status.code() == Some(EXIT_KILLED);
+        let cause = was_killed.then(&self.explain_kill).flatten();
+        cause
+            .inspect(|cause| report_warning(&format!("batch: {cause}")))
+            .unwrap_or_else(|| format!("the program failed with {status}"))
     }
 
     /// Closes the program's stdin, and waits for its exit and its last output. Kills the program,
@@ -101,7 +116,7 @@ impl ScoringProgram for Program {
                 (_, Some(exit_status)) if exit_status.success() => {
                     format!("the program exited without a reply; {FORMAT_HINT}")
                 }
-                (_, Some(exit_status)) => format!("the program failed with {exit_status}"),
+                (_, Some(exit_status)) => self.describe_exit(exit_status),
                 _ if sent_at.elapsed() >= self.reply_timeout => {
                     "no reply within batch.timeout; raise it, or check that stdout is flushed"
                         .into()
