@@ -228,14 +228,3 @@ def test_the_results_on_a_lost_node_are_read_from_its_checkpoint(until, kill_nod
         assert results.exception().partial_results == {0: 0, 1: 1}
         assert yard.job("last").retry().result() == [0, 1, 4, 9]
     assert calls() == [0, 1, 2, 2, 3]
-
-
-@pytest.mark.slow
-def test_a_retry_with_other_code_is_refused(run):
-    assert yard.map(abs, [-1]) == [1]
-    Path("file").touch()
-    run("yard retry last --code .")
-    with pytest.raises(yard.JobFailedError, match="retry without --code"):
-        yard.job("last").result()
-    with pytest.raises(yard.InvalidError, match="has replaced its function"):
-        yard.job("last").retry()

@@ -147,6 +147,16 @@ class Job(Task):
             raise JobFailedError(self.why())
         return self
 
+    def retry(self: _J, command: Any = None, /, **fields: Any) -> _J:  # noqa: PYI019
+        """Submits a job for the tasks that have failed or were cancelled.
+
+        `command` and keyword arguments replace job fields, such as `memory`, `time_limit` or `code`.
+        """
+        from ._retry import retry
+
+        fields = fields if command is None else {**fields, "command": command}
+        return type(self)(self._program, retry(self, fields))
+
     def results(self) -> list[dict[str, Any]]:
         """A flat row per task with its parameters and last metrics, for `pandas.DataFrame`."""
         rows = []
@@ -208,6 +218,15 @@ class Search(Job):
             trial.params = restore(self, info, trial.params)
             return trial
         raise NotFoundError(f"search {self} has no best trial", "call wait() first, or see why()")
+
+    def retry(self, function: Any = None, **fields: Any) -> Search:
+        """Submits a search for the trials without a result. It keeps the results of this one.
+
+        `function` is a corrected function or command. Keyword arguments replace job fields.
+        """
+        from ._search._submit import retry_search
+
+        return Search(self._program, retry_search(self, function, fields))
 
 
 def related_job_ids(program: Program, info: dict[str, Any], label: str) -> list[int]:

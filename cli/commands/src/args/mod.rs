@@ -174,7 +174,7 @@ pub enum Command {
     Set(SetArgs),
     /// Wait for jobs to finish, and exit with their exit code
     Wait(WaitArgs),
-    /// Resubmit a finished job or only its failed tasks, optionally with other fields or code
+    /// Resubmit a finished job or only its failed tasks, with other fields or code
     Retry(RetryArgs),
     /// Show the parameters, result and metrics of each task of an array or sweep
     Results(ResultsArgs),

@@ -2,20 +2,19 @@
 
 use crate::args::RetryArgs;
 use crate::failure::Failure;
+use crate::input::read_stdin_text;
 use crate::output::print_message;
 use crate::session::Session;
-use std::path::Path;
-use yard_common::limits::JOB_FILE_BYTES_MAX;
 use yard_present::view::submission;
 use yard_sdk::retry::{self, RetryOptions, SubmittedRetry};
-use yard_sdk::{Error, JobFields, input};
+use yard_sdk::{Error, JobFields};
 
 /// Runs `yard retry`, and prints each job that it submits.
 pub(crate) async fn retry(session: &Session, args: &RetryArgs) -> Result<u8, Failure> {
     let mut set = args.set.clone();
     if args.set_from_stdin {
-        let json = input::read(Path::new("-"), JOB_FILE_BYTES_MAX)?;
-        let settings: Vec<String> = serde_json::from_slice(&json).map_err(|error| {
+        let json = read_stdin_text()?;
+        let settings: Vec<String> = serde_json::from_str(&json).map_err(|error| {
             Error::invalid(format!("--set-from-stdin: {error}"), "pass a JSON list of strings")
         })?;
         set.extend(settings);

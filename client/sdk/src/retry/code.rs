@@ -20,6 +20,10 @@ use yard_proto::v1;
 use yard_runtime::archive::{build_manifest, hash_file};
 use yard_runtime::download::{DownloadOptions, download_and_list};
 
+/// An empty attached file that marks a directory which is newer than the other attached files. The
+/// Python SDK then runs the functions in the directory, instead of restoring the submitted ones.
+const NEWER_CODE_MARKER: &str = "code-is-newer";
+
 /// The files that a retry uploads.
 pub(super) struct Replacement {
     pub(super) bundle: Arc<CodeBundle>,
@@ -58,6 +62,8 @@ pub(super) async fn replacement(
         scan_directory(cluster, &spec, root, &attachments)?
     } else {
         download(cluster, job_id, /* path */ "", downloaded.path()).await?;
+        // Most jobs have no such file.
+        let _ = std::fs::remove_file(downloaded.path().join(marker_path()));
         // No ignore rules apply: they have selected these files already.
         let manifest = build_manifest(downloaded.path(), CODE_FILES_MAX, hash_file);
         let entries = manifest.map_err(|error| Error::local(&error, ""))?.entries().to_vec();
@@ -66,6 +72,10 @@ pub(super) async fn replacement(
         bundle
     };
     Ok(Some(Replacement { bundle: Arc::new(bundle), _downloaded: downloaded }))
+}
+
+fn marker_path() -> PathBuf {
+    Path::new(ATTACHMENT_DIRECTORY).join(NEWER_CODE_MARKER)
 }
 
 fn check_has_no_rows(spec: &JobSpec, tasks: &[TaskRange]) -> Result<(), Error> {
@@ -108,15 +118,18 @@ async fn keep_attachments(
         Err(error) if matches!(error.kind, ErrorKind::NotFound | ErrorKind::Denied) => Vec::new(),
         names => names?,
     };
-    let is_kept =
-        |name: &&String| !attachments.contains_key(&Path::new(ATTACHMENT_DIRECTORY).join(name));
+    let is_kept = |name: &&String| {
+        *name != NEWER_CODE_MARKER
+            && !attachments.contains_key(&Path::new(ATTACHMENT_DIRECTORY).join(name))
+    };
     let kept_paths: Vec<PathBuf> =
         names.iter().filter(is_kept).map(|name| directory.join(name)).collect();
     if attachments.is_empty() && !kept_paths.is_empty() {
+        attachments.insert(marker_path(), Vec::new());
         cluster.emit_warning(format!(
-            "--code does not change the files that were attached to job {job_id}. These include \
-             the variables that a Python function uses, and the function itself if a script or \
-             notebook defines it; to replace them: yard.job({job_id}).retry(function)"
+            "the files that were attached to job {job_id} are kept. For a Python function, --code \
+             replaces the functions in modules, but not those of a script or notebook, nor the \
+             values of variables; to replace all: yard.job({job_id}).retry(function)"
         ));
     }
     read_attachments(&kept_paths, attachments)

@@ -26,6 +26,10 @@ if TYPE_CHECKING:
 
 # The zip file, which has this module as `_yard_bundle/_function/_loader.py`.
 _PATH = __file__.rsplit("/", 3)[0]
+# In a bundle whose function was replaced: the state with which the other objects were packed.
+ORIGINAL_STATE = "original-state"
+# `yard retry --code` attaches this file.
+NEWER_CODE_MARKER = "code-is-newer"
 _NOTES_MAX = 20
 # What differs from the caller's process. The next result takes it to the caller.
 _notes: list[str] = []
@@ -53,7 +57,10 @@ def load(name: str) -> Any:
     """One of the bundle's objects. This runs the user's code, so it may raise any exception."""
     from . import _pickles
 
-    restorer = _restorer()
+    # The original values come first, so that those of the new function replace them.
+    original, restorer = _original_restorer(), _restorer()
+    if original and name != "function":
+        restorer = original
     data = _read(f"objects/{name}")
     return _pickles.receive(data, restorer.reference if restorer else None)
 
@@ -183,14 +190,25 @@ def _restorer() -> Restorer | None:
     """Gives the user's modules the caller's values, if the objects use any of those modules."""
     if "state" not in _replaced and "state" not in _bundle().namelist():
         return None
-    from . import _pickles, _restore
-
-    restorer = _restore.Restorer(_pickles.loads(_read("state")))
+    restorer = _restore_state("state")
     for text in restorer.notes[:_NOTES_MAX]:
         note(text)
     if more := restorer.notes[_NOTES_MAX:]:
         note(f"warning: {len(more)} more values differ on a node")
     return restorer
+
+
+@lru_cache(maxsize=1)
+def _original_restorer() -> Restorer | None:
+    return _restore_state(ORIGINAL_STATE) if ORIGINAL_STATE in _bundle().namelist() else None
+
+
+def _restore_state(name: str) -> Restorer:
+    from . import _pickles, _restore
+
+    has_newer_code = os.path.exists(os.path.join(os.path.dirname(_PATH), NEWER_CODE_MARKER))
+    newer_directory = os.environ["YARD_CODE_DIR"] if has_newer_code else None
+    return _restore.Restorer(_pickles.loads(_read(name)), newer_directory)
 
 
 def _apply_facts() -> None:

@@ -129,9 +129,12 @@ def _overloads(wrapper: Any) -> dict[tuple[str, str], Any]:
 
 
 class Restorer:
-    """Imports the modules, and merges a `State` into them. `notes` says what still differs."""
+    """Imports the modules, and merges a `State` into them. `notes` says what still differs.
 
-    def __init__(self, state: State) -> None:
+    The functions in the files of `newer_directory` stay as they are imported.
+    """
+
+    def __init__(self, state: State, newer_directory: str | None = None) -> None:
         self.notes: list[str] = []
         self._state, self._records = state, state.records
         # By record: the node's object in its place, whether the record may update that object,
@@ -147,6 +150,11 @@ class Restorer:
         self._import_errors: dict[str, BaseException] = {}
         self._variables = variables = self._import_modules()
         self._pair([(number, vars(owner).get(name, _MISSING)) for owner, name, number in variables])
+        for number in self._paired if newer_directory else ():
+            record, found = self._records[number], self._found[number]
+            file = found.__globals__.get("__file__") if record.kind == "function" else None
+            if file and file.startswith(f"{newer_directory}/"):
+                record.keep()
         for _, _, number in variables:
             self.resolve(number)
         for owner, name, number in variables:

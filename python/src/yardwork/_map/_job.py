@@ -29,12 +29,12 @@ class MapJob(Job):
 
         return partial_results(Results(self._program, self.id))
 
-    def retry(self, **fields: Any) -> MapJob:
+    def retry(self, function: Any = None, **fields: Any) -> MapJob:
         """Submits a job for the items without a value. Its `result()` has those of all items.
 
-        Keyword arguments replace job fields, such as `memory` or `time_limit`. If the map's newest
-        job is still running or lacks no value, this returns that job.
+        `function` is a corrected function. Keyword arguments replace job fields, such as `memory`.
+        If the map's newest job is still running or lacks no value, this returns that job.
         """
         from ._retry import retry
 
-        return MapJob(self._program, retry(self._program, self.info(), fields))
+        return MapJob(self._program, retry(self._program, self.info(), function, fields))

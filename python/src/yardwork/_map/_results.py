@@ -112,10 +112,7 @@ class Results:
             return Error(f"{summary}: the earlier job that had task {task} has been deleted")
         handle = Job(self._program, self._jobs[task]).task(task)
         if self._state(task) != "Succeeded":
-            why = handle.why()
-            lacks_function = "can't open file" in why and "/.yard-attached/" in why
-            fix = "retry without --code, which has replaced the function, or call map again"
-            return JobFailedError(f"{summary}:\n{why}", fix if lacks_function else None)
+            return JobFailedError(f"{summary}:\n{handle.why()}")
         if task in self._download_errors:
             cause = self._download_errors[task].message
             return Error(f"{summary}: cannot download those of task {handle}: {cause}")

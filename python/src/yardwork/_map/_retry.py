@@ -9,9 +9,12 @@ from typing import Any
 
 from .._cluster import _RESOURCES, submit
 from .._errors import InvalidError, NotFoundError
+from .._function._correct import replace_objects
 from .._function._environment import bundle_job
-from .._job import _FINISHED, Job, related_job_ids
+from .._function._loader import NEWER_CODE_MARKER
+from .._job import Job, related_job_ids
 from .._program import Program
+from .._retry import finished_info, warn_of_unused_function
 from ._job import MAP_LABEL
 from ._plan import RETRY_LABEL, check_fields, format_tasks
 from ._results import Results
@@ -20,32 +23,37 @@ from ._worker import FINISHED_FILE
 _START_CONDITIONS = ["after", "not_before", "hold"]
 
 
-def retry(program: Program, info: dict[str, Any], fields: dict[str, Any]) -> int:
+def retry(program: Program, info: dict[str, Any], function: Any, fields: dict[str, Any]) -> int:
     """Returns the id of the job that will have all results."""
     check_fields("map", fields)
     for field in fields.keys() & {"batch", "checkpoint", "return_exceptions"}:
         raise InvalidError(f"a retry cannot change {field}", "call map again", field=field)
     newest = Job(program, related_job_ids(program, info, MAP_LABEL)[0])
-    info = newest.info()
-    if info["cancelled_by"] or info["state"] == "Stopping":
-        newest.wait(check=False)
-    elif info["state"] not in _FINISHED:
-        if fields:
-            message = f"cannot change {', '.join(fields)}: job {newest} has not finished"
-            raise InvalidError(message, f"cancel it first: yard.job({newest}).cancel()")
+    final = finished_info(newest, [*fields, *([] if function is None else ["function"])])
+    if not final:
         return newest.id
     results = Results(program, newest.id)
     finished = bytes(index in results.returned for index in range(results.plan.item_count))
     tasks = {index // results.plan.batch for index, flag in enumerate(finished) if not flag}
     if not tasks:
+        if function is not None:
+            warn_of_unused_function(newest)
         return newest.id
     with tempfile.TemporaryDirectory(prefix="yard-map-") as directory:
         code, attached = _download_code(program, newest, Path(directory))
         (attached / FINISHED_FILE).write_bytes(finished)
-        spec = _retry_spec({**info["spec"], "code": code}, fields, format_tasks(tasks))
+        if function is not None:
+            replace_objects(attached / "map.zip", {"function": function})
+            (attached / NEWER_CODE_MARKER).unlink(missing_ok=True)
+        elif "code" in fields:
+            (attached / NEWER_CODE_MARKER).touch()
+        spec = _retry_spec({**final["spec"], "code": code}, fields, format_tasks(tasks))
         spec["labels"].update(results.plan.labels(), **{RETRY_LABEL: "true"})
         if fields.keys() & {"python", "image"}:
             spec, _ = bundle_job(attached / "map.zip", spec)
+        elif function is not None:
+            # For the warnings about environment variables.
+            bundle_job(attached / "map.zip", spec)
         options = [f"--attach={path}" for path in attached.iterdir()]
         checkpoint = spec.get("checkpoint")
         if isinstance(checkpoint, dict) and "dir" not in checkpoint:

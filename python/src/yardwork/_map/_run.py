@@ -139,7 +139,8 @@ def _merge(
 def _retry_advice(job_id: int) -> str:
     return (
         f"to read the finished results: yard.job({job_id}).partial_results()\n"
-        f"  to run only the missing items, and get all results: yard.job({job_id}).retry().result()"
+        f"  to run only the missing items, and get all results: yard.job({job_id}).retry().result()\n"
+        "  retry() also takes a corrected function, and job fields such as memory or time_limit"
     )
 
 

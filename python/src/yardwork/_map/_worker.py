@@ -56,6 +56,9 @@ def main() -> None:
                     record = _records.pack_failure(_records.RAISED, index, description, error)
                     print(description, file=sys.stderr)
                     if not settings["return_exceptions"]:
+                        if checkpoints:
+                            # `yard retry` and the portal continue from the checkpoint.
+                            checkpoints.save(len(finished), file.tell())
                         _append(file, record)
                         break
                 _append(file, record)

@@ -41,8 +41,11 @@ class ResultCheckpoints:
         self._schedule()
 
     def save_if_due(self, finished_count: int, size_bytes: int) -> None:
-        is_due = time.monotonic() >= self._due and self._saved_bytes < size_bytes <= _BYTES_MAX
-        if not (is_due and self._directory):
+        if time.monotonic() >= self._due:
+            self.save(finished_count, size_bytes)
+
+    def save(self, finished_count: int, size_bytes: int) -> None:
+        if not (self._saved_bytes < size_bytes <= _BYTES_MAX and self._directory):
             return
         copy = Path(self._directory, f"results-{finished_count}")
         command = ["yard", "report", f"--checkpoint={copy}", f"--step={finished_count}"]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Any
 
-from .._job import Job, progress, related_job_ids
+from .._job import Job, progress
 from ._scores import Scores
 
 SCORE_LABEL = "yard-score"
@@ -31,19 +31,16 @@ class ScoreJob(Job):
 
         return partial_results(self._program, self)
 
-    def retry(self) -> ScoreJob:
+    def retry(self, function: Any = None, **fields: Any) -> ScoreJob:
         """Submits a job for the missing and failed items. Its `result()` has all items.
 
-        If the newest job of this `score` is still running or lacks no result, this returns it.
+        `function` is a corrected function. Keyword arguments replace `workers` or job fields. If
+        the newest job of this `score` is still running or lacks no result, this returns it.
         """
-        job = self.info()
-        newest_id = related_job_ids(self._program, job, SCORE_ID_LABEL)[0]
-        if newest_id != self.id:
-            return ScoreJob(self._program, newest_id).retry()
-        if not job["ended"] or (job["state"] == "Succeeded" and not job["batch"]["failed"]):
-            return self
-        options = ["--failed"] if job["batch"]["failed"] else []
-        return ScoreJob(self._program, self._program.json("retry", str(self), *options)["id"])
+        from ._retry import retry_score
+
+        job_id = retry_score(self, function, fields)
+        return self if job_id == self.id else ScoreJob(self._program, job_id)
 
     def _progress(self) -> str:
         job = self.info()

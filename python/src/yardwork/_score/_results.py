@@ -47,6 +47,7 @@ def wait_for_scores(program: Program, job: Job, timeout: float | None) -> Scores
     if errors:
         position, text = min(errors.items())
         fix = f"see .errors of the result; yard.job({job}).retry().result() tries them again"
+        fix += ", and takes a corrected function or job fields"
         if len(errors) == len(scores) and ROWS_LABEL in labels:
             fix = _COLUMNS_FIX
         text = text.replace(_values.ITEM_MARK, "\n  item: ")
@@ -98,6 +99,7 @@ def _fix_for_failure(job: Job) -> str:
     info = job.info()
     has_results = (info["batch"] or {}).get("done") or info["spec"]["batch"].get("from")
     fix = f"yard.job({job}).retry().result() scores the missing items"
+    fix += "; retry() also takes a corrected function, and job fields such as memory"
     if has_results:
         return f"yard.job({job}).partial_results() has the finished results, and {fix}"
     if ROWS_LABEL in info["spec"]["labels"] and info["state"] == "Failed":

@@ -118,10 +118,14 @@ def _batch_settings(batch: int | Mapping[str, Any] | None, workers: int | None) 
     return settings
 
 
-def _check(function: Any, fields: dict[str, Any]) -> None:
+def _check_fields(fields: dict[str, Any]) -> None:
     for field in fields.keys() & _RESERVED:
         fix = "remove it; each worker is one process, and finished batches are always kept"
         raise InvalidError(f"score does not take {field}", fix, field=field)
+
+
+def _check(function: Any, fields: dict[str, Any]) -> None:
+    _check_fields(fields)
     target = unwrap(function)
     kind = target if isinstance(target, type) else type(target)
     if not any("__call__" in vars(base) for base in kind.__mro__):

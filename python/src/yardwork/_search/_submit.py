@@ -8,13 +8,16 @@ from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
 
-from .._cluster import submit
+from .._cluster import _SEARCH_SETTINGS, submit
 from .._errors import InvalidError
-from .._function import _bundle
+from .._function import _bundle, _correct
 from .._function._environment import bundle_job, job_name
 from .._job import Job
 from .._program import Program
+from .._retry import retry, retry_bundle
 from . import _choices, _space
+
+_BUNDLE = "search.zip"
 
 
 def submit_function(
@@ -23,9 +26,7 @@ def submit_function(
     search: dict[str, Any],
     fields: dict[str, Any],
 ) -> Job:
-    for field in {"pass", "args", "roles"} & {*search, *fields}:
-        fix = "remove it; the function gets the parameters as arguments"
-        raise InvalidError(f"a search with a function does not take {field}", fix, field=field)
+    _check_fields({*search, *fields})
     params = dict(search["params"])
     choices: _choices.Choices = {name: {} for name in params}
     for name, values in params.items():
@@ -41,13 +42,40 @@ def submit_function(
         "choices": choices,
     }
     with tempfile.TemporaryDirectory(prefix="yard-search-") as directory:
-        bundle = Path(directory, "search.zip")
+        bundle = Path(directory, _BUNDLE)
         _bundle.write(bundle, "_search._trial", objects, imports=["runtime"])
         space, file = _choices.save(choices, Path(directory))
         labels = {**(fields.get("labels") or {}), _choices.SPACE_LABEL: space}
         fields = {"name": job_name(function, "search"), **fields, "labels": labels}
         fields, options = bundle_job(bundle, {**fields, "search": {**search, "params": params}})
         return submit(program, fields, *options, f"--attach={file}")
+
+
+def retry_search(job: Job, function: Any, fields: dict[str, Any]) -> int:
+    """Returns the id of the new search. For a search with a command, `function` is a command."""
+    settings = {key.rstrip("_"): fields.pop(key) for key in _SEARCH_SETTINGS if key in fields}
+    fields = {"search": settings, **fields}
+    runs_function = _BUNDLE in str(job.info()["spec"].get("command"))
+    if function is not None and callable(function) != runs_function:
+        kind = "function" if runs_function else "command"
+        message = f"search {job} runs a {kind}, and cannot be retried with {function!r}"
+        raise InvalidError(message, f"pass a {kind}", field="function")
+    if not runs_function:
+        return retry(job, fields if function is None else {**fields, "command": function})
+    _check_fields({*settings, *fields})
+
+    def correct(bundle: Path) -> None:
+        old = _correct.read_settings(bundle)
+        new = {**old, "unpack": _takes_keywords(function, old["names"])}
+        _correct.replace_objects(bundle, {"settings": new, "function": function})
+
+    return retry_bundle(job, _BUNDLE, fields, None if function is None else correct)
+
+
+def _check_fields(names: set[str]) -> None:
+    for field in names & {"pass", "args", "roles"}:
+        fix = "remove it; the function gets the parameters as arguments"
+        raise InvalidError(f"a search with a function does not take {field}", fix, field=field)
 
 
 def _takes_keywords(function: Callable[..., object], names: list[str]) -> bool:

@@ -1,0 +1,85 @@
+"""Runs the missing work of a job with `yard retry --failed`."""
+
+from __future__ import annotations
+
+import json
+import sys
+import tempfile
+from collections.abc import Callable, Iterator, Mapping
+from pathlib import Path
+from typing import Any
+
+from ._cluster import _RESOURCES, _plain
+from ._errors import InvalidError
+from ._function._environment import bundle_job
+from ._job import _FINISHED, Job
+from ._program import text
+
+# The entries that a retry does not name are kept in these mappings. Other fields are replaced.
+_MERGED = ("resources", "env", "labels", "secrets", "inputs", "array", "batch", "search")
+
+
+def retry(job: Job, fields: Mapping[str, Any], *options: str) -> int:
+    """Returns the id of the new job."""
+    fields = dict(fields)
+    if (code := fields.pop("code", None)) is not None:
+        options = (*options, f"--code={text(code)}")
+    settings = json.dumps(list(_settings(fields))).encode()
+    words = ["retry", str(job), "--failed", "--set-from-stdin", *options]
+    lines = job._program.lines("--output=name", *words, stdin=settings, levels=("info", "warning"))
+    ids = [int(line) for line in lines]
+    if len(ids) > 1:
+        print(f"warning: the retry needs the jobs {ids}; this is the last one", file=sys.stderr)
+    return ids[-1]
+
+
+def retry_bundle(
+    job: Job, name: str, fields: Mapping[str, Any], correct: Callable[[Path], None] | None
+) -> int:
+    """`retry` for a job that runs the attached bundle `name`, which `correct` rewrites."""
+    if not correct and not fields.keys() & {"python", "image"}:
+        return retry(job, fields)
+    with tempfile.TemporaryDirectory(prefix="yard-retry-") as directory:
+        bundle = Path(directory, name)
+        source = job.output(f"code/.yard-attached/{name}")
+        job._program.run("files", "get", source, str(bundle), quiet=True)
+        if correct:
+            correct(bundle)
+        spec = job.info()["spec"]
+        env = {**spec.get("env", {}), **fields.get("env", {})}
+        launch, options = bundle_job(bundle, {**spec, **fields, "env": env})
+        changes = dict(fields)
+        if fields.keys() & {"python", "image"}:
+            changes.update(command=launch["command"], env=launch["env"])
+        return retry(job, changes, *(options if correct else []))
+
+
+def finished_info(job: Job, changes: list[str]) -> dict[str, Any] | None:
+    """Waits for a job that is stopping. None if it keeps running, and nothing is to change."""
+    info = job.info()
+    if info["cancelled_by"] or info["state"] == "Stopping":
+        return job.wait(check=False).info()
+    if info["state"] in _FINISHED:
+        return info
+    if changes:
+        message = f"cannot change {', '.join(changes)}: job {job} has not finished"
+        raise InvalidError(message, f"cancel it first: yard.job({job}).cancel()")
+    return None
+
+
+def warn_of_unused_function(job: Job) -> None:
+    print(f"warning: job {job} has all results, so the new function is not run", file=sys.stderr)
+
+
+def _settings(fields: Mapping[str, Any]) -> Iterator[str]:
+    """The values of `--set`."""
+    for name, value in fields.items():
+        path = f"resources.{name}" if name in _RESOURCES else name
+        plain = _plain(path, value)
+        if name not in _MERGED or not isinstance(plain, dict):
+            yield f"{path}={json.dumps(plain, ensure_ascii=False)}"
+            continue
+        for key, item in plain.items():
+            # `--set` takes the values of these two literally.
+            is_literal = name in ("env", "labels") and isinstance(item, str)
+            yield f"{name}.{key}={item if is_literal else json.dumps(item, ensure_ascii=False)}"
