@@ -73,7 +73,8 @@ for line in sys.stdin:
     print(json.dumps(dict(id=batch['id'], results=[os.environ['YARD_JOB_ID']])), flush=True)";
     fs::write(cluster.home.work_dir().join("worker.py"), worker).unwrap();
     fs::write(cluster.home.work_dir().join("in.jsonl"), "1\n2\n3\n").unwrap();
-    let fields = "code: .\nresources: {cpus: 0.5, memory: 64MiB}\nbatch: {items: in.jsonl, size: 1, retries: 0}";
+    let fields = "code: .\nresources: {cpus: 0.5, memory: 64MiB}\n\
+                  batch: {items: in.jsonl, size: 1, retries: 0}";
     let results_of = |job: &str| -> Vec<Value> {
         let results = cluster.yard(&["files", "cat", &format!("{job}:results/results.jsonl")]);
         results.run_ok().stdout.lines().map(|line| line.parse().unwrap()).collect()

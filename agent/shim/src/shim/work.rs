@@ -72,8 +72,8 @@ impl WorkSocket {
         (!was_waiting).then_some(report)
     }
 
-    /// The cause and the fix, if the kernel has killed a process of the job for lack of memory since
-    /// the last call.
+    /// The cause and the fix, if the kernel has killed a process of the job for lack of memory
+    /// since the last call.
     fn describe_oom_kill(&mut self, sandbox: &Sandbox) -> Option<String> {
         let earlier = std::mem::replace(&mut self.oom_counters, sandbox.cgroup.oom_counters());
         let assignment = &sandbox.shim_input.assignment;
