@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 use thiserror::Error;
+use tokio::io::BufReader;
 use tokio::sync::{OwnedSemaphorePermit, mpsc};
 use tokio::time::timeout;
 use tokio_stream::wrappers::ReceiverStream;
@@ -37,6 +38,8 @@ const CONNECT_TIMEOUT: Duration = Duration::from_secs(3);
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The size limit of a piece. Logs are read in pieces of the same size.
 const PIECE_BYTES_MAX: usize = LOG_READ_BYTES_MAX;
+/// rustls reads 4 KiB at a time, which would cost more in system calls than this buffer in copies.
+const SOCKET_BUFFER_BYTES: usize = 128 * 1024;
 /// How many pieces may be queued for the fetching node.
 pub(super) const READ_AHEAD_PIECES: usize = 2;
 /// How often an empty piece is sent while no new data is available.
@@ -104,7 +107,7 @@ impl PeerConnection {
             async move {
                 let socket = dial_tcp(host, port).await?;
                 connected_flag.store(true, Ordering::Relaxed);
-                Ok(socket)
+                Ok(BufReader::with_capacity(SOCKET_BUFFER_BYTES, socket))
             }
         };
         let channel = channel_over(&address, tls, expected_server, dial_and_set_flag);

@@ -129,6 +129,11 @@ impl ChunkWriter {
                 }),
             }
         }
+        // A file system locks a file for each write, so concurrent requests should write different
+        // files.
+        if destination.owner.is_some() {
+            writers.sort_by_key(|writer| writer.chunks[0].chunk.offset);
+        }
         writers
     }
 
