@@ -100,7 +100,8 @@ fn pack_to_stdout(
         if !uses_chunks || len <= BATCHED_FILE_BYTES_MAX as u64 {
             return hash_file(path);
         }
-        let hash = hash_files(&[len], &|_| File::open(path), uses_chunks)?.remove(0);
+        let hash =
+            hash_files(&[len], &|_| File::open(path), &|_, _, _| Ok(()), uses_chunks)?.remove(0);
         chunk_hashes.insert(hash.content, hash.chunk_hashes);
         Ok(hash.content)
     })?;

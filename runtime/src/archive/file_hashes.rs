@@ -24,6 +24,8 @@ pub struct FileHash {
     pub chunk_hashes: Vec<Hash>,
 }
 
+type OnRead<'a> = dyn Fn(usize, u64, &[u8]) -> io::Result<()> + Sync + 'a;
+
 /// A range that one thread hashes.
 struct Task {
     file_index: usize,
@@ -50,13 +52,15 @@ impl FileHash {
 }
 
 /// Hashes the files whose lengths are `lens`. `open` opens the file with an index, and may be
-/// called many times for it. With `uses_chunks`, large files are hashed in chunks.
+/// called many times for it. `on_read` receives each piece, with the index of its file and its
+/// offset there, in any order. With `uses_chunks`, large files are hashed in chunks.
 ///
 /// # Errors
-/// If a file cannot be read, or is shorter than its length.
+/// If a file cannot be read or is shorter than its length, or if `on_read` fails.
 pub fn hash_files(
     lens: &[u64],
     open: &(dyn Fn(usize) -> io::Result<File> + Sync),
+    on_read: &OnRead<'_>,
     uses_chunks: bool,
 ) -> io::Result<Vec<FileHash>> {
     let files = || lens.iter().copied().enumerate();
@@ -69,7 +73,7 @@ pub fn hash_files(
         loop {
             let index = next_index.fetch_add(1, Ordering::Relaxed);
             let Some(task) = tasks.get(index) else { return Ok(hashes) };
-            hashes.push((index, task.hash(&open(task.file_index)?, &mut buffer)?));
+            hashes.push((index, task.hash(&open(task.file_index)?, &mut buffer, on_read)?));
         }
     };
     let core_count = thread::available_parallelism().map_or(1, NonZero::get);
@@ -105,13 +109,14 @@ fn tasks_of(file_index: usize, len: u64, uses_chunks: bool) -> impl Iterator<Ite
 
 impl Task {
     /// Does not move the file's offset, which a copying thread may use.
-    fn hash(&self, file: &File, buffer: &mut [u8]) -> io::Result<Hash> {
+    fn hash(&self, file: &File, buffer: &mut [u8], on_read: &OnRead<'_>) -> io::Result<Hash> {
         let kind = ContentHasher::kind_of_hash(self.is_chunked);
         let mut hasher = ContentHasher::default();
         for offset in self.range.clone().step_by(BUFFER_BYTES) {
             let piece = &mut buffer[..(self.range.end - offset).min(BUFFER_BYTES as u64) as usize];
             file.read_exact_at(piece, offset)?;
             hasher.update(&kind, piece);
+            on_read(self.file_index, offset, piece)?;
         }
         Ok(hasher.finish(&kind))
     }

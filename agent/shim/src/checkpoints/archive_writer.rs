@@ -1,6 +1,7 @@
 //! Writes files that a running job owns to the archive of a checkpoint's part.
 
 use super::integrity;
+use nix::sys::statfs::{BTRFS_SUPER_MAGIC, XFS_SUPER_MAGIC, fstatfs};
 use std::cmp::Reverse;
 use std::collections::HashSet;
 use std::fs::{File, Metadata};
@@ -121,8 +122,8 @@ pub(super) fn write_shared(
 }
 
 /// The manifest comes first in an archive, but holds the hashes of the files. Its length does not
-/// depend on the hashes, so the files' offsets are known in advance. One thread can therefore copy
-/// the files while others hash them.
+/// depend on the hashes, so the files' offsets are known in advance. The files can therefore be
+/// copied while they are hashed.
 fn write_files(
     files: &[SourceFile],
     archive: &File,
@@ -136,17 +137,13 @@ fn write_files(
         let manifest = build_manifest(&contents).map_err(io::Error::other)?;
         Ok(manifest.with_chunk_hashes(&chunk_hashes).to_bytes())
     };
-    let lens: Vec<u64> = files.iter().map(|file| file.metadata.len()).collect();
-    let placeholder = |(index, len)| FileHash::placeholder(index, len, uses_chunks);
-    let placeholders: Vec<FileHash> = lens.iter().copied().enumerate().map(placeholder).collect();
+    let placeholder = |(index, file): (usize, &SourceFile)| {
+        FileHash::placeholder(index, file.metadata.len(), uses_chunks)
+    };
+    let placeholders: Vec<FileHash> = files.iter().enumerate().map(placeholder).collect();
     let data_offset = Manifest::stream_prefix(&encode_manifest(&placeholders)?).len() as u64;
-    let (copy_result, hashes) = std::thread::scope(|threads| {
-        let hasher = threads.spawn(|| hash_files(&lens, &|index| files[index].open(), uses_chunks));
-        let copy_result = copy_files(files.iter(), archive, data_offset);
-        (copy_result, hasher.join().expect("hashing does not panic"))
-    });
-    copy_result?;
-    let hashes = hashes?;
+    let hashes =
+        copy_and_hash(files, archive, data_offset, uses_chunks, may_have_reflinks(archive))?;
 
     // An archive stores identical files once, so the files after the first duplicate are copied
     // again, at lower offsets. Empty files take no space, and so do not count as duplicates.
@@ -170,6 +167,37 @@ fn write_files(
     Ok((Manifest::hash_of(&manifest_bytes), contents))
 }
 
+/// Copies files to the archive, starting at `offset`, and returns their hashes. Each byte is read
+/// once: the hashing threads write what they have read, unless the kernel can share the blocks.
+fn copy_and_hash(
+    files: &[SourceFile],
+    archive: &File,
+    offset: u64,
+    uses_chunks: bool,
+    uses_reflinks: bool,
+) -> io::Result<Vec<FileHash>> {
+    let lens: Vec<u64> = files.iter().map(|file| file.metadata.len()).collect();
+    let open = |index: usize| files[index].open();
+    if uses_reflinks {
+        return std::thread::scope(|threads| {
+            let hasher = threads.spawn(|| hash_files(&lens, &open, &|_, _, _| Ok(()), uses_chunks));
+            let copy_result = copy_files(files.iter(), archive, offset);
+            copy_result.and(hasher.join().expect("hashing does not panic"))
+        });
+    }
+    let advance = |end: &mut u64, len: &u64| Some(std::mem::replace(end, *end + len));
+    let starts: Vec<u64> = lens.iter().scan(offset, advance).collect();
+    let write =
+        |index: usize, offset: u64, data: &[u8]| archive.write_all_at(data, starts[index] + offset);
+    hash_files(&lens, &open, &write, uses_chunks)
+}
+
+/// Whether a file is on XFS or Btrfs.
+fn may_have_reflinks(file: &File) -> bool {
+    fstatfs(file)
+        .is_ok_and(|it| [XFS_SUPER_MAGIC, BTRFS_SUPER_MAGIC].contains(&it.filesystem_type()))
+}
+
 /// Copies files to the archive, starting at `offset`. The kernel copies the data, or makes a
 /// reflink if the file system has them and the offset is aligned.
 fn copy_files<'a>(
@@ -191,4 +219,31 @@ fn copy_files<'a>(
 /// Adds a path to the message of an error, and keeps its kind.
 pub(super) fn error_at(path: &Path) -> impl FnOnce(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use yard_runtime::archive::CHUNK_BYTES;
+
+    #[test]
+    fn both_ways_of_copying_write_the_same_bytes_and_hashes() {
+        let directory = tempfile::tempdir().unwrap();
+        let contents = [CHUNK_BYTES + 3, 0, 5]
+            .map(|len| (0..len).map(|it| (it % 251) as u8).collect::<Vec<u8>>());
+        let create = |(index, data): (usize, &Vec<u8>)| {
+            let path = directory.path().join(index.to_string());
+            std::fs::write(&path, data).unwrap();
+            SourceFile::new(path.clone(), path.clone(), path.metadata().unwrap())
+        };
+        let files: Vec<SourceFile> = contents.iter().enumerate().map(create).collect();
+        let [own_ids, kernel_ids] = [false, true].map(|uses_reflinks| {
+            let path = directory.path().join("archive");
+            let archive = File::create(&path).unwrap();
+            let hashes = copy_and_hash(&files, &archive, 7, true, uses_reflinks).unwrap();
+            assert!(std::fs::read(path).unwrap()[7..] == contents.concat());
+            hashes.iter().map(|hash| hash.content).collect::<Vec<_>>()
+        });
+        assert_eq!(own_ids, kernel_ids);
+    }
 }
