@@ -11,3 +11,12 @@ addEventListener("click", async ({ target }) => {
     getSelection().selectAllChildren(code);
   }
 });
+
+// A hint such as "rerun with 2GiB" fills in the dialog that it opens.
+addEventListener("click", ({ target }) => {
+  const { opens, memory, timeLimit } = target.dataset;
+  for (const [name, value] of [["memory", memory], ["time_limit", timeLimit]]) {
+    const input = value && document.getElementById(opens).querySelector(`[name=${name}]`);
+    if (input) input.value = value;
+  }
+});

@@ -9,6 +9,8 @@ use crate::actions::Outcome;
 use crate::app::AuthenticatedUser;
 use crate::error::{Result, WebError};
 use crate::job_file;
+use crate::outcomes;
+use crate::python::FunctionJob;
 use crate::submit::{self, JobFile, Submission};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -29,7 +31,7 @@ const LISTED_ITEMS_MAX: usize = 12;
 pub(crate) struct CloneQuery {
     /// Clones only this task or trial.
     pub(crate) task: Option<u32>,
-    /// Without `task`, clones only the tasks, trials or batch items that failed.
+    /// Without `task`, clones only the unfinished tasks, trials or batch items.
     pub(crate) failed: bool,
 }
 
@@ -49,7 +51,7 @@ pub(crate) struct JobClone {
 pub(crate) struct CloneSubmission {
     /// Clones only this task or trial.
     task: Option<u32>,
-    /// Without `task`, clones only the tasks, trials or batch items that failed.
+    /// Without `task`, clones only the unfinished tasks, trials or batch items.
     failed: bool,
     /// The fields to change. Mappings are merged, and other values are replaced.
     changes: Option<JobFile>,
@@ -63,8 +65,11 @@ pub(crate) struct CloneSubmission {
 pub(crate) struct EditableClone {
     pub(crate) original: v1::Job,
     pub(crate) job_file: Node,
-    /// Whether the original is an array with failed tasks, trials or batch items.
-    pub(crate) has_failures: bool,
+    /// Whether the original is an array with unfinished tasks, trials or batch items.
+    pub(crate) has_unfinished_work: bool,
+    /// Whether the job runs a function of the Python SDK.
+    pub(crate) is_function: bool,
+    /// The first note says which part of the original runs again.
     pub(crate) notes: Vec<String>,
 }
 
@@ -99,10 +104,10 @@ pub(crate) async fn load(
         user.add_warnings([format!("you may not submit to workspace {workspace}; choose another")]);
     }
     warn_of_expired_inputs(user, &spec).await;
-    let notes = comparison.notes();
-    let has_failures = original.is_array && original.counts.is_some_and(|counts| counts.failed > 0)
-        || cloned.original.batch.is_some_and(|batch| batch.failed > 0);
-    Ok(EditableClone { original, job_file, has_failures, notes })
+    let notes = comparison.notes(selection);
+    let has_unfinished_work = outcomes::describe_unfinished(&cloned.original).is_some();
+    let is_function = FunctionJob::of(&cloned.spec_json).is_some();
+    Ok(EditableClone { original, job_file, has_unfinished_work, is_function, notes })
 }
 
 pub(crate) async fn get(
@@ -167,10 +172,20 @@ impl Comparison<'_> {
         self.original_job.cause.is_some_and(|cause| cause.kind() == v1::ExitKind::DependencyFailed)
     }
 
-    fn notes(&self) -> Vec<String> {
+    fn notes(&self, selection: CloneSelection) -> Vec<String> {
         let v1::Job { id, owner, .. } = self.original_job;
         let user = &self.user.name;
-        let mut notes = vec![self.describe_scope()];
+        let mut scope = self.describe_scope();
+        match (outcomes::describe_unfinished(&self.cloned.original), selection) {
+            (Some(unfinished), CloneSelection::Failed) => {
+                scope = format!("This clone has {unfinished}. {scope}");
+            }
+            (Some(unfinished), CloneSelection::Task(_)) if self.spec.batch.is_none() => {
+                scope += &format!(" To complete job {id}, clone {unfinished}.");
+            }
+            _ => {}
+        }
+        let mut notes = vec![scope];
         notes.push(if self.is_own_job() {
             format!("You ({user}) will own the new job.")
         } else {
@@ -190,7 +205,10 @@ impl Comparison<'_> {
             })),
         }
         if matches!(self.cloned.scope, CloneScope::Tasks(_)) && !self.spec.outputs.0.is_empty() {
-            notes.push(format!("The outputs of the other tasks stay in job {id}."));
+            notes.push(match FunctionJob::of(&self.cloned.spec_json) {
+                Some(_) => format!("`result()` of the new job includes the results of job {id}."),
+                None => format!("The outputs of the other tasks stay in job {id}."),
+            });
         }
         if !self.spec.env.is_empty() {
             notes.push("Environment variables are kept, including inherited ones.".into());

@@ -17,6 +17,8 @@
 //! - `portal_terms`: rewords the messages that were written for the CLI
 //! - `wait_reasons`, `row_details`: cached details of table rows, fetched in the background
 //! - `preview`: turns the start of a file into text or a table
+//! - `python`: the jobs and the values of the Python SDK; `item_results`: the result of each item
+//!   of a map or a batch scoring job; `outcomes`: an array's progress, by outcome
 //! - `pools`: creating, editing and deleting pools; `quotas`: the GPUs that quotas still allow
 //! - `access`: the roles that pages need; `coordinator_check`: which coordinators respond
 //! - `notify`: webhooks; `webhook_payload`: their JSON, which the OpenAPI document also describes
@@ -40,6 +42,7 @@ mod error;
 mod files;
 mod html;
 mod input;
+mod item_results;
 mod job_file;
 pub mod local;
 mod logs;
@@ -47,10 +50,12 @@ mod logs;
 mod notify;
 mod oidc;
 mod outbound;
+mod outcomes;
 mod pages;
 mod pools;
 mod portal_terms;
 mod preview;
+mod python;
 mod queries;
 mod quotas;
 mod routes;

@@ -48,6 +48,24 @@ def test_one_failed_task_runs_again_with_more_memory(page, tmp_path: Path):
     assert page.evaluate("localStorage.length") == 0
 
 
+def test_a_clone_has_the_tasks_that_a_failure_has_cancelled(page):
+    array = {"indices": "0-3", "max_running": 1, "max_failures": 1}
+    job = submit("unfinished", "[ $YARD_TASK_INDEX = 0 ]", array=array, retry="none")
+    wait_for_end(job)
+    page.set_viewport_size({"width": 390, "height": 700})
+    page.goto(f"jobs/{job}")
+    progress = page.locator("#job-stats .stat").first
+    expect(progress).to_contain_text("25%1 of 4 tasks succeeded, 1 failed, 2 cancelled")
+    colors = progress.locator("rect").evaluate_all(
+        "all => all.map(it => getComputedStyle(it).fill)"
+    )
+    assert len(set(colors)) == 3
+    page.get_by_role("link", name="Clone and edit").click()
+    expect(page.locator("#clone")).to_contain_text("3 unfinished tasks (1 failed, 2 cancelled)")
+    expect(page.get_by_label("Array tasks")).to_have_value("1-3")
+    expect(page.get_by_label("Memory per node")).to_be_in_viewport(ratio=1)
+
+
 def test_edits_are_kept_when_a_clone_gets_all_tasks(page):
     job = submit("some", "sleep 600", hold=True, array="0-39")
     yard(f"cancel {job}")

@@ -169,7 +169,7 @@ def test_batch_results_and_failed_items_can_be_opened(page, tmp_path):
     (tmp_path / "items.txt").write_text("good\nbad\n")
     batch = {"items": str(tmp_path / "items.txt"), "workers": 2, "size": 1, "retries": 0}
     job = finished("scores", ["python3", "-c", WORKER], batch=batch)
-    for name, text in ("results.jsonl", "1good42badunreadable"), ("failed.jsonl", "1bad"):
+    for name, text in ("results.jsonl", "1good42badunreadable"), ("failed.jsonl", "badunreadable"):
         page.goto(f"jobs/{job}/outputs")
         expect(page.locator("main")).to_contain_text("2 of 2 items done, 1 failed.")
         page.get_by_role("link", name=name, exact=True).click()

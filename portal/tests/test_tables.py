@@ -125,7 +125,7 @@ def test_nodes_show_their_jobs_and_planned_reservations(page, unfinished_jobs):
 
 
 @pytest.mark.slow
-def test_the_leaderboard_marks_the_best_trial_and_lists_failures_first(page):
+def test_the_leaderboard_marks_the_best_trial_and_the_failures(page):
     search = {"x": [3, 1, 2, 9], "metric": "loss", "goal": "min"}
     command = f"[ $YARD_PARAM_X != 9 ] || exit 4; {REPORT_LOSS}"
     job = submit("ranked", command, search=search, retry="none")

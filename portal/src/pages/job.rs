@@ -1,5 +1,6 @@
 //! `/jobs/ID`: a job's progress, its health, and what went wrong. `/jobs/ID/spec`: its job file.
 //!
+//! - `best_trial`: the winner of a search
 //! - `stats`: the numbers at the top of the page
 //! - `progress`, `usage`: the training steps, and the time and cost, that `stats` shows
 //! - `status`: the explanation that `yard why` prints
@@ -7,6 +8,7 @@
 //! - `prose`, `commands`: turn the names and the commands in an explanation into links
 //! - `details`: the job's properties; `connect`: the commands that connect to it
 
+mod best_trial;
 mod commands;
 mod connect;
 mod details;
@@ -23,14 +25,16 @@ pub(super) use commands::copyable_command;
 use super::job_buttons::Permissions;
 use super::job_frame::JobFrame;
 use super::runs::{self, RunQuery};
-use super::{goodput_card, outputs, stacks_card, task_charts, timeline};
+use super::{goodput_card, item_cards, outputs, stacks_card, task_charts, timeline};
 use crate::app::AuthenticatedUser;
 use crate::error::Result;
 use crate::html::card;
 use crate::input::Query;
+use crate::python;
 use axum::extract::Path;
 use axum::response::Response;
 use maud::{Markup, html};
+use serde_json::Value;
 use yard_common::spec::JobSpec;
 use yard_present::{output, view};
 use yard_proto::v1;
@@ -52,7 +56,7 @@ pub(super) async fn summary_page(
             Ok(task_charts::render(&viewer, &frame).await)
         }
     };
-    let (status, priced_attempts, steps, training, goodput, stacks, charts, ()) = tokio::join!(
+    let (status, attempts, steps, training, goodput, stacks, charts, items, ()) = tokio::join!(
         status::render(&viewer, &frame, spec.as_ref()),
         usage::PricedAttempts::load(&viewer, &frame),
         progress::StepProgress::load(&viewer, &frame),
@@ -60,10 +64,11 @@ pub(super) async fn summary_page(
         goodput_card::load(&viewer, &frame),
         stacks_card::render(&viewer, &frame),
         charts,
+        item_cards::render(&viewer, &frame),
         outputs::add_output_warnings(&viewer, &frame)
     );
     let charts = charts?;
-    let priced_attempts = priced_attempts?;
+    let priced_attempts = attempts?;
     let measurements = stats::Measurements {
         priced_attempts: &priced_attempts,
         steps,
@@ -73,15 +78,24 @@ pub(super) async fn summary_page(
     };
     let attempts = if frame.is_whole_array() { &[] } else { &priced_attempts.attempts[..] };
     let connect_commands = connect::render(&frame, Permissions::of(&viewer, &frame));
-    let body = html! {
-        (status.warnings)
-        (stats::render(&frame, &measurements))
+    let stats = stats::render(&frame, &measurements);
+    let summary = html! {
         div #summary .split {
             (card("Status", html! { (status.body) (connect_commands) }))
             (card("Details", details::render(&frame, spec.as_ref())))
         }
         (stacks)
-        (charts.metrics)
+    };
+    let body = html! {
+        (status.warnings)
+        // Results come first, unless the status explains why there are none.
+        @if let Some(best_trial) = best_trial::render(&frame) {
+            (best_trial) (charts.metrics) (stats) (summary)
+        } @else if frame.has_succeeded() {
+            (stats) (items) (summary) (charts.metrics)
+        } @else {
+            (stats) (summary) (items) (charts.metrics)
+        }
         @if let Some(goodput) = &goodput { (goodput_card::render(&frame.job, goodput)) }
         (render_attempts(&frame, attempts, charts.resources))
     };
@@ -95,11 +109,18 @@ pub(super) async fn spec_page(
     Query(query): Query<RunQuery>,
 ) -> Result<Response> {
     let frame = JobFrame::load(&viewer, job_id, query.task).await?;
-    let mut spec = serde_json::from_str(&frame.details.spec).unwrap_or_default();
+    let mut spec: Value = serde_json::from_str(&frame.details.spec).unwrap_or_default();
     view::job::hide_confidential(&mut spec);
-    let may_clone_all_tasks = frame.job.is_array && Permissions::of(&viewer, &frame).may_submit;
+    let may_clone_all_tasks = frame.job.is_array && Permissions::of(&viewer, &frame).may_clone;
+    let launcher = frame.function().and_then(|_| spec.as_object_mut()?.remove_entry("command"));
     let content = html! {
         pre { (output::render_yaml(&spec)) }
+        @if let Some(field) = launcher {
+            details #launcher {
+                summary { (python::LAUNCHER_TITLE) }
+                pre { (output::render_yaml(&Value::from_iter([field]))) }
+            }
+        }
         @if may_clone_all_tasks {
             div.row { a.button href={ "submit?clone=" (job_id) } { "Clone all tasks" } }
         }

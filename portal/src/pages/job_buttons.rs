@@ -1,9 +1,12 @@
 //! The buttons next to the title of a job's pages, with their dialogs.
 
 use super::job_frame::JobFrame;
+use super::rerun_dialog;
 use crate::app::AuthenticatedUser;
 use crate::html::{self, action_button};
 use crate::input::with_query;
+use crate::outcomes;
+use crate::python::FunctionJob;
 use maud::{Markup, html};
 use yard_present::text;
 use yard_proto::v1::{self, Role};
@@ -11,8 +14,8 @@ use yard_proto::v1::{self, Role};
 /// What the viewer may do with a job.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Permissions {
-    /// Submit jobs to the job's workspace.
-    pub(super) may_submit: bool,
+    /// Submit a copy of the job to its workspace.
+    pub(super) may_clone: bool,
     /// Submit the finished job again. Only the owner may rerun a job with uploaded code, because
     /// that code is private.
     pub(super) may_rerun: bool,
@@ -27,9 +30,11 @@ impl Permissions {
         let JobFrame { job, details, .. } = frame;
         let may_submit = viewer.has_role(Role::User, &job.workspace);
         let is_owner = job.owner == viewer.user.name;
+        // The workers of an executor get their calls from the program that has submitted them.
+        let may_clone = may_submit && frame.function() != Some(FunctionJob::Executor);
         Permissions {
-            may_submit,
-            may_rerun: job.ended.is_some() && may_submit && (is_owner || details.code.is_none()),
+            may_clone,
+            may_rerun: job.ended.is_some() && may_clone && (is_owner || details.code.is_none()),
             may_control: may_control(viewer, job),
             may_exec: (is_owner && may_submit) || viewer.has_role(Role::Admin, &job.workspace),
         }
@@ -49,12 +54,14 @@ pub(super) fn render(viewer: &AuthenticatedUser, frame: &JobFrame) -> Markup {
     let compare_url = with_query("compare", &[("a", &text::job_selector(job.id, task))]);
     html! {
         a.button href=(compare_url) { "Compare" }
-        @if permissions.may_submit {
+        @if permissions.may_clone {
             a.button href=(clone_url(&frame.details, task)) { "Clone and edit" }
         }
         // A task's page omits the buttons that affect the whole job, because a user would expect
         // them to affect only the task.
-        @if permissions.may_rerun && task.is_none() { (rerun_button(job, &viewer.user.name)) }
+        @if permissions.may_rerun && task.is_none() {
+            (rerun_dialog::render(frame, &viewer.user.name))
+        }
         @if job.ended.is_none() && permissions.may_control {
             @if task.is_none() {
                 (change_button(job, viewer.is_operator()))
@@ -70,36 +77,17 @@ pub(super) fn render(viewer: &AuthenticatedUser, frame: &JobFrame) -> Markup {
     }
 }
 
-/// The URL of the editor with a copy of one task, of the failed tasks of an array, or else of the
-/// whole job.
+/// The URL of the editor with a copy of one task, of the unfinished work of an array, or else of
+/// the whole job.
 pub(super) fn clone_url(details: &v1::GetJobResponse, task: Option<u32>) -> String {
     let Some(job) = &details.job else { return "submit".into() };
-    let has_failed_tasks = job.is_array && job.counts.is_some_and(|counts| counts.failed > 0);
-    let selection = match task {
-        // The workers of a batch scoring job have no parameters of their own.
-        _ if details.batch.is_some() => String::new(),
+    // The workers of a batch scoring job have no parameters of their own.
+    let selection = match task.filter(|_| details.batch.is_none()) {
         Some(task) => format!("&task={task}"),
-        None if has_failed_tasks && details.search.is_none() => "&failed=true".into(),
+        None if outcomes::describe_unfinished(details).is_some() => "&failed=true".into(),
         None => String::new(),
     };
     format!("submit?clone={}{selection}", job.id)
-}
-
-fn rerun_button(job: &v1::Job, viewer_name: &str) -> Markup {
-    let mut effect = format!(
-        "Submits a new job with the same spec and code. The new job belongs to you, {viewer_name}"
-    );
-    if job.owner != viewer_name {
-        effect += &format!(", not to {}, and runs with your account and quota", job.owner);
-    }
-    effect.push('.');
-    let fields = html! {
-        @if job.is_array && job.counts.is_some_and(|counts| counts.failed > 0) {
-            (html::select("Tasks", "failed", "", &[("", "All"), ("true", "Only failed ones")]))
-        }
-    };
-    let url = format!("jobs/{}", job.id);
-    action_button(&url, &format!("job {}", job.id), "Rerun", &effect, fields)
 }
 
 fn whole_job_name(job: &v1::Job) -> String {
@@ -216,20 +204,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_clone_selects_the_task_or_the_failed_tasks() {
-        let counts = Some(v1::TaskCounts { failed: 1, ..Default::default() });
-        let job = Some(v1::Job { id: 7, is_array: true, counts, ..Default::default() });
-        let array = v1::GetJobResponse { job, ..Default::default() };
-        assert_eq!(clone_url(&array, Some(4)), "submit?clone=7&task=4");
-        assert_eq!(clone_url(&array, None), "submit?clone=7&failed=true");
-        let search = v1::GetJobResponse { search: Some(Default::default()), ..array };
-        assert_eq!(clone_url(&search, None), "submit?clone=7");
-    }
-
-    #[test]
-    fn the_rerun_dialog_names_the_owner_of_the_new_job() {
-        let job = v1::Job { owner: "ann".into(), ..Default::default() };
-        assert!(rerun_button(&job, "ann").0.contains("belongs to you, ann."));
-        assert!(rerun_button(&job, "root").0.contains("belongs to you, root, not to ann,"));
+    fn a_clone_selects_the_task_or_the_unfinished_tasks() {
+        let array = |state: v1::JobState, failed, cancelled| {
+            let counts = Some(v1::TaskCounts { failed, cancelled, ..Default::default() });
+            let job = v1::Job { id: 7, is_array: true, counts, ..Default::default() };
+            let job = Some(v1::Job { state: state.into(), ended: Some(Default::default()), ..job });
+            v1::GetJobResponse { job, ..Default::default() }
+        };
+        let failed = array(v1::JobState::Failed, 1, 0);
+        assert_eq!(clone_url(&failed, Some(4)), "submit?clone=7&task=4");
+        let search = v1::GetJobResponse { search: Some(Default::default()), ..failed.clone() };
+        for details in [failed, search, array(v1::JobState::Cancelled, 0, 3)] {
+            assert_eq!(clone_url(&details, None), "submit?clone=7&failed=true");
+        }
+        assert_eq!(clone_url(&array(v1::JobState::Succeeded, 0, 3), None), "submit?clone=7");
     }
 }

@@ -5,6 +5,7 @@ use crate::app::AuthenticatedUser;
 use crate::error::{Result, WebError};
 use crate::html::badge;
 use crate::html::layout::{Page, RefreshInterval};
+use crate::python::FunctionJob;
 use axum::http::StatusCode;
 use maud::{Markup, html};
 use yard_present::{text, view};
@@ -61,6 +62,11 @@ impl JobFrame {
         self.details.now.unwrap_or_default()
     }
 
+    /// `None` unless the job runs a function of the Python SDK.
+    pub(super) fn function(&self) -> Option<FunctionJob> {
+        FunctionJob::of(&self.details.spec)
+    }
+
     pub(super) fn is_whole_array(&self) -> bool {
         self.job.is_array && self.task.is_none()
     }
@@ -89,6 +95,14 @@ impl JobFrame {
             )
     }
 
+    /// Whether the task that the URL selects, or else the whole job, has succeeded.
+    pub(super) fn has_succeeded(&self) -> bool {
+        match &self.task_status {
+            Some(status) => status.state() == TaskState::Succeeded,
+            None => self.job.state() == v1::JobState::Succeeded,
+        }
+    }
+
     /// The latest attempt of the task that the URL selects, or else of any task; 0 before the first
     /// one.
     pub(super) fn latest_attempt_number(&self) -> u32 {
@@ -97,9 +111,8 @@ impl JobFrame {
 
     /// The state of the trial or task that the URL selects, or else of the job.
     fn state_name(&self) -> String {
-        let mut trials = self.details.search.iter().flat_map(|search| &search.trials);
-        let trial = trials
-            .find(|trial| trial.job_id == self.job.id && Some(trial.task) == self.title_task());
+        let trial =
+            self.title_task().and_then(|task| view::search::trial_of_task(&self.details, task));
         let task_state = self.task_status.as_ref().map(|status| text::task_state(status.state));
         let state = trial.map(view::search::state_name).or(task_state);
         state.unwrap_or_else(|| text::job_state(self.job.state))

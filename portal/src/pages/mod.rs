@@ -1,6 +1,7 @@
 //! The web pages and their routes. Some modules render only parts of pages: `job_frame` (a job's
-//! title and tabs), `job_buttons` (its actions), `runs` (leaderboards and curves), `timeline` (a
-//! task's attempts) and the `*_card` modules. `job_focus` chooses the task that a tab opens.
+//! title and tabs), `job_buttons` and `rerun_dialog` (its actions), `runs` (leaderboards and
+//! curves), `timeline` (a task's attempts), `item_cards` (results of items) and the `*_card`
+//! modules. `job_focus` chooses the task that a tab opens.
 //!
 //! Charts: `task_charts` (the metrics and resource use of a task), `metric_browser` (a filtered
 //! page of charts), `metric_curves` (reads curves), `metric_names` (their order and groups),
@@ -14,6 +15,7 @@ mod compare;
 mod compare_table;
 mod experiments;
 mod goodput_card;
+mod item_cards;
 mod job;
 mod job_buttons;
 mod job_focus;
@@ -27,6 +29,7 @@ mod metric_names;
 mod nodes;
 mod outputs;
 mod overview;
+mod rerun_dialog;
 mod runs;
 mod stacks_card;
 mod submit;

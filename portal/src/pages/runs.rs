@@ -27,6 +27,8 @@ use std::collections::BTreeSet;
 use yard_proto::v1;
 
 const PARAMETER_AXES_MAX: usize = 8;
+/// A search's page opens with this many trials, so that its curves and its status stay near.
+const FIRST_TRIALS_MAX: usize = 10;
 /// How many of an array's first tasks are checked for metrics. If any of them has reported a
 /// metric, the array has a leaderboard.
 const PROBED_TASKS_MAX: u32 = 200;
@@ -57,6 +59,11 @@ enum View {
     Tasks,
 }
 
+struct RenderedRanking {
+    charts: Markup,
+    table: Markup,
+}
+
 /// Renders the runs of an array job: the trials of a search, or else its tasks.
 pub(super) async fn render_array(
     viewer: &AuthenticatedUser,
@@ -69,11 +76,15 @@ pub(super) async fn render_array(
     let content = if has_leaderboard && query.view == View::Leaderboard {
         let render_leaderboard = async {
             let ranking = Ranking::of_array(viewer, frame, query).await?;
-            render_ranking(viewer, &ranking, query, Some(&frame.job), view_switch).await
+            render_ranking(viewer, &ranking, query, Some(frame), view_switch).await
         };
         let (failures, leaderboard) =
             tokio::try_join!(task_table::first_failures(viewer, frame), render_leaderboard)?;
-        html! { (failures) (leaderboard) }
+        if frame.details.search.is_some() {
+            html! { (leaderboard.table) (failures) (leaderboard.charts) }
+        } else {
+            html! { (failures) (leaderboard.charts) (leaderboard.table) }
+        }
     } else {
         task_table::render(viewer, frame, query, view_switch).await?
     };
@@ -93,7 +104,7 @@ pub(super) async fn render_jobs(
     let ranking = Ranking::of_jobs(viewer, jobs, query).await?;
     let no_view_switch = Markup::default();
     let content = render_ranking(viewer, &ranking, query, /* array */ None, no_view_switch).await?;
-    Ok(html! { (content) (selection::toolbar(Markup::default())) })
+    Ok(html! { (content.charts) (content.table) (selection::toolbar(Markup::default())) })
 }
 
 impl RunQuery {
@@ -139,9 +150,9 @@ async fn render_ranking(
     viewer: &AuthenticatedUser,
     ranking: &Ranking,
     query: &RunQuery,
-    array: Option<&v1::Job>,
+    array: Option<&JobFrame>,
     view_switch: Markup,
-) -> Result<Markup> {
+) -> Result<RenderedRanking> {
     let metric = &ranking.metric;
     let runs: Vec<&Run> = ranking
         .runs
@@ -151,10 +162,13 @@ async fn render_ranking(
     let scored_runs: Vec<&Run> =
         runs.iter().copied().filter(|run| run.finite_value(metric).is_some()).collect();
     let chart = best_runs_chart(viewer, &scored_runs, metric).await?;
-    let (shown_runs, next_key) =
-        html::page_at(&runs, query.offset(), queries::DEFAULT_PAGE_SIZE as usize);
-    let cancelable_job = array.filter(|job| row_actions::may_cancel(viewer, job));
-    Ok(html! {
+    let is_search = array.is_some_and(|frame| frame.details.search.is_some());
+    let is_short = is_search && query.after.is_empty() && runs.len() > FIRST_TRIALS_MAX;
+    let page_size = if is_short { FIRST_TRIALS_MAX } else { queries::DEFAULT_PAGE_SIZE as usize };
+    let (shown_runs, next_key) = html::page_at(&runs, query.offset(), page_size);
+    let cancelable_job =
+        array.map(|frame| &frame.job).filter(|job| row_actions::may_cancel(viewer, job));
+    let charts = html! {
         @if chart.has_curve() { (html::chart::settings_bar()) }
         div #curves .charts {
             @if !scored_runs.is_empty() {
@@ -162,6 +176,8 @@ async fn render_ranking(
                 (parallel_coordinates_card(&scored_runs, metric))
             }
         }
+    };
+    let table = html! {
         section #leaderboard .card {
             div.row {
                 h2.grow {
@@ -172,9 +188,13 @@ async fn render_ranking(
             }
             (leaderboard::filters(&viewer.relative_url, ranking, query))
             (leaderboard::table(ranking, shown_runs, cancelable_job.map(|job| job.id)))
-            (html::pager(&viewer.relative_url, &next_key))
+            @if is_short {
+                @let url = with_query(&viewer.relative_url, &[("after", "0")]);
+                div.row.pager { a.button href=(url) { "Show more trials" } }
+            } @else { (html::pager(&viewer.relative_url, &next_key)) }
         }
-    })
+    };
+    Ok(RenderedRanking { charts, table })
 }
 
 async fn best_runs_chart(

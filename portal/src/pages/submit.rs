@@ -40,7 +40,7 @@ pub(super) struct EditorQuery {
     clone: Option<u64>,
     /// Clones only this task.
     task: Option<u32>,
-    /// Clones only the tasks, trials or batch items that failed.
+    /// Clones only the tasks, trials or batch items that are unfinished.
     failed: bool,
 }
 

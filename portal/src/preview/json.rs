@@ -80,6 +80,11 @@ pub(super) fn parse_lines(source: &str, is_truncated: bool) -> Result<Table, Str
     Ok(table)
 }
 
+/// Like [`fields`], for any text. `None` if it is not JSON.
+pub(crate) fn parse_fields(source: &str) -> Option<Vec<(String, &str)>> {
+    validate(source).ok().map(|()| fields(source.trim()))
+}
+
 /// Checks that `source` is JSON. Also accepts `NaN` and `Infinity`, which Python writes.
 fn validate(source: &str) -> serde_json::Result<()> {
     let standard_json = source.replace("NaN", "0").replace("Infinity", "0");
@@ -111,8 +116,22 @@ fn fields(source: &str) -> Vec<(String, &str)> {
     fields
 }
 
+/// The JSON of each element of an array. `source` must be a valid array.
+pub(crate) fn elements(source: &str) -> impl Iterator<Item = &str> {
+    let mut depth = 0;
+    let mut element_start = 1;
+    tokens(source).filter_map(move |Range { start, end }| {
+        let token = &source[start..end];
+        let ends_element = depth == 1 && matches!(token, "," | "]");
+        depth += i32::from(matches!(token, "{" | "[")) - i32::from(matches!(token, "}" | "]"));
+        ends_element
+            .then(|| source[std::mem::replace(&mut element_start, end)..start].trim())
+            .filter(|element| !element.is_empty())
+    })
+}
+
 /// The text of a string; the JSON of any other value.
-fn unquote(value: &str) -> String {
+pub(crate) fn unquote(value: &str) -> String {
     let to_display = |string: String| text::sanitize(&string.replace("\r\n", "\n"));
     serde_json::from_str(value).map_or_else(|_| value.into(), to_display)
 }

@@ -5,7 +5,7 @@
 
 mod csv;
 mod decode;
-mod json;
+pub(crate) mod json;
 mod table;
 
 pub(crate) use table::Table;

@@ -3,6 +3,7 @@
 //! and do not count items.
 
 use super::RowDetails;
+use crate::outcomes::Outcomes;
 use futures_util::{StreamExt, stream};
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -24,8 +25,8 @@ pub(crate) struct JobSummary {
     pub(crate) owner: String,
     /// The counts of a search's trials, or of a batch scoring job's items.
     pub(crate) progress: Option<String>,
-    /// The finished fraction of a batch scoring job's items.
-    pub(crate) item_fraction: Option<f64>,
+    /// The outcomes of those trials or items.
+    pub(crate) outcomes: Option<Outcomes>,
     has_finished: bool,
 }
 
@@ -60,10 +61,9 @@ pub(crate) async fn summaries(
 impl JobSummary {
     fn new(details: v1::GetJobResponse) -> JobSummary {
         let progress = view::progress::summary(&details);
-        let item_fraction =
-            details.batch.map(|batch| f64::from(batch.done) / f64::from(batch.items));
+        let outcomes = progress.as_ref().and_then(|_| Outcomes::of(&details));
         let v1::Job { name, owner, ended, .. } = details.job.unwrap_or_default();
-        JobSummary { name, owner, progress, item_fraction, has_finished: ended.is_some() }
+        JobSummary { name, owner, progress, outcomes, has_finished: ended.is_some() }
     }
 
     fn lifetime(&self) -> Duration {
@@ -83,6 +83,6 @@ mod tests {
             Some(v1::BatchStatus { items: 1_000, done: 500, failed: 1, ..Default::default() });
         let summary = JobSummary::new(v1::GetJobResponse { job, batch, ..Default::default() });
         assert!(summary.progress.unwrap().starts_with("500 of 1000 items (50%), 1 failed"));
-        assert_eq!(summary.item_fraction, Some(0.5));
+        assert_eq!(summary.outcomes.unwrap().complete(), 499);
     }
 }

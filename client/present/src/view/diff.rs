@@ -1,6 +1,6 @@
 //! Compares jobs or tasks, for `yard diff` and the portal.
 
-use super::job;
+use super::{job, search};
 use crate::json::{self, to_value};
 use crate::output::{Listing, Row, column, user_column};
 use crate::text::{self, NONE, sanitize};
@@ -154,20 +154,6 @@ fn field_sections(side: &ComparisonSide) -> [FieldValues; SECTION_COUNT] {
         .map(|(name, version)| (format!("packages.{name}"), version.into()))
         .collect();
 
-    let (state, cause, attempt) = match &side.task {
-        Some(task) => (text::task_state(task.state), &task.cause, task.attempt),
-        None => (text::job_state(job.state), &job.cause, job.attempt),
-    };
-    let result_values = [
-        ("state", Some(state)),
-        ("cause", cause.as_ref().map(text::cause)),
-        ("attempt", Some(attempt.to_string())),
-    ];
-    let result_fields: FieldValues = result_values
-        .into_iter()
-        .filter_map(|(name, value)| Some((format!("result.{name}"), value?)))
-        .collect();
-
     let latest_metrics = &side.values;
     let metric_fields: FieldValues = latest_metrics
         .iter()
@@ -179,9 +165,33 @@ fn field_sections(side: &ComparisonSide) -> [FieldValues; SECTION_COUNT] {
         parameter_fields,
         code_and_image_fields,
         package_fields,
-        result_fields,
+        result_fields(side, &job),
         metric_fields,
     ]
+}
+
+/// The state, the exit cause and the attempt. A trial has the state that its leaderboard shows.
+fn result_fields(side: &ComparisonSide, job: &v1::Job) -> FieldValues {
+    let (state, cause, attempt) = match &side.task {
+        Some(task) => {
+            let trial =
+                task.tasks.and_then(|tasks| search::trial_of_task(&side.details, tasks.first));
+            let state = trial.map_or_else(|| text::task_state(task.state), search::state_name);
+            // A search stops a trial by canceling its task.
+            let is_stopped = trial.is_some_and(|trial| trial.state() == v1::TrialState::Stopped);
+            (state, task.cause.filter(|_| !is_stopped), task.attempt)
+        }
+        None => (text::job_state(job.state), job.cause, job.attempt),
+    };
+    let values = [
+        ("state", Some(state)),
+        ("cause", cause.as_ref().map(text::cause)),
+        ("attempt", Some(attempt.to_string())),
+    ];
+    values
+        .into_iter()
+        .filter_map(|(name, value)| Some((format!("result.{name}"), value?)))
+        .collect()
 }
 
 /// Adds each leaf of a JSON value to `fields`, under its dotted path. An array is one leaf.

@@ -24,6 +24,15 @@ pub fn state_name(trial: &Trial) -> String {
     )
 }
 
+/// The trial that a task of the job in `details` runs; `None` if the job is not a search, or the
+/// task has no parameters yet.
+#[must_use]
+pub fn trial_of_task(details: &v1::GetJobResponse, task: u32) -> Option<&Trial> {
+    let job_id = details.job.as_ref()?.id;
+    let trials = &details.search.as_ref()?.trials;
+    trials.iter().find(|trial| trial.job_id == job_id && trial.task == task)
+}
+
 /// The names and values of a trial's parameters. The API calls those values `trial.values`, whereas
 /// `trial.value` is the value of the search's metric.
 pub fn parameters<'a>(search: &'a SearchStatus, trial: &Trial) -> Vec<(&'a str, String)> {

@@ -18,6 +18,35 @@ pub(super) struct PageLink {
     pub(super) label: String,
 }
 
+/// The values with which a dialog opens.
+#[derive(Debug, Default, PartialEq, Eq)]
+pub(super) struct DialogValues<'a> {
+    pub(super) memory: Option<&'a str>,
+    pub(super) time_limit: Option<&'a str>,
+}
+
+/// `None` unless the job's dialog for `subcommand` can do the same as `command`.
+pub(super) fn dialog_values<'a>(
+    command: &'a str,
+    subcommand: &str,
+    job_id: u64,
+) -> Option<DialogValues<'a>> {
+    let mut words = command.split(' ').skip(1);
+    words.next().filter(|word| *word == subcommand)?;
+    let mut values = DialogValues::default();
+    while let Some(word) = words.next() {
+        match word {
+            // The dialog selects the unfinished work by default.
+            "--failed" => {}
+            "--memory" => values.memory = Some(words.next()?),
+            "--time-limit" => values.time_limit = Some(words.next()?),
+            _ if word.parse() == Ok(job_id) => {}
+            _ => return None,
+        }
+    }
+    Some(values)
+}
+
 /// A command to run in a terminal, with a button that copies it.
 pub(in crate::pages) fn copyable_command(command: &str) -> Markup {
     html! {
@@ -51,6 +80,11 @@ pub(super) fn page_for(command: &str, job_id: u64) -> Option<PageLink> {
         ["why" | "show" | "results", selector] => {
             let job = JobSelector::parse(selector)?;
             link(job.summary_url(), job.name())
+        }
+        ["files", "cat", file] => {
+            let (selector, path) = file.trim_matches('\'').split_once(':')?;
+            let url = with_query(&JobSelector::parse(selector)?.url("/preview"), &[("path", path)]);
+            link(url, path.into())
         }
         ["node", "ls"] => link("nodes".into(), "the node list".into()),
         ["node", "show", name] if is_name(name) => {
@@ -112,6 +146,18 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_dialog_replaces_only_the_options_that_it_has() {
+        let values = |command| dialog_values(command, "retry", 8);
+        let more_memory = DialogValues { memory: Some("2GiB"), time_limit: None };
+        assert_eq!(values("yard retry 8 --failed --memory 2GiB"), Some(more_memory));
+        assert_eq!(values("yard retry"), Some(DialogValues::default()));
+        for command in ["yard retry 9", "yard retry 8 --code .", "yard retry --memory", "yard rm 8"]
+        {
+            assert_eq!(values(command), None, "{command}");
+        }
+    }
+
+    #[test]
     fn a_command_ends_at_punctuation() {
         for (text, command) in [
             ("yard logs '8[6]' --stderr; or raise it", Some("yard logs '8[6]' --stderr")),
@@ -136,6 +182,7 @@ mod tests {
             ),
             ("yard logs", Some("jobs/3/logs")),
             ("yard why 7", Some("jobs/7")),
+            ("yard files cat 7:results/a.txt", Some("jobs/7/preview?path=results%2Fa.txt")),
             ("yard why 'JOB[INDEX]'", None),
             ("yard pool show burst", Some("pools/burst")),
             ("yard node show NODE", None),

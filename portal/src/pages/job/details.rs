@@ -4,6 +4,7 @@ use crate::html;
 use crate::input::{encode_segment, with_query};
 use crate::pages::job_frame::{JobFrame, job_url};
 use crate::pages::jobs;
+use crate::python::{self, FunctionJob};
 use maud::{Markup, html};
 use serde_json::Value;
 use yard_common::spec::JobSpec;
@@ -23,7 +24,11 @@ pub(super) fn render(frame: &JobFrame, spec: Option<&JobSpec>) -> Markup {
     let parameters = task.map(|task| view::results::parameters(details, spec, task));
     let submitted = job.submitted.map(|stamp| html::timestamp(stamp.wall_ms));
     let image = fields["image"].as_str().or(fields["image"]["ref"].as_str());
+    let function = frame.function();
+    let items = function.zip(*task).and_then(|(function, task)| function.items_of(task));
     let properties = html::description_list(&[
+        ("Python", &function.map(describe_call).unwrap_or_default()),
+        ("Items", &items.map(python::format_items).unwrap_or_default()),
         ("Owner", &html! { (html::link(&owner_url, &job.owner)) " / " (job.workspace) }),
         ("Size", &jobs::size_text(job)),
         ("Per node", &describe_node_resources(job)),
@@ -46,8 +51,17 @@ pub(super) fn render(frame: &JobFrame, spec: Option<&JobSpec>) -> Markup {
         ),
     ]);
     html! {
-        (render_command(frame, &fields))
+        @if function.is_none() { (render_command(frame, &fields)) }
         (properties)
+    }
+}
+
+fn describe_call(function: FunctionJob) -> Markup {
+    html! {
+        code { (function.call_name()) }
+        @if let FunctionJob::Map { item_count, .. } = function {
+            " over " (text::count(item_count, "item"))
+        }
     }
 }
 
@@ -60,8 +74,9 @@ fn describe_node_resources(job: &v1::Job) -> String {
 
 /// Each label links to the jobs that have it.
 fn render_labels(labels: &Value) -> Markup {
+    let labels = labels.as_object().into_iter().flatten();
     html! {
-        @for (key, value) in labels.as_object().into_iter().flatten() {
+        @for (key, value) in labels.filter(|(key, _)| !python::is_internal_label(key)) {
             @let label = format!("{key}={}", value.as_str().unwrap_or_default());
             a.chip href=(with_query("jobs", &[("q", &label)])) { (label) } " "
         }

@@ -39,7 +39,8 @@ pub(super) fn render(explained: &Explained<'_>, report: &v1::FailureReport) -> M
             @if report.attempt > 0 { a.button href=(logs_url) { "Open the log here" } }
             // The page of a single task has a clone button in its title. On the page of a whole
             // array, this button clones only the task whose failure is shown.
-            @if has_failed && frame.is_whole_array() && permissions.may_submit {
+            @if has_failed && frame.is_whole_array() && permissions.may_clone
+                && frame.details.batch.is_none() {
                 a.button href=(clone_url(&frame.details, explained.task())) { "Clone this task" }
             }
         }

@@ -1,7 +1,7 @@
 //! Renders the sentences of an explanation as HTML. Jobs, and the nodes, queues, pools and quotas
 //! that the typed explanation names, become links. Commands become links, buttons or copyable code.
 
-use super::commands::{self, JobSelector, copyable_command};
+use super::commands::{self, DialogValues, JobSelector, copyable_command};
 use crate::html;
 use crate::input::encode_segment;
 use crate::quotas;
@@ -136,14 +136,16 @@ impl Prose {
         if let Some(page) = commands::page_for(command, self.job_id) {
             return html::link(&page.url, &page.label);
         }
-        let has_dialog = |(subcommand, _): &&(&str, &str)| {
-            let bare_command = format!("yard {subcommand}");
-            command == bare_command || command == format!("{bare_command} {}", self.job_id)
+        let in_dialog = |(subcommand, action): &(&str, &'static str)| {
+            Some((*action, commands::dialog_values(command, subcommand, self.job_id)?))
         };
-        match self.dialogs.iter().find(has_dialog) {
-            Some((_, action)) => html! {
-                button.inline data-opens={ "jobs/" (self.job_id) "/" (action) } {
-                    (action) " the job"
+        match self.dialogs.iter().find_map(in_dialog) {
+            Some((action, DialogValues { memory, time_limit })) => html! {
+                button.inline data-opens={ "jobs/" (self.job_id) "/" (action) }
+                    data-memory=[memory] data-time-limit=[time_limit] {
+                    (action)
+                    @if let Some(value) = memory.or(time_limit) { " with " (value) }
+                    @else { " the job" }
                 }
             },
             None => copyable_command(command),

@@ -3,6 +3,7 @@
 use super::progress::StepProgress;
 use super::usage::{ATTEMPTS_MAX, PricedAttempts, Usage};
 use crate::html::{self, stat_card};
+use crate::outcomes::Outcomes;
 use crate::pages::job_frame::JobFrame;
 use maud::{Markup, html};
 use yard_present::view::metrics::format_number;
@@ -21,13 +22,6 @@ pub(super) struct Measurements<'a> {
     pub(super) start_in_ms: Option<u64>,
 }
 
-/// A count of finished steps, tasks, trials or items.
-struct Progress {
-    done: u64,
-    total: u64,
-    noun: &'static str,
-}
-
 pub(super) fn render(frame: &JobFrame, measurements: &Measurements<'_>) -> Markup {
     let usage = measurements.priced_attempts.usage(frame);
     html! {
@@ -41,35 +35,25 @@ pub(super) fn render(frame: &JobFrame, measurements: &Measurements<'_>) -> Marku
     }
 }
 
-fn progress(frame: &JobFrame, steps: Option<StepProgress>) -> Option<Progress> {
-    if !frame.is_whole_array() {
-        return Some(Progress { done: steps?.current, total: steps?.total?, noun: "step" });
-    }
-    if let Some(batch) = frame.details.batch {
-        let progress =
-            Progress { done: batch.done.into(), total: batch.items.into(), noun: "item" };
-        return (batch.items > 0).then_some(progress);
-    }
-    let counts = frame.job.counts?;
-    Some(Progress {
-        done: u64::from(counts.succeeded) + u64::from(counts.failed) + u64::from(counts.cancelled),
-        total: frame.job.task_count.max(1).into(),
-        noun: if frame.details.search.is_some() { "trial" } else { "task" },
-    })
-}
-
 fn progress_card(
     frame: &JobFrame,
     steps: Option<StepProgress>,
     training: Option<v1::TrainingStatus>,
 ) -> Markup {
+    let percent = |done: u64, total: u64| (u128::from(done) * 100 / u128::from(total)).min(100);
+    if frame.is_whole_array()
+        && let Some(outcomes) = Outcomes::of(&frame.details)
+    {
+        let value = format!("{}%", percent(outcomes.complete(), outcomes.total));
+        return stat_card("Progress", value, html! { (outcomes.describe()) (outcomes.meter()) });
+    }
     let steps = steps.or_else(|| {
         let status = training.filter(|status| status.epoch.is_none())?;
         let total = status.total_steps.filter(|total| *total > 0);
         Some(StepProgress { current: status.step?, total, step_ms: None })
     });
     let status = training.as_ref().map(view::training::describe);
-    let Some(Progress { done, total, noun }) = progress(frame, steps) else {
+    let Some(StepProgress { current: done, total: Some(total), .. }) = steps else {
         return match (steps, status) {
             (Some(steps), Some(status)) => stat_card("Progress", steps.current, status),
             (Some(steps), None) => {
@@ -80,13 +64,12 @@ fn progress_card(
             (None, None) => stat_card("Progress", UNKNOWN, "no steps are known"),
         };
     };
-    let percent = (u128::from(done) * 100 / u128::from(total)).min(100);
     let detail = html! {
-        (done) " of " (text::count(total, noun))
+        (done) " of " (text::count(total, "step"))
         @if let Some(training) = &training { br; (view::training::describe_last_step(training)) }
         (html::meter(done as f64 / total as f64))
     };
-    stat_card("Progress", format!("{percent}%"), detail)
+    stat_card("Progress", format!("{}%", percent(done, total)), detail)
 }
 
 fn finish_card(frame: &JobFrame, measurements: &Measurements<'_>, usage: &Usage) -> Markup {
@@ -158,8 +141,8 @@ fn remaining_ms(frame: &JobFrame, steps: Option<StepProgress>, usage: &Usage) ->
     if frame.details.batch.is_some() {
         return view::progress::remaining_ms(&frame.details);
     }
-    let Progress { done, total, .. } =
-        progress(frame, /* steps */ None).filter(|tasks| tasks.done > 0)?;
+    let outcomes = Outcomes::of(&frame.details).filter(|tasks| tasks.finished() > 0)?;
+    let (done, total) = (outcomes.finished(), outcomes.total);
     let elapsed_ms = job_duration_ms(frame, usage);
     Some((elapsed_ms as f64 * total.saturating_sub(done) as f64 / done as f64) as u64)
 }

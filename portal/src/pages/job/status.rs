@@ -6,12 +6,16 @@ use crate::app::AuthenticatedUser;
 use crate::html;
 use crate::pages::job_buttons::Permissions;
 use crate::pages::job_frame::{JobFrame, job_url};
+use crate::python::FunctionJob;
 use crate::queries;
 use maud::{Markup, html};
 use yard_common::spec::JobSpec;
 use yard_present::view::report::{Block, Section, Topic};
 use yard_present::{text, view};
-use yard_proto::v1::{self, TaskState};
+use yard_proto::v1::{self, TaskState, TrialState};
+
+const CANCELLED_EXECUTOR_NOTE: &str = "An executor may cancel its job to release its workers, even \
+    if all calls have succeeded. The results and the errors of the calls are in your program.";
 
 #[derive(Default)]
 pub(super) struct Status {
@@ -35,6 +39,21 @@ impl Explained<'_> {
     /// The explained task, if the job is an array.
     pub(super) fn task(&self) -> Option<u32> {
         self.frame.job.is_array.then_some(self.explanation.task_index)
+    }
+
+    fn trial(&self) -> Option<&v1::Trial> {
+        view::search::trial_of_task(&self.frame.details, self.explanation.task_index)
+    }
+
+    fn is_stopped_trial(&self) -> bool {
+        self.trial().is_some_and(|trial| trial.state() == TrialState::Stopped)
+    }
+
+    /// The state of a trial that its search keeps from running, or else [`headline`].
+    fn headline(&self) -> String {
+        self.trial()
+            .filter(|trial| matches!(trial.state(), TrialState::Paused | TrialState::Stopped))
+            .map_or_else(|| headline(self.explanation), view::search::state_name)
     }
 }
 
@@ -79,8 +98,11 @@ pub(super) async fn render(
     let body = if frame.is_whole_array() {
         render_array(&explained, task_body)
     } else {
-        html! { p.lead { (headline(explanation)) } (task_body) }
+        html! { p.lead { (explained.headline()) } (task_body) }
     };
+    let is_cancelled_executor =
+        job.state() == v1::JobState::Cancelled && frame.function() == Some(FunctionJob::Executor);
+    let body = html! { (body) @if is_cancelled_executor { p.muted { (CANCELLED_EXECUTOR_NOTE) } } };
     let start_in_ms = explanation.start.as_ref().and_then(|start| start.in_ms);
     let warnings = render_warnings(&explained.prose, &sections);
     Status { warnings, body: html! { div.explanation { (body) } }, start_in_ms }
@@ -126,23 +148,19 @@ fn render_array(explained: &Explained<'_>, task_body: Markup) -> Markup {
         || job.counts.is_some_and(|counts| counts.failed > 0)
         || view::job::is_stalled(job)
         || explanation.start.is_some();
+    // The best trial of a search has its own card.
+    let result_line = view::progress::result_line(details).filter(|_| details.search.is_none());
     let task_name = format!("Task {}", explanation.task_index);
     let task_link = html::link(&job_url(job.id, /* tab_suffix */ "", explained.task()), &task_name);
     html! {
         p.lead { (summary) }
-        @if let Some(line) = view::progress::result_line(details) { p { (prose.sentence(&line)) } }
-        @if let Some(best) = details.search.as_ref().and_then(view::search::best_trial) {
-            div.row {
-                a.button href=(job_url(best.job_id, "", Some(best.task))) { "Best trial" }
-                a.button href=(job_url(best.job_id, "/outputs", Some(best.task))) { "Its outputs" }
-            }
-        }
+        @if let Some(line) = result_line { p { (prose.sentence(&line)) } }
         @if needs_attention {
-            h3 { (task_link) " · " (headline(explanation)) }
+            h3 { (task_link) " · " (explained.headline()) }
             (task_body)
         } @else if !html::is_empty(&task_body) {
             details #explained-task {
-                summary { (task_name) " · " (headline(explanation)) }
+                summary { (task_name) " · " (explained.headline()) }
                 div.explanation { (task_body) }
             }
         }
@@ -178,6 +196,14 @@ fn render_section(
     let Explained { explanation, prose, .. } = explained;
     let is_problem = matches!(topic, Topic::Hang | Topic::Straggler);
     let content = match (topic, &explanation.failure) {
+        // The cancellation with which a search stops a trial is no failure.
+        (Topic::Failure, Some(_)) if explained.is_stopped_trial() => html! {},
+        // In a map with several items per task, only the SDK saves checkpoints.
+        (Topic::Checkpoints, _)
+            if matches!(explained.frame.function(), Some(FunctionJob::Map { batch: 2.., .. })) =>
+        {
+            html! {}
+        }
         (Topic::Failure, Some(report)) => return failure::render(explained, report),
         (Topic::PendingReason, _) if explanation.outlook() == v1::Outlook::Waits => {
             waiting::render(explained, workspace)

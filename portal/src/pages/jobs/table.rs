@@ -5,6 +5,7 @@ use crate::app::AuthenticatedUser;
 use crate::html::sorting::{Column, Order, Sorting};
 use crate::html::{self, badge, selection};
 use crate::input::encode_segment;
+use crate::outcomes::Outcomes;
 use crate::quotas;
 use crate::row_details::{self, jobs::JobSummary};
 use crate::wait_reasons::{WaitReason, reason_label};
@@ -162,7 +163,6 @@ fn state_cell(job: &v1::Job) -> Markup {
 }
 
 fn status_cell(job: &v1::Job, details: &StatusDetails<'_>, now: &v1::Stamp) -> Markup {
-    let completed_fraction = completed_fraction(job, details);
     html! {
         @if job.state() == JobState::Queued { (wait_status(job, details.wait_reason)) }
         @else if view::job::is_stalled(job) { (view::job::reason_cell(job, Some(now))) }
@@ -177,9 +177,7 @@ fn status_cell(job: &v1::Job, details: &StatusDetails<'_>, now: &v1::Stamp) -> M
         @else if let Some(training) = details.training { (view::training::describe(training)) }
         @else if job.ended.is_some() { (job.cause.as_ref().map_or(text::NONE.into(), text::cause)) }
         @else { span.muted { "on " (view::job::nodes_cell(job)) } }
-        @if let (Some(fraction), JobState::Running) = (completed_fraction, job.state()) {
-            (html::meter(fraction))
-        }
+        (progress_meter(job, details).unwrap_or_default())
     }
 }
 
@@ -217,14 +215,16 @@ fn array_status(job: &v1::Job, summary: Option<&JobSummary>) -> String {
     }
 }
 
-fn completed_fraction(job: &v1::Job, details: &StatusDetails<'_>) -> Option<f64> {
+/// The progress of a running job, or of a finished array that has incomplete work.
+fn progress_meter(job: &v1::Job, details: &StatusDetails<'_>) -> Option<Markup> {
+    let is_running = job.state() == JobState::Running;
     if !job.is_array {
-        return details.metrics.and_then(|task| Some(task.step as f64 / task.total_steps? as f64));
+        let task = details.metrics.filter(|_| is_running)?;
+        return Some(html::meter(task.step as f64 / task.total_steps? as f64));
     }
-    let counts = job.counts.unwrap_or_default();
-    let finished_count = f64::from(counts.succeeded + counts.failed + counts.cancelled);
-    let item_fraction = details.array_summary.and_then(|summary| summary.item_fraction);
-    item_fraction.or(Some(finished_count / f64::from(job.task_count)))
+    let outcomes = details.array_summary?.outcomes.unwrap_or_else(|| Outcomes::of_tasks(job));
+    let is_incomplete = job.ended.is_some() && outcomes.complete() < outcomes.total;
+    (is_running || is_incomplete).then(|| outcomes.meter())
 }
 
 #[cfg(test)]

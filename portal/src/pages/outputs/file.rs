@@ -1,12 +1,13 @@
 //! The preview of a file. The file is shown as escaped text or through an `<img>` element. Its
 //! content is never inserted into the page as markup.
 
-use super::{OutputUrls, output_urls, path_card};
+use super::{OutputUrls, items, output_urls, path_card};
 use crate::error::Result;
 use crate::files::image::{self, IMAGE_BYTES_MAX, SVG_TYPE};
 use crate::files::{self, FileHead, FileQuery};
 use crate::html;
 use crate::input::with_query;
+use crate::pages::job_frame::JobFrame;
 use crate::preview::{self, Content, Format, PREVIEW_BYTES_MAX, Preview, Table};
 use maud::{Markup, html};
 use yard_client::Client;
@@ -15,6 +16,7 @@ use yard_proto::v1;
 
 pub(super) async fn render(
     client: &Client,
+    frame: &JobFrame,
     query: &FileQuery,
     location: &v1::FilePlace,
     as_text: bool,
@@ -32,7 +34,10 @@ pub(super) async fn render(
         _ if size_bytes == 0 => html::empty_state("The file is empty."),
         _ if as_text => render_preview(&preview::build(Format::Text, &bytes, size_bytes)),
         Some(_) => render_image(name, &entry, &urls),
-        None => render_preview(&preview::build(Format::of(name), &bytes, size_bytes)),
+        None => match items::render(client, frame, location).await? {
+            Some(table) => table,
+            None => render_preview(&preview::build(Format::of(name), &bytes, size_bytes)),
+        },
     };
     let is_raster_image = image_type.is_some_and(|media_type| media_type != SVG_TYPE);
     let has_formatted_view = image_type == Some(SVG_TYPE) || Format::of(name) != Format::Text;

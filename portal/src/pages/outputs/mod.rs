@@ -3,9 +3,11 @@
 //!
 //! - `overview`: the outputs of each node, batch results, and outputs at paths of the user's choice
 //! - `directory`: a listing with thumbnails; `file`: the preview of a file
+//! - `items`: the preview of the results of a map or a batch scoring job
 
 mod directory;
 mod file;
+mod items;
 mod overview;
 
 use super::job_frame::{JobFrame, job_url};
@@ -55,7 +57,7 @@ impl From<OutputsQuery> for FileQuery {
 pub(super) struct OutputUrls {
     pub(super) browse: String,
     pub(super) download: String,
-    preview: String,
+    pub(super) preview: String,
     image: String,
 }
 
@@ -88,7 +90,7 @@ pub(super) async fn page(
     let content = if query.path.is_empty() {
         overview::render(&viewer, &frame, &query).await
     } else {
-        let result = render_path(&viewer, job_id, &query, as_text).await;
+        let result = render_path(&viewer, &frame, &query, as_text).await;
         result.unwrap_or_else(|error| {
             let message = html::empty_state(&error.message_with_fix());
             path_card(job_id, &query, html! {}, message)
@@ -183,17 +185,18 @@ fn task_and_attempt_form(job: &v1::Job, query: &FileQuery) -> Markup {
 
 async fn render_path(
     viewer: &AuthenticatedUser,
-    job_id: u64,
+    frame: &JobFrame,
     query: &FileQuery,
     as_text: bool,
 ) -> Result<Markup> {
+    let job_id = frame.job.id;
     let location = query.locate(viewer, job_id).await?;
     // Put the node into all links, so that the request for each thumbnail need not find it again.
     let query = FileQuery { node: location.node.clone(), ..query.clone() };
     let client = &viewer.client;
     match files::list_if_directory(client, &location, &query.after, directory::PAGE_SIZE).await? {
         Some(listing) => Ok(directory::render(job_id, &query, &listing, &viewer.relative_url)),
-        None => file::render(client, &query, &location, as_text).await,
+        None => file::render(client, frame, &query, &location, as_text).await,
     }
 }
 

@@ -26,7 +26,7 @@ pub(super) fn filters(page_url: &str, ranking: &Ranking, query: &RunQuery) -> Ma
     let metric_options: Vec<_> =
         ranking.metric_names.iter().map(|name| (name.as_str(), name.as_str())).collect();
     let states: BTreeSet<&str> = ranking.runs.iter().map(|run| run.state.as_str()).collect();
-    html! {
+    let form = html! {
         form #filters .filters action=[page_url.split('?').next()] {
             (html::hidden_input("workspace", &query.workspace))
             @if !metric_options.is_empty() {
@@ -35,6 +35,18 @@ pub(super) fn filters(page_url: &str, ranking: &Ranking, query: &RunQuery) -> Ma
             }
             (select("State", "state", &query.state, &html::options_with_all(states)))
             button { "Apply" }
+        }
+    };
+    let is_changed = [&query.metric, &query.goal, &query.state].iter().any(|text| !text.is_empty());
+    html! {
+        details #ranking open[is_changed] {
+            summary {
+                @if ranking.metric.is_empty() { "Filter" } @else {
+                    "Ranked by " (ranking.metric)
+                    @if ranking.is_higher_better { ", highest first" } @else { ", lowest first" }
+                }
+            }
+            (form)
         }
     }
 }

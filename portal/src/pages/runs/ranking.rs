@@ -112,6 +112,7 @@ impl Ranking {
             let label = if jobs.len() > 1 { format!("{} #{selector}", job.name) } else { selector };
             runs.push(Run { job_id: job.id, task, label, state, parameters, ..Run::default() });
         }
+        use_trial_states(viewer, &mut runs).await?;
         load_latest_metrics(viewer, &mut runs).await?;
         Ok(Ranking::new(runs, None, query))
     }
@@ -146,6 +147,30 @@ impl Ranking {
         let has_best = search_with_own_ranking.is_none_or(|search| search.has_best);
         Ranking { runs, metric, metric_names, is_higher_better, has_best }
     }
+}
+
+/// Renames the states of trials: a search blocks the task of a trial that is `Paused`, and cancels
+/// that of a trial that is `Stopped`.
+async fn use_trial_states(viewer: &AuthenticatedUser, runs: &mut [Run]) -> Result<()> {
+    let may_differ =
+        |run: &Run| run.task.is_some() && matches!(run.state.as_str(), "Blocked" | "Cancelled");
+    let job_ids: BTreeSet<u64> =
+        runs.iter().filter(|run| may_differ(run)).map(|run| run.job_id).collect();
+    let mut reads = Vec::new();
+    for job_id in job_ids {
+        reads.push(viewer.client.job(v1::GetJobRequest { job_id }));
+    }
+    let jobs: Vec<_> = stream::iter(reads).buffered(CONCURRENT_JOBS_MAX).try_collect().await?;
+    let trials =
+        jobs.iter().filter_map(|job| job.search.as_ref()).flat_map(|search| &search.trials);
+    let trials: BTreeMap<_, _> =
+        trials.map(|trial| ((trial.job_id, Some(trial.task)), trial)).collect();
+    for run in runs {
+        if let Some(trial) = trials.get(&(run.job_id, run.task)) {
+            run.state = view::search::state_name(trial);
+        }
+    }
+    Ok(())
 }
 
 /// Fills in each run's latest step and metric values. Stops reading a job at its first task that is

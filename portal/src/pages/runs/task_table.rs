@@ -7,12 +7,14 @@ use crate::error::Result;
 use crate::html::{self, badge, selection};
 use crate::input::with_query;
 use crate::pages::job_frame::{JobFrame, job_url};
+use crate::python::{self, FunctionJob, map_records};
 use crate::row_details::attempts::{self, AttemptKey, AttemptSummary};
 use maud::{Markup, html};
 use std::collections::BTreeSet;
+use std::ops::Range;
 use yard_common::spec::JobSpec;
 use yard_present::{text, view};
-use yard_proto::v1::TaskState;
+use yard_proto::v1::{self, TaskState};
 
 const PARAMETER_COLUMNS_MAX: usize = 8;
 /// The maximum number of tasks that [`first_failures`] shows.
@@ -94,9 +96,12 @@ async fn table(
     let all_names: BTreeSet<&String> =
         parameters_by_row.iter().flat_map(|row| row.keys()).collect();
     let names: Vec<&String> = all_names.iter().copied().take(PARAMETER_COLUMNS_MAX).collect();
+    let map = frame.function().filter(|function| matches!(function, FunctionJob::Map { .. }));
     let header = html! {
         @if is_selectable { (selection::header_cell()) }
-        (html::header_cells(&["Task", "State", "Exit", ">Duration", "Node"]))
+        th { "Task" }
+        @if map.is_some() { th { "Items" } }
+        (html::header_cells(&["State", "Exit", ">Duration", "Node"]))
         @for name in &names { th.num { (name) } }
         th { span.unseen { "Actions" } }
     };
@@ -108,6 +113,9 @@ async fn table(
             tr id={ "task-" (task.index) } {
                 @if is_selectable { (selection::cell(&selector, &selector, &[])) }
                 td { a href=(job_url(job.id, summary_tab, Some(task.index))) { (selector) } }
+                @if let Some(items) = map.and_then(|map| map.items_of(task.index)) {
+                    td { (items_cell(job, task, items)) }
+                }
                 td { (badge(&task.state_name)) @if task.is_stalled { " " (badge("Stalled")) } }
                 td { (exit_cell(task)) }
                 (duration_and_node_cells(last_attempts.get(&task.index), frame.now().cluster_ms))
@@ -133,6 +141,17 @@ async fn table(
                 " parameters are shown. A task's page has all."
             }
         }
+    }
+}
+
+/// The items of a task of a map, which link to their results.
+fn items_cell(job: &v1::Job, task: &Task, items: Range<u64>) -> Markup {
+    let label = python::format_items(items);
+    let url = job_url(job.id, "/preview", Some(task.index));
+    html! {
+        @if task.attempt > 0 && !job.archived {
+            (html::link(&with_query(&url, &[("path", map_records::PATH)]), label))
+        } @else { (label) }
     }
 }
 

@@ -12,7 +12,7 @@ use crate::job_file::form::{FormValues, Input, InputKind, OTHER_FIELDS, SECTIONS
 use crate::job_file::schema;
 use crate::portal_terms::reword;
 use crate::sessions::new_secret;
-use crate::{queries, sign_in};
+use crate::{python, queries, sign_in};
 use axum::http::StatusCode;
 use axum::response::{IntoResponse, Response};
 use maud::{Markup, html};
@@ -22,6 +22,7 @@ use yard_present::output::Tone;
 
 /// A text area grows with its content up to this number of rows.
 const ROWS_MAX: usize = 24;
+const LIMITS: [&str; 2] = ["resources.memory", "time_limit"];
 
 pub(super) struct EditorPage {
     pub(super) query: EditorQuery,
@@ -44,7 +45,9 @@ impl EditorPage {
         let body = html! {
             // The Enter key presses a form's first button, which must submit the job.
             button form="editor" hidden {}
-            @if let Some(clone) = &self.clone { (render_clone_notes(clone, &self.query)) }
+            @if let Some(clone) = &self.clone {
+                (render_clone_notes(clone, &self.query, &user.user.name))
+            }
             div #draft .banner.warn.row hidden {
                 span.grow role="status" {}
                 button type="button" { "Discard draft" }
@@ -75,7 +78,8 @@ impl EditorPage {
                 @match &self.content {
                     Content::Yaml(text) => (render_yaml_tab(text, problems)),
                     Content::Form { values, commented_yaml } => {
-                        (FormTab { values, problems }.render(commented_yaml))
+                        @let clone = self.clone.as_ref();
+                        (FormTab { values, problems, clone }.render(commented_yaml))
                     },
                 }
                 div.row.editor-actions {
@@ -168,20 +172,26 @@ fn render_problem(Problem { code, field, message, fix, .. }: &Problem) -> Markup
     }
 }
 
-fn render_clone_notes(clone: &EditableClone, query: &EditorQuery) -> Markup {
+fn render_clone_notes(clone: &EditableClone, query: &EditorQuery, user_name: &str) -> Markup {
     let job = &clone.original;
     let is_whole_job = query.task.is_none() && !query.failed;
     html! {
         section #clone .card aria-label="About this clone" {
-            ul { @for note in &clone.notes { li { (with_inline_code(note)) } } }
+            @if let [scope, others @ ..] = &clone.notes[..] {
+                p { (with_inline_code(scope)) }
+                details open[job.owner != user_name] {
+                    summary { "Owner, code and other inherited settings" }
+                    ul { @for note in others { li { (with_inline_code(note)) } } }
+                }
+            }
             div.row {
                 a href={ "jobs/" (job.id) } { "Open job " (job.id) }
                 @if job.is_array && !is_whole_job {
                     button form="editor" name="action" value="clone_all" { "Clone all tasks" }
                 }
-                @if clone.has_failures && !query.failed {
+                @if clone.has_unfinished_work && !query.failed {
                     button form="editor" name="action" value="clone_failed" {
-                        "Clone only the failures"
+                        "Clone the unfinished work"
                     }
                 }
             }
@@ -227,6 +237,7 @@ fn render_yaml_tab(text: &str, problems: &[Problem]) -> Markup {
 struct FormTab<'a> {
     values: &'a FormValues,
     problems: &'a [Problem],
+    clone: Option<&'a EditableClone>,
 }
 
 impl FormTab<'_> {
@@ -234,9 +245,7 @@ impl FormTab<'_> {
         html! {
             input type="hidden" name="commented_yaml" value=(commented_yaml);
             @for section in &SECTIONS {
-                @let inputs = html! {
-                    div.inputs { @for input in section.inputs { (self.render_input(input)) } }
-                };
+                @let inputs = self.render_inputs(section.inputs);
                 @if section.title.is_empty() { div.card { (inputs) } } @else {
                     @let is_open =
                         section.inputs.iter().any(|input| self.has_value_or_problem(input.path));
@@ -253,6 +262,30 @@ impl FormTab<'_> {
                     @let label = "Any other job fields, as YAML";
                     @let placeholder = "";
                     (self.render_control(OTHER_FIELDS, label, placeholder, /* is_multiline */ true))
+                }
+            }
+        }
+    }
+
+    /// A clone begins with the limits that its original may have exceeded. The command of a
+    /// function's job is folded at the end.
+    fn render_inputs(&self, inputs: &[Input]) -> Markup {
+        let is_first = |input: &&Input| self.clone.is_some() && LIMITS.contains(&input.path);
+        let is_folded = |input: &&Input| {
+            input.path == "command" && self.clone.is_some_and(|clone| clone.is_function)
+        };
+        let others = inputs.iter().filter(|input| !is_first(input) && !is_folded(input));
+        html! {
+            div.inputs {
+                @for input in inputs.iter().filter(is_first).chain(others) {
+                    (self.render_input(input))
+                }
+                @for input in inputs.iter().filter(is_folded) {
+                    @let is_invalid = self.problems_at(input.path).next().is_some();
+                    details #launcher .full-row open[is_invalid] {
+                        summary { (python::LAUNCHER_TITLE) }
+                        (self.render_input(input))
+                    }
                 }
             }
         }

@@ -1,0 +1,95 @@
+//! Recognizes the jobs with which the Python SDK runs a function, and reads their values.
+//!
+//! - `pickle`: parses a pickle without running it; `repr`: prints its value
+//! - `map_records`: the file in which a task of a map stores its results
+//! - `score_lines`: the items and the results of `yard.score`
+
+pub(crate) mod map_records;
+mod pickle;
+mod repr;
+pub(crate) mod score_lines;
+
+use serde_json::Value;
+use std::ops::Range;
+
+/// The title below which a page folds the command of a function's job.
+pub(crate) const LAUNCHER_TITLE: &str = "The command with which the Python SDK starts the function";
+/// The labels in which the SDK records the state of a call begin with one of these.
+const INTERNAL_LABEL_PREFIXES: [&str; 2] = ["yard-map", "yard-score"];
+
+/// The call of the SDK that has submitted a job.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum FunctionJob {
+    /// Task N has the items from `N * batch` on.
+    Map {
+        item_count: u64,
+        batch: u64,
+    },
+    /// With `is_uploaded`, the items are in the uploaded code, and the manifest has positions.
+    Score {
+        is_uploaded: bool,
+    },
+    Search,
+    Executor,
+}
+
+impl FunctionJob {
+    /// `None` for a job that runs the user's own command.
+    pub(crate) fn of(spec_json: &str) -> Option<FunctionJob> {
+        let fields: Value = serde_json::from_str(spec_json).ok()?;
+        // The SDK's command is `/bin/sh -c SCRIPT BUNDLE INTERPRETER...`.
+        let argument = |index: usize| fields["command"][index].as_str();
+        argument(2).filter(|script| script.contains("/.yard-attached/$0"))?;
+        let label = |name: &str| fields["labels"][name].as_str();
+        match argument(3)? {
+            "map.zip" => Some(FunctionJob::Map {
+                item_count: label("yard-map-items")?.parse().ok()?,
+                batch: label("yard-map-batch")?.parse().ok()?,
+            }),
+            "score.zip" => {
+                Some(FunctionJob::Score { is_uploaded: label("yard-score") == Some("uploaded") })
+            }
+            "search.zip" => Some(FunctionJob::Search),
+            "executor.zip" => Some(FunctionJob::Executor),
+            _ => None,
+        }
+    }
+
+    /// The name of the call in Python.
+    pub(crate) fn call_name(self) -> &'static str {
+        match self {
+            FunctionJob::Map { .. } => "yard.map",
+            FunctionJob::Score { .. } => "yard.score",
+            FunctionJob::Search => "yard.search",
+            FunctionJob::Executor => "yard.Executor",
+        }
+    }
+
+    /// The positions of the items of a task of a map; `None` for other jobs.
+    pub(crate) fn items_of(self, task: u32) -> Option<Range<u64>> {
+        let FunctionJob::Map { item_count, batch } = self else { return None };
+        let first = batch.saturating_mul(task.into()).min(item_count);
+        Some(first..first.saturating_add(batch).min(item_count))
+    }
+}
+
+pub(crate) fn is_internal_label(name: &str) -> bool {
+    INTERNAL_LABEL_PREFIXES.iter().any(|prefix| name.starts_with(prefix))
+}
+
+/// An item as the SDK's messages name it.
+pub(crate) fn format_item(position: u64) -> String {
+    format!("items[{position}]")
+}
+
+/// Items as Python selects them: `items[7]` or `items[6:9]`.
+pub(crate) fn format_items(Range { start, end }: Range<u64>) -> String {
+    if end.saturating_sub(start) == 1 {
+        format_item(start)
+    } else {
+        format!("items[{start}:{end}]")
+    }
+}
+
+#[cfg(test)]
+mod tests;
