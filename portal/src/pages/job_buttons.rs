@@ -30,8 +30,7 @@ impl Permissions {
         let JobFrame { job, details, .. } = frame;
         let may_submit = viewer.has_role(Role::User, &job.workspace);
         let is_owner = job.owner == viewer.user.name;
-        // The workers of an executor get their calls from the program that has submitted them.
-        let may_clone = may_submit && frame.function() != Some(FunctionJob::Executor);
+        let may_clone = may_submit && !frame.function().is_some_and(FunctionJob::needs_its_caller);
         Permissions {
             may_clone,
             may_rerun: job.ended.is_some() && may_clone && (is_owner || details.code.is_none()),

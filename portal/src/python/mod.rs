@@ -31,6 +31,8 @@ pub(crate) enum FunctionJob {
     },
     Search,
     Executor,
+    /// A short job that a call submits for itself, for example to count the rows of a table.
+    Helper,
 }
 
 impl FunctionJob {
@@ -47,11 +49,11 @@ impl FunctionJob {
                 batch: label("yard-map-batch")?.parse().ok()?,
             }),
             "score.zip" => {
-                Some(FunctionJob::Score { is_uploaded: label("yard-score") == Some("uploaded") })
+                Some(FunctionJob::Score { is_uploaded: label("yard-score") != Some("remote") })
             }
             "search.zip" => Some(FunctionJob::Search),
             "executor.zip" => Some(FunctionJob::Executor),
-            _ => None,
+            _ => Some(FunctionJob::Helper),
         }
     }
 
@@ -62,7 +64,13 @@ impl FunctionJob {
             FunctionJob::Score { .. } => "yard.score",
             FunctionJob::Search => "yard.search",
             FunctionJob::Executor => "yard.Executor",
+            FunctionJob::Helper => "yardwork",
         }
+    }
+
+    /// Whether the job is of use only to the running program that has submitted it.
+    pub(crate) fn needs_its_caller(self) -> bool {
+        matches!(self, FunctionJob::Executor | FunctionJob::Helper)
     }
 
     /// The positions of the items of a task of a map; `None` for other jobs.
