@@ -31,6 +31,21 @@ def test_job_actions(page):
     yard("cancel last")
 
 
+def test_the_hint_of_a_failure_opens_a_rerun_with_more_time(page, ui):
+    job = submit("too-slow", "sleep 600", time_limit="1s", retry="none")
+    page.goto(f"jobs/{job}")
+    page.get_by_role("button", name="rerun with 2s").click()
+    expect(page.get_by_label("Time limit per attempt")).to_have_value("2s")
+    page.get_by_label("Memory per node (now 256MiB)").fill("300MiB")
+    with page.expect_navigation():
+        page.get_by_role("button", name=f"Rerun job {job}").click()
+    spec = shown("show last")["spec"]
+    yard("cancel last")
+    assert (spec["time_limit"], spec["resources"]["memory"]) == ("2s", "300MiB")
+    error = ui(f"jobs/{job}/rerun", {"memory": "much"}, 400)
+    assert error["problems"][0]["field"] == "resources.memory" and "--" not in error["message"]
+
+
 def test_the_keyboard_alone_finds_and_cancels_a_job(page):
     def press_on(text):
         for _ in range(60):

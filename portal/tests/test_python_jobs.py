@@ -14,7 +14,7 @@ pytestmark = pytest.mark.slow
 
 PHONE = {"width": 390, "height": 700}
 WRAPPER = "lacks its function"
-PRELUDE = """import contextlib, numpy, yardwork as yard
+PRELUDE = """import contextlib, os, numpy, yardwork as yard
 small = {"cpus": 0.1, "memory": "128MiB", "pool": "default"}
 """
 
@@ -39,6 +39,16 @@ def expect_no_internals(page):
     )
 
 
+def rerun_with_more_memory(page, job):
+    page.goto(f"jobs/{job}")
+    page.get_by_role("button", name="Rerun", exact=True).click()
+    page.get_by_label("Memory per node").fill("512MiB")
+    with page.expect_navigation():
+        page.get_by_role("button", name=f"Rerun job {job}").click()
+    expect(page.locator("#title .badge")).to_have_text("Succeeded")
+    return page.url.rsplit("/", 1)[1]
+
+
 def test_a_map_shows_its_results_and_continues_with_more_memory(page):
     job = submit_function("""
 def square(x):
@@ -58,12 +68,7 @@ with contextlib.suppress(yard.JobFailedError):
         page.goto(address)
         expect(page.get_by_text(WRAPPER)).to_be_hidden()
 
-    page.goto(f"jobs/{job}")
-    page.get_by_role("button", name="Rerun", exact=True).click()
-    page.get_by_label("Memory per node").fill("512MiB")
-    with page.expect_navigation():
-        page.get_by_role("button", name=f"Rerun job {job}").click()
-    retry = page.url.rsplit("/", 1)[1]
+    retry = rerun_with_more_memory(page, job)
     squares = python(f"print([int(row['square']) for row in yard.job({retry}).result()])")
     assert squares == str([x * x for x in range(10)])
     assert shown(f"show {retry}")["task_count"] == 3
@@ -84,6 +89,27 @@ yard.score(invert, [4, 2, 0], workers=1, batch={"size": 1, "retries": 0}, **smal
         page.locator(card).get_by_role("link", name="Show more").click()
         expect(page.locator("#preview")).to_contain_text(text)
         expect_no_internals(page)
+
+
+def test_a_score_and_a_search_continue_with_more_memory(page):
+    function = """
+def job_id(x):
+    b"x" * (200 << 20 if x == 2 else 0)
+    return int(os.environ["YARD_JOB_ID"])
+"""
+    job = submit_function(f"""{function}
+batch = dict(size=1, retries=0)
+yard.score(lambda xs: list(map(job_id, xs)), [1, 2, 3], workers=1, batch=batch, **small)
+""")
+    retry = rerun_with_more_memory(page, job)
+    assert python(f"print(list(yard.job({retry}).result()))") == f"[{job}, {retry}, {job}]"
+
+    job = submit_function(f"""{function}
+yard.search(job_id, dict(x=[1, 2, 3]), metric="id", goal="max", **small).wait(check=False)
+""")
+    retry = rerun_with_more_memory(page, job)
+    assert shown(f"show {retry}")["task_count"] == 1
+    expect(page.locator("#best-trial")).to_contain_text(f"id, highest{retry}x2")
 
 
 def test_a_search_opens_with_its_winner_and_a_trial_has_one_state(page):
