@@ -12,6 +12,7 @@ use yard_common::spec::time::DurationMs;
 use yard_present::output::Tone;
 use yard_present::view::{managed_pool, state, vm};
 use yard_proto::v1;
+use yard_sdk::JobFields;
 use yard_sdk::remove::JobToRemove;
 use yard_sdk::retry::{self, RetryOptions};
 
@@ -155,9 +156,13 @@ pub(crate) async fn resume_job(
 #[serde(default, deny_unknown_fields)]
 #[schemars(rename = "Rerun")]
 pub(crate) struct RerunBody {
-    /// Runs only the tasks that failed.
+    /// Runs only the unfinished tasks, trials or batch items: those that failed or were canceled.
     #[serde(rename = "failed")]
     only_failed: bool,
+    /// A new amount of memory per node, such as `8GiB`.
+    memory: Option<String>,
+    /// A new time limit per attempt, such as `12h`.
+    time_limit: Option<String>,
     /// Any unique text. Repeating a request with the same `request_id` returns the same jobs.
     request_id: Option<String>,
 }
@@ -168,8 +173,16 @@ pub(crate) async fn rerun_job(
     body: RerunBody,
 ) -> Result<Outcome> {
     let mut new_jobs = Vec::new();
-    let options =
-        RetryOptions { job: job_id.to_string(), failed: body.only_failed, ..Default::default() };
+    let options = RetryOptions {
+        job: job_id.to_string(),
+        failed: body.only_failed,
+        fields: JobFields {
+            memory: body.memory,
+            time_limit: body.time_limit,
+            ..Default::default()
+        },
+        ..Default::default()
+    };
     let request_id = body.request_id.as_deref();
     let add_job = |new_job| new_jobs.push(new_job);
     let result = retry::retry_with_request_id(&caller, &options, request_id, add_job).await;

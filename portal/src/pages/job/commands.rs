@@ -33,13 +33,15 @@ pub(super) fn dialog_values<'a>(
 ) -> Option<DialogValues<'a>> {
     let mut words = command.split(' ').skip(1);
     words.next().filter(|word| *word == subcommand)?;
+    // A hint may have a placeholder, such as `SIZE`.
+    let is_amount = |word: &&str| word.starts_with(|c: char| c.is_ascii_digit());
     let mut values = DialogValues::default();
     while let Some(word) = words.next() {
         match word {
             // The dialog selects the unfinished work by default.
             "--failed" => {}
-            "--memory" => values.memory = Some(words.next()?),
-            "--time-limit" => values.time_limit = Some(words.next()?),
+            "--memory" => values.memory = Some(words.next()?).filter(is_amount),
+            "--time-limit" => values.time_limit = Some(words.next()?).filter(is_amount),
             _ if word.parse() == Ok(job_id) => {}
             _ => return None,
         }
