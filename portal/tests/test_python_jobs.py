@@ -13,7 +13,7 @@ from support import HERE, YARD, shown
 pytestmark = pytest.mark.slow
 
 PHONE = {"width": 390, "height": 700}
-WRAPPER = "lacks its function"
+WRAPPER = "yard-attached"
 PRELUDE = """import contextlib, os, numpy, yardwork as yard
 small = {"cpus": 0.1, "memory": "128MiB", "pool": "default"}
 """
@@ -35,7 +35,7 @@ def submit_function(code):
 
 def expect_no_internals(page):
     assert not re.search(
-        rf"{WRAPPER}|yard-map|yard-score|\$pickle|gA[SW]V", page.inner_text("main")
+        rf"{WRAPPER}|yard-(map|score|exec)|\$(pickle|float)", page.inner_text("main")
     )
 
 

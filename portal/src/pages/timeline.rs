@@ -5,7 +5,7 @@ use super::job_frame::{JobFrame, job_url};
 use crate::html::{self, format_percent};
 use crate::input::with_query;
 use maud::{Markup, html};
-use yard_present::text;
+use yard_present::{text, view};
 use yard_proto::v1;
 
 const PHASES: [&str; 3] = ["waiting", "preparing", "running"];
@@ -60,7 +60,7 @@ pub(super) fn render(frame: &JobFrame, attempts: &[v1::Attempt]) -> Markup {
                 @for (start, end) in phase_bounds() {
                     td.num { (text::precise_duration(end.saturating_sub(*start))) }
                 }
-                td { (attempt.cause.as_ref().map_or(state, text::cause)) }
+                td { (attempt.cause.as_ref().map_or(state, |it| cause_text(frame, it))) }
             }
         }
     };
@@ -100,7 +100,7 @@ pub(super) fn render_ranks(frame: &JobFrame, attempt: &v1::Attempt) -> Markup {
                 }
                 @if has_node_details {
                     td {
-                        @if let Some(exit) = &assignment.exit { (text::cause(exit)) }
+                        @if let Some(exit) = &assignment.exit { (cause_text(frame, exit)) }
                         @else if assignment.silent_cluster_ms.is_some() { (html::badge("Stalled")) }
                         @else { (html::badge(&text::assignment_state(assignment.state))) }
                     }
@@ -127,6 +127,15 @@ pub(super) fn render_ranks(frame: &JobFrame, attempt: &v1::Attempt) -> Markup {
         }
         @if !attempt.spares.is_empty() { p.muted { "Spare nodes: " (attempt.spares.join(", ")) } }
     }
+}
+
+/// A search stops a trial by canceling its task. The page has one name for that.
+fn cause_text(frame: &JobFrame, cause: &v1::ExitCause) -> String {
+    let trial = frame.task.and_then(|task| view::search::trial_of_task(&frame.details, task));
+    trial
+        .filter(|trial| trial.state() == v1::TrialState::Stopped)
+        .filter(|_| cause.kind() == v1::ExitKind::Cancelled)
+        .map_or_else(|| text::cause(cause), view::search::state_name)
 }
 
 /// The GPUs of an assignment, in ten-thousandths. The record of a finished attempt does not list

@@ -15,7 +15,8 @@ use std::ops::Range;
 /// The title below which a page folds the command of a function's job.
 pub(crate) const LAUNCHER_TITLE: &str = "The command with which the Python SDK starts the function";
 /// The labels in which the SDK records the state of a call begin with one of these.
-const INTERNAL_LABEL_PREFIXES: [&str; 2] = ["yard-map", "yard-score"];
+const INTERNAL_LABEL_PREFIXES: [&str; 4] =
+    ["yard-map", "yard-score", "yard-search", "yard-executor"];
 
 /// The call of the SDK that has submitted a job.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -39,11 +40,16 @@ impl FunctionJob {
     /// `None` for a job that runs the user's own command.
     pub(crate) fn of(spec_json: &str) -> Option<FunctionJob> {
         let fields: Value = serde_json::from_str(spec_json).ok()?;
-        // The SDK's command is `/bin/sh -c SCRIPT BUNDLE INTERPRETER...`.
+        // The SDK's command is `/bin/sh -c SCRIPT`, and the script runs an attached bundle.
         let argument = |index: usize| fields["command"][index].as_str();
-        argument(2).filter(|script| script.contains("/.yard-attached/$0"))?;
+        let (_, rest) = argument(2)?.rsplit_once("\"$YARD_CODE_DIR/.yard-attached/")?;
+        let bundle = match rest.split('"').next()? {
+            // Earlier versions pass the name as an argument.
+            "$0" => argument(3)?,
+            name => name,
+        };
         let label = |name: &str| fields["labels"][name].as_str();
-        match argument(3)? {
+        match bundle {
             "map.zip" => Some(FunctionJob::Map {
                 item_count: label("yard-map-items")?.parse().ok()?,
                 batch: label("yard-map-batch")?.parse().ok()?,
@@ -53,7 +59,8 @@ impl FunctionJob {
             }
             "search.zip" => Some(FunctionJob::Search),
             "executor.zip" => Some(FunctionJob::Executor),
-            _ => Some(FunctionJob::Helper),
+            "survey.zip" | "collector.zip" => Some(FunctionJob::Helper),
+            _ => None,
         }
     }
 

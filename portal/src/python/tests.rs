@@ -104,6 +104,8 @@ fn only_the_command_of_the_sdk_makes_a_function_job() {
     };
     assert_eq!(job("unzip $0"), None);
     let map = job(r#"exec "$1" "$YARD_CODE_DIR/.yard-attached/$0""#).unwrap();
+    assert_eq!(job(r#"exec python3 "$YARD_CODE_DIR/.yard-attached/map.zip""#), Some(map));
+    assert_eq!(job(r#"exec python3 "$YARD_CODE_DIR/.yard-attached/own.zip""#), None);
     let items = [2, 13].map(|task| format_items(map.items_of(task).unwrap()));
     assert_eq!(items, ["items[6:9]", "items[39]"]);
 }
