@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+import pytest
 from playwright.sync_api import expect
 from support import shown, submit, yard
 
@@ -31,6 +32,7 @@ def test_job_actions(page):
     yard("cancel last")
 
 
+@pytest.mark.slow
 def test_the_hint_of_a_failure_opens_a_rerun_with_more_time(page, ui):
     job = submit("too-slow", "sleep 600", time_limit="1s", retry="none")
     page.goto(f"jobs/{job}")
@@ -40,7 +42,6 @@ def test_the_hint_of_a_failure_opens_a_rerun_with_more_time(page, ui):
     with page.expect_navigation():
         page.get_by_role("button", name=f"Rerun job {job}").click()
     spec = shown("show last")["spec"]
-    yard("cancel last")
     assert (spec["time_limit"], spec["resources"]["memory"]) == ("2s", "300MiB")
     error = ui(f"jobs/{job}/rerun", {"memory": "much"}, 400)
     assert error["problems"][0]["field"] == "resources.memory" and "--" not in error["message"]

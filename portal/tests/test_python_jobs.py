@@ -22,8 +22,7 @@ small = {"cpus": 0.1, "memory": "128MiB", "pool": "default"}
 def python(code):
     """Runs a program that uses the SDK of this repository, and returns what it prints."""
     path = f"{Path(YARD).parent}:{os.environ['PATH']}"
-    source = os.environ.get("SDK_SOURCE", HERE.parents[1] / "python/src")
-    environment = os.environ | {"PYTHONPATH": str(source), "PATH": path, "YARD_BIN": YARD}
+    environment = os.environ | {"PYTHONPATH": str(HERE.parents[1] / "python/src"), "PATH": path}
     command = [sys.executable, "-c", PRELUDE + code]
     return subprocess.check_output(command, env=environment, text=True, timeout=300).strip()
 
