@@ -122,6 +122,24 @@ def test_a_function_that_builds_a_dataframe_from_rows(name):
         check(scores, local(pd.DataFrame(FRAME.to_dict("records"))), batch)
 
 
+@pytest.mark.parametrize("shape", [lambda f: f.y, lambda f: pd.DataFrame({"z": f.y})])
+def test_sort_index_does_not_restore_the_order_of_repeated_labels(shape):
+    frame = FRAME.set_axis(np.arange(COUNT) // 4)
+    for batch in BATCHES:
+        scores = local_score.score(
+            lambda f: shape(f.sort_values("x").sort_index()), frame, columns=True, batch=batch
+        )
+        check(scores, shape(frame), batch)
+
+
+def test_a_function_that_uses_repeated_labels_keeps_its_batches():
+    def share(frame):
+        return frame.y / frame.groupby(level=0).y.transform("sum")
+
+    frame = FRAME.set_axis(np.arange(COUNT) // 4)
+    check(local_score.score(share, frame, columns=True, batch=4), share(frame), 4)
+
+
 @pytest.mark.parametrize("name", OF_NUMBERS)
 def test_a_function_of_a_list(name):
     function, local = OF_NUMBERS[name]

@@ -11,7 +11,7 @@ from contextlib import suppress
 from dataclasses import dataclass
 from typing import Any
 
-from ._rows import is_frame, is_instance, is_pandas
+from ._rows import is_frame, is_instance, is_pandas, rows
 
 # Where a table is in the return value: the name of a column in a dict, or nothing.
 Key = tuple[Any, ...]
@@ -35,33 +35,39 @@ class Checks:
         """Whether the item `row` alone gets `label`. Otherwise the index is another table's."""
         if ("labels", key) not in self.passed:
             with suppress(Exception):
-                if self._labels(key, slice(row, row + 1), False) == [label]:
+                if list(self._table(key, slice(row, row + 1), False).index) == [label]:
                     self.passed.add(("labels", key))
         return ("labels", key) in self.passed
 
-    def keeps_order(self, key: Key, count: int) -> bool:
-        """Whether rows keep their order, which an index with repeated labels does not show."""
+    def keeps_order(self, key: Key, values: Any) -> bool:
+        """Whether `values` are in order, which an index with repeated labels does not show."""
+        count = len(values)
         if ("order", key) not in self.passed:
             # A function that needs its own index is trusted, as pandas would trust it.
             with suppress(Exception):
-                if self._labels(key, slice(None), True) != list(range(count)):
+                numbered = self._table(key, slice(None), True)
+                if list(numbered.index) != list(range(count)):
+                    return False
+                # `sort_index` restores the order of numbered rows, but not of those with one label.
+                if _is_reordered(list(map(repr, rows(values))), list(map(repr, rows(numbered)))):
                     return False
             if count >= _CONVINCING_ROW_COUNT:
                 self.passed.add(("order", key))
         return True
 
-    def _labels(self, key: Key, rows: slice, resets_index: bool) -> list[Any]:
-        returned = self.call(rows, resets_index)
-        return list((returned[key[0]] if key else returned).index)
+    def _table(self, key: Key, part: slice, resets_index: bool) -> Any:
+        returned = self.call(part, resets_index)
+        return returned[key[0]] if key else returned
 
 
 def find_order(values: Any, items: Any, key: Key, checks: Checks) -> Order:
     """`values` is a pandas or Polars object with as many rows as there are `items`."""
-    order = _order_by_index(values.index, items, key, checks) if is_pandas(values) else range(0)
+    order = _order_by_index(values, items, key, checks) if is_pandas(values) else range(0)
     return None if isinstance(order, range) and _has_reordered_column(values, items) else order
 
 
-def _order_by_index(index: Any, items: Any, key: Key, checks: Checks) -> Order:
+def _order_by_index(values: Any, items: Any, key: Key, checks: Checks) -> Order:
+    index = values.index
     positions, names = range(len(items)), list(index.names)
     is_new = is_instance(index, "pandas", "RangeIndex") and (index.start, index.step) == (0, 1)
     if is_new and names == [None]:
@@ -71,7 +77,7 @@ def _order_by_index(index: Any, items: Any, key: Key, checks: Checks) -> Order:
         keys = [_column(items, name) for name in names]
         own = keys[0] if len(keys) == 1 else list(zip(*keys, strict=True))
     elif is_pandas(items) and index.equals(items.index):
-        return positions if index.is_unique or checks.keeps_order(key, len(items)) else None
+        return positions if index.is_unique or checks.keeps_order(key, values) else None
     else:
         own = list(items.index) if is_pandas(items) else [] if is_frame(items) else items
     labels = list(index)
@@ -111,9 +117,13 @@ def _has_reordered_column(values: Any, items: Any) -> bool:
     for name in [name for name in names if name in values.columns]:
         found, given = list(values[name]), _column(items, name)
         with suppress(TypeError, ValueError, RuntimeError):
-            if found != given and Counter(found) == Counter(given):
+            if _is_reordered(found, given):
                 return True
     return False
+
+
+def _is_reordered(found: list[Any], given: list[Any]) -> bool:
+    return found != given and Counter(found) == Counter(given)
 
 
 def _names(items: Any) -> list[Any]:

@@ -68,7 +68,7 @@ def _one_per_item(values: Any, items: Any, key: Key, checks: Checks) -> Any:
         warn_once(
             "the function returned rows that cannot be matched to its items, so batches were split "
             "until they could, which is slow\n  fix: restore the order of the items, as with "
-            ".sort_index(), or call .reset_index(drop=True) if the order is right"
+            ".sort_index() on a unique index, or call .reset_index(drop=True) if the order is right"
         )
         raise ValueError(f"the rows of {label} cannot be matched to the items")
     return results
