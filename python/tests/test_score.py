@@ -12,6 +12,7 @@ import sys
 import zlib
 from pathlib import Path
 
+import local_score
 import numpy as np
 import pandas as pd
 import pyarrow as pa
@@ -67,6 +68,14 @@ def test_the_results_of_an_earlier_release_can_be_read():
     scores, _ = _results.read(1, Path("results.jsonl"), is_remote=False)
     assert (scores[0], scores.errors) == ((1, 2), {1: "OSError: bad"})
     assert scores.paths == ["a.jpg", "b.jpg"]
+
+
+def test_an_earlier_release_finds_the_index():
+    items = pd.Series([1, 2, 3], index=[2, 0, 1])
+    with local_score.worker_side(items, None, None, 2, True) as (_, _, entries, _):
+        # This is how 0.20.3 reads it. Without an index, `to_pandas` would number the rows.
+        text = "".join(entry[1] for entry in entries if isinstance(entry, list))
+    assert text and list(pickle.loads(zlib.decompress(base64.b64decode(text)))) == [2, 0, 1]
 
 
 def test_a_class_is_created_once_and_cannot_disturb_the_protocol():

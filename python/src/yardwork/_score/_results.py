@@ -20,7 +20,6 @@ from . import _values
 from ._collector import MISSING
 from ._job import ROWS_LABEL, SCORE_LABEL
 from ._scores import FailedItem, Scores
-from ._upload import INDEX_KEY
 
 _BLOCK_BYTES = 1 << 18
 _FIRST_NUMBER = re.compile(rb'[^\n]*"result":\{"\$((?:float|u?int)\d+)":-?\d')
@@ -86,7 +85,7 @@ def read(job_id: int, path: Path, *, is_remote: bool) -> tuple[Scores, dict[int,
                     result = row["result"]
                     scores.append(_decode(job_id, len(scores), result) if has_tags else result)
             listed = (row["item"] for row in rows)
-            items += listed if is_remote else filter(None, map(_index_part, listed))
+            items += listed if is_remote else (it[1] for it in listed if type(it) is list)
     if is_remote:
         # The caller has never seen these items, so paths and lines label their results.
         scores._index = items if all(isinstance(item, str) for item in items) else None
@@ -113,21 +112,13 @@ def _numpy_numbers(block: bytes) -> Any:
     Most models return that, and this is several times as fast as parsing each line.
     """
     first = _FIRST_NUMBER.match(block)
-    if not first or INDEX_KEY.encode() in block:
+    if not first or b'"item":[' in block:
         return None
     texts = re.findall(rb'"result":\{"\$' + first[1] + rb'":([-+.e\d]+)\}\}\n', block)
     if len(texts) != block.count(b"\n"):
         return None
     numbers = list(map(float if first[1].startswith(b"f") else int, texts))
     return importlib.import_module("numpy").array(numbers, first[1].decode())
-
-
-def _index_part(item: Any) -> str | None:
-    """Jobs of 0.20.3 and earlier have the part in a list, after the position."""
-    if type(item) is int:
-        return None
-    part: str | None = item[1] if isinstance(item, list) else item.get(INDEX_KEY)
-    return part
 
 
 def _decode(job_id: int, position: int, result: Any) -> Any:

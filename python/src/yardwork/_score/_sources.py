@@ -43,7 +43,7 @@ class Source:
             _loader.seed(zlib.crc32(json.dumps(entries).encode()))
             yield [select(entry, settings["column"]) for entry in entries]
             return
-        positions = [entry if type(entry) is int else entry["row"] for entry in entries]
+        positions = list(map(_position, entries))
         pieces = list(self._read(positions))
         _loader.seed(positions[0])
         if settings["kind"] == "frames":
@@ -119,6 +119,11 @@ class _Cursor:
                 self._kept.append((first, piece))
                 return first, piece
         raise OSError(f"the table has lost row {position} since its rows were counted")
+
+
+def _position(entry: Any) -> int:
+    """`_upload.Upload.write_manifest` writes the entries."""
+    return entry if type(entry) is int else int(entry["row" if type(entry) is dict else 0])
 
 
 def _runs(positions: list[int]) -> list[list[int]]:

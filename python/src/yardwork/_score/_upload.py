@@ -20,7 +20,6 @@ from ._values import preview
 
 # The limit of docs/reference/batch-scoring.md.
 ITEMS_MAX = 10_000_000
-INDEX_KEY = "$index"
 _PREVIEWS_MAX = 10_000
 # A line of a manifest has at most 1 MiB.
 _INDEX_PIECE_LENGTH = 1_000_000
@@ -97,20 +96,21 @@ class Upload:
         """A line per item with its position. The first items also show their values.
 
         The last ones carry the pieces of the pickled index. That puts it into the results, which
-        the cluster may keep longer than the upload.
+        the cluster may keep longer than the upload. They are lists, in which 0.20.3 finds it too.
         """
-        extras: dict[int, dict[str, Any]] = {}
+        values = []
         # The values are only for people, so they never take the space that the items need.
         if other_bytes < _bundle.BYTES_MAX * 3 // 4:
-            extras = {row: {"value": value} for row, value in enumerate(self.previews)}
+            values = self.previews
+        entries: dict[int, Any] = {row: {"row": row, "value": it} for row, it in enumerate(values)}
         parts = _index_parts(self.index, self.count)
         for row, part in enumerate(parts, self.count - len(parts)):
-            extras.setdefault(row, {})[INDEX_KEY] = part
+            entries[row] = [row, part, *values[row : row + 1]]
         with path.open("w") as file:
             for first in range(0, self.count, _LINES_PER_WRITE):
                 lines = list(map(str, range(first, min(first + _LINES_PER_WRITE, self.count))))
-                for row in [row for row in extras if 0 <= row - first < len(lines)]:
-                    lines[row - first] = json.dumps({"row": row, **extras.pop(row)})
+                for row in [row for row in entries if 0 <= row - first < len(lines)]:
+                    lines[row - first] = json.dumps(entries.pop(row))
                 file.write("\n".join(lines) + "\n")
 
     def _note(self, piece: Any) -> None:
