@@ -22,6 +22,25 @@ ITEMS = [Item(number) for number in range(4)]
 def invert(item):
     return ITEMS and {}
 """
+SCRIPT = """
+import collections, dataclasses, enum, sys, yardwork
+Row = collections.namedtuple("Row", "other")
+class Kind(enum.Enum):
+    CAT = 1
+    DOG = 2
+@dataclasses.dataclass
+class Item:
+    kind: Kind
+    def value(self):
+        return {}
+def describe(row):
+    return row.item.kind == Kind.DOG, row.item.value()
+if sys.argv[1:]:
+    print(yardwork.job("last").retry(describe).result())
+else:
+    rows = map(collections.namedtuple("Row", "item"), map(Item, Kind))
+    yardwork.map(describe, rows, batch=2)
+"""
 
 
 def test_an_array_is_retried_with_other_fields_and_another_command(capsys):
@@ -48,6 +67,13 @@ def test_a_corrected_function_gets_the_missing_items_of_a_map_as_they_were_submi
     assert "ZeroDivisionError" in run(f"{sys.executable} -B first.py", code=1)
     # This process cannot import the module.
     assert yard.job("last").retry(lambda item: item.scaled()).result() == [-3, -6, 20, 30]
+
+
+def test_the_items_of_a_retry_get_the_classes_of_the_corrected_script(run):
+    Path("script.py").write_text(SCRIPT.format("1 / (self.kind.value - 2)"))
+    assert "ZeroDivisionError" in run(f"{sys.executable} script.py", code=1)
+    Path("script.py").write_text(SCRIPT.format("'corrected'"))
+    assert "[(False, -1.0), (True, 'corrected')]" in run(f"{sys.executable} script.py retry")
 
 
 @pytest.mark.slow
@@ -93,6 +119,24 @@ def test_a_corrected_function_runs_only_the_failed_trials():
     retry = search.retry(lambda params: params["x"] + 9, memory="200MiB").wait()
     assert [(row["x"], row["value"]) for row in retry.results()] == [(0, 9), (2, 3)]
     assert retry.best.params == {"x": 0}
+    with pytest.raises(yard.Error, match=f"job {retry} has no failed trials"):
+        search.retry()
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("has_function", [True, False])
+def test_a_second_retry_of_a_search_keeps_the_results_of_the_first(has_function):
+    def objective(x):
+        assert x <= int(os.environ["LIMIT"])
+        return int(os.environ["LIMIT"])
+
+    command = "test $YARD_PARAM_X -le $LIMIT && yard report value=$LIMIT"
+    work, space = objective if has_function else command, {"x": [1, 2, 3]}
+    fields = {"env": {"LIMIT": "1"}, **({} if has_function else {"workdir": "/"})}
+    search = yard.search(work, space, metric="value", goal="max", **fields).wait()
+    search.retry(env={"LIMIT": "2"}).wait()
+    rows = search.retry(env={"LIMIT": "3"}).wait().results()
+    assert [(row["x"], row["value"]) for row in rows] == [(3, 3), (2, 2), (1, 1)]
 
 
 def test_a_function_is_not_packed_for_another_version_of_the_sdk():

@@ -222,7 +222,8 @@ class Search(Job):
     def retry(self, function: Any = None, **fields: Any) -> Search:
         """Submits a search for the trials without a result. It keeps the results of this one.
 
-        `function` is a corrected function or command. Keyword arguments replace job fields.
+        `function` is a corrected function or command. Keyword arguments replace job fields. If
+        the search has been retried, this continues its newest job, or returns it while it runs.
         """
         from ._search._submit import retry_search
 

@@ -72,6 +72,7 @@ def write(
     for warning in packed.warnings:
         print(warning, file=sys.stderr)
     facts = {**packed.facts, "id": uuid.uuid4().hex, "seeds": _random.draw_seeds()}
+    facts["classes"] = _pickles.sent_classes()
     scratch = path.with_suffix(".pyc")
     with zipfile.ZipFile(path, "w", strict_timestamps=False) as bundle:
         main = f"from {_PACKAGE}._function._loader import start\nstart({worker!r})\n"

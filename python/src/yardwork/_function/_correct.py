@@ -12,8 +12,8 @@ from pathlib import Path
 from typing import Any
 
 from .._errors import InvalidError
-from . import _bundle
-from ._loader import ORIGINAL_STATE
+from . import _bundle, _pickles
+from ._loader import NEWER_CLASSES, ORIGINAL_STATE
 
 
 def read_settings(path: Path) -> dict[str, Any]:
@@ -30,10 +30,12 @@ def replace_objects(path: Path, objects: Mapping[str, object]) -> None:
         zipfile.ZipFile(path, "w", strict_timestamps=False) as new,
     ):
         _check_versions(old)
-        packed = _bundle.pack(objects, {})
+        facts = json.loads(old.read("facts"))
+        classes = _current_classes(old, facts["classes"], {*objects, NEWER_CLASSES})
+        labels = {NEWER_CLASSES: "the classes of the items"}
+        packed = _bundle.pack({**objects, NEWER_CLASSES: classes}, labels)
         for warning in packed.warnings:
             print(warning, file=sys.stderr)
-        facts = json.loads(old.read("facts"))
         lines = {**facts["lines"], **packed.facts["lines"]}
         facts.update(packed.facts, id=uuid.uuid4().hex, lines=lines)
         new.writestr("facts", json.dumps(facts))
@@ -51,6 +53,23 @@ def replace_objects(path: Path, objects: Mapping[str, object]) -> None:
             with old.open(sources[name]) as reader, new.open(name, "w") as writer:
                 shutil.copyfileobj(reader, writer)
     original.unlink()
+
+
+def _current_classes(
+    bundle: zipfile.ZipFile, sent: Mapping[str, list[str]], replaced: set[str]
+) -> dict[str, type]:
+    """This process's version of each class that the kept objects have by value, by its id.
+
+    Otherwise an item would have the old methods, and `item.kind == Kind.A` would always be false.
+    """
+    used: set[str] = set()
+    for path in bundle.namelist() if sent else []:
+        directory, _, name = path.partition("/")
+        if directory == "objects" and name not in replaced:
+            data = bundle.read(path)
+            used.update(key for key in sent.keys() - used if key.encode() in data)
+    found = {key: _pickles.current_class(key, *sent[key]) for key in sorted(used)}
+    return {key: kind for key, kind in found.items() if kind is not None}
 
 
 def _check_versions(bundle: zipfile.ZipFile) -> None:

@@ -28,6 +28,8 @@ if TYPE_CHECKING:
 _PATH = __file__.rsplit("/", 3)[0]
 # In a bundle whose function was replaced: the state with which the other objects were packed.
 ORIGINAL_STATE = "original-state"
+# In such a bundle: the object with the classes that replace those of the other objects.
+NEWER_CLASSES = "newer-classes"
 # `yard retry --code` attaches this file.
 NEWER_CODE_MARKER = "code-is-newer"
 _NOTES_MAX = 20
@@ -59,10 +61,11 @@ def load(name: str) -> Any:
 
     # The original values come first, so that those of the new function replace them.
     original, restorer = _original_restorer(), _restorer()
-    if original and name != "function":
+    is_newer = name in ("function", NEWER_CLASSES)
+    if original and not is_newer:
         restorer = original
-    data = _read(f"objects/{name}")
-    return _pickles.receive(data, restorer.reference if restorer else None)
+    data, resolve = _read(f"objects/{name}"), restorer.reference if restorer else None
+    return _pickles.receive(data, resolve, dict if is_newer else _newer_classes)
 
 
 def replace(files: dict[str, bytes | None]) -> None:
@@ -201,6 +204,11 @@ def _restorer() -> Restorer | None:
 @lru_cache(maxsize=1)
 def _original_restorer() -> Restorer | None:
     return _restore_state(ORIGINAL_STATE) if ORIGINAL_STATE in _bundle().namelist() else None
+
+
+@lru_cache(maxsize=1)
+def _newer_classes() -> dict[str, type]:
+    return load(NEWER_CLASSES) if f"objects/{NEWER_CLASSES}" in _bundle().namelist() else {}
 
 
 def _restore_state(name: str) -> Restorer:

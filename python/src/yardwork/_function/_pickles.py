@@ -43,11 +43,18 @@ def loads(data: bytes, resolve: Callable[[int], object] | None = None) -> Any:
     return unpickler.load()
 
 
-def receive(data: bytes, resolve: Callable[[int], object] | None = None) -> Any:
-    """`loads` on a node, for a pickle from the caller."""
+def receive(
+    data: bytes,
+    resolve: Callable[[int], object] | None = None,
+    newer_classes: Callable[[], dict[str, type]] = dict,
+) -> Any:
+    """`loads` on a node, for a pickle from the caller.
+
+    `newer_classes` returns the classes that replace those in the pickle, by their tracker ids.
+    """
     known = len(_DYNAMIC_CLASS_TRACKER_BY_CLASS)
     unpickler = _ReceivingUnpickler(io.BytesIO(data))
-    unpickler.resolve = resolve
+    unpickler.resolve, unpickler.newer_classes = resolve, newer_classes
     value = unpickler.load()
     if len(_DYNAMIC_CLASS_TRACKER_BY_CLASS) > known:
         for kind in list(_DYNAMIC_CLASS_TRACKER_BY_CLASS)[known:]:
@@ -123,6 +130,25 @@ def received_classes() -> list[type]:
     return list(_received)
 
 
+def sent_classes() -> dict[str, tuple[str, str]]:
+    """The module and the name of each class that this process has pickled by value, by its id.
+
+    Both are empty if that name does not lead to the class, as with a function's `namedtuple`.
+    """
+    sent = {}
+    for kind, tracker_id in list(_DYNAMIC_CLASS_TRACKER_BY_CLASS.items()):
+        if isinstance(kind, type):  # cloudpickle may also track a `TypeVar`.
+            place = kind.__module__, kind.__qualname__
+            sent[tracker_id] = place if _class_named(*place) is kind else ("", "")
+    return sent
+
+
+def current_class(tracker_id: str, module: str, name: str) -> type | None:
+    """The class that now has the name of a sent one; or else that class, if this process has it."""
+    found = _class_named(module, name)
+    return _DYNAMIC_CLASS_TRACKER_BY_ID.get(tracker_id) if found is None else found
+
+
 def drop_unused_caches() -> bool:
     """Drops the caches that were not loaded since the last call. Returns whether any existed."""
     unused = caches.keys() - _used_caches
@@ -156,14 +182,19 @@ def find_class(tracker_id: str, module: str, name: str, copy: bytes) -> Any:
     """The class that was sent; in another process, the class of that name, or else a copy."""
     found = _DYNAMIC_CLASS_TRACKER_BY_ID.get(tracker_id)
     if found is None:
-        found = sys.modules.get(module)
-        for part in name.split("."):
-            found = getattr(found, part, None)
-    if isinstance(found, type):
+        found = _class_named(module, name)
+    if found is not None:
         return found
     if not copy:
         raise pickle.UnpicklingError(f"the class {name} is not defined; define it, and try again")
     return loads(copy)
+
+
+def _class_named(module: str, name: str) -> type | None:
+    found: object = sys.modules.get(module)
+    for part in name.split("."):
+        found = getattr(found, part, None)
+    return found if isinstance(found, type) else None
 
 
 class _Unpickler(pickle.Unpickler):
@@ -181,16 +212,32 @@ class _Unpickler(pickle.Unpickler):
 
 
 class _ReceivingUnpickler(_Unpickler):
+    newer_classes: Callable[[], dict[str, type]]
+
     def find_class(self, module: str, name: str) -> Any:
         found = super().find_class(module, name)
-        if not module.startswith("cloudpickle.") or name != "_function_setstate":
+        if not module.startswith("cloudpickle."):
             return found
+        # The memo keeps the functions below, so with `self` it would outlive the unpickler.
+        newer_classes = self.newer_classes
 
-        def set_state(function: Any, state: object) -> None:
+        def set_function_state(function: Any, state: object) -> None:
             found(function, state)
             _add_to_main(function)
 
-        return set_state
+        def make_class(*arguments: Any) -> Any:
+            newer = newer_classes().get(arguments[-2])
+            return found(*arguments) if newer is None else newer
+
+        def set_class_state(kind: type, state: object) -> Any:
+            return kind if kind in newer_classes().values() else found(kind, state)
+
+        return {
+            "_function_setstate": set_function_state,
+            "_make_skeleton_class": make_class,
+            "_make_skeleton_enum": make_class,
+            "_class_setstate": set_class_state,
+        }.get(name, found)
 
 
 def _add_to_main(definition: Any) -> None:

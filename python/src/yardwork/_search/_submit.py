@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import inspect
 import tempfile
+import time
 from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import Any
@@ -12,9 +13,9 @@ from .._cluster import _SEARCH_SETTINGS, submit
 from .._errors import InvalidError
 from .._function import _bundle, _correct
 from .._function._environment import bundle_job, job_name
-from .._job import Job
+from .._job import Job, related_job_ids
 from .._program import Program
-from .._retry import retry, retry_bundle
+from .._retry import finished_info, retry, retry_bundle
 from . import _choices, _space
 
 _BUNDLE = "search.zip"
@@ -54,7 +55,11 @@ def submit_function(
 def retry_search(job: Job, function: Any, fields: dict[str, Any]) -> int:
     """Returns the id of the new search. For a search with a command, `function` is a command."""
     settings = {key.rstrip("_"): fields.pop(key) for key in _SEARCH_SETTINGS if key in fields}
+    changes = [*settings, *fields, *([] if function is None else ["function"])]
     fields = {"search": settings, **fields}
+    job = _newest_continuation(job)
+    if not finished_info(job, changes):
+        return job.id
     runs_function = _BUNDLE in str(job.info()["spec"].get("command"))
     if function is not None and callable(function) != runs_function:
         kind = "function" if runs_function else "command"
@@ -70,6 +75,23 @@ def retry_search(job: Job, function: Any, fields: dict[str, Any]) -> int:
         _correct.replace_objects(bundle, {"settings": new, "function": function})
 
     return retry_bundle(job, _BUNDLE, fields, None if function is None else correct)
+
+
+def _newest_continuation(job: Job) -> Job:
+    """A retry of an earlier job would repeat the trials that this one has finished."""
+    program, info = job._program, job.info()
+    if _choices.SPACE_LABEL in info["spec"].get("labels", {}):
+        candidates = related_job_ids(program, info, _choices.SPACE_LABEL)
+    else:
+        day = time.strftime("%Y-%m-%d", time.gmtime(info["submitted"]["wall_ms"] // 1000))
+        rows = program.rows("ls", "--all", f"--since={day}", f"--owner={info['owner']}")
+        candidates = [row["id"] for row in rows if row["name"] == info["name"]]
+    chain = [job.id]
+    for later in sorted(it for it in candidates if it > job.id):
+        spec = Job(program, later).info()["spec"] or {}
+        if spec.get("search", {}).get("extends") in chain:
+            chain.append(later)
+    return Job(program, chain[-1])
 
 
 def _check_fields(names: set[str]) -> None:
