@@ -1,6 +1,5 @@
 //! Counts the tasks, trials or items of an array by how they have finished, and draws the counts.
 
-use crate::html::format_percent;
 use maud::{Markup, html};
 use yard_present::text;
 use yard_proto::v1::{self, TrialState};
@@ -99,7 +98,7 @@ impl Outcomes {
 
     /// A bar with a color for each outcome. Screen readers skip it.
     pub(crate) fn meter(&self) -> Markup {
-        let percent = |count: u64| format_percent(count as f64 / self.total as f64);
+        let percent = |count: u64| format!("{:.1}%", 100.0 * count as f64 / self.total as f64);
         let parts = self.parts();
         html! {
             svg.meter.outcomes aria-hidden="true" {

@@ -30,11 +30,11 @@ pub(crate) fn split_error(error: &str) -> (&str, &str) {
 /// A result without its type tags. A string that is the whole result has no quotes. `result_json`
 /// must be valid JSON.
 pub(crate) fn result(result_json: &str) -> String {
-    format(result_json, 0)
+    format(result_json, 0, /* is_float32 */ false)
 }
 
-fn format(source: &str, depth: usize) -> String {
-    let inner = |source| format(source, depth + 1);
+fn format(source: &str, depth: usize, is_float32: bool) -> String {
+    let inner = |source| format(source, depth + 1, is_float32);
     match source.as_bytes().first() {
         Some(b'"') if depth == 0 => json::unquote(source),
         // Python escapes all characters that are not ASCII.
@@ -51,17 +51,18 @@ fn format(source: &str, depth: usize) -> String {
                 }
                 Some(("$text" | "$float", text)) => json::unquote(text),
                 Some((key, value)) if TYPE_KEYS.contains(&key) => {
-                    if value.starts_with('"') {
-                        format(value, depth)
-                    } else {
-                        inner(value)
-                    }
+                    let depth = if value.starts_with('"') { depth } else { depth + 1 };
+                    format(value, depth, key == "$float32")
                 }
                 _ => {
                     let field = |(key, value): &(String, _)| format!("{key:?}: {}", inner(*value));
                     format!("{{{}}}", Vec::from_iter(fields.iter().map(field)).join(", "))
                 }
             }
+        }
+        // Such a number is stored with the digits of a 64-bit float, as in 0.10000000149011612.
+        _ if is_float32 => {
+            source.parse().map_or(source.into(), |number: f32| format!("{number:?}"))
         }
         _ => source.into(),
     }

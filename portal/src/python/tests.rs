@@ -89,6 +89,7 @@ fn a_scoring_result_has_no_type_tags_and_no_base64() {
         (r#"{"$tuple":[{"$float":"nan"},"\u00e9,]",[]]}"#, r#"[nan, "é,]", []]"#),
         (r#"{"$text":"Decimal('0.10')","$pickle":"gAWV"}"#, "Decimal('0.10')"),
         (r#"{"$value":{"$str_":"good"},"$notes":"gAWV"}"#, "good"),
+        (r#"{"$float32":[0.10000000149011612]}"#, "[0.1]"),
         (r#"{"$price":3}"#, r#"{"$price": 3}"#),
     ] {
         assert_eq!(score_lines::result(stored), expected);
