@@ -30,13 +30,12 @@ pub(crate) fn split_error(error: &str) -> (&str, &str) {
 /// A result without its type tags. A string that is the whole result has no quotes. `result_json`
 /// must be valid JSON.
 pub(crate) fn result(result_json: &str) -> String {
-    format(result_json, 0, /* is_float32 */ false)
+    json::unquote(&format(result_json, 0, /* is_float32 */ false))
 }
 
 fn format(source: &str, depth: usize, is_float32: bool) -> String {
     let inner = |source| format(source, depth + 1, is_float32);
     match source.as_bytes().first() {
-        Some(b'"') if depth == 0 => json::unquote(source),
         // Python escapes all characters that are not ASCII.
         Some(b'"') => serde_json::Value::from(json::unquote(source)).to_string(),
         Some(b'[') if depth < DEPTH_MAX => {
@@ -51,8 +50,7 @@ fn format(source: &str, depth: usize, is_float32: bool) -> String {
                 }
                 Some(("$text" | "$float", text)) => json::unquote(text),
                 Some((key, value)) if TYPE_KEYS.contains(&key) => {
-                    let depth = if value.starts_with('"') { depth } else { depth + 1 };
-                    format(value, depth, key == "$float32")
+                    format(value, depth + 1, key == "$float32")
                 }
                 _ => {
                     let field = |(key, value): &(String, _)| format!("{key:?}: {}", inner(*value));
