@@ -45,7 +45,12 @@ def test_values_keep_their_types_in_both_directions():
             np.array(1),
             np.ones(99),
         ],
-        *[{"$float32": 1}, {"$ref": (np.float16(1), float("-inf"))}, np.ones((2, 1), "float32")],
+        *[
+            {"$float32": 1},
+            {"$value": 1},
+            {"$ref": (np.float16(1), float("-inf"))},
+            np.ones((2, 1), "float32"),
+        ],
     ]
     scores = score(lambda items: items, values, batch=10)
     assert list(map(repr, scores)) == list(map(repr, values)) and not scores.errors
@@ -68,6 +73,17 @@ def test_the_results_of_an_earlier_release_can_be_read():
     scores, _ = _results.read(1, Path("results.jsonl"), is_remote=False)
     assert (scores[0], scores.errors) == ((1, 2), {1: "OSError: bad"})
     assert scores.paths == ["a.jpg", "b.jpg"]
+
+
+@pytest.mark.parametrize("value", [np.float32(1), {"a": (1,)}, [(1,)]])
+def test_an_earlier_release_fails_instead_of_returning_a_tag(value):
+    scores = score(lambda items: [value] * len(items), [1, 2, 3], batch=3)
+    assert list(map(repr, scores)) == [repr(value)] * 3
+    with yard.job("last").download("results").joinpath("results.jsonl").open() as file:
+        stored = json.loads(file.readline())["result"]
+    # This is how 0.20.3 reads a result.
+    with pytest.raises(AttributeError, match="needs_a_newer_version"):
+        pickle.loads(base64.b64decode(stored["$pickle"]))
 
 
 def test_an_earlier_release_finds_the_index():

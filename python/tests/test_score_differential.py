@@ -132,6 +132,14 @@ def test_sort_index_does_not_restore_the_order_of_repeated_labels(shape):
         check(scores, shape(frame), batch)
 
 
+def test_a_batch_in_order_proves_nothing_about_the_next_one():
+    frame = pd.DataFrame({"x": [*range(40), *range(80, 40, -1)]}, index=np.arange(80) // 2)
+    scores = local_score.score(
+        lambda f: f.sort_values("x").sort_index(kind="stable").x, frame, columns=True, batch=40
+    )
+    assert list(scores) == list(frame.x)
+
+
 def test_a_function_that_uses_repeated_labels_keeps_its_batches():
     def share(frame):
         return frame.y / frame.groupby(level=0).y.transform("sum")

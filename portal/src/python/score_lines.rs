@@ -17,6 +17,10 @@ const ITEM_LINE: &str = "\nitem: ";
 
 /// The value of an item that was uploaded with the code; empty if the line has only its position.
 pub(crate) fn item(item_json: &str) -> String {
+    // An item that carries a part of the index is a list: its position, that part, and its value.
+    if item_json.starts_with('[') {
+        return json::elements(item_json).nth(2).map(result).unwrap_or_default();
+    }
     let fields = json::parse_fields(item_json).filter(|_| item_json.starts_with('{'));
     let value = fields.into_iter().flatten().find(|(key, _)| key == "value");
     value.map(|(_, value)| result(value)).unwrap_or_default()
@@ -54,7 +58,9 @@ fn format(source: &str, depth: usize, is_float32: bool) -> String {
                 }
                 _ => {
                     let field = |(key, value): &(String, _)| format!("{key:?}: {}", inner(*value));
-                    format!("{{{}}}", Vec::from_iter(fields.iter().map(field)).join(", "))
+                    // As a later key, `$pickle` only makes earlier releases of the SDK fail.
+                    let fields = fields.iter().filter(|(key, _)| key != "$pickle");
+                    format!("{{{}}}", Vec::from_iter(fields.map(field)).join(", "))
                 }
             }
         }

@@ -91,9 +91,11 @@ fn a_scoring_result_has_no_type_tags_and_no_base64() {
         (r#"{"$value":{"$str_":"good"},"$notes":"gAWV"}"#, "good"),
         (r#"{"$float32":[0.10000000149011612]}"#, "[0.1]"),
         (r#"{"$price":3}"#, r#"{"$price": 3}"#),
+        (r#"{"p":{"$int8":3},"$pickle":"Yw=="}"#, r#"{"p": 3}"#),
     ] {
         assert_eq!(score_lines::result(stored), expected);
     }
+    assert_eq!([r#"[7,"eJw=","a"]"#, r#"[7,"eJw="]"#].map(score_lines::item), ["a", ""]);
 }
 
 #[test]

@@ -18,8 +18,6 @@ Key = tuple[Any, ...]
 # The row of each item. A range means that nothing speaks against the order of the items, and None
 # that the order is unknown.
 Order = list[int] | range | None
-# Fewer rows may have kept their order by chance.
-_CONVINCING_ROW_COUNT = 32
 
 
 @dataclass
@@ -41,18 +39,15 @@ class Checks:
 
     def keeps_order(self, key: Key, values: Any) -> bool:
         """Whether `values` are in order, which an index with repeated labels does not show."""
-        count = len(values)
-        if ("order", key) not in self.passed:
-            # A function that needs its own index is trusted, as pandas would trust it.
-            with suppress(Exception):
-                numbered = self._table(key, slice(None), True)
-                if list(numbered.index) != list(range(count)):
-                    return False
-                # `sort_index` restores the order of numbered rows, but not of those with one label.
-                if _is_reordered(list(map(repr, rows(values))), list(map(repr, rows(numbered)))):
-                    return False
-            if count >= _CONVINCING_ROW_COUNT:
-                self.passed.add(("order", key))
+        # Each batch is checked, since an earlier one may have been sorted already. A function that
+        # needs its own index is trusted, as pandas would trust it.
+        with suppress(Exception):
+            numbered = self._table(key, slice(None), True)
+            if list(numbered.index) != list(range(len(values))):
+                return False
+            # `sort_index` restores the order of numbered rows, but not of those with one label.
+            if _is_reordered(list(map(repr, rows(values))), list(map(repr, rows(numbered)))):
+                return False
         return True
 
     def _table(self, key: Key, part: slice, resets_index: bool) -> Any:

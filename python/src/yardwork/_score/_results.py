@@ -72,6 +72,7 @@ def read(job_id: int, path: Path, *, is_remote: bool) -> tuple[Scores, dict[int,
     items: list[Any] = []
     with path.open("rb") as file:
         while block := file.read(_BLOCK_BYTES) + file.readline():
+            block = block.replace(_values.GUARD_MEMBER.encode(), b"")
             if not is_remote and (numbers := _numpy_numbers(block)) is not None:
                 scores.extend(numbers)
                 continue

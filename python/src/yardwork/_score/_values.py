@@ -26,7 +26,11 @@ NUMPY_TAGS = {
     *["$bool", "$str_", "$float16", "$float32", "$float64"],
     *(f"${sign}int{bits}" for sign in ["", "u"] for bits in [8, 16, 32, 64]),
 }
-_TAGS = {*NUMPY_TAGS, "$tuple", "$float", "$pickle", "$notes"}
+_TAGS = {*NUMPY_TAGS, "$tuple", "$float", "$pickle", "$notes", "$value"}
+# Releases up to 0.24.0 would return a tag as a dict. They fail on this pickle instead. It is
+# removed from the text before `decode`.
+_GUARD = base64.b64encode(b"cyardwork\nneeds_a_newer_version\n.").decode()
+GUARD_MEMBER = f',"$pickle":"{_GUARD}"'
 # Deeper values, which include those that contain themselves, are pickled as they are.
 _DEPTH_MAX = 16
 # As text, an embedding would take four times the space, and many times as long.
@@ -62,6 +66,16 @@ def add_notes(encoded: list[str]) -> list[str]:
     return encoded
 
 
+def guard_tags(encoded: list[str]) -> list[str]:
+    """Adds the guard against earlier releases to the first result that has a tag."""
+    for position, text in enumerate(encoded):
+        if '{"$' in text and not text.startswith('{"$text":'):
+            members = text[:-1] if text.startswith("{") else '{"$value":' + text
+            encoded[position] = members + GUARD_MEMBER + "}"
+            break
+    return encoded
+
+
 def decode(value: Any, loads: Callable[[bytes], Any]) -> Any:
     if type(value) is list:
         return [decode(element, loads) for element in value]
@@ -73,6 +87,7 @@ def decode(value: Any, loads: Callable[[bytes], Any]) -> Any:
         return loads(base64.b64decode(value["$pickle"]))
     if "$notes" in value:
         loads(base64.b64decode(value["$notes"]))
+    if "$value" in value:
         return decode(value["$value"], loads)
     [(tag, content)] = value.items()
     if tag == "$tuple":
