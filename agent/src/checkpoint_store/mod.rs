@@ -106,30 +106,14 @@ impl ArchiveStore {
         Ok(ReceiverStream::new(piece_rx).boxed())
     }
 
-    /// Creates the file for a capture.
+    /// Creates the file for a capture that writes a single archive.
     pub(crate) fn create(&self) -> io::Result<NewArchive> {
         let path = self.new_temporary_path()?;
         let file = File::options().write(true).create_new(true).mode(0o600).open(&path)?;
         Ok(NewArchive { file, path })
     }
 
-    /// Adds an archive that this node has captured.
-    pub(crate) fn add_capture(
-        &self,
-        part: PartId,
-        archive: NewArchive,
-        hash: Hash,
-    ) -> io::Result<()> {
-        self.lock_captured_hashes().insert(part, vec![hash]);
-        // The archive may exist already, if a job saves identical files twice. Do not replace it:
-        // it may be a replica, which has been flushed.
-        match fs::hard_link(&archive.path, self.directory.join(hex(&hash))) {
-            Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
-            result => result,
-        }
-    }
-
-    /// Creates the directory for a capture of a snapshot's part.
+    /// Creates the directory for the archives of a capture.
     pub(crate) fn create_directory(&self) -> io::Result<NewArchives> {
         let path = self.new_temporary_path()?;
         fs::create_dir(&path)?;
@@ -148,7 +132,7 @@ impl ArchiveStore {
         hashes
     }
 
-    /// Adds the captured archives of a snapshot's part. Those that are not in `new` were reused.
+    /// Adds the captured archives of a part. Those that are not in `new` were reused.
     pub(crate) async fn add_captures(
         self: &Arc<Self>,
         part: PartId,

@@ -1,18 +1,27 @@
 //! Writes an assignment's part of a checkpoint to an archive.
 
 use super::CheckpointDirectory;
-use crate::checkpoint_store::{ArchiveStore, NewArchive};
+use crate::checkpoint_store::{NewArchive, NewArchives};
 use std::io;
 use std::time::{Duration, SystemTime};
 use yard_agent_shim::checkpoints::managed::{CaptureInput, CaptureOutcome, Request, Scope};
 use yard_common::image::Digest;
-use yard_core::checkpoints::{Archive, CaptureRequest};
+use yard_core::checkpoints::{Archive, CaptureRequest, SharedArchive};
 use yard_runtime::digest::Hash;
+
+/// Where a capture writes.
+#[derive(Clone, Copy)]
+pub(crate) enum CaptureDestination<'a> {
+    /// One archive with all files.
+    File(&'a NewArchive),
+    /// The part's archive, and shared archives for its large files.
+    Directory(&'a NewArchives),
+}
 
 /// The result of one try to capture a part.
 pub(crate) enum TryResult {
     /// An archive was written, from files with this fingerprint. It is not in the store yet.
-    Captured(NewArchive, Archive, Hash),
+    Captured(Archive, Hash),
     /// The files are the same as at the last capture.
     Unchanged,
     /// A file is still being written. The text says which.
@@ -23,7 +32,7 @@ pub(crate) enum TryResult {
 
 /// Tries once to capture a part, unless its files still have `known_fingerprint`.
 pub(crate) async fn try_capture(
-    store: &ArchiveStore,
+    destination: CaptureDestination<'_>,
     directory: &CheckpointDirectory,
     request: &CaptureRequest,
     known_fingerprint: Option<Hash>,
@@ -37,6 +46,14 @@ pub(crate) async fn try_capture(
     let committed_at = SystemTime::UNIX_EPOCH + Duration::from_millis(committed_wall_ms + 1);
     let own_report = report.filter(|_| request.is_reporter);
     let accepted_at = own_report.and_then(|report| directory.report_accepted_at(report.step));
+    let (handle, shared_count_max) = match destination {
+        CaptureDestination::File(archive) => (&archive.file, None),
+        // All agents that can verify chunks can also restore shared archives.
+        CaptureDestination::Directory(archives) if directory.uses_chunks() => {
+            (&archives.handle, Some(SharedArchive::count_max(directory.node_count())))
+        }
+        CaptureDestination::Directory(archives) => (&archives.handle, Some(0)),
+    };
     let input = CaptureInput {
         scope: Scope {
             has_succeeded: request.has_succeeded,
@@ -48,23 +65,26 @@ pub(crate) async fn try_capture(
         known_fingerprint,
         kept_steps: request.kept_steps.clone().unwrap_or_default(),
         uses_chunks: directory.uses_chunks(),
+        shared_count_max,
     };
     // The helper `yard checkpoint-archive` checks the free space, since only that process can see
     // the size of the files.
-    let new_archive = store.create()?;
-    let captured = match directory.run(&Request::Capture(input), Some(&new_archive.file)).await? {
+    let captured = match directory.run(&Request::Capture(input), Some(handle)).await? {
         CaptureOutcome::Captured(captured) => captured,
         CaptureOutcome::Unchanged => return Ok(TryResult::Unchanged),
         CaptureOutcome::NotReady(cause) => return Ok(TryResult::NotReady(cause)),
         CaptureOutcome::Superseded => return Ok(TryResult::Superseded),
     };
+    let to_shared =
+        |&(hash, size_bytes): &(Hash, u64)| SharedArchive { hash: Digest(hash), size_bytes };
+    let shared: Vec<SharedArchive> = captured.shared.iter().map(to_shared).collect();
     let archive = Archive {
         hash: Digest(captured.manifest_hash),
-        size_bytes: new_archive.file.metadata()?.len(),
+        size_bytes: captured.size_bytes,
         entry_count: captured.entry_count,
         rank_file_count: captured.rank_file_count,
         required_rank_file_count: captured.required_rank_file_count,
-        shared: None,
+        shared: Some(shared).filter(|shared| !shared.is_empty()),
     };
-    Ok(TryResult::Captured(new_archive, archive, captured.fingerprint))
+    Ok(TryResult::Captured(archive, captured.fingerprint))
 }

@@ -15,7 +15,7 @@ pub(crate) mod download;
 pub(crate) mod late_files;
 pub(crate) mod snapshot;
 
-pub(crate) use capture::{TryResult, try_capture};
+pub(crate) use capture::{CaptureDestination, TryResult, try_capture};
 pub(crate) use directory::{ArchiveProcess, CheckpointDirectory, write_note};
 
 use crate::checkpoint_store::{ArchiveStore, NewArchive};

@@ -7,6 +7,7 @@ use crate::limits::REPORTED_SUSPECTS_MAX;
 use crate::session::metrics::SampleRound;
 use crate::session::{AssignmentDelays, SessionState};
 use parking_lot::Mutex;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::sync::mpsc;
@@ -37,6 +38,7 @@ pub(super) async fn run(
         tokio::select! {
             () = stop.cancelled() => return,
             () = sleep(next_sample_delay) => {}
+            never = publish_progress_of_slow_steps(&session) => match never {},
         }
         // If the driver has stopped, another Tokio task reports that.
         let Ok((_, statuses)) = session.driver.statuses().await else { return };
@@ -100,6 +102,26 @@ pub(super) async fn run(
         }
         next_sample_delay = sampling_result.next_delay;
     }
+}
+
+/// Keeps the bytes of slow prepare steps current between two rounds. Clients divide them by the
+/// time since the step began, so old ones would give a wrong rate and time left.
+async fn publish_progress_of_slow_steps(session: &SessionState) -> Infallible {
+    let has_progress = || {
+        session
+            .assignment_delays
+            .borrow()
+            .slow_prepare_steps
+            .iter()
+            .any(|step| step.total_bytes > 0)
+    };
+    while has_progress() {
+        sleep(DEFAULT_SAMPLE_DELAY).await;
+        if let Ok((_, statuses)) = session.driver.statuses().await {
+            publish_assignment_delays(session, &statuses);
+        }
+    }
+    std::future::pending().await
 }
 
 /// Publishes the stuck processes and slow prepare steps of assignments, if they have changed.

@@ -6,7 +6,9 @@
 
 use super::{StageContext, StagedAssignment};
 use crate::checkpoint_store::NewArchive;
-use crate::checkpoints::{CheckpointDirectory, NewSurvivor, TryResult, to_cause, try_capture};
+use crate::checkpoints::{
+    CaptureDestination, CheckpointDirectory, NewSurvivor, TryResult, to_cause, try_capture,
+};
 use crate::cluster::link;
 use std::fs;
 use std::io;
@@ -151,8 +153,11 @@ async fn capture(
     request: &CaptureRequest,
 ) -> io::Result<(NewArchive, Archive)> {
     let known_fingerprint = None;
-    match try_capture(&context.checkpoints.store, directory, request, known_fingerprint).await? {
-        TryResult::Captured(file, archive, _) => Ok((file, archive)),
+    let file = context.checkpoints.store.create()?;
+    match try_capture(CaptureDestination::File(&file), directory, request, known_fingerprint)
+        .await?
+    {
+        TryResult::Captured(archive, _) => Ok((file, archive)),
         TryResult::NotReady(cause) => Err(io::Error::other(cause)),
         TryResult::Superseded | TryResult::Unchanged => {
             Err(io::Error::other("the job had begun to overwrite or delete it"))

@@ -2,6 +2,7 @@
 
 use super::integrity;
 use nix::sys::statfs::{BTRFS_SUPER_MAGIC, XFS_SUPER_MAGIC, fstatfs};
+use rustix::fs::{Mode, OFlags, openat, renameat};
 use std::cmp::Reverse;
 use std::collections::HashSet;
 use std::fs::{File, Metadata};
@@ -13,11 +14,13 @@ use yard_common::limits::DISK_RESERVE_PERCENT;
 use yard_runtime::archive::{
     ContentId, Entry, EntryKind, FileHash, Manifest, ManifestError, hash_files,
 };
-use yard_runtime::digest::Hash;
+use yard_runtime::digest::{Hash, hex};
 
 /// How many files are opened before the copy starts, the largest first. A process can usually have
 /// at most 1,024 open files.
 const OPEN_FILES_MAX: usize = 900;
+/// The name of an archive until its hash is known.
+const NEW_ARCHIVE_NAME: &str = "new";
 
 /// A regular file of the part.
 pub(super) struct SourceFile {
@@ -60,7 +63,25 @@ pub(super) fn open_largest(files: &mut [SourceFile]) {
     for file in files.iter_mut().take(OPEN_FILES_MAX) {
         file.open_file = integrity::open_nonblocking(&file.location).ok();
     }
+    sort_by_name(files);
+}
+
+/// Sorts files into the order of an archive.
+pub(super) fn sort_by_name(files: &mut [SourceFile]) {
     files.sort_by(|left, right| left.name.as_os_str().cmp(right.name.as_os_str()));
+}
+
+/// Creates an archive in `directory` with `write`, which returns the hash of its manifest, and
+/// names it after that hash. Returns the hash and the size.
+pub(super) fn create_in(
+    directory: &File,
+    write: impl FnOnce(&File) -> io::Result<Hash>,
+) -> io::Result<(Hash, u64)> {
+    let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC | OFlags::CLOEXEC;
+    let archive = File::from(openat(directory, NEW_ARCHIVE_NAME, flags, Mode::RUSR | Mode::WUSR)?);
+    let hash = write(&archive)?;
+    renameat(directory, NEW_ARCHIVE_NAME, directory, hex(&hash))?;
+    Ok((hash, archive.metadata()?.len()))
 }
 
 /// Refuses a capture that would fill the disk, since the job needs space for its next checkpoint.

@@ -2,7 +2,8 @@
 
 use crate::checkpoints::late_files::CapturedPart;
 use crate::checkpoints::{
-    CheckpointDirectory, TryResult, report_part_event, snapshot, to_cause, try_capture,
+    CaptureDestination, CheckpointDirectory, TryResult, report_part_event, snapshot, to_cause,
+    try_capture,
 };
 use crate::session::SessionState;
 use std::io;
@@ -67,9 +68,12 @@ async fn capture_repeatedly(
     loop {
         let have_ranks_exited = session.checkpoints.have_ranks_exited(request.part);
         let started_at = SystemTime::now();
-        match try_capture(store, directory, request, known_fingerprint).await? {
-            TryResult::Captured(file, archive, fingerprint) => {
-                store.add_capture(request.part, file, archive.hash.0)?;
+        let new_archives = store.create_directory()?;
+        let destination = CaptureDestination::Directory(&new_archives);
+        match try_capture(destination, directory, request, known_fingerprint).await? {
+            TryResult::Captured(archive, fingerprint) => {
+                let hashes = archive.hashes().map(|hash| hash.0).collect();
+                store.add_captures(request.part, new_archives, hashes).await?;
                 let checkpoint = request.report.as_ref().map(|report| (&*report.path, report.step));
                 directory.record_capture(started_at - FILE_TIME_LAG_MAX, checkpoint);
                 if let Some((path, step)) = checkpoint {
@@ -88,7 +92,10 @@ async fn capture_repeatedly(
             }
             TryResult::Unchanged => {}
             // The part is already captured, and its archive stays valid without the files.
-            TryResult::Superseded if known_fingerprint.is_some() => std::future::pending().await,
+            TryResult::Superseded if known_fingerprint.is_some() => {
+                drop(new_archives);
+                std::future::pending::<()>().await;
+            }
             TryResult::Superseded => return Ok(()),
             TryResult::NotReady(cause) if have_ranks_exited || Instant::now() > deadline => {
                 return Err(io::Error::other(cause));

@@ -166,13 +166,13 @@ fn problem_and_fix(
     match warning.problem() {
         CheckpointProblem::CaptureFailed => (
             format!("cannot copy {files}: {cause}"),
-            "Check that the job's user can read all files in $YARD_CHECKPOINT_DIR, and that the \
-             node's disk has space for a copy of them",
+            "Check that the node's disk has space for a copy of the checkpoint's files, and that \
+             the job's user can read all of them",
         ),
         CheckpointProblem::UploadFailed => (
             format!("cannot upload {files} to durable storage: {cause}"),
             "The upload is retried. The storage needs space for two checkpoints; if it is full, \
-             remove finished jobs with `yard rm`, or ask an operator for a bucket",
+             remove finished jobs with `yard rm`, or ask an operator for more space or a bucket",
         ),
         CheckpointProblem::CopyLost => (
             format!("a copy of {name} is missing or damaged: {cause}"),
@@ -232,7 +232,8 @@ fn disk_problem_and_fix(name: &str, warning: &v1::CheckpointWarning) -> (String,
             "to resume from {name} and save again, each node needs {needed} of disk space, but \
              one has only {available}"
         ),
-        "Use larger disks, or set checkpoint.restore: own if each rank loads only its node's files",
+        "Use larger disks. A multi-node job can set checkpoint.restore: own, if each rank loads \
+         only its node's files",
     )
 }
 

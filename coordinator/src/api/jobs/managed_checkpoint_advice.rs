@@ -6,6 +6,7 @@ use yard_common::limits::CHECKPOINT_NOTE_PREFIX;
 use yard_common::spec::JobSpec;
 use yard_common::spec::policy::Checkpoint;
 use yard_common::spec::run::Launch;
+use yard_core::checkpoints::DurableStorage;
 use yard_core::feature;
 use yard_core::state::{Job, State};
 use yard_present::view::checkpoint_status;
@@ -102,18 +103,26 @@ pub(super) fn explanation_warnings(
     warnings
 }
 
-/// A warning if the coordinators, which allow a user `quota_bytes`, cannot store a task's next
-/// checkpoint: they keep the previous one until then.
-pub(super) fn quota_warning(status: &v1::CheckpointStatus, quota_bytes: u64) -> Option<String> {
+/// A warning if the storage, which allows a user `quota_bytes`, cannot hold a task's next
+/// checkpoint: it keeps the previous one until then.
+pub(super) fn quota_warning(
+    status: &v1::CheckpointStatus,
+    (storage, quota_bytes): (DurableStorage, u64),
+) -> Option<String> {
     let size_bytes = status.checkpoints.iter().map(|checkpoint| checkpoint.size_bytes).max()?;
     let needed_bytes = size_bytes.saturating_mul(2);
     let is_running = status.task_state() == v1::TaskState::Running;
     let [needed, quota] = [needed_bytes, quota_bytes].map(yard_present::text::bytes);
+    let (place, fix) = match storage {
+        DurableStorage::Bucket => ("in the bucket", "raise bucket.size_mib"),
+        DurableStorage::Coordinators => {
+            ("on the coordinators", "configure a bucket, or to raise evacuated_mib")
+        }
+    };
     (is_running && needed_bytes > quota_bytes).then(|| {
         format!(
-            "{CHECKPOINT_NOTE_PREFIX}replacing the durable copy takes {needed} on the \
-             coordinators, but you may use only {quota}. Ask an operator to configure a bucket, or \
-             to raise evacuated_mib"
+            "{CHECKPOINT_NOTE_PREFIX}replacing the durable copy takes {needed} {place}, but you \
+             may use only {quota}. Ask an operator to {fix}"
         )
     })
 }
@@ -160,9 +169,11 @@ mod tests {
         let first = v1::StoredCheckpoint { size_bytes: 100 << 30, ..Default::default() };
         let mut status = v1::CheckpointStatus { checkpoints: vec![first], ..Default::default() };
         status.set_task_state(v1::TaskState::Running);
-        let warning = quota_warning(&status, 128 << 30).unwrap();
+        let warning = quota_warning(&status, (DurableStorage::Coordinators, 128 << 30)).unwrap();
         assert!(warning.contains("takes 200GiB on the coordinators, but you may use only 128GiB"));
-        assert_eq!(quota_warning(&status, 256 << 30), None);
+        let in_bucket = |quota_bytes| quota_warning(&status, (DurableStorage::Bucket, quota_bytes));
+        assert!(in_bucket(128 << 30).unwrap().ends_with("raise bucket.size_mib"));
+        assert_eq!(in_bucket(256 << 30), None);
     }
 
     #[test]

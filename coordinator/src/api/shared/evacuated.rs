@@ -19,7 +19,7 @@ use prost::Message;
 use std::io;
 use tonic::{Code, Streaming};
 use yard_common::id::{LogIndex, NodeId, PrincipalId, TaskId};
-use yard_core::checkpoints::PartId;
+use yard_core::checkpoints::{DurableStorage, PartId};
 use yard_core::command::Role;
 use yard_core::state::State;
 use yard_proto::internal::{EvacuatedCopyHeader, PutOutputRequest, PutOutputResponse};
@@ -102,11 +102,13 @@ impl Api {
         Ok(PutOutputResponse { is_stored: true, ..Default::default() })
     }
 
-    /// How much one user may store on the coordinators; `None` if checkpoints go to a bucket.
-    pub(crate) fn checkpoint_quota_bytes(&self, state: &State) -> Option<u64> {
-        let bytes_max = self.output_copies.evacuated_bytes_max;
-        let has_bucket = self.output_copies.bucket().is_ok();
-        (!has_bucket).then(|| if has_several_submitters(state) { bytes_max / 2 } else { bytes_max })
+    /// How much one user may store in the bucket, or on the coordinators if there is none.
+    pub(crate) fn checkpoint_quota(&self, state: &State) -> (DurableStorage, u64) {
+        let (storage, bytes_max) = match self.output_copies.bucket() {
+            Ok(bucket) => (DurableStorage::Bucket, bucket.settings.bytes_max),
+            Err(_) => (DurableStorage::Coordinators, self.output_copies.evacuated_bytes_max),
+        };
+        (storage, if has_several_submitters(state) { bytes_max / 2 } else { bytes_max })
     }
 
     /// Admits the item list or a finished batch of a batch scoring job. The copy has no expiry:

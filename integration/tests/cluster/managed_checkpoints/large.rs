@@ -93,23 +93,36 @@ fn no_survivor_of_six_hosts_fetches_a_chunk_that_it_has_as_root() {
 }
 
 #[test]
-fn a_replica_fetches_only_the_files_that_have_changed_as_root() {
+fn a_second_save_sends_only_the_files_that_have_changed_as_root() {
     let hosts = MultiHostCluster::start(2);
     let script = r#"
+        if [ -n "$YARD_RESUME_FROM" ]; then cd $YARD_RESUME_FROM; exec md5sum -c sums; fi
         echo $YARD_NODE_NAME > first-node; work=$PWD; cd $YARD_CHECKPOINT_DIR; mkdir step-1
         for file in $(seq 10); do head -c 2M /dev/urandom > step-1/$file; done
         yard report --checkpoint step-1 --step 1
         until [ -e $work/go ]; do sleep 0.02; done
         cp -r step-1 step-2; head -c 2M /dev/urandom > step-2/3
+        cp step-2/4 step-2/same-as-4; (cd step-2; md5sum * > sums)
         yard report --checkpoint step-2 --step 2; exec sleep 1000"#;
-    let job = submit(&hosts.home, "checkpoint: {mode: published}", script);
+    let job = submit(&hosts.home, "checkpoint: {mode: published, notice: 0s}", script);
     await_durable(&hosts, &job);
     let replica_host = 3 - host_of_rank_0(&hosts.home);
     let before = received_mib(&hosts, replica_host);
+    let sent_mib =
+        || [1, 2].map(|host| hosts.sent_mib(hosts.host_machine(host))).iter().sum::<f64>();
+    let sent_before = sent_mib();
     fs::write(hosts.home.work_dir().join("go"), "").expect("the disk has free space");
     await_safe_step(&hosts.home, &job, 2);
     let mib = received_mib(&hosts, replica_host) - before;
     assert!((2.0..3.0).contains(&mib), "{mib} of 20 MiB");
+    await_true("step 2 is durable", || {
+        show(&hosts.home, &job)["managed_checkpoints"]["durable_step"] == 2
+    });
+    let mib = sent_mib() - sent_before;
+    assert!((4.0..6.0).contains(&mib), "{mib} MiB for a replica and an upload of 20 MiB each");
+    hosts.yard(&["requeue", &job]).run_ok();
+    hosts.yard(&["wait", &job]).run_ok();
+    assert_eq!(hosts.yard(&["logs", &job]).run_ok().stdout.matches(": OK").count(), 11);
 }
 
 #[test]

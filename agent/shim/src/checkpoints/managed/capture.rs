@@ -9,7 +9,9 @@
 
 use super::names;
 use super::select::{self, Selection, changed_at};
-use super::{CaptureInput, CaptureOutcome, CapturedArchive, Scope, error_at, foreign, recheck};
+use super::{
+    CaptureInput, CaptureOutcome, CapturedArchive, Scope, error_at, foreign, recheck, shared_files,
+};
 use crate::checkpoints::archive_writer::{self, SourceFile};
 use crate::checkpoints::integrity;
 use crate::checkpoints::layout::{self, file_name};
@@ -27,8 +29,8 @@ use yard_runtime::digest::{Hash, Sha256};
 /// deleted when this is dropped.
 struct PinnedPointers(BTreeMap<PathBuf, (PathBuf, Metadata)>);
 
-/// Captures a part into `archive`, which is an empty file.
-pub(super) fn capture(input: &CaptureInput, archive: &File) -> io::Result<CaptureOutcome> {
+/// Captures a part into `destination`: an empty file, or a directory if the input says so.
+pub(super) fn capture(input: &CaptureInput, destination: &File) -> io::Result<CaptureOutcome> {
     let scope = &input.scope;
     recheck::delete_pruned_checkpoints(scope, &input.kept_steps);
     let mut selection = select::select(scope)?;
@@ -43,7 +45,7 @@ pub(super) fn capture(input: &CaptureInput, archive: &File) -> io::Result<Captur
         || Ok(CaptureOutcome::NotReady("the checkpoint's files keep changing".into()));
     foreign::omit_foreign_files(scope, &mut selection)?;
     let pinned = PinnedPointers::write(scope, &selection)?;
-    let files = open_files(scope, &selection, &pinned);
+    let mut files = open_files(scope, &selection, &pinned);
     let required_rank_file_count = required_rank_file_count(input);
     if let Some(path) = find_truncated_file(scope, &selection) {
         return Ok(CaptureOutcome::NotReady(format!("{} is truncated", path.display())));
@@ -54,9 +56,14 @@ pub(super) fn capture(input: &CaptureInput, archive: &File) -> io::Result<Captur
     }
     archive_writer::check_free_space(&scope.directory, &files)?;
     let written = directories_and_links(scope, &selection).and_then(|other_entries| {
-        archive_writer::write(&other_entries, &files, archive, input.uses_chunks)
+        if let Some(count_max) = input.shared_count_max {
+            let options = (input.uses_chunks, count_max);
+            return shared_files::write(&other_entries, &mut files, destination, options);
+        }
+        let hash = archive_writer::write(&other_entries, &files, destination, input.uses_chunks)?;
+        Ok(((hash, destination.metadata()?.len()), Vec::new()))
     });
-    let manifest_hash = match written {
+    let ((manifest_hash, size_bytes), shared) = match written {
         Err(error) if [ErrorKind::NotFound, ErrorKind::UnexpectedEof].contains(&error.kind()) => {
             return files_keep_changing();
         }
@@ -69,6 +76,8 @@ pub(super) fn capture(input: &CaptureInput, archive: &File) -> io::Result<Captur
     let own_names = selection.own_entries().map(|(path, _)| file_name(path));
     Ok(CaptureOutcome::Captured(CapturedArchive {
         manifest_hash,
+        size_bytes,
+        shared,
         fingerprint,
         entry_count: selection.entries.len() as u32,
         rank_file_count: own_names.filter(|name| layout::is_rank_file(name)).count() as u32,

@@ -20,6 +20,7 @@ mod pointers;
 mod random_reports;
 mod recheck;
 mod select;
+mod shared_files;
 #[cfg(test)]
 mod tests;
 pub(super) mod unpack;
@@ -153,6 +154,9 @@ pub struct CaptureInput {
     pub kept_steps: Vec<u64>,
     /// Whether large files are hashed in chunks.
     pub uses_chunks: bool,
+    /// If set, the program receives a directory instead of a file. It creates the part's archive
+    /// there, and up to this many shared archives, each named after its hash.
+    pub shared_count_max: Option<usize>,
 }
 
 /// The result of a capture.
@@ -173,6 +177,10 @@ pub enum CaptureOutcome {
 pub struct CapturedArchive {
     /// The hash of its manifest.
     pub manifest_hash: Hash,
+    /// Its size.
+    pub size_bytes: u64,
+    /// The hash and the size of each of its shared archives, sorted.
+    pub shared: Vec<(Hash, u64)>,
     /// A hash of the names, sizes and modification times of the checkpoint's own files, and of what
     /// its pointer files name.
     pub fingerprint: Hash,

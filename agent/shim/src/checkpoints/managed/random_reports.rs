@@ -68,6 +68,7 @@ fn check(is_numbered: bool, operations: &[(Operation, usize)]) {
         known_fingerprint: None,
         kept_steps: Vec::new(),
         uses_chunks: true,
+        shared_count_max: None,
     };
     let CaptureOutcome::Captured(_) = capture::capture(&input, &archive).unwrap() else {
         let deletes =

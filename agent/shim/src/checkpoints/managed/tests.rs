@@ -65,6 +65,7 @@ impl Node {
             known_fingerprint: None,
             kept_steps: Vec::new(),
             uses_chunks: true,
+            shared_count_max: None,
         }
     }
 

@@ -7,19 +7,16 @@ use super::grouping::{Group, choose_groups};
 use super::listing::Version;
 use super::state::Store;
 use minicbor::{Decode, Encode};
-use rustix::fs::{Mode, OFlags, openat, renameat};
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use yard_common::image::Digest;
 use yard_core::checkpoints::{Archive, SharedArchive};
 use yard_runtime::archive::{ContentId, Entry};
-use yard_runtime::digest::{Hash, hex};
+use yard_runtime::digest::Hash;
 
 /// The file of the [`CaptureRecord`], in the state's directory.
 const RECORD_FILE: &str = "last-capture";
-/// The name of an archive until its hash is known.
-const NEW_ARCHIVE_NAME: &str = "new";
 
 /// Where a capture writes.
 #[derive(Clone, Copy)]
@@ -167,16 +164,15 @@ impl Destination<'_> {
         files: &[SourceFile],
         write: impl FnOnce(&File) -> io::Result<Hash>,
     ) -> io::Result<SharedArchive> {
-        let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::TRUNC | OFlags::CLOEXEC;
-        let mode = Mode::RUSR | Mode::WUSR;
-        let archive = File::from(openat(self.directory, NEW_ARCHIVE_NAME, flags, mode)?);
-        let hash = write(&archive)?;
-        for file in files {
-            if Version::of(&file.open()?.metadata()?) != Version::of(&file.metadata) {
-                return Err(ErrorKind::NotFound.into());
+        let (hash, size_bytes) = archive_writer::create_in(self.directory, |archive| {
+            let hash = write(archive)?;
+            for file in files {
+                if Version::of(&file.open()?.metadata()?) != Version::of(&file.metadata) {
+                    return Err(ErrorKind::NotFound.into());
+                }
             }
-        }
-        renameat(self.directory, NEW_ARCHIVE_NAME, self.directory, hex(&hash))?;
-        Ok(SharedArchive { hash: Digest(hash), size_bytes: archive.metadata()?.len() })
+            Ok(hash)
+        })?;
+        Ok(SharedArchive { hash: Digest(hash), size_bytes })
     }
 }

@@ -5,12 +5,16 @@ use super::TaskAttempt;
 use super::unsaved::EvacuationProblem;
 use super::upload::{CopySource, CopySpec, Uploader};
 use crate::session::SessionState;
+use futures_util::stream::{self, StreamExt, TryStreamExt};
 use std::time::Duration;
 use tokio::time::timeout;
 use yard_core::checkpoints::{DurableStorage, NodeWork, PartLocation};
 
 /// How long one round of an evacuation waits for the uploads of checkpoints.
 const UPLOAD_TIMEOUT: Duration = Duration::from_secs(10 * 60);
+/// How many shared archives of a part are uploaded concurrently. A small one has too few chunks to
+/// fill the link.
+const CONCURRENT_ARCHIVES: usize = 4;
 
 /// Why a checkpoint part, or a directory of a batch worker, was not uploaded.
 pub(crate) struct UploadFailure {
@@ -28,32 +32,33 @@ pub(crate) async fn upload_checkpoint_part(
     let id = location.id;
     let attempt = TaskAttempt { job: id.task.job, task: id.task.index, number: id.attempt };
     let uploader = Uploader::new(session);
-    let mut storage = DurableStorage::Bucket;
-    // The part's own archive comes last, so that no stored part lacks a shared archive.
-    for archive in location.archives().collect::<Vec<_>>().iter().rev() {
-        let copy = CopySpec {
-            name: id.copy_name(),
-            source: CopySource::CheckpointArchive(archive.hash.0),
-            size_bytes: archive.size_bytes,
-            // A part has no expiry time: the coordinators keep it while its checkpoint is needed.
-            expires_at_wall_ms: 0,
-            version: archive.hash.0,
-            allocation_id: 0,
-            is_empty: false,
-        };
-        match uploader.store(attempt, &copy, /* listing */ None).await {
-            Ok(DurableStorage::Bucket) => {}
-            // The coordinators also serve the archives that are in the bucket.
-            Ok(DurableStorage::Coordinators) => storage = DurableStorage::Coordinators,
-            Err(problem) => {
-                return Err(UploadFailure {
-                    is_full: !problem.is_temporary,
-                    cause: problem.reason,
-                });
-            }
+    let upload = |archive: PartLocation| {
+        let uploader = &uploader;
+        async move {
+            let copy = CopySpec {
+                name: id.copy_name(),
+                source: CopySource::CheckpointArchive(archive.hash.0),
+                size_bytes: archive.size_bytes,
+                // A part does not expire: the coordinators keep it while its checkpoint is needed.
+                expires_at_wall_ms: 0,
+                version: archive.hash.0,
+                allocation_id: 0,
+                is_empty: false,
+            };
+            uploader.store(attempt, &copy, /* listing */ None).await.map_err(|problem| {
+                UploadFailure { is_full: !problem.is_temporary, cause: problem.reason }
+            })
         }
-    }
-    Ok(storage)
+    };
+    let mut uploads: Vec<_> = location.archives().map(upload).collect();
+    // The part's own archive comes last, so that no stored part lacks a shared archive.
+    let own_upload = uploads.remove(0);
+    let mut storages: Vec<DurableStorage> =
+        stream::iter(uploads).buffer_unordered(CONCURRENT_ARCHIVES).try_collect().await?;
+    storages.push(own_upload.await?);
+    // The coordinators also serve the archives that are in the bucket.
+    let is_in_bucket = storages.iter().all(|storage| *storage == DurableStorage::Bucket);
+    Ok(if is_in_bucket { DurableStorage::Bucket } else { DurableStorage::Coordinators })
 }
 
 /// Waits until each part that blocks the machine's deletion is uploaded or has a failed upload, for

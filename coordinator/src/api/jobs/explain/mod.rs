@@ -231,11 +231,9 @@ impl Api {
             explanation,
             covers_whole_job,
         );
-        if let Some(status) = &explanation.managed_checkpoints
-            && let Some(quota_bytes) = self.checkpoint_quota_bytes(state)
-        {
-            checkpoint_warnings
-                .extend(managed_checkpoint_advice::quota_warning(status, quota_bytes));
+        if let Some(status) = &explanation.managed_checkpoints {
+            let quota = self.checkpoint_quota(state);
+            checkpoint_warnings.extend(managed_checkpoint_advice::quota_warning(status, quota));
         }
         let mut recorded =
             explanation.managed_checkpoints.iter().flat_map(|status| &status.warnings);
