@@ -9,9 +9,10 @@ use crate::multi_host::hosts::MultiHostCluster;
 use crate::seeded_rng::SeededRng;
 use crate::training::{path_in_crate, pytorch_settings, wait_until};
 use serde_json::Value;
-use std::collections::BTreeSet;
 use std::fs;
+use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
+use std::process::Command;
 use std::time::Duration;
 use yard_common::spec::policy::Checkpoint;
 
@@ -293,37 +294,38 @@ impl<'a> Run<'a> {
         let previous_step = step - self.program.steps_per_save;
         self.await_steps("the previous save is durable", |steps| steps.durable == previous_step);
         for host in self.hosts.host_numbers() {
+            self.change_ballast(host);
             self.hosts.network.limit_bandwidth(self.hosts.host_machine(host), SLOW_LINK_MBIT_PER_S);
         }
         self.move_stall_to(self.stalled_save + 1, ANY_CHECKPOINT_FILE);
         step
     }
 
-    /// Lets the job save, and waits until a host is receiving the other host's part, but has less
-    /// than half of it.
-    fn await_partial_copy(&mut self) {
-        self.save_over_slow_links();
-        // A capture also writes a partial file, but only briefly. A file that is partial in two
-        // consecutive polls is therefore a slow copy.
-        let mut earlier_files = BTreeSet::new();
-        wait_until("a copy is partly written", /* poll_interval_ms */ 500, || {
-            let files = self.partial_archives();
-            let is_copying = !files.is_disjoint(&earlier_files);
-            earlier_files = files;
-            is_copying
-        });
+    /// A copy skips a file that the previous checkpoint has too.
+    fn change_ballast(&self, host: u8) {
+        let mut find = Command::new("find");
+        find.arg(self.hosts.disk(host)).args(["-name", "ballast", "-not", "-path", "*/resume/*"]);
+        let paths = String::from_utf8(find.output().expect("find runs").stdout).expect("UTF-8");
+        assert!(!paths.is_empty(), "host {host} has no ballast");
+        for path in paths.lines() {
+            let file = fs::File::options().write(true).open(path).expect("the ballast exists");
+            file.write_all_at(&self.stalled_save.to_le_bytes(), 0).expect("it can be written");
+        }
     }
 
-    fn partial_archives(&self) -> BTreeSet<PathBuf> {
-        let disks = self.hosts.host_numbers().map(|host| self.hosts.disk(host));
-        let listings = disks.filter_map(|disk| fs::read_dir(disk.join("agent/checkpoints")).ok());
-        let is_partial = |entry: &fs::DirEntry| {
-            entry.file_name().to_string_lossy().starts_with("new-")
-                && entry
-                    .metadata()
-                    .is_ok_and(|metadata| (1..BALLAST_BYTES / 2).contains(&metadata.len()))
+    /// Lets the job save, and waits until the hosts have sent a small share of their parts.
+    fn await_partial_copy(&mut self) {
+        self.save_over_slow_links();
+        let hosts = &*self.hosts;
+        let sent_mib = || {
+            hosts.host_numbers().map(|host| hosts.sent_mib(hosts.host_machine(host))).sum::<f64>()
         };
-        listings.flatten().flatten().filter(is_partial).map(|entry| entry.path()).collect()
+        let mib_before = sent_mib();
+        wait_until(
+            "a copy has begun",
+            /* poll_interval_ms */ 100,
+            || sent_mib() > mib_before + 0.5,
+        );
     }
 
     /// Records the step that must survive a power-off. With two hosts, each has all parts of a
