@@ -49,6 +49,8 @@ def test_a_large_model_has_the_callers_weights_or_fails(monkeypatch, tmp_path):
     sizes = {"hidden_size": 384, "num_hidden_layers": 1, "intermediate_size": 384}
     config = transformers.BertConfig(vocab_size=9, **sizes)
     transformers.BertForMaskedLM(config).save_pretrained("model")
+    # Only its owner can read a new safetensors file, and the job may run as another user.
+    Path("model/model.safetensors").chmod(0o644)
     fill = transformers.pipeline("fill-mask", str(tmp_path / "model"), tokenizer=tokenizer)
     monkeypatch.setattr(_bundle, "BYTES_MAX", 2 << 20)
     with torch.no_grad():
