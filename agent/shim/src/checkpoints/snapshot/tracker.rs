@@ -397,7 +397,12 @@ impl Tracker {
             && !is_expected
             && (!content.is_binary || has_stayed_open && !content.is_written_whole);
         let is_log = is_repetitive || is_open_log;
-        if is_open_log && has_stayed_open && !content.is_binary {
+        if is_open_log && !content.is_binary && version.len == 0 {
+            // An empty file may still become the next file of the save.
+            if old.is_none() && !is_repetitive {
+                self.burst.iter_mut().for_each(|burst| burst.changed_at_ms = now_ms);
+            }
+        } else if is_open_log && has_stayed_open && !content.is_binary {
             self.history.log_slots.insert(slot.clone());
         } else if is_open_log && content.is_binary {
             self.notes.entry("open".into()).or_insert_with(|| {

@@ -66,7 +66,9 @@ impl Run<'_> {
             match method {
                 Method::Overwrite | Method::Numbered => self.write_file(&name, save)?,
                 Method::DeleteAndCreate => {
-                    self.operate(|node| drop(fs::remove_file(node.path(&name))))?;
+                    if save > 1 {
+                        self.operate(|node| fs::remove_file(node.path(&name)).unwrap())?;
+                    }
                     self.write_file(&name, save)?;
                 }
                 Method::RenameTemporary => {

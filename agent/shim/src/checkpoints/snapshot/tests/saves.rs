@@ -97,6 +97,40 @@ fn logs_neither_trigger_nor_delay_a_snapshot_and_are_part_of_it() {
 }
 
 #[test]
+fn a_file_that_stays_empty_and_open_for_long_is_still_expected_of_later_saves() {
+    let mut node = Node::start();
+    node.write(PAIR[0], "1");
+    let file = node.create(PAIR[1]);
+    node.wait(70_000);
+    node.write_to(&file, b"\x001");
+    drop(file);
+    node.wait(SETTLE_MS);
+    node.save(&PAIR[..1], "2");
+    let file = node.create(PAIR[1]);
+    node.wait(SCAN_INTERVAL_MS);
+    node.write_to(&file, b"\x002");
+    drop(file);
+    node.wait(SETTLE_MS);
+    node.save(&PAIR[..1], "3");
+    node.exit();
+    let resumed = node.resumed();
+    assert_eq!(PAIR.map(|name| resumed.read(name)), ["2", "2"]);
+}
+
+#[test]
+fn opening_another_file_continues_the_first_save() {
+    let mut node = Node::start();
+    node.write(PAIR[0], "1");
+    node.wait(1_400);
+    let _file = node.create(PAIR[1]);
+    node.wait(1_400);
+    assert_eq!(node.evidence(), []);
+    // A file that stays empty may be a lock.
+    node.wait(SETTLE_MS);
+    assert_eq!(node.evidence(), [Unconfirmed]);
+}
+
+#[test]
 fn a_pointer_file_that_follows_its_save_is_in_the_snapshot() {
     let mut node = Node::start();
     for step in 1..=3 {
