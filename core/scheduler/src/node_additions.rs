@@ -21,7 +21,9 @@ impl Round<'_> {
                 let allocation = &view.allocations[*allocation_id];
                 let node_count = self.addable_node_count(allocation) as usize;
                 let precedence = || Precedence::without_policies(view, allocation.job);
-                (node_count > 0).then(|| (precedence(), *allocation_id, node_count))
+                let is_preempted = self.preemptions.victims.contains(allocation_id);
+                (node_count > 0 && !is_preempted)
+                    .then(|| (precedence(), *allocation_id, node_count))
             });
         let mut expansions: Vec<_> = expansions.collect();
         expansions.sort_unstable();

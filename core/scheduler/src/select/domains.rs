@@ -29,6 +29,8 @@ pub(super) struct DomainQueue<'a> {
     /// the gang's nodes with the same resource request. The hardest is the one with the most GPUs,
     /// then the most CPUs.
     minimum_free: MinimumFree,
+    /// The indexes of the node kinds that suit the hardest group, in ascending order.
+    suitable_kinds: Vec<usize>,
     /// How many nodes the gang's hardest group needs.
     node_count: usize,
     /// Whether the gang has other groups, which may use nodes that do not fit the hardest group.
@@ -59,9 +61,9 @@ impl<'a> Round<'a> {
         let minimum_free = MinimumFree::for_demand(&pool_option.demands[hardest_group]);
         // Nodes of one kind have the same pool, zone and GPUs, among other properties: see
         // `node_index`.
-        let node_kind_mask = self
-            .suitable_kinds(request, pool_option, hardest_group)
-            .fold(0, |mask, kind_index| mask | kind_bit(kind_index));
+        let suitable_kinds: Vec<usize> =
+            self.suitable_kinds(request, pool_option, hardest_group).collect();
+        let node_kind_mask = suitable_kinds.iter().fold(0, |mask, index| mask | kind_bit(*index));
         let candidates =
             self.cache.topology.domains.iter().enumerate().filter_map(|(domain_index, domain)| {
                 let (placed_gpu_parts, placed_cpu_milli) =
@@ -86,6 +88,7 @@ impl<'a> Round<'a> {
         DomainQueue {
             candidates: candidates.collect(),
             minimum_free,
+            suitable_kinds,
             node_count,
             has_several_groups: pool_option.demands.len() > 1,
         }
@@ -118,6 +121,12 @@ impl<'a> DomainQueue<'a> {
             }
             let indexed_nodes =
                 domain.nodes.iter().filter_map(|id| round.ledger.kind_and_free_resources_key(*id));
+            // A domain's mask also has the kinds of former nodes. They must not cost any of the
+            // work budget, or a round would depend on the history of its cache.
+            let mut kind_indexes = indexed_nodes.clone().map(|(kind_index, _)| kind_index);
+            if !kind_indexes.any(|index| self.suitable_kinds.binary_search(&index).is_ok()) {
+                continue;
+            }
             let free_keys = indexed_nodes.map(|(_, free_key)| free_key).filter(|free_key| {
                 self.has_several_groups || self.minimum_free.is_met_by(free_key)
             });
