@@ -297,9 +297,13 @@ fn check_holds(state: &State, checker: &mut Checker) {
     for (key, hold) in state.scheduler_holds.iter() {
         let (job_id, task) = *key;
         checker.require_eq(rule, || "key of a hold".into(), key, &(hold.job, hold.task));
-        let status = state.jobs.get(job_id).and_then(|job| job.tasks.get(task));
-        let is_pending = status.is_some_and(|status| status.phase.state().is_pending());
-        checker.require(rule, is_pending, || format!("task {job_id}[{task}] is not pending"));
+        let job = state.jobs.get(job_id);
+        // Replacing a job may remove tasks. Their holds are unused until a plan drops them.
+        let is_valid = match job.and_then(|job| job.tasks.get(task)) {
+            Some(status) => status.phase.state().is_pending(),
+            None => job.is_some_and(|job| job.revision > 0),
+        };
+        checker.require(rule, is_valid, || format!("task {job_id}[{task}] is not pending"));
         let removed_node = hold.nodes.iter().find(|node| state.nodes.get(**node).is_none());
         checker.require(rule, removed_node.is_none(), || {
             format!("task {job_id}[{task}] has a hold on the missing node {removed_node:?}")
