@@ -73,6 +73,8 @@ levels! {
         balanced, and a restore does not time out while it advances.",
     30 PERSONAL_SECRETS "0.25.0" "Personal secrets, `singleton` jobs, and a limit on `after.each` \
         that counts only such dependents.",
+    31 EXPIRED_REPAIRS "0.26.0" "A gang releases its nodes on time even if the leader was paused \
+        during its diagnosis.",
 }
 
 /// The highest feature level that this version supports.

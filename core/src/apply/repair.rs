@@ -173,6 +173,10 @@ impl State {
     pub(super) fn start_repair_now(&mut self, now_ms: u64, task: TaskId) {
         let Some(mut repair) = self.repairs.get(&task).cloned() else { return };
         self.end_repairs(task.job, TaskRange::one(task.index));
+        // After a pause of the leader, the repair's last timer may be due but not yet fired.
+        if repair.expires_at_ms() <= now_ms && self.feature_level >= feature::EXPIRED_REPAIRS {
+            return;
+        }
         let skipped_wait_ms = repair.earliest_start_at_ms.saturating_sub(now_ms);
         repair.earliest_start_at_ms -= skipped_wait_ms;
         repair.may_shrink_at_ms -= skipped_wait_ms;

@@ -133,6 +133,7 @@ const SCHEMAS: &[(FeatureLevel, u16)] = &[
     (feature::RESUME_RULES, 49),
     (feature::LARGE_CHECKPOINTS, 49),
     (feature::PERSONAL_SECRETS, 49),
+    (feature::EXPIRED_REPAIRS, 49),
 ];
 
 /// How the state is hashed at a feature level.

@@ -310,6 +310,17 @@ fn a_task_without_a_diagnosis_restarts_a_few_times() {
 }
 
 #[test]
+fn a_repair_expires_even_if_the_leader_was_paused_during_the_diagnosis() {
+    let mut training = Training::with_auto_resume();
+    let allocation = training.start();
+    training.cluster.end_all_ranks(allocation, FAILURE);
+    assert_eq!(training.cluster.state.repairs_of(training.job).count(), 1);
+    training.cluster.advance_time(DIAGNOSIS_TIMEOUT_MS + REPAIR_RESERVATION_MS);
+    assert_eq!(training.task_states(), "0:Queued");
+    assert_eq!(training.cluster.state.repairs_of(training.job).count(), 0);
+}
+
+#[test]
 fn a_program_error_fails_a_held_task_at_or_above_the_held_diagnoses_feature_level() {
     for (level, expected_states) in
         [(feature::FLEET_LEASES, "0:Blocked"), (feature::HELD_DIAGNOSES, "0:Failed")]
