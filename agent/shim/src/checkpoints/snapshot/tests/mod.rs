@@ -101,7 +101,10 @@ impl Node {
 
     fn create(&self, name: &str) -> File {
         fs::create_dir_all(self.path(name).parent().unwrap()).unwrap();
-        File::create(self.path(name)).unwrap()
+        let file = File::create(self.path(name)).unwrap();
+        // This gives the file the simulated time, so that later writes are newer.
+        self.write_to(&file, b"");
+        file
     }
 
     fn write_to(&self, mut file: &File, bytes: &[u8]) {
