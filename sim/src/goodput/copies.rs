@@ -3,8 +3,8 @@
 
 use clap::{Args, value_parser};
 
-/// The CPU time per GB, in milliseconds, as measured with 4 GiB in docs/benchmarks/recovery.md. The
-/// first includes the capture, and each includes both ends of the transfer.
+/// The CPU time per GB, in milliseconds, near the higher values in docs/benchmarks/recovery.md.
+/// The first includes the capture, and each includes both ends of the transfer.
 const SAFE_CPU_MS_PER_GB: u64 = 6_000;
 const RESTORE_CPU_MS_PER_GB: u64 = 3_900;
 /// One GB takes this many milliseconds at 1 Gbit/s.
