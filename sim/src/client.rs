@@ -5,6 +5,7 @@ use crate::clock::RUN_START_WALL_MS;
 use crate::ground_truth::{FailureRates, JobBehavior, JobTruth};
 use crate::message::{Event, Message, Party};
 use crate::rng::hash_words;
+use crate::watchdog::prevent_endless_resumes;
 use crate::world::{Phase, World};
 use std::collections::BTreeSet;
 use std::rc::Rc;
@@ -198,6 +199,10 @@ impl World {
             (Command::Job(JobCommand::Submit(Box::new(submission))), Some(behavior))
         } else {
             let (job, array_len) = self.pick_job_to_change(&known_jobs);
+            // A replaced job keeps its behavior.
+            if let Some(replaced) = self.ground_truth.jobs.get(&job) {
+                prevent_endless_resumes(&mut submission.compiled, &replaced.behavior);
+            }
             (
                 Command::Job(self.workload.draw_job_change(job, array_len, (submission, behavior))),
                 None,

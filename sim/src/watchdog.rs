@@ -47,10 +47,8 @@ impl World {
         let might_never_finish =
             compiled.stall_timeout_ms.is_some() && compiled.checkpoint.is_some();
         if self.scenario.has_watchdog && !might_never_finish && self.rng.chance_permille(500) {
-            // So would a task that always fails, since each attempt saves a higher step.
-            let always_fails = behavior.failure_rates.error_permille >= 1_000;
-            compiled.auto_resume_marker =
-                (!always_fails || compiled.checkpoint.is_none()).then_some(true);
+            compiled.auto_resume_marker = Some(true);
+            prevent_endless_resumes(compiled, behavior);
         }
     }
 
@@ -133,6 +131,14 @@ impl World {
             }
         }
         commands
+    }
+}
+
+/// Removes `auto_resume` from a job with checkpoints whose tasks always fail. Each attempt saves a
+/// higher step, so it would rightly be resumed, but a simulated task has no last step.
+pub(crate) fn prevent_endless_resumes(compiled: &mut CompiledJob, behavior: &JobBehavior) {
+    if behavior.failure_rates.error_permille >= 1_000 && compiled.checkpoint.is_some() {
+        compiled.auto_resume_marker = None;
     }
 }
 

@@ -34,3 +34,10 @@ fn pool_simulation_is_deterministic_and_violates_no_invariant() {
     assert!(first_run.counts["vms"] > 0);
     assert_eq!(first_run.trace, second_run.trace);
 }
+
+/// In this seed, a job that always fails is replaced by one with checkpoints and `auto_resume`.
+#[test]
+fn replacement_of_a_failing_job_is_not_resumed_forever() {
+    let violation = run_seed(116_028_603_664_594, WITHOUT_TRACE).violation;
+    assert_eq!(violation.map(|violation| violation.description), None);
+}
