@@ -7,11 +7,12 @@ from pathlib import Path
 
 import pytest
 from interrupt import Deployment, Point
-from lab import NODES, SIX_HOSTS, SIX_HOSTS_FILE, SIX_HOSTS_LAB, Lab, assert_same
+from lab import COORDINATORS, NODES, SIX_HOSTS, SIX_HOSTS_FILE, SIX_HOSTS_LAB, Lab, assert_same
 
 pytestmark = pytest.mark.slow
 
 POINT_COUNT = 10
+SCHEDULE = "/etc/yard/backup-schedule.toml"
 SEED = int(os.environ.get("YARD_DEPLOY_SEED") or random.randrange(1_000_000))
 CLUSTER_FILE = f"""{SIX_HOSTS_FILE.replace('"c[1-3]"', '"c[1-2]"')}\
   - {{ host: c3, roles: [coordinator, portal, provider] }}
@@ -72,5 +73,10 @@ def describe(lab: Lab) -> set[str]:
         facts.add(f"{host}: {sorted(lab.daemons(host))}")
         facts.add(f"{host}: {lab.root(host, 'getent passwd ben || true')}")
         facts.add(f"{host}: {lab.root(host, 'echo /run/yard*')}")
-        facts.update(f"{host}: {line}" for line in lab.files(host))
+        facts.update(f"{host}: {line}" for line in lab.files(host) if not line.endswith(SCHEDULE))
+    # Each cluster has a random backup key, whose private half must be on the laptop.
+    public_key = lab.get("cluster status")["backups"]["public_key"]
+    assert public_key in lab.laptop("cat .config/yard/backup-keys/cluster.key")
+    for host in COORDINATORS:
+        facts.add(f"{host}: {lab.root(host, f'cat {SCHEDULE}').replace(public_key, 'KEY')}")
     return facts
