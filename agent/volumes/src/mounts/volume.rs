@@ -354,12 +354,9 @@ impl<'a> VolumeDirectory<'a> {
         // Wait until the client exits or, if it stays in the foreground, until its mount responds.
         let is_ready = loop {
             match client_process.try_wait().map_err(to_message)? {
-                // A custom program counts as a foreground client, but may daemonize instead. Its
-                // exit is then a success if the volume is mounted.
-                Some(status) => {
-                    break status.success()
-                        && (!client.may_stay_in_foreground() || self.is_mounted()?);
-                }
+                // The status alone proves nothing: `mount.glusterfs` succeeds if its daemon has
+                // already failed and unmounted the volume.
+                Some(status) => break status.success() && self.is_mounted()?,
                 None if client.may_stay_in_foreground()
                     && self.is_mounted()?
                     && self.check_client_alive().is_ok() =>
