@@ -154,18 +154,16 @@ fn machine_is_not_deleted_while_its_results_exceed_the_evacuation_limit() {
     cluster.yard(&["rm", &job, "--yes"]).run_ok();
     await_empty_pool(&cluster);
 
-    // If an operator forces the deletion, the results are reported as lost.
-    let script = "truncate -s 300M $YARD_OUTPUT_MODEL/weights; seq 300000";
+    // If an operator forces the deletion, the results are reported as lost. The log has 4.8 MB,
+    // which is more than a log replica holds.
+    let script = "truncate -s 300M $YARD_OUTPUT_MODEL/weights; seq 700000";
     let job = run_in_pool(&cluster, &["--outputs", "model"], script);
     let machine = await_machine_with_unsaved_data();
     cluster.yard(&["machine", "rm", &machine, "--force", "--yes", "--wait"]).run_ok();
     let download = cluster.yard(&["files", "get", &format!("{job}:model")]).run();
     assert_ne!(download.assert_stderr_has(&[&format!("node {machine} was removed")]).exit_code, 0);
     assert_prints(&cluster.yard(&["show", &job]).run_ok(), &[&machine, "the node was removed"]);
-    cluster
-        .yard(&["logs", &job, "--tail", "1"])
-        .run_ok()
-        .assert_stderr_has(&["the node was removed"]);
+    cluster.yard(&["logs", &job]).run_ok().assert_stderr_has(&["the node was removed"]);
 }
 
 #[test]
