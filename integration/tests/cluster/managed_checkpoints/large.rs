@@ -181,6 +181,8 @@ fn a_slow_restore_shows_progress_keeps_its_chunks_and_does_not_time_out_as_root(
     await_durable(&hosts, &job);
     for host in [1, 2] {
         hosts.network.limit_bandwidth(hosts.host_machine(host), 4);
+        // With BBR, connections on a link this slow break, and lose the chunks in transit.
+        hosts.network.use_reno(hosts.host_machine(host));
         hosts.yard(&["node", "drain", &hosts.node_name(host)]).run_ok();
     }
     hosts.yard(&["node", "undrain", "n3"]).run_ok();

@@ -113,6 +113,14 @@ impl Network {
         run_program("tc", &[&replace_args[..], &qdisc_args].concat());
     }
 
+    /// Makes a machine's new connections use Reno, whatever the default of this kernel is. Unlike
+    /// other algorithms, it is allowed in every namespace.
+    pub fn use_reno(&self, machine: u8) {
+        let netns = self.namespace(machine);
+        let script = "echo reno >/proc/sys/net/ipv4/tcp_congestion_control";
+        run_program("ip", &["netns", "exec", &netns, "sh", "-c", script]);
+    }
+
     /// Undoes [`Network::block_one_way`].
     pub fn unblock_one_way(&self, from: u8, to: u8) {
         run_ip_line(&format!("-n {} rule del pref 1 {}", self.namespace(to), blackhole_rule(from)));
