@@ -245,23 +245,25 @@ impl UsageSampler {
         // concurrent query finds no sample, but does not block.
         for assignment in running_assignments.iter().take(SAMPLED_ASSIGNMENTS_MAX) {
             let mut old_history = old_histories.remove(&assignment.id);
+            let known_info = old_history.as_ref().map(|history| history.info.clone());
+            let read_info = || read_assignment_info(paths, assignment.id, self.fake_gpu_load);
+            let Some(info) = known_info.or_else(|| read_info().map(Arc::new)) else { continue };
+            let (trackers, sample) = SampleHistory::take_sample(
+                paths,
+                &info,
+                assignment.chain_position,
+                old_history.as_mut(),
+                &mut node_sample,
+                was_queried_recently,
+            );
+            // Checked after the sample, which may show a probe that has started meanwhile.
             if let Some(history) = &mut old_history
                 && progress.was_probed_after(assignment.id, history.latest_sample.taken_at_ms)
             {
                 history
                     .discount_probe_activity(self.probe_progress(paths, *assignment).output_age_ms);
             }
-            let known_info = old_history.as_ref().map(|history| history.info.clone());
-            let read_info = || read_assignment_info(paths, assignment.id, self.fake_gpu_load);
-            let Some(info) = known_info.or_else(|| read_info().map(Arc::new)) else { continue };
-            let mut history = SampleHistory::take_sample(
-                paths,
-                info,
-                assignment.chain_position,
-                old_history,
-                &mut node_sample,
-                was_queried_recently,
-            );
+            let mut history = SampleHistory::append_sample(info, trackers, sample, old_history);
             // The progress of an array's task is tracked only from its second sample on, since most
             // such tasks are too short to be sampled twice.
             if history.previous_sample.is_some() || !history.info.is_array {
@@ -373,15 +375,15 @@ impl SampleHistory {
         }
     }
 
-    /// Takes a new sample, and appends it to `old_history` if there is one.
+    /// Takes a new sample with the trackers of `old_history`, if there is one, and returns both.
     fn take_sample(
         paths: &Paths,
-        info: Arc<AssignmentInfo>,
+        info: &AssignmentInfo,
         chain_position: u32,
-        mut old_history: Option<SampleHistory>,
+        old_history: Option<&mut SampleHistory>,
         node_sample: &mut NodeSample<'_>,
         was_queried_recently: bool,
-    ) -> SampleHistory {
+    ) -> ((ProcessRanks, TrafficCounter), Sample) {
         // A new task of the chain does not inherit the idle time of the previous one.
         let same_task_history = old_history
             .as_ref()
@@ -391,7 +393,7 @@ impl SampleHistory {
             (take(&mut history.process_ranks), take(&mut history.traffic_counter))
         };
         let (mut process_ranks, mut traffic_counter) =
-            old_history.as_mut().map(take_trackers).unwrap_or_default();
+            old_history.map(take_trackers).unwrap_or_default();
         let pids = info.pids();
         let process_sample = process_ranks.sample(&pids);
         let half_threshold_ms = info.stall_threshold_ms.unwrap_or(DEFAULT_STALL_THRESHOLD_MS) / 2;
@@ -411,7 +413,7 @@ impl SampleHistory {
         sample.usage.read_bytes = sample.usage.read_bytes.or(Some(process_sample.disk_read_bytes));
         sample.usage.written_bytes =
             sample.usage.written_bytes.or(Some(process_sample.disk_written_bytes));
-        (sample.gpu_usage, sample.activity.is_gpu_busy) = summarize_gpus(&info, node_sample.gpus);
+        (sample.gpu_usage, sample.activity.is_gpu_busy) = summarize_gpus(info, node_sample.gpus);
         sample.is_traffic_sampled = traffic_counter.is_sampling();
         sample.activity.cpu_us = sample.usage.cpu_us;
         sample.activity.io_bytes = process_sample.total_activity.io_bytes;
@@ -420,8 +422,8 @@ impl SampleHistory {
         for (rank, activity) in &mut sample.activity_by_rank {
             activity.net_bytes = traffic_counter.rank_bytes(*rank);
         }
-        add_log_bytes(paths, &info, &mut sample);
-        SampleHistory::append_sample(info, (process_ranks, traffic_counter), sample, old_history)
+        add_log_bytes(paths, info, &mut sample);
+        ((process_ranks, traffic_counter), sample)
     }
 
     /// Appends a sample to `old_history`, if there is one, and updates the idle timers. A new task

@@ -1,6 +1,10 @@
 //! Tests of rates, idle times and GPU usage, computed from fake samples.
 
 use super::*;
+use std::fs;
+use std::io::Write;
+use yard_agent_base::cgroup::CgroupSupport;
+use yard_common::id::AllocationId;
 
 /// A sample of the task at `chain_position` in its chain. `cpu_us` and `log_bytes` are totals so
 /// far, and the task has read 10 bytes per microsecond of CPU time.
@@ -18,7 +22,7 @@ fn assignment_info() -> AssignmentInfo {
         first_rank: 0,
         job: JobId(1),
         tasks: (3..6).map(|task| (task, AttemptNumber(1))).collect(),
-        cgroup: yard_agent_base::cgroup::CgroupSupport::none().cgroup_named("x"),
+        cgroup: CgroupSupport::none().cgroup_named("x"),
         environment_marker: String::new(),
         rank_count: 8,
         gpu_uuids: vec!["a".into(), "b".into()],
@@ -157,10 +161,7 @@ fn a_usage_query_enables_traffic_sampling_temporarily() {
     let sampler = UsageSampler::default();
     assert!(!sampler.was_queried_recently(1), "there was no query yet");
     assert_eq!(
-        sampler.query_usage(AssignmentId {
-            allocation: yard_common::id::AllocationId(1),
-            group_index: 0
-        }),
+        sampler.query_usage(AssignmentId { allocation: AllocationId(1), group_index: 0 }),
         None
     );
     assert!(sampler.was_queried_recently(boot_clock_ms()));
@@ -180,4 +181,32 @@ fn the_usage_that_a_probe_causes_does_not_count_as_activity() {
         history = SampleHistory::append_sample(info, unused_samplers, sample, Some(history));
         assert_eq!(history.idle_timer.idle_ms(), idle_ms);
     }
+}
+
+#[test]
+fn a_probe_that_starts_during_a_sample_does_not_count_as_activity() {
+    let directory = tempfile::tempdir().unwrap();
+    let cgroups = CgroupSupport { v2_root: Some(directory.path().into()), ..CgroupSupport::none() };
+    // A pipe holds up the sampler while it reads the CPU time.
+    let cpu_stat = directory.path().join("job/cpu.stat");
+    fs::create_dir(directory.path().join("job")).unwrap();
+    nix::unistd::mkfifo(&cpu_stat, nix::sys::stat::Mode::S_IRWXU).unwrap();
+    let mut history = history_of(&[fake_sample(0, 0, 0, 0), fake_sample(5_000, 0, 0, 0)]);
+    history.info =
+        Arc::new(AssignmentInfo { cgroup: cgroups.cgroup_named("job"), ..assignment_info() });
+    let id = AssignmentId { allocation: AllocationId(1), group_index: 0 };
+    let running = RunningAssignment { id, chain_position: 0, is_reported_stalled: true };
+    let sampler = UsageSampler::default();
+    sampler.lock_histories().insert(id, history);
+
+    let outcome = std::thread::scope(|scope| {
+        scope.spawn(|| {
+            let mut pipe = fs::File::options().write(true).open(&cpu_stat).unwrap();
+            sampler.discount_probe_activity(id);
+            writeln!(pipe, "usage_usec {}", u64::MAX / 2).unwrap();
+        });
+        sampler.sample_all(&Paths::new(directory.path()), &[running], &GpuSamples::new())
+    });
+    assert_eq!(outcome.stall_reports, []);
+    assert_eq!(sampler.lock_histories()[&id].latest_sample.usage.cpu_us, u64::MAX / 2);
 }

@@ -110,12 +110,13 @@ fn stacks_of_a_full_node_show_the_stuck_worker_although_they_are_trimmed() {
 }
 
 #[test]
-#[ignore = "slow: the job stalls for 10 s"]
+#[ignore = "slow: the job stalls for 20 s"]
 fn the_line_that_a_dump_logs_does_not_postpone_stall_kill() {
     let cluster = Cluster::start(1);
     let trial = Trial { rank_count: 2, step_count: 0, ..SMALL_GANG };
-    let job = trial.submit(&cluster, "auto_resume: true\nstall: {warn: 2s, kill: 10s}");
-    cluster.yard(&["wait", &job]).timeout(Duration::from_secs(40)).run();
+    let job = trial.submit(&cluster, "auto_resume: true\nstall: {warn: 2s, kill: 20s}");
+    // A stall that the line ends is reported again only after a minute.
+    cluster.yard(&["wait", &job]).timeout(Duration::from_secs(55)).run();
     let logs = cluster.yard(&["logs", &job, "--attempt", "1"]).run_ok().to_string();
     assert!((1..=2).contains(&logs.matches("[rank0]").count()), "{logs}");
 }
