@@ -11,9 +11,10 @@ use yard_common::capability;
 use yard_present::text::shell_quote;
 use yard_proto::v1;
 
-/// Saves more than 1 MiB, since smaller checkpoints never go to the bucket.
+/// Saves more than 1 MiB, since smaller checkpoints never go to the bucket. Then waits to be
+/// cancelled: a success starts another copy, whose upload could outlast the removal of the job.
 const CHECKPOINT_COMMAND: &str = "head -c 1100000 /dev/urandom >\"$YARD_CHECKPOINT_DIR/weights\" \
-    && yard report --checkpoint weights --step 1";
+    && yard report --checkpoint weights --step 1 && exec sleep 100";
 const PYTHON_COMMAND: &str = "python -c 'import sys; assert sys.prefix != sys.base_prefix'";
 
 /// Reports a node that says itself that it cannot create Python environments. This needs no job.
