@@ -5,6 +5,7 @@ use super::super::tracker::QUIET_MS;
 use super::*;
 use proptest::collection::vec;
 use proptest::prelude::*;
+use proptest::test_runner::TestRunner;
 
 const SAVE_COUNT: usize = 4;
 /// The longest pause that the manual allows in any save. A scan sees a change up to one interval
@@ -149,30 +150,35 @@ fn any_pause_ms() -> impl Strategy<Value = u64> {
     prop_oneof![8 => Just(0), 4 => 0..4_000_u64, 1 => 55_000..70_000_u64]
 }
 
-fn config() -> ProptestConfig {
+/// Checks random programs. A case searches `/proc` for open files in many of its scans, and takes
+/// almost a second. So this runs a tenth of `PROPTEST_CASES`, which `proptest!` does not allow.
+fn for_random_programs(pause_ms: impl Strategy<Value = u64>, test: impl Fn(Program)) {
     let is_set = std::env::var_os("PROPTEST_CASES").is_some();
-    let cases = if is_set { ProptestConfig::default().cases } else { 16 };
-    ProptestConfig { cases, failure_persistence: None, ..ProptestConfig::default() }
+    let cases = if is_set { ProptestConfig::default().cases.div_ceil(10) } else { 16 };
+    let config = ProptestConfig { cases, failure_persistence: None, ..ProptestConfig::default() };
+    let result = TestRunner::new(config).run(&program(pause_ms), |program| {
+        test(program);
+        Ok(())
+    });
+    result.unwrap();
 }
 
-proptest! {
-    #![proptest_config(config())]
-
-    #[test]
-    fn with_short_pauses_every_snapshot_is_of_a_completed_save(
-        program in program(prop_oneof![Just(0), 0..=SHORT_PAUSE_MS_MAX])
-    ) {
+#[test]
+fn with_short_pauses_every_snapshot_is_of_a_completed_save() {
+    for_random_programs(prop_oneof![Just(0), 0..=SHORT_PAUSE_MS_MAX], |program| {
         // The last scan cannot tell whether the program was killed during its first save.
         check(&program, program.is_node_alive);
-    }
+    });
+}
 
-    #[test]
-    fn after_the_first_save_a_pause_may_have_any_length(program in program(any_pause_ms())) {
-        check(&program, true);
-    }
+#[test]
+fn after_the_first_save_a_pause_may_have_any_length() {
+    for_random_programs(any_pause_ms(), |program| check(&program, true));
+}
 
-    #[test]
-    fn with_a_marker_every_snapshot_is_of_a_completed_save(program in program(any_pause_ms())) {
+#[test]
+fn with_a_marker_every_snapshot_is_of_a_completed_save() {
+    for_random_programs(any_pause_ms(), |program| {
         check(&Program { has_marker: true, ..program }, false);
-    }
+    });
 }
