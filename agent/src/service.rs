@@ -281,9 +281,7 @@ impl RunningAgent {
                 "a background task did not stop in time"
             );
         }
-        drop(self.session);
-        let driver = Arc::into_inner(self.driver).ok_or(DriverError::Stopped)?;
-        Ok(driver.shutdown().await?)
+        Ok(self.driver.shutdown().await?)
     }
 }
 

@@ -6,6 +6,7 @@ use super::health_checks::{HealthCheckOptions, StartFailure};
 use super::stages::StagingOptions;
 use super::trash::CleanupFailure;
 use crate::limits::DRIVER_QUEUE_LEN_MAX;
+use parking_lot::Mutex;
 use std::io::{self, Write};
 use std::os::unix::net::UnixStream;
 use std::path::PathBuf;
@@ -194,12 +195,18 @@ pub struct DriverHandle {
     request_tx: mpsc::Sender<Request>,
     /// A byte written to this socket wakes the driver's thread, which then reads its requests.
     wake_tx: UnixStream,
-    thread: Option<JoinHandle<()>>,
-    result_rx: Option<oneshot::Receiver<Result<(), DriverError>>>,
+    /// Taken by the first shutdown.
+    thread: Mutex<Option<DriverThread>>,
     recovered_state: RecoveredState,
     /// The settings that the node's shims receive.
     pub(crate) node_settings: NodeSettings,
     cleanup_failure_rx: watch::Receiver<Option<CleanupFailure>>,
+}
+
+#[derive(Debug)]
+struct DriverThread {
+    handle: JoinHandle<()>,
+    result_rx: oneshot::Receiver<Result<(), DriverError>>,
 }
 
 /// State that was recovered from disk at startup.
@@ -233,7 +240,7 @@ impl Driver {
             }
         };
         let builder = std::thread::Builder::new().name("yard-driver".into());
-        let thread = builder
+        let handle = builder
             .spawn(run)
             .map_err(|source| DriverError::Io { step: "start the event loop thread", source })?;
         let (recovered_state, node_settings) =
@@ -241,8 +248,7 @@ impl Driver {
         Ok(DriverHandle {
             request_tx,
             wake_tx,
-            thread: Some(thread),
-            result_rx: Some(result_rx),
+            thread: Mutex::new(Some(DriverThread { handle, result_rx })),
             recovered_state,
             node_settings,
             cleanup_failure_rx,
@@ -468,30 +474,18 @@ impl DriverHandle {
         self.request_tx.closed().await;
     }
 
-    /// Waits until the driver stops, and takes its result. Without a shutdown request, only an
-    /// error stops it.
+    /// Stops the driver, and leaves the shims running. Tokio tasks may still share this handle;
+    /// their further requests fail.
     ///
     /// # Errors
-    /// The error that stopped the driver.
-    pub async fn wait_for_result(&mut self) -> Result<(), DriverError> {
-        match self.result_rx.take() {
-            Some(result_rx) => result_rx.await.unwrap_or(Err(DriverError::Stopped)),
-            None => Err(DriverError::Stopped),
-        }
-    }
-
-    /// Stops the driver, and leaves the shims running.
-    ///
-    /// # Errors
-    /// If the driver had already stopped with an error.
-    pub async fn shutdown(mut self) -> Result<(), DriverError> {
+    /// If the driver had already stopped with an error, or was shut down before.
+    pub async fn shutdown(&self) -> Result<(), DriverError> {
+        let thread = self.thread.lock().take().ok_or(DriverError::Stopped)?;
         // If the driver has already stopped, its result gives the reason.
         let _ = self.send(Request::Shutdown).await;
-        let result = self.wait_for_result().await;
-        if let Some(thread) = self.thread.take() {
-            // The thread has sent its result, so this does not block for long.
-            let _ = thread.join();
-        }
+        let result = thread.result_rx.await.unwrap_or(Err(DriverError::Stopped));
+        // The thread has sent its result, so this does not block for long.
+        let _ = thread.handle.join();
         result
     }
 }

@@ -16,7 +16,9 @@ use yard_common::{Amounts, ExitCause};
 use yard_convert::wire::Payload;
 use yard_core::agent::{Report, ReportKind};
 use yard_core::launch::{self, DataSources, MountSpec};
-use yard_proto::internal::AssignmentDetailsMessage;
+use yard_proto::internal::agent_data_message::Payload as DataResponse;
+use yard_proto::internal::coordinator_data_message::Payload as DataRequest;
+use yard_proto::internal::{AssignmentDetailsMessage, ListDirectoryRequest, TemporaryMountRequest};
 
 /// Creates a directory that other users can traverse.
 fn create_traversable_directory() -> tempfile::TempDir {
@@ -169,5 +171,27 @@ async fn volumes_are_mounted_only_for_their_job_when_tested_as_root() {
         );
     }
     assert_eq!(list_node_mounts(&data_dir), Vec::<String>::new());
+    agent.stop().await.unwrap();
+}
+
+/// The task that later releases the temporary mount outlives the stop, and refers to the driver.
+#[yard_test::needs("root")]
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_agent_stops_cleanly_right_after_a_request_for_a_volume_as_root() {
+    let data_dir = DataDirectory::new_traversable();
+    let mut cluster = FakeCluster::start(1).await;
+    join_cluster(&data_dir, &cluster).await;
+    let agent = start_agent(&data_dir).await;
+    let leader_id = cluster.wait_for_connection().await;
+    // The node has no program for this kind, so the test leaves no mount behind.
+    let spec = minicbor::to_vec(mount_spec("custom.missing", "data", &[])).unwrap();
+    let volume =
+        TemporaryMountRequest { spec: spec.into(), credentials: None, unix_login: "nobody".into() };
+    let request = ListDirectoryRequest { volume: Some(volume), ..ListDirectoryRequest::default() };
+    let mut responses = cluster.request_data(leader_id, DataRequest::ListDirectory(request)).await;
+    match responses.pop().unwrap().payload.unwrap() {
+        DataResponse::Error(error) => assert!(error.message.contains("missing"), "{error:?}"),
+        other => panic!("{other:?}"),
+    }
     agent.stop().await.unwrap();
 }
