@@ -18,6 +18,8 @@ mod host;
 mod maintenance;
 mod recorder;
 mod sync;
+#[cfg(test)]
+mod test_cluster;
 
 pub use health::Health;
 pub use host::{HostCoordinator, PeerResponse};

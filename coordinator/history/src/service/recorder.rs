@@ -189,11 +189,14 @@ fn publish_outcome(history: &History, failure: Option<&String>) {
 impl Recorder {
     /// Stores one batch. Returns whether more work is waiting.
     async fn step(&mut self) -> Result<bool, String> {
+        // The backfill scans the state from before the batch. A later one may have a finished job
+        // whose usage records are not stored yet, and its goodput would lack those attempts.
+        let (state_index, state) = self.host.history().store.raft.state();
         let batch = match self.pending_batch.clone() {
             Some(batch) => batch,
             None => Arc::new(self.derive_batch().await?),
         };
-        let is_retry = self.pending_batch.replace(Arc::clone(&batch)).is_some();
+        self.pending_batch = Some(Arc::clone(&batch));
         self.store_batch(&batch).await?;
         self.pending_batch = None;
         let history = self.host.history();
@@ -203,12 +206,12 @@ impl Recorder {
         }
         self.previous_damaged_count = damaged_count;
         history.recorder_status.send_modify(|status| status.recorded_index = batch.last_index);
-        // A retried batch was derived in an earlier step, so its `has_more` may be outdated.
-        if batch.has_more || is_retry {
+        // A retried batch may be older than `state`, and the snapshot that ends a gap may be newer.
+        if batch.has_more || batch.last_index < state_index || batch.gap.is_some() {
             return Ok(true);
         }
         let Some(first_job) = self.next_job_to_scan else { return Ok(false) };
-        self.next_job_to_scan = backfill_job_records(&self.host, first_job).await?;
+        self.next_job_to_scan = backfill_job_records(&self.host, state, first_job).await?;
         Ok(self.next_job_to_scan.is_some())
     }
 
@@ -299,15 +302,15 @@ fn next_batch(
     Ok(Batch { records, gap, last_index, has_more: last_index < applied_index })
 }
 
-/// Stores a record for each finished job in the state that has no intact record. Scans a limited
+/// Stores a record for each finished job in `state` that has no intact record. Scans a limited
 /// number of jobs from `first_job` on, and returns the job at which to continue.
 async fn backfill_job_records(
     host: &Arc<dyn HostCoordinator>,
+    state: Arc<State>,
     first_job: JobId,
 ) -> Result<Option<JobId>, String> {
     let history = host.history();
     let host = Arc::clone(host);
-    let (_, state) = history.store.raft.state();
     let query = history.read(move |db| {
         let mut records = Vec::new();
         let mut batch_bytes = 0;
@@ -426,3 +429,6 @@ fn derive_records(host: &dyn HostCoordinator, entry: &AppliedEntry) -> Vec<Histo
     }
     records
 }
+
+#[cfg(test)]
+mod tests;

@@ -2,57 +2,17 @@
 //! single coordinator whose recorder is far behind.
 
 use super::*;
-use bytes::Bytes;
-use futures_util::future::BoxFuture;
+use crate::service::test_cluster::{self, INCARNATION};
 use std::time::Duration;
 use tokio::time::sleep;
-use yard_common::id::{ClusterId, MemberId};
 use yard_coordinator_consensus::limits::SUBSCRIBER_LAG_ENTRIES_MAX;
-use yard_coordinator_consensus::proposer::{DEFAULT_ROUND_TRIP_MS, DiskOptions, Options, Service};
-use yard_coordinator_consensus::raft::{OutboundRpc, Transport, TransportError};
-use yard_coordinator_consensus::version::BuildInfo;
-use yard_coordinator_storage::env::{MemoryDisk, TestEnv};
-use yard_coordinator_storage::storage::{Peer, StorageIdentity};
+use yard_coordinator_consensus::proposer::Service;
 use yard_core::command::{Actor, ClusterCommand, Command};
-
-struct NoPeers;
-
-impl Transport for NoPeers {
-    fn send_rpc(&self, rpc: OutboundRpc) -> BoxFuture<'static, Result<Bytes, TransportError>> {
-        Box::pin(async move { Err(TransportError::Timeout(rpc.recipient)) })
-    }
-}
 
 /// Starts a cluster, and returns it with a feed that has delivered all entries so far.
 async fn start_cluster() -> (Service, Feed) {
-    let cluster = ClusterId::from_u128(7);
-    let incarnation = Incarnation(1);
-    let options = Options {
-        identity: StorageIdentity { cluster, incarnation, member: MemberId(1) },
-        directory: "data".into(),
-        disk: DiskOptions { reserve_bytes: 0, ..DiskOptions::DEFAULT },
-        round_trip_ms: DEFAULT_ROUND_TRIP_MS,
-        build: BuildInfo::CURRENT,
-    };
-    let env = Arc::new(TestEnv::new(
-        MemoryDisk::default(),
-        /* seed */ 1,
-        /* start_wall_ms */ 1,
-    ));
-    let (service, updates) =
-        Service::start_subscribed(options, env, Arc::new(NoPeers)).await.unwrap();
-    let initialize = Command::Cluster(ClusterCommand::Initialize {
-        cluster,
-        admin_name: "admin".into(),
-        unix_login: None,
-    });
-    service
-        .handle()
-        .init_cluster(Peer { address: "m1:1".into() }, &initialize)
-        .await
-        .unwrap()
-        .unwrap();
-    let mut feed = Feed::new(service.handle(), incarnation, updates, LogIndex(0));
+    let (service, updates) = test_cluster::start(test_cluster::new_env()).await;
+    let mut feed = Feed::new(service.handle(), INCARNATION, updates, LogIndex(0));
     read_to_end(&mut feed);
     (service, feed)
 }
