@@ -141,10 +141,12 @@ fn parse_xid(line: &str) -> Option<LoggedXid> {
     if address.len() > PCI_ADDRESS_BYTES_MAX || !address.chars().all(is_address_char) {
         return None;
     }
-    // The severity follows the number and the unit: `145, RLW_RXPIPE Nonfatal XC0 i0 Link 13`.
+    // The severity follows the unit: `145, pid=7, name=python, RLW_RXPIPE Nonfatal XC0 i0 Link 13`.
+    // The process is optional. Its name precedes the last comma, and so cannot forge the severity.
+    let description = after_location.rsplit(',').next().unwrap_or_default();
     let is_nonfatal = matches!(
-        after_location.split_whitespace().take(4).collect::<Vec<_>>()[..],
-        [_, unit, "Nonfatal", containment] if !unit.contains('=') && containment.starts_with("XC")
+        description.split_whitespace().take(3).collect::<Vec<_>>()[..],
+        [unit, "Nonfatal", containment] if !unit.contains('=') && containment.starts_with("XC")
     );
     let number = xid_digits.parse().ok()?;
     Some(LoggedXid { pci_address: address.to_ascii_lowercase(), number, is_nonfatal })
@@ -202,6 +204,8 @@ mod tests {
             ("145, RLW_REMAP Nonfatal XC0 i0 Link 02 (0x4 0x1)", true),
             ("149, NETIR_LINK_EVT Fatal XC0 i0 Link 00 (0x2 0x0)", false),
             ("48, pid=7, name=a Nonfatal XC0", false),
+            ("145, pid=7, name=ray::Worker, RLW_RXPIPE Nonfatal XC0 i0 Link 00 (0x4 0x1)", true),
+            ("145, pid=7, name=,a Nonfatal XC, RLW_RXPIPE Fatal XC0 i0 Link 00 (0x4 0x1)", false),
         ] {
             let xid = parse_xid(&format!("NVRM: Xid (PCI:0000:17:00): {text}")).unwrap();
             assert_eq!(xid.is_nonfatal, is_nonfatal, "{text}");

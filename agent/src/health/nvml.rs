@@ -43,6 +43,8 @@ pub(crate) struct GpuScan {
     pub(crate) unlisted_gpu_messages: Vec<String>,
     /// Why CUDA cannot use any of the GPUs, although NVML lists them.
     pub(crate) unusable_reason: Option<String>,
+    /// Why NVLink does not reach the other nodes of the domain. The GPUs remain usable.
+    pub(crate) imex_problem: Option<String>,
     pub(crate) versions: DriverVersions,
     /// The multi-node NVLink domain of the GPUs.
     pub(crate) nvlink_domain: Option<String>,

@@ -307,6 +307,9 @@ fn run_probe_loop(
             scan.unusable_reason = uvm_device
                 .create_and_diagnose(options)
                 .or_else(|| super::fabric::diagnose(&scan.details, options));
+            scan.imex_problem = super::fabric::diagnose_imex(&scan.details, options);
+            // Jobs that ask for one NVLink domain must not get this node.
+            scan.nvlink_domain.take_if(|_| scan.imex_problem.is_some());
         }
         if scan.unusable_reason.is_some() {
             scan.devices.iter_mut().for_each(|device| device.healthy = false);

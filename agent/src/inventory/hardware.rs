@@ -2,12 +2,15 @@
 //! network interfaces and disks.
 
 use crate::limits::{DISKS_MAX, LABEL_BYTES_MAX, NETWORK_INTERFACES_MAX};
+use std::collections::BTreeSet;
 use std::fs;
 use std::path::Path;
 
 const NVIDIA_PCI_VENDOR: &str = "0x10de";
-/// The prefix of the classes of VGA and 3D controllers. An NVSwitch has another class.
+/// The prefix of the classes of VGA and 3D controllers.
 const GPU_PCI_CLASS_PREFIX: &str = "0x030";
+/// The prefix of the class of an NVSwitch: "other bridge".
+pub(crate) const NVSWITCH_PCI_CLASS_PREFIX: &str = "0x0680";
 
 /// The node's hardware, except the details of its GPUs.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -51,18 +54,18 @@ pub(crate) fn detect() -> Hardware {
         numa_cpu_lists: read_numa_cpu_lists(sysfs_root),
         interfaces: read_interfaces(sysfs_root),
         disks: read_disks(),
-        pci_gpu_count: count_pci_gpus(sysfs_root),
+        pci_gpu_count: count_nvidia_devices(sysfs_root, GPU_PCI_CLASS_PREFIX),
     }
 }
 
-fn count_pci_gpus(sysfs_root: &Path) -> usize {
+/// Counts NVIDIA's devices of one class on the PCI bus, whether or not they have a driver.
+pub(crate) fn count_nvidia_devices(sysfs_root: &Path, class_prefix: &str) -> usize {
     let directory = sysfs_root.join("bus/pci/devices");
-    let is_nvidia_gpu = |name: &&String| {
+    let is_match = |name: &&String| {
         let attribute = |file| read_attribute(&directory.join(name).join(file)).unwrap_or_default();
-        attribute("vendor") == NVIDIA_PCI_VENDOR
-            && attribute("class").starts_with(GPU_PCI_CLASS_PREFIX)
+        attribute("vendor") == NVIDIA_PCI_VENDOR && attribute("class").starts_with(class_prefix)
     };
-    sorted_file_names(&directory).iter().filter(is_nvidia_gpu).count()
+    sorted_file_names(&directory).iter().filter(is_match).count()
 }
 
 fn parse_cpu_model(cpuinfo: &str) -> String {
@@ -170,10 +173,7 @@ fn describe_rdma_device(sysfs_root: &Path, device: &str) -> String {
 /// accessed, since a network file system may hang.
 fn read_disks() -> Vec<Disk> {
     let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
-    let mut disks: Vec<Disk> =
-        parse_local_mounts(&mounts).into_iter().filter_map(read_disk).collect();
-    disks.truncate(DISKS_MAX);
-    disks
+    parse_local_mounts(&mounts).into_iter().filter_map(read_disk).take(DISKS_MAX).collect()
 }
 
 fn read_disk((mount_point, file_system_type): (String, String)) -> Option<Disk> {
@@ -190,7 +190,7 @@ fn read_disk((mount_point, file_system_type): (String, String)) -> Option<Disk> 
 /// Returns the mount point and type of the root and of each local file system, once per device.
 fn parse_local_mounts(mounts: &str) -> Vec<(String, String)> {
     const LOCAL_FILE_SYSTEMS: [&str; 7] = ["ext2", "ext3", "ext4", "xfs", "btrfs", "zfs", "f2fs"];
-    let mut seen_devices = Vec::new();
+    let mut seen_devices = BTreeSet::new();
     let mut local_mounts = Vec::new();
     for line in mounts.lines() {
         let mut fields = line.split(' ');
@@ -200,8 +200,7 @@ fn parse_local_mounts(mounts: &str) -> Vec<(String, String)> {
             continue;
         };
         let is_local_or_root = LOCAL_FILE_SYSTEMS.contains(&file_system_type) || mount_point == "/";
-        if is_local_or_root && !seen_devices.contains(&device) {
-            seen_devices.push(device);
+        if is_local_or_root && seen_devices.insert(device) {
             // The kernel escapes a space as `\040`.
             local_mounts.push((mount_point.replace("\\040", " "), file_system_type.to_string()));
         }
@@ -227,7 +226,7 @@ mod tests {
             fs::write(directory.join("vendor"), vendor).unwrap();
             fs::write(directory.join("class"), class).unwrap();
         }
-        assert_eq!(count_pci_gpus(sysfs.path()), 2);
+        assert_eq!(count_nvidia_devices(sysfs.path(), GPU_PCI_CLASS_PREFIX), 2);
     }
 
     fn write_file(root: &Path, path: &str, text: &str) {

@@ -13,7 +13,7 @@
 //! delays the handling of the next Xid error.
 
 use super::AssignmentDelays;
-use super::inventory_report::{merge_devices, scan_node};
+use super::inventory_report::{describe_omitted_devices, merge_devices, scan_node};
 use super::node_details::{self, HostInfo};
 use crate::driver::{self, DriverError, HealthCheckRequest, PreflightRequest, StartFailure};
 use crate::fatal::FatalError;
@@ -638,14 +638,13 @@ pub(crate) fn evaluate_health(
         health_problems.iter().map(|(kind, reason)| (*kind, reason.clone())).collect();
     // A GPU that the GPU driver never listed has no device entry, so it cannot be reported as
     // missing. Report a problem of the GPU driver instead.
-    if let Some(reason) = probe_result
-        .scan
-        .unusable_reason
-        .as_ref()
-        .or(probe_result.scan.unlisted_gpu_messages.first())
-    {
-        node_problems.push((ConditionKind::DriverFailed, reason.clone()));
-    }
+    let scan = &probe_result.scan;
+    let driver_problem = (scan.unusable_reason.as_ref())
+        .or(scan.unlisted_gpu_messages.first())
+        .or(scan.imex_problem.as_ref())
+        .cloned()
+        .or_else(|| describe_omitted_devices(&scan.devices, &inventory));
+    node_problems.extend(driver_problem.map(|reason| (ConditionKind::DriverFailed, reason)));
     let observation = HealthObservation {
         devices: &inventory.devices,
         readings: if gpu_driver_error.is_some() {

@@ -54,6 +54,23 @@ pub(crate) fn merge_devices(
     Inventory { devices, ..scanned_inventory }
 }
 
+/// Explains why some of the `scanned_devices` are not in the inventory, if any are not. That
+/// happens after MIG instances were replaced, since the former ones keep their positions.
+pub(crate) fn describe_omitted_devices(
+    scanned_devices: &[GpuDevice],
+    inventory: &Inventory,
+) -> Option<String> {
+    let is_omitted =
+        |scanned: &&GpuDevice| inventory.devices.iter().all(|device| device.uuid != scanned.uuid);
+    let count = scanned_devices.iter().filter(is_omitted).count();
+    (count > 0).then(|| {
+        format!(
+            "jobs cannot use {count} new GPUs or MIG instances, since the node has had \
+             {NODE_DEVICES_MAX} since its boot: reboot it"
+        )
+    })
+}
+
 /// Scans everything but the GPUs, on a blocking thread. `devices` become the GPUs of the resulting
 /// inventory. `gpu_numa_nodes` lists the NUMA nodes whose memory belongs to a GPU, not to the host.
 ///
@@ -139,6 +156,18 @@ mod tests {
             )),
             "z"
         );
+    }
+
+    #[test]
+    fn instances_that_no_longer_fit_are_counted() {
+        let instances = |prefix: &str| {
+            let uuids: Vec<String> = (0..112).map(|index| format!("{prefix}{index}")).collect();
+            inventory_with_gpus(1, &uuids.iter().map(String::as_str).collect::<Vec<_>>())
+        };
+        let (before, after) = (instances("a"), instances("b"));
+        assert_eq!(describe_omitted_devices(&before.devices, &before), None);
+        let merged = merge_devices(Some(&before), after.clone(), &GpuDetection::Nvml);
+        assert!(describe_omitted_devices(&after.devices, &merged).unwrap().contains("96 new"));
     }
 
     #[test]

@@ -153,6 +153,18 @@ fn check_resources(resources: &Resources, map: &MapView<'_>, walk: &mut Walk<'_>
         );
         walk.within("mig", |walk| walk.report(gpus_location, String::new(), issue));
     }
+    // The shim lists the instances of a stored job by their UUIDs.
+    if resources.mig.is_some()
+        && resources.gpus.ids == super::gpus::GpuIds::Index
+        && !walk.is_stored_job
+    {
+        let issue = Issue::new(
+            ErrorCode::Conflict,
+            "a MIG instance has no index: CUDA selects it only by its UUID",
+            "remove resources.gpus.ids, or request whole GPUs",
+        );
+        walk.within("gpus", |walk| walk.report(gpus_location, String::new(), issue));
+    }
     let has_gpu_constraints =
         !resources.gpus.model.is_empty() || resources.gpus.memory != GpuMemory::ANY;
     if has_gpu_constraints && resources.mig.is_none() && resources.gpus.count == GpuQuantity::None {

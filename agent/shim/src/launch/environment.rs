@@ -221,7 +221,9 @@ impl Sandbox {
         set_variable(env, "YARD_NUM_GPUS", visible_gpus.len());
         set_variable(env, "AZ_BATCHAI_NUM_GPUS", visible_gpus.len());
         set_variable(env, "AZ_BATCHAI_NUM_GPUS_PER_NODE", visible_gpus.len());
-        if self.launch.gpu_visibility.is_per_rank
+        // Of several MIG instances, CUDA uses the first, so all ranks would share that one.
+        let has_mig_instances = visible_gpus.iter().any(is_mig_instance);
+        if (self.launch.gpu_visibility.is_per_rank || has_mig_instances)
             && let Some(local_rank) = local_rank
         {
             let rank_count =
@@ -238,7 +240,7 @@ impl Sandbox {
         }
         // DeepSpeed numbers its GPUs from 0, unless its wrapper passes these indices.
         let is_deepspeed = self.launch.wrappers.iter().any(|wrapper| &*wrapper.name == "deepspeed");
-        if is_deepspeed && !visible_gpus.iter().any(|gpu| gpu.uuid.starts_with("MIG-")) {
+        if is_deepspeed && !has_mig_instances {
             let indices = visible_gpus.iter().map(|gpu| self.cuda_index_of(gpu, is_in_image));
             let indices: Vec<usize> = indices.collect();
             if !indices.iter().copied().eq(0..indices.len()) {
@@ -250,7 +252,8 @@ impl Sandbox {
 
     /// A GPU's name in `CUDA_VISIBLE_DEVICES`.
     pub(super) fn cuda_name_of(&self, gpu: &GrantedGpu, is_in_image: bool) -> String {
-        if self.launch.gpu_visibility.uses_indices {
+        // An index names a whole GPU, on which CUDA would take another job's instance.
+        if self.launch.gpu_visibility.uses_indices && !is_mig_instance(gpu) {
             self.cuda_index_of(gpu, is_in_image).to_string()
         } else {
             gpu.uuid.clone()
@@ -279,6 +282,10 @@ fn prefer_configured_interface(env: &mut Variables, configured_value: fn(&str) -
     if env.contains_key(NAME) {
         env.extend(configured_value(NAME).map(|interface| (NAME.to_string(), interface)));
     }
+}
+
+fn is_mig_instance(gpu: &GrantedGpu) -> bool {
+    gpu.uuid.starts_with("MIG-")
 }
 
 /// A rank's share of the assignment's GPUs. With more ranks than GPUs, adjacent ranks share a GPU.

@@ -38,7 +38,8 @@ impl Sandbox {
         let Some(port) = &self.nccl_ras_port else { return };
         let directory = self.shim_dir.join(FLIGHT_RECORDER_DIR);
         let path_of = |name: &str| directory.join(name).display().to_string();
-        set_buffer_size(env);
+        let packages = self.virtual_env.as_ref().map_or(&[][..], |env| &env.packages);
+        set_buffer_size(env, packages, self.launch.auto_resume_marker.is_some());
         let dump_path = path_of(&dump_prefix(context.task, context.attempt));
         set_default(
             env,
@@ -64,14 +65,18 @@ impl Sandbox {
 }
 
 /// Sets the size of the flight recorder. PyTorch before 2.8 reads only the old name of this
-/// setting, and later versions warn if it is set. NVIDIA's and PyTorch's images state the version.
-fn set_buffer_size(env: &mut Variables) {
-    let version = env.get("PYTORCH_VERSION").and_then(|text| {
+/// setting, and later versions warn if it is set. The version is known from the `packages` that the
+/// node has installed for the job, and in NVIDIA's and PyTorch's images. Otherwise the warning is
+/// accepted only if the job `relies_on_recorder` to find the rank that hangs.
+fn set_buffer_size(env: &mut Variables, packages: &[String], relies_on_recorder: bool) {
+    let installed_version = packages.iter().find_map(|package| package.strip_prefix("torch-"));
+    let version = installed_version.or(env.get("PYTORCH_VERSION").map(String::as_str));
+    let version = version.and_then(|text| {
         let mut numbers = text.split('.').map(|number| number.parse::<u32>().ok());
         numbers.next()?.zip(numbers.next()?)
     });
     let names = ["TORCH_FR_BUFFER_SIZE", "TORCH_NCCL_TRACE_BUFFER_SIZE"];
-    let is_old = version.is_some_and(|version| version < (2, 8));
+    let is_old = version.map_or(relies_on_recorder, |version| version < (2, 8));
     if !names.iter().any(|name| env.contains_key(*name)) {
         set_default(env, &names[..=usize::from(is_old)], FLIGHT_RECORDER_ENTRY_COUNT);
     }
@@ -92,9 +97,27 @@ mod tests {
     fn only_an_old_pytorch_gets_the_old_name_of_the_buffer_size() {
         for (version, is_old) in [("2.6.0a0+ecf3bae", true), ("2.10.0", false), ("", false)] {
             let mut env = Variables::from([("PYTORCH_VERSION".into(), version.into())]);
-            set_buffer_size(&mut env);
+            set_buffer_size(&mut env, &[], false);
             assert!(env.contains_key("TORCH_FR_BUFFER_SIZE"));
             assert_eq!(env.contains_key("TORCH_NCCL_TRACE_BUFFER_SIZE"), is_old, "{version}");
+        }
+    }
+
+    #[test]
+    fn a_pytorch_from_pip_gets_the_old_name_if_it_may_need_it() {
+        for (package, relies_on_recorder, gets_old_name) in [
+            ("torch-2.6.0+cu124", false, true),
+            ("torch-2.10.0", true, false),
+            ("torchvision-0.21.0", false, false),
+            ("torchvision-0.21.0", true, true),
+        ] {
+            let mut env = Variables::new();
+            set_buffer_size(&mut env, &[package.into()], relies_on_recorder);
+            assert_eq!(
+                env.contains_key("TORCH_NCCL_TRACE_BUFFER_SIZE"),
+                gets_old_name,
+                "{package}"
+            );
         }
     }
 }
