@@ -146,6 +146,14 @@ pub const CLOCK_SKEW_MS_MAX: u64 = 10_000;
 /// Network interfaces that a node reports; the others are omitted. The reported NUMA nodes have no
 /// limit of their own, and use this one too.
 pub const NETWORK_INTERFACES_MAX: usize = 64;
+/// Subnets that a node reports, counting each address family separately. The slowest others are
+/// omitted.
+pub const SUBNETS_MAX: usize = 128;
+/// Capabilities that list a node's further addresses, and again those that list its further
+/// interfaces. Each has at least four entries; the others are omitted.
+pub const EXTRA_ADDRESS_CAPABILITIES_MAX: usize = 16;
+/// Attempts whose outputs are remembered as verified. At the limit, all idle ones are forgotten.
+pub const VERIFIED_ATTEMPTS_MAX: usize = 16_384;
 /// Disks that a node reports; the others are omitted.
 pub const DISKS_MAX: usize = 64;
 /// Processes that are reported per GPU.
@@ -182,7 +190,15 @@ const _: () =
     assert!(LOG_REPLICA_HEAD_BYTES + LOG_REPLICA_TAIL_BYTES <= LOG_REPLICA_ROUND_BYTES_MAX);
 // A node reports each blocking volume in its list of capabilities, which must keep enough space
 // for the other entries.
-const _: () = assert!(2 * BLOCKING_VOLUMES_REPORTED_MAX < CAPABILITIES_MAX);
+// The capabilities that vary with the host leave space for those that every agent reports.
+const _: () = assert!(
+    CAPABILITIES_MAX
+        + SUBNETS_MAX
+        + 2 * EXTRA_ADDRESS_CAPABILITIES_MAX
+        + VOLUME_PROGRAMS_MAX
+        + BLOCKING_VOLUMES_REPORTED_MAX
+        <= NODE_CAPABILITIES_MAX
+);
 
 // --- Metrics ---------------------------------------------------------------------------------
 

@@ -83,6 +83,10 @@ pub enum ConditionKind {
     /// The node has failed the burn-in test.
     #[n(22)]
     BurnInFailed,
+    /// The node sends heartbeats, but its control stream is refused or keeps breaking, so it cannot
+    /// receive jobs or serve logs. The leader detects this, not the agent.
+    #[n(23)]
+    ControlStream,
 }
 
 /// The new work that a condition blocks. In the public API, this type is named `Bars`, from the
@@ -99,7 +103,7 @@ pub enum BlockScope {
 
 impl ConditionKind {
     /// All kinds, in the order of their CBOR indexes.
-    pub const ALL: [ConditionKind; 23] = [
+    pub const ALL: [ConditionKind; 24] = [
         ConditionKind::GpuMissing,
         ConditionKind::GpuUnresponsive,
         ConditionKind::GpuFault,
@@ -123,6 +127,7 @@ impl ConditionKind {
         ConditionKind::LinkDegraded,
         ConditionKind::BurnIn,
         ConditionKind::BurnInFailed,
+        ConditionKind::ControlStream,
     ];
 
     /// The name that users see. These names are released, and must not change.
@@ -152,6 +157,7 @@ impl ConditionKind {
             ConditionKind::LinkDegraded => "LinkDegraded",
             ConditionKind::BurnIn => "BurnIn",
             ConditionKind::BurnInFailed => "BurnInFailed",
+            ConditionKind::ControlStream => "ControlStream",
         }
     }
 
@@ -183,7 +189,8 @@ impl ConditionKind {
             | ConditionKind::LinkDown
             | ConditionKind::LinkFlapping
             | ConditionKind::BurnIn
-            | ConditionKind::BurnInFailed => BlockScope::Node,
+            | ConditionKind::BurnInFailed
+            | ConditionKind::ControlStream => BlockScope::Node,
         }
     }
 
@@ -215,7 +222,8 @@ impl ConditionKind {
             | ConditionKind::CleanupFailed
             | ConditionKind::VolumeUnavailable
             | ConditionKind::BurnIn
-            | ConditionKind::BurnInFailed => false,
+            | ConditionKind::BurnInFailed
+            | ConditionKind::ControlStream => false,
         }
     }
 }

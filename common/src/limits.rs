@@ -159,8 +159,12 @@ pub const LOG_EXPORT_SIDECAR_BYTES_MAX: usize = 64 * 1024;
 
 // --- Capabilities and path checks -----------------------------------------------------------
 
-/// Capabilities that an agent may report.
+/// Capabilities that a job may require, and that a node may have below the feature level
+/// `VERIFIED_RESULTS`.
 pub const CAPABILITIES_MAX: usize = 64;
+/// Capabilities that a node may have, including one per subnet. The least useful ones beyond the
+/// limit are omitted.
+pub const NODE_CAPABILITIES_MAX: usize = 256;
 /// Path checks of one node; further paths are not checked.
 pub const PATH_CHECKS_MAX: usize = 64;
 /// Length of the path of a path check. A longer path is not checked.

@@ -75,6 +75,8 @@ levels! {
         that counts only such dependents.",
     31 EXPIRED_REPAIRS "0.26.0" "A gang releases its nodes on time even if the leader was paused \
         during its diagnosis.",
+    32 VERIFIED_RESULTS "0.27.0" "Nodes report all of their subnets, and get no jobs while their \
+        control stream is broken.",
 }
 
 /// The highest feature level that this version supports.

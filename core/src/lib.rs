@@ -85,6 +85,7 @@ pub mod search;
 pub mod sharing;
 pub mod stall;
 pub mod state;
+pub mod stream_health;
 pub mod voters;
 pub mod watchdog;
 

@@ -441,6 +441,10 @@ pub const RESUME_RECORDS_SOFT_MAX: usize = 100;
 pub const CULPRITS_TO_CORDON: usize = 3;
 /// See [`CULPRITS_TO_CORDON`].
 pub const CULPRIT_WINDOW_MS: u64 = 7 * 24 * 60 * 60 * 1_000;
+/// A control stream that is closed within this time counts as broken, in milliseconds.
+pub const BRIEF_STREAM_MS: u64 = 60 * 1_000;
+/// After this many broken control streams in a row, a node gets no work until a stream lasts.
+pub const BRIEF_STREAMS_MAX: u32 = 5;
 /// How long a node's incidents are remembered.
 pub const INCIDENT_MEMORY_MS: u64 = 28 * 24 * 60 * 60 * 1_000;
 /// The most incidents that are remembered per node. Older ones are forgotten.

@@ -64,6 +64,13 @@ groups:
         annotations:
           summary: Nodes accept no jobs because they are unhealthy
           description: Run `yard node ls`.
+      - alert: YardNodeControlStreamBroken
+        expr: max(yard_conditions{kind="ControlStream"}) > 0
+        for: 2m
+        labels: {severity: warning}
+        annotations:
+          summary: Nodes accept no jobs because their control stream is refused or keeps breaking
+          description: Run `yard node ls` for the nodes and the error.
       - alert: YardGpusUnhealthy
         expr: max(yard_gpus{state="bad"}) > 0
         for: 10m

@@ -14,7 +14,6 @@ use tokio::task::JoinSet;
 use yard_agent_base::node_files::NodeFiles;
 use yard_agent_sys::wall_ms;
 use yard_common::condition::ConditionKind;
-use yard_common::limits::CAPABILITIES_MAX;
 use yard_common::state::AssignmentState;
 use yard_core::command::{Capability, Inventory, capability};
 use yard_health::BurnInStatus;
@@ -148,11 +147,9 @@ impl BurnIn {
 
 fn add_capability(inventory: &mut Inventory) {
     let mut capabilities = inventory.capabilities.take().unwrap_or_default().into_vec();
-    if capabilities.len() < CAPABILITIES_MAX {
-        let name = capability::BURN_IN.into();
-        capabilities.push(Capability { name, details: "".into(), unavailable_reason: None });
-        capabilities.sort_by(|left, right| left.name.cmp(&right.name));
-    }
+    let name = capability::BURN_IN.into();
+    capabilities.push(Capability { name, details: "".into(), unavailable_reason: None });
+    capabilities.sort_by(|left, right| left.name.cmp(&right.name));
     inventory.capabilities = Some(capabilities.into());
 }
 

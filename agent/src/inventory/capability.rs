@@ -232,7 +232,7 @@ mod tests {
         }));
         std::fs::write(tools_dir.path().join("mpirun"), "").unwrap();
         let with_mpirun = detect(&job_search_path, vec![gang_capability(&Ok(7_101))]);
-        assert_eq!(check_capabilities(&with_mpirun), Ok(()));
+        assert_eq!(check_capabilities(&with_mpirun, yard_core::feature::CAPABILITIES), Ok(()));
         let is_built_in = |name: &str| {
             KNOWN_CAPABILITIES.iter().any(|known_capability| {
                 known_capability.name == name && known_capability.support == Support::Always

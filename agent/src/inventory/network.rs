@@ -1,15 +1,16 @@
 //! Detects the addresses at which ranks on other nodes can reach this node.
 
 use super::hardware::{read_attribute, sorted_file_names};
+use crate::limits::{EXTRA_ADDRESS_CAPABILITIES_MAX, SUBNETS_MAX};
 use nix::ifaddrs::{InterfaceAddress, getifaddrs};
 use nix::net::if_::InterfaceFlags;
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::path::Path;
-use yard_common::limits::{CAPABILITIES_MAX, LABEL_BYTES_MAX};
-use yard_core::command::{Capability, capability};
-use yard_core::launch::{Interface, is_container_or_vm_interface};
+use yard_core::command::capability::{self, list_capabilities};
+use yard_core::command::{Capability, Interface, fit_capabilities};
+use yard_core::launch::is_container_or_vm_interface;
 
 /// An IP address of one of this node's interfaces.
 #[derive(Clone)]
@@ -20,10 +21,10 @@ struct LocalAddress {
     prefix_len: u8,
 }
 
-/// Returns a capability per subnet, which names one interface and address. Up to two more
-/// capabilities list the *extra* addresses and interfaces: those that no subnet's capability names.
-/// Among equally fast interfaces, the one with `agent_address` is preferred, since that address is
-/// known to work.
+/// Returns a capability per subnet, which names one interface and address. Further capabilities
+/// list the *extra* addresses and interfaces: those that no subnet's capability names. Among
+/// equally fast interfaces, the one with `agent_address` is preferred, since that address is known
+/// to work.
 pub(super) fn detect(agent_address: Option<&str>) -> Vec<Capability> {
     let agent_address = agent_address.and_then(|text| text.parse().ok());
     let entries = getifaddrs().into_iter().flatten();
@@ -32,55 +33,42 @@ pub(super) fn detect(agent_address: Option<&str>) -> Vec<Capability> {
     let ips: BTreeSet<IpAddr> = addresses.iter().map(|address| address.ip).collect();
     let mut capabilities =
         subnet_capabilities(addresses.iter().cloned(), agent_address, Path::new("/sys"));
-    let extra_capabilities = [
-        extra_addresses_capability(ips, &capabilities),
-        extra_interfaces_capability(&addresses, &capabilities),
+    let lists = [
+        extra_address_capabilities(ips, &capabilities),
+        extra_interface_capabilities(&addresses, &capabilities),
     ];
-    capabilities.extend(extra_capabilities.into_iter().flatten());
+    for list in lists {
+        capabilities.extend(list.into_iter().take(EXTRA_ADDRESS_CAPABILITIES_MAX));
+    }
     capabilities
 }
 
-/// A capability that lists the interfaces that are not in any of the `subnets` capabilities. A job
-/// may select one of them.
-fn extra_interfaces_capability(
+/// The capabilities that list the interfaces that are not in any of the `subnets` capabilities. A
+/// job may select one of them.
+fn extra_interface_capabilities(
     addresses: &[LocalAddress],
     subnets: &[Capability],
-) -> Option<Capability> {
-    // The `details` of a subnet's capability are `ADDRESS INTERFACE SPEED`, and optionally an RDMA
-    // device.
-    let is_reported =
-        |name: &str| subnets.iter().any(|subnet| subnet.details.split(' ').nth(1) == Some(name));
-    let unreported = addresses.iter().filter(|address| !is_reported(&address.interface_name));
-    capability_with_list(
+) -> Vec<Capability> {
+    let reported: BTreeSet<Box<str>> =
+        subnets.iter().filter_map(Interface::from_capability).map(|subnet| subnet.name).collect();
+    let unreported =
+        addresses.iter().filter(|address| !reported.contains(&*address.interface_name));
+    list_capabilities(
         capability::EXTRA_INTERFACES,
         unreported.map(|address| format!("{}={}", address.interface_name, address.ip)),
     )
 }
 
-/// A capability that lists the addresses that are not in any of the `subnets` capabilities. A file
-/// server needs the list, because this node may connect from any of its addresses.
-fn extra_addresses_capability(ips: BTreeSet<IpAddr>, subnets: &[Capability]) -> Option<Capability> {
-    let is_reported = |address: &String| {
-        subnets.iter().any(|subnet| subnet.details.split(' ').next() == Some(address.as_str()))
-    };
-    let unreported = ips.iter().map(IpAddr::to_string).filter(|address| !is_reported(address));
-    capability_with_list(capability::EXTRA_ADDRESSES, unreported)
-}
-
-/// A capability that lists as many entries as fit into `LABEL_BYTES_MAX`; `None` if there are none.
-fn capability_with_list(name: &str, entries: impl Iterator<Item = String>) -> Option<Capability> {
-    let mut list = String::new();
-    for entry in entries {
-        let separator = if list.is_empty() { "" } else { " " };
-        if list.len() + separator.len() + entry.len() <= LABEL_BYTES_MAX {
-            list = list + separator + &entry;
-        }
+/// The capabilities that list the addresses that are not in any of the `subnets` capabilities. A
+/// file server needs the list, because this node may connect from any of its addresses.
+fn extra_address_capabilities(
+    mut ips: BTreeSet<IpAddr>,
+    subnets: &[Capability],
+) -> Vec<Capability> {
+    for subnet in subnets.iter().filter_map(Interface::from_capability) {
+        ips.remove(&subnet.address);
     }
-    (!list.is_empty()).then(|| Capability {
-        name: name.into(),
-        details: list.into(),
-        unavailable_reason: None,
-    })
+    list_capabilities(capability::EXTRA_ADDRESSES, ips.iter().map(IpAddr::to_string))
 }
 
 /// Converts an entry of `getifaddrs`. Returns `None` if other nodes cannot reach its address.
@@ -138,13 +126,10 @@ fn subnet_capabilities(
     interfaces.sort_by_key(|interface| {
         (Reverse(interface.speed_mbit), Some(interface.address) != agent_address)
     });
-    let mut capabilities: Vec<Capability> =
-        interfaces.iter().map(Interface::to_capability).collect();
-    capabilities.sort_by(|left, right| left.name.cmp(&right.name));
-    capabilities.dedup_by(|later, earlier| later.name == earlier.name);
-    // Leave the other half of the capability list for the node's other capabilities.
-    capabilities.truncate(CAPABILITIES_MAX / 2);
-    capabilities
+    // Of several capabilities for one subnet, the first is kept.
+    let capabilities = interfaces.iter().map(Interface::to_capability).collect();
+    let agent_address = agent_address.map(|address| address.to_string()).unwrap_or_default();
+    fit_capabilities(capabilities, &agent_address, SUBNETS_MAX).into()
 }
 
 /// Megabits per second; 0 if unknown. Virtual interfaces report arbitrary speeds, so only those
@@ -171,11 +156,11 @@ mod tests {
             let on_eth0 = |ip: &&str| local_address("eth0", ip, 24);
             let parsed_ips = ips.iter().map(|ip| ip.parse().unwrap()).collect();
             let subnets = subnet_capabilities(ips.iter().map(on_eth0), None, Path::new("/nowhere"));
-            extra_addresses_capability(parsed_ips, &subnets)
+            extra_address_capabilities(parsed_ips, &subnets)
         };
-        let capability = extra_addresses(&["10.0.0.5", "10.0.0.17", "10.1.0.1"]).unwrap();
+        let capability = extra_addresses(&["10.0.0.5", "10.0.0.17", "10.1.0.1"]).remove(0);
         assert_eq!((&*capability.name, &*capability.details), ("network", "10.0.0.17"));
-        assert_eq!(extra_addresses(&["10.0.0.5", "10.1.0.1"]), None);
+        assert_eq!(extra_addresses(&["10.0.0.5", "10.1.0.1"]), []);
     }
 
     #[test]
@@ -236,9 +221,9 @@ mod tests {
         let addresses = addresses.map(|(name, ip)| local_address(name, ip, 24));
         let subnets = subnet_capabilities(addresses.iter().cloned(), None, Path::new("/nowhere"));
         assert_eq!(
-            &*extra_interfaces_capability(&addresses, &subnets).unwrap().details,
+            &*extra_interface_capabilities(&addresses, &subnets)[0].details,
             "ens6=10.9.0.17"
         );
-        assert_eq!(extra_interfaces_capability(&addresses[..2], &subnets), None);
+        assert_eq!(extra_interface_capabilities(&addresses[..2], &subnets), []);
     }
 }

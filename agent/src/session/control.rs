@@ -155,8 +155,11 @@ pub(crate) async fn run(
     session: Arc<SessionState>,
     stop: CancellationToken,
 ) -> Result<(), FatalError> {
-    let mut handler =
-        AgentStreamHandler { data_requests: DataRequests::new(session.clone()), session: &session };
+    let mut handler = AgentStreamHandler {
+        data_requests: DataRequests::new(session.clone()),
+        session: &session,
+        previous_error: String::new(),
+    };
     let result = tokio::select! {
         () = stop.cancelled() => Ok(()),
         fatal = maintain_stream(&session.cluster, &mut handler) => Err(fatal),
@@ -178,11 +181,19 @@ pub(crate) trait StreamHandler {
 struct AgentStreamHandler<'a> {
     session: &'a Arc<SessionState>,
     data_requests: DataRequests,
+    /// Why the agent gave up the last stream that a leader accepted. The leader cannot know that,
+    /// and names it if the streams keep breaking.
+    previous_error: String,
 }
 
 impl StreamHandler for AgentStreamHandler<'_> {
     async fn serve(&mut self, route: &Route, welcomed_at: &mut Option<Instant>) -> StreamError {
-        let error = stream::serve(self.session, &mut self.data_requests, route, welcomed_at).await;
+        let AgentStreamHandler { session, data_requests, previous_error } = self;
+        let error = stream::serve(session, data_requests, route, previous_error, welcomed_at).await;
+        if welcomed_at.is_some() {
+            let is_closed_by_leader = matches!(error, StreamError::Goodbye(_));
+            *previous_error = if is_closed_by_leader { String::new() } else { error.to_string() };
+        }
         self.session
             .driver
             .notify_disconnected()

@@ -157,6 +157,8 @@ struct ControlStream<'a> {
     shared: &'a Arc<SessionState>,
     data_requests: &'a mut DataRequests,
     route: &'a Route,
+    /// Why the previous stream that a leader accepted has ended.
+    previous_error: &'a str,
     outbound_tx: mpsc::Sender<AgentMessage>,
     /// `None` until the first `Welcome` arrives.
     report_queue: Option<ReportQueue>,
@@ -181,6 +183,7 @@ pub(super) async fn serve(
     shared: &Arc<SessionState>,
     data_requests: &mut DataRequests,
     route: &Route,
+    previous_error: &str,
     welcomed_at: &mut Option<Instant>,
 ) -> StreamError {
     let (outbound_tx, outbound_rx) = mpsc::channel(STREAM_QUEUE_LEN_MAX);
@@ -188,6 +191,7 @@ pub(super) async fn serve(
         shared,
         data_requests,
         route,
+        previous_error,
         outbound_tx,
         report_queue: None,
         pending_batch: None,
@@ -608,14 +612,17 @@ impl ControlStream<'_> {
     fn hello_message(&self) -> Result<AgentMessage, StreamError> {
         let evacuation = self.shared.evacuation.answer_to_leader.borrow().clone();
         let inventory = Inventory { evacuation, ..self.shared.inventory.borrow().clone() };
-        // Older coordinators can decode only the inventory fields of the feature level
-        // `EXPERIMENTS`. So send an inventory with only those, and also the full one if it differs.
-        let compatible_inventory = inventory.clone().restricted_to_level(feature::EXPERIMENTS);
-        let is_reduced = compatible_inventory != inventory;
+        let inventory = inventory.restricted_to_level(feature::FEATURE_LEVEL_MAX);
+        // The cluster's level is not known before the `Welcome`, and a coordinator of the previous
+        // release rejects an inventory that exceeds the limits of its level.
+        let abridged_inventory = inventory.clone().restricted_to_level(feature::EXPIRED_REPAIRS);
+        let is_abridged = abridged_inventory != inventory;
         Ok(agent_message(Outbound::Hello(Hello {
             reads_packed_gang: true,
-            inventory: compatible_inventory.to_payload()?,
-            full_inventory: is_reduced.then(|| inventory.to_payload()).transpose()?,
+            inventory: abridged_inventory.to_payload()?,
+            full_inventory: None,
+            unabridged_inventory: is_abridged.then(|| inventory.to_payload()).transpose()?,
+            previous_stream_error: self.previous_error.into(),
             fence: self.shared.fence.borrow().to_payload()?,
             held_lease_id: lease_id_if_unexpired(&self.shared.lease.borrow()).map(|lease| lease.0),
             sent_batch_count: self.sent_batch_count,

@@ -3,7 +3,7 @@
 
 use super::server::VolumeServer;
 use crate::limits::{
-    BLOCKING_VOLUMES_REPORTED_MAX, CAPABILITIES_MAX, LABEL_BYTES_MAX, MOUNTS_REPORTED_MAX,
+    BLOCKING_VOLUMES_REPORTED_MAX, LABEL_BYTES_MAX, MOUNTS_REPORTED_MAX,
     VOLUME_USE_REPORT_BYTES_MAX,
 };
 use yard_common::condition::ConditionKind;
@@ -124,9 +124,7 @@ pub(crate) fn with_unavailable_volumes(
     unavailable_capabilities.sort_by(|left, right| left.name.cmp(&right.name));
     // A volume may be mounted once per Unix user, but has only one capability.
     unavailable_capabilities.dedup_by(|left, right| left.name == right.name);
-    // Coordinators reject the whole report if it exceeds the limit.
-    let free_slots = CAPABILITIES_MAX.saturating_sub(capabilities.len());
-    unavailable_capabilities.truncate(BLOCKING_VOLUMES_REPORTED_MAX.min(free_slots));
+    unavailable_capabilities.truncate(BLOCKING_VOLUMES_REPORTED_MAX);
     capabilities.append(&mut unavailable_capabilities);
     capabilities.sort_by(|left, right| left.name.cmp(&right.name));
     Some(capabilities.into())
@@ -138,6 +136,7 @@ mod tests {
     use yard_agent_volumes::mounts::PROBLEM_UNRESPONSIVE;
     use yard_common::id::AllocationId;
     use yard_core::command::check_capabilities;
+    use yard_core::feature;
 
     fn healthy_volume(source: &str, use_count: usize) -> VolumeStatus {
         let mount_use = v1::MountUse { path: "/data".into(), ..v1::MountUse::default() };
@@ -222,13 +221,13 @@ mod tests {
     }
 
     #[test]
-    fn many_unresponsive_volumes_do_not_exceed_the_capability_limit() {
+    fn only_a_limited_number_of_unresponsive_volumes_is_reported() {
         let unresponsive: Vec<_> =
             (0..20).map(|index| unresponsive_volume(&format!("nas:/{index:02}"), 1)).collect();
         let capabilities = with_unavailable_volumes(agent_capabilities(60), &unresponsive).unwrap();
         assert_eq!(
-            (capabilities.len(), check_capabilities(&capabilities)),
-            (CAPABILITIES_MAX, Ok(()))
+            (capabilities.len(), check_capabilities(&capabilities, feature::VERIFIED_RESULTS)),
+            (60 + BLOCKING_VOLUMES_REPORTED_MAX, Ok(()))
         );
     }
 

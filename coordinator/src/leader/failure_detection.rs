@@ -16,6 +16,7 @@ use yard_common::id::{LeaderId, MemberId};
 use yard_convert::node_name;
 use yard_convert::wire::{LeaseSweep, LeaseSweepReply};
 use yard_core::command::{Actor, Command, NodeCommand};
+use yard_core::feature;
 use yard_core::lease::{DetectorVerdict, FailureDetector};
 use yard_core::state::State;
 
@@ -133,6 +134,7 @@ impl Sweeper {
         }
         let commands = commands
             .into_iter()
+            .chain(stream_fault_commands(coordinator, &state))
             .map(Command::Node)
             .chain(next_arbiter_set_command.map(Command::Cluster));
         let state = &state;
@@ -198,6 +200,15 @@ impl Sweeper {
     }
 }
 
+/// The changes to the nodes' stream faults. There are none while this coordinator is overloaded,
+/// since it may then break the streams itself.
+fn stream_fault_commands(coordinator: &LocalCoordinator, state: &State) -> Vec<NodeCommand> {
+    if state.feature_level < feature::VERIFIED_RESULTS || coordinator.overload.is_overloaded() {
+        return Vec::new();
+    }
+    coordinator.sessions.histories.evaluate(state, coordinator.env.monotonic_ms())
+}
+
 /// Logs a committed verdict of the failure detector.
 fn log_committed(state: &State, command: &Command) {
     let (id, event) = match command {
@@ -209,6 +220,13 @@ fn log_committed(state: &State, command: &Command) {
         }
         Command::Node(NodeCommand::MarkLost(lost)) => {
             (lost.node, "node is unreachable; marked Lost")
+        }
+        Command::Node(NodeCommand::SetStreamFault { node, reason: Some(reason) }) => {
+            let node = node_name(state, *node);
+            return tracing::warn!(node, reason, "node gets no jobs: its control stream is broken");
+        }
+        Command::Node(NodeCommand::SetStreamFault { node, reason: None }) => {
+            (*node, "node's control stream works again")
         }
         _ => return tracing::debug!(?command, "lease change committed"),
     };

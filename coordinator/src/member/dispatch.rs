@@ -302,6 +302,7 @@ fn node_of(command: &NodeCommand, reply: &Reply) -> Option<NodeId> {
         NodeCommand::UpdateInventory { node, .. }
         | NodeCommand::MarkSuspect { node, .. }
         | NodeCommand::MarkReachable { node, .. }
+        | NodeCommand::SetStreamFault { node, .. }
         | NodeCommand::SetMaintenance { node, .. }
         | NodeCommand::ShuttingDown { node, .. }
         | NodeCommand::SetNotice { node, .. }

@@ -154,7 +154,7 @@ fn register_health_gauges(coordinator: &LocalCoordinator, state: &State, registr
     let mut unhealthy_count = 0;
     let mut setup_incomplete_count = 0;
     for (_, node) in state.nodes.iter() {
-        for condition in &node.inventory.conditions {
+        for condition in node.conditions() {
             conditions.get_or_create(&[("kind", condition.kind.name())]).inc();
         }
         for (device, used_parts) in node.inventory.devices.iter().zip(node.used_device_parts.iter())

@@ -38,6 +38,7 @@ use yard_core::launch;
 use yard_core::lease::{ArbiterTermsAck, MembershipId};
 use yard_core::locality::CacheEntry;
 use yard_core::state::{Node, State};
+use yard_core::stream_health::StreamHistory;
 use yard_proto::internal::CheckpointWork;
 use yard_proto::internal::agent_message::Payload as AgentPayload;
 use yard_proto::internal::coordinator_message::Payload as CoordinatorPayload;
@@ -71,6 +72,7 @@ pub(crate) fn serve_control_stream(
         }));
         return Box::pin(stream::iter([Ok(goodbye)]));
     };
+    coordinator.sessions.histories.on_opened(node, handle.serial, coordinator.env.monotonic_ms());
     let control_stream = ControlStream {
         report_batcher: ReportBatcher::new(node, coordinator.raft.clone()),
         last_received_at: Instant::now(),
@@ -100,7 +102,7 @@ pub(crate) fn serve_control_stream(
         sent_checkpoint_work: SentCheckpointWork::default(),
         sent_spare_assignments: SentSpareAssignments::default(),
         batches_received: 0,
-        is_closed: false,
+        close_reason: None,
     };
     // The stream is served only while its responses are polled. So serving ends with the
     // connection, and leaves no Tokio task behind.
@@ -219,7 +221,15 @@ struct ControlStream {
     report_batcher: ReportBatcher,
     batches_received: u64,
     last_received_at: Instant,
-    is_closed: bool,
+    close_reason: Option<CloseReason>,
+}
+
+impl Drop for ControlStream {
+    fn drop(&mut self) {
+        let reason = self.close_reason.as_deref().unwrap_or("the connection was lost");
+        let now_ms = self.coordinator.env.monotonic_ms();
+        self.update_history(|history| history.on_closed(reason, now_ms));
+    }
 }
 
 impl ControlStream {
@@ -229,7 +239,7 @@ impl ControlStream {
             if let Some(message) = self.send_queue.pop_front() {
                 return Some(Ok(message));
             }
-            if self.is_closed {
+            if self.close_reason.is_some() {
                 return None;
             }
             if let Err(reason) = self.handle_next_event().await {
@@ -239,10 +249,10 @@ impl ControlStream {
                 let is_node_removed = state.nodes.get(self.node).is_none();
                 self.send_queue.push_back(wrap_message(CoordinatorPayload::Goodbye(Goodbye {
                     leader,
-                    reason,
+                    reason: reason.clone(),
                     is_node_removed,
                 })));
-                self.is_closed = true;
+                self.close_reason = Some(reason);
             }
         }
     }
@@ -311,6 +321,10 @@ impl ControlStream {
                 Err(format!("no message was received for {idle_time}"))
             }
         }
+    }
+
+    fn update_history(&self, change: impl FnOnce(&mut StreamHistory)) {
+        self.coordinator.sessions.histories.update(self.node, self.handle.serial, change);
     }
 
     fn enqueue(&mut self, payload: CoordinatorPayload) {
@@ -394,6 +408,7 @@ impl ControlStream {
 
     async fn on_hello(&mut self, hello: &Hello) -> Result<(), CloseReason> {
         if self.agent_boot_id.is_none() {
+            self.update_history(|history| history.set_agent_error(&hello.previous_stream_error));
             // The `Welcome` message carries the sequence number of the node's last committed
             // report. From that number, the agent detects whether its own disk has lost data. A
             // deposed leader might send a stale number, so confirm leadership first.
@@ -403,8 +418,8 @@ impl ControlStream {
             })?;
         }
         let fence = Fence::from_payload(&hello.fence).map_err(|error| error.to_string())?;
-        let inventory =
-            Inventory::from_payload(hello.full_inventory.as_ref().unwrap_or(&hello.inventory));
+        let inventory = hello.unabridged_inventory.as_ref().or(hello.full_inventory.as_ref());
+        let inventory = Inventory::from_payload(inventory.unwrap_or(&hello.inventory));
         let inventory = inventory.map_err(|error| error.to_string())?;
         self.on_hello_or_ping(hello.held_lease_id, hello.sent_batch_count, fence)?;
         let relaying_coordinator = hello.relay_member_id.map(MemberId);
@@ -517,7 +532,10 @@ impl ControlStream {
                 self.propose_inventory();
                 self.send_node_work()
             }
-            Ok(Err(rejection)) => Err(format!("the inventory was rejected: {rejection}")),
+            Ok(Err(rejection)) => {
+                self.update_history(StreamHistory::on_refused);
+                Err(format!("the inventory was rejected: {rejection}"))
+            }
             Err(error) => Err(format!("the inventory was not committed: {error}")),
         }
     }

@@ -14,6 +14,7 @@ mod details;
 mod evacuation;
 mod file_servers;
 mod gang_relay;
+mod health;
 mod query;
 mod relay;
 mod report_batches;
@@ -34,6 +35,7 @@ use arbiters::ArbiterExchange;
 use details::DetailCache;
 use file_servers::FileServerExports;
 use futures_util::Stream;
+use health::StreamHistories;
 use parking_lot::Mutex;
 use std::collections::BTreeMap;
 use std::pin::Pin;
@@ -62,6 +64,8 @@ pub(crate) struct Sessions {
     pub(crate) file_servers: FileServerExports,
     /// The promises that are requested from arbiters, and their acknowledgments.
     pub(crate) arbiters: ArbiterExchange,
+    /// How long the recent streams of each node have lasted.
+    pub(crate) histories: StreamHistories,
 }
 
 #[derive(Default)]
@@ -115,6 +119,7 @@ impl Sessions {
         registry.held_leases.clear();
         drop(registry);
         self.arbiters.clear();
+        self.histories.clear();
     }
 
     /// Closes all control streams, because this coordinator is no longer the leader.

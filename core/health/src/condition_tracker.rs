@@ -342,7 +342,8 @@ fn debounce_delays_ms(kind: ConditionKind) -> (u64, u64) {
         | ConditionKind::LinkSlow
         | ConditionKind::LinkDegraded
         | ConditionKind::BurnIn
-        | ConditionKind::BurnInFailed => (0, 0),
+        | ConditionKind::BurnInFailed
+        | ConditionKind::ControlStream => (0, 0),
     }
 }
 

@@ -109,7 +109,8 @@ pub fn needs_reset(condition: &Condition, wall_ms: u64) -> bool {
         | ConditionKind::LinkSlow
         | ConditionKind::LinkDegraded
         | ConditionKind::BurnIn
-        | ConditionKind::BurnInFailed => false,
+        | ConditionKind::BurnInFailed
+        | ConditionKind::ControlStream => false,
     }
 }
 

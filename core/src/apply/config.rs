@@ -161,7 +161,7 @@ impl State {
         let pool_nodes = self.nodes.iter().filter(|(_, node)| node.pool == id);
         let health_changes: Vec<_> = pool_nodes
             .filter_map(|(node_id, node)| {
-                let is_unhealthy = pool.is_unhealthy(&node.inventory) || node.awaits_burn_in();
+                let is_unhealthy = node.is_unhealthy_in(&pool);
                 (is_unhealthy != node.is_unhealthy).then_some((node_id, is_unhealthy))
             })
             .collect();

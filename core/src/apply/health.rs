@@ -118,8 +118,7 @@ impl State {
         previous_check_number: u32,
     ) {
         let node = &mut self.nodes[id];
-        node.is_unhealthy =
-            self.pools[node.pool].is_unhealthy(&node.inventory) || node.awaits_burn_in();
+        node.is_unhealthy = node.is_unhealthy_in(&self.pools[node.pool]);
         let is_managed = node.machine.is_some();
         node.is_setup_incomplete =
             self.pools[node.pool].is_setup_incomplete(&node.inventory, is_managed);
@@ -145,6 +144,34 @@ impl State {
         } else if !node.inventory.has_condition(ConditionKind::BurnInFailed) {
             self.schedule_cordon_health_check(context, id);
         }
+    }
+
+    /// Records why a node's control stream is broken, or that it works again.
+    pub(super) fn set_stream_fault(
+        &mut self,
+        context: &mut Context,
+        id: NodeId,
+        reason: Option<&str>,
+    ) -> Result<Reply, Rejection> {
+        let node = self.node(id)?;
+        if reason.is_some_and(|reason| reason.len() > CONDITION_BYTES_MAX) {
+            return Err(Rejection::invalid("reason", detail::entry_too_long(CONDITION_BYTES_MAX)));
+        }
+        let check_number = node.inventory.completed_health_check_number;
+        let since_wall_ms =
+            node.stream_fault.as_ref().map_or(self.clock.wall_ms, |fault| fault.since_wall_ms);
+        self.nodes[id].stream_fault = reason.map(|reason| {
+            Box::new(Condition {
+                kind: ConditionKind::ControlStream,
+                device_index: None,
+                since_wall_ms,
+                reason: reason.into(),
+                persists_until_reboot: false,
+            })
+        });
+        self.update_node_health(context, id, check_number);
+        context.emit_changed(Object::Node(id));
+        Ok(Reply::Done)
     }
 
     /// Lifts a node's cordon, and clears its recent faults and losses.

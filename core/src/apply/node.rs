@@ -23,7 +23,9 @@ use crate::mutant;
 use crate::provision::{MachinePhase, RebootOrRemovalReason};
 use crate::state::{Allocation, Drain, Node, State, Timer};
 use crate::table::{OrderedMap, Shared};
-use yard_common::id::{Generation, LeaseId, MachineId, NodeId, PoolId, Sequence, TokenId};
+use yard_common::id::{
+    FeatureLevel, Generation, LeaseId, MachineId, NodeId, PoolId, Sequence, TokenId,
+};
 use yard_common::state::NodeState;
 use yard_common::{Amounts, ExitCause};
 
@@ -80,6 +82,9 @@ impl State {
                 self.forget_node_history(context, *node, *forgets_incidents, *forgets_links)
             }
             NodeCommand::KillStoppingAttempts(node) => self.kill_attempts_on_node(context, *node),
+            NodeCommand::SetStreamFault { node, reason } => {
+                self.set_stream_fault(context, *node, reason.as_deref())
+            }
             NodeCommand::RequestHealthCheck(node) => {
                 self.apply_health_check_command(context, *node)
             }
@@ -107,7 +112,7 @@ impl State {
             self.check_token(context, token, secret_sha256, is_join_scope)?;
         }
         check_name(self.feature_level, "name", name)?;
-        check_inventory(inventory)?;
+        check_inventory(inventory, self.feature_level)?;
         if let Some(id) = machine.and_then(|id| self.machines[id].node) {
             let Node { lease, generation, .. } = self.nodes[id];
             return Ok(Reply::Node { node: id, lease, generation });
@@ -174,6 +179,7 @@ impl State {
             burn_in_check_number: None,
             link_reset_number: None,
             last_loss_at_ms: None,
+            stream_fault: None,
             is_unhealthy,
             is_setup_incomplete,
             failure_streak_first_and_last_ms: None,
@@ -207,7 +213,7 @@ impl State {
         inventory: &Inventory,
     ) -> Result<Reply, Rejection> {
         let node = self.node(id)?;
-        check_inventory(inventory)?;
+        check_inventory(inventory, self.feature_level)?;
         let pool = node.pool;
         let has_rebooted = node.inventory.boot_id != inventory.boot_id
             || mutant!("resource_change_counts_as_reboot")
@@ -639,7 +645,7 @@ impl State {
 }
 
 /// Validates the inventory that a node reports.
-fn check_inventory(inventory: &Inventory) -> Result<(), Rejection> {
+fn check_inventory(inventory: &Inventory, level: FeatureLevel) -> Result<(), Rejection> {
     let Inventory { devices, labels, address, version, amounts, .. } = inventory;
     if devices.len() > limits::NODE_DEVICES_MAX {
         let problem = detail::too_many(devices.len(), limits::NODE_DEVICES_MAX);
@@ -674,7 +680,8 @@ fn check_inventory(inventory: &Inventory) -> Result<(), Rejection> {
     if let Some(Err(problem)) = inventory.path_results.as_deref().map(validate_path_results) {
         return Err(Rejection::invalid("looked", problem));
     }
-    if let Some(Err(problem)) = inventory.capabilities.as_deref().map(check_capabilities) {
+    let capabilities = inventory.capabilities.as_deref().unwrap_or_default();
+    if let Err(problem) = check_capabilities(capabilities, level) {
         return Err(Rejection::invalid("capabilities", problem));
     }
     if let Some(unsaved_data) =

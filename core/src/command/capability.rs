@@ -9,7 +9,7 @@ use crate::feature;
 use minicbor::{Decode, Encode};
 pub use yard_common::capability::*;
 use yard_common::id::FeatureLevel;
-use yard_common::limits::{CAPABILITIES_MAX, LABEL_BYTES_MAX};
+use yard_common::limits::{CAPABILITIES_MAX, LABEL_BYTES_MAX, NODE_CAPABILITIES_MAX};
 
 /// The name prefix of a *reachability capability*: the ability to reach one volume. A hash of the
 /// volume's definition follows the prefix. A node reports such a capability, as unavailable, only
@@ -31,12 +31,39 @@ pub fn is_volume_reachability(name: &str) -> bool {
 
 /// The name of the capability whose `details` list a node's *extra* addresses: those that are in
 /// none of its subnet capabilities. A subnet capability, such as `network.10.0.0.0/24`, holds only
-/// one of the node's addresses in that subnet.
+/// one of the node's addresses in that subnet. See [`list_capabilities`] for a long list.
 pub const EXTRA_ADDRESSES: &str = "network";
 
 /// Like [`EXTRA_ADDRESSES`], for a node with several interfaces in one subnet. Its `details` list
 /// the extra interfaces, such as `eth1=10.0.0.7 eth2=10.0.0.8`.
 pub const EXTRA_INTERFACES: &str = "interfaces";
+
+/// Spreads a list over as many capabilities as its length needs: `NAME`, `NAME.2`, `NAME.3`, ...
+#[must_use]
+pub fn list_capabilities(name: &str, entries: impl Iterator<Item = String>) -> Vec<Capability> {
+    let mut parts: Vec<String> = Vec::new();
+    for entry in entries {
+        match parts.last_mut().filter(|part| part.len() + 1 + entry.len() <= LABEL_BYTES_MAX) {
+            Some(part) => part.extend([" ", &entry]),
+            None => parts.push(entry),
+        }
+    }
+    let to_capability = |(number, part): (usize, String)| Capability {
+        name: if number == 1 { name.into() } else { format!("{name}.{number}").into() },
+        details: part.into(),
+        unavailable_reason: None,
+    };
+    (1..).zip(parts).map(to_capability).collect()
+}
+
+/// The entries of a list that [`list_capabilities`] has spread.
+pub fn list_entries<'a>(
+    capabilities: &'a [Capability],
+    name: &'a str,
+) -> impl Iterator<Item = &'a str> {
+    let parts = capabilities.iter().filter(|capability| capability.list_part(name).is_some());
+    parts.flat_map(|part| part.details.split(' '))
+}
 
 /// The name of the capability of a node whose operator has configured a burn-in test. No job
 /// requires it.
@@ -97,6 +124,16 @@ pub struct Capability {
     pub unavailable_reason: Option<Box<str>>,
 }
 
+impl Capability {
+    /// Which part of the list `name` this is, counting from 1; `None` for any other capability.
+    pub(super) fn list_part(&self, name: &str) -> Option<u32> {
+        match self.name.strip_prefix(name)? {
+            "" => Some(1),
+            suffix => suffix.strip_prefix('.')?.parse().ok(),
+        }
+    }
+}
+
 /// Why a node lacks a capability.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum MissingCapabilityReason {
@@ -106,15 +143,21 @@ pub enum MissingCapabilityReason {
     MissingPrerequisite(Box<str>),
 }
 
+/// How many capabilities a node may have at a feature level.
+#[must_use]
+pub fn capabilities_max(level: FeatureLevel) -> usize {
+    if level >= feature::VERIFIED_RESULTS { NODE_CAPABILITIES_MAX } else { CAPABILITIES_MAX }
+}
+
 /// Validates the capabilities that an agent reports.
 ///
 /// # Errors
 /// If the list is too long or not strictly sorted by name, a name is empty, or a text is too long.
-pub fn check_capabilities(capabilities: &[Capability]) -> Result<(), Detail> {
-    if capabilities.len() > CAPABILITIES_MAX
+pub fn check_capabilities(capabilities: &[Capability], level: FeatureLevel) -> Result<(), Detail> {
+    if capabilities.len() > capabilities_max(level)
         || !capabilities.is_sorted_by(|left, right| left.name < right.name)
     {
-        return Err(detail::invalid_capabilities(CAPABILITIES_MAX));
+        return Err(detail::invalid_capabilities(capabilities_max(level)));
     }
     let is_too_long = |capability: &Capability| {
         let texts = [
@@ -160,13 +203,15 @@ mod tests {
 
     #[test]
     fn reported_capabilities_must_be_sorted_and_within_limits() {
+        let level = feature::EXPIRED_REPAIRS;
         assert_eq!(
-            check_capabilities(&[capability_named("image"), capability_named(LAUNCH)]),
+            check_capabilities(&[capability_named("image"), capability_named(LAUNCH)], level),
             Ok(())
         );
         let too_many_capabilities: Vec<_> =
             (0..=CAPABILITIES_MAX).map(|index| capability_named(&format!("{index:03}"))).collect();
-        assert_eq!(check_capabilities(&too_many_capabilities[1..]), Ok(()));
+        assert_eq!(check_capabilities(&too_many_capabilities[1..], level), Ok(()));
+        assert_eq!(check_capabilities(&too_many_capabilities, feature::VERIFIED_RESULTS), Ok(()));
         let oversized_capability =
             Capability { details: "x".repeat(LABEL_BYTES_MAX + 1).into(), ..capability_named("a") };
         for invalid_list in [
@@ -176,7 +221,7 @@ mod tests {
             &[capability_named("")],
             &[oversized_capability],
         ] {
-            assert!(check_capabilities(invalid_list).is_err(), "{:?}", invalid_list.first());
+            assert!(check_capabilities(invalid_list, level).is_err(), "{:?}", invalid_list.first());
         }
     }
 }

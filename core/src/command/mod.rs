@@ -6,8 +6,10 @@
 
 mod access;
 pub mod capability;
+mod capability_limit;
 mod cluster;
 mod config;
+pub(crate) mod interface;
 mod job;
 mod message;
 mod node;
@@ -21,8 +23,10 @@ pub use crate::detail::Detail;
 pub use crate::feature::FEATURE_LEVEL_MAX;
 pub use access::{AccessCommand, Role, RoleGrant, TokenScope};
 pub use capability::{Capability, MissingCapabilityReason, check_capabilities};
+pub use capability_limit::fit_capabilities;
 pub use cluster::{ClusterCommand, FeatureLevelRaise};
 pub use config::{ConfigCommand, PoolConfig, PoolMount, QueueConfig, QuotaLimits, QuotaScope};
+pub use interface::Interface;
 pub use job::{Interaction, JobAdjustment, JobCommand, JobSubmission};
 pub use node::{Condition, DrainSchedule, Inventory, NodeCommand};
 pub use path_check::{

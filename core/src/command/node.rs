@@ -1,6 +1,8 @@
 //! Commands about the lifecycle of a node.
 
-use super::{Capability, MissingCapabilityReason, PathResult, SetupReport, capability};
+use super::{
+    Capability, MissingCapabilityReason, PathResult, SetupReport, capability, fit_capabilities,
+};
 use crate::checkpoints::CheckpointEvent;
 use crate::feature;
 use crate::lease::{LiftPromises, MarkLost};
@@ -200,6 +202,17 @@ pub enum NodeCommand {
     /// the end of their grace period.
     #[n(20)]
     KillStoppingAttempts(#[n(0)] NodeId),
+    /// Records whether a node's control stream works. Nothing new is placed on the node while the
+    /// stream is broken.
+    #[n(21)]
+    SetStreamFault {
+        /// The node.
+        #[n(0)]
+        node: NodeId,
+        /// Why the stream is broken, in at most `CONDITION_BYTES_MAX` bytes; `None` if it works.
+        #[n(1)]
+        reason: Option<String>,
+    },
 }
 
 /// When and how a node is drained.
@@ -319,7 +332,7 @@ impl Inventory {
     }
 
     /// Removes the fields that a cluster at this feature level must not commit. Older coordinators
-    /// would skip them, and their states would diverge.
+    /// would skip them, and their states would diverge. Fits the capabilities into their limit.
     #[must_use]
     pub fn restricted_to_level(mut self, level: FeatureLevel) -> Inventory {
         self.path_results = self.path_results.filter(|_| level >= feature::REQUIRED_PATHS);
@@ -338,6 +351,9 @@ impl Inventory {
         if level < feature::AUTO_RESUME {
             self.downgrade_conditions();
         }
+        let count_max = capability::capabilities_max(level);
+        self.capabilities =
+            self.capabilities.map(|list| fit_capabilities(list, &self.address, count_max));
         self
     }
 
@@ -382,7 +398,13 @@ impl Condition {
     /// The lowest feature level whose coordinators can all decode the condition.
     #[must_use]
     pub fn required_level(&self) -> FeatureLevel {
-        // `AUTO_RESUME` introduced `LinkDown` and all kinds that are declared after it.
-        if self.kind >= ConditionKind::LinkDown { feature::AUTO_RESUME } else { feature::INITIAL }
+        // Kinds are declared in the order of their levels.
+        if self.kind >= ConditionKind::ControlStream {
+            feature::VERIFIED_RESULTS
+        } else if self.kind >= ConditionKind::LinkDown {
+            feature::AUTO_RESUME
+        } else {
+            feature::INITIAL
+        }
     }
 }

@@ -424,6 +424,9 @@ fn node_preconditions(command: &NodeCommand) -> Preconditions {
         NodeCommand::KillStoppingAttempts(_) => {
             BY_OPERATOR.with_required_level(feature::GUARANTEES)
         }
+        NodeCommand::SetStreamFault { .. } => {
+            BY_LEADER.with_required_level(feature::VERIFIED_RESULTS)
+        }
         NodeCommand::MarkSuspect { .. }
         | NodeCommand::MarkLost(_)
         | NodeCommand::MarkReachable { .. }
@@ -439,8 +442,9 @@ fn node_preconditions(command: &NodeCommand) -> Preconditions {
 }
 
 fn required_level_of_inventory(inventory: &Inventory) -> FeatureLevel {
-    if inventory.conditions.iter().any(|condition| condition.required_level() > feature::INITIAL) {
-        return feature::AUTO_RESUME;
+    let condition_levels = inventory.conditions.iter().map(super::Condition::required_level);
+    if let Some(level) = condition_levels.max().filter(|level| *level > feature::INITIAL) {
+        return level;
     }
     if inventory.evacuation.is_some() {
         return feature::PROVISIONING;

@@ -7,8 +7,9 @@
 //! volume's id.
 
 use super::data::MountSpec;
-use super::network::{Interface, Network, NodeNetworkInfo, is_loopback};
-use crate::command::capability::{EXTRA_ADDRESSES, NODE_VOLUME_KIND, SERVE};
+use super::network::{Network, NodeNetworkInfo, is_loopback};
+use crate::command::Interface;
+use crate::command::capability::{EXTRA_ADDRESSES, NODE_VOLUME_KIND, SERVE, list_entries};
 use crate::state::{Node, State};
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -144,13 +145,11 @@ pub fn client_networks(state: &State) -> Vec<String> {
     let mut addresses: BTreeSet<IpAddr> = BTreeSet::new();
     for (_, node) in state.nodes.iter() {
         addresses.extend(node.inventory.address.parse::<IpAddr>());
-        let capabilities = node.inventory.capabilities.iter().flatten();
-        addresses.extend(
-            capabilities.filter_map(Interface::from_capability).map(|interface| interface.address),
-        );
-        let extra_addresses =
-            node.inventory.capability(EXTRA_ADDRESSES).map_or("", |capability| &capability.details);
-        addresses.extend(extra_addresses.split(' ').filter_map(|text| text.parse::<IpAddr>().ok()));
+        let capabilities = network_info(node).capabilities;
+        let interfaces = capabilities.iter().filter_map(Interface::from_capability);
+        addresses.extend(interfaces.map(|interface| interface.address));
+        let extra_addresses = list_entries(capabilities, EXTRA_ADDRESSES);
+        addresses.extend(extra_addresses.filter_map(|text| text.parse::<IpAddr>().ok()));
     }
     merge_into_cidr_blocks(&addresses)
 }

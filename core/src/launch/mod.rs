@@ -52,9 +52,7 @@ pub use finding::Finding;
 pub use image::{ImageSpec, PullPolicy, RegistryCredentialSource};
 pub(crate) use locality::locality_keys;
 pub use metrics::{MetricSources, Tracker};
-pub use network::{
-    BRIDGE_PREFIXES, Interface, Network, NodeNetworkInfo, Route, is_container_or_vm_interface,
-};
+pub use network::{BRIDGE_PREFIXES, Network, NodeNetworkInfo, Route, is_container_or_vm_interface};
 pub use port::{RENDEZVOUS_PORTS, default_port};
 pub(crate) use remote_and_pool_volumes::paths_overlap;
 pub(crate) use remote_and_pool_volumes::reachability_capabilities;

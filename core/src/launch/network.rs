@@ -1,20 +1,14 @@
 //! Chooses the network of a gang: a subnet in which every node has an address, preferring RDMA and
 //! then speed. Nodes that are connected by routers have no such subnet, so the gang uses the
 //! addresses of their agents. It also uses those addresses if the best subnets tie.
-//!
-//! Agents report their interfaces as capabilities, so that no job has to name one. For example, the
-//! capability `network.10.0.0.0/24` has the details `10.0.0.1 eth0 25000 mlx5_0`: the address, the
-//! interface, its speed in Mbit/s, and its RDMA device.
 
-use crate::command::Capability;
-use crate::command::capability::EXTRA_INTERFACES;
+use crate::command::capability::{EXTRA_INTERFACES, list_entries};
+use crate::command::interface::SUBNET_PREFIX;
+use crate::command::{Capability, Interface};
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
-
-/// The name prefix of subnet capabilities.
-const SUBNET_PREFIX: &str = "network.";
 
 /// The name prefixes of the bridges of container and VM runtimes.
 pub const BRIDGE_PREFIXES: [&str; 6] = ["docker", "virbr", "cni", "podman", "lxc", "flannel"];
@@ -27,64 +21,6 @@ pub fn is_container_or_vm_interface(name: &str) -> bool {
     // `BRIDGE_PREFIXES`, which the shim also uses to exclude interfaces from MPI traffic.
     let ambiguous_prefixes = ["br-", "veth", "vnet"];
     BRIDGE_PREFIXES.iter().chain(&ambiguous_prefixes).any(|prefix| name.starts_with(prefix))
-}
-
-/// A network interface of a node, with one of its addresses.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Interface {
-    /// The name of the interface, such as `eth0`.
-    pub name: Box<str>,
-    /// Its address.
-    pub address: IpAddr,
-    /// The prefix length of its subnet, in bits.
-    pub prefix_len: u8,
-    /// Megabits per second; 0 if unknown.
-    pub speed_mbit: u32,
-    /// Its RDMA device, such as `mlx5_0`.
-    pub rdma_device: Option<Box<str>>,
-}
-
-impl Interface {
-    /// The capability by which an agent reports this interface.
-    #[must_use]
-    pub fn to_capability(&self) -> Capability {
-        let Interface { name, address, prefix_len, speed_mbit, rdma_device } = self;
-        let rdma_suffix = rdma_device.as_ref().map_or(String::new(), |device| format!(" {device}"));
-        Capability {
-            name: format!("{SUBNET_PREFIX}{}/{prefix_len}", self.subnet()).into(),
-            details: format!("{address} {name} {speed_mbit}{rdma_suffix}").into(),
-            unavailable_reason: None,
-        }
-    }
-
-    /// The inverse of [`Interface::to_capability`]; `None` for any other capability.
-    #[must_use]
-    pub fn from_capability(capability: &Capability) -> Option<Interface> {
-        let (_, prefix_len) = capability.name.strip_prefix(SUBNET_PREFIX)?.rsplit_once('/')?;
-        let mut words = capability.details.split(' ');
-        Some(Interface {
-            address: words.next()?.parse().ok()?,
-            name: words.next()?.into(),
-            speed_mbit: words.next()?.parse().ok()?,
-            rdma_device: words.next().map(Into::into),
-            prefix_len: prefix_len.parse().ok()?,
-        })
-    }
-
-    /// The network address of its subnet.
-    fn subnet(&self) -> IpAddr {
-        let host_bits = |address_bits: u32| address_bits.saturating_sub(self.prefix_len.into());
-        match self.address {
-            IpAddr::V4(address) => {
-                let mask = u32::MAX.checked_shl(host_bits(u32::BITS)).unwrap_or(0);
-                IpAddr::V4((u32::from(address) & mask).into())
-            }
-            IpAddr::V6(address) => {
-                let mask = u128::MAX.checked_shl(host_bits(u128::BITS)).unwrap_or(0);
-                IpAddr::V6((u128::from(address) & mask).into())
-            }
-        }
-    }
 }
 
 /// The address and interfaces of a gang's node, as its agent reported them.
@@ -115,9 +51,7 @@ impl NodeNetworkInfo<'_> {
             return Some(preferred);
         }
         // This capability lists the other interfaces, as in `eth1=10.0.0.7 eth2=10.0.0.8`.
-        let extra_interfaces =
-            self.capabilities.iter().find(|capability| *capability.name == *EXTRA_INTERFACES)?;
-        let addresses = extra_interfaces.details.split(' ').filter_map(|entry| {
+        let addresses = list_entries(self.capabilities, EXTRA_INTERFACES).filter_map(|entry| {
             entry.strip_prefix(name)?.strip_prefix('=')?.parse::<IpAddr>().ok()
         });
         addresses
@@ -329,7 +263,7 @@ mod tests {
             let mut capabilities: Vec<Capability> =
                 interfaces.map(|text| parse_interface(text).to_capability()).collect();
             capabilities.sort_by(|left, right| left.name.cmp(&right.name));
-            assert_eq!(check_capabilities(&capabilities), Ok(()));
+            assert_eq!(check_capabilities(&capabilities, crate::feature::CAPABILITIES), Ok(()));
             (address.to_string(), capabilities)
         };
         let nodes: Vec<_> = nodes.iter().map(parse_node).collect();

@@ -93,7 +93,7 @@ pub struct Node {
     #[cbor(default)]
     pub requested_health_check_number: u32,
     /// Whether the node gets no new work because it has a health condition, awaits a burn-in test,
-    /// or lacks a mount or capability that its pool requires.
+    /// has a broken control stream, or lacks a mount or capability that its pool requires.
     #[n(21)]
     #[cbor(default)]
     pub is_unhealthy: bool,
@@ -135,6 +135,9 @@ pub struct Node {
     /// Recorded from the feature level `FLEET_LEASES` on.
     #[n(32)]
     pub last_loss_at_ms: Option<u64>,
+    /// Since when and why the node's control stream is broken; `None` if it works.
+    #[n(33)]
+    pub stream_fault: Option<Box<crate::command::Condition>>,
 }
 
 /// A GPU that an operator has drained.
@@ -334,6 +337,17 @@ impl Node {
             && !self.is_setup_incomplete
             && !self.is_away_for_maintenance(now_ms)
             && self.drain_at_ms().is_none_or(|at_ms| at_ms > now_ms)
+    }
+
+    /// The value that `is_unhealthy` must have, given the node's pool.
+    #[must_use]
+    pub fn is_unhealthy_in(&self, pool: &super::Pool) -> bool {
+        pool.is_unhealthy(&self.inventory) || self.awaits_burn_in() || self.stream_fault.is_some()
+    }
+
+    /// The health conditions that the agent has reported, followed by that of its control stream.
+    pub fn conditions(&self) -> impl Iterator<Item = &crate::command::Condition> {
+        self.inventory.conditions.iter().chain(self.stream_fault.as_deref())
     }
 
     /// Whether the node has yet to complete a health check that includes its burn-in test.

@@ -134,6 +134,7 @@ const SCHEMAS: &[(FeatureLevel, u16)] = &[
     (feature::LARGE_CHECKPOINTS, 49),
     (feature::PERSONAL_SECRETS, 49),
     (feature::EXPIRED_REPAIRS, 49),
+    (feature::VERIFIED_RESULTS, 49),
 ];
 
 /// How the state is hashed at a feature level.

@@ -284,6 +284,7 @@ fn allowed_node_actors(command: &NodeCommand) -> &'static [ActorKey] {
         NodeCommand::MarkSuspect { .. }
         | NodeCommand::MarkLost(_)
         | NodeCommand::MarkReachable { .. }
+        | NodeCommand::SetStreamFault { .. }
         | NodeCommand::LiftLeasePromises(_) => &[LEADER],
         NodeCommand::Drain { .. }
         | NodeCommand::Undrain(_)
@@ -383,6 +384,7 @@ fn node_commands(fixture: &Fixture) -> Vec<Command> {
         NodeCommand::MarkSuspect { node, lease },
         NodeCommand::MarkLost(MarkLost { node, lease, membership }),
         NodeCommand::MarkReachable { node, lease },
+        NodeCommand::SetStreamFault { node, reason: None },
         NodeCommand::LiftLeasePromises(LiftPromises { node, lease }),
         NodeCommand::Drain { node, schedule },
         NodeCommand::Undrain(node),

@@ -89,6 +89,43 @@ fn a_drained_gpu_is_not_granted_but_the_other_gpu_is() {
 }
 
 #[test]
+fn a_node_with_a_broken_control_stream_gets_no_jobs_whatever_it_reports() {
+    let mut cluster = TestCluster::new();
+    let node = cluster.join_node("a", 8, &["H100"]);
+    let set_fault = |reason| Command::Node(NodeCommand::SetStreamFault { node, reason });
+    cluster.apply_refused(Actor::Leader, set_fault(Some("x".repeat(CONDITION_BYTES_MAX + 1))));
+    cluster.apply_ok(Actor::Leader, set_fault(Some("x".repeat(CONDITION_BYTES_MAX))));
+    update_inventory(&mut cluster, node, |inventory| inventory.conditions = [].into()).unwrap();
+    assert!(place_gpu_job(&mut cluster, node, 0).is_err());
+    cluster.apply_ok(Actor::Leader, set_fault(None));
+    place_gpu_job(&mut cluster, node, 0).unwrap();
+    assert_eq!(cluster.state.check(), []);
+}
+
+#[test]
+fn the_largest_host_is_accepted_at_the_level_of_the_previous_release() {
+    let subnet = |number: u8, address| {
+        let name = format!("rail{number}").into();
+        Interface { name, address, prefix_len: 24, speed_mbit: 0, rdma_device: None }
+    };
+    let subnets = (0..64).map(|number| subnet(number, [10, 0, number, 1].into()).to_capability());
+    let features = capability::KNOWN_CAPABILITIES.iter().map(|known| Capability {
+        name: known.name.into(),
+        details: "".into(),
+        unavailable_reason: None,
+    });
+    let mut cluster = TestCluster::new();
+    let node = cluster.join_node("a", 512, &["H100"; 112]);
+    cluster.state.feature_level = feature::EXPIRED_REPAIRS;
+    let mut inventory = (*cluster.state.nodes[node].inventory).clone();
+    inventory.capabilities = Some(features.clone().chain(subnets).collect());
+    let fitted = inventory.restricted_to_level(feature::EXPIRED_REPAIRS);
+    update_inventory(&mut cluster, node, |inventory| *inventory = fitted).unwrap();
+    let stored = &cluster.state.nodes[node].inventory;
+    assert!(features.into_iter().all(|feature| stored.capability(&feature.name).is_some()));
+}
+
+#[test]
 fn a_node_may_report_fewer_resources_than_its_jobs_hold() {
     let mut cluster = TestCluster::new();
     let node = cluster.join_node("a", 8, &[]);

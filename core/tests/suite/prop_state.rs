@@ -395,6 +395,10 @@ impl Scenario {
             16 => NodeCommand::SetNotice { node, notice: None },
             0 => NodeCommand::MarkSuspect { node, lease },
             1 | 2 => NodeCommand::MarkLost(yard_core::lease::MarkLost { node, lease, membership }),
+            4 if variant_seed.is_multiple_of(3) => {
+                let reason = variant_seed.is_multiple_of(2).then(|| "it keeps breaking".into());
+                NodeCommand::SetStreamFault { node, reason }
+            }
             3 | 4 => NodeCommand::MarkReachable { node, lease },
             5 => NodeCommand::LiftLeasePromises(yard_core::lease::LiftPromises { node, lease }),
             6 => NodeCommand::Drain { node, schedule },

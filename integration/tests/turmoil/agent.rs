@@ -182,6 +182,8 @@ impl FakeAgent {
             relay_member_id: None,
             reads_packed_gang: false,
             full_inventory: None,
+            unabridged_inventory: None,
+            previous_stream_error: String::new(),
         };
         let hello = AgentMessage { payload: Some(AgentMessageKind::Hello(hello)) };
         outgoing.try_send(hello).expect("the channel is empty");

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 use yard_common::id::NodeId;
-use yard_core::launch::Interface;
+use yard_core::command::Interface;
 use yard_core::state::State;
 use yard_proto::internal::Egress;
 

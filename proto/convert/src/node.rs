@@ -132,9 +132,8 @@ pub fn node_summary_to_proto(
         generation: node.generation.0,
         lease_id: node.lease.0,
         boot_id: yard_proto::convert::boot_id_to_bytes(inventory.boot_id),
-        health: inventory
-            .conditions
-            .iter()
+        health: node
+            .conditions()
             .chain(&requirement_conditions)
             .chain(&requested_burn_in_condition(node))
             .map(|condition| health_condition_to_proto(node, condition))

@@ -75,7 +75,7 @@ same_variants! {
         GpuForeignProcess = GpuForeign, GpuMemoryLeaked = GpuDirty, GpuSlow, DriverFailed = Driver,
         DiskPressure, CheckFailed, ClockSkew = ClockOff, Setup, NotMounted, MissingPath = Missing,
         CleanupFailed = Litter, VolumeUnavailable = Volume, LinkDown, LinkFlapping, LinkSlow,
-        LinkDegraded, BurnIn, BurnInFailed,
+        LinkDegraded, BurnIn, BurnInFailed, ControlStream,
     }
     BlockScope = v1::Bars { Nothing, Gpu, Node }
     LostReason = v1::LostReason { Shim, Reboot, Record, Unknown, LeaseExpired }

@@ -350,6 +350,7 @@ fn describe_node_command(state: &State, command: &NodeCommand) -> Option<AuditRe
         | NodeCommand::MarkSuspect { .. }
         | NodeCommand::MarkLost(_)
         | NodeCommand::MarkReachable { .. }
+        | NodeCommand::SetStreamFault { .. }
         | NodeCommand::LiftLeasePromises(_)
         | NodeCommand::PinImage { .. }
         | NodeCommand::ReportCheckpointEvent { .. } => return None,

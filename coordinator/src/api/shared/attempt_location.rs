@@ -123,6 +123,7 @@ pub(crate) fn agent_error(error: &internal::DataError) -> Refusal {
         // A client that follows a job's logs retries on `Unavailable`, until the agent has
         // capacity.
         DataErrorKind::Busy => Refusal::unavailable(message),
+        DataErrorKind::Damaged => Refusal::without_error_code(tonic::Code::DataLoss, message),
         DataErrorKind::Io | DataErrorKind::Unspecified => {
             Refusal::without_error_code(tonic::Code::Internal, message)
         }

@@ -1,5 +1,5 @@
-//! Names the nodes that a job cannot use because they have a bad network link or have not passed a
-//! burn-in test, for `yard why`.
+//! Names the nodes that a job cannot use because they have a bad network link or control stream, or
+//! have not passed a burn-in test, for `yard why`.
 
 use super::read::View;
 use crate::limits::DESCRIBED_NODES_MAX;
@@ -7,15 +7,16 @@ use yard_common::condition::ConditionKind;
 use yard_core::fit;
 use yard_core::state::{Job, Node};
 
-const DESCRIBED_KINDS: [ConditionKind; 4] = [
+const DESCRIBED_KINDS: [ConditionKind; 5] = [
+    ConditionKind::ControlStream,
     ConditionKind::LinkDown,
     ConditionKind::LinkFlapping,
     ConditionKind::BurnIn,
     ConditionKind::BurnInFailed,
 ];
 
-/// A line for each node that matches the job's selector, but has a bad link or has not passed a
-/// burn-in test. Beyond [`DESCRIBED_NODES_MAX`] nodes, the rest are only counted.
+/// A line for each node that matches the job's selector, but has one of those problems.
+/// Beyond [`DESCRIBED_NODES_MAX`] nodes, the rest are only counted.
 pub(super) fn describe_for_job(view: &View, job: &Job) -> Vec<String> {
     let pools = view.state.queues.get(job.queue).map_or(&[][..], |queue| &queue.settings.pools);
     let nodes = view.state.nodes.iter().map(|(_, node)| node).filter(|node| node.is_unhealthy);
@@ -24,15 +25,14 @@ pub(super) fn describe_for_job(view: &View, job: &Job) -> Vec<String> {
     let mut lines: Vec<String> = descriptions.by_ref().take(DESCRIBED_NODES_MAX).collect();
     let other_count = descriptions.count();
     if other_count > 0 {
-        lines.push(format!("{other_count} more have a bad link or need a test: yard node ls"));
+        lines.push(format!("{other_count} more are unhealthy: yard node ls"));
     }
     lines
 }
 
 fn describe(node: &Node) -> Option<String> {
     let name = &node.name;
-    let mut conditions = node.inventory.conditions.iter();
-    match conditions.find(|condition| DESCRIBED_KINDS.contains(&condition.kind)) {
+    match node.conditions().find(|condition| DESCRIBED_KINDS.contains(&condition.kind)) {
         Some(condition) => Some(format!("{name} has {}: {}", condition.kind, condition.reason)),
         None => node.awaits_burn_in().then(|| format!("{name} must pass the burn-in test")),
     }

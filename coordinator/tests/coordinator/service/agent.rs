@@ -184,6 +184,8 @@ impl FakeAgent {
             relay_member_id: None,
             reads_packed_gang: false,
             full_inventory: None,
+            unabridged_inventory: None,
+            previous_stream_error: String::new(),
         })
     }
 

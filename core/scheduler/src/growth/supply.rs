@@ -324,6 +324,7 @@ pub(crate) fn expected_node(
         cordon_count: 0,
         requested_health_check_number: 0,
         burn_in_check_number: None,
+        stream_fault: None,
         link_reset_number: None,
         last_loss_at_ms: None,
         is_unhealthy: false,

@@ -54,8 +54,7 @@ fn check_allocations_and_flags(state: &State, id: NodeId, node: &Node, checker: 
             format!("node {id}: allocation {} has a leftover, but exists", assignment_id.allocation)
         });
     }
-    let is_unhealthy =
-        state.pools[node.pool].is_unhealthy(&node.inventory) || node.awaits_burn_in();
+    let is_unhealthy = node.is_unhealthy_in(&state.pools[node.pool]);
     checker.require_eq(
         Rule::NodeAccounting,
         || format!("node {id}, unhealthy"),
