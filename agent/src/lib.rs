@@ -66,6 +66,7 @@ pub mod join;
 mod kill_all;
 pub mod limits;
 mod node_images;
+mod output_verifier;
 mod peers;
 mod pool_images;
 mod py_spy_download;

@@ -33,6 +33,7 @@ pub fn run_subprogram(name: &OsStr, args: impl Iterator<Item = OsString>) -> Opt
         "deliver" => log_export::main(args),
         "file-access" => session::file_access_main(),
         "find-inputs" => inputs::find_main(),
+        "flush-results" => outputs::flush_main(args),
         "image-reader" => images::reader_main(args),
         "image-root" => images::root_main(args),
         shim::failure_stacks::SUBPROGRAM => shim::failure_stacks::main(args),

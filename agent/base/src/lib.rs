@@ -11,7 +11,8 @@
 //!   `account`, `dropped_groups` (Unix groups that jobs do not get), `search_path` (`PATH` lookup),
 //!   `elf` (the libraries that a program needs).
 //! - Results of jobs: `logs` (docs/adr/outputs.md), `output_record` (which files the node keeps),
-//!   `output_size`, `result_paths` (results that the cluster does not store).
+//!   `output_seal` (their hashes), `output_size`, `result_paths` (results that the cluster does not
+//!   store), `flush` (writes many files to disk together).
 //! - `library_state`: the diagnostic files of NCCL and PyTorch, for analyzing hangs.
 //! - Disk use: `tree` walks and removes directories that users control (docs/adr/agent.md), `disk`
 //!   measures them, and `cache` keeps data for later jobs.
@@ -30,6 +31,7 @@ pub mod disk;
 pub mod download;
 pub mod dropped_groups;
 pub mod elf;
+pub mod flush;
 pub mod frames;
 pub mod helper;
 pub mod lease_file;
@@ -40,6 +42,7 @@ pub mod logs;
 pub mod metric_spool;
 pub mod node_files;
 pub mod output_record;
+pub mod output_seal;
 pub mod output_size;
 pub mod own_files;
 pub mod paths;

@@ -60,3 +60,6 @@ pub(crate) const FLIGHT_RECORDER_ENTRIES_MAX: usize = 1_024;
 pub(crate) const LOCALITY_BYTES_MIN: u64 = 64 << 20;
 
 const _: () = assert!(SHIM_MESSAGE_BYTES_MAX < SHIM_SEND_QUEUE_BYTES_MAX);
+
+/// Files that are flushed one by one. For more, the whole file system is flushed.
+pub(crate) const SEPARATELY_FLUSHED_FILES_MAX: usize = 128;

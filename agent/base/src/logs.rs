@@ -19,6 +19,7 @@ mod segments;
 mod size_limit;
 mod stream_layout;
 mod timestamps;
+mod unflushed;
 mod write_order;
 
 pub use export_offset::OffsetMapping;
@@ -30,6 +31,7 @@ pub use size_limit::{
     stream_size_limit,
 };
 pub use timestamps::StreamTimestamps;
+pub use unflushed::{INTERRUPTED_REASON, UnflushedLogs};
 pub use write_order::{WriteOrder, WriteTurn, parse_stream_path};
 
 use stream_layout::StreamLayout;
@@ -141,6 +143,11 @@ impl AttemptLogs {
     #[must_use]
     pub fn new(paths: &Paths, job: JobId, task: TaskIndex, attempt: AttemptNumber) -> AttemptLogs {
         AttemptLogs { directory: paths.attempt_logs(job, task, attempt) }
+    }
+
+    /// Whether the node restarted before all of the attempt's logs were on disk.
+    pub fn is_interrupted(&self) -> bool {
+        self.directory.join(unflushed::INTERRUPTED_FILE).exists()
     }
 
     /// Lists the streams in order, at most `LOG_STREAMS_MAX`.
@@ -316,7 +323,13 @@ impl LogStreamReader {
             // changed.
             let current_layout = StreamLayout::read(&self.path)?;
             if current_layout == layout {
-                return Ok(piece);
+                let marker = || self.path.with_file_name(unflushed::INTERRUPTED_FILE);
+                return Ok(match piece {
+                    LogPiece::Bytes(bytes) if bytes.contains(&0) && marker().exists() => {
+                        unflushed::without_lost_data(offset, bytes)
+                    }
+                    piece => piece,
+                });
             }
             layout = current_layout;
         }

@@ -33,6 +33,11 @@ pub struct OutputRecord {
     /// New files that belong to no declared output.
     #[n(4)]
     pub undeclared_files: Option<UndeclaredFiles>,
+    /// The contents of the outputs and of the undeclared files, which are on disk. Empty if the
+    /// node could not read them, or an agent before 0.27.0 wrote the record.
+    #[n(5)]
+    #[cbor(default)]
+    pub seals: Vec<crate::output_seal::OutputSeal>,
 }
 
 /// A declared output.
@@ -74,6 +79,11 @@ impl OutputRecord {
             &files::read(&attempt_dir.join(FILE_NAME), ASSIGNMENT_DETAIL_BYTES_MAX).ok()?,
         )
         .ok()
+    }
+
+    /// Whether an attempt's directory has a record, even an unreadable one.
+    pub fn exists(attempt_dir: &Path) -> bool {
+        attempt_dir.join(FILE_NAME).exists()
     }
 
     /// Replaces the record with the result of `change`. The directory is locked meanwhile, since

@@ -17,6 +17,7 @@ pub const DATA_DIRECTORY: Layout = &[
     Directory("jobs", SCRATCH),
     Directory("logs", &[Directory("#", JOB_LOGS)]),
     Directory("copy-queue", &[File("#.#.#")]),
+    Directory("unflushed-logs", UNFLUSHED_LOGS),
     Directory("receipts", RECEIPTS),
     Directory("metrics", &[File("#.#.#.#.#.last | #.#.#.#.#.more | #.#.#.#.#.new")]),
     Directory("bin", &[File("yard | .yard"), Tree("yard-python")]),
@@ -32,7 +33,7 @@ pub const DATA_DIRECTORY: Layout = &[
     Directory("volumes", VOLUME_CACHES),
     Directory("file-server", FILE_SERVER),
     Directory("trash", &[Tree(TRASH_NAMES), File(TRASH_NAMES)]),
-    File("store | store.new | store.spare | lease | lock | .holes"),
+    File("store | store.new | store.spare | lease | lock | .holes | clean-stop"),
     Directory("identity", IDENTITY),
 ];
 
@@ -46,8 +47,10 @@ pub const JOB_LOGS: Layout = &[ATTEMPT_LOGS[0], FileInPrivate("keep"), File("#-#
 pub const ATTEMPT_LOGS: Layout = &[TreeWith(
     "#.#",
     "#.out* | #.err* | launcher.out* | launcher.err* | prepare.out* | prepare.err* | outputs | \
-     .outputs | .result-paths | findings | delivery | turns | stacks-# | step-tails",
+     .outputs | .result-paths | .interrupted | findings | delivery | turns | stacks-# | step-tails",
 )];
+/// `unflushed-logs`.
+pub const UNFLUSHED_LOGS: Layout = &[File("#.#.#.#-#")];
 /// `receipts`.
 pub const RECEIPTS: Layout = &[File("#.#.#")];
 /// `trees`: a directory for each boot. Older agents stored the bundles directly in `trees`.

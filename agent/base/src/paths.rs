@@ -21,6 +21,8 @@
 //!   volumes/       data that jobs have written to mounted volumes, until it is uploaded
 //!   file-server/   the file server's configuration, log and record of client locks
 //!   identity/      the node's certificate, key and state files, see `node_files`
+//!   unflushed-logs/  a file per attempt whose logs may not be on disk yet
+//!   clean-stop     exists while the agent is stopped, if the caches are on disk
 //!   lock           held by the agent
 //!   trash/         directories to remove; see `tree::sweep`
 //! ```
@@ -97,6 +99,18 @@ impl Paths {
     #[must_use]
     pub fn logs_root(&self) -> PathBuf {
         self.root.join("logs")
+    }
+
+    /// The directory that lists the attempts whose logs may not be on disk yet.
+    #[must_use]
+    pub fn unflushed_logs(&self) -> PathBuf {
+        self.root.join("unflushed-logs")
+    }
+
+    /// The file that exists while the agent is stopped, if it has left nothing unflushed.
+    #[must_use]
+    pub fn clean_stop_marker(&self) -> PathBuf {
+        self.root.join("clean-stop")
     }
 
     /// The directory that lists the attempts whose outputs still lack copies on coordinators.

@@ -195,6 +195,8 @@ impl EventLoop {
                 remove_directory: &remove,
             });
             self.record_released(shim_input);
+        } else {
+            self.remove_scratch_of_unknown_job(id);
         }
         // The shim directory is removed last: while it exists, a restarted agent repeats this
         // cleanup.

@@ -149,6 +149,19 @@ impl EventLoop {
         );
     }
 
+    /// Removes the scratch directory of an assignment whose shim input is unreadable, as after a
+    /// power failure. While that directory exists, its job counts as active on this node.
+    pub(super) fn remove_scratch_of_unknown_job(&self, id: AssignmentId) {
+        for job_directory in own_entries(&self.paths.scratch_root(), SCRATCH) {
+            let scratch = job_directory.join(yard_agent_base::paths::assignment_tag(id));
+            if scratch.exists() {
+                self.cleaner.remove(&scratch);
+                // Fails unless the job's directory is empty.
+                let _ = std::fs::remove_dir(&job_directory);
+            }
+        }
+    }
+
     /// Removes the scratch directories of unknown assignments, which an agent crash can leave
     /// behind.
     fn remove_stale_scratch(&mut self) {

@@ -135,6 +135,8 @@ impl EventLoop {
         let cleaner =
             Cleaner::start(options.yard_executable.clone(), paths.trash(), cleanup_status_tx);
         let cleaner = cleaner.map_err(io_error("start the cleanup thread"))?;
+        super::power_loss::recover(&paths, &cleaner, persistent_state.boot != boot_id)
+            .map_err(io_error("record what a reboot has interrupted"))?;
         // Create the cgroup that the shims join.
         let _ = options.cgroups.create_cgroup(SHIMS_CGROUP, &CgroupLimits::default());
         let standby_shims = StandbyShims::new(&options.yard_executable, &options.cgroups);
@@ -226,6 +228,11 @@ impl EventLoop {
             self.complete_overdue_kills();
             let should_continue = self.handle_requests()?;
             if !should_continue {
+                if self.shims.is_empty()
+                    && let Err(error) = super::power_loss::record_clean_stop(&self.paths)
+                {
+                    tracing::warn!(%error, "cannot flush the caches; a reboot will discard them");
+                }
                 return Ok(());
             }
             self.process_inputs()?;

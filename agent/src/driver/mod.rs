@@ -25,6 +25,7 @@ mod event_loop;
 mod handle;
 mod health_checks;
 mod orphans;
+mod power_loss;
 mod shims;
 mod stages;
 mod standby;

@@ -148,6 +148,7 @@ impl AgentDaemon {
             driver: startup.driver.clone(),
             checkpoints: NodeCheckpoints::new(&paths),
             shared_inputs: Arc::default(),
+            outputs: crate::output_verifier::OutputVerifier::new(&paths),
             paths,
             agent_executable: options.yard_executable.clone(),
             gpus: crate::session::gpus::GpuSettings {

@@ -87,6 +87,7 @@ pub(crate) struct SessionState {
     pub(crate) cluster: Arc<Cluster>,
     pub(crate) driver: Arc<driver::DriverHandle>,
     pub(crate) paths: Paths,
+    pub(crate) outputs: crate::output_verifier::OutputVerifier,
     /// The path of the agent's own executable.
     pub(crate) agent_executable: PathBuf,
     /// How the node names the GPUs of jobs, and finds the CPUs near them.

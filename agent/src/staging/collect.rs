@@ -1,11 +1,12 @@
 //! The stage that collects outputs and undeclared files (new files that belong to no output) from
-//! the working directory. It records how long the node keeps them, and queues the outputs for
-//! copying.
+//! the working directory. It flushes and seals them, records how long the node keeps them, and
+//! queues the outputs for copying.
 
 use super::{Stage, StageFuture, StagedAssignment};
 use crate::limits::{
     FINISHED_JOB_RETENTION_MS, OUTPUT_NOTE_BYTES_MAX, UNDECLARED_OUTPUT_RETENTION_MS,
 };
+use crate::output_verifier::{INTERRUPTED_OUTPUT_NOTE, LockedOutputs};
 use crate::uncopied_outputs::AttemptKey;
 use std::os::unix::fs::{PermissionsExt, lchown};
 use std::path::Path;
@@ -13,8 +14,10 @@ use std::process::Stdio;
 use std::{fs, io};
 use tokio::process::Command;
 use tokio::task::spawn_blocking;
+use yard_agent_base::logs::AttemptLogs;
 use yard_agent_base::output_record::{DeclaredOutput, OutputRecord, UndeclaredFiles};
 use yard_agent_base::output_size::has_no_files;
+use yard_agent_base::paths::Paths;
 use yard_agent_base::task_files::create_directories;
 use yard_agent_data::outputs::{
     COLLECTION_PLAN_FILE, CollectionPlan, CollectionWarnings, OutputSource, cluster_stored_outputs,
@@ -22,6 +25,7 @@ use yard_agent_data::outputs::{
 };
 use yard_agent_sys::wall_ms;
 use yard_core::launch::{LaunchSpec, OutputSpec};
+use yard_runtime::files;
 
 pub(super) struct CollectStage;
 
@@ -35,12 +39,7 @@ impl Stage for CollectStage {
     }
 
     fn save<'a>(&'a self, staged: &'a StagedAssignment) -> StageFuture<'a, Vec<String>> {
-        Box::pin(async move {
-            collect_outputs(staged).await;
-            // `save` returns messages about lost data. There are none, since collection errors go
-            // into the output record.
-            Vec::new()
-        })
+        Box::pin(collect_outputs(staged))
     }
 
     /// Collects the outputs if `save` timed out, or was skipped after a reboot. In those cases the
@@ -55,9 +54,10 @@ impl Stage for CollectStage {
 }
 
 /// Runs the collector if there are files to collect, stores the attempt's output record, and
-/// deletes the collection plan.
-async fn collect_outputs(staged: &StagedAssignment) {
-    let Some(attempt) = AttemptKey::for_assignment(staged) else { return };
+/// deletes the collection plan. Returns a message if the files may not be on disk. Collection
+/// errors go into the record instead.
+async fn collect_outputs(staged: &StagedAssignment) -> Vec<String> {
+    let Some(attempt) = AttemptKey::for_assignment(staged) else { return Vec::new() };
     let mut record = new_record(staged);
     let shim_dir = staged.shim_dir.clone();
     let collection_plan = spawn_blocking(move || {
@@ -95,21 +95,58 @@ async fn collect_outputs(staged: &StagedAssignment) {
             });
         }
     }
-    if !record.outputs.is_empty() || record.undeclared_files.is_some() {
-        let paths = staged.context.paths.clone();
-        let store_record = move || {
-            let has_outputs = !record.outputs.is_empty();
-            OutputRecord::update(&attempt.directory(&paths), |stored_record| {
-                merge_with_stored(record, stored_record)
-            })?;
-            if has_outputs { attempt.enqueue(&paths) } else { Ok(()) }
-        };
-        if let Ok(Err(error)) = spawn_blocking(store_record).await {
+    let plan_path = staged.shim_dir.join(COLLECTION_PLAN_FILE);
+    if record.outputs.is_empty() && record.undeclared_files.is_none() {
+        let _ = fs::remove_file(plan_path);
+        return Vec::new();
+    }
+    let paths = staged.context.paths.clone();
+    let shim_dir = staged.shim_dir.clone();
+    let mut outputs = staged.context.session.outputs.lock(attempt).await;
+    let finish = move || {
+        let flush_result = outputs.flush();
+        if let Err(error) = store_record(&paths, attempt, record, &mut outputs) {
             let job = attempt.job;
             tracing::warn!(%job, %error, "cannot write the record of a job's outputs");
         }
+        // If the plan returned after a power failure, the collection would be repeated, from files
+        // that were never flushed.
+        if fs::remove_file(plan_path).is_ok() {
+            let _ = files::flush_directory(&shim_dir);
+        }
+        flush_result
+    };
+    match spawn_blocking(finish).await {
+        Ok(Err(error)) => vec![format!("outputs: cannot write the files to disk: {error}")],
+        Ok(Ok(())) | Err(_) => Vec::new(),
     }
-    let _ = fs::remove_file(staged.shim_dir.join(COLLECTION_PLAN_FILE));
+}
+
+/// Seals the outputs, stores their record, and queues them for copying.
+fn store_record(
+    paths: &Paths,
+    attempt: AttemptKey,
+    mut record: OutputRecord,
+    outputs: &mut LockedOutputs,
+) -> io::Result<()> {
+    let directory = attempt.directory(paths);
+    if AttemptLogs::new(paths, attempt.job, attempt.task, attempt.attempt).is_interrupted() {
+        let declared = record.outputs.iter_mut().map(|output| &mut output.collection_error);
+        let undeclared =
+            record.undeclared_files.iter_mut().map(|files| &mut files.collection_error);
+        declared.chain(undeclared).for_each(|note| *note = INTERRUPTED_OUTPUT_NOTE.into());
+    }
+    let mut record = merge_with_stored(record, OutputRecord::read(&directory));
+    let names = record.outputs.iter().map(|output| &output.name);
+    for name in names.chain(record.undeclared_files.iter().map(|files| &files.name)) {
+        match outputs.seal(name) {
+            Ok(seal) => record.seals.push(seal),
+            Err(error) => tracing::warn!(job = %attempt.job, name, %error, "cannot seal an output"),
+        }
+    }
+    let has_outputs = !record.outputs.is_empty();
+    OutputRecord::update(&directory, |_| record)?;
+    if has_outputs { attempt.enqueue(paths) } else { Ok(()) }
 }
 
 /// Adds a warning for each output that all tasks of the job write to the same directory of the
@@ -156,6 +193,7 @@ pub(super) fn new_record(staged: &StagedAssignment) -> OutputRecord {
         login: staged.shim_input.assignment.login.clone(),
         outputs: cluster_stored_outputs(&staged.launch).map(to_output).collect(),
         undeclared_files: None,
+        seals: Vec::new(),
     }
 }
 

@@ -217,9 +217,15 @@ fn is_permanent(code: Code) -> bool {
     use Code::{InvalidArgument, NotFound, PermissionDenied, ResourceExhausted, Unimplemented};
     // `Unimplemented` means that an older coordinator lacks the calls that list or read many files
     // in one request. A retry is unnecessary, since the download works without them.
+    // `DataLoss` means that the node's files are damaged, and that there is no copy.
     matches!(
         code,
-        NotFound | PermissionDenied | InvalidArgument | ResourceExhausted | Unimplemented
+        Code::DataLoss
+            | NotFound
+            | PermissionDenied
+            | InvalidArgument
+            | ResourceExhausted
+            | Unimplemented
     )
 }
 

@@ -29,6 +29,7 @@ mod secrets;
 mod spot_copy;
 mod step_images;
 mod unpreserved_model;
+mod user_outputs;
 
 pub(crate) use batch::BatchServers;
 pub(crate) use run::run;
@@ -56,7 +57,7 @@ use yard_core::launch::LaunchSpec;
 /// inputs, which may be read from them. Of those three, the image is first, since other nodes wait
 /// for its layers. A checkpoint is restored while those stages fetch.
 ///
-/// `LastScanStage` and `CollectStage` fetch nothing, and are at the bottom so that they save first.
+/// The three stages at the bottom fetch nothing, and are there so that they save first.
 /// The three stages at the top save last: each waits for a copy, which may use up all the time that
 /// is allowed for saving.
 pub(crate) static STAGES: &[&dyn Stage] = &[
@@ -70,6 +71,7 @@ pub(crate) static STAGES: &[&dyn Stage] = &[
     &inputs::InputsStage,
     &batch::BatchStage,
     &step_images::StepImageStage,
+    &user_outputs::UserOutputsStage,
     &collect::CollectStage,
     &checkpoint::LastScanStage,
 ];

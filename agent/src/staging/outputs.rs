@@ -167,6 +167,12 @@ async fn copy_output(
             return CopyOutcome::RetryLater;
         }
     };
+    // Verify after reading, so that the archive cannot have damage that the check has missed. A
+    // damaged copy would be served as an intact one, so retrying is pointless.
+    if let Err(damage) = context.session.outputs.verify(key, &output.name).await {
+        output.copy_error = truncate_for_record(&format!("the output is damaged: {damage}"));
+        return CopyOutcome::Done;
+    }
     let header = OutputHeader {
         assignment: Some(AssignmentRef {
             allocation_id: record.assignment.allocation.0,

@@ -36,11 +36,13 @@ pub use locality::record_locality_key;
 pub use request::{ResponseWriter, keys_in_use, read_request, read_response, write_request};
 
 use crate::account::Account;
+use crate::own_files::{CACHE_ENTRIES, CACHE_KIND};
 use crate::paths::Paths;
 use crate::prepare_error::PrepareError;
 use crate::task_files::create_directories;
 use std::path::PathBuf;
 use yard_runtime::digest::Sha256;
+use yard_runtime::ownership::own_entries;
 
 /// A category of cached data. Each has a directory in the cache, and a file in a shim's directory
 /// that lists the entries in use.
@@ -110,6 +112,18 @@ pub fn is_entry_key(text: &str) -> bool {
     // Image keys are full digests, so that an attacker cannot find two layers with the same key.
     [KEY_HEX_LEN, DIGEST_HEX_LEN].contains(&text.len())
         && text.bytes().all(|byte| matches!(byte, b'0'..=b'9' | b'a'..=b'f'))
+}
+
+/// The key of the entry in which an account's package installers keep their downloads.
+pub const DOWNLOADS_KEY: &str = "downloads";
+
+/// The entries that other programs fill, without flushing them or marking them as complete.
+pub fn unverified_entries(paths: &Paths) -> Vec<PathBuf> {
+    let accounts = |kind: CacheKind| own_entries(&paths.cache().join(kind.name()), CACHE_KIND);
+    let libraries =
+        accounts(CacheKind::Libraries).flat_map(|account| own_entries(&account, CACHE_ENTRIES));
+    let downloads = accounts(CacheKind::Packages).map(|account| account.join(DOWNLOADS_KEY));
+    libraries.chain(downloads.filter(|path| path.symlink_metadata().is_ok())).collect()
 }
 
 /// Creates an account's cache directory, which only that account can write to.

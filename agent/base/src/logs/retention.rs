@@ -618,6 +618,7 @@ mod tests {
             assignment: AssignmentId { allocation: AllocationId(7), group_index: 0 },
             login: None,
             outputs: Vec::new(),
+            seals: Vec::new(),
             undeclared_files: Some(UndeclaredFiles {
                 name: "workdir".into(),
                 collection_error: String::new(),

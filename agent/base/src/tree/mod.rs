@@ -95,6 +95,18 @@ impl TreeEntry<'_> {
         }
     }
 
+    /// Opens the entry for reading; `None` if it is not a regular file.
+    pub fn open_regular_file(self) -> Result<Option<std::fs::File>, Errno> {
+        let is_regular = |mode: u32| FileType::from_raw_mode(mode) == FileType::RegularFile;
+        if !is_regular(stat_at(self.parent, self.name, StatxFlags::TYPE)?.stx_mode.into()) {
+            return Ok(None);
+        }
+        // The owner may replace the file by a pipe, or hold a file lease. Neither must block.
+        let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
+        let file = openat(self.parent, self.name, flags, Mode::empty())?;
+        Ok(is_regular(rustix::fs::fstat(&file)?.st_mode).then(|| file.into()))
+    }
+
     /// Like `open_directory`, but without `openat2`: detects a mount point by comparing mount ids.
     /// The first open uses `O_PATH`, so it sends no request to a mounted file system.
     fn open_directory_by_mount_id(self) -> Result<OwnedFd, Errno> {

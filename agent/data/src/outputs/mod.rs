@@ -13,12 +13,14 @@
 use yard_core::launch::{LaunchSpec, OutputDestination, OutputSpec};
 
 mod collect;
+mod flush;
 mod new_files;
 mod plan;
 mod transfer;
 mod undeclared;
 
 pub use collect::{CollectionWarnings, has_files_to_collect, main as collect_main};
+pub use flush::main as flush_main;
 pub use new_files::CACHE_DIRECTORIES;
 pub use plan::{
     BaseDirectory, COLLECTION_PLAN_FILE, CollectionPlan, OutputSource, PathInBase, PathOutput,

@@ -17,10 +17,8 @@ use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
-use yard_agent_base::cache::{LockedEntry, ResponseWriter, compute_key};
+use yard_agent_base::cache::{DOWNLOADS_KEY, LockedEntry, ResponseWriter, compute_key};
 
-/// The key of the cache entry that holds the installers' downloads, which all environments share.
-const DOWNLOADS_KEY: &str = "downloads";
 /// The name of the file with the [`EnvironmentRecord`], in the cache entry of an environment.
 const RECORD_FILE: &str = "record";
 /// How many cache keys are tried before the final one. The final key also covers the hash of the

@@ -121,7 +121,7 @@ pub(crate) struct Sandbox {
     created_at_ms: u64,
     /// Whether this node is a spare, which uses the sandbox only to prefetch packages. The attempt
     /// then has no log directory on this node.
-    is_for_spare: bool,
+    pub(super) is_for_spare: bool,
 }
 
 impl Sandbox {

@@ -18,6 +18,8 @@ use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::rc::Rc;
 use std::time::{SystemTime, UNIX_EPOCH};
+use yard_agent_base::logs::UnflushedLogs;
+use yard_agent_base::paths::Paths;
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::search_path;
 use yard_agent_base::task_files::{self, TaskLogFiles};
@@ -139,6 +141,13 @@ impl Sandbox {
         task: TaskIndex,
         attempt: AttemptNumber,
     ) -> Result<TaskLogFiles, PrepareError> {
+        if !self.is_for_spare {
+            let input = &self.shim_input;
+            let marker =
+                UnflushedLogs { job: input.assignment.job, task, attempt, assignment: input.id };
+            // A full disk is reported below.
+            let _ = marker.create(&Paths::new(&input.settings.data_directory));
+        }
         let files = task_files::create_task_log_directory(
             self.log_directory(task, attempt),
             &self.account,

@@ -3,12 +3,16 @@
 
 use super::DataError;
 use crate::session::SessionState;
+use crate::uncopied_outputs::AttemptKey;
 use std::fs::{DirBuilder, File};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
+use tokio::time::timeout;
 use yard_agent_base::logs::{AttemptLogs, LogError, StreamInfo, WriterId};
+use yard_agent_base::output_record::OutputRecord;
 use yard_agent_base::paths::{Paths, assignment_tag};
 use yard_agent_base::shim_dir::SHIM_INPUT_FILE;
 use yard_agent_base::tree::WalkRoot;
@@ -18,11 +22,15 @@ use yard_common::limits::{ASSIGNMENT_DETAIL_BYTES_MAX, RANKS_PER_NODE_MAX};
 use yard_common::state::AssignmentState;
 use yard_core::agent::AssignmentId;
 use yard_proto::internal::AssignmentRef;
+use yard_proto::v1::FileRoot;
 use yard_runtime::files;
 
 /// The size limit of a *first-rank file*, which holds the gang-wide number of an assignment's first
 /// rank. See [`needs_first_rank_file`].
 const FIRST_RANK_BYTES_MAX: usize = 32;
+
+/// How long a request waits for the verification of a large output. Coordinators wait longer.
+const VERIFY_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// One attempt of a task, in one assignment of this node.
 #[derive(Clone, Debug)]
@@ -76,6 +84,44 @@ impl AttemptRef {
     /// The directory of the attempt's outputs.
     pub(super) fn outputs_dir(&self) -> PathBuf {
         self.session.paths.outputs(self.job, self.task, self.attempt)
+    }
+
+    /// The key of the attempt's outputs.
+    pub(super) fn key(&self) -> AttemptKey {
+        AttemptKey { job: self.job, task: self.task, attempt: self.attempt }
+    }
+
+    /// Checks that the output at `path` still has the contents that the job wrote. Any other root
+    /// than that of the outputs passes.
+    pub(super) async fn verify_output(&self, root: FileRoot, path: &str) -> Result<(), DataError> {
+        if root != FileRoot::Output {
+            return Ok(());
+        }
+        let key = self.key();
+        let names = match path.split('/').find(|component| !component.is_empty()) {
+            Some(name) => vec![name.to_string()],
+            // The list of all outputs is wrong only if a directory has vanished.
+            None => {
+                let (logs_dir, outputs_dir) = (self.logs_dir(), self.outputs_dir());
+                let list_missing = move || {
+                    let seals = OutputRecord::read(&logs_dir).into_iter().flat_map(|it| it.seals);
+                    let names = seals.map(|seal| seal.name);
+                    Ok(names.filter(|name| !outputs_dir.join(name).exists()).collect())
+                };
+                super::run_blocking(list_missing).await?
+            }
+        };
+        let node = &self.session.node_name;
+        for name in names {
+            let verification = timeout(VERIFY_TIMEOUT, self.session.outputs.verify(key, &name));
+            let verdict = verification.await.map_err(|_| {
+                DataError::busy(format!("node {node} is verifying the output {name}; try again"))
+            })?;
+            verdict.map_err(|damage| {
+                DataError::damaged(format!("the output {name} is damaged on node {node}: {damage}"))
+            })?;
+        }
+        Ok(())
     }
 
     /// The scratch directory of the assignment.

@@ -70,6 +70,7 @@ pub(super) async fn handle_request(
         // Each output has its own owner, whose identity is needed to open its files.
         return Err(DataError::not_allowed("the path must name an output").into());
     }
+    attempt_ref.verify_output(root_kind, &path).await?;
     let (root_path, creator, path) = resolve_root(&attempt_ref, root_kind, &path)?;
     let open_tree = move || {
         let root = SafeRoot::open(&root_path, creator)?;

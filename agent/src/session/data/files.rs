@@ -121,6 +121,7 @@ pub(super) async fn handle_list(
     }
     let attempt_ref = AttemptRef::new(session, request.assignment)?;
     let (base_path, creator, path) = resolve_root(&attempt_ref, request.root(), &request.path)?;
+    attempt_ref.verify_output(request.root(), &request.path).await?;
     let read_directory = run_blocking(move || {
         let directory = SafeRoot::open(&base_path, creator)?.open_directory(&path)?;
         let mut list = list_entries(&directory, &request.after_name, request.entries_max as usize)?;
@@ -282,6 +283,7 @@ pub(super) async fn handle_read(
     }
     let mut attempt_ref = AttemptRef::new(session, request.assignment)?;
     let (base_path, creator, path) = resolve_root(&attempt_ref, request.root(), &request.path)?;
+    attempt_ref.verify_output(request.root(), &request.path).await?;
     let open_reader = move || FileReader::open(SafeRoot::open(&base_path, creator)?, path, offset);
     let mut reader = run_blocking(open_reader).await?;
     let end_offset = if len == 0 { u64::MAX } else { offset.saturating_add(len) };

@@ -12,6 +12,7 @@ use crate::session::SessionState;
 use std::sync::Arc;
 use std::time::Duration;
 use tokio::time::{Instant, sleep};
+use yard_agent_base::logs::INTERRUPTED_REASON;
 use yard_agent_base::logs::{
     AttemptLogs, LogError, LogPiece, LogStreamReader, StreamKind, WriterId,
 };
@@ -119,7 +120,7 @@ async fn send_logs(
         let is_unknown = phase == AttemptPhase::Unknown;
         if is_unknown && (!should_follow || started_at.elapsed() > UNKNOWN_ASSIGNMENT_TIMEOUT) {
             let message = "the node has no logs of this attempt: it has not started, \
-                           or its logs were deleted";
+                           or its logs were deleted, or lost in a power failure";
             return Err(DataError::not_found(message).into());
         }
         let has_finished = phase == AttemptPhase::Finished;
@@ -133,6 +134,9 @@ async fn send_logs(
             continue;
         }
         if !is_unknown && (!should_follow || has_finished) {
+            if has_finished && !files.reads_non_rank_files && files.logs.is_interrupted() {
+                send_interruption_gaps(&files.cursors, replies).await?;
+            }
             return send_end_markers(&files.cursors, has_finished, replies).await;
         }
         sleep(Duration::from_millis(poll_interval_ms)).await;
@@ -156,6 +160,19 @@ fn piece_to_reply(next_piece: NextPiece) -> Reply {
             Reply::LogGap(LogGap { local_rank, stream, offset, len, reason })
         }
     }
+}
+
+/// Sends a gap of unknown length at the end of each stream.
+async fn send_interruption_gaps(
+    cursors: &[LogCursor],
+    replies: &ReplySender,
+) -> Result<(), ServeError> {
+    for &LogCursor { local_rank, kind, offset, .. } in cursors {
+        let piece = LogPiece::Gap { resume_offset: offset, reason: INTERRUPTED_REASON };
+        let gap = NextPiece { local_rank, kind, offset, piece, written_wall_ms: None };
+        replies.send(piece_to_reply(gap)).await?;
+    }
+    Ok(())
 }
 
 /// Sends the end marker of each stream.

@@ -87,6 +87,10 @@ impl DataError {
         DataError { kind: DataErrorKind::Busy, message: message.into() }
     }
 
+    fn damaged(message: impl Into<String>) -> DataError {
+        DataError { kind: DataErrorKind::Damaged, message: message.into() }
+    }
+
     fn io(message: impl Into<String>) -> DataError {
         DataError { kind: DataErrorKind::Io, message: message.into() }
     }

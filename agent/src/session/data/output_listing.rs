@@ -1,9 +1,11 @@
 //! Lists the outputs that a node keeps, for `yard show` and `yard run`. Also lists **undeclared
 //! files**: new files in a job's working directory that belong to no declared output.
 
+use crate::output_verifier::INTERRUPTED_OUTPUT_NOTE;
 use std::cmp::Reverse;
 use std::fs;
 use std::path::Path;
+use yard_agent_base::logs::AttemptLogs;
 use yard_agent_base::logs::Retention;
 use yard_agent_base::output_record::OutputRecord;
 use yard_agent_base::output_size::{
@@ -73,7 +75,10 @@ fn build_rows(
     let entries = fs::read_dir(&outputs_dir).into_iter().flatten().flatten();
     let mut names: Vec<_> =
         entries.filter_map(|entry| entry.file_name().into_string().ok()).collect();
+    // An output whose directory has vanished must not be omitted silently.
+    names.extend(record.iter().flat_map(|record| &record.outputs).map(|it| it.name.clone()));
     names.sort();
+    names.dedup();
     let build_row = |name: &str, collection_error: &str| {
         let DirectorySize { bytes: size_bytes, file_count } =
             directory_size(&outputs_dir.join(name));
@@ -98,8 +103,11 @@ fn build_rows(
         });
     }
     for name in names {
-        let declared_output =
+        let mut declared_output =
             record.and_then(|record| record.find_output(&name)).cloned().unwrap_or_default();
+        if record.is_none() && AttemptLogs::new(paths, job, task, attempt).is_interrupted() {
+            declared_output.collection_error = INTERRUPTED_OUTPUT_NOTE.into();
+        }
         if filter == RowFilter::All
             || !declared_output.collection_error.is_empty()
             || has_no_files(&outputs_dir.join(&name))

@@ -4,17 +4,21 @@
 use super::attempt_ref::AttemptRef;
 use super::{DataError, Reply, ReplySender, ServeError, output_listing, run_blocking};
 use crate::session::SessionState;
+use crate::uncopied_outputs::AttemptKey;
 use std::io;
 use std::sync::Arc;
 use std::time::Duration;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 use yard_agent_base::logs::Retention;
 use yard_agent_base::tree::remove;
 use yard_common::id::JobId;
+use yard_proto::internal::OutputListing;
 use yard_proto::internal::{OutputSizesRequest, RemoveOutputsRequest, RemoveOutputsResponse};
 
 /// How long to wait until the assignments of a finished job are released.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a listing waits for the verification of outputs. A download waits for all of it.
+const VERIFY_TIMEOUT: Duration = Duration::from_secs(1);
 /// How often to check whether the assignments have been released.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The time limit for deleting the files. Any that remain in the trash are deleted by its next
@@ -69,6 +73,7 @@ pub(super) async fn handle_list_sizes(
     replies: &ReplySender,
 ) -> Result<(), ServeError> {
     let attempt_ref = AttemptRef::new(session, request.assignment)?;
+    let key = attempt_ref.key();
     let paths = session.paths.clone();
     let list_sizes = move || {
         if request.warnings_only {
@@ -81,6 +86,18 @@ pub(super) async fn handle_list_sizes(
             ))
         }
     };
-    let sizes = run_blocking(list_sizes).await?;
+    let mut sizes = run_blocking(list_sizes).await?;
+    if !request.warnings_only {
+        let _ = timeout(VERIFY_TIMEOUT, note_damage(session, key, &mut sizes)).await;
+    }
     Ok(replies.send(Reply::OutputSizes(sizes)).await?)
+}
+
+/// Adds a note to each row whose files differ from those that the job wrote.
+async fn note_damage(session: &SessionState, key: AttemptKey, listing: &mut OutputListing) {
+    for row in listing.outputs.iter_mut().chain(&mut listing.undeclared) {
+        if let Err(damage) = session.outputs.verify(key, &row.name).await {
+            row.collection_error = format!("damaged on node {}: {damage}", session.node_name);
+        }
+    }
 }

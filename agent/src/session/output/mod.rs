@@ -1,6 +1,6 @@
-//! Background work on logs: enforces their size limits, records timestamps, sends replicas to the
-//! coordinators, exports logs to users' directories, and removes old logs. Before a machine is
-//! deleted, all logs and outputs are copied to the coordinators.
+//! Background work on logs: enforces their size limits, records timestamps, flushes them, sends
+//! replicas to the coordinators, exports logs to users' directories, and removes old logs. Before a
+//! machine is deleted, all logs and outputs are copied to the coordinators.
 //!
 //! Ranks do not wait for this work. Any of it may be delayed, and no I/O error in it stops the
 //! agent.
@@ -9,6 +9,7 @@ mod evacuate;
 mod export;
 mod export_worker;
 mod exported_offsets;
+mod flush;
 mod lost_logs;
 mod monitor;
 mod replicate;

@@ -3,6 +3,7 @@
 use super::export_worker::PendingExport;
 use super::exported_offsets::ExportedOffsets;
 use crate::driver::{AssignmentStatus, ReleasedAssignment};
+use crate::uncopied_outputs::AttemptKey;
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use yard_agent_base::logs::{
@@ -35,6 +36,11 @@ impl TaskAttempt {
     /// The directory of the attempt's logs.
     pub(super) fn directory(self, paths: &Paths) -> std::path::PathBuf {
         paths.attempt_logs(self.job, self.task, self.number)
+    }
+
+    /// The key of the attempt's outputs.
+    pub(super) fn key(self) -> AttemptKey {
+        AttemptKey { job: self.job, task: self.task, attempt: self.number }
     }
 
     /// Reads the attempt's pending log export from disk; `None` if it has no export, or the export

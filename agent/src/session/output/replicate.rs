@@ -5,6 +5,7 @@
 //! only to the end of a chunk that the coordinator has accepted, and resent data is identical. A
 //! stream that grows faster than it is replicated loses its middle, never its end.
 
+use super::flush::{FlushedStreams, flush_logs};
 use super::monitor::TaskAttempt;
 use crate::cluster::link;
 use crate::limits::{
@@ -45,6 +46,8 @@ pub(super) struct LogReplicator {
     /// The finished attempts whose replicas might still be incomplete, each with the deadline for
     /// retries.
     retry_deadlines: BTreeMap<TaskAttempt, Instant>,
+    /// The streams as the last round flushed them.
+    flushed_streams: Arc<FlushedStreams>,
     round_count: usize,
 }
 
@@ -75,6 +78,7 @@ impl LogReplicator {
             session: session.clone(),
             progress_by_coordinator: BTreeMap::new(),
             retry_deadlines: BTreeMap::new(),
+            flushed_streams: Arc::default(),
             round_count: 0,
         }
     }
@@ -107,6 +111,7 @@ impl LogReplicator {
         let running_or_finished_attempts: BTreeSet<TaskAttempt> =
             running_attempts.into_iter().chain(self.retry_deadlines.keys().copied()).collect();
         let attempts: Vec<TaskAttempt> = running_or_finished_attempts.iter().copied().collect();
+        self.flush(attempts.clone(), finished_attempts.clone()).await;
         if attempts.is_empty() {
             return self;
         }
@@ -119,8 +124,8 @@ impl LogReplicator {
         }
         let mut tokio_tasks = JoinSet::new();
         for transfer in transfers {
-            tokio_tasks
-                .spawn(transfer.send(self.session.paths.clone(), self.session.cluster.tls.clone()));
+            let (paths, tls) = (self.session.paths.clone(), self.session.cluster.tls.clone());
+            tokio_tasks.spawn(transfer.send(paths, Arc::clone(&self.flushed_streams), tls));
         }
         while let Some(result) = tokio_tasks.join_next().await {
             // An interrupted transfer loses its offsets, and restarts in the next round.
@@ -148,6 +153,13 @@ impl LogReplicator {
             });
         }
         self
+    }
+
+    async fn flush(&mut self, attempts: Vec<TaskAttempt>, finished: BTreeSet<TaskAttempt>) {
+        let paths = self.session.paths.clone();
+        let previous = Arc::clone(&self.flushed_streams);
+        let flush = move || flush_logs(&paths, &previous, &attempts, &finished);
+        self.flushed_streams = Arc::new(spawn_blocking(flush).await.unwrap_or_default());
     }
 
     /// Assigns attempts to coordinators. Each round starts with a different attempt, so that the
@@ -192,12 +204,18 @@ impl LogReplicator {
 impl Transfer {
     /// Sends the new data. Holds no reference to `SessionState`, since the agent does not wait for
     /// this Tokio task at shutdown.
-    async fn send(mut self, paths: Paths, tls: Arc<ClientTls>) -> Transfer {
+    async fn send(
+        mut self,
+        paths: Paths,
+        streams: Arc<FlushedStreams>,
+        tls: Arc<ClientTls>,
+    ) -> Transfer {
         let sent_offsets = std::mem::take(&mut self.progress.sent_offsets);
         let attempts = self.attempts.clone();
         let finished_attempts = std::mem::take(&mut self.finished_attempts);
         let read_logs = move || {
-            let unsent_logs = read_unsent(&paths, &sent_offsets, &attempts, &finished_attempts);
+            let unsent_logs =
+                read_unsent(&paths, &streams, &sent_offsets, &attempts, &finished_attempts);
             (sent_offsets, unsent_logs)
         };
         let Ok((sent_offsets, unsent_logs)) = spawn_blocking(read_logs).await else { return self };
@@ -288,9 +306,10 @@ impl UnsentLogs {
     }
 }
 
-/// Reads new log data, up to the byte budget of one round.
+/// Reads new log data that is on disk, up to the byte budget of one round.
 fn read_unsent(
     paths: &Paths,
+    flushed_streams: &FlushedStreams,
     sent_offsets: &BTreeMap<RankStreamId, u64>,
     attempts: &[TaskAttempt],
     finished_attempts: &BTreeSet<TaskAttempt>,
@@ -301,7 +320,7 @@ fn read_unsent(
         let logs = AttemptLogs::new(paths, attempt.job, attempt.task, attempt.number);
         let mut is_up_to_date = true;
         let mut stream_sizes = BTreeMap::new();
-        for stream in logs.streams().unwrap_or_default() {
+        for stream in flushed_streams.get(attempt).into_iter().flatten() {
             let WriterId::Rank(rank) = stream.writer else { continue };
             let stream_id = (*attempt, rank, stream.kind);
             if stream.size > 0 {
@@ -428,6 +447,31 @@ mod tests {
     const TAIL_BYTES: u64 = LOG_REPLICA_TAIL_BYTES;
     const BUDGET_BYTES: u64 = LOG_REPLICA_ROUND_BYTES_MAX;
 
+    fn flush_and_read(
+        paths: &Paths,
+        sent_offsets: &BTreeMap<RankStreamId, u64>,
+        attempts: &[TaskAttempt],
+        finished: &BTreeSet<TaskAttempt>,
+    ) -> UnsentLogs {
+        let streams = flush_logs(paths, &FlushedStreams::new(), attempts, finished);
+        read_unsent(paths, &streams, sent_offsets, attempts, finished)
+    }
+
+    #[test]
+    fn bytes_that_were_written_after_the_flush_are_not_sent() {
+        let directory = tempfile::tempdir().unwrap();
+        let paths = Paths::new(directory.path());
+        let attempt = TaskAttempt { job: JobId(8), task: 0, number: AttemptNumber(1) };
+        std::fs::create_dir_all(attempt.directory(&paths)).unwrap();
+        let log = attempt.directory(&paths).join("0.out");
+        std::fs::write(&log, "flushed").unwrap();
+        let none = BTreeSet::new();
+        let streams = flush_logs(&paths, &FlushedStreams::new(), &[attempt], &none);
+        std::fs::write(&log, "flushed, and more").unwrap();
+        let unsent_logs = read_unsent(&paths, &streams, &BTreeMap::new(), &[attempt], &none);
+        assert_eq!(unsent_logs.messages.concat()[0].data, "flushed");
+    }
+
     #[test]
     fn only_the_unsent_head_and_tail_are_sent() {
         for (sent_offset, size, budget_bytes, expected) in [
@@ -468,11 +512,11 @@ mod tests {
         }
         let finished_attempts = BTreeSet::from([attempt]);
         let mut sent_offsets = BTreeMap::new();
-        let first_round = read_unsent(&paths, &sent_offsets, &[attempt], &finished_attempts);
+        let first_round = flush_and_read(&paths, &sent_offsets, &[attempt], &finished_attempts);
         assert!(first_round.up_to_date_attempts.is_empty());
         assert!(first_round.messages.iter().flatten().all(|chunk| !chunk.is_end));
         sent_offsets.extend(first_round.messages.iter().flatten().map(stream_and_end));
-        let second_round = read_unsent(&paths, &sent_offsets, &[attempt], &finished_attempts);
+        let second_round = flush_and_read(&paths, &sent_offsets, &[attempt], &finished_attempts);
         assert_eq!(second_round.up_to_date_attempts, finished_attempts);
         let chunks = [first_round.messages, second_round.messages].into_iter().flatten().flatten();
         let sent_bytes: usize = chunks.map(|chunk| chunk.data.len()).sum();
@@ -496,7 +540,7 @@ mod tests {
         write_log(1, "launcher.err", 5);
         let attempts = [attempt(1), attempt(0), attempt(2)];
         let mut sent_offsets = BTreeMap::new();
-        let unsent_logs = read_unsent(&paths, &sent_offsets, &attempts, &BTreeSet::new());
+        let unsent_logs = flush_and_read(&paths, &sent_offsets, &attempts, &BTreeSet::new());
         let bytes: usize =
             unsent_logs.messages.iter().flatten().map(|chunk| chunk.data.len()).sum();
         assert!(
@@ -512,11 +556,11 @@ mod tests {
         }
         sent_offsets.extend(unsent_logs.messages.iter().flatten().map(stream_and_end));
         // The next round sends the rest.
-        let unsent_logs = read_unsent(&paths, &sent_offsets, &attempts, &BTreeSet::new());
+        let unsent_logs = flush_and_read(&paths, &sent_offsets, &attempts, &BTreeSet::new());
         assert_eq!(unsent_logs.up_to_date_attempts.len(), 3);
         sent_offsets.extend(unsent_logs.messages.iter().flatten().map(stream_and_end));
         assert!(
-            read_unsent(&paths, &sent_offsets, &attempts, &BTreeSet::new()).messages.is_empty()
+            flush_and_read(&paths, &sent_offsets, &attempts, &BTreeSet::new()).messages.is_empty()
         );
     }
 }

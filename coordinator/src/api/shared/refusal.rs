@@ -35,6 +35,10 @@ impl Refusal {
         self.0.code == Code::ResourceExhausted
     }
 
+    pub(crate) fn code(&self) -> Code {
+        self.0.code
+    }
+
     /// Whether the object does not exist.
     pub(crate) fn is_not_found(&self) -> bool {
         self.0.code == Code::NotFound

@@ -39,7 +39,11 @@ pub(super) async fn stream_archive(
     piece_tx: mpsc::Sender<Bytes>,
 ) -> io::Result<()> {
     match &copy.source {
-        CopySource::Directory { login, path } => {
+        CopySource::Directory { login, path, attempt } => {
+            if let Some(attempt) = attempt {
+                let verdict = session.outputs.verify(*attempt, &copy.name).await;
+                verdict.map_err(|damage| io::Error::other(format!("it is damaged: {damage}")))?;
+            }
             let read_timeout = Duration::from_secs(
                 HASH_TIMEOUT_SECONDS_MIN + copy.size_bytes / HASH_BYTES_PER_SECOND,
             );

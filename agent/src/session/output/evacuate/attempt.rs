@@ -4,21 +4,19 @@
 use super::unsaved::{EvacuationProblem, UNKNOWN_SIZE};
 use super::upload::{CopySource, CopySpec, Uploader};
 use super::{TaskAttempt, run_blocking, uncopied_data};
-use crate::limits::{OUTPUT_NOTE_BYTES_MAX, TRANSFER_DEPTH_MAX};
+use crate::limits::OUTPUT_NOTE_BYTES_MAX;
 use crate::session::SessionState;
 use crate::session::data::list_outputs;
 use nix::unistd::{Uid, User};
 use prost::Message;
-use rustix::fs::StatxFlags;
-use std::ops::ControlFlow;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::{fs, io};
 use yard_agent_base::logs::{AttemptLogs, WriterId};
 use yard_agent_base::output_record::OutputRecord;
+use yard_agent_base::output_seal::fingerprint;
 use yard_agent_base::output_size::directory_size;
 use yard_agent_base::paths::Paths;
-use yard_agent_base::tree::{TreeEntry, WalkEvent, WalkRoot, stat_at, walk};
 use yard_agent_sys::wall_ms;
 use yard_common::id::{AttemptNumber, JobId};
 use yard_proto::EVACUATED_LOGS_OUTPUT_NAME;
@@ -183,7 +181,7 @@ fn required_copies(
         let size = directory_size(&path);
         let size_bytes = size.bytes;
         let is_empty = size.bytes == 0 && size.file_count == 0;
-        let source = CopySource::Directory { login, path };
+        let source = CopySource::Directory { login, path, attempt: Some(attempt.key()) };
         let copy = CopySpec {
             name,
             source,
@@ -228,24 +226,6 @@ fn owner_login(path: &Path) -> io::Result<String> {
     user.ok_or_else(|| io::Error::other(format!("no account has the uid {uid}")))
 }
 
-/// A hash that changes whenever a file below a directory changes. No file is read.
-fn fingerprint(path: &Path) -> io::Result<Hash> {
-    let root = WalkRoot::open(path)?.entry().open_directory()?;
-    let mut hash = Sha256::default();
-    let _ = walk(root, TRANSFER_DEPTH_MAX, &mut |TreeEntry { parent, name }, event| {
-        hash.update(name.to_bytes_with_nul());
-        if event == WalkEvent::NonDirectory
-            && let Ok(stat) = stat_at(parent, name, StatxFlags::SIZE | StatxFlags::CTIME)
-        {
-            hash.update(&stat.stx_size.to_le_bytes());
-            hash.update(&stat.stx_ctime.tv_sec.to_le_bytes());
-            hash.update(&stat.stx_ctime.tv_nsec.to_le_bytes());
-        }
-        ControlFlow::Continue(())
-    });
-    Ok(hash.finish())
-}
-
 fn digest(parts: &[&[u8]]) -> Hash {
     let mut hash = Sha256::default();
     parts.iter().for_each(|part| hash.update(part));
@@ -279,6 +259,7 @@ mod tests {
             assignment: AssignmentId { allocation: AllocationId(57), group_index: 0 },
             login: None,
             outputs: Vec::new(),
+            seals: Vec::new(),
             undeclared_files: Some(UndeclaredFiles {
                 name,
                 collection_error: String::new(),

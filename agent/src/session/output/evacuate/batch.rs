@@ -37,7 +37,11 @@ impl<'a> BatchUploader<'a> {
         let TaskId { job, index: task } = upload.task;
         let copy = CopySpec {
             name: upload.name,
-            source: CopySource::Directory { login: upload.login, path: upload.directory },
+            source: CopySource::Directory {
+                login: upload.login,
+                path: upload.directory,
+                attempt: None,
+            },
             size_bytes: upload.size_bytes,
             expires_at_wall_ms: upload.expires_at_wall_ms,
             // The agent does not know whether the files have changed, so each upload is new.

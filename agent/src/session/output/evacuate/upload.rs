@@ -66,6 +66,8 @@ pub(super) enum CopySource {
     Directory {
         login: String,
         path: PathBuf,
+        /// The attempt whose seal the directory must match, if it is a finished output.
+        attempt: Option<crate::uncopied_outputs::AttemptKey>,
     },
     Logs(AttemptLogs),
     /// An archive that already exists: a checkpoint part, identified by the hash of its manifest.

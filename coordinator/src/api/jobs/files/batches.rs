@@ -14,7 +14,6 @@ use crate::api::shared::serve::serve;
 use crate::api::shared::stored_files::StoredPath;
 use crate::sessions::ResponseStream;
 use futures_util::{StreamExt, stream};
-use tonic::Code;
 use yard_common::id::JobId;
 use yard_common::limits::{FILE_BATCH_LEN_MAX, FILE_PATH_BYTES_MAX};
 use yard_core::command::capability;
@@ -175,24 +174,22 @@ impl Api {
 }
 
 /// Whether to read the coordinators' copy instead: the request could not be sent, the node has
-/// become unreachable, or it no longer has the directory. Waits for the first message, and leaves
-/// it in the stream.
+/// become unreachable, or it no longer has the intact directory. Waits for the first message, and
+/// leaves it in the stream.
 async fn should_fall_back_to_copy<T: Send + 'static>(
     from_node: &mut Result<ResponseStream<T>, Refusal>,
 ) -> bool {
     let Ok(messages) = from_node else { return true };
     let first_message = messages.next().await;
-    let is_not_found_or_unavailable = matches!(
-        &first_message,
-        Some(Err(status)) if matches!(status.code(), Code::NotFound | Code::Unavailable)
-    );
+    let should_fall_back =
+        matches!(&first_message, Some(Err(status)) if super::should_try_copy(status.code()));
     // Put the first message back. If there was none, leave an empty stream instead: a stream must
     // not be polled after its end.
     let rest = std::mem::replace(messages, Box::pin(stream::empty()));
     if first_message.is_some() {
         *messages = Box::pin(stream::iter(first_message).chain(rest));
     }
-    is_not_found_or_unavailable
+    should_fall_back
 }
 
 fn validate_requested_files(files: &[v1::RequestedFile]) -> Result<(), Refusal> {

@@ -104,7 +104,9 @@ impl Api {
                     to_page(self.list_stored_directory(&path).await?)
                 }
                 copy => match (self.list_on_node(view, &target, request).await, copy) {
-                    (Err(refusal), Some(StoredCopy { path, .. })) if should_try_copy(&refusal) => {
+                    (Err(refusal), Some(StoredCopy { path, .. }))
+                        if should_try_copy(refusal.code()) =>
+                    {
                         to_page(self.list_stored_directory(&path).await.map_err(|_| refusal)?)
                     }
                     (result, _) => result?,
@@ -187,7 +189,7 @@ impl Api {
             response_stream(agent_stream, (!follow).then_some(FILE_MESSAGE_TIMEOUT), extract_chunk)
         });
         let Some(StoredCopy { path: copy_path, .. }) = copy else { return chunks };
-        // Fall back to the copy if the node is unreachable, or no longer has the file.
+        // Fall back to the copy if the node is unreachable, or no longer has the intact file.
         let mut chunks = match chunks {
             Ok(chunks) => chunks,
             Err(refusal) => {
@@ -195,7 +197,7 @@ impl Api {
             }
         };
         let first_chunk = chunks.next().await;
-        if matches!(&first_chunk, Some(Err(status)) if status.code() == Code::NotFound)
+        if matches!(&first_chunk, Some(Err(status)) if should_try_copy(status.code()))
             && let Ok(copy_chunks) = self.read_stored_file(&copy_path, offset, len).await
         {
             return Ok(copy_chunks);
@@ -221,9 +223,9 @@ fn is_job_code(location: &v1::FilePlace) -> bool {
 }
 
 /// Whether to try the coordinators' copy after this error from a node: the node may be restarting,
-/// or its own files may have expired.
-fn should_try_copy(refusal: &Refusal) -> bool {
-    refusal.is_unavailable() || refusal.is_not_found()
+/// or its own files may have expired or be damaged.
+fn should_try_copy(code: Code) -> bool {
+    matches!(code, Code::Unavailable | Code::NotFound | Code::DataLoss)
 }
 
 /// The page of the sorted `entries` that follows `after_name`.

@@ -1,0 +1,53 @@
+//! `yard flush-results ACCOUNT PATH...`: flushes the results that a job has written to directories
+//! of the user. It runs as that user, and in its own process, since such a path may hang.
+
+use std::error::Error;
+use std::io;
+use std::path::Path;
+use std::process::ExitCode;
+use yard_agent_base::account::resolve_account_argument;
+use yard_agent_base::flush::FlushBatch;
+use yard_agent_sys::become_user;
+
+/// Runs `yard flush-results` with the arguments that follow the subcommand.
+#[must_use]
+pub fn main(arguments: impl Iterator<Item = String>) -> ExitCode {
+    match flush_as_user(arguments) {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("{error}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+fn flush_as_user(mut arguments: impl Iterator<Item = String>) -> Result<(), Box<dyn Error>> {
+    let account = arguments.next().ok_or("usage: flush-results ACCOUNT PATH...")?;
+    if let Some(identity) = resolve_account_argument(&account)? {
+        become_user(&identity)?;
+    }
+    for path in arguments {
+        flush(Path::new(&path)).map_err(|error| format!("cannot write {path} to disk: {error}"))?;
+    }
+    Ok(())
+}
+
+fn flush(path: &Path) -> io::Result<()> {
+    let path = match path.canonicalize() {
+        // The job has not created the path, or it exists only in the job's own mounts.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        path => path?,
+    };
+    let mut batch = FlushBatch::default();
+    // With the path as its first file, the batch flushes the right file system if the path is a
+    // mount point or a file.
+    batch.add_path(&path);
+    batch.add_tree(&path);
+    batch.flush()?;
+    // Any ancestor may be new. Those that the user cannot open are not.
+    for directory in path.ancestors().skip(1).filter_map(|path| std::fs::File::open(path).ok()) {
+        // Read-only file systems may refuse the call.
+        let _ = directory.sync_all();
+    }
+    Ok(())
+}
