@@ -32,6 +32,8 @@ use yard_sdk::error::format_error_chain;
 pub(crate) const DEFAULT_CONFIG_PATH: &str = "/etc/yard/coordinator.toml";
 /// The name of the coordinator's systemd unit.
 pub(super) const UNIT_NAME: &str = "yard-coordinator";
+/// How often the coordinator returns unused memory to the kernel.
+const MEMORY_RELEASE_INTERVAL: Duration = Duration::from_secs(5);
 
 /// Loads the coordinator's configuration, and applies the flag that overrides its data directory.
 pub(crate) fn load_options(args: &CoordinatorPathArgs) -> Result<Options, Failure> {
@@ -353,7 +355,7 @@ pub(crate) fn save_admin_context(
 
 /// Runs the coordinator until a stop signal or a fatal error.
 pub(crate) async fn run(args: &CoordinatorRunArgs, build: BuildInfo) -> Result<u8, Failure> {
-    yard_allocator::use_mimalloc();
+    yard_allocator::use_mimalloc_with_small_pages();
     init_logging(args.log_json)?;
     let mut options = load_options(&args.paths)?;
     if let Some(listen) = args.listen {
@@ -374,12 +376,14 @@ pub(crate) async fn run(args: &CoordinatorRunArgs, build: BuildInfo) -> Result<u
     // depend on other machines.
     service_manager.notify_ready();
     let mut watchdog = service_manager.watchdog_timer();
+    let mut memory_release = tokio::time::interval(MEMORY_RELEASE_INTERVAL);
     loop {
         tokio::select! {
             outcome = &mut service_exit => {
                 return outcome.map(|()| 0).map_err(|error| fatal_error_to_failure(&error));
             }
             () = watchdog.tick() => service_manager.ping_watchdog(),
+            _ = memory_release.tick() => yard_allocator::release_free_memory(),
             signal = signals.next() => match signal {
                 Signal::Stop => {
                     service_manager.notify_stopping();

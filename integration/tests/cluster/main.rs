@@ -34,6 +34,7 @@ mod checkpoint_resume;
 mod code;
 mod coordinator;
 mod coordinator_disk;
+mod coordinator_memory;
 mod coordinator_partitions;
 mod coordinator_restarts;
 mod costs;

@@ -23,6 +23,21 @@ pub fn use_mimalloc() {
     USES_MIMALLOC.store(true, Ordering::Relaxed);
 }
 
+/// Like [`use_mimalloc`], for a process that runs for months. It asks for no huge pages, each of
+/// which would stay in memory as long as one of its blocks is in use.
+pub fn use_mimalloc_with_small_pages() {
+    // SAFETY: the call only stores the value of an option that mimalloc defines.
+    unsafe { mi::mi_option_set_enabled(mi::mi_option_allow_thp, false) };
+    use_mimalloc();
+}
+
+/// Returns mimalloc's unused pages to the kernel. mimalloc does that only during later allocations,
+/// so an idle process would keep the memory of its last peak.
+pub fn release_free_memory() {
+    // SAFETY: any thread may call this at any time, and it affects only pages without blocks.
+    unsafe { mi::mi_arenas_purge() };
+}
+
 fn is_from_mimalloc(block: *const u8) -> bool {
     // SAFETY: the call only finds the address in mimalloc's page map, and does not dereference it.
     USES_MIMALLOC.load(Ordering::Relaxed) && unsafe { mi::mi_any_heap_contains(block.cast()) }
