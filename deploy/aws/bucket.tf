@@ -12,6 +12,20 @@ resource "aws_s3_bucket" "cluster" {
   force_destroy = var.force_destroy_bucket
 }
 
+# The parts of an interrupted upload are billed, but are in no listing.
+resource "aws_s3_bucket_lifecycle_configuration" "cluster" {
+  bucket = aws_s3_bucket.cluster.id
+
+  rule {
+    id     = "abort-incomplete-uploads"
+    status = "Enabled"
+    filter {}
+    abort_incomplete_multipart_upload {
+      days_after_initiation = 7
+    }
+  }
+}
+
 resource "aws_s3_bucket_public_access_block" "cluster" {
   bucket                  = aws_s3_bucket.cluster.id
   block_public_acls       = true

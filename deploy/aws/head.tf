@@ -40,6 +40,8 @@ resource "aws_instance" "head" {
   iam_instance_profile = aws_iam_instance_profile.provider.name
   tags                 = { Name = "${var.name}-head" }
 
+  disable_api_termination = var.protect_head
+
   # `restrict_metadata` in the cluster file needs nftables.
   user_data = "#cloud-config\npackages: [nftables]\n"
 
@@ -64,8 +66,9 @@ resource "aws_instance" "head" {
     ignore_changes = [ami, user_data]
   }
 
-  # The first boot downloads packages.
+  # The first boot downloads packages. The bucket must not be destroyed before a protected VM.
   depends_on = [
+    aws_s3_bucket.cluster,
     aws_eip.head,
     aws_route.internet,
     aws_route_table_association.public,

@@ -73,6 +73,12 @@ variable "head_size" {
   }
 }
 
+variable "protect_head" {
+  description = "Whether the cloud refuses to delete the head VM, whose disk has the cluster's state."
+  type        = bool
+  default     = true
+}
+
 variable "head_disk_gib" {
   description = "Size of the head VM's disk, in GiB. It can grow later, but not shrink."
   type        = number

@@ -74,3 +74,13 @@ resource "azurerm_linux_virtual_machine" "head" {
     ignore_changes = [admin_ssh_key, custom_data, source_image_reference]
   }
 }
+
+# OpenTofu removes the lock before the VM, so this guards only against the portal and the API.
+resource "azurerm_management_lock" "head" {
+  count = var.protect_head ? 1 : 0
+
+  name       = "${var.name}-head"
+  scope      = azurerm_linux_virtual_machine.head.id
+  lock_level = "CanNotDelete"
+  notes      = "The disk of this VM has the state of the Trainyard cluster."
+}

@@ -21,6 +21,16 @@ resource "google_storage_bucket" "cluster" {
     retention_duration_seconds = 0
   }
 
+  # The parts of an interrupted upload are billed, but are in no listing.
+  lifecycle_rule {
+    action {
+      type = "AbortIncompleteMultipartUpload"
+    }
+    condition {
+      age = 7
+    }
+  }
+
   depends_on = [google_project_service.required]
 }
 

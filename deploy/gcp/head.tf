@@ -25,6 +25,7 @@ resource "google_compute_instance" "head" {
   machine_type = var.head_size
   # A change of `head_size` restarts the VM.
   allow_stopping_for_update = true
+  deletion_protection       = var.protect_head
 
   boot_disk {
     initialize_params {
@@ -68,4 +69,7 @@ resource "google_compute_instance" "head" {
     # A change to either would replace the VM, and so delete the cluster's state.
     ignore_changes = [boot_disk[0].initialize_params[0].image, zone]
   }
+
+  # The bucket must not be destroyed before a protected VM.
+  depends_on = [google_storage_bucket.cluster]
 }

@@ -217,5 +217,6 @@ def test_the_aws_module_serves_a_pool_and_leaves_nothing(
         s3.put_object(Bucket="other", Key="yard/checkpoint", Body=b"")
 
     enforce_iam(False)
+    account.tofu("apply", "-auto-approve", "-var", "protect_head=false")
     account.tofu("destroy", "-auto-approve")
     assert account.inventory() == before

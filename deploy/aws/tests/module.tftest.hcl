@@ -89,6 +89,12 @@ run "the_head_and_the_pool_use_zones_that_offer_the_shapes" {
 
 run "defaults" {
   assert {
+    condition = aws_instance.head.disable_api_termination && one(
+      one(aws_s3_bucket_lifecycle_configuration.cluster.rule).abort_incomplete_multipart_upload
+    ).days_after_initiation == 7
+    error_message = "The head VM must be protected, and abandoned uploads must expire."
+  }
+  assert {
     condition     = output.cluster_file == file("tests/cluster.yaml")
     error_message = "The output differs from tests/cluster.yaml:\n${output.cluster_file}"
   }

@@ -94,6 +94,10 @@ run "invalid_variables_are_refused" {
 
 run "defaults" {
   assert {
+    condition     = azurerm_management_lock.head[0].scope == azurerm_linux_virtual_machine.head.id
+    error_message = "The head VM must be protected."
+  }
+  assert {
     # The account's name is random.
     condition = (
       replace(output.cluster_file, "/yard[0-9a-f]{8}/", "yard1") == file("tests/cluster.yaml")

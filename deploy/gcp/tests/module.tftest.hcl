@@ -77,6 +77,12 @@ run "another_region_needs_its_zones" {
 
 run "defaults" {
   assert {
+    condition = google_compute_instance.head.deletion_protection && one(
+      one(google_storage_bucket.cluster[0].lifecycle_rule).action
+    ).type == "AbortIncompleteMultipartUpload"
+    error_message = "The head VM must be protected, and abandoned uploads must expire."
+  }
+  assert {
     condition     = output.cluster_file == file("tests/cluster.yaml")
     error_message = "The output differs from tests/cluster.yaml:\n${output.cluster_file}"
   }
