@@ -353,6 +353,7 @@ need_test_tools() {
   has_python ensurepip || need_packages "Python packages of the tests" python3-venv
   command -v prometheus >/dev/null && command -v curl >/dev/null ||
     need_packages "the alert rules" prometheus curl
+  command -v mkfs.ext4 >/dev/null || need_packages "the disks of the tests' hosts" e2fsprogs
   command -v rsync >/dev/null || need_packages "the tests of yard ssh" rsync
   command -v unzip >/dev/null || need_packages "the tests of yard deploy" unzip
   command -v strace >/dev/null || need_packages "failing flushes of the tests" strace

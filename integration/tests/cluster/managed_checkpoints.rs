@@ -94,7 +94,7 @@ fn a_gang_resumes_from_replicas_on_other_nodes_after_losing_a_node_as_root() {
     let logs = hosts.yard(&["logs", &job]).run_ok();
     assert_eq!(logs.stdout.matches("resumed 7: shard0 shard1\n").count(), 2, "{logs}");
     logs.assert_stderr_has(&["attempt 2 resumes from step-7 (step 7)"]);
-    assert_eq!(stored_copy_count(&hosts.home.path("m1")), 0);
+    assert_eq!(stored_copy_count(&hosts.home.path("m1/coordinator")), 0);
 }
 
 #[test]
@@ -102,7 +102,9 @@ fn damaged_copies_on_nodes_are_replaced_by_the_durable_one_as_root() {
     let hosts = MultiHostCluster::start(2);
     let job = submit(&hosts.home, "checkpoint: {mode: published, notice: 0s}", SHARDED_SCRIPT);
     await_safe_step(&hosts.home, &job, 7);
-    await_true("the checkpoint is durable", || stored_copy_count(&hosts.home.path("m1")) == 1);
+    await_true("the checkpoint is durable", || {
+        stored_copy_count(&hosts.home.path("m1/coordinator")) == 1
+    });
     for host in hosts.host_numbers() {
         let archives = checkpoint_archives(&hosts.home.path(&format!("n{host}/agent")));
         let [archive] = &archives[..] else { panic!("n{host} has {archives:?}") };

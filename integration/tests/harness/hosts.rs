@@ -2,12 +2,16 @@
 //!
 //! A *host* is a machine that runs an agent. Hosts differ in everything that MPI and other
 //! libraries use to recognize a machine: the host name, the address, shared memory, process ids and
-//! the boot id. Machines can be switched off and on, and frozen; [`Network`] partitions them.
+//! the boot id. Like a GPU server, a host is in eight IPv4 and eight IPv6 subnets.
+//!
+//! Each host and coordinator has its own [`Disk`]. Machines can be frozen, and switched off and on,
+//! which drops their unflushed writes; [`Network`] partitions them.
 //!
 //! Hosts and coordinators are each numbered from 1; their files are named `n1`, `n2`, ... and `m1`,
 //! `m2`, ... A *machine number* identifies any machine in the [`Network`]. Those numbers go, in
 //! order, to the first coordinator, the user, the hosts, and the other coordinators.
 
+use crate::world::disk::{Disk, Filler};
 use crate::world::network::Network;
 use crate::world::process::{Process, processes_mentioning_path};
 use crate::world::yard::{RunningCommand, YardCommand};
@@ -19,6 +23,7 @@ use std::ops::RangeInclusive;
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
 use std::process::Command;
+use std::time::{Duration, UNIX_EPOCH};
 use tokio::runtime::Builder;
 use tonic::body::Body;
 use tonic::codegen::{Body as _, Service, http};
@@ -34,6 +39,8 @@ const FIRST_HOST_MACHINE: u8 = 3;
 /// settings begin with their own `cgroup` line.
 const NO_CGROUP_SETTING: &str = "cgroup = \"none\"";
 const COORDINATOR_PORT: u16 = 7100;
+/// The subnets of a host, in each address family.
+const HOST_SUBNET_COUNT: u8 = 8;
 
 /// The init process of a host. It sets the host name, writes an `/etc/hosts` that lists no other
 /// host, mounts private shared memory and a new boot id, and restarts the agent whenever it exits.
@@ -64,6 +71,8 @@ pub struct MultiHostCluster {
     host_processes: Vec<Option<RunningCommand>>,
     /// The process of each coordinator, or `None` while it is not running.
     coordinator_processes: Vec<Option<RunningCommand>>,
+    host_disks: Vec<Disk>,
+    coordinator_disks: Vec<Disk>,
     /// How often each host's disk has been erased.
     erase_counts: Vec<u32>,
     has_private_disks: bool,
@@ -156,7 +165,12 @@ impl MultiHostCluster {
         network.enter(USER_MACHINE);
         create_private_dir(&home.path("config"));
         let empty_slots = |count| (0..count).map(|_| None).collect();
+        let disks = |prefix: char, count: u8| {
+            (1..=count).map(|number| Disk::new(&home.path(&format!("{prefix}{number}")))).collect()
+        };
         let mut cluster = MultiHostCluster {
+            host_disks: disks('n', host_count),
+            coordinator_disks: disks('m', coordinator_count),
             host_processes: empty_slots(host_count),
             coordinator_processes: empty_slots(coordinator_count),
             erase_counts: vec![0; usize::from(host_count)],
@@ -173,6 +187,7 @@ impl MultiHostCluster {
 
     fn start_hosts(&mut self, agent_settings: &str) {
         for host in self.host_numbers() {
+            self.network.add_subnets(self.host_machine(host), HOST_SUBNET_COUNT);
             self.join_host(host, agent_settings);
         }
         for host in self.host_numbers() {
@@ -210,10 +225,11 @@ impl MultiHostCluster {
 
     /// Initializes or joins a coordinator, starts it, and waits for a leader.
     fn add_coordinator(&mut self, coordinator: u8, settings: &str) {
-        let data_directory = self.home.path(&format!("m{coordinator}"));
+        let disk = self.home.path(&format!("m{coordinator}"));
+        let data_directory = disk.join("coordinator");
         let address = self.coordinator_address(coordinator);
         let config = format!("folder = {data_directory:?}\nlisten = {address:?}\n{settings}");
-        fs::write(data_directory.with_extension("toml"), config).expect("a file can be written");
+        fs::write(disk.with_extension("toml"), config).expect("a file can be written");
         if coordinator == 1 {
             self.coordinator_command(1, &["init", &address, "--name", "hosts"]).run_ok();
         } else {
@@ -257,10 +273,11 @@ impl MultiHostCluster {
         self.coordinator_processes[usize::from(coordinator) - 1] = None;
     }
 
-    /// Switches a coordinator's machine off. Its peers get no notification.
+    /// Cuts the power of a coordinator's machine. Its peers get no notification.
     pub fn switch_coordinator_off(&mut self, coordinator: u8) {
         self.network.unplug(self.coordinator_machine(coordinator));
         self.kill_coordinator(coordinator);
+        self.coordinator_disks[usize::from(coordinator) - 1].cut_power();
     }
 
     /// Switches a coordinator's machine on again.
@@ -305,7 +322,6 @@ impl MultiHostCluster {
             self.home.path(&format!("{name}/agent")),
             Network::address(machine)
         );
-        create_private_dir(&self.home.path(&name));
         fs::write(self.agent_config_file(host), config).expect("a file can be written");
         let config_file = self.agent_config_file(host).display().to_string();
         let wrapper = self.network.exec_prefix(machine);
@@ -377,7 +393,7 @@ impl MultiHostCluster {
     }
 
     /// Returns the JSON of `yard node show` for a host, or null if the command fails.
-    fn node_details(&self, host: u8) -> Value {
+    pub fn node_details(&self, host: u8) -> Value {
         let result = self.yard(&["node", "show", &self.node_name(host), "-o", "json"]).run();
         if result.exit_code == 0 { result.json() } else { Value::Null }
     }
@@ -415,31 +431,67 @@ impl MultiHostCluster {
         process_tree(self.host_processes[usize::from(host) - 1].as_ref())
     }
 
-    /// Switches a host off, as in a power failure. The link goes down first, because the kernel
+    /// Cuts the power of a host, which loses its unflushed writes. The link goes down first, because the kernel
     /// would otherwise notify peers by closing the connections of the killed processes.
     pub fn switch_host_off(&mut self, host: u8) {
         self.network.unplug(self.host_machine(host));
+        let processes = self.processes(host);
         self.host_processes[usize::from(host) - 1] = None;
+        self.host_disks[usize::from(host) - 1].cut_power();
+        processes.into_iter().for_each(Process::await_exit);
+    }
+
+    /// Stops a host's agent, flushes its disk, and switches it off.
+    pub fn shut_down_host(&mut self, host: u8) {
+        let agent = self.agent(host);
+        // Keep the init process from restarting the agent.
+        let init = agent.parent().expect("the agent has a parent");
+        init.freeze();
+        agent.terminate();
+        agent.await_exit();
+        let disk = fs::File::open(self.disk(host)).expect("the disk is mounted");
+        rustix::fs::syncfs(disk).expect("the disk works");
+        self.switch_host_off(host);
     }
 
     /// Switches a host on again. It keeps its disk, and gets a new boot id.
     pub fn switch_host_on(&mut self, host: u8) {
-        self.network.recreate_machine(self.host_machine(host));
+        self.recreate_host_machine(host);
         self.boot_host(host);
     }
 
     /// Erases the disk of a host that is off.
     pub fn erase_disk(&mut self, host: u8) {
-        // The killed processes may still be exiting.
-        await_true("the disk is erased", || fs::remove_dir_all(self.disk(host)).is_ok());
-        create_private_dir(&self.disk(host));
+        self.host_disks[usize::from(host) - 1].erase();
         self.erase_counts[usize::from(host) - 1] += 1;
     }
 
     /// Switches a host on after [`MultiHostCluster::erase_disk`]. It joins as a new node.
     pub fn switch_erased_host_on(&mut self, host: u8) {
-        self.network.recreate_machine(self.host_machine(host));
+        self.recreate_host_machine(host);
         self.join_host(host, /* settings */ "");
+    }
+
+    fn recreate_host_machine(&self, host: u8) {
+        self.network.recreate_machine(self.host_machine(host));
+        self.network.add_subnets(self.host_machine(host), HOST_SUBNET_COUNT);
+    }
+
+    /// Fills a host's disk, until the result is dropped.
+    pub fn fill_disk(&self, host: u8) -> Filler {
+        self.host_disks[usize::from(host) - 1].fill()
+    }
+
+    /// Cuts the power of a host, boots it, and waits until the cluster knows of the new boot.
+    pub fn power_cycle_host(&mut self, host: u8) {
+        self.switch_host_off(host);
+        let off_at = UNIX_EPOCH.elapsed().expect("the clock is set");
+        self.switch_host_on(host);
+        await_true(&format!("n{host} has booted"), || {
+            let node = self.node_details(host);
+            let reported_at = node["facts"]["told_wall_ms"].as_u64().map(Duration::from_millis);
+            node["state"] == "Up" && reported_at > Some(off_at)
+        });
     }
 
     /// Freezes a machine, as a hypervisor does: its processes stop and its kernel answers no

@@ -79,7 +79,8 @@ fn nonfatal_nvlink_errors_bar_no_gpu() {
     // The driver reports each error twice: in the kernel log, and then through NVML.
     for (gpu_index, severity) in [(0, "Nonfatal"), (1, "Fatal")] {
         for _ in 0..2 {
-            let error = format!("145, RLW_RXPIPE {severity} XC0 i0 Link 13 (0x1 0x8)");
+            let error =
+                format!("145, pid=7, name=ray::A, RLW_RXPIPE {severity} XC0 i0 Link 13 (0x1 0x8)");
             let line = format!("4,2,1,-;NVRM: Xid (PCI:0000:1{gpu_index}:00): {error}\n");
             file.write_all(line.as_bytes()).expect("a line can be written");
             fixture.fake_nvml.raise_xid(gpu_index, 145).expect("a file can be written");
@@ -110,6 +111,37 @@ fn a_mig_instance_keeps_its_uuid_in_a_new_cluster() {
     fixture.use_default_ids();
     let flags = ["--set", "resources.mig=1g.10gb:1"];
     assert!(fixture.run_job(&flags, "echo $CUDA_VISIBLE_DEVICES").starts_with("MIG-"));
+}
+
+#[test]
+fn each_rank_gets_its_own_mig_instance_on_a_host_with_112_and_none_by_index() {
+    let enable_mig = |gpus: &mut Vec<Gpu>| {
+        gpus.iter_mut().for_each(|gpu| gpu.mig_profiles = vec!["1g.10gb".into(); 7]);
+    };
+    let fixture = GpuCluster::with_modified_gpus(16, NO_HEALTH_SETTINGS, enable_mig);
+    let details_count = || fixture.node_json()["facts"]["gpus"].as_array().map(Vec::len);
+    await_true("the details of all instances arrive", || details_count() == Some(112));
+    let flags = ["--set", "resources.mig=1g.10gb:2", "--set", "launch=torch"];
+    let printed = fixture.run_job(&flags, "echo $CUDA_VISIBLE_DEVICES");
+    let lists: Vec<&str> =
+        printed.split_whitespace().filter(|word| word.contains("MIG-")).collect();
+    assert!(lists.len() == 2 && lists[0] != lists[1] && !printed.contains(','), "{printed}");
+    let by_index = ["--set", "resources={mig: '1g.10gb:1', gpus: {ids: index}}", "--", "true"];
+    let refusal = fixture.cluster.yard(&[&["submit"], &by_index[..]].concat()).run();
+    refusal.assert_stderr_has(&["a MIG instance has no index"]);
+}
+
+#[test]
+fn a_node_whose_inventory_is_refused_gets_no_jobs_and_the_cause_is_shown() {
+    let mut fixture = GpuCluster::new(1);
+    fixture.update_gpus(|gpus| gpus.push(gpus[0].clone()));
+    fixture.await_condition("ControlStream", None);
+    let cause = "the inventory was rejected";
+    let cluster = &fixture.cluster;
+    let job = cluster.submit(&["--", "true"]);
+    cluster.yard(&["why", &job.to_string()]).run().assert_stdout_has(&[cause]);
+    cluster.yard(&["doctor"]).run().assert_stdout_has(&["ControlStream", cause]);
+    assert_eq!(cluster.job(job)["state"], "Queued");
 }
 
 #[test]

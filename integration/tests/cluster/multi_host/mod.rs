@@ -6,15 +6,19 @@
 
 mod backup;
 mod code;
+mod control_stream;
 mod egress;
 mod file_server;
 mod frameworks;
 mod images;
+mod large_host;
 mod large_inputs;
 mod links;
 mod mpi;
+mod power_cuts;
 mod recovery;
 mod scheduling;
+mod soak;
 
 pub(crate) use yard_harness::hosts;
 use yard_harness::trials;

@@ -21,6 +21,7 @@ kill_all() {
 kill_all
 "$PROGRAM" dev reset --yes
 kill_all
+for image in "$GUARDED_DIR"/*.ext4; do umount -l "${image%.ext4}"; done
 rm -rf -- "$GUARDED_DIR"
 "#;
 

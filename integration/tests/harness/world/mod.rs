@@ -4,6 +4,7 @@
 pub mod bucket;
 pub mod cleanup_guard;
 pub mod clients;
+pub mod disk;
 pub mod fault_proxy;
 pub mod gate;
 pub mod hung_filesystem;

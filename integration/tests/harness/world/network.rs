@@ -94,6 +94,25 @@ impl Network {
         run_ip_line(&format!("-n {netns} addr add {address}/24 dev eth0"));
     }
 
+    /// Puts a machine into `subnet_count` subnets of each address family, as a GPU server is. The
+    /// first is that of `eth0`. The others have an interface each, which shares the link of `eth0`.
+    pub fn add_subnets(&self, machine: u8, subnet_count: u8) {
+        let mut commands = format!("addr add fd77::{machine}/64 dev eth0 nodad\n");
+        for subnet in 1..subnet_count {
+            let device = format!("rail{subnet}");
+            let mac = format!("02:00:00:00:{subnet:02x}:{machine:02x}");
+            commands += &format!(
+                "link add {device} link eth0 address {mac} type macvlan mode bridge\n\
+                 addr add 10.78.{subnet}.{machine}/24 dev {device}\n\
+                 addr add fd77:{subnet}::{machine}/64 dev {device} nodad\n\
+                 link set {device} up\n"
+            );
+        }
+        // By default, every interface would answer for the address of `eth0`.
+        let script = r#"echo 1 >/proc/sys/net/ipv4/conf/all/arp_ignore; printf %s "$0" | ip -b -"#;
+        run_ip(&["netns", "exec", &self.namespace(machine), "sh", "-ec", script, &commands]);
+    }
+
     /// Moves the calling thread into a machine's network namespace.
     pub fn enter(&self, machine: u8) {
         enter_namespace(&self.namespace(machine));
