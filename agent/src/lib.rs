@@ -22,6 +22,7 @@
 //! - [`simulated`]: fake agents, for testing real coordinators under the load of a large fleet.
 //! - `staging` fetches an assignment's code, image and inputs, and saves its outputs.
 //! - `session` implements the protocol between a node and the coordinators.
+//! - `output_verifier` seals finished outputs, and verifies them before they leave the node.
 //! - `uncopied_outputs`: the queue of outputs that lack copies on the coordinators.
 //! - `checkpoints` reads and writes managed checkpoints (docs/adr/checkpoints.md).
 //! - `bucket` writes and reads the chunks of archives in the cluster's bucket

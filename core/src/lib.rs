@@ -26,6 +26,7 @@
 //!   agent executes (docs/adr/launch.md)
 //! - `locality`: which nodes have cached a job's data (docs/adr/scheduling.md)
 //! - `agent`: desired sets, reports, and the agent's automaton
+//! - `stream_health`: whether the control stream of a node works
 //! - `lease`: node leases, which a majority of the coordinators grants, and their safety argument
 //! - `retry`: whether a task gets another attempt, and when
 //! - `notice`: the response to a cloud's maintenance and eviction notices (docs/adr/failures.md)

@@ -132,9 +132,9 @@ impl EventLoop {
         })?;
         let lease_file = LeaseFile::open_or_create(&paths.lease_file(), boot_id)
             .map_err(io_error("open the lease file"))?;
-        let cleaner =
-            Cleaner::start(options.yard_executable.clone(), paths.trash(), cleanup_status_tx);
-        let cleaner = cleaner.map_err(io_error("start the cleanup thread"))?;
+        let executable = options.yard_executable.clone();
+        let cleaner = Cleaner::start(executable, paths.trash(), cleanup_status_tx)
+            .map_err(io_error("start the cleanup thread"))?;
         super::power_loss::recover(&paths, &cleaner, persistent_state.boot != boot_id)
             .map_err(io_error("record what a reboot has interrupted"))?;
         // Create the cgroup that the shims join.
@@ -151,12 +151,11 @@ impl EventLoop {
             adopt::unrecorded_cgroups(&options.cgroups, &paths, &persistent_state);
         let quota_monitor =
             QuotaMonitor::start().map_err(io_error("start the disk quota monitor"))?;
-        let lease = lease_file.read();
         let (automaton, actions) = AgentAutomaton::recover(
             persistent_state,
             boot_id,
             adopted.shim_states,
-            lease,
+            lease_file.read(),
             sys::boot_clock_ms(),
         );
         let mut event_loop = EventLoop {

@@ -27,9 +27,9 @@ pub const AGENT_MARKER_FILES: [&str; 3] = ["identity/node", "identity/lock", "st
 /// The top level of the agent's layout, for `yard deploy`, which checks a host before it uploads
 /// the program. The names are separated by spaces, and those of directories end with a slash.
 #[doc(hidden)]
-pub const AGENT_TOP_LEVEL_NAMES: &str = "shims/ jobs/ logs/ copy-queue/ receipts/ metrics/ bin/ \
-    trees/ checkpoints/ cache/ locality/ images/ setup/ volumes/ file-server/ trash/ store \
-    store.new store.spare lease lock .holes identity/";
+pub const AGENT_TOP_LEVEL_NAMES: &str = "shims/ jobs/ logs/ copy-queue/ unflushed-logs/ receipts/ \
+    metrics/ bin/ trees/ checkpoints/ cache/ locality/ images/ setup/ volumes/ file-server/ trash/ \
+    store store.new store.spare lease lock .holes clean-stop identity/";
 /// The temporary files of [`crate::files::write_durably`], which any directory may contain.
 const TEMPORARY_FILES: &str = ".*.<16>";
 /// The directory that `mkfs` creates on a new disk.

@@ -134,7 +134,7 @@ async fn send_logs(
             continue;
         }
         if !is_unknown && (!should_follow || has_finished) {
-            if has_finished && !files.reads_non_rank_files && files.logs.is_interrupted() {
+            if !files.reads_non_rank_files && files.logs.is_interrupted() {
                 send_interruption_gaps(&files.cursors, replies).await?;
             }
             return send_end_markers(&files.cursors, has_finished, replies).await;
