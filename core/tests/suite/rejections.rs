@@ -75,10 +75,10 @@ fn rejection_cases() -> Vec<(Rejection, &'static str)> {
     let message = "the token is not valid: it is unknown, expired, already used, or for another \
                 purpose; ask for a new one";
     cases.push((bad_token_rejection, message));
-    // The cluster is at level 31, and a raise to level 33 would skip level 32.
-    let raise = Command::Cluster(ClusterCommand::RaiseFeatureLevel(feature_level_raise(33)));
+    // The cluster is at level 32, and a raise to level 34 would skip level 33.
+    let raise = Command::Cluster(ClusterCommand::RaiseFeatureLevel(feature_level_raise(34)));
     let skipped_level_rejection = cluster.apply_refused(Actor::Leader, raise);
-    let message = "this operation needs feature level 32, but the cluster is at level 31; upgrade \
+    let message = "this operation needs feature level 33, but the cluster is at level 32; upgrade \
                 all coordinators, then run `yard cluster raise-level`";
     cases.push((skipped_level_rejection, message));
 

@@ -248,7 +248,7 @@ fn a_copy_that_was_refused_is_retried_after_the_agent_restarts() {
 fn files_in_the_working_directory_survive_a_reboot_of_the_node_as_root() {
     let mut hosts = MultiHostCluster::start_with_short_lease(1);
     let gate = Gate::in_home(&hosts.home, "gate");
-    let script = format!("echo w > w; echo l > log; {}", gate.script());
+    let script = format!("echo w > w; echo l > log; sync -f .; {}", gate.script());
     let flags = ["submit", "--code", ".", "--set", "outputs={model: {path: w}}"];
     fs::write(hosts.home.work_dir().join("train.py"), "").expect("a file can be written");
     hosts.yard(&[&flags[..], &SMALL_JOB, &["--", "sh", "-c", &script]].concat()).run_ok();

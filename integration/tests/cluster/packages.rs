@@ -40,7 +40,7 @@ fn start_cluster_with_wheels() -> Cluster {
     cluster
 }
 
-fn write_greet_wheels(directory: &Path) {
+pub(crate) fn write_greet_wheels(directory: &Path) {
     let mut python = Command::new("/usr/bin/python3");
     assert!(
         python
@@ -54,7 +54,7 @@ fn write_greet_wheels(directory: &Path) {
 
 /// Returns the text of a `requirements.txt`, with CRLF line endings, that installs from the
 /// directory of wheels.
-fn requirements_text(requirement: &str) -> String {
+pub(crate) fn requirements_text(requirement: &str) -> String {
     format!("--no-index\r\n--find-links=wheels\r\n{requirement}\r\n")
 }
 

@@ -431,8 +431,8 @@ impl MultiHostCluster {
         process_tree(self.host_processes[usize::from(host) - 1].as_ref())
     }
 
-    /// Cuts the power of a host, which loses its unflushed writes. The link goes down first, because the kernel
-    /// would otherwise notify peers by closing the connections of the killed processes.
+    /// Cuts the power of a host, which loses its unflushed writes. The link goes down first,
+    /// because the kernel would otherwise close the killed processes' connections to their peers.
     pub fn switch_host_off(&mut self, host: u8) {
         self.network.unplug(self.host_machine(host));
         let processes = self.processes(host);

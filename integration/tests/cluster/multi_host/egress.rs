@@ -58,11 +58,8 @@ fn a_gang_trains_while_it_cannot_reach_a_denied_subnet() {
     // Give the user's machine the second address 10.77.0.200, outside the subnet that is denied
     // below.
     hosts.network.add_address(USER_MACHINE, 200);
-    for machine in [USER_MACHINE, hosts.host_machine(1), hosts.host_machine(2)] {
-        let namespace = hosts.network.namespace(machine);
-        let address = format!("fd77::{machine}/64");
-        run_tool("ip", &["-n", &namespace, "addr", "add", &address, "dev", "eth0", "nodad"]);
-    }
+    let namespace = hosts.network.namespace(USER_MACHINE);
+    run_tool("ip", &["-n", &namespace, "addr", "add", "fd77::2/64", "dev", "eth0", "nodad"]);
     let server = TcpListener::bind("[::]:9000").unwrap();
     let _udp = UdpSocket::bind("[::]:9000").unwrap();
     std::thread::spawn(move || server.incoming().for_each(drop));

@@ -98,6 +98,19 @@ fn gang_uses_the_mpi_of_its_image_and_pulls_each_layer_once() {
 }
 
 #[test]
+fn a_layer_that_was_pulled_before_a_power_cut_is_intact_afterwards() {
+    let (mut hosts, registry) = start_hosts_and_registry(1);
+    let text = "weights ".repeat(1_000);
+    let image = Image::busybox().with_layer(Layer::new().text_file("model", &text));
+    let image_field = private_image_field(&registry.put_image("app:1", &image));
+    for _ in 0..2 {
+        let job_yaml = format!("{image_field}\nretry: none\ncommand: [cat, /model]");
+        assert_eq!(hosts.yard_run_command(&job_yaml).run_ok().stdout, text);
+        hosts.power_cycle_host(1);
+    }
+}
+
+#[test]
 fn layer_download_resumes_after_the_registry_restarts() {
     let (hosts, mut registry) = start_hosts_and_registry(1);
     let jobs = JobRunner(&hosts.home);

@@ -133,7 +133,8 @@ fn ranks_avoid_docker0_in_a_shared_subnet_and_a_wrong_interface_is_reported() {
     assert!(result.stdout.contains("devices eth0,lo"), "{result}");
     assert!(result.stdout.contains("rank 1 of 2: ring 3, all 3"), "{result}");
     let job_details = hosts.yard(&["show", "last"]).run_ok();
-    assert!(job_details.stdout.contains("/24 (eth0)"), "{job_details}");
+    // The hosts' subnets are equally fast, so the gang uses the addresses of the agents.
+    assert!(job_details.stdout.contains("network routed (eth0)"), "{job_details}");
 
     let options = "launch: mpi\nlaunch_options: {interface: docker0}";
     let result =

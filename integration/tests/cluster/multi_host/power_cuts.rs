@@ -1,4 +1,4 @@
-//! What a node serves after a power cut has dropped its unflushed writes, or its files were damaged.
+//! What a node serves after a power cut has dropped its unflushed writes, or after other damage.
 
 use super::hosts::MultiHostCluster;
 use crate::world::yard::CommandResult;
@@ -54,7 +54,11 @@ fn the_results_of_a_succeeded_job_survive_a_power_cut() {
             "r/300",
         ),
         ("code: .\noutputs: {r: {path: r}}".into(), "mkdir r; seq 1000 > r/f", "r/f"),
-        (format!("outputs: {{r: {}}}", own_path.display()), "seq 1000 > $YARD_OUTPUT_R/f", ""),
+        (
+            format!("outputs: {{r: {{path: {}}}}}", own_path.display()),
+            "seq 1000 > $YARD_OUTPUT_R/f",
+            "",
+        ),
     ] {
         let job = run(&hosts, &format!("{fields}\ncommand: {command}"));
         hosts.power_cycle_host(HOST);
@@ -170,7 +174,8 @@ fn nothing_remains_of_a_job_that_was_cut_soon_after_its_start() {
 fn a_cache_that_jobs_fill_survives_a_clean_stop_but_no_power_cut() {
     let mut hosts = MultiHostCluster::start(1);
     // As a library does, the job writes a missing file and trusts an existing one.
-    let job_yaml = "command: |\n  mkdir -p $TORCHINDUCTOR_CACHE_DIR; cd $TORCHINDUCTOR_CACHE_DIR\n  \
+    let job_yaml = "command: |\n  mkdir -p $TORCHINDUCTOR_CACHE_DIR\n  \
+        cd $TORCHINDUCTOR_CACHE_DIR\n  \
         [ -e kernel ] || { echo compiling; echo kernel >kernel; sync .; }; cat kernel";
     let run_job = |hosts: &MultiHostCluster| hosts.yard_run_command(job_yaml).run_ok().stdout;
     assert_eq!(run_job(&hosts), "compiling\nkernel\n");
@@ -181,4 +186,20 @@ fn a_cache_that_jobs_fill_survives_a_clean_stop_but_no_power_cut() {
     hosts.shut_down_host(HOST);
     hosts.switch_host_on(HOST);
     assert_eq!(run_job(&hosts), "kernel\n");
+}
+
+#[test]
+fn a_python_environment_that_was_installed_before_a_power_cut_is_intact_afterwards() {
+    let mut hosts = MultiHostCluster::start(1);
+    let work_dir = hosts.home.work_dir();
+    fs::create_dir(work_dir.join("wheels")).expect("a directory can be created");
+    crate::packages::write_greet_wheels(&work_dir.join("wheels"));
+    fs::write(work_dir.join("requirements.txt"), crate::packages::requirements_text("greet"))
+        .expect("a file can be written");
+    let job_yaml = "code: .\npython: requirements.txt\nenv: {PATH: '/usr/bin:/bin'}\nretry: none\n\
+        resources: {cpus: 1, memory: 1GiB}\n\
+        command: [python3, -c, 'import greet, inspect; print(inspect.getsource(greet))']";
+    let source = hosts.yard_run_command(job_yaml).run_ok().stdout;
+    hosts.power_cycle_host(1);
+    assert_eq!(hosts.yard_run_command(job_yaml).run_ok().stdout, source);
 }

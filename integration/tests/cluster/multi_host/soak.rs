@@ -36,7 +36,8 @@ const SCORER: &str = "import json, sys, time
 for line in sys.stdin:
     batch = json.loads(line)
     time.sleep(0.1)
-    print(json.dumps(dict(id=batch['id'], results=[3 * item for item in batch['items']])), flush=True)";
+    results = [3 * item for item in batch['items']]
+    print(json.dumps(dict(id=batch['id'], results=results)), flush=True)";
 
 #[derive(Clone, Copy, Debug)]
 enum Fault {

@@ -47,7 +47,7 @@ fn enums_have_the_same_values_on_both_sides() {
         (PrepareStep, v1::PrepareStep, 18),
         (LostReason, v1::LostReason, 5),
         (Fault, v1::Fault, 5),
-        (ConditionKind, v1::ConditionKind, 23),
+        (ConditionKind, v1::ConditionKind, 24),
         // `Bars` is the API's name for the scope that a health condition blocks.
         (BlockScope, v1::Bars, 3),
     );
