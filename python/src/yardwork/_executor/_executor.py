@@ -90,6 +90,7 @@ class Executor(concurrent.futures.Executor):
     ) -> Iterator[_R]:
         """Yields the results in order. A worker gets `chunksize` items at a time."""
         from .._function._environment import job_name
+        from .._function._yielded import take
 
         if chunksize < 1:
             raise InvalidError(f"chunksize is {chunksize}", "use at least 1", field="chunksize")
@@ -102,7 +103,7 @@ class Executor(concurrent.futures.Executor):
 
         run_chunk.__name__ = job_name(fn, "executor")
         rows = zip(*iterables)
-        chunks = iter(lambda: list(itertools.islice(rows, chunksize)), [])
+        chunks = iter(lambda: take(itertools.islice(rows, chunksize)), [])
         results = super().map(run_chunk, chunks, timeout=timeout, **options)
         return (value for chunk in results for value in chunk)
 

@@ -11,5 +11,5 @@ On a node, from the bundle:
 - `_loader` starts the worker, and loads its objects.
 - `_restore` merges the recorded values into the imported modules.
 
-On both sides: `_pickles`, `_pretrained`, `_random`, `_records` and `_settings`.
+On both sides: `_pickles`, `_pretrained`, `_random`, `_records`, `_settings` and `_yielded`.
 """

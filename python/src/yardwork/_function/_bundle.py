@@ -39,6 +39,7 @@ _RUNTIME = [
         "_records",
         "_restore",
         "_settings",
+        "_yielded",
     ]
 ]
 

@@ -17,7 +17,7 @@ from typing import Any
 
 from .._cluster import submit
 from .._errors import Error, InvalidError, RemoteError
-from .._function import _bundle
+from .._function import _bundle, _yielded
 from .._function._environment import bundle_job, job_name
 from .._job import Job
 from .._program import Program
@@ -44,7 +44,8 @@ def run_map(
 ) -> list[Any]:
     check_fields("map", fields.keys() - {"outputs"})
     unpack = len(iterables) > 1
-    items = list(zip(*iterables) if unpack else iterables[0])
+    take = list if all(map(_yielded.is_stored, iterables)) else _yielded.take
+    items = take(zip(*iterables) if unpack else iterables[0])
     checkpoint = fields.get("checkpoint")
     batch = choose_batch(len(items), batch, checkpoint)
     if not items:

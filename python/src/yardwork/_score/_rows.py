@@ -7,6 +7,8 @@ import sys
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Any
 
+from .._function._yielded import take
+
 
 def is_instance(value: object, module: str, name: str) -> bool:
     """Like `isinstance`, for a class of an optional package, which this does not import."""
@@ -42,7 +44,7 @@ def rows(values: Any) -> list[Any]:
     if hasattr(values, "to_pylist"):
         return list(values.to_pylist())
     check_not_names(values)
-    return list(values)
+    return take(values)
 
 
 def check_not_names(values: Any) -> None:

@@ -21,12 +21,14 @@ _LABEL_CHARS_MAX = 60
 
 def domain(name: str, value: Any) -> Any:
     """A parameter's values as a list of choices, or as a job file has them."""
+    from .._function._yielded import take  # A late import keeps `import yardwork` fast.
+
     if isinstance(value, str):
         return value
     if isinstance(value, Mapping):
         key = next((key for key in _LIST_KEYS if key in value), None)
         if key and len(value) == 1:
-            return list(value[key])
+            return take(value[key])
         return [value["value"]] if set(value) == {"value"} else value
     if isinstance(value, range) and value.step == 1 and len(value) > _RANGE_VALUES_MAX:
         return f"int {value[0]}..{value[-1]}"
@@ -43,7 +45,7 @@ def domain(name: str, value: Any) -> Any:
         raise _unknown(name, type(value).__name__)
     if hasattr(value, "tolist") and not isinstance(value, type):
         value = value.tolist()
-    return list(value) if hasattr(type(value), "__iter__") else [value]
+    return take(value) if hasattr(type(value), "__iter__") else [value]
 
 
 def label_choices(choices: list[Any]) -> tuple[list[Any], dict[str, Any]]:
