@@ -93,9 +93,15 @@ def test_the_job_is_named_after_the_function_and_takes_outputs(capsys):
 
     assert yard.map(save, "a", outputs={"kept": {"path": "kept.txt"}}) == ["a"]
     job = yard.job("save")
-    assert yard.job("map").id == job.id and "warning" not in capsys.readouterr().err
+    assert "warning" not in capsys.readouterr().err
     assert next(job.download("kept").rglob("kept.txt")).read_text() == "a"
     assert "lacks" not in str(job.info()["spec"]["command"])
+
+
+def test_the_name_map_selects_the_newest_unnamed_map_without_a_message(capsys):
+    yard.map(lambda x: x, [1]), yard.map(abs, [1])
+    capsys.readouterr()
+    assert yard.job("map").id == yard.job("abs").id and not capsys.readouterr().err
 
 
 def test_items_that_see_the_changes_of_earlier_items_get_a_warning(capsys):

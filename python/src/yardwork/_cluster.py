@@ -159,7 +159,8 @@ class Cluster:
         """The job with an id or a name, or `"last"`, as a `Search`, `MapJob` or `ScoreJob`."""
         if label := {"map": UNNAMED_LABEL, "score": UNNAMED_SCORE_LABEL}.get(str(name)):
             # Programs use this name for the newest such job, although it has that of its function.
-            rows = self._program.rows("ls", "--all", "--limit=1", f"--label={label}=true")
+            words = ["--output=json", "ls", "--all", "--limit=1", f"--label={label}=true"]
+            rows = json.loads(self._program.run(*words, quiet=True))["items"]
             with suppress(NotFoundError):
                 rows.append(self._program.json("show", str(name)))
             name = max((row["id"] for row in rows), default=name)
