@@ -18,7 +18,7 @@ const HOST_COUNT: u8 = 4;
 const ROUND_COUNT: usize = 10;
 const ITEM_COUNT: u64 = 60;
 const LINE_COUNT: u32 = 3_000;
-const COMMON_FIELDS: &str = "code: .\nresources: {cpus: 0.2, memory: 64MiB}\n";
+const COMMON_FIELDS: &str = "code: .\nresources: {cpus: 1, memory: 64MiB}\n";
 
 /// `work.sh NAME` writes its lines to a file and to its log. The pause lets faults hit running
 /// jobs. With an input, it copies that instead, so damage would spread down the pipeline.
@@ -216,7 +216,7 @@ fn soak(seed: u64) {
     }
     for id in jobs.iter().map(|job| &job.id).chain(&scoring_jobs) {
         // The command names the erased nodes, on which it cannot delete anything.
-        let _ = hosts.yard(&["rm", id]).run();
+        let _ = hosts.yard(&["rm", "--yes", id]).run();
     }
     hosts.host_numbers().for_each(|host| await_no_leftovers(&hosts, host));
 }
