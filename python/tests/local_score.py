@@ -10,6 +10,7 @@ from types import SimpleNamespace
 from unittest import mock
 
 from yardwork._function import _loader
+from yardwork._function._intent import Intent
 from yardwork._program import Program
 from yardwork._score import (
     _items,
@@ -65,7 +66,7 @@ def worker_side(items, column, columns, batch, upload):
         file = Path(directory, ".yard-attached", _pieces.ITEMS_FILE)
         file.parent.mkdir()
         if upload:
-            known = _items.read(Program([]), items, selection, file, lambda _: batch)
+            known = _items.read(Program([]), items, selection, file, lambda _: batch, Intent({}))
         else:
             answer = _survey._survey(items, selection.wanted, selection.as_frames, ITEMS_MAX)
             known = _remote._upload_for(file, items, selection, answer)

@@ -1,6 +1,5 @@
-"""A function computes on a node what it computes locally, or the caller learns what differs."""
+"""A function computes on a node what it computes locally, or the call raises."""
 
-import os
 import random
 import shutil
 import subprocess
@@ -195,27 +194,6 @@ def test_the_script_and_its_modules_share_their_objects(script):
 
 
 @pytest.mark.slow
-def test_values_that_cannot_be_sent_are_named_and_come_from_the_import(script):
-    own = """
-        import sqlite3
-        DATABASE, UNUSED = sqlite3.connect(":memory:"), sqlite3.connect(":memory:")
-        CACHE = {"weights": bytes(2 << 20), "scale": 1}
-        def read(x):
-            return DATABASE.execute("select 1").fetchone(), len(CACHE["weights"]), CACHE["scale"]
-    """
-    main = """
-        import own, yardwork._function._snapshot
-        yardwork._function._snapshot.VARIABLE_BYTES_MAX = 1 << 20
-        own.CACHE["scale"] = 2
-        compare(own.read)
-    """
-    output = script(main, own=own)
-    assert "own.DATABASE: it cannot be sent" in output and "UNUSED" not in output
-    assert "own.CACHE: it exceeds 1 MiB" in output
-    assert len(uploaded()) < 1 << 20
-
-
-@pytest.mark.slow
 def test_values_that_describe_the_machine_are_those_of_the_node(script):
     own = """
         import dataclasses, os, pathlib
@@ -254,39 +232,23 @@ def test_secrets_in_modules_are_not_uploaded(script):
     main = """
         import own
         own.API_KEY = "".join(reversed("1-elif-a-morf-yek-eht"))
-        assert yard.map(own.read, [1]) == [("Bearer ", None)]
-        print("passed:", file=__import__("sys").stderr)
+        try:
+            yard.map(own.read, [1])
+        except yard.InvalidError as error:
+            print(error)
         yard.secrets.set("function-hub", "stored")
         secrets = {"HUB_TOKEN": {"secret": "function-hub", "as": "env"}}
-        assert yard.map(own.read, [1], secrets=secrets)[0][0] == "Bearer stored"
+        results = yard.map(own.read, [1], secrets=secrets, may_differ=["own.API_KEY"])
+        assert results == [("Bearer stored", None)]
     """
-    before, after = script(main, "HUB_TOKEN=the-callers-token", own=own).split("passed:")
-    assert "does not get HUB_TOKEN" in before and "HUB_TOKEN" not in after
-    assert "own.API_KEY: it looks like a credential" in before
+    output = script(main, "HUB_TOKEN=the-callers-token", own=own)
+    assert "secrets={'HUB_TOKEN'" in output and "may_differ=['HUB_TOKEN', 'own.API_KEY']" in output
     assert b"the-callers-token" not in (bundle := uploaded()) and b"key-from-a-file" not in bundle
 
 
 @pytest.mark.slow
-def test_variables_that_the_function_reads_are_named_unless_the_job_gets_them(monkeypatch, capsys):
-    def read(name):
-        return os.getenv("RUN_TAG"), os.getenv("HUB_TOKEN"), bool(os.getenv("HOME") and captured)
-
-    monkeypatch.setenv("RUN_TAG", "mine")
-    monkeypatch.setenv("HUB_TOKEN", "the-callers-token")
-    captured = "text"
-    assert yard.map(read, [1]) == [(None, None, True)]
-    warnings = capsys.readouterr().err
-    assert "inherit_env=['RUN_TAG']" in warnings and "secrets={'HUB_TOKEN'" in warnings
-    assert "HOME" not in warnings and "the-callers-token" not in warnings
-    captured = os.environ["HUB_TOKEN"]
-    assert yard.map(read, [1], inherit_env=["RUN_*"])[0][0] == "mine"
-    warnings = capsys.readouterr().err
-    assert "RUN_TAG" not in warnings and "HUB_TOKEN is uploaded with the function" in warnings
-
-
-@pytest.mark.slow
 def test_a_seed_gives_each_item_its_own_reproducible_numbers(capsys):
-    draw, generator = random.random, random.Random(0)
+    draw = random.random
 
     def numbers(batch):
         return yard.map(lambda _: draw(), range(2), batch=batch)
@@ -296,9 +258,6 @@ def test_a_seed_gives_each_item_its_own_reproducible_numbers(capsys):
     random.seed(0)
     assert numbers(2) == first and len({*first, *second}) == 4
     assert "warning" not in capsys.readouterr().err
-    scope = {"generator": generator, "__name__": "__main__"}
-    yard.map(eval("lambda _: generator.random()", scope), range(2))
-    assert "each task starts with a copy of generator" in capsys.readouterr().err
 
 
 def test_classes_and_exceptions_keep_their_identity(script):
@@ -481,19 +440,24 @@ def test_the_arguments_and_settings_of_the_process_reach_the_nodes(script):
             import numpy
             logging.getLogger("mine").info("working")
             return own.scale(x), decimal.Decimal(1) / 3, numpy.geterr()
-        assert compare(work)[0] == 10
+        try:
+            compare(work)
+        except yard.InvalidError as error:
+            print(error)
+        assert compare(work, may_differ=["sys.argv"])[0] == 10
         assert "INFO:mine:working" in yard.job("work").logs()
     """
-    assert "sys.argv has [withheld] in place of a credential" in script(main, own=own)
+    assert "may_differ=['sys.argv']" in script(main, own=own)
     assert b"key-from-a-file" not in uploaded()
 
 
-def test_tasks_agree_on_the_order_of_a_set_and_the_caller_is_warned(capsys):
+def test_the_order_of_a_set_is_refused_unless_it_may_differ_and_then_tasks_agree():
     vocabulary, stop_words = set("abcdefghijklmnop"), {"a", "the"}
 
     def order(word):
         return list(vocabulary), word in stop_words, sorted(stop_words)
 
-    first, second = yard.map(order, "aa")
+    with pytest.raises(yard.InvalidError, match=r"may_differ=\['vocabulary'\]"):
+        yard.map(order, "aa")
+    first, second = yard.map(order, "aa", may_differ=["vocabulary"])
     assert first == second
-    assert "the strings in vocabulary differently" in capsys.readouterr().err

@@ -156,13 +156,15 @@ values:
     )
     application(config, "save(values=list(cfg['values']))", top)
     yard.secrets.set("db-password", "stored")
-    output = run(
+    command = (
         f"python train.py -m {YARD} hydra.sweep.dir=out +hydra.launcher.job.env.OWN=job "
         "'+hydra.launcher.job.secrets.DB_PASSWORD={secret:db-password,as:env}' "
         "'hydra.launcher.node_resolvers=[on_node]'"
     )
+    output = run(command, code=1)
+    assert "job.secrets.HUB_TOKEN" in output and "send DB_PASSWORD" not in output
+    run(f"{command} '+hydra.launcher.job.may_differ=[HUB_TOKEN]'")
     assert facts("out") == [{"values": ["none", "stored", "job", "by hydra", "0", True, None]}]
-    assert "do not get HUB_TOKEN" in output and "DB_PASSWORD" not in output
 
 
 @pytest.mark.slow

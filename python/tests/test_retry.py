@@ -86,7 +86,7 @@ def test_the_command_line_corrects_a_function_in_a_module(run):
     assert yard.job("last").result() == [-30, -60, 2, 3, 4, 5]
 
 
-def test_a_corrected_function_scores_only_the_failed_items(capsys):
+def test_a_corrected_function_scores_only_the_failed_items():
     yard.score(lambda items: [6 // item for item in items], [1, 0, 3], batch=3)
     job = yard.job("last")
     with pytest.raises(yard.InvalidError, match="cannot change batch"):
@@ -95,8 +95,8 @@ def test_a_corrected_function_scores_only_the_failed_items(capsys):
     assert retry.result() == [6, "new", 2]
     spec = retry.info()["spec"]
     assert (spec["time_limit"], spec["batch"]["workers"]) == ("1h", 2)
-    assert retry.retry(len) is retry
-    assert "the new function is not run" in capsys.readouterr().err
+    with pytest.raises(yard.InvalidError, match="has all results"):
+        retry.retry(len)
 
 
 @pytest.mark.slow
@@ -141,8 +141,8 @@ def test_a_second_retry_of_a_search_keeps_the_results_of_the_first(has_function)
 
 def test_a_function_is_not_packed_for_another_version_of_the_sdk():
     path = Path("map.zip")
-    _bundle.write(path, "_map._worker", {"function": abs})
+    _bundle.write(path, "_map._worker", {"function": abs}, {})
     with zipfile.ZipFile(path, "a") as bundle:
         bundle.writestr("_yard_bundle/_function/_removed.py", "")
     with pytest.raises(yard.InvalidError, match="another version of yardwork"):
-        _correct.replace_objects(path, {"function": len})
+        _correct.replace_objects(path, {"function": len}, {}, {})

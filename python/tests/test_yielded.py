@@ -46,9 +46,7 @@ def test_score_does_so_for_items_and_for_results():
     for items in [reused(np.zeros(1), 0), Dataset()]:
         assert score(lambda rows: [row[0] for row in rows], items, batch=3) == [1, 2, 3]
     assert score(list, reused({}, "lr"), column="lr", batch=3) == [1, 2, 3]
-    assert score(lambda _: reused({}, "n"), "a b c".split(), batch=3) == [
-        {"n": n} for n in [1, 2, 3]
-    ]
+    assert score(lambda _: reused({}, "n"), [0, 0, 0], batch=3) == [{"n": n} for n in [1, 2, 3]]
 
 
 def test_only_the_items_that_change_are_copied():

@@ -11,6 +11,7 @@ from typing import Any
 
 from ._cluster import _RESOURCES, _plain
 from ._errors import InvalidError
+from ._function._correct import replace_objects
 from ._function._environment import bundle_job
 from ._job import _FINISHED, Job
 from ._program import text
@@ -34,18 +35,21 @@ def retry(job: Job, fields: Mapping[str, Any], *options: str) -> int:
 
 
 def retry_bundle(
-    job: Job, name: str, fields: Mapping[str, Any], correct: Callable[[Path], None] | None
+    job: Job,
+    name: str,
+    fields: Mapping[str, Any],
+    correct: Callable[[Path], Mapping[str, object]] | None,
 ) -> int:
-    """`retry` for a job that runs the attached bundle `name`, which `correct` rewrites."""
+    """`retry` for a job that runs the attached bundle `name`. `correct` returns new objects."""
     if not correct and not fields.keys() & {"python", "image"}:
         return retry(job, fields)
     with tempfile.TemporaryDirectory(prefix="yard-retry-") as directory:
         bundle = Path(directory, name)
         source = job.output(f"code/.yard-attached/{name}")
         job._program.run("files", "get", source, str(bundle), quiet=True)
-        if correct:
-            correct(bundle)
         spec = job.info()["spec"]
+        if correct:
+            fields = replace_objects(bundle, correct(bundle), spec, fields)
         env = {**spec.get("env", {}), **fields.get("env", {})}
         launch, options = bundle_job(bundle, {**spec, **fields, "env": env})
         changes = dict(fields)
@@ -67,8 +71,9 @@ def finished_info(job: Job, changes: list[str]) -> dict[str, Any] | None:
     return None
 
 
-def warn_of_unused_function(job: Job) -> None:
-    print(f"warning: job {job} has all results, so the new function is not run", file=sys.stderr)
+def unused_function_error(job: Job) -> InvalidError:
+    message = f"cannot run the new function: job {job} has all results"
+    return InvalidError(message, "submit the items again", field="function")
 
 
 def _settings(fields: Mapping[str, Any]) -> Iterator[str]:

@@ -11,7 +11,8 @@ from concurrent.futures import Future
 from dataclasses import dataclass
 from typing import Any
 
-from .._function import _bundle, _variables
+from .._function import _bundle
+from .._function._intent import Intent
 from ._pieces import Piece, Pieces
 
 
@@ -36,7 +37,6 @@ class Packer:
         self._lock = threading.RLock()
         self._call_count = 0
         self._pieces = Pieces()
-        self._printed: set[str] = set()
         # The job's bundle has the modules that are imported now, and the calls have later ones.
         self._module_count = len(sys.modules)
         self._bundled_modules = set(dict(_bundle.sources()))
@@ -54,14 +54,8 @@ class Packer:
             args, kwargs = (*function.args, *args), {**function.keywords, **kwargs}
             function = function.func
         with self._lock:
-            packed = _bundle.pack(
-                {"function": function, "arguments": (args, kwargs)}, {}, keeps_caches=True
-            )
-            missing = _variables.missing_warnings(packed.facts["variables"], self._fields)
-            for warning in [*packed.warnings, *missing]:
-                if warning not in self._printed:
-                    self._printed.add(warning)
-                    print(warning, file=sys.stderr)
+            objects = {"function": function, "arguments": (args, kwargs)}
+            packed = _bundle.pack(objects, {}, Intent(self._fields), keeps_caches=True)
             self._add_later_modules()
             facts = json.dumps(packed.facts).encode()
             files = {**packed.files, **self._later_modules, "facts": facts}

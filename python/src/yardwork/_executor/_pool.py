@@ -57,7 +57,7 @@ class Pool:
         self._threads: list[threading.Thread] = []
         self._directory = tempfile.TemporaryDirectory(prefix="yard-executor-")
         bundle = Path(self._directory.name, "executor.zip")
-        _bundle.write(bundle, "_executor._worker", {})
+        _bundle.write(bundle, "_executor._worker", {}, fields)
         labels = {**(fields.get("labels") or {}), EXECUTOR_LABEL: "true"}
         self._fields, self._options = bundle_job(bundle, {**fields, "labels": labels})
         if fields.get("code"):

@@ -6,6 +6,7 @@ At the caller:
 - `_snapshot` records their values, except those that `_origins` traces to the machine.
 - `_variables` decides which environment variables and arguments are sent.
 - `_sets` finds the sets whose order the code may depend on.
+- `_intent` refuses the call if a value cannot be sent.
 
 On a node, from the bundle:
 - `_loader` starts the worker, and loads its objects.

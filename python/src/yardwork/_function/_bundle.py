@@ -7,9 +7,9 @@ A worker is a module of the SDK with a function `main()`. It reads the objects w
 from __future__ import annotations
 
 import json
-import os
 import pickle
 import py_compile
+import re
 import sys
 import uuid
 import zipfile
@@ -21,6 +21,7 @@ from typing import Any, NamedTuple
 
 from .._errors import InvalidError, RemoteError
 from . import _pickler, _pickles, _random, _settings, _variables
+from ._intent import Difference, Intent
 from ._own import Usage, is_own_file
 from ._pretrained import WeightReferences
 from ._snapshot import Snapshot
@@ -49,29 +50,27 @@ class UnpicklableError(InvalidError, pickle.PicklingError):
 
 
 class Packed(NamedTuple):
-    """The files and the facts that `_loader.py` reads, and what will differ on the nodes."""
+    """The files and the facts that `_loader.py` reads."""
 
     files: dict[str, bytes]
     facts: dict[str, Any]
-    warnings: list[str]
 
 
 def write(
     path: Path,
     worker: str,
     objects: Mapping[str, object],
+    fields: Mapping[str, Any],
     *,
     labels: Mapping[str, str] | None = None,
     imports: Sequence[str] = (),
 ) -> None:
     """Writes a bundle that runs the module `worker`, such as `"_map._worker"`.
 
-    `labels` has the user's names of `objects`, for errors; the default is "the NAME". `imports`
-    lists further modules of the SDK that the worker imports.
+    `fields` are the user's keyword arguments. `labels` has the user's names of `objects`, for
+    errors; the default is "the NAME". `imports` lists further SDK modules that the worker imports.
     """
-    packed = pack(objects, labels or {})
-    for warning in packed.warnings:
-        print(warning, file=sys.stderr)
+    packed = pack(objects, labels or {}, Intent(fields))
     facts = {**packed.facts, "id": uuid.uuid4().hex, "seeds": _random.draw_seeds()}
     facts["classes"] = _pickles.sent_classes()
     scratch = path.with_suffix(".pyc")
@@ -92,31 +91,40 @@ def write(
 
 
 def pack(
-    objects: Mapping[str, object], labels: Mapping[str, str], *, keeps_caches: bool = False
+    objects: Mapping[str, object],
+    labels: Mapping[str, str],
+    intent: Intent,
+    *,
+    keeps_caches: bool = False,
 ) -> Packed:
-    """Pickles objects, with the module variables that they use."""
+    """Pickles objects, with the variables that they use. Raises if one cannot be sent."""
     usage = Usage(keeps_caches=keeps_caches)
     contents = _pickle_objects(objects, labels, usage, _pickler.survey)
-    # The function's own data has priority over module variables, which an import re-creates.
-    snapshot = Snapshot(usage, (BYTES_MAX - sum(map(len, contents.values()))) // 2)
+    # The rest of the upload needs some space too.
+    bytes_left = max(0, BYTES_MAX * 15 // 16 - sum(map(len, contents.values())))
+    snapshot = Snapshot(usage, bytes_left, intent)
     if snapshot.state.variables:
         # An object that a module also has must be the same object on the node.
         dumps = partial(_pickler.dumps, references=snapshot.references)
         contents = _pickle_objects(objects, labels, usage, dumps)
         contents["state"] = pickle.dumps(snapshot.state)
-    values = {**usage.captured, **snapshot.variables()}
     strings = usage.strings | snapshot.strings()
     strings |= {value for value in usage.captured.values() if type(value) is str}
-    read = set(_variables.read_by(usage.names, strings)) - set(snapshot.state.environment)
+    read = _variables.read_by(usage.names, strings, contents.values())
+    environment, missing = intent.environment(read | snapshot.environment)
+    arguments = _variables.arguments()
+    intent.check([*snapshot.differences, *missing, *_suspicions(usage, snapshot, arguments)])
+    for path, data in contents.items():
+        name = path.removeprefix("objects/")
+        intent.check_upload(data, labels.get(name, f"the {name}"))
     facts = {
-        "generators": [name for name, value in values.items() if _random.is_generator(value)],
-        "variables": sorted(read | snapshot.secrets),
+        "environment": environment,
+        "may_differ": sorted(intent.may_differ),
         "lines": usage.lines,
-        "arguments": (arguments := _variables.arguments()),
+        "arguments": arguments,
         "settings": _settings.read(),
     }
-    warnings = [*snapshot.warnings(), *_secret_warnings(contents, labels)]
-    return Packed(contents, facts, [*warnings, *_process_warnings(usage, arguments)])
+    return Packed(contents, facts)
 
 
 def sources() -> Iterator[tuple[str, Path]]:
@@ -132,10 +140,10 @@ def sources() -> Iterator[tuple[str, Path]]:
                 yield f"{place}.py", source
 
 
-def needed_variables(path: Path) -> list[str]:
-    """The caller's environment variables that the objects of a bundle depend on."""
+def environment(path: Path) -> dict[str, str]:
+    """The caller's environment variables that the job of a bundle needs. None is a credential."""
     with zipfile.ZipFile(path) as bundle:
-        return list(json.loads(bundle.read("facts"))["variables"])
+        return dict(json.loads(bundle.read("facts")).get("environment", {}))
 
 
 def loads(data: bytes) -> Any:
@@ -206,31 +214,20 @@ def _pickle_objects(
     return contents
 
 
-def _secret_warnings(contents: dict[str, bytes], labels: Mapping[str, str]) -> Iterator[str]:
-    """A script's globals and the items go by value, so nodes could not re-create a secret."""
-    for variable, secret in _variables.secrets().items():
-        paths = (path for path, data in contents.items() if os.fsencode(secret) in data)
-        if name := next(paths, "").removeprefix("objects/"):
-            label = labels.get(name, f"the {name}")
-            yield (
-                f"warning: the value of {variable} is uploaded with {label}"
-                ", and users who can read the job's files can read it\n"
-                f"  fix: read os.environ[{variable!r}] inside the function, and pass it in secrets"
-            )
-
-
-def _process_warnings(usage: Usage, arguments: list[str]) -> Iterator[str]:
-    if usage.iterated_sets:
-        yield (
-            f"warning: the nodes order the strings in {', '.join(sorted(usage.iterated_sets))} "
-            "differently from this process\n  fix: if the order matters, use sorted() on the set"
-        )
-    reads_arguments = any(name == "argv" or name.startswith("parse_") for name in usage.names)
+def _suspicions(usage: Usage, snapshot: Snapshot, arguments: list[str]) -> Iterator[Difference]:
+    """The state of this process that may change the results, and that no node can reproduce."""
+    for name, value in {**usage.captured, **snapshot.variables()}.items():
+        if _random.is_generator(value):
+            cause = "each task would start with a copy, and draw the same random numbers"
+            yield Difference(name, cause, "create the generator in the function, from the item")
+    for name in sorted(usage.iterated_sets):
+        cause = "the nodes iterate over the strings of this set in another order"
+        yield Difference(name, cause, "use sorted() on the set")
+    reads_arguments = any(re.fullmatch(r"argv|parse_\w*args\w*", name) for name in usage.names)
     if reads_arguments and any(it.endswith(_variables.WITHHELD) for it in arguments):
-        yield (
-            f"warning: on the nodes, sys.argv has {_variables.WITHHELD} in place of a credential\n"
-            "  fix: read it from an environment variable, and pass that in secrets"
-        )
+        cause = f"the nodes get {_variables.WITHHELD} in place of a credential"
+        fix = "read the credential from an environment variable, and pass that in secrets"
+        yield Difference("sys.argv", cause, fix)
 
 
 def _package(directory: Path, place: str) -> Iterator[tuple[str, Path]]:

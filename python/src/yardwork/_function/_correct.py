@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import shutil
-import sys
 import uuid
 import zipfile
 from collections.abc import Mapping
@@ -13,6 +12,7 @@ from typing import Any
 
 from .._errors import InvalidError
 from . import _bundle, _pickles
+from ._intent import MAY_DIFFER, Intent
 from ._loader import NEWER_CLASSES, ORIGINAL_STATE
 
 
@@ -22,8 +22,13 @@ def read_settings(path: Path) -> dict[str, Any]:
         return dict(_bundle.loads(bundle.read("objects/settings")))
 
 
-def replace_objects(path: Path, objects: Mapping[str, object]) -> None:
-    """Packs `objects` as a new submission would, with the current modules and their variables."""
+def replace_objects(
+    path: Path, objects: Mapping[str, object], spec: Mapping[str, Any], fields: Mapping[str, Any]
+) -> dict[str, Any]:
+    """Packs `objects` as a new submission would, with the current modules and their variables.
+
+    `spec` is the earlier job's. Returns the retry's `fields`, with the variables that it needs.
+    """
     original = path.rename(path.with_suffix(".original"))
     with (
         zipfile.ZipFile(original) as old,
@@ -33,9 +38,17 @@ def replace_objects(path: Path, objects: Mapping[str, object]) -> None:
         facts = json.loads(old.read("facts"))
         classes = _current_classes(old, facts["classes"], {*objects, NEWER_CLASSES})
         labels = {NEWER_CLASSES: "the classes of the items"}
-        packed = _bundle.pack({**objects, NEWER_CLASSES: classes}, labels)
-        for warning in packed.warnings:
-            print(warning, file=sys.stderr)
+        sent, env = facts["environment"], fields.get("env") or {}
+        # The variables that the user has set stay; the others get the caller's current values.
+        own = {name: it for name, it in spec.get("env", {}).items() if sent.get(name) != it}
+        secrets = [*(spec.get("secrets") or ()), *(fields.get("secrets") or ())]
+        stated = {
+            MAY_DIFFER: facts[MAY_DIFFER],
+            **fields,
+            "env": {**own, **env},
+            "secrets": secrets,
+        }
+        packed = _bundle.pack({**objects, NEWER_CLASSES: classes}, labels, Intent(stated))
         lines = {**facts["lines"], **packed.facts["lines"]}
         facts.update(packed.facts, id=uuid.uuid4().hex, lines=lines)
         new.writestr("facts", json.dumps(facts))
@@ -53,6 +66,8 @@ def replace_objects(path: Path, objects: Mapping[str, object]) -> None:
             with old.open(sources[name]) as reader, new.open(name, "w") as writer:
                 shutil.copyfileobj(reader, writer)
     original.unlink()
+    changes = {name: value for name, value in fields.items() if name != MAY_DIFFER}
+    return {**changes, "env": {**packed.facts["environment"], **env}}
 
 
 def _current_classes(

@@ -10,7 +10,8 @@ import sys
 from pathlib import Path
 from typing import Any
 
-from . import _bundle, _variables
+from . import _bundle
+from ._intent import MAY_DIFFER
 
 _NAME_CHARS_MAX = 40
 
@@ -18,21 +19,21 @@ _NAME_CHARS_MAX = 40
 def bundle_job(bundle: Path, fields: dict[str, Any]) -> tuple[dict[str, Any], list[str]]:
     """The user's `fields` with the `command` that runs a bundle, and options of `yard submit`.
 
-    Pass both to `_cluster.submit`. Warns about environment variables that the job will lack.
+    Pass both to `_cluster.submit`.
     """
-    for warning in _variables.missing_warnings(_bundle.needed_variables(bundle), fields):
-        print(warning, file=sys.stderr)
+    fields = {name: value for name, value in fields.items() if name != MAY_DIFFER}
+    fields["env"] = {**_bundle.environment(bundle), **(fields.get("env") or {})}
     version = _bundle.VERSION
     pythons = [f"python{version}", "python3"]
-    if not {"VIRTUAL_ENV", "CONDA_PREFIX"} & set(fields.get("env") or {}):
+    if not {"VIRTUAL_ENV", "CONDA_PREFIX"} & set(fields["env"]):
         pythons.insert(0, sys.executable)
     if fields.get("python") or fields.get("image"):
         pythons = ["python3", "python"]
     if fields.get("python"):
-        fields = {**fields, "env": {"UV_PYTHON": version, **fields.get("env", {})}}
+        fields = {**fields, "env": {"UV_PYTHON": version, **fields["env"]}}
     # With a seed of its own, each task would order a set of strings differently.
     seed = os.environ.get("PYTHONHASHSEED", "")
-    env = {"PYTHONHASHSEED": seed if seed.isdecimal() else "0", **(fields.get("env") or {})}
+    env = {"PYTHONHASHSEED": seed if seed.isdecimal() else "0", **fields["env"]}
     choices = [f"command -v {shlex.quote(python)}" for python in pythons[:-1]]
     python = " || ".join([*choices, f"echo {pythons[-1]}"])
     line = f'exec "$({python})" "$YARD_CODE_DIR/.yard-attached/{bundle.name}"'

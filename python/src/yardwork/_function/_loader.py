@@ -38,6 +38,7 @@ _notes: list[str] = []
 _noted: set[str] = set()
 # The files from `replace`.
 _replaced: dict[str, bytes] = {}
+_JOB_ENVIRONMENT = dict(os.environ)
 
 
 def start(worker: str) -> None:
@@ -64,6 +65,8 @@ def load(name: str) -> Any:
     is_newer = name in ("function", NEWER_CLASSES)
     if original and not is_newer:
         restorer = original
+    if restorer and name == "function":
+        restorer.check()
     data, resolve = _read(f"objects/{name}"), restorer.reference if restorer else None
     return _pickles.receive(data, resolve, dict if is_newer else _newer_classes)
 
@@ -78,7 +81,12 @@ def replace(files: dict[str, bytes | None]) -> None:
         if data is None:
             del _replaced[name]
         elif name == "facts":
+            for variable in _facts()["environment"]:
+                os.environ.pop(variable, None)
+                if variable in _JOB_ENVIRONMENT:
+                    os.environ[variable] = _JOB_ENVIRONMENT[variable]
             _facts().update(json.loads(data))
+            os.environ.update(_facts()["environment"])
             _apply_facts()
         elif name.startswith("modules/"):
             os.makedirs(os.path.dirname(path := os.path.join(_scratch(), name)), exist_ok=True)
@@ -120,12 +128,6 @@ def dropping_new_variables() -> Iterator[None]:
 def seed(index: int) -> None:
     """Seeds the global random generators for one item, from the caller's and the item's index."""
     _random.seed(_facts()["seeds"], index)
-    generators = _facts().pop("generators", None)
-    if generators and index > 0:
-        note(
-            f"warning: each task starts with a copy of {', '.join(generators)}, so the tasks draw "
-            "the same random numbers\n  fix: create the generator in the function, from the item"
-        )
 
 
 def note(text: str) -> None:
@@ -196,8 +198,6 @@ def _restorer() -> Restorer | None:
     restorer = _restore_state("state")
     for text in restorer.notes[:_NOTES_MAX]:
         note(text)
-    if more := restorer.notes[_NOTES_MAX:]:
-        note(f"warning: {len(more)} more values differ on a node")
     return restorer
 
 

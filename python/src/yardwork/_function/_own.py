@@ -89,7 +89,7 @@ class Usage:
         self.strings: set[str] = set()
         # The lines of that code by file and number, for tracebacks.
         self.lines: dict[str, dict[int, str]] = {}
-        # The globals that by-value functions take along.
+        # The globals and the closure variables that by-value functions take along.
         self.captured: dict[str, object] = {}
         # The sets of strings whose order that code may depend on.
         self.iterated_sets: set[str] = set()
@@ -194,6 +194,7 @@ class Usage:
             self._globals += [(module, name) for name in sorted(used) if not name.startswith("__")]
         else:
             self.captured.update({name: namespace[name] for name in names if name in namespace})
+            self.captured.update(_sets.closure(function))
         if any(_IMPORT in code.co_code[::2] for code in codes) or "import_module" in names:
             self._add_imports(names | strings, namespace.get("__package__") or "")
 

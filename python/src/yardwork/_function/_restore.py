@@ -53,8 +53,9 @@ class State:
         self.records: list[Record] = []
         # The module, the class in it or "", the name, and the record's number.
         self.variables: list[tuple[str, str, str, int]] = []
-        # The environment variables that the imports read, and digests of those in `sources`.
-        self.environment: dict[str, str] = {}
+        # The labels of the records for which the user accepts the node's value.
+        self.may_differ: set[str] = set()
+        # The digests of the environment variables in `sources`.
         self.digests: dict[str, str] = {}
         # Where the caller's modules, home and working directory are.
         self.files: dict[str, str | None] = {}
@@ -129,14 +130,17 @@ def _overloads(wrapper: Any) -> dict[tuple[str, str], Any]:
 
 
 class Restorer:
-    """Imports the modules, and merges a `State` into them. `notes` says what still differs.
+    """Imports the modules, and merges a `State` into them. `notes` lists the intended differences.
 
     The functions in the files of `newer_directory` stay as they are imported.
     """
 
     def __init__(self, state: State, newer_directory: str | None = None) -> None:
         self.notes: list[str] = []
+        # Why this node lacks the caller's value, by label.
+        self._failures: dict[str, str] = {}
         self._state, self._records = state, state.records
+        self._has_newer_code = bool(newer_directory)
         # By record: the node's object in its place, whether the record may update that object,
         # and the final object.
         self._found: dict[int, Any] = {}
@@ -144,8 +148,6 @@ class Restorer:
         self._results: dict[int, Any] = {}
         self._loading: set[int] = set()
         self._unfilled: list[int] = []
-        for name, value in state.environment.items():
-            os.environ.setdefault(name, value)
         self._errors: dict[int, BaseException] = {}
         self._import_errors: dict[str, BaseException] = {}
         self._variables = variables = self._import_modules()
@@ -165,6 +167,15 @@ class Restorer:
                 setattr(owner, name, value)
             except (AttributeError, TypeError) as error:
                 self._note_failure(self._records[number], error)
+
+    def check(self) -> None:
+        """Raises an exception if a function would run with other values than the caller's."""
+        if names := sorted(self._failures.keys() - self._state.may_differ):
+            lines = "".join(f"\n  {name}: {self._failures[name]}" for name in names)
+            raise pickle.UnpicklingError(
+                f"cannot load your values on the node:{lines}\n  fix: to let the nodes use their "
+                f"own values, pass may_differ={sorted({*names, *self._state.may_differ})}"
+            ) from next(iter(self._import_errors.values()), None)
 
     def resolve(self, number: int) -> Any:
         """The object of a record, with all its contents."""
@@ -211,11 +222,9 @@ class Restorer:
                 cause = f"{type(error).__name__}: {error}"
                 self.notes.append(f"warning: a node cannot import {module}: {cause}")
                 continue
-            try:
+            # Any use of a class that the node lacks raises an exception.
+            with suppress(AttributeError):
                 owner = functools.reduce(getattr, filter(None, path.split(".")), owner)
-            except AttributeError as error:
-                self._note_failure(self._records[number], error)
-            else:
                 variables.append((owner, name, number))
         return variables
 
@@ -264,16 +273,13 @@ class Restorer:
                 _register(result, {key: self._create(part) for key, part in record.parts.items()})
         except (Exception, SystemExit) as error:  # noqa: BLE001
             result, self._errors[number] = found, error
-            if found is not _MISSING or not self._import_errors:
+            if found is not _MISSING or not (self._import_errors or self._has_newer_code):
                 self._note_failure(record, error)
         self._results[number] = result
         return result
 
     def _note_failure(self, record: Record, error: BaseException) -> None:
-        self.notes.append(
-            f"warning: the nodes use the value that an import gives to {record.label}: "
-            f"yours cannot be loaded there ({type(error).__name__}: {error})"
-        )
+        self._failures[record.label] = f"{type(error).__name__}: {error}"
 
     def _build(self, record: Record, found: Any, is_paired: bool) -> Any:
         if record.kind == "keep":
@@ -358,8 +364,9 @@ class Restorer:
             values[key] = self._choose(part, current.get(key, _MISSING))
             if values[key] is _MISSING:
                 del values[key]
-                label = self._records[part].label
-                self.notes.append(f"warning: the nodes lack {label}: it cannot be sent")
+                self._failures.setdefault(
+                    self._records[part].label, "the import does not create it"
+                )
         if record.kind == "function":
             _fill_function(target, marshal.loads(pickle.loads(record.data)[0]), values)
         elif record.kind == "list":

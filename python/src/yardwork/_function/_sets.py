@@ -20,15 +20,20 @@ _FUNCTIONS = {"frozenset", "len", "max", "min", "set", "sorted"}
 def iterated(function: FunctionType, codes: list[CodeType]) -> Iterator[str]:
     """The names of such sets among the function's globals and closure."""
     values = {name: function.__globals__.get(name) for code in codes for name in code.co_names}
-    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or ()):
-        with suppress(ValueError):
-            values[name] = cell.cell_contents
+    values.update(closure(function))
     names = {name for name, value in values.items() if _has_random_order(value)}
     for code in codes if names else []:
         steps = [it for it in dis.get_instructions(code) if it.opname != "PUSH_NULL"]
         for before, step, after in zip([steps[-1], *steps], steps, steps[1:]):
             if step.opname in _LOADS and step.argval in names and not _ignores_order(before, after):
                 yield step.argval
+
+
+def closure(function: FunctionType) -> Iterator[tuple[str, object]]:
+    """The names and values of the function's closure variables that are assigned."""
+    for name, cell in zip(function.__code__.co_freevars, function.__closure__ or ()):
+        with suppress(ValueError):
+            yield name, cell.cell_contents
 
 
 def _has_random_order(value: object) -> bool:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import argparse
 import builtins
+import contextvars
 import copy
 import io
 import marshal
@@ -15,29 +16,26 @@ import os
 import pickle
 import re
 import sys
+import threading
 from collections import OrderedDict, defaultdict
-from collections.abc import Iterator
 from types import FunctionType, ModuleType, SimpleNamespace
 from typing import Any
 
 from . import _pickler, _random, _variables
+from ._intent import Difference, Intent
 from ._origins import Origins
 from ._own import Usage, has_identity
 from ._pickles import SCALARS
 from ._restore import GPU, MACHINE, Kind, Record, State, digest, parts, type_name, wrapped
 
-# Nodes keep their own value of a larger variable.
-VARIABLE_BYTES_MAX = 64 << 20
 # A larger dict or list is one pickle, and so is everything after this many records.
 _PARTS_MAX = 1000
 _RECORDS_MAX = 100_000
-# Scalars up to this size are sent even if their variable is too large.
-_SCALAR_BYTES_MAX = 4096
-_LABELS_MAX = 10
 _HEAP_TYPE = 1 << 9
 # These have no state that a function could expect from another process.
 _STATELESS = re.compile(
     r"(_thread|threading|multiprocessing|concurrent|asyncio|logging|_?contextvars|loguru|weakref)\."
+    r"(?!sharedctypes)"
 )
 _DEVICE = re.compile(r"(cpu|cuda|mps|xpu)(:\d+)?")
 
@@ -45,19 +43,19 @@ _DEVICE = re.compile(r"(cpu|cuda|mps|xpu)(:\d+)?")
 class Snapshot:
     """The variables that `usage` reaches, in at most `bytes_max` bytes."""
 
-    def __init__(self, usage: Usage, bytes_max: int) -> None:
+    def __init__(self, usage: Usage, bytes_max: int, intent: Intent) -> None:
         self.state = State()
+        self.state.may_differ = intent.may_differ
         # The record numbers by object id, for the objects that other pickles may refer to.
         self.references: dict[int, int] = {}
-        # The secret variables that the records need on the node.
-        self.secrets: set[str] = set()
-        self._usage, self._bytes_left = usage, bytes_max
+        # The environment variables that the imports and the records need on the node.
+        self.environment: set[str] = set()
+        self.differences: list[Difference] = []
+        self._usage, self._bytes_left, self._secrets = usage, bytes_max, intent.secrets
         self._values: list[Any] = []
         # For each record, its key in its parent, and the number of its variable's record.
         self._keys: list[str] = []
         self._roots: list[int] = []
-        self._problems: dict[str, list[str]] = defaultdict(list)
-        self._too_large: set[int] = set()
         # Pickling a value may reach more code, which uses more variables.
         while variables := usage.new_variables():
             first = len(self._values)
@@ -65,24 +63,15 @@ class Snapshot:
                 self._add_variable(owner, name)
             self._expand(first)
             self._pickle_from(first)
-        self.references = {
-            key: number
-            for key, number in self.references.items()
-            if self._roots[number] not in self._too_large
-        }
         if self.state.variables:
             self._apply_origins()
 
-    def warnings(self) -> Iterator[str]:
-        for problem, labels in self._problems.items():
-            more = f" and {len(labels) - _LABELS_MAX} more" if len(labels) > _LABELS_MAX else ""
-            names = ", ".join(labels[:_LABELS_MAX]) + more
-            yield f"warning: the nodes use the value that an import gives to {names}: {problem}"
-
     def variables(self) -> dict[str, object]:
-        """The values of the module variables and class attributes, by label."""
-        numbers = [number for *_, number in self.state.variables]
-        return {self.state.records[number].label: self._values[number] for number in numbers}
+        """The module variables and class attributes that are the same on all nodes, by label."""
+        records = {number: self.state.records[number] for *_, number in self.state.variables}
+        return {
+            it.label: self._values[at] for at, it in records.items() if MACHINE not in it.sources
+        }
 
     def strings(self) -> set[str]:
         return {value for value in self._values if type(value) is str}
@@ -98,7 +87,8 @@ class Snapshot:
         if id(value) in self.references:
             return self.references[id(value)]
         number = len(self._values)
-        self.state.records.append(Record(self._kind(value), label, type_name(value)))
+        kind = "keep" if label in self.state.may_differ else self._kind(value)
+        self.state.records.append(Record(kind, label, type_name(value)))
         self._values.append(value)
         self._keys.append(key)
         self._roots.append(number if root is None else root)
@@ -167,28 +157,19 @@ class Snapshot:
         for number in range(first, len(self._values)):
             groups[self._roots[number]].append(number)
         for root, numbers in groups.items():
-            limit = min(VARIABLE_BYTES_MAX, self._bytes_left)
             try:
                 size = 0
                 for number in numbers:
-                    size += self._pickle(number, limit - size)
+                    size += self._pickle(number, self._bytes_left - size)
                 self._bytes_left -= size
             except _pickler.TooLargeError:
-                self._keep_large(root, numbers, limit)
+                cause = f"it exceeds the remaining {self._bytes_left >> 20} MiB of the upload"
+                fix = "save large values on a volume, and load them in the function"
+                self._refuse(self.state.records[root], cause, fix)
 
-    def _keep_large(self, root: int, numbers: list[int], limit: int) -> None:
-        """Sends only the settings in a variable, so that no model gets some of its weights."""
-        self._too_large.add(root)
-        for number in numbers:
-            record, value = self.state.records[number], self._values[number]
-            if record.kind == "value" and type(value) not in SCALARS:
-                record.keep()
-            try:
-                self._pickle(number, _SCALAR_BYTES_MAX if record.kind == "value" else limit)
-            except _pickler.TooLargeError:
-                record.keep()
-        problem = f"it exceeds {limit >> 20} MiB; if you have changed it, load it in the function"
-        self._problems[problem].append(self.state.records[root].label)
+    def _refuse(self, record: Record, cause: str, fix: str) -> None:
+        record.keep()
+        self.differences.append(Difference(record.label, cause, fix))
 
     def _pickle(self, number: int, bytes_max: int) -> int:
         """Fills in the data of a record, and returns its size."""
@@ -201,10 +182,11 @@ class Snapshot:
             raise
         except Exception as error:  # noqa: BLE001
             # A wrapper needs its pickle only if it was applied after the import.
-            if record.kind != "wrapper":
+            if _is_log_file(value):
                 record.keep()
-                if not _is_log_file(value):
-                    self._problems[f"it cannot be sent ({error})"].append(record.label)
+            elif record.kind != "wrapper":
+                fix = "create connections and open files inside the function"
+                self._refuse(record, f"it cannot be pickled ({error})", fix)
         return len(record.data)
 
     def _dumps(self, kind: Kind, value: Any, bytes_max: int) -> bytes:
@@ -230,17 +212,13 @@ class Snapshot:
         """Marks the values that a node computes itself, and removes the secrets."""
         state, modules = self.state, self._usage.modules
         names = {module for module, *_ in state.variables}
-        origins, secrets = Origins(names, modules), _variables.secrets()
+        origins = Origins(names, modules)
         for number, record in enumerate(state.records):
             value, key = self._values[number], self._keys[number]
             self._set_sources(number, origins)
             if record.kind in ("value", "wrapper"):
-                self._withhold_secret(record, value, key, secrets, origins)
-        for name, value in _variables.of_caller(origins.variables).items():
-            if _variables.is_secret(name, value):
-                self.secrets.add(name)
-            else:
-                state.environment[name] = value
+                self._withhold_secret(record, value, key, origins)
+        self.environment |= origins.variables
         for source in {source for record in state.records for source in record.sources}:
             value = os.environ.get(source[1:])
             if value is not None and not _variables.is_secret(source[1:], value):
@@ -262,26 +240,23 @@ class Snapshot:
         if record.kind == "list" and all(type(item) in SCALARS for item in value):
             record.kind, record.data, record.parts = "value", pickle.dumps(value), {}
 
-    def _withhold_secret(
-        self, record: Record, value: object, key: str, secrets: dict[str, str], origins: Origins
-    ) -> None:
+    def _withhold_secret(self, record: Record, value: object, key: str, origins: Origins) -> None:
+        secrets = self._secrets
+        fix = "read credentials from os.environ inside the function, and pass them in secrets"
         found = [name for name, secret in secrets.items() if os.fsencode(secret) in record.data]
         if len(found) == 1 and type(value) is str:
             record.kind = "secret"
             record.data = pickle.dumps((found[0], value.split(secrets[found[0]])))
-            self.secrets.update(found)
+            self.environment.update(found)
         elif found:
-            record.keep()
-            self.secrets.update(found)
-            self._problems[f"it contains {found[0]}, which is not uploaded"].append(record.label)
+            self.environment.update(found)
+            self._refuse(record, f"it contains the value of {found[0]}", fix)
         elif (
             type(value) is str
             and _variables.is_secret_attribute(key, value)
             and not origins.is_in_source(value)
         ):
-            record.keep()
-            problem = "it looks like a credential, so it is not uploaded; use secrets"
-            self._problems[problem].append(record.label)
+            self._refuse(record, "it looks like a credential", fix)
 
 
 def _belongs_to_process(value: Any) -> bool:
@@ -290,6 +265,10 @@ def _belongs_to_process(value: Any) -> bool:
     if issubclass(kind, type):
         # Some extension modules do not say where their classes are.
         return value.__module__ == "builtins" and value.__name__ not in vars(builtins)
+    if kind is threading.local:
+        return not vars(value)
+    if kind is contextvars.ContextVar:
+        return value not in contextvars.copy_context()
     return (
         any(value is item for item in [os.environ, sys.path, sys.modules])
         or (kind is not ModuleType and issubclass(kind, ModuleType))

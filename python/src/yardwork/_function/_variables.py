@@ -1,16 +1,15 @@
-"""The caller's environment variables and arguments: which are secret, and which a job lacks."""
+"""The caller's environment variables and arguments: which are secret, and which code reads."""
 
 from __future__ import annotations
 
 import os
+import pickle
 import re
 import sys
-from collections.abc import Iterable
-from fnmatch import fnmatchcase
+from collections.abc import Collection, Iterable
 from itertools import pairwise
-from typing import Any
 
-from .._credentials import is_credential, secret_name
+from .._credentials import is_credential
 
 # A shorter value would also match unrelated data.
 _SECRET_CHARS_MIN = 8
@@ -18,7 +17,12 @@ _SECRET_CHARS_MIN = 8
 _SECRET_NAME = re.compile(
     r"((^|_)(KEY|PAT|PASS|AUTH)|CREDENTIALS|COOKIE|WEBHOOK(_URL)?)$", re.IGNORECASE
 )
+_SECRET_WORD = re.compile(
+    r"(^|_)(PWD|TOKEN_|TOKENS|SECRET|PASSW|CREDENTIAL|(API|ACCESS|PRIVATE)_?KEY)", re.IGNORECASE
+)
+_TOKEN = re.compile(r"(hf_|sk-|gh[opsu]_|github_pat_|glpat-|xox.-|AKIA|eyJ)[\w.-]{16}|-----BEGIN")
 WITHHELD = "[withheld]"
+_READERS = {"environ", "getenv", "expandvars"}
 # A job has its own values of these.
 _NODE_VARIABLE = re.compile(
     r"PATH|HOME|USER|LOGNAME|SHELL|PWD|LANG|TERM|HOSTNAME|TMPDIR|TMP|DISPLAY|VIRTUAL_ENV|_"
@@ -30,7 +34,13 @@ _NODE_VARIABLE = re.compile(
 def is_secret(name: str, value: str) -> bool:
     """Whether a variable or an attribute looks like a credential."""
     is_likely = is_credential(name, value) or bool(_SECRET_NAME.search(name))
-    return is_likely and not os.path.isabs(value)
+    return is_likely and not _is_path(value)
+
+
+def may_be_secret(name: str, value: str) -> bool:
+    """A wider `is_secret`, for a variable that would otherwise be stored in a job's `env`."""
+    is_named = _SECRET_WORD.search(name) and not re.fullmatch(r"[\d.]{,7}", value)
+    return is_secret(name, value) or bool(is_named and not _is_path(value) or _TOKEN.match(value))
 
 
 def is_secret_attribute(name: str, value: str) -> bool:
@@ -70,37 +80,27 @@ def of_caller(names: Iterable[str]) -> dict[str, str]:
     return {name: os.environ[name] for name in found if not _NODE_VARIABLE.fullmatch(name)}
 
 
-def read_by(names: set[str], strings: set[str]) -> list[str]:
-    """The caller's variables that code with these names and string constants may read."""
-    if not names & {"environ", "getenv", "expandvars"}:
-        return []
+def read_by(names: set[str], strings: set[str], pickles: Collection[bytes]) -> set[str]:
+    """The variables that code with these names and string constants may read.
+
+    A name may also be in the data, as in `map(os.getenv, ["SPLIT"])`.
+    """
+    if not names & _READERS and not _pickled(_READERS - {"environ"}, pickles):
+        return set()
     expanded = {name for text in strings for name in re.findall(r"\$\{?(\w+)", text)}
     prefixes = tuple(text for text in strings if re.fullmatch(r"[A-Z][A-Z0-9_]+_", text))
     prefixed = {name for name in os.environ if name.startswith(prefixes)}
-    return list(of_caller(strings | expanded | prefixed))
+    return strings | expanded | prefixed | _pickled(os.environ, pickles)
 
 
-def missing_warnings(needed: list[str], fields: dict[str, Any]) -> list[str]:
-    """Warnings about the variables among `needed` that the job's `fields` do not pass on."""
-    given = {*(fields.get("env") or ()), *(fields.get("secrets") or ())}
-    patterns = fields.get("inherit_env") or []
-    patterns = [patterns] if isinstance(patterns, str) else list(patterns)
-    plain, secret = [], []
-    for name in needed:
-        if name in given or name in patterns:
-            continue
-        if is_secret(name, os.environ.get(name, "")):
-            secret.append(name)
-        elif not any(pattern == "all" or fnmatchcase(name, pattern) for pattern in patterns):
-            plain.append(name)
-    example = {name: {"secret": secret_name(name), "as": "env"} for name in secret}
-    fixes = [
-        (plain, f"pass inherit_env={plain}"),
-        (secret, f"store it with yard.secrets.set, and pass secrets={example}"),
-    ]
-    return [
-        f"warning: the job does not get {', '.join(names)} from your environment, although the "
-        f"function depends on it\n  fix: {fix}"
-        for names, fix in fixes
-        if names
-    ]
+def _is_path(value: str) -> bool:
+    """A key in Base64 may also start with a slash."""
+    return os.path.isabs(value) and os.path.isdir("/".join(value.split("/")[:2]))
+
+
+def _pickled(words: Iterable[str], pickles: Iterable[bytes]) -> set[str]:
+    """The words that are strings in the pickles. It takes one pass, since those may be large."""
+    encoded = [word for word in map(os.fsencode, words) if len(word) < 256]
+    choices = b"|".join(re.escape(bytes([len(word)]) + word) for word in encoded)
+    pattern = re.compile(pickle.SHORT_BINUNICODE + b"(" + choices + b")")
+    return {os.fsdecode(found[1:]) for data in pickles for found in pattern.findall(data)}

@@ -26,7 +26,9 @@ from hydra.core.utils import (
 from omegaconf import OmegaConf, open_dict, read_write
 
 from .._credentials import secret_name
+from .._errors import InvalidError
 from .._function import _random
+from .._function._intent import Intent
 from .._map._run import run_each
 from .._program import Program
 from . import project, resolvers, task
@@ -61,6 +63,7 @@ class Sweep:
             resolvers.record(config, self._node_resolvers, variables) for config in configs
         ]
         for recording in recordings:
+            self._check_credentials(recording)
             self._report(recording)
         runs = _plan_runs(configs, recordings)
         targets = {target for recording in recordings for target in recording.targets}
@@ -107,15 +110,18 @@ class Sweep:
         paths = task.ImportPaths(project.import_paths(self._code) if self._code else [])
         return functools.partial(task.execute, paths, application)
 
+    def _check_credentials(self, recording: Recording) -> None:
+        for name, *_ in Intent(self._fields).environment(recording.credentials)[1]:
+            secret, job = secret_name(name), "+hydra.launcher.job"
+            raise InvalidError(
+                f"cannot send {name} to the runs: it looks like a credential",
+                f"run `yard secret set {secret}`, and add '{job}.secrets.{name}={{secret:{secret},"
+                f"as:env}}'; if the runs do not need it, add '{job}.may_differ=[{name}]'",
+            )
+
     def _report(self, recording: Recording) -> None:
         """Prints each message once per sweep."""
         messages = [
-            f"warning: the runs do not get {name}, because it looks like a credential\n"
-            f"  fix: run `yard secret set {secret_name(name)}`, and add "
-            f"'+hydra.launcher.job.secrets.{name}={{secret:{secret_name(name)},as:env}}'"
-            for name in sorted(recording.credentials)
-        ]
-        messages += [
             f"note: ${{{name}:...}} is resolved on this machine; to resolve it on the nodes, "
             f"add 'hydra.launcher.node_resolvers=[{name}]'"
             for name, _ in recording.resolved

@@ -14,7 +14,7 @@ from .._function._environment import bundle_job
 from .._function._loader import NEWER_CODE_MARKER
 from .._job import Job, related_job_ids
 from .._program import Program
-from .._retry import finished_info, warn_of_unused_function
+from .._retry import finished_info, unused_function_error
 from ._job import MAP_LABEL
 from ._plan import RETRY_LABEL, check_fields, format_tasks
 from ._results import Results
@@ -37,13 +37,14 @@ def retry(program: Program, info: dict[str, Any], function: Any, fields: dict[st
     tasks = {index // results.plan.batch for index, flag in enumerate(finished) if not flag}
     if not tasks:
         if function is not None:
-            warn_of_unused_function(newest)
+            raise unused_function_error(newest)
         return newest.id
     with tempfile.TemporaryDirectory(prefix="yard-map-") as directory:
         code, attached = _download_code(program, newest, Path(directory))
         (attached / FINISHED_FILE).write_bytes(finished)
         if function is not None:
-            replace_objects(attached / "map.zip", {"function": function})
+            objects = {"function": function}
+            fields = replace_objects(attached / "map.zip", objects, final["spec"], fields)
             (attached / NEWER_CODE_MARKER).unlink(missing_ok=True)
         elif "code" in fields:
             (attached / NEWER_CODE_MARKER).touch()
@@ -51,9 +52,6 @@ def retry(program: Program, info: dict[str, Any], function: Any, fields: dict[st
         spec["labels"].update(results.plan.labels(), **{RETRY_LABEL: "true"})
         if fields.keys() & {"python", "image"}:
             spec, _ = bundle_job(attached / "map.zip", spec)
-        elif function is not None:
-            # For the warnings about environment variables.
-            bundle_job(attached / "map.zip", spec)
         options = [f"--attach={path}" for path in attached.iterdir()]
         checkpoint = spec.get("checkpoint")
         if isinstance(checkpoint, dict) and "dir" not in checkpoint:

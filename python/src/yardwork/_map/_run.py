@@ -186,7 +186,7 @@ def _submit(
     with tempfile.TemporaryDirectory(prefix="yard-map-") as directory:
         bundle = Path(directory, "map.zip")
         imports = ["_map._worker_changes", "_map._worker_checkpoints"]
-        _bundle.write(bundle, "_map._worker", objects, labels=labels, imports=imports)
+        _bundle.write(bundle, "_map._worker", objects, fields, labels=labels, imports=imports)
         fields, options = bundle_job(bundle, fields)
         try:
             return submit(program, fields, *options)

@@ -59,7 +59,7 @@ def _checksums(values: dict[str, Any]) -> dict[str, int]:
 
 
 class _DataPickler(pickle.Pickler):
-    """Has only the ids of code, and of random generators, which have a warning of their own."""
+    """Has only the ids of code, and of random generators, which are checked at submission."""
 
     def reducer_override(self, value: Any) -> Any:
         is_code = issubclass(type(value), (FunctionType, ModuleType, type))

@@ -16,6 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from .._errors import Error, InvalidError
+from .._function._intent import Intent
 from .._program import Program
 from . import _csv, _pieces, _tables
 from ._rows import (
@@ -68,11 +69,19 @@ class Selection:
 
 
 def read(
-    program: Program, items: Any, selection: Selection, file: Path, batch_size: Callable[[int], int]
+    program: Program,
+    items: Any,
+    selection: Selection,
+    file: Path,
+    batch_size: Callable[[int], int],
+    intent: Intent,
 ) -> Upload:
     """Large items go to `file`. `batch_size` returns the size for a number of items."""
     upload = Upload(
-        file, selection.column is not None, "frames" if selection.as_frames else "values"
+        file,
+        selection.column is not None,
+        "frames" if selection.as_frames else "values",
+        intent=intent,
     )
     if isinstance(items, (str, os.PathLike)):
         with as_invalid(os.fspath(items), selection):

@@ -6,9 +6,8 @@ from pathlib import Path
 from typing import Any
 
 from .._errors import InvalidError
-from .._function._correct import replace_objects
 from .._job import Job, related_job_ids
-from .._retry import finished_info, retry_bundle, warn_of_unused_function
+from .._retry import finished_info, retry_bundle, unused_function_error
 from ._job import SCORE_ID_LABEL
 from ._run import _batch_settings, _check, _check_fields
 
@@ -27,12 +26,12 @@ def retry_score(job: Job, function: Any, fields: dict[str, Any]) -> int:
         return newest.id
     if info["state"] == "Succeeded" and not info["batch"]["failed"]:
         if function is not None:
-            warn_of_unused_function(newest)
+            raise unused_function_error(newest)
         return newest.id
 
-    def correct(bundle: Path) -> None:
+    def correct(_: Path) -> dict[str, object]:
         _check(function, {"resources": info["spec"].get("resources"), **fields})
-        replace_objects(bundle, {"function": function})
+        return {"function": function}
 
     fields = {**fields, "batch": batch}
     return retry_bundle(newest, "score.zip", fields, None if function is None else correct)

@@ -16,6 +16,7 @@ from .._cluster import submit
 from .._errors import InvalidError
 from .._function import _bundle
 from .._function._environment import bundle_job, job_name
+from .._function._intent import Intent
 from .._program import Program
 from . import _items, _remote
 from ._items import Selection
@@ -73,16 +74,15 @@ def run_score(
         return size
 
     with tempfile.TemporaryDirectory(prefix="yard-score-") as name:
-        directory = Path(name)
-        bundle = directory / "score.zip"
+        bundle, file = Path(name, "score.zip"), Path(name, ITEMS_FILE)
         if path is not None and (not upload or re.match(r"\$\{?YARD_", path)):
-            known = _remote.survey(program, path, selection, fields, directory / ITEMS_FILE)
+            known = _remote.survey(program, path, selection, fields, file)
         else:
-            known = _items.read(program, items, selection, directory / ITEMS_FILE, batch_size)
+            known = _items.read(program, items, selection, file, batch_size, Intent(fields))
         if known is None:
             settings = {"size": BATCH_DEFAULT_REMOTE, "workers": WORKERS_DEFAULT, **settings}
             remote = {"kind": "remote", "column": selection.column, "batch": int(settings["size"])}
-            _write_bundle(bundle, function, remote, {}, {})
+            _write_bundle(bundle, function, remote, {}, {}, fields)
             labels, files = {SCORE_LABEL: "remote"}, []
         elif not known.count:
             return Scores([], known.index)
@@ -90,7 +90,7 @@ def run_score(
             size = batch_size(known.count)
             worker_count = min(WORKERS_DEFAULT, math.ceil(known.count / size))
             settings = {"workers": worker_count, **settings, "size": size}
-            files = _write_upload(bundle, function, known, selection.column, size)
+            files = _write_upload(bundle, function, known, selection.column, size, fields)
             path = f"$YARD_CODE_DIR/.yard-attached/{files[0].name}"
             labels = {SCORE_LABEL: "uploaded", **({ROWS_LABEL: "true"} if known.has_rows else {})}
         del known
@@ -161,14 +161,19 @@ def _submit(program: Program, bundle: Path, files: list[Path], fields: dict[str,
 
 
 def _write_upload(
-    bundle: Path, function: object, upload: Upload, column: Any, batch_size: int
+    bundle: Path,
+    function: object,
+    upload: Upload,
+    column: Any,
+    batch_size: int,
+    fields: dict[str, Any],
 ) -> list[Path]:
     """Returns the files to attach besides the bundle, first the manifest."""
     settings = {**upload.settings(), "column": column, "batch": min(batch_size, upload.count)}
     pieces = {f"items-{number}": piece for number, piece in enumerate(upload.bundled)}
     bounds = zip(pieces, upload.starts, upload.starts[1:], strict=False)
     labels = {name: f"items[{start}:{stop}]" for name, start, stop in bounds}
-    _write_bundle(bundle, function, settings, pieces, labels)
+    _write_bundle(bundle, function, settings, pieces, labels, fields)
     manifest = bundle.with_suffix(".jsonl")
     files = [manifest, *([upload.file] if upload.offsets else [])]
     upload.write_manifest(manifest, sum(file.stat().st_size for file in [bundle, *files[1:]]))
@@ -182,6 +187,7 @@ def _write_bundle(
     settings: dict[str, Any],
     pieces: dict[str, Any],
     labels: dict[str, str],
+    fields: dict[str, Any],
 ) -> None:
     objects = {"settings": settings, "function": function, **pieces}
-    _bundle.write(path, "_score._worker", objects, labels=labels, imports=_WORKER_IMPORTS)
+    _bundle.write(path, "_score._worker", objects, fields, labels=labels, imports=_WORKER_IMPORTS)

@@ -49,7 +49,8 @@ def side_job(
     fields["resources"] = {name: value for name, value in resources.items() if name != "gpus"}
     with tempfile.TemporaryDirectory(prefix="yard-score-") as directory:
         bundle = Path(directory, f"{worker}.zip")
-        _bundle.write(bundle, f"_score._{worker}", {"settings": settings}, imports=WORKER_IMPORTS)
+        objects = {"settings": settings}
+        _bundle.write(bundle, f"_score._{worker}", objects, fields, imports=WORKER_IMPORTS)
         fields, attached = bundle_job(bundle, {**fields, "name": f"score-{worker}", **own_fields})
         job = submit(program, fields, *attached, *options)
     print(f"submitted job {job} to {purpose}", file=sys.stderr)

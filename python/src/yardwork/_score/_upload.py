@@ -8,7 +8,6 @@ from __future__ import annotations
 import base64
 import json
 import pickle
-import sys
 import zlib
 from collections.abc import Iterable
 from dataclasses import dataclass, field
@@ -17,6 +16,7 @@ from typing import Any, Literal
 
 from .._errors import InvalidError
 from .._function import _bundle
+from .._function._intent import Intent
 from . import _pieces
 from ._rows import is_frame, is_instance
 from ._values import preview
@@ -67,6 +67,7 @@ class Upload:
     # The settings with which the workers find a table on the nodes.
     remote: dict[str, Any] = field(default_factory=dict)
     previews: list[Any] = field(default_factory=list)
+    intent: Intent = field(default_factory=lambda: Intent({}))
 
     @property
     def count(self) -> int:
@@ -79,16 +80,13 @@ class Upload:
     def write(self, pieces: Iterable[Any]) -> None:
         """Replaces the items. Only one piece at a time is in memory."""
         self.starts, self.offsets, self.previews = [0], [0], []
-        warnings: dict[str, None] = {}
         with self.file.open("wb") as file:
             for piece in pieces:
                 self._note(piece)
                 file.write(data := _pieces.dumps(piece))
-                warnings.update(dict.fromkeys(_bundle._secret_warnings({"items": data}, {})))
+                self.intent.check_upload(data, "the items")
                 self.offsets.append(file.tell())
                 check_size(file.tell())
-        for warning in warnings:
-            print(warning, file=sys.stderr)
 
     def settings(self) -> dict[str, Any]:
         """Those that `_sources.Source` reads."""

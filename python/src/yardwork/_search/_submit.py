@@ -44,7 +44,7 @@ def submit_function(
     }
     with tempfile.TemporaryDirectory(prefix="yard-search-") as directory:
         bundle = Path(directory, _BUNDLE)
-        _bundle.write(bundle, "_search._trial", objects, imports=["runtime"])
+        _bundle.write(bundle, "_search._trial", objects, fields, imports=["runtime"])
         space, file = _choices.save(choices, Path(directory))
         labels = {**(fields.get("labels") or {}), _choices.SPACE_LABEL: space}
         fields = {"name": job_name(function, "search"), **fields, "labels": labels}
@@ -69,10 +69,10 @@ def retry_search(job: Job, function: Any, fields: dict[str, Any]) -> int:
         return retry(job, fields if function is None else {**fields, "command": function})
     _check_fields({*settings, *fields})
 
-    def correct(bundle: Path) -> None:
+    def correct(bundle: Path) -> dict[str, object]:
         old = _correct.read_settings(bundle)
         new = {**old, "unpack": _takes_keywords(function, old["names"])}
-        _correct.replace_objects(bundle, {"settings": new, "function": function})
+        return {"settings": new, "function": function}
 
     return retry_bundle(job, _BUNDLE, fields, None if function is None else correct)
 
