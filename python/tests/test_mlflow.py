@@ -240,10 +240,20 @@ def test_a_relative_store_is_that_of_the_caller(mlflow, launch, monkeypatch, uri
     assert launch("yard", experiment_name="test")[0].data.metrics == {"y": 2}
 
 
-def test_a_node_reports_a_store_that_it_does_not_share(mlflow, capfd):
+def test_a_job_fails_on_a_node_that_does_not_share_the_store(mlflow, capfd):
     project("true")
-    mlflow.run("project", backend="yard", backend_config=hide("artifacts"))
+    with pytest.raises(mlflow.exceptions.ExecutionException, match="failed"):
+        mlflow.run("project", backend="yard", backend_config=hide("artifacts"))
     assert "the job cannot write to the run's artifacts" in capfd.readouterr().err
+
+
+def test_settings_that_the_job_would_lack_are_refused(mlflow, monkeypatch):
+    write({"project/MLproject": "docker_env: {image: a}\nentry_points: {main: {command: 'true'}}"})
+    with pytest.raises(mlflow.exceptions.ExecutionException, match="cannot apply --docker-args"):
+        mlflow.run("project", backend="yard", docker_args={"gpus": "all"}, synchronous=False)
+    monkeypatch.setenv("MLFLOW_TRACKING_TOKEN", "hunter2")
+    with pytest.raises(mlflow.exceptions.ExecutionException, match="MLFLOW_TRACKING_TOKEN"):
+        mlflow.run("project", backend="yard", synchronous=False)
 
 
 def test_a_password_reaches_the_job_only_as_a_secret(mlflow, launch, monkeypatch, run, until):
@@ -269,6 +279,7 @@ def test_a_password_reaches_the_job_only_as_a_secret(mlflow, launch, monkeypatch
             assert "hunter2" not in str(refusal.value)
             assert mlflow.search_runs(output_format="list") == []
             yard.secrets.set("mlflow-tracking-uri", uri)
+            monkeypatch.delenv("MLFLOW_TRACKING_TOKEN")
             suggestion = json.loads(str(refusal.value).split("'")[-2])
             assert launch("yard", config=suggestion)[0].data.metrics == {"y": 2}
             assert "hunter2" not in run("yard show mlflow -o json")

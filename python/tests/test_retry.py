@@ -5,6 +5,7 @@ import re
 import sys
 import zipfile
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import yardwork as yard
@@ -137,6 +138,12 @@ def test_a_second_retry_of_a_search_keeps_the_results_of_the_first(has_function)
     search.retry(env={"LIMIT": "2"}).wait()
     rows = search.retry(env={"LIMIT": "3"}).wait().results()
     assert [(row["x"], row["value"]) for row in rows] == [(3, 3), (2, 2), (1, 1)]
+
+
+def test_a_retry_that_needs_several_jobs_does_not_return_only_one():
+    program = SimpleNamespace(lines=lambda *_, **__: ["8", "9"])
+    with pytest.raises(yard.Error, match=r"jobs \[8, 9\]"):
+        yard.Job(program, 7).retry()
 
 
 def test_a_function_is_not_packed_for_another_version_of_the_sdk():

@@ -137,12 +137,10 @@ def test_failed_items_are_marked_and_a_retry_scores_only_those(tmp_path, capsys)
 
 
 def test_a_script_gets_the_warnings_of_its_workers_with_plain_results(run):
-    Path("lines.txt").write_text("a")
-    Path("main.py").write_text("""import random, yardwork
-generator = random.Random(1)
-draw = lambda items: [generator.random() for _ in items]
-yardwork.score(draw, "lines.txt", code=".", upload=False, workers=1)""")
-    assert "the same random numbers" in run("python main.py")
+    Path("lines.txt").write_text("a\nb")
+    Path("main.py").write_text("""import yardwork
+yardwork.score(lambda items: items[:1], "lines.txt", code=".", upload=False, workers=1)""")
+    assert "another number of results" in run("python main.py")
 
 
 def test_a_model_that_cannot_be_loaded_fails_the_job():
@@ -191,7 +189,7 @@ def test_a_dataframe_keeps_its_index_in_any_process(monkeypatch):
     pd.testing.assert_frame_equal(yard.job("last").result().to_pandas(), frame)
 
 
-def test_the_files_of_a_directory_are_uploaded(capsys, tmp_path):
+def test_the_files_of_a_directory_are_uploaded(tmp_path):
     for name in ["pets/dog/1.jpg", "pets/cat/é 2.jpg", "pets/.DS_Store"]:
         Path(name).parent.mkdir(parents=True, exist_ok=True)
         Path(name).write_text(name)
@@ -203,8 +201,20 @@ def test_the_files_of_a_directory_are_uploaded(capsys, tmp_path):
     scores = score(load, "pets", batch=2)
     assert scores == [("cat", "pets/cat/é 2.jpg"), ("dog", "pets/dog/1.jpg")]
     assert scores.paths == list(scores.to_pandas().index) == ["pets/cat/é 2.jpg", "pets/dog/1.jpg"]
-    assert "skipped 1 hidden" in capsys.readouterr().err
     assert read("pets/**/1.*").index == ["pets/dog/1.jpg"]
+
+
+def test_a_directory_includes_linked_directories_and_a_broken_link_is_refused():
+    for name in ["pets/1.jpg", "more/2.jpg"]:
+        Path(name).parent.mkdir()
+        Path(name).touch()
+    Path("pets/more").symlink_to("../more")
+    Path("more/cycle").symlink_to("../pets")
+    assert read("pets").index == ["pets/1.jpg", "pets/more/2.jpg"]
+    Path("pets/3.jpg").symlink_to("missing")
+    for path in ["pets", "pets/*.jpg"]:
+        with pytest.raises(yard.InvalidError, match="3.jpg"):
+            read(path)
 
 
 def test_the_nodes_read_a_path_that_is_not_uploaded(shared_directory):

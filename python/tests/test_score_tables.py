@@ -14,6 +14,7 @@ import pytest
 import yardwork as yard
 from local_score import read
 from yardwork._function import _bundle
+from yardwork._function._intent import Intent
 from yardwork._score import _csv, _run, _tables
 
 # The type of most columns shows only in the last rows.
@@ -112,7 +113,7 @@ def test_shards_and_compressed_files_give_rows_and_single_columns(upload, small_
     assert items("a.tsv.gz", "text") == ['"Best" film', "a\tb"]
 
 
-def test_a_damaged_table_is_refused_and_a_skipped_row_gives_a_warning(capsys):
+def test_a_damaged_table_or_one_with_an_empty_row_is_refused():
     whole = gzip.compress(b"a,b\n" + b"1,2\n" * 1000)
     texts = [b"a,b\n1,2,3\n", b'a,b\n1,"2\n', b"a,b\n\xff,2\n", b"a,b\n1,2\n3,4,5\n"]
     for content in [whole[:-10], b"a,b\n1,2\n", *map(gzip.compress, texts)]:
@@ -122,15 +123,15 @@ def test_a_damaged_table_is_refused_and_a_skipped_row_gives_a_warning(capsys):
                 read("a.csv.gz", columns=columns)
     Path("a.csv.gz").write_bytes(gzip.compress(b"text\ngood\n\nbad\n"))
     for columns in [None, True]:
-        assert len(read("a.csv.gz", columns=columns).values) == 2
-        assert "first in line 3," in capsys.readouterr().err
+        with pytest.raises(yard.InvalidError, match="line 3 has no value"):
+            read("a.csv.gz", columns=columns)
 
 
-def test_a_secret_in_a_table_gives_a_warning(monkeypatch, capsys):
+def test_a_secret_in_a_table_is_refused(monkeypatch):
     monkeypatch.setenv("HF_TOKEN", secret := "hf_" + "a1B2c3" * 6)
     Path("a.csv").write_text(f"text\n{secret}\n")
-    read("a.csv")
-    assert "HF_TOKEN is uploaded with the items" in capsys.readouterr().err
+    with pytest.raises(yard.InvalidError, match="the items: .* the value of HF_TOKEN"):
+        yard.score(len, "a.csv")
 
 
 def test_a_large_table_is_refused_while_it_is_read(monkeypatch):
@@ -153,7 +154,7 @@ def test_the_caller_holds_no_copy_of_a_table(columns):
     tracemalloc.start()
     try:
         selection = local_score._items.Selection.of(None, columns)
-        local_score._items.read(None, frame, selection, Path("items"), lambda _: 100)
+        local_score._items.read(None, frame, selection, Path("items"), lambda _: 100, Intent({}))
         peak_bytes = tracemalloc.get_traced_memory()[1]
     finally:
         tracemalloc.stop()

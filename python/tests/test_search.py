@@ -4,6 +4,7 @@ import math
 
 import pytest
 import yardwork as yard
+from yardwork._search import _choices
 
 
 def space_of(params):
@@ -94,7 +95,7 @@ def test_a_sweep_keeps_the_types_of_its_parameters():
     assert repr([row["x"] for row in job.results()]) == repr(values)
 
 
-def test_python_spellings_of_a_space_equal_those_of_a_job_file(capsys):
+def test_python_spellings_of_a_space_equal_those_of_a_job_file():
     pairs = [
         (range(16, 129, 16), "16..128 by 16"),
         (range(1, 10**6), "1..999999"),
@@ -103,12 +104,22 @@ def test_python_spellings_of_a_space_equal_those_of_a_job_file(capsys):
         ((1e-5, 0.1, "log-uniform"), "log 1e-5..0.1"),
         ({"min": 1e-5, "max": 0.1, "log": True}, "log 1e-5..0.1"),
         ({"values": range(3)}, [0, 1, 2]),
-        ((0.1, 0.5), [0.1, 0.5]),
+        ((0.1, 0.5, 0.9), [0.1, 0.5, 0.9]),
         (7, [7]),
     ]
     python, file = ({f"p{at}": pair[side] for at, pair in enumerate(pairs)} for side in [0, 1])
     assert space_of(python) == space_of(file)
-    assert "write '0.1..0.5' for a range" in capsys.readouterr().err
+    with pytest.raises(yard.InvalidError, match="write '0.1..0.5' for a range"):
+        space_of({"lr": (0.1, 0.5)})
+
+
+def test_parameters_whose_objects_are_unavailable_are_not_returned_as_text(monkeypatch):
+    monkeypatch.setattr(_choices, "_BYTES_MAX", 0)
+    search = yard.search(lambda kind: 1, {"kind": [fractions.Fraction]}, goal="min").wait()
+    _choices._remembered.clear()
+    assert search.best.value == 1 and "Fraction" in repr(search.best)
+    with pytest.raises(yard.Error, match="cannot load the choices"):
+        _ = search.best.params
 
 
 @pytest.mark.slow

@@ -10,6 +10,7 @@ import re
 import sys
 import time
 from collections.abc import Generator
+from functools import cached_property
 from typing import TYPE_CHECKING, Any, TypeVar
 
 from ._errors import Error, JobFailedError, NotFoundError
@@ -195,13 +196,20 @@ class Job(Task):
 class Trial(Task):
     """A trial of a search, with its `params` and the `value` of its metric."""
 
-    def __init__(self, program: Program, row: dict[str, Any]) -> None:
-        super().__init__(program, f"{row['job']}[{row['task']}]")
-        self.params = _parameters(row)
+    def __init__(self, search: Job, info: dict[str, Any], row: dict[str, Any]) -> None:
+        super().__init__(search._program, f"{row['job']}[{row['task']}]")
+        self._search, self._info, self._stored = search, info, _parameters(row)
         self.value = float(row["value"])
 
+    @cached_property
+    def params(self) -> dict[str, Any]:
+        """Raises `Error` if they include objects that this process cannot load."""
+        from ._search._choices import restore
+
+        return restore(self._search, self._info, self._stored)
+
     def __repr__(self) -> str:
-        return f"<Trial {self}: {self.value:.4g} with {self.params}>"
+        return f"<Trial {self}: {self.value:.4g} with {self._stored}>"
 
 
 class Search(Job):
@@ -210,13 +218,9 @@ class Search(Job):
     @property
     def best(self) -> Trial:
         """The best trial that has succeeded so far."""
-        from ._search._choices import restore
-
         info = self.info()
         if best := info["search"]["best"]:
-            trial = Trial(self._program, best)
-            trial.params = restore(self, info, trial.params)
-            return trial
+            return Trial(self, info, best)
         raise NotFoundError(f"search {self} has no best trial", "call wait() first, or see why()")
 
     def retry(self, function: Any = None, **fields: Any) -> Search:

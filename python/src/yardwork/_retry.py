@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import json
-import sys
 import tempfile
 from collections.abc import Callable, Iterator, Mapping
 from pathlib import Path
 from typing import Any
 
 from ._cluster import _RESOURCES, _plain
-from ._errors import InvalidError
+from ._errors import Error, InvalidError
 from ._function._correct import replace_objects
 from ._function._environment import bundle_job
 from ._job import _FINISHED, Job
@@ -30,8 +29,9 @@ def retry(job: Job, fields: Mapping[str, Any], *options: str) -> int:
     lines = job._program.lines("--output=name", *words, stdin=settings, levels=("info", "warning"))
     ids = [int(line) for line in lines]
     if len(ids) > 1:
-        print(f"warning: the retry needs the jobs {ids}; this is the last one", file=sys.stderr)
-    return ids[-1]
+        message = f"cannot return one job: the retry of job {job} was submitted as the jobs {ids}"
+        raise Error(message, f"continue with [yard.job(id) for id in {ids}]")
+    return ids[0]
 
 
 def retry_bundle(

@@ -5,7 +5,6 @@ from __future__ import annotations
 import os
 import re
 import shutil
-import sys
 from pathlib import Path
 from typing import Any
 
@@ -86,7 +85,7 @@ def _add_docker(draft: Draft, docker_env: dict[str, Any], backend_config: dict[s
         (utils.PROJECT_DOCKER_AUTH, "docker_auth", "image.login"),
     ]:
         if backend_config.get(setting):
-            print(f"warning: {name} has no effect; set {fix} in --backend-config", file=sys.stderr)
+            raise ExecutionException(f"cannot apply {name}; set {fix} in --backend-config instead")
 
 
 def _volume_path(volume: str) -> str:

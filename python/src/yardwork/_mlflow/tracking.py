@@ -35,7 +35,10 @@ def add_tracking_store(draft: Draft, uri: str) -> None:
         if not is_credential(name, value):
             draft.set_variable(name, value)
         elif name in _LOGIN_VARIABLES or name.endswith("_URI"):
-            print(f"warning: the job does not get {name}\n{_secret_fix(name)}", file=sys.stderr)
+            raise ExecutionException(
+                f"cannot pass {name} to the job: it is a credential\n{_secret_fix(name)}; "
+                "if the job does not need it, unset it"
+            )
 
 
 def add_run(draft: Draft, run_info: Any) -> None:
@@ -48,7 +51,7 @@ def add_run(draft: Draft, run_info: Any) -> None:
             os.makedirs(directory, exist_ok=True)
         except OSError:
             return
-        _warn_unless_shared(draft, directory, "the run's artifacts")
+        _require_shared(draft, directory, "the run's artifacts")
         # Models are stored next to the runs of an experiment.
         draft.shared_paths.append(os.path.dirname(os.path.dirname(directory)))
 
@@ -82,20 +85,21 @@ def _check_reachable(draft: Draft, uri: str) -> None:
     address = urlsplit(uri)
     if uri.startswith(_SQLITE_PREFIX):
         file = unquote(uri.removeprefix(_SQLITE_PREFIX).partition("?")[0])
-        _warn_unless_shared(draft, file, "the tracking store")
+        _require_shared(draft, file, "the tracking store")
         # SQLite creates its journal next to the database.
         draft.shared_paths.append(os.path.dirname(file))
     elif address.scheme in ("", "file") and uri != "databricks":
         directory = local_file_uri_to_path(uri)
-        _warn_unless_shared(draft, directory, "the tracking store")
+        _require_shared(draft, directory, "the tracking store")
         draft.shared_paths.append(directory)
     elif address.hostname in ("localhost", "127.0.0.1", "::1", "0.0.0.0"):
         print(f"warning: only a node on this machine can log to {uri}", file=sys.stderr)
 
 
-def _warn_unless_shared(draft: Draft, path: str, purpose: str) -> None:
+def _require_shared(draft: Draft, path: str, purpose: str) -> None:
     message = (
-        f"warning: this node does not share {path}, so the job cannot write to {purpose}; "
+        f"yard: this node does not share {path}, so the job cannot write to {purpose}; "
         "use shared storage, or set MLFLOW_TRACKING_URI to a tracking server"
     )
-    draft.preamble.append(f"[ -e {shlex.quote(path)} ] || echo {shlex.quote(message)} >&2")
+    failure = f"echo {shlex.quote(message)} >&2; exit 1"
+    draft.preamble.append(f"[ -e {shlex.quote(path)} ] || {{ {failure}; }}")

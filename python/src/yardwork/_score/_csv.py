@@ -7,7 +7,7 @@ import csv
 import importlib
 import io
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from typing import IO, Any
 
 from ._rows import choose_columns
@@ -29,11 +29,9 @@ def is_compressed(path: str) -> bool:
     return is_csv(path) and path.lower().rpartition(".")[2] in _COMPRESSIONS
 
 
-def text_pieces(
-    path: str, wanted: list[Any] | None, warn: Callable[[str], None]
-) -> Iterator[dict[str, list[str]]]:
+def text_pieces(path: str, wanted: list[Any] | None) -> Iterator[dict[str, list[str]]]:
     """Columns of strings, as `yard items` reads a file that is not compressed."""
-    records = _filled_records(path, warn, strict=True)
+    records = _filled_records(path, strict=True)
     _, header = next(records, (0, []))
     names = [name.strip() or f"Unnamed: {number}" for number, name in enumerate(header)]
     places = {name: names.index(name) for name in choose_columns(wanted, names)}
@@ -52,9 +50,7 @@ def text_pieces(
         yield piece
 
 
-def frame_pieces(
-    path: str, wanted: list[Any] | None, dtypes: dict[str, str], warn: Callable[[str], None]
-) -> Iterator[Any]:
+def frame_pieces(path: str, wanted: list[Any] | None, dtypes: dict[str, str]) -> Iterator[Any]:
     """DataFrames from `pandas.read_csv`. `dtypes` are from `common_dtype`."""
     pandas = importlib.import_module("pandas")
     file, separator, _ = _open(path)
@@ -63,7 +59,7 @@ def frame_pieces(
     chosen = choose_columns(wanted, names)
     if len(names) == 1:
         # pandas skips an empty cell of such a table without a warning.
-        for _ in _filled_records(path, warn, strict=False):
+        for _ in _filled_records(path, strict=False):
             pass
     # A column of Booleans with gaps has no type that `read_csv` takes.
     objects = {name: dtype for name, dtype in dtypes.items() if dtype == "object"}
@@ -98,17 +94,15 @@ def common_dtype(kinds: set[str]) -> str:
     return "object" if kinds <= {"b", "b?", "empty"} else "str"
 
 
-def _filled_records(
-    path: str, warn: Callable[[str], None], *, strict: bool
-) -> Iterator[tuple[int, list[str]]]:
+def _filled_records(path: str, *, strict: bool) -> Iterator[tuple[int, list[str]]]:
     """The header and the rows that have a value, each with the number of its last line."""
     width, skipped_line = 0, 0
     for line, record, text in _records(path, strict):
         if '"' in text or any(map(str.strip, record)):
             if skipped_line:
-                warn(
-                    f"{path}: rows without any value are skipped, first in line {skipped_line}, so "
-                    "the results do not line up with the file's rows"
+                raise ValueError(
+                    f"line {skipped_line} has no value, so the results would not line up with the "
+                    "file's rows; delete it, or pass a DataFrame"
                 )
             width = width or len(record)
             yield line, record

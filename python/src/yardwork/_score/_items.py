@@ -119,11 +119,6 @@ def as_invalid(name: str, selection: Selection) -> Iterator[None]:
         raise InvalidError(f"cannot read {name}: {error}", field="items") from error
 
 
-def print_warnings(warnings: list[str]) -> None:
-    for warning in warnings:
-        print(f"warning: {warning}", file=sys.stderr)
-
-
 def _read_values(items: Any, selection: Selection) -> Any:
     kind = type(items).__name__
     if not is_ordered(items):
@@ -223,7 +218,6 @@ def _read_table(table: _tables.Table, upload: Upload) -> None:
         upload.write(table.scan(needs_values=True))
     upload.facts, upload.index = table.facts, table.index
     upload.has_rows = not (table.as_frames or upload.has_column)
-    print_warnings(table.warnings)
     if arrow := sys.modules.get("pyarrow"):
         arrow.default_memory_pool().release_unused()
 
@@ -247,34 +241,27 @@ def _next_lines(lines: Iterator[str]) -> Iterator[str]:
 def _list_files(path: str) -> list[str]:
     """The files below a directory, or those that match a pattern, sorted."""
     if os.path.isdir(path):
-        paths, skipped = _walk(path)
-        if skipped:
-            print(
-                f"warning: items: skipped {len(skipped)} hidden entries, special files or symlinks "
-                f"to directories, such as {skipped[0]}",
-                file=sys.stderr,
-            )
+        paths = list(_walk(path, ()))
     else:
-        paths = list(filter(os.path.isfile, glob.glob(path, recursive=True)))
+        paths = list(filter(_is_item, glob.glob(path, recursive=True)))
     if not paths:
         raise _no_file_error(path)
     return sorted(set(paths), key=lambda file: file.split("/"))
 
 
-def _walk(directory: str) -> tuple[list[str], list[str]]:
-    """The files below a directory, and the entries that batch scoring skips."""
-    paths, skipped = [], []
-    for entry in list(os.scandir(directory)):
-        is_hidden = entry.name.startswith(".")
-        if entry.is_file() and not is_hidden:
-            paths.append(entry.path)
-        elif entry.is_dir(follow_symlinks=False) and not is_hidden:
-            inner_paths, inner_skipped = _walk(entry.path)
-            paths += inner_paths
-            skipped += inner_skipped
-        else:
-            skipped.append(entry.path)
-    return paths, skipped
+def _walk(directory: str, parents: tuple[str, ...]) -> Iterator[str]:
+    """The files below a directory that are not hidden. `parents` stops a cycle of symlinks."""
+    if (real := os.path.realpath(directory)) not in parents:
+        for entry in [it for it in os.scandir(directory) if not it.name.startswith(".")]:
+            if entry.is_dir():
+                yield from _walk(entry.path, (*parents, real))
+            elif _is_item(entry.path):
+                yield entry.path
+
+
+def _is_item(path: str) -> bool:
+    """A broken symlink is an item that cannot be read, and must not be skipped."""
+    return os.path.isfile(path) or not os.path.exists(path)
 
 
 def _no_file_error(path: str) -> InvalidError:

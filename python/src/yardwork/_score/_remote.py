@@ -10,7 +10,7 @@ from typing import Any
 from .._function import _bundle
 from .._program import Program
 from . import _csv, _tables
-from ._items import Selection, as_invalid, print_warnings
+from ._items import Selection, as_invalid
 from ._side_job import side_job
 from ._survey import OUTPUT
 from ._upload import ITEMS_MAX, Upload, check_count
@@ -42,7 +42,6 @@ def survey(
 
 def _upload_for(file: Path, path: str, selection: Selection, answer: dict[str, Any]) -> Upload:
     check_count(count := sum(answer["counts"]))
-    print_warnings(answer["warnings"])
     return Upload(
         file,
         has_column=selection.column is not None,

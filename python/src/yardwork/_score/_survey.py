@@ -35,5 +35,5 @@ def _survey(path: str, wanted: list[Any] | None, as_frames: bool, rows_max: int)
         for _ in table.scan(needs_values=False):
             if sum(table.counts) > rows_max:
                 break
-    names = ["counts", "facts", "index", "warnings"]
+    names = ["counts", "facts", "index"]
     return {"files": table.files(), **{name: getattr(table, name) for name in names}}

@@ -19,7 +19,6 @@ from ._rows import choose_columns
 PARQUET_SUFFIXES = (".parquet", ".pq", ".parq")
 _PIECE_BYTES = 4 << 20
 _PIECE_ROWS_MAX = 1 << 14
-_WARNINGS_MAX = 5
 
 
 def is_parquet(path: str) -> bool:
@@ -71,7 +70,6 @@ class Table:
         # `range` is the start, step and name of an index that no column holds. `nullable` and
         # `categories` describe Arrow columns by their number, and `dtypes` CSV columns by name.
         self.facts: dict[str, Any] = {"range": (0, 1, None)}
-        self.warnings: list[str] = []
         # A pandas index other than the default one, after `scan`.
         self.index: Any = None
 
@@ -116,17 +114,13 @@ class CsvTable(Table):
         path, dtypes = self.paths[part], self.facts.get("dtypes", {})
         try:
             if self.as_frames:
-                yield from filter(len, _csv.frame_pieces(path, self._wanted, dtypes, self._warn))
+                yield from filter(len, _csv.frame_pieces(path, self._wanted, dtypes))
             else:
-                yield from _csv.text_pieces(path, self._wanted, self._warn)
+                yield from _csv.text_pieces(path, self._wanted)
         except (ImportError, LookupError):
             raise
         except Exception as error:  # Each decompressor has exceptions of its own.
             raise ValueError(f"{os.path.basename(path)}: {str(error).strip()}") from error
-
-    def _warn(self, text: str) -> None:
-        if text not in self.warnings and len(self.warnings) < _WARNINGS_MAX:
-            self.warnings.append(text)
 
 
 class ArrowTable(Table):

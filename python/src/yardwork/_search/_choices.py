@@ -8,7 +8,6 @@ from __future__ import annotations
 import json
 import pickle
 import secrets
-import sys
 import tempfile
 from pathlib import Path
 from typing import Any
@@ -46,19 +45,15 @@ def save(choices: Choices, directory: Path) -> tuple[str, Path]:
 
 
 def restore(job: Job, info: dict[str, Any], params: dict[str, Any]) -> dict[str, Any]:
-    """Warns, and returns `params`, if the choices are not available."""
+    """Raises `Error` if the choices are not available."""
     space = (info["spec"] or {}).get("labels", {}).get(SPACE_LABEL)
     if space is None:
         return params
     try:
         choices = _remembered.get(space) or _download(job, space, params)
-    except Exception as error:  # noqa: BLE001
-        print(
-            f"warning: the parameters of search {job} are sorted by name, and objects appear as "
-            f"text: cannot load its choices: {type(error).__name__}: {error}",
-            file=sys.stderr,
-        )
-        return params
+    except Exception as error:
+        message = f"cannot load the choices of search {job}: {type(error).__name__}: {error}"
+        raise Error(message, "use results(), which has each object as text") from error
     return {
         name: choices.get(name, {}).get(_key(params[name]), params[name])
         for name in {**choices, **params}

@@ -6,7 +6,6 @@ import json
 import math
 import os
 import re
-import sys
 from collections.abc import Mapping
 from typing import Any
 
@@ -94,11 +93,9 @@ def _tuple(name: str, value: tuple[Any, ...]) -> Any:
         case (int() | float() as low, int() | float() as high) if low < high and (
             bool not in (type(low), type(high))
         ):
-            print(
-                f"warning: {name} has only the two values {low} and {high}\n"
-                f"  fix: write '{low}..{high}' for a range, or {list(value)} for these values",
-                file=sys.stderr,
-            )
+            field = f"search.params.{name}"
+            fix = f"write '{low}..{high}' for a range, or {list(value)} for these two values"
+            raise InvalidError(f"{field}: {value} is ambiguous", fix, field=field)
     return list(value)
 
 
