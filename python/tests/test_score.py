@@ -136,11 +136,14 @@ def test_failed_items_are_marked_and_a_retry_scores_only_those(tmp_path, capsys)
     assert first.retry().id == retry.id
 
 
-def test_a_script_gets_the_warnings_of_its_workers_with_plain_results(run):
-    Path("lines.txt").write_text("a\nb")
-    Path("main.py").write_text("""import yardwork
-yardwork.score(lambda items: items[:1], "lines.txt", code=".", upload=False, workers=1)""")
-    assert "another number of results" in run("python main.py")
+def test_a_script_gets_the_notes_of_its_workers_with_plain_results(run):
+    Path("lines.txt").write_text("a")
+    Path("own.py").write_text(
+        "import os\nPID = f'{os.getpid()} {os.getcwd()}'\nf = lambda _: [PID]"
+    )
+    Path("main.py").write_text("""import own, yardwork
+yardwork.score(own.f, "lines.txt", code=".", upload=False, workers=1)""")
+    assert "on a node, own.PID" in run("python main.py")
 
 
 def test_a_model_that_cannot_be_loaded_fails_the_job():

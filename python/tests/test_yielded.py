@@ -4,8 +4,10 @@ import itertools
 import threading
 
 import numpy as np
+import pytest
 import yardwork as yard
 from local_score import score
+from yardwork._function._yielded import take
 
 
 def reused(target, key):
@@ -50,8 +52,6 @@ def test_score_does_so_for_items_and_for_results():
 
 
 def test_only_the_items_that_change_are_copied():
-    from yardwork._function._yielded import take
-
     class Config(dict):
         pass
 
@@ -60,3 +60,12 @@ def test_only_the_items_that_change_are_copied():
     configs = take(reused(Config(lock=lock, marker=marker), "lr"))
     assert configs == [{"lock": lock, "marker": marker, "lr": lr} for lr in [1, 2, 3]]
     assert {type(config) for config in configs} == {Config}
+
+
+@pytest.mark.slow
+def test_a_tensor_is_copied_without_the_other_rows():
+    import torch
+
+    rows = take(torch.utils.data.TensorDataset(torch.arange(1000.0)))
+    assert rows[7][0] == 7 and rows[7][0].untyped_storage().nbytes() == 4
+    assert [it.item() for it in take(reused(torch.zeros(1), 0))] == [1, 2, 3]
