@@ -139,7 +139,7 @@ def test_failed_items_are_marked_and_a_retry_scores_only_those(tmp_path, capsys)
 def test_a_script_gets_the_notes_of_its_workers_with_plain_results(run):
     Path("lines.txt").write_text("a")
     Path("own.py").write_text(
-        "import os\nPID = f'{os.getpid()} {os.getcwd()}'\nf = lambda _: [PID]"
+        "import os\nPID = f'{os.getpid()} {os.getcwd()}'\nf = lambda x: [PID] * len(x)"
     )
     Path("main.py").write_text("""import own, yardwork
 yardwork.score(own.f, "lines.txt", code=".", upload=False, workers=1)""")
