@@ -99,6 +99,14 @@ impl Sessions {
     pub(crate) fn remove(&self, secret: SessionSecret<'_>) {
         self.0.lock().remove(&secret.hash());
     }
+
+    /// Removes a session, and the tokens that were created with it.
+    pub(crate) fn remove_with_tokens(&self, secret: SessionSecret<'_>) {
+        let mut entries = self.0.lock();
+        if let Some(removed) = entries.remove(&secret.hash()) {
+            entries.retain(|_, entry| !Arc::ptr_eq(&entry.session, &removed.session));
+        }
+    }
 }
 
 /// 256 random bits, safe in a URL.

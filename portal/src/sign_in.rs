@@ -232,11 +232,13 @@ pub(crate) async fn sign_in_with_token(
 
 async fn sign_out(State(app): State<Arc<App>>, headers: HeaderMap) -> Response {
     if let Some(secret) = app.session_cookie(&headers) {
-        app.sessions.remove(secret);
+        app.sessions.remove_with_tokens(secret);
     }
     let lifetime_ms = 0;
     let expired_cookie = app.site.set_cookie_header(SESSION_COOKIE, "", lifetime_ms);
-    ([(SET_COOKIE, expired_cookie)], app.site.redirect("login")).into_response()
+    // The browser's storage has the user's drafts.
+    let clear_drafts = [("clear-site-data", "\"storage\"")];
+    ([(SET_COOKIE, expired_cookie)], clear_drafts, app.site.redirect("login")).into_response()
 }
 
 fn with_cookies(

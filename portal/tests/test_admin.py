@@ -150,13 +150,18 @@ def test_secrets_are_listed_without_their_values(page: Page) -> None:
     yard("secret rm hub --workspace vision")
 
 
-def test_an_api_token_is_shown_once(page: Page, ui: Api) -> None:
+def test_an_api_token_is_shown_once_and_a_sign_out_revokes_it(page: Page, ui: Api) -> None:
     page.goto("token")
     press(page, "Create token")
     token = page.locator("#token-text").inner_text()
     assert Api(ui.url, token)("user") == ui("user")
     headers = {"Authorization": f"Bearer {token}"}
     assert token not in requests.get(f"{ui.url}token", headers=headers, timeout=60).text
+    page.evaluate("localStorage.setItem('draft', 'private')")
+    session = page.url.removesuffix("token")
+    page.evaluate("url => fetch(url, {method: 'POST', redirect: 'manual'})", f"{session}logout")
+    Api(ui.url, token)("user", status=401)
+    assert page.evaluate("localStorage.length") == 0
 
 
 @pytest.mark.slow

@@ -1,7 +1,7 @@
 //! `/token`: creates a bearer token for the REST API, and shows it once.
 //!
-//! **Invariant:** a token has the same expiry time as the session that created it, although signing
-//! out does not revoke it. It is not a certificate, and is not valid at the coordinators. Only
+//! **Invariant:** a token expires with the session that created it, and signing out revokes
+//! it. It is not a certificate, and is not valid at the coordinators. Only
 //! `yard portal token`, with a renewable login, creates a token with a lifetime of its own.
 
 use super::parts::command;
@@ -50,7 +50,7 @@ fn render(viewer: &AuthenticatedUser, form_or_token: Markup) -> Response {
                     ", or when the portal restarts."
                 },
             }
-            " Signing out does not revoke it."
+            " Signing out revokes it."
             " Only your 16 most recently used sign-ins and tokens stay valid."
         }
         (form_or_token)
