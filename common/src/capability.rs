@@ -137,6 +137,10 @@ capabilities! {
     RESTORE_OWN_PART "checkpoint.own" "0.24.0" Always "checkpoint.restore: own",
 }
 
+/// The capability to keep jobs from connecting to each other's loopback servers. A node reports it
+/// only if it lacks it.
+pub const PRIVATE_LOOPBACK: &str = "loopback.private";
+
 /// The major, minor and patch number of a version such as `0.5.0` or `0.5.0-rc1`.
 #[must_use]
 pub fn parse_version(version: &str) -> Option<[u32; 3]> {

@@ -78,6 +78,9 @@ pub enum ExitCause {
     /// sorted by name.
     #[n(21)]
     InputMissing(#[n(0)] u16),
+    /// The ranks succeeded, but some of their writes did not reach the disk or a volume's server.
+    #[n(22)]
+    WritesLost,
 }
 
 /// Why the preparation of an attempt failed. Most variants name the prepare step that failed, and
@@ -200,6 +203,7 @@ impl ExitCause {
             | ExitCause::TimedOut
             | ExitCause::Stalled
             | ExitCause::InputMissing(_)
+            | ExitCause::WritesLost
             | ExitCause::DependencyFailed => Fault::User,
             ExitCause::Preempted
             | ExitCause::Drained
@@ -235,6 +239,7 @@ impl ExitCause {
             | ExitCause::Stalled
             | ExitCause::StartFailed(_)
             | ExitCause::InputMissing(_)
+            | ExitCause::WritesLost
             | ExitCause::DependencyFailed
             | ExitCause::Preempted
             | ExitCause::Drained

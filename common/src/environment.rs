@@ -271,6 +271,8 @@ pub const JOB_VARIABLES: &[VariableGroup] = &[
                 "`deepspeed`: the CUDA indices of the attempt's GPUs, if they do not start at 0.",
             ),
             ("RAY_ADDRESS", "`ray`: the address of the Ray head."),
+            ("RAY_AUTH_MODE", "`ray`: `token`, so that other jobs cannot use the Ray cluster."),
+            ("RAY_AUTH_TOKEN", "`ray`: the token of this attempt."),
             (
                 "NCCL_SOCKET_IFNAME GLOO_SOCKET_IFNAME",
                 "Launchers other than `plain`, `custom` and MPI: the [network \

@@ -100,6 +100,11 @@ pub fn compile(spec: &JobSpec, context: &CompileContext<'_>) -> CompiledJob {
         auto_resume_marker: spec.auto_resume.filter(|is_on| *is_on),
         slow_preparation_marker: may_prepare_slowly(spec).then_some(true),
         singleton_marker: spec.singleton.then_some(true),
+        stop_at_failure_marker: has_shell_text(spec).then_some(true),
+        failed_items_max: spec.batch.as_ref().map(|batch| batch.max_failed_items.get()),
+        // The coordinator sets this, since it translates indices to positions.
+        retry_of: None,
+        shared_storage_marker: names_shared_storage(spec).then_some(true),
         owner_secrets: None,
         original_name_hash: original_name_hash(spec),
         stall_timeout_ms: spec.stall.kill.map(|timeout| timeout.ms()),
@@ -139,6 +144,26 @@ fn may_prepare_slowly(spec: &JobSpec) -> bool {
         || spec.checkpoint.as_ref().is_some_and(|checkpoint| checkpoint.is_managed())
 }
 
+/// Whether the job has a writable directory that is not private to one attempt.
+fn names_shared_storage(spec: &JobSpec) -> bool {
+    use yard_common::spec::storage::Output;
+    let is_outside_attempt =
+        |output: &Output| matches!(output, Output::Path(_) | Output::Under { .. });
+    let has_node_workdir = spec.workdir.as_ref().is_some_and(|it| it.as_str().starts_with('/'))
+        && spec.container_image().is_none();
+    has_node_workdir
+        || spec.mounts.iter().any(|mount| !mount.read_only)
+        || spec.outputs.0.values().any(is_outside_attempt)
+        || spec.checkpoint.as_ref().is_some_and(|checkpoint| !checkpoint.is_managed())
+        || spec.batch.as_ref().is_some_and(|batch| !batch.is_managed())
+}
+
+fn has_shell_text(spec: &JobSpec) -> bool {
+    let role_commands = spec.roles.iter().map(|role| &role.command);
+    let mut commands = spec.command.iter().chain(&spec.prepare).chain(role_commands);
+    commands.any(|command| matches!(command, Command::Shell(_)))
+}
+
 fn dependencies(spec: &JobSpec) -> Dependencies {
     Dependencies {
         on_success: spec.after.ok.clone(),
@@ -175,7 +200,7 @@ fn required_paths(spec: &JobSpec) -> Option<RequiredPaths> {
         }
         Some(Command::Shell(line)) => match line.as_str().trim_start().strip_prefix("#!") {
             Some(shebang) => first_word(shebang),
-            None => spec.shell.first().map(|argument| argument.as_str().to_string()),
+            None => spec.shell_command().first().map(ToString::to_string),
         },
         None => None,
     };

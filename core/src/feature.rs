@@ -76,7 +76,8 @@ levels! {
     31 EXPIRED_REPAIRS "0.26.0" "A gang releases its nodes on time even if the leader was paused \
         during its diagnosis.",
     32 VERIFIED_RESULTS "0.27.0" "Nodes report all of their subnets, and get no jobs while their \
-        control stream is broken.",
+        control stream is broken. A job fails if a part of its command, a write or a scored item \
+        does. A retry of an array has all of its tasks.",
 }
 
 /// The highest feature level that this version supports.

@@ -259,6 +259,12 @@ pub const FENCE_MS_MAX: u64 = SINGLE_VOTER_FENCE_MS;
 /// signal to their kill. The kill's deadline is fixed, so a longer period would send the signal
 /// earlier, and leave the network less time to recover.
 pub const FENCE_GRACE_MS_MAX: u64 = 10_000;
+/// How long `fenced` ranks keep running after their node's lease has expired, or after it has last
+/// won a poll of its arbiters, before they are frozen.
+pub const FREEZE_AFTER_MS: u64 = 5_000;
+/// How long after a node is marked `Lost` its `fenced` ranks are certainly frozen. The margin
+/// covers the drift of clocks, and the time to reach the last process.
+pub const FROZEN_AFTER_LOSS_MS: u64 = FREEZE_AFTER_MS + 500;
 
 // --- Health ----------------------------------------------------------------------------------
 

@@ -106,7 +106,9 @@ def test_an_item_that_exceeds_the_memory_limit_is_scored_with_more():
     def allocate(sizes):
         return [len(b"x" * (size << 20)) >> 20 for size in sizes]
 
-    scores = yard.score(allocate, [1, 120, 2], batch=1, workers=1, memory="100MiB")
+    scores = yard.score(
+        allocate, [1, 120, 2], batch={"size": 1, "max_failed_items": 1}, workers=1, memory="100MiB"
+    )
     assert re.search(r"limit of 100MiB.*yard retry \d+ --failed --memory", scores.errors[1])
     job = yard.job("last")
     assert "limit of 100MiB" in job.why()

@@ -119,10 +119,11 @@ def test_failed_items_are_marked_and_a_retry_scores_only_those(tmp_path, capsys)
         offset = (tmp_path / "repaired").exists()
         return [6 // (number + offset) for number in numbers]
 
-    scores = score(invert, [[1], [0], [2], [3]], batch={"size": 4, "retries": 0})
+    scores = score(
+        invert, [[1], [0], [2], [3]], batch={"size": 4, "retries": 0, "max_failed_items": 2}
+    )
     assert (scores[0], scores[3], list(scores.errors)) == (6, 2, [1, 2])
     assert isinstance(scores[1], yard.FailedItem) and "ZeroDivisionError" in scores[1].error
-    assert "2 of 4 items failed, first items[1]: ZeroDivisionError" in capsys.readouterr().err
     first = yard.job("invert")
     assert yard.job("score").id == first.id
     results = first.download("results")
@@ -222,7 +223,13 @@ def test_a_directory_includes_linked_directories_and_a_broken_link_is_refused():
 
 def test_the_nodes_read_a_path_that_is_not_uploaded(shared_directory):
     Path("rows.jsonl").write_text('{"a": 1}\n{"b": 2}')
-    scores = score(lambda items: items, Path("rows.jsonl").absolute(), column="a", upload=False)
+    scores = score(
+        lambda items: items,
+        Path("rows.jsonl").absolute(),
+        column="a",
+        upload=False,
+        batch={"max_failed_items": 1},
+    )
     assert scores[0] == 1 and "no column 'a'" in scores.errors[1]
 
 
@@ -365,5 +372,8 @@ def test_a_last_batch_of_one_item_is_scored_and_a_bad_item_fails_alone():
     def invert(items):
         return np.array([[1 / item] for item in items]).squeeze()
 
-    scores = score(invert, [4, 2, 0, 1, 5], batch=2)
+    with pytest.raises(yard.JobFailedError, match=r"1 of 5 items failed, first items\[2\]: Zero"):
+        score(invert, [4, 2, 0, 1, 5], batch=2)
+    assert yard.job("last").partial_results() == {0: 0.25, 1: 0.5, 3: 1, 4: 0.2}
+    scores = score(invert, [4, 2, 0, 1, 5], batch={"size": 2, "max_failed_items": 1})
     assert list(scores.errors) == [2] and scores[:2] + scores[3:] == [0.25, 0.5, 1, 0.2]

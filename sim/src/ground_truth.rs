@@ -75,6 +75,8 @@ pub struct Execution {
     pub exit: Option<ObservedExit>,
     /// Whether the machine was frozen during the execution, and so could not enforce its deadlines.
     pub was_frozen: bool,
+    /// Whether the shim has suspended the ranks, because the machine has no lease.
+    pub is_suspended: bool,
 }
 
 /// The actual events of a run, with which the invariants compare the cluster's state.
@@ -304,6 +306,18 @@ impl GroundTruth {
         let execution_indexes: Vec<usize> = entries_of_machine.map(|(_, index)| *index).collect();
         for index in execution_indexes {
             self.executions[index].was_frozen = true;
+        }
+    }
+
+    /// Records whether the ranks of an assignment, if it has any, are suspended.
+    pub fn record_suspension(
+        &mut self,
+        machine_index: usize,
+        id: AssignmentId,
+        is_suspended: bool,
+    ) {
+        if let Some(index) = self.running_execution_indexes.get(&(machine_index, id)) {
+            self.executions[*index].is_suspended = is_suspended;
         }
     }
 

@@ -299,6 +299,7 @@ impl World {
                 }
             }
         }
+        self.freeze_or_resume_ranks(machine_index);
         for id in expired_ids {
             self.record_coverage("shim killed at its deadline");
             if self.machines[machine_index].shims[&id].isolation
@@ -311,7 +312,18 @@ impl World {
         self.schedule_deadline_check(machine_index);
     }
 
-    /// Schedules a check for the earliest kill deadline, unless one is already scheduled by then.
+    /// Freezes the ranks whose deadline for that has passed, and resumes the others.
+    fn freeze_or_resume_ranks(&mut self, machine_index: usize) {
+        let machine = &mut self.machines[machine_index];
+        let Some(lease) = machine.lease_deadlines.filter(|it| it.expires_at_ms > 0) else { return };
+        let now_ms = machine.clock.boot_ms(self.now_us);
+        for (id, shim) in machine.shims.iter_mut().filter(|(_, shim)| shim.is_active()) {
+            shim.is_frozen = now_ms >= shim.freeze_deadline_ms(&lease);
+            self.ground_truth.record_suspension(machine_index, *id, shim.is_frozen);
+        }
+    }
+
+    /// Schedules a check for the earliest deadline, unless one is already scheduled by then.
     pub fn schedule_deadline_check(&mut self, machine_index: usize) {
         let machine = &mut self.machines[machine_index];
         let Some(lease_deadlines) =
@@ -320,12 +332,12 @@ impl World {
             return;
         };
         let active_shims = machine.shims.values().filter(|shim| shim.is_active());
-        let Some(next_kill_at_ms) =
-            active_shims.map(|shim| shim.kill_deadline_ms(&lease_deadlines)).min()
-        else {
-            return;
+        let next_deadline_ms = |shim: &crate::shim::Shim| {
+            let freeze_at_ms = (!shim.is_frozen).then(|| shim.freeze_deadline_ms(&lease_deadlines));
+            shim.kill_deadline_ms(&lease_deadlines).min(freeze_at_ms.unwrap_or(u64::MAX))
         };
-        let due_at_us = machine.clock.true_time_us(next_kill_at_ms);
+        let Some(due_at_ms) = active_shims.map(next_deadline_ms).min() else { return };
+        let due_at_us = machine.clock.true_time_us(due_at_ms);
         if due_at_us < machine.deadline_check_at_us {
             machine.deadline_check_at_us = due_at_us;
             let boot_count = machine.boot_count;
@@ -356,6 +368,7 @@ impl World {
         for id in waiting_ids {
             self.start_next_task(machine_index, id);
         }
+        self.freeze_or_resume_ranks(machine_index);
         self.step_agent(machine_index, Input::Lease(merged_deadlines));
         self.schedule_deadline_check(machine_index);
     }

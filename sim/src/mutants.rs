@@ -165,6 +165,12 @@ pub const MUTANTS: &[Mutant] = &[
         "strict_partition",
     ),
     mutant(
+        "next_attempt_ignores_old_writer",
+        "an attempt with shared storage ends as soon as its node is marked Lost",
+        "one_writer",
+    ),
+    mutant("partitioned_ranks_not_frozen", "a node without a lease freezes no ranks", "one_writer"),
+    mutant(
         "no_grace_after_partition",
         "after a partition, nodes are marked Lost before they can reconnect",
         "outage",

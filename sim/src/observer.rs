@@ -369,6 +369,7 @@ impl World {
             ended_at_us: None,
             exit: None,
             was_frozen: false,
+            is_suspended: false,
         };
         self.write_trace(|_| {
             format!("machine {machine_index} runs {job}[{task}]#{attempt} as {assignment}")

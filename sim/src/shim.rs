@@ -1,5 +1,5 @@
 //! A model of the shims. A shim outlives its agent, runs the tasks of a chain in turn, records each
-//! action on disk before taking it, and kills its ranks at the lease deadline.
+//! action on disk before taking it, and freezes and kills its ranks at the lease deadlines.
 
 use crate::clock::{Micros, US_PER_MS};
 use crate::ground_truth::Execution;
@@ -49,6 +49,8 @@ pub struct Shim {
     pub exits: Vec<ObservedExit>,
     /// Whether the ranks of the last started task are running.
     pub is_running: bool,
+    /// Whether the ranks are frozen.
+    pub is_frozen: bool,
     /// How long a task may run.
     pub time_limit_ms: Option<u64>,
     /// When the last task started, by the machine's boot clock.
@@ -84,6 +86,7 @@ impl Shim {
             started_count: 0,
             exits: Vec::new(),
             is_running: false,
+            is_frozen: false,
             time_limit_ms: assignment.time_limit_ms,
             task_started_at_ms: 0,
             is_timed_out: false,
@@ -99,6 +102,12 @@ impl Shim {
     #[must_use]
     pub fn kill_deadline_ms(&self, lease_deadlines: &LeaseDeadlines) -> u64 {
         lease_deadlines.kill_at_ms(self.isolation, self.lease_excess_ms)
+    }
+
+    /// The time at which the shim freezes its ranks under this lease.
+    #[must_use]
+    pub fn freeze_deadline_ms(&self, lease_deadlines: &LeaseDeadlines) -> u64 {
+        lease_deadlines.freeze_at_ms(self.isolation, self.lease_excess_ms).unwrap_or(u64::MAX)
     }
 
     /// Whether the shim is alive, and its assignment has been neither killed nor reaped. Only then
@@ -401,6 +410,9 @@ impl World {
                     self.send_shim_event(machine_index, id, ShimEvent::Prepared);
                     self.start_next_task(machine_index, id);
                 }
+            }
+            ShimWork::RanksFinished if shim.is_frozen && shim.generation == shim_generation => {
+                self.schedule_shim_work(machine_index, id, 500 * US_PER_MS, work);
             }
             ShimWork::RanksFinished | ShimWork::RanksStopped | ShimWork::RanksExitedAfterPeer
                 if shim.is_running && !shim.is_dead && shim.generation == shim_generation =>

@@ -196,6 +196,7 @@ impl Workload {
                 // About one job in 12 sets its own lease.
                 lease_ms: isolation_draw.is_multiple_of(12).then_some(6_000),
             },
+            shared_storage_marker: isolation_draw.is_multiple_of(3).then_some(true),
             ..CompiledJob::default()
         }
     }

@@ -81,7 +81,11 @@ impl FlushBatch {
         match self.files.first() {
             Some(file) if self.is_incomplete => Ok(nix::unistd::syncfs(file)?),
             None if self.is_incomplete => Err(io::Error::other("the files cannot be opened")),
-            _ => self.files.iter().try_for_each(File::sync_all),
+            _ => self.files.iter().try_for_each(|file| match file.sync_all() {
+                // Some file systems cannot flush a directory.
+                Err(error) if error.kind() == io::ErrorKind::InvalidInput => Ok(()),
+                result => result,
+            }),
         }
     }
 

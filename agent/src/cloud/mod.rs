@@ -38,6 +38,12 @@ use yard_core::agent::LeaseDeadlines;
 use yard_core::notice::{NoticeReport, PlannedEvent, decide_response};
 use yard_runtime::shutdown::CancellationToken;
 
+/// The addresses of cloud metadata services, which hand out credentials. They are, respectively:
+/// the common one of Azure, AWS and Google Cloud; Azure's host agent; AWS containers; AWS and
+/// Google Cloud over IPv6.
+pub(crate) const METADATA_ADDRESSES: [&str; 5] =
+    ["169.254.169.254", "168.63.129.16", "169.254.170.2", "fd00:ec2::254", "fd20:ce::254"];
+
 /// The polling interval. The shortest notice period is 30 seconds.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The timeout of each of the two calls during a system shutdown: to the metadata service, and to

@@ -508,6 +508,7 @@ impl DriverOptions {
             cgroup_v1_roots: Vec::new(),
             runs_jobs_as_agent: self.runs_jobs_as_agent,
             has_device_bpf: false,
+            isolates_loopback: false,
             enforces_cpu_limits: self.enforces_cpu_limits,
             root_logins: self.root_logins.clone(),
             dropped_groups: self.dropped_groups.clone(),

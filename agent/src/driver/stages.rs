@@ -267,6 +267,7 @@ impl EventLoop {
             let _ = file.and_then(|mut file| writeln!(file, "{}", loss_messages.join("\n")));
         }
         if self.staging.saving.remove(&id).is_some() {
+            self.automaton_inputs.extend(loss_messages.first().map(|_| Input::WritesLost(id)));
             self.automaton_inputs.push_back(Input::Shim(id, ShimEvent::Reaped));
         }
     }

@@ -101,6 +101,16 @@ pub(super) fn egress_capability(has_cgroup_bpf: bool) -> Capability {
     Capability { name: capability::EGRESS.into(), details: "".into(), unavailable_reason }
 }
 
+/// The report that jobs can reach each other's loopback servers. An agent that is not root makes
+/// none, since all its jobs have one account.
+pub(super) fn missing_loopback_isolation(isolates_loopback: bool) -> Option<Capability> {
+    (!isolates_loopback && geteuid().is_root()).then(|| Capability {
+        name: capability::PRIVATE_LOOPBACK.into(),
+        details: "".into(),
+        unavailable_reason: Some("the agent needs cgroup v2, BPF and Linux 5.10".into()),
+    })
+}
+
 /// The capability to create the Unix accounts that jobs need.
 pub(super) fn accounts_capability() -> Capability {
     let name = yard_proto::CREATES_ACCOUNTS_CAPABILITY.into();

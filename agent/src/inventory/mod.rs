@@ -6,6 +6,7 @@ pub(crate) mod gpu;
 pub(crate) mod hardware;
 mod memory;
 mod network;
+mod shared_storage;
 
 pub use gpu::GpuDetection;
 
@@ -148,6 +149,8 @@ pub fn collect(
     extra_capabilities.push(capability::gang_capability(&options.peer_port));
     // Egress filters need the same support for cgroup BPF as device filters.
     extra_capabilities.push(capability::egress_capability(cgroups.has_device_bpf));
+    extra_capabilities.extend(capability::missing_loopback_isolation(cgroups.isolates_loopback));
+    extra_capabilities.extend(shared_storage::detect(&options.data_dir));
     extra_capabilities.push(file_server::detect_capability(&options.peer_port));
     extra_capabilities.extend(capability::mount_capabilities(&options.volume_programs));
     if let Some(yard_executable) = &options.yard_executable {

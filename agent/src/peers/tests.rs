@@ -113,6 +113,7 @@ fn shim_input(assignment: AssignmentDetails, paths: &Paths) -> ShimInput {
         cgroup_v1_roots: Vec::new(),
         runs_jobs_as_agent: false,
         has_device_bpf: false,
+        isolates_loopback: false,
         enforces_cpu_limits: false,
         root_logins: Vec::new(),
         dropped_groups: Vec::new(),

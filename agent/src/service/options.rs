@@ -9,6 +9,7 @@ use crate::limits::{
 };
 use crate::peers::PeerListener;
 use crate::session::TemporaryMounts;
+use crate::session::health::HealthProblems;
 use crate::{accounts, cloud, driver, inventory, setup, staging};
 use std::net::{IpAddr, SocketAddr};
 use std::os::unix::ffi::OsStrExt;
@@ -28,6 +29,7 @@ use yard_agent_shim::launch::AssignmentDetails;
 use yard_agent_shim::samples::FakeGpuLoad;
 use yard_agent_volumes::proxy::Proxy;
 use yard_common::Bytes;
+use yard_common::condition::ConditionKind;
 use yard_common::id::{BootId, Sequence};
 use yard_common::spec::gpus::GpuIds;
 use yard_common::spec::text::{AbsPath, NodeLabel};
@@ -38,12 +40,6 @@ use yard_runtime::identity::Identity;
 const DEFAULT_PEER_PORT: u16 = 7_101;
 /// The default maintenance window for a planned stop, in milliseconds.
 const DEFAULT_MAINTENANCE_WINDOW_MS: u64 = 120_000;
-
-/// The addresses of cloud metadata services, which hand out credentials. They are, respectively:
-/// the common one of Azure, AWS and Google Cloud; Azure's host agent; AWS containers; AWS over
-/// IPv6.
-const METADATA_ADDRESSES: [&str; 4] =
-    ["169.254.169.254", "168.63.129.16", "169.254.170.2", "fd00:ec2::254"];
 
 /// The settings of an agent. The node's identity is not among them: `yard agent join` stores it in
 /// the data directory.
@@ -154,7 +150,7 @@ impl Options {
             dropped_groups: None,
             power_off: power_off::Options::default(),
             accounts: accounts::AccountOptions::default(),
-            blocked_addresses: METADATA_ADDRESSES
+            blocked_addresses: cloud::METADATA_ADDRESSES
                 .iter()
                 .filter_map(|text| text.parse().ok())
                 .collect(),
@@ -414,6 +410,16 @@ impl Options {
         }
         cgroups.block_addresses(&self.blocked_addresses);
         cgroups
+    }
+
+    /// Keeps jobs off a cloud VM whose credentials they could fetch from its metadata service.
+    pub(super) fn startup_health_problems(&self, cgroups: &CgroupSupport) -> HealthProblems {
+        let has_metadata_service =
+            self.cloud.as_ref().is_some_and(|cloud| !cloud.endpoint.ip().is_loopback());
+        let reason = "cannot block jobs from the cloud's metadata service: run the agent as root \
+                      with cgroup v2; or add a firewall rule, and set refused_addresses = []";
+        let is_exposed = has_metadata_service && !cgroups.enforces_blocklist;
+        is_exposed.then(|| (ConditionKind::NotMounted, reason.into())).into_iter().collect()
     }
 
     /// Detects the cgroup hierarchies available to the agent of this node, including cpusets even

@@ -16,6 +16,7 @@ use yard_agent_shim::samples::{GpuSample, GpuSamples, RunningAssignment};
 use yard_common::limits::REPORTED_DELAYED_ASSIGNMENTS_MAX;
 use yard_common::state::AssignmentState;
 use yard_core::agent::AssignmentId;
+use yard_core::agent::Isolation;
 use yard_core::stall::StallReport;
 use yard_proto::v1;
 use yard_runtime::shutdown::CancellationToken;
@@ -52,8 +53,9 @@ pub(super) async fn run(
                 is_reported_stalled: status.is_stalled,
             })
         };
-        let running_assignments: Vec<RunningAssignment> =
-            statuses.iter().filter_map(to_running_assignment).collect();
+        // Frozen ranks have not stalled, so their idle time starts again when they resume.
+        let unfrozen = if are_ranks_frozen(&session) { &[][..] } else { &statuses[..] };
+        let running_assignments = Vec::from_iter(unfrozen.iter().filter_map(to_running_assignment));
         let gpu_usage = gpu_usage_by_uuid(&session.node_details.borrow());
         let paths = session.paths.clone();
         let sampler = session.usage_sampler.clone();
@@ -102,6 +104,12 @@ pub(super) async fn run(
         }
         next_sample_delay = sampling_result.next_delay;
     }
+}
+
+fn are_ranks_frozen(session: &SessionState) -> bool {
+    let lease = Some(*session.lease.borrow()).filter(|lease| lease.expires_at_ms > 0);
+    let freeze_at_ms = lease.and_then(|it| it.freeze_at_ms(Isolation::Fenced, /* excess */ 0));
+    freeze_at_ms.is_some_and(|at_ms| yard_agent_sys::boot_clock_ms() >= at_ms)
 }
 
 /// Keeps the bytes of slow prepare steps current between two rounds. Clients divide them by the

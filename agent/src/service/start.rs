@@ -23,8 +23,8 @@ use crate::peers::{Arbiter, GangLinks, PeerListener};
 use crate::pool_images::PoolImagePreloader;
 use crate::session::certificate::CertificateRenewer;
 use crate::session::health::{
-    HealthMonitor, HealthProblems, add_links_and_burn_in, add_setup_status,
-    conditions_if_same_boot, evaluate_health,
+    HealthMonitor, add_links_and_burn_in, add_setup_status, conditions_if_same_boot,
+    evaluate_health,
 };
 use crate::session::lease::{LeaseRenewer, lease_times};
 use crate::session::node_details::{self, HostInfo};
@@ -412,7 +412,7 @@ impl Startup {
         let conditions = conditions_if_same_boot(&previous_inventory, base_inventory.boot_id);
         let mut condition_tracker =
             ConditionTracker::new(options.health.xid_overrides.clone(), conditions);
-        let health_problems = HealthProblems::new();
+        let health_problems = options.startup_health_problems(&self.cgroups);
         let setup_status_tx = watch::Sender::new(setup_state.stored_status(base_inventory.boot_id));
         // This changes only the inventory: the copy of the health problems is discarded.
         add_setup_status(

@@ -214,6 +214,16 @@ async fn refreshed_unreachable_addresses(
     pacing.unreachable_addresses.borrow().clone()
 }
 
+/// Single failures are normal during an election, so only a long series is a warning.
+fn log_failed_open(address: &str, error: &StreamError, count: &mut u32) {
+    *count += 1;
+    if *count >= 8 && count.is_power_of_two() {
+        tracing::warn!(address, %error, count, "cannot open a control stream to the coordinator");
+    } else {
+        tracing::debug!(address, %error, "cannot open a control stream to the coordinator");
+    }
+}
+
 /// Opens one stream after another, each to the coordinator that is most likely the leader.
 pub(crate) async fn maintain_stream(
     cluster: &Cluster,
@@ -222,6 +232,7 @@ pub(crate) async fn maintain_stream(
     let pacing = &cluster.connections.pacing;
     let mut candidates = LeaderCandidates::default();
     let mut backoff = Backoff::new(RETRY_DELAY_MS_MIN, RETRY_DELAY_MS_MAX);
+    let mut failed_open_count = 0u32;
     loop {
         let addresses = cluster.roster_store.addresses();
         let next_route = candidates.next_route(&addresses, &pacing.unreachable_addresses.borrow());
@@ -232,6 +243,7 @@ pub(crate) async fn maintain_stream(
         let mut welcomed_at = None;
         let error = handler.serve(&route, &mut welcomed_at).await;
         if let Some(stream_opened_at) = welcomed_at {
+            failed_open_count = 0;
             reset_backoff_if_stable(&mut backoff, stream_opened_at.elapsed());
             // Try the other coordinators first after a timeout, and always in a large fleet, since
             // the leader may be restarting.
@@ -244,11 +256,8 @@ pub(crate) async fn maintain_stream(
             StreamError::Fatal(fatal) => return fatal,
             StreamError::Goodbye(goodbye) => {
                 candidates.tries_since_answer = 0;
-                tracing::info!(
-                    address,
-                    reason = goodbye.reason,
-                    "the coordinator closed the control stream"
-                );
+                let reason = goodbye.reason;
+                tracing::info!(address, reason, "the coordinator closed the control stream");
                 if let Some(leader) = goodbye.leader {
                     let leader_address = cluster.roster_store.effective_address(&leader.address);
                     let unreachable =
@@ -278,7 +287,7 @@ pub(crate) async fn maintain_stream(
                 tracing::warn!(address, %error, "lost the control stream to the leader")
             }
             error => {
-                tracing::debug!(address, %error, "cannot open a control stream to the coordinator");
+                log_failed_open(&address, &error, &mut failed_open_count);
                 let has_connection_failed =
                     matches!(error, StreamError::TimedOut | StreamError::Status(_));
                 if has_connection_failed && candidates.fall_back_to_relay(route) {

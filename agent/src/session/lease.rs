@@ -125,6 +125,8 @@ impl LeaseRenewer {
             next_poll_at_ms: boot_clock_ms() + INTERVAL_MS_MIN,
             ..ArbiterPolls::default()
         };
+        // In a large fleet, renewals are too rare to trigger the polls.
+        let mut poll_checks = tokio::time::interval(Duration::from_millis(INTERVAL_MS_MIN));
         self.arbiter_terms.mark_changed();
         self.sync_renewal_tasks(&mut renewal_tasks, &mut tokio_tasks, &renewal_tx, &response_tx);
         loop {
@@ -137,8 +139,8 @@ impl LeaseRenewer {
                     next_renewal_at =
                         Instant::now() + self.publish_heartbeat_interval(&renewal_tasks);
                     renewal_tx.send_replace(self.holder.create_renewal(boot_clock_ms()));
-                    self.poll_arbiters_if_due(&mut polls);
                 }
+                _ = poll_checks.tick() => self.poll_arbiters_if_due(&mut polls),
                 Some(new_lease) = self.new_lease_ids.recv() => {
                     self.holder.switch_lease(new_lease, self.effective_lease_times(&renewal_tasks));
                     self.publish_deadlines();

@@ -38,6 +38,10 @@ impl Stage for CollectStage {
         needs_collection(launch)
     }
 
+    fn must_finish_save(&self) -> bool {
+        true
+    }
+
     fn save<'a>(&'a self, staged: &'a StagedAssignment) -> StageFuture<'a, Vec<String>> {
         Box::pin(collect_outputs(staged))
     }
@@ -123,7 +127,7 @@ async fn collect_outputs(staged: &StagedAssignment) -> Vec<String> {
 }
 
 /// Seals the outputs, stores their record, and queues them for copying.
-fn store_record(
+pub(super) fn store_record(
     paths: &Paths,
     attempt: AttemptKey,
     mut record: OutputRecord,

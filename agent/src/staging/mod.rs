@@ -29,6 +29,7 @@ mod secrets;
 mod spot_copy;
 mod step_images;
 mod unpreserved_model;
+mod unsaved_files;
 mod user_outputs;
 
 pub(crate) use batch::BatchServers;
@@ -149,9 +150,10 @@ pub(crate) trait Stage: Send + Sync {
         Box::pin(async { Vec::new() })
     }
 
-    /// Whether data counts as lost if [`Stage::save`] is cancelled at its deadline.
+    /// Whether the attempt's writes are lost if [`Stage::save`] is cancelled at its deadline. That
+    /// is not so for a stage that only waits for a second copy.
     fn must_finish_save(&self) -> bool {
-        true
+        false
     }
 
     /// Called when [`Stage::save`] was cancelled at its deadline.

@@ -109,6 +109,10 @@ impl Stage for MountsStage {
         })
     }
 
+    fn must_finish_save(&self) -> bool {
+        true
+    }
+
     fn on_save_timeout(&self, staged: &StagedAssignment) {
         let Some(job_log) = last_task_log(staged) else { return };
         for (bind, volume_dir) in volume_binds(staged).filter(|(bind, _)| !bind.is_read_only) {
@@ -170,7 +174,9 @@ fn describe_lost_files(volume_dir: &str) -> Option<String> {
 
 /// The assignment's bind mounts of volumes that are mounted on the node, each with its volume
 /// directory.
-fn volume_binds(staged: &StagedAssignment) -> impl Iterator<Item = (BindMount, String)> + use<> {
+pub(super) fn volume_binds(
+    staged: &StagedAssignment,
+) -> impl Iterator<Item = (BindMount, String)> + use<> {
     let binds = read_binds(&staged.shim_dir).into_iter().flat_map(|binds| binds.bind_mounts);
     binds.filter_map(|bind| match &bind.source {
         BindSource::Volume(volume_dir) => {

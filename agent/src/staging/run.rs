@@ -223,6 +223,9 @@ async fn save(
             }
         }
     }
+    if !all_losses.is_empty() {
+        all_losses.extend(super::unsaved_files::keep(&staged).await);
+    }
     all_losses
 }
 

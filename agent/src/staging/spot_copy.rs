@@ -37,10 +37,6 @@ impl Stage for SpotCopyStage {
         })
     }
 
-    fn must_finish_save(&self) -> bool {
-        false
-    }
-
     fn on_save_timeout(&self, staged: &StagedAssignment) {
         if is_spot_vm(&staged.context.session) {
             warn(staged, "the upload has not finished yet");

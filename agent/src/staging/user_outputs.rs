@@ -18,6 +18,11 @@ impl Stage for UserOutputsStage {
 
     fn applies_to(&self, launch: &LaunchSpec) -> bool {
         launch.outputs.iter().any(|output| output.destination != OutputDestination::Cluster)
+            || originals_in_workdir(launch).next().is_some()
+    }
+
+    fn must_finish_save(&self) -> bool {
+        true
     }
 
     fn save<'a>(&'a self, staged: &'a StagedAssignment) -> StageFuture<'a, Vec<String>> {
@@ -26,6 +31,16 @@ impl Stage for UserOutputsStage {
             error.map(|error| format!("outputs: {error}")).into_iter().collect()
         })
     }
+}
+
+/// The outputs in a working directory of the user. The cluster stores copies, and these stay.
+fn originals_in_workdir(launch: &LaunchSpec) -> impl Iterator<Item = std::path::PathBuf> {
+    let workdir = launch.workdir.as_deref().map(std::path::Path::new);
+    let workdir = workdir.filter(|path| path.is_absolute());
+    launch
+        .outputs
+        .iter()
+        .filter_map(move |output| Some(workdir?.join(output.workdir_path.as_deref()?)))
 }
 
 async fn flush(staged: &StagedAssignment) -> Result<(), String> {
@@ -37,6 +52,7 @@ async fn flush(staged: &StagedAssignment) -> Result<(), String> {
     let local_volumes =
         staged.launch.mounts.iter().filter(|mount| &*mount.kind == "local" && !mount.read_only);
     paths.extend(local_volumes.map(|mount| mount.source.as_ref().into()));
+    paths.extend(originals_in_workdir(&staged.launch));
     if paths.is_empty() {
         return Ok(());
     }

@@ -18,7 +18,9 @@ pub(crate) const V4_ADDRESS_OFFSET: i16 = 4;
 /// The byte offset of the destination's IPv6 address.
 pub(crate) const V6_ADDRESS_OFFSET: i16 = 8;
 /// The byte offset of the destination's port.
-const PORT_OFFSET: i16 = 24;
+pub(crate) const PORT_OFFSET: i16 = 24;
+/// The byte offset of the socket's type.
+pub(crate) const SOCKET_TYPE_OFFSET: i16 = 32;
 
 /// Splits an address into 32-bit words, keeping the network byte order.
 fn to_words(bytes: &[u8]) -> Vec<u32> {

@@ -9,11 +9,18 @@ use std::os::fd::{AsRawFd, BorrowedFd, FromRawFd, OwnedFd, RawFd};
 /// An instruction as its eight bytes.
 pub(crate) type Instruction = [u8; 8];
 
-// Opcodes.
-const LOAD_WORD: u8 = 0x61;
+// Opcodes. Their operand registers share one byte, which is written `destination | source << 4`.
+pub(crate) const LOAD_WORD: u8 = 0x61;
 /// The 32-bit form of the comparison. The 64-bit form would sign-extend the instruction's constant.
 const SKIP_UNLESS_EQUAL: u8 = 0x56;
-const MOVE_IMMEDIATE: u8 = 0xb7;
+pub(crate) const SKIP_IF_EQUAL: u8 = 0x15;
+pub(crate) const STORE_IMMEDIATE: u8 = 0x62;
+pub(crate) const STORE_REGISTER: u8 = 0x63;
+pub(crate) const MOVE_IMMEDIATE: u8 = 0xb7;
+pub(crate) const MOVE_REGISTER: u8 = 0xbf;
+pub(crate) const CALL: u8 = 0x85;
+const ADD_IMMEDIATE: u8 = 0x07;
+const LOAD_WIDE: u8 = 0x18;
 const EXIT: u8 = 0x95;
 
 /// The register that holds the result of a call, and the program's verdict.
@@ -24,6 +31,8 @@ pub(crate) const R1: u8 = 1;
 pub(crate) const R2: u8 = 2;
 pub(crate) const R3: u8 = 3;
 pub(crate) const R4: u8 = 4;
+/// The register that points just past the program's stack, so stack offsets are negative.
+pub(crate) const FRAME_POINTER: u8 = 10;
 
 /// The number of instructions that [`exit_with`] returns.
 pub(crate) const EXIT_SEQUENCE_LEN: i16 = 2;
@@ -53,6 +62,26 @@ pub(crate) fn skip_unless_equal(register: u8, value: u32, count: i16) -> Instruc
     instruction(SKIP_UNLESS_EQUAL, register, count, value)
 }
 
+/// Runs `body` if the word at `offset` of the program's context equals `value`. `load_word` reads
+/// through `R1`, which points to the context when a program starts.
+pub(crate) fn if_word_equals(offset: i16, value: u32, body: &[Instruction]) -> Vec<Instruction> {
+    [&[load_word(R2, offset), skip_unless_equal(R2, value, body.len() as i16)], body].concat()
+}
+
+/// Points a register to `offset` bytes from the frame pointer.
+pub(crate) fn point_to_stack(register: u8, offset: i16) -> [Instruction; 2] {
+    [
+        instruction(MOVE_REGISTER, register | FRAME_POINTER << 4, 0, 0),
+        instruction(ADD_IMMEDIATE, register, 0, i32::from(offset) as u32),
+    ]
+}
+
+/// Points `R1` to a map. A wide load takes two instructions.
+pub(crate) fn load_map(map: &OwnedFd) -> [Instruction; 2] {
+    const PSEUDO_MAP_FD: u8 = 1;
+    [instruction(LOAD_WIDE, R1 | PSEUDO_MAP_FD << 4, 0, map.as_raw_fd() as u32), [0; 8]]
+}
+
 /// Exits the program with a verdict.
 pub(crate) fn exit_with(verdict: Verdict) -> [Instruction; EXIT_SEQUENCE_LEN as usize] {
     [instruction(MOVE_IMMEDIATE, R0, 0, verdict as u32), instruction(EXIT, 0, 0, 0)]
@@ -74,18 +103,22 @@ pub(crate) enum Hook {
     Send6,
     /// Sending a packet.
     Egress,
+    /// Creating an IPv4 or IPv6 socket.
+    CreateSocket,
 }
 
 impl Hook {
     /// The kernel's `bpf_prog_type`.
     fn program_type(self) -> u32 {
         const CGROUP_SKB: u32 = 8;
+        const CGROUP_SOCK: u32 = 9;
         const CGROUP_DEVICE: u32 = 15;
         const CGROUP_SOCK_ADDR: u32 = 18;
         match self {
             Hook::Device => CGROUP_DEVICE,
             Hook::Connect4 | Hook::Connect6 | Hook::Send4 | Hook::Send6 => CGROUP_SOCK_ADDR,
             Hook::Egress => CGROUP_SKB,
+            Hook::CreateSocket => CGROUP_SOCK,
         }
     }
 
@@ -98,6 +131,7 @@ impl Hook {
             Hook::Send4 => 14,
             Hook::Send6 => 15,
             Hook::Egress => 1,
+            Hook::CreateSocket => 2,
         }
     }
 }
@@ -236,10 +270,11 @@ fn attached_programs(cgroup: BorrowedFd<'_>, hook: Hook) -> io::Result<Vec<Owned
     ids.into_iter().take(query.program_count as usize).map(open_program).collect()
 }
 
+const MAP_CREATE: libc::c_int = 0;
+
 /// Creates a longest-prefix map from IPv6 networks to booleans, which are stored as 32 bits. Each
 /// entry is an address, a prefix length and the value.
 pub(crate) fn create_prefix_map(entries: &[(Ipv6Addr, u8, bool)]) -> io::Result<OwnedFd> {
-    const MAP_CREATE: libc::c_int = 0;
     const MAP_UPDATE_ELEM: libc::c_int = 2;
     const LPM_TRIE: u32 = 11;
     const NO_PREALLOC: u32 = 1;
@@ -270,6 +305,70 @@ pub(crate) fn create_prefix_map(entries: &[(Ipv6Addr, u8, bool)]) -> io::Result<
         unsafe { bpf(MAP_UPDATE_ELEM, &mut update)? };
     }
     Ok(map)
+}
+
+/// Opens the oldest map with this name that any process or program holds.
+pub(crate) fn find_map(name: [u8; 16]) -> Option<OwnedFd> {
+    const MAP_GET_NEXT_ID: libc::c_int = 12;
+    const MAP_GET_FD_BY_ID: libc::c_int = 14;
+    const OBJ_GET_INFO_BY_FD: libc::c_int = 15;
+    /// The offset of the name in `struct bpf_map_info`.
+    const NAME_OFFSET: usize = 24;
+    #[repr(C)]
+    struct InfoArgs {
+        fd: u32,
+        info_bytes: u32,
+        info_ptr: u64,
+    }
+    let next_id = |id: &u32| {
+        let mut ids = [*id, 0];
+        // SAFETY: the argument contains no pointers.
+        unsafe { bpf(MAP_GET_NEXT_ID, &mut ids) }.ok().map(|_| ids[1])
+    };
+    std::iter::successors(next_id(&0), next_id).find_map(|mut id| {
+        // SAFETY: the argument contains no pointers, and the result is a new descriptor.
+        let map = unsafe { OwnedFd::from_raw_fd(bpf(MAP_GET_FD_BY_ID, &mut id).ok()?) };
+        let mut info = [0_u8; NAME_OFFSET + 16];
+        let (fd, info_bytes) = (map.as_raw_fd() as u32, info.len() as u32);
+        let mut args = InfoArgs { fd, info_bytes, info_ptr: info.as_mut_ptr() as u64 };
+        // SAFETY: `info` outlives the call, and has the size that is given.
+        unsafe { bpf(OBJ_GET_INFO_BY_FD, &mut args) }.ok()?;
+        (info[NAME_OFFSET..] == name).then_some(map)
+    })
+}
+
+/// Creates a map that stores 32 bits with a socket, for as long as that exists.
+pub(crate) fn create_socket_map(name: [u8; 16]) -> io::Result<OwnedFd> {
+    const BTF_LOAD: libc::c_int = 18;
+    const SK_STORAGE: u32 = 24;
+    const NO_PREALLOC: u32 = 1;
+    #[repr(C)]
+    struct CreateArgs {
+        type_sizes_and_flags: [u32; 7],
+        name: [u8; 16],
+        interface_index: u32,
+        types_fd: u32,
+        key_and_value_type: [u32; 2],
+    }
+    // Such a map needs a description of its types in BTF (`linux/btf.h`): the magic number and
+    // version, the offsets and sizes of the sections, one integer of 32 bits, and its name.
+    let version = [&0xeb9f_u16.to_ne_bytes()[..], &[1, 0]].concat();
+    let words = [24_u32, 0, 16, 16, 3, 1, 1 << 24, 4, 32].map(u32::to_ne_bytes);
+    let types = [&version, words.as_flattened(), b"\0u\0"].concat();
+    let (types_ptr, no_log) = (types.as_ptr() as u64, 0_u64);
+    let mut load_args = [types_ptr.to_ne_bytes(), no_log.to_ne_bytes(), [0; 8]];
+    load_args[2][..4].copy_from_slice(&(types.len() as u32).to_ne_bytes());
+    // SAFETY: `types` outlives the call, and the result is a new descriptor.
+    let types = unsafe { OwnedFd::from_raw_fd(bpf(BTF_LOAD, &mut load_args)?) };
+    let mut create_args = CreateArgs {
+        type_sizes_and_flags: [SK_STORAGE, 4, 4, 0, NO_PREALLOC, 0, 0],
+        name,
+        interface_index: 0,
+        types_fd: types.as_raw_fd() as u32,
+        key_and_value_type: [1, 1],
+    };
+    // SAFETY: the argument contains no pointers, and the result is a new descriptor.
+    Ok(unsafe { OwnedFd::from_raw_fd(bpf(MAP_CREATE, &mut create_args)?) })
 }
 
 /// Interprets a program, for the few instructions that tests need. `context` is the structure that

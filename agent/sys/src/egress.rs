@@ -4,27 +4,16 @@
 //! more programs make `connect` fail immediately. All three look up the address in one
 //! longest-prefix map.
 
-use crate::addresses::{V4_ADDRESS_OFFSET, V6_ADDRESS_OFFSET};
+use crate::addresses::{SOCKET_TYPE_OFFSET, V4_ADDRESS_OFFSET, V6_ADDRESS_OFFSET};
 use crate::bpf::{
-    self, EXIT_SEQUENCE_LEN, Hook, Instruction, R0, R1, R2, R3, R4, Verdict, exit_with,
-    instruction, load_word, skip_unless_equal,
+    self, CALL, EXIT_SEQUENCE_LEN, FRAME_POINTER, Hook, Instruction, MOVE_IMMEDIATE, MOVE_REGISTER,
+    R0, R1, R2, R3, R4, SKIP_IF_EQUAL, STORE_IMMEDIATE, STORE_REGISTER, Verdict, exit_with,
+    if_word_equals, instruction, load_map, load_word, point_to_stack, skip_unless_equal,
 };
 use nix::libc;
 use std::io;
 use std::net::Ipv6Addr;
-use std::os::fd::{AsRawFd, BorrowedFd, OwnedFd};
-
-// Opcodes. Their operand registers share one byte, which is written `destination | source << 4`.
-const STORE_IMMEDIATE: u8 = 0x62;
-const STORE_REGISTER: u8 = 0x63;
-const MOVE_IMMEDIATE: u8 = 0xb7;
-const MOVE_REGISTER: u8 = 0xbf;
-const ADD_IMMEDIATE: u8 = 0x07;
-const LOAD_WIDE: u8 = 0x18;
-const SKIP_IF_EQUAL: u8 = 0x15;
-const CALL: u8 = 0x85;
-/// The register that points just past the program's stack, so stack offsets are negative.
-const FRAME_POINTER: u8 = 10;
+use std::os::fd::{BorrowedFd, OwnedFd};
 
 /// The offset from the frame pointer of the lookup key, which each program builds on its stack. The
 /// key is a prefix length of 4 bytes, followed by an IPv6 address that ends at the frame pointer.
@@ -43,21 +32,10 @@ fn init_key() -> Vec<Instruction> {
         .collect()
 }
 
-/// Points a register to `offset` bytes from the frame pointer.
-fn point_to_stack(register: u8, offset: i16) -> [Instruction; 2] {
-    [
-        instruction(MOVE_REGISTER, register | FRAME_POINTER << 4, 0, 0),
-        instruction(ADD_IMMEDIATE, register, 0, i32::from(offset) as u32),
-    ]
-}
-
 /// Ends the program with the map's verdict on the key.
 fn exit_with_map_verdict(map: &OwnedFd) -> Vec<Instruction> {
     const MAP_LOOKUP_ELEM: u32 = 1;
-    const PSEUDO_MAP_FD: u8 = 1;
-    // A wide load takes two instructions. The second holds the value's high half.
-    let mut code =
-        vec![instruction(LOAD_WIDE, R1 | PSEUDO_MAP_FD << 4, 0, map.as_raw_fd() as u32), [0; 8]];
+    let mut code = load_map(map).to_vec();
     code.extend(point_to_stack(R2, KEY_OFFSET));
     code.extend([
         instruction(CALL, 0, 0, MAP_LOOKUP_ELEM),
@@ -74,16 +52,9 @@ fn exit_with_map_verdict(map: &OwnedFd) -> Vec<Instruction> {
     code
 }
 
-/// Runs `body` if the word at `offset` of the program's context equals `value`. `load_word` reads
-/// through `R1`, which points to the context when a program starts.
-fn if_word_equals(offset: i16, value: u32, body: &[Instruction]) -> Vec<Instruction> {
-    [&[load_word(R2, offset), skip_unless_equal(R2, value, body.len() as i16)], body].concat()
-}
-
 /// The program that checks a `connect` call. Its context is a `struct bpf_sock_addr`, in which the
 /// destination address starts at `address_offset` and is `address_bytes` long.
 fn connect_program(map: &OwnedFd, address_offset: i16, address_bytes: i16) -> Vec<Instruction> {
-    const SOCKET_TYPE_OFFSET: i16 = 32;
     let mut body = init_key();
     // Copy the address, word by word, to the end of the key.
     for word_offset in (0..address_bytes).step_by(4) {

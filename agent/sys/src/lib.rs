@@ -15,6 +15,7 @@ mod egress;
 mod file_mapping;
 mod fs_identity;
 mod job_mounts;
+mod loopback;
 mod mounts;
 mod nvml;
 mod pmix;
@@ -30,6 +31,7 @@ pub use egress::EgressFilter;
 pub use file_mapping::map_file_permanently;
 pub use fs_identity::{FsIdentityGuard, open_as_root_or_owner};
 pub use job_mounts::JobMountNamespace;
+pub use loopback::{can_isolate_loopback, isolate_loopback};
 pub use mounts::{make_id_mapped, make_read_only};
 pub use nvml::{GpuFabric, gpu_fabric, legacy_gpu_memory};
 pub use pmix::{

@@ -8,11 +8,11 @@ use yard_common::ExitCause;
 use yard_common::id::{AttemptNumber, TaskRange};
 use yard_core::agent::{Chain, ChainLink, DesiredPhase};
 
-/// Waits for the checkpoint request file. Then prints that file's content, its mode, and the
-/// checkpoint directory. Task 0 leaves the file behind, and the other tasks remove it.
-const WAIT_FOR_REQUEST_SCRIPT: &str = "until [ -e $YARD_CHECKPOINT_REQUEST ]; do sleep 0.1; done; \
-                     cat $YARD_CHECKPOINT_REQUEST; stat -c %a $YARD_CHECKPOINT_REQUEST; \
-                     [ $YARD_TASK_INDEX = 0 ] || rm $YARD_CHECKPOINT_REQUEST; \
+/// Waits for the checkpoint request file. Task 0 leaves it behind without following the symlink.
+/// The other tasks print the file's content, its mode, and the checkpoint directory.
+const WAIT_FOR_REQUEST_SCRIPT: &str = "until [ -L $YARD_CHECKPOINT_REQUEST ]; do sleep 0.1; done; \
+                     [ $YARD_TASK_INDEX != 0 ] || exit 0; \
+                     cat $YARD_CHECKPOINT_REQUEST; stat -Lc %a $YARD_CHECKPOINT_REQUEST; \
                      echo $YARD_CHECKPOINT_DIR";
 
 #[tokio::test]
@@ -33,10 +33,8 @@ async fn each_task_of_a_chain_gets_a_checkpoint_request_before_its_time_limit() 
     )
     .await;
     node.wait_until(|reports| reports.is_reaped(id)).await;
-    assert_eq!(node.report_log.exit_causes(id), [ExitCause::Exited(0); 2]);
-    for task in 0..2 {
-        // Task 1 must get its own request: the file that task 0 left does not count.
-        let stdout = read_log(node.data_dir.path(), task, WriterId::Rank(0), StreamKind::Stdout);
-        assert_eq!(stdout, "time limit\n600\n/c\n");
-    }
+    // Task 1 times out only if it gets its own request: the file that task 0 left does not count.
+    assert_eq!(node.report_log.exit_causes(id), [ExitCause::Exited(0), ExitCause::TimedOut]);
+    let stdout = read_log(node.data_dir.path(), 1, WriterId::Rank(0), StreamKind::Stdout);
+    assert_eq!(stdout, "time limit\n600\n/c\n");
 }

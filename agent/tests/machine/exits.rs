@@ -136,7 +136,7 @@ async fn the_last_lines_arrive_through_a_child_that_outlives_the_rank() {
 #[tokio::test]
 async fn killed_orphans_are_named_in_the_log() {
     let mut node = TestNode::start().await;
-    let yaml = "command: 'nohup sleep 1000 & (trap \"\" TERM; tail -f /dev/null) &'";
+    let yaml = "command: 'nohup sleep 1000 & (trap \"\" TERM; exec tail -f /dev/null) &'";
     assert_eq!(node.run_to_exit(1, yaml).await, ExitCause::Exited(0));
     let stderr = node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stderr);
     let warning = stderr.lines().last().unwrap_or_default();

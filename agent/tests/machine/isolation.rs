@@ -139,9 +139,9 @@ async fn temporary_files_are_private_to_each_attempt_when_the_agent_runs_as_root
     let mut node = start_node_with_private_directories().await;
     let file_name = format!("yard-private-{}", std::process::id());
     let yaml = format!(
-        "command: 'cd /; ls -A /tmp /dev/shm | grep -c {file_name}; touch /tmp/{file_name} \
-         /dev/shm/{file_name} /var/tmp/{file_name} && ls $TMPDIR; echo $TMPDIR; \
-         stat -c %a /tmp /dev/shm'"
+        "command: 'set +e; cd /; ls -d /proc/1; ls -A /tmp /dev/shm | grep -c {file_name}; \
+         touch /tmp/{file_name} /dev/shm/{file_name} /var/tmp/{file_name} && ls $TMPDIR; \
+         echo $TMPDIR; stat -c %a /tmp /dev/shm'"
     );
     for allocation in [1, 2] {
         let mut details = details_from_yaml(&yaml);

@@ -87,10 +87,10 @@ impl RunningJob {
         );
         let mut node = TestNode::start().await;
         let mut assignment_details = crate::machine::harness::details_from_yaml(&yaml);
-        // A checkpoint is requested `notice` before the time limit. This time limit equals the
-        // `notice` in `CHECKPOINT_YAML`, so a job with those settings gets the request as soon as
-        // it starts.
-        assignment_details.time_limit_ms = Some(600_000);
+        // A checkpoint is requested `notice` before the time limit. This time limit is just over
+        // the `notice` in `CHECKPOINT_YAML`, so a job with those settings gets the request as soon
+        // as it starts.
+        assignment_details.time_limit_ms = Some(600_001);
         node.start_assignment(1, assignment_details).await;
         node.wait_until(|reports| reports.started_count(assignment_id(1)) == 1).await;
         RunningJob { node, _scripts_dir: scripts_dir }
@@ -121,7 +121,8 @@ async fn a_checkpoint_signal_waits_for_the_handler_and_reaches_only_the_program(
     ];
     let run_case = async |(command, expected_stdout): (&str, &str)| {
         let mut job = RunningJob::start(command, CHECKPOINT_YAML).await;
-        assert_eq!(job.wait_for_exit().await, ExitCause::Exited(0), "{command}");
+        // The signal precedes the time limit, so the exit with 0 is no success.
+        assert_eq!(job.wait_for_exit().await, ExitCause::TimedOut, "{command}");
         assert_eq!(job.read_log(StreamKind::Stdout), expected_stdout, "{command}");
         assert!(!job.read_log(StreamKind::Stderr).contains("terminated"), "{command}");
     };
@@ -130,7 +131,7 @@ async fn a_checkpoint_signal_waits_for_the_handler_and_reaches_only_the_program(
 
 #[tokio::test]
 async fn a_checkpoint_signal_without_a_handler_is_reported_and_kills_nothing() {
-    let command = "until [ -e $YARD_CHECKPOINT_REQUEST ]; do sleep 0.1; done; sleep 0.3; true";
+    let command = "until [ -L $YARD_CHECKPOINT_REQUEST ]; do sleep 0.1; done; sleep 0.3; true";
     let mut job = RunningJob::start(command, CHECKPOINT_YAML).await;
     assert_eq!(job.wait_for_exit().await, ExitCause::Exited(0));
     let warning = "no process of the job handles checkpoint.signal (USR1)";

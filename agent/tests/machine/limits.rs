@@ -225,7 +225,7 @@ async fn a_job_cannot_reach_blocked_addresses_as_root() {
         UdpSocket::bind("127.0.0.77:53").expect("this test needs UDP port 53 to be free");
     let port_of = |listener: &TcpListener| listener.local_addr().unwrap().port();
     let yaml = format!(
-        "command: 'reach() {{ exec 3<>/dev/$1/$2/$3 && echo $1 $2 && exec 3>&-; }}; \
+        "command: 'set +e; reach() {{ exec 3<>/dev/$1/$2/$3 && echo $1 $2 && exec 3>&-; }}; \
          reach tcp 127.0.0.78 {allowed_port}; reach tcp 127.0.0.77 {blocked_port}; \
          reach tcp ::ffff:127.0.0.77 {blocked_port}; reach udp 127.0.0.77 {blocked_udp_port}; \
          reach udp 127.0.0.77 53; echo done'",

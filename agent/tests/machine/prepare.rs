@@ -140,7 +140,7 @@ async fn a_prepare_that_times_out_is_killed_with_its_children() {
 #[tokio::test]
 async fn orphans_of_prepare_are_killed_before_the_first_rank() {
     let mut node = TestNode::start().await;
-    let yaml = "command: 'kill -0 $(cat $YARD_JOB_TEMP/pid) 2>/dev/null; echo $?'\n\
+    let yaml = "command: 'kill -0 $(cat $YARD_JOB_TEMP/pid) 2>/dev/null || echo $?'\n\
                 prepare: 'setsid sleep 1000 & echo $! >$YARD_JOB_TEMP/pid'";
     assert_eq!(node.run_to_exit(ALLOCATION, yaml).await, ExitCause::Exited(0));
     assert_eq!(node.read_log(FIRST_TASK, WriterId::Rank(0), StreamKind::Stdout), "1\n");

@@ -48,7 +48,7 @@ pub(crate) fn read_file_or_stdin(path: &Path, bytes_max: usize) -> Result<Vec<u8
 /// # Errors
 /// If it cannot be read, is too short, or the two entries differ.
 pub fn read_new_passphrase(file: Option<&Path>) -> Result<Zeroizing<Vec<u8>>, Failure> {
-    let first_entry = read_passphrase(file, "a passphrase for the secret encryption keys")?;
+    let first_entry = read_passphrase(file, "a passphrase for the backup")?;
     if first_entry.len() < PASSPHRASE_BYTES_MIN {
         let message = format!("the passphrase must have at least {PASSPHRASE_BYTES_MIN} bytes");
         return Err(Failure::usage(message, "use several words"));

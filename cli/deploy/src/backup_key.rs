@@ -1,4 +1,4 @@
-//! The private key of scheduled backups: an age identity file on the administrator's machine.
+//! The private key of backups: an age identity file on the administrator's machine.
 //!
 //! **Invariant.** The file is never overwritten.
 
@@ -20,17 +20,28 @@ pub(crate) fn path(deployment: &Deployment<'_>) -> Result<PathBuf, Error> {
     if let Some(path) = options.restore.as_ref().and_then(|restore| restore.identity_file.clone()) {
         return Ok(path);
     }
+    Ok(directory()?.join(format!("{}.key", file.name)))
+}
+
+/// The directory of this user's private keys. It need not exist.
+///
+/// # Errors
+/// If the user has no home directory.
+pub fn directory() -> Result<PathBuf, Error> {
     let config_home = std::env::var_os("XDG_CONFIG_HOME").filter(|path| !path.is_empty());
     let config_home = config_home.map(PathBuf::from);
     let config_home = config_home.or_else(|| Some(std::env::home_dir()?.join(".config")));
     let config_home = config_home.ok_or_else(|| {
         Error::failed("cannot determine the home directory", "set HOME, or XDG_CONFIG_HOME")
     })?;
-    Ok(config_home.join(format!("yard/backup-keys/{}.key", file.name)))
+    Ok(config_home.join("yard/backup-keys"))
 }
 
 /// The public key of the first identity in a file; `None` if the file does not exist.
-pub(crate) fn read_public_key(path: &Path) -> Result<Option<String>, Error> {
+///
+/// # Errors
+/// If the file cannot be read, or has no key.
+pub fn read_public_key(path: &Path) -> Result<Option<String>, Error> {
     let failed = |cause: &str| {
         let message = format!("cannot read the backup key {}: {cause}", path.display());
         Error::failed(message, "restore the file from your copy, or move it aside")
@@ -46,7 +57,10 @@ pub(crate) fn read_public_key(path: &Path) -> Result<Option<String>, Error> {
 }
 
 /// Creates a private key in a new file, and returns its public key.
-pub(crate) fn create(path: &Path) -> Result<String, Error> {
+///
+/// # Errors
+/// If the file exists, or cannot be written.
+pub fn create(path: &Path) -> Result<String, Error> {
     #[expect(deprecated, reason = "the `age` of Debian 12 reads only X25519 keys")]
     let identity = Identity::generate();
     let public_key = identity.to_public().to_string();

@@ -24,7 +24,7 @@
 #![cfg_attr(not(test), deny(clippy::unwrap_used))]
 
 mod apply;
-mod backup_key;
+pub mod backup_key;
 mod backups;
 mod cluster;
 mod console;

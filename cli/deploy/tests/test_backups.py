@@ -23,7 +23,7 @@ def test_the_manual_restores_a_scheduled_backup_with_a_replaced_key(lab: Lab) ->
     assert KEY in output and re.search(r"last backup: /var/backups/yard/\S+\.age on n1", output)
     first_key = lab.get("cluster status")["backups"]["public_key"]
     assert first_key in lab.laptop(f"cat {KEY}")
-    lab.laptop("printf sesame | yard secret set hub")
+    lab.laptop("printf sesame | yard secret set --workspace=default hub")
 
     # Without the key, this machine is like that of a second administrator.
     lab.laptop(f"rm {KEY}")

@@ -48,7 +48,7 @@ def test_foreign_files_survive_an_upgrade_a_full_disk_and_destroy(lab: Lab, tmp_
     assert_same(lab.snapshot(lab.hosts), before)
     lab.root("head", "rmdir /data/logs/2026 /data/logs /data/trash")
     lab.deploy()
-    lab.laptop(f"echo x | yard secret set s; {RUN} echo hello")
+    lab.laptop(f"echo x | yard secret set --workspace=default s; {RUN} echo hello")
 
     lab.root("head", PLANT.format(directories=f"{DIRECTORIES} /var/backups/yard"))
     foreign = lab.root("head", LIST_FOREIGN)

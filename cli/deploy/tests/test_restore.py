@@ -115,7 +115,7 @@ def test_a_deployment_after_a_restore_by_hand_never_starts_the_old_cluster(lab: 
     lab.up("c1 c2 c3")
     lab.write("ssh: { user: ubuntu }\nhosts: [c2, c3, c1]\ncoordinators: 3\n")
     lab.deploy()
-    lab.laptop("printf sesame | yard secret set hub")
+    lab.laptop("printf sesame | yard secret set --workspace=default hub")
     for host in "c2", "c3":
         lab.root(host, "systemctl stop yard-coordinator")
     commands = code_block("bad-day.md", "## Quorum is permanently lost")
@@ -171,7 +171,7 @@ def start_training(lab: Lab, pauses: list[int]) -> None:
     """Starts the job, and waits for its first pause."""
     for host in lab.hosts:
         lab.root(host, " ".join(["touch", *(f"/srv/pause-{step}" for step in pauses)]))
-    lab.laptop("mkdir project; printf sesame | yard secret set hub")
+    lab.laptop("mkdir project; printf sesame | yard secret set --workspace=default hub")
     lab.write(TRAINING.read_text(), "project/training.py")
     lab.write(JOB_FILE, "project/job.yaml")
     lab.laptop("cd project; yard submit job.yaml")

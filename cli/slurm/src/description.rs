@@ -10,7 +10,7 @@ use yard_proto::v1;
 use yard_steps::protocol::Variables;
 
 /// The key of the annotation.
-pub(crate) const ANNOTATION: &str = "slurm";
+pub(crate) const ANNOTATION: &str = yard_common::spec::policy::SLURM_ANNOTATION;
 
 /// The facts about a job that Slurm's commands show, and that Trainyard has no field for.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

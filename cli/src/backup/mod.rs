@@ -1,6 +1,7 @@
 //! `yard cluster snapshot`: saves and verifies backups.
 
 mod json;
+mod key;
 pub(crate) mod progress;
 mod save;
 pub(crate) mod source;
@@ -10,7 +11,6 @@ use progress::ProgressLine;
 use source::Source;
 use yard_cli::args::{CoordinatorPathArgs, GlobalArgs, SnapshotCommand, SnapshotShowArgs};
 use yard_cli::failure::{Failure, exit};
-use yard_cli::input::read_new_passphrase;
 use yard_cli::output::{print_message, print_to_stdout};
 use yard_cli::session::Session;
 use yard_coordinator::BuildInfo;
@@ -23,10 +23,7 @@ pub(crate) async fn run(global: &GlobalArgs, command: &SnapshotCommand) -> Resul
         SnapshotCommand::Show(args) => show(global, args).await,
         SnapshotCommand::Save(args) => {
             let session = Session::open(global).await?;
-            let passphrase =
-                args.keys.then(|| read_new_passphrase(args.passphrase_file.as_deref()));
-            let passphrase = passphrase.transpose()?;
-            let result = save::save(&session, args, passphrase.as_deref().map(Vec::as_slice)).await;
+            let result = save::save(&session, args).await;
             session.cache_coordinators();
             result
         }
@@ -38,8 +35,9 @@ pub(crate) async fn run(global: &GlobalArgs, command: &SnapshotCommand) -> Resul
 async fn show(global: &GlobalArgs, args: &SnapshotShowArgs) -> Result<u8, Failure> {
     let paths = CoordinatorPathArgs { config: args.config.clone(), folder: None };
     let bucket_settings = || Ok(crate::daemon::coordinator::load_options(&paths)?.bucket);
+    let key_files = (args.identity_file.as_deref(), args.passphrase_file.as_deref());
     let Source { location, size_bytes, bytes } =
-        Source::open(&args.file, args.identity_file.as_deref(), bucket_settings)?;
+        Source::open(&args.file, key_files, bucket_settings)?;
     let mut progress = ProgressLine::start();
     let mut on_read = |read_bytes| progress.show_bytes_read("verifying", read_bytes, size_bytes);
     let result =
@@ -67,8 +65,8 @@ async fn show(global: &GlobalArgs, args: &SnapshotShowArgs) -> Result<u8, Failur
 pub(crate) fn unusable_backup_failure(error: &BackupError) -> Failure {
     let hint = match error {
         BackupError::NeedsPrivateKey | BackupError::WrongPrivateKey(_) => {
-            "pass --identity-file KEY; `yard deploy` has saved the key in \
-             ~/.config/yard/backup-keys on the administrator's machine"
+            "pass --identity-file KEY; `yard deploy` or `yard cluster snapshot save` has put the \
+             key in ~/.config/yard/backup-keys on the administrator's machine"
         }
         _ if error.is_state_intact() => {
             "use another backup, or restore the intact part with `yard coordinator restore \

@@ -17,7 +17,7 @@ use yard_cli::session::Session;
 use yard_client::ClientError;
 use yard_common::ErrorCode;
 use yard_coordinator::BuildInfo;
-use yard_coordinator::backup::{self, BackupHeader, FORMAT_CURRENT, Report};
+use yard_coordinator::backup::{self, BackupHeader, Encryption, FORMAT_CURRENT, Report};
 use yard_present::text;
 use yard_proto::v1;
 use yard_runtime::atomic_file::AtomicFile;
@@ -30,11 +30,7 @@ const INCOMPLETE_HINT: &str = "no backup was saved. Start any coordinator that i
     lost code again, `yard rm` jobs with lost outputs, or pass --allow-incomplete";
 
 /// Saves a backup, and reports any data that is missing from it.
-pub(super) async fn save(
-    session: &Session,
-    args: &SnapshotSaveArgs,
-    passphrase: Option<&[u8]>,
-) -> Result<u8, Failure> {
+pub(super) async fn save(session: &Session, args: &SnapshotSaveArgs) -> Result<u8, Failure> {
     let path = &args.file;
     let hint = "give the path of a new file in an existing directory";
     let to_failure = |error: files::FileError| Failure::local(&error, hint);
@@ -46,16 +42,21 @@ pub(super) async fn save(
         return Err(Failure::new(exit::FAILED, message, hint));
     }
     let directory = path.parent().filter(|directory| !directory.as_os_str().is_empty());
-    let request = build_request(args, passphrase)?;
+    let request = build_request(args)?;
     let temp_file = AtomicFile::create(directory.unwrap_or(Path::new(".")), files::PRIVATE_MODE);
     let mut temp_file = temp_file.map_err(to_failure)?;
     let has_temp_name = temp_file.has_temporary_name();
-    let (header, report, size_bytes) = tokio::select! {
+    let write_backup = async {
+        let (encryption, key_description) = super::key::choose(session, args).await?;
+        let contents = download_and_verify(session, (temp_file.file(), path), request, &encryption);
+        Ok::<_, Failure>((contents.await?, key_description))
+    };
+    let ((header, report, size_bytes), key_description) = tokio::select! {
         biased;
-        // The temporary file contains keys, so a signal must not leave it behind. An unnamed file
-        // (`O_TMPFILE`) needs no cleanup: it disappears with the process.
+        // A signal must not leave the temporary file behind. An unnamed file (`O_TMPFILE`) needs no
+        // cleanup: it disappears with the process.
         failure = wait_for_stop_signal(), if has_temp_name => return Err(failure),
-        result = download_and_verify(session, temp_file.file(), path, request) => result?,
+        result = write_backup => result?,
     };
     if !report.missing.is_empty() && !args.allow_incomplete {
         return Err(view::incomplete_failure(
@@ -71,10 +72,10 @@ pub(super) async fn save(
         text::bytes(size_bytes),
         view::stored_item_counts(&report)
     ));
-    print_message(
-        "the backup contains the cluster's CA keys: anyone who can read it can impersonate \
-         any user or node",
-    );
+    print_message(&format!(
+        "the backup is encrypted, and a restore needs {key_description}: keep a copy of that \
+         outside the cluster"
+    ));
     if report.format < Some(FORMAT_CURRENT) {
         print_message("note: the coordinator is too old to include outputs and logs; upgrade it");
     }
@@ -85,39 +86,21 @@ pub(super) async fn save(
             view::append_missing_data_list("the backup is incomplete", &report)
         ));
     }
-    if passphrase.is_some() && !header.has_sealing_keys {
-        let hint =
-            "upgrade the coordinators; until then, copy their keys manually: docs/secrets.md";
-        let message = "the backup was saved without the secret encryption keys: this cluster \
-                       cannot export them";
-        return Err(Failure::new(exit::FAILED, message, hint));
-    }
     Ok(0)
 }
 
-/// Builds the request. With a passphrase, the request contains a key that is derived from it
-/// (`seal_keys_with`), and the parameters of that derivation (`seal_recipe`), but never the
-/// passphrase itself. The coordinator uses that key to encrypt the sealing keys in the backup.
-fn build_request(
-    args: &SnapshotSaveArgs,
-    passphrase: Option<&[u8]>,
-) -> Result<v1::SaveBackupRequest, Failure> {
-    let request = v1::SaveBackupRequest {
+/// Builds the request, which asks for the sealing keys too.
+fn build_request(args: &SnapshotSaveArgs) -> Result<v1::SaveBackupRequest, Failure> {
+    let kdf_params = KdfParams::generate();
+    let key = kdf_params
+        .derive_key(backup::INNER_PASSPHRASE)
+        .map_err(|error| Failure::local(&error, /* fix */ ""))?;
+    Ok(v1::SaveBackupRequest {
         omit_code: args.no_code,
         omit_copies: args.no_copies,
         allow_incomplete: args.allow_incomplete,
-        ..v1::SaveBackupRequest::default()
-    };
-    let Some(passphrase) = passphrase else { return Ok(request) };
-    let kdf_params = KdfParams::generate();
-    let key = kdf_params
-        .derive_key(passphrase)
-        .map_err(|error| Failure::local(&error, /* fix */ ""))?;
-    let wrapping_key = Some(v1::Secret::from(key.to_text().to_string()));
-    Ok(v1::SaveBackupRequest {
-        seal_keys_with: wrapping_key,
+        seal_keys_with: Some(v1::Secret::from(key.to_text().to_string())),
         seal_recipe: kdf_params.to_string(),
-        ..request
     })
 }
 
@@ -136,9 +119,9 @@ async fn wait_for_stop_signal() -> Failure {
 /// bytes.
 async fn download_and_verify(
     session: &Session,
-    file: &mut File,
-    path: &Path,
+    (file, path): (&mut File, &Path),
     request: v1::SaveBackupRequest,
+    encryption: &Encryption,
 ) -> Result<(BackupHeader, Report, u64), Failure> {
     let write_failure = |error: std::io::Error| {
         let message = format!("cannot write {}: {error}", path.display());
@@ -148,9 +131,10 @@ async fn download_and_verify(
     let mut chunks = open_backup_stream(session, request).await?;
     let mut progress = ProgressLine::start();
     let mut size_bytes = 0;
+    let mut writer = encryption.encrypt_to(&*file).map_err(write_failure)?;
     while let Some(chunk) = chunks.try_next().await.map_err(stream_failure)? {
         let v1::BackupPiece { data, items_done, items_total } = chunk;
-        file.write_all(&data).map_err(write_failure)?;
+        writer.write_all(&data).map_err(write_failure)?;
         size_bytes += data.len() as u64;
         progress.update(|| {
             format!(
@@ -159,12 +143,14 @@ async fn download_and_verify(
             )
         });
     }
+    writer.finish().map_err(write_failure)?;
     file.sync_all().and_then(|()| file.rewind()).map_err(write_failure)?;
     // Drop the cached pages, so that the verification reads from the disk.
     let _ = fadvise(&*file, 0, None, Advice::DontNeed);
     let mut on_read = |read_bytes| progress.show_bytes_read("verifying", read_bytes, size_bytes);
+    let bytes = encryption.decrypt(&*file).map_err(|error| Failure::local(&error, RETRY_HINT))?;
     let result =
-        backup::verify((&*file, path), BuildInfo::CURRENT.feature_level_max, &mut on_read).await;
+        backup::verify((bytes, path), BuildInfo::CURRENT.feature_level_max, &mut on_read).await;
     let (header, report) = result.map_err(|error| Failure::local(&error, RETRY_HINT))?;
     if let Some(offset) = report.first_damage_offset {
         let message = format!("{} is damaged at byte {offset} after writing it", path.display());

@@ -6,6 +6,7 @@ use std::io::{self, Cursor, Read};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, mpsc};
 use yard_cli::failure::{Failure, exit};
+use yard_cli::input::read_passphrase;
 use yard_coordinator::BucketSettings;
 use yard_coordinator::backup::{
     BackupBytes, BackupDownload, BackupError, BucketUrl, FindBackupError, decrypt_if_needed,
@@ -27,15 +28,22 @@ impl Source {
     /// Opens a backup. `bucket_settings` is called only for a URL. Blocks.
     pub(crate) fn open(
         name: &Path,
-        identity_file: Option<&Path>,
+        (identity_file, passphrase_file): (Option<&Path>, Option<&Path>),
         bucket_settings: impl FnOnce() -> Result<Option<BucketSettings>, Failure>,
     ) -> Result<Source, Failure> {
         let source = match name.to_str().filter(|text| text.contains("://") && !name.exists()) {
             Some(url) => open_url(url, bucket_settings()?)?,
             None => open_file(name)?,
         };
-        let bytes = decrypt_if_needed((source.bytes, &source.location), identity_file);
-        Ok(Source { bytes: bytes.map_err(|error| unusable_backup_failure(&error))?, ..source })
+        let mut input_failure = None;
+        let mut ask = || {
+            let passphrase = read_passphrase(passphrase_file, "the passphrase of the backup");
+            passphrase.map_err(|failure| input_failure = Some(failure)).ok()
+        };
+        let identity_files = super::key::identity_files(identity_file);
+        let bytes = decrypt_if_needed((source.bytes, &source.location), &identity_files, &mut ask);
+        let to_failure = |error| input_failure.unwrap_or_else(|| unusable_backup_failure(&error));
+        Ok(Source { bytes: bytes.map_err(to_failure)?, ..source })
     }
 }
 

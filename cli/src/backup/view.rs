@@ -99,7 +99,7 @@ pub(crate) fn all_warnings(header: &BackupHeader, report: &Report) -> Vec<String
     if report.secret_count > 0 && !header.has_sealing_keys {
         lines.push(format!(
             "warning: the backup has {} without the encryption keys, so it cannot restore \
-             secrets. Save it with --keys, or keep a copy of the coordinator's key directory",
+             secrets. Save a new one, or keep a copy of the coordinator's key directory",
             text::count(report.secret_count, "secret")
         ));
     }

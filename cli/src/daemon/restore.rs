@@ -34,8 +34,8 @@ pub(crate) async fn restore(
     let backup = if args.file.is_dir() {
         read_data_directory(&args.file, build).await?
     } else {
-        let identity_file = args.identity_file.as_deref();
-        let source = Source::open(&args.file, identity_file, || Ok(options.bucket.clone()))?;
+        let key_files = (args.identity_file.as_deref(), args.passphrase_file.as_deref());
+        let source = Source::open(&args.file, key_files, || Ok(options.bucket.clone()))?;
         size_bytes = source.size_bytes;
         if source.location != args.file {
             print_message(&format!("the newest backup is {}", source.location.display()));
@@ -140,13 +140,10 @@ fn report_missing_keys(backup: &RestoreContents, keys_dir: &Path) {
     let directory = keys_dir.display();
     let situation = format!("restoring {secrets} without the encryption keys");
     print_message(&match secrets_without_key(backup, &[], keys_dir).len() {
-        0 => format!(
-            "note: {situation}; {directory} has them. To include them in a backup, save it \
-             with --keys"
-        ),
+        0 => format!("note: {situation}; {directory} has them"),
         count => format!(
             "warning: {situation}, and {directory} cannot decrypt {count} of them. Copy the \
-             key files there, or restore a backup that was saved with --keys"
+             key files there, or restore a backup that has them"
         ),
     });
 }
@@ -157,17 +154,17 @@ fn decrypt_sealing_keys(
     backup: &RestoreContents,
     args: &CoordinatorRestoreArgs,
 ) -> Result<Vec<SealingKey>, Failure> {
-    let Some(keys) = backup.encrypted_sealing_keys.as_ref().filter(|_| !args.no_keys) else {
+    if args.no_keys {
         return Ok(Vec::new());
-    };
+    }
+    if let Ok(keys) = backup.decrypt_sealing_keys(backup::INNER_PASSPHRASE) {
+        return Ok(keys);
+    }
+    // Before 0.27.0, a passphrase protected only the keys.
     let hint = "--no-keys restores everything except the secret encryption keys";
-    let description = "the passphrase of the backup";
-    let passphrase = if keys.needs_passphrase() {
-        read_passphrase(args.passphrase_file.as_deref(), description)
-            .map_err(|failure| Failure { fix: format!("{}; {hint}", failure.fix), ..failure })?
-    } else {
-        Default::default()
-    };
+    let passphrase =
+        read_passphrase(args.passphrase_file.as_deref(), "the passphrase of the backup")
+            .map_err(|failure| Failure { fix: format!("{}; {hint}", failure.fix), ..failure })?;
     let keys = backup.decrypt_sealing_keys(&passphrase);
     keys.map_err(|error| Failure::new(exit::FAILED, format_error_chain(&error), hint))
 }

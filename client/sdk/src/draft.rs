@@ -47,6 +47,8 @@ pub use source::{JobFields, JobSource};
 
 /// The origin that is shown for field values taken from the submitter's directory or environment.
 const SUBMIT_CONTEXT_ORIGIN: &str = "where it is submitted";
+/// The umask of a job that sets none.
+const DEFAULT_UMASK: u32 = 0o022;
 /// Variables that hold paths on the submitter's machine. A job with an image does not inherit them
 /// through `inherit_env: all`.
 const HOST_PATH_VARIABLES: [&str; 8] = [
@@ -286,6 +288,10 @@ impl UncheckedJob {
     fn apply_submit_context(mut self, context: SubmitContext) -> Result<UncheckedJob, Error> {
         self.draft.text("checkpoint").map_or(Ok(()), crate::checkpoint_advice::check_short_form)?;
         self.resolve_local_start_time()?;
+        let is_inherited = |umask: &u32| *umask != DEFAULT_UMASK && !self.draft.has("umask");
+        if let Some(umask) = context.umask.filter(is_inherited) {
+            self.draft.set_text("umask", &format!("{umask:04o}"), SUBMIT_CONTEXT_ORIGIN);
+        }
         // With `code`, `workdir` is relative to the root of the code, so it stays as it is.
         let path_fields = if self.draft.has("code") {
             &["checkpoint.dir", "logs.dir", "batch.output"][..]
@@ -382,8 +388,8 @@ impl UncheckedJob {
         }
         let path = self.context.absolute_path(&self.file_name).ok()?;
         let relative_path = Path::new(&path).strip_prefix(code_root?).ok()?.to_str()?;
-        let (_, interpreter) = spec.shell.split_last()?;
-        let interpreter_words = interpreter.iter().map(|word| word.as_str().to_string());
+        let shell = spec.shell_command();
+        let interpreter_words = shell.split_last()?.1.iter().map(ToString::to_string);
         let script = format!("${{YARD_CODE_DIR}}/{relative_path}");
         (!relative_path.contains("${")).then(|| interpreter_words.chain([script]).collect())
     }
@@ -511,7 +517,8 @@ impl UncheckedJob {
         let command_warnings = advice::command_warnings(&spec, self.is_script)?;
         self.check_indices_have_rows(&spec)?;
         let draft_warnings = draft
-            .warnings_with(&|path| self.read_referenced_script(&spec, code_root.as_deref(), path));
+            .lint(&|path| self.read_referenced_script(&spec, code_root.as_deref(), path))
+            .map_err(|problems| self.invalid_job_error(&problems))?;
         let original_command = self.swap_in_keepalive_command(&mut draft, &spec)?;
         if !original_command.is_empty() {
             spec = self.validate_draft(&draft, features)?;
@@ -550,10 +557,11 @@ impl UncheckedJob {
     }
 
     fn validate_draft(&self, draft: &Draft, features: &Features) -> Result<JobSpec, Error> {
-        let file = display_file_name(&self.file_name);
-        draft
-            .validate(features)
-            .map_err(|problems| invalid_job_error(&problems, file, self.file_text.as_deref()))
+        draft.validate(features).map_err(|problems| self.invalid_job_error(&problems))
+    }
+
+    fn invalid_job_error(&self, problems: &Problems) -> Error {
+        invalid_job_error(problems, display_file_name(&self.file_name), self.file_text.as_deref())
     }
 }
 

@@ -12,6 +12,7 @@ use crate::cluster::Cluster;
 use crate::code::{BUNDLE_MISSING_ERROR, CodeBundle};
 use crate::draft::{JobFields, change_fields};
 use crate::error::{Error, ErrorKind};
+use crate::feature_level;
 use crate::hints::edit_command;
 use crate::key_order;
 use crate::select::{resolve, resolve_one};
@@ -24,7 +25,6 @@ use yard_client::new_request_id;
 use yard_common::id::TaskRange;
 use yard_common::limits::SPEC_ENTRIES_MAX;
 use yard_common::spec::JobSpec;
-use yard_common::spec::confidential::HIDDEN;
 use yard_present::cli_phrases::{RETRY_WHOLE_JOB, UPLOAD_CURRENT_CODE};
 use yard_present::view::state::has_ended;
 use yard_present::{text, view};
@@ -32,6 +32,8 @@ use yard_proto::convert::request_id_to_bytes;
 use yard_proto::v1;
 use yard_runtime::digest::Sha256;
 
+/// The feature level from which a retry inherits the tasks that it does not repeat.
+const WHOLE_RETRIES_LEVEL: u32 = 32;
 /// The label of the jobs of the Python SDK's `map`, whose tasks know their items.
 const MAP_LABEL: &str = "yard-map";
 
@@ -101,6 +103,7 @@ pub async fn retry_with_request_id(
     let dependency_ids = resolve_dependencies(cluster, options, &job).await?;
     let search = response.search.as_ref();
     let partly_retried_search = search.filter(|_| options.failed || !selected_job.tasks.is_empty());
+    let selects_all_failed = selected_job.tasks.is_empty();
     let tasks = match partly_retried_search {
         Some(search) => {
             trials::select(cluster, &job, search, &response.spec, &selected_job.tasks, options)
@@ -111,11 +114,13 @@ pub async fn retry_with_request_id(
         }
         None => selected_job.tasks,
     };
+    let is_partial_array = !tasks.is_empty() && search.is_none();
+    let inherits_tasks = is_partial_array && can_inherit_tasks(cluster, &response, &tasks).await?;
     // A spec may list only a limited number of ranges, and scattered failures may need more. So
     // each chunk of ranges becomes one job. An empty chunk stands for all tasks.
     let mut range_chunks: Vec<&[TaskRange]> = tasks.chunks(SPEC_ENTRIES_MAX).collect();
-    if range_chunks.is_empty() {
-        range_chunks.push(&[]);
+    if range_chunks.is_empty() || inherits_tasks {
+        range_chunks = vec![&tasks];
     }
     let spec = with_explicit_isolation(&response.spec, &job);
     let spec = match options.trials {
@@ -124,7 +129,12 @@ pub async fn retry_with_request_id(
         None => trials::spec_without_retries(cluster, spec),
     };
     let spec_for = |range_chunk: &&[TaskRange]| {
-        let spec = retry_spec(&spec, range_chunk, &dependency_ids)?;
+        let spec = if inherits_tasks {
+            let selection = (!selects_all_failed).then_some(*range_chunk);
+            with_retry_of(&retry_spec(&spec, &[], &dependency_ids)?, job_id, selection)
+        } else {
+            retry_spec(&spec, range_chunk, &dependency_ids)?
+        };
         change_fields(key_order::restore(spec, &response.spec), &options.fields, &options.set)
     };
     let specs = range_chunks.iter().map(spec_for).collect::<Result<Vec<String>, Error>>()?;
@@ -135,13 +145,6 @@ pub async fn retry_with_request_id(
     }
     if let Some(bundle) = new_bundle {
         trials::warn_of_other_code(cluster, &spec, response.code.as_ref(), &bundle.code);
-    }
-    if !tasks.is_empty()
-        && search.is_none()
-        && let Ok(original_spec) = JobSpec::from_json(&response.spec)
-    {
-        note_partial_outputs(cluster, &job, &original_spec);
-        warn_of_task_count(cluster, &original_spec, &tasks);
     }
     for (mut spec, range_chunk) in specs.into_iter().zip(range_chunks) {
         if response.batch.is_some() {
@@ -158,31 +161,53 @@ pub async fn retry_with_request_id(
     Ok(())
 }
 
-/// Warns if repeating only `tasks` of an array lowers `YARD_TASK_COUNT`. A program that divides its
-/// data by that count would process the wrong data without failing.
-fn warn_of_task_count(cluster: &Cluster, original_spec: &JobSpec, tasks: &[TaskRange]) {
+/// Whether the new job of an array can have all tasks, and inherit those that it does not repeat.
+/// Otherwise it has only `tasks`.
+async fn can_inherit_tasks(
+    cluster: &Cluster,
+    original: &v1::GetJobResponse,
+    tasks: &[TaskRange],
+) -> Result<bool, Error> {
+    let can_inherit = original.batch.is_none()
+        && original.job.as_ref().is_some_and(|job| job.is_array && !job.archived)
+        && feature_level::fetch(cluster).await? >= WHOLE_RETRIES_LEVEL;
+    if !can_inherit && let Ok(spec) = JobSpec::from_json(&original.spec) {
+        check_task_count_is_unused(&spec, tasks)?;
+    }
+    Ok(can_inherit)
+}
+
+/// Refuses a job with only `tasks` of an array, if that lowers `YARD_TASK_COUNT`. A program that
+/// divides its data by that count would process the wrong data without failing.
+fn check_task_count_is_unused(original_spec: &JobSpec, tasks: &[TaskRange]) -> Result<(), Error> {
     let has_parameters = !original_spec.parameters(0).is_empty();
     let is_map = original_spec.labels.keys().any(|label| label.as_str() == MAP_LABEL);
     let is_plain_array = !has_parameters && !is_map && original_spec.batch.is_none();
     let selected_count: u32 = tasks.iter().map(|range| range.len).sum();
     let original_count = original_spec.task_count().unwrap_or(0);
-    if is_plain_array && selected_count < original_count {
-        cluster.emit_warning(format!(
-            "YARD_TASK_COUNT counts only the repeated tasks, and is no longer {original_count}; if \
-             the program divides its data by it, give it that number in another way"
-        ));
+    if !is_plain_array || selected_count >= original_count {
+        return Ok(());
     }
+    let message = format!(
+        "cannot repeat only some tasks, since YARD_TASK_COUNT would no longer be {original_count}: \
+         the job is archived, or the cluster is below feature level {WHOLE_RETRIES_LEVEL}"
+    );
+    Err(Error::new(ErrorKind::Refused, message, "repeat all tasks, or submit an array yourself"))
 }
 
-/// If the job declares outputs, notes that the new job has only those of the repeated tasks.
-fn note_partial_outputs(cluster: &Cluster, job: &v1::Job, spec: &JobSpec) {
-    if !spec.outputs.0.is_empty() {
-        let v1::Job { id: job_id, name, .. } = job;
-        cluster.emit_note(format!(
-            "the name {name} will refer to the new job, which has only the repeated tasks; the \
-             outputs of the others stay in job {job_id}: yard files get {job_id}"
-        ));
+/// Makes the job in `spec` complete the array `job_id`. Without a `selection`, it repeats the tasks
+/// that did not succeed.
+fn with_retry_of(spec: &str, job_id: u64, selection: Option<&[TaskRange]>) -> String {
+    let mut fields: Value = serde_json::from_str(spec).unwrap_or_default();
+    fields["retry_of"] = json!({ "job": job_id });
+    if let Some(tasks) = selection {
+        fields["retry_of"]["tasks"] = format_ranges(tasks).into();
+        // The failures that the job inherits must not cancel the selected tasks.
+        if let Some(array) = fields.get_mut("array").and_then(Value::as_object_mut) {
+            array.remove("max_failures");
+        }
     }
+    fields.to_string()
 }
 
 /// Submits `spec` with `submit`. If the original job uses managed checkpoints and did not succeed,
@@ -293,10 +318,7 @@ async fn resolve_dependencies(
 /// The new job would run with `***` instead of the real values.
 fn check_no_hidden_values(spec: &str, job: &v1::Job) -> Result<(), Error> {
     let Ok(spec) = JobSpec::from_json(spec) else { return Ok(()) };
-    let is_hidden = |name: &&str| {
-        spec.env.iter().any(|(key, value)| key.as_str() == *name && value.as_str() == HIDDEN)
-    };
-    let hidden_names: Vec<&str> = spec.confidential_env_names().filter(is_hidden).collect();
+    let hidden_names = spec.hidden_fields();
     if hidden_names.is_empty() {
         return Ok(());
     }
@@ -439,7 +461,7 @@ fn retry_spec(spec: &str, tasks: &[TaskRange], dependency_ids: &[u64]) -> Result
     let Ok(Value::Object(mut fields)) = parsed else {
         return Err(Error::new(ErrorKind::Refused, "cannot read the job's spec", ""));
     };
-    for start_condition in ["after", "not_before", "hold"] {
+    for start_condition in ["after", "not_before", "hold", "retry_of"] {
         fields.remove(start_condition);
     }
     if !dependency_ids.is_empty() {

@@ -22,8 +22,7 @@ pub enum JobRef {
     Id(u64),
     /// One of the user's recent jobs: 1 is the newest, 2 is the one before it, and so on.
     Recent(u32),
-    /// The newest job with this name. Jobs that are not archived take precedence over archived
-    /// ones. Within each group, the user's own jobs take precedence over those of other users.
+    /// The user's own newest job with this name. Jobs that are not archived take precedence.
     Name(String),
 }
 
@@ -273,13 +272,11 @@ async fn recent_job_id(cluster: &Cluster, position: u32) -> Result<u64, Error> {
 
 async fn newest_job_id_by_name(cluster: &Cluster, name: &str) -> Result<u64, Error> {
     let mut warnings = Vec::new();
-    // Try archived jobs last, and in each group the user's own jobs first.
-    for (include_history, only_mine) in [(false, true), (false, false), (true, true), (true, false)]
-    {
+    for include_history in [false, true] {
         let request = v1::ListJobsRequest {
             page: Some(v1::Page { size: 1, ..v1::Page::default() }),
             name: name.to_string(),
-            mine: only_mine,
+            mine: true,
             history: include_history,
             newest_first: true,
             ..v1::ListJobsRequest::default()
@@ -290,8 +287,9 @@ async fn newest_job_id_by_name(cluster: &Cluster, name: &str) -> Result<u64, Err
         }
         warnings = response.warnings;
     }
-    warnings.insert(0, format!("there is no job with the name {name}"));
-    Err(Error::new(ErrorKind::NotFound, warnings.join("; "), "list the jobs: yard ls --all"))
+    warnings.insert(0, format!("there is no job of yours with the name {name}"));
+    let fix = "select another user's job by its id: yard ls --all --all-users";
+    Err(Error::new(ErrorKind::NotFound, warnings.join("; "), fix))
 }
 
 #[cfg(test)]

@@ -100,12 +100,7 @@ pub async fn send(
     let bundle = scan(prepared)?;
     let notify = |notice| cluster.emit_notice(notice);
     if strict {
-        // The coordinator's warnings are errors too, so get them from a dry run. Fail on the code's
-        // warnings first, because even a dry run uploads the code, which may contain credentials.
-        if bundle.iter().any(|bundle| !bundle.warnings.is_empty()) {
-            let coordinator_warnings = &[];
-            report_warnings(notify, prepared, bundle.as_deref(), coordinator_warnings, strict)?;
-        }
+        // The coordinator's warnings are errors too, so get them from a dry run.
         let dry_run = true;
         let dry_run_response = send_request(cluster, prepared, bundle.as_ref(), dry_run).await?;
         report_warnings(notify, prepared, bundle.as_deref(), &dry_run_response.warnings, strict)?;
@@ -129,8 +124,13 @@ pub fn report_prices(notify: impl Fn(Notice), response: &v1::SubmitResponse) {
 /// Scans the files to upload with a job. Returns `None` if there are none.
 ///
 /// # Errors
-/// If the code cannot be scanned, or lacks the package list of the job.
+/// If the code cannot be scanned, lacks the job's package list, or ignores its parameters.
 pub fn scan(prepared: &PreparedJob) -> Result<Option<Arc<CodeBundle>>, Error> {
+    let bundle = build_code_bundle(prepared)?;
+    crate::parameter_advice::refusal(prepared, bundle.as_deref()).map_or(Ok(bundle), Err)
+}
+
+fn build_code_bundle(prepared: &PreparedJob) -> Result<Option<Arc<CodeBundle>>, Error> {
     let generated_files = &prepared.generated;
     let mut bundle = match &prepared.code {
         Some(root) => code::scan(root, generated_files)?,
@@ -285,7 +285,6 @@ pub fn report_warnings(
     let all_warnings = local_warnings
         .cloned()
         .chain(crate::checkpoint_advice::warnings(prepared, bundle))
-        .chain(crate::parameter_advice::warning(prepared, bundle))
         .chain(coordinator_warnings.iter().map(view::submission::format_warning));
     let warnings: Vec<String> = all_warnings.collect();
     let count = warnings.len();

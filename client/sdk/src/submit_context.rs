@@ -21,6 +21,8 @@ pub(crate) struct SubmitContext {
     pub(crate) python_envs: Vec<(&'static str, String)>,
     /// All environment variables that are valid UTF-8, sorted by name.
     pub(crate) variables: Vec<(String, String)>,
+    /// The process's umask; `None` for a job that is not submitted from a shell.
+    pub(crate) umask: Option<u32>,
 }
 
 impl SubmitContext {
@@ -50,6 +52,7 @@ impl SubmitContext {
             directory_problem,
             python_envs: effective_python_envs(python_envs, &path_variable),
             variables,
+            umask: Some(yard_steps::client::current_umask()),
         }
     }
 

@@ -111,12 +111,13 @@ fn read_group<'a>(
         let example = excerpt(whole_text);
         format!("{} is only a part of a number{QUOTED_INPUT_SEPARATOR}{example}", excerpt(name))
     };
-    // A suffix as in `1.2k` may be a factor or a unit, so it is not applied, and causes a warning.
+    // A suffix as in `1.2k` may be a factor or a unit, so such a value is skipped.
     let after_suffix = line[number_range.end..].strip_prefix(['k', 'K', 'M']);
     let has_factor_suffix =
         after_suffix.is_some_and(|rest| !rest.starts_with(char::is_alphanumeric));
-    let factor_warning =
-        has_factor_suffix.then(|| partial_warning(&line[number_range.start..=number_range.end]));
+    if has_factor_suffix {
+        return (None, Some(partial_warning(&line[number_range.start..=number_range.end])));
+    }
     let is_reserved_field = STEP_KEYS.contains(&name)
         || ["total_steps", "_rank", "_time_ms", "_warning"].contains(&name);
     if is_reserved_field {
@@ -127,7 +128,7 @@ fn read_group<'a>(
         // the `1` of `epoch 1.5`, record 1, with a warning.
         let is_partial = !is_integer && number_range.len() > group.len();
         let recorded_text = if is_integer { text } else { group.as_str() };
-        let warning = factor_warning.or_else(|| is_partial.then(|| partial_warning(text)));
+        let warning = is_partial.then(|| partial_warning(text));
         return (Some(recorded_text), warning);
     }
     if number::parse(text).is_none() {
@@ -135,7 +136,7 @@ fn read_group<'a>(
         let quoted_text = if text.is_empty() { group.as_str() } else { text };
         return (None, (!is_null).then(|| not_a_number_warning(name, Some(quoted_text))));
     }
-    (Some(text), factor_warning)
+    (Some(text), None)
 }
 
 /// Parses the logs of the Hugging Face Trainer.
@@ -359,7 +360,7 @@ mod tests {
             (DOCUMENTED_PATTERN, "1,23,456", "is not a number", 0),
             (DOCUMENTED_PATTERN, "12ms", "is not a number", 0),
             (r"loss (?P<loss>\d+)", "1.2.3", "is not a number", 0),
-            (DIGITS_PATTERN, "1.2k", "only a part of a number", 1),
+            (DIGITS_PATTERN, "1.2k", "only a part of a number", 0),
             (r"loss (?P<step>\d+)", "1.5", "only a part of a number", 0),
             (r"loss (?P<step>\d+)\S*", "2k", "only a part of a number", 0),
         ] {

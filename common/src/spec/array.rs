@@ -12,10 +12,11 @@ use super::search::{Distribution, read_domain};
 use super::text::{Ident, Text};
 use super::tree::{Node, Value};
 use super::walk::{
-    FieldOutline, JsonDetail, MapView, ReadMode, Scalar, SpecValue, UserKey, Walk, wrong_type_issue,
+    FieldOutline, JsonDetail, MapView, ReadMode, Scalar, SpecValue, UserKey, Walk,
+    expand_short_form, wrong_type_issue,
 };
 use crate::ErrorCode;
-use crate::id::{TaskIndex, TaskRange};
+use crate::id::{JobId, TaskIndex, TaskRange};
 use crate::limits::{ARRAY_TASKS_MAX, SPEC_ENTRIES_MAX};
 
 /// Task indices, as ascending ranges that neither touch nor overlap. Never empty.
@@ -121,6 +122,17 @@ fn parse_index_part(part: &str, ranges: &mut Vec<TaskRange>) -> Result<(), Issue
 }
 
 type TaskCount = Count<1, ARRAY_TASKS_MAX>;
+
+record! {
+    /// The finished array or sweep that a job completes. The job has the same tasks, and inherits
+    /// the state, outputs, logs and results of those that it does not repeat.
+    pub struct RetryOf short "job" {
+        /// Id of the finished job.
+        job: JobId,
+        /// Indices of the tasks to repeat. Defaults to all that did not succeed.
+        tasks: Option<Indices> = None,
+    }
+}
 
 // `manual`: `SpecValue` is implemented by hand below. `check`: `check_array` validates the fields
 // together.

@@ -43,6 +43,8 @@ record! {
         /// Earlier jobs whose results are kept instead of scoring their items again, newest first.
         /// `yard retry` sets this.
         from: Vec<JobId> = Vec::new(),
+        /// Number of items that may fail. If more do, the job fails, and keeps its results.
+        max_failed_items: Count<0, { u32::MAX }> = Count::SMALLEST,
         /// Whether the items that failed in the jobs of `from` are scored again. `yard retry
         /// --failed` sets this.
         rescore_failed: bool = false,

@@ -1,9 +1,10 @@
-//! Recognizes *confidential* variables: `env` variables whose names suggest a secret. Secrets do
-//! not belong in a job file: every user who may see the job can read it, and it is stored in the
-//! Raft log and in backups. If a job has such values anyway, they are hidden when the job is shown.
+//! Hides the private parts of a job when it is shown. Colleagues see neither its variables nor its
+//! commands. *Confidential* variables, whose names suggest a secret, are hidden even from
+//! operators.
 
-use super::JobSpec;
-use super::text::Text;
+use super::run::Command;
+use super::text::{Text, Word};
+use super::{JobFields, JobSpec};
 
 /// The text that replaces a hidden value.
 pub const HIDDEN: &str = "***";
@@ -44,6 +45,32 @@ impl JobSpec {
         for (_, value) in variables.filter(|(name, _)| is_confidential(name.as_str())) {
             *value = hidden.clone();
         }
+    }
+
+    /// Replaces all variables' values, commands and arguments with [`HIDDEN`].
+    #[doc(hidden)]
+    pub fn hide_private(&mut self) {
+        let Ok(hidden) = HIDDEN.parse::<Text>() else { return };
+        let JobFields { env, command, prepare, roles, args, .. } = &mut self.fields;
+        env.values_mut().for_each(|value| *value = hidden.clone());
+        let role_commands = roles.iter_mut().map(|role| &mut role.command);
+        for command in command.iter_mut().chain(prepare).chain(role_commands) {
+            *command = Command::Shell(Word::constant(HIDDEN));
+        }
+        args.truncate(1);
+        args.fill(hidden);
+    }
+
+    /// The fields whose values have been hidden, so that the job cannot run as it is.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn hidden_fields(&self) -> Vec<String> {
+        let variables = self.env.iter().filter(|(_, value)| value.as_str() == HIDDEN);
+        let mut commands = self.command.iter().chain(self.roles.iter().map(|role| &role.command));
+        let has_hidden_command = commands
+            .any(|command| matches!(command, Command::Shell(text) if text.as_str() == HIDDEN));
+        let command = has_hidden_command.then(|| "command".into());
+        variables.map(|(name, _)| format!("env.{name}")).chain(command).collect()
     }
 
     /// A copy of the job for display, after [`JobSpec::hide_confidential`].

@@ -183,15 +183,49 @@ impl Draft {
     /// `read_script` returns the text of a script, given its path in the command.
     #[must_use]
     pub fn warnings_with(&self, read_script: &dyn Fn(&str) -> Option<String>) -> Vec<Warning> {
+        self.findings(read_script, /* refuses */ false).unwrap_or_default()
+    }
+
+    /// Checks a valid job that is about to be submitted, and returns its warnings.
+    ///
+    /// # Errors
+    /// If the job could succeed with a wrong result.
+    #[doc(hidden)]
+    pub fn lint(
+        &self,
+        read_script: &dyn Fn(&str) -> Option<String>,
+    ) -> Result<Vec<Warning>, Problems> {
+        self.findings(read_script, /* refuses */ true)
+    }
+
+    fn findings(
+        &self,
+        read_script: &dyn Fn(&str) -> Option<String>,
+        refuses: bool,
+    ) -> Result<Vec<Warning>, Problems> {
         let features = Features::all();
         let mut walk = Walk::new(&features, Problems::default());
-        if let Some(job) = JobFields::read_record(&self.root, &mut walk) {
-            lints::commands::lint_at_submission(&job, &self.root, read_script, &mut walk);
-        }
+        (walk.is_stored_job, walk.is_canonical) = (self.is_stored, self.is_canonical);
+        let Some(job) = JobFields::read_record(&self.root, &mut walk) else {
+            return Err(walk.problems);
+        };
+        lints::commands::lint_at_submission(&job, &self.root, read_script, &mut walk);
         let mut warnings = self.directive_warnings.clone();
-        warnings.append(&mut walk.warnings);
+        for (index, warning) in walk.warnings.into_iter().enumerate() {
+            let Some(check) = walk.failed_checks.get(&index).filter(|_| refuses) else {
+                warnings.push(warning);
+                continue;
+            };
+            if let Some(fix) = job.fix_unless_skipped(*check, &warning.fix) {
+                let issue = Issue::new(ErrorCode::Conflict, warning.message, fix);
+                walk.problems.push(issue_to_problem(issue, warning.at, warning.field, "".into()));
+            }
+        }
+        if !walk.problems.is_empty() {
+            return Err(walk.problems);
+        }
         warnings.sort_by_key(|warning| warning.at.sort_key());
-        warnings
+        Ok(warnings)
     }
 
     /// Sets a field by its path (`resources.gpus`, `env.LR`, `roles[0].nodes`), replacing any

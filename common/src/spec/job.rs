@@ -1,8 +1,10 @@
 //! The top-level fields of a job, with their types and defaults. They are serialized in the order
 //! of their declaration.
 
+use super::array::RetryOf;
 use super::array::{Array, Sweep};
 use super::batch::Batch;
+use super::checks::Check;
 use super::declare::record;
 use super::gang::{Alternative, NodeSelector, Nodes, RanksPerNode, Resources, Role};
 use super::json::Json;
@@ -11,9 +13,7 @@ use super::policy::{After, Checkpoint, Isolation, Notify, Priority, Stall, Stop}
 use super::python::Python;
 use super::retry::Retry;
 use super::rules::check_job;
-use super::run::{
-    Command, Image, InheritEnv, Launch, LaunchOptions, Limits, SecretRef, default_shell,
-};
+use super::run::{Command, Image, InheritEnv, Launch, LaunchOptions, Limits, SecretRef};
 use super::scalar::{Auto, Count};
 use super::search::Search;
 use super::storage::{Input, Logs, Mount, Outputs};
@@ -104,8 +104,8 @@ record! {
         /// Arguments that are appended to the command. `yard run job.yaml -- ARGS` sets them.
         args: Vec<Text> = Vec::new(),
         /// Shell that runs a `command` or `prepare` given as a string. The first item is an
-        /// absolute path.
-        shell: Vec<Word> = default_shell(),
+        /// absolute path. Defaults to Bash, which stops at the first command that fails.
+        shell: Option<Vec<Word>> = None,
         /// Up to 16 groups of nodes, each with its own command and resources. They replace `nodes`,
         /// `ranks_per_node`, `resources` and `command`.
         roles: Vec<Role> = Vec::new(),
@@ -132,7 +132,8 @@ record! {
         /// Secrets, by environment variable. `NAME: secret` sets the variable to the path of a file
         /// that holds the secret.
         secrets: BTreeMap<EnvName, SecretRef> = BTreeMap::new(),
-        /// Permission bits that are cleared on new files, as a quoted octal number.
+        /// Permission bits that are cleared on new files, as a quoted octal number. `yard`
+        /// sets it to the umask of your shell.
         umask: Umask = Umask::DEFAULT,
         /// Process resource limits, as with `ulimit`.
         limits: Limits = Limits::DEFAULT,
@@ -180,6 +181,10 @@ record! {
         batch: Option<Batch> = None,
         /// Job events to send to webhooks that an operator has defined in the portal.
         notify: Vec<Notify> = Vec::new(),
+        /// Checks at submission that do not apply to this job. A refusal names its check.
+        skip_checks: Vec<Check> = Vec::new(),
+        /// Finished array or sweep that this job completes. `yard retry --failed` sets this.
+        retry_of: Option<RetryOf> = None,
     }
 }
 

@@ -1,5 +1,5 @@
-//! Lints: warnings about a valid job that may not do what its author expects. They never reject a
-//! job, because commands and values are the user's own free text.
+//! Lints of a valid job that may not do what its author expects. If the job could then succeed with
+//! a wrong result, a new one is refused: see [`super::checks`]. Otherwise it gets a warning.
 //!
 //! A [`Node`] here is a node of the job file's syntax tree. A [`Walk`] tracks the current field of
 //! that tree, and collects the warnings.
@@ -12,6 +12,7 @@ mod steps;
 mod variables;
 pub(super) mod wrappers;
 
+use super::checks::Check;
 use super::job::JobFields;
 use super::run::Command;
 use super::tree::{Node, Style, Value};
@@ -20,6 +21,10 @@ use super::walk::{MapView, Walk};
 
 /// Warns about likely mistakes in `env`, `command`, `prepare`, `args` and `shell`.
 pub(super) fn lint_job(job: &JobFields, map: &MapView<'_>, walk: &mut Walk<'_>) {
+    // A client has checked the text that the user wrote, and has added inherited variables since.
+    if walk.is_canonical {
+        return;
+    }
     if let Some(env) = map.get("env") {
         walk.within("env", |walk| lint_env(env, walk));
     }
@@ -36,7 +41,7 @@ pub(super) fn lint_job(job: &JobFields, map: &MapView<'_>, walk: &mut Walk<'_>) 
     if let Some(args) = map.get("args") {
         walk.within("args", |walk| lint_arguments(args, walk));
     }
-    if let (Some(node), [shell]) = (map.get("shell"), job.shell.as_slice()) {
+    if let (Some(node), Some([shell])) = (map.get("shell"), job.shell.as_deref()) {
         let message = format!("{shell} will treat the command as a file name");
         walk.within("shell", |walk| walk.warn(&node.at, message, format!("write [{shell}, -c]")));
     }
@@ -63,13 +68,13 @@ fn lint_env(env: &Node, walk: &mut Walk<'_>) {
         } else {
             format!("set it in the command: export {first_name}={}", quote_for_shell(&value))
         };
-        walk.warn(&first_node.at, message, fix);
+        walk.fail_check(Check::Variables, &first_node.at, (message, fix));
     }
     if let Some((key, node)) =
         entries.iter().find(|(_, node)| text_of(node).starts_with(is_typographic_quote))
     {
         let message = format!("typographic quotes become part of the value of {}", key.text);
-        walk.warn(&node.at, message, "write plain quotes: \"");
+        walk.fail_check(Check::Variables, &node.at, (message, "write plain quotes: \""));
     }
 }
 
@@ -136,18 +141,15 @@ fn unicode_lookalike_warning(line: &str) -> Option<(&'static str, &'static str)>
 }
 
 fn lint_shell_command(node: &Node, text: &str, walk: &mut Walk<'_>) {
-    if let Some((message, fix)) = text.lines().find_map(unicode_lookalike_warning) {
-        walk.warn(&node.at, message, fix);
+    if let Some(problem) = text.lines().find_map(unicode_lookalike_warning) {
+        walk.fail_check(Check::Arguments, &node.at, problem);
     }
     // When YAML folds lines into one, their continuation backslashes remain.
     if !text.trim_end().contains('\n') && text.contains(" \\ ") {
         let message =
             "YAML joins these lines, so the backslash turns the next space into an argument";
-        walk.warn(
-            &node.at,
-            message,
-            "leave the backslashes out, or write the lines below command: |",
-        );
+        let fix = "leave the backslashes out, or write the lines below command: |";
+        walk.fail_check(Check::Arguments, &node.at, (message, fix));
     }
 }
 
@@ -193,14 +195,15 @@ fn lint_arguments(node: &Node, walk: &mut Walk<'_>) {
         {
             let message = format!("\"{text}\" is passed as one argument");
             let fix = format!("write two: {option}, \"{}\"", value.trim());
-            return walk.warn(&item.at, message, fix);
+            return walk.fail_check(Check::Arguments, &item.at, (message, fix));
         }
         let first_char = text.chars().next().unwrap_or(' ');
         if is_typographic_quote(first_char)
             || matches!(first_char, '\u{2010}'..='\u{2015}' | '\u{2212}')
         {
             let message = "this argument starts with a typographic quote or dash";
-            return walk.warn(&item.at, message, "write a plain quote or dash");
+            let fix = "write a plain quote or dash";
+            return walk.fail_check(Check::Arguments, &item.at, (message, fix));
         }
     }
 }

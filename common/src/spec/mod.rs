@@ -16,6 +16,7 @@
 //!   [`policy`], [`retry`], [`python`], [`metrics`], [`mod@array`], [`each`], [`search`] and
 //!   [`batch`]. `rules` has the checks that involve several fields, and `lints` the warnings about
 //!   likely mistakes.
+//! - `checks` names the checks that refuse a job which could succeed with a wrong result.
 //! - [`parameter`] has the typed values of the parameters of sweeps and searches.
 //! - [`producer`] parses inputs that name the output of another job.
 //! - A field is declared in one place, with its name, type and default (`declare`). Reading,
@@ -45,6 +46,8 @@ mod walk;
 
 pub mod array;
 pub mod batch;
+#[doc(hidden)]
+pub mod checks;
 pub mod confidential;
 pub mod each;
 pub mod feature;
@@ -193,7 +196,9 @@ impl JobSpec {
     /// if those fields contained an unknown key or name. Of `retry`, only `retry.on` is kept.
     #[must_use]
     pub fn to_json_for_agents(&self) -> String {
-        const COORDINATOR_ONLY_FIELDS: [&str; 11] = [
+        const COORDINATOR_ONLY_FIELDS: [&str; 13] = [
+            "skip_checks",
+            "retry_of",
             "name",
             "workspace",
             "experiment",
@@ -209,6 +214,9 @@ impl JobSpec {
         let mut fields = self.fields.clone();
         if let Some(Array { each: Some(each), .. }) = &mut fields.array {
             *each = Each::dummy_for_agents();
+        }
+        if let Some(batch) = &mut fields.batch {
+            batch.max_failed_items = scalar::Count::SMALLEST;
         }
         parameter::remove_typed_values(&mut fields);
         if let Some(search) = &mut fields.search {
@@ -246,6 +254,16 @@ impl JobSpec {
             self.fields.nodes = alternative.nodes;
             self.fields.resources = alternative.resources;
         }
+        self
+    }
+
+    /// This job with the default shell named explicitly, so that it continues after a command that
+    /// fails. Jobs that were accepted before that default changed run in this way.
+    #[must_use]
+    pub fn with_explicit_shell(mut self) -> JobSpec {
+        self.fields
+            .shell
+            .get_or_insert_with(|| run::DEFAULT_SHELL.map(text::Word::constant).into());
         self
     }
 

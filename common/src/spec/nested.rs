@@ -155,11 +155,11 @@ fn check_launcher_program(
     };
     let fix = program.fix(launch, walk);
     // The ranks of `plain` are independent, so several copies of the program may be intended, and
-    // only cause a warning.
+    // the job can skip the check.
     if copies_per_node > 1 && launch != Launch::Plain && !walk.is_stored_job {
         walk.reject(command_source, Issue::new(ErrorCode::Conflict, message, fix));
     } else {
-        walk.warn(&command_source.at, message, fix);
+        walk.fail_check(super::checks::Check::Launcher, &command_source.at, (message, fix));
     }
     Some(program)
 }

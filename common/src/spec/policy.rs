@@ -119,6 +119,9 @@ impl After {
 /// The annotation in which a client stores a job's name as the user wrote it, if that is no valid
 /// name. `singleton` does not confuse jobs that differ in it.
 pub const ORIGINAL_NAME_ANNOTATION: &str = "original-name";
+/// The annotation of a job that one of Slurm's commands has submitted.
+#[doc(hidden)]
+pub const SLURM_ANNOTATION: &str = "slurm";
 
 /// Slurm's dependency types, each with the equivalent field of [`After`].
 const SLURM_DEPENDENCY_TYPES: [(&str, &str); 4] =

@@ -17,7 +17,7 @@ use super::placeholder::{
 use super::policy::check_not_zero;
 use super::problem::Issue;
 use super::roles;
-use super::run::{Command, Launch, default_shell};
+use super::run::{Command, DEFAULT_SHELL, Launch};
 use super::scalar::Auto;
 use super::storage::{is_at_or_below, normalize_path};
 use super::text::{Ident, Text};
@@ -374,7 +374,7 @@ impl<'tree> RuleChecker<'_, '_, 'tree> {
         let job = self.job;
         let is_exec = |command: &Command| matches!(command, Command::Exec(_));
         let is_exec_command = job.command.as_ref().is_some_and(is_exec);
-        if job.shell != default_shell()
+        if job.shell_command() != DEFAULT_SHELL
             && is_exec_command
             && job.prepare.as_ref().is_none_or(is_exec)
         {
@@ -385,10 +385,10 @@ impl<'tree> RuleChecker<'_, '_, 'tree> {
                 "leave shell out, or write the command as a line",
             );
         }
-        match job.shell.first() {
-            Some(shell) if shell.as_str().starts_with('/') => {}
+        match job.shell_command().first() {
+            Some(shell) if shell.starts_with('/') => {}
             program => {
-                let name = program.map_or("bash", |path| path.as_str());
+                let name = program.unwrap_or(&"bash");
                 let fix = format!("write for example [/bin/{name}, -c]");
                 let message = "the shell's path must be absolute";
                 self.report("shell", Issue::new(ErrorCode::BadPath, message, fix));

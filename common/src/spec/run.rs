@@ -247,9 +247,23 @@ impl SpecValue for Command {
     }
 }
 
-/// The default of `shell`: the program and option that run a [`Command::Shell`].
-pub(crate) fn default_shell() -> Vec<Word> {
-    vec![Word::constant("/bin/bash"), Word::constant("-c")]
+/// The program and option that run a [`Command::Shell`], unless the job sets `shell`.
+pub const DEFAULT_SHELL: [&str; 2] = ["/bin/bash", "-c"];
+
+impl JobFields {
+    /// The program and options that run a [`Command::Shell`].
+    #[must_use]
+    pub fn shell_command(&self) -> Vec<&str> {
+        let words = self.shell.as_ref().map(|words| words.iter().map(Word::as_str).collect());
+        words.unwrap_or_else(|| DEFAULT_SHELL.into())
+    }
+
+    /// Whether the shell text `text` stops at the first command that fails. A script with `#!`,
+    /// and a shell that the job names, behave as they do elsewhere.
+    #[must_use]
+    pub fn stops_at_failure(&self, text: &str) -> bool {
+        self.shell.is_none() && !text.starts_with("#!")
+    }
 }
 
 /// The environment variables that a job inherits from the submitter's shell.

@@ -314,10 +314,14 @@ record! {
         max_per_rank: Bytes = Logs::DEFAULT.max_per_rank,
         /// How long a node keeps the logs and outputs of a finished attempt.
         keep: DurationMs = Logs::DEFAULT.keep,
-        /// Whether the values of the job's secrets are replaced by `***` before logs are stored.
+        /// Has no effect: the values of a job's secrets are always masked in its logs.
         mask_secrets: bool = false,
     }
 }
+
+/// The output with the files that an attempt has written to a volume, but that were not uploaded.
+#[doc(hidden)]
+pub const UNSAVED_OUTPUT: &str = "unsaved";
 
 impl Logs {
     /// The defaults: 1 GiB per rank, kept for 14 days.

@@ -200,6 +200,8 @@ enum PathSegment {
 pub(crate) struct Walk<'a> {
     pub(crate) problems: Problems,
     pub(crate) warnings: Vec<Warning>,
+    /// The checks that have failed, by the index of their warning.
+    pub(crate) failed_checks: std::collections::BTreeMap<usize, super::checks::Check>,
     /// Whether the job was already accepted and stored. Validation rules that were added since then
     /// must not reject it.
     pub(crate) is_stored_job: bool,
@@ -216,6 +218,7 @@ impl Walk<'_> {
         Walk {
             problems,
             warnings: Vec::new(),
+            failed_checks: Default::default(),
             is_stored_job: false,
             is_canonical: false,
             features,
@@ -286,6 +289,18 @@ impl Walk<'_> {
         let message = message.into();
         let fix = fix.into();
         self.warnings.push(Warning { at: location.clone(), field, message, fix });
+    }
+
+    /// Adds a warning that refuses a new job, unless that skips `check`.
+    pub(crate) fn fail_check(
+        &mut self,
+        check: super::checks::Check,
+        location: &Location,
+        (message, fix): (impl Into<String>, impl Into<String>),
+    ) {
+        let index = self.warnings.len();
+        self.warn(location, message, fix);
+        self.failed_checks.extend(self.warnings.get(index).map(|_| (index, check)));
     }
 
     /// Reports `node` as the invalid value of the current field.

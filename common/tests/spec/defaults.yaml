@@ -31,7 +31,7 @@ launch: plain
 launch_options: { mpi: null, bind: null, interface: null, backend: null, port: null }
 command: python3 train.py
 args: []
-shell: [/bin/bash, -c]
+shell: null
 roles: []
 prepare: null
 prepare_timeout: 15m
@@ -62,3 +62,5 @@ sweep: null
 search: null
 batch: null
 notify: []
+skip_checks: []
+retry_of: null

@@ -174,6 +174,7 @@ fn job_with_tasks(tasks: Tasks) -> Job {
         quota_bytes: None,
         wait_clock: None,
         operator_locks: None,
+        inherited_tasks: None,
     }
 }
 

@@ -107,6 +107,7 @@ impl AgentAutomaton {
             Input::Checkpoint(id, report) => self.on_checkpoint(id, &report, &mut effects),
             Input::CheckpointProgress(id) => self.on_checkpoint_progress(id, &mut effects),
             Input::Saving(id) => self.on_saving(id, &mut effects),
+            Input::WritesLost(id) => self.on_writes_lost(id, &mut effects),
             Input::Progress(id, progress) => self.on_progress(id, progress, &mut effects),
             Input::Stall { id, position, report: stall } => {
                 self.on_stall_report(id, position, stall, &mut effects);
@@ -328,6 +329,13 @@ impl AgentAutomaton {
         let record = self.persistent.records.get_mut(&id);
         if let Some(report) = record.and_then(|record| record.record_unaccounted_exits()) {
             self.queue_reports(id, [report], effects);
+        }
+    }
+
+    fn on_writes_lost(&mut self, id: AssignmentId, effects: &mut Effects) {
+        let record = self.persistent.records.get(&id);
+        if record.is_some_and(|record| record.state != AssignmentState::Reaped) {
+            self.queue_reports(id, [ReportKind::WritesLost], effects);
         }
     }
 

@@ -19,6 +19,8 @@ use super::desired::{AssignmentId, DesiredSet, Isolation};
 use super::persistent_state::StateChange;
 use super::progress::Progress;
 use super::report::Report;
+use crate::limits::{FREEZE_AFTER_MS, TOLERANT_ISOLATION_TIMEOUT_MS};
+use crate::mutant;
 use crate::stall::StallReport;
 use yard_common::ExitCause;
 use yard_common::id::{LeaseId, Sequence};
@@ -58,6 +60,8 @@ pub enum Input {
     /// No process of the assignment remains, but its data is still being saved.
     /// [`ShimEvent::Reaped`] follows when that has finished.
     Saving(AssignmentId),
+    /// Some of the assignment's data could not be saved. This precedes [`ShimEvent::Reaped`].
+    WritesLost(AssignmentId),
     /// The assignment exceeds its disk limit, and must be killed.
     DiskLimitExceeded(AssignmentId),
     /// The ranks of an assignment have stalled or resumed.
@@ -129,6 +133,20 @@ impl LeaseDeadlines {
             Isolation::Tolerant => self.tolerant_until_ms,
         };
         base_deadline_ms.saturating_add(lease_excess_ms).max(self.maintenance_until_ms)
+    }
+
+    /// When the processes with this isolation are frozen, so that they cannot write while their
+    /// successor runs; `None` if they never are. They resume if this deadline is postponed.
+    #[must_use]
+    pub fn freeze_at_ms(&self, isolation: Isolation, lease_excess_ms: u64) -> Option<u64> {
+        // The `tolerant` deadline has a fixed distance from the last renewal or won poll.
+        let confirmed_at_ms = self.tolerant_until_ms.saturating_sub(TOLERANT_ISOLATION_TIMEOUT_MS);
+        let trusted_until_ms =
+            self.expires_at_ms.saturating_add(lease_excess_ms).max(confirmed_at_ms);
+        let is_frozen = isolation == Isolation::Fenced && !mutant!("partitioned_ranks_not_frozen");
+        is_frozen.then(|| {
+            trusted_until_ms.saturating_add(FREEZE_AFTER_MS).max(self.maintenance_until_ms)
+        })
     }
 
     /// When the processes with this isolation get their stop signal, given the job's `grace_ms`.

@@ -67,12 +67,19 @@ pub enum ReportKind {
     /// The progress of a trial or a batch worker.
     #[n(9)]
     Progress(#[n(0)] Progress),
+    /// Some data that the ranks wrote could not be saved. This precedes `Reaped`.
+    #[n(10)]
+    WritesLost,
 }
 
 impl Report {
     /// Replaces the exit causes that a cluster at `level` does not know with older ones.
     #[must_use]
     pub fn downgraded_to(mut self, level: FeatureLevel) -> Report {
+        // Reports are numbered, so none can be omitted. This one has no effect after an exit.
+        if level < self.required_feature_level() && self.kind == ReportKind::WritesLost {
+            self.kind = ReportKind::Active;
+        }
         if level < self.required_feature_level()
             && let ReportKind::Exited(exits) = &mut self.kind
         {
@@ -105,6 +112,7 @@ impl Report {
             | ReportKind::Active => feature::INITIAL,
             ReportKind::Checkpoint(_) | ReportKind::CheckpointProgress => feature::RECOVERY,
             ReportKind::Progress(_) => feature::SEARCH,
+            ReportKind::WritesLost => feature::VERIFIED_RESULTS,
         }
     }
 
@@ -119,6 +127,7 @@ impl Report {
             | ReportKind::Active
             | ReportKind::Checkpoint(_)
             | ReportKind::Progress(_)
+            | ReportKind::WritesLost
             | ReportKind::CheckpointProgress => 1,
             ReportKind::Started(chain) | ReportKind::Recalled(chain) => chain.0.len(),
             ReportKind::Exited(exits) => exits.len(),

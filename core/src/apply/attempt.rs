@@ -588,6 +588,9 @@ impl State {
             self.stop_charging_resources(&quota_subjects, &usage);
         }
         if attempt_needs_node {
+            if new_state == AssignmentState::Gone {
+                self.await_frozen_ranks(context, id, node);
+            }
             context.events.push(Event::AssignmentsLost { allocation: id, node });
             self.begin_stop(context, id, ExitCause::NodeLost);
         }
@@ -605,7 +608,8 @@ impl State {
     /// [`Allocation::ends_when_reaped`], an exited assignment must also be reaped.
     pub(super) fn end_allocation_if_over(&mut self, context: &mut Context, id: AllocationId) {
         self.mark_checkpoints_for_update(context, id);
-        if self.allocations[id].is_over() {
+        let allocation = &self.allocations[id];
+        if allocation.is_over() && !allocation.may_have_lost_writer(context.now_ms) {
             self.end_allocation(context, id);
         }
     }

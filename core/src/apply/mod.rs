@@ -24,6 +24,7 @@ mod node;
 mod node_failures;
 mod node_repair;
 mod notice;
+mod one_writer;
 mod outcome;
 mod plan;
 mod portal;

@@ -396,6 +396,7 @@ fn legacy_blames_node(cause: ExitCause) -> bool {
         | ExitCause::DependencyFailed
         | ExitCause::NodeLost
         | ExitCause::InputMissing(_)
+        | ExitCause::WritesLost
         | ExitCause::Stalled
         | ExitCause::StoppedWithGang => false,
     }

@@ -11,6 +11,14 @@ use yard_common::state::AssignmentState;
 impl Allocation {
     /// Why the attempt as a whole ends, as far as is known.
     pub(crate) fn final_cause(&self, level: FeatureLevel) -> ExitCause {
+        let has_lost_writes = self.has_lost_writes.is_some();
+        match self.cause_of_exits(level) {
+            cause if cause.is_success() && has_lost_writes => ExitCause::WritesLost,
+            cause => cause,
+        }
+    }
+
+    fn cause_of_exits(&self, level: FeatureLevel) -> ExitCause {
         let has_succeeded = if self.first_rank_decides_outcome {
             self.assignments.first().is_some_and(Assignment::has_succeeded)
         } else {
@@ -89,6 +97,7 @@ fn is_interruption(cause: ExitCause) -> bool {
         | ExitCause::StartFailed(_)
         | ExitCause::PrepareFailed(_)
         | ExitCause::InputMissing(_)
+        | ExitCause::WritesLost
         | ExitCause::DependencyFailed
         | ExitCause::StoppedWithGang => false,
         ExitCause::TimedOut

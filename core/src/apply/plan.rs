@@ -188,6 +188,8 @@ impl State {
             hang: None,
             kill_deadline_at_ms: None,
             charge: validated_placement.charge.stored(),
+            has_lost_writes: None,
+            frozen_by_ms: None,
         });
         self.init_spares(context, id, &validated_placement.spares);
         self.schedule_stop_for_reservations(id);

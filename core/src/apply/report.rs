@@ -94,6 +94,7 @@ impl State {
             }
             ReportKind::Progress(progress) => self.on_progress_report(context, id, progress),
             ReportKind::CheckpointProgress => self.on_checkpoint_progress(context, id),
+            ReportKind::WritesLost => self.allocations[id].has_lost_writes = Some(true),
         }
     }
 

@@ -84,11 +84,24 @@ impl State {
             quota_bytes,
             wait_clock: None,
             operator_locks: None,
+            inherited_tasks: None,
         });
         context.events.push(Event::JobStateChanged { job: id, state: JobState::Queued });
         context.mark_job_for_update(id);
+        self.inherit_tasks(context, id);
         self.register_blockers(context, id);
         Ok(Reply::Job(id))
+    }
+
+    /// Gives the tasks that a retry does not repeat their status from the earlier job.
+    fn inherit_tasks(&mut self, context: &mut Context, id: JobId) {
+        let Some(retry) = &self.jobs[id].compiled.retry_of else { return };
+        let inherited = self.jobs[retry.job].tasks_to_inherit(retry);
+        for (inherited, status) in &inherited {
+            self.jobs[id].tasks.set_inherited(inherited.tasks, *status);
+            context.finished_tasks.push((id, inherited.tasks));
+        }
+        self.jobs[id].inherited_tasks = Some(inherited.into_iter().map(|(it, _)| it).collect());
     }
 
     /// Rejects a change to the task indices of a job on which other arrays depend by index, since
@@ -353,6 +366,13 @@ impl State {
             self.check_shape(shape)?;
         }
         self.check_dependencies(id, submission.workspace, &compiled)?;
+        if let Some(retry) = &compiled.retry_of {
+            check_range("retry_of", retry.tasks.len(), 0, limits::SPEC_ENTRIES_MAX)?;
+            let earlier = self.jobs.get(retry.job).filter(|job| {
+                job.workspace == submission.workspace && job.can_be_completed_by(&compiled)
+            });
+            earlier.ok_or(Rejection::NotFound(Object::Job(retry.job)))?;
+        }
         Ok(compiled)
     }
 

@@ -51,6 +51,7 @@ impl State {
                 Timer::ReservationReview => self.review_reservations(context),
                 Timer::SpendingReview => self.review_spending(context),
                 Timer::MissingPaths => self.expire_missing_paths(context),
+                Timer::RanksFrozen(allocation) => self.on_ranks_frozen(context, allocation),
                 Timer::Checkpoint(allocation) => self.on_checkpoint_timer(context, allocation),
             }
             self.propagate_task_changes(context);
@@ -92,6 +93,7 @@ impl State {
             | Timer::ShapeMeasurementExpiry(_)
             | Timer::ReservationReview
             | Timer::SpendingReview
+            | Timer::RanksFrozen(_)
             | Timer::MissingPaths => None,
         });
         for (at_ms, id) in not_before_timers.collect::<Vec<_>>() {

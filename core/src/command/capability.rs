@@ -65,6 +65,10 @@ pub fn list_entries<'a>(
     parts.flat_map(|part| part.details.split(' '))
 }
 
+/// The name of the capability of a node that has a writable network file system outside of any
+/// volume. No job requires it.
+pub const SHARED_STORAGE: &str = "storage.shared";
+
 /// The name of the capability of a node whose operator has configured a burn-in test. No job
 /// requires it.
 pub const BURN_IN: &str = "burn-in";

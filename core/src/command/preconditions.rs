@@ -498,14 +498,25 @@ fn job_preconditions(command: &JobCommand) -> Preconditions {
     }
 }
 
+fn level_of_newest_fields(compiled: &CompiledJob) -> Option<FeatureLevel> {
+    if compiled.stop_at_failure_marker.is_some()
+        || compiled.failed_items_max.is_some()
+        || compiled.retry_of.is_some()
+        || compiled.shared_storage_marker.is_some()
+    {
+        return Some(feature::VERIFIED_RESULTS);
+    }
+    let needs_personal_secrets = compiled.singleton_marker.is_some()
+        || compiled.owner_secrets.is_some()
+        || compiled.original_name_hash.is_some();
+    needs_personal_secrets.then_some(feature::PERSONAL_SECRETS)
+}
+
 /// The feature level that introduced the newest feature that a job uses. The checks go from the
 /// newest features to the oldest.
 fn required_level_of_job(compiled: &CompiledJob) -> FeatureLevel {
-    if compiled.singleton_marker.is_some()
-        || compiled.owner_secrets.is_some()
-        || compiled.original_name_hash.is_some()
-    {
-        return feature::PERSONAL_SECRETS;
+    if let Some(level) = level_of_newest_fields(compiled) {
+        return level;
     }
     let capabilities =
         || compiled.shape.selector.required_capabilities.iter().flatten().map(|name| &**name);
@@ -585,6 +596,11 @@ impl CompiledJob {
             if self.has_image() { feature::RESTORE_AND_ACCESS } else { feature::REQUIRED_PATHS };
         self.required_paths = self.required_paths.filter(|_| level >= required_paths_level);
         self.locality = self.locality.filter(|_| level >= feature::FILE_SERVERS);
+        if level < feature::VERIFIED_RESULTS {
+            self.stop_at_failure_marker = None;
+            self.failed_items_max = None;
+            self.shared_storage_marker = None;
+        }
         self.original_name_hash =
             self.original_name_hash.filter(|_| level >= feature::PERSONAL_SECRETS);
         self.slow_preparation_marker =

@@ -274,7 +274,7 @@ catalog! {
         message "{pool} mounts it for all jobs; remove it from the pool first";
     no_such_secret(workspace, name)
         key "{workspace} has no secret {name}; set it first"
-        message "{workspace} has no secret {name}; create it with `yard secret set`";
+        message "{workspace} has no secret {name}; create it with `yard secret set --workspace`";
     no_such_volume(workspace, volume)
         key "{workspace} has no volume {volume}"
         message "{workspace} has no volume {volume}; create it with `yard mount create`";

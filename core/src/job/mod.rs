@@ -128,6 +128,31 @@ pub struct CompiledJob {
     /// client has had to simplify.
     #[n(29)]
     pub original_name_hash: Option<u64>,
+    /// `Some(true)` if the default shell stops at the first command that fails. Never
+    /// `Some(false)`.
+    #[n(30)]
+    pub stop_at_failure_marker: Option<bool>,
+    /// A batch scoring job fails if more of its items fail; `None` if any number may.
+    #[n(31)]
+    pub failed_items_max: Option<u32>,
+    /// The array that this job completes.
+    #[n(32)]
+    pub retry_of: Option<Box<RetriedArray>>,
+    /// `Some(true)` if the job's spec names a writable path that other nodes may share. Never
+    /// `Some(false)`.
+    #[n(33)]
+    pub shared_storage_marker: Option<bool>,
+}
+
+/// A finished array of which a new job repeats some tasks, and inherits the others.
+#[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
+pub struct RetriedArray {
+    /// The array.
+    #[n(0)]
+    pub job: yard_common::id::JobId,
+    /// The positions of the repeated tasks, in ascending order; empty for all that did not succeed.
+    #[n(1)]
+    pub tasks: Vec<TaskRange>,
 }
 
 impl CompiledJob {

@@ -50,7 +50,6 @@ pub(crate) fn capabilities_for_fields(spec: &JobSpec, sources: &DataSources<'_>)
         (package_format == Some(PackageFileFormat::Conda), capability::PACKAGES_CONDA),
         (python.and_then(Python::options).is_some(), capability::PACKAGES_OPTIONS),
         (!spec.secrets.is_empty(), capability::SECRETS),
-        (spec.logs.mask_secrets, capability::MASK_SECRETS),
         (spec.metrics.is_some() || spec.tracker.is_some(), capability::METRICS),
         (spec.search.is_some(), capability::SEARCH),
         (needs_params_variable(spec), capability::PARAMS_VARIABLE),

@@ -191,7 +191,7 @@ fn compile_limits(limits: &run::Limits) -> ResourceLimits {
 /// The fallback shell for exec sessions: the shell that the job's `shell` field names, or `/bin/sh`
 /// if that field names another interpreter, such as Python.
 fn exec_shell(spec: &JobSpec) -> &str {
-    let mut words = spec.shell.iter().map(|word| word.as_str());
+    let mut words = spec.shell_command().into_iter();
     let is_shell = |word: &&str| Interpreter::of(word).is_some_and(Interpreter::is_shell);
     words.find(is_shell).unwrap_or("/bin/sh")
 }

@@ -226,7 +226,7 @@ pub(super) fn compile_secrets(spec: &JobSpec) -> Vec<SecretSpec> {
         variable: variable.as_str().into(),
         name: secret.secret.as_str().into(),
         is_value_in_variable: secret.delivery == SecretAs::Env,
-        is_masked: spec.logs.mask_secrets,
+        is_masked: true,
     });
     secrets.collect()
 }

@@ -140,6 +140,8 @@ pub struct Gang<'a> {
     /// Whether to run the preflight check, in which the nodes verify that they reach each other,
     /// even if the job does not ask for it.
     pub forces_preflight: bool,
+    /// A secret that only the nodes of this attempt receive.
+    pub token: &'a str,
 }
 
 impl<'a> Gang<'a> {
@@ -154,6 +156,7 @@ impl<'a> Gang<'a> {
             allocation: AllocationId(0),
             shared_directory: None,
             forces_preflight: false,
+            token: "",
         }
     }
 

@@ -7,12 +7,11 @@
 use super::spec::{Argument, InterpreterKind, Program, Script};
 use yard_common::spec::JobSpec;
 use yard_common::spec::interpreter::{self, Interpreter, normalize_script};
-use yard_common::spec::run::Command;
+use yard_common::spec::run::{Command, DEFAULT_SHELL};
 use yard_common::spec::text::Text;
 
 /// The size of the longest argument that Linux accepts (`MAX_ARG_STRLEN`), including its NUL.
 const ARGUMENT_BYTES_MAX: usize = 128 * 1024;
-const DEFAULT_SHELL: [&str; 2] = ["/bin/bash", "-c"];
 
 /// How a script is run from a file.
 struct ScriptInvocation {
@@ -59,7 +58,7 @@ fn compile_argument_list(arguments: &[&str]) -> Vec<Argument> {
 
 /// Compiles one or more lines for the job's shell.
 fn compile_shell_text(spec: &JobSpec, source: &str, args: &[&str]) -> Program {
-    let shell_command: Vec<&str> = spec.shell.iter().map(|argument| argument.as_str()).collect();
+    let shell_command = spec.shell_command();
     // The job field `shell` may also name another interpreter, such as Python.
     let is_unix_shell = shell_command
         .iter()
@@ -71,6 +70,13 @@ fn compile_shell_text(spec: &JobSpec, source: &str, args: &[&str]) -> Program {
         format!("{trimmed_source} \"$@\"").into()
     } else {
         source.into()
+    };
+    // Other texts have the exit code of the command that failed anyway, and Bash can `exec` them.
+    let can_hide_failure = trimmed_source.contains(['\n', ';', '|']);
+    let text: Box<str> = if can_hide_failure && spec.stops_at_failure(source) {
+        format!("{}{text}", stop_at_failure(source)).into()
+    } else {
+        text
     };
     let literal = |argument: &&str| Argument::Text((*argument).into());
     let args = args.iter().map(literal);
@@ -92,6 +98,27 @@ fn compile_shell_text(spec: &JobSpec, source: &str, args: &[&str]) -> Program {
         .chain(script_name)
         .chain(args);
     Program { arguments: arguments.collect(), script: None }
+}
+
+/// A prefix that makes Bash stop at the first command of `source` that fails, and say where. It
+/// adds no line, so that line numbers stay right, and is not traced by `set -x`. The message quotes
+/// no arguments, since colleagues may read the logs.
+fn stop_at_failure(source: &str) -> String {
+    // `|| true` would overwrite `PIPESTATUS`.
+    let local_fix = if source.contains("PIPESTATUS") { "" } else { "end it with || true, or " };
+    format!(
+        concat!(
+            r#"_yard_failed() {{ local at="${{BASH_COMMAND%%[ =]*}}" why=; "#,
+            r#"[[ $- = *e* && $2 != 143 ]] || return 0; "#,
+            r#"[[ $3 != *" "* ]] || at="the pipeline into $at"; "#,
+            r#"[[ $2 != 141 ]] || why=" (SIGPIPE: a reader, such as head, stopped early)"; "#,
+            r#"echo "yard: line $1 failed at $at, with exit code $2$why; if that step may fail,"#,
+            r#" {}begin the command with set +e +o pipefail" >&3; }}; "#,
+            r#"trap '{{ _yard_failed $LINENO $? "${{PIPESTATUS[*]}}"; }} 3>&2 2>/dev/null' ERR; "#,
+            "set -Eeo pipefail; ",
+        ),
+        local_fix
+    )
 }
 
 /// How to run `text` from a file. `None` if the text is passed to its interpreter as an argument
@@ -185,7 +212,8 @@ mod tests {
         let single_line = argv("command: |\n  echo one\nargs: [two]");
         assert_eq!(single_line, ["/bin/bash", "-c", "echo one \"$@\"", "yard", "two"]);
         let several_lines = argv("command: |\n  echo \"$1\"\n  date\nargs: [two]");
-        assert_eq!(several_lines, ["/bin/bash", "-c", "echo \"$1\"\ndate\n", "yard", "two"]);
+        let script = stop_at_failure("") + "echo \"$1\"\ndate\n";
+        assert_eq!(several_lines, ["/bin/bash", "-c", &script, "yard", "two"]);
         let python_arguments =
             argv("shell: [/usr/bin/env, python3, -c]\ncommand: print(1)\nargs: [two]");
         assert_eq!(python_arguments, ["/usr/bin/env", "python3", "-c", "print(1)", "two"]);
@@ -252,7 +280,7 @@ mod tests {
     #[test]
     fn windows_line_endings_are_normalized() {
         let arguments = argv("command: \"cd /tmp\\r\\ndate > r.txt\\r\\n\"");
-        assert_eq!(arguments[2], "cd /tmp\ndate > r.txt\n");
+        assert_eq!(arguments[2], stop_at_failure("") + "cd /tmp\ndate > r.txt\n");
         let script =
             compile_yaml("command: \"\\uFEFF#!/bin/bash\\r\\ndate\\r\\n\"").script.unwrap();
         assert_eq!(&*script.text, "#!/bin/bash\ndate\n");

@@ -19,6 +19,10 @@ const COMMON_FLAGS: &str = "--num-gpus \"$YARD_NUM_GPUS\" --disable-usage-stats"
 /// Flags for the head node, followed by shell code that runs the command once the head is up.
 const HEAD_FLAGS_THEN_COMMAND: &str = "--head --node-ip-address \"$YARD_MASTER_ADDR\" \
     --port \"$YARD_MASTER_PORT\" --include-dashboard=false && exec \"$0\" \"$@\"";
+/// Ray ignores the token before 2.52, which also added this subcommand.
+const REQUIRE_TOKEN_SUPPORT: &str = "[ \"$RAY_AUTH_MODE\" != token ] || \
+    ray get-auth-token >/dev/null || { echo 'yard: any job could use this Ray cluster: install Ray \
+    2.52 or later, or set RAY_AUTH_MODE: disabled in env' >&2; exit 1; }; ";
 /// Flags for the worker nodes.
 const WORKER_FLAGS: &str = "--address \"$RAY_ADDRESS\" --block";
 
@@ -35,17 +39,20 @@ const STORE_ON_DISK_BYTES_MAX: u64 = 10_000_000_000;
 fn build_settings(spec: &JobSpec, gang: &Gang<'_>) -> LauncherSettings {
     let cpus = (gang.amounts.cpu_milli / 1_000).max(1);
     let (preamble, memory_flags) = memory_settings(spec, gang.amounts.memory_bytes);
+    let is_head = gang.node_index == 0;
+    let check = if is_head { REQUIRE_TOKEN_SUPPORT } else { "" };
     let start_command = |role_flags: &str| {
         let script = format!(
-            "{preamble}ray start --num-cpus {cpus}{memory_flags} {COMMON_FLAGS} {role_flags}"
+            "{check}{preamble}ray start --num-cpus {cpus}{memory_flags} {COMMON_FLAGS} {role_flags}"
         );
         ["/bin/sh", "-c", &script].map(|argument| Argument::Text(argument.into())).to_vec()
     };
     let common_settings = LauncherSettings::new(StartMode::Ranks)
         .with_rendezvous_port()
         .with_variable("RAY_ADDRESS", gang.first_rank_address())
+        .with_variable("RAY_AUTH_MODE", "token")
+        .with_variable("RAY_AUTH_TOKEN", gang.token)
         .with_network_variables(spec, gang);
-    let is_head = gang.node_index == 0;
     if is_head {
         LauncherSettings {
             command_prefix: start_command(HEAD_FLAGS_THEN_COMMAND),

@@ -54,6 +54,12 @@ pub struct BatchContinuation {
     /// Whether the items that failed in those jobs are scored again.
     #[n(1)]
     pub rescores_failed_items: bool,
+    /// When the oldest of those jobs was submitted. A file that has changed since is scored again.
+    #[n(2)]
+    pub oldest_wall_ms: Option<u64>,
+    /// Whether any of those jobs had other code. If so, the files in the code are scored again.
+    #[n(3)]
+    pub has_other_code: Option<bool>,
 }
 
 impl WorkerSpec {
@@ -92,6 +98,8 @@ pub(super) fn worker_spec(batch: &Batch) -> Box<WorkerSpec> {
         continuation: (!batch.from.is_empty()).then(|| BatchContinuation {
             earlier_jobs: batch.from.clone(),
             rescores_failed_items: batch.rescore_failed,
+            oldest_wall_ms: None,
+            has_other_code: None,
         }),
     })
 }

@@ -83,8 +83,12 @@
 //!
 //! # How long `fenced` ranks outlive a lost lease
 //!
-//! A node without a lease kills these ranks after the *fence time* F. The next attempt does not
-//! wait for that, so F limits how long both attempts may run concurrently. F is a minute by
+//! A node without a lease *freezes* these ranks a few seconds after the lease's expiry or its last
+//! won poll ([`crate::agent::LeaseDeadlines::freeze_at_ms`]). Both precede [`MarkLost`], so an
+//! attempt that may write to shared storage ends that long after the command. The node receives a
+//! desired set that kills the ranks before it renews another lease, so they never resume.
+//!
+//! The node kills the ranks after the *fence time* F. F is a minute by
 //! default. With a single coordinator it is an hour, since a restart of that coordinator would
 //! otherwise kill all ranks. A pool may set its own F.
 //!

@@ -7,7 +7,7 @@
 
 use super::membership::Membership;
 use crate::limits::{
-    DURATION_MS_MAX, FENCE_GRACE_MS_MAX, FENCE_MS_DEFAULT, SINGLE_VOTER_FENCE_MS,
+    DURATION_MS_MAX, FENCE_GRACE_MS_MAX, FENCE_MS_DEFAULT, FREEZE_AFTER_MS, SINGLE_VOTER_FENCE_MS,
     TOLERANT_ISOLATION_TIMEOUT_MS,
 };
 use thiserror::Error;
@@ -219,10 +219,10 @@ impl LeaseTimes {
     }
 
     /// The interval at which a node without a lease polls its arbiters. It is short enough that
-    /// several polls may be lost before the ranks get their stop signal.
+    /// one poll may be lost before the ranks are frozen, and several before their stop signal.
     #[must_use]
     pub fn poll_interval_ms(&self) -> u64 {
-        self.fence_ms.min(FENCE_MS_DEFAULT) / 12
+        (self.fence_ms / 12).min(FREEZE_AFTER_MS / 3)
     }
 
     /// The time from a poll that the node won to the deadline of this kind. `None` if polls do not

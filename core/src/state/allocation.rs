@@ -129,6 +129,13 @@ pub struct Allocation {
     /// See [`Allocation::charge`]; `None` for the default.
     #[n(30)]
     pub charge: Option<Box<Charge>>,
+    /// `Some(true)` once a node could not save what the ranks wrote. Never `Some(false)`.
+    #[n(31)]
+    pub has_lost_writes: Option<bool>,
+    /// Set if the attempt may write to shared storage, and has lost a node: the cluster time by
+    /// which the ranks there are frozen. The attempt does not end earlier.
+    #[n(32)]
+    pub frozen_by_ms: Option<u64>,
 }
 
 /// The part of an allocation for one group on one node.

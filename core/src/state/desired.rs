@@ -62,6 +62,13 @@ impl State {
             // releases a gang whose nodes are all ready.
             AttemptState::Running if allocation.assignments.len() == 1 => DesiredPhase::Run,
             AttemptState::Running => DesiredPhase::Start,
+            // If the node returns, its frozen ranks must not resume for a grace period.
+            AttemptState::Stopping | AttemptState::Ended
+                if assignment.state == AssignmentState::Gone
+                    && allocation.frozen_by_ms.is_some() =>
+            {
+                DesiredPhase::Stop { cause: ExitCause::NodeLost, grace_ms: 0 }
+            }
             AttemptState::Stopping | AttemptState::Ended => DesiredPhase::Stop {
                 cause: allocation.stop_cause.unwrap_or(ExitCause::StoppedWithGang),
                 grace_ms: stop_times.map_or(grace_ms, |stop_times| stop_times.grace_ms(grace_ms)),

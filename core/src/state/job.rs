@@ -113,6 +113,9 @@ pub struct Job {
     /// The changes by an operator that the owner cannot undo; `None` if there are none.
     #[n(27)]
     pub operator_locks: Option<OperatorLocks>,
+    /// The tasks that earlier jobs have run, in ascending order; `None` if there are none.
+    #[n(28)]
+    pub inherited_tasks: Option<Box<[super::InheritedTasks]>>,
 }
 
 /// The memory that a job with this spec occupies on each coordinator, in bytes.
@@ -262,8 +265,11 @@ impl Job {
         // A retry of earlier trials may succeed even if all of them fail again, because the best
         // trial that it has inherited stays usable.
         let is_retry = self.retried_trial(all_tasks.first).is_some();
+        let failed_item_count = self.work_queue.as_ref().map_or(0, |queue| queue.failed_item_count);
         if are_results_merged {
-            JobState::Succeeded
+            let is_allowed =
+                self.compiled.failed_items_max.is_none_or(|max| failed_item_count <= max);
+            if is_allowed { JobState::Succeeded } else { JobState::Failed }
         } else if self.cancellations.iter().any(|cancellation| cancellation.tasks == all_tasks) {
             JobState::Cancelled
         } else if self.best_trial().is_some()

@@ -15,6 +15,7 @@ mod desired;
 mod digest;
 mod failures;
 mod image;
+mod inherited_tasks;
 mod job;
 mod machine;
 mod member;
@@ -41,6 +42,7 @@ pub use dedup::{DedupTable, RequestOutcome, RequestRecord};
 pub use digest::RollingDigest;
 pub use failures::{FailureOnNode, FailuresByNode};
 pub use image::ImagePins;
+pub use inherited_tasks::InheritedTasks;
 pub use job::{
     CancelRecord, Job, JobBlockers, PendingIndex, PendingKey, job_memory_bytes, pending_jobs_of,
 };

@@ -236,6 +236,17 @@ impl Tasks {
             old_state == new_state || old_state.may_become(new_state),
             "tasks {range}: {old_state} may not become {new_state}"
         );
+        self.replace(range, old_state, new_status);
+    }
+
+    /// Gives tasks of a new job the final status that they had in an earlier job.
+    pub(crate) fn set_inherited(&mut self, range: TaskRange, status: TaskStatus) {
+        let old_status = self.get(range.first).expect("both jobs have the same tasks");
+        self.replace(range, old_status.phase.state(), status);
+    }
+
+    fn replace(&mut self, range: TaskRange, old_state: TaskState, new_status: TaskStatus) {
+        let new_state = new_status.phase.state();
         self.counts.by_state[old_state as usize] -= range.len;
         self.counts.by_state[new_state as usize] += range.len;
         if new_state == TaskState::Queued {

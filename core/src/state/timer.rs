@@ -77,6 +77,9 @@ pub enum Timer {
     /// wasted machine time, are checked.
     #[n(18)]
     SpendingReview,
+    /// The ranks of an allocation on a lost node are frozen by now.
+    #[n(19)]
+    RanksFrozen(#[n(0)] AllocationId),
 }
 
 /// The timers that are set, ordered by the cluster time at which they are due.

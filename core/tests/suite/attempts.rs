@@ -211,6 +211,7 @@ fn writes_to_pool_volumes_are_saved_too() {
             "its ranks exited in time"
         );
         cluster.mark_lost(node);
+        cluster.advance_time(10_000);
         assert_eq!(cluster.state.jobs[job].tasks.get(0).unwrap().cause, Some(ExitCause::NodeLost));
     }
 }

@@ -1,6 +1,7 @@
 //! Batch scoring jobs: their results, failed items, and interrupted workers.
 #![allow(clippy::unwrap_used)]
 
+use crate::exit_code;
 use crate::metrics::submit_script_job;
 use crate::world::{Cluster, await_true};
 use serde_json::Value;
@@ -56,7 +57,7 @@ fn bad_items_are_listed_and_results_are_never_overwritten() {
     let job = submit_doubling_job(&cluster, "workers: 2, size: 7", hook);
     cluster
         .yard(&["wait", &job])
-        .run_ok()
+        .run_expecting(exit_code::JOB_WITHOUT_EXIT_CODE)
         .assert_stderr_has(&["2 items failed", "out/failed.jsonl"]);
     assert_results(&cluster, &[0, 99]);
     assert!(

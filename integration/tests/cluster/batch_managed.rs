@@ -1,6 +1,7 @@
 //! Batch scoring jobs without `batch.output`, whose results the cluster stores.
 #![allow(clippy::unwrap_used)]
 
+use crate::exit_code;
 use crate::members::ReplicatedCluster;
 use crate::metrics::{run_script_job, submit_script_job};
 use crate::world::process::Process;
@@ -118,7 +119,10 @@ fn results_of_several_workers_are_one_output_of_the_job() {
     cluster.yard(&["cancel", &format!("{job}[0]")]).run_ok();
     fs::write(control_dir(&cluster).join("continue"), "").unwrap();
     let failure_warning = format!("1 item failed; see yard files cat {job}:results/failed.jsonl");
-    cluster.yard(&["wait", &job]).run_ok().assert_stderr_has(&[&failure_warning]);
+    cluster
+        .yard(&["wait", &job])
+        .run_expecting(exit_code::JOB_WITHOUT_EXIT_CODE)
+        .assert_stderr_has(&[&failure_warning]);
     assert_results(&cluster, &job, &[99]);
     let details = cluster.yard(&["show", &job]).run_ok();
     details.assert_stdout_has(&[&format!("results: yard files cat {job}:results/results.jsonl")]);
@@ -130,8 +134,10 @@ fn results_of_several_workers_are_one_output_of_the_job() {
     assert_eq!(fs::read_to_string(download_dir.join("failed.jsonl")).unwrap(), "99\n");
 
     // A second job scores the failed items, from a manifest in an input.
-    let fields =
-        format!("inputs: {{old: '{job}:results'}}\nbatch: {{items: $YARD_INPUT_OLD/failed.jsonl}}");
+    let fields = format!(
+        "after: {{any: [{job}]}}\ninputs: {{old: '{job}:results'}}\n\
+         batch: {{items: $YARD_INPUT_OLD/failed.jsonl}}"
+    );
     let second_job = submit_doubling_job(&cluster, &fields, "");
     cluster.yard(&["wait", &second_job]).run_ok();
     let rows = read_output(&cluster, &second_job, "results.jsonl");

@@ -1,6 +1,7 @@
 //! Retries of batch scoring jobs, restarts of their programs, and the formats of their manifests.
 #![allow(clippy::unwrap_used)]
 
+use crate::exit_code;
 use crate::metrics::submit_script_job;
 use crate::world::{Cluster, await_true};
 use serde_json::{Value, json};
@@ -109,7 +110,8 @@ impl ScoringFixture {
         items: impl Iterator<Item = u64>,
         failed_item: Option<u64>,
     ) {
-        self.cluster.yard(&["wait", job]).run_ok();
+        let expected_code = failed_item.map_or(0, |_| exit_code::JOB_WITHOUT_EXIT_CODE);
+        self.cluster.yard(&["wait", job]).run_expecting(expected_code);
         let text = match self.output {
             Some(path) => {
                 fs::read_to_string(self.cluster.home.work_dir().join(path).join("results.jsonl"))

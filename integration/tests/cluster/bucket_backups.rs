@@ -52,7 +52,7 @@ fn the_newest_backup_is_restored_from_the_url_of_the_bucket() {
     let cluster = Cluster::start_with_short_lease(1);
     let server = BucketServer::start(BucketKind::S3, &cluster.home.path("bucket"), "127.0.0.1");
     restart_with(&cluster, &server.coordinator_settings());
-    cluster.yard(&["secret", "set", "hub"]).input("sesame").run_ok();
+    cluster.yard(&["secret", "set", "--workspace=default", "hub"]).input("sesame").run_ok();
     let (key, public_key) = create_key(&cluster, "key");
     schedule(&cluster, &public_key, "");
     let first_backup = await_backup(&cluster, "");

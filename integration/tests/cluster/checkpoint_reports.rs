@@ -197,8 +197,8 @@ const OFFLINE_REPORTS_SCRIPT: &str = r#"
     echo $$ >> $SHARED_DIR/ranks
     until [ -e $SHARED_DIR/go ]; do sleep 0.1; done
     for step in $(seq 20); do yard report --checkpoint s3://b/$step --step $step || exit 9; done
-    timeout 0.3 yard report --checkpoint s3://b/21 --step 21 --wait
-    echo $? > $SHARED_DIR/wait-status
+    timeout 0.3 yard report --checkpoint s3://b/21 --step 21 --wait ||
+        echo $? > $SHARED_DIR/wait-status
     exit 1"#;
 
 #[test]
@@ -232,9 +232,9 @@ const ARRAY_TASK_SCRIPT: &str = r#"
     until [ -e $YARD_CHECKPOINT_REQUEST ]; do sleep 0.1; done
     echo $(cat $YARD_CHECKPOINT_REQUEST) $YARD_TASK_INDEX > $YARD_CHECKPOINT_DIR/a
     yard report --checkpoint a --step 1$YARD_TASK_INDEX --wait
-    yard report --checkpoint a --step 1; echo $?
-    yard report --checkpoint $SHARED_DIR --step 99; echo $?
-    yard report --checkpoint b --step 99; echo $?
+    yard report --checkpoint a --step 1 || echo $?
+    yard report --checkpoint $SHARED_DIR --step 99 || echo $?
+    yard report --checkpoint b --step 99 || echo $?
     exit 1"#;
 
 #[test]
@@ -288,7 +288,7 @@ const STALE_ATTEMPT_SCRIPT: &str = r#"
     until [ -e $SHARED_DIR/go ]; do sleep 0.1; done
     echo stale > $YARD_CHECKPOINT_DIR/b; yard report --checkpoint b --step 2
     echo $? > $SHARED_DIR/report-status
-    yard report --checkpoint b --step 2 --wait && touch $SHARED_DIR/published
+    if yard report --checkpoint b --step 2 --wait; then touch $SHARED_DIR/published; fi
     sleep 1000"#;
 
 #[test]
@@ -302,13 +302,13 @@ fn replaced_attempt_cannot_publish_a_checkpoint() {
     let agent = cluster.daemon(&node);
     // For the coordinator, a frozen agent is the same as a partitioned node.
     agent.freeze();
-    assert_eq!(await_complete_file(&shared_dir.join("resumed")), "good\n");
     fs::write(shared_dir.join("go"), "").expect("the disk has free space");
     assert_eq!(
         await_complete_file(&shared_dir.join("report-status")),
         "0\n",
-        "the shim cannot know that it was replaced"
+        "the shim cannot know that it will be replaced"
     );
+    assert_eq!(await_complete_file(&shared_dir.join("resumed")), "good\n");
     agent.thaw();
     old_rank.await_exit();
     // Once a new job has finished on that node, all of the node's earlier reports have arrived.

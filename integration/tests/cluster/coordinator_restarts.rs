@@ -18,7 +18,7 @@ fn no_valid_request_is_refused_while_coordinators_are_killed_in_turn() {
     let replicated =
         ReplicatedCluster::add_coordinators_to(Cluster::start(1), "longest_lease_ms = 60000\n");
     let cluster = &replicated.cluster;
-    cluster.yard(&["secret", "set", "hub"]).input("value\n").run_ok();
+    cluster.yard(&["secret", "set", "--workspace=default", "hub"]).input("value\n").run_ok();
     let job_file = cluster.home.work_dir().join("secret.yaml");
     fs::write(job_file, "secrets: { KEY: hub }\ncommand: 'true'\n").unwrap();
     let status = cluster.json(&["cluster", "status"]);

@@ -68,13 +68,17 @@ fn a_gang_that_saves_and_exits_because_a_worker_was_drained_runs_again() {
 }
 
 #[test]
-fn job_that_exits_on_the_checkpoint_request_before_its_time_limit_gets_a_warning() {
+fn job_that_exits_on_the_checkpoint_request_before_its_time_limit_has_timed_out() {
     let cluster = Cluster::start(1);
     let checkpoint_field =
         format!("checkpoint={{dir: {:?}, notice: 59s}}", cluster.home.work_dir());
     let script = "until [ -e $YARD_CHECKPOINT_REQUEST ]; do sleep 0.1; done";
     let job = cluster.submit(&["--time-limit", "1m", "--set", &checkpoint_field, "--", script]);
-    assert_eq!(cluster.wait(job), 0);
+    assert_ne!(cluster.wait(job), 0);
     let why = cluster.yard(&["why", &job.to_string()]).run_ok();
-    assert!(why.stdout.contains("If it only saved its state"), "{why}");
+    why.assert_stdout_has(&["TimedOut"]);
+    // A program that never looks for the request has finished its work.
+    let script = "until [ -L $YARD_CHECKPOINT_REQUEST ]; do sleep 0.1; done";
+    let job = cluster.submit(&["--time-limit", "1m", "--set", &checkpoint_field, "--", script]);
+    assert_eq!(cluster.wait(job), 0);
 }

@@ -54,7 +54,7 @@ fn a_checkpoint_signal_that_was_never_delivered_is_reported_by_show() {
     let cluster = Cluster::start(1);
     // A checkpoint is requested 599 s before the time limit of 10 minutes, so after one second.
     let checkpoint_field = "checkpoint={dir: /c, signal: USR1, notice: 599s}";
-    let wait_for_request = "until [ -e $YARD_CHECKPOINT_REQUEST ]; do sleep 0.1; done";
+    let wait_for_request = "until [ -L $YARD_CHECKPOINT_REQUEST ]; do sleep 0.1; done";
     yard_run_command(
         &cluster,
         &["--set", checkpoint_field, "--time-limit", "10m", "--", wait_for_request],

@@ -74,6 +74,7 @@ mod node_repair;
 mod outputs;
 mod packages;
 mod planned_events;
+mod private_defaults;
 mod progress;
 mod provisioning;
 mod queue_rules;
@@ -110,6 +111,7 @@ mod task_files;
 mod top;
 #[path = "../training/mod.rs"]
 mod training;
+mod true_results;
 #[path = "../turmoil/mod.rs"]
 mod turmoil;
 mod unkillable_processes;

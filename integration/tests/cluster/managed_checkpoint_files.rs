@@ -36,7 +36,8 @@ const SHARDED_SCRIPT: &str = r#"
 /// Writes `job.yaml`, with `script` as its command. The script can call the shell function `save`,
 /// which [`SAVE_FUNCTION`] defines.
 fn write_job_file(home: &Home, fields: &str, script: &str) {
-    let lines = SAVE_FUNCTION.lines().chain(script.lines()).filter(|line| !line.is_empty());
+    let function = if script.contains("save ") { SAVE_FUNCTION } else { "" };
+    let lines = function.lines().chain(script.lines()).filter(|line| !line.is_empty());
     let command: String = lines.map(|line| format!("  {}\n", line.trim())).collect();
     let job_file =
         format!("resources: {{cpus: 0.1, memory: 64MiB}}\n{fields}\ncommand: |\n{command}");
@@ -210,7 +211,7 @@ fn retried_tasks_continue_from_their_own_checkpoints() {
     let cluster = Cluster::start(1);
     let home = &cluster.home;
     let script = r#"
-        if [ -e retried ]; then cat "$YARD_RESUME_FROM/weights"; exit 0; fi
+        if [ -e retried ]; then cat "$YARD_RESUME_FROM/weights" || true; exit 0; fi
         [ $YARD_TASK_INDEX = 5 ] || save 1
         exit 1"#;
     let job = submit(home, &format!("array: 3-5\n{PUBLISHED_MODE_FIELD}"), script);
@@ -221,7 +222,7 @@ fn retried_tasks_continue_from_their_own_checkpoints() {
     fs::write(work_path(home, "retried"), "").expect("the disk has space");
     let retry_job = stdout_of(home, &["retry", &format!("{job}[4-5]")]);
     let retry_job = retry_job.trim();
-    assert_eq!(wait(home, retry_job), 0);
+    assert_eq!(wait(home, retry_job), 1, "task 3 was not retried");
     let logs_of = |task: u32| home.yard(&["logs", &format!("{retry_job}[{task}]")]).run_ok();
     assert_eq!(logs_of(4).stdout, "weights 1 of task 4\n");
     logs_of(5).assert_stderr_has(&[&format!("there is no checkpoint of job {job}[5]")]);

@@ -186,7 +186,7 @@ fn each_task_has_its_own_checkpoint_even_if_it_fails_right_after_saving() {
         echo settings > config.txt
         exit 1"#;
     let fields = "array: 0-1\nretry: {user: 1, backoff: 0s..0s}\n\
-                  checkpoint: {format: s-*/DONE, resume_flag: --from}";
+                  checkpoint: {format: s-*/DONE, resume_flag: --from}\nskip_checks: [arguments]";
     let job = submit(&cluster.home, fields, script);
     cluster.yard(&["wait", &job]).run_ok();
     for task in 0..2 {

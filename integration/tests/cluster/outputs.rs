@@ -262,15 +262,14 @@ fn files_in_the_working_directory_survive_a_reboot_of_the_node_as_root() {
 }
 
 #[test]
-fn an_input_from_a_retry_of_only_some_array_tasks_is_rejected() {
+fn an_input_from_a_rerun_of_only_some_array_tasks_is_rejected() {
     let cluster = Cluster::start(1);
     let marker = cluster.home.path("failed");
     // Task 1 fails if `mkdir` creates the marker, which happens only in its first run.
     let script =
         format!("echo 1 > $YARD_OUTPUT_R/r; test $YARD_TASK_INDEX = 0 || ! mkdir {marker:?}");
     yard_with_job_file(&cluster, "run", "name: sweep\narray: 0-1\noutputs: [r]", &script).run();
-    let retry_result = cluster.yard(&["retry", "sweep", "--failed"]).run_ok();
-    retry_result.assert_stderr_has(&["the outputs of the others stay in job 0"]);
+    yard_with_job_file(&cluster, "run", "name: sweep\narray: 1-1\noutputs: [r]", &script).run_ok();
     let rejection =
         yard_with_job_file(&cluster, "submit", "inputs: {all: 'sweep:r'}", "true").run();
     rejection.assert_stderr_has(&["has only 1 of the 2 tasks of job 0"]);

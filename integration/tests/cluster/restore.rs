@@ -107,7 +107,7 @@ fn cluster_is_restored_from_its_backup() {
 fn save_and_check_backup(cluster: &Cluster, backup: &str) {
     check_interrupted_save_leaves_no_file(cluster);
     let save_result = cluster.yard(&["cluster", "snapshot", "save", backup]).run_ok();
-    save_result.assert_stderr_has(&["2 jobs, 1 unfinished", "the cluster's CA keys"]);
+    save_result.assert_stderr_has(&["2 jobs, 1 unfinished", "the backup is encrypted"]);
     let mode = fs::metadata(backup).expect("the path exists").permissions().mode() & 0o777;
     assert_eq!(mode, 0o600);
     cluster
@@ -357,6 +357,16 @@ fn check_format_2_backup(cluster: &Cluster) {
     ]);
 }
 
+/// Decrypts a backup with the key that its save has created.
+fn decrypt_in_place(cluster: &Cluster, backup: &str) {
+    let key = fs::read_to_string(cluster.home.path("config/yard/backup-keys/manual.key"));
+    let key = key.expect("the save has created a key");
+    let key: age::x25519::Identity =
+        key.lines().find_map(|line| line.parse().ok()).expect("the file has a key");
+    let plain = age::decrypt(&key, &fs::read(backup).expect("the path exists"));
+    fs::write(backup, plain.expect("the key fits")).expect("the disk has space");
+}
+
 #[test]
 fn stored_files_survive_a_restore_or_are_reported_missing() {
     let cluster = Cluster::start_with_short_lease(1);
@@ -397,6 +407,7 @@ fn stored_files_survive_a_restore_or_are_reported_missing() {
     assert_eq!(summary["missing"][0]["job_ids"][0].to_string(), alpha_job, "{summary}");
 
     // Damage the same job's code in the full backup too.
+    decrypt_in_place(&cluster, &full_backup);
     assert!(corrupt_code_in_file(Path::new(&full_backup), "alpha"));
     snapshot_command(&["show", &full_backup])
         .run_expecting(exit_code::REJECTED)

@@ -71,7 +71,7 @@ fn file_names(directory: &Path) -> BTreeSet<String> {
 #[test]
 fn a_node_stores_encrypted_backups_that_the_private_key_alone_restores() {
     let cluster = Cluster::start_with_short_lease(1);
-    cluster.yard(&["secret", "set", "hub"]).input("sesame").run_ok();
+    cluster.yard(&["secret", "set", "--workspace=default", "hub"]).input("sesame").run_ok();
     await_true("the leader has found no schedule", || {
         cluster.yard(&["doctor"]).run().stderr.contains("makes no scheduled backups")
     });

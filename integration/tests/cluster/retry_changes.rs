@@ -33,7 +33,7 @@ fn a_retry_runs_the_failed_and_the_cancelled_tasks_with_other_fields() {
     let changes = ["--memory", "48MiB", "--time-limit", "2h", "--set", "env.BAD=9"];
     let job = retry(&cluster, &[&[&first_job, "--failed"][..], &changes].concat());
     let spec = &cluster.json(&["show", &job])["spec"];
-    assert_eq!(spec["array"]["indices"], "1-3");
+    assert_eq!(spec["array"]["indices"], "0-3");
     assert_eq!(spec["resources"]["memory"], "48MiB");
     assert_eq!(spec["time_limit"], "2h");
     assert_eq!((&spec["env"]["A"], &spec["env"]["BAD"]), (&json!("a"), &json!("9")));
@@ -74,7 +74,7 @@ for line in sys.stdin:
     fs::write(cluster.home.work_dir().join("worker.py"), worker).unwrap();
     fs::write(cluster.home.work_dir().join("in.jsonl"), "1\n2\n3\n").unwrap();
     let fields = "code: .\nresources: {cpus: 0.5, memory: 64MiB}\n\
-                  batch: {items: in.jsonl, size: 1, retries: 0}";
+                  batch: {items: in.jsonl, size: 1, retries: 0, max_failed_items: 2}";
     let results_of = |job: &str| -> Vec<Value> {
         let results = cluster.yard(&["files", "cat", &format!("{job}:results/results.jsonl")]);
         results.run_ok().stdout.lines().map(|line| line.parse().unwrap()).collect()
@@ -103,5 +103,5 @@ fn why_gives_the_command_that_retries_a_task_with_more_memory_as_root() {
     let why = cluster.yard(&["why", &job]).run_ok().stdout;
     assert!(why.contains("memory limit: 64MiB"), "{why}");
     let job = retry(&cluster, &suggested_arguments(&why));
-    assert_eq!(cluster.json(&["show", &job])["task_count"], 1);
+    assert_eq!(cluster.json(&["show", &job])["task_count"], 2);
 }

@@ -173,7 +173,12 @@ fn parameters_are_passed_as_arguments_without_shell_expansion() {
 #[test]
 fn csv_columns_have_distinct_names() {
     let cluster = Cluster::start(1);
-    let job = submit_search(&cluster, "loss: [mse], step: [1]", "hold: true", "true");
+    let job = submit_search(
+        &cluster,
+        "loss: [mse], step: [1]",
+        "hold: true\nskip_checks: [variables]",
+        "true",
+    );
     let csv = cluster.yard(&["results", &job, "-ocsv"]).run_ok().stdout;
     assert_eq!(csv.lines().next(), Some("job,task,state,loss,step,loss_,step_"));
 }

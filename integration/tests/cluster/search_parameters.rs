@@ -18,8 +18,10 @@ fn typed_values_reach_the_program_and_the_results() {
         ("argparse", r#"<--a><--d><64><8><--e=10><--f.G=3.10><--h=x, "y">"#),
         ("hydra", r#"<a=true><b=false><c=null><d=[64,8]><e='10'><f.G=3.10><h='x, "y"'>"#),
     ] {
-        let fields =
-            format!("search: {{{params}, metric: mAP, goal: maximize, pass: {pass_mode}}}");
+        let fields = format!(
+            "search: {{{params}, metric: mAP, goal: maximize, pass: {pass_mode}}}\n\
+             skip_checks: [parameters, arguments]"
+        );
         let job = run_script_job(&cluster, &fields, script);
         let logs = cluster.yard(&["logs", &format!("{job}[0]")]).run_ok().stdout;
         let (params_json, arguments) = logs.split_once('\n').unwrap();
@@ -68,7 +70,7 @@ fn a_retry_of_a_sweep_gives_each_task_the_same_parameters() {
 }
 
 #[test]
-fn parameters_that_would_not_reach_the_program_get_a_warning() {
+fn parameters_that_would_not_reach_the_program_are_refused() {
     let cluster = Cluster::start(1);
     for (name, text) in [
         ("train.py", "import argparse"),
@@ -84,8 +86,8 @@ fn parameters_that_would_not_reach_the_program_get_a_warning() {
     ] {
         fs::write(cluster.home.work_dir().join(name), text).unwrap();
     }
-    // An empty `expected_warning` means that there must be no warning.
-    for (pass_mode, flags, command, expected_warning) in [
+    // An empty `expected_error` means that the job must be accepted.
+    for (pass_mode, flags, command, expected_error) in [
         ("flags", "--code .", &["bash", "drops.sh"][..], "in drops.sh, write \"$@\""),
         ("hydra", "", &["cd . && sh outer.sh"], "in drops.sh, write \"$@\""),
         ("flags", "--code .", &["bash -c \"python3 train.py\""], "after -c"),
@@ -103,12 +105,8 @@ fn parameters_that_would_not_reach_the_program_get_a_warning() {
             format!("search={{lr: [1, 2], wd: [1], pass: {pass_mode}, metric: m, goal: min}}");
         let flags: Vec<&str> = flags.split_whitespace().collect();
         let arguments = [&["submit", "--dry-run", "--set", &search][..], &flags, &["--"], command];
-        let stderr = cluster.yard(&arguments.concat()).run_ok().stderr;
-        assert!(stderr.contains(expected_warning), "{command:?}: {stderr}");
-        assert_eq!(
-            stderr.contains("warning: search"),
-            !expected_warning.is_empty(),
-            "{command:?}: {stderr}"
-        );
+        let result = cluster.yard(&arguments.concat()).run();
+        result.assert_stderr_has(&[expected_error]);
+        assert_eq!(result.exit_code == 0, expected_error.is_empty(), "{result}");
     }
 }

@@ -34,23 +34,9 @@ pub(crate) fn files_containing(directory: &Path, texts: &[String]) -> Vec<String
     matching_files
 }
 
-/// Saves a backup without the sealing keys, and returns its path. Checks that `yard` warns that
-/// this backup cannot restore secrets.
-fn save_without_keys(cluster: &Cluster) -> String {
-    let backup = cluster.home.path("backup").display().to_string();
-    for command in ["save", "show"] {
-        let result = cluster.yard(&["cluster", "snapshot", command, &backup]).run_ok();
-        result.assert_stderr_has(&[
-            "without the encryption keys, so it cannot restore secrets",
-            "--keys",
-        ]);
-    }
-    backup
-}
-
-/// Deletes the coordinator's data and keys, and checks that only the backup with keys, together
-/// with its passphrase, restores them.
-fn restore_with_passphrase(cluster: &Cluster, keyless_backup: &str, backup_with_keys: &str) {
+/// Deletes the coordinator's data and keys, and checks that the backup and its passphrase restore
+/// them.
+fn restore_with_passphrase(cluster: &Cluster, backup_with_keys: &str) {
     let address = cluster.port.address();
     let data_directory = cluster.dev_path(COORDINATOR);
     let keys_directory = cluster.dev_path("coordinator-keys");
@@ -58,14 +44,6 @@ fn restore_with_passphrase(cluster: &Cluster, keyless_backup: &str, backup_with_
     fs::remove_dir_all(&data_directory).expect("the directory can be removed");
     fs::remove_dir_all(&keys_directory).expect("the keys are next to the data directory");
     let data_directory = data_directory.display().to_string();
-    let keyless_restore = cluster
-        .yard(&["coordinator", "restore", keyless_backup, "--folder", &data_directory])
-        .run_expecting(exit_code::USAGE);
-    keyless_restore.assert_stderr_has(&[
-        "without the encryption keys, and",
-        "cannot decrypt",
-        "saved with --keys",
-    ]);
     let restore_args = [
         "coordinator",
         "restore",
@@ -79,7 +57,7 @@ fn restore_with_passphrase(cluster: &Cluster, keyless_backup: &str, backup_with_
     cluster
         .yard(&restore_args)
         .run_expecting(exit_code::USAGE)
-        .assert_stderr_has(&["--passphrase-file", "--no-keys"]);
+        .assert_stderr_has(&["--passphrase-file"]);
     let restore_args = [&restore_args[..], &["--passphrase-file", "-"]].concat();
     cluster
         .yard(&restore_args)
@@ -102,7 +80,10 @@ fn job_gets_its_secrets_and_no_file_response_or_command_line_reveals_them() {
     let canary = format!("canary-{}-of-{}", std::process::id(), cluster.home.path("").display());
     let canary = canary.replace('/', "_");
     let encodings = [canary.clone(), hex(canary.as_bytes())];
-    cluster.yard(&["secret", "set", "hub"]).input(&format!("{canary}\n")).run_ok();
+    cluster
+        .yard(&["secret", "set", "--workspace=default", "hub"])
+        .input(&format!("{canary}\n"))
+        .run_ok();
     let secret_list = cluster.yard(&["secret", "ls", "-o", "json"]).run_ok();
     assert!(secret_list.stdout.contains("hub"), "{secret_list}");
 
@@ -128,12 +109,11 @@ fn job_gets_its_secrets_and_no_file_response_or_command_line_reveals_them() {
     let report = fs::read_to_string(report_file).unwrap();
     assert_eq!(report, format!("400\n{hash}  -\n{hash}  -\n"));
 
-    let keyless_backup = save_without_keys(&cluster);
     let backup_with_keys = cluster.home.path("with-keys").display().to_string();
     let save_args =
         ["cluster", "snapshot", "save", &backup_with_keys, "--keys", "--passphrase-file", "-"];
-    cluster.yard(&save_args).input("correct horse\n").run_ok();
     cluster.yard(&save_args).input("short\n").run_expecting(exit_code::USAGE);
+    cluster.yard(&save_args).input("correct horse\n").run_ok();
     for subcommand in [&["show"][..], &["why"], &["logs"]] {
         let response = cluster.yard(&[subcommand, &[&job.to_string()]].concat()).run_ok();
         assert!(!response.stdout.contains(&canary), "{response}");
@@ -150,7 +130,7 @@ fn job_gets_its_secrets_and_no_file_response_or_command_line_reveals_them() {
     let rejection = cluster.yard(&["submit", "job.yaml"]).run_expecting(exit_code::NOT_FOUND);
     assert!(rejection.stderr.contains("yard secret set hub"), "{rejection}");
 
-    restore_with_passphrase(&cluster, &keyless_backup, &backup_with_keys);
+    restore_with_passphrase(&cluster, &backup_with_keys);
     let job_yaml = "secrets: { KEY: hub }\nresources: {cpus: 0.1, memory: 32MiB}\n\
                     command: sha256sum < $KEY\n";
     fs::write(&job_file, job_yaml).expect("the disk has space");
@@ -160,8 +140,10 @@ fn job_gets_its_secrets_and_no_file_response_or_command_line_reveals_them() {
 #[test]
 fn printed_secret_is_always_masked_in_why_and_optionally_in_logs() {
     let cluster = Cluster::start(1);
-    let set_result =
-        cluster.yard(&["secret", "set", "hub"]).input("\u{feff}canary-value \r\n").run_ok();
+    let set_result = cluster
+        .yard(&["secret", "set", "--workspace=default", "hub"])
+        .input("\u{feff}canary-value \r\n")
+        .run_ok();
     set_result.assert_stderr_has(&["byte-order mark", "white space"]);
     let run_failing_job = |logs_field: &str| {
         // The secret is split across two writes. The word after it is only a prefix of the secret,
@@ -188,14 +170,14 @@ fn printed_secret_is_always_masked_in_why_and_optionally_in_logs() {
         Vec::<String>::new()
     );
     let job = run_failing_job("logs.mask_secrets=false");
-    cluster.yard(&["logs", &job]).run_ok().assert_stderr_has(&["[canary-value] canary"]);
+    cluster.yard(&["logs", &job]).run_ok().assert_stderr_has(&["[***] canary"]);
     let why = cluster.yard(&["why", &job]).run_ok();
     assert!(why.stdout.contains("[***] canary") && !why.stdout.contains("canary-value"), "{why}");
 }
 
-/// The arguments that run a job which prints the variable `TOKEN`.
+/// The arguments that run a job which prints the variable `TOKEN` backwards, which is not masked.
 fn print_token(secret_flag: &str) -> Vec<&str> {
-    let command = ["--secret", secret_flag, "--", "printenv", "TOKEN"];
+    let command = ["--secret", secret_flag, "--", "printenv TOKEN | rev"];
     [&["run", "--workdir", "/"], &SMALL_JOB[..], &command].concat()
 }
 
@@ -205,13 +187,16 @@ fn a_personal_secret_replaces_the_workspaces_only_in_its_owners_jobs() {
     cluster.yard(&["user", "add", "ann"]).run_ok();
     let ann = log_in(&cluster, "ann");
     let run = print_token("TOKEN=hub");
-    let refusal = ann.yard(&["secret", "set", "hub"]).input("x").run_expecting(exit_code::DENIED);
-    refusal.assert_stderr_has(&["yard secret set hub --personal"]);
+    let refusal = ann
+        .yard(&["secret", "set", "--workspace=default", "hub"])
+        .input("x")
+        .run_expecting(exit_code::DENIED);
+    refusal.assert_stderr_has(&["for your own jobs: yard secret set hub"]);
     ann.yard(&["secret", "set", "hub", "--personal"]).input("of-ann").run_ok();
     cluster.yard(&run).run_expecting(exit_code::NOT_FOUND);
-    cluster.yard(&["secret", "set", "hub"]).input("of-workspace").run_ok();
-    assert_eq!(ann.yard(&run).run_ok().stdout, "of-ann\n");
-    assert_eq!(cluster.yard(&run).run_ok().stdout, "of-workspace\n");
+    cluster.yard(&["secret", "set", "--workspace=default", "hub"]).input("of-workspace").run_ok();
+    assert_eq!(ann.yard(&run).run_ok().stdout, "nna-fo\n");
+    assert_eq!(cluster.yard(&run).run_ok().stdout, "ecapskrow-fo\n");
     assert_eq!(ann.yard(&["secret", "ls", "--personal", "-o", "name"]).run_ok().stdout, "hub\n");
     assert_eq!(cluster.yard(&["secret", "ls", "--personal", "-o", "name"]).run_ok().stdout, "");
 

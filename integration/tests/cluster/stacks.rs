@@ -46,7 +46,7 @@ fn await_blocked_ranks(cluster: &Cluster, job: &str) -> Value {
 #[test]
 fn stacks_are_grouped_and_masked_and_need_exec_permission() {
     let cluster = Cluster::start(2);
-    cluster.yard(&["secret", "set", "hub"]).input(SECRET).run_ok();
+    cluster.yard(&["secret", "set", "--workspace=default", "hub"]).input(SECRET).run_ok();
     let job = submit(&cluster, PROGRAM, "secrets: { KEY: { secret: hub, as: env } }");
     let stacks = await_blocked_ranks(&cluster, &job);
     let rank_2_threads = &stacks["groups"][1]["threads"];
@@ -98,7 +98,7 @@ fn job_without_stacks_gets_an_explanation() {
 #[test]
 fn commands_name_the_culprit_of_a_hang_and_the_stacks_are_kept() {
     let cluster = Cluster::start(2);
-    cluster.yard(&["secret", "set", "hub"]).input(SECRET).run_ok();
+    cluster.yard(&["secret", "set", "--workspace=default", "hub"]).input(SECRET).run_ok();
     let program = PROGRAM.replace("load_batch", &format!("load_{SECRET}"));
     let fields = "stall: { warn: 2s }\nretry: none\nsecrets: { KEY: { secret: hub, as: env } }";
     let job = submit(&cluster, &program, fields);

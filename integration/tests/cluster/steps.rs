@@ -29,7 +29,7 @@ fn a_step_behaves_like_a_local_program() {
     fs::create_dir(cluster.home.work_dir().join("data")).expect("a directory can be created");
     fs::write(cluster.home.work_dir().join("data/file"), "").expect("a file can be written");
     let script = r#"
-        export CHOSEN=later; unset LANG; cd data
+        set +e +o pipefail; export CHOSEN=later; unset LANG; cd data
         yard step --ranks-per-node 2 -- 'echo $YARD_RANK/$YARD_WORLD_SIZE $YARD_NODE_NAME' | sort
         yard step --on 1 -- 'echo $YARD_STEP $CHOSEN ${LANG-unset} ${PWD#$YARD_CODE_DIR} $(ls)'
         seq 200000 | yard step -- cat | wc -l
@@ -52,7 +52,7 @@ fn steps_wait_for_the_gpus_that_others_have_reserved() {
     let cluster = Cluster::start_with_flags(2, &["--gpus-fake", "2"]);
     let gate = Gate::new(&cluster, "gpus");
     let script = format!(
-        "for name in a b c; do\n\
+        "set +e; for name in a b c; do\n\
            yard step --name $name --on 1 --gpus 1 -- \
              'echo $YARD_STEP $CUDA_VISIBLE_DEVICES; {}' &\n\
          done; wait",

@@ -103,13 +103,14 @@ fn files_above_the_working_directory_of_an_image_are_kept_as_root() {
 }
 
 #[test]
-fn trials_that_share_an_output_path_get_a_warning_at_submission_and_when_it_is_read() {
+fn trials_that_share_an_output_path_are_refused() {
     let cluster = Cluster::start(1);
     let fields = "search: {q: [1, 2], metric: loss, goal: min}\n\
                   outputs: {model_txt: {path: ./model.txt}}";
     let script = "echo $YARD_PARAM_Q > model.txt; yard report loss=$YARD_PARAM_Q";
-    let result = yard_run(&cluster, fields, script).run_ok();
+    let result = yard_run(&cluster, fields, script).run_expecting(1);
     result.assert_stderr_has(&["outputs.model_txt: all tasks write to", "add code: ."]);
+    yard_run(&cluster, &format!("{fields}\nskip_checks: [shared_paths]"), script).run_ok();
     let read_result = cluster.yard(&["files", "cat", "last:best:model_txt/model.txt"]).run_ok();
     read_result.assert_stderr_has(&["may hold the files of another task"]);
 
@@ -126,18 +127,15 @@ fn trials_that_share_an_output_path_get_a_warning_at_submission_and_when_it_is_r
 }
 
 #[test]
-fn a_download_warns_of_other_files_in_its_destination_and_keeps_them() {
+fn a_download_does_not_mix_with_other_files_in_its_destination() {
     let cluster = Cluster::start(1);
     let fields = "outputs: [model]\narray: {indices: '0-1'}";
     yard_run(&cluster, fields, "cd $YARD_OUTPUT_MODEL; touch config shard-$YARD_TASK_INDEX")
         .run_ok();
-    let download = |source| cluster.yard(&["files", "get", source, "best"]).run_ok();
-    for result in [download("0[0]:model"), download("0[0]:model")] {
-        assert!(!result.stderr.contains("warning"), "{result}");
-    }
-    download("0[1]:model").assert_stderr_has(&[
-        "warning: best also contains files that are not part of this download: shard-0;",
-    ]);
-    assert!(cluster.home.work_dir().join("best/shard-0").exists());
-    download("0:model").assert_stderr_has(&["download: config, shard-0, shard-1;"]);
+    let download = |source| cluster.yard(&["files", "get", source, "best"]);
+    download("0[0]:model").run_ok();
+    download("0[0]:model").run_ok();
+    download("0[1]:model").run_expecting(1).assert_stderr_has(&["of this download: shard-0"]);
+    let exists = |path| cluster.home.work_dir().join(path).exists();
+    assert!(exists("best/shard-0") && !exists("best/shard-1"));
 }

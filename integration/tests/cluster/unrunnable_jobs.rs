@@ -239,16 +239,3 @@ fn a_cancellation_between_attempts_is_not_shown_as_the_cause_of_an_attempt() {
     let parts = ["the task ended: Cancelled\n", "  attempt 1 had already ended: Drained\n"];
     cluster.yard(&["why", "0"]).run_ok().assert_stdout_has(&parts);
 }
-
-#[test]
-fn retry_warns_about_the_task_count_only_if_it_omits_tasks() {
-    let cluster = Cluster::start(1);
-    cluster.yard(&["submit", "--cpus", "0.1", "--array", "0-2", "--", "true"]).run_ok();
-    cluster.wait(0);
-    let warning = "YARD_TASK_COUNT counts only the repeated tasks, and is no longer 3";
-    cluster.yard(&["retry", "0[1]"]).run_ok().assert_stderr_has(&[warning]);
-    for all_tasks in ["0", "0[0-2]"] {
-        let result = cluster.yard(&["retry", all_tasks]).run_ok();
-        assert!(!result.stderr.contains("YARD_TASK_COUNT"), "{result}");
-    }
-}

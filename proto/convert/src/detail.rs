@@ -46,6 +46,8 @@ impl ParsedSpec {
         let spec = spec.map(|spec| spec.with_alternative(job.compiled.shape_index.unwrap_or(0)));
         let legacy_json =
             spec.as_ref().map_or_else(|| job.spec.to_string(), JobSpec::to_json_for_agents);
+        let stops_at_failure = job.compiled.stop_at_failure_marker.is_some();
+        let spec = if stops_at_failure { spec } else { spec.map(JobSpec::with_explicit_shell) };
         ParsedSpec { spec, legacy_json }
     }
 }
@@ -163,12 +165,14 @@ fn build_detail_in(
     let assignment = &allocation.assignments[node_rank];
     let owner = state.principals.get(job.owner);
     let or_empty = |name: Option<&str>| name.unwrap_or_default().to_string();
+    let token = attempt_token(job, id.allocation);
     let gang_without_nodes = launch::Gang {
         network: Some(&layout.network),
         allocation: id.allocation,
         shared_directory: layout.shared_directory.as_deref(),
         forces_preflight: previous_attempt_exited_nonzero(job, &allocation.chain)
             && can_run_preflight(&layout.nodes),
+        token: &token,
         ..launch::Gang::new(&[], node_rank, assignment.amounts)
     };
     let resolve_on_node = |volume| launch::resolve_mount_on_node(state, volume, node);
@@ -203,6 +207,7 @@ fn build_detail_in(
             pool_volumes.collect(),
         )
         .map(|launch| with_image_pins_and_credentials(launch, state, id))
+        .map(|launch| with_continuation_facts(launch, state, job, parsed_spec))
         .map(|launch| with_trial_parameters(launch, job, parsed_spec, &allocation.chain))
         .map(|launch| {
             crate::checkpoint::with_checkpoint_and_tracker(launch, state, job, allocation)
@@ -222,6 +227,43 @@ fn build_detail_in(
         time_limit_ms: job.compiled.time_limit_ms,
         egress: crate::egress::egress_restrictions(state, node, &layout.node_ids),
     })
+}
+
+/// A secret of one attempt. Neither nodes nor other users receive a job's request id.
+fn attempt_token(job: &Job, allocation: yard_common::id::AllocationId) -> String {
+    let input = minicbor::to_vec((job.request_id, allocation)).expect("memory cannot fail");
+    blake3::Hash::from(blake3::derive_key("Trainyard attempt token", &input)).to_hex().to_string()
+}
+
+/// Adds the facts by which a scoring job recognizes the files that have changed since the jobs that
+/// it continues.
+fn with_continuation_facts(
+    mut launch: LaunchSpec,
+    state: &State,
+    job: &Job,
+    parsed_spec: &ParsedSpec,
+) -> LaunchSpec {
+    let continuation = launch.worker.as_mut().and_then(|worker| worker.continuation.as_mut());
+    let Some(continuation) = continuation else { return launch };
+    let earlier_jobs = || continuation.earlier_jobs.iter().map(|id| state.jobs.get(*id));
+    let has_same_code = |earlier: &Job| {
+        let hash = |job: &Job| job.compiled.code.as_ref().map(|code| code.manifest_sha256);
+        hash(earlier) == hash(job)
+    };
+    let has_other_code = !earlier_jobs().all(|earlier| earlier.is_some_and(has_same_code));
+    let times = earlier_jobs().map(|earlier| earlier.map_or(0, |it| it.submitted_at.wall_ms));
+    // The output of a job never changes, although each copy of it is new.
+    let reads_job_output = parsed_spec.spec.as_ref().is_some_and(|spec| {
+        let variable = spec.batch.as_ref().and_then(|batch| batch.split_items_variable());
+        let mut job_inputs = spec.inputs.iter().filter(|(_, input)| input.job.is_some());
+        job_inputs.any(|(name, _)| {
+            variable.is_some_and(|(it, _)| it.strip_prefix("YARD_INPUT_") == Some(&name.upper()))
+        })
+    });
+    let oldest_wall_ms = times.min().filter(|_| !reads_job_output);
+    continuation.has_other_code = Some(has_other_code);
+    continuation.oldest_wall_ms = oldest_wall_ms;
+    launch
 }
 
 /// Whether the previous attempt exited with a nonzero code, as ranks do if they cannot reach each

@@ -48,6 +48,7 @@ impl From<ExitCause> for v1::ExitCause {
             ExitCause::Stalled => ExitKind::Stalled,
             ExitCause::StoppedWithGang => ExitKind::StoppedWithGang,
             ExitCause::NodeOutOfMemory => ExitKind::NodeOutOfMemory,
+            ExitCause::WritesLost => ExitKind::WritesLost,
             ExitCause::InputMissing(input_position) => {
                 message.number = input_position.into();
                 ExitKind::InputMissing
@@ -93,6 +94,7 @@ impl TryFrom<&v1::ExitCause> for ExitCause {
             ExitKind::Stalled => ExitCause::Stalled,
             ExitKind::StoppedWithGang => ExitCause::StoppedWithGang,
             ExitKind::NodeOutOfMemory => ExitCause::NodeOutOfMemory,
+            ExitKind::WritesLost => ExitCause::WritesLost,
             ExitKind::InputMissing => ExitCause::InputMissing(narrow_number(message)?),
         })
     }

@@ -40,19 +40,21 @@ pub async fn download<R: RemoteDirectory>(
     local_directory: &Path,
     options: DownloadOptions,
 ) -> Result<DownloadReport, DownloadError<R::Error>> {
-    Ok(download_and_list(remote, directory, local_directory, options).await?.0)
+    Ok(download_and_list(remote, directory, local_directory, options, |_| Ok(())).await?.0)
 }
 
 /// Like [`download`], and also returns the paths of all entries that belong to the download,
-/// relative to `local_directory`.
+/// relative to `local_directory`. `check_paths` gets all paths that it may have, before anything is
+/// written.
 ///
 /// # Errors
-/// As for [`download`].
+/// As for [`download`], or if `check_paths` fails.
 pub async fn download_and_list<R: RemoteDirectory>(
     remote: &R,
     directory: &LocatedEntry,
     local_directory: &Path,
     options: DownloadOptions,
+    check_paths: impl FnOnce(&BTreeSet<String>) -> Result<(), R::Error>,
 ) -> Result<(DownloadReport, BTreeSet<String>), DownloadError<R::Error>> {
     let mut report =
         DownloadReport { missing: directory.missing.clone(), ..DownloadReport::default() };
@@ -71,6 +73,16 @@ pub async fn download_and_list<R: RemoteDirectory>(
         |item: &DownloadItem| if let DownloadItem::File(file) = item { file.len } else { 0 };
     let total_bytes = merged_tree.values().map(file_len).fold(0, u64::saturating_add);
     check_space(total_bytes, options)?;
+    // If the listing is incomplete, a local file that seems foreign may be one of the missing ones.
+    if report.missing.is_empty() {
+        let may_collide =
+            |(path, all): &(&String, &Vec<_>)| all.len() > 1 || !merged_tree.contains_key(*path);
+        let candidates: Vec<&String> =
+            versions.iter().filter(may_collide).map(|(path, _)| path).collect();
+        let mut paths = per_node_paths(remote.nodes(), &versions, &candidates);
+        paths.extend(merged_tree.keys().cloned());
+        check_paths(&paths).map_err(DownloadError::Remote)?;
+    }
     let local_tree = LocalTree::create(local_directory, options)?;
     let mut writer = TreeWriter {
         remote,

@@ -46,7 +46,9 @@ struct Outage {
 pub(super) fn compile_job(yaml: &str) -> CompiledJob {
     let yaml = format!("{yaml}\nresources: {{ gpus: {GPUS_PER_NODE} }}");
     let spec = JobSpec::from_yaml(&yaml).expect("the options' limits keep the job file valid");
+    // Some runs are below the level of these markers.
     let mut compiled = compile(&spec, &CompileContext::EMPTY);
+    (compiled.stop_at_failure_marker, compiled.shared_storage_marker) = (None, None);
     // The simulated nodes have no agents that could report capabilities.
     compiled.shape.selector.required_capabilities = None;
     // Some scenarios run at a feature level that predates this marker.

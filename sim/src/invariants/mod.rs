@@ -9,7 +9,7 @@
 //! - **P2**: only one attempt of a task has any effect; a superseded attempt is stopped, and its
 //!   reports are ignored: [`attempt_numbers_increase`], [`start_once`], [`fences_increase`],
 //!   [`reaped_before_granted`], [`no_overlap_strict`], [`fenced_overlap_bounded`],
-//!   [`checkpoints_fenced`]
+//!   [`one_writer`], [`checkpoints_fenced`]
 //! - **P3**: a gang holds all of its resources or none, no resource is granted twice, and queue
 //!   order and limits are respected: [`gang_all_or_nothing`], [`gpu_not_oversubscribed`],
 //!   [`shrunk_node_keeps_jobs`], [`quotas_respected`], [`waits_respected`], [`queue_order`],
@@ -56,6 +56,7 @@ pub mod losses_explained;
 pub mod maintenance_not_penalized;
 pub mod no_overlap_strict;
 pub mod one_terminal_state;
+pub mod one_writer;
 pub mod pending_reason_matches;
 pub mod queue_head_not_overtaken;
 pub mod queue_order;
@@ -240,6 +241,7 @@ pub fn all_invariants() -> InvariantSet {
         Box::<quotas_respected::QuotasRespected>::default(),
         Box::<losses_explained::LossesExplained>::default(),
         Box::<no_overlap_strict::NoOverlapStrict>::default(),
+        Box::<one_writer::OneWriter>::default(),
         Box::<one_terminal_state::OneTerminalState>::default(),
         Box::<pending_reason_matches::PendingReasonMatches>::default(),
         Box::<queue_order::QueueOrder>::default(),

@@ -57,6 +57,8 @@ pub struct CgroupSupport {
     pub v1_roots: Vec<(String, PathBuf)>,
     /// Whether BPF device filters can be attached to v2 cgroups, to isolate GPUs.
     pub has_device_bpf: bool,
+    /// Whether jobs can be kept from connecting to each other's loopback servers.
+    pub isolates_loopback: bool,
     /// Whether the blocklist of [`CgroupSupport::block_addresses`] is enforced. An empty list
     /// always counts as enforced.
     pub enforces_blocklist: bool,
@@ -128,6 +130,7 @@ impl CgroupSupport {
             }
         }
         support.has_device_bpf = support.v2_root.is_some() && sys::can_filter_devices();
+        support.isolates_loopback = support.has_device_bpf && sys::can_isolate_loopback();
         if support.has_device_bpf {
             support.disable_v1_controller(DEVICES_CONTROLLER);
         }

@@ -27,17 +27,21 @@ fn flush_as_user(mut arguments: impl Iterator<Item = String>) -> Result<(), Box<
         become_user(&identity)?;
     }
     for path in arguments {
-        flush(Path::new(&path)).map_err(|error| format!("cannot write {path} to disk: {error}"))?;
+        if let Some(error) = flush(Path::new(&path)).err().filter(is_lost_write) {
+            return Err(format!("cannot write {path} to disk: {error}").into());
+        }
     }
     Ok(())
 }
 
+/// Other errors mean that the job has not created the path, or that it exists only in the job's
+/// own mounts.
+fn is_lost_write(error: &io::Error) -> bool {
+    matches!(error.raw_os_error(), Some(nix::libc::EIO | nix::libc::ENOSPC | nix::libc::EDQUOT))
+}
+
 fn flush(path: &Path) -> io::Result<()> {
-    let path = match path.canonicalize() {
-        // The job has not created the path, or it exists only in the job's own mounts.
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        path => path?,
-    };
+    let path = path.canonicalize()?;
     let mut batch = FlushBatch::default();
     // With the path as its first file, the batch flushes the right file system if the path is a
     // mount point or a file.

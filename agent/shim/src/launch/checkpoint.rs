@@ -7,13 +7,15 @@ use super::task::{Process, c_string};
 use crate::checkpoints::managed::{self, Directories};
 use crate::checkpoints::snapshot::save_number;
 use crate::checkpoints::{CheckpointFilesInput, ResumeChoice};
-use nix::fcntl::{OFlag, open, openat};
-use nix::sys::stat::Mode;
-use nix::unistd::{Gid, Uid, UnlinkatFlags, fchown, geteuid, unlinkat};
+use nix::fcntl::{AtFlags, OFlag, open, openat};
+use nix::sys::stat::{Mode, UtimensatFlags, utimensat};
+use nix::sys::statvfs::{FsFlags, statvfs};
+use nix::sys::time::TimeSpec;
+use nix::unistd::{Gid, Uid, UnlinkatFlags, fchown, geteuid, linkat, symlinkat, unlinkat};
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::OwnedFd;
-use std::os::unix::fs::OpenOptionsExt;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::{Component, Path, PathBuf};
 use yard_agent_base::prepare_error::PrepareError;
 use yard_agent_base::shim_dir::RESUME_CHOICE_FILE;
@@ -24,6 +26,11 @@ use yard_core::launch::CheckpointSettings;
 
 /// The checkpoint request file, in the assignment's scratch directory.
 const REQUEST_FILE: &str = "checkpoint-request";
+/// The file that holds the reason for a request.
+const REASON_FILE: &str = "checkpoint-reason";
+/// A symlink to `REASON_FILE`; `REQUEST_FILE` is a hard link to this symlink. Even `stat` updates
+/// the access time of a symlink that it follows, which tells whether the job has seen a request.
+const REASON_LINK: &str = "checkpoint-link";
 /// The subcommand `yard checkpoint-files resume`, which chooses a checkpoint. It reads a file that
 /// is named after the subcommand, and overwrites that file with its choice. So the subcommand and
 /// `RESUME_CHOICE_FILE` must have the same name.
@@ -316,21 +323,44 @@ impl CheckpointRequester<'_> {
     /// Creates the request file, which contains the reason. An existing file is left untouched: it
     /// is either a pending request or a file that the job has created.
     pub(crate) fn write_request(&self, reason: &str) -> io::Result<()> {
-        let (uid, gid) = self.owner_ids;
+        if request_file_path(self.scratch_dir).symlink_metadata().is_ok() {
+            return Ok(());
+        }
+        let directory = self.open_scratch_dir()?;
+        let _ = unlinkat(&directory, REASON_FILE, UnlinkatFlags::NoRemoveDir);
         let flags = OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_WRONLY | OFlag::O_CLOEXEC;
-        let file = match openat(
-            self.open_scratch_dir()?,
-            REQUEST_FILE,
-            flags,
-            Mode::from_bits_truncate(0o600),
-        ) {
-            Err(nix::errno::Errno::EEXIST) => return Ok(()),
-            file => file?,
-        };
+        let file = openat(&directory, REASON_FILE, flags, Mode::from_bits_truncate(0o600))?;
         if geteuid().is_root() {
+            let (uid, gid) = self.owner_ids;
             fchown(&file, Some(Uid::from_raw(uid)), Some(Gid::from_raw(gid)))?;
         }
-        writeln!(File::from(file), "{reason}")
+        writeln!(File::from(file), "{reason}")?;
+        let _ = symlinkat(REASON_FILE, &directory, REASON_LINK);
+        Ok(linkat(&directory, REASON_LINK, &directory, REQUEST_FILE, AtFlags::empty())?)
+    }
+
+    /// Starts the period that [`Self::was_request_seen`] covers.
+    pub(crate) fn watch_for_reads(&self) -> io::Result<()> {
+        let directory = self.open_scratch_dir()?;
+        let _ = symlinkat(REASON_FILE, &directory, REASON_LINK);
+        let (never, unchanged) = (&TimeSpec::new(0, 0), &TimeSpec::UTIME_OMIT);
+        Ok(utimensat(&directory, REASON_LINK, never, unchanged, UtimensatFlags::NoFollowSymlink)?)
+    }
+
+    /// Whether the job has found the request file since [`Self::watch_for_reads`]. `None` if the
+    /// file system does not record that.
+    pub(crate) fn was_request_seen(&self) -> Option<bool> {
+        let link = self.scratch_dir.join(REASON_LINK).symlink_metadata().ok()?;
+        let flags = statvfs(self.scratch_dir).ok()?.flags();
+        (!flags.contains(FsFlags::ST_NOATIME)).then(|| link.atime() != 0)
+    }
+
+    /// Removes the request, and the files behind it.
+    pub(crate) fn remove_all_files(&self) {
+        let Ok(directory) = self.open_scratch_dir() else { return };
+        for name in [REQUEST_FILE, REASON_FILE, REASON_LINK] {
+            let _ = unlinkat(&directory, name, UnlinkatFlags::NoRemoveDir);
+        }
     }
 
     /// Removes a request that was answered, or that was meant for an earlier task.

@@ -108,6 +108,10 @@ pub struct NodeSettings {
     #[n(19)]
     #[cbor(default)]
     pub is_managed: bool,
+    /// Whether jobs are kept from connecting to each other's loopback servers.
+    #[n(20)]
+    #[cbor(default)]
+    pub isolates_loopback: bool,
 }
 
 impl NodeSettings {
@@ -123,6 +127,7 @@ impl NodeSettings {
             .map(|(controller, path)| (controller.clone(), to_text(path)))
             .collect();
         self.has_device_bpf = support.has_device_bpf;
+        self.isolates_loopback = support.isolates_loopback;
         self
     }
 
@@ -138,6 +143,7 @@ impl NodeSettings {
                 .map(|(controller, path)| (controller.clone(), path.into()))
                 .collect(),
             has_device_bpf: self.has_device_bpf,
+            isolates_loopback: self.isolates_loopback,
             // Not stored in the settings: the agent, not the shim, blocks the addresses that jobs
             // must not reach.
             enforces_blocklist: false,

@@ -547,6 +547,17 @@ impl TaskLaunch {
         let _ = file.and_then(|mut file| file.write_all(format!("{line}\n").as_bytes()));
     }
 
+    /// Flushes the task's logs, and the record of their export.
+    pub(crate) fn flush_logs(&self, data_directory: &Path) {
+        let directory = &self.context.log_files.directory;
+        let mut batch = yard_agent_base::flush::FlushBatch::default();
+        batch.add_path(directory);
+        batch.add_entries(directory, |name| name != yard_agent_base::paths::OUTPUTS_DIR);
+        batch.add_ancestors(directory, data_directory);
+        // A full disk must not fail the task.
+        let _ = batch.flush();
+    }
+
     /// An error if another program uses the rendezvous port. Call this after all ranks have exited.
     pub(crate) fn port_conflict(&self, sandbox: &Sandbox) -> Option<PrepareError> {
         let port = self.context.rendezvous_port;

@@ -33,6 +33,8 @@ impl Sandbox {
             let jobs: Vec<_> = continuation.earlier_jobs.iter().map(ToString::to_string).collect();
             let rescores_failed_items = continuation.rescores_failed_items.to_string();
             arguments.extend([FROM_FLAG.into(), jobs.join(","), rescores_failed_items]);
+            arguments.push(continuation.oldest_wall_ms.unwrap_or(u64::MAX).to_string());
+            arguments.push(continuation.has_other_code.unwrap_or(false).to_string());
         }
         let local_store_dir = || self.scratch_dir.join(LOCAL_STORE_DIR);
         arguments.extend([

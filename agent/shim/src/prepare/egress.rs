@@ -1,10 +1,20 @@
-//! Applies the pool's network restrictions to the assignment's cgroup, before any process starts.
+//! Applies network restrictions to the assignment's cgroup, before any process starts.
 
 use crate::launch::Sandbox;
 use crate::launch::interface::list_interface_addresses;
 use std::io;
 use std::os::fd::AsFd;
 use yard_agent_sys::EgressFilter;
+
+/// Keeps the attempt from connecting to the loopback servers of other attempts. The roles of one
+/// attempt may share a node, so the allocation identifies it.
+pub(super) fn isolate_loopback(sandbox: &Sandbox) -> io::Result<()> {
+    let input = &sandbox.shim_input;
+    let cgroup_path = sandbox.cgroup.v2_directory().filter(|_| input.settings.isolates_loopback);
+    let Some(cgroup_path) = cgroup_path else { return Ok(()) };
+    let cgroup = std::fs::File::open(cgroup_path)?;
+    yard_agent_sys::isolate_loopback(cgroup.as_fd(), input.id.allocation.0 as u32)
+}
 
 /// Attaches the pool's egress filter, if it has one. The addresses of the gang's nodes and of this
 /// node stay reachable.

@@ -29,6 +29,7 @@ impl Step for ApplyLimits {
         let (limits, notes) = process_limits(&sandbox.launch.limits);
         sandbox.process_limits = limits;
         sandbox.notes.extend(notes);
+        super::egress::isolate_loopback(sandbox).map_err(PrepareError::NetworkRestrictions)?;
         super::egress::restrict_egress(sandbox).map_err(PrepareError::NetworkRestrictions)
     }
 }

@@ -1,6 +1,7 @@
 //! Gives an attempt private shared memory and temporary directories on a node. Other jobs cannot
-//! see their contents, which are deleted with the attempt. The job's mount namespace also gets its
-//! directory for managed checkpoints and its own `/etc/hosts`, if the job needs them.
+//! see their contents, which are deleted with the attempt. Its `/proc` hides other users'
+//! processes. The job's mount namespace also gets its directory for managed checkpoints and its own
+//! `/etc/hosts`, if the job needs them.
 
 use super::{Step, scratch};
 use crate::checkpoints::managed::Directories;
@@ -54,6 +55,8 @@ struct PrivateMounts {
     checkpoint_dir: Option<(PathBuf, &'static str)>,
     /// Mounted over `/etc/hosts`.
     hosts_file: Option<PathBuf>,
+    /// Whether `/proc` shows only the processes of the job's user.
+    hides_processes: bool,
 }
 
 /// The mounts of a job.
@@ -98,7 +101,12 @@ impl Step for CreateNamespaces {
         let hosts_file =
             sandbox.launch.has_steps().then(|| write_hosts_file(sandbox)).transpose()?;
         let hosts_file = hosts_file.filter(|_| geteuid().is_root());
-        let mut mounts = PrivateMounts { tmp: private_tmp, checkpoint_dir, hosts_file };
+        let mut mounts = PrivateMounts {
+            tmp: private_tmp,
+            checkpoint_dir,
+            hosts_file,
+            hides_processes: is_isolated,
+        };
         let is_checkpoint_dir_mounted = mounts.checkpoint_dir.is_some()
             && geteuid().is_root()
             && set_up_mounts(sandbox, &mounts);
@@ -113,7 +121,7 @@ impl Step for CreateNamespaces {
             }
             // Mounting the checkpoint directory may have failed, for example because `/run` is
             // read-only. The job must still get its other mounts.
-            if mounts.tmp.is_some() || mounts.hosts_file.is_some() || will_mount_volumes {
+            if is_isolated || mounts.hosts_file.is_some() || will_mount_volumes {
                 set_up_mounts(sandbox, &mounts);
             }
         }
@@ -325,6 +333,12 @@ fn mount_private_directories(mounts: &PrivateMounts) -> nix::Result<Vec<OwnedFd>
     if let Some(hosts_file) = &mounts.hosts_file {
         // Ignore errors: if the node has no `/etc/hosts`, the job must still get its other mounts.
         let _ = mount(Some(hosts_file), HOSTS_FILE, NONE, MsFlags::MS_BIND, NONE);
+    }
+    if mounts.hides_processes {
+        // Command lines contain the scripts of other jobs. Kernels before 5.8 refuse this value,
+        // and would apply a numeric one to the whole host.
+        let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC;
+        let _ = mount(Some("proc"), "/proc", Some("proc"), flags, Some("hidepid=invisible"));
     }
     let mut ipc_directories = Vec::new();
     let Some(private_tmp) = mounts.tmp.as_deref() else { return Ok(ipc_directories) };

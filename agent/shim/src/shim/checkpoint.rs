@@ -13,9 +13,9 @@ use yard_agent_sys as sys;
 use yard_common::ExitCause;
 use yard_common::id::TaskRange;
 
-const EARLY_SUCCESS_WARNING: &str = "warning: the job exited with 0 after the checkpoint request \
-    that precedes its time limit, and counts as Succeeded. If it only saved its state, it is not \
-    done: keep running after that request, or exit with another code";
+const EARLY_EXIT_NOTE: &str = "the job saw the checkpoint request that precedes its time \
+    limit, and then exited with 0, which counts as TimedOut. To continue in a new attempt, set \
+    retry.on.timed_out";
 
 /// The state of a task's timed checkpoint requests: the periodic ones, and the one before the time
 /// limit.
@@ -25,6 +25,10 @@ pub(super) struct TimedRequests {
     last_periodic_run_time_ms: u64,
     /// The time limit that has triggered a request. A changed limit triggers another.
     handled_time_limit_ms: Option<u64>,
+    /// When that request was made, by the boot clock.
+    time_limit_request_at_ms: Option<u64>,
+    /// The checkpoints that the job has reported since then.
+    pub(super) later_report_count: u32,
 }
 
 /// The reason for a timed request.
@@ -54,8 +58,11 @@ impl TimedRequests {
         });
         let unhandled_limit_ms =
             time_limit_ms.filter(|limit_ms| self.handled_time_limit_ms != Some(*limit_ms));
-        let time_limit_request = unhandled_limit_ms
-            .map(|limit_ms| (limit_ms.saturating_sub(lead_ms), Trigger::TimeLimit(limit_ms)));
+        let time_limit_request = unhandled_limit_ms.map(|limit_ms| {
+            // A request at the start would save nothing, and make every exit its answer.
+            let due_ms = if lead_ms < limit_ms { limit_ms - lead_ms } else { limit_ms / 2 };
+            (due_ms, Trigger::TimeLimit(limit_ms))
+        });
         periodic_request.into_iter().chain(time_limit_request).min()
     }
 }
@@ -106,8 +113,12 @@ impl Shim {
         match trigger {
             Trigger::TimeLimit(limit_ms) => {
                 running_task.timed_requests.handled_time_limit_ms = Some(limit_ms);
-                // This reason differs from the "timed out" of a stop: a job that exits with 0 after
-                // this request counts as succeeded.
+                running_task.timed_requests.time_limit_request_at_ms = Some(now_ms);
+                running_task.timed_requests.later_report_count = 0;
+                let requester = self.sandbox.as_ref().and_then(Sandbox::checkpoint_requester);
+                // On an error, the request counts as seen.
+                let _ = requester.map(|requester| requester.watch_for_reads());
+                // This reason differs from the "timed out" of a stop: the job may keep running.
                 self.request_checkpoint_or_log("time limit");
             }
             Trigger::Periodic => {
@@ -225,12 +236,24 @@ impl RunningTask {
         }
     }
 
-    /// Warns that the job may have only saved its state and exited with 0 because its time limit
-    /// was near. The shim cannot distinguish that from a job that has finished its work. Called
-    /// only for an exit that no stop has caused.
-    pub(super) fn warn_of_early_success(&self, sandbox: &Sandbox) {
-        if self.failure.is_none() && self.timed_requests.handled_time_limit_ms.is_some() {
-            self.write_warning(sandbox, None, EARLY_SUCCESS_WARNING);
+    /// Makes an exit with 0 count as `TimedOut` if it answers the request before the time limit:
+    /// the job has noticed the request, and has not continued to a second checkpoint. Called only
+    /// for an exit that no stop has caused.
+    pub(super) fn fail_if_exit_answers_time_limit(&mut self, sandbox: &Sandbox) {
+        let requests = &self.timed_requests;
+        let (Some(requested_at_ms), Some(requester)) =
+            (requests.time_limit_request_at_ms, sandbox.checkpoint_requester())
+        else {
+            return;
+        };
+        // If reads are not recorded, only a program with a `format` is assumed to ignore requests.
+        let is_unmodified =
+            sandbox.launch.checkpoint.as_ref().is_some_and(|it| it.format.is_some());
+        let has_noticed = self.checkpoint_signal.was_sent_since(requested_at_ms)
+            || requester.was_request_seen().unwrap_or(!is_unmodified);
+        if self.failure.is_none() && has_noticed && requests.later_report_count < 2 {
+            self.write_warning(sandbox, None, EARLY_EXIT_NOTE);
+            self.failure = Some((ExitCause::TimedOut, None));
         }
     }
 
@@ -263,6 +286,8 @@ mod tests {
         const LEAD_MS: u64 = 500;
         let mut timed_requests = TimedRequests::default();
         assert_eq!(timed_requests.next_request(None, None, LEAD_MS), None);
+        let short_limit_request = timed_requests.next_request(None, Some(400), LEAD_MS);
+        assert_eq!(short_limit_request, Some((200, Trigger::TimeLimit(400))));
         assert_eq!(
             timed_requests.next_request(Some(1), None, LEAD_MS),
             Some((CHECKPOINT_INTERVAL_MS_MIN, Trigger::Periodic))

@@ -1,10 +1,12 @@
-//! Fencing: stops the ranks of a node that has lost its lease, first with the stop signal and then,
-//! at the deadline, with a kill. The shim does both, because the agent may have died.
+//! Fencing: freezes the ranks of a node that has lost its lease, later sends the stop signal, and
+//! kills them at the deadline. The shim does all that, because the agent may have died.
 
 use super::ShimError;
 use super::record::{Entry, KillReason};
 use super::run::Shim;
+use nix::libc::{SIGCONT, SIGSTOP};
 use yard_agent_base::lease_file::LeaseFile;
+use yard_agent_base::process;
 use yard_agent_sys as sys;
 use yard_common::ExitCause;
 use yard_common::cause::LostReason;
@@ -13,6 +15,10 @@ use yard_common::cause::LostReason;
 /// again. The entry is only for diagnosis, and that file must stay small even if a job runs for
 /// weeks.
 const DEADLINE_RECORD_STEP_MS: u64 = 600_000;
+/// How often the lease is read while the ranks are frozen.
+const FROZEN_POLL_INTERVAL_MS: u64 = 500;
+/// How often a freeze searches for processes that were forked meanwhile.
+const FREEZE_ROUNDS_MAX: usize = 16;
 
 /// The fencing deadlines, as last read from the lease file. All times are by the boot clock.
 #[derive(Debug, Default)]
@@ -21,7 +27,10 @@ pub(super) struct FencingDeadlines {
     signal_at_ms: u64,
     /// When the ranks must be dead; 0 until the lease has been read.
     kill_at_ms: u64,
-    /// When the lease is next read: at `signal_at_ms` or, once that has passed, at `kill_at_ms`.
+    /// When the ranks are frozen; `None` if they never are.
+    freeze_at_ms: Option<u64>,
+    is_frozen: bool,
+    /// When the lease is next read: at the next of these deadlines.
     pub(super) check_at_ms: u64,
     /// Whether the agent has reported a lease change, which may have made a deadline earlier.
     pub(super) has_lease_changed: bool,
@@ -47,6 +56,7 @@ impl Shim {
                 // A job may have a longer lease than its node. The excess postpones the deadlines.
                 let lease_excess_ms = sandbox.shim_input.lease_excess_ms;
                 deadlines.kill_at_ms = lease.kill_at_ms(isolation, lease_excess_ms);
+                deadlines.freeze_at_ms = lease.freeze_at_ms(isolation, lease_excess_ms);
                 deadlines.signal_at_ms =
                     lease.signal_at_ms(isolation, lease_excess_ms, sandbox.launch.stop.grace_ms);
             }
@@ -54,8 +64,20 @@ impl Shim {
             None if deadlines.kill_at_ms > 0 => {}
             None => return Ok(()),
         }
-        let FencingDeadlines { signal_at_ms, kill_at_ms, .. } = *deadlines;
-        deadlines.check_at_ms = if now_ms < signal_at_ms { signal_at_ms } else { kill_at_ms };
+        let FencingDeadlines { signal_at_ms, kill_at_ms, freeze_at_ms, .. } = *deadlines;
+        let freeze_at_ms = freeze_at_ms.unwrap_or(u64::MAX);
+        let must_freeze = now_ms >= freeze_at_ms;
+        let stop_at_ms = if now_ms < signal_at_ms { signal_at_ms } else { kill_at_ms };
+        deadlines.check_at_ms = stop_at_ms.min(if must_freeze {
+            now_ms + FROZEN_POLL_INTERVAL_MS
+        } else {
+            freeze_at_ms
+        });
+        if must_freeze {
+            self.freeze()
+        } else {
+            self.thaw()?
+        }
         if now_ms >= kill_at_ms {
             self.begin_kill(KillReason::FenceDeadline)?;
         } else if now_ms >= signal_at_ms {
@@ -64,6 +86,39 @@ impl Shim {
         if kill_at_ms >= self.fencing_deadlines.recorded_kill_at_ms + DEADLINE_RECORD_STEP_MS {
             self.fencing_deadlines.recorded_kill_at_ms = kill_at_ms;
             self.journal.write(&Entry::FenceDeadline(kill_at_ms))?;
+        }
+        Ok(())
+    }
+
+    /// Suspends the job's processes. A cgroup's freezer would also block the shim whenever it
+    /// starts a process, and not every node has one.
+    fn freeze(&mut self) {
+        if std::mem::replace(&mut self.fencing_deadlines.is_frozen, true) {
+            return;
+        }
+        let mut frozen_pids = std::collections::BTreeSet::new();
+        for _ in 0..FREEZE_ROUNDS_MAX {
+            let mut pids = process::descendants(std::process::id() as i32);
+            pids.retain(|pid| !self.is_auxiliary(*pid) && !frozen_pids.contains(pid));
+            if pids.is_empty() {
+                break;
+            }
+            pids.iter().for_each(|pid| process::send_signal(*pid, SIGSTOP));
+            frozen_pids.extend(pids);
+        }
+    }
+
+    fn thaw(&mut self) -> Result<(), ShimError> {
+        if !self.fencing_deadlines.is_frozen {
+            return Ok(());
+        }
+        // If the attempt was replaced, the agent has sent the kill before it renewed the lease.
+        self.receive_agent_commands()?;
+        if self.is_fencing_armed() {
+            self.fencing_deadlines.is_frozen = false;
+            // Children first, so that no parent finds one stopped.
+            let pids = process::descendants(std::process::id() as i32);
+            pids.iter().rev().for_each(|pid| process::send_signal(*pid, SIGCONT));
         }
         Ok(())
     }

@@ -150,7 +150,7 @@ impl Shim {
     }
 
     /// Whether a process belongs to an exec session, or serves or monitors the ranks.
-    fn is_auxiliary(&self, pid: i32) -> bool {
+    pub(super) fn is_auxiliary(&self, pid: i32) -> bool {
         let is_monitor = self.running_task.as_ref().is_some_and(|running_task| {
             running_task.mpi_watch.has_pid(pid) || running_task.failure_sampling.has_pid(pid)
         });

@@ -332,9 +332,10 @@ impl Shim {
         };
         save_checkpoint_report(&sandbox.shim_dir, &accepted_checkpoint);
         sandbox.checkpoint_requester().iter().for_each(|requester| requester.remove_request());
-        self.running_task
-            .iter_mut()
-            .for_each(|running_task| running_task.checkpoint_signal.cancel());
+        if let Some(running_task) = &mut self.running_task {
+            running_task.checkpoint_signal.cancel();
+            running_task.timed_requests.later_report_count += 1;
+        }
         self.metrics.record_checkpoint(step);
         self.journal.last_checkpoint = Some(accepted_checkpoint.clone());
         Ok(Some(accepted_checkpoint))

@@ -243,9 +243,9 @@ impl Shim {
             }
             return Ok(true);
         }
-        // Remove the shim's own checkpoint request file, so that it does not count as a change.
+        // Remove the shim's own checkpoint files, so that they do not count as a change.
         let requester = self.sandbox.as_ref().and_then(Sandbox::checkpoint_requester);
-        requester.iter().for_each(CheckpointRequester::remove_request);
+        requester.iter().for_each(CheckpointRequester::remove_all_files);
         // A task that waits for the lease has passed this check already.
         let create_inotify = || create_inotify(self.sandbox.as_ref()?);
         if self.is_waiting_for_lease
@@ -400,9 +400,14 @@ impl Shim {
         let was_stopped = self.journal.is_stopping() || self.stop_signal_due_at_ms.is_some();
         if let Some(sandbox) = &self.sandbox {
             if !was_stopped {
-                running_task.warn_of_early_success(sandbox);
+                running_task.fail_if_exit_answers_time_limit(sandbox);
             }
             running_task.warn_of_background_processes(sandbox);
+            // Other logs are flushed in the background, but an export could not mark their gap.
+            if sandbox.launch.logs.export_dir.is_some() {
+                let data_directory = &sandbox.shim_input.settings.data_directory;
+                running_task.task_launch.flush_logs(data_directory.as_ref());
+            }
         }
         if let Some(error) = self.diagnose_port_conflict(&running_task).filter(|_| !was_stopped) {
             let cause = ExitCause::PrepareFailed(error.step());

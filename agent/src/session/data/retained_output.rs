@@ -54,6 +54,9 @@ pub(super) async fn handle_remove(
             }
         }
     };
+    // After a power failure the files would return, and no command could remove them any more.
+    let logs_root = session.paths.logs_root();
+    run_blocking(move || Ok(yard_runtime::files::flush_directory(&logs_root).is_ok())).await?;
     let removal_deadline = std::time::Instant::now() + REMOVAL_TIMEOUT;
     let delete_trashed_files = move || {
         for path in trash_paths {

@@ -41,7 +41,7 @@ pub use client_log::{ClientError, client_errors, failed_upload_messages};
 pub use client_record::known_client_defect;
 pub use kind::{VOLUME_KINDS, find_kind};
 pub use rotation::{RotationOutcome, rotate_secret};
-pub use uploads::{PendingUploads, files_pending_upload};
+pub use uploads::{PendingUploads, cached_files_pending_upload, files_pending_upload};
 pub use volume::{
     CONSUMERS_DIR, Capacity, HelperRequest, MOUNT_POINT_DIR, MountRequest, PROBLEM_UNRESPONSIVE,
     SPEC_FILE, VolumeOperation, main as volume_main,

@@ -126,18 +126,25 @@ impl PendingUploads {
 /// not prove that all files are uploaded.
 #[must_use]
 pub fn files_pending_upload(directory: &str) -> Vec<String> {
-    let state_files_dir = upload_states_dir(Path::new(directory));
-    let to_bucket_path = |file: DirtyFile| {
-        // The first component is the name of rclone's remote.
-        let path: PathBuf =
-            file.state_path.strip_prefix(&state_files_dir).ok()?.components().skip(1).collect();
-        Some(path.to_string_lossy().into_owned())
-    };
-    let dirty_files = find_dirty_files(&state_files_dir).unwrap_or_default();
+    let files = cached_files_pending_upload(directory).into_iter();
     let mut bucket_paths: Vec<String> =
-        dirty_files.into_iter().filter_map(to_bucket_path).collect();
+        files.map(|(_, path)| path.to_string_lossy().into_owned()).collect();
     bucket_paths.sort();
     bucket_paths
+}
+
+/// The cached files that [`files_pending_upload`] lists, each with its `BUCKET/PATH`.
+#[must_use]
+pub fn cached_files_pending_upload(directory: &str) -> Vec<(PathBuf, PathBuf)> {
+    let state_files_dir = upload_states_dir(Path::new(directory));
+    // rclone keeps the data in a tree that mirrors that of the state files.
+    let data_dir = state_files_dir.with_file_name("vfs");
+    let to_paths = |file: DirtyFile| {
+        let path = file.state_path.strip_prefix(&state_files_dir).ok()?;
+        // The first component is the name of rclone's remote.
+        Some((data_dir.join(path), path.components().skip(1).collect()))
+    };
+    find_dirty_files(&state_files_dir).into_iter().flatten().filter_map(to_paths).collect()
 }
 
 /// The modification time in a state file; `None` if the cached file is uploaded or deleted. The

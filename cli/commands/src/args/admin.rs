@@ -475,11 +475,11 @@ pub enum SecretCommand {
     Set {
         /// Secret name
         secret: String,
-        /// Workspace whose jobs may use the secret [default: default, or your only workspace]
+        /// Share the secret with this workspace: its volumes and all of its users' jobs can use it
         #[arg(long)]
         workspace: Option<String>,
-        /// Store a personal secret: only your jobs get it, in place of a workspace's secret with
-        /// the same name
+        /// Store a personal secret, which is the default, even if the workspace has one with this
+        /// name; your jobs then get yours
         #[arg(long, conflicts_with = "workspace")]
         personal: bool,
         /// Store the exact bytes, including a final newline, spaces and a byte-order mark
@@ -491,7 +491,8 @@ pub enum SecretCommand {
         /// Secret names
         #[arg(required = true)]
         secrets: Vec<String>,
-        /// Workspace that the secrets belong to [default: default, or your only workspace]
+        /// Workspace that the secrets belong to [default: none for your personal secrets, or else
+        /// your default workspace]
         #[arg(long)]
         workspace: Option<String>,
         /// Delete your personal secrets instead
@@ -546,7 +547,7 @@ pub enum ClusterCommand {
 
 #[derive(Debug, Subcommand)]
 pub enum SnapshotCommand {
-    /// Save a backup; it contains the cluster's CA keys, so protect it like a private key
+    /// Save an encrypted backup, which restores the cluster with its secrets
     Save(SnapshotSaveArgs),
     /// Verify a backup and summarize its contents, without contacting a cluster
     Show(SnapshotShowArgs),
@@ -556,9 +557,12 @@ pub enum SnapshotCommand {
 pub struct SnapshotShowArgs {
     /// Backup to verify: a file, or a bucket URL. The bucket's own URL selects the newest backup
     pub file: PathBuf,
-    /// File with the private key of an encrypted backup
+    /// File with the backup's private key [default: those in ~/.config/yard/backup-keys]
     #[arg(long, value_name = "FILE")]
     pub identity_file: Option<PathBuf>,
+    /// File whose first line is the passphrase, if the backup has one [default: prompt]
+    #[arg(long, value_name = "FILE")]
+    pub passphrase_file: Option<PathBuf>,
     /// Coordinator configuration with the bucket's endpoint and credentials, for a URL [default:
     /// /etc/yard/coordinator.toml]
     #[arg(long, value_name = "FILE")]
@@ -579,12 +583,16 @@ pub struct SnapshotSaveArgs {
     /// Save the backup even if stored files are missing or damaged; the backup lists their jobs
     #[arg(long)]
     pub allow_incomplete: bool,
-    /// Include the secrets' encryption keys, protected by a passphrase
+    /// Encrypt to this age public key [default: that of the cluster's scheduled backups, or else
+    /// one in ~/.config/yard/backup-keys]
+    #[arg(long, value_name = "KEY", conflicts_with_all = ["keys", "passphrase_file"])]
+    pub public_key: Option<String>,
+    /// Encrypt with a passphrase instead of a key
     #[arg(long)]
     pub keys: bool,
-    /// Read the passphrase from the first line of this file, e.g. /dev/fd/3, or `-` for stdin
-    /// [default: prompt]
-    #[arg(long, value_name = "FILE", requires = "keys")]
+    /// Encrypt with the passphrase on the first line of this file, e.g. /dev/fd/3, or `-` for
+    /// stdin [default with --keys: prompt]
+    #[arg(long, value_name = "FILE")]
     pub passphrase_file: Option<PathBuf>,
 }
 

@@ -157,7 +157,7 @@ pub struct CoordinatorRestoreArgs {
     /// Backup file or bucket URL, or the data directory of a stopped coordinator if the quorum is
     /// permanently lost. The bucket's own URL selects the newest backup
     pub file: PathBuf,
-    /// File with the private key of an encrypted backup
+    /// File with the backup's private key [default: those in ~/.config/yard/backup-keys]
     #[arg(long, value_name = "FILE")]
     pub identity_file: Option<PathBuf>,
     #[command(flatten)]
@@ -165,9 +165,9 @@ pub struct CoordinatorRestoreArgs {
     /// Do not ask for confirmation
     #[arg(long, short)]
     pub yes: bool,
-    /// Read the passphrase for the secrets' encryption keys from the first line of this file, e.g.
+    /// Read the backup's passphrase, if it has one, from the first line of this file, e.g.
     /// /dev/fd/3, or `-` for stdin [default: prompt]
-    #[arg(long, value_name = "FILE", conflicts_with = "no_keys")]
+    #[arg(long, value_name = "FILE")]
     pub passphrase_file: Option<PathBuf>,
     /// Do not restore the secrets' encryption keys from the backup
     #[arg(long)]

@@ -33,7 +33,7 @@ pub struct DeployArgs {
     /// [default: ~/.config/yard/backup-keys/NAME.key, with the cluster file's name]
     #[arg(long, value_name = "FILE", requires = "restore")]
     pub identity_file: Option<PathBuf>,
-    /// With --restore, a file with the passphrase of a backup that was saved with --keys
+    /// With --restore, a file with the backup's passphrase, if it has one
     #[arg(long, value_name = "FILE", requires = "restore")]
     pub passphrase_file: Option<PathBuf>,
     /// Go back to the program that the hosts had before the last upgrade

@@ -67,7 +67,8 @@ pub struct UserArgs {
     /// user: user]
     #[arg(long, value_enum)]
     pub role: Option<RoleName>,
-    /// Workspace in which the role applies; repeatable [default: all workspaces]
+    /// Workspace in which the role applies; repeatable [default: `default` for a new user with
+    /// the role user; otherwise all workspaces]
     #[arg(long, value_delimiter = ',', value_parser = parse_workspace_name)]
     pub workspace: Vec<String>,
 }

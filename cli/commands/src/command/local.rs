@@ -332,6 +332,7 @@ async fn run_doctor_checks(
     findings.extend(cordon_findings(&nodes));
     findings.extend(shortage_findings(&nodes));
     findings.extend(health_findings(&nodes));
+    findings.extend(view::doctor::shared_loopback_finding(&nodes));
     findings.extend(relayed_node_findings(&nodes, &status));
     findings.extend(view::old_agents::findings(&nodes, &status.version));
     if let Some(pools) =

@@ -21,19 +21,13 @@ pub(crate) async fn secret(session: &Session, command: &SecretCommand) -> Result
     let (SecretCommand::Ls { workspace, personal }
     | SecretCommand::Set { workspace, personal, .. }
     | SecretCommand::Rm { workspace, personal, .. }) = command;
-    if *personal {
+    if *personal || workspace.is_none() && is_personal_by_default(session, command).await? {
         return personal_secret(session, command).await;
     }
     let workspace = &session.workspace(workspace.as_deref()).await?;
     match command {
         SecretCommand::Ls { .. } => {
-            let Rows { rows: secrets, .. } = fetch_all_pages(|page| async move {
-                let workspace = workspace.clone();
-                let request = v1::ListSecretsRequest { page: Some(page), workspace };
-                let response = session.client.secrets(request).await?;
-                Ok((response.secrets, response.page))
-            })
-            .await?;
+            let secrets = workspace_secrets(session, workspace).await?;
             session.print_list(&view::admin::secret_listing(&secrets))?;
             let personal_names = personal_secret_names(session).await;
             if !personal_names.is_empty() {
@@ -51,8 +45,7 @@ pub(crate) async fn secret(session: &Session, command: &SecretCommand) -> Result
             session.client.set_secret(request).await.map_err(|error| {
                 let mut error = yard_sdk::Error::from(error);
                 if error.kind == ErrorKind::Denied {
-                    error.fix =
-                        format!("store it for your own jobs: yard secret set {name} --personal");
+                    error.fix = format!("store it for your own jobs: yard secret set {name}");
                 }
                 error
             })?;
@@ -81,6 +74,46 @@ pub(crate) async fn secret(session: &Session, command: &SecretCommand) -> Result
         }
     }
     Ok(0)
+}
+
+async fn workspace_secrets(
+    session: &Session,
+    workspace: &str,
+) -> Result<Vec<v1::SecretInfo>, Failure> {
+    let Rows { rows, .. } = fetch_all_pages(|page| async move {
+        let request = v1::ListSecretsRequest { page: Some(page), workspace: workspace.into() };
+        let response = session.client.secrets(request).await?;
+        Ok((response.secrets, response.page))
+    })
+    .await?;
+    Ok(rows)
+}
+
+/// Whether a command without `--personal` and `--workspace` is about personal secrets.
+async fn is_personal_by_default(
+    session: &Session,
+    command: &SecretCommand,
+) -> Result<bool, Failure> {
+    if let SecretCommand::Ls { .. } = command {
+        return Ok(false);
+    }
+    let personal_names = personal_secret_names(session).await;
+    let SecretCommand::Set { secret: name, .. } = command else {
+        let SecretCommand::Rm { secrets, .. } = command else { return Ok(false) };
+        return Ok(secrets.iter().all(|name| personal_names.contains(name)));
+    };
+    // The user may mean to rotate the shared secret, which would silently keep its old value.
+    if !personal_names.contains(name)
+        && let Ok(workspace) = session.workspace(None).await
+        && let Ok(shared) = workspace_secrets(session, &workspace).await
+        && shared.iter().any(|secret| secret.name == *name)
+    {
+        let message = format!("workspace {workspace} has a secret {name}");
+        let fix =
+            format!("to replace it, add --workspace {workspace}; for your own, add --personal");
+        return Err(Failure::usage(message, fix));
+    }
+    Ok(true)
 }
 
 /// Runs a subcommand with `--personal`.

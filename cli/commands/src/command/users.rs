@@ -105,10 +105,14 @@ async fn show(session: &Session, name: Option<&str>) -> Result<(), Failure> {
 
 async fn add(session: &Session, args: &UserArgs) -> Result<(), Failure> {
     let name = &args.user;
+    let role = args.role.unwrap_or(RoleName::User);
+    // A cluster-wide user could read the secrets of every workspace, including later ones.
+    let joins_default = args.workspace.is_empty() && role == RoleName::User;
+    let scopes = if joins_default { vec!["default".into()] } else { role_scopes(args) };
     let request = v1::AddUserRequest {
         user: name.clone(),
         unix_login: args.unix.clone().unwrap_or_default(),
-        grants: grants_with_role(&[], &role_scopes(args), args.role.unwrap_or(RoleName::User)),
+        grants: grants_with_role(&[], &scopes, role),
         ..v1::AddUserRequest::default()
     };
     session.client.add_user(request.clone()).await?;
@@ -116,12 +120,6 @@ async fn add(session: &Session, args: &UserArgs) -> Result<(), Failure> {
         "user {name} added; create a login token with `yard user invite {name}`"
     ));
     print_message(&access::roles_line(name, &request.grants));
-    if args.workspace.is_empty() && args.role.is_none() {
-        print_message(&format!(
-            "note: to restrict {name} to one workspace: yard user set {name} --role none; yard \
-             user set {name} --workspace NAME --role user"
-        ));
-    }
     warn_about_unix_account(session, name).await;
     Ok(())
 }

@@ -131,7 +131,11 @@ fn back_up(
     let display_name = deployment.states[host_index].display_name();
     let path = format!("{BACKUP_DIR}/before-{version}-{}.backup", &program_sha256[..8]);
     deployment.console.step(&format!("saving a backup on {display_name}"));
-    let script = format!("back_up {path} {BACKUPS_KEPT}");
+    // The installed program may predate encrypted backups.
+    let mut script = format!("back_up {path} {BACKUPS_KEPT} \"$programs\"/{program_sha256}/yard");
+    if let Some(schedule) = crate::plan::backups::Schedule::current(&deployment.states) {
+        script += &format!(" --public-key {}", crate::shell::quote(&schedule.public_key));
+    }
     let result = Admin::new(&deployment.connections[host_index]).change(&script);
     let report = |path: String| {
         deployment.console.line(&format!("the backup from before the upgrade is {}", path.trim()));

@@ -171,7 +171,7 @@ undo_after_failure() {
   exit 1
 }
 
-# back_up PATH COUNT: saves a backup of the cluster before an upgrade, and prints its path. If PATH
+# back_up PATH COUNT PROGRAM [FLAG...]: saves a backup before an upgrade, and prints its path. If PATH
 # exists, the name gets the time. Keeps this many of the backups that it has saved.
 back_up() {
   mkdir -p "$state" "${1%/*/*}"
@@ -183,7 +183,7 @@ back_up() {
   esac
   backup="$1"
   [ ! -e "$backup" ] || backup="${1%.backup}-$(date -u +%Y%m%dT%H%M%SZ).backup"
-  quietly yard cluster snapshot save "$backup"
+  (saver="$3" && shift 3 && quietly "$saver" cluster snapshot save "$backup" "$@")
   echo "$backup" | tee -a "$state/backups"
   # An unfinished upgrade keeps its way back, however many programs are tried.
   head -n "-$2" "$state/backups" | while read -r old; do

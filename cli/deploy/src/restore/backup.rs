@@ -17,6 +17,8 @@ use zeroize::Zeroizing;
 
 /// The beginning of every file that age has encrypted.
 pub(super) const AGE_HEADER: &str = "age-encryption.org/";
+/// The first bytes of a backup that is encrypted with a passphrase.
+pub(super) const PASSPHRASE_HEADER: &str = "age-encryption.org/v1\n-> scrypt";
 
 /// The result of `yard cluster snapshot show`.
 #[derive(Debug, Deserialize)]
@@ -112,11 +114,23 @@ pub(super) fn fetch_and_verify(
     let on_target = |commands: &str| run(deployment, target.host_index, commands).map_err(failed);
     deployment.console.step(&format!("verifying the backup {name}"));
     let location = quote(&copy_to_target(deployment, target, source).map_err(failed)?);
-    let print_header = format!("head -c {} {location}", AGE_HEADER.len());
-    let is_encrypted =
-        matches!(source, Source::Bucket(_)) || on_target(&print_header)? == AGE_HEADER;
+    // A backup that is not encrypted is binary.
+    let print_header =
+        format!("head -c {} {location} | tr -cd '\\12\\40-\\176'", PASSPHRASE_HEADER.len());
+    let is_in_bucket = matches!(source, Source::Bucket(_));
+    let header = if is_in_bucket { AGE_HEADER.into() } else { on_target(&print_header)? };
     let (mut write_secret, mut arguments) = (Zeroizing::default(), location);
-    if is_encrypted {
+    let use_passphrase = |arguments: &mut String| {
+        *arguments += " --passphrase-file passphrase";
+        Ok::<_, Error>(write_secret_commands(
+            "./passphrase",
+            &read_passphrase(deployment, options)?,
+        ))
+    };
+    let is_encrypted = header.starts_with(AGE_HEADER);
+    if header == PASSPHRASE_HEADER {
+        write_secret = use_passphrase(&mut arguments)?;
+    } else if is_encrypted {
         let (name, key) = read_private_key(deployment)?;
         write_secret = write_secret_commands(&name, &key);
         arguments += &format!(" --identity-file {}", quote(&name));
@@ -128,13 +142,11 @@ pub(super) fn fetch_and_verify(
     );
     let summary: Summary = serde_json::from_str(&on_target(&Zeroizing::new(show))?)
         .map_err(|error| failed(RemoteError(format!("its description is invalid: {error}"))))?;
-    if summary.source != name && matches!(source, Source::Bucket(_)) {
+    if summary.source != name && is_in_bucket {
         deployment.console.line(&format!("the newest backup is {}", summary.source));
     }
     if summary.has_secret_keys && !is_encrypted {
-        write_secret =
-            write_secret_commands("./passphrase", &read_passphrase(deployment, options)?);
-        arguments += " --passphrase-file passphrase";
+        write_secret = use_passphrase(&mut arguments)?;
     }
     Ok(Backup { summary, write_secret, arguments })
 }
@@ -197,14 +209,14 @@ pub(super) fn read_private_key(deployment: &Deployment<'_>) -> Result<(String, P
     Ok((format!("backup-keys/{name}"), Zeroizing::new(key)))
 }
 
-fn read_passphrase(
+pub(super) fn read_passphrase(
     deployment: &Deployment<'_>,
     options: &RestoreOptions,
 ) -> Result<Password, Error> {
     let console = deployment.console;
     let ask = || console.is_interactive.then(|| (console.read_password)("the backup's passphrase"));
     options.passphrase.clone().or_else(|| ask()?).ok_or_else(|| {
-        let message = "the backup has the keys for secrets, which need its passphrase";
+        let message = "the backup needs its passphrase";
         Error::failed(message, "pass --passphrase-file")
     })
 }

@@ -4,7 +4,7 @@
 //! unless the target host already has the program, and the backup or the bucket's settings.
 
 use super::RestoreOptions;
-use super::backup::{self, AGE_HEADER, Summary};
+use super::backup::{self, AGE_HEADER, PASSPHRASE_HEADER, Summary};
 use super::messages::unusable_backup;
 use super::source::Source;
 use crate::apply::file_path;
@@ -53,14 +53,14 @@ pub(super) fn verify(
     }
     let name = source.describe(&deployment.states);
     deployment.console.step(&format!("verifying the backup {name} on this computer"));
-    verify_locally(deployment, target, source, &name).map(Some)
+    verify_locally(deployment, target, (source, &name), options).map(Some)
 }
 
 fn verify_locally(
     deployment: &Deployment<'_>,
     target: &DaemonChange,
-    source: &Source,
-    name: &str,
+    (source, name): (&Source, &str),
+    options: &RestoreOptions,
 ) -> Result<Summary, Error> {
     let failed = |error: io::Error| unusable_backup(name, &error.to_string());
     let mut command = local::command(&deployment.options.own_program);
@@ -73,7 +73,11 @@ fn verify_locally(
         Source::Bucket(_) => Box::new(io::empty()),
     };
     let mut header = Vec::new();
-    contents.by_ref().take(AGE_HEADER.len() as u64).read_to_end(&mut header).map_err(failed)?;
+    contents
+        .by_ref()
+        .take(PASSPHRASE_HEADER.len() as u64)
+        .read_to_end(&mut header)
+        .map_err(failed)?;
     if let Source::Bucket(url) = source {
         let config_path = write_bucket_config(deployment, target).map_err(failed)?;
         command.arg(url).arg("--config").arg(config_path);
@@ -81,7 +85,14 @@ fn verify_locally(
         // With a pipe, a killed run leaves no copy of an unencrypted backup behind.
         command.arg("/dev/stdin");
     }
-    if matches!(source, Source::Bucket(_)) || header == AGE_HEADER.as_bytes() {
+    if header == PASSPHRASE_HEADER.as_bytes() {
+        let path = deployment.scratch_dir.join("passphrase");
+        let passphrase = backup::read_passphrase(deployment, options)?;
+        write_durably(&path, &passphrase, PRIVATE_MODE)
+            .map_err(io::Error::other)
+            .map_err(failed)?;
+        command.arg("--passphrase-file").arg(path);
+    } else if matches!(source, Source::Bucket(_)) || header.starts_with(AGE_HEADER.as_bytes()) {
         backup::read_private_key(deployment)?;
         command.arg("--identity-file").arg(backup_key::path(deployment)?);
     }

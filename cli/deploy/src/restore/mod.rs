@@ -39,7 +39,7 @@ pub struct RestoreOptions {
     pub backup: String,
     /// The private key of an encrypted backup, if it is not at its default path.
     pub identity_file: Option<PathBuf>,
-    /// The passphrase of a backup that was saved with `--keys`.
+    /// The backup's passphrase, if it has one.
     pub passphrase: Option<Password>,
 }
 

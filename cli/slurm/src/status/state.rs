@@ -72,6 +72,7 @@ impl State {
             | ExitKind::StoppedWithGang
             | ExitKind::StartFailed
             | ExitKind::PrepareFailed
+            | ExitKind::WritesLost
             | ExitKind::InputMissing => State::Failed,
         }
     }

@@ -10,7 +10,7 @@ use yard_sdk::draft::{JobSource, read_with};
 /// The top-level fields that a Slurm job may set, except for their parts in [`IGNORED`].
 const ALLOWED: &str = "auto_resume checkpoint experiment inputs isolation labels limits logs \
     metrics mounts notify outputs place pool preemptible preflight prepare prepare_timeout retry \
-    secrets spares spot stall stop tracker version";
+    secrets skip_checks spares spot stall stop tracker version";
 /// Fields that Slurm's options or the script's supervisor determine, with the fix for each. They
 /// are not refused, since one script may serve both `sbatch` and `yard submit`.
 const IGNORED: [(&str, &str); 23] = [
@@ -36,7 +36,10 @@ const IGNORED: [(&str, &str); 23] = [
     ("stop.signal stop.to", "the script always gets TERM; see #SBATCH --signal"),
     ("checkpoint.signal", "use #SBATCH --signal, or check for $YARD_CHECKPOINT_REQUEST"),
     ("checkpoint.path", "use checkpoint.dir, or save to $YARD_CHECKPOINT_DIR"),
-    ("annotations code python search batch", "submit the script with `yard submit` instead"),
+    (
+        "annotations code python search batch retry_of",
+        "submit the script with `yard submit` instead",
+    ),
 ];
 
 /// Validated fields.

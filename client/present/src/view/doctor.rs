@@ -321,6 +321,24 @@ pub fn relayed_node_findings(nodes: &[v1::Node], status: &v1::StatusResponse) ->
     relayed_nodes.take(FINDINGS_PER_KIND_MAX).map(to_finding).collect()
 }
 
+/// A finding if some nodes cannot keep jobs from connecting to each other's loopback servers.
+pub fn shared_loopback_finding(nodes: &[v1::Node]) -> Option<Finding> {
+    let mut affected_nodes = nodes.iter().filter_map(|node| {
+        let mut capabilities = node.capabilities.iter();
+        let report =
+            capabilities.find(|it| it.name == yard_common::capability::PRIVATE_LOOPBACK)?;
+        Some((&node.name, &report.lacks))
+    });
+    let (name, reason) = affected_nodes.next()?;
+    let others = match affected_nodes.count() {
+        0 => String::new(),
+        count => format!(" and {count} more"),
+    };
+    let problem =
+        format!("on {name}{others}, jobs can connect to each other's loopback servers: {reason}");
+    Some(finding(problem, "upgrade the kernel, and enable cgroup v2"))
+}
+
 /// Findings for the nodes' health conditions. Nodes with the same condition share one finding.
 pub fn health_findings(nodes: &[v1::Node]) -> Vec<Finding> {
     let mut names_by_condition: BTreeMap<(String, &str), Vec<&str>> = BTreeMap::new();
@@ -340,10 +358,12 @@ pub fn health_findings(nodes: &[v1::Node]) -> Vec<Finding> {
         };
         let first_node = names[0];
         let problem = format!("{first_node}{others_suffix}: {kind}: {reason}");
-        let fix = format!(
-            "`yard node show {first_node}` shows details; after the repair: yard node check \
-     {first_node}"
-        );
+        let next_step = if kind == "ControlStream" {
+            "the condition clears once a connection lasts".into()
+        } else {
+            format!("after the repair: yard node check {first_node}")
+        };
+        let fix = format!("`yard node show {first_node}` shows details; {next_step}");
         finding(problem, fix)
     };
     names_by_condition.into_iter().take(FINDINGS_PER_KIND_MAX).map(to_finding).collect()

@@ -232,11 +232,9 @@ impl Failure {
             }
             (ExitCause::TimedOut, _) => {
                 let limit = self.time_limit_ms.and_then(|ms| DurationMs::new(ms.checked_mul(2)?));
-                format!(
-                    "raise time_limit: {} --time-limit {}; or save checkpoints and resume",
-                    self.retry_command(),
-                    limit.map_or("DURATION".into(), |limit| limit.to_string())
-                )
+                let limit = limit.map_or("DURATION".into(), |limit| limit.to_string());
+                let command = format!("{} --time-limit {limit}", self.retry_command());
+                format!("raise time_limit: {command}; or save checkpoints and resume")
             }
             (ExitCause::Stalled, _) => {
                 format!("read the last log lines: {}; or raise stall.kill", self.logs_command(""))
@@ -273,7 +271,10 @@ impl Failure {
             (ExitCause::PrepareFailed(PrepareStep::CodeLost), _) => {
                 "submit the job again from its source directory, which uploads the code".into()
             }
-            (ExitCause::PrepareFailed(_) | ExitCause::InputMissing(_), _) => {
+            (
+                ExitCause::PrepareFailed(_) | ExitCause::InputMissing(_) | ExitCause::WritesLost,
+                _,
+            ) => {
                 format!("read the preparation log: {}", self.logs_command(" --prepare"))
             }
             (ExitCause::Signaled(signal), _) if crash_description(signal).is_some() => {

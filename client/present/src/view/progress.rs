@@ -68,7 +68,12 @@ pub fn warnings(response: &GetJobResponse) -> Vec<String> {
     let failure_location = location.file("failed.jsonl").filter(|_| batch.merged);
     let failure_location = failure_location.unwrap_or_else(|| "the workers' logs".into());
     let failed_items_advice = if job.ended.is_some() && location.exists() {
-        format!("; to score the failed items again: yard retry {} --failed", job.id)
+        let limit_advice = if batch.merged && job.state() == yard_proto::v1::JobState::Failed {
+            "; to allow some, set batch.max_failed_items"
+        } else {
+            ""
+        };
+        format!("; to score the failed items again: yard retry {} --failed{limit_advice}", job.id)
     } else {
         String::new()
     };

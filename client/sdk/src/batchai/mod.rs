@@ -120,7 +120,7 @@ impl Import {
     /// from `raw_name`.
     fn add_secret(&mut self, raw_name: &str, description: &str) -> String {
         let secret = to_valid_name(raw_name);
-        self.add_command(format!("yard secret set {secret}  # {description}"));
+        self.add_command(format!("yard secret set {secret} --workspace default  # {description}"));
         secret
     }
 

@@ -1,7 +1,7 @@
 //! Finds uploaded files that appear to contain credentials.
 //!
-//! A file's path makes it a *candidate*, and only a candidate's content can cause a warning. So a
-//! `.env` with only settings gets no warning, and a submission reads only a few small files.
+//! A file's path makes it a *candidate*, and only a candidate's content can cause a refusal. So a
+//! `.env` with only settings is uploaded, and a submission reads only a few small files.
 
 use super::ignore_file::YARDIGNORE;
 use super::select::SelectedEntry;
@@ -13,7 +13,7 @@ use yard_common::spec::confidential::is_confidential;
 const FILE_BYTES_MAX: u64 = 64 * 1024;
 /// The most candidates that are read in one submission.
 const CANDIDATES_MAX: usize = 200;
-/// The most files that the warning names.
+/// The most files that the refusal names.
 const LISTED_FILES_MAX: usize = 5;
 
 /// The names of the configuration files in which tools store credentials.
@@ -51,9 +51,9 @@ const TOKEN_PREFIXES: [&str; 7] = ["hf_", "ghp_", "github_pat_", "glpat-", "sk-"
 /// The shortest string that counts as a generated token or key.
 const TOKEN_LEN_MIN: usize = 20;
 
-/// A warning that names the files which appear to contain credentials. Skips a file that the user
+/// A refusal that names the files which appear to contain credentials. Skips a file that the user
 /// has explicitly included, with a `!NAME` line in `.yardignore`.
-pub(super) fn warning(root: &Path, selected: &[SelectedEntry]) -> Option<String> {
+pub(super) fn refusal(root: &Path, selected: &[SelectedEntry]) -> Option<crate::Error> {
     let is_small =
         |entry: &&SelectedEntry| entry.metadata.is_file() && entry.metadata.len() <= FILE_BYTES_MAX;
     let files = selected.iter().filter(is_small).filter(|entry| !entry.is_explicitly_included);
@@ -69,11 +69,15 @@ pub(super) fn warning(root: &Path, selected: &[SelectedEntry]) -> Option<String>
     if names.len() > LISTED_FILES_MAX {
         listed_names.push_str(&format!(" and {} more", names.len() - LISTED_FILES_MAX));
     }
-    Some(format!(
-        "code: files that appear to contain credentials are uploaded, and stored unencrypted: \
-         {listed_names}\n  fix: add them to {YARDIGNORE} and use --secret; to upload one on \
-         purpose, add !/{first_name} instead"
-    ))
+    let message = format!(
+        "code: these files appear to contain credentials, and uploads are stored unencrypted: \
+         {listed_names}"
+    );
+    let fix = format!(
+        "add them to {YARDIGNORE} and use --secret; to upload one on purpose, add !/{first_name} \
+         instead"
+    );
+    Some(crate::Error::invalid(message, fix))
 }
 
 /// Whether a file's path suggests that it may contain credentials.

@@ -65,10 +65,11 @@ pub fn scan(root: &Path, generated: &GeneratedFiles) -> Result<CodeBundle, Error
         return Err(Error::invalid(message, fix));
     }
     check_limits(&root, &selection.selected)?;
+    credentials::refusal(&root, &selection.selected).map_or(Ok(()), Err)?;
     let entries = build_entries(&root, &selection.selected)?;
     let link_target_warnings = symlink_warnings(&entries, &selection);
-    let Selection { selected, excluded, notable_exclusions, mut warnings } = selection;
-    warnings.extend(link_target_warnings.into_iter().chain(credentials::warning(&root, &selected)));
+    let Selection { excluded, notable_exclusions, mut warnings, .. } = selection;
+    warnings.extend(link_target_warnings);
     let mut bundle = CodeBundle {
         excluded,
         notable_exclusions,

@@ -2,6 +2,7 @@
 
 use crate::error::Error;
 use yard_common::spec::JobSpec;
+use yard_common::spec::checks::Check;
 use yard_common::spec::interpreter::{self, InlineCode, Interpreter};
 use yard_common::spec::run::Command;
 
@@ -13,8 +14,7 @@ const ARGUMENT_REFERENCES: [&str; 8] =
 /// instead of a job file.
 ///
 /// # Errors
-/// If the job's `command` has several lines and would ignore the job's arguments. For a script
-/// file, that is only a warning.
+/// If the job's `command` has several lines and would ignore the job's arguments.
 pub(super) fn command_warnings(spec: &JobSpec, is_script: bool) -> Result<Vec<String>, Error> {
     let mut warnings = Vec::new();
     match &spec.command {
@@ -26,15 +26,10 @@ pub(super) fn command_warnings(spec: &JobSpec, is_script: bool) -> Result<Vec<St
             let interpreter = interpreter_of(spec);
             let are_arguments_ignored =
                 !spec.args.is_empty() && ignores_arguments(interpreter, text.as_str());
-            if are_arguments_ignored {
-                if !is_script {
-                    return Err(ignored_arguments_error(spec, text.as_str()));
-                }
-                warnings.push(
-                    "the script does not use its arguments; a shell script receives them in \
-                     \"$@\""
-                        .into(),
-                );
+            if are_arguments_ignored
+                && let Some(error) = ignored_arguments_error(spec, text.as_str())
+            {
+                return Err(error);
             }
             if is_script && uses_own_directory(interpreter, text.as_str()) {
                 warnings.push(
@@ -53,7 +48,7 @@ pub(super) fn command_warnings(spec: &JobSpec, is_script: bool) -> Result<Vec<St
 /// The program that runs the job's shell command: the last known interpreter among the words of
 /// `spec.shell`, other than `env`.
 fn interpreter_of(spec: &JobSpec) -> Option<&'static Interpreter> {
-    let interpreters = spec.shell.iter().filter_map(|word| Interpreter::of(word.as_str()));
+    let interpreters = spec.shell_command().into_iter().filter_map(Interpreter::of);
     interpreters.rev().find(|interpreter| interpreter.name() != "env")
 }
 
@@ -100,14 +95,15 @@ fn ignores_arguments(interpreter: Option<&Interpreter>, text: &str) -> bool {
     is_shell && text.trim().contains('\n') && !reads_arguments
 }
 
-fn ignored_arguments_error(spec: &JobSpec, text: &str) -> Error {
+fn ignored_arguments_error(spec: &JobSpec, text: &str) -> Option<Error> {
     let arguments: Vec<&str> = spec.args.iter().map(|word| word.as_str()).collect();
     let last_line = text.trim().lines().last().unwrap_or_default().trim();
     let message = format!(
         "the command has several lines, and none of them uses its arguments: {}",
         arguments.join(" ")
     );
-    Error::invalid(message, format!("write \"$@\" where they belong, such as: {last_line} \"$@\""))
+    let fix = format!("write \"$@\" where they belong, such as: {last_line} \"$@\"");
+    Some(Error::invalid(message, spec.fix_unless_skipped(Check::Arguments, &fix)?))
 }
 
 /// Whether a script determines its own directory, presumably to open files there.
@@ -149,8 +145,8 @@ mod tests {
         let two_lines = "command: |\n  cd src\n  python3 train.py\nargs: [--lr, '0.1']";
         let error = warnings_as_job_file(two_lines).unwrap_err();
         assert!(error.message.ends_with("--lr 0.1"), "{}", error.message);
-        assert!(error.fix.ends_with("python3 train.py \"$@\""), "{}", error.fix);
-        assert_eq!(warnings_as_script(two_lines).unwrap().len(), 1);
+        assert!(error.fix.contains("python3 train.py \"$@\"; "), "{}", error.fix);
+        assert!(warnings_as_script(two_lines).is_err());
         for line_with_arguments in ["f \"$@\"", "f ${1:-x}", "f $2", "while shift; do f; done"] {
             let yaml = format!("command: |\n  cd src\n  {line_with_arguments}\nargs: [a]");
             assert_eq!(warnings_as_job_file(&yaml).unwrap(), [""; 0], "{line_with_arguments}");

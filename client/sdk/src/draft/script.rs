@@ -3,6 +3,7 @@
 use crate::error::Error;
 use yard_common::spec::Draft;
 use yard_common::spec::interpreter::{find_inline_code, normalize_script};
+use yard_common::spec::run::DEFAULT_SHELL;
 
 /// The supported interpreters, each with the option that takes a whole script as one argument.
 const INTERPRETERS: [(&str, &str); 12] = [
@@ -90,7 +91,10 @@ pub(super) fn set_script_as_command(
     };
     words.push(inline_code_option);
     let origin = "script";
-    draft.set_words("shell", &words, origin);
+    // A shell script without `#!` names no shell, so it stops at its first failure.
+    if text.starts_with("#!") || words != DEFAULT_SHELL {
+        draft.set_words("shell", &words, origin);
+    }
     draft.set_text("command", text, origin);
     Ok(())
 }

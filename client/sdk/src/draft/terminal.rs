@@ -101,7 +101,7 @@ fn quote_except_placeholders(words: &[&str]) -> String {
 /// that, and otherwise inline.
 fn script_command(spec: &JobSpec, text: &str) -> Vec<String> {
     // The job's `shell` may be any interpreter, such as Python.
-    let shell: Vec<&str> = spec.shell.iter().map(|word| word.as_str()).collect();
+    let shell = spec.shell_command();
     let is_shell = shell.iter().filter_map(|word| Interpreter::of(word)).any(Interpreter::is_shell);
     let shebang = text.lines().next().and_then(|line| line.strip_prefix("#!"));
     let extension_and_interpreter = match shebang.filter(|_| shell == ["/bin/bash", "-c"]) {

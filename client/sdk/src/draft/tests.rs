@@ -175,7 +175,7 @@ fn option_value_in_a_shebang_is_not_the_interpreter() {
     let source = job_source(Some("a"), &[]);
     for line in ["/usr/bin/env -S bash -euo pipefail", "/usr/bin/env -S python3 -W ignore"] {
         let prepared = prepare_job(&source, &format!("#!{line}\nx\n"));
-        let shell: Vec<&str> = prepared.spec.shell.iter().map(|word| word.as_str()).collect();
+        let shell = prepared.spec.shell_command();
         assert_eq!(shell.join(" "), format!("{line} -c"));
     }
     // Here the script is an argument of another script.

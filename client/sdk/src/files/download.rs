@@ -139,6 +139,9 @@ async fn download_tasks(
     target: &Path,
     layout: LocalLayout,
 ) -> Result<Summary, Error> {
+    if tasks.iter().any(|task| !task.is_alone) {
+        extra_files::check_task_directories(target)?;
+    }
     let mut total = Summary::default();
     let mut incomplete_tasks = Vec::new();
     for TaskFiles { index, is_alone, files } in tasks {
@@ -169,9 +172,6 @@ async fn download_tasks(
             incomplete_tasks.push(*index);
         }
         total.add(summary);
-    }
-    if tasks.iter().any(|task| !task.is_alone) {
-        warn(cluster, extra_files::warning_for_tasks(target));
     }
     if tasks.len() > 1 && !incomplete_tasks.is_empty() {
         let path = target.into();
@@ -238,7 +238,7 @@ async fn download_entry(
     }
     if nodes_with_files.is_empty() && layout.skips_empty_outputs {
         if located.missing.is_empty() {
-            warn(cluster, extra_files::warning(target, &BTreeSet::new()));
+            extra_files::check(target, &BTreeSet::new())?;
         }
         return Ok(notify_and_summarize(
             cluster,
@@ -247,7 +247,7 @@ async fn download_entry(
         ));
     }
     if !layout.per_node || nodes_with_files.len() < 2 {
-        let report = download_directory(cluster, files, located, target).await?;
+        let report = download_directory(files, located, target).await?;
         if files.is_checkpoint()
             && !report.missing.is_empty()
             && files.is_checkpoint_replaced().await
@@ -270,34 +270,22 @@ async fn download_entry(
         total.add(notify_and_summarize(
             cluster,
             &target,
-            download_directory(cluster, files, &on_single_node, &target).await?,
+            download_directory(files, &on_single_node, &target).await?,
         ));
     }
     Ok(total)
 }
 
-/// Downloads a directory into `target`, and warns if `target` also has files from elsewhere.
+/// Downloads a directory of a job into `target`, unless that has files from elsewhere.
 async fn download_directory(
-    cluster: &Cluster,
     files: &RemoteFiles<'_>,
     located: &LocatedEntry,
     target: &Path,
 ) -> Result<DownloadReport, Error> {
-    let (report, paths) =
-        download_and_list(files, located, target, DownloadOptions::default()).await?;
-    // Do not warn after an incomplete download, since a local file that seems extra may be one of
-    // the missing ones. A checkpoint needs no warning: it is never downloaded into a directory with
-    // other files.
-    if report.missing.is_empty() && !files.is_checkpoint() {
-        warn(cluster, extra_files::warning(target, &paths));
-    }
-    Ok(report)
-}
-
-fn warn(cluster: &Cluster, warning: Option<String>) {
-    if let Some(warning) = warning {
-        cluster.emit_notice(Notice::Warning(warning));
-    }
+    // A checkpoint has a check of its own, and a volume is copied as with `cp -r`.
+    let is_exempt = files.is_checkpoint() || files.is_volume();
+    let check = |paths: &_| if is_exempt { Ok(()) } else { extra_files::check(target, paths) };
+    Ok(download_and_list(files, located, target, DownloadOptions::default(), check).await?.0)
 }
 
 /// Reports a downloaded directory as a [`Notice`], and returns its summary.

@@ -1,16 +1,17 @@
-//! Finds the entries of a download's destination that are not part of the download, such as the
+//! Refuses a destination that has entries which are not part of the download, such as the
 //! files of another model. They are never deleted, since they may be the user's own.
 
+use crate::error::{Error, ErrorKind};
 use std::collections::BTreeSet;
 use std::path::Path;
 use yard_runtime::download::{PARTIAL_SUFFIX, join_relative};
 
-/// The most entries that the warning names. The rest are only counted.
+/// The most entries that the error names. The rest are only counted.
 const LISTED_ENTRIES_MAX: usize = 5;
 
-/// The warning about the entries below `destination` that are not among `downloaded_paths`. That
+/// Fails if there are entries below `destination` that are not among `downloaded_paths`. That
 /// set must list the downloaded directories too. Any other directory counts as one entry.
-pub(super) fn warning(destination: &Path, downloaded_paths: &BTreeSet<String>) -> Option<String> {
+pub(super) fn check(destination: &Path, downloaded_paths: &BTreeSet<String>) -> Result<(), Error> {
     let mut extra_paths = Vec::new();
     let mut pending_directories = vec![String::new()];
     while let Some(directory) = pending_directories.pop() {
@@ -23,16 +24,16 @@ pub(super) fn warning(destination: &Path, downloaded_paths: &BTreeSet<String>) -
             }
         }
     }
-    describe(destination, extra_paths)
+    refuse_if_any(destination, extra_paths)
 }
 
-/// Like [`warning`], for the top level of a destination that has a directory for each task. Ignores
+/// Like [`check`], for the top level of a destination that has a directory for each task. Ignores
 /// every entry that is named like a task index, even if that task is not downloaded, because its
 /// files cannot mix with the downloaded ones.
-pub(super) fn warning_for_tasks(destination: &Path) -> Option<String> {
+pub(super) fn check_task_directories(destination: &Path) -> Result<(), Error> {
     let entries = list(destination).filter(|(name, _)| name.parse::<u32>().is_err());
     let names = entries.map(|(name, is_directory)| display_name(name, is_directory));
-    describe(destination, names.collect())
+    refuse_if_any(destination, names.collect())
 }
 
 /// The name of each entry, and whether it is a directory. Omits the files of interrupted downloads.
@@ -48,20 +49,20 @@ fn display_name(path: String, is_directory: bool) -> String {
     if is_directory { path + "/" } else { path }
 }
 
-fn describe(destination: &Path, mut extra_paths: Vec<String>) -> Option<String> {
+fn refuse_if_any(destination: &Path, mut extra_paths: Vec<String>) -> Result<(), Error> {
     if extra_paths.is_empty() {
-        return None;
+        return Ok(());
     }
     extra_paths.sort_unstable();
     let omitted_count = extra_paths.len().saturating_sub(LISTED_ENTRIES_MAX);
     extra_paths.truncate(LISTED_ENTRIES_MAX);
     let suffix = if omitted_count > 0 { format!(" and {omitted_count} more") } else { "".into() };
-    Some(format!(
-        "{} also contains files that are not part of this download: {}{suffix}; delete them, or \
-         download to a new directory",
+    let message = format!(
+        "{} contains files that are not part of this download: {}{suffix}",
         destination.display(),
         extra_paths.join(", ")
-    ))
+    );
+    Err(Error::new(ErrorKind::Refused, message, "download to a new directory, or delete them"))
 }
 
 #[cfg(test)]
@@ -77,9 +78,9 @@ mod tests {
             std::fs::write(root.join(path), "").unwrap();
         }
         let paths = |paths: &[&str]| paths.iter().map(ToString::to_string).collect();
-        let text = warning(root, &paths(&["3", "3/w"])).unwrap();
-        assert!(text.contains("download: 3/old, other/; delete"), "{text}");
-        assert_eq!(warning(&root.join("3"), &paths(&["w", "old"])), None);
-        assert!(warning_for_tasks(root).unwrap().contains("download: other/; delete"));
+        let text = check(root, &paths(&["3", "3/w"])).unwrap_err().message;
+        assert!(text.ends_with("download: 3/old, other/"), "{text}");
+        assert!(check(&root.join("3"), &paths(&["w", "old"])).is_ok());
+        assert!(check_task_directories(root).unwrap_err().message.ends_with("download: other/"));
     }
 }

@@ -38,8 +38,10 @@ pub(super) fn resolve(spec: &JobSpec, job_id: u64, path: &str) -> Result<OutputP
     let (name, _) = path.split_once('/').unwrap_or((path, ""));
     let names: Vec<&str> = spec.outputs.0.keys().map(Ident::as_str).collect();
     let unchanged = Ok(OutputPath { path: path.into(), file_name: None });
-    let is_reserved = [CODE_DIRECTORY_NAME, "logs", "scratch"].contains(&name)
-        || name.trim_end_matches('_') == UNDECLARED_FILES_NAME;
+    let is_reserved =
+        [CODE_DIRECTORY_NAME, "logs", "scratch", yard_common::spec::storage::UNSAVED_OUTPUT]
+            .contains(&name)
+            || name.trim_end_matches('_') == UNDECLARED_FILES_NAME;
     let is_checkpoint = CheckpointName::parse(name).is_some();
     if names.contains(&name) || is_reserved || is_checkpoint && spec.checkpoint.is_some() {
         return unchanged;

@@ -78,6 +78,10 @@ impl<'a> RemoteFiles<'a> {
         self
     }
 
+    pub(super) fn is_volume(&self) -> bool {
+        !self.root_location.volume.is_empty()
+    }
+
     /// Whether the root is a managed checkpoint.
     pub(super) fn is_checkpoint(&self) -> bool {
         self.checkpoint_name.is_some()

@@ -1,12 +1,14 @@
-//! Warns at submission if the parameters of a search would not reach its program. All trials would
+//! Refuses a search whose parameters would not reach its program. All trials would
 //! then train with the defaults, and noise would pick the winner.
 
 mod sources;
 
+use crate::Error;
 use crate::code::CodeBundle;
 use crate::draft::PreparedJob;
 use sources::JobFiles;
 use std::collections::BTreeSet;
+use yard_common::spec::checks::Check;
 use yard_common::spec::parameter::PARAMS_VARIABLE;
 use yard_common::spec::placeholder::PARAM_PREFIX;
 use yard_common::spec::search::{Pass, Search};
@@ -21,8 +23,8 @@ struct Mentions<'a> {
     names: BTreeSet<&'a str>,
 }
 
-/// The warning for a job, if any. `bundle` is its uploaded code.
-pub(crate) fn warning(prepared: &PreparedJob, bundle: Option<&CodeBundle>) -> Option<String> {
+/// The refusal of a job, if any. `bundle` is its uploaded code.
+pub(crate) fn refusal(prepared: &PreparedJob, bundle: Option<&CodeBundle>) -> Option<Error> {
     let spec = &prepared.spec;
     // Skip a job with generated files, since one of them may be the program. That is the case for a
     // function that the Python SDK submits.
@@ -47,7 +49,8 @@ pub(crate) fn warning(prepared: &PreparedJob, bundle: Option<&CodeBundle>) -> Op
         },
     };
     let (message, fix) = find_unread_parameters(search, sink.as_ref(), &find_mentions(&texts))?;
-    Some(format!("search: {message}\n  fix: {fix}"))
+    let fix = spec.fix_unless_skipped(Check::Parameters, &fix)?;
+    Some(Error::invalid(format!("search: {message}"), fix))
 }
 
 /// The message and the fix if the program does not read a parameter. `sink` is the script that

@@ -162,9 +162,9 @@ fn command_text(spec: &JobSpec) -> String {
 fn is_inline_program(spec: &JobSpec) -> bool {
     match &spec.command {
         Some(Command::Shell(_)) => spec
-            .shell
-            .iter()
-            .any(|word| Interpreter::of(word.as_str()).is_some_and(Interpreter::is_python)),
+            .shell_command()
+            .into_iter()
+            .any(|word| Interpreter::of(word).is_some_and(Interpreter::is_python)),
         Some(Command::Exec(words)) => {
             let words: Vec<&str> = words.iter().map(|word| word.as_str()).collect();
             interpreter::find_inline_code(&words).iter().any(|code| code.by.is_python())

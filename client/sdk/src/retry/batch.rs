@@ -43,8 +43,10 @@ pub(super) async fn continue_job(
         return refuse("no longer has its results, so it cannot be completed");
     }
     let original_batch = JobSpec::from_json(&original.spec).ok().and_then(|it| it.batch.clone());
+    let has_failed = original.job.as_ref().is_some_and(|job| job.state() == v1::JobState::Failed);
+    let has_too_many_failures = status.merged && has_failed && has_results(original, &batch);
     let mut earlier_jobs = Vec::new();
-    if status.merged && !options.failed {
+    if status.merged && !options.failed && !has_too_many_failures {
         cluster.emit_note(format!("job {job_id} is complete, so the new job scores all items"));
     } else if original_batch.is_some_and(|old| old.size != batch.size || old.output != batch.output)
     {
@@ -68,7 +70,7 @@ pub(super) async fn continue_job(
         }
         cluster.emit_warning(format!("job {job_id} {problem}, so the new job scores all items"));
     }
-    let rescores_failed_items = options.failed || batch.rescore_failed;
+    let rescores_failed_items = options.failed || has_too_many_failures || batch.rescore_failed;
     if !earlier_jobs.is_empty() {
         cluster.emit_note(continuation_note(original, rescores_failed_items));
     }

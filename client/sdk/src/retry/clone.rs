@@ -2,7 +2,7 @@
 //! is not submitted here, and its original need not have finished.
 
 use super::{RetryOptions, batch, failed_tasks, retry_spec, trials};
-use super::{warn_of_task_count, with_explicit_isolation};
+use super::{check_task_count_is_unused, with_explicit_isolation};
 use crate::cluster::Cluster;
 use crate::error::{Error, ErrorKind};
 use serde_json::{Map, Value, json};
@@ -84,14 +84,21 @@ pub async fn clone_job(
             select_all(&original_spec)?
         }
     };
-    if let CloneScope::Tasks(tasks) = &scope {
-        warn_of_task_count(cluster, &original_spec, tasks);
+    if let CloneScope::Tasks(tasks) = &scope
+        && check_task_count_is_unused(&original_spec, tasks).is_err()
+    {
+        cluster.emit_warning(format!(
+            "YARD_TASK_COUNT counts only the tasks of the clone; to keep it, run: yard retry \
+             '{job_id}[{}]'",
+            super::format_ranges(tasks)
+        ));
     }
     let is_queued = job.state() == v1::JobState::Queued;
     let fields = JobFields {
         after: if is_queued { original_spec.after.clone() } else { After::NONE },
         not_before: original_spec.not_before.filter(|_| is_queued),
         hold: original_spec.hold && is_queued,
+        retry_of: None,
         ..(*spec).clone()
     };
     let spec = JobSpec::from_fields(&fields).map_err(|_| unreadable_spec_error())?;

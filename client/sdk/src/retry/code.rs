@@ -152,7 +152,7 @@ async fn download(
             let files = RemoteFiles::new(&cluster, location, Vec::new());
             let located = files.locate().await?;
             let options = DownloadOptions::default();
-            Ok::<_, Error>(download_and_list(&files, &located, &target, options).await?)
+            Ok::<_, Error>(download_and_list(&files, &located, &target, options, |_| Ok(())).await?)
         })
     };
     let result = tokio::task::spawn_blocking(download_on_own_thread).await;

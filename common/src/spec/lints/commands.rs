@@ -7,14 +7,19 @@
 
 use super::steps::{self, ReadScript};
 use super::variables::{self, LintWarning};
+use crate::ErrorCode;
+use crate::spec::checks::Check;
 use crate::spec::confidential::is_confidential;
 use crate::spec::interpreter::{self, InlineCode, normalize_script};
 use crate::spec::job::JobFields;
+use crate::spec::problem::Issue;
 use crate::spec::run::{Command, SecretAs};
 use crate::spec::text::Text;
 use crate::spec::tree::{Node, Origin};
 use crate::spec::walk::Walk;
 
+/// The default shell, with the options that are in effect if it stops at a failure.
+const STRICT_SHELL: [&str; 4] = ["/bin/bash", "-eo", "pipefail", "-c"];
 /// Name suffixes of variables in which programs expect a secret's value rather than a path, in
 /// addition to the names that [`is_confidential`] recognizes.
 const SECRET_VALUE_SUFFIXES: [&str; 6] =
@@ -41,9 +46,7 @@ pub(in crate::spec) fn lint_at_submission(
     }
     for (field, node, command, args) in commands {
         let (Some(node), Some(command)) = (node, command) else { continue };
-        for (message, fix) in lint_command(job, command, args, read_script) {
-            walk.within(&field, |walk| walk.warn(&node.at, message, fix));
-        }
+        walk.within(&field, |walk| lint_command(job, (command, args), node, read_script, walk));
     }
     let command_words = match &job.command {
         Some(Command::Exec(words)) => &words[..],
@@ -70,57 +73,74 @@ pub(in crate::spec) fn lint_at_submission(
 
 fn lint_command(
     job: &JobFields,
-    command: &Command,
-    args: &[Text],
+    (command, args): (&Command, &[Text]),
+    node: &Node,
     read_script: ReadScript<'_>,
-) -> Vec<LintWarning> {
+    walk: &mut Walk<'_>,
+) {
     let args = args.iter().map(Text::as_str);
-    let (hidden_failure, other_warnings) = match command {
+    let (hidden_failure, variable_problems) = match command {
         Command::Shell(text) => {
-            let shell: Vec<&str> = job.shell.iter().map(|word| word.as_str()).collect();
             let text = normalize_script(text.as_str());
-            let posix_shell_command = steps::effective_shell(&shell, &text);
-            let is_posix_shell = !posix_shell_command.is_empty();
-            let unset_variable_warning =
+            let stops_at_failure = job.stops_at_failure(&text);
+            let shell = if stops_at_failure { STRICT_SHELL.into() } else { job.shell_command() };
+            let is_posix_shell = !steps::effective_shell(&shell, &text).is_empty();
+            let unset_variable =
                 is_posix_shell.then(|| variables::lint_script(job, &text)).flatten();
             let agent_expands_placeholders = false;
-            let literal_variable_warning = args
+            let literal_variable = args
                 .filter_map(|word| {
                     variables::lint_literal_argument(word, agent_expands_placeholders)
                 })
                 .next();
+            let no_scripts: ReadScript<'_> = &|_| None;
+            let own_failure = steps::find_hidden_failure_in_shell_text(&shell, &text, no_scripts);
+            if let Some(failure) = own_failure.filter(|it| stops_at_failure && it.escapes_errexit())
+            {
+                let fix = format!("{}; or begin with `set +e` to ignore failures", failure.fix());
+                let issue = Issue::new(ErrorCode::Conflict, failure.message(), fix);
+                return walk.report(&node.at, String::new(), issue);
+            }
             (
                 steps::find_hidden_failure_in_shell_text(&shell, &text, read_script),
-                [unset_variable_warning, literal_variable_warning, None],
+                [unset_variable, literal_variable],
             )
         }
         Command::Exec(words) => {
             let words: Vec<&str> = words.iter().map(Text::as_str).chain(args).collect();
-            let code_arguments = interpreter::find_inline_code(&words);
-            let mut shell_code_indexes = code_arguments
-                .iter()
-                .filter(|InlineCode { by: interpreter, .. }| {
-                    steps::is_posix_shell(interpreter.name())
-                })
-                .map(|InlineCode { at: index, .. }| *index);
-            let unset_variable_warning =
-                shell_code_indexes.find_map(|index| variables::lint_script(job, words[index]));
-            let mut non_code_indexes = (0..words.len()).filter(|index| {
-                code_arguments.iter().all(|InlineCode { at: code_index, .. }| code_index != index)
-            });
-            let agent_expands_placeholders = true;
-            let literal_variable_warning = non_code_indexes.find_map(|index| {
-                variables::lint_literal_argument(words[index], agent_expands_placeholders)
-            });
-            let env_prefix_warning = words.first().and_then(|word| lint_env_prefix(word));
-            (
-                steps::find_hidden_failure_in_arguments(&words, read_script),
-                [unset_variable_warning, literal_variable_warning, env_prefix_warning],
-            )
+            if let Some((message, fix)) = words.first().and_then(|word| lint_env_prefix(word)) {
+                walk.warn(&node.at, message, fix);
+            }
+            let hidden_failure = steps::find_hidden_failure_in_arguments(&words, read_script);
+            (hidden_failure, lint_variables_in_arguments(job, &words))
         }
     };
-    let failure_warning = hidden_failure.map(|failure| (failure.message(), failure.fix()));
-    other_warnings.into_iter().chain([failure_warning]).flatten().collect()
+    for problem in variable_problems.into_iter().flatten() {
+        walk.fail_check(Check::Variables, &node.at, problem);
+    }
+    // The user has chosen this shell, and it behaves as it does elsewhere.
+    if let Some(failure) = hidden_failure {
+        walk.warn(&node.at, failure.message(), failure.fix());
+    }
+}
+
+/// The first variable of an argument list that will be empty, and the first that stays literal.
+fn lint_variables_in_arguments(job: &JobFields, words: &[&str]) -> [Option<LintWarning>; 2] {
+    let code_arguments = interpreter::find_inline_code(words);
+    let mut shell_code_indexes = code_arguments
+        .iter()
+        .filter(|InlineCode { by: interpreter, .. }| steps::is_posix_shell(interpreter.name()))
+        .map(|InlineCode { at: index, .. }| *index);
+    let mut non_code_indexes = (0..words.len()).filter(|index| {
+        code_arguments.iter().all(|InlineCode { at: code_index, .. }| code_index != index)
+    });
+    let agent_expands_placeholders = true;
+    [
+        shell_code_indexes.find_map(|index| variables::lint_script(job, words[index])),
+        non_code_indexes.find_map(|index| {
+            variables::lint_literal_argument(words[index], agent_expands_placeholders)
+        }),
+    ]
 }
 
 /// Warns if the first item of an argument list is `NAME=value`, which only a shell would interpret.
@@ -178,14 +198,29 @@ mod tests {
     }
 
     #[test]
-    fn a_hidden_failure_gets_a_warning_in_every_kind_of_command() {
-        for (yaml, field, fix) in [
-            ("command: |\n  train\n  echo done", "command: ", "set -euo pipefail"),
-            ("command: a\nprepare: train | tee log", "prepare: ", "set -euo pipefail"),
-            ("roles: [{name: a, command: 'train; date'}]", "roles[0].command: ", "pipefail"),
-            ("command: [env, A=1, sh, -c, 'train; date']", "command: ", "`set -eu`"),
+    fn a_failure_that_the_default_shell_would_hide_is_refused() {
+        for (yaml, fix) in [
+            ("command: |\n  train && test\n  echo done", "replace the &&"),
+            ("command: a\nprepare: train & wait", "wait $pid"),
         ] {
-            assert_one_warning(yaml, &[field, "`train` fails", fix]);
+            let problems = Draft::read(yaml.as_bytes(), None).lint(&|_| None).unwrap_err();
+            assert!(problems.to_string().contains(fix), "{problems}");
+        }
+        for command in ["train | tee log; date", "set +e; train & wait", "train && test || true; a"]
+        {
+            assert_eq!(yaml_warnings(&format!("command: {command}")), [""; 0]);
+        }
+    }
+
+    #[test]
+    fn a_failure_that_the_users_own_shell_hides_gets_a_warning() {
+        for (yaml, fix) in [
+            ("command: |\n  #!/bin/bash\n  train\n  echo done", "set -euo pipefail"),
+            ("shell: [/bin/bash, -c]\ncommand: train | tee log", "set -euo pipefail"),
+            ("command: [env, A=1, sh, -c, 'train; date']", "`set -eu`"),
+        ] {
+            assert_eq!(Draft::read(yaml.as_bytes(), None).warnings().len(), 1);
+            assert_one_warning(yaml, &["command: ", "`train` fails", fix]);
         }
         for shell in ["[/bin/bash, -eo, pipefail, -c]", "[/usr/bin/python3, -c]"] {
             assert_eq!(
@@ -196,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn variables_that_stay_empty_or_literal_get_a_warning() {
+    fn variables_that_stay_empty_or_literal_are_reported() {
         for (yaml, expected_part) in [
             ("command: train > $YARD_OUTPUT_MODLE/w", "write $YARD_OUTPUT_MODEL"),
             ("command: train \"${YARD_OUTPUT_LOGS}\"", "add --outputs logs"),

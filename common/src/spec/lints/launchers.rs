@@ -1,4 +1,4 @@
-//! Warns when the command of a multi-node job does not use its launcher. Each node would then train
+//! Refuses a multi-node job whose command does not use its launcher. Each node would then train
 //! alone, or wait forever for the others. Also warns about `INT` as the checkpoint signal.
 //!
 //! Only problems that are visible in the text of the command and of its shell scripts are reported.
@@ -8,6 +8,7 @@
 use super::shell;
 use super::steps::ReadScript;
 use super::variables::LintWarning;
+use crate::spec::checks::Check;
 use crate::spec::interpreter::{Interpreter, normalize_script};
 use crate::spec::job::JobFields;
 use crate::spec::nested::{SETUP_COMMANDS, WRAPPER_COMMANDS, is_assignment};
@@ -83,15 +84,16 @@ pub(super) fn lint_launcher_and_signal(
         // `script` as the origin of that field.
         let is_set_by_client = |field: &Node| field.at.origin == Origin::Flag("script".into());
         let commands = job_commands(job, read_script);
-        let warning =
+        walk.within("command", |walk| {
             if job.launch == Launch::Custom && root.get("launch").is_some_and(is_set_by_client) {
-                lint_first_node_script(node_count, &commands.concat())
-            } else {
-                lint_launcher_use(job.launch, node_count, &commands)
-            };
-        if let Some((message, fix)) = warning {
-            walk.within("command", |walk| walk.warn(&field.at, message, fix));
-        }
+                if let Some((message, fix)) = lint_first_node_script(node_count, &commands.concat())
+                {
+                    walk.warn(&field.at, message, fix);
+                }
+            } else if let Some(problem) = lint_launcher_use(job.launch, node_count, &commands) {
+                walk.fail_check(Check::Launcher, &field.at, problem);
+            }
+        });
     }
     let signal = job.checkpoint.as_ref().and_then(|checkpoint| checkpoint.signal);
     if let (Some(Signal(SignalName::Int)), Some(field)) = (signal, root.get("checkpoint")) {

@@ -1,13 +1,14 @@
-//! Warns about values of a search's parameters that the program would probably misread.
+//! Refuses values of a search's parameters that the program would probably misread.
 
 use super::variables::LintWarning;
+use crate::spec::checks::Check;
 use crate::spec::parameter::{ParamValue, is_hydra_syntax, looks_like_number_or_keyword};
 use crate::spec::problem::escaped_excerpt;
 use crate::spec::search::{Distribution, Parameter, Pass, Search};
 use crate::spec::tree::{Node, Style, Value};
 use crate::spec::walk::Walk;
 
-/// Adds at most one warning for each parameter that lists its values. `node` is the syntax tree of
+/// Adds at most one problem for each parameter that lists its values. `node` is the syntax tree of
 /// the field `search`.
 pub(super) fn lint_search_values(search: &Search, node: &Node, walk: &mut Walk<'_>) {
     for param in search.params.iter() {
@@ -16,12 +17,12 @@ pub(super) fn lint_search_values(search: &Search, node: &Node, walk: &mut Walk<'
         let values_node = node.get("params").and_then(|params| params.get(&param.name));
         let values_node = values_node.or(node.get(&param.name)).unwrap_or(node);
         let warning = values.find_map(|value| lint_value(param, &value, search.pass));
-        let Some((message, fix)) = warning.or_else(|| lint_unquoted_choices(values_node)) else {
+        let Some(problem) = warning.or_else(|| lint_unquoted_choices(values_node)) else {
             continue;
         };
         let location = &values_node.at;
         walk.within("search", |walk| {
-            walk.within(&param.name, |walk| walk.warn(location, message, fix));
+            walk.within(&param.name, |walk| walk.fail_check(Check::Parameters, location, problem));
         });
     }
 }

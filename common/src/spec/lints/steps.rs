@@ -9,15 +9,13 @@
 use super::shell::{self, AndOrList, CommandList, Pipeline, Statement, Token};
 use crate::spec::interpreter::{self, InlineCode, Interpreter, normalize_script};
 use crate::spec::problem::escaped_excerpt;
+use crate::spec::run::DEFAULT_SHELL;
 use std::collections::BTreeMap;
 
 /// The maximum number of scripts and `bash -c` texts that are analyzed for one command.
 const SCRIPTS_MAX: usize = 8;
 /// The maximum depth of shell function calls that are analyzed.
 const CALL_DEPTH_MAX: usize = 4;
-/// The default of the job file's field `shell`.
-pub(super) const DEFAULT_SHELL: [&str; 2] = ["/bin/bash", "-c"];
-
 /// Programs that do none of a job's real work: they print, configure, tidy up or control the
 /// script. Their failure does not mean that the job failed. This list and the following ones are
 /// space-separated.
@@ -61,6 +59,11 @@ enum HidingConstruct {
 }
 
 impl HiddenFailure {
+    /// Whether `set -e -o pipefail` would not expose the failure.
+    pub(super) fn escapes_errexit(&self) -> bool {
+        matches!(self.cause, HidingConstruct::AndList | HidingConstruct::Wait)
+    }
+
     pub(super) fn message(&self) -> String {
         let location = self.file.as_ref().map_or(String::new(), |file| format!(" in {file}"));
         let reason = match self.cause {

@@ -43,7 +43,7 @@ pub fn find_argument_sink(
         }
         Command::Shell(text) => {
             let text = normalize_script(text.as_str());
-            let shell: Vec<&str> = job.shell.iter().map(|word| word.as_str()).collect();
+            let shell = job.shell_command();
             if steps::effective_shell(&shell, &text).is_empty() {
                 return None;
             }
@@ -83,7 +83,7 @@ fn sink_in_command(
     let text = read_script(path)?;
     let text = normalize_script(&text);
     let is_shell_script = if text.starts_with("#!") {
-        !steps::effective_shell(&steps::DEFAULT_SHELL, &text).is_empty()
+        !steps::effective_shell(&crate::spec::run::DEFAULT_SHELL, &text).is_empty()
     } else {
         operand_after_shell.or(script_by_name).is_some()
     };

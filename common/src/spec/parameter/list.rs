@@ -39,7 +39,8 @@ impl ValueList {
             && let Some((first, last)) = parse_range_like_text(text)
         {
             let message = format!("this is one value, the text {text}");
-            walk.warn(at, message, format!("write {first}..{last} without brackets for a range"));
+            let fix = format!("write {first}..{last} without brackets for a range");
+            walk.fail_check(crate::spec::checks::Check::Parameters, at, (message, fix));
         }
         let values = check_items(items, walk).then(|| items.iter().map(ParamValue::from_node))?;
         walk.ok_or_reject(node, ValueList::new(values.collect()))

@@ -266,7 +266,8 @@ fn check_volume(volume: &Volume, map: &MapView<'_>, walk: &mut Walk<'_>) {
         }
         (None, SecretRequirement::Required(secret_description)) => {
             let fix = format!(
-                "name a secret that holds {secret_description}: yard secret set NAME < FILE"
+                "name a secret that holds {secret_description}: yard secret set NAME --workspace \
+                 WORKSPACE < FILE"
             );
             Issue::new(ErrorCode::FieldMissing, format!("{kind} needs a secret"), fix)
         }

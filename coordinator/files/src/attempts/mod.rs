@@ -490,6 +490,10 @@ impl HistoryTables {
                     continue;
                 }
                 ReportKind::Exited(exits) => exits,
+                ReportKind::WritesLost => {
+                    record.record_lost_writes(report_batch.node, report.assignment.group_index);
+                    continue;
+                }
                 ReportKind::Ready
                 | ReportKind::Recalled(_)
                 | ReportKind::Reaped

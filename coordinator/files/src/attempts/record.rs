@@ -202,6 +202,13 @@ impl AllocationRecord {
         start.map(|start| start.started_at)
     }
 
+    /// Records that a node could not save the data of the attempt.
+    pub(super) fn record_lost_writes(&mut self, node: NodeId, group_index: u8) {
+        let Some(&link) = self.links.last().filter(|_| self.failures.is_empty()) else { return };
+        let cause = ExitCause::WritesLost;
+        self.failures.push(AssignmentFailure { link, node, group_index, local_rank: None, cause });
+    }
+
     /// Records the first start report for each task, and ignores later ones: each node of a gang
     /// reports the start, and reports are repeated after a reconnection.
     pub(super) fn record_start(&mut self, link: ChainLink, started_at: Stamp) {

@@ -41,7 +41,7 @@ mod write;
 
 pub use database::{DatabasePage, DatabasePages, DatabaseSink};
 pub use directory::ScannedDirectory;
-pub use encryption::{BackupBytes, PublicKey, decrypt_if_needed};
+pub use encryption::{BackupBytes, Encryption, INNER_PASSPHRASE, PublicKey, decrypt_if_needed};
 pub use extract::ExtractionReport;
 pub(crate) use extract::relative_path_of;
 pub use frame::{

@@ -5,6 +5,7 @@ use crate::limits::{PAGE_POINTS_MAX, PAGE_VALUES_MAX};
 use rusqlite::params;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::JobId;
+use yard_common::id::TaskRange;
 use yard_common::log_labels::BATCH_WARNING_PREFIX;
 use yard_metrics::SYSTEM_PREFIX;
 use yard_metrics::limits::{SERIES_POINTS_MAX, WARNINGS_MAX};
@@ -91,6 +92,18 @@ impl ReadTransaction<'_> {
         first_task: TaskKey,
         tasks_max: usize,
     ) -> Result<(v1::LatestMetricsResponse, Option<TaskKey>)> {
+        self.read_latest_with_inherited(jobs, &BTreeMap::new(), first_task, tasks_max)
+    }
+
+    /// Like [`Database::read_latest`]. `inherited` has the tasks that a job has taken over from
+    /// other jobs, in ascending order, each range with the job that has its metrics.
+    pub fn read_latest_with_inherited(
+        &self,
+        jobs: &BTreeSet<u64>,
+        inherited: &BTreeMap<u64, Vec<(TaskRange, u64)>>,
+        first_task: TaskKey,
+        tasks_max: usize,
+    ) -> Result<(v1::LatestMetricsResponse, Option<TaskKey>)> {
         let mut response = v1::LatestMetricsResponse::default();
         let mut value_count = 0;
         let mut task_count = 0;
@@ -98,13 +111,14 @@ impl ReadTransaction<'_> {
             response.warnings.extend(self.loss_warnings(job)?);
             let start_key =
                 if job == first_task.job { first_task } else { TaskKey { job, task: 0 } };
-            for task in self.tasks_with_metrics(start_key, tasks_max + 1)? {
+            let inherited = inherited.get(&job).map_or(&[][..], Vec::as_slice);
+            for (task, source_job) in self.task_sources(start_key, inherited, tasks_max + 1)? {
                 let key = TaskKey { job, task };
                 if task_count == tasks_max || value_count >= PAGE_VALUES_MAX {
                     return Ok((response, Some(key)));
                 }
                 let task_metrics = self
-                    .task_overview(key, &v1::ReadMetricsRequest::default())?
+                    .task_overview(TaskKey { job: source_job, task }, &Default::default())?
                     .into_task_metrics(key);
                 let entry_count = task_metrics.values.len()
                     + task_metrics.warnings.len()
@@ -117,6 +131,30 @@ impl ReadTransaction<'_> {
             }
         }
         Ok((response, None))
+    }
+
+    /// At least the first `tasks_max` tasks from `start` on that have metrics, each with the job
+    /// under which those are stored.
+    fn task_sources(
+        &self,
+        start: TaskKey,
+        inherited: &[(TaskRange, u64)],
+        tasks_max: usize,
+    ) -> Result<BTreeMap<u32, u64>> {
+        let mut sources = BTreeMap::new();
+        for &(range, job) in inherited.iter().filter(|(range, _)| range.end() > start.task) {
+            if sources.len() >= tasks_max {
+                break;
+            }
+            let first = TaskKey { job, task: range.first.max(start.task) };
+            let tasks = self.tasks_with_metrics(first, tasks_max.min(range.len as usize))?;
+            sources.extend(
+                tasks.into_iter().filter(|task| range.contains(*task)).map(|task| (task, job)),
+            );
+        }
+        let own_tasks = self.tasks_with_metrics(start, tasks_max)?;
+        sources.extend(own_tasks.into_iter().map(|task| (task, start.job)));
+        Ok(sources)
     }
 
     /// The indexes of a job's tasks that have metrics, from `start` on.

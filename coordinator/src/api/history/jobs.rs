@@ -4,7 +4,6 @@
 
 use super::{ALL_WORKSPACES, eviction_warning};
 use crate::api::Api;
-use crate::api::jobs::hide_confidential;
 use crate::api::shared::read::{View, collect_page};
 use crate::api::shared::refusal::Refusal;
 use tonic::Code;
@@ -194,13 +193,16 @@ impl View {
         jobs::job_summary(record).is_some_and(|job| job.owner == self.user_name())
     }
 
-    /// The details of an archived job. Confidential values in its spec are shown only to its owner.
+    /// The details of an archived job. Its spec is hidden as that of any other job.
     pub(crate) fn archived_job_details(&self, record: JobRecord) -> v1::GetJobResponse {
         let is_owner = self.owns_archived_job(&record);
         let details = *record.details.unwrap_or_default();
+        let workspace =
+            details.job.as_ref().and_then(|job| self.state.workspaces.find(&job.workspace));
+        let is_operator = workspace.is_some_and(|id| self.has_role(Role::Operator, id));
         v1::GetJobResponse {
             job: details.job.map(|job| v1::Job { archived: true, ..job }),
-            spec: if is_owner { details.spec } else { hide_confidential(&details.spec) },
+            spec: View::visible_spec(&details.spec, is_owner, is_operator),
             applied_index: self.applied_index(),
             now: self.now_proto(),
             ..details

@@ -117,6 +117,8 @@ impl Api {
         let (mut visible_jobs, jobs_to_check_in_history): (BTreeSet<u64>, _) =
             request.job_ids.into_iter().partition(|id| view.job(*id).is_ok());
         let training_jobs = if request.training { visible_jobs.clone() } else { BTreeSet::new() };
+        let inherited =
+            visible_jobs.iter().map(|id| (*id, inherited_tasks(&view.state, *id))).collect();
         let read_future = self.history.read(move |db| {
             for id in jobs_to_check_in_history {
                 let job = JobId(id);
@@ -128,7 +130,7 @@ impl Api {
                     visible_jobs.insert(id);
                 }
             }
-            db.read_latest(&visible_jobs, first_task, tasks_max)
+            db.read_latest_with_inherited(&visible_jobs, &inherited, first_task, tasks_max)
         });
         let (mut response, next_task) = read_future.await?;
         response.training =
@@ -139,6 +141,20 @@ impl Api {
             next_task.map(|key| (u128::from(key.job) << 32 | u128::from(key.task)).to_string());
         Ok(v1::LatestMetricsResponse { page: Some(view.page_info(next_key)), ..response })
     }
+}
+
+/// The array indices that a job has inherited, with the jobs that ran them.
+fn inherited_tasks(
+    state: &yard_core::state::State,
+    id: u64,
+) -> Vec<(yard_common::id::TaskRange, u64)> {
+    let Some(job) = state.jobs.get(JobId(id)) else { return Vec::new() };
+    let indices = TaskIndices::for_job(&job.compiled);
+    let to_user_ranges = |inherited: &yard_core::state::InheritedTasks| {
+        let source = inherited.job.0;
+        indices.to_user_ranges(inherited.tasks).into_iter().map(move |range| (range, source))
+    };
+    job.inherited_tasks.iter().flatten().flat_map(to_user_ranges).collect()
 }
 
 fn check_count_limit(field: &str, count: usize, max: usize) -> Result<(), Refusal> {

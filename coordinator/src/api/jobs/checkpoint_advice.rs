@@ -1,5 +1,4 @@
-//! Warnings at submission about a job's checkpoints, outputs and arguments, and the notes about
-//! checkpoints in `yard why`.
+//! Warnings at submission about a job's checkpoints, and the notes about them in `yard why`.
 //!
 //! In the checkpoint mode `simple`, all attempts write to one directory. In the mode `published`,
 //! each attempt has its own directory, and reports its complete checkpoints.
@@ -11,13 +10,8 @@ use std::path::Path;
 use yard_common::id::{JobId, TaskIndex};
 use yard_common::limits::{CHECKPOINT_NOTE_PREFIX, CHECKPOINT_START_WARNING_PREFIX};
 use yard_common::spec::JobSpec;
-use yard_common::spec::interpreter::Interpreter;
 use yard_common::spec::policy::{Checkpoint, CheckpointMode};
 use yard_common::spec::run::Command;
-use yard_common::spec::search::Pass;
-use yard_common::spec::storage::Output;
-use yard_common::spec::task_paths::shared_workdir;
-use yard_core::command::capability;
 use yard_core::job::{CompiledJob, IsolationClass};
 use yard_core::state::{Job, State, TaskPhase, TaskStatus};
 use yard_proto::v1::{Explanation, Warning};
@@ -27,10 +21,6 @@ use yard_proto::v1::{Explanation, Warning};
 /// path.
 const RESUME_OPTION_PREFIXES: [&str; 3] =
     ["--resume_from_checkpoint", "--resume-from-checkpoint", "--ckpt"];
-/// Shell commands that only prepare the environment, and are never the training program.
-const SETUP_COMMANDS: [&str; 11] =
-    [".", "cd", "conda", "echo", "export", "mkdir", "module", "pip", "set", "source", "ulimit"];
-
 impl Api {
     /// The checkpoint notes in the prepare log of the latest attempt's first node. If the task has
     /// reported no checkpoint, adds a note on the consequences.
@@ -136,24 +126,17 @@ fn no_checkpoint_note(
     Some(format!("{CHECKPOINT_NOTE_PREFIX}{text}"))
 }
 
-/// The warnings for a job that is being submitted: its checkpoints or outputs may be overwritten,
-/// its checkpoints may not be found, or its arguments may not reach the training program.
+/// The warnings for a job that is being submitted: its checkpoints may be overwritten, or may not
+/// be found.
 pub(crate) fn submission_warnings(spec: &JobSpec, compiled: &CompiledJob) -> Vec<Warning> {
     let checkpoint_warnings = spec.checkpoint.iter().flat_map(|checkpoint| {
-        let command = command_text(spec);
         [
             overlapping_attempts_warning(checkpoint, compiled),
-            shared_directory_warning(checkpoint, compiled, &command),
-            empty_resume_path_warning(&command),
-            unused_resume_flag_warning(spec, checkpoint),
+            empty_resume_path_warning(&command_text(spec)),
             super::managed_checkpoint_advice::launcher_warning(spec),
         ]
     });
-    checkpoint_warnings
-        .flatten()
-        .chain(shared_output_warnings(spec, compiled))
-        .chain(unused_parameters_warning(spec))
-        .collect()
+    checkpoint_warnings.flatten().collect()
 }
 
 /// The warning for a `checkpoint.dir` below the job's `workdir`, if the ranks start in the
@@ -186,12 +169,12 @@ pub(crate) fn image_workdir_warning(
     })
 }
 
-fn warning(field: &str, message: String, fix: &str) -> Warning {
+pub(super) fn warning(field: &str, message: String, fix: &str) -> Warning {
     Warning { field: field.into(), message, fix: fix.into() }
 }
 
 /// The job's command, the commands of its roles, and its `args`, joined with spaces.
-fn command_text(spec: &JobSpec) -> String {
+pub(super) fn command_text(spec: &JobSpec) -> String {
     let commands = spec.command.iter().chain(spec.roles.iter().map(|role| &role.command));
     let words = commands.flat_map(|command| match command {
         Command::Shell(line) => vec![line.as_str()],
@@ -213,43 +196,13 @@ fn overlapping_attempts_warning(
     // the shim verifies its files before each attempt.
     (may_overlap && checkpoint.format.is_none() && !checkpoint.has_snapshots()).then(|| {
         let message = format!(
-            "all attempts write to {}, so an attempt may load a partly written checkpoint, or \
-             overlap with an earlier attempt on a partitioned node",
+            "all attempts write to {}, so an attempt may load a partly written checkpoint",
             checkpoint.dir
         );
         let fix = "set checkpoint.format (huggingface, lightning or a pattern), or use \
-                   checkpoint.mode: published and call `yard report`; isolation: strict prevents \
-                   overlaps";
+                   checkpoint.mode: published and call `yard report`";
         warning("checkpoint.dir", message, fix)
     })
-}
-
-/// The warning that the tasks of an array would all use one checkpoint directory.
-fn shared_directory_warning(
-    checkpoint: &Checkpoint,
-    compiled: &CompiledJob,
-    command: &str,
-) -> Option<Warning> {
-    let dir = checkpoint.dir.as_str();
-    let uses_task_index = command.contains("YARD_TASK_INDEX");
-    let is_intended = checkpoint.per_task == Some(false) || uses_task_index;
-    if compiled.array.is_none() || checkpoint.is_managed() || is_intended {
-        return None;
-    }
-    let mut required_capabilities = compiled.shape.selector.required_capabilities.iter().flatten();
-    // In `simple` mode, the tasks have their own directories if the job requires this capability.
-    let has_directory_per_task = checkpoint.mode == CheckpointMode::Published
-        || required_capabilities.any(|name| **name == *capability::CHECKPOINT_DIR_PER_TASK);
-    let mut words = command.split(|c: char| c.is_whitespace() || "=\"'".contains(c));
-    let fix = if words.any(|word| word.trim_end_matches('/') == dir.trim_end_matches('/')) {
-        "write $YARD_CHECKPOINT_DIR in the command instead of the path"
-    } else if !has_directory_per_task {
-        "save below $YARD_CHECKPOINT_DIR/$YARD_TASK_INDEX"
-    } else {
-        return None;
-    };
-    let message = format!("all tasks use {dir}, so one task may resume from another's checkpoint");
-    Some(warning("checkpoint.dir", message, fix))
 }
 
 /// The warning for a resume option whose value is `$YARD_RESUME_FROM`, which is empty in the first
@@ -270,118 +223,6 @@ fn empty_resume_path_warning(command: &str) -> Option<Warning> {
     Some(warning("command", message, &fix))
 }
 
-const PASS_ARGUMENTS_FIX: &str =
-    "write the command as several lines, with \"$@\" after the program's arguments";
-
-fn unused_resume_flag_warning(spec: &JobSpec, checkpoint: &Checkpoint) -> Option<Warning> {
-    let (field, flag) = match &checkpoint.resume_flag {
-        Some(flag) => ("checkpoint.resume_flag", flag.as_str()),
-        None => ("checkpoint.resume_args", checkpoint.resume_args.first()?.as_str()),
-    };
-    may_drop_arguments(spec.command.as_ref()?).then(|| {
-        let message = format!("{flag} may not reach the training program, which would not resume");
-        warning(field, message, PASS_ARGUMENTS_FIX)
-    })
-}
-
-fn unused_parameters_warning(spec: &JobSpec) -> Option<Warning> {
-    let parameter_passing = &spec.search.as_ref()?.pass;
-    let passes_as_arguments = *parameter_passing != Pass::Env;
-    let message = "the parameters may not reach the training program".into();
-    (passes_as_arguments && may_drop_arguments(spec.command.as_ref()?))
-        .then(|| warning("search.pass", message, PASS_ARGUMENTS_FIX))
-}
-
-/// Whether arguments that are appended to `command` may not reach the training program.
-fn may_drop_arguments(command: &Command) -> bool {
-    match command {
-        Command::Shell(script) => script_may_drop_arguments(script.as_str().trim()),
-        // `bash -c SCRIPT` uses the first argument after the script as `$0`. Further arguments
-        // reach the program only if the script passes them on.
-        Command::Exec(words) => {
-            match &words.iter().map(|word| word.as_str()).collect::<Vec<_>>()[..] {
-                [shell, option, script, rest @ ..]
-                    if is_shell_with_inline_script(shell, option) =>
-                {
-                    rest.is_empty() || !uses_arguments(script)
-                }
-                _ => false,
-            }
-        }
-    }
-}
-
-fn is_shell_with_inline_script(program: &str, option: &str) -> bool {
-    Interpreter::of(program).is_some_and(Interpreter::is_shell)
-        && option.starts_with('-')
-        && option.ends_with('c')
-}
-
-fn uses_arguments(script: &str) -> bool {
-    ["$@", "${@", "$*", "$1", "${1"].iter().any(|pattern| script.contains(pattern))
-}
-
-/// Whether a shell command may fail to pass its arguments to the training program.
-fn script_may_drop_arguments(script: &str) -> bool {
-    if uses_arguments(script) {
-        return false;
-    }
-    if let Some((first_line, _)) = script.split_once('\n') {
-        // A shell script of several lines gets the arguments only as `$@`, which it does not use. A
-        // Python script is the training program itself.
-        return !(first_line.starts_with("#!") && first_line.contains("python"));
-    }
-    // Arguments are appended to the line, so only its last command gets them.
-    let mut earlier_commands =
-        script.split("&&").flat_map(|part| part.split("; ")).collect::<Vec<_>>();
-    earlier_commands.pop();
-    let is_setup = |command: &&str| {
-        command.split_whitespace().next().is_none_or(|name| SETUP_COMMANDS.contains(&name))
-    };
-    [" | ", " || ", " #"].iter().any(|operator| script.contains(operator))
-        || !earlier_commands.iter().all(is_setup)
-}
-
-/// A warning for each output to whose path all tasks of an array or a search would write.
-fn shared_output_warnings(spec: &JobSpec, compiled: &CompiledJob) -> Vec<Warning> {
-    if compiled.array.is_none() {
-        return Vec::new();
-    }
-    // The task index separates the tasks' files only if it is part of a path, and not if it is
-    // used as a seed, for example.
-    let builds_task_path = command_text(spec)
-        .split_whitespace()
-        .any(|word| word.contains("YARD_TASK_INDEX") && word.contains('/'));
-    let workdir = shared_workdir(spec).filter(|_| !compiled.has_image());
-    let warnings = spec.outputs.0.iter().filter_map(|(name, output)| {
-        let (message, fix) = match output {
-            Output::Path(path) if path.as_str().starts_with('/') && !builds_task_path => (
-                format!("all tasks write to {path}, and may overwrite each other's files"),
-                format!("write {{under: {path}}}, which gives each task its own directory"),
-            ),
-            Output::Workdir(path) => {
-                let path = Path::new(workdir?).join(path.as_str().trim_start_matches("./"));
-                let message = format!(
-                    "all tasks write to {}, so the output of one task may hold the files of \
-                     another",
-                    path.display()
-                );
-                let first_fix =
-                    if spec.code.is_some() { "make workdir relative" } else { "add code: ." };
-                let fix = format!(
-                    "{first_fix}, which gives each task its own copy of the code; or declare \
-                     outputs: [{name}], and write to $YARD_OUTPUT_{}",
-                    name.upper()
-                );
-                (message, fix)
-            }
-            Output::Default | Output::Under { .. } | Output::Path(_) => return None,
-        };
-        Some(warning(&format!("outputs.{name}"), message, &fix))
-    });
-    warnings.collect()
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -392,7 +233,10 @@ mod tests {
     fn suggested_fixes(yaml: &str, level: FeatureLevel) -> String {
         let spec = JobSpec::from_yaml(yaml).unwrap_or_else(|problems| panic!("{problems}"));
         let compiled = compile(&spec, &CompileContext::EMPTY).restricted_to_level(level);
-        submission_warnings(&spec, &compiled).into_iter().map(|warning| warning.fix).collect()
+        let refusals = super::super::submit::wrong_results::problems(&spec, &compiled);
+        let refusals = refusals.into_iter().map(|(_, problem)| problem);
+        let findings = submission_warnings(&spec, &compiled).into_iter().chain(refusals);
+        findings.map(|finding| finding.fix).collect()
     }
 
     #[test]

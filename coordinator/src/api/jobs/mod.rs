@@ -35,9 +35,10 @@ use pending_reasons::PendingReasonFinder;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::{AllocationId, JobId, TaskIndex, TaskRange};
 use yard_common::spec::JobSpec;
+use yard_common::spec::policy::SLURM_ANNOTATION;
 use yard_common::state::{JobState, TaskState};
 use yard_convert::TaskIndices;
-use yard_core::command::{Command, JobCommand, Reply};
+use yard_core::command::{Command, JobCommand, Reply, Role};
 use yard_core::state::{Job, State, TaskStatus};
 use yard_proto::convert::page;
 use yard_proto::v1::job_service_server::JobService;
@@ -92,9 +93,10 @@ impl Api {
         let mut message = yard_convert::job_to_proto(&view.state, id, job);
         PendingReasonFinder::new(&view.state, view.now_ms()).set_reason(id, job, &mut message);
         message.annotations = job_annotations(job);
+        let is_operator = view.has_role(Role::Operator, job.workspace);
         Ok(v1::GetJobResponse {
             job: Some(message),
-            spec: visible_spec(&view, job),
+            spec: View::visible_spec(&job.spec, job.owner == view.user, is_operator),
             applied_index: view.applied_index(),
             now: view.now_proto(),
             code: job.compiled.code.as_deref().map(code_ref_to_proto),
@@ -302,25 +304,28 @@ fn last_kill_at_ms(state: &State, id: JobId, tasks: Option<TaskRange>) -> Option
     allocations.filter_map(|allocation| allocation.kill_deadline_at_ms).max()
 }
 
-/// A job's spec as the view's user may see it: values that look like secrets are shown only to the
-/// owner.
-fn visible_spec(view: &View, job: &Job) -> String {
-    if job.owner == view.user {
-        return job.spec.to_string();
-    }
-    hide_confidential(&job.spec)
-}
-
-/// A job's JSON spec as users other than its owner see it, with confidential values hidden.
-pub(crate) fn hide_confidential(spec_json: &str) -> String {
-    match JobSpec::from_json(spec_json) {
-        Ok(mut spec) if spec.confidential_env_names().next().is_some() => {
-            spec.hide_confidential();
-            spec.to_json()
+impl View {
+    /// A job's JSON spec as this user may see it. Operators see everything except the values that
+    /// look like secrets, and colleagues see no variables or commands.
+    pub(crate) fn visible_spec(spec_json: &str, is_owner: bool, is_operator: bool) -> String {
+        if is_owner {
+            return spec_json.into();
         }
-        Ok(_) => spec_json.to_string(),
-        // A later version wrote this spec, so its confidential values are unknown. Hide all of it.
-        Err(_) => "{}".into(),
+        // If a later version wrote this spec, its private parts are unknown. Hide all of it.
+        let Ok(mut spec) = JobSpec::from_json(spec_json) else { return "{}".into() };
+        if is_operator {
+            spec.hide_confidential()
+        } else {
+            spec.hide_private()
+        }
+        spec.to_json()
+    }
+
+    /// Whether the user may read a job's logs. Those of a Slurm job are private, as its output
+    /// files may be.
+    pub(crate) fn may_read_logs(&self, job: &Job) -> bool {
+        let is_from_slurm = || job_annotations(job).iter().any(|it| it.key == SLURM_ANNOTATION);
+        job.owner == self.user || self.has_role(Role::Operator, job.workspace) || !is_from_slurm()
     }
 }
 

@@ -36,6 +36,22 @@ fn is_checkpoint_test(job: &CompiledJob) -> bool {
         && job.shape.groups.iter().all(|group| group.cpus == RequestedAmount::Exactly(0))
 }
 
+/// Refuses to remove an array while a retry has some of its outputs.
+fn check_no_retry_inherits(view: &View, id: JobId) -> Result<(), Refusal> {
+    if !view.job(id.0).is_ok_and(|(_, job)| job.compiled.array.is_some()) {
+        return Ok(());
+    }
+    let mut retries = view.state.jobs.iter().filter(|(_, job)| {
+        job.inherited_tasks.iter().flatten().any(|inherited| inherited.job == id)
+    });
+    let Some((retry_id, _)) = retries.next() else { return Ok(()) };
+    let message = format!(
+        "job {id} has the outputs of the tasks that its retry did not repeat; remove job \
+         {retry_id} first"
+    );
+    Err(Refusal::new(tonic::Code::FailedPrecondition, yard_common::ErrorCode::WrongState, message))
+}
+
 impl Api {
     pub(crate) async fn remove_job(
         &self,
@@ -47,6 +63,7 @@ impl Api {
         if let Some(archived_job) = self.find_archived_job(&view, request.job_id).await? {
             return self.remove_archived_job(&view, id, &archived_job).await;
         }
+        check_no_retry_inherits(&view, id)?;
         // Read the attempt history first: its entries are deleted with the job.
         let attempt_entries = self.attempts.entries_of_job(id);
         // `State::apply` checks permissions and the job's state. If it rejects the command, no

@@ -45,6 +45,14 @@ impl Api {
         let status = job.tasks.get(task).ok_or_else(|| Refusal::not_found("task", task))?;
         // `task` is a position in the array. Messages show the index that the user gave that task.
         let user_index = TaskIndices::for_job(&job.compiled).to_user_index(task);
+        if let Some(source_id) = job.source_of_task(task) {
+            let source = view.state.jobs.get(source_id).ok_or_else(|| {
+                let message =
+                    format!("task {user_index} ran in job {source_id}, whose files are gone");
+                Refusal::without_error_code(tonic::Code::FailedPrecondition, message)
+            })?;
+            return self.locate_attempt(view, source_id, source, task, attempt);
+        }
         let attempt_number = if attempt.0 == 0 { status.attempt } else { attempt };
         if attempt_number.0 == 0 {
             return Err(Refusal::new(

@@ -232,6 +232,7 @@ impl World {
             ReportKind::Ready => received.is_ready = true,
             ReportKind::Stalled { .. }
             | ReportKind::Active
+            | ReportKind::WritesLost
             | ReportKind::Checkpoint(_)
             | ReportKind::Progress(_)
             | ReportKind::CheckpointProgress => {

@@ -153,6 +153,7 @@ fn has_backoff_timer(
         | Timer::ShapeMeasurementExpiry(_)
         | Timer::ReservationReview
         | Timer::SpendingReview
+        | Timer::RanksFrozen(_)
         | Timer::MissingPaths => false,
     })
 }

@@ -92,7 +92,7 @@ fn check_restart_with_expired_password(cluster: &Cluster, registry: &mut Registr
     // The password expires, and the tag moves. The node still has the pinned image, so it needs
     // neither the password nor the tag.
     cluster
-        .yard(&["secret", "set", REGISTRY_SECRET])
+        .yard(&["secret", "set", "--workspace=default", REGISTRY_SECRET])
         .input(&format!("{REGISTRY_USER}:expired"))
         .run_ok();
     registry.put_image("app:1", &Image::busybox_with_name("second"));

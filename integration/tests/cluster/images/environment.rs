@@ -70,16 +70,16 @@ fn code_secrets_inputs_outputs_and_prepare_work_in_an_image() {
     let input_file = cluster.home.path("data/set");
     fs::write(work_dir.join("train.sh"), "echo code\n").expect("a file can be written");
     fs::write(&input_file, "input\n").expect("a file can be written");
-    cluster.yard(&["secret", "set", "key"]).input("secret").run_ok();
+    cluster.yard(&["secret", "set", "--workspace=default", "key"]).input("secret").run_ok();
     let fields = format!(
         "image: '{reference}'\ncode: .\nsecrets: {{FILE: key, VALUE: {{secret: key, as: env}}}}\n\
          inputs: {{set: {}}}\noutputs: [model]\nprepare: cp /name /prepared\n",
         input_file.display()
     );
-    let script = "sh train.sh; echo $(cat $FILE) $VALUE; cat $YARD_INPUT_SET /prepared; \
+    let script = "sh train.sh; echo $(cat $FILE) $VALUE | tr s S; cat $YARD_INPUT_SET /prepared; \
                   touch $YARD_JOB_TEMP/a && cp /name $YARD_OUTPUT_MODEL/weights";
     let job = jobs.submit(&fields, script);
-    assert_eq!(jobs.await_success(&job), "code\nsecret secret\ninput\ninside\n");
+    assert_eq!(jobs.await_success(&job), "code\nSecret Secret\ninput\ninside\n");
     assert_eq!(
         cluster.yard(&["files", "cat", &format!("{job}:model/weights")]).run_ok().stdout,
         "inside\n"

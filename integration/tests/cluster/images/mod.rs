@@ -89,7 +89,10 @@ impl JobRunner<'_> {
 
     /// Stores the registry's credentials in the secret that [`private_image_field`] refers to.
     pub(crate) fn store_credentials(self, registry: &Registry) {
-        self.0.yard(&["secret", "set", REGISTRY_SECRET]).input(&registry.credentials()).run_ok();
+        self.0
+            .yard(&["secret", "set", "--workspace=default", REGISTRY_SECRET])
+            .input(&registry.credentials())
+            .run_ok();
     }
 
     /// Makes the user's later jobs run as this Unix account.

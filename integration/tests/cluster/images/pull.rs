@@ -72,8 +72,14 @@ fn image_errors_are_reported_in_one_line_and_blamed_correctly() {
     let image = Image::busybox();
     let valid_reference = registry.put_image("app:1", &image);
     let foreign_platform_image = image.clone().with_foreign_architecture();
-    cluster.yard(&["secret", "set", "old"]).input(&format!("{REGISTRY_USER}:expired")).run_ok();
-    cluster.yard(&["secret", "set", "token"]).input("no-user-in-front").run_ok();
+    cluster
+        .yard(&["secret", "set", "--workspace=default", "old"])
+        .input(&format!("{REGISTRY_USER}:expired"))
+        .run_ok();
+    cluster
+        .yard(&["secret", "set", "--workspace=default", "token"])
+        .input("no-user-in-front")
+        .run_ok();
     let damaged_image = image.with_uncompressed_layer(vec![b'x'; 2_048]);
     let cases = [
         (format!("image: {valid_reference}"), "set image.login"),
@@ -204,7 +210,10 @@ fn a_private_image_stays_private_on_a_node_that_has_it() {
     let image = Image::busybox_with_name("ours");
     let reference = registry.put_image("app:1", &image);
     assert_eq!(jobs.run(&private_image_field(&reference), "cat /name"), "ours\n");
-    cluster.yard(&["secret", "set", "guess"]).input(&format!("{REGISTRY_USER}:guess")).run_ok();
+    cluster
+        .yard(&["secret", "set", "--workspace=default", "guess"])
+        .input(&format!("{REGISTRY_USER}:guess"))
+        .run_ok();
     let pinned_reference = format!("{reference}@{}", image.manifest().digest);
     // Another workspace also has a secret with the name `REGISTRY_SECRET`, but with a wrong
     // password.

@@ -100,7 +100,12 @@ fn tokens_are_fetched_through_a_proxy_and_an_outage_falls_back_to_the_cache() {
     let jobs = JobRunner(&cluster.home);
     let image_field = private_image_field(&format!("{REGISTRY_HOST}/app:1"));
     let set_credentials = |credentials| {
-        drop(cluster.yard(&["secret", "set", REGISTRY_SECRET]).input(credentials).run_ok())
+        drop(
+            cluster
+                .yard(&["secret", "set", "--workspace=default", REGISTRY_SECRET])
+                .input(credentials)
+                .run_ok(),
+        )
     };
     set_credentials("ann:guess");
     jobs.assert_fails(

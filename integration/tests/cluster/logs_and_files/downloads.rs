@@ -240,16 +240,12 @@ fn only_the_owner_downloads_the_code_of_a_finished_job_or_uses_its_output() {
     cluster.yard(&["user", "add", "ann", "--role", "user"]).run_ok();
     let ann = User::new(&cluster, "ann");
     ann.login(&invite(&cluster, "ann")).run_ok();
-    ann.yard(&["files", "cat", "mine:code/lib/a.py"])
+    ann.yard(&["files", "cat", "0:code/lib/a.py"])
         .run_expecting(exit_code::DENIED)
         .assert_stderr_has(&["only the owner"]);
-    let submit_args = ["submit", "--set", "inputs={m: 'mine:m'}", "--", "true"];
+    let submit_args = ["submit", "--set", "inputs={m: '0:m'}", "--", "true"];
     ann.yard(&submit_args)
         .run_expecting(exit_code::DENIED)
         .assert_stderr_has(&["inputs.m", "only the owner"]);
-    let job = cluster.json(&["show", "mine"])["id"].to_string();
-    ann.yard(&["retry", &job])
-        .run_expecting(exit_code::DENIED)
-        .assert_stderr_has(&["can use its uploaded code", "your own copy"]);
-    ann.yard(&["retry", &job, "--code", "project"]).run_ok();
+    ann.yard(&["retry", "0"]).run_expecting(exit_code::DENIED).assert_stderr_has(&["ask admin"]);
 }

@@ -15,6 +15,7 @@ mod large_host;
 mod large_inputs;
 mod links;
 mod mpi;
+mod one_writer;
 mod power_cuts;
 mod recovery;
 mod scheduling;

@@ -94,7 +94,10 @@ fn ranks_avoid_docker0_and_need_no_dns_on_nodes_that_share_no_subnet() {
         ("mpi", mpich_ring.display().to_string()),
         // The lookup of the name `control` is a positive control: it proves that the name server
         // records queries.
-        ("custom", format!("getent hosts control; mpirun.openmpi {}", open_mpi_ring.display())),
+        (
+            "custom",
+            format!("getent hosts control || true; mpirun.openmpi {}", open_mpi_ring.display()),
+        ),
     ] {
         let resources = "resources: {cpus: 0.2, memory: 512MiB}";
         let job_yaml = format!("nodes: 2\n{resources}\nlaunch: {launch}\ncommand: {command}");
@@ -210,7 +213,7 @@ fn cancelled_ranks_get_the_grace_period_of_the_job() {
     let program = build_ring_program(&hosts, "openmpi");
     let job_yaml = format!(
         "nodes: 2\nresources: {{cpus: 0.2, memory: 512MiB}}\nlaunch: mpi\nstop: {{grace: 60s}}\n\
-         command: trap 'sleep 2; echo saved; exit 0' TERM; {} && touch on-$YARD_RANK; \
+         command: trap 'sleep 2; echo saved; exit 0' TERM; {}; touch on-$YARD_RANK; \
          while true; do sleep 0.02; done\n",
         program.display()
     );

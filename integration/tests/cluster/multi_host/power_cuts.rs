@@ -203,3 +203,22 @@ fn a_python_environment_that_was_installed_before_a_power_cut_is_intact_afterwar
     hosts.power_cycle_host(1);
     assert_eq!(hosts.yard_run_command(job_yaml).run_ok().stdout, source);
 }
+
+#[test]
+fn files_in_directories_of_the_user_and_a_removal_survive_a_power_cut() {
+    let mut hosts = MultiHostCluster::start(1);
+    let disk = hosts.disk(HOST);
+    let path = disk.display();
+    let job =
+        run(&hosts, &format!("workdir: {path}\noutputs: {{r: {{path: r}}}}\ncommand: seq 9 >r"));
+    hosts.power_cycle_host(HOST);
+    assert_eq!(fs::read_to_string(disk.join("r")).unwrap_or_default(), numbers(9));
+
+    hosts.yard(&["rm", "--yes", &job]).run_ok();
+    hosts.power_cycle_host(HOST);
+    assert!(!disk.join("agent/logs").join(job).exists());
+
+    let job = run(&hosts, &format!("logs: {{dir: {path}/logs}}\ncommand: seq 1000"));
+    hosts.power_cycle_host(HOST);
+    assert_eq!(hosts.yard(&["logs", &job]).run_ok().stdout, numbers(1_000));
+}

@@ -78,11 +78,11 @@ fn attempts_of_a_strict_job_never_overlap() {
 fn replaced_attempt_of_a_fenced_job_has_no_effect() {
     let mut fleet = Fleet::start(3);
     let trial = FaultTrial {
-        old_attempt_fate: OldAttemptFate::Succeeds,
+        old_attempt_fate: OldAttemptFate::Reconnects,
         ..FaultTrial::new(Fault::FullPartition, ExtraFailure::Nothing)
     };
     let outcome = run_and_check(&mut fleet, trial).remove(0);
-    assert!(outcome.overlap_ms > 0.0, "the attempts must overlap: {outcome:#?}");
+    assert_eq!(outcome.overlap_ms, 0.0, "the job has shared storage: {outcome:#?}");
     run_and_check(&mut fleet, FaultTrial::new(Fault::Freeze, ExtraFailure::Nothing));
 }
 

@@ -111,7 +111,7 @@ fn a_spare_takes_over_with_the_code_packages_and_checkpoint_that_it_has_prefetch
 #[test]
 fn a_failed_or_hung_prefetch_harms_nothing_and_leaves_no_process() {
     let cluster = Cluster::start(2);
-    cluster.yard(&["secret", "set", "index"]).input("s3cret-token").run_ok();
+    cluster.yard(&["secret", "set", "--workspace=default", "index"]).input("s3cret-token").run_ok();
     // On the spare, `uv` fails at first. Later it hangs, waiting for a child process that has
     // detached with `setsid`.
     let uv_hook = r#"case $YARD_CODE_DIR in */shims/spare-*)

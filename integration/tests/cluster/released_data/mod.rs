@@ -205,7 +205,9 @@ impl Fixture {
                 find_differences(&args.join(" "), &json, &result.json(), &mut differences);
                 continue;
             }
-            assert_eq!(result.stdout, stdout, "{result}");
+            // A log that ends with the job's secret has it masked.
+            let masked = stdout.split_once("test secret ").map(|(text, _)| format!("{text}***"));
+            assert_eq!(result.stdout, masked.as_deref().unwrap_or(stdout), "{result}");
             // Lines with this prefix are notes of `yard`, not of the job.
             let stderr = recorded["stderr"].as_str().unwrap_or_default();
             for line in stderr.lines().filter(|line| !line.starts_with("yard: ")) {

@@ -272,7 +272,9 @@ impl Fixture {
         let number = self.allocate_number();
         let code_text = format!("code-of-{number}.");
         let secret_name = format!("s{number}");
-        self.yard(&["secret", "set", &secret_name]).input(&format!("value-{number}")).run_ok();
+        self.yard(&["secret", "set", "--workspace=default", &secret_name])
+            .input(&format!("value-{number}"))
+            .run_ok();
         let code_dir = self.cluster.home.work_dir().join(format!("code-{number}"));
         fs::create_dir(&code_dir).unwrap();
         fs::write(code_dir.join("id.txt"), &code_text).unwrap();

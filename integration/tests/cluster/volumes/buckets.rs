@@ -49,7 +49,7 @@ impl BucketFixture {
         bucket.write_state_file("keys/OLD", "");
         // The mock server stores the object `set/one` in the file `set%one`.
         bucket.write_state_file("objects/set%one", "one\n");
-        bucket.hosts.yard(&["secret", "set", "key"]).input("OLD:x").run_ok();
+        bucket.hosts.yard(&["secret", "set", "--workspace=default", "key"]).input("OLD:x").run_ok();
         // Only the proxy knows this host.
         let endpoint = "endpoint=http://bucket.test";
         let client_option = format!("client={client}");
@@ -151,7 +151,8 @@ fn rclone_mounts_through_a_proxy_and_switches_to_a_rotated_key() {
     );
 
     // The server does not know the new key yet.
-    let rotation = hosts.yard(&["secret", "set", "key"]).input("NEW:y").run_ok();
+    let rotation =
+        hosts.yard(&["secret", "set", "--workspace=default", "key"]).input("NEW:y").run_ok();
     rotation.assert_stderr_has(&[
         &format!("mounted by job {reader_job}, job {writer_job}"),
         "yard requeue",
@@ -227,7 +228,8 @@ fn s3fs_survives_throttling_and_reports_writes_lost_after_key_revocation() {
     bucket.await_log(&job, "one\n");
 
     bucket.write_state_file("keys/NEW", "");
-    let rotation = hosts.yard(&["secret", "set", "key"]).input("NEW:y").run_ok();
+    let rotation =
+        hosts.yard(&["secret", "set", "--workspace=default", "key"]).input("NEW:y").run_ok();
     rotation.assert_stderr_has(&[&format!("mounted by job {job}"), "keep the old key"]);
     bucket.await_log(&job, "still uses its previous key: s3fs cannot reload it");
     await_true("`yard why` reports the old key", || {
@@ -237,8 +239,21 @@ fn s3fs_survives_throttling_and_reports_writes_lost_after_key_revocation() {
     gate.open_with_exit_code(EXIT_SUCCESS);
     hosts
         .yard(&["wait", &job])
-        .run_ok()
-        .assert_stderr_has(&["warning: mounts: ", "writes may be lost"]);
+        .run_expecting(125)
+        .assert_stderr_has(&["WritesLost", "writes may be lost"]);
     assert!(!bucket.state_dir.join("objects/after").exists());
     bucket.await_log(&job, "writes may be lost: the server denied a request");
+}
+
+#[test]
+#[ignore = "slow: needs the ten minutes after which a flush times out"]
+fn a_job_whose_upload_is_refused_fails_and_keeps_the_file() {
+    let bucket = BucketFixture::start("rclone");
+    let (job, gate) = bucket.submit("job", Access::ReadWrite, EMPTY_SCRIPT, "echo new > model");
+    bucket.write_state_file("full", "");
+    gate.open_with_exit_code(EXIT_SUCCESS);
+    let wait = bucket.hosts.yard(&["wait", &job]).timeout(std::time::Duration::from_secs(700));
+    wait.run_expecting(125).assert_stderr_has(&["WritesLost", ":unsaved"]);
+    let file = bucket.hosts.yard(&["files", "cat", &format!("{job}:unsaved/sets/model")]).run_ok();
+    assert_eq!(file.stdout, "new\n");
 }

@@ -28,7 +28,7 @@ fn custom_volumes_are_mounted_and_dry_runs_report_volume_problems() {
     fs::set_permissions(&program, Permissions::from_mode(0o755)).expect("the test owns the file");
     let settings = format!("volume_programs = [\"memory={}\"]\n", program.display());
     let cluster = MultiHostCluster::start_with_settings(/* host_count */ 1, &settings);
-    cluster.yard(&["secret", "set", "key"]).input("open sesame").run_ok();
+    cluster.yard(&["secret", "set", "--workspace=default", "key"]).input("open sesame").run_ok();
     let create_volume = |name: &str, source: &str, program: &str| {
         let program_option = format!("program={program}");
         let args =

@@ -138,7 +138,7 @@ fn start_s3(port: u16) -> (MultiHostCluster, ObjectStoreServer, DirectClient) {
     for (secret, value) in
         [("key", "AKIAX:y/z+1="), ("wrong", "AKIAX:y"), ("multiline", "one\ntwo")]
     {
-        hosts.yard(&["secret", "set", secret]).input(value).run_ok();
+        hosts.yard(&["secret", "set", "--workspace=default", secret]).input(value).run_ok();
     }
     create_volume(&hosts, "data", &["s3", "sets", "--secret", "key", "-O", &endpoint]);
     create_volume(&hosts, "wrong", &["s3", "sets", "--secret", "wrong", "-O", &endpoint]);
@@ -224,7 +224,10 @@ fn two_nodes_read_and_write_azure_blobs() {
     let direct_client =
         DirectClient::new(&hosts, &["type = azureblob", "use_emulator = true", &endpoint]);
     direct_client.create_bucket();
-    hosts.yard(&["secret", "set", "key"]).input(AZURITE_ACCOUNT_KEY).run_ok();
+    hosts
+        .yard(&["secret", "set", "--workspace=default", "key"])
+        .input(AZURITE_ACCOUNT_KEY)
+        .run_ok();
     let endpoint_option = format!("endpoint={url}");
     let source = "devstoreaccount1/sets";
     create_volume(
@@ -236,7 +239,7 @@ fn two_nodes_read_and_write_azure_blobs() {
     direct_client.assert_has_rank_files();
     await_volume_cleanup(&hosts, /* node_count */ 2, &["rclone"]);
     let token = "?sv=2021-06-08&ss=b&srt=sco&sp=rwdlac&se=2100-01-01T00%3A00%3A00Z&sig=AAAA";
-    hosts.yard(&["secret", "set", "token"]).input(token).run_ok();
+    hosts.yard(&["secret", "set", "--workspace=default", "token"]).input(token).run_ok();
     create_volume(
         &hosts,
         "wrong",
@@ -246,7 +249,7 @@ fn two_nodes_read_and_write_azure_blobs() {
         run_job_with_failing_mount(&hosts, "wrong", "Setup")
             .contains("the key or token in the secret")
     );
-    hosts.yard(&["secret", "set", "wrong-key"]).input("d3Jvbmc=").run_ok();
+    hosts.yard(&["secret", "set", "--workspace=default", "wrong-key"]).input("d3Jvbmc=").run_ok();
     create_volume(
         &hosts,
         "wrong-key",

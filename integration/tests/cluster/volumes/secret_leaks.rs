@@ -42,7 +42,9 @@ fn secret_does_not_leak_to_command_output_or_other_processes_or_disk() {
     let served_dir = cluster.home.path("share");
     fs::create_dir(&served_dir).expect("a directory can be created");
     server.create_volume(&cluster, "share", &served_dir, &[]);
-    let secret_texts = revealing_texts(&server.take_key());
+    let key = server.take_key();
+    cluster.yard(&["secret", "set", "copy"]).input(&key).run_ok();
+    let secret_texts = revealing_texts(&key);
     let reveals_secret = |text: &str| secret_texts.iter().any(|secret| text.contains(secret));
 
     // The job waits at this gate, so that it keeps running while the test searches for the secret.
@@ -51,7 +53,7 @@ fn secret_does_not_leak_to_command_output_or_other_processes_or_disk() {
         gate.script().lines().map(|line| format!("  {line}\n")).collect();
     let job_yaml = format!(
         "mounts: [{{name: share, path: share}}]\n\
-         secrets: {{KEY: ssh-key, TOKEN: {{secret: ssh-key, as: env}}}}\ncommand: |\n  \
+         secrets: {{KEY: copy, TOKEN: {{secret: copy, as: env}}}}\ncommand: |\n  \
          printf %s \"$TOKEN\" | cmp - \"$KEY\" || exit 1\n  \
          cp /dev/null \"$YARD_JOB_MOUNT_ROOT/share/began\"\n{indented_gate_script}"
     );
@@ -80,8 +82,7 @@ fn secret_does_not_leak_to_command_output_or_other_processes_or_disk() {
             assert!(!reveals_secret(&result.stdout) && !reveals_secret(&result.stderr), "{result}");
         }
     }
-    let secret_dirs = in_memory_secret_dirs(&cluster);
-    let [volume_secrets_dir, ..] = &secret_dirs;
+    let secret_dirs @ [volume_secrets_dir, ..] = &in_memory_secret_dirs(&cluster);
     // The cluster's processes are recognized by one of these paths.
     let cluster_dirs = [cluster.home.path(""), volume_secrets_dir.clone()];
     let processes = cluster_dirs.iter().flat_map(|directory| processes_mentioning_path(directory));
@@ -111,7 +112,7 @@ fn secret_does_not_leak_to_command_output_or_other_processes_or_disk() {
 
     gate.open_with_exit_code(0);
     assert_eq!(cluster.wait(job), 0);
-    for directory in &secret_dirs {
+    for directory in secret_dirs {
         await_true(&format!("{} is gone", directory.display()), || !directory.exists());
     }
 }

@@ -94,7 +94,10 @@ fn two_nodes_read_and_write_an_ssh_volume() {
     let served_dir = hosts.home.path("share");
     fs::create_dir_all(served_dir.join("in")).expect("a directory can be created");
     fs::write(served_dir.join("in/words"), "to be read").expect("a file can be written");
-    hosts.yard(&["secret", "set", "key"]).input(&sshd.read_key("user")).run_ok();
+    hosts
+        .yard(&["secret", "set", "--workspace=default", "key"])
+        .input(&sshd.read_key("user"))
+        .run_ok();
     let host_key = sshd.host_key();
     create_ssh_volume(&hosts, "data", "key", &served_dir, &host_key);
     run_workload(&hosts);
@@ -116,7 +119,10 @@ fn two_nodes_read_and_write_an_ssh_volume() {
             .contains("host_key must be")
     );
     let unauthorized_secret = "wrong";
-    hosts.yard(&["secret", "set", unauthorized_secret]).input(&sshd.read_key("host")).run_ok();
+    hosts
+        .yard(&["secret", "set", "--workspace=default", unauthorized_secret])
+        .input(&sshd.read_key("host"))
+        .run_ok();
     create_ssh_volume(&hosts, "bad-user", unauthorized_secret, &served_dir, &host_key);
     assert!(
         run_job_with_failing_mount(&hosts, "bad-user", MISCONFIGURATION_STEP)

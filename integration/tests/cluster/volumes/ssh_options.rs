@@ -48,7 +48,10 @@ fn node_mount_has_the_same_options_as_a_manual_mount() {
     let sshd = Sshd::start(&hosts);
     let served_dir = hosts.home.path("share");
     fs::create_dir(&served_dir).expect("a directory can be created");
-    hosts.yard(&["secret", "set", "key"]).input(&sshd.read_key("user")).run_ok();
+    hosts
+        .yard(&["secret", "set", "--workspace=default", "key"])
+        .input(&sshd.read_key("user"))
+        .run_ok();
     create_ssh_volume(&hosts, "data", "key", &served_dir, &sshd.host_key());
     // The gate keeps the job running, and so the volume mounted, until the test opens it.
     let gate = Gate::in_home(&hosts.home, "gate");

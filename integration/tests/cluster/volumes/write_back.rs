@@ -69,7 +69,7 @@ command: |
   exec 3> /data/log; echo started >&3
   echo weights > s1; yard report --checkpoint s1 --step 1 --wait; ls {0} | grep ^s
   echo weights > s2; yard report --progress --wait; ls {0} | grep ^s2
-  exec 4> s3; printf 'weights\\n' >&4; yard report --checkpoint s3 --step 3 --wait; echo $?
+  exec 4> s3; printf 'weights\\n' >&4; yard report --checkpoint s3 --step 3 --wait || echo $?
 ",
         received_dir.display()
     );

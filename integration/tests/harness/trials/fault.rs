@@ -50,13 +50,12 @@ pub enum ExtraFailure {
     LeaderPoweredOff,
 }
 
-/// What the test does with a partitioned attempt, after the next attempt has started and the
-/// partitioned one has reported one more checkpoint.
+/// What the test does with a partitioned attempt, after the next attempt has started.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum OldAttemptFate {
-    /// The attempt runs until its node kills it.
+    /// The attempt exists until its node kills it.
     RunsUntilKilled,
-    /// The attempt exits with code 0.
+    /// The attempt is instructed to exit with code 0.
     Succeeds,
     /// The partition heals while the attempt still runs.
     Reconnects,
@@ -291,18 +290,9 @@ impl FaultTrial {
         }
     }
 
-    /// Makes the old attempts try to affect their jobs, with a checkpoint or an exit code. Then
+    /// Makes the old attempts try to affect their jobs with an exit code. Then
     /// waits for those attempts that are expected to end before the fault is reverted.
     fn let_old_attempts_interfere(&self, fleet: &Fleet, jobs: &[u64]) {
-        let is_partition = !matches!(self.fault, Fault::PowerOff | Fault::Reboot | Fault::Freeze);
-        let is_old_attempt_running = is_partition
-            && self.isolation == "fenced"
-            && self.extra_failure != ExtraFailure::ShimsKilled;
-        if is_old_attempt_running {
-            for job in jobs {
-                fleet.witness.save_checkpoint(*job, OLD_ATTEMPT);
-            }
-        }
         if self.old_attempt_fate == OldAttemptFate::Succeeds {
             for job in jobs {
                 fleet.witness.send_instruction(*job, OLD_ATTEMPT, "exit 0");

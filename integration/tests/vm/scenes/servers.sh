@@ -48,8 +48,8 @@ cat >/etc/samba/smb.conf <<END
 END
 printf '%s\n%s\n' "$password" "$password" | smbpasswd -s -a files
 serve_smb
-echo "files:$password" | yard secret set files
-echo "files:nonsense" | yard secret set nonsense
+echo "files:$password" | yard secret set --workspace=default files
+echo "files:nonsense" | yard secret set --workspace=default nonsense
 yard mount create nfs4 nfs "$here:/srv/nfs" -O version=4.2
 yard mount create nfs3 nfs "$here:/srv/nfs" -O version=3
 yard mount create smb smb "//$here/team" --secret files

@@ -91,6 +91,7 @@ pub(super) fn describe_cause(cause: &v1::ExitCause) -> String {
         ExitKind::Lost => "the exit status was lost",
         ExitKind::NodeOutOfMemory => "the node ran out of memory",
         ExitKind::InputMissing => "an input was missing on the node",
+        ExitKind::WritesLost => "some of its files could not be saved",
     };
     description.into()
 }

@@ -127,7 +127,12 @@ impl TestCluster {
             queue: QueueId(0),
             experiment: Some("digits".into()),
             // Most tests run at the initial feature level, which has no required paths.
-            compiled: CompiledJob { required_paths: None, ..compile(&spec, &context) },
+            compiled: CompiledJob {
+                required_paths: None,
+                stop_at_failure_marker: None,
+                shared_storage_marker: None,
+                ..compile(&spec, &context)
+            },
             spec: spec.to_json().into(),
         };
         let command = Command::Job(JobCommand::Submit(Box::new(submission)));

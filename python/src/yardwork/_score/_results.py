@@ -30,12 +30,17 @@ _COLUMNS_FIX = (
 
 
 def wait_for_scores(program: Program, job: Job, timeout: float | None) -> Scores:
+    has_failed = False
     try:
-        job.wait(timeout)
+        try:
+            job.wait(timeout)
+        except JobFailedError as error:
+            # A job with merged results has failed only because too many of its items have.
+            if not (job.info()["batch"] or {}).get("merged"):
+                raise JobFailedError(error.message, _fix_for_failure(job)) from None
+            has_failed = True
         labels = job.info()["spec"]["labels"]
         scores, errors = download(program, job, labels[SCORE_LABEL])
-    except JobFailedError as error:
-        raise JobFailedError(error.message, _fix_for_failure(job)) from None
     except KeyboardInterrupt:
         print(
             f"job {job} keeps running: yard.job({job}).result() returns its results, and "
@@ -43,19 +48,15 @@ def wait_for_scores(program: Program, job: Job, timeout: float | None) -> Scores
             file=sys.stderr,
         )
         raise
-    if errors:
-        position, text = min(errors.items())
-        fix = f"see .errors of the result; yard.job({job}).retry().result() tries them again"
-        fix += ", and takes a corrected function or job fields"
-        if len(errors) == len(scores) and ROWS_LABEL in labels:
-            fix = _COLUMNS_FIX
-        text = text.replace(_values.ITEM_MARK, "\n  item: ")
-        print(
-            f"warning: {len(errors)} of {len(scores)} items failed, first items[{position}]: "
-            f"{text}\n  fix: {fix}",
-            file=sys.stderr,
-        )
-    return scores
+    if not has_failed:
+        return scores
+    position, text = min(errors.items())
+    text = text.replace(_values.ITEM_MARK, "\n  item: ")
+    message = f"{len(errors)} of {len(scores)} items failed, first items[{position}]: {text}"
+    if len(errors) == len(scores) and ROWS_LABEL in labels:
+        raise JobFailedError(message, _COLUMNS_FIX)
+    fix = f'{_fix_for_failure(job)}; to allow failed items, pass batch={{"max_failed_items": N}}'
+    raise JobFailedError(message, fix)
 
 
 def download(program: Program, job: Job, kind: str) -> tuple[Scores, dict[int, str]]:

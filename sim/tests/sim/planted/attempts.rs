@@ -27,6 +27,7 @@ planted! {
     "gangs_repaired": detects_gang_blamed_for_a_lost_node,
     "start_once": detects_assignment_started_twice,
     "no_overlap_strict": detects_overlapping_attempts_of_a_strict_job,
+    "one_writer": detects_old_writer_of_shared_storage,
     "fenced_overlap_bounded": detects_overlap_beyond_the_fence_time,
 }
 
@@ -43,6 +44,7 @@ pub(super) fn new_execution(machine_index: usize, allocation_id: u64, attempt: u
         ended_at_us: None,
         exit: None,
         was_frozen: false,
+        is_suspended: false,
     }
 }
 
@@ -367,6 +369,23 @@ fn detects_overlapping_attempts_of_a_strict_job() -> MaybeViolation {
 #[test]
 fn accepts_overlapping_attempts_of_a_fenced_job() {
     assert_eq!(observe_overlapping_attempts(IsolationClass::Fenced), None);
+}
+
+fn observe_successor_of_writer(is_suspended: bool) -> MaybeViolation {
+    let mut truth = ground_truth_with_job(IsolationClass::Fenced);
+    truth.jobs.values_mut().for_each(|job| job.compiled.shared_storage_marker = Some(true));
+    let mut checkers = Checkers::with_truth(truth);
+    observe_start(&mut checkers, Execution { is_suspended, ..first_execution() });
+    observe_start(&mut checkers, second_execution())
+}
+
+fn detects_old_writer_of_shared_storage() -> MaybeViolation {
+    observe_successor_of_writer(/* is_suspended */ false)
+}
+
+#[test]
+fn accepts_a_suspended_old_writer() {
+    assert_eq!(observe_successor_of_writer(/* is_suspended */ true), None);
 }
 
 /// Two attempts of a `fenced` job start at time 0, and the older one ends after `overlap_s`. Its

@@ -2,16 +2,18 @@
 //! names (docs/adr/experiments.md).
 //!
 //! **Invariant:** an earlier result is reused only if the earlier job had the same item at the same
-//! position. This job scores all other items, so missing or changed data costs time, but gives no
-//! wrong result.
+//! position, and the file that it names, if any, has not changed. This job scores all other items,
+//! so missing or changed data costs time, but gives no wrong result.
 
 use super::agent_client::AgentClient;
 use super::managed::{BATCH_FILE, RESULTS_OUTPUT, stored_batch_size};
 use super::scorer::ItemOutcome;
 use super::store::{BatchStore, batch_path, job_dir, parse_outcome};
+use super::variables::PathVariables;
 use super::{error_context, report_warning};
 use std::fs::{self, File};
 use std::io::{self, BufRead, BufReader, Seek, SeekFrom};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 /// The job's `batch.from` and `batch.rescore_failed`.
@@ -20,6 +22,32 @@ pub(super) struct Continuation {
     /// The ids of the jobs that this job continues, newest first.
     pub(super) earlier_jobs: Vec<u64>,
     pub(super) rescores_failed_items: bool,
+    /// When the oldest of those jobs was submitted.
+    pub(super) oldest_wall_ms: u64,
+    /// Whether any of those jobs had other code.
+    pub(super) has_other_code: bool,
+}
+
+impl Continuation {
+    /// Whether `item` names a file that may differ from the one that an earlier job has scored.
+    fn has_file_changed(&self, item: &str, variables: &PathVariables) -> bool {
+        let expanded_item = variables.expand_item(item);
+        let path = expanded_item.strip_prefix('"').and_then(|rest| rest.strip_suffix('"'));
+        let Some(path) = path.and_then(|path| std::path::absolute(path).ok()) else { return false };
+        let Some(file) = path.metadata().ok().filter(fs::Metadata::is_file) else { return false };
+        if std::env::var_os("YARD_CODE_DIR").is_some_and(|code| path.starts_with(code)) {
+            return self.has_other_code;
+        }
+        // An input may be a new copy, which keeps only the modification time.
+        let is_input = expanded_item != item;
+        let (seconds, nanoseconds) = if is_input {
+            (file.mtime(), file.mtime_nsec())
+        } else {
+            (file.ctime(), file.ctime_nsec())
+        };
+        let changed_wall_ms = seconds.saturating_mul(1_000) + nanoseconds / 1_000_000;
+        u64::try_from(changed_wall_ms).is_ok_and(|wall_ms| wall_ms > self.oldest_wall_ms)
+    }
 }
 
 /// Where the earlier jobs have stored their results.
@@ -41,6 +69,7 @@ type ScoreItemsFn<'a> = dyn FnMut(&[String]) -> io::Result<Vec<ItemOutcome>> + '
 pub(super) struct EarlierResults<'a> {
     continuation: &'a Continuation,
     location: Location,
+    variables: PathVariables,
     /// Newest first; `None` until the first batch.
     sources: Option<Vec<Source>>,
     /// The index of the source that had the last complete batch, and probably has the next one.
@@ -72,6 +101,7 @@ impl<'a> EarlierResults<'a> {
         EarlierResults {
             continuation,
             location,
+            variables: PathVariables::from_environment(),
             sources: None,
             likely_source: None,
             has_warned_of_changed_items: false,
@@ -87,10 +117,11 @@ impl<'a> EarlierResults<'a> {
     ) -> io::Result<ScoredBatch> {
         let items = store.batch_items(batch)?;
         let mut results = self.find_results(store, batch, &items)?;
-        if self.continuation.rescores_failed_items {
-            for result in &mut results {
-                result.take_if(|result| result.is_err());
-            }
+        for (item, result) in items.iter().zip(&mut results) {
+            result.take_if(|result| {
+                result.is_err() && self.continuation.rescores_failed_items
+                    || self.continuation.has_file_changed(item, &self.variables)
+            });
         }
         let missing_pairs = items.iter().zip(&results).filter(|(_, result)| result.is_none());
         let missing_items: Vec<String> = missing_pairs.map(|(item, _)| item.clone()).collect();

@@ -16,7 +16,7 @@ pub(super) struct GlobScan<'a> {
     pub(super) components: Vec<&'a str>,
     /// A directory that is not scanned, as a canonical path.
     pub(super) excluded_dir: PathBuf,
-    /// The number of hidden entries, special files and symlinks to directories that were skipped.
+    /// The number of hidden entries and special files that were skipped.
     pub(super) skipped_count: u64,
     /// Called with each matching file.
     pub(super) on_match: &'a mut dyn FnMut(&Path) -> io::Result<()>,
@@ -67,7 +67,13 @@ impl GlobScan<'_> {
                     is_skipped = true;
                 }
             }
-            if next_indexes.is_empty() {
+            if next_indexes.is_empty() && is_skipped && is_directory && !name.starts_with('.') {
+                return Err(io::Error::other(format!(
+                    "batch.items: {} is a symlink to a directory, which ** does not follow; use a \
+                     pattern with * for each level, or a manifest",
+                    path.display()
+                )));
+            } else if next_indexes.is_empty() {
                 self.skipped_count += u64::from(is_skipped);
             } else if !is_directory {
                 (self.on_match)(&path)?;

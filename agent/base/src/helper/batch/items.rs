@@ -58,10 +58,8 @@ pub(super) fn read_items(
     let first_component_only = BTreeSet::from([0]);
     glob.scan_directory(Path::new(base_dir), first_component_only)?;
     if glob.skipped_count > 0 {
-        let warning = format!(
-            "batch.items: skipped {} hidden entries, special files or symlinks to directories",
-            glob.skipped_count
-        );
+        let warning =
+            format!("batch.items: skipped {} hidden entries or special files", glob.skipped_count);
         report_warning(&warning);
     }
     Ok(())

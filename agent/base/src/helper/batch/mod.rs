@@ -88,6 +88,8 @@ fn parse_settings(arguments: &mut Peekable<impl Iterator<Item = String>>) -> io:
         continuation = Continuation {
             earlier_jobs: job_ids.collect::<io::Result<_>>()?,
             rescores_failed_items: parse_shim_value(arguments.next())?,
+            oldest_wall_ms: parse_shim_value(arguments.next())?,
+            has_other_code: parse_shim_value(arguments.next())?,
         };
     }
     Ok(Settings {

@@ -54,12 +54,10 @@ fn directories_and_patterns_list_each_file_once() {
         let path = root.path().join(name);
         fs::create_dir_all(path.parent().unwrap()).and_then(|()| fs::write(path, "")).unwrap();
     }
-    std::os::unix::fs::symlink(".", root.path().join("loop")).unwrap();
     for (pattern, expected) in [
         ("", "a/a/1.png a/é2.png b.txt"),
         ("**/a/**/*.png", "a/a/1.png a/é2.png"),
         ("*/?[0-9].p*g", "a/é2.png"),
-        ("*/[!a].txt", "loop/b.txt"),
         ("a/.*", "a/._3.png"),
         ("*.png", ""),
     ] {
@@ -69,6 +67,9 @@ fn directories_and_patterns_list_each_file_once() {
             "{pattern}"
         );
     }
+    std::os::unix::fs::symlink(".", root.path().join("loop")).unwrap();
+    assert_eq!(list_items(root.path(), "*/[!a].txt").unwrap(), r#""loop/b.txt""#);
+    assert!(list_items(root.path(), "").unwrap_err().contains("loop is a symlink to a directory"));
     // A pattern with many stars must not take exponential time.
     assert!(!glob::matches_component(&"*a".repeat(50), &("a".repeat(200) + "b")));
 }

@@ -75,6 +75,11 @@ impl CheckpointSignal {
         self.pending_request = None;
     }
 
+    /// Whether a process has got the signal since `at_ms`, by the boot clock.
+    pub(in crate::shim) fn was_sent_since(&self, at_ms: u64) -> bool {
+        self.last_sent_at_ms >= Some(at_ms)
+    }
+
     /// When [`CheckpointSignal::deliver`] has work to do.
     pub(in crate::shim) fn due_at_ms(&self) -> Option<u64> {
         self.pending_request.as_ref().map(|request| request.retry_at_ms)

@@ -162,9 +162,10 @@ fn a_repository_that_git_cannot_read_gets_a_warning() {
 }
 
 #[test]
-fn credentials_get_a_warning_unless_yardignore_names_them() {
+fn credentials_are_refused_unless_yardignore_names_them() {
     let root = temp_dir_with(&[(".env", "HF_TOKEN=abc")]);
-    assert!(scan_directory(root.path()).warnings[0].contains("credentials"));
+    let refusal = scan(root.path(), &GeneratedFiles::new()).map(drop).unwrap_err();
+    assert!(refusal.message.contains("credentials") && refusal.fix.contains("!/.env"));
     for rule in [".env", "!/.env"] {
         write_files(root.path(), &[(".yardignore", rule)]);
         assert_eq!(scan_directory(root.path()).warnings, [""; 0], "{rule}");

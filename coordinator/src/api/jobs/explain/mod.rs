@@ -99,20 +99,13 @@ impl Api {
         let job_message = Some(yard_convert::job_to_proto(&view.state, id, job));
         let status = job.tasks.get(task).copied();
         let status = status.ok_or_else(|| Refusal::not_found("task", task))?;
-        let now_ms = self.raft.local_cluster_ms().max(view.state.now_ms());
         let mut explanation = self.explain_scheduling(&view, id, task).await?.message;
-        explanation.failure = self.diagnosed_failure_report(&view, (id, job), task, &status).await;
-        explanation.progress = self.current_attempt_status(&view.state, job, &status, now_ms).await;
-        if let Some(attempt_status) = &mut explanation.progress {
-            self.add_node_reports(attempt_status, &view.state, (id, task), &status, now_ms);
-            attempt_status.hang = self.describe_hang(&view.state, (id, job), (task, &status)).await;
-            self.add_cached_straggler(attempt_status, &view, job, task);
+        // The details quote the job's logs.
+        if view.may_read_logs(job) {
+            let covers_whole_job = request.task_index.is_none();
+            let task = (task, &status);
+            self.add_details(&view, (id, job), task, covers_whole_job, &mut explanation).await;
         }
-        explanation.classified_remarks.get_or_insert_default().failure =
-            explanation.failure.iter().flat_map(remark::from_failure_report).collect();
-        let covers_whole_job = request.task_index.is_none();
-        self.add_remarks(&view, (id, job), (task, &status), covers_whole_job, &mut explanation)
-            .await;
         Ok(v1::ExplainResponse {
             explanation: Some(explanation),
             job: job_message,
@@ -160,6 +153,28 @@ impl Api {
         report.stderr_tail =
             self.mask_secrets(&view.state, job, &unmasked_stderr_tail).await.into();
         Some(report)
+    }
+
+    /// Adds a task's failure, its progress and the remarks to its explanation.
+    async fn add_details(
+        &self,
+        view: &View,
+        (id, job): (JobId, &Job),
+        (task, status): (TaskIndex, &TaskStatus),
+        covers_whole_job: bool,
+        explanation: &mut v1::Explanation,
+    ) {
+        let now_ms = self.raft.local_cluster_ms().max(view.state.now_ms());
+        explanation.failure = self.diagnosed_failure_report(view, (id, job), task, status).await;
+        explanation.progress = self.current_attempt_status(&view.state, job, status, now_ms).await;
+        if let Some(attempt_status) = &mut explanation.progress {
+            self.add_node_reports(attempt_status, &view.state, (id, task), status, now_ms);
+            attempt_status.hang = self.describe_hang(&view.state, (id, job), (task, status)).await;
+            self.add_cached_straggler(attempt_status, view, job, task);
+        }
+        explanation.classified_remarks.get_or_insert_default().failure =
+            explanation.failure.iter().flat_map(remark::from_failure_report).collect();
+        self.add_remarks(view, (id, job), (task, status), covers_whole_job, explanation).await;
     }
 
     /// Explains whether a task waits, and why. Both `yard why` and `yard plan` begin with this.

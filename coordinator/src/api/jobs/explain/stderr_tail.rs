@@ -40,8 +40,10 @@ impl Api {
         let Some((allocation, failure)) = allocation_and_failure.filter(|_| attempt.0 > 0) else {
             return Bytes::new();
         };
-        let is_prepare_log =
-            matches!(failure.cause, ExitCause::PrepareFailed(_) | ExitCause::InputMissing(_));
+        let is_prepare_log = matches!(
+            failure.cause,
+            ExitCause::PrepareFailed(_) | ExitCause::InputMissing(_) | ExitCause::WritesLost
+        );
         let Some(local_rank) = failure.local_rank.or(is_prepare_log.then_some(0)) else {
             return Bytes::new();
         };

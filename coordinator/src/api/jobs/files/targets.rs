@@ -101,7 +101,7 @@ impl FileTarget {
 
 impl View {
     /// Refuses a user who may not access a job's files.
-    pub(super) fn check_may_access_files(&self, job: &Job) -> Result<(), Refusal> {
+    pub(crate) fn check_may_access_files(&self, job: &Job) -> Result<(), Refusal> {
         if self.is_owner_or_has_role(job, Role::Operator) {
             return Ok(());
         }
@@ -157,7 +157,8 @@ impl Api {
         let attempt_location =
             self.locate_attempt(view, id, job, task, AttemptNumber(place.attempt))?;
         let assignment_location = assignment_on_node(view, &attempt_location, &place.node)?;
-        let file_location = FileLocation::Attempt(id, assignment_location.assignment);
+        let source_job = JobId(assignment_location.assignment.job_id);
+        let file_location = FileLocation::Attempt(source_job, assignment_location.assignment);
         let node = assignment_location.node;
         Ok(FileTarget {
             nodes: vec![node],

@@ -31,6 +31,11 @@ impl Api {
         let view = self.view(caller, /* page */ None).await?;
         self.check_not_archived(&view, request.job_id).await?;
         let (id, job) = view.job(request.job_id)?;
+        if !view.may_read_logs(job) {
+            let message = "only the owner of a Slurm job, or an operator, may read its logs";
+            let code = yard_common::ErrorCode::NotAllowed;
+            return Err(Refusal::new(tonic::Code::PermissionDenied, code, message));
+        }
         // Convert the array index that the user gave to the task's position in the job.
         // `task_index` is the older form of `task`, and applies only if `task` is absent.
         let task = task_position(job, request.task, request.task_index)?;

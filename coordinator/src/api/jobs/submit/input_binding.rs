@@ -307,11 +307,13 @@ impl InputBinder<'_> {
                     .and_then(|index| own_jobs.get(index).copied())
             }
             ProducerJob::Name(name) => older_jobs()
-                .filter(|(_, job)| job.workspace == self.workspace && *job.compiled.name == **name)
-                .max_by_key(|(id, job)| (job.owner == *user, *id)),
+                .filter(|(_, job)| (job.workspace, job.owner) == (self.workspace, *user))
+                .filter(|(_, job)| *job.compiled.name == **name)
+                .max_by_key(|(id, _)| *id),
         };
         resolved_job.filter(|(_, job)| job.workspace == self.workspace).ok_or_else(|| {
-            let problem = format!("there is no job {producer} in this workspace");
+            let owner = if matches!(producer.job, ProducerJob::Id(_)) { "" } else { " of yours" };
+            let problem = format!("there is no job {producer}{owner} in this workspace");
             let fix = yard_present::cli_phrases::LIST_JOBS;
             self.invalid_input_error(&format!("{problem}; {fix}"))
         })

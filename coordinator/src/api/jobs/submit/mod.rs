@@ -10,12 +10,14 @@ mod parameter_types;
 mod prices;
 mod quota_warning;
 mod repeated_trials;
+mod retried_array;
 mod secret_binding;
 mod spec_checks;
 mod test_jobs;
 mod unknown_names;
 mod unsatisfiable;
 pub(super) mod vm_paths;
+pub(super) mod wrong_results;
 
 use crate::api::Api;
 use crate::api::auth::ApiCaller;
@@ -165,14 +167,10 @@ impl Api {
             self.parse_job(caller, request, large_file_permit.as_ref(), default_workspace).await?;
         self.bind_job_inputs(caller, &mut parsed, SubmissionKind::New(&request_id)).await?;
         parsed.packages_sha256 = self.packages_file_hash(caller, &parsed).await;
-        let parse_warnings = match format {
-            // A client that sends canonical JSON has already parsed the user's file and shown its
-            // warnings.
-            SpecFormat::Json => Vec::new(),
-            SpecFormat::Unspecified | SpecFormat::Yaml | SpecFormat::Script => {
-                parsed.draft.warnings()
-            }
-        };
+        let mut parse_warnings =
+            parsed.draft.lint(&|_script| None).map_err(|problems| Refusal::from(&problems))?;
+        // A client that sends canonical JSON has already shown the warnings about the user's file.
+        parse_warnings.retain(|_| format != SpecFormat::Json);
         let mut response = if dry_run {
             self.validate_only(initial_view, parsed).await?
         } else {
@@ -249,6 +247,9 @@ impl Api {
         let mut parsed = self
             .parse_job(caller, submit_request, large_file_permit.as_ref(), default_workspace)
             .await?;
+        if parsed.spec.retry_of.is_some() {
+            return Err(Refusal::invalid("retry_of", "a retry must be submitted as a new job"));
+        }
         self.bind_job_inputs(caller, &mut parsed, SubmissionKind::Replace(request.job_id)).await?;
         parsed.packages_sha256 = self.packages_file_hash(caller, &parsed).await;
         let parsed_request_id = convert::request_id_from_bytes(&request_id)?;
@@ -463,6 +464,7 @@ impl Api {
         super::managed_checkpoint_advice::check_feature_level(spec, state.feature_level)?;
         parameter_types::check_feature_level(spec, state.feature_level)?;
         spec_checks::check_annotations_are_supported(spec, state.feature_level)?;
+        spec_checks::check_newest_fields_are_supported(spec, state.feature_level)?;
         let (workspace, queue, pool) = resolve_workspace_queue_and_pool(view, parsed)?;
         let pool_image = state.default_image(pool, queue);
         let spec_with_image = image_defaults::with_image_defaults(
@@ -496,6 +498,8 @@ impl Api {
         };
         let mut compiled = compile(spec, &context).restricted_to_level(level);
         compiled.owner_secrets = owner_secrets;
+        compiled.retry_of = retried_array::resolve(view, workspace, spec, &compiled)?;
+        wrong_results::check(spec, &compiled)?;
         if yard_core::resume::follows_queue_default(spec) {
             compiled.auto_resume_marker = state.queues[queue].settings.policy().auto_resume_marker;
         }

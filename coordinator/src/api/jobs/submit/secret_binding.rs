@@ -97,14 +97,18 @@ pub(super) fn bind(
         if state.secrets.contains(&SecretName::personal(owner, name)) {
             bound.personal.push(name.into());
         } else if state.secrets.contains(&workspace_key(name)) {
-            continue;
+            check_is_no_volume_key(state, workspace, name)?;
         } else if name.starts_with(SUBMITTED_SECRET_PREFIX) {
             let earlier = find_submitted_earlier(state, owner, name);
             bound.submitted.push(earlier.ok_or_else(|| lost_value_error(variable.as_str()))?);
         } else {
-            let note = format!("or store your own: yard secret set {name} --personal");
+            let note = format!("or store your own: yard secret set {name}");
             return Err(missing_secret_error(state, &workspace_key(name)).with_notes(&[note]));
         }
+    }
+    // A node would send the value to a registry that the job chooses.
+    if let Some(login) = spec.container_image().and_then(|image| image.login.as_ref()) {
+        check_is_no_volume_key(state, workspace, login.as_str())?;
     }
     for name in agent_secret_names(state, workspace, spec) {
         if bound.contains(&name) {
@@ -115,6 +119,26 @@ pub(super) fn bind(
         }
     }
     Ok((bound != OwnerSecrets::default()).then(|| Box::new(bound)))
+}
+
+/// Refuses a secret that a volume uses. With it, a job could bypass the volume's restrictions.
+fn check_is_no_volume_key(
+    state: &State,
+    workspace: WorkspaceId,
+    name: &str,
+) -> Result<(), Refusal> {
+    let records = state.volumes.iter().map(|(_, record)| record);
+    let mut users = records.filter(|record| record.workspace == workspace).filter(|record| {
+        let volume = yard_core::launch::workspace_volume(state, workspace, &record.name);
+        volume.is_some_and(|volume| volume.secret.as_deref() == Some(name))
+    });
+    let Some(volume) = users.next() else { return Ok(()) };
+    let problem = format!(
+        "{name} is the key of the volume {}, so jobs cannot read it; mount the volume, or use \
+         another secret",
+        volume.name
+    );
+    Err(Refusal::invalid("secrets", &problem))
 }
 
 /// The value that the owner has passed with an earlier job, of which this one is a retry or a copy.

@@ -11,17 +11,12 @@ use yard_core::feature;
 /// Refuses the placeholder of a hidden value, as copied from another user's job: the job would run
 /// with the placeholder as the value.
 pub(super) fn check_no_hidden_placeholder(spec: &JobSpec) -> Result<(), Refusal> {
-    let is_placeholder = |name: &str| {
-        spec.env.iter().any(|(key, value)| key.as_str() == name && value.as_str() == HIDDEN)
-    };
-    let Some(name) = spec.confidential_env_names().find(|name| is_placeholder(name)) else {
-        return Ok(());
-    };
+    let Some(field) = spec.hidden_fields().into_iter().next() else { return Ok(()) };
     let problem = format!(
         "{HIDDEN} is the placeholder of a hidden value: ask the owner of the original job to \
          submit it, or write your own value"
     );
-    Err(Refusal::invalid(&format!("env.{name}"), &problem))
+    Err(Refusal::invalid(&field, &problem))
 }
 
 /// Refuses annotations while the cluster may have coordinators that cannot read them. Annotations
@@ -39,6 +34,28 @@ pub(super) fn check_annotations_are_supported(
         feature::STEPS
     );
     Err(Refusal::invalid("annotations", &problem))
+}
+
+/// Refuses the fields of the newest feature level while the cluster may have coordinators that
+/// cannot read them.
+pub(super) fn check_newest_fields_are_supported(
+    spec: &JobSpec,
+    level: FeatureLevel,
+) -> Result<(), Refusal> {
+    let allows_failed_items = spec.batch.as_ref().is_some_and(|it| it.max_failed_items.get() > 0);
+    let fields = [
+        ("skip_checks", !spec.skip_checks.is_empty()),
+        ("retry_of", spec.retry_of.is_some()),
+        ("batch.max_failed_items", allows_failed_items),
+    ];
+    let is_unsupported = |(_, is_set): &(&str, bool)| *is_set && level < feature::VERIFIED_RESULTS;
+    let Some((field, _)) = fields.into_iter().find(is_unsupported) else { return Ok(()) };
+    let problem = format!(
+        "the field needs feature level {}, but the cluster is at level {level}; upgrade all \
+         coordinators, then run `yard cluster raise-level`",
+        feature::VERIFIED_RESULTS
+    );
+    Err(Refusal::invalid(field, &problem))
 }
 
 /// Refuses mounts that overlap the default data directory of agents. Each agent also checks its
@@ -62,11 +79,22 @@ pub(super) fn check_mount_paths(spec: &JobSpec) -> Result<(), Refusal> {
 
 /// Refuses an output whose parent directory (`under` in the job file) is a relative path. Also
 /// refuses an output below the working directory if its full path is on a volume, where a node
-/// cannot collect it.
+/// cannot collect it, and a path with a variable, which would never match.
 pub(super) fn check_outputs(spec: &JobSpec) -> Result<(), Refusal> {
     let workdir = spec.workdir.as_ref().map_or("", |workdir| workdir.as_str());
     for (name, output) in &spec.outputs.0 {
+        let path = match output {
+            Output::Default => "",
+            Output::Under { under, .. } => under.as_str(),
+            Output::Path(path) => path.as_str(),
+            Output::Workdir(path) => path.as_str(),
+        };
         let problem = match output {
+            _ if path.contains("${") || path.contains("$YARD_") => format!(
+                "variables are not replaced in {path}; declare outputs: [{name}], and write to \
+                 $YARD_OUTPUT_{}, which is a separate directory for each task",
+                name.upper()
+            ),
             Output::Under { under, .. } if !under.as_str().starts_with('/') => format!(
                 "{under} is not an absolute path; for a file or directory below the working \
                  directory, write {name}: {{path: {under}}}"
@@ -95,12 +123,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn placeholder_is_refused_only_in_confidential_variables() {
+    fn the_placeholder_of_a_hidden_value_is_refused() {
         let check = |env: &str| {
             let yaml = format!("command: x\nenv: {{{env}}}");
             check_no_hidden_placeholder(&JobSpec::from_yaml(&yaml).unwrap())
         };
         assert!(check("HF_TOKEN: '***'").is_err());
-        assert!(check("HF_TOKEN: hf_1, STARS: '***'").is_ok());
+        assert!(check("HF_TOKEN: hf_1, STARS: '****'").is_ok());
     }
 }

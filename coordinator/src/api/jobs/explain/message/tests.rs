@@ -76,7 +76,12 @@ fn submit(state: &mut State, yaml: &str) -> JobId {
         queue: QueueId(0),
         experiment: None,
         // The cluster is at the first feature level, which does not support required paths.
-        compiled: CompiledJob { required_paths: None, ..compile(&spec, &CompileContext::EMPTY) },
+        compiled: CompiledJob {
+            required_paths: None,
+            stop_at_failure_marker: None,
+            shared_storage_marker: None,
+            ..compile(&spec, &CompileContext::EMPTY)
+        },
         spec: spec.to_json().into(),
     };
     match apply(state, ADMIN, &Command::Job(JobCommand::Submit(Box::new(submission)))) {
