@@ -23,7 +23,6 @@ mod error;
 mod exec;
 mod failover;
 mod files;
-mod former_names;
 mod login;
 mod logs;
 mod reopen;
@@ -47,13 +46,6 @@ pub use login::{LoggedIn, login, login_at_any, login_through};
 pub use logs::{LogItem, Logs};
 pub use watch::{Watch, WatchItem};
 pub use write::{FileWriter, WriteError};
-
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{
-    FileStream as FileBytes, InputSender as Inputs, InteractiveStream as Visit,
-    StreamClosed as VisitOver, UploadSender as UploadInputs,
-};
 
 use std::time::UNIX_EPOCH;
 use yard_common::id::RequestId;

@@ -272,10 +272,6 @@ impl GpuGrant {
     }
 }
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{GpuQuantity as GpuCount, WHOLE_GPU_PARTS as GPU_PARTS};
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -297,10 +297,6 @@ impl fmt::Display for LeaderId {
     }
 }
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{DenseId as Dense, TaskShapeId as ShapeId, VolumeId as MountId};
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -380,10 +380,6 @@ impl fmt::Display for Reference {
     }
 }
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{FileImage as Local, NO_IMAGE as HOST, RegistryImage as Remote};
-
 #[cfg(test)]
 mod tests {
     use super::*;

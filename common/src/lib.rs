@@ -24,7 +24,6 @@
 //! - `limits`: the limits that several crates share, with compile-time checks of their relations
 //! - `log_labels`: the labels that identify a node's messages in a job's logs
 //! - `code`: error codes, not a job's code; each has a page in `docs/errors`
-//! - `former_names`: the former names of methods, for code written for earlier releases
 //!
 //! Types that are stored (in the log, in snapshots, by an agent) have numbered fields (`#[n(..)]`).
 //! A number is never reused for another field.
@@ -41,7 +40,6 @@ mod csv;
 pub mod decode;
 pub mod egress;
 pub mod environment;
-mod former_names;
 pub mod gpu;
 pub mod heartbeat;
 pub mod id;

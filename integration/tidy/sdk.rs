@@ -1,7 +1,5 @@
 //! Rule for the Rust SDK: its public modules are exactly those of a checked-in list. So a module
-//! does not become a permanent obligation by accident, and a released one does not disappear.
-//!
-//! `client/sdk/tests/released_names/` checks the released items inside the modules.
+//! does not appear in the reference, or disappear from it, by accident.
 
 use crate::lexer::split_source;
 use crate::repo::{self, File, Finding};

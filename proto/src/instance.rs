@@ -14,7 +14,3 @@ pub const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 pub const QUERY_TIMEOUT: Duration = Duration::from_secs(25);
 /// The maximum number of unanswered queries per instance; further ones fail.
 pub const QUERIES_MAX: usize = 16;
-
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{HEARTBEAT_INTERVAL as HEARTBEAT, IDLE_TIMEOUT as TIMEOUT};

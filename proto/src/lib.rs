@@ -9,7 +9,6 @@
 //! - [`instance`] has the timeouts and limits of the stream between the leader and a service.
 //! - [`unary`] is the shared implementation of all unary calls.
 //! - `limits` has the limits that this crate enforces.
-//! - `former_names` has the former names of methods, for code written for earlier releases.
 //!
 //! **Invariants:** no input causes a panic; a published field or call never changes
 //! (`compatibility` checks this against `published.txt`).
@@ -20,7 +19,6 @@ mod compatibility;
 pub mod convert;
 mod descriptor;
 pub mod file_batches;
-mod former_names;
 pub mod instance;
 mod limits;
 mod secret;
@@ -92,11 +90,3 @@ pub const TEST_JOB_LABEL: &str = "yard-test";
 pub const CREATES_ACCOUNTS_CAPABILITY: &str = "accounts.create";
 
 pub use descriptor::{PUBLIC_DESCRIPTORS, Rpc, rpcs};
-
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{
-    EVACUATED_LOG_INDEX_FILE as EVACUATED_LOG_INDEX, EVACUATED_LOGS_OUTPUT_NAME as EVACUATED_LOGS,
-    INCARNATION_HEADER as INCARNATION, MEMBERSHIP_INDEX_HEADER as MEMBERS_INDEX,
-    RELAY_TO_HEADER as RELAY_TO,
-};

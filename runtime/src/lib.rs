@@ -23,7 +23,6 @@
 //! | [`mask`] | masking of secret values in logs |
 //! | [`shutdown`] | signal handling and supervised Tokio tasks |
 //! | [`reserved_space`] | disk space set aside, so that small files can be written on a full disk |
-//! | `former_names` | the former names of methods, for code written for earlier releases |
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::unwrap_used))]
 
@@ -35,7 +34,6 @@ pub mod digest;
 pub mod download;
 pub mod fd_limit;
 pub mod files;
-mod former_names;
 pub mod identity;
 mod limits;
 pub mod logging;

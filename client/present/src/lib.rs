@@ -10,13 +10,11 @@
 //! - [`problems`] formats the problems of a job file.
 //! - [`text`] formats amounts, times and enums.
 //! - [`cli_phrases`] has the parts of messages that the portal replaces by its own text.
-//! - `former_names` has the former names of methods, for code written for earlier releases.
 #![forbid(unsafe_code)]
 #![cfg_attr(not(test), deny(clippy::unwrap_used))]
 
 pub mod cli_phrases;
 mod csv;
-mod former_names;
 pub mod json;
 pub mod output;
 pub mod problems;

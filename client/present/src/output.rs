@@ -404,10 +404,6 @@ pub(crate) fn strip_colors(text: &str) -> String {
     stripped
 }
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{render_object as render_one, render_yaml as yaml};
-
 #[cfg(test)]
 mod tests {
     use super::*;

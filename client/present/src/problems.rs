@@ -138,10 +138,6 @@ fn write_line_with_caret(out: &mut String, problem: &Problem, line: &str) {
     }
 }
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::from_coordinator as from_server;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -335,13 +335,6 @@ pub(crate) fn responsible_party_for(reader: Reader, cause: &v1::ExitCause) -> &'
     }
 }
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{
-    describe_responsible_party as whose_fault, enum_value_name as word, precise_duration as span,
-    sanitize as harmless, shell_quote as quoted, timestamp as moment,
-};
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -161,10 +161,6 @@ impl From<ClientError> for Error {
     }
 }
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::format_error_chain as chain;
-
 #[cfg(test)]
 mod tests {
     use super::*;

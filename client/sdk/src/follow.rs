@@ -191,10 +191,3 @@ impl LogFollower {
         }
     }
 }
-
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{
-    SAVING_OUTPUTS_NOTE as SAVING, WAIT_NOTE_DELAY as QUIET, read_task_status as last_run,
-    watch_job as watch,
-};

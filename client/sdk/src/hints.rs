@@ -339,10 +339,6 @@ fn python_program_hint(name: &str) -> Option<Hint> {
     }
 }
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::add_failure_hint as add;
-
 #[cfg(test)]
 mod tests {
     use super::*;

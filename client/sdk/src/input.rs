@@ -33,10 +33,6 @@ pub fn decode_text(bytes: &[u8], name: &str) -> Result<String, Error> {
     decode::to_text(bytes).map(Cow::into_owned).map_err(invalid_text_error)
 }
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::decode_text as text;
-
 #[cfg(test)]
 mod tests {
     use super::*;

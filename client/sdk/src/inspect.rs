@@ -430,14 +430,6 @@ async fn list_outputs(
     Ok(response)
 }
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{
-    job_details as typed_details, job_details_item as details, list_attempts as attempts,
-    list_task_ranges as task_runs, parse_job_state as state, read_comparison_side as side,
-    read_comparison_side as read_diff_side, runs_with_parameters as runs_of,
-};
-
 #[cfg(test)]
 mod tests {
     use super::*;

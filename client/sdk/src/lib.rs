@@ -40,7 +40,6 @@ pub mod error;
 mod feature_level;
 pub mod files;
 pub mod follow;
-mod former_names;
 pub mod hints;
 pub mod input;
 pub mod inspect;

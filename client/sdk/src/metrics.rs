@@ -163,7 +163,3 @@ pub(crate) fn next_page_request(page_info: Option<v1::PageInfo>) -> Option<v1::P
         size: 0,
     })
 }
-
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{latest_values as latest, latest_values_or_warn as latest_or_warn};

@@ -501,10 +501,6 @@ fn parameter_rows(spec: &str) -> Value {
     serde_json::from_str(&rows_json.unwrap_or_default()).unwrap_or_default()
 }
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{RetryOptions as Retry, SubmittedRetry as Retried};
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -299,7 +299,3 @@ pub fn report_warnings(
     }
     Ok(())
 }
-
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::check_python_package_list as check_python;

@@ -132,7 +132,3 @@ fn covering_range(selected_job: &SelectedJob) -> Option<v1::TaskRange> {
     let end = selected_job.tasks.iter().map(|range| range.end()).max()?;
     Some(v1::TaskRange { first, len: end - first })
 }
-
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::selected_tasks as selected;

@@ -92,10 +92,6 @@ fn is_wait_over(
     if return_on_any { job_ids.iter().any(is_finished) } else { job_ids.iter().all(is_finished) }
 }
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::until_finished as until_ended;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -429,13 +429,6 @@ pub fn script_file_command(command_prefix: &[&str]) -> Option<(&'static Interpre
     Some((interpreter, words))
 }
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{
-    InlineCode as Code, find_inline_code as code, normalize_script as plain_text,
-    script_file_command as with_file,
-};
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -84,10 +84,6 @@ pub use problem::{Problem, Problems, Warning};
 pub use reference::reference_page;
 pub use typography::split_shell_words;
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::closest_match as nearest;
-
 use array::Array;
 use each::Each;
 use json::Json;

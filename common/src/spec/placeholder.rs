@@ -165,10 +165,6 @@ fn unknown_placeholder_issue(name: &str) -> Issue {
     issue.with_suggestion(suggestion.map(|name| format!("${{{name}}}")))
 }
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::NON_PLACEHOLDER_VARIABLES as ENVIRONMENT_ONLY;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -537,7 +537,3 @@ record! {
         webhook: Name,
     }
 }
-
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{NotifyEvent as NotifyOn, StopTarget as StopTo};

@@ -222,10 +222,6 @@ pub fn escaped_excerpt(text: &str) -> String {
     excerpt
 }
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::escaped_excerpt as shown;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -155,10 +155,6 @@ pub(super) fn check_input(input: &Input, input_node: &MapView<'_>, walk: &mut Wa
     }
 }
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{split_job_and_path as job_and_path, split_output_and_path as output_and_path};
-
 #[cfg(test)]
 mod tests {
     use crate::spec::JobSpec;

@@ -255,10 +255,6 @@ impl Scalar for Requirement {
     }
 }
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{ExtraOrGroupName as ExtraName, PackageFileFormat as PackageFile};
-
 #[cfg(test)]
 mod tests {
     use crate::spec::JobSpec;

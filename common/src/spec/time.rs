@@ -581,10 +581,6 @@ pub fn format_rfc3339(wall_ms: u64) -> String {
     }
 }
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{days_of_month_containing as month_of_day, rfc3339_to_wall_ms as read_rfc3339};
-
 #[cfg(test)]
 #[path = "time_tests.rs"]
 mod tests;

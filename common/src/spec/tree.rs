@@ -553,10 +553,6 @@ pub(crate) fn duplicate_key_problem(
     issue_to_problem(issue, location, field, second_value.short_description())
 }
 
-// A former name, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::Location as At;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -260,7 +260,3 @@ impl From<&Problems> for ErrorStatus {
         ErrorStatus { problems: Some(problems.into()), ..error }
     }
 }
-
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{ErrorStatus as Refused, VALID_FROM_KEY as VALID_FROM};

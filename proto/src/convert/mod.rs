@@ -20,16 +20,6 @@ pub use id::{
     request_id_to_bytes, token_id_from_bytes, token_id_to_bytes,
 };
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{
-    boot_id_to_bytes as boot_id_bytes, cluster_id_from_bytes as cluster_id,
-    cluster_id_to_bytes as cluster_id_bytes, decode_enum as known, decode_enums as known_all,
-    estimate_wall_ms as wall_ms, request_id_from_bytes as request_id,
-    request_id_to_bytes as request_id_bytes, task_range_from_proto as range,
-    token_id_from_bytes as token_id, token_id_to_bytes as token_id_bytes,
-};
-
 use yard_common::ErrorCode;
 
 /// Why a message cannot be converted.

@@ -38,7 +38,3 @@ pub fn after_number<T: FromStr>(page: Option<&v1::Page>) -> Result<Option<T>, Co
 pub fn after_key(page: Option<&v1::Page>) -> &str {
     page.map_or("", |page| page.after_key.as_str())
 }
-
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::after_key as after_name;

@@ -33,10 +33,6 @@ pub use manifest::{ContentId, Entry, EntryKind, Manifest, ManifestError};
 pub use read::{StreamReader, manifest_byte_range};
 pub use unpack::unpack;
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{ContentId as Content, EntryKind as Kind};
-
 use crate::digest::Hash;
 use std::io;
 use std::path::PathBuf;

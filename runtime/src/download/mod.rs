@@ -24,13 +24,6 @@ pub use locate::{LocatedEntry, locate};
 pub use merge::{download, download_and_list};
 pub use progress::DownloadProgress;
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{
-    DownloadReport as Report, ListingPage as Page, LocatedEntry as Located,
-    RemoteDirectory as Remote, RemoteEntryKind as Kind,
-};
-
 use crate::digest::Hash;
 use bytes::Bytes;
 use futures_util::StreamExt;

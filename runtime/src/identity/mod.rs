@@ -33,13 +33,6 @@ pub use store::{IDENTITY_FILE, Identity, KeyWithCsr, TRUST_FILE};
 pub use token::{Token, TokenError, TokenKind, TokenSecret};
 pub use trust::{Fingerprint, Trust};
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{
-    CREDENTIAL_LIFETIME_RANGE_MS as CREDENTIAL_LIFE_MS, CertificateInfo as Peer,
-    KeyWithCsr as KeyRequest,
-};
-
 use crate::files::FileError;
 
 /// A failed operation on certificates or keys. The variant names are a released API; in them,

@@ -42,10 +42,6 @@ pub use ssh::{SshRoute, SshTunnel};
 pub use stream::{AcceptedConnection, ConnectionInfo};
 pub use tunnel::Tunnel;
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::ExpectedServer as Expect;
-
 use rustls::crypto::CryptoProvider;
 use std::sync::{Arc, OnceLock};
 

@@ -55,10 +55,6 @@ pub use readiness::*;
 pub use volume::*;
 pub use watchdog::*;
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::convert_all as all;
-
 use serde::Serialize;
 use serde_json::Value;
 

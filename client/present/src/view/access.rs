@@ -183,13 +183,6 @@ fn role_name(role: Role) -> String {
     text::role(role.into()).to_lowercase()
 }
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{
-    abbreviated_list as listed, choose_workspace_hint as choose_workspace,
-    cluster_wide_access_note as cluster_wide_note, role_change_warnings as warnings,
-};
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -303,16 +303,6 @@ pub fn expiring_token_item(token: &str, expires_wall_ms: u64) -> Item {
     Item::new("Token", token.into(), value, format!("{token}\n"))
 }
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{
-    capacity_order_line as capacity_line, context_listing as contexts,
-    expiring_token_item as token, expiring_token_item as invitation_token_item,
-    pool_listing as pools, queue_listing as queues, secret_listing as secrets,
-    setting_listing as settings, user_listing as users, volume_listing as volumes,
-    workspace_listing as workspaces,
-};
-
 #[cfg(test)]
 mod tests {
     use super::*;

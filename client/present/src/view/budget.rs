@@ -201,11 +201,3 @@ fn limit_micros(budget: &v1::Budget) -> u64 {
 fn spent_percent(spent_micros: u64, limit_micros: u64) -> u128 {
     (u128::from(spent_micros) * 100).checked_div(limit_micros.into()).unwrap_or(100)
 }
-
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{
-    describe_budget as name, describe_change as change, describe_scope as scope,
-    exhausted_message as exhausted, json_value as value, level_change_json as change_value,
-    raise_limit_hint as raise_hint,
-};

@@ -191,10 +191,6 @@ fn draw_curve(cells: &mut [Vec<Cell>], dots: impl Iterator<Item = Option<[f64; 2
     }
 }
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{CURVE_COLORS as COLORS, ChartSize as Size};
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -231,13 +231,6 @@ pub(crate) fn cluster_id_hex(status: &v1::StatusResponse) -> String {
     status.cluster_id.iter().map(|byte| format!("{byte:02x}")).collect()
 }
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{
-    coordinator_listing as members, highest_common_level as highest_level, status_item as cluster,
-    status_item_with_replication as cluster_with_data,
-};
-
 #[cfg(test)]
 mod tests {
     use super::*;

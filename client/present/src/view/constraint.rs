@@ -502,14 +502,5 @@ fn unfit_reason(unfit_count: &v1::UnfitCount) -> &'static str {
     }
 }
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{
-    describe_avoided_nodes as avoided, describe_change as change,
-    describe_missing_capability as missing_capability, describe_missing_paths as missing,
-    describe_repair as repair, display_text as text,
-    request_exceeds_quota_warning as exceeds_whole_quota,
-};
-
 #[cfg(test)]
 mod tests;

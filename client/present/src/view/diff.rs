@@ -261,7 +261,3 @@ pub fn render_patches(differences: &[Difference]) -> String {
         .filter_map(|difference| Some(format!("\n{}", sanitize(difference.patch.as_ref()?))))
         .collect()
 }
-
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{ComparisonSide as Side, render_patches as patches};

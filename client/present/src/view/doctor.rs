@@ -150,13 +150,6 @@ pub fn short_lease_notes(pools: &[v1::Pool], feature_level: u32) -> Vec<String> 
     pools.iter().filter_map(note_for).take(FINDINGS_PER_KIND_MAX).collect()
 }
 
-/// Kept for code written for earlier releases of the Rust SDK, which passes no feature level. It
-/// assumes a level at which the default lease does not yet grow with the cluster.
-#[doc(hidden)]
-pub fn lease_notes(pools: &[v1::Pool]) -> Vec<String> {
-    short_lease_notes(pools, FLEET_LEASES_FEATURE_LEVEL - 1)
-}
-
 /// Findings for reservations that have fewer nodes than requested.
 pub fn reservation_findings(reservations: &[v1::Reservation]) -> Vec<Finding> {
     let finding_for = |reservation: &v1::Reservation| {
@@ -368,16 +361,6 @@ pub fn health_findings(nodes: &[v1::Node]) -> Vec<Finding> {
     };
     names_by_condition.into_iter().take(FINDINGS_PER_KIND_MAX).map(to_finding).collect()
 }
-
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{
-    EXPIRY_WARNING_MS as EXPIRY_MS, certificate_expiry_finding as expiry,
-    cluster_findings as of_cluster, coordinator_findings as of_members,
-    cordon_findings as of_cordons, finding_from_alarm as of_alarm, health_findings as of_health,
-    relayed_node_findings as of_detours, shortage_findings as of_shortages,
-    version_mismatch_finding as of_versions,
-};
 
 #[cfg(test)]
 mod tests {

@@ -129,10 +129,6 @@ fn parse_text_byte(byte: u8, output: &mut Vec<u8>) -> ParserState {
     }
 }
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::EscapeFilter as Escapes;
-
 #[cfg(test)]
 mod tests {
     use super::*;

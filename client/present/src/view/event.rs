@@ -141,10 +141,6 @@ pub fn to_item(event: &Event) -> Item {
     Item::new("Event", event_id, value, line)
 }
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::to_item as item;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -355,12 +355,6 @@ pub fn json_value(response: &v1::ExplainResponse) -> Value {
     to_value(json::Explanation::from(response))
 }
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{
-    describe_slow_step as step, json_value as value, render_without_headline as details,
-};
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -368,10 +368,6 @@ fn crash_description(signal: i32) -> Option<&'static str> {
     }
 }
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::NextAction as Next;
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -53,7 +53,3 @@ pub(crate) fn kind_name(entry: &v1::FileEntry) -> &'static str {
         v1::FileKind::Other | v1::FileKind::Unspecified => "other",
     }
 }
-
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::root_listing as roots;

@@ -206,10 +206,3 @@ pub fn run_listing(runs: &[Run<'_>]) -> Listing {
     columns.extend(parameter_names.iter().map(|name| crate::output::user_column(*name)));
     Listing { kind: "Run", columns, rows: runs.iter().map(to_row).collect() }
 }
-
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{
-    audit_listing as audit, experiment_listing as experiments, run_listing as runs,
-    sort_largest_first as largest_first, usage_listing as usage,
-};

@@ -86,7 +86,3 @@ pub fn progress_bar(done_bytes: u64, total_bytes: u64) -> String {
     let unit = total_size.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.');
     format!("[{bar}] {} of {total_size}", done_size.strip_suffix(unit).unwrap_or(&done_size))
 }
-
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{listing as list, progress_bar as progress};

@@ -114,13 +114,6 @@ pub fn unreachable_nodes_value(unreachable_nodes: &v1::UnheardNodes) -> Value {
     to_value(json::UnreachableNodes::from(unreachable_nodes))
 }
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{
-    describe_class as bound, pool_lines as of_pool, unreachable_node_lines as unheard,
-    unreachable_nodes_value as unheard_value,
-};
-
 #[cfg(test)]
 mod tests {
     use super::*;

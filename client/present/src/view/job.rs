@@ -466,14 +466,6 @@ pub fn attempt_value(attempt: &v1::Attempt) -> Value {
     to_value(json::Attempt::from(attempt))
 }
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{
-    attempt_listing as attempts, attempt_value as attempt, describe_code as code,
-    describe_task_counts as counts, json_value as value, nodes_cell as on, reason_cell as why,
-    state_with_reason as explained, task_listing as tasks, time_left as left,
-};
-
 #[cfg(test)]
 pub(crate) mod tests {
     use super::*;

@@ -50,7 +50,3 @@ pub fn adjusted_job_item(job_id: u64, old_job: &v1::Job, new_job: &v1::Job, text
     let value = to_value(json::AdjustedJob { before: old_job.into(), after: new_job.into() });
     Item::new("Adjusted", job_id.to_string(), value, text)
 }
-
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{adjusted_job_item as adjusted, details_item as item};

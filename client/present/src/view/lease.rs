@@ -60,10 +60,6 @@ fn lease_limits(coordinators: &[v1::Member]) -> impl Iterator<Item = (u64, u64)>
         .filter_map(|coordinator| Some((coordinator.id, coordinator.longest_lease_ms?)))
 }
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::excessive_lease_finding as refused;
-
 #[cfg(test)]
 mod tests {
     use super::*;

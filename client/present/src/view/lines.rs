@@ -189,10 +189,6 @@ fn drop_overwritten_text(line: &mut Vec<u8>) {
     }
 }
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{LineMerger as Lines, LineStyle as Style};
-
 #[cfg(test)]
 mod tests {
     use super::*;

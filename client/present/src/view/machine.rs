@@ -194,13 +194,6 @@ fn gpu_line(gpu: &v1::GpuFacts) -> String {
     format!("{}  {}", parts.join(", "), gpu.uuid)
 }
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{
-    delayed_export_value as late_value, json_value as value,
-    preparing_step_value as preparing_value, stuck_processes_value as stuck_value,
-};
-
 #[cfg(test)]
 mod tests {
     use super::*;

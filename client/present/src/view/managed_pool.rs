@@ -329,14 +329,6 @@ fn recent_error_lines(errors: &[v1::MachineError]) -> String {
     std::iter::once(title.to_string()).chain(lines).collect()
 }
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{
-    count_machines as count, describe_error as error, describe_machines as machines,
-    describe_size as size, no_provider_problem as no_provider, pause_problem as pause,
-    problems_with_fixes as obstacles, shape_lines as shapes,
-};
-
 // Unlike `pause_problem`, this reports only a circuit breaker that is open for a limited time.
 #[doc(hidden)]
 pub fn circuit_breaker(pool_name: &str, pool: &v1::ManagedPool) -> Option<(String, String)> {

@@ -228,15 +228,6 @@ fn parse_warning_of_older_coordinator(text: &str) -> MetricsWarning {
     MetricsWarning { text: text.into(), is_about_batch: text.starts_with(BATCH_WARNING_PREFIX) }
 }
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{
-    COLUMNS_DEFAULT as COLUMNS_SHOWN, add_json_keys as add_json,
-    add_summary_columns as add_brief_columns, describe_step_progress as progress,
-    format_number as number, metric_names as names, point_listing as points,
-    sort_by_metric as sort, summarize_values as brief,
-};
-
 #[cfg(test)]
 mod tests {
     use super::*;

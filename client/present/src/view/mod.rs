@@ -131,10 +131,3 @@ pub fn format_fields(fields: &[(&str, String)]) -> String {
 pub fn sanitized_lines(lines: &[String]) -> String {
     lines.iter().map(|line| single_line(line) + "\n").collect()
 }
-
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{
-    amounts_json as amounts, exit_cause_json as cause, format_fields as facts,
-    sanitized_lines as lines_of, timestamp_json as stamp,
-};

@@ -362,10 +362,6 @@ pub fn details(response: v1::GetNodeResponse) -> Item {
     Item::new("Node", node.name, value, text)
 }
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{describe_shortage as shortage, json_value as value};
-
 #[cfg(test)]
 mod tests {
     use super::*;

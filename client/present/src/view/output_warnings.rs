@@ -302,10 +302,6 @@ pub fn undeclared_files_json(response: &v1::ListOutputsResponse) -> Value {
     to_value(json::convert_all::<_, json::UndeclaredFiles>(&response.undeclared))
 }
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::undeclared_files_json as value;
-
 #[cfg(test)]
 mod tests {
     use super::*;

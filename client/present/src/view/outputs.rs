@@ -215,10 +215,6 @@ pub fn json_value(job: &v1::Job, spec_json: &str, response: &v1::ListOutputsResp
     to_value(json::JobOutput::from_job(job, spec_json, response))
 }
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::json_value as value;
-
 #[cfg(test)]
 mod tests {
     use super::*;

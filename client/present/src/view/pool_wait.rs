@@ -251,10 +251,6 @@ fn compare_request_with_shape(misfit: &v1::ShapeMisfit) -> String {
     }
 }
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{describe_cause as cause, short_cause as brief, submission_warning as warning};
-
 #[cfg(test)]
 mod tests {
     use super::*;

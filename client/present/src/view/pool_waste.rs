@@ -180,7 +180,3 @@ fn cost_suffix(cost_micros: u64) -> String {
 fn format_vm_count(count: u32) -> String {
     text::count(count.into(), "VM")
 }
-
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{circuit_breaker_finding as circuit_breaker, faulty_image_findings as image_faults};

@@ -141,7 +141,3 @@ pub fn remaining_ms(response: &GetJobResponse) -> Option<u64> {
     let is_running = response.job.as_ref()?.allocations > 0;
     is_running.then_some((seconds * 1_000.0) as u64)
 }
-
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::result_line as result;

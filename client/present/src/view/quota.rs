@@ -137,10 +137,6 @@ pub fn cell(limit: Option<&HolderLimit>, usage: Option<&Holding>) -> String {
     Quotas { limit, usage, model_limits: &[] }.cell()
 }
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{quota_and_usage_lines as details, quota_line as line};
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -209,13 +209,6 @@ pub(crate) fn data_blocking_vote<'a>(
     storage.lacks_required.as_ref().filter(|missing_data| is_future_voter && missing_data.items > 0)
 }
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{
-    describe_affected_secrets_and_jobs as affected_text, removal_progress as progress,
-    sole_copy_warning as only_on_node,
-};
-
 #[cfg(test)]
 mod tests {
     use super::*;

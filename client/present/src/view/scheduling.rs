@@ -224,9 +224,3 @@ pub fn reservation_warnings(reservation: &v1::Reservation) -> impl Iterator<Item
     });
     shortage.into_iter().chain(preemption).chain(late_start)
 }
-
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{
-    fair_share_listing as shares, reservation_listing as reservations, settings_item as settings,
-};

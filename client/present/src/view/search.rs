@@ -228,10 +228,3 @@ pub(super) fn warnings(job: &v1::Job, search: &SearchStatus) -> Vec<String> {
     }
     warnings
 }
-
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{
-    best_trial as best, explain_decision as decision, state_name as state,
-    update_running_trials as update,
-};

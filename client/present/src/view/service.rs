@@ -83,13 +83,6 @@ pub(crate) fn state_and_tone(service: &v1::Service) -> (&'static str, Tone) {
     if service.active.is_some() { ("Active", Tone::Good) } else { ("Down", Tone::Bad) }
 }
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{
-    token_item as token, unknown_vms_warning as unknown_machines,
-    unknown_vms_warning as unknown_machines_warning,
-};
-
 #[cfg(test)]
 mod tests {
     use super::*;

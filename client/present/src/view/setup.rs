@@ -70,10 +70,6 @@ pub fn node_line(node: &v1::Node) -> String {
     format!("revision {} {stage}, since {since}", setup.revision)
 }
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{json_value as value, node_json_value as node_value};
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -93,7 +93,3 @@ fn relink_command(user_name: &str, role_source: Sso) -> String {
         if role_source == Sso::Groups { " --groups" } else { "" }
     )
 }
-
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{describe_account as account, link_item as link, user_lines as details};

@@ -117,13 +117,6 @@ pub fn plan_command_item(job_name: &str, explanation: v1::Explanation) -> Item {
     )
 }
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{
-    plan_command_item as plan, shorter_time_limit_advice as shorter_limit,
-    shorter_time_limit_advice as shorter_limit_advice,
-};
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -40,10 +40,3 @@ pub fn format_warning(warning: &v1::Warning) -> String {
     let fix = if fix.is_empty() { String::new() } else { format!("{FIX_SEPARATOR}{fix}") };
     format!("{field}{message}{fix}")
 }
-
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{
-    dry_run_item as dry_run, format_warning as warning, resubmitted_item as retried,
-    submitted_item as submitted,
-};

@@ -279,9 +279,5 @@ fn pending_deletion_finding(name: &str, error: &str) -> Finding {
     finding(format!("cannot delete VM {name}: {error}"), fix)
 }
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::TeardownObstacles as Survey;
-
 #[cfg(test)]
 mod tests;

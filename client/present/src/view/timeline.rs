@@ -165,10 +165,6 @@ pub(crate) fn json_entries(job: &v1::Job, attempts: &[v1::Attempt]) -> Vec<json:
     timeline_events(job, attempts).into_iter().map(to_entry).collect()
 }
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{json_value as value, shown_attempts_json as attempts};
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -114,12 +114,6 @@ fn shortage_message(
     )
 }
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{
-    too_few_nodes_warning as too_few_nodes, warning_from_explanation as from_explanation,
-};
-
 #[cfg(test)]
 mod tests {
     use super::*;

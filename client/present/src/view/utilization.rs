@@ -70,7 +70,3 @@ pub fn compare_with_request(
         memory_bytes: peak_memory_bytes,
     })
 }
-
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{add_to_job_details as add, compare_with_request as measure};

@@ -321,15 +321,6 @@ pub(crate) fn total_idle_ms(time: &v1::MachineTime) -> u64 {
     time.total_ms.saturating_sub(time.busy_ms).saturating_sub(time.boot_ms)
 }
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{
-    describe_jobs as jobs, describe_provider_error as provider_error, describe_reason as reason,
-    describe_unsaved_data as unsaved, is_being_removed as is_leaving,
-    is_kept_for_unsaved_data as is_kept, json_value as value, unsaved_data_problem as kept,
-    unsaved_data_problem as kept_machine_problem,
-};
-
 #[cfg(test)]
 mod tests {
     use super::*;

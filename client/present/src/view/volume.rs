@@ -167,10 +167,6 @@ fn describe_abilities(abilities: &Abilities) -> String {
     )
 }
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{mounting_jobs_and_pools as users, secret_rotation_notes as rotation_notes};
-
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -298,7 +298,3 @@ fn notify_and_summarize(cluster: &Cluster, target: &Path, mut report: DownloadRe
     cluster.emit_notice(Notice::DirectoryDownloaded { path: target.into(), report });
     summary
 }
-
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::get_outputs as outputs;

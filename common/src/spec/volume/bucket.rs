@@ -55,13 +55,6 @@ pub fn parse_part_size_mib(text: &str) -> Option<u64> {
     Some(bytes / MIB).filter(|mib| bytes % MIB == 0 && (5..=5 * 1_024).contains(mib))
 }
 
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::{
-    CACHE_TIME_OPTION as CACHE_TIME, CLIENT_OPTION as CLIENT, PART_SIZE_OPTION as PART_SIZE,
-    parse_cache_time_s as cache_time_s, parse_part_size_mib as part_size_mib,
-};
-
 #[cfg(test)]
 mod tests {
     use super::*;

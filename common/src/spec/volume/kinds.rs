@@ -222,7 +222,3 @@ static TMPFS: KindRules = KindRules {
     secret_requirement: SecretRequirement::Forbidden,
     abilities: Some(Abilities { locks: false, seen_after_s: None, ..SHARED_FILE_SYSTEM_ABILITIES }),
 };
-
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::KindRules as Rules;

@@ -302,7 +302,3 @@ impl VolumeKind {
         format.check(name, value)
     }
 }
-
-// Former names, kept so that code written for earlier releases of the Rust SDK still compiles.
-#[doc(hidden)]
-pub use self::PROGRAM_OPTION as PROGRAM;
