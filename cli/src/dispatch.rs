@@ -51,9 +51,7 @@ pub(crate) async fn run(
             print_to_stdout(&format!("{schema:#}\n")).map(|()| 0)
         }
         Command::Schema { json_schema: false } => {
-            let commented_job_file =
-                yard_common::spec::schema(&yard_coordinator::supported_features());
-            print_to_stdout(&commented_job_file).map(|()| 0)
+            print_to_stdout(&yard_common::spec::schema()).map(|()| 0)
         }
         _ => {
             let check_registry_login = yard_agent_images::check_credentials;

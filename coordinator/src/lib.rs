@@ -122,7 +122,6 @@ pub use restore::{
 pub use sealing_keys::{KEYS_DIR_LAYOUT, key_file_path, write_key};
 pub use service::{
     EXIT_BAD_DATA_DIR, EXIT_FATAL, EXIT_VERSION_TOO_OLD, Handle, Options, ServeError, Service,
-    supported_features,
 };
 pub use version::{BuildInfo, CommandCodec, Commands};
 pub use volumes::InlineMountRule;

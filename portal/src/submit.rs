@@ -14,7 +14,7 @@ use yard_client::DetailedError;
 use yard_common::ErrorCode;
 use yard_common::spec::confidential::HIDDEN;
 use yard_common::spec::run::InheritEnv;
-use yard_common::spec::{Draft, Features, JobSpec};
+use yard_common::spec::{Draft, JobSpec};
 use yard_present::view;
 use yard_proto::v1;
 
@@ -91,7 +91,7 @@ pub(crate) async fn submit(user: &AuthenticatedUser, submission: Submission) -> 
 /// Checks a job file without the cluster. Only a clone may have `code`.
 pub(crate) fn validate(text: &str, is_clone: bool) -> Result<JobSpec> {
     let draft = Draft::read(text.as_bytes(), None);
-    let spec = draft.validate(&Features::all()).map_err(|problems| WebError::from(&problems))?;
+    let spec = draft.validate().map_err(|problems| WebError::from(&problems))?;
     let mut problems = Vec::new();
     if let Some(directory) = spec.code.as_ref().filter(|_| !is_clone) {
         problems.push(upload_problem(directory.as_str()));

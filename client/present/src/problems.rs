@@ -141,14 +141,14 @@ fn write_line_with_caret(out: &mut String, problem: &Problem, line: &str) {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use yard_common::spec::{Draft, Features};
+    use yard_common::spec::Draft;
 
     #[test]
     fn every_problem_has_line_caret_and_fix() {
         let source = "name: a\nndoes: 4\nresources:\n  memory: 64\ncommand: x\n";
         let mut draft = Draft::read(source.as_bytes(), Some("job.yaml"));
         draft.set("priority", "urgent", "--priority");
-        let problems = draft.validate(&Features::all()).unwrap_err();
+        let problems = draft.validate().unwrap_err();
         let text = render(&from_parser(&problems), Some("job.yaml"), Some(source));
         assert!(text.contains("job.yaml:2:1  ndoes"), "{text}");
         assert!(text.contains("  2 | ndoes: 4\n    | ^\n"), "{text}");

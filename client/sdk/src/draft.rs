@@ -2,8 +2,7 @@
 //!
 //! The client validates the job before it sends anything, so that all problems of a job file are
 //! reported together, with their source lines. It then sends the canonical form of the spec.
-//! Reading and checking are separate steps, because an invalid job is checked a second time against
-//! the features that the cluster supports.
+//! Reading and checking are separate steps, because dependencies are resolved between them.
 //!
 //! A value's *origin* is where messages say that it came from, such as a flag. A *parameter file*
 //! has one *row* of parameters for each task of an array.
@@ -24,7 +23,7 @@ use yard_common::spec::gang::Nodes;
 use yard_common::spec::run::InheritEnv;
 use yard_common::spec::time::{Direction, NotBefore, Time, format_rfc3339};
 use yard_common::spec::tree::{Location, Origin};
-use yard_common::spec::{Draft, Feature, Features, JobSpec, Problems, Warning};
+use yard_common::spec::{Draft, JobSpec, Problems, Warning};
 use yard_present::problems;
 use yard_proto::v1;
 
@@ -147,7 +146,7 @@ impl PreparedJob {
         // The user's default workspace follows from their access roles.
         let origin = "your role";
         job.draft.set_text("workspace", workspace, origin);
-        job.check(&Features::all())
+        job.check()
     }
 }
 
@@ -463,21 +462,18 @@ impl UncheckedJob {
         }
     }
 
-    /// Validates the job for a cluster that supports `features`, and prepares it for sending.
+    /// Validates the job, and prepares it for sending.
     ///
     /// # Errors
     /// If the job is invalid; the error lists every problem.
-    pub fn check(&self, features: &Features) -> Result<PreparedJob, Error> {
-        // Always allow `inherit_env`, even if the cluster lacks that feature: inherited variables
-        // are sent as ordinary `env` entries.
-        let features = &features.with(Feature::InheritEnv);
+    pub fn check(&self) -> Result<PreparedJob, Error> {
         let mut draft = self.draft.clone();
-        let mut spec = match self.validate_draft(&draft, features) {
+        let mut spec = match self.validate_draft(&draft) {
             // As with `sbatch`, a script runs on the first node and starts the rest of its gang
             // itself. A single-node job needs no launcher for that.
             Ok(spec) if self.is_script && spec.nodes != Nodes::ONE && !draft.has("launch") => {
                 draft.set("launch", "custom", "script");
-                self.validate_draft(&draft, features)?
+                self.validate_draft(&draft)?
             }
             result => result?,
         };
@@ -490,7 +486,7 @@ impl UncheckedJob {
                 &words.iter().map(String::as_str).collect::<Vec<_>>(),
                 "script",
             );
-            spec = self.validate_draft(&draft, features)?;
+            spec = self.validate_draft(&draft)?;
         }
         let extra_variables =
             |has_image| self.extra_variables(&spec, code_root.as_deref(), &inherited, has_image);
@@ -512,7 +508,7 @@ impl UncheckedJob {
             if has_inherit_env {
                 draft.set_words("inherit_env", &[], SUBMIT_CONTEXT_ORIGIN);
             }
-            spec = self.validate_draft(&draft, features)?;
+            spec = self.validate_draft(&draft)?;
         }
         let command_warnings = advice::command_warnings(&spec, self.is_script)?;
         self.check_indices_have_rows(&spec)?;
@@ -521,7 +517,7 @@ impl UncheckedJob {
             .map_err(|problems| self.invalid_job_error(&problems))?;
         let original_command = self.swap_in_keepalive_command(&mut draft, &spec)?;
         if !original_command.is_empty() {
-            spec = self.validate_draft(&draft, features)?;
+            spec = self.validate_draft(&draft)?;
         }
         let warnings = draft_warnings.iter().map(format_warning);
         Ok(PreparedJob {
@@ -556,8 +552,8 @@ impl UncheckedJob {
         notes.iter().chain(&self.extra_files.note)
     }
 
-    fn validate_draft(&self, draft: &Draft, features: &Features) -> Result<JobSpec, Error> {
-        draft.validate(features).map_err(|problems| self.invalid_job_error(&problems))
+    fn validate_draft(&self, draft: &Draft) -> Result<JobSpec, Error> {
+        draft.validate().map_err(|problems| self.invalid_job_error(&problems))
     }
 
     fn invalid_job_error(&self, problems: &Problems) -> Error {

@@ -11,23 +11,17 @@ use std::ffi::OsStr;
 use std::os::unix::ffi::OsStrExt;
 use std::path::{Component, Path, PathBuf};
 use std::sync::Arc;
-use std::time::Duration;
 use yard_client::new_request_id;
 use yard_common::spec::storage::Output;
-use yard_common::spec::{Feature, Features, JobSpec, closest_match};
+use yard_common::spec::{JobSpec, closest_match};
 use yard_present::view;
 use yard_proto::convert::request_id_to_bytes;
 use yard_proto::v1;
 use yard_runtime::archive::{Entry, EntryKind};
 
-/// For an invalid job, how long to wait for the cluster's list of supported features. After that,
-/// the job's problems are reported without checking for unsupported features.
-const FEATURES_TIMEOUT: Duration = Duration::from_secs(1);
-
 /// Resolves a job's dependencies (the jobs that it waits for) to job ids, and validates the job.
 ///
-/// `connect` is called only if a dependency is not an id, or if the job is invalid. The error for
-/// an invalid job also lists the features that the job needs and the cluster lacks.
+/// `connect` is called only if a dependency is not an id.
 ///
 /// # Errors
 /// If a dependency is not found, or the job is invalid.
@@ -50,19 +44,10 @@ where
     if !selectors.is_empty() {
         resolve_dependencies(&connect().await?, selectors).await?;
     }
-    let error = match job.check(&Features::all()) {
-        Ok(mut prepared) => {
-            let PreparedJob { spec, code, generated, warnings, .. } = &mut prepared;
-            warnings.extend(crate::batch_manifest::check(spec, code.as_deref(), generated)?);
-            return Ok(prepared);
-        }
-        Err(error) => error,
-    };
-    let fetch_cluster_features = async { fetch_features(&connect().await.ok()?).await };
-    match tokio::time::timeout(FEATURES_TIMEOUT, fetch_cluster_features).await {
-        Ok(Some(features)) => job.check(&features),
-        Ok(None) | Err(_) => Err(error),
-    }
+    let mut prepared = job.check()?;
+    let PreparedJob { spec, code, generated, warnings, .. } = &mut prepared;
+    warnings.extend(crate::batch_manifest::check(spec, code.as_deref(), generated)?);
+    Ok(prepared)
 }
 
 /// Replaces each selector by the id of its job.
@@ -76,15 +61,6 @@ async fn resolve_dependencies(cluster: &Cluster, selectors: Vec<&mut String>) ->
         *selector = selected_job.job.to_string();
     }
     Ok(())
-}
-
-/// Fetches the job features that the cluster supports. Returns `None` if the call fails, or the
-/// cluster reports none.
-async fn fetch_features(cluster: &Cluster) -> Option<Features> {
-    let names = cluster.client.status(v1::StatusRequest { brief: true }).await.ok()?.features;
-    // Ignore unknown features, since no job that this client accepts can need them.
-    let known_features = names.iter().filter_map(|name| Feature::find(name));
-    (!names.is_empty()).then(|| known_features.fold(Features::NONE, Features::with))
 }
 
 /// Uploads the code of a job and submits it. Each warning is reported as a [`Notice`]; with
@@ -208,14 +184,6 @@ pub async fn send_request(
             });
             return Ok(response);
         }
-    }
-    // The coordinator's line numbers refer to the canonical spec, which is the JSON that was sent.
-    // Check the job locally with the cluster's features, to report the same problems with the lines
-    // of the user's file.
-    if error.kind == ErrorKind::Invalid
-        && let Some(features) = fetch_features(cluster).await
-    {
-        prepared.unchecked.check(&features)?;
     }
     Err(error)
 }

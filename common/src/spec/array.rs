@@ -152,7 +152,7 @@ record! {
     }
 }
 
-fn check_array(array: &Array, map: &MapView<'_>, walk: &mut Walk<'_>) {
+fn check_array(array: &Array, map: &MapView<'_>, walk: &mut Walk) {
     if array.indices.is_none() && array.each.is_none() && !map.has("indices") && !map.has("each") {
         let fix = "add indices: 0-199, or each: params.jsonl";
         let issue = Issue::new(ErrorCode::FieldMissing, "the array has no tasks", fix);
@@ -178,7 +178,7 @@ impl Array {
 }
 
 impl SpecValue for Array {
-    fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Array> {
+    fn read(node: &Node, walk: &mut Walk) -> Option<Array> {
         let text = match &node.value {
             Value::Map(_) => return Array::read_record(node, walk),
             Value::List(_) => node.comma_separated_items().unwrap_or_default().into(),
@@ -259,7 +259,7 @@ pub(super) fn parse_range_like_text(text: &str) -> Option<(&str, &str)> {
 
 impl ParamValues {
     /// Reads a single value. A text that could also mean several values is rejected with a fix.
-    fn read_single(node: &Node, text: &str, walk: &mut Walk<'_>) -> Option<ParamValues> {
+    fn read_single(node: &Node, text: &str, walk: &mut Walk) -> Option<ParamValues> {
         let range_fix =
             parse_range_like_text(text).map(|(first, last)| format!("write {first}..{last}"));
         // Python's `range(10)` excludes its upper bound.
@@ -299,7 +299,7 @@ impl ParamValues {
     }
 
     /// Reads a range such as `0..9`, or a single value.
-    fn read_scalar(node: &Node, walk: &mut Walk<'_>) -> Option<ParamValues> {
+    fn read_scalar(node: &Node, walk: &mut Walk) -> Option<ParamValues> {
         let text = walk.read_text(node, "a list, or a range such as 0..9", ReadMode::Structured)?;
         let Some((first, last)) = text.split_once("..").filter(|(_, last)| !last.starts_with('.'))
         else {
@@ -331,7 +331,7 @@ struct ParamValuesWithTypes {
 impl ParamValuesWithTypes {
     /// Reads the forms that a sweep shares with the parameters of a search: a list, a range with a
     /// step, or a mapping such as `{values: [a, b]}`.
-    fn read_with_search_syntax(node: &Node, walk: &mut Walk<'_>) -> Option<ParamValuesWithTypes> {
+    fn read_with_search_syntax(node: &Node, walk: &mut Walk) -> Option<ParamValuesWithTypes> {
         let domain = read_domain(node, walk)?;
         let values = match domain.distribution {
             Distribution::Choice(texts) => ParamValues::List(texts),
@@ -350,7 +350,7 @@ impl ParamValuesWithTypes {
 }
 
 impl SpecValue for ParamValuesWithTypes {
-    fn read(node: &Node, walk: &mut Walk<'_>) -> Option<ParamValuesWithTypes> {
+    fn read(node: &Node, walk: &mut Walk) -> Option<ParamValuesWithTypes> {
         let has_step =
             |text: &str| text.contains("..") && !text.contains("...") && text.contains(" by ");
         let mut sweep_values = match &node.value {
@@ -439,7 +439,7 @@ impl Sweep {
 }
 
 impl SpecValue for Sweep {
-    fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Sweep> {
+    fn read(node: &Node, walk: &mut Walk) -> Option<Sweep> {
         let (params, typed_values): (Vec<_>, Vec<_>) =
             read_params::<ParamValuesWithTypes>(node, walk)?
                 .into_iter()

@@ -136,6 +136,6 @@ pub(super) fn items_variable_issue(job: &JobFields) -> Option<Issue> {
     (!is_set).then(|| Issue::new(ErrorCode::BadPlaceholder, message, fix))
 }
 
-fn check_batch(batch: &Batch, map: &MapView<'_>, walk: &mut Walk<'_>) {
+fn check_batch(batch: &Batch, map: &MapView<'_>, walk: &mut Walk) {
     check_not_zero("timeout", Some(batch.timeout), map, walk);
 }

@@ -25,7 +25,7 @@ macro_rules! record {
     ($(#[$doc:meta])* pub struct $name:ident short $short:literal $($rest:tt)*) => {
         record! { @items $(#[$doc])* pub struct $name $($rest)* }
         impl SpecValue for $name {
-            fn read(node: &Node, walk: &mut Walk<'_>) -> Option<$name> {
+            fn read(node: &Node, walk: &mut Walk) -> Option<$name> {
                 match &node.value {
                     Value::Scalar(..) if !node.is_null() => {
                         $name::read_record(&expand_short_form(node, $short), walk)
@@ -60,7 +60,7 @@ macro_rules! record {
     ($(#[$doc:meta])* pub struct $name:ident reads $short:literal $($rest:tt)*) => {
         record! { @items $(#[$doc])* pub struct $name $($rest)* }
         impl SpecValue for $name {
-            fn read(node: &Node, walk: &mut Walk<'_>) -> Option<$name> {
+            fn read(node: &Node, walk: &mut Walk) -> Option<$name> {
                 match &node.value {
                     Value::Scalar(..) if !node.is_null() => {
                         $name::read_record(&expand_short_form(node, $short), walk)
@@ -104,7 +104,7 @@ macro_rules! record {
         }
 
         impl $name {
-            pub(crate) fn read_record(node: &Node, walk: &mut Walk<'_>) -> Option<$name> {
+            pub(crate) fn read_record(node: &Node, walk: &mut Walk) -> Option<$name> {
                 let mut map = walk.read_mapping(node)?;
                 $(
                     let $field: Option<$type> =
@@ -161,7 +161,7 @@ macro_rules! record {
     ($(#[$doc:meta])* pub struct $name:ident $($rest:tt)*) => {
         record! { @items $(#[$doc])* pub struct $name $($rest)* }
         impl SpecValue for $name {
-            fn read(node: &Node, walk: &mut Walk<'_>) -> Option<$name> {
+            fn read(node: &Node, walk: &mut Walk) -> Option<$name> {
                 $name::read_record(node, walk)
             }
 

@@ -17,7 +17,7 @@ use super::tree::{
     Key, Location, Node, Origin, Style, Value, decode_text, issue_to_problem, parse_yaml,
 };
 use super::walk::{JsonDetail, SpecValue, Walk, expand_short_form};
-use super::{Features, JobSpec, lints, print, syntax};
+use super::{JobSpec, lints, print, syntax};
 use crate::ErrorCode;
 use crate::limits::{JOB_FILE_DEPTH_MAX, SPEC_BYTES_MAX};
 
@@ -203,8 +203,7 @@ impl Draft {
         read_script: &dyn Fn(&str) -> Option<String>,
         refuses: bool,
     ) -> Result<Vec<Warning>, Problems> {
-        let features = Features::all();
-        let mut walk = Walk::new(&features, Problems::default());
+        let mut walk = Walk::new(Problems::default());
         (walk.is_stored_job, walk.is_canonical) = (self.is_stored, self.is_canonical);
         let Some(job) = JobFields::read_record(&self.root, &mut walk) else {
             return Err(walk.problems);
@@ -454,8 +453,8 @@ impl Draft {
     ///
     /// # Errors
     /// All problems of the draft, in line order.
-    pub fn validate(&self, features: &Features) -> Result<JobSpec, Problems> {
-        let mut walk = Walk::new(features, self.problems.clone());
+    pub fn validate(&self) -> Result<JobSpec, Problems> {
+        let mut walk = Walk::new(self.problems.clone());
         walk.is_stored_job = self.is_stored;
         walk.is_canonical = self.is_canonical;
         let fields =

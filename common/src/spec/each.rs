@@ -41,7 +41,7 @@ struct Cell {
 }
 
 impl SpecValue for Cell {
-    fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Cell> {
+    fn read(node: &Node, walk: &mut Walk) -> Option<Cell> {
         let Some(typed_node) = node.get(TYPED_KEY) else {
             return Some(Cell { text: Text::read(node, walk)?, typed_value: None });
         };
@@ -85,10 +85,7 @@ impl UserKey for ParamName {
 }
 
 /// Reads a mapping from parameter names to their values.
-pub(super) fn read_params<V: SpecValue>(
-    node: &Node,
-    walk: &mut Walk<'_>,
-) -> Option<Vec<(Ident, V)>> {
+pub(super) fn read_params<V: SpecValue>(node: &Node, walk: &mut Walk) -> Option<Vec<(Ident, V)>> {
     let params = read_user_entries::<ParamName, V>(node, walk)?;
     Some(params.into_iter().map(|(ParamName(name), value)| (name, value)).collect())
 }
@@ -180,7 +177,7 @@ impl Row {
 impl SpecValue for Row {
     const LIST_MAX: usize = ARRAY_EACH_ROWS_MAX;
 
-    fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Row> {
+    fn read(node: &Node, walk: &mut Walk) -> Option<Row> {
         // All rows must have the same parameters, so null cannot be used to omit one.
         let entries = walk.read_entries(node)?;
         if let Some((key, value)) = entries.iter().find(|(_, value)| value.is_null()) {
@@ -222,7 +219,7 @@ pub(super) fn check_param_names<'a>(
     node: &Node,
     names: impl Iterator<Item = &'a Ident>,
     example: &str,
-    walk: &mut Walk<'_>,
+    walk: &mut Walk,
 ) {
     let mut uppercase_names: Vec<String> = names.map(Ident::upper).collect();
     uppercase_names.sort_unstable();
@@ -242,7 +239,7 @@ pub(super) fn check_param_names<'a>(
 }
 
 impl SpecValue for Each {
-    fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Each> {
+    fn read(node: &Node, walk: &mut Walk) -> Option<Each> {
         let Value::List(items) = &node.value else {
             if matches!(node.value, Value::Map(_)) {
                 // The result is unused: the call only reports a problem that explains how to write

@@ -5,7 +5,6 @@
 //! `check` and `manual` after a struct's name, see the `record!` macro.
 
 use super::declare::record;
-use super::feature::Feature;
 use super::json::Json;
 use super::problem::Issue;
 use super::run::{Command, Launch};
@@ -82,10 +81,6 @@ impl Scalar for Nodes {
             Json::Int(self.min.into())
         }
     }
-
-    fn required_feature(&self) -> Option<Feature> {
-        self.is_elastic().then_some(Feature::Elastic)
-    }
 }
 
 /// The number of ranks on each node, or `auto`.
@@ -143,7 +138,7 @@ impl Resources {
     }
 }
 
-fn check_resources(resources: &Resources, map: &MapView<'_>, walk: &mut Walk<'_>) {
+fn check_resources(resources: &Resources, map: &MapView<'_>, walk: &mut Walk) {
     let gpus_location = map.get("gpus").map_or(map.location, |tree_node| &tree_node.at);
     if resources.mig.is_some() && resources.gpus.count != GpuQuantity::None {
         let issue = Issue::new(
@@ -244,7 +239,7 @@ impl NodeSelector {
     }
 }
 
-fn check_node_selector(selector: &NodeSelector, map: &MapView<'_>, walk: &mut Walk<'_>) {
+fn check_node_selector(selector: &NodeSelector, map: &MapView<'_>, walk: &mut Walk) {
     let exclude_nodes_location =
         map.get("exclude_nodes").map_or(map.location, |tree_node| &tree_node.at);
     let only_nodes: std::collections::BTreeSet<_> = selector.only_nodes.iter().collect();
@@ -273,7 +268,7 @@ record! {
 impl SpecValue for Alternative {
     const LIST_MAX: usize = NODE_GROUPS_MAX;
 
-    fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Alternative> {
+    fn read(node: &Node, walk: &mut Walk) -> Option<Alternative> {
         Alternative::read_record(node, walk)
     }
 
@@ -308,7 +303,7 @@ record! {
 impl SpecValue for Role {
     const LIST_MAX: usize = NODE_GROUPS_MAX;
 
-    fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Role> {
+    fn read(node: &Node, walk: &mut Walk) -> Option<Role> {
         Role::read_record(node, walk)
     }
 

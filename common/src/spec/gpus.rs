@@ -5,7 +5,6 @@
 //! request for any other name would wait forever.
 
 use super::declare::{keyword_enum, record};
-use super::feature::Feature;
 use super::json::Json;
 use super::json_schema::Schema;
 use super::problem::Issue;
@@ -142,7 +141,7 @@ impl Gpus {
 
     /// Reads the items of a short form. Each is a count, a model, or both. All counts must agree,
     /// and any of the models is acceptable.
-    fn read_short_form(items: &[(String, &Node)], walk: &mut Walk<'_>) -> Option<Gpus> {
+    fn read_short_form(items: &[(String, &Node)], walk: &mut Walk) -> Option<Gpus> {
         let mut models = Vec::new();
         let mut counts = Vec::new();
         for (text, node) in items {
@@ -225,7 +224,7 @@ fn short_form_items(node: &Node) -> Option<Vec<(String, &Node)>> {
 }
 
 impl SpecValue for Gpus {
-    fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Gpus> {
+    fn read(node: &Node, walk: &mut Walk) -> Option<Gpus> {
         let mut gpus = match (&node.value, short_form_items(node)) {
             (Value::List(_), _) => {
                 let mut items = Vec::new();
@@ -253,11 +252,6 @@ impl SpecValue for Gpus {
             (_, None) => Gpus::read_record(node, walk),
         }?;
         gpus.normalize_models();
-        // In the long form, reading the field `count` has already checked the feature.
-        let is_long_form = matches!(node.value, Value::Map(_)) && short_form_items(node).is_none();
-        if matches!(gpus.count, GpuQuantity::Part(_)) && !is_long_form {
-            walk.require_feature(Feature::GpuShares, &node.at);
-        }
         Some(gpus)
     }
 
@@ -469,10 +463,6 @@ impl Scalar for GpuQuantity {
             }
             GpuQuantity::Mig(profile, count) => Json::Text(format!("{profile}:{count}")),
         }
-    }
-
-    fn required_feature(&self) -> Option<Feature> {
-        matches!(self, GpuQuantity::Part(_)).then_some(Feature::GpuShares)
     }
 }
 

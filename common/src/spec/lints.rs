@@ -20,7 +20,7 @@ use super::typography::is_typographic_quote;
 use super::walk::{MapView, Walk};
 
 /// Warns about likely mistakes in `env`, `command`, `prepare`, `args` and `shell`.
-pub(super) fn lint_job(job: &JobFields, map: &MapView<'_>, walk: &mut Walk<'_>) {
+pub(super) fn lint_job(job: &JobFields, map: &MapView<'_>, walk: &mut Walk) {
     // A client has checked the text that the user wrote, and has added inherited variables since.
     if walk.is_canonical {
         return;
@@ -48,7 +48,7 @@ pub(super) fn lint_job(job: &JobFields, map: &MapView<'_>, walk: &mut Walk<'_>) 
 }
 
 /// Warns about `env` values that rely on shell expansion, or that start with a typographic quote.
-fn lint_env(env: &Node, walk: &mut Walk<'_>) {
+fn lint_env(env: &Node, walk: &mut Walk) {
     let Value::Map(entries) = &env.value else { return };
     let text_of = |node: &Node| match &node.value {
         Value::Scalar(text, _) => text.clone(),
@@ -140,7 +140,7 @@ fn unicode_lookalike_warning(line: &str) -> Option<(&'static str, &'static str)>
     None
 }
 
-fn lint_shell_command(node: &Node, text: &str, walk: &mut Walk<'_>) {
+fn lint_shell_command(node: &Node, text: &str, walk: &mut Walk) {
     if let Some(problem) = text.lines().find_map(unicode_lookalike_warning) {
         walk.fail_check(Check::Arguments, &node.at, problem);
     }
@@ -166,7 +166,7 @@ fn scalar_items(node: &Node) -> impl Iterator<Item = (&Node, &str, Style)> {
 }
 
 /// Warns if the first item of an argument list seems to contain arguments as well as the program.
-fn lint_program(node: &Node, walk: &mut Walk<'_>) {
+fn lint_program(node: &Node, walk: &mut Walk) {
     let Some((first_item, text, _)) = scalar_items(node).next() else { return };
     let Some((name, rest)) = text.trim().split_once(char::is_whitespace) else { return };
     // A path may contain spaces, so there is no warning unless an option follows the space.
@@ -187,7 +187,7 @@ fn lint_program(node: &Node, walk: &mut Walk<'_>) {
 
 /// Warns about the first argument that looks like two arguments, or starts with a typographic quote
 /// or dash.
-fn lint_arguments(node: &Node, walk: &mut Walk<'_>) {
+fn lint_arguments(node: &Node, walk: &mut Walk) {
     for (item, text, style) in scalar_items(node) {
         let option_and_value = text.split_once(' ').filter(|(option, _)| !option.contains('='));
         if let Some((option, value)) =
@@ -210,12 +210,12 @@ fn lint_arguments(node: &Node, walk: &mut Walk<'_>) {
 
 #[cfg(test)]
 mod tests {
-    use crate::spec::{Draft, Features};
+    use crate::spec::Draft;
 
     /// The warnings of a job, which must be valid.
     fn warnings_of(yaml: &str) -> Vec<String> {
         let draft = Draft::read(yaml.as_bytes(), None);
-        draft.validate(&Features::all()).unwrap_or_else(|problems| panic!("{yaml}\n{problems}"));
+        draft.validate().unwrap_or_else(|problems| panic!("{yaml}\n{problems}"));
         draft.warnings().iter().map(ToString::to_string).collect()
     }
 

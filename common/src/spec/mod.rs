@@ -50,7 +50,6 @@ pub mod batch;
 pub mod checks;
 pub mod confidential;
 pub mod each;
-pub mod feature;
 pub mod gang;
 pub mod gpus;
 pub mod interpreter;
@@ -74,7 +73,6 @@ pub mod tree;
 pub mod volume;
 
 pub use draft::Draft;
-pub use feature::{Feature, Features};
 pub use job::JobFields;
 pub use json_schema::json_schema;
 pub use lints::wrappers::{ArgumentSink, find_argument_sink};
@@ -104,20 +102,20 @@ impl std::ops::Deref for JobSpec {
 }
 
 impl JobSpec {
-    /// Reads a job file with all features allowed. For tests and tools.
+    /// Reads a job file. For tests and tools.
     ///
     /// # Errors
     /// All problems, if the file is not a valid job.
     pub fn from_yaml(text: &str) -> Result<JobSpec, Problems> {
-        Draft::read(text.as_bytes(), None).validate(&Features::all())
+        Draft::read(text.as_bytes(), None).validate()
     }
 
-    /// Reads the stored canonical form, with all features allowed.
+    /// Reads the stored canonical form.
     ///
     /// # Errors
     /// All problems, if the text is not a valid job.
     pub fn from_json(text: &str) -> Result<JobSpec, Problems> {
-        Draft::read_stored(text).validate(&Features::all())
+        Draft::read_stored(text).validate()
     }
 
     /// Creates a job from `fields`, with the same validation as for a file.

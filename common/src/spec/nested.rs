@@ -8,7 +8,6 @@
 //! A `Node` is a node of the job file's syntax tree, and a `Walk` tracks the position in that tree
 //! and collects the problems.
 
-use super::feature::Feature;
 use super::gang::ranks_per_node;
 use super::interpreter::{Interpreter, normalize_script};
 use super::job::JobFields;
@@ -88,7 +87,7 @@ struct CommandCopies<'a> {
 
 /// Checks the job's command, and that of each role, for a launcher program that conflicts with
 /// `launch`.
-pub(super) fn check_nested_launchers(job: &JobFields, map: &MapView<'_>, walk: &mut Walk<'_>) {
+pub(super) fn check_nested_launchers(job: &JobFields, map: &MapView<'_>, walk: &mut Walk) {
     if job.launch.runs_command_once() {
         return;
     }
@@ -128,7 +127,7 @@ fn check_launcher_program(
     job: &JobFields,
     CommandCopies { command, copies_per_node, node_count }: CommandCopies<'_>,
     command_source: &Node,
-    walk: &mut Walk<'_>,
+    walk: &mut Walk,
 ) -> Option<&'static LauncherProgram> {
     let program = find_launcher_program(command)?;
     let launch = job.launch;
@@ -153,7 +152,7 @@ fn check_launcher_program(
         _ if has_matching_launch => return Some(program),
         _ => format!("{name} starts its own ranks, and so does launch: {launch}"),
     };
-    let fix = program.fix(launch, walk);
+    let fix = program.fix(launch);
     // The ranks of `plain` are independent, so several copies of the program may be intended, and
     // the job can skip the check.
     if copies_per_node > 1 && launch != Launch::Plain && !walk.is_stored_job {
@@ -177,15 +176,10 @@ fn mentions_yard_variables(job: &JobFields, command: &Command) -> bool {
 }
 
 impl LauncherProgram {
-    /// The suggested fix, which names only launchers that are available.
-    fn fix(&self, job_launch: Launch, walk: &Walk<'_>) -> String {
-        let is_available = |launch: &Launch| {
-            Feature::of_launch(*launch)
-                .is_none_or(|feature| walk.missing_feature_issue(feature).is_none())
-        };
+    /// The suggested fix.
+    fn fix(&self, job_launch: Launch) -> String {
         let name = self.name;
-        let available_launch = self.launch.filter(is_available);
-        match available_launch {
+        match self.launch {
             Some(program_launch) if self.stays_in_command && program_launch == job_launch => {
                 format!(
                     "leave ranks_per_node out: launch: {job_launch} starts it once on each node"
@@ -194,8 +188,6 @@ impl LauncherProgram {
             Some(program_launch) if self.stays_in_command => {
                 format!("write launch: {program_launch}, which starts it once on each node")
             }
-            // The program has a launcher of its own, but that launcher is not available.
-            None if self.stays_in_command => "write ranks_per_node: 1".into(),
             Some(program_launch) if !job_launch.uses_mpi() => {
                 format!("write launch: {program_launch}, and the command without {name}")
             }
@@ -267,13 +259,12 @@ pub(super) fn is_assignment(word: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use super::*;
-    use crate::spec::{Draft, Features, JobSpec};
+    use crate::spec::{Draft, JobSpec};
 
     /// The warnings of a valid job, or else its problems.
-    fn warnings_or_problems(yaml: &str, features: &Features) -> Result<Vec<String>, String> {
+    fn warnings_or_problems(yaml: &str) -> Result<Vec<String>, String> {
         let draft = Draft::read(yaml.as_bytes(), None);
-        draft.validate(features).map_err(|problems| problems.to_string())?;
+        draft.validate().map_err(|problems| problems.to_string())?;
         Ok(draft.warnings().iter().map(ToString::to_string).collect())
     }
 
@@ -298,18 +289,9 @@ mod tests {
             ("mpi", "horovodrun -np 8 python3 a.py", "leave horovodrun out"),
         ] {
             let yaml = format!("command: {command}\nlaunch: {launch}\n{EIGHT_GPUS}");
-            let problems = warnings_or_problems(&yaml, &Features::all()).expect_err(&yaml);
+            let problems = warnings_or_problems(&yaml).expect_err(&yaml);
             assert!(problems.contains("command") && problems.contains(fix), "{yaml}\n{problems}");
         }
-    }
-
-    #[test]
-    fn a_fix_suggests_only_available_launchers() {
-        let features = Features::all().without(Feature::LaunchTorchrun);
-        let yaml = format!("command: torchrun a.py\nlaunch: torch\n{EIGHT_GPUS}");
-        assert!(
-            warnings_or_problems(&yaml, &features).unwrap_err().contains("write ranks_per_node: 1")
-        );
     }
 
     #[test]
@@ -328,7 +310,7 @@ mod tests {
             ("command: srun ./a\nnodes: 2", "the launcher of your framework"),
             ("command: python3 a.py\nnodes: 2", "by YARD_RANK"),
         ] {
-            let warnings = warnings_or_problems(yaml, &Features::all()).unwrap();
+            let warnings = warnings_or_problems(yaml).unwrap();
             assert_eq!(warnings.len(), 1, "{yaml}: {warnings:?}");
             assert!(
                 warnings[0].contains("command: ") && warnings[0].contains(fix),
@@ -353,7 +335,7 @@ mod tests {
             "command: export A=\"x; torchrun y\"; ./a\nlaunch: torch\nresources: {gpus: 8}",
             "command: ./a\nlaunch: mpi\nnodes: 2\nresources: {gpus: 8}",
         ] {
-            assert_eq!(warnings_or_problems(yaml, &Features::all()), Ok(Vec::new()), "{yaml}");
+            assert_eq!(warnings_or_problems(yaml), Ok(Vec::new()), "{yaml}");
         }
     }
 }

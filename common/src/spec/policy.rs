@@ -129,7 +129,7 @@ const SLURM_DEPENDENCY_TYPES: [(&str, &str); 4] =
 
 impl SpecValue for After {
     /// A single job or a list of jobs is short for `after.ok`.
-    fn read(node: &Node, walk: &mut Walk<'_>) -> Option<After> {
+    fn read(node: &Node, walk: &mut Walk) -> Option<After> {
         match &node.value {
             Value::Map(_) => After::read_record(node, walk),
             _ if node.is_null() => After::read_record(node, walk),
@@ -166,7 +166,7 @@ impl SpecValue for After {
     }
 }
 
-fn check_after(after: &After, map: &MapView<'_>, walk: &mut Walk<'_>) {
+fn check_after(after: &After, map: &MapView<'_>, walk: &mut Walk) {
     let mut jobs: Vec<JobId> = after.jobs().collect();
     if jobs.len() > DEPENDENCIES_MAX {
         let message = format!("{} jobs, at most {DEPENDENCIES_MAX} are allowed", jobs.len());
@@ -344,7 +344,7 @@ impl Checkpoint {
     }
 }
 
-fn check_checkpoint(checkpoint: &Checkpoint, map: &MapView<'_>, walk: &mut Walk<'_>) {
+fn check_checkpoint(checkpoint: &Checkpoint, map: &MapView<'_>, walk: &mut Walk) {
     check_not_zero("every", checkpoint.every, map, walk);
     checkpoint_path::check(checkpoint, map, walk);
     if checkpoint.is_managed() {
@@ -376,7 +376,7 @@ fn check_checkpoint(checkpoint: &Checkpoint, map: &MapView<'_>, walk: &mut Walk<
     }
 }
 
-fn check_managed_checkpoint(checkpoint: &Checkpoint, map: &MapView<'_>, walk: &mut Walk<'_>) {
+fn check_managed_checkpoint(checkpoint: &Checkpoint, map: &MapView<'_>, walk: &mut Walk) {
     // An invalid `path` has been reported already.
     let has_path = checkpoint.has_snapshots() || checkpoint_path::is_given(map);
     if !has_path && checkpoint.format.is_none() && checkpoint.mode != CheckpointMode::Published {
@@ -399,7 +399,7 @@ pub(crate) fn check_not_zero(
     key: &'static str,
     duration: Option<DurationMs>,
     map: &MapView<'_>,
-    walk: &mut Walk<'_>,
+    walk: &mut Walk,
 ) {
     if duration.is_some_and(|duration| duration.ms() == 0) {
         let at = map.get(key).map_or(map.location, |node| &node.at);
@@ -439,7 +439,7 @@ impl Isolation {
     pub const DEFAULT: Isolation = Isolation { class: IsolationClass::Fenced, lease: None };
 }
 
-fn check_isolation(isolation: &Isolation, map: &MapView<'_>, walk: &mut Walk<'_>) {
+fn check_isolation(isolation: &Isolation, map: &MapView<'_>, walk: &mut Walk) {
     check_not_zero("lease", isolation.lease, map, walk);
 }
 
@@ -491,7 +491,7 @@ impl Stall {
     pub const DEFAULT: Stall = Stall { warn: Some(DurationMs::minutes(10)), kill: None };
 }
 
-fn check_stall(stall: &Stall, map: &MapView<'_>, walk: &mut Walk<'_>) {
+fn check_stall(stall: &Stall, map: &MapView<'_>, walk: &mut Walk) {
     check_not_zero("warn", stall.warn, map, walk);
     check_not_zero("kill", stall.kill, map, walk);
     if let (Some(warn), Some(kill)) = (stall.warn, stall.kill)

@@ -2,7 +2,6 @@
 //! value, or the schema with the description of each field.
 
 use super::JobSpec;
-use super::feature::Features;
 use super::job::JobFields;
 use super::json::Json;
 use super::scalar::check_unambiguous;
@@ -60,22 +59,20 @@ fn print_fields(fields: &[(String, Json)], source: Option<&Node>, indent: usize,
 /// Returns the output of `yard schema`: a valid job file that lists every field with its default
 /// and description. If a mapping is unset by default, its subfields are commented out.
 #[must_use]
-pub fn schema(features: &Features) -> String {
+pub fn schema() -> String {
     let mut out = String::new();
     let Ok(example) = JobSpec::from_yaml("command: python3 train.py") else { return out };
     let Json::Map(values) = example.fields.write_record(JsonDetail::AllFields) else { return out };
-    let mut writer = SchemaWriter { features, out: &mut out };
+    let mut writer = SchemaWriter { out: &mut out };
     for (field, (_, value)) in JobFields::fields().iter().zip(&values) {
-        let parent_path = "";
         let margin = String::new();
-        writer.write_field(field, Some(value), parent_path, margin);
+        writer.write_field(field, Some(value), margin);
     }
     out
 }
 
 /// Writes the lines of [`schema`].
 struct SchemaWriter<'a> {
-    features: &'a Features,
     out: &'a mut String,
 }
 
@@ -83,48 +80,23 @@ impl SchemaWriter<'_> {
     /// Writes `field` and its subfields. `value` is the value to show, usually the field's default;
     /// it is `None` for a required field. `margin` is the text before the key: indentation, and
     /// possibly a `#` or the dash of a list item.
-    fn write_field(
-        &mut self,
-        field: &FieldOutline,
-        value: Option<&Json>,
-        parent_path: &str,
-        margin: String,
-    ) {
-        let path = if parent_path.is_empty() {
-            field.key.into()
-        } else {
-            format!("{parent_path}.{}", field.key)
-        };
-        let mut description = field.description.clone();
-        // Check whether setting the field needs a feature that this version lacks. The check takes
-        // a value, which must not be null: null turns a field off, and needs no feature.
-        let non_null_value = || Json::Text(String::new());
-        let missing_feature = self.features.missing_for_field(&path, &non_null_value);
-        if missing_feature.is_some() {
-            description.insert_str(0, "Not in this version. ");
-            let value = value.map_or(String::new(), |value| format!(" {}", to_flow_style(value)));
-            return self.write_wrapped_line(
-                &format!("{margin}{}:{value}", quote_if_needed(field.key)),
-                &description,
-            );
-        }
+    fn write_field(&mut self, field: &FieldOutline, value: Option<&Json>, margin: String) {
+        let description = &field.description;
         let key_prefix = format!("{margin}{}:", quote_if_needed(field.key));
         let subfield_margin: String = margin.replace('-', " ");
         if let Some(Json::Map(values)) = value
             && !field.subfields.is_empty()
             && values.len() == field.subfields.len()
         {
-            self.write_wrapped_line(&key_prefix, &description);
+            self.write_wrapped_line(&key_prefix, description);
             for (subfield, (_, value)) in field.subfields.iter().zip(values) {
-                self.write_field(subfield, Some(value), &path, format!("{subfield_margin}  "));
+                self.write_field(subfield, Some(value), format!("{subfield_margin}  "));
             }
             return;
         }
         match value {
-            Some(value) => self.write_wrapped_line(
-                &format!("{key_prefix} {}", to_flow_style(value)),
-                &description,
-            ),
+            Some(value) => self
+                .write_wrapped_line(&format!("{key_prefix} {}", to_flow_style(value)), description),
             None => self.write_wrapped_line(&key_prefix, &format!("Required. {description}")),
         }
         let comment_prefix = if margin.contains('#') { "  " } else { "#   " };
@@ -135,7 +107,7 @@ impl SchemaWriter<'_> {
                 _ => "",
             };
             let margin = format!("{subfield_margin}{comment_prefix}{dash}");
-            self.write_field(subfield, subfield.default.as_ref(), &path, margin);
+            self.write_field(subfield, subfield.default.as_ref(), margin);
         }
     }
 

@@ -96,13 +96,6 @@ pub struct Problems {
     omitted_count: usize,
 }
 
-/// The state of a [`Problems`] at one moment, to which [`Problems::rewind`] can return.
-#[derive(Clone, Copy)]
-pub(crate) struct Savepoint {
-    list_len: usize,
-    omitted_count: usize,
-}
-
 impl Problems {
     /// The problems that are reported in full: at most [`JOB_FILE_PROBLEMS_MAX`].
     #[must_use]
@@ -128,17 +121,6 @@ impl Problems {
         } else {
             self.list.push(problem);
         }
-    }
-
-    /// The numbers of listed and of omitted problems so far, to pass to [`Problems::rewind`].
-    pub(crate) fn savepoint(&self) -> Savepoint {
-        Savepoint { list_len: self.list.len(), omitted_count: self.omitted_count }
-    }
-
-    /// Discards the problems that were added since the savepoint.
-    pub(crate) fn rewind(&mut self, Savepoint { list_len, omitted_count }: Savepoint) {
-        self.list.truncate(list_len);
-        self.omitted_count = omitted_count;
     }
 
     /// Whether a further problem would only be counted.

@@ -147,7 +147,7 @@ pub fn split_output_and_path(path: &str) -> (&str, &str) {
 
 /// Checks that the `path` of an input with a `job` starts with an output name. If not, reports a
 /// problem to `walk`. `input_node` is the input's entry in the job file.
-pub(super) fn check_input(input: &Input, input_node: &MapView<'_>, walk: &mut Walk<'_>) {
+pub(super) fn check_input(input: &Input, input_node: &MapView<'_>, walk: &mut Walk) {
     if input.job.is_some() && input.producer().is_none() {
         let message = "with job, the path starts with the name of an output of that job";
         let issue = Issue::new(ErrorCode::BadPath, message, "write path: model, or model/best.pt");

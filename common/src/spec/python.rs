@@ -126,7 +126,7 @@ pub fn parse_conda_file(text: &str) -> Result<Node, String> {
 }
 
 impl SpecValue for Python {
-    fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Python> {
+    fn read(node: &Node, walk: &mut Walk) -> Option<Python> {
         let mut mapping = match &node.value {
             Value::Scalar(..) if !node.is_null() => expand_short_form(node, "file"),
             Value::Scalar(..) | Value::List(_) | Value::Map(_) => node.clone(),
@@ -176,7 +176,7 @@ fn split_file_and_extras(text: &str) -> Option<(&str, &str)> {
     PackageFileFormat::of(file).is_project().then_some((file, extras))
 }
 
-fn check_python(python: &Python, map: &MapView<'_>, walk: &mut Walk<'_>) {
+fn check_python(python: &Python, map: &MapView<'_>, walk: &mut Walk) {
     // `move_extras_to_own_field` leaves `[a,b]` in the file name only if `extras` is also set.
     if split_file_and_extras(python.file.as_str()).is_some() {
         let issue = Issue::new(

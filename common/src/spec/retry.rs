@@ -212,7 +212,7 @@ impl RetryRules {
         cause: RetryCause,
         (min, max): NumberBounds,
         node: &Node,
-        walk: &mut Walk<'_>,
+        walk: &mut Walk,
     ) {
         for (key, node) in walk.read_entries(node).unwrap_or_default() {
             walk.within(&key.text, |walk| {
@@ -230,7 +230,7 @@ impl RetryRules {
 }
 
 impl SpecValue for RetryRules {
-    fn read(node: &Node, walk: &mut Walk<'_>) -> Option<RetryRules> {
+    fn read(node: &Node, walk: &mut Walk) -> Option<RetryRules> {
         let mut rules = RetryRules::default();
         for (key, value) in walk.read_entries(node)? {
             walk.within(&key.text, |walk| {
@@ -349,7 +349,7 @@ impl Retry {
 }
 
 impl SpecValue for Retry {
-    fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Retry> {
+    fn read(node: &Node, walk: &mut Walk) -> Option<Retry> {
         match &node.value {
             Value::Scalar(text, _) if text == "none" => Some(Retry::never()),
             // A bare number is the budget for the job's own failures, as in other schedulers.

@@ -15,7 +15,7 @@ const SERVER_ROLE_NAMES: [&str; 3] = ["ps", "server", "evaluator"];
 
 /// Checks the `roles` in `map`, the job file's top-level mapping. Adds errors and warnings to
 /// `walk`.
-pub(super) fn check_roles(job: &JobFields, map: &MapView<'_>, walk: &mut Walk<'_>) {
+pub(super) fn check_roles(job: &JobFields, map: &MapView<'_>, walk: &mut Walk) {
     let Some(roles_yaml) = map.get("roles") else { return };
     if job.roles.is_empty() {
         return;
@@ -78,7 +78,7 @@ fn deciding_roles_issue(job: &JobFields) -> Option<Issue> {
 }
 
 /// Warns if all roles are deciding roles and one of them is a server, which may never exit.
-fn warn_if_waiting_for_server(job: &JobFields, roles_yaml: &Node, walk: &mut Walk<'_>) {
+fn warn_if_waiting_for_server(job: &JobFields, roles_yaml: &Node, walk: &mut Walk) {
     let is_server = |name: &str| SERVER_ROLE_NAMES.contains(&name);
     let server = job.roles.iter().find(|role| role.decides && is_server(role.name.as_str()));
     if let Some(role) = server.filter(|_| job.roles.iter().all(|role| role.decides)) {
@@ -92,13 +92,13 @@ fn warn_if_waiting_for_server(job: &JobFields, roles_yaml: &Node, walk: &mut Wal
 
 #[cfg(test)]
 mod tests {
-    use crate::spec::{Draft, Features};
+    use crate::spec::Draft;
 
     /// The messages of the problems, or else of the warnings, of a job with these roles.
     fn validation_messages(launch: &str, roles: &str) -> String {
         let yaml = format!("launch: {launch}\nroles: [{roles}]");
         let draft = Draft::read(yaml.as_bytes(), None);
-        match draft.validate(&Features::all()) {
+        match draft.validate() {
             Err(problems) => {
                 problems.list().iter().map(|problem| problem.message.clone()).collect()
             }

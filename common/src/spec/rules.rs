@@ -5,7 +5,6 @@
 //! problem that is only a consequence of another field's problem.
 
 use super::batch;
-use super::feature::Feature;
 use super::gang::{Nodes, Resources};
 use super::interpreter;
 use super::job::{JobFields, REGROW_AFTER_DEFAULT};
@@ -35,15 +34,15 @@ const UNSUPPORTED_PACKAGE_FILES: [(&str, &str); 3] = [
 ];
 
 /// Checks the rules for one job, and reports their problems to `walk`.
-struct RuleChecker<'job, 'walk, 'tree> {
+struct RuleChecker<'job, 'tree> {
     job: &'job JobFields,
     /// The top-level mapping from which `job` was read.
     map: &'job MapView<'tree>,
     /// The traversal of the job file, which tracks the current field and collects the problems.
-    walk: &'job mut Walk<'walk>,
+    walk: &'job mut Walk,
 }
 
-pub(crate) fn check_job(job: &JobFields, map: &MapView<'_>, walk: &mut Walk<'_>) {
+pub(crate) fn check_job(job: &JobFields, map: &MapView<'_>, walk: &mut Walk) {
     let mut checker = RuleChecker { job, map, walk };
     checker.check_has_command();
     checker.check_roles_and_alternatives();
@@ -68,7 +67,7 @@ pub(crate) fn check_job(job: &JobFields, map: &MapView<'_>, walk: &mut Walk<'_>)
     lints::lint_job(job, map, walk);
 }
 
-impl<'tree> RuleChecker<'_, '_, 'tree> {
+impl<'tree> RuleChecker<'_, 'tree> {
     /// The location of a top-level field, or of the whole job if the field is absent.
     fn field_location(&self, key: &str) -> &'tree Location {
         self.map.get(key).map_or(self.map.location, |node| &node.at)
@@ -434,9 +433,6 @@ impl<'tree> RuleChecker<'_, '_, 'tree> {
                     "the job has no checkpoints",
                     "add checkpoint: {format: FORMAT}, or {mode: published}",
                 )
-            }
-            "YARD_MOUNT_ROOT" | "YARD_JOB_MOUNT_ROOT" => {
-                self.walk.missing_feature_issue(Feature::Mounts)
             }
             _ => None,
         }

@@ -213,7 +213,7 @@ pub enum Command {
 }
 
 impl SpecValue for Command {
-    fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Command> {
+    fn read(node: &Node, walk: &mut Walk) -> Option<Command> {
         match &node.value {
             Value::Scalar(..) => Word::read(node, walk).map(Command::Shell),
             Value::List(items) if items.is_empty() => {
@@ -281,7 +281,7 @@ impl InheritEnv {
 }
 
 impl SpecValue for InheritEnv {
-    fn read(node: &Node, walk: &mut Walk<'_>) -> Option<InheritEnv> {
+    fn read(node: &Node, walk: &mut Walk) -> Option<InheritEnv> {
         let is_all = |item: &Node| matches!(&item.value, Value::Scalar(text, _) if text == "all");
         // Both `all` and `[all]` are accepted.
         let possible_keyword = match &node.value {
@@ -421,7 +421,7 @@ impl JobFields {
     }
 }
 
-fn check_image(image: &Image, map: &MapView<'_>, walk: &mut Walk<'_>) {
+fn check_image(image: &Image, map: &MapView<'_>, walk: &mut Walk) {
     if image.shm_size == Some(Bytes(0)) {
         let issue = Issue::new(
             ErrorCode::OutOfRange,

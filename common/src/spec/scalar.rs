@@ -421,7 +421,7 @@ macro_rules! keyword_or_value {
         $keyword_variant:ident, $value_variant:ident
     ) => {
         impl<T: SpecValue> SpecValue for $name<T> {
-            fn read(node: &Node, walk: &mut Walk<'_>) -> Option<$name<T>> {
+            fn read(node: &Node, walk: &mut Walk) -> Option<$name<T>> {
                 let lowercase_text = match &node.value {
                     Value::Scalar(text, _) => normalize_typography(text).to_ascii_lowercase(),
                     Value::List(_) | Value::Map(_) => String::new(),

@@ -51,7 +51,7 @@ const SYSTEM_DIRECTORIES: [&str; 14] = [
     "/tmp", "/usr", "/var",
 ];
 
-fn check_mount(mount: &Mount, map: &MapView<'_>, walk: &mut Walk<'_>) {
+fn check_mount(mount: &Mount, map: &MapView<'_>, walk: &mut Walk) {
     let path_location = map.get("path").map_or(map.location, |node| &node.at);
     let issue = match (&mount.name, &mount.nfs) {
         (Some(_), Some(_)) => {
@@ -231,7 +231,7 @@ record! {
 }
 
 impl SpecValue for Output {
-    fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Output> {
+    fn read(node: &Node, walk: &mut Walk) -> Option<Output> {
         if matches!(node.value, Value::Scalar(..)) && !node.is_null() {
             let under = AnyPath::read(node, walk)?;
             return Some(Output::Under { under, suffix: None });
@@ -280,7 +280,7 @@ impl SpecValue for Output {
 pub struct Outputs(pub BTreeMap<Ident, Output>);
 
 impl SpecValue for Outputs {
-    fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Outputs> {
+    fn read(node: &Node, walk: &mut Walk) -> Option<Outputs> {
         if node.is_null() || matches!(node.value, Value::Map(_)) {
             return BTreeMap::read(node, walk).map(Outputs);
         }

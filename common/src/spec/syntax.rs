@@ -300,7 +300,7 @@ fn scan_quoted_string(value: &str) -> QuoteScanResult {
 
 #[cfg(test)]
 mod tests {
-    use crate::spec::{Draft, Features, JobSpec};
+    use crate::spec::{Draft, JobSpec};
 
     #[test]
     fn syntax_errors_report_their_location_and_a_valid_fix() {
@@ -352,7 +352,7 @@ mod tests {
 
     #[test]
     fn markdown_fences_are_stripped_and_line_numbers_are_kept() {
-        let parse_job = |text: &str| Draft::read(text.as_bytes(), None).validate(&Features::all());
+        let parse_job = |text: &str| Draft::read(text.as_bytes(), None).validate();
         assert_eq!(parse_job("```yaml\ncommand: a\n```\n").unwrap().name(), "a");
         let problems = parse_job("\n```\nnodes: x\ncommand: a\n```").unwrap_err();
         assert_eq!(problems.list()[0].at.line, 3);

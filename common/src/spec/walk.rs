@@ -9,11 +9,7 @@
 //! A parser returns an [`Issue`], which becomes a *problem* once the walk has added the field and
 //! its location. A value that is valid but probably unintended causes a [`Warning`], whether it
 //! comes from a file, a script or a flag.
-//!
-//! A field or a value may require a [`Feature`]: an optional part of the job file format, which not
-//! every version supports.
 
-use super::feature::{Feature, Features};
 use super::json::Json;
 use super::json_schema::Schema;
 use super::nearest::closest_match;
@@ -32,7 +28,7 @@ pub(crate) trait SpecValue: Sized + Clone + PartialEq {
     const LIST_MAX: usize = SPEC_ENTRIES_MAX;
 
     /// Reads a value from `node`. Returns `None` after reporting a problem to `walk`.
-    fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Self>;
+    fn read(node: &Node, walk: &mut Walk) -> Option<Self>;
 
     /// Converts the value to JSON, from which `read` returns the same value.
     fn write(&self, detail: JsonDetail) -> Json;
@@ -136,27 +132,18 @@ pub(crate) trait Scalar: Sized + Clone + PartialEq {
     fn is_unlimited(_: &str) -> bool {
         false
     }
-
-    /// The feature that this value requires, in addition to the features of its field.
-    fn required_feature(&self) -> Option<Feature> {
-        None
-    }
 }
 
 impl<T: Scalar> SpecValue for T {
     const LIST_MAX: usize = <T as Scalar>::LIST_MAX;
 
-    fn read(node: &Node, walk: &mut Walk<'_>) -> Option<T> {
+    fn read(node: &Node, walk: &mut Walk) -> Option<T> {
         let comma_joined_items = if T::ACCEPTS_LIST { node.comma_separated_items() } else { None };
         let text = match comma_joined_items {
             Some(text) => text.into(),
             None => walk.read_text(node, T::EXPECTED, T::READ_MODE)?,
         };
-        let value = walk.ok_or_reject(node, T::parse(&text))?;
-        if let Some(feature) = value.required_feature() {
-            walk.require_feature(feature, &node.at);
-        }
-        Some(value)
+        walk.ok_or_reject(node, T::parse(&text))
     }
 
     fn write(&self, _: JsonDetail) -> Json {
@@ -197,7 +184,7 @@ enum PathSegment {
 
 /// The state of a walk over one syntax tree: the path of the current field, and the problems and
 /// warnings found so far.
-pub(crate) struct Walk<'a> {
+pub(crate) struct Walk {
     pub(crate) problems: Problems,
     pub(crate) warnings: Vec<Warning>,
     /// The checks that have failed, by the index of their warning.
@@ -209,19 +196,17 @@ pub(crate) struct Walk<'a> {
     /// affects a parameter whose values are all quoted. In a job file, the quotes give the values
     /// the type string. In the canonical form, they leave the type unknown.
     pub(crate) is_canonical: bool,
-    features: &'a Features,
     path: Vec<PathSegment>,
 }
 
-impl Walk<'_> {
-    pub(crate) fn new(features: &Features, problems: Problems) -> Walk<'_> {
+impl Walk {
+    pub(crate) fn new(problems: Problems) -> Walk {
         Walk {
             problems,
             warnings: Vec::new(),
             failed_checks: Default::default(),
             is_stored_job: false,
             is_canonical: false,
-            features,
             path: Vec::new(),
         }
     }
@@ -239,16 +224,6 @@ impl Walk<'_> {
             }
         }
         path
-    }
-
-    /// The current path without list indexes, which is the form that
-    /// [`Features::missing_for_field`] takes.
-    fn feature_path(&self) -> String {
-        let keys = self.path.iter().filter_map(|segment| match segment {
-            PathSegment::Key(key) => Some(key.as_str()),
-            PathSegment::Index(_) => None,
-        });
-        keys.collect::<Vec<_>>().join(".")
     }
 
     /// Runs `action` with `key` appended to the current path.
@@ -311,21 +286,6 @@ impl Walk<'_> {
     /// Returns the parsed value, or reports the issue at `node` and returns `None`.
     pub(crate) fn ok_or_reject<T>(&mut self, node: &Node, result: Result<T, Issue>) -> Option<T> {
         result.map_err(|issue| self.reject(node, issue)).ok()
-    }
-
-    /// Reports a problem in the current field if this version lacks the job-file `feature`.
-    pub(crate) fn require_feature(&mut self, feature: Feature, location: &Location) {
-        if let Some(issue) = self.missing_feature_issue(feature) {
-            self.report(location, String::new(), issue);
-        }
-    }
-
-    /// The issue to report if this version lacks `feature`.
-    pub(crate) fn missing_feature_issue(&self, feature: Feature) -> Option<Issue> {
-        let workaround = feature.workaround();
-        let message = format!("{} are not in this version", feature.name());
-        let issue = Issue::new(ErrorCode::NotInThisVersion, message, workaround);
-        (!self.features.has(feature)).then_some(issue)
     }
 
     /// Returns the text of a scalar, checked and normalized as `mode` specifies. Reports a problem
@@ -435,45 +395,23 @@ impl<'n> MapView<'n> {
         self.entries.iter().find(|(entry_key, _)| entry_key.text == key).map(|(_, node)| node)
     }
 
-    /// Reads an optional field. Returns `default` if the field is absent, is invalid, or needs a
-    /// feature that this version lacks.
+    /// Reads an optional field. Returns `default` if the field is absent or invalid.
     #[inline(never)]
     pub(crate) fn read_or_default<T: SpecValue>(
         &mut self,
-        walk: &mut Walk<'_>,
+        walk: &mut Walk,
         key: &'static str,
         default: T,
     ) -> T {
         self.known_keys.push(key);
         let Some(node) = self.get(key) else { return default };
-        walk.within(key, |walk| {
-            let savepoint = walk.problems.savepoint();
-            let value = T::read(node, walk);
-            if value.as_ref() != Some(&default) {
-                // An invalid value still counts as a use of the field, so it needs the field's
-                // feature.
-                let value_as_json = || match &value {
-                    Some(value) => value.write(JsonDetail::NonDefaultFields),
-                    None => Json::Text(String::new()),
-                };
-                if let Some(missing_feature) =
-                    walk.features.missing_for_field(&walk.feature_path(), &value_as_json)
-                {
-                    // Report only the missing feature: fixing the value's other problems would not
-                    // make the field usable.
-                    walk.problems.rewind(savepoint);
-                    walk.require_feature(missing_feature, &node.at);
-                    return default;
-                }
-            }
-            value.unwrap_or(default)
-        })
+        walk.within(key, |walk| T::read(node, walk)).unwrap_or(default)
     }
 
     /// Reads a required field, and reports a problem if it is absent.
     pub(crate) fn read_required<T: SpecValue>(
         &mut self,
-        walk: &mut Walk<'_>,
+        walk: &mut Walk,
         key: &'static str,
     ) -> Option<T> {
         self.known_keys.push(key);
@@ -490,7 +428,7 @@ impl<'n> MapView<'n> {
 
     /// Reports the keys that were not read as fields. `$schema` and `x-...` are allowed at the top
     /// level.
-    pub(crate) fn report_unknown_keys(&self, walk: &mut Walk<'_>) {
+    pub(crate) fn report_unknown_keys(&self, walk: &mut Walk) {
         let is_top_level = walk.path.is_empty();
         for (key, node) in self.entries {
             let key_text = key.text.as_str();
@@ -556,7 +494,7 @@ pub(crate) const NESTED_FIELD_PATHS: [(&str, &str); 12] = [
 
 impl<T: SpecValue> SpecValue for Option<T> {
     /// Null, `none` and the keywords for "no limit" are all read as `None`.
-    fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Option<T>> {
+    fn read(node: &Node, walk: &mut Walk) -> Option<Option<T>> {
         let is_none_keyword = match &node.value {
             Value::Scalar(text, _)
                 if T::is_unlimited(&normalize_typography(text).to_ascii_lowercase()) =>
@@ -589,7 +527,7 @@ impl<T: SpecValue> SpecValue for Option<T> {
 }
 
 impl<T: SpecValue> SpecValue for Vec<T> {
-    fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Vec<T>> {
+    fn read(node: &Node, walk: &mut Walk) -> Option<Vec<T>> {
         let split_node;
         let node = match &node.value {
             Value::Scalar(text, _) if !node.is_null() => {
@@ -648,7 +586,7 @@ pub(crate) trait UserKey: Scalar + Ord {
 /// Reads a mapping whose keys the user chooses. Invalid entries are reported and skipped.
 pub(crate) fn read_user_entries<K: UserKey, V: SpecValue>(
     node: &Node,
-    walk: &mut Walk<'_>,
+    walk: &mut Walk,
 ) -> Option<Vec<(K, V)>> {
     let entries = walk.read_entries(node)?;
     if entries.len() > K::MAP_MAX {
@@ -672,7 +610,7 @@ pub(crate) fn read_user_entries<K: UserKey, V: SpecValue>(
 }
 
 impl<K: UserKey, V: SpecValue> SpecValue for BTreeMap<K, V> {
-    fn read(node: &Node, walk: &mut Walk<'_>) -> Option<BTreeMap<K, V>> {
+    fn read(node: &Node, walk: &mut Walk) -> Option<BTreeMap<K, V>> {
         read_user_entries(node, walk).map(|entries| entries.into_iter().collect())
     }
 

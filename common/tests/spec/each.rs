@@ -3,7 +3,7 @@
 use yard_common::ErrorCode;
 use yard_common::limits::{ARRAY_EACH_ROWS_MAX, SPEC_BYTES_MAX};
 use yard_common::spec::parameter::params_variable_value;
-use yard_common::spec::{Draft, Features, JobSpec, Problem};
+use yard_common::spec::{Draft, JobSpec, Problem};
 
 fn draft_with_rows(array_flag: Option<&str>, file_name: &str, bytes: &[u8]) -> Draft {
     let mut draft = Draft::empty();
@@ -16,12 +16,12 @@ fn draft_with_rows(array_flag: Option<&str>, file_name: &str, bytes: &[u8]) -> D
 }
 
 fn spec_with_rows(file_name: &str, text: &str) -> JobSpec {
-    let spec = draft_with_rows(None, file_name, text.as_bytes()).validate(&Features::all());
+    let spec = draft_with_rows(None, file_name, text.as_bytes()).validate();
     spec.unwrap_or_else(|problems| panic!("{text}\n{problems}"))
 }
 
 fn parameter_file_problems(file_name: &str, bytes: &[u8]) -> Vec<Problem> {
-    draft_with_rows(None, file_name, bytes).validate(&Features::all()).unwrap_err().list().to_vec()
+    draft_with_rows(None, file_name, bytes).validate().unwrap_err().list().to_vec()
 }
 
 /// Formats each problem as `LOCATION FIELD`. The space remains even if the problem names no field.
@@ -96,7 +96,7 @@ fn every_problem_in_a_parameter_file_has_its_line() {
         "{\"lr\": 1}\n{\"lr\": [1]}\n{\"l r\": 1}\n\n{\"lr\" 1}\n[1]\n{\"lr\": 1, \"lr\": 2}\n";
     let mut draft = draft_with_rows(None, "p.jsonl", text.as_bytes());
     draft.set("nodes", "x", "--nodes");
-    let reported_problems = draft.validate(&Features::all()).unwrap_err();
+    let reported_problems = draft.validate().unwrap_err();
     let expected = [
         "--nodes nodes",
         "p.jsonl:2:8 array.each[1].lr",
@@ -118,7 +118,7 @@ fn every_problem_in_a_parameter_file_has_its_line() {
 fn array_flag_selects_rows_and_keeps_its_concurrency_limit() {
     let csv = b"lr\n1\n2\n3\n";
     let validate_with_array_flag =
-        |array_flag| draft_with_rows(Some(array_flag), "p.csv", csv).validate(&Features::all());
+        |array_flag| draft_with_rows(Some(array_flag), "p.csv", csv).validate();
     // As in Slurm, `%N` limits the number of tasks that run concurrently.
     let two_row_spec = validate_with_array_flag("1-2%1").unwrap();
     assert_eq!(two_row_spec.task_count(), Some(2));

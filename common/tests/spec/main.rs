@@ -7,7 +7,6 @@
 
 mod advice; // The fixes that errors suggest.
 mod each; // The job field `array.each`.
-mod features; // Fields that need a missing feature.
 mod pages; // The examples on the error pages of the manual.
 mod parameters; // Typed parameters, and the spellings of search spaces.
 mod props; // Property tests.
@@ -20,7 +19,7 @@ use std::path::{Path, PathBuf};
 use yard_common::ErrorCode;
 use yard_common::gpu::GpuQuantity;
 use yard_common::limits::SPEC_BYTES_MAX;
-use yard_common::spec::{Draft, Feature, Features, JobFields, JobSpec, Problem, schema};
+use yard_common::spec::{Draft, JobFields, JobSpec, Problem, schema};
 
 fn fixture_directory() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/spec")
@@ -63,7 +62,7 @@ fn recipes() -> Vec<(String, String)> {
 #[test]
 fn all_mistakes_are_reported_together() {
     let bytes = std::fs::read(fixture_directory().join("bad.yaml")).unwrap();
-    let problems = Draft::read(&bytes, Some("bad.yaml")).validate(&Features::all()).unwrap_err();
+    let problems = Draft::read(&bytes, Some("bad.yaml")).validate().unwrap_err();
     assert!(problems.list().len() >= 40, "{problems}");
     assert_golden("bad.txt", &problems.to_string());
 }
@@ -73,7 +72,7 @@ fn recipes_match_their_stored_form_and_round_trip() {
     for (name, text) in recipes() {
         let file = format!("{name}.yaml");
         let draft = Draft::read(text.as_bytes(), Some(&file));
-        let spec = draft.validate(&Features::all()).unwrap_or_else(|problems| panic!("{problems}"));
+        let spec = draft.validate().unwrap_or_else(|problems| panic!("{problems}"));
         assert_golden(&format!("recipes/{name}.json"), &format!("{}\n", spec.to_json()));
         assert_eq!(JobSpec::from_json(&spec.to_json()).unwrap(), spec, "{name}");
         assert_eq!(parse_valid(&draft.resolved_yaml(&spec)), spec, "{name}");
@@ -99,7 +98,7 @@ fn spelling_out_every_default_gives_the_minimal_job() {
 /// `schema` returns the output of `yard schema`: a commented job file that lists every field.
 #[test]
 fn schema_text_is_a_valid_job_and_lists_subfields() {
-    let schema = schema(&Features::all().without(Feature::Code));
+    let schema = schema();
     assert_eq!(parse_valid(&schema), parse_valid("command: python3 train.py"));
     // The subfields of unset mappings appear in comments.
     for (field, subfields) in [
@@ -149,7 +148,7 @@ fn resolved_job_shows_the_origin_of_each_value() {
     draft.set("nodes", "2", "--nodes");
     draft.set("env.LR", "1e-3", "--set env.LR");
     draft.set_words("args", &["--note", "yes"], "--");
-    let spec = draft.validate(&Features::all()).unwrap();
+    let spec = draft.validate().unwrap();
     let resolved_text = draft.resolved_yaml(&spec);
     assert_golden("resolved.txt", &resolved_text);
     assert_eq!(parse_valid(&resolved_text), spec);
@@ -201,7 +200,7 @@ fn unnamed_job_is_named_after_its_file_or_program() {
         } else {
             format!("command: {command:?}")
         };
-        let spec = Draft::read(text.as_bytes(), file).validate(&Features::all()).unwrap();
+        let spec = Draft::read(text.as_bytes(), file).validate().unwrap();
         assert_eq!(spec.name(), name, "{command}");
     }
 }
@@ -214,7 +213,7 @@ fn flags_override_the_file_and_errors_name_the_flag() {
     draft.set("mounts", "[{name: a, path: /a}]", "--mount");
     draft.set("mounts[0].path", "/b", "--set mounts[0].path");
     draft.set("env.GREETING", "yes", "--env");
-    let spec = draft.validate(&Features::all()).unwrap();
+    let spec = draft.validate().unwrap();
     assert_eq!(spec.nodes.min(), 8);
     assert_eq!(spec.mounts[0].path.as_str(), "/b");
     for after_field in ["after: 7", "after: [7]"] {
@@ -222,7 +221,7 @@ fn flags_override_the_file_and_errors_name_the_flag() {
         let mut draft = Draft::read(text.as_bytes(), None);
         draft.set("after.any", "8", "--set");
         draft.set("array.max_running", "1", "--set");
-        let json = draft.validate(&Features::all()).unwrap().to_json();
+        let json = draft.validate().unwrap().to_json();
         assert!(json.contains(r#""after":{"ok":[7],"any":[8]}"#), "{json}");
         assert!(json.contains(r#""array":{"indices":"1-2","max_running":1}"#), "{json}");
     }
@@ -230,7 +229,7 @@ fn flags_override_the_file_and_errors_name_the_flag() {
     draft.set("resources.gpu", "1", "--set resources.gpu");
     draft.set("a..b", "1", "--set a..b");
     draft.set("mounts[7].path", "/b", "--set mounts[7].path");
-    let problems = draft.validate(&Features::all()).unwrap_err();
+    let problems = draft.validate().unwrap_err();
     assert_golden("flags.txt", &problems.to_string());
 }
 
@@ -239,12 +238,12 @@ fn yard_directives_must_be_at_the_top_of_a_script() {
     let script = "#!/bin/bash\n#YARD nodes=4\n#YARD resources.gpus = h100:8\n# talk\n\necho\n";
     let mut draft = Draft::read_script(script.as_bytes(), Some("train.sh"));
     draft.set("command", "./train.sh", "script");
-    let spec = draft.validate(&Features::all()).unwrap();
+    let spec = draft.validate().unwrap();
     assert_eq!((spec.name(), spec.nodes.min()), ("train", 4));
     let script_with_late_directives = "echo\n#YARD nodes=4\n#YARDnodes=4\n";
     let mut draft = Draft::read_script(script_with_late_directives.as_bytes(), Some("train.sh"));
     draft.set("command", "./train.sh", "script");
-    let problems = draft.validate(&Features::all()).unwrap_err();
+    let problems = draft.validate().unwrap_err();
     let lines: Vec<u32> = problems.list().iter().map(|problem| problem.at.line).collect();
     assert_eq!(lines, [2, 3]);
 }
@@ -265,8 +264,8 @@ fn job_that_is_too_large_to_store_is_rejected() {
     for name in ["env.A", "env.B"] {
         draft.set(name, &"x".repeat(SPEC_BYTES_MAX / 2), "--env");
     }
-    let problems = draft.validate(&Features::all()).unwrap_err();
+    let problems = draft.validate().unwrap_err();
     assert_eq!(problems.list()[0].code, ErrorCode::FileTooLarge);
     draft.set("env.B", "[1]", "--env");
-    assert_eq!(draft.validate(&Features::all()).unwrap().env.len(), 2);
+    assert_eq!(draft.validate().unwrap().env.len(), 2);
 }

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 use yard_common::ErrorCode;
-use yard_common::spec::{Draft, Feature, Features};
+use yard_common::spec::Draft;
 
 /// The contents of the YAML code blocks of a page.
 fn yaml_examples(page: &str) -> Vec<String> {
@@ -12,11 +12,11 @@ fn yaml_examples(page: &str) -> Vec<String> {
 }
 
 /// The error codes of an example's problems. An example may omit `command`.
-fn error_codes(example: &str, features: &Features) -> Vec<ErrorCode> {
+fn error_codes(example: &str) -> Vec<ErrorCode> {
     // A job with `roles` has its commands there.
     let has_command = example.contains("command") || example.contains("roles:");
     let text = if has_command { example.to_string() } else { format!("command: a\n{example}") };
-    match Draft::read(text.as_bytes(), None).validate(features) {
+    match Draft::read(text.as_bytes(), None).validate() {
         Ok(_) => Vec::new(),
         Err(problems) => problems.list().iter().map(|problem| problem.code).collect(),
     }
@@ -28,23 +28,18 @@ const JOB_FILE_CODES_END: u16 = 2000;
 #[test]
 fn each_page_has_an_invalid_and_a_fixed_example() {
     let pages_directory = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/errors");
-    for code in ErrorCode::ALL.iter().copied().filter(|code| code.number() < JOB_FILE_CODES_END) {
+    // `NotInThisVersion` is about a request, and not about a job file.
+    let is_about_job_files = |code: &ErrorCode| {
+        code.number() < JOB_FILE_CODES_END && *code != ErrorCode::NotInThisVersion
+    };
+    for code in ErrorCode::ALL.iter().copied().filter(is_about_job_files) {
         let page = std::fs::read_to_string(pages_directory.join(format!("{code}.md"))).unwrap();
         assert!(page.starts_with(&format!("# {code}: {}\n", code.title())), "{code}");
         let [invalid_example, fixed_example] = yaml_examples(&page).try_into().unwrap();
-        let features = match code {
-            // This page's example uses `any_of`, so disable `Alternatives`, the feature that
-            // provides that field.
-            ErrorCode::NotInThisVersion => Features::all().without(Feature::Alternatives),
-            _ => Features::all(),
-        };
         // An example that causes `FileTooLarge` would be too long for a page.
         if code != ErrorCode::FileTooLarge {
-            assert!(
-                error_codes(&invalid_example, &features).contains(&code),
-                "{code}: {invalid_example}"
-            );
+            assert!(error_codes(&invalid_example).contains(&code), "{code}: {invalid_example}");
         }
-        assert_eq!(error_codes(&fixed_example, &features), [], "{code}: {fixed_example}");
+        assert_eq!(error_codes(&fixed_example), [], "{code}: {fixed_example}");
     }
 }

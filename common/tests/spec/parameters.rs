@@ -2,7 +2,7 @@
 
 use yard_common::spec::parameter::ParamValue;
 use yard_common::spec::search::{Distribution, Pass};
-use yard_common::spec::{Draft, Features, JobSpec};
+use yard_common::spec::{Draft, JobSpec};
 
 fn search_yaml(fields: &str) -> String {
     format!("command: a\nsearch: {{metric: loss, goal: min, samples: 1, {fields}}}\n")
@@ -12,7 +12,7 @@ fn search_yaml(fields: &str) -> String {
 /// gives the same parameters, and that its JSON for agents is valid.
 fn parse(yaml: &str) -> JobSpec {
     let draft = Draft::read(yaml.as_bytes(), /* file */ None);
-    let spec = draft.validate(&Features::all()).unwrap_or_else(|error| panic!("{yaml}{error}"));
+    let spec = draft.validate().unwrap_or_else(|error| panic!("{yaml}{error}"));
     assert_eq!(JobSpec::from_json(&spec.to_json()).unwrap(), spec, "{yaml}");
     let printed_spec = JobSpec::from_yaml(&draft.resolved_yaml(&spec)).unwrap();
     assert_eq!((&printed_spec.search, &printed_spec.sweep), (&spec.search, &spec.sweep), "{yaml}");

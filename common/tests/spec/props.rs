@@ -5,7 +5,7 @@ use crate::{fixture_directory, parse_valid, recipes};
 use proptest::prelude::*;
 use yard_common::ErrorCode;
 use yard_common::limits::{JOB_FILE_PROBLEMS_MAX, SPEC_BYTES_MAX};
-use yard_common::spec::{Draft, Features, JobSpec};
+use yard_common::spec::{Draft, JobSpec};
 
 /// Field paths, each with values that are valid for it. A combination of fields is either a valid
 /// job, or is rejected because two of them conflict.
@@ -110,7 +110,7 @@ fn each_valid_value_is_accepted_and_round_trips() {
                 "roles" => draft.set("command", "null", "--command"),
                 _ => {}
             }
-            let spec = draft.validate(&Features::all());
+            let spec = draft.validate();
             let spec = spec.unwrap_or_else(|problems| panic!("{path}: {value}\n{problems}"));
             let json = spec.to_json();
             let reparsed = JobSpec::from_json(&json);
@@ -128,7 +128,7 @@ proptest! {
     #[test]
     fn valid_jobs_round_trip(choices in any_value_choices()) {
         let draft = draft_with_choices(&choices);
-        if let Ok(spec) = draft.validate(&Features::all()) {
+        if let Ok(spec) = draft.validate() {
             let json = spec.to_json();
             prop_assert!(json.len() <= SPEC_BYTES_MAX);
             let reparsed = JobSpec::from_json(&json).unwrap();
@@ -141,15 +141,15 @@ proptest! {
 
     #[test]
     fn arbitrary_bytes_never_panic(bytes in proptest::collection::vec(any::<u8>(), 0..200)) {
-        let _ = Draft::read(&bytes, Some("job.yaml")).validate(&Features::all());
-        let _ = Draft::read_script(&bytes, Some("job.sh")).validate(&Features::all());
+        let _ = Draft::read(&bytes, Some("job.yaml")).validate();
+        let _ = Draft::read_script(&bytes, Some("job.sh")).validate();
     }
 
     #[test]
     fn arbitrary_yaml_is_accepted_or_has_a_limited_number_of_problems(
         text in "([a-c\"'\\[\\]{}:,&*!|>%@`#?~\\\\<.0-9-]|: |- |\n|  |command|env|\t|é){0,60}",
     ) {
-        if let Err(problems) = Draft::read(text.as_bytes(), None).validate(&Features::all()) {
+        if let Err(problems) = Draft::read(text.as_bytes(), None).validate() {
             prop_assert!(!problems.is_empty());
             prop_assert!(problems.list().len() <= JOB_FILE_PROBLEMS_MAX);
         }
@@ -176,7 +176,7 @@ proptest! {
             }
         }
         let text: String = chars.into_iter().collect();
-        match Draft::read(text.as_bytes(), None).validate(&Features::all()) {
+        match Draft::read(text.as_bytes(), None).validate() {
             Ok(spec) => prop_assert_eq!(JobSpec::from_json(&spec.to_json()).unwrap(), spec),
             Err(problems) => {
                 prop_assert!(problems.list().iter().all(|problem| !problem.fix.is_empty()));
@@ -190,7 +190,7 @@ proptest! {
     ) {
         let mut draft = Draft::read(b"{command: a, mounts: [{name: a, path: /a}]}", None);
         draft.set(&path, &value, "--set");
-        let _ = draft.validate(&Features::all());
+        let _ = draft.validate();
     }
 
     #[test]

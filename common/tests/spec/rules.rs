@@ -175,7 +175,7 @@ fn every_job_file_error_code_is_tested() {
     let tested_codes: BTreeSet<ErrorCode> = MISTAKES.iter().map(|(_, code, _)| *code).collect();
     // Codes below 2000 are errors in job files.
     for code in ErrorCode::ALL.iter().filter(|code| code.number() < 2000) {
-        // `NotInThisVersion` is tested in `features.rs`.
+        // `NotInThisVersion` is about a request, and not about a job file.
         assert!(tested_codes.contains(code) || *code == NotInThisVersion, "{code}");
     }
 }

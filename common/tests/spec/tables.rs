@@ -1,7 +1,7 @@
 //! Tests parameter files in the forms in which spreadsheets, scripts and people write them. Also
 //! tests that flags and job files accept numbers with an exponent.
 
-use yard_common::spec::{Draft, Features, JobSpec, Problem};
+use yard_common::spec::{Draft, JobSpec, Problem};
 
 /// Returns the job for a parameter file, and the notes on how the file was interpreted.
 fn read_parameter_file(
@@ -12,7 +12,7 @@ fn read_parameter_file(
     draft.set("command", "a", "--command");
     // Each row of the file becomes one task.
     draft.set_rows(bytes, file_name);
-    let spec = draft.validate(&Features::all()).map_err(|problems| problems.list().to_vec())?;
+    let spec = draft.validate().map_err(|problems| problems.list().to_vec())?;
     Ok((spec, draft.notes().to_vec()))
 }
 
@@ -198,16 +198,12 @@ fn numbers_with_an_exponent_are_accepted_in_flags_and_job_files() {
         draft.set("resources.cpus", cpus, "--cpus");
         draft.set("resources.gpus", gpus, "--gpus");
         draft.set("nodes", nodes, "--nodes");
-        draft
-            .validate(&Features::all())
-            .map_err(|problems| problems.list().to_vec())
-            .unwrap()
-            .to_json()
+        draft.validate().map_err(|problems| problems.list().to_vec()).unwrap().to_json()
     };
     assert_eq!(json_from_flags("5E-01", "2.5e-1", "1e0"), json_from_flags("0.5", "0.25", "1"));
     assert_eq!(json_from_flags("1.6E+1", "8E0", "1e1"), json_from_flags("16", "8", "10"));
     let job_file = br#"{"command": "a", "nodes": 1e0, "resources": {"cpus": 5E-01, "gpus": 8E0}}"#;
-    let spec_from_file = Draft::read(job_file, Some("a.json")).validate(&Features::all());
+    let spec_from_file = Draft::read(job_file, Some("a.json")).validate();
     let spec_from_file = spec_from_file.map_err(|problems| problems.list().to_vec()).unwrap();
     assert_eq!(spec_from_file.to_json(), json_from_flags("0.5", "8", "1"));
 }

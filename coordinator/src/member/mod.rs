@@ -48,7 +48,6 @@ use std::sync::Arc;
 use tokio::sync::{Notify, Semaphore};
 use tokio_util::sync::CancellationToken;
 use yard_common::id::{ClusterId, Incarnation, LogIndex, MemberId};
-use yard_common::spec::Features;
 use yard_proto::internal::{MemberAddress, Members};
 use yard_runtime::identity::Authority;
 
@@ -62,8 +61,6 @@ pub(crate) struct LocalCoordinator {
     pub(crate) incarnation: Incarnation,
     /// The timeouts of calls to other coordinators.
     pub(crate) timeouts: Timeouts,
-    /// The job-file features that this coordinator accepts.
-    pub(crate) features: Features,
     /// Patterns for the servers from which jobs may mount volumes that are defined inline in the
     /// job file.
     pub(crate) inline_mount_rules: Vec<InlineMountRule>,

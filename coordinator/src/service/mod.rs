@@ -41,7 +41,6 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use yard_common::ErrorCode;
 use yard_common::id::LeaderId;
-use yard_common::spec::Features;
 use yard_coordinator_files::bucket::{Bucket, BucketSettings};
 use yard_core::command::{Actor, ClusterCommand, Command};
 use yard_core::lease::LeaseTimes;
@@ -75,8 +74,6 @@ pub struct Options {
     pub user: Option<String>,
     /// The address to listen on.
     pub listen: SocketAddr,
-    /// The job-file features that this coordinator accepts.
-    pub features: Features,
     /// Servers from which jobs may mount volumes that are defined inline in the job file.
     pub inline_mounts: Vec<InlineMountRule>,
     /// The limits on free disk space.
@@ -107,7 +104,6 @@ impl Options {
             keys_dir,
             user: None,
             listen,
-            features: supported_features(),
             inline_mounts: Vec::new(),
             disk: DiskOptions::DEFAULT,
             evacuated_bytes_max: crate::limits::EVACUATED_BYTES_DEFAULT,
@@ -134,12 +130,6 @@ impl Options {
         let keys_dir = if is_default && !has_legacy_keys { new_default } else { self.keys_dir };
         Options { data_dir, keys_dir, ..self }
     }
-}
-
-/// The job-file features that this version supports.
-#[must_use]
-pub fn supported_features() -> Features {
-    Features::all()
 }
 
 /// Why a coordinator cannot start, or had to stop.
@@ -491,7 +481,6 @@ impl Service {
                 cluster: storage_identity.cluster,
                 incarnation,
                 timeouts,
-                features: options.features,
                 inline_mount_rules: options.inline_mounts,
                 build,
                 env,

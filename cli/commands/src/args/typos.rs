@@ -7,7 +7,7 @@ use clap::error::{ContextKind, ContextValue, ErrorKind};
 use clap::{Arg, Command};
 use std::ffi::OsString;
 use yard_common::ErrorCode;
-use yard_common::spec::{Draft, Features};
+use yard_common::spec::Draft;
 use yard_present::text::shell_quote;
 
 /// The characters that chat programs and web pages substitute for `-` and `--`.
@@ -304,7 +304,7 @@ fn suggest_set_flag(flag: &str) -> Option<Failure> {
     let mut draft = Draft::empty();
     let origin_for_errors = flag;
     draft.set(&field, "x", origin_for_errors);
-    let problems = draft.validate(&Features::all()).err().unwrap_or_default();
+    let problems = draft.validate().err().unwrap_or_default();
     let is_field = problems.list().iter().all(|problem| problem.code != ErrorCode::UnknownField);
     let message = format!("there is no flag {flag}, but the job file has the field {field}");
     is_field.then(|| Failure::usage(message, format!("write --set {field}=VALUE")))

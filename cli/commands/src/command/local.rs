@@ -462,12 +462,12 @@ fn check_sole_administrator(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use yard_common::spec::{Draft, Features};
+    use yard_common::spec::Draft;
 
     #[test]
     fn template_job_file_is_valid() {
         let draft = Draft::read(JOB_FILE_TEMPLATE.as_bytes(), Some("job.yaml"));
-        let spec = draft.validate(&Features::all()).unwrap();
+        let spec = draft.validate().unwrap();
         assert_eq!(spec.name(), "hello");
     }
 

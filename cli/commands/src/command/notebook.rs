@@ -16,7 +16,6 @@ use std::process::{Command, Stdio};
 use std::time::Duration;
 use tempfile::NamedTempFile;
 use tokio::net::TcpListener;
-use yard_common::spec::Features;
 use yard_present::text::shell_quote;
 use yard_proto::v1::{self, exec_output};
 use yard_sdk::NOTEBOOK_LABEL;
@@ -142,7 +141,7 @@ async fn submit_notebook_job(
 /// pipx and `pip install --user` install that program outside any Python environment. Returns
 /// `None` if the user has no `jupyter-lab`, or if the job sets `PATH`, `python` or an image.
 fn jupyter_fallback_script(source: &JobSourceArgs) -> Option<String> {
-    let spec = submit::read_job(source).ok()?.check(&Features::all()).ok()?.spec;
+    let spec = submit::read_job(source).ok()?.check().ok()?.spec;
     let sets_path = spec.env.keys().any(|name| name.as_str() == "PATH");
     if sets_path || spec.python.is_some() || spec.container_image().is_some() {
         return None;

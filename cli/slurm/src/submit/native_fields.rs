@@ -4,7 +4,7 @@ use crate::failure::Failure;
 use crate::job;
 use crate::options::{Options, directives};
 use serde_json::{Map, Value};
-use yard_common::spec::{Draft, Features};
+use yard_common::spec::Draft;
 use yard_sdk::draft::{JobSource, read_with};
 
 /// The top-level fields that a Slurm job may set, except for their parts in [`IGNORED`].
@@ -76,7 +76,7 @@ impl NativeFields {
         let draft = Draft::read_script(header.as_bytes(), Some(file_name));
         let source = JobSource::file(file_name).set("launch", "steps");
         let job = read_with(&source, |_| Ok(header.clone().into_bytes()))?;
-        let job = job.check(&Features::all())?;
+        let job = job.check()?;
         let mut fields: Map<String, Value> = serde_json::from_str(&job.canonical_json())
             .map_err(|error| Failure::io("read the #YARD lines", &error))?;
         fields.retain(|key, _| draft.has(key) && ALLOWED.split_whitespace().any(|ok| ok == key));

@@ -3,7 +3,7 @@
 use super::flags::{apply_flags, split_name_and_value};
 use super::{JobFields, invalid_job_error, timeouts};
 use crate::error::Error;
-use yard_common::spec::{Draft, Features, JobSpec};
+use yard_common::spec::{Draft, JobSpec};
 
 /// Applies `fields` and then `set` to a canonical spec, as a submission applies them to a job file.
 ///
@@ -18,7 +18,7 @@ pub(crate) fn change_fields(
         return Ok(spec_json);
     }
     let validate = |draft: &Draft| {
-        let result = draft.validate(&Features::all());
+        let result = draft.validate();
         result.map_err(|problems| invalid_job_error(&problems, None, None))
     };
     let mut draft = Draft::read_canonical(spec_json.as_bytes(), None);

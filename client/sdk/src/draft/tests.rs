@@ -27,7 +27,7 @@ fn try_prepare_with_rows(
     content: Option<&[u8]>,
     load_rows: impl Fn(&Path) -> Result<Vec<u8>, Error>,
 ) -> Result<PreparedJob, Error> {
-    build_unchecked_job(source, content, load_rows)?.check(&Features::all())
+    build_unchecked_job(source, content, load_rows)?.check()
 }
 
 fn prepare_job(source: &JobSource, content: &str) -> PreparedJob {
@@ -88,7 +88,7 @@ fn all_problems_are_reported_with_their_source_lines() {
 }
 
 #[test]
-fn unsupported_features_are_reported_with_the_other_problems() {
+fn a_problem_is_reported_with_its_position() {
     let text = "ndoes: 4\nimage: debian:13\ncommand: x\n";
     let unchecked = build_unchecked_job(
         &job_source(Some("job.yaml"), &[]),
@@ -96,16 +96,9 @@ fn unsupported_features_are_reported_with_the_other_problems() {
         panic_on_parameter_file,
     )
     .unwrap();
-    let with_all_features = unchecked.check(&Features::all()).unwrap_err();
-    assert!(
-        with_all_features.message.starts_with("1 problem in the job\n"),
-        "{}",
-        with_all_features.message
-    );
-    let with_no_features = unchecked.check(&Features::NONE).unwrap_err();
-    for part in ["2 problems", "job.yaml:1:1  ndoes", "job.yaml:2:8  image", "[Y1014]"] {
-        assert!(with_no_features.message.contains(part), "{part}: {}", with_no_features.message);
-    }
+    let message = unchecked.check().unwrap_err().message;
+    assert!(message.starts_with("1 problem in the job\n"), "{message}");
+    assert!(message.contains("job.yaml:1:1  ndoes"), "{message}");
 }
 
 #[test]
@@ -269,10 +262,7 @@ fn relative_workdir_is_made_absolute_and_windows_paths_are_refused() {
         let mut source = job_source(None, &["a"]);
         source.fields.workdir = Some(workdir.into());
         let unchecked = build_unchecked_job(&source, None, panic_on_parameter_file).unwrap();
-        unchecked
-            .apply_submit_context(SubmitContext::in_directory("/nowhere/ann"))
-            .unwrap()
-            .check(&Features::all())
+        unchecked.apply_submit_context(SubmitContext::in_directory("/nowhere/ann")).unwrap().check()
     };
     assert!(
         spec_json(&prepare_with_workdir("exp").unwrap())
@@ -299,12 +289,7 @@ fn inherited_variables_are_sent_as_ordinary_env_entries() {
             panic_on_parameter_file,
         )
         .unwrap();
-        // Even a cluster without the `inherit_env` feature accepts the job.
-        let prepared = unchecked
-            .apply_submit_context(context.clone())
-            .unwrap()
-            .check(&Features::NONE)
-            .unwrap();
+        let prepared = unchecked.apply_submit_context(context.clone()).unwrap().check().unwrap();
         let env = prepared.spec.env.iter().map(|(name, value)| format!("{name}={value}"));
         assert!(!spec_json(&prepared).contains(r#""inherit_env":"#), "{}", spec_json(&prepared));
         env.collect::<Vec<_>>().join(" ")
@@ -334,9 +319,7 @@ fn python_script_inside_the_code_runs_from_its_uploaded_path() {
             build_unchecked_job(&source, Some(b"print(__file__)\n"), panic_on_parameter_file)
                 .unwrap();
         let context = SubmitContext::in_directory("/nowhere/ann");
-        spec_json(
-            &unchecked.apply_submit_context(context).unwrap().check(&Features::all()).unwrap(),
-        )
+        spec_json(&unchecked.apply_submit_context(context).unwrap().check().unwrap())
     };
     let expected_command = r#""command":["/usr/bin/env","python3","${YARD_CODE_DIR}/src/a.py"]"#;
     assert!(
@@ -434,9 +417,7 @@ fn grouped_rows_become_one_file_for_each_task() {
     let prepare_grouped = |source: &JobSource| {
         let unchecked =
             build_unchecked_job(source, None, |_| Ok(b"a,b\n1,x\n2,y\n3,z\n".to_vec()))?;
-        unchecked
-            .apply_submit_context(SubmitContext::in_directory("/nowhere/ann"))?
-            .check(&Features::all())
+        unchecked.apply_submit_context(SubmitContext::in_directory("/nowhere/ann"))?.check()
     };
     let prepared = prepare_grouped(&source).unwrap();
     let generated_files = &prepared.generated;
@@ -462,7 +443,6 @@ fn a_script_that_hides_a_failure_gets_a_warning_however_it_is_run() {
         build_unchecked_job(&job_source(None, &["bash", "a.sh"]), None, panic_on_parameter_file)
             .unwrap();
     let context = SubmitContext::in_directory(directory.path().to_str().unwrap());
-    let prepared =
-        unchecked.apply_submit_context(context).unwrap().check(&Features::all()).unwrap();
+    let prepared = unchecked.apply_submit_context(context).unwrap().check().unwrap();
     assert!(prepared.warnings[0].contains("in a.sh fails"), "{:?}", prepared.warnings);
 }

@@ -3,7 +3,6 @@
 
 use super::{Draft, flag_location};
 use crate::ErrorCode;
-use crate::spec::Features;
 use crate::spec::each::{Each, Row};
 use crate::spec::problem::{Issue, escaped_excerpt};
 use crate::spec::tree::{Key, Location, Node, Style, Value, issue_to_problem};
@@ -118,8 +117,7 @@ impl Draft {
         let Some(node) = self.root.get("array").and_then(|array| array.get("each")) else {
             return Vec::new();
         };
-        let features = Features::all();
-        let mut walk = Walk::new(&features, self.problems.clone());
+        let mut walk = Walk::new(self.problems.clone());
         let each = Each::read(node, &mut walk).filter(|_| walk.problems.is_empty());
         let (Some(Each::Rows(rows)), Value::Map(fields)) = (each, &mut self.root.value) else {
             return Vec::new();

@@ -34,7 +34,7 @@ pub(in crate::spec) fn lint_at_submission(
     job: &JobFields,
     root: &Node,
     read_script: ReadScript<'_>,
-    walk: &mut Walk<'_>,
+    walk: &mut Walk,
 ) {
     let mut commands = vec![
         ("command".to_string(), root.get("command"), job.command.as_ref(), &job.args[..]),
@@ -76,7 +76,7 @@ fn lint_command(
     (command, args): (&Command, &[Text]),
     node: &Node,
     read_script: ReadScript<'_>,
-    walk: &mut Walk<'_>,
+    walk: &mut Walk,
 ) {
     let args = args.iter().map(Text::as_str);
     let (hidden_failure, variable_problems) = match command {
@@ -153,7 +153,7 @@ fn lint_env_prefix(program: &str) -> Option<LintWarning> {
 
 /// Warns about variables that will contain the path of a secret's file, although programs expect
 /// the secret's value.
-fn lint_secrets(job: &JobFields, root: &Node, walk: &mut Walk<'_>) {
+fn lint_secrets(job: &JobFields, root: &Node, walk: &mut Walk) {
     for (variable, secret) in &job.secrets {
         let name = variable.as_str();
         let uppercase_name = variable.as_str().to_ascii_uppercase();
@@ -179,10 +179,10 @@ fn lint_secrets(job: &JobFields, root: &Node, walk: &mut Walk<'_>) {
 #[cfg(test)]
 mod tests {
     use crate::environment;
-    use crate::spec::{Draft, Features};
+    use crate::spec::Draft;
 
     fn draft_warnings(draft: &Draft) -> Vec<String> {
-        draft.validate(&Features::all()).unwrap_or_else(|problems| panic!("{problems}"));
+        draft.validate().unwrap_or_else(|problems| panic!("{problems}"));
         draft.warnings().iter().map(ToString::to_string).collect()
     }
 

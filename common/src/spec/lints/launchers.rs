@@ -74,7 +74,7 @@ pub(super) fn lint_launcher_and_signal(
     job: &JobFields,
     root: &Node,
     read_script: ReadScript<'_>,
-    walk: &mut Walk<'_>,
+    walk: &mut Walk,
 ) {
     let node_count = job.nodes.max();
     if let Some(field) = root.get("command")
@@ -294,12 +294,12 @@ fn base_name(word: &str) -> &str {
 
 #[cfg(test)]
 mod tests {
-    use crate::spec::{Draft, Features};
+    use crate::spec::Draft;
 
     fn warnings(launch: &str, nodes: u32, command: &str) -> Vec<String> {
         let yaml = format!("launch: {launch}\nnodes: {nodes}\ncommand: {command}");
         let draft = Draft::read(yaml.as_bytes(), None);
-        draft.validate(&Features::all()).unwrap_or_else(|problems| panic!("{yaml}\n{problems}"));
+        draft.validate().unwrap_or_else(|problems| panic!("{yaml}\n{problems}"));
         let read_script =
             |path: &str| (path == "alone.sh").then(|| "torchrun --standalone w.py".into());
         draft.warnings_with(&read_script).iter().map(ToString::to_string).collect()

@@ -10,7 +10,7 @@ use crate::spec::walk::Walk;
 
 /// Adds at most one problem for each parameter that lists its values. `node` is the syntax tree of
 /// the field `search`.
-pub(super) fn lint_search_values(search: &Search, node: &Node, walk: &mut Walk<'_>) {
+pub(super) fn lint_search_values(search: &Search, node: &Node, walk: &mut Walk) {
     for param in search.params.iter() {
         let Distribution::Choice(texts) = &param.distribution else { continue };
         let mut values = texts.iter().map(|text| param.typed_value(text.as_str()));

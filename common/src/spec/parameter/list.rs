@@ -29,7 +29,7 @@ pub(in crate::spec) struct ValueList {
 
 impl ValueList {
     /// Reads a list that the user wrote, or the untyped texts of a canonical job.
-    pub(in crate::spec) fn read(node: &Node, walk: &mut Walk<'_>) -> Option<ValueList> {
+    pub(in crate::spec) fn read(node: &Node, walk: &mut Walk) -> Option<ValueList> {
         let items = walk.read_items(node, SPEC_ENTRIES_MAX)?;
         let is_string = |item: &Node| matches!(item.value, Value::Scalar(_, Style::Quoted));
         if walk.is_canonical && !items.is_empty() && items.iter().all(is_string) {
@@ -47,13 +47,13 @@ impl ValueList {
     }
 
     /// Reads `node` as the parameter's only value.
-    pub(in crate::spec) fn read_constant(node: &Node, walk: &mut Walk<'_>) -> Option<ValueList> {
+    pub(in crate::spec) fn read_constant(node: &Node, walk: &mut Walk) -> Option<ValueList> {
         let value = check_value(node, walk).then(|| ParamValue::from_node(node))?;
         walk.ok_or_reject(node, ValueList::new(vec![value]))
     }
 
     /// Reads the list under [`TYPED_KEY`].
-    pub(in crate::spec) fn read_typed(node: &Node, walk: &mut Walk<'_>) -> Option<ValueList> {
+    pub(in crate::spec) fn read_typed(node: &Node, walk: &mut Walk) -> Option<ValueList> {
         let parse = |text: &Text| match ParamValue::infer(text.as_str()) {
             ParamValue::Text(json) => ParamValue::from_json(&json),
             number_or_boolean => Some(number_or_boolean),
@@ -105,7 +105,7 @@ pub(in crate::spec) fn write_values(
 
 /// Reports the scalars in `node` that YAML parsers disagree about, such as `no`. Returns whether
 /// there are none.
-fn check_value(node: &Node, walk: &mut Walk<'_>) -> bool {
+fn check_value(node: &Node, walk: &mut Walk) -> bool {
     match &node.value {
         Value::Scalar(..) => node.is_null() || Text::read(node, walk).is_some(),
         Value::List(items) => check_items(items, walk),
@@ -115,7 +115,7 @@ fn check_value(node: &Node, walk: &mut Walk<'_>) -> bool {
     }
 }
 
-fn check_items(items: &[Node], walk: &mut Walk<'_>) -> bool {
+fn check_items(items: &[Node], walk: &mut Walk) -> bool {
     let mut are_all_valid = true;
     for (index, item) in items.iter().enumerate() {
         are_all_valid &= walk.within_item(index, |walk| check_value(item, walk));

@@ -24,7 +24,7 @@ pub(super) fn is_given(map: &MapView<'_>) -> bool {
     map.get("path").is_some_and(|node| !node.is_null() && !is_empty(&node.value))
 }
 
-pub(super) fn check(checkpoint: &Checkpoint, map: &MapView<'_>, walk: &mut Walk<'_>) {
+pub(super) fn check(checkpoint: &Checkpoint, map: &MapView<'_>, walk: &mut Walk) {
     let mut reject = |key: &'static str, code, message: &str, fix: &str| {
         if let Some(node) = map.get(key) {
             walk.within(key, |walk| walk.reject(node, Issue::new(code, message, fix)));

@@ -13,7 +13,7 @@ pub(super) fn check_entry(
     key: &str,
     node: &Node,
     setting_keys: &[&'static str],
-    walk: &mut Walk<'_>,
+    walk: &mut Walk,
 ) -> bool {
     let is_setting = setting_keys.contains(&key);
     let is_set_to_scalar =

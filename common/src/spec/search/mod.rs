@@ -166,7 +166,7 @@ impl Search {
     }
 }
 
-fn check_search(search: &Search, map: &MapView<'_>, walk: &mut Walk<'_>) {
+fn check_search(search: &Search, map: &MapView<'_>, walk: &mut Walk) {
     // An invalid field holds its default here, so checking it could report a spurious second error.
     if walk.problems.list().iter().any(|problem| problem.field.starts_with("search.")) {
         return;
@@ -236,13 +236,12 @@ fn find_ambiguous_hydra_value(search: &Search) -> Option<&str> {
 impl SpecValue for Search {
     /// Moves the parameters that are written directly in `search` into `params`, and then reads the
     /// mapping as a record.
-    fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Search> {
+    fn read(node: &Node, walk: &mut Walk) -> Option<Search> {
         let setting_keys: Vec<_> = Search::fields().iter().map(|field| field.key).collect();
         let mut setting_entries = Vec::new();
         let mut params = Vec::new();
         for (key, value) in walk.read_entries(node)? {
-            let check =
-                |walk: &mut Walk<'_>| keys::check_entry(&key.text, value, &setting_keys, walk);
+            let check = |walk: &mut Walk| keys::check_entry(&key.text, value, &setting_keys, walk);
             if !walk.within(&key.text, check) {
                 continue;
             }

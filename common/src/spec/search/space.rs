@@ -206,7 +206,7 @@ impl std::ops::Deref for Space {
 }
 
 impl SpecValue for Space {
-    fn read(node: &Node, walk: &mut Walk<'_>) -> Option<Space> {
+    fn read(node: &Node, walk: &mut Walk) -> Option<Space> {
         let entries = walk.read_entries(node)?;
         if entries.len() > SEARCH_PARAMS_MAX {
             let message = format!("more than {SEARCH_PARAMS_MAX} parameters");

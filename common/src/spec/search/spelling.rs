@@ -17,7 +17,7 @@ const LIST_KEYS: [&str; 4] = ["values", "choices", "value", TYPED_KEY];
 const OTHER_RANGE_KEYS: [&str; 3] = ["step", "q", "log"];
 
 /// Reads the values of a parameter.
-pub(in crate::spec) fn read_domain(node: &Node, walk: &mut Walk<'_>) -> Option<TypedDistribution> {
+pub(in crate::spec) fn read_domain(node: &Node, walk: &mut Walk) -> Option<TypedDistribution> {
     match &node.value {
         Value::List(_) => ValueList::read(node, walk).map(TypedDistribution::from),
         Value::Map(entries) => read_mapping(node, entries, walk),
@@ -82,7 +82,7 @@ fn read_call(
     node: &Node,
     function: &str,
     arguments: &str,
-    walk: &mut Walk<'_>,
+    walk: &mut Walk,
 ) -> Option<TypedDistribution> {
     let function = function.strip_prefix("tune.").unwrap_or(function).to_ascii_lowercase();
     let mut syntax_problems = Problems::default();
@@ -120,7 +120,7 @@ fn read_call(
 fn read_mapping(
     node: &Node,
     entries: &[(Key, Node)],
-    walk: &mut Walk<'_>,
+    walk: &mut Walk,
 ) -> Option<TypedDistribution> {
     let list_entry = entries.iter().find(|(key, _)| LIST_KEYS.contains(&key.text.as_str()));
     let allowed_keys = match list_entry {

@@ -15,7 +15,6 @@ pub mod kinds;
 mod tests;
 
 use super::declare::{keyword_enum, record};
-use super::feature::Features;
 use super::json::Json;
 use super::problem::{Issue, Problems};
 use super::scalar::parse_integer;
@@ -162,8 +161,7 @@ impl Volume {
     fn parse(text: &str) -> (Option<Volume>, Problems) {
         let mut problems = Problems::default();
         let yaml_root = parse_yaml(text, &Origin::File, &mut problems);
-        let features = Features::all();
-        let mut walk = Walk::new(&features, problems);
+        let mut walk = Walk::new(problems);
         let volume =
             yaml_root.and_then(|yaml_root| <Volume as SpecValue>::read(&yaml_root, &mut walk));
         (volume, walk.problems)
@@ -224,7 +222,7 @@ impl Volume {
 /// `agent.toml`.
 pub const PROGRAM_OPTION: &str = "program";
 
-fn check_volume(volume: &Volume, map: &MapView<'_>, walk: &mut Walk<'_>) {
+fn check_volume(volume: &Volume, map: &MapView<'_>, walk: &mut Walk) {
     let kind = volume.kind;
     let rules = volume.kind.rules();
     let source = volume.source.as_ref().map_or("", VolumeText::as_str);

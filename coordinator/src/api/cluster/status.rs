@@ -71,7 +71,7 @@ impl Api {
             answered_by: self.id.0,
             version: self.build.version.into(),
             counts: Some(cluster_counts(&state)),
-            features: self.features.list().map(|feature| feature.name().to_string()).collect(),
+            features: Vec::new(),
             members_index: members_index.0,
             alarms,
             backups,

@@ -9,7 +9,6 @@ use yard_common::id::{BootId, PrincipalId, QueueId, RequestId, WorkspaceId};
 use yard_common::spec::Draft;
 use yard_common::state::JobState;
 use yard_common::{Amounts, ExitCause};
-use yard_coordinator::supported_features;
 use yard_core::command::capability::LAUNCH;
 use yard_core::command::{
     Actor, Command, Condition, JobCommand, JobSubmission, Reply, SetupId, SetupReport,
@@ -47,7 +46,7 @@ struct FirstReleaseInventory {
 /// Submits a job that needs the `launch` capability, which agents of 0.1.0 lack. Returns its id.
 async fn submit_job_needing_launch_capability(cluster: &TestCluster) -> u64 {
     let draft = Draft::read(b"name: needs-launch\ncommand: a\nworkdir: /srv\n", None);
-    let spec = draft.validate(&supported_features()).unwrap();
+    let spec = draft.validate().unwrap();
     let context = CompileContext::EMPTY;
     let mut compiled = compile(&spec, &context);
     compiled.shape.selector.required_capabilities = Some(vec![LAUNCH.into()]);

@@ -8,7 +8,7 @@ use tonic::{Code, Status};
 use yard_common::ErrorCode;
 use yard_common::id::{FeatureLevel, JobId, QueueId};
 use yard_common::limits::JOB_FILE_PROBLEMS_MAX;
-use yard_common::spec::{Draft, Features};
+use yard_common::spec::Draft;
 use yard_convert::ToProto;
 use yard_core::command::{Detail, Object, Rejection};
 use yard_proto::convert::ConvertError;
@@ -89,7 +89,7 @@ fn a_conversion_error_names_the_field_or_object() {
 #[test]
 fn every_problem_of_a_job_file_reaches_the_client() {
     let job_file = b"nodez: 2\ncommand: 'true'\nresources: { gpus: many }\n";
-    let problems = Draft::read(job_file, Some("job.yaml")).validate(&Features::all()).unwrap_err();
+    let problems = Draft::read(job_file, Some("job.yaml")).validate().unwrap_err();
     assert!(problems.list().len() >= 2);
     let received = ErrorStatus::from_status(&Status::from(ErrorStatus::from(&problems)));
     assert_eq!(received.code, Code::InvalidArgument);
@@ -120,7 +120,7 @@ fn problems_that_do_not_fit_into_the_headers_are_only_counted() {
     let long_key = "x".repeat(200);
     let mut job_file: String = (0..150).map(|number| format!("{long_key}{number}: 1\n")).collect();
     job_file.insert_str(0, "nodes: many\n");
-    let problems = Draft::read(job_file.as_bytes(), None).validate(&Features::all()).unwrap_err();
+    let problems = Draft::read(job_file.as_bytes(), None).validate().unwrap_err();
     assert_eq!(problems.list().len(), JOB_FILE_PROBLEMS_MAX);
     let status = Status::from(ErrorStatus::from(&problems));
     assert!(header_bytes(&status) <= CLIENT_HEADER_BYTES_MAX, "{}", header_bytes(&status));

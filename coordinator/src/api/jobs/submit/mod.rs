@@ -37,7 +37,7 @@ use yard_common::gpu::GpuQuantity;
 use yard_common::id::{JobId, PoolId, PrincipalId, QueueId, RequestId, WorkspaceId};
 use yard_common::spec::each::Each;
 use yard_common::spec::run::{InheritEnv, Launch};
-use yard_common::spec::{Draft, Features, JobSpec};
+use yard_common::spec::{Draft, JobSpec};
 use yard_convert::ToProto;
 use yard_core::command::{Actor, Command, JobCommand, JobSubmission, Reply, Role};
 use yard_core::compile::{CompileContext, compile};
@@ -82,11 +82,7 @@ struct ParsedJob {
 impl ParsedJob {
     /// Parses and validates a job file. If the job names no workspace, it gets `default_workspace`,
     /// or else the workspace named `default`.
-    fn new(
-        request: &SubmitRequest,
-        features: &Features,
-        default_workspace: Option<&str>,
-    ) -> Result<ParsedJob, Refusal> {
+    fn new(request: &SubmitRequest, default_workspace: Option<&str>) -> Result<ParsedJob, Refusal> {
         let file_name: String =
             request.file_name.chars().take(FILE_NAME_BYTES_MAX / UTF8_CHAR_BYTES_MAX).collect();
         let file_name = (!file_name.is_empty()).then_some(file_name.as_str());
@@ -109,7 +105,7 @@ impl ParsedJob {
         if !has_explicit_workdir && !request.submit_dir.is_empty() {
             draft.set_text("workdir", &request.submit_dir, "submit_dir");
         }
-        let spec = draft.validate(features).map_err(|problems| Refusal::from(&problems))?;
+        let spec = draft.validate().map_err(|problems| Refusal::from(&problems))?;
         let each = spec.array.as_ref().and_then(|array| array.each.as_ref());
         if let Some(Each::File(path)) = each {
             // Never open the path here: that would reveal which files the coordinator has.
@@ -375,8 +371,7 @@ impl Api {
         large_file_permit: Option<&Arc<UserPermit>>,
         default_workspace: Option<String>,
     ) -> Result<ParsedJob, Refusal> {
-        let features = self.features;
-        let parse = move || ParsedJob::new(&request, &features, default_workspace.as_deref());
+        let parse = move || ParsedJob::new(&request, default_workspace.as_deref());
         let Some(large_file_permit) = large_file_permit else { return parse() };
         let user_permit = Arc::clone(large_file_permit);
         let parser_permit = self.user_limits.acquire_parser_permit().await;
