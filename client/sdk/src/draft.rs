@@ -488,6 +488,10 @@ impl UncheckedJob {
             );
             spec = self.validate_draft(&draft)?;
         }
+        // Lint only what the user wrote: nothing in an inherited value is meant to be expanded.
+        let draft_warnings = draft
+            .lint(&|path| self.read_referenced_script(&spec, code_root.as_deref(), path))
+            .map_err(|problems| self.invalid_job_error(&problems))?;
         let extra_variables =
             |has_image| self.extra_variables(&spec, code_root.as_deref(), &inherited, has_image);
         // Even a job without an image may run in its pool's default image. So also find the
@@ -512,9 +516,6 @@ impl UncheckedJob {
         }
         let command_warnings = advice::command_warnings(&spec, self.is_script)?;
         self.check_indices_have_rows(&spec)?;
-        let draft_warnings = draft
-            .lint(&|path| self.read_referenced_script(&spec, code_root.as_deref(), path))
-            .map_err(|problems| self.invalid_job_error(&problems))?;
         let original_command = self.swap_in_keepalive_command(&mut draft, &spec)?;
         if !original_command.is_empty() {
             spec = self.validate_draft(&draft)?;

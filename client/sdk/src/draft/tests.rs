@@ -276,7 +276,7 @@ fn relative_workdir_is_made_absolute_and_windows_paths_are_refused() {
 
 #[test]
 fn inherited_variables_are_sent_as_ordinary_env_entries() {
-    let shell_variables = [("LANG", "C"), ("LR", "1"), ("PATH", "/own"), ("PYTHONPATH", "/lib")];
+    let shell_variables = [("LANG", "C"), ("LR", "1"), ("PATH", "~/own"), ("PYTHONPATH", "/lib")];
     let variables =
         shell_variables.map(|(name, value)| (name.to_string(), value.to_string())).to_vec();
     let mut context = SubmitContext::in_directory("/nowhere/ann");
@@ -303,7 +303,7 @@ fn inherited_variables_are_sent_as_ordinary_env_entries() {
         "LR=2 VIRTUAL_ENV=/v"
     );
     // An inherited `PATH` already includes the virtual environment, so `VIRTUAL_ENV` is omitted.
-    assert_eq!(sent_env("a.yaml", "command: x\ninherit_env: [PATH]"), "PATH=/own");
+    assert_eq!(sent_env("a.yaml", "command: x\ninherit_env: [PATH]"), "PATH=~/own");
     assert_eq!(sent_env("a.yaml", "command: x\nenv: {CONDA_PREFIX: /c}"), "CONDA_PREFIX=/c");
     let script = "#!/usr/bin/env python3\n#YARD inherit_env=[all]\n";
     let expected_env = "LANG=C LR=1 PYTHONPATH=/nowhere/ann/src:/lib VIRTUAL_ENV=/v";
