@@ -54,7 +54,7 @@ def test_an_array_is_retried_with_other_fields_and_another_command(capsys):
         job.retry(time_limt="1h")
     command = ["sh", "-c", 'echo "$A $B"']
     retry = job.retry(command, memory="64MiB", env={"B": '["b"]\n='}).wait()
-    assert [row["task"] for row in retry.results()] == [1, 2]
+    assert [row["task"] for row in retry.results()] == [0, 1, 2]
     assert list(retry.task(2).logs()) == ['a ["b"]', "="]
     assert retry.info()["spec"]["resources"] == {"cpus": "0.5", "memory": "64MiB"}
     assert f"as a retry of job {job}" in capsys.readouterr().err
@@ -88,7 +88,8 @@ def test_the_command_line_corrects_a_function_in_a_module(run):
 
 
 def test_a_corrected_function_scores_only_the_failed_items():
-    yard.score(lambda items: [6 // item for item in items], [1, 0, 3], batch=3)
+    with pytest.raises(yard.JobFailedError, match="1 of 3 items failed"):
+        yard.score(lambda items: [6 // item for item in items], [1, 0, 3], batch=3)
     job = yard.job("last")
     with pytest.raises(yard.InvalidError, match="cannot change batch"):
         job.retry(batch=1)

@@ -30,7 +30,7 @@ def partial_results(program: Program, job: Job) -> dict[int, Any]:
         fix = f"wait for it; or call yard.job({job}).cancel(), and later continue with retry()"
         raise Error(f"cannot read the results of job {job} while it is {info['state']}", fix)
     kind = spec["labels"][SCORE_LABEL]
-    if info["state"] == "Succeeded":
+    if info["state"] == "Succeeded" or (info["batch"] or {}).get("merged"):
         return _finished(download(program, job, kind)[0])
     earlier = [job.id] if (info["batch"] or {}).get("done") else []
     earlier += spec["batch"].get("from", [])

@@ -57,7 +57,9 @@ def side_job(
     try:
         job.wait()
     except JobFailedError as error:
-        raise JobFailedError(f"cannot {purpose}: {error.message}") from None
+        # A scoring job with merged results has done its work, although it repeats failed items.
+        if not (job.info()["batch"] or {}).get("merged"):
+            raise JobFailedError(f"cannot {purpose}: {error.message}") from None
     except KeyboardInterrupt:
         job.cancel()
         raise
