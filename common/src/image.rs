@@ -3,6 +3,7 @@
 mod defect;
 
 use crate::limits::IMAGE_REFERENCE_BYTES_MAX;
+use data_encoding::HEXLOWER;
 use defect::Defect;
 use minicbor::{Decode, Encode};
 use std::fmt;
@@ -26,13 +27,7 @@ impl Digest {
     /// Parses 64 lowercase hexadecimal digits.
     #[must_use]
     pub fn from_hex(digits: &str) -> Option<Digest> {
-        let is_hex_digit = |byte: u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
-        if digits.len() != 64 || !digits.bytes().all(is_hex_digit) {
-            return None;
-        }
-        let byte_at =
-            |index: usize| u8::from_str_radix(&digits[2 * index..2 * index + 2], 16).unwrap_or(0);
-        Some(Digest(std::array::from_fn(byte_at)))
+        HEXLOWER.decode(digits.as_bytes()).ok()?.try_into().ok().map(Digest)
     }
 
     /// Parses `sha256:` followed by 64 lowercase hexadecimal digits.
@@ -44,7 +39,7 @@ impl Digest {
     /// The hexadecimal digits, without the `sha256:` prefix.
     #[must_use]
     pub fn hex(&self) -> String {
-        self.0.iter().map(|byte| format!("{byte:02x}")).collect()
+        HEXLOWER.encode(&self.0)
     }
 }
 

@@ -79,7 +79,18 @@ const TEST_ATTRIBUTES_LAYER: &str = "integration/attributes";
 const PURE_CRATE_PACKAGES: [(&str, &[&str]); 5] = [
     ("core/table", &["minicbor"]),
     ("core/autoscaler", &["proptest"]),
-    ("common", &["minicbor", "regex-lite", "saphyr-parser", "thiserror", "proptest"]),
+    (
+        "common",
+        &[
+            "data-encoding",
+            "minicbor",
+            "regex-lite",
+            "saphyr-parser",
+            "strsim",
+            "thiserror",
+            "proptest",
+        ],
+    ),
     ("core", &["minicbor", "thiserror", "xxhash-rust", "proptest"]),
     ("core/scheduler", &["minicbor", "thiserror", "xxhash-rust", "proptest"]),
 ];

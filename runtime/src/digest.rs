@@ -6,10 +6,10 @@ use std::fmt;
 /// A SHA-256 hash.
 pub type Hash = [u8; 32];
 
-/// Formats a hash as lowercase hexadecimal.
+/// Formats a hash or other bytes as lowercase hexadecimal.
 #[must_use]
-pub fn hex(hash: &Hash) -> String {
-    data_encoding::HEXLOWER.encode(hash)
+pub fn hex(bytes: &[u8]) -> String {
+    data_encoding::HEXLOWER.encode(bytes)
 }
 
 /// An incremental SHA-256 hasher.

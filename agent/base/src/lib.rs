@@ -7,9 +7,9 @@
 //!   `secret_files` (in memory only).
 //! - Encodings: `frames` for records in files, `checksummed` for files with one value, `wire` for
 //!   messages over sockets and pipes.
-//! - Processes: `cgroup` (docs/adr/agent.md), `process` and `listening_ports` (from `/proc`),
-//!   `account`, `dropped_groups` (Unix groups that jobs do not get), `search_path` (`PATH` lookup),
-//!   `elf` (the libraries that a program needs).
+//! - Processes: `cgroup` (docs/adr/agent.md), `process`, `mountinfo` and `listening_ports` (from
+//!   `/proc`), `account`, `dropped_groups` (Unix groups that jobs do not get), `search_path`
+//!   (`PATH` lookup), `elf` (the libraries that a program needs).
 //! - Results of jobs: `logs` (docs/adr/outputs.md), `output_record` (which files the node keeps),
 //!   `output_seal` (their hashes), `output_size`, `result_paths` (results that the cluster does not
 //!   store), `flush` (writes many files to disk together).
@@ -40,6 +40,7 @@ mod limits;
 pub mod listening_ports;
 pub mod logs;
 pub mod metric_spool;
+pub mod mountinfo;
 pub mod node_files;
 pub mod output_record;
 pub mod output_seal;

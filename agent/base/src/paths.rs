@@ -200,8 +200,7 @@ impl Paths {
     pub fn volume_mounts(&self) -> PathBuf {
         let mut hash = Sha256::default();
         hash.update(self.root.as_os_str().as_bytes());
-        let root_hash: String =
-            hash.finish()[..8].iter().map(|byte| format!("{byte:02x}")).collect();
+        let root_hash = yard_runtime::digest::hex(&hash.finish()[..8]);
         Path::new("/run/yard").join(root_hash).join("volumes")
     }
 

@@ -1,16 +1,15 @@
 //! Inspects processes through `/proc`: their ancestry, usage and *markers*, which are environment
-//! variables that identify the processes of a job. The files are parsed here rather than by a crate
-//! such as `procfs`, because reads of some of them can hang, and only a few of the fifty fields of
-//! `stat` are needed.
+//! variables that identify the processes of a job. Reads of some of these files can hang.
 
 mod may_hang;
 
 pub use may_hang::simulate_hang;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use procfs_core::FromRead;
+use procfs_core::process::{Io, Stat, StatFlags};
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::Read;
-use std::ops::Range;
 use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -25,23 +24,8 @@ const ENVIRONMENT_BYTES_MAX: u64 = 6 << 20;
 /// How long to wait for a process to finish an `exec`.
 const EXEC_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The kernel's flag of a process that has not called `exec` since its fork.
-const PF_FORKNOEXEC: u64 = 0x40;
-
 /// The length of a clock tick. Linux always reports 100 ticks per second.
 const TICK_US: u64 = 10_000;
-
-// Indexes of the fields of `/proc/PID/stat` that follow the process's name; see proc_pid_stat(5).
-const STATE_FIELD: usize = 0;
-const PARENT_FIELD: usize = 1;
-const SESSION_FIELD: usize = 3;
-const FLAGS_FIELD: usize = 6;
-/// `utime`, `stime`, `cutime` and `cstime`, in ticks.
-const CPU_TIME_FIELDS: Range<usize> = 11..15;
-const THREAD_COUNT_FIELD: usize = 17;
-const START_TIME_FIELD: usize = 19;
-const VIRTUAL_SIZE_FIELD: usize = 20;
-const ENVIRONMENT_END_FIELD: usize = 48;
 
 /// Selected fields of `/proc/PID/stat`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,27 +49,29 @@ pub struct ProcessStat {
 /// Reads `/proc/PID/stat`; `None` if the process does not exist.
 #[must_use]
 pub fn stat(pid: i32) -> Option<ProcessStat> {
-    let text = read_kernel_file(format!("/proc/{pid}/stat")).ok()?;
-    // The name, in parentheses, may contain any character.
-    let (_, after_name) = text.rsplit_once(") ")?;
-    let fields: Vec<&str> = after_name.split(' ').collect();
+    let stat = read_stat(pid)?;
     Some(ProcessStat {
-        is_zombie: matches!(*fields.get(STATE_FIELD)?, "Z" | "X"),
-        parent_pid: fields.get(PARENT_FIELD)?.parse().ok()?,
-        session_id: fields.get(SESSION_FIELD)?.parse().ok()?,
-        is_fork_without_exec: fields.get(FLAGS_FIELD)?.parse::<u64>().ok()? & PF_FORKNOEXEC != 0,
-        thread_count: fields.get(THREAD_COUNT_FIELD)?.parse().ok()?,
-        start_ticks: fields.get(START_TIME_FIELD)?.parse().ok()?,
+        is_zombie: matches!(stat.state, 'Z' | 'X'),
+        parent_pid: stat.ppid,
+        session_id: stat.session,
+        is_fork_without_exec: stat.flags & StatFlags::PF_FORKNOEXEC.bits() != 0,
+        thread_count: stat.num_threads.try_into().ok()?,
+        start_ticks: stat.starttime,
     })
+}
+
+fn read_stat(pid: i32) -> Option<Stat> {
+    Stat::from_read(read_kernel_file(format!("/proc/{pid}/stat")).ok()?.as_bytes()).ok()
 }
 
 /// The CPU time of a process and its reaped children, in microseconds; 0 if the process is gone.
 pub(crate) fn cpu_us(pid: i32) -> u64 {
-    let text = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    let Some((_, after_name)) = text.rsplit_once(") ") else { return 0 };
-    let time_fields = after_name.split(' ').skip(CPU_TIME_FIELDS.start).take(CPU_TIME_FIELDS.len());
-    let ticks: u64 = time_fields.filter_map(|field| field.parse::<u64>().ok()).sum();
-    ticks.saturating_mul(TICK_US)
+    read_stat(pid).as_ref().map_or(0, cpu_us_of)
+}
+
+fn cpu_us_of(stat: &Stat) -> u64 {
+    let ticks = [stat.utime, stat.stime, stat.cutime.unsigned_abs(), stat.cstime.unsigned_abs()];
+    ticks.into_iter().fold(0, u64::saturating_add).saturating_mul(TICK_US)
 }
 
 /// The resource usage of a process and its reaped children.
@@ -107,23 +93,15 @@ pub struct ProcessUsage {
 
 /// Reads the usage of a process; `None` if it is gone.
 pub fn usage(pid: i32) -> Option<ProcessUsage> {
-    let text = std::fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
-    let (_, after_name) = text.rsplit_once(") ")?;
-    let fields: Vec<&str> = after_name.split(' ').collect();
-    let number = |index: usize| fields.get(index).and_then(|field| field.parse::<u64>().ok());
-    let ticks = CPU_TIME_FIELDS.filter_map(number).fold(0, u64::saturating_add);
-    let io_text = std::fs::read_to_string(format!("/proc/{pid}/io")).unwrap_or_default();
-    let io_counter = |name: &str| {
-        let value = io_text.lines().find_map(|line| line.strip_prefix(name));
-        value.and_then(|number| number.trim().parse::<u64>().ok()).unwrap_or(0)
-    };
+    let stat = read_stat(pid)?;
+    let io = Io::from_file(format!("/proc/{pid}/io")).ok();
     Some(ProcessUsage {
-        parent_pid: fields.get(PARENT_FIELD)?.parse().ok()?,
-        start_ticks: number(START_TIME_FIELD)?,
-        cpu_us: ticks.saturating_mul(TICK_US),
-        io_bytes: io_counter("rchar:").saturating_add(io_counter("wchar:")),
-        disk_read_bytes: io_counter("read_bytes:"),
-        disk_written_bytes: io_counter("write_bytes:"),
+        parent_pid: stat.ppid,
+        start_ticks: stat.starttime,
+        cpu_us: cpu_us_of(&stat),
+        io_bytes: io.map_or(0, |io| io.rchar.saturating_add(io.wchar)),
+        disk_read_bytes: io.map_or(0, |io| io.read_bytes),
+        disk_written_bytes: io.map_or(0, |io| io.write_bytes),
     })
 }
 
@@ -316,12 +294,8 @@ fn read_environment(pid: i32) -> Option<Vec<u8>> {
 /// Whether a process is in the middle of an `exec`, and has no arguments or environment yet. The
 /// parent's `spawn` may already have returned, so a reader of the environment must wait.
 fn is_in_exec(pid: i32) -> bool {
-    let text = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-    let Some((_, after_name)) = text.rsplit_once(") ") else { return false };
-    let field = |index: usize| after_name.split(' ').nth(index);
     // Kernel threads have no environment either, but they also have no memory.
-    let has_memory = field(VIRTUAL_SIZE_FIELD).is_some_and(|bytes| bytes != "0");
-    has_memory && field(ENVIRONMENT_END_FIELD) == Some("0")
+    read_stat(pid).is_some_and(|stat| stat.vsize != 0 && stat.env_end == Some(0))
 }
 
 /// Sends `SIGKILL` to processes, and ignores errors.
@@ -343,9 +317,7 @@ pub fn describe(pids: &[i32]) -> String {
             let printable = text.trim().chars().filter(|character| !character.is_control());
             printable.take(32).collect::<String>()
         };
-        let stat = std::fs::read_to_string(format!("/proc/{pid}/stat")).unwrap_or_default();
-        let state = stat.rsplit_once(") ").and_then(|(_, after_name)| after_name.chars().next());
-        let state = state.unwrap_or('?');
+        let state = read_stat(*pid).map_or('?', |stat| stat.state);
         format!("{} ({pid}) in state {state}, {}", read_proc_file("comm"), read_proc_file("wchan"))
     };
     let descriptions: Vec<String> =

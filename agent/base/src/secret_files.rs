@@ -73,8 +73,7 @@ pub const NO_TMPFS_MESSAGE: &str =
 fn agent_directories(data_dir: &Path) -> impl Iterator<Item = PathBuf> {
     let mut hash = Sha256::default();
     hash.update(data_dir.as_os_str().as_bytes());
-    let data_dir_hash: String =
-        hash.finish()[..8].iter().map(|byte| format!("{byte:02x}")).collect();
+    let data_dir_hash = yard_runtime::digest::hex(&hash.finish()[..8]);
     MOUNT_POINTS.iter().map(move |mount_point| {
         Path::new(mount_point).join(format!("yard-secrets-{data_dir_hash}"))
     })

@@ -240,7 +240,8 @@ impl ArchiveStore {
         captured_hashes.retain(|part, _| needed_parts.contains(part));
         needed_hashes.extend(captured_hashes.values().flatten());
         self.intact_hashes.lock().retain(|hash| needed_hashes.contains(hash));
-        let mut needed_names: BTreeSet<String> = needed_hashes.iter().map(hex).collect();
+        let mut needed_names: BTreeSet<String> =
+            needed_hashes.iter().map(|hash| hex(hash)).collect();
         needed_names.insert(NodeIndex::FILE_NAME.into());
         let is_unneeded = |name: &String| {
             !needed_names.contains(name) && !name.starts_with(&self.temporary_prefix)

@@ -2,6 +2,7 @@
 //! an image can write there, whatever its job file says.
 
 use std::path::Path;
+use yard_agent_base::mountinfo::{self, MountInfo};
 use yard_core::command::{Capability, capability};
 
 /// The kernel's own file systems are below these directories.
@@ -13,22 +14,18 @@ const LOCAL_TYPES: [&str; 8] =
 
 /// The capability, if the node has such a file system. The volumes in `data_dir` do not count.
 pub(super) fn detect(data_dir: &Path) -> Option<Capability> {
-    let table = std::fs::read("/proc/self/mountinfo").unwrap_or_default();
-    let is_found = String::from_utf8_lossy(&table).lines().any(|line| is_shared(line, data_dir));
+    let mounts = mountinfo::read(mountinfo::OWN_TABLE).unwrap_or_default();
+    let is_found = mounts.iter().any(|mount| is_shared(mount, data_dir));
     let name = capability::SHARED_STORAGE.into();
     is_found.then(|| Capability { name, details: "".into(), unavailable_reason: None })
 }
 
-/// `line` is `ID PARENT MAJOR:MINOR ROOT MOUNT_POINT OPTIONS ... - TYPE SOURCE OPTIONS`.
-fn is_shared(line: &str, data_dir: &Path) -> bool {
-    let Some((mount, file_system)) = line.split_once(" - ") else { return false };
-    let fields: Vec<&str> = mount.split(' ').collect();
-    let [_, _, device, _, path, options, ..] = fields[..] else { return false };
+fn is_shared(mount: &MountInfo, data_dir: &Path) -> bool {
     let mut ignored_directories = SYSTEM_DIRECTORIES.map(Path::new).into_iter().chain([data_dir]);
-    device.starts_with("0:")
-        && options.starts_with("rw")
-        && !ignored_directories.any(|directory| Path::new(path).starts_with(directory))
-        && !LOCAL_TYPES.contains(&file_system.split(' ').next().unwrap_or_default())
+    mount.majmin.starts_with("0:")
+        && mount.mount_options.contains_key("rw")
+        && !ignored_directories.any(|directory| mount.mount_point.starts_with(directory))
+        && !LOCAL_TYPES.contains(&&*mount.fs_type)
 }
 
 #[cfg(test)]
@@ -47,7 +44,11 @@ mod tests {
             ("40 1 0:22 / /tmp rw - tmpfs tmpfs rw", false),
             ("40 1 0:22 / /sys/fs/bpf rw - bpf bpf rw", false),
         ] {
-            assert_eq!(is_shared(line, Path::new("/var/lib/yard")), expected, "{line}");
+            assert_eq!(
+                is_shared(&mountinfo::parse(line)[0], Path::new("/var/lib/yard")),
+                expected,
+                "{line}"
+            );
         }
     }
 }

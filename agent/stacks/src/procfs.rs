@@ -1,6 +1,7 @@
 //! Reads information about processes and threads from `/proc`; see proc(5).
 
 use crate::limits::{PROC_FILE_BYTES_MAX, THREADS_MAX};
+use procfs_core::FromRead;
 use std::fs::{self, File};
 use std::io::{self, Read};
 use std::path::PathBuf;
@@ -48,22 +49,14 @@ impl Stat {
     }
 
     fn parse(text: &str) -> Option<Stat> {
-        // The name may contain spaces and parentheses.
-        let (name, rest) = text.split_once('(')?.1.rsplit_once(") ")?;
-        let fields: Vec<&str> = rest.split(' ').collect();
-        // proc(5) numbers the fields from 1. `fields` starts with the third, the state.
-        let number = |position: usize| fields.get(position - 3)?.parse::<u64>().ok();
-        let minor_faults = number(10)?;
-        let major_faults = number(12)?;
-        let user_ticks = number(14)?;
-        let system_ticks = number(15)?;
+        let stat = procfs_core::process::Stat::from_read(text.as_bytes()).ok()?;
         Some(Stat {
-            name: name.into(),
-            state: rest.chars().next()?,
-            parent_pid: number(4)? as i32,
-            page_faults: minor_faults + major_faults,
-            cpu_ticks: user_ticks + system_ticks,
-            start_ticks: number(22)?,
+            name: stat.comm,
+            state: stat.state,
+            parent_pid: stat.ppid,
+            page_faults: stat.minflt + stat.majflt,
+            cpu_ticks: stat.utime + stat.stime,
+            start_ticks: stat.starttime,
         })
     }
 }

@@ -9,7 +9,7 @@ use yard_proto::v1;
 #[must_use]
 pub fn submitted_secret(value: Vec<u8>) -> v1::SubmittedSecret {
     let random_bytes = request_id_to_bytes(new_request_id());
-    let suffix: String = random_bytes.iter().map(|byte| format!("{byte:02x}")).collect();
+    let suffix = yard_runtime::digest::hex(&random_bytes);
     v1::SubmittedSecret {
         name: format!("{SUBMITTED_SECRET_PREFIX}{suffix}"),
         value: Some(v1::SecretValue { data: value.into() }),

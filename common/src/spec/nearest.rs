@@ -65,7 +65,8 @@ pub fn closest_match<'a>(word: &str, candidates: impl Iterator<Item = &'a str>) 
         }
         let normalized_candidate = normalize(candidate);
         let is_prefix = word.len() >= 3 && normalized_candidate.starts_with(&word);
-        let distance = if is_prefix { 1 } else { edit_distance(&word, &normalized_candidate) };
+        let distance =
+            if is_prefix { 1 } else { strsim::osa_distance(&word, &normalized_candidate) };
         let is_near = distance <= distance_max && distance < normalized_candidate.len();
         if is_near && best_match.is_none_or(|(best_distance, _)| distance < best_distance) {
             best_match = Some((distance, candidate));
@@ -78,27 +79,6 @@ pub fn closest_match<'a>(word: &str, candidates: impl Iterator<Item = &'a str>) 
 /// compare equal.
 fn normalize(word: &str) -> String {
     word.chars().filter(|c| !matches!(c, '_' | '-' | ' ')).flat_map(char::to_lowercase).collect()
-}
-
-/// The minimum number of insertions, deletions, substitutions and swaps of adjacent characters that
-/// turn one word into the other (optimal string alignment; Damerau 1964).
-fn edit_distance(a: &str, b: &str) -> usize {
-    let a: Vec<char> = a.chars().collect();
-    let b: Vec<char> = b.chars().collect();
-    let mut second_previous_row = vec![0; b.len() + 1];
-    let mut previous_row: Vec<usize> = (0..=b.len()).collect();
-    for i in 1..=a.len() {
-        let mut row = vec![i; b.len() + 1];
-        for j in 1..=b.len() {
-            let substitution_cost = previous_row[j - 1] + usize::from(a[i - 1] != b[j - 1]);
-            row[j] = substitution_cost.min(previous_row[j] + 1).min(row[j - 1] + 1);
-            if i > 1 && j > 1 && a[i - 1] == b[j - 2] && a[i - 2] == b[j - 1] {
-                row[j] = row[j].min(second_previous_row[j - 2] + 1);
-            }
-        }
-        second_previous_row = std::mem::replace(&mut previous_row, row);
-    }
-    previous_row[b.len()]
 }
 
 #[cfg(test)]
@@ -132,12 +112,6 @@ mod tests {
             if let Some(suggestion) = closest_match(&word, KNOWN_WORDS.into_iter()) {
                 prop_assert!(KNOWN_WORDS.contains(&suggestion));
             }
-        }
-
-        #[test]
-        fn distance_is_symmetric_and_zero_only_for_equals(a in "[ab]{0,6}", b in "[ab]{0,6}") {
-            prop_assert_eq!(edit_distance(&a, &b), edit_distance(&b, &a));
-            prop_assert_eq!(edit_distance(&a, &b) == 0, a == b);
         }
     }
 }

@@ -104,7 +104,7 @@ pub fn compute_key<'a>(parts: impl IntoIterator<Item = &'a [u8]>) -> String {
         hash.update(&(part.len() as u64).to_le_bytes());
         hash.update(part);
     }
-    hash.finish()[..KEY_HEX_LEN / 2].iter().map(|byte| format!("{byte:02x}")).collect()
+    yard_runtime::digest::hex(&hash.finish()[..KEY_HEX_LEN / 2])
 }
 
 /// Whether a text has the format of an entry's key.

@@ -15,6 +15,7 @@ pub use devices::{GpuDeviceFiles, GrantedGpu};
 pub use limits::{CgroupLimits, CpuLimit};
 pub use memory::{OomCause, OomCounters};
 
+use crate::mountinfo::{self, MountInfo};
 use std::net::IpAddr;
 use std::os::fd::AsFd;
 use std::path::{Path, PathBuf};
@@ -101,27 +102,19 @@ impl CgroupSupport {
     /// in each. The name separates this agent's cgroups from those of other agents on the machine.
     #[must_use]
     pub fn detect(name: &str) -> CgroupSupport {
-        let mountinfo = fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-        CgroupSupport::from_mountinfo(&mountinfo, name)
+        CgroupSupport::from_mounts(&mountinfo::read(mountinfo::OWN_TABLE).unwrap_or_default(), name)
     }
 
-    fn from_mountinfo(mountinfo: &str, name: &str) -> CgroupSupport {
+    fn from_mounts(mounts: &[MountInfo], name: &str) -> CgroupSupport {
         let mut support = CgroupSupport::default();
-        for line in mountinfo.lines() {
-            // The format is `ID PARENT DEVICE ROOT MOUNT_POINT ... - TYPE SOURCE OPTIONS`.
-            let Some((mount_part, fs_part)) = line.split_once(" - ") else { continue };
-            let mut fs_fields = fs_part.split(' ');
-            let Some(mount_point) = mount_part.split(' ').nth(4) else { continue };
-            let Some(fs_type) = fs_fields.next() else { continue };
-            let mount_point = Path::new(mount_point);
+        for MountInfo { mount_point, fs_type, super_options: options, .. } in mounts {
             let root = mount_point.join(name);
             if fs_type == "cgroup2" && support.v2_root.is_none() && create_writable_cgroup(&root) {
                 support.v2_controllers = enable_controllers(mount_point, &root);
                 support.v2_root = Some(root);
             } else if fs_type == "cgroup" {
-                let options: Vec<&str> = fs_fields.nth(1).unwrap_or_default().split(',').collect();
                 let mut used_controllers = CONTROLLERS.iter().chain([&DEVICES_CONTROLLER]);
-                if let Some(controller) = used_controllers.find(|used| options.contains(*used))
+                if let Some(controller) = used_controllers.find(|used| options.contains_key(**used))
                     && create_writable_cgroup(&root)
                     && (*controller != CPUSET_CONTROLLER || init_cpuset(mount_point, &root).is_ok())
                 {
@@ -525,7 +518,10 @@ mod tests {
     #[test]
     fn mounts_that_cannot_be_written_are_not_used() {
         let line = "30 24 0:26 / /nowhere/at/all rw shared:4 - cgroup2 cgroup2 rw\n";
-        assert_eq!(CgroupSupport::from_mountinfo(line, "yard"), CgroupSupport::none());
+        assert_eq!(
+            CgroupSupport::from_mounts(&mountinfo::parse(line), "yard"),
+            CgroupSupport::none()
+        );
     }
 
     #[test]

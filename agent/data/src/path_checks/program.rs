@@ -17,13 +17,12 @@ use std::io::{self, ErrorKind, Write};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use yard_agent_base::account::{encode_account_argument, resolve_account_argument};
+use yard_agent_base::mountinfo::{self, MountInfo};
 use yard_agent_sys::become_user;
 use yard_core::command::{AbsentPath, PathCheck};
 
 /// The exit code for invalid arguments: `EX_USAGE` of sysexits.h.
 const EXIT_USAGE: u8 = 64;
-/// The index of the mount point among the fields of a line of `mountinfo`.
-const MOUNT_POINT_FIELD_INDEX: usize = 4;
 
 /// The command-line arguments of the process for a check.
 pub(super) fn command_arguments(
@@ -68,8 +67,7 @@ fn run_check(
         become_user(&identity)?;
     }
     if must_be_mounted {
-        let mountinfo = fs::read_to_string("/proc/self/mountinfo")?;
-        return Ok(find_mount_problem(&mountinfo, path));
+        return Ok(find_mount_problem(&mountinfo::read(mountinfo::OWN_TABLE)?, path));
     }
     Ok(if path.starts_with('/') {
         find_missing_component(Path::new(path))
@@ -113,33 +111,14 @@ fn is_empty_directory(directory: &Path) -> bool {
     fs::read_dir(directory).is_ok_and(|mut entries| entries.next().is_none())
 }
 
-/// Returns `None` if a file system is mounted at `path` and responds. `mountinfo` is the text of
-/// `/proc/self/mountinfo`.
-fn find_mount_problem(mountinfo: &str, path: &str) -> Option<AbsentPath> {
-    if !mountinfo
-        .lines()
-        .filter_map(|line| line.split(' ').nth(MOUNT_POINT_FIELD_INDEX))
-        .any(|mount_point| unescape(mount_point) == path)
-    {
+/// Returns `None` if a file system is mounted at `path` and responds.
+fn find_mount_problem(mounts: &[MountInfo], path: &str) -> Option<AbsentPath> {
+    if !mounts.iter().any(|mount| mount.mount_point.as_os_str() == path) {
         return Some(absent_at(path, "has nothing mounted"));
     }
     // Cached metadata may be stale, but `statvfs` reaches the server.
     let statistics = nix::sys::statvfs::statvfs(path).map_err(io::Error::from);
     statistics.err().map(|error| absent_at(path, &unreadable_reason(&error)))
-}
-
-/// Decodes the octal escapes, such as `\040` for a space, in a path from `mountinfo`.
-fn unescape(text: &str) -> String {
-    let mut parts = text.split('\\');
-    let mut decoded = parts.next().unwrap_or_default().to_string();
-    for part in parts {
-        let escaped_byte = part.get(..3).and_then(|digits| u8::from_str_radix(digits, 8).ok());
-        match escaped_byte {
-            Some(byte) => decoded.extend([char::from(byte)].into_iter().chain(part[3..].chars())),
-            None => decoded.extend(['\\'].into_iter().chain(part.chars())),
-        }
-    }
-    decoded
 }
 
 /// Returns `None` if a directory of `search_path` contains the program `name`.
@@ -198,11 +177,11 @@ mod tests {
 
     #[test]
     fn a_mount_check_fails_if_the_mount_is_missing_or_unreadable() {
-        let mountinfo = "22 1 0:5 / / rw - ext4 /dev/sda rw\n30 22 0:9 / /tmp rw - tmpfs a rw\n\
+        let table = "22 1 0:5 / / rw - ext4 /dev/sda rw\n30 22 0:9 / /tmp rw - tmpfs a rw\n\
                       31 22 0:9 / /my\\040data rw - tmpfs a rw\n";
-        assert_eq!(find_mount_problem(mountinfo, "/tmp"), None);
-        let reason_for =
-            |path: &str| find_mount_problem(mountinfo, path).map(|absent| absent.reason);
+        let mounts = &mountinfo::parse(table);
+        assert_eq!(find_mount_problem(mounts, "/tmp"), None);
+        let reason_for = |path: &str| find_mount_problem(mounts, path).map(|absent| absent.reason);
         assert_eq!(reason_for("/share").as_deref(), Some("has nothing mounted"));
         assert_eq!(
             reason_for("/my data").as_deref(),

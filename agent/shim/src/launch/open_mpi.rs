@@ -189,7 +189,7 @@ mod tests {
         let mut write_field = |offset: usize, value: u64, width: usize| {
             file[offset..offset + width].copy_from_slice(&value.to_le_bytes()[..width]);
         };
-        write_field(0, u64::from_le_bytes(*b"\x7fELF\x02\x01\0\0"), 8); // e_ident
+        write_field(0, u64::from_le_bytes(*b"\x7fELF\x02\x01\x01\0"), 8); // e_ident
         write_field(32, ELF_HEADER_BYTES as u64, 8); // e_phoff
         write_field(54, PROGRAM_HEADER_BYTES as u64, 2); // e_phentsize
         write_field(56, 2, 2); // e_phnum

@@ -11,9 +11,8 @@ use super::run::Shim;
 use super::steps::Steps;
 use crate::launch::{Sandbox, TaskLaunch};
 use std::collections::BTreeSet;
-use std::fs::{self, File};
-use std::io::{BufRead, BufReader};
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
+use yard_agent_base::listening_ports::{TcpNetEntry, TcpState, socket_inodes_of, tcp_sockets};
 use yard_agent_base::process;
 use yard_agent_sys as sys;
 use yard_core::launch::{Finding, StartMode};
@@ -24,11 +23,8 @@ const SAMPLE_INTERVAL_MS_MIN: u64 = 500;
 const SAMPLE_INTERVAL_MS_MAX: u64 = 20_000;
 /// How long a job may run without a connection before that is reported, in milliseconds.
 const REPORT_DELAY_MS: u64 = 60_000;
-/// The most entries that one sample reads from each TCP table, and from the job's open files.
-const ENTRIES_MAX: usize = 100_000;
-/// The states in which a socket has no peer, as the TCP table prints them: `SYN_SENT`, `CLOSE` and
-/// `LISTEN`.
-const UNCONNECTED_STATES: [&str; 3] = ["02", "07", "0A"];
+/// The states in which a socket has no peer.
+const UNCONNECTED_STATES: [TcpState; 3] = [TcpState::SynSent, TcpState::Close, TcpState::Listen];
 
 /// Watches one task until this node has connected to another node of the gang.
 #[derive(Debug)]
@@ -169,59 +165,25 @@ impl Shim {
 
 /// The connections of this host, each with its socket's inode; `None` if they cannot be read.
 fn read_tcp_table() -> Option<Vec<(Connection, u64)>> {
-    let files = [Some(File::open("/proc/net/tcp").ok()?), File::open("/proc/net/tcp6").ok()];
-    let read_lines = |file| BufReader::new(file).lines().map_while(Result::ok).take(ENTRIES_MAX);
-    Some(
-        files
-            .into_iter()
-            .flatten()
-            .flat_map(read_lines)
-            .filter_map(|line| parse_table_line(&line))
-            .collect(),
-    )
-}
-
-/// Parses a line of `/proc/net/tcp` or `/proc/net/tcp6`; `None` for the heading or an unconnected
-/// socket. The man page `proc_net(5)` describes the format.
-fn parse_table_line(line: &str) -> Option<(Connection, u64)> {
-    let fields: Vec<&str> = line.split_whitespace().collect();
-    let &[_, local, remote, state, _, _, _, _, _, inode, ..] = fields.as_slice() else {
-        return None;
+    let canonical = |it: SocketAddr| SocketAddr::new(it.ip().to_canonical(), it.port());
+    let connected = tcp_sockets()?.into_iter().filter(|it| !UNCONNECTED_STATES.contains(&it.state));
+    let to_entry = |socket: TcpNetEntry| {
+        let [local, remote] = [socket.local_address, socket.remote_address].map(canonical);
+        (Connection { local, remote }, socket.inode)
     };
-    let connection = Connection { local: parse_address(local)?, remote: parse_address(remote)? };
-    (!UNCONNECTED_STATES.contains(&state)).then_some((connection, inode.parse().ok()?))
-}
-
-/// Parses `ADDRESS:PORT` in hexadecimal. The kernel prints the address as 32-bit words in the byte
-/// order of the host.
-fn parse_address(text: &str) -> Option<SocketAddr> {
-    let (host, port) = text.split_once(':')?;
-    let parse_word_at = |offset: usize| {
-        u32::from_str_radix(host.get(offset..offset + 8)?, 16).ok().map(u32::to_ne_bytes)
-    };
-    let bytes = (0..host.len()).step_by(8).map(parse_word_at).collect::<Option<Vec<_>>>()?.concat();
-    let address = match <[u8; 4]>::try_from(bytes.as_slice()) {
-        Ok(bytes) => IpAddr::V4(Ipv4Addr::from(bytes)),
-        Err(_) => Ipv6Addr::from(<[u8; 16]>::try_from(bytes).ok()?).to_canonical(),
-    };
-    Some(SocketAddr::new(address, u16::from_str_radix(port, 16).ok()?))
+    Some(connected.map(to_entry).collect())
 }
 
 /// The inodes of the sockets that the job's processes have open.
 fn job_socket_inodes() -> BTreeSet<u64> {
     let pids = process::descendants(std::process::id() as i32).into_iter();
-    let files = pids.filter_map(|pid| fs::read_dir(format!("/proc/{pid}/fd")).ok()).flatten();
-    let socket_inode_of = |file: fs::DirEntry| {
-        let target = fs::read_link(file.path()).ok()?;
-        target.to_str()?.strip_prefix("socket:[")?.strip_suffix(']')?.parse().ok()
-    };
-    files.take(ENTRIES_MAX).flatten().filter_map(socket_inode_of).collect()
+    pids.flat_map(socket_inodes_of).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use std::net::{TcpListener, TcpStream};
+    use std::net::{Ipv4Addr, TcpListener, TcpStream};
 
     fn connection(local: &str, remote: &str) -> Connection {
         Connection { local: local.parse().unwrap(), remote: remote.parse().unwrap() }

@@ -364,7 +364,7 @@ impl UploadWriter {
             )));
         }
         let (parent, final_name, display_path) = self.open_parent(&header.path)?;
-        let upload_id: String = header.id.iter().map(|byte| format!("{byte:02x}")).collect();
+        let upload_id = yard_runtime::digest::hex(&header.id);
         let temporary_name = format!(".yard-{upload_id}.part");
         let flags = OFlag::O_RDWR | OFlag::O_CREAT | OFlag::O_NOFOLLOW | OFlag::O_NONBLOCK;
         let mode = Mode::from_bits_truncate(0o600);

@@ -325,5 +325,5 @@ pub fn mount_key(
             .expect("writing to memory does not fail"),
     );
     hash.update(credentials.unwrap_or_default().as_bytes());
-    hash.finish()[..16].iter().map(|byte| format!("{byte:02x}")).collect()
+    yard_runtime::digest::hex(&hash.finish()[..16])
 }

@@ -5,6 +5,7 @@ use std::fs;
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
+use yard_agent_base::mountinfo::{self, MountInfo};
 
 /// An entry of the mount table, which is the file `mountinfo` in `/proc`.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -14,7 +15,7 @@ pub struct MountEntry {
     /// The minor device number; for FUSE, the id of the connection.
     pub(super) device_minor: u32,
     /// The mount options, such as `nosuid`.
-    pub(super) options: Vec<String>,
+    pub(super) options: BTreeSet<String>,
     /// The type of its file system.
     pub fs_type: String,
 }
@@ -30,12 +31,11 @@ impl MountEntry {
     }
 }
 
-/// Returns the topmost mount at a path. The path must have no characters that the kernel escapes.
+/// Returns the topmost mount at a path.
 pub fn find(mount_point: &Path) -> io::Result<Option<MountEntry>> {
     // Read this thread's table, since the thread may be in a job's mount namespace while the rest
     // of the process is not.
-    let table = fs::read_to_string("/proc/thread-self/mountinfo")?;
-    Ok(table.lines().filter_map(|line| parse_entry_at(line, mount_point)).next_back())
+    Ok(topmost_at(mountinfo::read("/proc/thread-self/mountinfo")?, mount_point))
 }
 
 /// The id of the mount that contains an open directory. Does not contact the mount's server.
@@ -52,7 +52,7 @@ pub fn has_other_mount_in_this_namespace(
     entry: &MountEntry,
     mount_point: &Path,
 ) -> io::Result<bool> {
-    Ok(has_other_mount(&fs::read_to_string("/proc/self/mountinfo")?, entry, mount_point))
+    Ok(has_other_mount(&mountinfo::read(mountinfo::OWN_TABLE)?, entry, mount_point))
 }
 
 /// Whether another mount namespace, such as a job's, still has the file system at a path other than
@@ -69,7 +69,7 @@ pub(super) fn is_mounted_in_other_namespace(entry: &MountEntry, mount_point: &Pa
         if seen_namespaces.contains(&namespace) {
             return false;
         }
-        let Ok(table) = fs::read_to_string(thread_dir.join("mountinfo")) else { return false };
+        let Ok(table) = mountinfo::read(thread_dir.join("mountinfo")) else { return false };
         seen_namespaces.insert(namespace);
         has_other_mount(&table, entry, mount_point)
     })
@@ -77,27 +77,18 @@ pub(super) fn is_mounted_in_other_namespace(entry: &MountEntry, mount_point: &Pa
 
 /// Whether a mount table has the file system of `entry` at a path other than `mount_point`. The
 /// major device number is assumed to be 0, as it is for network and FUSE file systems.
-fn has_other_mount(table: &str, entry: &MountEntry, mount_point: &Path) -> bool {
+fn has_other_mount(table: &[MountInfo], entry: &MountEntry, mount_point: &Path) -> bool {
     let device = format!("0:{}", entry.device_minor);
-    table.lines().any(|line| {
-        // The fields are: mount id, parent id, device, root, mount point, and more.
-        let mut fields = line.split(' ').skip(2);
-        fields.next() == Some(&*device)
-            && fields.nth(1).is_some_and(|path| Path::new(path) != mount_point)
-    })
+    table.iter().any(|mount| mount.majmin == device && mount.mount_point != mount_point)
 }
 
-/// Parses a line of `mountinfo`; `None` unless it describes a mount at `mount_point`.
-fn parse_entry_at(line: &str, mount_point: &Path) -> Option<MountEntry> {
-    let (mount_fields, file_system_fields) = line.split_once(" - ")?;
-    let fields: Vec<&str> = mount_fields.split(' ').collect();
-    let [id, _, device, _, path, options, ..] = fields.as_slice() else { return None };
-    let id = id.parse().ok()?;
-    (Path::new(path) == mount_point).then(|| MountEntry {
-        id,
-        device_minor: device.split_once(':').and_then(|(_, minor)| minor.parse().ok()).unwrap_or(0),
-        options: options.split(',').map(str::to_string).collect(),
-        fs_type: file_system_fields.split(' ').next().unwrap_or_default().into(),
+fn topmost_at(table: Vec<MountInfo>, mount_point: &Path) -> Option<MountEntry> {
+    let mount = table.into_iter().rfind(|mount| mount.mount_point == mount_point)?;
+    Some(MountEntry {
+        id: mount.mnt_id.try_into().ok()?,
+        device_minor: mount.majmin.split_once(':')?.1.parse().ok()?,
+        options: mount.mount_options.into_keys().collect(),
+        fs_type: mount.fs_type,
     })
 }
 
@@ -108,15 +99,15 @@ mod tests {
     #[test]
     fn parses_mountinfo_and_detects_shared_file_systems() {
         let line = "31 22 0:47 / /run/v/at rw,nosuid,nodev shared:4 - fuse.sshfs a:/b rw,user_id=0";
-        let entry = parse_entry_at(line, Path::new("/run/v/at")).unwrap();
+        let entry = topmost_at(mountinfo::parse(line), Path::new("/run/v/at")).unwrap();
         assert_eq!((entry.id, entry.device_minor, &*entry.fs_type), (31, 47, "fuse.sshfs"));
-        assert_eq!(entry.options, ["rw", "nosuid", "nodev"]);
-        assert_eq!(parse_entry_at(line, Path::new("/run/v")), None);
-        assert!(!has_other_mount(line, &entry, Path::new("/run/v/at")));
+        assert!(entry.options.iter().eq(["nodev", "nosuid", "rw"]));
+        assert_eq!(topmost_at(mountinfo::parse(line), Path::new("/run/v")), None);
+        assert!(!has_other_mount(&mountinfo::parse(line), &entry, Path::new("/run/v/at")));
         let table = format!("{line}\n32 22 8:47 / /disk rw - ext4 /dev/a rw");
-        assert!(!has_other_mount(&table, &entry, Path::new("/run/v/at")));
+        assert!(!has_other_mount(&mountinfo::parse(&table), &entry, Path::new("/run/v/at")));
         let table = format!("{table}\n33 22 0:47 /sub /mnt/people rw - fuse.sshfs a:/b rw");
-        assert!(has_other_mount(&table, &entry, Path::new("/run/v/at")));
+        assert!(has_other_mount(&mountinfo::parse(&table), &entry, Path::new("/run/v/at")));
         let proc_entry = find(Path::new("/proc")).unwrap().unwrap();
         let proc_directory = std::fs::File::open("/proc").unwrap();
         assert_eq!(

@@ -159,7 +159,7 @@ fn a_volume_is_mounted_once_and_unmounted_with_its_last_consumer_as_root() {
     assert_eq!(fs::read_to_string(remote_dir.path().join("file")).unwrap(), "x");
     assert_eq!(node.mount_point("a").join("file").metadata().unwrap().uid(), NOBODY_ID);
     let entry = mount_table::find(&node.mount_point("a")).unwrap().unwrap();
-    assert!(entry.options.contains(&"nosuid".into()) && entry.options.contains(&"nodev".into()));
+    assert!(entry.options.contains("nosuid") && entry.options.contains("nodev"));
     let permissions = fs::metadata(node.volumes_dir()).unwrap().permissions();
     assert_eq!(permissions, Permissions::from_mode(0o40_700), "only root has access");
     node.execute("a", "57-0", GRACEFUL_RELEASE).unwrap();

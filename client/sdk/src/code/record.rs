@@ -57,7 +57,7 @@ impl UploadRecord {
 /// The file of a record, which is named after the hash of the upload's manifest.
 fn record_path(code: &CodeRef) -> Option<PathBuf> {
     let manifest_hash = &code.tree;
-    let name: String = manifest_hash.iter().map(|byte| format!("{byte:02x}")).collect();
+    let name = yard_runtime::digest::hex(manifest_hash);
     Some(hash_cache::cache_dir()?.join("uploads").join(name))
 }
 

@@ -96,7 +96,7 @@ impl Exclusion {
 }
 
 /// The state of a walk over the directory tree.
-struct Walk {
+struct Walk<'a> {
     root: &'a Path,
     /// Whether the root is inside a git repository.
     is_in_repository: bool,
@@ -201,7 +201,7 @@ impl DirectoryRules {
     }
 }
 
-impl Walk {
+impl Walk<'_> {
     /// The path as messages show it: relative to the root if it is below the root or is an ignore
     /// file of an ancestor, and absolute otherwise.
     fn display_path(&self, path: &Path) -> String {

@@ -250,7 +250,7 @@ fn describe_access_command(state: &State, command: &AccessCommand) -> AuditRecor
             object_record("login", Object::Token(*token), "")
         }
         AccessCommand::RevokeCertificate { serial, reason, .. } => {
-            let serial: String = serial.iter().map(|byte| format!("{byte:02x}")).collect();
+            let serial = data_encoding::HEXLOWER.encode(serial);
             audit_record("revoke", &format!("certificate {serial}"), &reason_detail(reason))
         }
         AccessCommand::PutSecret { workspace, name, .. } => {
