@@ -353,23 +353,6 @@ impl Client {
         self.call_with_retries(open).await
     }
 
-    /// Streams a backup like [`Client::save_backup`], but without outputs, logs and the attempt
-    /// history. Coordinators before version 0.5.0 have only this call.
-    ///
-    /// # Errors
-    /// See [`ClientError`].
-    pub async fn save_snapshot(
-        &self,
-        request: v1::SaveSnapshotRequest,
-    ) -> Result<Streaming<v1::SnapshotPiece>, ClientError> {
-        let open = |channel| {
-            let mut client = cluster_service_client::ClusterServiceClient::new(channel);
-            let request = request.clone();
-            async move { client.save_snapshot(request).await }
-        };
-        self.call_with_retries(open).await
-    }
-
     /// Streams the log of the pool's setup script on a node. If the stream breaks, call again to
     /// read it from the beginning.
     ///

@@ -144,13 +144,11 @@ impl UserService for FakeCoordinator {
 }
 
 type ScriptedStream<T> = tokio_stream::Iter<std::vec::IntoIter<Result<T, Status>>>;
-type SnapshotStream = ScriptedStream<SnapshotPiece>;
 type BackupStream = ScriptedStream<BackupPiece>;
 
 #[async_trait]
 impl ClusterService for FakeCoordinator {
     type EventsStream = ScriptedStream<WatchResponse>;
-    type SaveSnapshotStream = SnapshotStream;
     type SaveBackupStream = BackupStream;
 
     async fn events(
@@ -172,7 +170,6 @@ impl ClusterService for FakeCoordinator {
         replication_status(ReplicationStatusRequest) -> ReplicationStatusResponse;
         check_bucket(CheckBucketRequest) -> CheckBucketResponse;
         usage(UsageRequest) -> UsageResponse;
-        save_snapshot(SaveSnapshotRequest) -> SnapshotStream;
         save_backup(SaveBackupRequest) -> BackupStream;
     }
 }

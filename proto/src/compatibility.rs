@@ -14,7 +14,7 @@ const PUBLISHED_PATH: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/published.txt
 
 /// The RPCs that need no request id, apart from those that match the `READ_ONLY_PREFIXES`. The
 /// comment above each group gives the reason.
-const RPCS_WITHOUT_REQUEST_ID: [&str; 14] = [
+const RPCS_WITHOUT_REQUEST_ID: [&str; 13] = [
     // The nested `SubmitRequest` has the id.
     "/yard.v1.JobService/Replace",
     // These are idempotent.
@@ -31,9 +31,8 @@ const RPCS_WITHOUT_REQUEST_ID: [&str; 14] = [
     "/yard.v1.InteractiveService/Checkpoint",
     "/yard.v1.InteractiveService/Exec",
     "/yard.v1.InteractiveService/Forward",
-    // These only read the cluster; the client writes the backup file.
+    // This only reads the cluster; the client writes the backup file.
     "/yard.v1.ClusterService/SaveBackup",
-    "/yard.v1.ClusterService/SaveSnapshot",
 ];
 /// The name prefixes of read-only RPCs. `RenewCertificate` counts as read-only, since it leaves the
 /// old certificate unchanged.

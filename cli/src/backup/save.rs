@@ -4,8 +4,7 @@
 
 use super::progress::ProgressLine;
 use super::view;
-use futures_util::stream::BoxStream;
-use futures_util::{StreamExt, TryStreamExt};
+use futures_util::TryStreamExt;
 use rustix::fs::{Advice, fadvise};
 use std::fs::File;
 use std::io::{Seek, Write};
@@ -17,7 +16,7 @@ use yard_cli::session::Session;
 use yard_client::ClientError;
 use yard_common::ErrorCode;
 use yard_coordinator::BuildInfo;
-use yard_coordinator::backup::{self, BackupHeader, Encryption, FORMAT_CURRENT, Report};
+use yard_coordinator::backup::{self, BackupHeader, Encryption, Report};
 use yard_present::text;
 use yard_proto::v1;
 use yard_runtime::atomic_file::AtomicFile;
@@ -76,9 +75,6 @@ pub(super) async fn save(session: &Session, args: &SnapshotSaveArgs) -> Result<u
         "the backup is encrypted, and a restore needs {key_description}: keep a copy of that \
          outside the cluster"
     ));
-    if report.format < Some(FORMAT_CURRENT) {
-        print_message("note: the coordinator is too old to include outputs and logs; upgrade it");
-    }
     view::all_warnings(&header, &report).iter().for_each(|line| print_message(line));
     if !report.missing.is_empty() {
         print_message(&format!(
@@ -128,7 +124,7 @@ async fn download_and_verify(
         let hint = "no backup was saved; if the disk is full, free space or pass --no-copies";
         Failure::new(exit::FAILED, message, hint)
     };
-    let mut chunks = open_backup_stream(session, request).await?;
+    let mut chunks = session.client.save_backup(request).await?.map_err(ClientError::from);
     let mut progress = ProgressLine::start();
     let mut size_bytes = 0;
     let mut writer = encryption.encrypt_to(&*file).map_err(write_failure)?;
@@ -157,22 +153,6 @@ async fn download_and_verify(
         return Err(Failure::new(exit::FAILED, message, "no backup was saved; check the disk"));
     }
     Ok((header, report, size_bytes))
-}
-
-/// Requests the backup stream. Falls back to the RPC of earlier versions, so that a cluster can be
-/// backed up before its upgrade.
-async fn open_backup_stream(
-    session: &Session,
-    request: v1::SaveBackupRequest,
-) -> Result<BoxStream<'static, Result<v1::BackupPiece, ClientError>>, Failure> {
-    match session.client.save_backup(request.clone()).await {
-        Err(ClientError::Refused(refusal)) if refusal.status == yard_client::UNIMPLEMENTED => {}
-        result => return Ok(result?.map_err(ClientError::from).boxed()),
-    }
-    let v1::SaveBackupRequest { omit_code, seal_keys_with, seal_recipe, .. } = request;
-    let request = v1::SaveSnapshotRequest { with_code: !omit_code, seal_keys_with, seal_recipe };
-    let chunks = session.client.save_snapshot(request).await?.map_err(ClientError::from);
-    Ok(chunks.map_ok(|chunk| v1::BackupPiece { data: chunk.data, ..Default::default() }).boxed())
 }
 
 /// The failure for an error in the middle of the backup stream.

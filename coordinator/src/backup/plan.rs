@@ -23,8 +23,7 @@ use std::io;
 use std::sync::Arc;
 use yard_common::id::{AllocationId, MemberId};
 use yard_coordinator_files::backup::{
-    BackupSummary, DataKind, FORMAT_CURRENT, FORMAT_WITH_CODE_ONLY, FORMAT_WITH_SEALING_KEYS,
-    FORMAT_WITHOUT_CODE, FetchError, FetchedChunk, ItemKey, PlannedItem,
+    BackupSummary, DataKind, FORMAT_CURRENT, FetchError, FetchedChunk, ItemKey, PlannedItem,
 };
 use yard_core::state::State;
 
@@ -35,9 +34,6 @@ const READ_TRIES_MAX: usize = 3;
 /// The data that a client has requested in a backup.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct BackupScope {
-    /// The client reads only formats 1 to 3, so it gets no stored items except sealing keys and the
-    /// code of unfinished jobs.
-    pub(crate) is_legacy: bool,
     /// Whether to include the uploaded code of jobs.
     pub(crate) includes_code: bool,
     /// Whether to include the copies of outputs and logs.
@@ -63,24 +59,13 @@ pub(crate) async fn plan_backup(
     // Put this coordinator first.
     coordinator_ids.sort_by_key(|id| *id != coordinator.id);
     let mut plan = BackupPlan {
+        format: FORMAT_CURRENT,
         allows_incomplete: scope.allows_incomplete,
         unreachable_coordinators,
         ..BackupPlan::default()
     };
     if scope.includes_code {
-        plan.code = code_items(state, &survey.rows, &coordinator_ids, scope.is_legacy);
-    }
-    plan.format = if !scope.is_legacy {
-        FORMAT_CURRENT
-    } else if scope.key_ids.is_some() {
-        FORMAT_WITH_SEALING_KEYS
-    } else if plan.code.is_empty() {
-        FORMAT_WITHOUT_CODE
-    } else {
-        FORMAT_WITH_CODE_ONLY
-    };
-    if scope.is_legacy {
-        return Ok(plan);
+        plan.code = code_items(state, &survey.rows, &coordinator_ids);
     }
     plan.summary.omits_code = !scope.includes_code;
     if let Some(key_ids) = &scope.key_ids {
@@ -147,7 +132,6 @@ fn code_items(
     state: &State,
     rows: &[SurveyedItem],
     coordinator_ids: &[MemberId],
-    is_legacy: bool,
 ) -> Vec<PlannedItem> {
     let rows: BTreeMap<&Item, &SurveyedItem> = rows.iter().map(|row| (&row.item, row)).collect();
     let own_id = coordinator_ids.first().copied().unwrap_or(MemberId(0));
@@ -155,9 +139,8 @@ fn code_items(
     for ((owner, manifest_hash), jobs_using_code) in code_bundles_by_priority(state) {
         let row = rows.get(&Item::Code(owner, manifest_hash));
         let is_required = !jobs_using_code.unfinished.is_empty();
-        // Code that only finished jobs use is skipped in two cases: the backup is in a legacy
-        // format, or the code has expired. Jobs whose code has expired cannot be retried anyway.
-        if !is_required && (is_legacy || row.is_none()) {
+        // Skip the expired code of finished jobs, which cannot be retried anyway.
+        if !is_required && row.is_none() {
             continue;
         }
         let mut sources = row.map(|row| sources_of(row, own_id)).unwrap_or_default();
@@ -337,12 +320,6 @@ fn record_unlisted_copies(plan: &mut BackupPlan, own_id: MemberId, survey: &Surv
             let reason = format!("those of the coordinators that cannot list them: {causes}");
             plan.summary.unreadable.add(DataKind::Other, &reason, []);
         }
-    }
-    for id in survey.legacy_coordinators() {
-        // "Ordinary" copies are those that were not evacuated from a node.
-        let reason = format!("coordinator {id} is too old to list its ordinary copies; upgrade it");
-        plan.summary.omitted.add(DataKind::Other, &reason, []);
-        plan.summary.has_incomplete_inventory = true;
     }
 }
 

@@ -2,11 +2,11 @@
 //! coordinators. The items are sealing keys, code, attempt records, output copies and log replicas.
 //! A *survey* merges the inventories of all coordinators.
 
+use super::ReplicationError;
 use super::item::{self, EVACUATED_COPY_VERSION, Item, ItemUsage};
 use super::keys;
 use super::source::coordinator_address;
 use super::survey::Scope;
-use super::{ReplicationError, legacy};
 use crate::attempts::AllocationRecord;
 use crate::env::run_blocking;
 use crate::limits::{
@@ -68,9 +68,6 @@ pub(super) struct Inventory {
     /// failed. Also has the problems of its history database ([`HISTORY_PROBLEM_PREFIX`]) and its
     /// problem with the bucket ([`BUCKET_PROBLEM_KEY`]), and [`UNUSED_CHECKPOINTS_KEY`].
     pub(super) problems: BTreeMap<String, String>,
-    /// Whether the coordinator's software is old, so that [`legacy`] had to assemble the inventory,
-    /// which is then incomplete.
-    pub(super) is_legacy: bool,
 }
 
 /// The parameters with which a survey requests each coordinator's inventory.
@@ -170,9 +167,6 @@ pub(super) async fn fetch_inventory(
         Ok(pages) => timeout(LIST_TIMEOUT, receive_pages(coordinator, pages))
             .await
             .unwrap_or(Err(PeerError::Timeout)),
-        Err(error) if error.is_unimplemented() => {
-            return legacy::assemble_inventory(coordinator, id, query).await;
-        }
         Err(error) => Err(error),
     };
     inventory.map_err(|error| ReplicationError::Peer(id, error))
@@ -335,11 +329,7 @@ async fn list_local(
         Ok::<_, io::Error>(entries)
     };
     let entries = run_blocking(&*coordinator.env, build_entries).await?;
-    Ok(Inventory {
-        entries,
-        problems: list_problems(coordinator).await.collect(),
-        is_legacy: false,
-    })
+    Ok(Inventory { entries, problems: list_problems(coordinator).await.collect() })
 }
 
 /// Encodes each entry separately, so that an older version can skip entries of unknown kinds.

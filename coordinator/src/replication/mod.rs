@@ -10,7 +10,7 @@
 //! | module | purpose |
 //! |---|---|
 //! | `item` | the kinds of items, and how many copies each needs |
-//! | `inventory`, `legacy` | listing a coordinator's items (`legacy`: if it runs version 0.4.0) |
+//! | `inventory` | listing a coordinator's items |
 //! | `survey`, `plan` | combining all inventories in one table; choosing the copies to add |
 //! | `pull`, `source` | copying one item from another coordinator |
 //! | `keys` | storing a sealing key, and fetching it from another coordinator |
@@ -29,7 +29,6 @@
 mod inventory;
 mod item;
 mod keys;
-mod legacy;
 mod plan;
 mod promotion;
 mod pull;

@@ -31,9 +31,8 @@ pub(super) enum ReplicationHealth {
 /// current copy. They are considered in the order in which agents choose coordinators for log
 /// replicas. There are two special cases:
 ///
-/// - A candidate that has been unreachable only briefly, as during a restart, or whose software is
-///   too old to list the item (`Legacy`), probably has a copy. So it counts as having one, unless
-///   `leaving` is set. A `Legacy` candidate becomes a target only for a required item.
+/// - A candidate that has been unreachable only briefly, as during a restart, probably has a copy.
+///   So it counts as having one, unless `leaving` is set.
 /// - A candidate whose last repair failed for this kind of item becomes a target, but may fail
 ///   again. So the next candidate becomes a target too.
 pub(super) fn pull_targets(
@@ -67,7 +66,6 @@ pub(super) fn pull_targets(
         let Some(status) = statuses.get(&id).filter(|_| missing_count > 0) else { break };
         let (should_pull, counts_as_copy) = match status.inventory_status {
             InventoryStatus::Listed => (true, !status.problems.contains_key(kind.name())),
-            InventoryStatus::Legacy => (surveyed.usage.is_required, leaving.is_none()),
             InventoryStatus::Unreachable { is_overdue, .. } => {
                 (false, leaving.is_none() && !is_overdue)
             }
@@ -209,13 +207,6 @@ mod tests {
     fn required_items_go_to_every_reachable_coordinator() {
         let mut statuses = statuses(&[1, 2, 3, 4, 5]);
         statuses.insert(MemberId(4), unreachable_status(WITHIN_GRACE));
-        statuses.insert(
-            MemberId(5),
-            CoordinatorStatus {
-                inventory_status: InventoryStatus::Legacy,
-                ..CoordinatorStatus::default()
-            },
-        );
         assert_eq!(sorted(pull_targets(&surveyed_key(&[2]), &statuses, None)), ids(&[1, 3, 5]));
         assert_eq!(pull_targets(&surveyed_key(&[]), &statuses, None), [], "there is no source");
     }
@@ -227,17 +218,9 @@ mod tests {
         let first_target = pull_targets(&code, &statuses, None)[0];
         // Whichever of the coordinators 2 and 3 is not the first target.
         let second_target = if first_target == MemberId(2) { MemberId(3) } else { MemberId(2) };
-        for status in [
-            unreachable_status(WITHIN_GRACE),
-            CoordinatorStatus {
-                inventory_status: InventoryStatus::Legacy,
-                ..CoordinatorStatus::default()
-            },
-        ] {
-            statuses.insert(first_target, status);
-            assert_eq!(pull_targets(&code, &statuses, None), []);
-            assert_eq!(pull_targets(&code, &statuses, Some(MemberId(1))), [second_target]);
-        }
+        statuses.insert(first_target, unreachable_status(WITHIN_GRACE));
+        assert_eq!(pull_targets(&code, &statuses, None), []);
+        assert_eq!(pull_targets(&code, &statuses, Some(MemberId(1))), [second_target]);
         statuses.insert(first_target, unreachable_status(OVERDUE));
         assert_eq!(pull_targets(&code, &statuses, None), [second_target]);
     }

@@ -299,7 +299,7 @@ pub(crate) async fn merge_attempts(
 }
 
 /// Fetches one page of another coordinator's attempt records, and the start of the next page.
-pub(super) async fn fetch_attempt_page(
+async fn fetch_attempt_page(
     local: &LocalCoordinator,
     from: MemberId,
     page_start: AllocationId,

@@ -161,7 +161,7 @@ pub(super) async fn push(
 
 /// Whether coordinator `id` has all files of this code. If so, the call also protects them from
 /// eviction there for at least an hour.
-pub(super) async fn has_complete_code(
+async fn has_complete_code(
     coordinator: &LocalCoordinator,
     id: MemberId,
     tree_id: TreeId,

@@ -86,8 +86,7 @@ async fn request_copies(
     let survey = survey(coordinator).await?;
     // The survey combines the inventories of all coordinators. If it is incomplete, a coordinator
     // may have the copies that seem to be missing.
-    let is_survey_complete = survey.unreachable_coordinators().next().is_none()
-        && survey.legacy_coordinators().next().is_none();
+    let is_survey_complete = survey.unreachable_coordinators().next().is_none();
     let scope =
         UncopiedScope { node: None, includes_logs: !nodes_unasked_since_restore.is_empty() };
     let mut uncopied_by_node = find_candidates(coordinator, &survey, scope).await?;

@@ -346,16 +346,6 @@ fn build_outcome(
     for (id, problem) in problems {
         warnings.push(format!("coordinator {id} cannot store its copies: {problem}"));
     }
-    for id in survey.legacy_coordinators() {
-        if id != leaving {
-            warnings.push(format!("coordinator {id} cannot take over copies until it is upgraded"));
-        } else if !survey.state.jobs.is_empty() {
-            outcome.losses.push(format!(
-                "any outputs and logs that only coordinator {id} has: its version cannot list \
-                 them, so upgrade it first"
-            ));
-        }
-    }
     for (id, reason) in survey.unreachable_coordinators() {
         if id != leaving {
             warnings.push(format!("coordinator {id} is unreachable"));

@@ -113,10 +113,8 @@ fn coordinator_summary(
         member_id: id.0,
         unreachable: match &status.inventory_status {
             InventoryStatus::Unreachable { reason, .. } => reason.clone(),
-            InventoryStatus::Listed | InventoryStatus::Legacy => String::new(),
+            InventoryStatus::Listed => String::new(),
         },
-        // A `Legacy` coordinator runs an old version, which can list only some kinds of items.
-        is_partly_listed: status.inventory_status == InventoryStatus::Legacy,
         lacks_required: Some(affected_data_of_rows(&missing_rows)),
         problems: problems.into_values().collect(),
         bucket_problem,

@@ -72,8 +72,6 @@ pub(super) enum InventoryStatus {
     /// The coordinator has listed all its items.
     #[default]
     Listed,
-    /// The coordinator's software is old, and can list only some items; see [`super::legacy`].
-    Legacy,
     /// The coordinator has not responded.
     Unreachable {
         reason: String,
@@ -110,18 +108,9 @@ impl Survey {
         self.status_by_coordinator.iter().filter_map(|(id, status)| {
             match &status.inventory_status {
                 InventoryStatus::Unreachable { reason, .. } => Some((*id, reason.as_str())),
-                InventoryStatus::Listed | InventoryStatus::Legacy => None,
+                InventoryStatus::Listed => None,
             }
         })
-    }
-
-    /// The coordinators whose software is so old that it lists only keys, evacuated copies, attempt
-    /// records and the code of unfinished jobs.
-    pub(crate) fn legacy_coordinators(&self) -> impl Iterator<Item = MemberId> {
-        self.status_by_coordinator
-            .iter()
-            .filter(|(_, status)| status.inventory_status == InventoryStatus::Legacy)
-            .map(|(id, _)| *id)
     }
 
     /// The version of this coordinator's copy; 0 if it has none.
@@ -261,9 +250,6 @@ impl SurveyCache {
             match result {
                 Ok(inventory) => {
                     status.problems = inventory.problems;
-                    if inventory.is_legacy {
-                        status.inventory_status = InventoryStatus::Legacy;
-                    }
                     entries.insert(id, Arc::new(inventory.entries));
                 }
                 Err(error) => {

@@ -316,47 +316,6 @@ fn run_with_output(cluster: &Cluster, text: &str) -> String {
     job.to_string()
 }
 
-/// Saves a backup with the request that earlier client releases send. Those releases understand
-/// only the backup formats 1 to 3. Returns the backup's bytes.
-fn save_backup_as_old_client(cluster: &Cluster) -> Result<Vec<u8>, ClientError> {
-    let identity = Identity::load(&cluster.home.path("config/yard/contexts/dev"));
-    let options =
-        Options::new(vec![cluster.port.address()], identity.expect("the admin is logged in"));
-    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build();
-    runtime.expect("a runtime starts").block_on(async {
-        let request = v1::SaveSnapshotRequest { with_code: true, ..Default::default() };
-        let client = Client::connect(&options)?;
-        let mut chunks = client.save_snapshot(request).await?;
-        let mut bytes = Vec::new();
-        while let Some(chunk) = chunks.message().await? {
-            bytes.extend_from_slice(&chunk.data);
-        }
-        Ok(bytes)
-    })
-}
-
-/// Checks that a restore from a backup in format 2 recovers the jobs' code, and names the finished
-/// job whose attempt history is missing.
-fn check_format_2_backup(cluster: &Cluster) {
-    let bytes = save_backup_as_old_client(cluster).expect("the backup is complete");
-    assert!(bytes.starts_with(b"YARDBAK\x02"));
-    let path = home_path(cluster, "earlier");
-    fs::write(&path, bytes).expect("a file can be written");
-    let data_directory = home_path(cluster, "from-earlier");
-    let summary = cluster.yard(&["cluster", "snapshot", "show", &path, "-o", "json"]).run_ok();
-    assert_eq!(
-        summary.assert_stderr_has(&["has no outputs, logs or attempt history"]).json()["complete"],
-        false
-    );
-    let args =
-        ["coordinator", "restore", &path, "--folder", &data_directory, "--address", "a:1", "--yes"];
-    let restore_result = cluster.yard(&args).run_ok();
-    restore_result.assert_stderr_has(&[
-        "2 code uploads",
-        "attempt history of job 0: not part of backup format 2",
-    ]);
-}
-
 /// Decrypts a backup with the key that its save has created.
 fn decrypt_in_place(cluster: &Cluster, backup: &str) {
     let key = fs::read_to_string(cluster.home.path("config/yard/backup-keys/manual.key"));
@@ -385,7 +344,6 @@ fn stored_files_survive_a_restore_or_are_reported_missing() {
         "code of jobs 1-2: left out with --no-code",
         "--no-copies leaves out",
     ]);
-    check_format_2_backup(&cluster);
 
     // Damage the only copy of one job's code.
     corrupt_stored_code(&cluster, "alpha");
@@ -394,10 +352,6 @@ fn stored_files_survive_a_restore_or_are_reported_missing() {
         .run_expecting(exit_code::REJECTED)
         .assert_stderr_has(&["Y3012", &lost_code_message, "--allow-incomplete"]);
     assert!(!Path::new(&incomplete_backup).exists());
-    assert!(
-        save_backup_as_old_client(&cluster)
-            .is_err_and(|error| error.to_string().contains(&lost_code_message))
-    );
     snapshot_command(&["save", &incomplete_backup, "--allow-incomplete"])
         .run_ok()
         .assert_stderr_has(&["is incomplete", &lost_code_message]);

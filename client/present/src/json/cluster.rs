@@ -174,7 +174,7 @@ impl Replication {
                 member.and_then(|member| view::replication::data_blocking_vote(member, storage));
             CoordinatorStorage {
                 id: storage.member_id,
-                listed: storage.unreachable.is_empty() && !storage.is_partly_listed,
+                listed: storage.unreachable.is_empty(),
                 lacks_required: affected_data_or_empty(storage.lacks_required.as_ref()),
                 vote_blocked: data_blocking_vote.is_some(),
                 problems: storage.problems.clone(),

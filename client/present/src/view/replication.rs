@@ -166,12 +166,6 @@ pub(super) fn status_lines(
             lines.push(format!("warning: coordinator {id} cannot replicate data: {problem}"));
         }
         lines.extend(storage.unused_checkpoints.iter().map(|note| format!("note: {note}")));
-        if storage.is_partly_listed {
-            lines.push(format!(
-                "note: coordinator {id} cannot list all of its copies until it is upgraded, so \
-                 they are not counted"
-            ));
-        }
         // The `unreachable` fields hold a reason, or are empty. Omit the note if the table of
         // coordinators already marks this one as unreachable.
         let is_marked_unreachable = member.is_some_and(|member| !member.unreachable.is_empty());

@@ -151,12 +151,6 @@ impl<'a> Writer<'a> {
         Ok(writer)
     }
 
-    /// The format of the file.
-    #[must_use]
-    pub(super) fn format(&self) -> u8 {
-        self.format
-    }
-
     /// Writes one part, after any buffered bytes of the state.
     pub(super) fn write_part(&mut self, kind: PartKind, body: &[u8]) -> io::Result<()> {
         self.flush_state()?;

@@ -5,7 +5,7 @@
 //! contents of its files. The backup file consists of checksummed *parts* (see `frame`), which are
 //! unrelated to the parts of a checkpoint.
 
-use super::frame::{FORMAT_CURRENT, PartKind, Writer};
+use super::frame::{PartKind, Writer};
 use super::item::{BackedUpLogReplica, BackupSummary, BundleHeader, ContentVerifier, ItemKey};
 use super::losses::DataKind;
 use crate::bundles::EvacuationMetadata;
@@ -133,31 +133,19 @@ impl<'a> ItemWriter<'a> {
     fn write_bundle(&mut self, writer: &mut Writer<'_>, item: &PlannedItem) -> WriteResult {
         let mut failures = Vec::new();
         for source in &item.sources {
-            // Readers of the earlier backup formats cannot skip a partly written item. So for those
-            // formats, the bundle is verified before it is written, and no other coordinator is
-            // tried once writing has begun.
-            let is_legacy_format = writer.format() < FORMAT_CURRENT;
-            if is_legacy_format && let Err(error) = self.copy_bundle(None, item, *source)? {
-                failures.push((*source, error));
-                continue;
-            }
-            match self.copy_bundle(Some(&mut *writer), item, *source)? {
+            match self.copy_bundle(writer, item, *source)? {
                 Ok(()) => return Ok(Ok(())),
                 Err(error) => failures.push((*source, error)),
-            }
-            if is_legacy_format {
-                break;
             }
         }
         Ok(Err(failures))
     }
 
-    /// Copies a bundle from one coordinator. If `writer` is `None`, only verifies the bundle. The
-    /// last bytes are written only after the last hash was checked, so a damaged bundle is never
-    /// written completely.
+    /// Copies a bundle from one coordinator. The last bytes are written only after the last hash
+    /// was checked, so a damaged bundle is never written completely.
     fn copy_bundle(
         &mut self,
-        mut writer: Option<&mut Writer<'_>>,
+        writer: &mut Writer<'_>,
         item: &PlannedItem,
         source: MemberId,
     ) -> CopyResult {
@@ -185,16 +173,12 @@ impl<'a> ItemWriter<'a> {
         let header = BundleHeader { owner, contents, label, retention: item.retention.clone() };
         // The first entry is the file list, which was checked when it was read.
         let mut verifier = ContentVerifier::new(&header.contents[1..]);
-        if let Some(writer) = &mut writer {
-            // This call also writes a mark before the part. After damage, a reader can resume at
-            // the next mark.
-            writer.write_marked_part(PartKind::BundleHeader, &header)?;
-        }
-        let mut write_data = |data: &[u8]| match &mut writer {
-            Some(writer) => data
-                .chunks(BUNDLE_READ_BYTES_MAX)
-                .try_for_each(|chunk| writer.write_part(PartKind::BundleData, chunk)),
-            None => Ok(()),
+        // This call also writes a mark before the part. After damage, a reader can resume at the
+        // next mark.
+        writer.write_marked_part(PartKind::BundleHeader, &header)?;
+        let mut write_data = |data: &[u8]| {
+            data.chunks(BUNDLE_READ_BYTES_MAX)
+                .try_for_each(|chunk| writer.write_part(PartKind::BundleData, chunk))
         };
         write_data(&file_list)?;
         // Collect data, so that many small files go into one part.
@@ -217,7 +201,7 @@ impl<'a> ItemWriter<'a> {
             }
         }
         write_data(&batch)?;
-        if is_code && writer.is_some() {
+        if is_code {
             self.written_code_files
                 .extend(all_contents.iter().map(|content| (owner, content.sha256)));
         }

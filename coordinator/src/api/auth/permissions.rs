@@ -116,7 +116,6 @@ pub(crate) const PERMISSIONS: &[(&str, Permission)] = &[
     ("/yard.v1.ClusterService/RemoveMember", Cluster(Admin)),
     ("/yard.v1.ClusterService/ReplicationStatus", Cluster(Viewer)),
     ("/yard.v1.ClusterService/SaveBackup", Cluster(Admin)),
-    ("/yard.v1.ClusterService/SaveSnapshot", Cluster(Admin)),
     ("/yard.v1.ClusterService/Status", AnyUser),
     ("/yard.v1.ClusterService/TransferLeader", Cluster(Operator)),
     ("/yard.v1.ClusterService/Usage", AnyWorkspace(Viewer)),

@@ -24,27 +24,6 @@ use yard_runtime::seal::SealingKey;
 type PieceSender = mpsc::Sender<Result<v1::BackupPiece, Status>>;
 
 impl Api {
-    /// Streams a backup in the legacy format, which clients of earlier versions can verify.
-    pub(crate) async fn save_snapshot(
-        &self,
-        caller: &ApiCaller,
-        request: v1::SaveSnapshotRequest,
-    ) -> Result<ResponseStream<v1::SnapshotPiece>, Refusal> {
-        // Such clients cannot print a warning, so the coordinator logs it.
-        tracing::warn!(
-            "saving a backup without outputs, logs and attempt history: upgrade the client"
-        );
-        let scope = BackupScope {
-            is_legacy: true,
-            includes_code: request.with_code,
-            ..BackupScope::default()
-        };
-        let kdf_params = request.seal_recipe;
-        let pieces = self.stream_backup(caller, scope, request.seal_keys_with, kdf_params);
-        let to_legacy_piece = |piece: v1::BackupPiece| v1::SnapshotPiece { data: piece.data };
-        Ok(Box::pin(pieces.await?.map(move |piece| piece.map(to_legacy_piece))))
-    }
-
     /// Streams a backup that includes job code and the copies of outputs and logs, unless the
     /// request omits them.
     pub(crate) async fn save_backup(
@@ -129,12 +108,11 @@ impl Api {
         prepared: PreparedBackup,
         piece_tx: PieceSender,
     ) -> Result<(), Refusal> {
-        let is_legacy = prepared.scope.is_legacy;
         let send_piece = move |piece| piece_tx.blocking_send(Ok(piece)).is_ok();
         let outcome = backup::write_backup(self, prepared, send_piece).await;
         let outcome =
             outcome.map_err(|error| Refusal::unavailable(format!("the backup failed: {error}")))?;
-        outcome.map(drop).map_err(|losses| incomplete_backup_error(&losses, is_legacy))
+        outcome.map(drop).map_err(|losses| incomplete_backup_error(&losses))
     }
 
     /// Encrypts the cluster's sealing keys with `wrapping_key`, which only the client can derive
@@ -165,14 +143,11 @@ impl Api {
 
 /// The error for an incomplete backup. It lists as much of the missing data as fits in a gRPC
 /// status.
-fn incomplete_backup_error(losses: &Losses, is_legacy: bool) -> Refusal {
+fn incomplete_backup_error(losses: &Losses) -> Refusal {
     let mut loss_list: String = losses.iter().map(|loss| format!("\n  {loss}")).collect();
     if loss_list.len() > BACKUP_ERROR_BYTES_MAX {
         loss_list.truncate(loss_list.floor_char_boundary(BACKUP_ERROR_BYTES_MAX));
         loss_list.push_str("... (and more)");
-    }
-    if is_legacy {
-        loss_list.push_str("\npass --no-code, or upgrade this client and pass --allow-incomplete");
     }
     let message = format!("the backup would be incomplete. These are missing:{loss_list}");
     Refusal::new(Code::DataLoss, ErrorCode::IncompleteBackup, message)

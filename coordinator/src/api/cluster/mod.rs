@@ -21,8 +21,7 @@ use yard_proto::{convert, v1};
 
 serve!(ClusterService [
     EventsStream = v1::WatchResponse,
-    SaveBackupStream = v1::BackupPiece,
-    SaveSnapshotStream = v1::SnapshotPiece
+    SaveBackupStream = v1::BackupPiece
 ] {
     status: v1::StatusRequest => v1::StatusResponse = cluster_status;
     events: v1::EventsRequest => EventsStream = watch_cluster_events;
@@ -39,7 +38,6 @@ serve!(ClusterService [
     check_bucket: v1::CheckBucketRequest => v1::CheckBucketResponse = check_bucket_access;
     usage: v1::UsageRequest => v1::UsageResponse = list_usage;
     save_backup: v1::SaveBackupRequest => SaveBackupStream = save_backup;
-    save_snapshot: v1::SaveSnapshotRequest => SaveSnapshotStream = save_snapshot;
 });
 
 impl Api {
