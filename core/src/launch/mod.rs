@@ -35,6 +35,7 @@ mod remote_and_pool_volumes;
 mod search_and_batch;
 mod shared_temp;
 mod spec;
+mod strict_shell;
 mod tensorflow;
 mod torch;
 mod torchrun;

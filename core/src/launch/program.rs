@@ -5,6 +5,7 @@
 //! is passed to the job's shell as an argument, unless it must run from a file: see [`Script`].
 
 use super::spec::{Argument, InterpreterKind, Program, Script};
+use super::strict_shell;
 use yard_common::spec::JobSpec;
 use yard_common::spec::interpreter::{self, Interpreter, normalize_script};
 use yard_common::spec::run::{Command, DEFAULT_SHELL};
@@ -66,18 +67,15 @@ fn compile_shell_text(spec: &JobSpec, source: &str, args: &[&str]) -> Program {
     let trimmed_source = source.trim();
     // If a shell runs a single line and there are arguments, append `"$@"` to the line. The command
     // then receives the arguments without the shell parsing them.
-    let text: Box<str> = if is_unix_shell && !args.is_empty() && !trimmed_source.contains('\n') {
+    let places_arguments = trimmed_source.contains('\n') || trimmed_source.contains("\"$@\"");
+    let text: Box<str> = if is_unix_shell && !args.is_empty() && !places_arguments {
         format!("{trimmed_source} \"$@\"").into()
     } else {
         source.into()
     };
-    // Other texts have the exit code of the command that failed anyway, and Bash can `exec` them.
-    let can_hide_failure = trimmed_source.contains(['\n', ';', '|']);
-    let text: Box<str> = if can_hide_failure && spec.stops_at_failure(source) {
-        format!("{}{text}", stop_at_failure(source)).into()
-    } else {
-        text
-    };
+    let prefix =
+        if spec.stops_at_failure(source) { strict_shell::prefix(source) } else { String::new() };
+    let text: Box<str> = (prefix + &text).into();
     let literal = |argument: &&str| Argument::Text((*argument).into());
     let args = args.iter().map(literal);
     if let Some(ScriptInvocation { interpreter_command, extension, interpreter_kind }) =
@@ -98,27 +96,6 @@ fn compile_shell_text(spec: &JobSpec, source: &str, args: &[&str]) -> Program {
         .chain(script_name)
         .chain(args);
     Program { arguments: arguments.collect(), script: None }
-}
-
-/// A prefix that makes Bash stop at the first command of `source` that fails, and say where. It
-/// adds no line, so that line numbers stay right, and is not traced by `set -x`. The message quotes
-/// no arguments, since colleagues may read the logs.
-fn stop_at_failure(source: &str) -> String {
-    // `|| true` would overwrite `PIPESTATUS`.
-    let local_fix = if source.contains("PIPESTATUS") { "" } else { "end it with || true, or " };
-    format!(
-        concat!(
-            r#"_yard_failed() {{ local at="${{BASH_COMMAND%%[ =]*}}" why=; "#,
-            r#"[[ $- = *e* && $2 != 143 ]] || return 0; "#,
-            r#"[[ $3 != *" "* ]] || at="the pipeline into $at"; "#,
-            r#"[[ $2 != 141 ]] || why=" (SIGPIPE: a reader, such as head, stopped early)"; "#,
-            r#"echo "yard: line $1 failed at $at, with exit code $2$why; if that step may fail,"#,
-            r#" {}begin the command with set +e +o pipefail" >&3; }}; "#,
-            r#"trap '{{ _yard_failed $LINENO $? "${{PIPESTATUS[*]}}"; }} 3>&2 2>/dev/null' ERR; "#,
-            "set -Eeo pipefail; ",
-        ),
-        local_fix
-    )
 }
 
 /// How to run `text` from a file. `None` if the text is passed to its interpreter as an argument
@@ -211,8 +188,10 @@ mod tests {
     fn args_are_appended_to_one_line_commands_and_are_positional_in_multiline_ones() {
         let single_line = argv("command: |\n  echo one\nargs: [two]");
         assert_eq!(single_line, ["/bin/bash", "-c", "echo one \"$@\"", "yard", "two"]);
+        let own_place = argv("command: echo \"$@\" one\nargs: [two]");
+        assert_eq!(own_place, ["/bin/bash", "-c", "echo \"$@\" one", "yard", "two"]);
         let several_lines = argv("command: |\n  echo \"$1\"\n  date\nargs: [two]");
-        let script = stop_at_failure("") + "echo \"$1\"\ndate\n";
+        let script = strict_shell::prefix("a; b") + "echo \"$1\"\ndate\n";
         assert_eq!(several_lines, ["/bin/bash", "-c", &script, "yard", "two"]);
         let python_arguments =
             argv("shell: [/usr/bin/env, python3, -c]\ncommand: print(1)\nargs: [two]");
@@ -280,7 +259,7 @@ mod tests {
     #[test]
     fn windows_line_endings_are_normalized() {
         let arguments = argv("command: \"cd /tmp\\r\\ndate > r.txt\\r\\n\"");
-        assert_eq!(arguments[2], stop_at_failure("") + "cd /tmp\ndate > r.txt\n");
+        assert_eq!(arguments[2], strict_shell::prefix("a; b") + "cd /tmp\ndate > r.txt\n");
         let script =
             compile_yaml("command: \"\\uFEFF#!/bin/bash\\r\\ndate\\r\\n\"").script.unwrap();
         assert_eq!(&*script.text, "#!/bin/bash\ndate\n");

@@ -18,8 +18,10 @@ fn a_colleague_sees_no_secret_variable_or_command() {
     let cluster = Cluster::start(1);
     let ben = add_colleague(&cluster);
     cluster.yard(&["secret", "set", "hub"]).input("canary-token").run_ok();
-    let flags = ["--name", "train", "--secret", "T=hub", "--env", "DB=canary-url", "--"];
-    let job = cluster.submit(&[&flags[..], &["echo $T; true --key canary-flag"]].concat());
+    let flags = ["--name=train", "--code=.", "--secret=T=hub", "--env=DB=canary-url", "--"];
+    std::fs::write(cluster.home.work_dir().join("a"), "").expect("the disk has space");
+    let script = "echo $T | tee cache-$T; true --key canary-flag";
+    let job = cluster.submit(&[&flags[..], &[script]].concat());
     cluster.wait(job);
     let job = job.to_string();
     assert_eq!(ben.yard(&["logs", &job]).run_ok().stdout, "***\n");

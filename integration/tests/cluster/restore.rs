@@ -14,9 +14,6 @@ use std::fs;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 use std::process::Command;
-use yard_client::{Client, ClientError, Options};
-use yard_proto::v1;
-use yard_runtime::identity::Identity;
 
 /// A lower bound for a restored cluster's incarnation, which is the Unix time of the restore in
 /// seconds.

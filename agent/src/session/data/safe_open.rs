@@ -90,7 +90,8 @@ impl SafeRoot {
             self.open_beneath(path, OFlag::O_RDONLY | OFlag::O_NONBLOCK | OFlag::O_NOCTTY)?;
         let metadata = file.metadata().map_err(|error| DataError::io(error.to_string()))?;
         if !metadata.is_file() {
-            return Err(DataError::not_allowed(format!("{path} is not a regular file")));
+            let name = if path.is_empty() { "an output is a directory, and so" } else { path };
+            return Err(DataError::not_allowed(format!("{name} is not a regular file")));
         }
         if self.owner.is_some_and(|(uid, _)| uid != metadata.uid()) {
             return Err(DataError::not_allowed(format!("{path} belongs to another user")));

@@ -1,5 +1,5 @@
-//! Refuses a search whose parameters would not reach its program. All trials would
-//! then train with the defaults, and noise would pick the winner.
+//! Refuses a search, a sweep or an array whose parameters would not reach its program. All tasks
+//! would then train with the defaults, and noise would pick the winner.
 
 mod sources;
 
@@ -9,10 +9,13 @@ use crate::draft::PreparedJob;
 use sources::JobFiles;
 use std::collections::BTreeSet;
 use yard_common::spec::checks::Check;
+use yard_common::spec::each::Each;
 use yard_common::spec::parameter::PARAMS_VARIABLE;
 use yard_common::spec::placeholder::PARAM_PREFIX;
-use yard_common::spec::search::{Pass, Search};
-use yard_common::spec::{ArgumentSink, closest_match, find_argument_sink};
+use yard_common::spec::search::Pass;
+use yard_common::spec::{ArgumentSink, JobSpec, closest_match, find_argument_sink};
+
+const EACH_FIELD: &str = "array.each";
 
 /// The parameter variables that occur in the text of a program.
 #[derive(Debug, Default)]
@@ -28,10 +31,10 @@ pub(crate) fn refusal(prepared: &PreparedJob, bundle: Option<&CodeBundle>) -> Op
     let spec = &prepared.spec;
     // Skip a job with generated files, since one of them may be the program. That is the case for a
     // function that the Python SDK submits.
-    let search = spec.search.as_ref().filter(|_| prepared.generated.is_empty())?;
+    let (field, variables) = parameter_variables(spec).filter(|_| prepared.generated.is_empty())?;
     let files = JobFiles::new(prepared, bundle);
     // The *sink* is a shell script that drops the arguments that carry the parameters.
-    let sink = match search.pass {
+    let sink = match spec.search.as_ref().map_or(Pass::Env, |search| search.pass) {
         // There are no such arguments, but the program may still ignore the variables.
         Pass::Env => None,
         Pass::Flags | Pass::Hydra | Pass::Argparse => {
@@ -48,19 +51,36 @@ pub(crate) fn refusal(prepared: &PreparedJob, bundle: Option<&CodeBundle>) -> Op
             ArgumentSink::InlineScript => vec![spec.to_json()],
         },
     };
-    let (message, fix) = find_unread_parameters(search, sink.as_ref(), &find_mentions(&texts))?;
+    let mentions = find_mentions(&texts);
+    // A table may have columns that only describe its rows.
+    if field == EACH_FIELD && variables.iter().any(|name| mentions.names.contains(&**name)) {
+        return None;
+    }
+    let (message, fix) = find_unread_parameters(field, &variables, sink.as_ref(), &mentions)?;
     let fix = spec.fix_unless_skipped(Check::Parameters, &fix)?;
-    Some(Error::invalid(format!("search: {message}"), fix))
+    Some(Error::invalid(format!("{field}: {message}"), fix))
+}
+
+/// The field that declares a job's parameters, and the `<NAME>` of each `YARD_PARAM_<NAME>`.
+fn parameter_variables(spec: &JobSpec) -> Option<(&'static str, Vec<String>)> {
+    if let Some(search) = &spec.search {
+        return Some(("search", search.params.iter().map(|it| it.variable.upper()).collect()));
+    }
+    if let Some(sweep) = &spec.sweep {
+        return Some(("sweep", sweep.params().iter().map(|(name, _)| name.upper()).collect()));
+    }
+    let Each::Rows(rows) = spec.array.as_ref()?.each.as_ref()? else { return None };
+    Some((EACH_FIELD, rows.first()?.params().iter().map(|(name, _)| name.upper()).collect()))
 }
 
 /// The message and the fix if the program does not read a parameter. `sink` is the script that
 /// drops the arguments that carry the parameters; `None` if the search passes only variables.
 fn find_unread_parameters(
-    search: &Search,
+    field: &str,
+    variables: &[String],
     sink: Option<&ArgumentSink>,
     mentions: &Mentions<'_>,
 ) -> Option<(String, String)> {
-    let variables: Vec<String> = search.params.iter().map(|param| param.variable.upper()).collect();
     let unread: Vec<&str> = (variables.iter().map(String::as_str))
         .filter(|variable| !mentions.reads_all && !mentions.names.contains(variable))
         .collect();
@@ -91,7 +111,13 @@ fn find_unread_parameters(
                 "neither the command nor its code mentions {PARAM_PREFIX}{first_unread} or \
                  {PARAMS_VARIABLE}, so {consequence}"
             ),
-            "read the variable, or add pass: flags (for --NAME=VALUE), argparse or hydra".into(),
+            if field == "search" {
+                "read the variable, or add pass: flags (for --NAME=VALUE), argparse or hydra".into()
+            } else {
+                format!(
+                    "read the variable, or pass ${{{PARAM_PREFIX}{first_unread}}} as an argument"
+                )
+            },
         ),
     })
 }

@@ -59,10 +59,9 @@ fn lint_value(param: &Parameter, value: &ParamValue, pass: Pass) -> Option<LintW
     match (pass, value) {
         (Pass::Flags, ParamValue::Bool(false)) => Some((
             format!("--{name}=false is true for argparse's type=bool, and an error for store_true"),
-            format!(
-                "write pass: argparse for --{name} or nothing; if the program parses the word, \
-                 quote the values: ['true', 'false']"
-            ),
+            "give the option action=\"store_true\", and write pass: argparse; if the program \
+                 parses the word itself, quote the values: ['true', 'false']"
+                .into(),
         )),
         (Pass::Hydra, ParamValue::Text(text)) if looks_like_number_or_keyword(text) => Some((
             format!("Hydra reads the string {shown_value} as a number, a Boolean or null"),

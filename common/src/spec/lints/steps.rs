@@ -87,8 +87,12 @@ impl HiddenFailure {
             (HidingConstruct::Pipe, false) => {
                 format!("run {script} with bash and `set -euo pipefail`")
             }
-            (HidingConstruct::AndList, _) => "replace the && with ; or a line break".into(),
-            (HidingConstruct::Wait, _) => "save each `pid=$!`, and run `wait $pid` for each".into(),
+            (HidingConstruct::AndList, _) => {
+                "replace the && with ; or a line break, or end the line with `|| true`".into()
+            }
+            (HidingConstruct::Wait, _) => {
+                "save each `pid=$!`, and `wait $pid` for those that must succeed".into()
+            }
         }
     }
 }
@@ -308,6 +312,8 @@ impl ShellState<'_, '_> {
 
     fn visit_and_or_list(&mut self, and_or_list: &AndOrList) -> Option<Step> {
         let mut first_unhandled_step: Option<Step> = None;
+        // A `cd` does no work, but if it fails before `&&`, the following step is skipped.
+        let mut directory_change: Option<Step> = None;
         for pipeline in &and_or_list.pipelines {
             // `a || b` handles the failure of `a`. So does `a && break`, which is part of a retry
             // loop.
@@ -316,6 +322,12 @@ impl ShellState<'_, '_> {
             let earlier_step =
                 first_unhandled_step.filter(|_| !pipeline.is_fallback && !is_control_flow);
             let step = self.visit_pipeline(pipeline);
+            directory_change = directory_change.filter(|_| !pipeline.is_fallback);
+            let earlier_step = earlier_step.or(directory_change.clone().filter(|_| step.is_some()));
+            if self.options.errexit == Some(true) && first_program(pipeline) == Some("cd") {
+                let errexit = self.options.errexit;
+                directory_change = Some(Step { text: "cd".into(), errexit, is_before_and: true });
+            }
             first_unhandled_step =
                 earlier_step.map(|step| Step { is_before_and: true, ..step }).or(step);
         }
@@ -486,6 +498,7 @@ mod tests {
             ("train 2>&1 | tee log", "train", Pipe),
             ("set -e\n{ date; train; } |& tee log || exit 1", "train", Pipe),
             ("set -euo pipefail\nprepare && train\ndate", "prepare", AndList),
+            ("set -e\ncd src && train\ndate", "cd", AndList),
             ("set -e; train 0 & train 1 & wait", "train 1", Wait),
         ] {
             assert_eq!(hidden_failure(text), Some((step.to_string(), cause)), "{text}");
@@ -509,6 +522,7 @@ mod tests {
             "if ! train; then exit 1; fi; until ready; do sleep 1; done; date",
             "for try in 1 2; do train && break; done",
             "set +e\ntrain\nevaluate",
+            "set -e\ncd src && ls\ncd a || exit 1\ncd b && train",
             "tensorboard --logdir . &\ncat list | train",
             "exec > >(tee log) 2>&1\ntrain --name 'a; b | c' # d; e",
             "[[ -f a && $b =~ (c|d) ]] && echo a; (( n = 1 )); command -v x; train",

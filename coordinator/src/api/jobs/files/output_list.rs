@@ -17,6 +17,7 @@ use std::time::Duration;
 use yard_common::id::{AttemptNumber, JobId, NodeId};
 use yard_common::limits::{FINISHED_JOB_RETENTION_MS, OUTPUT_ROWS_MAX};
 use yard_convert::TaskIndices;
+use yard_core::command::Role;
 use yard_core::search::TrialStatus;
 use yard_core::state::Job;
 use yard_proto::internal::agent_data_message::Payload as AgentPayload;
@@ -54,6 +55,10 @@ impl Api {
                 self.locate_attempt(&view, id, job, task, AttemptNumber(request.attempt))?;
             self.list_attempt_outputs(&view, &location).await
         };
+        // A file's name can contain a secret.
+        if !view.is_owner_or_has_role(job, Role::Operator) {
+            response.undeclared.clear();
+        }
         // Files cannot be downloaded once their job has left the state, so cap each expiry at that
         // time.
         let job_expires_wall_ms = job.finished_at.map_or(u64::MAX, |finished_at| {

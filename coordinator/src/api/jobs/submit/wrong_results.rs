@@ -72,8 +72,7 @@ fn shared_checkpoint_directory(
     Some(warning("checkpoint.dir", message, fix))
 }
 
-const PASS_ARGUMENTS_FIX: &str =
-    "write the command as several lines, with \"$@\" after the program's arguments";
+const PASS_ARGUMENTS_FIX: &str = "write \"$@\" after the program's arguments";
 
 fn unused_resume_flag(spec: &JobSpec, checkpoint: &Checkpoint) -> Option<Warning> {
     let (field, flag) = match &checkpoint.resume_flag {
@@ -161,7 +160,11 @@ fn shared_outputs(spec: &JobSpec, compiled: &CompiledJob) -> Vec<Warning> {
         let (message, fix) = match output {
             Output::Path(path) if path.as_str().starts_with('/') && !builds_task_path => (
                 format!("all tasks write to {path}, and may overwrite each other's files"),
-                format!("write {{under: {path}}}, which gives each task its own directory"),
+                format!(
+                    "write {{under: {path}}}, which gives each task its own directory, and make \
+                     the program write to $YARD_OUTPUT_{}",
+                    name.upper()
+                ),
             ),
             Output::Workdir(path) => {
                 let path = Path::new(workdir?).join(path.as_str().trim_start_matches("./"));
