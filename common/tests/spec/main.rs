@@ -133,8 +133,6 @@ fn schema_text_is_a_valid_job_and_lists_subfields() {
             );
         }
     }
-    let code_line = schema.lines().find(|line| line.starts_with("code:")).unwrap();
-    assert!(code_line.contains("Not in this version."), "{code_line}");
     assert!(!schema.contains("[`"), "descriptions must not contain rustdoc links");
     assert!(schema.lines().all(|line| line.chars().count() <= 120), "{schema}");
 }

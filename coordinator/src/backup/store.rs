@@ -132,7 +132,6 @@ async fn prepare(
         allows_incomplete: true,
         key_ids: Some(sealing_key_ids(&keys_text)),
         scheduled_wall_ms: Some(made_wall_ms),
-        ..BackupScope::default()
     };
     Ok(PreparedBackup {
         index,

@@ -67,6 +67,7 @@ pub use spec::{
     Program, RANK_PIPES_DIR, RendezvousPort, ResourceLimits, Script, SnapshotSettings, StartMode,
     StarterProgram, StopSettings, Variable, Wrapper,
 };
+pub use strict_shell::without_strict_shell_prefix;
 pub(crate) use volume::parse_stored_volume;
 pub use volume::workspace_volume;
 

@@ -67,7 +67,8 @@ fn compile_shell_text(spec: &JobSpec, source: &str, args: &[&str]) -> Program {
     let trimmed_source = source.trim();
     // If a shell runs a single line and there are arguments, append `"$@"` to the line. The command
     // then receives the arguments without the shell parsing them.
-    let places_arguments = trimmed_source.contains('\n') || trimmed_source.contains("\"$@\"");
+    let places_arguments =
+        ["\n", "\"$@\"", " $@", "\"${@"].iter().any(|text| trimmed_source.contains(text));
     let text: Box<str> = if is_unix_shell && !args.is_empty() && !places_arguments {
         format!("{trimmed_source} \"$@\"").into()
     } else {

@@ -6,29 +6,44 @@
 /// Reports a failure. The arguments are the line, the exit code, and the pipeline's exit codes.
 ///
 /// `set -e` misses the failure of a substitution, as in `export N=$(count)`. There, the handler
-/// runs in a subshell with another stdout, and ends the main shell with a signal. That applies only
-/// to the command's own text: functions and sourced scripts were not written for it.
+/// runs in a subshell, and ends the main shell with a signal. A `$(...)` is a subshell without
+/// `set -e`, and a `<(...)` one that writes to a pipe of its own. That applies only to the
+/// command's own text: functions and sourced scripts were not written for it. A reader of a
+/// substitution may stop early.
 const HANDLER: &str = concat!(
     r#"_yard_failed() { local at="${BASH_COMMAND%%[ =]*}" why= nested=; "#,
-    r#"[[ $_yard_nested != 1 || ${#FUNCNAME[@]} != 1 || $BASH_SUBSHELL = 0 "#,
-    r#"|| /dev/fd/1 -ef /proc/$$/fd/1 ]] || nested=1; "#,
-    r#"[[ ( $- = *e* || $nested ) && $2 != 143 ]] || return 0; "#,
+    r#"if [[ ${_yard_log-} && ${#FUNCNAME[@]} = 1 && $BASH_SUBSHELL != 0 && ( $- != *e* || "#,
+    r#"$BASH_SUBSHELL = 1 && -p /dev/fd/1 && ! /dev/fd/1 -ef /proc/$$/fd/1 ) ]]; then "#,
+    r#"[[ $2 != 141 ]] || return 0; nested=1 why=" inside a substitution"; fi; "#,
     r#"[[ $at != return ]] || at="a function or wait"; "#,
+    // 143 is the exit code after the SIGTERM of a stop.
+    r#"[[ ( $- = *e* || $nested ) && ( $2 != 143 || $at = *wait ) ]] || return 0; "#,
     r#"[[ $3 != *" "* ]] || at="the pipeline into $at"; "#,
     r#"[[ $2 != 141 ]] || why=" (SIGPIPE: a reader, such as head, stopped early)"; "#,
-    r#"echo "yard: line $1 failed at $at, with exit code $2$why; if that step may fail, FIX" >&3; "#,
-    r#"[[ ! $nested ]] || { kill -RTMAX $$; exit $2; }; }; "#,
+    r#"echo "yard: line $1 failed at $at, with exit code $2$why; if that step may fail, FIX" "#,
+    r#">&${_yard_log:-3}; [[ ! $nested ]] || { kill -RTMAX $$; exit $2; }; }; "#,
     // The redirections keep the handler out of the trace of `set -x`.
     r#"trap '{ _yard_failed $LINENO $? "${PIPESTATUS[*]}"; } 3>&2 2>/dev/null' ERR; "#,
 );
-const CHECK_SUBSTITUTIONS: &str = "_yard_nested=1; trap 'exit $(($? ? $? : 1))' RTMAX; ";
-/// `wait A B` has only the exit code of `B`. This one fails if any process does, unless that was
-/// terminated, as a helper is.
+/// Enables the check of substitutions, and gives it a descriptor that no redirection affects.
+const CHECK_SUBSTITUTIONS: &str = "exec {_yard_log}>&2; ";
+/// Keeps the exit code of a failed assignment. 192 is that of a `wait` which the signal interrupts.
+const EXIT_ON_SIGNAL: &str = "trap 'exit $(($? % 192 ? $? : 1))' RTMAX; ";
+/// `wait A B` has only the exit code of `B`. This one fails if any process does.
 const CHECK_EACH_WAITED_PROCESS: &str = concat!(
-    r#"wait() { [[ $# -gt 1 && $1 != -* && $- = *e* ]] || { builtin wait "$@" || return; return; }; "#,
-    r#"local pid code=0 last; for pid; do builtin wait "$pid" || "#,
-    r#"{ last=$?; [[ $last = 143 ]] || code=$last; }; done; return $code; }; "#,
+    r#"wait() { [[ $# -gt 1 && $1 != -* && $- = *e* ]] || "#,
+    r#"{ builtin wait "$@" || return; return; }; "#,
+    r#"local pid code=0; for pid; do builtin wait "$pid" || code=$?; done; return $code; }; "#,
 );
+
+const END: &str = "set -Eeo pipefail; ";
+
+/// The part of a shell text that the user wrote.
+#[must_use]
+pub fn without_strict_shell_prefix(text: &str) -> &str {
+    let parts = text.strip_prefix("_yard_failed() ").and_then(|rest| rest.split_once(END));
+    parts.map_or(text, |(_, source)| source)
+}
 
 /// The prefix for a shell text. It is empty if the text has the exit code of whatever fails in it
 /// anyway, so that Bash can `exec` the program.
@@ -41,12 +56,15 @@ pub(super) fn prefix(source: &str) -> String {
     let local_fix = if source.contains("PIPESTATUS") { "" } else { "end it with || true, or " };
     let fix = format!("{local_fix}begin the command with set +e +o pipefail");
     // A subshell of a substitution cannot see whether the main shell has `set -e`.
-    let checks_substitutions = has_substitution && !source.contains("set +e");
+    let checks_substitutions =
+        has_substitution && !["set +e", "+o errexit"].iter().any(|text| source.contains(text));
     [
         HANDLER.replace("FIX", &fix).as_str(),
-        if checks_substitutions { CHECK_SUBSTITUTIONS } else { "_yard_nested=0; " },
+        if checks_substitutions { CHECK_SUBSTITUTIONS } else { "" },
+        // An `exec` would discard a pending trap, so the signal must end that shell at once.
+        if checks_substitutions && !source.contains("exec ") { EXIT_ON_SIGNAL } else { "" },
         if source.contains("wait ") { CHECK_EACH_WAITED_PROCESS } else { "" },
-        "set -Eeo pipefail; ",
+        END,
     ]
     .concat()
 }

@@ -25,6 +25,7 @@ fn a_command_fails_with_any_of_its_parts() {
         ("sh -c 'exit 3' | tee log", 3, "line 1 failed at the pipeline into tee"),
         ("true\n  sh -c 'exit 4'\n  echo done", 4, "line 2 failed at sh"),
         ("export N=$(sh -c 'exit 5')", 1, "line 1 failed at sh, with exit code 5"),
+        ("exec true $(false)", 192, "failed at false, with exit code 1 inside a substitution"),
         ("sh -c 'exit 6' & a=$!; true & wait $a $!", 6, "failed at a function or wait"),
         ("yes | head -n 1", 141, "stopped early); if that step may fail, end it with || true"),
     ] {
@@ -34,7 +35,7 @@ fn a_command_fails_with_any_of_its_parts() {
     for job_yaml in [
         "command: yes | head -n 1 || true",
         "command: set +e; echo $(false); false; true",
-        "command: echo $(false || true); sleep 9 & a=$!; kill $a; true & wait $a $!",
+        "command: echo $(false || true); head -n 1 <(yes); true & a=$!; true & wait $a $!",
         "command: |\n  #!/bin/bash\n  false\n  true",
         "shell: [/bin/bash, -c]\ncommand: false; true",
     ] {
@@ -53,6 +54,7 @@ fn a_job_that_cannot_do_what_it_says_is_refused() {
         (&format!("code: .\n{search}"), "skip_checks: [parameters]"),
         ("code: .\nsweep: {lr: [1, 2]}", "skip_checks: [parameters]"),
         ("code: .\narray: {each: [{lr: 1}, {lr: 2}]}", "skip_checks: [parameters]"),
+        ("array: 0-1\noutputs: {m: {under: /srv/m}}\nargs: [/srv/m/a]", "$YARD_OUTPUT_M"),
         ("prepare: cd data && unpack; date", "replace the &&"),
         ("array: 0-1\noutputs: {model: {path: out}}", "skip_checks: [shared_paths]"),
         ("args: ['${YARD_RANK}']", "skip_checks: [variables]"),

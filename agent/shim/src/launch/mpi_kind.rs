@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 use yard_agent_base::elf;
 use yard_agent_base::prepare_error::MpiError;
 use yard_agent_base::search_path::candidate_paths;
-use yard_core::launch::MpiKind;
+use yard_core::launch::{MpiKind, without_strict_shell_prefix};
 
 /// The maximum number of words of a command that are tried as program names.
 const PROGRAM_CANDIDATES_MAX: usize = 64;
@@ -132,7 +132,8 @@ fn files_named_in_command<'a>(
 ) -> impl Iterator<Item = PathBuf> + 'a {
     let is_separator =
         |character: char| character.is_whitespace() || ";&|()'\"".contains(character);
-    let parts = arguments.iter().flat_map(move |argument| argument.split(is_separator));
+    let texts = arguments.iter().map(|argument| without_strict_shell_prefix(argument));
+    let parts = texts.flat_map(move |argument| argument.split(is_separator));
     let is_file_name_character =
         |character: char| character.is_ascii_alphanumeric() || "_-+./".contains(character);
     let names =

@@ -98,8 +98,8 @@ pub fn cluster_findings(status: &v1::StatusResponse, now_wall_ms: u64) -> Vec<Fi
     } else if counts.nodes_up < counts.nodes {
         let problem =
             format!("{} of {} nodes are not up", counts.nodes - counts.nodes_up, counts.nodes);
-        let fix = "`yard node ls` shows which. On a Lost node, check that the agent runs and reaches \
-                   the coordinators' port; its log has the cause: journalctl -u yard-agent";
+        let fix = "`yard node ls` shows which. On a Lost node, check that the agent runs and \
+                   reaches the coordinators' port; its log has the cause: journalctl -u yard-agent";
         findings.push(finding(problem, fix));
     }
     if counts.nodes > 0 && counts.nodes_up == 0 && counts.managed_pools == 0 {

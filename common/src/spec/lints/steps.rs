@@ -88,10 +88,10 @@ impl HiddenFailure {
                 format!("run {script} with bash and `set -euo pipefail`")
             }
             (HidingConstruct::AndList, _) => {
-                "replace the && with ; or a line break, or end the line with `|| true`".into()
+                "replace the && with ; or, if it may fail, end the line with `|| true`".into()
             }
             (HidingConstruct::Wait, _) => {
-                "save each `pid=$!`, and `wait $pid` for those that must succeed".into()
+                "save each `pid=$!`, and run `wait $pid`; for a helper, write `wait || true`".into()
             }
         }
     }
@@ -314,6 +314,13 @@ impl ShellState<'_, '_> {
         let mut first_unhandled_step: Option<Step> = None;
         // A `cd` does no work, but if it fails before `&&`, the following step is skipped.
         let mut directory_change: Option<Step> = None;
+        // `wait || true` ignores the failures in the background on purpose.
+        if let [first, second, ..] = &and_or_list.pipelines[..]
+            && first_program(first) == Some("wait")
+            && second.is_fallback
+        {
+            self.background_step = None;
+        }
         for pipeline in &and_or_list.pipelines {
             // `a || b` handles the failure of `a`. So does `a && break`, which is part of a retry
             // loop.
@@ -522,6 +529,7 @@ mod tests {
             "if ! train; then exit 1; fi; until ready; do sleep 1; done; date",
             "for try in 1 2; do train && break; done",
             "set +e\ntrain\nevaluate",
+            "set -e; serve & train; kill %1; wait || true",
             "set -e\ncd src && ls\ncd a || exit 1\ncd b && train",
             "tensorboard --logdir . &\ncat list | train",
             "exec > >(tee log) 2>&1\ntrain --name 'a; b | c' # d; e",

@@ -16,7 +16,8 @@ const SCRIPT: &str = r#"
     work=$PWD
     if [ -n "$YARD_RESUME_FROM" ]; then
       cd $YARD_RESUME_FROM
-      echo "rank $YARD_RANK: $(ls sum-* | wc -l) sums," $(md5sum -c --ignore-missing sum-*); exit
+      echo "rank $YARD_RANK: $(ls sum-* | wc -l) sums," $(cat sum-* | md5sum -c --ignore-missing)
+      exit
     fi
     mkdir $YARD_CHECKPOINT_DIR/step-7; cd $YARD_CHECKPOINT_DIR/step-7
     head -c 12M /dev/urandom > $YARD_RANK; md5sum $YARD_RANK > sum-$YARD_RANK

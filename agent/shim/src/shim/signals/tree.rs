@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use yard_agent_base::process::{self, ProcessStat};
 use yard_agent_sys as sys;
 use yard_common::spec::interpreter::Interpreter;
-use yard_core::launch::{Argument, Program};
+use yard_core::launch::{Argument, Program, without_strict_shell_prefix};
 
 /// The maximum number of processes that are examined, breadth-first from the roots of the trees.
 const PROCESSES_MAX: usize = 1_024;
@@ -260,7 +260,7 @@ fn python_program(arguments: &[String]) -> &str {
 /// The arguments and the script of a job's command, any of which may be shell code.
 fn command_texts(program: &Program) -> impl Iterator<Item = &str> {
     let argument_texts = program.arguments.iter().filter_map(|argument| match argument {
-        Argument::Text(text) | Argument::Template(text) => Some(&**text),
+        Argument::Text(text) | Argument::Template(text) => Some(without_strict_shell_prefix(text)),
         Argument::Script => None,
     });
     argument_texts.chain(program.script.as_ref().map(|script| &*script.text))

@@ -153,6 +153,10 @@ fn shared_outputs(spec: &JobSpec, compiled: &CompiledJob) -> Vec<Warning> {
     let builds_task_path = command_text(spec)
         .split_whitespace()
         .any(|word| word.contains("YARD_TASK_INDEX") && word.contains('/'));
+    let writes_directly_to = |path: &str| {
+        let command = command_text(spec);
+        command.contains(path) && !command.contains("YARD_OUTPUT") && !builds_task_path
+    };
     // Each task's files are moved away when it exits, so tasks that run one at a time are safe.
     let is_concurrent = compiled.array.as_ref().is_some_and(|array| array.running_max != Some(1));
     let workdir = shared_workdir(spec).filter(|_| is_concurrent && !compiled.has_image());
@@ -165,6 +169,10 @@ fn shared_outputs(spec: &JobSpec, compiled: &CompiledJob) -> Vec<Warning> {
                      the program write to $YARD_OUTPUT_{}",
                     name.upper()
                 ),
+            ),
+            Output::Under { under, .. } if writes_directly_to(under.as_str()) => (
+                format!("the command names {under}, so all tasks may write to the same files"),
+                format!("make the program write to $YARD_OUTPUT_{}", name.upper()),
             ),
             Output::Workdir(path) => {
                 let path = Path::new(workdir?).join(path.as_str().trim_start_matches("./"));
