@@ -12,7 +12,10 @@
 /// substitution may stop early.
 const HANDLER: &str = concat!(
     r#"_yard_failed() { local at="${BASH_COMMAND%%[ =]*}" why= nested=; "#,
-    r#"if [[ ${_yard_log-} && ${#FUNCNAME[@]} = 1 && $BASH_SUBSHELL != 0 && ( $- != *e* || "#,
+    // In `first=$(echo "$list" | head -n 1)`, the writer gets SIGPIPE at random.
+    r#"[[ ! ${_yard_sub-} || $- = *e* || $BASH_SUBSHELL = 0 || $2 != 141 || $3 != *" 0" ]] || "#,
+    r#"trap '[[ $? != 141 ]] || exit 0' EXIT; "#,
+    r#"if [[ ${_yard_sub-} && ${#FUNCNAME[@]} = 1 && $BASH_SUBSHELL != 0 && ( $- != *e* || "#,
     r#"$BASH_SUBSHELL = 1 && -p /dev/fd/1 && ! /dev/fd/1 -ef /proc/$$/fd/1 ) ]]; then "#,
     r#"[[ $2 != 141 ]] || return 0; nested=1 why=" inside a substitution"; fi; "#,
     r#"[[ $at != return ]] || at="a function or wait"; "#,
@@ -20,13 +23,14 @@ const HANDLER: &str = concat!(
     r#"[[ ( $- = *e* || $nested ) && ( $2 != 143 || $at = *wait ) ]] || return 0; "#,
     r#"[[ $3 != *" "* ]] || at="the pipeline into $at"; "#,
     r#"[[ $2 != 141 ]] || why=" (SIGPIPE: a reader, such as head, stopped early)"; "#,
-    r#"echo "yard: line $1 failed at $at, with exit code $2$why; if that step may fail, FIX" "#,
-    r#">&${_yard_log:-3}; [[ ! $nested ]] || { kill -RTMAX $$; exit $2; }; }; "#,
+    r#"why="yard: line $1 failed at $at, with exit code $2$why; if that step may fail, FIX"; "#,
+    r#"[[ $nested ]] || { echo "$why" >&3; return 0; }; "#,
+    // The subshell's own stderr may be redirected.
+    r#"echo "$why" >>/proc/$$/fd/2 || :; kill -RTMAX $$; exit $2; }; "#,
     // The redirections keep the handler out of the trace of `set -x`.
     r#"trap '{ _yard_failed $LINENO $? "${PIPESTATUS[*]}"; } 3>&2 2>/dev/null' ERR; "#,
 );
-/// Enables the check of substitutions, and gives it a descriptor that no redirection affects.
-const CHECK_SUBSTITUTIONS: &str = "exec {_yard_log}>&2; ";
+const CHECK_SUBSTITUTIONS: &str = "_yard_sub=1; ";
 /// Keeps the exit code of a failed assignment. 192 is that of a `wait` which the signal interrupts.
 const EXIT_ON_SIGNAL: &str = "trap 'exit $(($? % 192 ? $? : 1))' RTMAX; ";
 /// `wait A B` has only the exit code of `B`. This one fails if any process does.

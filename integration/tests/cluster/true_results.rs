@@ -34,6 +34,7 @@ fn a_command_fails_with_any_of_its_parts() {
     }
     for job_yaml in [
         "command: yes | head -n 1 || true",
+        "command: first=$(yes | head -n 1); test $first = y",
         "command: set +e; echo $(false); false; true",
         "command: echo $(false || true); head -n 1 <(yes); true & a=$!; true & wait $a $!",
         "command: |\n  #!/bin/bash\n  false\n  true",

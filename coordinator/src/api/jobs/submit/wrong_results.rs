@@ -155,7 +155,7 @@ fn shared_outputs(spec: &JobSpec, compiled: &CompiledJob) -> Vec<Warning> {
         .any(|word| word.contains("YARD_TASK_INDEX") && word.contains('/'));
     let writes_directly_to = |path: &str| {
         let command = command_text(spec);
-        command.contains(path) && !command.contains("YARD_OUTPUT") && !builds_task_path
+        command.contains(path) && !command.contains("YARD_OUTPUT_") && !builds_task_path
     };
     // Each task's files are moved away when it exits, so tasks that run one at a time are safe.
     let is_concurrent = compiled.array.as_ref().is_some_and(|array| array.running_max != Some(1));
