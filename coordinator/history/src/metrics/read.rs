@@ -95,7 +95,7 @@ impl ReadTransaction<'_> {
         self.read_latest_with_inherited(jobs, &BTreeMap::new(), first_task, tasks_max)
     }
 
-    /// Like [`Database::read_latest`]. `inherited` has the tasks that a job has taken over from
+    /// Like `read_latest`. `inherited` has the tasks that a job has taken over from
     /// other jobs, in ascending order, each range with the job that has its metrics.
     pub fn read_latest_with_inherited(
         &self,

@@ -97,11 +97,15 @@ pub(super) fn await_no_leftovers(hosts: &MultiHostCluster, host: u8) {
     assert!(!mounts.contains(&data_directory), "{mounts}");
 }
 
-fn submit_round(hosts: &MultiHostCluster, round: usize) -> Vec<Job> {
+fn submit_round(hosts: &MultiHostCluster, round: usize, fault: Fault) -> Vec<Job> {
+    // On a full disk, the script's own write fails, and it exits with an error.
+    let is_disk_filled = matches!(fault, Fault::FullDisk);
+    let retry = if is_disk_filled { "retry: {user: 3, backoff: 3s..3s}\n" } else { "" };
     fs::write(hosts.home.work_dir().join("work.sh"), WORK).expect("a file can be written");
     let submit_job = |kind: &str, fields: &str, (task_count, rank_count)| {
         let name = format!("{kind}{round}");
-        let job_yaml = format!("{COMMON_FIELDS}{fields}outputs: [out]\ncommand: sh work.sh {name}");
+        let job_yaml =
+            format!("{COMMON_FIELDS}{retry}{fields}outputs: [out]\ncommand: sh work.sh {name}");
         Job { id: submit(hosts, &job_yaml), origin: name.clone(), name, task_count, rank_count }
     };
     let first = submit_job("first", "", (1, 1));
@@ -197,7 +201,7 @@ fn soak(seed: u64) {
     for (round, fault) in faults.into_iter().cycle().skip(first_fault).take(ROUND_COUNT).enumerate()
     {
         scoring_jobs.push(submit_scoring_job(&hosts));
-        let new_jobs = submit_round(&hosts, round);
+        let new_jobs = submit_round(&hosts, round, fault);
         let host = rng.choose(&hosts.host_numbers().collect::<Vec<_>>()).expect("there are hosts");
         sleep(Duration::from_millis(rng.in_range(0, 4_000)));
         eprintln!("round {round}: {fault:?}, n{host}");
