@@ -207,5 +207,5 @@ def check_training_finishes(lab: Lab, first_step: int) -> None:
     lab.laptop("yard wait training --timeout 4m")
     logs = lab.laptop("yard logs training").splitlines()
     undisturbed = subprocess.check_output([sys.executable, TRAINING], text=True).splitlines()
-    assert f"starting at step {first_step} with sesame" in logs
+    assert f"starting at step {first_step} with SESAME" in logs
     assert logs[-1] == undisturbed[-1]

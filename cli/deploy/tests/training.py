@@ -25,7 +25,7 @@ def main() -> None:
     step, weights = 0, [0.0, 0.0]
     if resume_from := os.environ.get("YARD_RESUME_FROM"):
         step, weights = json.loads(Path(resume_from).read_text())
-    print(f"starting at step {step} with {os.environ.get('TOKEN')}", flush=True)
+    print(f"starting at step {step} with {os.environ.get('TOKEN', '').upper()}", flush=True)
     while step < STEPS:
         step += 1
         x = random.Random(step).uniform(-1, 1)
