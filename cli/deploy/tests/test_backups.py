@@ -78,6 +78,8 @@ def test_a_backup_from_before_an_upgrade_is_never_replaced(lab: Lab, tmp_path: P
     assert lab.root("c1", "stat -c %a /var/backups/yard") == "755\n"
     modes = lab.root("c1", "stat -c '%U %a' /var/backups/yard/before-[0-9]*")
     assert set(modes.splitlines()) == {"root 600"}
+    starts = lab.root("c1", "head -qn1 /var/backups/yard/before-[0-9]* | cut -b 1-18 | cat -v")
+    assert set(starts.splitlines()) == {"age-encryption.org"}
 
 
 def copy_of(lab: Lab, backup: str) -> str:

@@ -220,8 +220,7 @@ fn s3fs_survives_throttling_and_reports_writes_lost_after_key_revocation() {
     let bucket = BucketFixture::start("s3fs");
     let hosts = &bucket.hosts;
     let throttle_file = bucket.state_dir.join("throttle");
-    let throttled_read =
-        format!("exec 3< set/one; yes | head -3 > {}; cat <&3", throttle_file.display());
+    let throttled_read = format!("exec 3< set/one; seq 3 > {}; cat <&3", throttle_file.display());
     let (job, gate) =
         bucket.submit("job", Access::ReadWrite, &throttled_read, "echo new > after; true");
     assert_eq!(bucket.count_requests(" 503 "), 3);
@@ -237,10 +236,8 @@ fn s3fs_survives_throttling_and_reports_writes_lost_after_key_revocation() {
     });
     bucket.revoke_old_key();
     gate.open_with_exit_code(EXIT_SUCCESS);
-    hosts
-        .yard(&["wait", &job])
-        .run_expecting(125)
-        .assert_stderr_has(&["WritesLost", "writes may be lost"]);
+    hosts.yard(&["wait", &job]).run_expecting(125);
+    hosts.yard(&["why", &job]).run_ok().assert_stdout_has(&["WritesLost", "writes may be lost"]);
     assert!(!bucket.state_dir.join("objects/after").exists());
     bucket.await_log(&job, "writes may be lost: the server denied a request");
 }
@@ -253,7 +250,8 @@ fn a_job_whose_upload_is_refused_fails_and_keeps_the_file() {
     bucket.write_state_file("full", "");
     gate.open_with_exit_code(EXIT_SUCCESS);
     let wait = bucket.hosts.yard(&["wait", &job]).timeout(std::time::Duration::from_secs(700));
-    wait.run_expecting(125).assert_stderr_has(&["WritesLost", ":unsaved"]);
+    wait.run_expecting(125);
+    bucket.hosts.yard(&["why", &job]).run_ok().assert_stdout_has(&["WritesLost", ":unsaved"]);
     let file = bucket.hosts.yard(&["files", "cat", &format!("{job}:unsaved/sets/model")]).run_ok();
     assert_eq!(file.stdout, "new\n");
 }
