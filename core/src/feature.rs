@@ -80,6 +80,10 @@ levels! {
         does. A retry of an array has all of its tasks.",
 }
 
+/// The lowest feature level at which a cluster serves requests: that of the last release. Lower
+/// levels occur only while a stored log is replayed.
+pub const FEATURE_LEVEL_MIN: FeatureLevel = EXPIRED_REPAIRS;
+
 /// The highest feature level that this version supports.
 pub const FEATURE_LEVEL_MAX: FeatureLevel = LEVELS[LEVELS.len() - 1].number;
 
