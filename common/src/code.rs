@@ -114,8 +114,9 @@ codes! {
     MembersDiffer = 3005, "Coordinator state diverged";
     /// A backup is damaged, truncated, or of an unsupported version.
     BadBackup = 3006, "Invalid backup";
-    /// A coordinator's version does not support the cluster's current or requested feature level.
-    VersionTooOld = 3007, "Coordinator version too old";
+    /// A program is older than the last release, or a coordinator's version does not support the
+    /// cluster's current or requested feature level.
+    VersionTooOld = 3007, "Version too old";
     /// A coordinator was removed, or belongs to an incarnation that a restore has replaced.
     NotAMember = 3008, "Coordinator no longer in the cluster";
     /// Applying a log entry would break an invariant of the state.

@@ -23,6 +23,7 @@
 //! - `unix_account`: the names and UIDs of the accounts that agents and `yard deploy` create
 //! - `limits`: the limits that several crates share, with compile-time checks of their relations
 //! - `log_labels`: the labels that identify a node's messages in a job's logs
+//! - `version`: the oldest version that this one works with, and the refusal of older ones
 //! - `code`: error codes, not a job's code; each has a page in `docs/errors`
 //!
 //! Types that are stored (in the log, in snapshots, by an agent) have numbered fields (`#[n(..)]`).
@@ -53,6 +54,7 @@ pub mod reason;
 pub mod spec;
 pub mod state;
 pub mod unix_account;
+pub mod version;
 
 pub use amount::{Amounts, Bytes, Cpus};
 pub use cause::ExitCause;

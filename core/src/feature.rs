@@ -4,6 +4,7 @@
 //! describes how to add a level.
 
 use yard_common::id::FeatureLevel;
+pub use yard_common::version::FEATURE_LEVEL_MIN;
 
 /// One row of [`LEVELS`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -80,10 +81,6 @@ levels! {
         does. A retry of an array has all of its tasks.",
 }
 
-/// The lowest feature level at which a cluster serves requests: that of the last release. Lower
-/// levels occur only while a stored log is replayed.
-pub const FEATURE_LEVEL_MIN: FeatureLevel = EXPIRED_REPAIRS;
-
 /// The highest feature level that this version supports.
 pub const FEATURE_LEVEL_MAX: FeatureLevel = LEVELS[LEVELS.len() - 1].number;
 
@@ -125,6 +122,12 @@ mod tests {
             changelog.contains(&format!("\n## {current_version}\n")),
             "add {current_version} to CHANGELOG.md"
         );
+    }
+
+    #[test]
+    fn the_lowest_served_level_is_that_of_the_oldest_supported_version() {
+        let version = LEVELS[FEATURE_LEVEL_MIN.0 as usize].version;
+        assert_eq!(version, yard_common::version::PEER_VERSION_MIN);
     }
 
     #[test]

@@ -48,6 +48,7 @@ use std::sync::Arc;
 use tokio::sync::{Notify, Semaphore};
 use tokio_util::sync::CancellationToken;
 use yard_common::id::{ClusterId, Incarnation, LogIndex, MemberId};
+use yard_common::version::FEATURE_LEVEL_MIN;
 use yard_proto::internal::{MemberAddress, Members};
 use yard_runtime::identity::Authority;
 
@@ -154,9 +155,11 @@ impl LocalCoordinator {
         matches!(*self.raft.watch_leadership().borrow(), Leadership::Leader { .. })
     }
 
-    /// Whether this coordinator can serve calls: it knows a leader, and has caught up.
+    /// Whether this coordinator can serve calls: it knows a leader, has caught up, and the cluster
+    /// has a supported feature level.
     pub(crate) fn is_ready(&self) -> bool {
-        self.leader().is_some() && self.catch_up.is_done()
+        let is_level_supported = self.raft.state().1.feature_level >= FEATURE_LEVEL_MIN;
+        self.leader().is_some() && self.catch_up.is_done() && is_level_supported
     }
 
     /// The address of a coordinator; `None` if it is not in the Raft membership.

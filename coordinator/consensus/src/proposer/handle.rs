@@ -3,6 +3,7 @@
 use super::batch::Proposal;
 use super::disk_monitor::lacks_space_for_new_work;
 use super::lead::Leadership;
+use super::level_raises::raises_to;
 use super::read_index::{ReadError, ReadWaiter};
 use crate::consistency::{ConsistencyChecker, MemberStatus};
 use crate::disk_space::DiskSpace;
@@ -22,10 +23,8 @@ use tokio::sync::broadcast::error::TryRecvError;
 use tokio::sync::broadcast::{self, error::RecvError};
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
-use yard_common::id::{FeatureLevel, LogIndex, MemberId, RequestId};
-use yard_core::command::{
-    Actor, ClusterCommand, Command, FeatureLevelRaise, Rejection, Reply, preconditions,
-};
+use yard_common::id::{LogIndex, MemberId, RequestId};
+use yard_core::command::{Actor, Command, Rejection, Reply, preconditions};
 use yard_core::feature;
 use yard_core::lease::MembershipId;
 use yard_core::state::State;
@@ -356,11 +355,8 @@ impl RaftHandle {
         if init_result.is_err() {
             return Ok(init_result);
         }
-        for level in 1..=self.0.build.feature_level_max.0 {
-            let version = self.0.build.version.to_string();
-            let supported_by = BTreeSet::from([self.0.consensus.own_id()]);
-            let raise = FeatureLevelRaise { level: FeatureLevel(level), version, supported_by };
-            let raise_command = Command::Cluster(ClusterCommand::RaiseFeatureLevel(raise));
+        let build = &self.0.build;
+        for raise_command in raises_to(build.feature_level_max, &self.state().1, build) {
             if let Err(rejection) = self.propose_when_leader(&raise_command).await? {
                 return Ok(Err(rejection));
             }

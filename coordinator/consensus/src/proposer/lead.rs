@@ -1,15 +1,18 @@
 //! The Tokio task that proposes queued commands while this member is the leader, and refuses them
 //! otherwise.
 //!
-//! A new leader first commits a *barrier*, the command `LeaderStarted`. It proposes other commands
-//! only after the barrier is applied.
+//! A new leader first commits a *barrier*, the command `LeaderStarted`. If the cluster was stored
+//! below the lowest supported feature level, a second barrier raises it. The leader proposes other
+//! commands only after that.
 
 use super::batch::{Proposal, ProposalResult, ResultSenders, collect_batch, encode_batch};
 use super::handle::ProposeError;
+use super::level_raises::raises_to_minimum;
 use crate::disk_space::DiskSpace;
 use crate::env::Env;
 use crate::limits::BATCHES_IN_FLIGHT_MAX;
 use crate::raft::{CommandReplies, Consensus, OperationError, Role, RoleWatcher, SharedState};
+use crate::version::BuildInfo;
 use futures_util::future::BoxFuture;
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
@@ -29,6 +32,7 @@ const FAILED_QUORUM_CHECKS_MAX: u32 = 8;
 /// The delay before a leader retries the proposal of its barrier. Proposals fail until a majority
 /// has responded to the new leader. The delay is short because all writes wait for the barrier.
 const BARRIER_RETRY_DELAY: Duration = Duration::from_millis(5);
+const LEADER_STARTED: Command = Command::Cluster(ClusterCommand::LeaderStarted);
 
 /// Which member is the leader, as far as this member knows.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -37,7 +41,7 @@ pub enum Leadership {
     Leader {
         /// Identifies this period of leadership. The leader's work must stop when the id changes.
         id: LeaderId,
-        /// The index of the leader's barrier, the first command that it committed.
+        /// The index of the leader's barrier, which precedes all commands of its callers.
         barrier_index: LogIndex,
     },
     /// Another member is the leader, there is no leader, or this member was elected and has not
@@ -79,6 +83,7 @@ struct FinishedEntry {
 
 /// The components and channels of the proposer's Tokio task.
 pub(super) struct Proposer {
+    pub(super) build: BuildInfo,
     pub(super) consensus: Consensus,
     pub(super) env: Arc<dyn Env>,
     pub(super) shared_state: SharedState,
@@ -184,7 +189,7 @@ impl ProposerLoop {
                 self.own_leadership = Some(OwnLeadership { id, is_barrier_applied: false });
                 self.failed_quorum_check_count = 0;
                 self.publish_leadership(Leadership::Follower { leader: None });
-                self.propose_barrier(id, Duration::ZERO);
+                self.propose_barrier(id, &[LEADER_STARTED], Duration::ZERO);
             }
             Role::Follower(leader_hint) => {
                 self.own_leadership = None;
@@ -241,19 +246,17 @@ impl ProposerLoop {
         Stamp { cluster_ms: shared_state.cluster_ms(env.monotonic_ms()), wall_ms: env.wall_ms() }
     }
 
-    /// Proposes this leader's barrier after `delay`.
-    fn propose_barrier(&mut self, leader: LeaderId, delay: Duration) {
-        let (result_tx, _) = oneshot::channel();
-        let command = minicbor::to_vec(Command::Cluster(ClusterCommand::LeaderStarted));
-        let command = command.expect("writing to memory does not fail");
-        let barrier = Proposal {
+    /// Proposes the `commands` of this leader's barrier after `delay`.
+    fn propose_barrier(&mut self, leader: LeaderId, commands: &[Command], delay: Duration) {
+        let to_proposal = |command| Proposal {
             actor: Actor::Leader,
             request_id: None,
-            encoded_command: command,
-            result_tx,
+            encoded_command: (self.proposer.build.codec.encode_command)(command),
+            result_tx: oneshot::channel().0,
             queue_bytes_permit: None,
         };
-        let (bytes, _) = encode_batch(vec![barrier], leader, self.current_stamp());
+        let barrier = commands.iter().map(to_proposal).collect();
+        let (bytes, _) = encode_batch(barrier, leader, self.current_stamp());
         let consensus = self.proposer.consensus.clone();
         let completion = async move {
             tokio::time::sleep(delay).await;
@@ -338,7 +341,13 @@ impl ProposerLoop {
         let Some(leadership) = own_leadership else { return };
         let (_, state) = self.proposer.shared_state.state();
         let is_leader_in_state = state.leader == Some(leader);
+        let raises = raises_to_minimum(&state, &self.proposer.build);
         match outcome {
+            Ok(_) if is_leader_in_state && !raises.is_empty() => {
+                let from = state.feature_level;
+                tracing::info!(%from, "raising the feature level to the lowest supported one");
+                self.propose_barrier(leader, &raises, BARRIER_RETRY_DELAY);
+            }
             // Success is judged by the state, not by the reply: a retried barrier is rejected as a
             // duplicate if an earlier try was committed after all.
             Ok((barrier_index, _)) if is_leader_in_state => {
@@ -354,7 +363,7 @@ impl ProposerLoop {
             // Retry, since a majority may not have responded yet. If this member was deposed
             // instead, the role change ends the retries.
             Err(OperationError::NotLeader(_) | OperationError::OutcomeUnknown) => {
-                self.propose_barrier(leader, BARRIER_RETRY_DELAY);
+                self.propose_barrier(leader, &[LEADER_STARTED], BARRIER_RETRY_DELAY);
             }
         }
     }

@@ -14,6 +14,7 @@ mod batch;
 mod disk_monitor;
 mod handle;
 mod lead;
+mod level_raises;
 mod read_index;
 mod service;
 mod watchdog;

@@ -251,8 +251,9 @@ fn spawn_request_tasks(
     leadership_tx: watch::Sender<Leadership>,
     read_rx: mpsc::Receiver<read_index::ReadWaiter>,
 ) {
-    let HandleInner { consensus, shared_state, env, disk_space, stop, .. } = &*handle.0;
+    let HandleInner { build, consensus, shared_state, env, disk_space, stop, .. } = &*handle.0;
     let proposer = Proposer {
+        build: *build,
         consensus: consensus.clone(),
         env: Arc::clone(env),
         shared_state: shared_state.clone(),

@@ -20,6 +20,7 @@ use crate::sessions::{
 use futures_util::StreamExt;
 use std::sync::Arc;
 use tonic::{Code, Request, Response, Status, Streaming};
+use yard_common::ErrorCode;
 use yard_common::id::{LogIndex, MemberId, NodeId};
 use yard_convert::GangLinkEnds;
 use yard_convert::wire::Payload;
@@ -367,6 +368,9 @@ impl Api {
         // inventory once it starts.
         let inventory =
             Inventory::from_payload(&request.inventory)?.restricted_to_level(feature::INITIAL);
+        yard_common::version::check_peer("agent", &inventory.version).map_err(|error| {
+            Refusal::new(Code::FailedPrecondition, ErrorCode::VersionTooOld, error.to_string())
+        })?;
         let names = certificate_names(&inventory);
         // Sign once for a placeholder node, so that an invalid signing request fails before the
         // join consumes the token.

@@ -35,7 +35,9 @@ use unauthenticated::{CallPermit, SizeLimitedBody, UnauthenticatedCallLimiter};
 use yard_common::ErrorCode;
 use yard_common::id::{Incarnation, MemberId, NodeId, PrincipalId};
 use yard_common::limits::UNAUTHENTICATED_CALL_TIMEOUT_MS;
+use yard_common::version::PEER_VERSION_MIN;
 use yard_core::command::{Object, Role};
+use yard_core::feature::FEATURE_LEVEL_MIN;
 use yard_core::state::State;
 use yard_proto::convert::error::{ErrorStatus, VALID_FROM_KEY};
 use yard_proto::{INCARNATION_HEADER, MEMBERSHIP_INDEX_HEADER};
@@ -255,7 +257,12 @@ impl<S> AuthService<S> {
         connection: Option<&ConnectionInfo>,
     ) -> Result<Admission, Refusal> {
         let Some(required) = required_permission(request.uri().path()) else {
-            return Err(Refusal::without_error_code(Code::Unimplemented, "unknown RPC method"));
+            let message = format!(
+                "unknown RPC method: version {} works with clients from {PEER_VERSION_MIN} on; \
+                 upgrade whichever is older",
+                self.coordinator.build.version
+            );
+            return Err(Refusal::new(Code::Unimplemented, ErrorCode::VersionTooOld, message));
         };
         let peer = connection.and_then(|connection| connection.authenticated_peer.as_deref());
         let is_provisionally_denied = match check_permission(&self.coordinator, required, peer) {
@@ -482,6 +489,14 @@ fn check_certificate(
         return Err(Refusal::unavailable(
             "this coordinator has just started, and has not caught up yet; try again",
         ));
+    }
+    // Only a follower of the last release's leader sees such a level. It still serves nodes, whose
+    // leases need a majority.
+    if state.feature_level < FEATURE_LEVEL_MIN && matches!(peer.principal, Principal::User(_)) {
+        return Err(Refusal::unavailable(format!(
+            "this coordinator serves no requests below feature level {FEATURE_LEVEL_MIN}; run \
+             `yard cluster raise-level`, or upgrade the leader"
+        )));
     }
     if state.revocations.contains(&peer.serial) {
         return Err(revoked_refusal("the certificate"));

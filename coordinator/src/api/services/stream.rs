@@ -144,6 +144,8 @@ impl Session {
             ServiceKind::Provider => (provider::decode_hello(&hello.payload)?, Vec::new()),
             ServiceKind::Portal => portal::parse_hello(&state, &hello.payload)?,
         };
+        yard_common::version::check_peer("service", &instance.version)
+            .map_err(|error| CloseReason::Refuse(error.to_string()))?;
         provider::check_cloud_account(&state, service, &instance)?;
         let Attachment { serial, activation_signal, closed: close_rx, queries } =
             api.service_instances.attach(service, instance)?;

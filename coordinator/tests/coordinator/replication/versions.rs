@@ -14,6 +14,7 @@ use yard_coordinator::{BuildInfo, CommandCodec, Commands};
 use yard_core::command::{
     Actor, ClusterCommand, Command, FeatureLevelRaise, Rejection, required_level,
 };
+use yard_core::feature::FEATURE_LEVEL_MIN;
 
 /// The feature level at which clusters of this version start.
 const CURRENT_LEVEL: FeatureLevel = BuildInfo::CURRENT.feature_level_max;
@@ -95,7 +96,7 @@ async fn raise_to_next_level(member: &Member) {
 }
 
 #[tokio::test(start_paused = true)]
-async fn upgrade_keeps_the_initial_feature_level() {
+async fn upgrade_raises_the_feature_level_only_to_the_lowest_supported_one() {
     for initial_level in 0..=CURRENT_LEVEL.0 {
         let net = TestNetwork::default();
         let disk = MemoryDisk::default();
@@ -104,7 +105,12 @@ async fn upgrade_keeps_the_initial_feature_level() {
         init_cluster_and_stop(&net, &disk, build).await;
         let member = start_member(&net, &disk, next_version_build()).await.unwrap();
         member.wait_until_leader().await;
-        assert_eq!(member.current_state().feature_level, FeatureLevel(initial_level));
+        let state = member.current_state();
+        assert_eq!(state.feature_level, FeatureLevel(initial_level).max(FEATURE_LEVEL_MIN));
+        // A coordinator that is too old names this version, which can still be rolled back to.
+        if state.feature_level == FEATURE_LEVEL_MIN {
+            assert_eq!(&*state.feature_level_version, yard_common::version::PEER_VERSION_MIN);
+        }
         member.stop().await.unwrap();
     }
 }
