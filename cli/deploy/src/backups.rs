@@ -10,17 +10,13 @@ use crate::{Deployment, Error, Problem, backup_key};
 use serde::Deserialize;
 use std::path::Path;
 use std::time::Duration;
-use yard_common::capability::parse_version;
 
 /// How long a deployment waits for the first backup. A larger one continues in the background.
 const FIRST_BACKUP_TIMEOUT: Duration = Duration::from_secs(30);
-/// The first version whose coordinators read the schedule.
-const SCHEDULE_VERSION_MIN: [u32; 3] = [0, 21, 0];
 
 /// The parts of `yard cluster status` that concern backups.
 #[derive(Deserialize)]
 struct Status {
-    version: String,
     backups: Option<BackupStatus>,
 }
 
@@ -168,13 +164,10 @@ fn read_status(admin: Admin<'_>) -> Result<Status, RemoteError> {
 /// The backup that `status` shows for this schedule. The outer error is retried, and the inner one
 /// is final.
 fn evaluate(
-    Status { version, backups }: Status,
+    Status { backups }: Status,
     schedule: &Schedule,
     old_backup: Option<&LastBackup>,
 ) -> Result<Result<LastBackup, RemoteError>, RemoteError> {
-    if parse_version(&version) < Some(SCHEDULE_VERSION_MIN) {
-        return Ok(Err(RemoteError(format!("version {version} makes no scheduled backups"))));
-    }
     let unfinished = || RemoteError("the first backup has not finished yet".into());
     let backups = backups.filter(|backups| backups.public_key == schedule.public_key);
     let BackupStatus { last, pending, problem, .. } = backups.ok_or_else(unfinished)?;
@@ -203,7 +196,7 @@ mod tests {
                 pending: false,
                 problem: String::new(),
             };
-            let status = Status { version: "0.21.0".into(), backups: Some(backups) };
+            let status = Status { backups: Some(backups) };
             evaluate(status, &Schedule::default(), old_backup).ok().map(Result::ok)
         };
         assert_eq!(reported("old", None), Some(Some(backup("old"))));

@@ -3,8 +3,9 @@
 use crate::apply::{BACKUP_DIR, Rollout, start_or_update_coordinators};
 use crate::cluster::{Admin, ClusterView};
 use crate::file::Role;
-use crate::host::{HostState, directory_key};
+use crate::host::HostState;
 use crate::plan::{DaemonChange, Plan};
+use crate::version::Version;
 use crate::{Deployment, Error, Problem};
 
 /// The reverse of an upgrade's order, so that no agent is newer than a coordinator for long.
@@ -20,16 +21,11 @@ pub(crate) fn roll_back(deployment: &Deployment<'_>) -> Result<(), Error> {
     let view = deployment.read_cluster().map(|(_, view)| view);
     let (plan, problems) = plan_rollback(states, view.as_ref());
     console.stop_on_errors(&problems)?;
-    let warnings: Vec<Problem> = states.iter().filter_map(check_foreign_files).collect();
-    console.report(&warnings);
     if deployment.options.is_dry_run {
         let changes: Vec<&DaemonChange> = plan.daemons.iter().collect();
         console
             .line(&format!("would roll back {}", deployment.describe_daemons("daemon", &changes)));
         return Ok(());
-    }
-    if !warnings.is_empty() {
-        deployment.confirm("Roll back to an agent that may delete your files?")?;
     }
     let of_role = |role| plan.daemons.iter().filter(move |change| change.role == role);
     let coordinators: Vec<&DaemonChange> = of_role(Role::Coordinator).collect();
@@ -56,25 +52,7 @@ pub(crate) fn roll_back(deployment: &Deployment<'_>) -> Result<(), Error> {
     Ok(())
 }
 
-/// Warns if the host's previous agent would delete foreign files in a configured directory.
-fn check_foreign_files(state: &HostState) -> Option<Problem> {
-    let installation = &state.installation;
-    let directory = installation.daemon(Role::Agent).setting(directory_key(Role::Agent))?;
-    let version = installation.rollback_program.as_ref()?.version?;
-    let is_safe_now = installation.program.as_ref()?.version?.spares_foreign_files();
-    (is_safe_now && !version.spares_foreign_files()).then(|| {
-        let message = format!(
-            "the agent of version {version} deletes files that it did not create from `logs`, \
-             `trash` and its other subdirectories of {directory}"
-        );
-        let fix = "first move your files out; `sudo yard agent uninstall --purge --dry-run` on the \
-                   host lists them as kept";
-        Problem::warning(state.display_name(), message, fix)
-    })
-}
-
-/// Plans which daemons return to their host's previous program. Without a `view` of the cluster,
-/// the feature level is not checked.
+/// Plans which daemons return to their host's previous program.
 fn plan_rollback(states: &[HostState], view: Option<&ClusterView>) -> (Plan, Vec<Problem>) {
     let mut plan = Plan::default();
     let mut problems = Vec::new();
@@ -95,12 +73,13 @@ fn plan_rollback(states: &[HostState], view: Option<&ClusterView>) -> (Plan, Vec
             problems.push(Problem::warning(state.display_name(), message, ""));
             continue;
         };
-        if let Some((view, version)) = view.zip(previous.version)
-            && version.feature_level < view.status.feature_level
-        {
-            let level = view.status.feature_level;
-            let message =
-                format!("version {version} cannot run at the raised feature level {level}");
+        // Without a view, the level is at least that of the last release.
+        let level = view.map(|view| view.status.feature_level);
+        let can_run = |version: &Version| {
+            level.map_or(version.is_supported(), |level| version.feature_level >= level)
+        };
+        if let Some(version) = previous.version.filter(|version| !can_run(version)) {
+            let message = format!("version {version} cannot run at the raised feature level");
             let fix = format!("deploy a newer program, or restore a backup from {BACKUP_DIR}");
             problems.push(Problem::error(state.display_name(), message, fix));
         }
@@ -119,24 +98,6 @@ fn plan_rollback(states: &[HostState], view: Option<&ClusterView>) -> (Plan, Vec
 mod tests {
     use super::*;
     use crate::host::{InstalledProgram, Membership};
-    use crate::version::Version;
-
-    #[test]
-    fn a_rollback_to_an_agent_that_deletes_foreign_files_is_reported() {
-        let program = |minor| {
-            let version = Some(Version { numbers: [0, minor, 0], feature_level: 25 });
-            Some(InstalledProgram { sha256: String::new(), version })
-        };
-        let mut state = HostState::default();
-        state.installation.program = program(21);
-        state.installation.rollback_program = program(20);
-        assert_eq!(check_foreign_files(&state), None);
-        let agent = &mut state.installation.daemons[Role::Agent as usize];
-        agent.config_text = Some("directory = '/data'".into());
-        assert!(check_foreign_files(&state).unwrap().message.ends_with("of /data"));
-        state.installation.rollback_program = program(21);
-        assert_eq!(check_foreign_files(&state), None);
-    }
 
     #[test]
     fn a_raised_feature_level_prevents_a_rollback() {
@@ -154,6 +115,7 @@ mod tests {
         assert_eq!((plan.daemons[0].program_sha256.as_str(), problems), ("old", vec![]));
         view.status.feature_level = 18;
         let (_, problems) = plan_rollback(&states, Some(&view));
-        assert!(problems[0].message.contains("feature level 18"));
+        assert!(problems[0].message.contains("0.10.0 cannot run at the raised feature level"));
+        assert_eq!(plan_rollback(&states, /* view */ None).1, problems);
     }
 }

@@ -1,6 +1,5 @@
 """Upgrades and rollbacks under a running gang."""
 
-import json
 import os
 import subprocess
 from dataclasses import dataclass
@@ -18,7 +17,9 @@ SUBMIT_GANG = "yard submit --name gang --cpus 0.25 --workdir / --nodes {} -- sle
 AGENT_UNIT = "yard-agent.service"
 BUILD_RELEASED = Path(__file__).resolve().parents[3] / "scripts/build-released"
 # The upgrades that docs/operating/upgrade.md promises.
-OLD_VERSIONS = ["given"] if os.environ.get("YARD_OLD_BIN") else ["previous", "0.10.0"]
+LAST_RELEASE = "79558a0"
+LAST_RELEASE_LEVEL = 31
+OLDER_RELEASES = {"0.10.0": "6954e9e", "0.20.3": "80d8890"}
 
 
 @dataclass(frozen=True)
@@ -51,27 +52,60 @@ class Gang:
         assert self.find_ranks() == self.ranks
 
 
-@pytest.fixture(params=OLD_VERSIONS)
-def old_program(request: pytest.FixtureRequest) -> Path:
-    if request.param == "given":
-        return Path(os.environ["YARD_OLD_BIN"])
-    return Path(subprocess.check_output([BUILD_RELEASED, request.param], text=True).strip())
+def released_program(commit: str) -> Path:
+    if directory := os.environ.get("YARD_RELEASES"):
+        return Path(directory, f"yard-{commit}")
+    return Path(subprocess.check_output([BUILD_RELEASED, commit], text=True).strip())
 
 
-def test_a_released_cluster_is_upgraded_and_rolled_back(old_program: Path, lab: Lab) -> None:
+@pytest.mark.parametrize("is_raised", [True, False], ids=["raised", "never_raised"])
+def test_the_last_release_is_upgraded_and_rolled_back(lab: Lab, is_raised: bool) -> None:
+    old_program = released_program(LAST_RELEASE)
     lab.up(SIX_HOSTS_LAB)
-    install_by_hand(lab, old_program)
-    old_level = json.loads(lab.root("c1", "yard cluster status -o json"))["feature_level"]
+    lab.write(SIX_HOSTS_FILE)
+    if is_raised:
+        install_by_hand(lab, old_program)
+    else:
+        install_by_hand(lab, released_program(OLDER_RELEASES["0.20.3"]))
+        lab.put("laptop", old_program, NEXT_PROGRAM)
+        lab.laptop(f"{NEXT_PROGRAM} deploy cluster.yaml")
+        assert lab.get("cluster status")["feature_level"] < LAST_RELEASE_LEVEL
     lab.root("c1", SUBMIT_GANG.format(2))
     gang = Gang(lab, 2)
-    lab.write(SIX_HOSTS_FILE)
     for flags, program in ([], lab.program), (["--rollback"], old_program):
         lab.deploy(*flags)
         assert_all_run(lab, SIX_HOSTS, program)
         assert len(lab.voters()) == 3
-        assert lab.get("cluster status")["feature_level"] == old_level
+        assert lab.get("cluster status")["feature_level"] == LAST_RELEASE_LEVEL
         gang.assert_undisturbed()
         lab.run_on(NODES)
+
+
+@pytest.mark.parametrize("version", OLDER_RELEASES)
+def test_an_older_release_is_upgraded_once_its_jobs_have_finished(lab: Lab, version: str) -> None:
+    old_program = released_program(OLDER_RELEASES[version])
+    lab.up(SIX_HOSTS_LAB)
+    install_by_hand(lab, old_program)
+    lab.write(SIX_HOSTS_FILE)
+    submit = "yard submit --cpus 0.25 --workdir /"
+    finished = lab.root("c1", f"{submit} -- echo before the upgrade").strip()
+    lab.root("c1", f"yard wait {finished}")
+    held = lab.root("c1", f"{submit} --hold -- echo after the upgrade").strip()
+    gang_id = lab.root("c1", SUBMIT_GANG.format(2)).strip()
+    gang = Gang(lab, 2)
+    assert f"it runs a job that version {version} has started" in lab.deploy(code=1)
+    assert_all_run(lab, SIX_HOSTS, old_program)
+    assert gang.find_ranks() == gang.ranks
+
+    lab.root("c1", f"yard cancel {gang_id}; yard wait {gang_id} || true")
+    lab.deploy()
+    assert_all_run(lab, SIX_HOSTS, lab.program)
+    assert len(lab.voters()) == 3
+    assert lab.get("cluster status")["feature_level"] == LAST_RELEASE_LEVEL
+    assert "before the upgrade" in lab.laptop(f"yard logs {finished}")
+    lab.laptop(f"yard release {held} && yard wait {held}")
+    lab.run_on(NODES)
+    assert "cannot run at the raised feature level" in lab.deploy("--rollback", code=1)
 
 
 @pytest.mark.parametrize("subcommand", ["agent run", "shim"], ids=["agent", "job_start"])

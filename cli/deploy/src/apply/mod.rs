@@ -2,11 +2,13 @@
 //!
 //! - `create` adds daemons, and `update` restarts existing ones; `scripts` builds the shell
 //!   scripts of both.
+//! - `downtime` upgrades a cluster that is too old for rolling restarts.
 //! - `objects` adds Unix accounts to the hosts, and users and pools to the cluster.
 //! - `repair` updates the membership after hosts have moved or were reinstalled.
 //! - `verify` checks that training works on the result.
 
 mod create;
+mod downtime;
 mod objects;
 mod repair;
 pub(crate) mod scripts;
@@ -19,12 +21,14 @@ pub(crate) use update::{Rollout, start_or_update_coordinators};
 pub(crate) use verify::verify;
 
 use crate::cluster::{Admin, ClusterView};
+use crate::error::RERUN_FIX;
 use crate::file::Role;
-use crate::plan::{Action, DaemonChange, Plan};
+use crate::plan::{Action, DaemonChange, Plan, rollout};
 use crate::prepare::Prepared;
 use crate::version::Version;
 use crate::{Deployment, Error, host};
 use std::collections::BTreeMap;
+use yard_common::version::FEATURE_LEVEL_MIN;
 
 /// The directory on a coordinator's host in which a backup is saved before each upgrade.
 pub(crate) const BACKUP_DIR: &str = "/var/backups/yard";
@@ -40,15 +44,13 @@ pub(crate) fn apply(deployment: &Deployment<'_>, prepared: &Prepared) -> Result<
     objects::create_unix_accounts(deployment, plan)?;
 
     let mut new_coordinators = plan.changes(Role::Coordinator, Action::Create);
-    let mut outdated_coordinators = plan.changes(Role::Coordinator, Action::Update);
-    let stopped_coordinators = plan.changes(Role::Coordinator, Action::Start);
-    // Start the coordinators of both lists that are not running. An outdated one that fails to
-    // start is updated now, and so is left out of the rollout below.
-    let updated_hosts = start_or_update_coordinators(
-        deployment,
-        &[&outdated_coordinators[..], &stopped_coordinators].concat(),
-    )?;
-    outdated_coordinators.retain(|change| !updated_hosts.contains(&change.host_index));
+    let is_rolling = !rollout::needs_downtime(&deployment.states);
+    let outdated_coordinators = match version {
+        Some(version) if !is_rolling => {
+            downtime::upgrade(deployment, plan, version).map(|()| Vec::new())?
+        }
+        Some(_) | None => start_coordinators(deployment, plan)?,
+    };
     let mut coordinator_hosts = deployment.coordinator_hosts();
     if coordinator_hosts.is_empty() {
         let first = new_coordinators.remove(0);
@@ -60,12 +62,17 @@ pub(crate) fn apply(deployment: &Deployment<'_>, prepared: &Prepared) -> Result<
     let admin = objects::add_users(deployment, plan, admin, &view)?;
     let view = repair::repair(deployment, plan, admin, view)?;
 
-    if let Some(version) = version.filter(|_| needs_backup(deployment, plan)) {
-        back_up(deployment, admin_host, version, &plan.choices_by_host[admin_host].program_sha256)?;
+    if is_rolling {
+        if let Some(version) = version.filter(|_| needs_backup(deployment, plan)) {
+            back_up(deployment, plan, admin_host, version)?;
+        }
+        if plan.is_upgrade() {
+            raise_to_lowest_supported_level(deployment, admin, &view)?;
+        }
+        let test_user = deployment.options.tests_canary.then_some(plan.users[0].name.as_str());
+        let rollout = Rollout { deployment, admin, view: &view, test_user };
+        update_daemons(&rollout, plan, outdated_coordinators)?;
     }
-    let test_user = deployment.options.tests_canary.then_some(plan.users[0].name.as_str());
-    let rollout = Rollout { deployment, admin, view: &view, test_user };
-    update_daemons(&rollout, plan, outdated_coordinators)?;
     create::coordinators(deployment, plan, admin, &new_coordinators)?;
     add_nodes_and_services(deployment, prepared, admin, &view)?;
 
@@ -85,6 +92,36 @@ pub(crate) fn apply(deployment: &Deployment<'_>, prepared: &Prepared) -> Result<
     Ok(admin_host)
 }
 
+/// Starts the coordinators that are not running. An outdated one that fails to start is updated
+/// now. Returns the remaining outdated ones.
+fn start_coordinators<'a>(
+    deployment: &Deployment<'_>,
+    plan: &'a Plan,
+) -> Result<Vec<&'a DaemonChange>, Error> {
+    let mut outdated = plan.changes(Role::Coordinator, Action::Update);
+    let stopped = plan.changes(Role::Coordinator, Action::Start);
+    let updated_hosts =
+        start_or_update_coordinators(deployment, &[&outdated[..], &stopped].concat())?;
+    outdated.retain(|change| !updated_hosts.contains(&change.host_index));
+    Ok(outdated)
+}
+
+/// Finishes the previous upgrade, if its feature level was never raised. The new daemons need the
+/// highest level of the last release, which therefore remains a valid rollback.
+fn raise_to_lowest_supported_level(
+    deployment: &Deployment<'_>,
+    admin: Admin<'_>,
+    view: &ClusterView,
+) -> Result<(), Error> {
+    if view.status.feature_level >= FEATURE_LEVEL_MIN.0 {
+        return Ok(());
+    }
+    deployment.console.step(&format!("raising the feature level to {FEATURE_LEVEL_MIN}"));
+    admin.change("yard cluster raise-level --yes").map(drop).map_err(|error| {
+        Error::failed(format!("cannot raise the feature level: {error}"), RERUN_FIX)
+    })
+}
+
 /// Uploads the program to the hosts on which a daemon is created or updated. Returns the program's
 /// version, or `None` if there is no such host. Fails if a host has a newer version installed.
 fn upload(deployment: &Deployment<'_>, prepared: &Prepared) -> Result<Option<Version>, Error> {
@@ -96,7 +133,7 @@ fn upload(deployment: &Deployment<'_>, prepared: &Prepared) -> Result<Option<Ver
     // Check the version again: a program for another architecture cannot run on this machine, so
     // its version is known only after the upload.
     let problems: Vec<_> = (versions.iter().min().into_iter())
-        .flat_map(|version| crate::plan::rollout::check_not_older(&deployment.states, *version))
+        .flat_map(|version| rollout::check_not_older(&deployment.states, *version))
         .collect();
     deployment.console.stop_on_errors(&problems)?;
     Ok(versions.first().copied())
@@ -124,17 +161,24 @@ fn needs_backup(deployment: &Deployment<'_>, plan: &Plan) -> bool {
 /// Saves a backup in a new file, unless an earlier try of an unfinished upgrade has saved one.
 fn back_up(
     deployment: &Deployment<'_>,
+    plan: &Plan,
     host_index: usize,
     version: Version,
-    program_sha256: &str,
 ) -> Result<(), Error> {
-    let display_name = deployment.states[host_index].display_name();
+    let state = &deployment.states[host_index];
+    let program_sha256 = &plan.choices_by_host[host_index].program_sha256;
     let path = format!("{BACKUP_DIR}/before-{version}-{}.backup", &program_sha256[..8]);
-    deployment.console.step(&format!("saving a backup on {display_name}"));
-    // The installed program may predate encrypted backups.
-    let mut script = format!("back_up {path} {BACKUPS_KEPT} \"$programs\"/{program_sha256}/yard");
-    if let Some(schedule) = crate::plan::backups::Schedule::current(&deployment.states) {
-        script += &format!(" --public-key {}", crate::shell::quote(&schedule.public_key));
+    deployment.console.step(&format!("saving a backup on {}", state.display_name()));
+    let mut script = format!("back_up {path} {BACKUPS_KEPT} ");
+    if rollout::has_unsupported_daemon(state) {
+        // The new program cannot call this coordinator.
+        script += "yard";
+    } else {
+        // The installed program may predate encrypted backups.
+        script += &format!("\"$programs\"/{program_sha256}/yard");
+        if let Some(schedule) = crate::plan::backups::Schedule::current(&deployment.states) {
+            script += &format!(" --public-key {}", crate::shell::quote(&schedule.public_key));
+        }
     }
     let result = Admin::new(&deployment.connections[host_index]).change(&script);
     let report = |path: String| {

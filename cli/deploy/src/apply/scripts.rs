@@ -35,6 +35,11 @@ pub(super) fn update(change: &DaemonChange) -> String {
     )
 }
 
+/// The script that changes a daemon without starting it.
+pub(super) fn update_stopped(change: &DaemonChange) -> String {
+    install(change, NO_INSTALL_FLAGS)
+}
+
 fn create(change: &DaemonChange, install_flags: &str, enroll_command: &str) -> String {
     let role = change.role.name();
     format!("{}{enroll_command}\nrestart_daemon {role}\n", install(change, install_flags))

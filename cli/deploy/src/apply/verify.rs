@@ -67,8 +67,7 @@ fn nodes_of_file<'a>(
     names.map(String::as_str).collect()
 }
 
-/// Runs a plain job on one node. This replaces the whole check if that cannot run, as when the
-/// installed program is too old for it.
+/// Runs a plain job on one node. This replaces the whole check if that cannot run.
 fn run_only_plain_job(
     admin: Admin<'_>,
     user: &str,

@@ -3,7 +3,8 @@
 log_in() {
   export XDG_CONFIG_HOME="$work.login"
   yard coordinator login "$@" 2>login.log && return
-  # Before version 0.16, only the coordinator's own account could read its keys.
+  # An upgrade backs up the old cluster with its own program. Before version 0.16, only the
+  # coordinator's account could read its keys.
   if grep -q 'belongs to uid' login.log; then
     owner="$(systemctl show --property User --value yard-coordinator)"
     install -d -m 700 -o "$owner" "$XDG_CONFIG_HOME"

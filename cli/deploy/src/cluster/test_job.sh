@@ -4,8 +4,8 @@
 test_job() {
   seconds="$1"
   shift
-  # Because of the label, the job reserves no resources. Coordinators before version 0.21 ignore
-  # the label; with the lowest priority, the job still preempts no other.
+  # Because of the label, the job reserves no resources. With the lowest priority, it preempts no
+  # other job.
   job="$(yard submit --name deploy-test --priority=-1000 --cpus 0.05 --memory 128MiB \
     --set labels.yard-test=deploy --workdir / --time-limit 5m -o name "$@" -- true)"
   if ! yard wait "$job" --timeout "${seconds}s" >/dev/null 2>&1 &&

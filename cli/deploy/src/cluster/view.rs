@@ -96,6 +96,7 @@ pub(crate) struct Node {
     pub(crate) address: String,
     pub(crate) pool: String,
     pub(crate) state: String,
+    pub(crate) agent_version: String,
     /// Why the node accepts no jobs.
     pub(crate) conditions: Vec<String>,
     pub(crate) job_ids: Vec<u64>,

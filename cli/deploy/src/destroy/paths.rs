@@ -1,7 +1,7 @@
 //! The paths that `--destroy` deletes, and the program that deletes them on each host.
 //!
-//! **Invariant.** No program older than 0.21.0 purges a host: it would empty the
-//! configured directories, with all foreign files.
+//! **Invariant.** Only a supported version purges a host. An older one may empty the configured
+//! directories, with all foreign files.
 
 use crate::apply::file_path;
 use crate::file::Role;
@@ -75,7 +75,7 @@ pub(super) fn provide_uninstallers(
         old_hosts.into_iter().zip(architectures).filter_map(with_program).collect();
     let versions = host::upload_programs(deployment, &uploads)?;
     for ((index, program), version) in uploads.into_iter().zip(versions) {
-        if version.spares_foreign_files() {
+        if version.is_supported() {
             uninstallers.insert(index, format!("{PROGRAMS_DIR}/{}/yard", program.sha256));
         }
     }
@@ -92,7 +92,7 @@ fn has_safe_program(state: &HostState) -> bool {
         .program
         .as_ref()
         .and_then(|program| program.version)
-        .is_some_and(Version::spares_foreign_files)
+        .is_some_and(Version::is_supported)
 }
 
 /// The lines for a daemon whose program cannot list its files.

@@ -112,6 +112,9 @@ restart_daemon() {
   fi
 }
 
+# stop_daemon ROLE
+stop_daemon() { ! main_pid "$1" >/dev/null || systemctl stop "yard-$1"; }
+
 # check_stable ROLE PID: fails unless the daemon still has this pid.
 check_stable() {
   if [ "$(main_pid "$1")" != "$2" ]; then

@@ -89,6 +89,10 @@ pub(crate) struct Installation {
     pub(crate) program: Option<InstalledProgram>,
     /// The program before the last upgrade.
     pub(crate) rollback_program: Option<InstalledProgram>,
+    /// The oldest version that a daemon runs instead of `program`.
+    pub(crate) oldest_daemon_version: Option<Version>,
+    /// The oldest version among the shims of running jobs.
+    pub(crate) oldest_shim_version: Option<Version>,
     /// The SHA-256 of each program that is already stored on the host, and so needs no upload.
     pub(crate) stored_programs: BTreeSet<String>,
     /// The daemon of each role, in the order of [`Role::ALL`].
@@ -168,7 +172,11 @@ impl Installation {
             let version = version.and_then(|text| Version::parse(text));
             Some(InstalledProgram { sha256: values.get(key)?.to_string(), version })
         };
+        let oldest =
+            |prefix| with_prefix(prefix).filter_map(|(_, text)| Version::parse(text)).min();
         let mut installation = Installation {
+            oldest_daemon_version: oldest("running."),
+            oldest_shim_version: oldest("shim."),
             program: program("program"),
             rollback_program: program("rollback"),
             stored_programs: with_prefix("stored.").map(|(sha256, _)| sha256.into()).collect(),

@@ -40,12 +40,26 @@ print_programs() {
   done
 }
 
+# print_shims DIRECTORY: the version of each shim that runs a job of the agent with this directory.
+# A shim holds its lock, and keeps its program when the agent's is replaced.
+print_shims() {
+  find /proc/[0-9]*/fd -lname "$(realpath -m "$1")/shims/*/lock" 2>/dev/null |
+    while read -r descriptor; do
+      process="${descriptor%/fd/*}"
+      # Root must not run the program of another user's process.
+      if grep -qs '^Uid:.0.0.0.0$' "$process/status" && grep -qsxz shim "$process/cmdline"; then
+        echo "shim.${process##*/} $("$process/exe" --version)"
+      fi
+    done
+}
+
 # print_daemon ROLE DIRECTORY FILE: FILE exists in DIRECTORY once the daemon has joined a cluster.
 print_daemon() {
   [ ! -e "/etc/systemd/system/yard-$1.service" ] || echo "$1.unit yes"
   [ ! -e "$state/undo/$1" ] || echo "$1.unverified yes"
   [ ! -f "/etc/yard/$1.site.env" ] || echo "$1.site $(checksum "/etc/yard/$1.site.env")"
   [ "$1" != agent ] || print_file agent.members "$2/identity/members"
+  [ "$1" != agent ] || print_shims "$2"
   if [ -e "$2/$3" ]; then
     # The private key in the same file stays on the host.
     sed -n '/BEGIN CERTIFICATE/,/END CERTIFICATE/p' "$2/identity/identity.pem" >certificate
@@ -57,6 +71,7 @@ print_daemon() {
       echo "$1.running $installed_checksum"
     else
       echo "$1.running $(checksum "/proc/$pid/exe")"
+      [ "$(stat -Lc %u "/proc/$pid/exe")" != 0 ] || echo "running.$1 $("/proc/$pid/exe" --version)"
     fi
   fi
 }

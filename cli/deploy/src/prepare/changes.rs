@@ -6,7 +6,7 @@ use crate::file::Role;
 use crate::host::HostState;
 use crate::plan::addresses::{self, Move, OwnAddresses};
 use crate::plan::identities::{self, CONNECTED_SILENCE_MS_MAX};
-use crate::plan::{Plan, membership, users};
+use crate::plan::{Plan, membership, rollout, users};
 use crate::preflight::HostFacts;
 use crate::ssh::Connection;
 use crate::{Deployment, Problem, login};
@@ -109,6 +109,8 @@ pub(super) fn compare_membership(
     problems.extend(conflicts);
     problems.extend(membership::compare(states, view, &plan.replaced));
     if plan.is_upgrade() {
+        problems.extend(rollout::check_shims(states));
+        problems.extend(rollout::check_other_nodes(states, view));
         for coordinator in membership::kept_unlisted_coordinators(states, view, &plan.replaced) {
             let message = "an upgrade must include all coordinators";
             let fix = "add their hosts to the file";
