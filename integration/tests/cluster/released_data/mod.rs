@@ -14,6 +14,7 @@ use serde_json::Value;
 use std::fs::{self, File};
 use std::path::Path;
 use std::process::Command;
+use yard_common::version::FEATURE_LEVEL_MIN;
 
 const ARCHIVE_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/tests/cluster/released_data");
 /// The directory and the coordinator's address in `scripts/record-fixture`.
@@ -54,9 +55,13 @@ macro_rules! releases {
 }
 
 releases! {
+    v0_1_0: "0.1.0",
     v0_2_0: "0.2.0",
     v0_10_0: "0.10.0",
     v0_20_3: "0.20.3",
+    v0_26_0: "0.26.0",
+    // One log without a snapshot, with entries of the feature levels 0, 9, 17 and 25.
+    several_levels: "0.1.0-0.20.3",
 }
 
 #[test]
@@ -81,12 +86,17 @@ fn restore_backup(version: &str) {
     let fixture = Fixture::unpack(version);
     fs::rename(fixture.home.path("coordinator"), fixture.home.path("lost"))
         .expect("a directory can be renamed");
-    fs::remove_dir_all(fixture.home.path("coordinator-keys")).expect("a directory can be removed");
     let address = fixture.port.address();
     let mut args = vec!["coordinator", "restore", "backup", "--config", "coordinator.toml"];
-    args.extend(["--address", &address, "--passphrase-file", "passphrase", "--yes"]);
-    // The backups of this version have no attempt records, logs or outputs.
-    if version == "0.2.0" {
+    args.extend(["--address", &address, "--yes"]);
+    // The first version has no secrets.
+    if version != "0.1.0" {
+        let keys = fixture.home.path("coordinator-keys");
+        fs::remove_dir_all(keys).expect("a directory can be removed");
+        args.extend(["--passphrase-file", "passphrase"]);
+    }
+    // The backups of these versions have no attempt records, logs or outputs.
+    if ["0.1.0", "0.2.0"].contains(&version) {
         args.extend(["--copies-from", "lost"]);
     }
     fixture.yard(&args).run_ok();
@@ -165,6 +175,8 @@ impl Fixture {
         let _coordinator = self.start("coordinator");
         let agent = self.start("agent");
         self.run_and_remove_new_job();
+        let status = self.yard(&["cluster", "status", "-o", "json"]).run_ok().json();
+        assert_eq!(status["feature_level"], FEATURE_LEVEL_MIN.0);
         self.compare("state");
         self.compare("files");
         // The held jobs print their code and secret, and the suspended ones their checkpoint.
