@@ -389,8 +389,7 @@ fn compile_retry_policy(retry: &spec_retry::Retry) -> RetryPolicy {
         },
         backoff_min_ms: retry.backoff.min.ms(),
         backoff_max_ms: retry.backoff.max.ms(),
-        // The job file calls this setting `retry.healthy`. Its default value is stored as `None`,
-        // which every feature level accepts.
+        // The job file calls this setting `retry.healthy`. Its default value is stored as `None`.
         reset_runtime_ms: Some(retry.healthy.ms())
             .filter(|healthy_ms| *healthy_ms != RETRY_RESET_RUNTIME_MS),
         rules: retry.on.rules().iter().map(compile_rule).collect(),
@@ -510,20 +509,6 @@ mod tests {
         assert_eq!(paths_of(""), "/share/a /x");
         assert_eq!(paths_of(r#","use_workdir":true"#), "/x");
         assert_eq!(paths_of(r#","use_workdir":true,"home":true"#), "/share/a /x");
-        // Jobs in images have required paths only from the feature level `RESTORE_AND_ACCESS` on.
-        // `RESULTS` is a lower level.
-        assert!(
-            job_with_image("")
-                .restricted_to_level(crate::feature::RESTORE_AND_ACCESS)
-                .required_paths
-                .is_some()
-        );
-        assert!(
-            job_with_image("")
-                .restricted_to_level(crate::feature::RESULTS)
-                .required_paths
-                .is_none()
-        );
     }
 
     #[test]

@@ -3,8 +3,8 @@
 
 use yard_common::ExitCause;
 use yard_common::id::{
-    AllocationId, BootId, ClusterId, FeatureLevel, JobId, LeaderId, LogIndex, MemberId, NodeId,
-    PoolId, PrincipalId, QueueId, RequestId, Sequence, TokenId, WorkspaceId,
+    AllocationId, BootId, ClusterId, JobId, LeaderId, LogIndex, MemberId, NodeId, PoolId,
+    PrincipalId, QueueId, RequestId, Sequence, TokenId, WorkspaceId,
 };
 use yard_core::agent::{AssignmentId, CheckpointReport, Exit, Report, ReportKind};
 use yard_core::command::{
@@ -37,17 +37,12 @@ pub(crate) struct InstantCluster {
 impl InstantCluster {
     /// An empty cluster at the highest feature level.
     pub(crate) fn new() -> InstantCluster {
-        InstantCluster::at_level(feature::FEATURE_LEVEL_MAX)
-    }
-
-    /// An empty cluster at this feature level.
-    pub(crate) fn at_level(level: FeatureLevel) -> InstantCluster {
         let mut cluster = InstantCluster { state: State::default(), now_ms: 1_000 };
-        cluster.initialize(level);
+        cluster.initialize();
         cluster
     }
 
-    fn initialize(&mut self, target_level: FeatureLevel) {
+    fn initialize(&mut self) {
         let cluster_id = ClusterId::from_u128(1);
         let admin_name = "admin".into();
         let initialize = command::ClusterCommand::Initialize {
@@ -65,7 +60,7 @@ impl InstantCluster {
             command::ClusterCommand::RaiseFeatureLevel(raise)
         };
         let first_commands = [command::ClusterCommand::LeaderStarted, initialize].into_iter();
-        let levels = feature::LEVELS[1..].iter().filter(|level| level.number <= target_level);
+        let levels = feature::LEVELS[1..].iter();
         for command in first_commands.chain(levels.map(raise_command)) {
             self.apply(Actor::Leader, &Command::Cluster(command));
         }

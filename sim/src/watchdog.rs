@@ -13,7 +13,6 @@ use yard_common::id::{AllocationId, NodeId};
 use yard_common::state::TaskState;
 use yard_core::command::{Command, Object};
 use yard_core::event::{ApplyResult, Event};
-use yard_core::feature;
 use yard_core::job::CompiledJob;
 use yard_core::resume::ResumeDecision;
 use yard_core::state::{Allocation, State};
@@ -67,9 +66,7 @@ impl World {
             commands.extend(self.draw_repeated_command());
         }
         for mut command in commands {
-            if state.feature_level >= feature::RESUME_RULES {
-                weaken_evidence(&mut command);
-            }
+            weaken_evidence(&mut command);
             self.watchdog_commands.push_front(command.clone());
             self.propose_as_leader(leader_index, Command::Watchdog(Box::new(command)));
         }

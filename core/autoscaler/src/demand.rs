@@ -33,7 +33,7 @@ pub fn demand(state: &State, now_ms: u64) -> Demand {
         offering,
         count,
         gang_job,
-        workspace,
+        workspace: Some(workspace),
     };
     // A pool's orders resume when one of its back-offs or pauses expires.
     let order_resume_times_ms = state.managed_pools.iter().flat_map(|(_, pool)| {

@@ -9,13 +9,10 @@
 //! a chain gets only as many tasks as can finish in a short time, judging by the array's recent
 //! task durations. Until a task has finished, each slot gets a single task.
 
-use yard_common::id::{TaskIndex, TaskRange};
-use yard_core::feature;
-
 use crate::SchedulerInputs;
-use yard_common::limits::CHAIN_TASKS_MAX;
+use yard_common::id::{TaskIndex, TaskRange};
 use yard_core::retry::RetryCounts;
-use yard_core::state::{Job, State};
+use yard_core::state::Job;
 
 /// The chain length for an array with `queued_count` waiting tasks. `slot_count` includes the
 /// allocations that the array already has.
@@ -24,13 +21,10 @@ pub(crate) fn chain_len(queued_count: u32, slot_count: u32, len_max: u32) -> u32
 }
 
 /// The maximum number of tasks in one of the job's chains.
-pub(crate) fn chain_len_max(state: &State, job: &Job, inputs: &SchedulerInputs) -> u32 {
-    // The feature level `NODE_FAULTS` also introduced task durations. Below it, no duration limits
-    // a chain, not even before the first task has finished.
-    let lacks_durations = state.feature_level < feature::NODE_FAULTS;
+pub(crate) fn chain_len_max(job: &Job, inputs: &SchedulerInputs) -> u32 {
     let len_max_by_duration =
         job.task_duration.map_or(1, |task_duration| task_duration.chain_len_max());
-    inputs.chain_len_max.min(if lacks_durations { CHAIN_TASKS_MAX } else { len_max_by_duration })
+    inputs.chain_len_max.min(len_max_by_duration)
 }
 
 /// Splits a job's queued tasks, in order, into chains of the lengths `chain_lens`. A retried task

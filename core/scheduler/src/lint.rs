@@ -426,7 +426,7 @@ impl<'a> Linter<'a> {
             status_of(task).is_some_and(|status| status.retry_counts == RetryCounts::default())
         };
         if tasks.is_empty()
-            || tasks.len() > chain_len_max(self.view, job, self.inputs) as usize
+            || tasks.len() > chain_len_max(job, self.inputs) as usize
             || is_chain && !(job.compiled.can_chain() && tasks.iter().all(is_first_try))
         {
             self.report(placement.job, ViolationKind::InvalidChain);

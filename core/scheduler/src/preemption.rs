@@ -20,9 +20,9 @@ use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use yard_common::id::{AllocationId, JobId, PoolId, WorkspaceId};
 use yard_core::fit::FreeResources;
 use yard_core::limits::PREEMPTIONS_MAX;
+use yard_core::mutant;
 use yard_core::sharing::{Preemption, PreemptionProfile, ResourceKind, VictimProfile};
 use yard_core::state::{QuotaTable, QuotaUsage, QuotaUsageKey, State};
-use yard_core::{feature, mutant};
 
 /// The unit for fractions of a machine: a whole machine has this many parts. The number is
 /// divisible by every number up to 16, so that common fractions are exact.
@@ -147,7 +147,6 @@ impl Round<'_> {
         self.preemptions.victims.extend(&victims);
         let decisions = self.job_decisions.get(&job_id);
         let switches_shape = decisions.is_some_and(|decisions| decisions.new_shape_index.is_some());
-        let can_store_awaited = self.view.feature_level >= feature::GUARANTEES;
         self.preemptions.new_preemptions.push(Preemption {
             job: job_id,
             // A switch to another task shape increments the job's revision before the preemption is
@@ -156,7 +155,7 @@ impl Round<'_> {
             assignments: assignments.iter().map(HeldAssignment::assignment_choice).collect(),
             victims,
             hold_expires_at_ms: None,
-            awaited: Some(awaited).filter(|awaited| can_store_awaited && !awaited.is_empty()),
+            awaited: Some(awaited).filter(|awaited| !awaited.is_empty()),
             replaces,
         });
         self.count_preemption_hold(job_id, request, &quota_usage_of(option, &assignments));

@@ -22,9 +22,9 @@ use crate::precedence::{uses_fair_share, without_reclaim};
 use crate::round::Round;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use yard_common::id::{JobId, NodeId, PoolId};
+use yard_core::mutant;
 use yard_core::sharing::{Promise, PromiseTier};
 use yard_core::state::State;
-use yard_core::{feature, mutant};
 
 /// The fewest free CPUs, in thousandths, that count as idle on a node without free GPUs. A smaller
 /// remainder is usually of no use to any job, and counts only if it covers the hold's own needs.
@@ -178,9 +178,6 @@ impl Round<'_> {
                 keeps_resources_idle(held, before, self.ledger.unheld_key(held.node))
             });
             hold_ids.push(hold_id);
-        }
-        if self.view.feature_level < feature::GUARANTEES {
-            return true;
         }
         let line = (option.pool, option.gpu_model.clone());
         let tier = self.promises.tier_of(job_id);

@@ -12,8 +12,8 @@ use std::collections::BTreeMap;
 use yard_common::id::JobId;
 use yard_core::command::AssignmentChoice;
 use yard_core::fit::Demand;
+use yard_core::mutant;
 use yard_core::sharing::Preemption;
-use yard_core::{feature, mutant};
 
 impl<'a> Round<'a> {
     /// Starts the preempting tasks whose victims have stopped, and holds the resources of those
@@ -152,9 +152,6 @@ impl<'a> Round<'a> {
     ) -> bool {
         let view = self.view;
         let now_ms = self.now_ms;
-        if view.feature_level < feature::GUARANTEES {
-            return false;
-        }
         let attempts = preemption.stopping_attempts().filter_map(|id| view.allocations.get(id));
         let releases_ms: Vec<u64> = attempts
             .map(|allocation| expected_release_at_ms(&view.jobs[allocation.job], allocation))

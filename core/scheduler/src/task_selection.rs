@@ -46,11 +46,7 @@ impl Round<'_> {
                     .allocation_count
                     .saturating_add(gang_count)
                     .saturating_add(decisions.unplaced_fitting_task_count);
-                chains::chain_len(
-                    queued_count,
-                    slot_count,
-                    chains::chain_len_max(self.view, job, self.inputs),
-                )
+                chains::chain_len(queued_count, slot_count, chains::chain_len_max(job, self.inputs))
             };
         let chain_lens =
             decisions.placed_gangs.iter().map(|gang| if gang.may_chain { chain_len } else { 1 });

@@ -19,8 +19,8 @@ use yard_common::limits::RETRY_HOLD_LEAD_TIME_MS;
 use yard_common::state::TaskState;
 use yard_core::command::Placement;
 use yard_core::job::TaskShape;
+use yard_core::mutant;
 use yard_core::state::{Job, TaskPhase};
-use yard_core::{feature, mutant};
 
 /// How a turn ended.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -283,7 +283,7 @@ impl<'a> Round<'a> {
         let mut shape =
             Cow::Borrowed(chosen_alternative.unwrap_or(view.task_shapes.get(job.task_shape_id)));
         let sizing = job.compiled.sizing();
-        if sizing.spare_count > 0 && view.feature_level >= feature::SHARING {
+        if sizing.spare_count > 0 {
             let queued_tasks = job.tasks.queued().flat_map(|(range, _)| range.indices());
             let mut queued_tasks = queued_tasks
                 .filter(|&index| !view.repairs.contains(&TaskId { job: job_id, index }));

@@ -73,25 +73,12 @@ pub enum ReportKind {
 }
 
 impl Report {
-    /// Replaces the exit causes that a cluster at `level` does not know with older ones.
+    /// Replaces a report that a cluster at `level` does not know.
     #[must_use]
     pub fn downgraded_to(mut self, level: FeatureLevel) -> Report {
         // Reports are numbered, so none can be omitted. This one has no effect after an exit.
-        if level < self.required_feature_level() && self.kind == ReportKind::WritesLost {
+        if level < feature::VERIFIED_RESULTS && self.kind == ReportKind::WritesLost {
             self.kind = ReportKind::Active;
-        }
-        if level < self.required_feature_level()
-            && let ReportKind::Exited(exits) = &mut self.kind
-        {
-            let downgrade = |cause: &mut ExitCause| {
-                if level < feature_level_of_cause(*cause) {
-                    *cause = substitute_cause(*cause);
-                }
-            };
-            for exit in exits {
-                downgrade(&mut exit.cause);
-                exit.actual_status.iter_mut().for_each(downgrade);
-            }
         }
         self
     }
@@ -148,16 +135,6 @@ fn feature_level_of_cause(cause: ExitCause) -> FeatureLevel {
     }
 }
 
-/// The substitute for a cause in a cluster that does not know it.
-fn substitute_cause(cause: ExitCause) -> ExitCause {
-    match cause {
-        ExitCause::NodeOutOfMemory => ExitCause::OutOfMemory,
-        IMAGE_CREDENTIALS_EXPIRED => ExitCause::PrepareFailed(PrepareStep::Image),
-        SECRET_KEY_LOST => ExitCause::PrepareFailed(PrepareStep::Secret),
-        _ => ExitCause::PrepareFailed(PrepareStep::Setup),
-    }
-}
-
 /// How consecutive tasks of a chain exited.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Encode, Decode)]
 pub struct Exit {
@@ -184,7 +161,7 @@ mod tests {
     use yard_common::id::{AllocationId, AttemptNumber, TaskRange};
 
     #[test]
-    fn causes_are_downgraded_for_older_feature_levels() {
+    fn a_report_requires_the_feature_level_of_its_causes() {
         let link = ChainLink { tasks: TaskRange::one(0), attempt: AttemptNumber(1) };
         let exit = |cause, actual_status| Exit { link, cause, actual_status, rank: None };
         let report = |exit| Report {
@@ -192,26 +169,14 @@ mod tests {
             assignment: AssignmentId { allocation: AllocationId(1), group_index: 0 },
             kind: ReportKind::Exited(vec![exit]),
         };
-        let node_oom = report(exit(ExitCause::NodeOutOfMemory, None));
-        assert_eq!(node_oom.required_feature_level(), feature::NODE_FAULTS);
-        assert_eq!(node_oom.clone().downgraded_to(feature::NODE_FAULTS), node_oom);
-        let plain_oom = report(exit(ExitCause::OutOfMemory, None));
-        assert_eq!(node_oom.downgraded_to(feature::INITIAL), plain_oom);
-        assert_eq!(plain_oom.required_feature_level(), feature::INITIAL);
-        let input_missing = report(exit(ExitCause::InputMissing(2), None));
-        assert_eq!(input_missing.required_feature_level(), feature::POOL_VOLUMES);
-        let prepare_failed = report(exit(ExitCause::PrepareFailed(PrepareStep::Setup), None));
-        assert_eq!(input_missing.downgraded_to(feature::JOB_DATA), prepare_failed);
-        let image_failed = report(exit(ExitCause::PrepareFailed(PrepareStep::Image), None));
-        assert_eq!(
-            report(exit(IMAGE_CREDENTIALS_EXPIRED, None)).downgraded_to(feature::PROVISIONING),
-            image_failed
-        );
-        let cancelled_with_node_oom =
-            report(exit(ExitCause::Cancelled, Some(ExitCause::NodeOutOfMemory)));
-        assert_eq!(
-            cancelled_with_node_oom.downgraded_to(feature::INITIAL).required_feature_level(),
-            feature::INITIAL
-        );
+        for (cause, actual_status, level) in [
+            (ExitCause::OutOfMemory, None, feature::INITIAL),
+            (ExitCause::NodeOutOfMemory, None, feature::NODE_FAULTS),
+            (ExitCause::Cancelled, Some(ExitCause::NodeOutOfMemory), feature::NODE_FAULTS),
+            (ExitCause::InputMissing(2), None, feature::POOL_VOLUMES),
+            (IMAGE_CREDENTIALS_EXPIRED, None, feature::RESTORE_AND_ACCESS),
+        ] {
+            assert_eq!(report(exit(cause, actual_status)).required_feature_level(), level);
+        }
     }
 }

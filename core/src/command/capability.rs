@@ -88,31 +88,6 @@ pub fn for_mount_kind(kind: &str) -> Box<str> {
 /// volume's capability ends with the helper's name: `mount.custom.juicefs`.
 pub const CUSTOM_VOLUME_KIND: &str = "custom";
 
-/// Whether a capability concerns a job's data. Jobs that require one need the feature level
-/// `JOB_DATA`: an older coordinator would send them to nodes without that data, and the ranks would
-/// run without their secrets and volumes.
-#[must_use]
-pub fn is_for_job_data(name: &str) -> bool {
-    [CODE, PACKAGES, PACKAGES_LOCKED, SECRETS, INPUTS, SAVE].contains(&name)
-        || name.starts_with("mount.")
-}
-
-/// The feature level that a job needs if it requires this capability. Coordinators below that level
-/// cannot read the job fields that use the capability.
-///
-/// The level is derived from the version that introduced the capability. `None` means that no level
-/// can be derived, not that none is needed. That is so for an unknown capability. It is also so for
-/// a version before 0.3.0 (the level `RESULTS`): each of those introduced several levels, so the
-/// version does not identify one.
-pub(super) fn required_level(name: &str) -> Option<FeatureLevel> {
-    let first_version = KNOWN_CAPABILITIES
-        .iter()
-        .find(|known_capability| known_capability.name == name)?
-        .since_version;
-    let level = feature::LEVELS.iter().find(|level| level.version == first_version)?.number;
-    (level >= feature::RESULTS).then_some(level)
-}
-
 /// A feature that an agent offers to jobs, or would offer if the node had the prerequisites.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct Capability {
@@ -189,20 +164,6 @@ mod tests {
 
     fn capability_named(name: &str) -> Capability {
         Capability { name: name.into(), details: "".into(), unavailable_reason: None }
-    }
-
-    #[test]
-    fn a_capability_needs_the_feature_level_of_its_version() {
-        let levels = [IMAGE, MASK_SECRETS, CHECKPOINT_RESTORE, "mount.nfs"].map(required_level);
-        assert_eq!(levels, [None, Some(feature::RESULTS), Some(feature::RESTORE_AND_ACCESS), None]);
-        let mut newer_capabilities = KNOWN_CAPABILITIES
-            .iter()
-            .filter(|known_capability| known_capability.since_version != "0.2.0");
-        assert_eq!(
-            newer_capabilities
-                .find(|known_capability| required_level(known_capability.name).is_none()),
-            None
-        );
     }
 
     #[test]

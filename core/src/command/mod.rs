@@ -11,6 +11,7 @@ mod cluster;
 mod config;
 pub(crate) mod interface;
 mod job;
+mod legacy_job_level;
 mod message;
 mod node;
 mod path_check;

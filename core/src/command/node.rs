@@ -269,7 +269,7 @@ pub struct Inventory {
     #[n(9)]
     #[cbor(default)]
     pub path_results: Option<Vec<PathResult>>,
-    /// The agent's capabilities, sorted by name; `None` from an agent that predates capabilities.
+    /// The agent's capabilities, sorted by name; `None` until the agent has connected.
     #[n(10)]
     #[cbor(default)]
     pub capabilities: Option<Box<[Capability]>>,
@@ -331,46 +331,13 @@ impl Inventory {
         self.capabilities.iter().flatten().find(|report| *report.name == *name)
     }
 
-    /// Removes the fields that a cluster at this feature level must not commit. Older coordinators
-    /// would skip them, and their states would diverge. Fits the capabilities into their limit.
+    /// Fits the capabilities into their limit at this feature level.
     #[must_use]
     pub fn restricted_to_level(mut self, level: FeatureLevel) -> Inventory {
-        self.path_results = self.path_results.filter(|_| level >= feature::REQUIRED_PATHS);
-        self.capabilities = self.capabilities.filter(|_| level >= feature::CAPABILITIES);
-        self.evacuation = self.evacuation.filter(|_| level >= feature::PROVISIONING);
-        if level < feature::POOL_VOLUMES {
-            // Drop the volume reachability reports: no job requires them at this level.
-            let without_volumes = |capabilities: Box<[Capability]>| {
-                let capabilities = capabilities.into_vec().into_iter();
-                capabilities
-                    .filter(|report| !capability::is_volume_reachability(&report.name))
-                    .collect()
-            };
-            self.capabilities = self.capabilities.map(without_volumes);
-        }
-        if level < feature::AUTO_RESUME {
-            self.downgrade_conditions();
-        }
         let count_max = capability::capabilities_max(level);
         self.capabilities =
             self.capabilities.map(|list| fit_capabilities(list, &self.address, count_max));
         self
-    }
-
-    /// Removes the conditions that the feature level `AUTO_RESUME` introduced. Conditions of
-    /// network links are simply dropped. A condition about the burn-in test is replaced by a failed
-    /// health check, which keeps work off the node at every feature level.
-    fn downgrade_conditions(&mut self) {
-        let is_new = |condition: &mut Condition| condition.required_level() > feature::INITIAL;
-        let new_conditions: Vec<Condition> = self.conditions.extract_if(.., is_new).collect();
-        let burn_in = new_conditions.into_iter().find(|condition| {
-            matches!(condition.kind, ConditionKind::BurnIn | ConditionKind::BurnInFailed)
-        });
-        let kind = ConditionKind::CheckFailed;
-        if let Some(burn_in) = burn_in.filter(|_| !self.has_condition(kind)) {
-            let index = self.conditions.partition_point(|condition| condition.kind < kind);
-            self.conditions.insert(index, Condition { kind, ..burn_in });
-        }
     }
 }
 

@@ -8,7 +8,7 @@
 //! A level is named after only one of the features that it added, so its name may be unrelated to a
 //! command that needs it.
 
-use super::capability;
+use super::legacy_job_level::legacy_job_level;
 use super::{
     AccessCommand, ClusterCommand, Command, ConfigCommand, Inventory, JobCommand, NodeCommand,
     Plan, PoolConfig, QueueConfig, Role, TokenScope,
@@ -498,93 +498,16 @@ fn job_preconditions(command: &JobCommand) -> Preconditions {
     }
 }
 
-fn level_of_newest_fields(compiled: &CompiledJob) -> Option<FeatureLevel> {
+/// The feature level that introduced the newest feature that a job uses.
+fn required_level_of_job(compiled: &CompiledJob) -> FeatureLevel {
     if compiled.stop_at_failure_marker.is_some()
         || compiled.failed_items_max.is_some()
         || compiled.retry_of.is_some()
         || compiled.shared_storage_marker.is_some()
     {
-        return Some(feature::VERIFIED_RESULTS);
+        return feature::VERIFIED_RESULTS;
     }
-    let needs_personal_secrets = compiled.singleton_marker.is_some()
-        || compiled.owner_secrets.is_some()
-        || compiled.original_name_hash.is_some();
-    needs_personal_secrets.then_some(feature::PERSONAL_SECRETS)
-}
-
-/// The feature level that introduced the newest feature that a job uses. The checks go from the
-/// newest features to the oldest.
-fn required_level_of_job(compiled: &CompiledJob) -> FeatureLevel {
-    if let Some(level) = level_of_newest_fields(compiled) {
-        return level;
-    }
-    let capabilities =
-        || compiled.shape.selector.required_capabilities.iter().flatten().map(|name| &**name);
-    let capability_level = capabilities().filter_map(capability::required_level).max();
-    if let Some(level) = capability_level.filter(|level| *level >= feature::SNAPSHOTS) {
-        return level;
-    }
-    if compiled.has_steps() {
-        return feature::STEPS;
-    }
-    if compiled.slow_preparation_marker.is_some() {
-        return feature::GUARANTEES;
-    }
-    if compiled.auto_resumes() {
-        return feature::AUTO_RESUME;
-    }
-    if compiled.search.as_ref().is_some_and(|search| {
-        search.retried_trials.is_some() || search.objective.ranks_by_best == Some(true)
-    }) {
-        return feature::EXPERIMENTS;
-    }
-    if let Some(level) = capability_level.filter(|level| *level > feature::SHARING) {
-        return level;
-    }
-    if !compiled.other_shapes.is_empty() || compiled.preemptible.is_some() {
-        return feature::SHARING;
-    }
-    if compiled.subscriptions.is_some() {
-        return feature::PORTAL;
-    }
-    let spot_level = compiled.shape.selector.spot.map(|_| feature::PROVISIONING);
-    let search_level = compiled.is_search_or_batch().then_some(feature::SEARCH);
-    if let Some(level) = capability_level.max(spot_level).max(search_level) {
-        return level;
-    }
-    // An older leader would send the job to nodes without its image.
-    if compiled.has_image() {
-        return feature::IMAGES;
-    }
-    // An older leader would ignore the job's own lease duration, would stop the job without waiting
-    // for a checkpoint, and would ignore its spares and elastic size (`sizing`).
-    if compiled.isolation.lease_ms.is_some()
-        || compiled.checkpoint.is_some()
-        || compiled.sizing.is_some()
-    {
-        return feature::RECOVERY;
-    }
-    if compiled.locality.is_some() {
-        return feature::FILE_SERVERS;
-    }
-    if compiled.required_paths.as_ref().is_some_and(|paths| paths.inputs.is_some()) {
-        return feature::POOL_VOLUMES;
-    }
-    if capabilities().any(capability::is_volume_reachability) {
-        return feature::POOL_VOLUMES;
-    }
-    if compiled.code.is_some() || capabilities().any(capability::is_for_job_data) {
-        return feature::JOB_DATA;
-    }
-    if compiled.shape.selector.required_capabilities.is_some() {
-        feature::CAPABILITIES
-    } else if compiled.required_paths.is_some() {
-        feature::REQUIRED_PATHS
-    } else if compiled.retry.reset_runtime_ms.is_some() {
-        feature::NODE_FAULTS
-    } else {
-        feature::INITIAL
-    }
+    legacy_job_level(compiled)
 }
 
 impl CompiledJob {
@@ -592,43 +515,10 @@ impl CompiledJob {
     /// would skip them, or decide differently.
     #[must_use]
     pub fn restricted_to_level(mut self, level: FeatureLevel) -> CompiledJob {
-        let required_paths_level =
-            if self.has_image() { feature::RESTORE_AND_ACCESS } else { feature::REQUIRED_PATHS };
-        self.required_paths = self.required_paths.filter(|_| level >= required_paths_level);
-        self.locality = self.locality.filter(|_| level >= feature::FILE_SERVERS);
         if level < feature::VERIFIED_RESULTS {
             self.stop_at_failure_marker = None;
             self.failed_items_max = None;
             self.shared_storage_marker = None;
-        }
-        self.original_name_hash =
-            self.original_name_hash.filter(|_| level >= feature::PERSONAL_SECRETS);
-        self.slow_preparation_marker =
-            self.slow_preparation_marker.filter(|_| level >= feature::GUARANTEES);
-        // A job that requires the checkpoint capability keeps its checkpoint policy. Below
-        // `RECOVERY`, the job is then rejected, instead of running without checkpoints.
-        let mut capabilities = self.shape.selector.required_capabilities.iter().flatten();
-        if level < feature::RECOVERY && !capabilities.any(|name| **name == *capability::CHECKPOINT)
-        {
-            self.checkpoint = None;
-        }
-        if let Some(paths) = self.required_paths.as_mut().filter(|_| level < feature::POOL_VOLUMES)
-        {
-            paths.inputs = None;
-        }
-        if level < feature::RESULTS {
-            let is_supported = |name: &str| {
-                (level >= feature::POOL_VOLUMES || !capability::is_volume_reachability(name))
-                    && name != capability::CHECKPOINT_DIR_PER_TASK
-            };
-            for shape in std::iter::once(&mut self.shape).chain(&mut self.other_shapes) {
-                let capabilities = shape.selector.required_capabilities.take();
-                let supported_capabilities =
-                    capabilities.into_iter().flatten().filter(|name| is_supported(name));
-                let supported_capabilities: Vec<Box<str>> = supported_capabilities.collect();
-                shape.selector.required_capabilities =
-                    (!supported_capabilities.is_empty()).then_some(supported_capabilities);
-            }
         }
         self
     }

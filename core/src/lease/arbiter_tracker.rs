@@ -6,7 +6,6 @@
 //! promises that the node is asked to make. Arbiter terms are unrelated to Raft's terms.
 
 use crate::command::ClusterCommand;
-use crate::feature;
 use crate::lease::arbiter::{ArbiterTermsAck, NodeLease, has_covering_promise};
 use crate::limits::ARBITER_PROMISES_MAX;
 use crate::mutant;
@@ -72,7 +71,7 @@ impl ArbiterTracker {
         state: &State,
         now_ms: u64,
     ) -> Option<ClusterCommand> {
-        if state.feature_level < feature::RECOVERY || now_ms < self.next_rotation_at_ms {
+        if now_ms < self.next_rotation_at_ms {
             return None;
         }
         self.next_rotation_at_ms =

@@ -1,7 +1,6 @@
 //! The lease duration of a pool. Unless an operator sets it, it grows with the fleet, so that nodes
 //! can send fewer heartbeats.
 
-use crate::feature;
 use crate::state::State;
 use yard_common::heartbeat;
 use yard_common::id::PoolId;
@@ -24,9 +23,6 @@ impl State {
     }
 
     fn default_lease_ms(&self) -> u64 {
-        if self.feature_level < feature::FLEET_LEASES {
-            return LEASE_MS_DEFAULT;
-        }
         heartbeat::recommended_lease_ms(self.nodes.len()).unwrap_or(LEASE_MS_DEFAULT)
     }
 
@@ -37,9 +33,6 @@ impl State {
     /// coordinator that has caught up knows the longest lease that it may have granted before.
     #[must_use]
     pub fn fleet_lease_ms_max(&self) -> Option<u64> {
-        if self.feature_level < feature::FLEET_LEASES {
-            return None;
-        }
         let joined_count = self.nodes.next_id().0 as usize;
         heartbeat::recommended_lease_ms(FLEET_GROWTH_FACTOR * joined_count)
     }

@@ -2,7 +2,6 @@
 
 use super::{Allocation, Assignment, Leftover, State};
 use crate::agent::{AssignmentId, DesiredAssignment, DesiredPhase, DesiredSet, Fence, Permit};
-use crate::feature;
 use crate::job::IsolationClass;
 use crate::mutant;
 use yard_common::ExitCause;
@@ -81,12 +80,7 @@ impl State {
             startable_task_count: allocation.startable_task_count,
             phase,
             isolation: compiled.isolation.class,
-            // The limit is sent only from the feature level `NODE_FAULTS` on. Below that level,
-            // changing the limit produces no new desired set, so a node would enforce an outdated
-            // limit.
-            time_limit_ms: compiled.time_limit_ms.filter(|_| {
-                self.feature_level >= feature::NODE_FAULTS && !mutant!("time_limit_not_sent")
-            }),
+            time_limit_ms: compiled.time_limit_ms.filter(|_| !mutant!("time_limit_not_sent")),
             // How much longer the job's own lease is than the pool's.
             lease_excess_ms: Some(compiled.isolation.lease_excess_ms(lease_ms))
                 .filter(|excess_ms| *excess_ms > 0),

@@ -437,12 +437,9 @@ fn each_array_task_has_a_checkpoint_and_only_some_are_kept_after_the_tasks_finis
 #[test]
 fn checkpoint_policies_and_reports_require_the_recovery_feature_level() {
     let level = FeatureLevel(feature::RECOVERY.0 - 1);
-    let mut compiled = with_checkpoint_policy(single_task_job());
-    assert_eq!(compiled.clone().restricted_to_level(level), single_task_job());
-    compiled.shape.selector.required_capabilities = Some(vec![capability::CHECKPOINT.into()]);
+    let compiled = with_checkpoint_policy(single_task_job());
     let mut cluster = TestCluster::at_level(level);
-    let submit =
-        JobCommand::Submit(Box::new(cluster.submission(compiled.restricted_to_level(level))));
+    let submit = JobCommand::Submit(Box::new(cluster.submission(compiled)));
     assert_eq!(required_level(&Command::Job(submit)), feature::RECOVERY);
     let report = cluster.report_command(NodeId(0), AllocationId(0), periodic_checkpoint(1));
     assert_eq!(required_level(&report), feature::RECOVERY);

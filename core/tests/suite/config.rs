@@ -269,17 +269,11 @@ fn the_default_lease_follows_the_node_count_and_the_lease_limit_never_falls() {
     let lease_and_limit_ms = |cluster: &TestCluster| {
         (cluster.state.lease_ms(cluster.pool), cluster.state.fleet_lease_ms_max())
     };
-    assert_eq!(lease_and_limit_ms(&TestCluster::new()), (3_000, None));
-
-    // `STEPS` is the last feature level at which the lease does not depend on the node count.
-    let mut cluster = TestCluster::at_level(feature::STEPS);
+    let mut cluster = TestCluster::new();
+    assert_eq!(lease_and_limit_ms(&cluster), (3_000, None));
     for number in 0..1_001 {
         cluster.join_node(&format!("n{number}"), 1, &[]);
     }
-    assert_eq!(lease_and_limit_ms(&cluster), (3_000, None));
-
-    let raise = ClusterCommand::RaiseFeatureLevel(feature_level_raise(feature::FLEET_LEASES.0));
-    cluster.apply_ok(Actor::Leader, Command::Cluster(raise));
     assert_eq!(lease_and_limit_ms(&cluster), (6_000, Some(10_000)));
 
     let node = NodeId(0);

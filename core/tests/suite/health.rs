@@ -408,8 +408,8 @@ fn a_cordoned_node_that_fails_its_burn_in_test_waits_for_an_operator() {
 }
 
 #[test]
-fn an_older_level_drops_link_conditions_and_stores_the_burn_in_condition_as_check_failed() {
-    use ConditionKind::{BurnIn, CheckFailed, ClockSkew, LinkDown};
+fn an_older_level_rejects_link_conditions_and_does_not_wait_for_the_burn_in_test() {
+    use ConditionKind::{BurnIn, ClockSkew, LinkDown};
     let mut cluster = TestCluster::at_level(feature::EXPERIMENTS);
     let node = join_node_with_burn_in(&mut cluster);
     let conditions = [ClockSkew, LinkDown, BurnIn].map(|kind| condition(kind, None));
@@ -419,12 +419,4 @@ fn an_older_level_drops_link_conditions_and_stores_the_burn_in_condition_as_chec
     // At this level, a node is not unhealthy while it waits for its burn-in test.
     cluster.apply_ok(cluster.admin_actor(), Command::Node(NodeCommand::RequestHealthCheck(node)));
     assert!(!cluster.state.nodes[node].is_unhealthy, "older coordinators must decide alike");
-    update_inventory(&mut cluster, node, |inventory| {
-        report(inventory);
-        // Convert the conditions to those that this level knows.
-        *inventory = inventory.clone().restricted_to_level(feature::EXPERIMENTS);
-    })
-    .unwrap();
-    let expected = [CheckFailed, ClockSkew].map(|kind| condition(kind, None));
-    assert_eq!(cluster.state.nodes[node].inventory.conditions, expected);
 }

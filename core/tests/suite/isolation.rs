@@ -29,10 +29,7 @@ struct Fleet {
 
 impl Fleet {
     fn with_nodes(node_count: u32) -> Fleet {
-        Fleet::in_cluster(TestCluster::new(), node_count)
-    }
-
-    fn in_cluster(mut cluster: TestCluster, node_count: u32) -> Fleet {
+        let mut cluster = TestCluster::new();
         let voters = [1, 2, 3].map(MemberId).into();
         cluster.apply_ok(
             Actor::Leader,
@@ -395,15 +392,24 @@ fn a_repeated_arbiter_set_proposal_is_stale() {
 
 #[test]
 fn a_drained_node_that_is_shut_down_does_not_delay_failover() {
-    // Only from the level `PROVISIONING` on is a drained, idle node left out of the arbiter sets.
-    for (level, expected_lost_nodes) in [(feature::RESULTS, &[][..]), (feature::PROVISIONING, &[2])]
-    {
-        let mut fleet = Fleet::in_cluster(TestCluster::at_level(level), 3);
-        fleet.drain_and_shut_down(0);
-        fleet.run_for(2_000);
-        fleet.partition_with_jobs(&[2], FENCED);
-        fleet.run_for(1_000);
-        assert_eq!(fleet.lost_nodes(), expected_lost_nodes, "at level {level}");
+    let mut fleet = Fleet::with_nodes(3);
+    fleet.drain_and_shut_down(0);
+    fleet.run_for(2_000);
+    fleet.partition_with_jobs(&[2], FENCED);
+    fleet.run_for(1_000);
+    assert_eq!(fleet.lost_nodes(), [2]);
+}
+
+#[test]
+fn a_drained_node_stays_in_service_below_the_provisioning_feature_level() {
+    for (level, is_out_of_service) in [(feature::RESULTS, false), (feature::PROVISIONING, true)] {
+        let mut cluster = TestCluster::at_level(level);
+        let node = cluster.join_node("n0", NODE_CPU_COUNT, NO_GPUS);
+        let schedule = DrainSchedule { delay_ms: 0, grace_ms: None, reason: String::new() };
+        cluster
+            .apply_ok(cluster.admin_actor(), Command::Node(NodeCommand::Drain { node, schedule }));
+        let state = &cluster.state;
+        assert_eq!(state.is_out_of_service(&state.nodes[node]), is_out_of_service);
     }
 }
 

@@ -3,7 +3,7 @@
 use super::faults::Symptom;
 use crate::instant_cluster::{InstantCluster, build_inventory};
 use std::collections::BTreeMap;
-use yard_common::id::{AllocationId, FeatureLevel, NodeId};
+use yard_common::id::{AllocationId, NodeId};
 use yard_common::spec::JobSpec;
 use yard_common::state::NodeState;
 use yard_common::{Amounts, Bytes, ExitCause};
@@ -13,6 +13,7 @@ use yard_core::compile::{CompileContext, compile};
 use yard_core::job::CompiledJob;
 use yard_core::lease::MarkLost;
 use yard_core::provision::MachineResources;
+use yard_core::state::State;
 use yard_core::watchdog::WatchdogCommand;
 use yard_health::{ConditionTracker, GpuReading, HealthObservation};
 use yard_scheduler::{Cache, SchedulerInputs, WorkBudget, plan};
@@ -32,6 +33,8 @@ pub(super) struct FaultyCluster {
     outages: BTreeMap<NodeId, Outage>,
     /// The number of boots of all nodes, from which boot ids are taken.
     boot_count: u128,
+    /// Whether the scheduler sees the incidents of nodes.
+    remembers_incidents: bool,
 }
 
 #[derive(Clone, Copy, Debug)]
@@ -46,13 +49,11 @@ struct Outage {
 pub(super) fn compile_job(yaml: &str) -> CompiledJob {
     let yaml = format!("{yaml}\nresources: {{ gpus: {GPUS_PER_NODE} }}");
     let spec = JobSpec::from_yaml(&yaml).expect("the options' limits keep the job file valid");
-    // Some runs are below the level of these markers.
     let mut compiled = compile(&spec, &CompileContext::EMPTY);
-    (compiled.stop_at_failure_marker, compiled.shared_storage_marker) = (None, None);
+    // The model includes no wait for a lost node to freeze its ranks.
+    compiled.shared_storage_marker = None;
     // The simulated nodes have no agents that could report capabilities.
     compiled.shape.selector.required_capabilities = None;
-    // Some scenarios run at a feature level that predates this marker.
-    compiled.slow_preparation_marker = None;
     compiled
 }
 
@@ -67,8 +68,8 @@ fn node_resources() -> MachineResources {
 }
 
 impl FaultyCluster {
-    pub(super) fn new(node_count: u32, level: FeatureLevel) -> FaultyCluster {
-        let mut instant = InstantCluster::at_level(level);
+    pub(super) fn new(node_count: u32, remembers_incidents: bool) -> FaultyCluster {
+        let mut instant = InstantCluster::new();
         let resources = node_resources();
         for _ in 0..node_count {
             instant.join_node(&resources);
@@ -79,7 +80,19 @@ impl FaultyCluster {
             scheduler_cache: Cache::default(),
             outages: BTreeMap::new(),
             boot_count: node_count.into(),
+            remembers_incidents,
         }
+    }
+
+    fn scheduler_view(&self) -> State {
+        let mut view = self.instant.state.clone();
+        if !self.remembers_incidents {
+            let nodes = self.instant.state.nodes.iter();
+            for (id, _) in nodes.filter(|(_, node)| node.incidents.is_some()) {
+                view.nodes[id].incidents = None;
+            }
+        }
+        view
     }
 
     pub(super) fn is_broken(&self, node: NodeId) -> bool {
@@ -218,8 +231,9 @@ impl FaultyCluster {
         let mut started_allocations = Vec::new();
         self.scheduler_wake_at_ms = None;
         while self.instant.state.has_scheduling_work(now_ms) && self.has_free_node() {
+            let view = self.scheduler_view();
             let cache = &mut self.scheduler_cache;
-            let round = plan(cache, &self.instant.state, now_ms, &inputs, WorkBudget::UNLIMITED);
+            let round = plan(cache, &view, now_ms, &inputs, WorkBudget::UNLIMITED);
             self.scheduler_wake_at_ms = round.wake_at_ms;
             if round.plan.is_empty() {
                 break;

@@ -8,7 +8,6 @@ use crate::instant_cluster::Tenant;
 use std::collections::{BTreeMap, BTreeSet};
 use yard_common::ExitCause;
 use yard_common::id::{AllocationId, AttemptNumber, JobId, NodeId, QueueId, TaskIndex};
-use yard_core::feature;
 use yard_core::job::CompiledJob;
 use yard_core::limits::REPAIR_GRACE_MS;
 use yard_core::state::Job;
@@ -32,7 +31,7 @@ pub(super) enum Mechanism {
     Repair,
     /// The job field `spares`.
     Spares,
-    /// The cluster remembers the incidents of nodes. This needs the feature level `AUTO_RESUME`.
+    /// The cluster remembers the incidents of nodes.
     NodeIncidents,
     /// The job field `auto_resume`, and the diagnosis of failed attempts.
     AutoResume,
@@ -214,11 +213,8 @@ struct Run<'a> {
 
 impl Run<'_> {
     fn new(scenario: &Scenario, seed: u64) -> Run<'_> {
-        let records_incidents = scenario.has(Mechanism::NodeIncidents);
-        // `EXPERIMENTS` is the last level at which nodes have no incidents.
-        let level =
-            if records_incidents { feature::FEATURE_LEVEL_MAX } else { feature::EXPERIMENTS };
-        let mut cluster = FaultyCluster::new(scenario.cluster_node_count, level);
+        let remembers_incidents = scenario.has(Mechanism::NodeIncidents);
+        let mut cluster = FaultyCluster::new(scenario.cluster_node_count, remembers_incidents);
         let tenant = cluster.instant.add_tenant();
         let job = cluster.instant.submit(tenant, QueueId(0), scenario.compile_training_job());
         let remaining_node_count = scenario.cluster_node_count - scenario.node_count;

@@ -3,12 +3,10 @@
 //! This is part of property P9 in the parent module: a machine's fault is never charged to a job,
 //! nor a job's to a machine.
 //!
-//! A node without a fault may still be cordoned in three cases:
+//! A node without a fault may still be cordoned in two cases:
 //! - [`FAILED_JOBS_TO_CORDON`] jobs have failed on its machine by chance, and succeeded on another.
 //!   That makes the machine appear broken.
 //! - The watchdog has named a culprit on the node [`CULPRITS_TO_CORDON`] times.
-//! - Below the feature level `FLEET_LEASES`, a busy node is repeatedly lost together with idle
-//!   ones. That cordon is a bug, but the rules of a released level cannot change.
 
 use super::{Invariant, Observation};
 use crate::clock::{Micros, US_PER_MS};
@@ -19,8 +17,7 @@ use yard_common::id::{JobId, NodeId};
 use yard_common::limits::{FAILED_JOBS_TO_CORDON, NODE_FAILURE_WINDOW_MS};
 use yard_core::command::Command;
 use yard_core::event::Event;
-use yard_core::feature;
-use yard_core::limits::{CULPRITS_TO_CORDON, NODE_LOSSES_MAX};
+use yard_core::limits::CULPRITS_TO_CORDON;
 use yard_core::watchdog::Conclusion;
 
 /// Tracks the cordoned nodes, and where each job has failed and succeeded.
@@ -116,13 +113,7 @@ impl Invariant for CordonsExplained {
                 truth.now_us.saturating_sub(NODE_FAILURE_WINDOW_MS * US_PER_MS);
             let last_fault_at_us =
                 truth.local_faults_at_us.get(&machine_index).and_then(|times| times.last());
-            let loss_count = node.loss_times_ms.iter().flatten().count();
-            // Older levels do not record the losses of idle nodes, so an outage of many nodes can
-            // appear to be a fault of the busy one.
-            let may_cordon_for_shared_losses =
-                applied_command.state.feature_level < feature::FLEET_LEASES;
             let is_explained = truth.broken_machines.contains(&machine_index)
-                || may_cordon_for_shared_losses && loss_count >= NODE_LOSSES_MAX
                 || last_fault_at_us.is_some_and(|at_us| *at_us >= window_starts_at_us)
                 || self.has_suspicious_failures(machine_index, window_starts_at_us)
                 || self.culprit_counts.get(&id) >= Some(&CULPRITS_TO_CORDON);

@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use yard_common::id::{AttemptNumber, NodeId, TaskId};
 use yard_core::command::{Command, Object};
 use yard_core::event::Event;
-use yard_core::feature;
 use yard_core::incidents::IncidentKind;
 use yard_core::watchdog::{Conclusion, ErrorKind};
 
@@ -61,8 +60,7 @@ impl IncidentsJustified {
         let task = TaskId { job: command.job, index: command.task };
         let attempts = self.accusing_attempts.entry((culprit.node, task)).or_default();
         attempts.insert(command.attempt);
-        // The rules of the earlier levels blame every culprit.
-        if is_gpu_fault || attempts.len() > 1 || step.state.feature_level < feature::RESUME_RULES {
+        if is_gpu_fault || attempts.len() > 1 {
             *self.evidence_counts.entry(culprit.node).or_default() += 1;
         }
     }

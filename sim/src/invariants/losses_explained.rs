@@ -16,7 +16,6 @@ use yard_common::cause::{Fault, LostReason, PrepareStep};
 use yard_common::id::{AllocationId, JobId, TaskIndex};
 use yard_core::command::{Command, NodeCommand};
 use yard_core::event::Event;
-use yard_core::feature;
 
 /// A machine that is unreachable for less than this keeps its lease.
 const HARMLESS_OUTAGE_US: Micros = 1_500 * 1_000;
@@ -118,18 +117,6 @@ impl Invariant for LossesExplained {
                 Event::AttemptEnded {
                     cause: ExitCause::PrepareFailed(PrepareStep::Mount), ..
                 } => {}
-                // `Barrier` is the cause of a preparation that times out. Below the feature level
-                // `TASK_DEADLINES`, that can happen without any fault of a machine. The leader may
-                // take an array's unstarted tasks back from a node. The task that the node is
-                // preparing then has only its time limit to get ready.
-                Event::AttemptEnded {
-                    job,
-                    cause: ExitCause::PrepareFailed(PrepareStep::Barrier),
-                    ..
-                } if step.state.feature_level < feature::TASK_DEADLINES
-                    && step.state.jobs.get(*job).is_some_and(|job| {
-                        job.compiled.array.is_some() && job.compiled.time_limit_ms.is_some()
-                    }) => {}
                 Event::AttemptEnded { job, tasks, attempt, cause, allocation }
                     if cause.fault() == Fault::Infra =>
                 {

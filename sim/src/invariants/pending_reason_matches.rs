@@ -14,7 +14,6 @@ use yard_common::PendingReason as Reason;
 use yard_common::id::{JobId, NodeId, TaskId, TaskIndex};
 use yard_common::state::{NodeState, TaskState};
 use yard_core::command::{AssignmentChoice, Placement, Plan};
-use yard_core::feature;
 use yard_core::job::TaskShape;
 use yard_core::sharing::QueuePosition;
 use yard_core::state::{Job, State, TaskPhase};
@@ -378,7 +377,7 @@ fn required_task_shape(state: &State, plan: &Plan, task: TaskId) -> TaskShape {
         .find(|(range, _)| range.indices().any(|index| !is_repair(index) && !is_placed(index)));
     let is_retry = first_unplaced_range.is_some_and(|(_, status)| status.attempt.0 > 0);
     let mut shape = TaskShape::clone(state.task_shapes.get(job.task_shape_id));
-    if is_repair(task.index) || (is_retry && state.feature_level >= feature::SHARING) {
+    if is_repair(task.index) || is_retry {
         let sizing = job.compiled.sizing();
         shape.groups[usize::from(sizing.group_index)].nodes_min -= sizing.spare_count;
     }

@@ -10,7 +10,6 @@ use yard_common::Amounts;
 use yard_common::gpu::{GpuQuantity, WHOLE_GPU_PARTS};
 use yard_common::id::{AllocationId, JobId, NodeId, PoolId};
 use yard_common::state::{NodeState, TaskState};
-use yard_core::feature;
 use yard_core::fit::{self, Demand, FreeResources};
 use yard_core::state::{Job, Node, State};
 
@@ -150,7 +149,7 @@ fn check_capacity_left(
     job: &Job,
     first_new_allocation: AllocationId,
 ) -> Result<(), String> {
-    let needed_count = needed_node_count(state, job) as usize;
+    let needed_count = needed_node_count(job) as usize;
     let node_counts = count_nodes_by_pool_and_model(state, job, first_new_allocation);
     let is_capacity_left =
         node_counts.iter().any(|(_, available_count)| *available_count >= needed_count);
@@ -164,13 +163,12 @@ fn check_capacity_left(
     ))
 }
 
-/// The number of nodes that a job's next task waits for. `nodes_min` includes the spares. From the
-/// feature level `SHARING` on, only a first attempt waits for those.
-fn needed_node_count(state: &State, job: &Job) -> u32 {
+/// The number of nodes that a job's next task waits for. `nodes_min` includes the spares. Only a
+/// first attempt waits for those.
+fn needed_node_count(job: &Job) -> u32 {
     let has_run = job.tasks.queued().next().is_some_and(|(_, status)| status.attempt.0 > 0);
-    let skips_spares = has_run && state.feature_level >= feature::SHARING;
     job.compiled.shape.groups[0].nodes_min
-        - if skips_spares { job.compiled.spare_count_of(0) } else { 0 }
+        - if has_run { job.compiled.spare_count_of(0) } else { 0 }
 }
 
 /// Whether a node could run an assignment of a job's only group, if the node were empty and in

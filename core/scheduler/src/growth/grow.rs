@@ -17,7 +17,6 @@ use crate::placement_request::{PlacementRequest, PoolOption, PoolOptions};
 use crate::round::Round;
 use crate::select::Gang;
 use yard_common::id::{JobId, MachineId, NodeId, PoolId};
-use yard_core::feature;
 use yard_core::limits::ORDER_MACHINES_MAX;
 use yard_core::provision::{Machine, ManagedPool, Offering};
 
@@ -561,8 +560,7 @@ impl Forecaster<'_> {
         nodes: &[NodeId],
         gang_job: Option<JobId>,
     ) {
-        let is_metering_enabled = self.round.view.feature_level >= feature::BUDGETS;
-        let workspace = is_metering_enabled.then_some(task.request.quota_subjects.workspace);
+        let workspace = task.request.quota_subjects.workspace;
         let count = supply::count_u32(nodes.iter());
         for node_id in nodes {
             self.round.admit_node(*node_id);

@@ -60,9 +60,8 @@ pub struct NewMachines {
     pub count: u32,
     /// The job whose gang needs all of these machines. `None` if each machine is useful alone.
     pub gang_job: Option<JobId>,
-    /// The workspace of the jobs that need the machines. `None` if the cluster's feature level is
-    /// below `feature::BUDGETS`.
-    pub workspace: Option<WorkspaceId>,
+    /// The workspace of the jobs that need the machines.
+    pub workspace: WorkspaceId,
 }
 
 /// Why a job waits in one managed pool.

@@ -145,32 +145,6 @@ fn a_job_runs_where_its_volumes_are_reachable() {
     let volume_capability = capability::for_volume_reachability(definition_hash);
     let mut compiled = single_task_job();
     compiled.shape.selector.required_capabilities = Some(vec![volume_capability.clone()]);
-    // Volume capabilities exist from the feature level `POOL_VOLUMES` on. The level before it,
-    // `JOB_DATA`, drops them from jobs and inventories.
-    assert_eq!(
-        compiled
-            .clone()
-            .restricted_to_level(feature::JOB_DATA)
-            .shape
-            .selector
-            .required_capabilities,
-        None
-    );
-    let hung_volume = Capability {
-        name: volume_capability.clone(),
-        details: "".into(),
-        unavailable_reason: Some("x".into()),
-    };
-    let with_hung_volume =
-        Inventory { capabilities: Some([hung_volume].into()), ..node_inventory("a", 1, &[], 1) };
-    assert_eq!(
-        with_hung_volume.clone().restricted_to_level(feature::JOB_DATA).capabilities,
-        Some([].into())
-    );
-    assert_eq!(
-        with_hung_volume.clone().restricted_to_level(feature::POOL_VOLUMES),
-        with_hung_volume
-    );
     let report_volume =
         |cluster: &mut TestCluster, node: NodeId, unavailable_reason: Option<&str>| {
             let reported = Capability {
@@ -228,7 +202,6 @@ fn capabilities_are_rejected_below_their_feature_level() {
     );
     let mut inventory = (*cluster.state.nodes[node].inventory).clone();
     inventory.capabilities = Some([].into());
-    assert_eq!(inventory.clone().restricted_to_level(feature::USER_QUOTAS).capabilities, None);
     let update = Command::Node(NodeCommand::UpdateInventory { node, inventory });
     assert!(matches!(
         cluster.apply_refused(Actor::Node(node), update),

@@ -16,7 +16,6 @@ fn provisioning_is_refused_below_its_feature_level() {
         QueueConfig { capacity_order: Some(CapacityOrder::SpotFirst), ..Default::default() };
     let evacuation = Some(EvacuationResult { number: 1, unsaved_data: None });
     let inventory = Inventory { evacuation, ..node_inventory("a", 4, &[], 1) };
-    assert_eq!(inventory.clone().restricted_to_level(feature::RESULTS).evacuation, None);
     for (actor, command) in [
         (cluster.admin_actor(), Command::Provision(add_service)),
         (

@@ -18,7 +18,6 @@ use yard_core::command::Interface;
 use yard_core::command::*;
 use yard_core::compile::{CompileContext, compile};
 use yard_core::event::Event;
-use yard_core::job::CompiledJob;
 use yard_core::launch::{LaunchSpec, StartMode};
 use yard_core::sharing::{Charge, GpusAndCpus, QueueRules, SharingCommand};
 use yard_core::state::{QuotaUsage, QuotaUsageKey, State};
@@ -48,6 +47,15 @@ impl TestCluster {
             unix_login: Some("ada1".into()),
         };
         cluster.apply_ok(Actor::Leader, Command::Cluster(initialize));
+        for level in 1..=FEATURE_LEVEL_MAX.0 {
+            let level = FeatureLevel(level);
+            let supported_by = Default::default();
+            let raise = FeatureLevelRaise { level, version: "0.1.0".into(), supported_by };
+            cluster.apply_ok(
+                Actor::Leader,
+                Command::Cluster(ClusterCommand::RaiseFeatureLevel(raise)),
+            );
+        }
         cluster
     }
 
@@ -126,13 +134,7 @@ impl TestCluster {
             workspace: WorkspaceId(0),
             queue: QueueId(0),
             experiment: Some("digits".into()),
-            // Most tests run at the initial feature level, which has no required paths.
-            compiled: CompiledJob {
-                required_paths: None,
-                stop_at_failure_marker: None,
-                shared_storage_marker: None,
-                ..compile(&spec, &context)
-            },
+            compiled: compile(&spec, &context),
             spec: spec.to_json().into(),
         };
         let command = Command::Job(JobCommand::Submit(Box::new(submission)));
@@ -271,7 +273,7 @@ fn an_assignment_detail_has_its_job_launch_spec_gpus_and_gang() {
 
 #[test]
 fn ranks_use_the_network_that_all_their_nodes_are_on() {
-    let mut cluster = cluster_at_the_highest_feature_level();
+    let mut cluster = TestCluster::new();
     let nodes = [cluster.join_node("n1", 4), cluster.join_node("n2", 4)];
     for (node, address) in nodes.into_iter().zip(["10.1.0.1", "10.1.0.2"]) {
         let address = address.parse().unwrap();
@@ -539,20 +541,9 @@ fn pages_have_a_size_limit_and_a_continuation_key() {
     assert_eq!((info.applied_index, &*info.next_key), (cluster.state.applied_index.0, "812"));
 }
 
-fn cluster_at_the_highest_feature_level() -> TestCluster {
-    let mut cluster = TestCluster::new();
-    for level in 1..=FEATURE_LEVEL_MAX.0 {
-        let level = FeatureLevel(level);
-        let supported_by = Default::default();
-        let raise = FeatureLevelRaise { level, version: "0.1.0".into(), supported_by };
-        cluster.apply_ok(Actor::Leader, Command::Cluster(ClusterCommand::RaiseFeatureLevel(raise)));
-    }
-    cluster
-}
-
 #[test]
 fn queue_rules_survive_other_changes_and_the_removal_of_a_listed_workspace() {
-    let mut cluster = cluster_at_the_highest_feature_level();
+    let mut cluster = TestCluster::new();
     let admin = Actor::User(PrincipalId(0));
     let queue = QueueId(0);
     let message_of =
@@ -591,7 +582,7 @@ fn queue_rules_survive_other_changes_and_the_removal_of_a_listed_workspace() {
 
 #[test]
 fn guarantees_show_charged_usage_and_quotas_show_allocated_gpus() {
-    let mut cluster = cluster_at_the_highest_feature_level();
+    let mut cluster = TestCluster::new();
     let workspace = WorkspaceId(0);
     let one_gpu = u64::from(WHOLE_GPU_PARTS);
     let scope = QuotaScope::Workspace(workspace);
@@ -626,7 +617,7 @@ fn guarantees_show_charged_usage_and_quotas_show_allocated_gpus() {
 
 #[test]
 fn agents_and_users_get_the_timeouts_that_the_queue_has_shortened() {
-    let mut cluster = cluster_at_the_highest_feature_level();
+    let mut cluster = TestCluster::new();
     let enable_rules = Command::Sharing(SharingCommand::EnableRecommendedRules);
     cluster.apply_ok(Actor::Leader, enable_rules);
     let node = cluster.join_node("n1", 0);

@@ -223,6 +223,12 @@ impl TestCluster {
             unix_login: None,
         };
         test_cluster.apply(Actor::Leader, Command::Cluster(initialize));
+        for level in (1..=FEATURE_LEVEL_MAX.0).map(FeatureLevel) {
+            let raise =
+                FeatureLevelRaise { level, version: "1".into(), supported_by: Default::default() };
+            let raise = Command::Cluster(ClusterCommand::RaiseFeatureLevel(raise));
+            test_cluster.apply(Actor::Leader, raise);
+        }
         for index in 0..2 {
             test_cluster.join_node(index, vec!["h100"; 4]);
         }
@@ -239,7 +245,7 @@ impl TestCluster {
         self.apply(ADMIN, Command::Access(add_token));
         let cpu_count = 8;
         let machine = Machine::new(index, exact_clock(), cpu_count, gpu_models);
-        let inventory = machine.inventory().restricted_to_level(self.state.feature_level);
+        let inventory = machine.inventory();
         let name = machine.name.clone();
         let join = NodeCommand::Join { token, secret_sha256, name, inventory };
         self.apply(Actor::TokenBearer, Command::Node(join));

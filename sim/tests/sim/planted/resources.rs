@@ -33,7 +33,6 @@ planted! {
 /// test undoes that.
 fn observe_quota_set_after_grants(keeps_recall: bool) -> MaybeViolation {
     let mut cluster = TestCluster::new();
-    cluster.state.feature_level = FEATURE_LEVEL_MAX;
     cluster.submit(ONE_NODE, |_| ());
     cluster.submit(ONE_NODE, |_| ());
     cluster.commit_plan();
