@@ -2,7 +2,6 @@
 //!
 //! A *shape* here is a [`TaskShape`], the resources that one task needs, and not a machine type.
 
-use crate::command::capability;
 use crate::encoding::chained_hash;
 use crate::feature::FEATURE_LEVEL_MAX;
 use crate::job::{
@@ -10,7 +9,7 @@ use crate::job::{
     IsolationPolicy, NodeSelector, RequestedAmount, RequiredPaths, SuccessRule, TaskArray,
     TaskShape,
 };
-use crate::launch::{self, DataSources, find_launcher, needs_shared_directory};
+use crate::launch::{self, DataSources, find_launcher};
 use crate::limits::{PATH_CHECK_PATH_BYTES_MAX, RETRY_RESET_RUNTIME_MS};
 use crate::retry::{RetryPolicy, RetryRule};
 use yard_common::Bytes;
@@ -18,7 +17,7 @@ use yard_common::id::{FeatureLevel, PoolId, TaskRange};
 use yard_common::spec::gang::{self, Nodes, RanksPerNode, Resources};
 use yard_common::spec::policy::{self, ORIGINAL_NAME_ANNOTATION};
 use yard_common::spec::retry::{self as spec_retry, Budget};
-use yard_common::spec::run::{Command, Launch, MpiKind};
+use yard_common::spec::run::{Command, Launch};
 use yard_common::spec::scalar::Auto;
 use yard_common::spec::time::NotBefore;
 use yard_common::spec::{JobSpec, array::Indices};
@@ -314,7 +313,7 @@ fn node_selector(spec: &JobSpec, context: &CompileContext<'_>) -> NodeSelector {
         only_nodes: to_strings(&place.only_nodes),
         required_topology_level: place.within.as_ref().map(|level| level.as_str().to_string()),
         preferred_topology_level: place.prefer.as_ref().map(|level| level.as_str().to_string()),
-        required_capabilities: required_capabilities(spec, context),
+        required_capabilities: launch::required_capabilities(spec, &context.sources),
         spot: spec.spot,
     }
 }
@@ -328,50 +327,6 @@ fn success_rule(spec: &JobSpec) -> SuccessRule {
         // A job without a launcher is rejected, so this value is never used.
         None => SuccessRule::EveryRank,
     }
-}
-
-/// The capabilities that the job's nodes need, beyond what agents of every version support.
-fn required_capabilities(spec: &JobSpec, context: &CompileContext<'_>) -> Option<Vec<Box<str>>> {
-    let sources = &context.sources;
-    // The oldest agents parse the job's text instead of a launch spec. They do not know the fields
-    // below, so a job that uses any of them needs an agent that accepts launch specs.
-    let is_parsable_by_oldest_agents = spec.roles.is_empty()
-        && !has_spares_or_is_elastic(spec)
-        && spec.spot.is_none()
-        && !spec.singleton
-        && spec.any_of.is_empty();
-    let for_launch_spec: &[&str] =
-        if is_parsable_by_oldest_agents { &[] } else { &[capability::LAUNCH] };
-    // Every capability that a launcher requires implies support for launch specs, so
-    // `for_launch_spec` is needed only if the launcher requires none.
-    let for_launcher = find_launcher(spec.launch)
-        .map(|launcher| launcher.required_capabilities)
-        .filter(|names| !names.is_empty())
-        .unwrap_or(for_launch_spec);
-    let for_preflight = spec.preflight.then_some(capability::GANG_CONNECTIONS);
-    let for_mpi = match spec.launch_options.mpi {
-        Some(MpiKind::Mpich | MpiKind::Intel) => Some(capability::PMI),
-        Some(MpiKind::Openmpi) | None => None,
-    };
-    let for_shared_directory = needs_shared_directory(spec).then_some(capability::SHARED_DIRECTORY);
-    // Only agents that support fencing honor a job's own lease duration.
-    let for_lease = spec.isolation.lease.map(|_| capability::FENCING);
-    let for_execution = for_launcher
-        .iter()
-        .copied()
-        .chain(for_preflight)
-        .chain(for_mpi)
-        .chain(for_shared_directory)
-        .chain(for_lease)
-        .chain(launch::old_agents::required_capabilities(spec, context.level));
-    let for_data_fields = launch::capabilities_for_fields(spec, sources)
-        .into_iter()
-        .chain(launch::reachability_capabilities(spec, sources));
-    let mut capabilities: Vec<Box<str>> =
-        for_execution.map(Into::into).chain(for_data_fields).collect();
-    capabilities.sort_unstable();
-    capabilities.dedup();
-    (!capabilities.is_empty()).then_some(capabilities)
 }
 
 fn compile_retry_policy(retry: &spec_retry::Retry) -> RetryPolicy {

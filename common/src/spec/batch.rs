@@ -14,7 +14,6 @@ use super::tree::Node;
 use super::walk::{JsonDetail, MapView, SpecValue, Walk};
 use crate::ErrorCode;
 use crate::id::JobId;
-use crate::item_manifest::lowercase_extension;
 use crate::limits::{BATCH_SIZE_MAX, BATCH_WORKERS_MAX, SPEC_ENTRIES_MAX};
 
 /// The variable with the directory of the job's uploaded code.
@@ -64,25 +63,11 @@ impl Batch {
         self.output.as_str() == Batch::MANAGED_OUTPUT
     }
 
-    /// Whether the job continues earlier jobs: it sets `from` or `rescore_failed`.
-    #[must_use]
-    pub fn is_continuation(&self) -> bool {
-        !self.from.is_empty() || self.rescore_failed
-    }
-
     /// Whether `items` may be a manifest: it is not written as a pattern or as a directory.
     #[must_use]
     pub fn may_have_manifest(&self) -> bool {
         let items = self.items.as_str();
         !items.contains(['*', '?', '[']) && !items.ends_with('/')
-    }
-
-    /// Whether `items` has an extension that agents before 0.14.0 reject, or read as plain text.
-    #[must_use]
-    pub fn has_newer_manifest_format(&self) -> bool {
-        let extension = lowercase_extension(self.items.as_str());
-        self.may_have_manifest()
-            && ["csv", "tsv", "tab", "json", "jl", "jsonlines"].contains(&extension.as_str())
     }
 
     /// If `items` begins with the variable of an input or of the code, returns the variable's name

@@ -328,19 +328,10 @@ impl Checkpoint {
         !self.path.is_empty()
     }
 
-    /// Whether `format`, `resume_flag` or `per_task` is set. Agents and coordinators that predate
-    /// feature level 10 do not know these fields.
+    /// Whether `format`, `resume_flag` or `per_task` is set.
     #[must_use]
     pub fn needs_resume_support(&self) -> bool {
         self.format.is_some() || self.resume_flag.is_some() || self.per_task.is_some()
-    }
-
-    /// Whether a setting needs an agent that accepts checkpoint reports.
-    #[must_use]
-    pub fn needs_reports(&self) -> bool {
-        self.mode == CheckpointMode::Published
-            || self.every.is_some()
-            || self.max_grace != Checkpoint::MAX_GRACE_DEFAULT
     }
 }
 

@@ -1,8 +1,7 @@
 //! Capabilities: named features that a node's agent offers to jobs.
 //!
-//! A job lists a capability as required ([`crate::job::NodeSelector::required_capabilities`]) only
-//! if older agents lack it. So an old agent, which reports no capabilities, still gets the jobs
-//! that it can run.
+//! A job runs only on nodes that have its
+//! [required capabilities](crate::job::NodeSelector::required_capabilities).
 
 use crate::detail::{self, Detail};
 use crate::feature;

@@ -551,8 +551,8 @@ pub struct NodeSelector {
     /// Like `required_topology_level`, but only a preference (`place.prefer`).
     #[n(4)]
     pub preferred_topology_level: Option<String>,
-    /// The capabilities that every node must have, sorted. `None` if the job needs none, so that
-    /// agents of every version can run it. See [`crate::command::capability`].
+    /// The capabilities that every node must have, sorted. `None` if the job needs none. See
+    /// [`crate::command::capability`].
     #[n(5)]
     pub required_capabilities: Option<Vec<Box<str>>>,
     /// `Some(true)` requires spot machines, `Some(false)` excludes them, and `None` allows both.

@@ -5,14 +5,12 @@
 //! another file, which only selects multi-process mode.
 
 use super::{Gang, Launcher, LauncherSettings, StartMode, SuccessRule};
-use crate::command::capability;
 use yard_common::spec::JobSpec;
 use yard_common::spec::run::Launch;
 
 pub(super) const ACCELERATE: Launcher = Launcher {
     launch: Launch::Accelerate,
     success_rule: SuccessRule::EveryRank,
-    required_capabilities: &[capability::FRAMEWORKS],
     starter_program: None,
     build_settings,
 };

@@ -3,13 +3,11 @@
 //! that Azure Batch AI set for this purpose.
 
 use super::{Launcher, LauncherSettings, StartMode, SuccessRule};
-use crate::command::capability;
 use yard_common::spec::run::Launch;
 
 pub(super) const CAFFE2: Launcher = Launcher {
     launch: Launch::Caffe2,
     success_rule: SuccessRule::EveryRank,
-    required_capabilities: &[capability::LAUNCH],
     starter_program: None,
     build_settings: |spec, gang| {
         LauncherSettings::new(StartMode::Ranks)

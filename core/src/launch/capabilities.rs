@@ -1,26 +1,35 @@
-//! The capabilities that nodes need for a job's fields. An older agent skips the unknown fields of
-//! a launch spec, so it would start the ranks without those features.
+//! The capabilities that a job requires of its nodes.
 
 use super::data::{DataSources, MountSpec, compile_mounts};
+use super::program::command_texts;
+use super::shared_temp::needs_shared_directory;
 use crate::command::capability;
+use std::collections::BTreeSet;
 use yard_common::image::{Format, Reference};
 use yard_common::spec::JobSpec;
-use yard_common::spec::batch::Batch;
 use yard_common::spec::policy::{Checkpoint, CheckpointMode};
 use yard_common::spec::python::{PackageFileFormat, Python};
-use yard_common::spec::run::Command;
-use yard_common::spec::search::RankBy;
-use yard_common::spec::storage::Output;
+use yard_common::spec::run::Launch;
 
-/// The capabilities that a job's fields require, in no particular order. If one of the job's
+/// The capabilities that a job requires, sorted; `None` if there are none. If one of the job's
 /// volumes is unknown, all of its volumes are ignored, since submission rejects such a job.
-pub(crate) fn capabilities_for_fields(spec: &JobSpec, sources: &DataSources<'_>) -> Vec<Box<str>> {
+pub(crate) fn required_capabilities(
+    spec: &JobSpec,
+    sources: &DataSources<'_>,
+) -> Option<Vec<Box<str>>> {
     let volumes = compile_mounts(spec, sources).unwrap_or_default();
-    // A writable volume with a server needs the capability `SAVE`: the agent must flush pending
-    // writes to the server after the last rank exits.
-    let has_server = |kind: &str| !["local", "tmpfs"].contains(&kind);
-    let writes_to_server =
-        volumes.iter().any(|volume| !volume.read_only && has_server(&volume.kind));
+    let rules = host_rules(spec).into_iter().chain(behavior_rules(spec, &volumes));
+    let mut names: BTreeSet<Box<str>> =
+        rules.filter(|(is_needed, _)| *is_needed).map(|(_, name)| name.into()).collect();
+    for volume in volumes {
+        names.insert(capability::for_mount_kind(&volume.kind));
+        names.extend(volume.reachability_capability);
+    }
+    (!names.is_empty()).then(|| names.into_iter().collect())
+}
+
+/// The capabilities that a host may lack, each with whether the job needs it.
+fn host_rules(spec: &JobSpec) -> [(bool, &'static str); 10] {
     let python = spec.python.as_ref();
     let package_format = python.map(Python::format);
     let image = spec.container_image();
@@ -28,20 +37,14 @@ pub(crate) fn capabilities_for_fields(spec: &JobSpec, sources: &DataSources<'_>)
     let reference = image.and_then(|image| image.reference.as_str().parse().ok());
     let is_squashfs =
         matches!(reference, Some(Reference::File(file)) if file.format == Format::Squashfs);
-    let is_workdir_output = |output: &Output| matches!(output, Output::Workdir(_));
-    let outputs = &spec.outputs.0;
-    let has_managed_checkpoints = spec.checkpoint.as_ref().is_some_and(Checkpoint::is_managed);
-    let restores_own_part = spec.checkpoint.as_ref().is_some_and(Checkpoint::restores_own_part);
-    let batch = spec.batch.as_ref();
-    let has_items_variable = batch.is_some_and(|batch| batch.split_items_variable().is_some());
-    // Each rule has a condition, and the capability that it requires.
-    let rules = [
+    [
+        (spec.preflight, capability::GANG_CONNECTIONS),
+        (needs_shared_directory(spec), capability::SHARED_DIRECTORY),
         (image.is_some(), capability::IMAGE),
         // The files of a squashfs image all belong to the user, so running as root in it needs no
         // subordinate user ids.
         (runs_as_root_in_image && !is_squashfs, capability::IMAGE_ROOT),
         (is_squashfs, capability::IMAGE_SQUASHFS),
-        (spec.code.is_some(), capability::CODE),
         (
             package_format.is_some_and(|format| format != PackageFileFormat::Conda),
             capability::PACKAGES,
@@ -50,53 +53,29 @@ pub(crate) fn capabilities_for_fields(spec: &JobSpec, sources: &DataSources<'_>)
         (package_format == Some(PackageFileFormat::Conda), capability::PACKAGES_CONDA),
         (python.and_then(Python::options).is_some(), capability::PACKAGES_OPTIONS),
         (!spec.secrets.is_empty(), capability::SECRETS),
+    ]
+}
+
+/// The names that select a behavior of the job, each with whether the job has it. Every agent
+/// reports them. They are how a [`crate::job::CompiledJob`] stores these facts, which apply and the
+/// leaders of 0.26.0 read. A new fact gets a field there instead.
+fn behavior_rules(spec: &JobSpec, volumes: &[MountSpec]) -> [(bool, &'static str); 10] {
+    let has_checkpoint = |test: fn(&Checkpoint) -> bool| spec.checkpoint.as_ref().is_some_and(test);
+    let is_managed = has_checkpoint(Checkpoint::is_managed);
+    // The agent must flush pending writes to a server after the last rank exits.
+    let writes_to_server = volumes.iter().any(|volume| !volume.read_only && volume.is_remote());
+    [
+        (writes_to_server || !spec.outputs.0.is_empty() || is_managed, capability::SAVE),
+        (spec.launch == Launch::Steps, capability::STEPS),
         (spec.metrics.is_some() || spec.tracker.is_some(), capability::METRICS),
-        (spec.search.is_some(), capability::SEARCH),
-        (needs_params_variable(spec), capability::PARAMS_VARIABLE),
-        (
-            spec.search.as_ref().is_some_and(|search| search.rank_by == RankBy::Best),
-            capability::SEARCH_BEST_VALUE,
-        ),
-        (spec.batch.is_some(), capability::BATCH),
-        (spec.has_managed_batch() || has_items_variable, capability::MANAGED_BATCH),
-        (batch.is_some_and(Batch::has_newer_manifest_format), capability::BATCH_MANIFESTS),
-        (batch.is_some_and(Batch::is_continuation), capability::BATCH_RETRY),
-        (!spec.inputs.is_empty(), capability::INPUTS),
-        (spec.inputs.values().any(|input| input.job.is_some()), capability::JOB_INPUTS),
-        (
-            spec.checkpoint.as_ref().is_some_and(Checkpoint::needs_resume_support),
-            capability::CHECKPOINT_RESUME,
-        ),
+        (spec.checkpoint.is_some(), capability::CHECKPOINT),
+        (has_checkpoint(Checkpoint::needs_resume_support), capability::CHECKPOINT_RESUME),
         (has_task_directories(spec), capability::CHECKPOINT_DIR_PER_TASK),
-        (spec.checkpoint.as_ref().is_some_and(Checkpoint::needs_reports), capability::CHECKPOINT),
-        (volumes.iter().any(MountSpec::has_tuning_options), capability::BUCKET_OPTIONS),
-        (has_managed_checkpoints, capability::MANAGED_CHECKPOINTS),
-        (spec.checkpoint.as_ref().is_some_and(Checkpoint::has_snapshots), capability::SNAPSHOTS),
-        (spec.checkpoint.as_ref().is_some_and(has_resume_options), capability::RESUME_ARGUMENTS),
-        (restores_own_part, capability::RESTORE_OWN_PART),
-        (writes_to_server || !outputs.is_empty() || has_managed_checkpoints, capability::SAVE),
-        (outputs.values().any(is_workdir_output), capability::PATH_OUTPUTS),
-    ];
-    let field_capabilities =
-        rules.into_iter().filter(|(is_needed, _)| *is_needed).map(|(_, name)| name.into());
-    field_capabilities
-        .chain(volumes.iter().map(|volume| capability::for_mount_kind(&volume.kind)))
-        .collect()
-}
-
-fn has_resume_options(checkpoint: &Checkpoint) -> bool {
-    !checkpoint.resume_args.is_empty() || checkpoint.from_step.is_some()
-}
-
-/// Whether the agent must set `YARD_PARAMS`, because the job has parameters and its command or
-/// `args` mention that variable. A search is exempt, since the coordinator puts the variable into
-/// the launch spec of each trial.
-fn needs_params_variable(spec: &JobSpec) -> bool {
-    let command_texts = spec.command.iter().flat_map(super::old_agents::command_texts);
-    let mut texts = command_texts.chain(spec.args.iter().map(|argument| argument.as_str()));
-    spec.has_parameters()
-        && spec.search.is_none()
-        && texts.any(|text| text.contains(yard_common::spec::parameter::PARAMS_VARIABLE))
+        (is_managed, capability::MANAGED_CHECKPOINTS),
+        (is_managed, capability::CHECKPOINT_CHUNKS),
+        (has_checkpoint(Checkpoint::has_snapshots), capability::SNAPSHOTS),
+        (has_checkpoint(Checkpoint::restores_own_part), capability::RESTORE_OWN_PART),
+    ]
 }
 
 /// Whether an array with `checkpoint.mode: simple` gives each task its own directory below
@@ -109,17 +88,38 @@ fn has_task_directories(spec: &JobSpec) -> bool {
         let mut paths = text.split_whitespace().filter(|word| word.contains("YARD_CHECKPOINT_DIR"));
         paths.any(|path| path.contains("YARD_TASK_INDEX"))
     };
-    let command_builds_task_path = || match &spec.command {
-        Some(Command::Shell(line)) => contains_task_path(line.as_str()),
-        Some(Command::Exec(arguments)) => {
-            arguments.iter().any(|argument| contains_task_path(argument.as_str()))
-        }
-        None => false,
-    };
+    let command_builds_task_path =
+        || spec.command.iter().flat_map(command_texts).any(contains_task_path);
     let simple_checkpoint =
         spec.checkpoint.as_ref().filter(|checkpoint| checkpoint.mode == CheckpointMode::Simple);
     is_array
         && simple_checkpoint.is_some_and(|checkpoint| {
             checkpoint.per_task.unwrap_or_else(|| !command_builds_task_path())
         })
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_job_requires_only_what_a_host_may_lack_and_what_selects_its_behavior() {
+        let managed = "checkpoint checkpoint.chunks checkpoint.managed";
+        for (fields, expected) in [
+            ("nodes: 2\nlaunch: horovod\ncode: .\ninputs: {a: /a}\nspares: 1", ""),
+            ("nodes: 2\npreflight: true\nimage: debian\nsecrets: [a]", "gang images secrets"),
+            ("code: .\npython: uv.lock", "packages packages.locked"),
+            ("outputs: [a]\nlaunch: steps", "save steps"),
+            ("tracker: wandb", "metrics"),
+            ("checkpoint: {dir: /c}\narray: 0-3", "checkpoint checkpoint.tasks"),
+            ("checkpoint: {dir: /c, resume_flag: --from}", "checkpoint checkpoint.resume"),
+            ("checkpoint: {path: out}\ncode: .", &format!("{managed} checkpoint.path save")),
+            ("checkpoint: {restore: own}", &format!("{managed} checkpoint.own save")),
+        ] {
+            let spec = JobSpec::from_yaml(&format!("command: a\n{fields}"))
+                .unwrap_or_else(|problems| panic!("{problems}"));
+            let names = required_capabilities(&spec, &DataSources::NONE).unwrap_or_default();
+            assert_eq!(names.join(" "), expected, "{fields}");
+        }
+    }
 }

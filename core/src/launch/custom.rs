@@ -9,16 +9,13 @@
 
 use super::mpi::open_mpi_variables;
 use super::{Launcher, LauncherSettings, StartMode, SuccessRule};
-use crate::command::capability;
 use yard_common::spec::run::Launch;
 
-pub(super) const STEPS: Launcher =
-    Launcher { launch: Launch::Steps, required_capabilities: &[capability::STEPS], ..CUSTOM };
+pub(super) const STEPS: Launcher = Launcher { launch: Launch::Steps, ..CUSTOM };
 
 pub(super) const CUSTOM: Launcher = Launcher {
     launch: Launch::Custom,
     success_rule: SuccessRule::FirstRank,
-    required_capabilities: &[],
     starter_program: None,
     build_settings: |spec, gang| {
         let settings = LauncherSettings {

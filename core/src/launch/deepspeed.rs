@@ -4,14 +4,12 @@
 //! turns that off, and passes this node's rank instead.
 
 use super::{Gang, Launcher, LauncherSettings, StartMode, SuccessRule};
-use crate::command::capability;
 use yard_common::spec::JobSpec;
 use yard_common::spec::run::Launch;
 
 pub(super) const DEEPSPEED: Launcher = Launcher {
     launch: Launch::Deepspeed,
     success_rule: SuccessRule::EveryRank,
-    required_capabilities: &[capability::FRAMEWORKS],
     starter_program: None,
     build_settings,
 };

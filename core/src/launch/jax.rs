@@ -6,14 +6,12 @@
 //! to `initialize` itself.
 
 use super::{Gang, Launcher, LauncherSettings, StartMode, SuccessRule};
-use crate::command::capability;
 use yard_common::spec::JobSpec;
 use yard_common::spec::run::Launch;
 
 pub(super) const JAX: Launcher = Launcher {
     launch: Launch::Jax,
     success_rule: SuccessRule::EveryRank,
-    required_capabilities: &[capability::LAUNCH],
     starter_program: None,
     build_settings,
 };

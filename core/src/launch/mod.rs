@@ -2,8 +2,7 @@
 //! spec.
 //!
 //! The coordinator compiles launch specs, and agents execute them without knowing the job file. So
-//! a new launcher also runs on older agents, as long as it needs no new capability. A new agent
-//! also uses this compiler when an older coordinator sends it the job as text.
+//! a new launcher also runs on the agents of the last release.
 //!
 //! **A launcher** is a file in this directory and an entry in [`LAUNCHERS`]. It defines which node
 //! starts which process, which exits decide the outcome of the attempt, and the ranks' environment
@@ -25,7 +24,6 @@ mod locality;
 mod metrics;
 mod mpi;
 mod network;
-pub(crate) mod old_agents;
 mod over_mpi;
 mod plain;
 mod port;
@@ -42,7 +40,7 @@ mod torchrun;
 mod volume;
 mod wrapper;
 
-pub(crate) use capabilities::capabilities_for_fields;
+pub(crate) use capabilities::required_capabilities;
 pub use compile::{CompileError, compile};
 pub use data::{DataSources, InputSpec, MountSpec, OutputDestination, OutputSpec, SecretSpec};
 pub use file_server::{
@@ -56,11 +54,9 @@ pub use metrics::{MetricSources, Tracker};
 pub use network::{BRIDGE_PREFIXES, Network, NodeNetworkInfo, Route, is_container_or_vm_interface};
 pub use port::{RENDEZVOUS_PORTS, default_port};
 pub(crate) use remote_and_pool_volumes::paths_overlap;
-pub(crate) use remote_and_pool_volumes::reachability_capabilities;
 pub use remote_and_pool_volumes::{is_disjoint_from_job_mounts, pool_volumes, with_pool_volumes};
 pub use search_and_batch::{BatchContinuation, TrialSpec, WorkerSpec, with_trial_parameters};
 pub use shared_temp::SHARED_TEMP_VARIABLE;
-pub(crate) use shared_temp::needs_shared_directory;
 pub use spec::{
     Argument, CheckpointSettings, CpuTopologyLevel, GpuVisibility, InterpreterKind, LaunchSpec,
     LimitValue, LogSettings, ManagedCheckpointSettings, MpiKind, MpiOptions, PrepareCommand,
@@ -115,8 +111,6 @@ pub struct Launcher {
     pub launch: Launch,
     /// Which exits decide the outcome of an attempt.
     pub success_rule: SuccessRule,
-    /// The capabilities that nodes need for this launcher, sorted ([`crate::command::capability`]).
-    pub required_capabilities: &'static [&'static str],
     /// The program that starts the ranks, such as `mpirun`; it may be missing on a node. `None` if
     /// nodes start the job's command directly.
     pub starter_program: Option<&'static str>,

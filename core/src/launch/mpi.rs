@@ -7,7 +7,7 @@
 //! needed. Known to work with Open MPI 4.1 and 5.0.
 
 use super::network::is_loopback;
-use super::old_agents::command_texts;
+use super::program::command_texts;
 use super::{
     Argument, CpuTopologyLevel, Gang, Launcher, LauncherSettings, MpiKind, MpiOptions, StartMode,
     StarterProgram, SuccessRule, Variable,
@@ -18,7 +18,6 @@ use yard_common::spec::run::{self, Bind, Launch};
 pub(super) const MPI: Launcher = Launcher {
     launch: Launch::Mpi,
     success_rule: SuccessRule::FirstRank,
-    required_capabilities: &[],
     starter_program: Some(MPIRUN),
     build_settings: |spec, gang| {
         let arguments = mpirun_arguments(spec);

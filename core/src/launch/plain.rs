@@ -6,7 +6,6 @@ use yard_common::spec::run::Launch;
 pub(super) const PLAIN: Launcher = Launcher {
     launch: Launch::Plain,
     success_rule: SuccessRule::EveryRank,
-    required_capabilities: &[],
     starter_program: None,
     build_settings: |_, _| LauncherSettings::new(StartMode::Ranks),
 };

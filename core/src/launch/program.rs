@@ -23,6 +23,14 @@ struct ScriptInvocation {
     interpreter_kind: InterpreterKind,
 }
 
+/// The shell text or the arguments of a command.
+pub(super) fn command_texts(command: &Command) -> Vec<&str> {
+    match command {
+        Command::Shell(text) => vec![text.as_str()],
+        Command::Exec(arguments) => arguments.iter().map(Text::as_str).collect(),
+    }
+}
+
 /// Compiles a command, with `args` appended.
 pub(super) fn compile_command(spec: &JobSpec, command: &Command, args: &[Text]) -> Program {
     let args = args.iter().map(|arg| arg.as_str());

@@ -2,14 +2,12 @@
 //! The others run only a Ray worker, until the command exits.
 
 use super::{Argument, Gang, Launcher, LauncherSettings, Program, StartMode, SuccessRule};
-use crate::command::capability;
 use yard_common::spec::JobSpec;
 use yard_common::spec::run::Launch;
 
 pub(super) const RAY: Launcher = Launcher {
     launch: Launch::Ray,
     success_rule: SuccessRule::FirstRank,
-    required_capabilities: &[capability::LAUNCH],
     starter_program: None,
     build_settings,
 };

@@ -4,14 +4,13 @@
 //! volume mounted reports that capability as unavailable while the server is unreachable. So no job
 //! is placed where it would hang on that server.
 
-use super::data::{DataSources, MountSpec, compile_mounts};
+use super::data::MountSpec;
 use super::spec::LaunchSpec;
 use super::workspace_volume;
 use crate::command::capability;
 use crate::encoding::chained_hash;
 use crate::state::State;
 use yard_common::id::{PoolId, WorkspaceId};
-use yard_common::spec::JobSpec;
 use yard_common::spec::volume::bucket::is_tuning_option;
 
 impl MountSpec {
@@ -21,8 +20,7 @@ impl MountSpec {
         !["local", "tmpfs"].contains(&&*self.kind)
     }
 
-    /// Whether the volume has an option that tunes the performance of a bucket mount. Agents before
-    /// 0.5.0 ignore such options.
+    /// Whether the volume has an option that tunes the performance of a bucket mount.
     pub(crate) fn has_tuning_options(&self) -> bool {
         self.options.iter().any(|(name, _)| is_tuning_option(&self.kind, name))
     }
@@ -42,15 +40,6 @@ impl MountSpec {
             ..self
         }
     }
-}
-
-/// The reachability capabilities of a job's volumes.
-pub(crate) fn reachability_capabilities(
-    spec: &JobSpec,
-    sources: &DataSources<'_>,
-) -> Vec<Box<str>> {
-    let volumes = compile_mounts(spec, sources).unwrap_or_default();
-    volumes.into_iter().filter_map(|volume| volume.reachability_capability).collect()
 }
 
 /// The volumes that a pool mounts for jobs of `workspace`, each with the workspace that owns it.

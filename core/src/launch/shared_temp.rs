@@ -16,7 +16,7 @@ pub const SHARED_TEMP_VARIABLE: &str = "YARD_SHARED_TEMP";
 const BATCH_AI_SHARED_TEMP_VARIABLE: &str = "AZ_BATCHAI_SHARED_JOB_TEMP";
 
 /// Whether the job can run only on nodes that have a shared directory.
-pub(crate) fn needs_shared_directory(spec: &JobSpec) -> bool {
+pub(super) fn needs_shared_directory(spec: &JobSpec) -> bool {
     let placeholder = format!("${{{SHARED_TEMP_VARIABLE}}}");
     // `args` are appended to the ranks' commands. Variables in `args` are expanded only if such a
     // command is an argument list.

@@ -6,7 +6,6 @@
 
 use super::port::default_port;
 use super::{Gang, Launcher, LauncherSettings, StartMode, SuccessRule};
-use crate::command::capability;
 use std::collections::BTreeMap;
 use yard_common::id::AllocationId;
 use yard_common::spec::JobSpec;
@@ -15,7 +14,6 @@ use yard_common::spec::run::Launch;
 pub(super) const TENSORFLOW: Launcher = Launcher {
     launch: Launch::Tensorflow,
     success_rule: SuccessRule::EveryRank,
-    required_capabilities: &[capability::FRAMEWORKS],
     starter_program: None,
     build_settings,
 };

@@ -7,7 +7,6 @@ use yard_common::spec::run::Launch;
 pub(super) const TORCH: Launcher = Launcher {
     launch: Launch::Torch,
     success_rule: SuccessRule::EveryRank,
-    required_capabilities: &[],
     starter_program: None,
     build_settings,
 };

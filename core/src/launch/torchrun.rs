@@ -4,7 +4,6 @@
 //! train.py` needs no flags.
 
 use super::{Gang, Launcher, LauncherSettings, StartMode, SuccessRule};
-use crate::command::capability;
 use yard_common::gpu::GpuQuantity;
 use yard_common::spec::JobSpec;
 use yard_common::spec::run::Launch;
@@ -12,7 +11,6 @@ use yard_common::spec::run::Launch;
 pub(super) const TORCHRUN: Launcher = Launcher {
     launch: Launch::Torchrun,
     success_rule: SuccessRule::EveryRank,
-    required_capabilities: &[capability::LAUNCH],
     // The job's own command calls `torchrun`, so each node runs that command directly.
     starter_program: None,
     build_settings,
