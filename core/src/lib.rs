@@ -10,8 +10,7 @@
 //! - `feature`: the table of feature levels
 //! - `state`: the replicated state, one file per table; `state::check` audits all of it
 //! - `apply`: `State::apply`, the only way to change the state, one file per family of commands
-//! - `detail`: apply's messages, each with a stable key and changeable wording
-//!   (docs/adr/upgrades.md)
+//! - `detail`: apply's messages, and the frozen keys of released ones (docs/adr/upgrades.md)
 //! - `event`: facts that apply produces, and audit records
 //! - `table`: the copy-on-write containers of the state, cloned in constant time
 //!   (docs/adr/state.md)

@@ -14,6 +14,7 @@ mod cluster;
 mod config;
 mod context;
 mod health;
+mod history_hash;
 mod image;
 mod incidents;
 mod job;
@@ -91,7 +92,7 @@ impl State {
             self.process_consequences(&mut context);
             reply
         });
-        self.history_hash = extend_history_hash(self.history_hash, index, &reply, &context);
+        self.extend_history_hash(&reply, &context);
         // The consistency check hashes the state incrementally, a few records per command.
         self.digest = self.digest.hash_next_records(self);
         with_audit_record(context, envelope, command, reply)
@@ -260,21 +261,4 @@ fn with_audit_record(
         outcome: reply.clone(),
     };
     ApplyResult { reply, events: context.events, audit }
-}
-
-/// Extends the running hash of all replies and events, which the coordinators compare. A rejection
-/// contributes a key that is the same in every version, not its message.
-fn extend_history_hash(
-    previous_hash: u64,
-    index: LogIndex,
-    reply: &Result<Reply, Rejection>,
-    context: &Context,
-) -> u64 {
-    // Mutant: a value that differs between coordinators enters the hash.
-    let previous_hash = if mutant!("hash_differs_by_coordinator") {
-        previous_hash ^ context.events.as_ptr() as u64
-    } else {
-        previous_hash
-    };
-    chained_hash(previous_hash, &(index, reply, &context.events))
 }

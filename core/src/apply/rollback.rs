@@ -4,7 +4,7 @@
 //! Whether an invariant breaks depends only on the state and the command, like any other decision,
 //! so all coordinators refuse the same commands.
 
-use super::{Context, extend_history_hash, with_audit_record};
+use super::{Context, with_audit_record};
 use crate::command::{Command, Envelope, Rejection};
 use crate::event::ApplyResult;
 use crate::state::State;
@@ -75,7 +75,7 @@ impl State {
         let reply = Err(Rejection::BreaksInvariant);
         let context = Context::new(index, envelope);
         self.applied_index = index;
-        self.history_hash = extend_history_hash(self.history_hash, index, &reply, &context);
+        self.extend_history_hash(&reply, &context);
         with_audit_record(context, envelope, command, reply)
     }
 }

@@ -151,9 +151,9 @@ impl fmt::Display for Object {
 
 /// Why a command was rejected. The state is unchanged.
 ///
-/// Coordinators hash the encoding, so it must be equal in all versions. Text that may be reworded
-/// belongs in `Display`, or in the message of a [`Detail`], which holds the specific cause
-/// (docs/adr/upgrades.md).
+/// Coordinators hash its [code](Rejection::code) and its [object](Rejection::object). Below the
+/// feature level `VERIFIED_RESULTS` they hash its encoding, so a released rejection must keep its
+/// fields and the key of its [`Detail`] (docs/adr/upgrades.md).
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub enum Rejection {
     /// No such object, or none that this actor may see.
@@ -181,8 +181,7 @@ pub enum Rejection {
     /// An argument that the state does not accept.
     #[n(5)]
     InvalidArgument {
-        /// The path of the field, such as `retry.backoff`. Coordinators hash the path, so an
-        /// existing rejection must keep its path in every version.
+        /// The path of the field, such as `retry.backoff`.
         #[n(0)]
         field: String,
         /// The problem and its fix.
@@ -254,6 +253,29 @@ impl Rejection {
             | Rejection::FeatureLevelTooLow { .. }
             | Rejection::QueueClosed(_)
             | Rejection::Revoked(_)
+            | Rejection::BreaksInvariant => None,
+        }
+    }
+
+    /// The object that the rejection is about, if the variant has one.
+    #[must_use]
+    pub fn object(&self) -> Option<Object> {
+        match self {
+            Rejection::NotFound(object)
+            | Rejection::AlreadyExists(object)
+            | Rejection::WrongState(object, _)
+            | Rejection::Changed(object)
+            | Rejection::Stale(object)
+            | Rejection::InUse(object, _)
+            | Rejection::QueueClosed(object)
+            | Rejection::Revoked(object) => Some(*object),
+            Rejection::NotAllowed(_)
+            | Rejection::LimitReached { .. }
+            | Rejection::InvalidArgument { .. }
+            | Rejection::StaleLeader
+            | Rejection::DoesNotFit(_)
+            | Rejection::BadToken
+            | Rejection::FeatureLevelTooLow { .. }
             | Rejection::BreaksInvariant => None,
         }
     }

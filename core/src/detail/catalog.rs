@@ -1,12 +1,11 @@
-//! One constructor for each specific cause of a rejection, a [`Detail`]. Each has a stable `key`,
-//! which coordinators hash, and a `message` for users. Reword a `message` freely. Never change a
-//! `key`, or the values that callers pass for its placeholders: coordinators of different versions
-//! must compute the same hash.
+//! One constructor for each [`Detail`] of the feature levels below `VERIFIED_RESULTS`. The list is
+//! closed: a new rejection needs no key. Each entry has a `key`, which coordinators hash at those
+//! levels, and a `message` for users. Reword a `message` freely. Never change a `key`, or the
+//! values that callers pass for its placeholders: a replayed log must give the same hash.
 //!
 //! Keys that read like prose are the messages of version 0.2.0, frozen with their wording and their
 //! parameter names. `released_keys.txt` records the function name and key of every entry, so those
-//! names are frozen too. The key of a new entry is its function name followed by a placeholder for
-//! each parameter, as in `above_max {value} {max}`. Add the new entry to `released_keys.txt`.
+//! names are frozen too.
 //!
 //! The variant of `Rejection` that carries a detail puts a prefix before its message (see
 //! `core/src/command/message.rs`). Most prefixes end with a colon. Two begin a sentence that the
@@ -92,8 +91,7 @@ catalog! {
     invalid_plain_name(max)
         key "not a legal name: 1 to {max} of a-z, 0-9 and -, the first of them no -"
         message "not a valid name; use 1 to {max} lowercase letters, digits and '-', starting \
-                 with a letter or digit. A name with '_' needs feature level 1: upgrade all \
-                 coordinators, then run `yard cluster raise-level`";
+                 with a letter or digit.";
 
     // Permissions. The message follows "this operation requires".
     needs_leader()

@@ -1,10 +1,11 @@
-//! Text that `apply` produces, mainly the specific cause of a rejection, a [`Detail`]. Each text
-//! has a stable *key*, which identifies it in every version, and a *message* for users
-//! (docs/adr/upgrades.md).
+//! Text that `apply` produces, mainly the specific cause of a rejection, a [`Detail`].
 //!
-//! **Invariant.** Only keys are encoded, so only keys are hashed or stored. A key never changes,
-//! and never includes the `Display` text of a type that may be reworded. Messages are for people,
-//! and can change at any time.
+//! A new rejection needs only its message: `format!(...).into()`. The rejections of the feature
+//! levels below `VERIFIED_RESULTS` also have a *key*, which coordinators hash at those levels. So
+//! do the texts that the state stores (docs/adr/upgrades.md).
+//!
+//! **Invariant.** A released key never changes, and never includes the `Display` text of a type
+//! that may be reworded. Messages are for people, and can change at any time.
 
 mod catalog;
 pub(crate) mod cordon;
@@ -47,7 +48,7 @@ pub(crate) fn cancel_reason_machine_removed(machine: &str) -> Box<str> {
 #[derive(Clone, Debug, Eq)]
 pub struct Detail {
     key: Box<str>,
-    /// `None` after decoding, since only the key is encoded.
+    /// `None` if the key is the message, and after decoding, since only the key is encoded.
     message: Option<Box<str>>,
 }
 
@@ -59,10 +60,10 @@ impl Detail {
     /// Creates a detail without a message, as decoding does. It displays its key.
     #[must_use]
     pub fn from_key(key: &str) -> Detail {
-        Detail { key: key.into(), message: None }
+        key.to_string().into()
     }
 
-    /// The text that identifies this detail in every version.
+    /// The frozen key; the message, for a detail without one.
     #[must_use]
     pub fn key(&self) -> &str {
         &self.key
@@ -71,6 +72,13 @@ impl Detail {
     /// Replaces the message, for example with one that was sent next to the encoded key.
     pub fn set_message(&mut self, message: &str) {
         self.message = Some(message.into());
+    }
+}
+
+/// A detail that has only a message, and no frozen key.
+impl From<String> for Detail {
+    fn from(message: String) -> Detail {
+        Detail { key: message.into(), message: None }
     }
 }
 

@@ -171,7 +171,7 @@ fn released_keys_are_unchanged() {
         assert!(KEYS.contains(entry), "the key of {entry:?} changed; reword its message instead");
     }
     for entry in KEYS {
-        assert!(released_entries.contains(entry), "add {entry:?} to released_keys.txt");
+        assert!(released_entries.contains(entry), "{entry:?} is new, and so needs no key");
     }
 }
 

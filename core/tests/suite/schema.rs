@@ -80,8 +80,19 @@ fn sample_state(level: FeatureLevel) -> State {
     }
     add_records_of_other_suites(&mut cluster, level);
     add_checkpoint_catalog_fields(&mut cluster);
+    if level >= feature::VERIFIED_RESULTS {
+        add_rejections(&mut cluster);
+    }
     complete_digest(&mut cluster);
     cluster.state
+}
+
+/// Adds a rejected command and a rejected placement to the running hash.
+fn add_rejections(cluster: &mut TestCluster) {
+    let remove_default_queue = Command::Config(ConfigCommand::RemoveQueue(QueueId(0)));
+    cluster.apply_refused(cluster.admin_actor(), remove_default_queue);
+    let placement = Placement { job: JobId(u64::MAX), tasks: Vec::new(), assignments: Vec::new() };
+    assert!(cluster.try_place(placement).is_err());
 }
 
 fn add_records_of_other_suites(cluster: &mut TestCluster, level: FeatureLevel) {
