@@ -7,6 +7,8 @@
 
 use std::borrow::Cow;
 
+pub use super::lints::outline::{ShellOutline, script_may_drop_arguments};
+
 /// A program that runs inline code from its command line.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Interpreter {

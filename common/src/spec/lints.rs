@@ -6,6 +6,7 @@
 
 pub(super) mod commands;
 mod launchers;
+pub(super) mod outline;
 mod parameters;
 mod shell;
 mod steps;

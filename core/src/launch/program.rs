@@ -7,7 +7,7 @@
 use super::spec::{Argument, InterpreterKind, Program, Script};
 use super::strict_shell;
 use yard_common::spec::JobSpec;
-use yard_common::spec::interpreter::{self, Interpreter, normalize_script};
+use yard_common::spec::interpreter::{self, Interpreter, ShellOutline, normalize_script};
 use yard_common::spec::run::{Command, DEFAULT_SHELL};
 use yard_common::spec::text::Text;
 
@@ -76,8 +76,8 @@ fn compile_shell_text(spec: &JobSpec, source: &str, args: &[&str]) -> Program {
     // If a shell runs a single line and there are arguments, append `"$@"` to the line. The command
     // then receives the arguments without the shell parsing them.
     let places_arguments =
-        ["\n", "\"$@\"", " $@", "\"${@"].iter().any(|text| trimmed_source.contains(text));
-    let text: Box<str> = if is_unix_shell && !args.is_empty() && !places_arguments {
+        || trimmed_source.contains('\n') || ShellOutline::of(trimmed_source).places_arguments;
+    let text: Box<str> = if is_unix_shell && !args.is_empty() && !places_arguments() {
         format!("{trimmed_source} \"$@\"").into()
     } else {
         source.into()
@@ -205,6 +205,17 @@ mod tests {
         let python_arguments =
             argv("shell: [/usr/bin/env, python3, -c]\ncommand: print(1)\nargs: [two]");
         assert_eq!(python_arguments, ["/usr/bin/env", "python3", "-c", "print(1)", "two"]);
+    }
+
+    #[test]
+    fn args_are_appended_unless_the_shell_expands_them_in_the_line() {
+        let is_appended = |line: &str| {
+            let spec = JobSpec::from_yaml("command: a").unwrap();
+            let text = compile_shell_text(&spec, line, &["b"]).arguments[2].expand("", |_| None);
+            text.ends_with(&format!("{line} \"$@\""))
+        };
+        let lines = [r#"bash -c 'a "$@"' name"#, "a '$1 $@'", r#"a "it's $@""#, "a ${@:2}"];
+        assert_eq!(lines.map(is_appended), [true, true, false, false]);
     }
 
     #[test]

@@ -3,6 +3,8 @@
 //! The prefix adds no line, so that line numbers stay right. Its message quotes no arguments, since
 //! colleagues may read the logs.
 
+use yard_common::spec::interpreter::ShellOutline;
+
 /// Reports a failure. The arguments are the line, the exit code, and the pipeline's exit codes.
 ///
 /// `set -e` misses the failure of a substitution, as in `export N=$(count)`. There, the handler
@@ -52,23 +54,59 @@ pub fn without_strict_shell_prefix(text: &str) -> &str {
 /// The prefix for a shell text. It is empty if the text has the exit code of whatever fails in it
 /// anyway, so that Bash can `exec` the program.
 pub(super) fn prefix(source: &str) -> String {
-    let has_substitution = ["$(", "<(", "`"].iter().any(|start| source.contains(start));
-    if !has_substitution && !source.trim().contains(['\n', ';', '|']) && !source.contains("wait ") {
+    let outline = ShellOutline::of(source);
+    if !(outline.has_substitution || outline.has_steps || outline.waits_for_processes) {
         return String::new();
     }
     // `|| true` would overwrite `PIPESTATUS`.
-    let local_fix = if source.contains("PIPESTATUS") { "" } else { "end it with || true, or " };
+    let local_fix = if outline.reads_pipe_status { "" } else { "end it with || true, or " };
     let fix = format!("{local_fix}begin the command with set +e +o pipefail");
     // A subshell of a substitution cannot see whether the main shell has `set -e`.
-    let checks_substitutions =
-        has_substitution && !["set +e", "+o errexit"].iter().any(|text| source.contains(text));
+    let checks_substitutions = outline.has_substitution && !outline.disables_errexit;
     [
         HANDLER.replace("FIX", &fix).as_str(),
         if checks_substitutions { CHECK_SUBSTITUTIONS } else { "" },
         // An `exec` would discard a pending trap, so the signal must end that shell at once.
-        if checks_substitutions && !source.contains("exec ") { EXIT_ON_SIGNAL } else { "" },
-        if source.contains("wait ") { CHECK_EACH_WAITED_PROCESS } else { "" },
+        if checks_substitutions && !outline.has_exec { EXIT_ON_SIGNAL } else { "" },
+        if outline.waits_for_processes { CHECK_EACH_WAITED_PROCESS } else { "" },
         END,
     ]
     .concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_commands_of_a_text_select_the_parts_of_its_prefix() {
+        let cases = [
+            ("# no set +e here\nexport A=$(a)", CHECK_SUBSTITUTIONS, true),
+            ("echo 'set +e' \"+o errexit\"; export A=$(a)", CHECK_SUBSTITUTIONS, true),
+            ("cat <<END\nset +e\n$(a)\nEND", CHECK_SUBSTITUTIONS, true),
+            ("export A=\"it's `a`\"", CHECK_SUBSTITUTIONS, true),
+            ("eval 'export A=$(a)'", CHECK_SUBSTITUTIONS, true),
+            ("a; cat <<'END'\n$(a)\nEND", CHECK_SUBSTITUTIONS, false),
+            ("set +xe; export A=$(a)", CHECK_SUBSTITUTIONS, false),
+            ("if b; then set +o errexit; fi; export A=$(a)", CHECK_SUBSTITUTIONS, false),
+            ("A=$(set +e; a; b)", CHECK_SUBSTITUTIONS, false),
+            ("A=$(a) # exec b\nmpiexec b", EXIT_ON_SIGNAL, true),
+            ("export A=$(a); B=1 exec\tb", EXIT_ON_SIGNAL, false),
+            ("a & p=$!; b & wait\t$p $!", CHECK_EACH_WAITED_PROCESS, true),
+            ("a --wait 5; echo 'wait a b'", CHECK_EACH_WAITED_PROCESS, false),
+            ("a | b # PIPESTATUS", "|| true", true),
+            ("a | b; exit ${PIPESTATUS[0]}", "|| true", false),
+            ("python3 -c 'a; b(\"$(\")' # c | d", END, false),
+            ("a \\\n  --flag && b\n", END, false),
+            ("eval 'a; b'", END, true),
+            ("echo $'it\\'s'; b", END, true),
+            // The parser cannot read these, so they get the checks.
+            ("export A=$(a # it's\n)", CHECK_SUBSTITUTIONS, true),
+            ("set +e; export A=$(a # it's\n)", CHECK_SUBSTITUTIONS, false),
+        ];
+        let is_wrong =
+            |(text, part, has_part): &(&str, &str, bool)| prefix(text).contains(part) != *has_part;
+        let wrong: Vec<_> = cases.into_iter().filter(is_wrong).map(|(text, ..)| text).collect();
+        assert_eq!(wrong, [""; 0]);
+    }
 }

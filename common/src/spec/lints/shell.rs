@@ -1,4 +1,5 @@
-//! A parser for the subset of POSIX shell and bash syntax that the lints need.
+//! A parser for the subset of POSIX shell and bash syntax that the lints and [`super::outline`]
+//! need.
 //!
 //! Nothing is expanded or executed. Text that the parser does not understand gets no warning.
 
@@ -29,7 +30,13 @@ impl Token {
         Token { raw: text.into(), text: text.into(), is_operator: false }
     }
 
-    fn is_redirection(&self) -> bool {
+    /// Whether the word has the form `NAME=VALUE`.
+    pub(super) fn is_assignment(&self) -> bool {
+        let is_name_char = |c: char| c.is_ascii_alphanumeric() || "_+[]".contains(c);
+        self.raw.split_once('=').is_some_and(|(name, _)| name.chars().all(is_name_char))
+    }
+
+    pub(super) fn is_redirection(&self) -> bool {
         self.is_operator && self.raw.contains(['<', '>'])
     }
 }
@@ -70,12 +77,30 @@ pub(super) enum Statement {
     Function(String, CommandList),
 }
 
+/// The result of splitting a script into tokens.
+#[derive(Debug, Default)]
+pub(super) struct Scan<'a> {
+    /// The tokens, without comments and here-documents.
+    pub(super) tokens: Vec<Token>,
+    /// The here-documents in which the shell expands parameters and substitutions.
+    pub(super) expanded_documents: Vec<&'a str>,
+    /// The rest of the script, from the first word in which a quote or bracket is not closed.
+    pub(super) unread: &'a str,
+}
+
 /// Splits a script into tokens, without comments and here-documents. Returns `None` if a quote or
 /// bracket is not closed.
 pub(super) fn tokenize(script: &str) -> Option<Vec<Token>> {
+    let Scan { tokens, unread, .. } = scan(script);
+    unread.is_empty().then_some(tokens)
+}
+
+/// Splits a script into tokens, as far as possible.
+pub(super) fn scan(script: &str) -> Scan<'_> {
     let mut rest = script;
     let mut tokens = Vec::<Token>::new();
-    let mut here_document_delimiters: Vec<String> = Vec::new();
+    let mut expanded_documents = Vec::new();
+    let mut here_document_delimiters: Vec<Token> = Vec::new();
     loop {
         rest = rest.trim_start_matches([' ', '\t', '\r']);
         // Drop the file descriptor number of a redirection, such as the 2 in `2>&1`.
@@ -89,7 +114,7 @@ pub(super) fn tokenize(script: &str) -> Option<Vec<Token>> {
         let operator =
             OPERATORS.iter().find(|operator| !starts_word && rest.starts_with(**operator));
         if rest.is_empty() {
-            return Some(tokens);
+            break;
         } else if let Some(next_line) = rest.strip_prefix("\\\n") {
             rest = next_line;
         } else if rest.starts_with('#') {
@@ -98,23 +123,28 @@ pub(super) fn tokenize(script: &str) -> Option<Vec<Token>> {
             rest = &rest[operator.len()..];
             tokens.push(Token { is_operator: true, ..Token::literal(operator) });
             if *operator == "\n" {
-                rest = here_document_delimiters
-                    .drain(..)
-                    .fold(rest, |rest, delimiter| after_here_document(rest, &delimiter));
+                for delimiter in here_document_delimiters.drain(..) {
+                    let document;
+                    (document, rest) = split_here_document(rest, &delimiter.text);
+                    // Quotes in the delimiter turn the expansions off.
+                    expanded_documents
+                        .extend((delimiter.raw == delimiter.text).then_some(document));
+                }
             }
         } else {
-            let word = scan_word(rest)?;
+            let Some(word) = scan_word(rest) else { break };
             rest = &rest[word.raw.len()..];
             if tokens.last().is_some_and(|last| matches!(last.raw.as_str(), "<<" | "<<-")) {
-                here_document_delimiters.push(word.text.clone());
+                here_document_delimiters.push(word.clone());
             }
             tokens.push(word);
         }
     }
+    Scan { tokens, expanded_documents, unread: rest }
 }
 
-/// The text after the line that ends a here-document.
-fn after_here_document<'a>(text: &'a str, delimiter: &str) -> &'a str {
+/// Splits a text after the line that ends a here-document.
+fn split_here_document<'a>(text: &'a str, delimiter: &str) -> (&'a str, &'a str) {
     let mut end = 0;
     for line in text.split_inclusive('\n') {
         end += line.len();
@@ -122,7 +152,7 @@ fn after_here_document<'a>(text: &'a str, delimiter: &str) -> &'a str {
             break;
         }
     }
-    &text[end..]
+    text.split_at(end)
 }
 
 /// Scans the word at the start of `source`. The word has at least one character. Returns `None` if
@@ -160,6 +190,7 @@ fn scan_word(source: &str) -> Option<Token> {
                 continue;
             }
             '`' => rest.find('`')? + 2,
+            '$' if !in_double_quotes && rest.starts_with('\'') => 1 + escaped_quote_len(rest)?,
             '$' if rest.starts_with('{') => 1 + bracketed_len(rest, '{', '}')?,
             '(' if offset == 0 => bracketed_len(source, '(', ')')?,
             _ if may_precede_parenthesis && rest.starts_with('(') => {
@@ -172,6 +203,68 @@ fn scan_word(source: &str) -> Option<Token> {
         offset += verbatim_len;
     }
     (!in_double_quotes).then(|| Token { raw: source[..offset].into(), text, is_operator: false })
+}
+
+/// The length in bytes of the quoted part of `$'...'`, with which `text` starts.
+fn escaped_quote_len(text: &str) -> Option<usize> {
+    let mut is_escaped = false;
+    let (end, _) = text.char_indices().skip(1).find(|(_, c)| {
+        let was_escaped = is_escaped;
+        is_escaped = !was_escaped && *c == '\\';
+        !was_escaped && *c == '\''
+    })?;
+    Some(end + 1)
+}
+
+/// A part of a word or of a here-document that the shell replaces.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Expansion<'a> {
+    /// A parameter. The field is the whole text after its `$` or `${`, which starts with its name.
+    Parameter(&'a str),
+    /// `$(...)`, `<(...)` or backquotes, with the commands in them.
+    Substitution(&'a str),
+}
+
+/// The expansions in the raw text of a word, or in a here-document, where quotes have no effect.
+pub(super) fn expansions(text: &str, is_here_document: bool) -> Vec<Expansion<'_>> {
+    let mut found = Vec::new();
+    let mut in_double_quotes = is_here_document;
+    let mut remaining = text;
+    while let Some(c) = remaining.chars().next() {
+        let rest = &remaining[c.len_utf8()..];
+        let length_up_to = |end: char| rest.find(end).map_or(rest.len(), |offset| offset + 1);
+        let skipped_len = match c {
+            '\\' => rest.chars().next().map_or(0, char::len_utf8),
+            '"' if !is_here_document => {
+                in_double_quotes = !in_double_quotes;
+                0
+            }
+            '\'' if !in_double_quotes => length_up_to('\''),
+            '$' if !in_double_quotes && rest.starts_with('\'') => {
+                escaped_quote_len(rest).unwrap_or(rest.len())
+            }
+            '`' => {
+                let len = length_up_to('`');
+                found.push(Expansion::Substitution(rest[..len].trim_end_matches('`')));
+                len
+            }
+            // Arithmetic, which may contain further expansions.
+            '$' if rest.starts_with("((") => 0,
+            '$' | '<' if rest.starts_with('(') && (c == '$' || !in_double_quotes) => {
+                let len = bracketed_len(rest, '(', ')').unwrap_or(rest.len());
+                let commands = &rest[1..len];
+                found.push(Expansion::Substitution(commands.strip_suffix(')').unwrap_or(commands)));
+                len
+            }
+            '$' => {
+                found.push(Expansion::Parameter(rest.strip_prefix('{').unwrap_or(rest)));
+                0
+            }
+            _ => 0,
+        };
+        remaining = &rest[skipped_len..];
+    }
+    found
 }
 
 /// The length in bytes of `text`, which starts with `open`, up to and including the matching
@@ -366,7 +459,7 @@ mod tests {
         fn any_text_is_parsed_without_a_panic(
             script in "(if |then |fi|do |done|case | in |[aä2 \n;&|(){}<>$'\"`\\\\#=]){0,30}"
         ) {
-            let _ = parse(&script);
+            let _ = (parse(&script), super::super::outline::ShellOutline::of(&script));
         }
     }
 }

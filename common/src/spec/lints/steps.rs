@@ -160,14 +160,14 @@ struct FailureFinder<'a> {
 /// The options of a shell. `None` means that the script has neither enabled nor disabled the
 /// option.
 #[derive(Clone, Copy, Debug, Default)]
-struct ShellOptions {
-    errexit: Option<bool>,
+pub(super) struct ShellOptions {
+    pub(super) errexit: Option<bool>,
     pipefail: Option<bool>,
 }
 
 impl ShellOptions {
     /// Applies the arguments of `set`, or of a shell.
-    fn apply<'w>(&mut self, mut words: impl Iterator<Item = &'w str>) {
+    pub(super) fn apply<'w>(&mut self, mut words: impl Iterator<Item = &'w str>) {
         while let Some(word) = words.next().filter(|word| word.starts_with(['-', '+'])) {
             let is_enabled = Some(word.starts_with('-'));
             let letters = if word.starts_with("--") { "" } else { word };
@@ -432,12 +432,8 @@ impl ShellState<'_, '_> {
 
 /// A simple command without the assignments and wrappers before its program.
 pub(super) fn strip_command_prefixes(words: &[Token]) -> &[Token] {
-    let is_assignment = |word: &Token| {
-        let is_name_char = |c: char| c.is_ascii_alphanumeric() || "_+[]".contains(c);
-        word.raw.split_once('=').is_some_and(|(name, _)| name.chars().all(is_name_char))
-    };
     let prefixes =
-        words.iter().take_while(|word| is_assignment(word) || list_contains(WRAPPERS, &word.raw));
+        words.iter().take_while(|word| word.is_assignment() || list_contains(WRAPPERS, &word.raw));
     &words[prefixes.count()..]
 }
 

@@ -1,6 +1,7 @@
 //! Finds a wrapper script that does not pass its arguments on to the program that it starts. Such a
 //! script is called a *sink*, because the arguments are lost in it.
 
+use super::outline::ShellOutline;
 use super::shell::{self, Token};
 use super::steps::{self, ReadScript};
 use crate::spec::interpreter::{self, InlineCode, normalize_script};
@@ -141,8 +142,5 @@ fn inline_script_index(words: &[&str]) -> Option<usize> {
 
 /// Whether a word expands positional parameters, such as `"$@"` or `${1:-a}`.
 fn uses_arguments(word: &str) -> bool {
-    word.split('$').skip(1).any(|after_dollar| {
-        let name = after_dollar.trim_start_matches('{');
-        name.starts_with(|first: char| matches!(first, '@' | '*' | '1'..='9'))
-    })
+    ShellOutline::of(word).uses_arguments
 }

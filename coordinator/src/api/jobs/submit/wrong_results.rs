@@ -6,19 +6,14 @@ use crate::api::shared::refusal::Refusal;
 use std::path::Path;
 use yard_common::spec::JobSpec;
 use yard_common::spec::checks::Check;
-use yard_common::spec::interpreter::Interpreter;
-use yard_common::spec::policy::{Checkpoint, CheckpointMode};
+use yard_common::spec::interpreter::{Interpreter, ShellOutline, script_may_drop_arguments};
+use yard_common::spec::policy::Checkpoint;
 use yard_common::spec::run::Command;
 use yard_common::spec::search::Pass;
 use yard_common::spec::storage::Output;
 use yard_common::spec::task_paths::shared_workdir;
-use yard_core::command::capability;
 use yard_core::job::CompiledJob;
 use yard_proto::v1::Warning;
-
-/// Shell commands that only prepare the environment, and are never the training program.
-const SETUP_COMMANDS: [&str; 11] =
-    [".", "cd", "conda", "echo", "export", "mkdir", "module", "pip", "set", "source", "ulimit"];
 
 /// Refuses a job with the first of its [`problems`] whose check it does not skip.
 pub(super) fn check(spec: &JobSpec, compiled: &CompiledJob) -> Result<(), Refusal> {
@@ -56,18 +51,11 @@ fn shared_checkpoint_directory(
     if compiled.array.is_none() || checkpoint.is_managed() || is_intended {
         return None;
     }
-    let mut required_capabilities = compiled.shape.selector.required_capabilities.iter().flatten();
-    // In `simple` mode, the tasks have their own directories if the job requires this capability.
-    let has_directory_per_task = checkpoint.mode == CheckpointMode::Published
-        || required_capabilities.any(|name| **name == *capability::CHECKPOINT_DIR_PER_TASK);
     let mut words = command.split(|c: char| c.is_whitespace() || "=\"'".contains(c));
-    let fix = if words.any(|word| word.trim_end_matches('/') == dir.trim_end_matches('/')) {
-        "write $YARD_CHECKPOINT_DIR in the command instead of the path"
-    } else if !has_directory_per_task {
-        "save below $YARD_CHECKPOINT_DIR/$YARD_TASK_INDEX"
-    } else {
+    if !words.any(|word| word.trim_end_matches('/') == dir.trim_end_matches('/')) {
         return None;
-    };
+    }
+    let fix = "write $YARD_CHECKPOINT_DIR in the command instead of the path";
     let message = format!("all tasks use {dir}, so one task may resume from another's checkpoint");
     Some(warning("checkpoint.dir", message, fix))
 }
@@ -96,7 +84,7 @@ fn unused_parameters(spec: &JobSpec) -> Option<Warning> {
 /// Whether arguments that are appended to `command` may not reach the training program.
 fn may_drop_arguments(command: &Command) -> bool {
     match command {
-        Command::Shell(script) => script_may_drop_arguments(script.as_str().trim()),
+        Command::Shell(script) => script_may_drop_arguments(script.as_str()),
         // `bash -c SCRIPT` uses the first argument after the script as `$0`. Further arguments
         // reach the program only if the script passes them on.
         Command::Exec(words) => {
@@ -104,7 +92,7 @@ fn may_drop_arguments(command: &Command) -> bool {
                 [shell, option, script, rest @ ..]
                     if is_shell_with_inline_script(shell, option) =>
                 {
-                    rest.is_empty() || !uses_arguments(script)
+                    rest.is_empty() || !ShellOutline::of(script).uses_arguments
                 }
                 _ => false,
             }
@@ -116,31 +104,6 @@ fn is_shell_with_inline_script(program: &str, option: &str) -> bool {
     Interpreter::of(program).is_some_and(Interpreter::is_shell)
         && option.starts_with('-')
         && option.ends_with('c')
-}
-
-fn uses_arguments(script: &str) -> bool {
-    ["$@", "${@", "$*", "$1", "${1"].iter().any(|pattern| script.contains(pattern))
-}
-
-/// Whether a shell command may fail to pass its arguments to the training program.
-fn script_may_drop_arguments(script: &str) -> bool {
-    if uses_arguments(script) {
-        return false;
-    }
-    if let Some((first_line, _)) = script.split_once('\n') {
-        // A shell script of several lines gets the arguments only as `$@`, which it does not use. A
-        // Python script is the training program itself.
-        return !(first_line.starts_with("#!") && first_line.contains("python"));
-    }
-    // Arguments are appended to the line, so only its last command gets them.
-    let mut earlier_commands =
-        script.split("&&").flat_map(|part| part.split("; ")).collect::<Vec<_>>();
-    earlier_commands.pop();
-    let is_setup = |command: &&str| {
-        command.split_whitespace().next().is_none_or(|name| SETUP_COMMANDS.contains(&name))
-    };
-    [" | ", " || ", " #"].iter().any(|operator| script.contains(operator))
-        || !earlier_commands.iter().all(is_setup)
 }
 
 /// A problem for each output to whose path all tasks of an array or a search would write.
