@@ -218,8 +218,7 @@ pub struct ResumePlan {
     /// the user. The node then ignores the other fields, and requests the plan again.
     #[n(5)]
     pub wait_reason: Option<String>,
-    /// The node keeps this in case a restore interrupts the attempt. `None` if the coordinator is
-    /// older than 0.21.1.
+    /// The node keeps this in case a restore interrupts the attempt.
     #[n(6)]
     pub signed_attempt: Option<SignedAttempt>,
     /// The step of the last checkpoint that was skipped on the way to `checkpoint`, and the reason.

@@ -61,8 +61,7 @@ catalog! {
                      another queue";
         time_limit_required(allowed_ms)
             key "missing; the queue needs one of at most {allowed_ms} ms"
-            message "the queue requires a time limit of at most {allowed_ms}; set one with \
-                     --time-limit";
+            message "the queue requires a time limit of at most {allowed_ms}; set `time_limit`";
     }
 
     // Limits and formats that apply to any field.

@@ -16,8 +16,7 @@ pub struct Finding {
 
 impl Finding {
     /// A prepare log belongs to no rank, so a request for it uses the local rank field to select a
-    /// file. This value selects the findings file instead of the log. An older agent ignores the
-    /// field, and answers with the prepare log, which has no findings.
+    /// file. This value selects the findings file instead of the log.
     pub const FINDINGS_FILE_LOCAL_RANK: u32 = 1;
 
     /// The checkpoint signal was not sent: no process of the job has a handler for it, so it would

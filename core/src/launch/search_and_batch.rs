@@ -106,8 +106,7 @@ pub(super) fn worker_spec(batch: &Batch) -> Box<WorkerSpec> {
 
 /// Adds the typed parameters of a trial to its launch spec: `YARD_PARAMS`, and the arguments that
 /// depend on the type of a value. `value_texts` has the trial's value for each parameter, as text.
-/// Trials are never chained, so the launch spec serves only this trial. Since the values are in the
-/// launch spec, they reach older agents too.
+/// Trials are never chained, so the launch spec serves only this trial.
 #[must_use]
 pub fn with_trial_parameters(
     mut launch: LaunchSpec,

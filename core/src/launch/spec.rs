@@ -1,8 +1,7 @@
 //! Launch specs: the instructions for one assignment, independent of the job file's format.
 //!
 //! Fields are only ever added, with a default. An agent rejects an assignment with an enum variant
-//! that it does not know. That should never happen: a job that uses a newer feature requires a
-//! capability ([`crate::command::capability`]), and so is not placed on older agents.
+//! that it does not know. So a job may use a new variant only once all of its nodes know it.
 
 use super::data::{InputSpec, MountSpec, OutputSpec, SecretSpec};
 use super::image::ImageSpec;
@@ -101,7 +100,8 @@ pub struct LaunchSpec {
     #[n(25)]
     #[cbor(default)]
     pub secrets: Vec<SecretSpec>,
-    /// How long a node may take to prepare, in milliseconds; `None` from an older coordinator.
+    /// How long a node may take to prepare, in milliseconds; `None` only in specs that agents
+    /// stored under older coordinators.
     #[n(26)]
     pub prepare_timeout_ms: Option<u64>,
     /// The keys under which the node reports the job's cache entries to the leader.
@@ -189,7 +189,7 @@ pub enum StartMode {
 ///
 /// The directory [`RANK_PIPES_DIR`] is next to the file `YARD_HOSTFILE`. For each rank of the node,
 /// it has the pipes `RANK.out` and `RANK.err` for the logs, and `RANK.end` for the exit code of a
-/// failure. Older agents do not create `RANK.end`.
+/// failure.
 #[derive(Clone, Debug, PartialEq, Eq, Encode, Decode)]
 pub struct StarterProgram {
     /// The command line, to which the job's program is appended.
@@ -200,7 +200,7 @@ pub struct StarterProgram {
     #[n(1)]
     pub variables: Vec<Variable>,
     /// Present if the ranks use MPI, and the program is Open MPI's `mpirun`. An agent that detects
-    /// another MPI starts the ranks directly; older agents do not detect it, and run `mpirun`.
+    /// another MPI starts the ranks directly.
     #[n(2)]
     #[cbor(default)]
     pub mpi: Option<MpiOptions>,
@@ -496,8 +496,8 @@ pub struct ManagedCheckpointSettings {
     /// How long a stopped attempt waits for the copy of its last checkpoint, in milliseconds.
     #[n(0)]
     pub copy_timeout_ms: u64,
-    /// Whether all nodes that may run the job can verify chunks. The cluster must also be at the
-    /// feature level `LARGE_CHECKPOINTS`.
+    /// Whether large files are hashed in chunks. They are, except for some jobs that earlier
+    /// versions accepted.
     #[n(1)]
     #[cbor(default)]
     pub may_use_chunks: bool,

@@ -113,7 +113,8 @@ pub fn wins_poll(vouch_count: usize, arbiter_count: usize) -> bool {
 }
 
 impl Node {
-    /// Whether the node's agent supports the arbiter protocol, which is part of fencing.
+    /// Whether the node takes part in the arbiter protocol. It does once its agent has connected,
+    /// except for the first agents, which a replayed log may have.
     #[must_use]
     pub fn supports_arbiters(&self) -> bool {
         self.inventory.has_capability(capability::FENCING)

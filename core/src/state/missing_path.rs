@@ -48,7 +48,7 @@ pub enum PathStatus {
     ///
     /// - the part of the path that is missing;
     /// - since when the path has been missing, in milliseconds since 1970;
-    /// - whether the node's own check has confirmed this. Older agents run no such checks.
+    /// - whether the node's own check has confirmed this.
     #[n(2)]
     Missing(#[n(0)] AbsentPath, #[n(1)] u64, #[n(2)] bool),
 }

@@ -20,7 +20,7 @@ use stream::LoggedError;
 
 /// In a request for a node's prepare log, the field `local_rank` selects a file instead of a rank.
 /// This value selects the stacks that the node sampled when the gang failed, as an encoded
-/// [`crate::probe::ProbeAnswer`]. Older agents return the prepare log.
+/// [`crate::probe::ProbeAnswer`].
 pub const FAILURE_STACKS_LOCAL_RANK: u32 = 2;
 
 /// The identity of an error of which only a non-zero exit is known.

@@ -5,7 +5,7 @@ use crate::task::TaskIndices;
 use yard_common::id::TaskIndex;
 use yard_core::command::capability;
 use yard_core::launch::LaunchSpec;
-use yard_core::state::{Allocation, Assignment, Job, State};
+use yard_core::state::{Allocation, Job, State};
 use yard_proto::v1;
 
 /// The most checkpoints that are scanned for a job's summary. The summary's scan of the job's tasks
@@ -58,13 +58,7 @@ pub(super) fn with_checkpoint_and_tracker(
         job.compiled.shape.selector.required_capabilities.iter().flatten();
     settings.has_task_directories =
         required_capabilities.any(|name| **name == *capability::CHECKPOINT_DIR_PER_TASK);
-    // The capability `CHECKPOINT_RESUME` includes the check that all nodes share the directory.
-    let can_check_shared_storage = |assignment: &Assignment| {
-        let node = state.nodes.get(assignment.node);
-        node.is_some_and(|node| node.inventory.has_capability(capability::CHECKPOINT_RESUME))
-    };
-    settings.should_check_dir_is_shared = allocation.assignments.len() > 1
-        && allocation.assignments.iter().all(can_check_shared_storage);
+    settings.should_check_dir_is_shared = allocation.assignments.len() > 1;
     // Tasks that report checkpoints are never chained, so the chain's first task is its only one.
     let last_checkpoint =
         allocation.chain.tasks().next().and_then(|(task, _)| job.checkpoint_of(task));

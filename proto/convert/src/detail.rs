@@ -31,11 +31,10 @@ const DETAILS_BYTES_MAX: usize = INTERNAL_MESSAGE_BYTES_MAX - PAYLOAD_BYTES_MAX 
 /// A job's spec, parsed once for all of its assignments.
 #[derive(Clone, Debug)]
 pub struct ParsedSpec {
-    /// `None` if this version cannot parse the spec, because a later version wrote it. An agent of
-    /// that later version may still be able to run the job.
+    /// `None` if this version cannot parse the spec, because a later version wrote it.
     spec: Option<JobSpec>,
-    /// The spec as JSON, for older agents that do not read launch specs.
-    legacy_json: String,
+    /// The spec as JSON, from which agents read the job's own mounts.
+    agent_json: String,
 }
 
 impl ParsedSpec {
@@ -44,11 +43,11 @@ impl ParsedSpec {
     pub fn parse(job: &Job) -> ParsedSpec {
         let spec = JobSpec::from_json(&job.spec).ok();
         let spec = spec.map(|spec| spec.with_alternative(job.compiled.shape_index.unwrap_or(0)));
-        let legacy_json =
+        let agent_json =
             spec.as_ref().map_or_else(|| job.spec.to_string(), JobSpec::to_json_for_agents);
         let stops_at_failure = job.compiled.stop_at_failure_marker.is_some();
         let spec = if stops_at_failure { spec } else { spec.map(JobSpec::with_explicit_shell) };
-        ParsedSpec { spec, legacy_json }
+        ParsedSpec { spec, agent_json }
     }
 }
 
@@ -214,7 +213,7 @@ fn build_detail_in(
         })
         .and_then(|launch| launch.to_payload().ok())
         .unwrap_or_default(),
-        job_file_json: parsed_spec.legacy_json.clone(),
+        job_file_json: parsed_spec.agent_json.clone(),
         group_name: group_name(task_shape, assignment.group_index),
         node_rank: u32::try_from(node_rank).ok()?,
         gang: Vec::new(),
@@ -285,7 +284,7 @@ fn can_run_preflight(gang: &[GangNode]) -> bool {
 }
 
 /// Compiles the launch spec for one node of the gang. Returns `None` on failure; the agent then
-/// compiles the job's spec itself, and reports the error.
+/// fails the attempt.
 fn compile_launch_spec(
     parsed_spec: &ParsedSpec,
     gang_nodes: &[GangNode],

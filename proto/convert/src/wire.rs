@@ -236,8 +236,7 @@ pub struct ForwardedCommandReply {
     #[n(1)]
     pub outcome: Result<Reply, Rejection>,
     /// The human-readable message of a rejection's detail (its specific cause). It is sent
-    /// separately, because the encoding of a detail holds only a stable key. Earlier versions
-    /// neither send nor read this field.
+    /// separately, because the encoding of a detail holds only a stable key.
     #[n(2)]
     rejection_message: Option<String>,
 }

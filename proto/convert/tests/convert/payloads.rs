@@ -175,23 +175,11 @@ proptest! {
 }
 
 #[test]
-fn a_forwarded_rejection_keeps_its_message_and_works_across_versions() {
-    // A rejection has a stable key, and a message for users. Version 0.2.0 has only the key.
+fn a_forwarded_rejection_keeps_its_message() {
     let mut reason = Detail::from_key("key");
     reason.set_message("message");
-    let index = LogIndex(4);
     let outcome = Err(Rejection::DoesNotFit(reason));
-    let rejection_text = |bytes: &[u8]| {
-        ForwardedCommandReply::from_payload(bytes).unwrap().into_outcome().unwrap_err().to_string()
-    };
-    let current_payload = ForwardedCommandReply::new(index, outcome.clone()).to_payload().unwrap();
-    assert!(rejection_text(&current_payload).ends_with("message"));
-
-    /// `ForwardedCommandReply` as version 0.2.0 declares it.
-    #[derive(minicbor::Encode, minicbor::Decode)]
-    struct LegacyReply(#[n(0)] LogIndex, #[n(1)] Result<Reply, Rejection>);
-    let LegacyReply(_, legacy_outcome) = minicbor::decode::<LegacyReply>(&current_payload).unwrap();
-    assert_eq!(legacy_outcome, outcome);
-    let legacy_payload = minicbor::to_vec(LegacyReply(index, outcome)).unwrap();
-    assert!(rejection_text(&legacy_payload).ends_with("key"));
+    let payload = ForwardedCommandReply::new(LogIndex(4), outcome).to_payload().unwrap();
+    let received = ForwardedCommandReply::from_payload(&payload).unwrap().into_outcome();
+    assert!(received.unwrap_err().to_string().ends_with("message"));
 }

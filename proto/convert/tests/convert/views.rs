@@ -59,23 +59,12 @@ impl TestCluster {
         cluster
     }
 
-    /// Builds an assignment's detail for an older agent, which needs the gang's nodes as a plain
-    /// list (`gang`) and not as encoded bytes (`packed_gang`). Asserts that both forms agree.
-    fn unpacked_detail(
-        &self,
-        node: NodeId,
-        id: AssignmentId,
-    ) -> Option<internal::AssignmentDetailsMessage> {
+    fn detail(&self, node: NodeId, id: AssignmentId) -> Option<internal::AssignmentDetailsMessage> {
         let job = self.state.allocations[id.allocation].job;
         let parsed_spec = ParsedSpec::parse(&self.state.jobs[job]);
         let layout =
             GangLayout::new(&self.state, &self.state.allocations[id.allocation], &parsed_spec);
-        let packed_detail = build_detail(&self.state, node, id, &parsed_spec, &layout)?;
-        let packed_gang: internal::PackedGang =
-            prost::Message::decode(&*packed_detail.packed_gang).unwrap();
-        let unpacked_detail = layout.with_unpacked_gang(packed_detail);
-        assert_eq!(packed_gang.nodes, unpacked_detail.gang);
-        Some(unpacked_detail)
+        build_detail(&self.state, node, id, &parsed_spec, &layout)
     }
 
     /// Applies a command, and panics if it is rejected.
@@ -237,6 +226,10 @@ fn job_attempt_and_node_messages_follow_a_gang_from_queue_to_placement() {
     assert_eq!(node.used.unwrap().cpu_milli, 2_000);
 }
 
+fn gang_of(detail: &internal::AssignmentDetailsMessage) -> Vec<internal::GangNode> {
+    <internal::PackedGang as prost::Message>::decode(&*detail.packed_gang).unwrap().nodes
+}
+
 #[test]
 fn an_assignment_detail_has_its_job_launch_spec_gpus_and_gang() {
     let mut cluster = TestCluster::new();
@@ -244,7 +237,7 @@ fn an_assignment_detail_has_its_job_launch_spec_gpus_and_gang() {
     let id = cluster.submit(GANG_YAML);
     let allocation = cluster.schedule()[0];
     let assignment = AssignmentId { allocation, group_index: 0 };
-    let detail = cluster.unpacked_detail(nodes[1], assignment).unwrap();
+    let detail = cluster.detail(nodes[1], assignment).unwrap();
     assert_eq!((detail.job_id, &*detail.job_name, &*detail.owner), (id.0, "llama-ft", "ada"));
     assert_eq!((&*detail.unix_login, &*detail.experiment), ("ada1", "digits"));
     assert_eq!((detail.node_rank, &*detail.group_name), (1, "main"));
@@ -255,12 +248,12 @@ fn an_assignment_detail_has_its_job_launch_spec_gpus_and_gang() {
     assert_eq!(
         command_of(&detail.job_file_json),
         command_of(&cluster.state.jobs[id].spec),
-        "older agents read the spec"
+        "agents read the spec"
     );
     assert!(detail.gpu_uuids.iter().all(|uuid| uuid.starts_with("GPU-n2-")));
     assert_eq!((detail.gpu_uuids.len(), detail.gpu_parts_each), (2, WHOLE_GPU_PARTS.into()));
-    let gang: Vec<_> = detail
-        .gang
+    let gang = gang_of(&detail);
+    let gang: Vec<_> = gang
         .iter()
         .map(|node| (&*node.address, node.rank_count, node.first_rank, node.gpu_count))
         .collect();
@@ -268,7 +261,7 @@ fn an_assignment_detail_has_its_job_launch_spec_gpus_and_gang() {
     assert_eq!((detail.task_count, detail.tasks.len()), (1, 1));
     assert_eq!(detail.tasks[0].last_cause, None);
     let unknown_assignment = AssignmentId { allocation, group_index: 3 };
-    assert_eq!(cluster.unpacked_detail(nodes[1], unknown_assignment), None);
+    assert_eq!(cluster.detail(nodes[1], unknown_assignment), None);
 }
 
 #[test]
@@ -291,9 +284,8 @@ fn ranks_use_the_network_that_all_their_nodes_are_on() {
     }
     cluster.submit("nodes: 2\nlaunch: torch\ncommand: a");
     let allocation = cluster.schedule()[0];
-    let detail =
-        cluster.unpacked_detail(nodes[1], AssignmentId { allocation, group_index: 0 }).unwrap();
-    let addresses: Vec<_> = detail.gang.iter().map(|node| &*node.address).collect();
+    let detail = cluster.detail(nodes[1], AssignmentId { allocation, group_index: 0 }).unwrap();
+    let addresses: Vec<_> = gang_of(&detail).into_iter().map(|node| node.address).collect();
     assert_eq!(addresses, ["10.1.0.1", "10.1.0.2"]);
     let launch = LaunchSpec::from_payload(&detail.launch_spec).unwrap();
     let nccl_variable = launch
@@ -356,7 +348,7 @@ fn tasks_are_reported_by_user_index() {
 
     let allocation = cluster.schedule()[0];
     let assignment = AssignmentId { allocation, group_index: 0 };
-    let detail = cluster.unpacked_detail(node, assignment).unwrap();
+    let detail = cluster.detail(node, assignment).unwrap();
     // Each pair is a task's position and its user index.
     let tasks: Vec<_> = detail
         .tasks
@@ -412,7 +404,7 @@ fn the_detail_of_a_parameter_sweep_has_the_parameters_of_each_task() {
     let id = cluster.submit(yaml);
     let allocation = cluster.schedule()[0];
     let assignment = AssignmentId { allocation, group_index: 0 };
-    let detail = cluster.unpacked_detail(node, assignment).unwrap();
+    let detail = cluster.detail(node, assignment).unwrap();
     let task_parameters: Vec<_> = detail
         .tasks
         .iter()
@@ -442,7 +434,7 @@ fn an_array_task_gets_the_row_of_its_user_index() {
     let mut sent_tasks = Vec::new();
     for allocation in cluster.schedule() {
         let assignment = AssignmentId { allocation, group_index: 0 };
-        let detail = cluster.unpacked_detail(node, assignment).unwrap();
+        let detail = cluster.detail(node, assignment).unwrap();
         sent_tasks.extend(detail.tasks.iter().map(|task| {
             let position = task.tasks.unwrap().first;
             (position, task.first_user_index, task.parameters[0].value.clone())
@@ -563,7 +555,7 @@ fn queue_rules_survive_other_changes_and_the_removal_of_a_listed_workspace() {
     let config = QueueConfig { rules: Some(rules.clone().into()), ..QueueConfig::default() };
     cluster.apply_ok(admin, Command::Config(ConfigCommand::SetQueue(queue, config)));
     cluster.apply_ok(admin, Command::Config(ConfigCommand::RemoveWorkspace(WorkspaceId(1))));
-    // An older client sends only the settings.
+    // A client may send only the settings.
     let settings = message_of(&cluster.state).settings.unwrap();
     let config = yard_convert::queue_config_from_proto(&cluster.state, &settings).unwrap();
     cluster.apply_ok(admin, Command::Config(ConfigCommand::SetQueue(queue, config)));
@@ -624,7 +616,7 @@ fn agents_and_users_get_the_timeouts_that_the_queue_has_shortened() {
     let id =
         cluster.submit("{command: x, prepare: make, prepare_timeout: 30d, stop: {grace: 30d}}");
     let assignment = AssignmentId { allocation: cluster.schedule()[0], group_index: 0 };
-    let detail = cluster.unpacked_detail(node, assignment).unwrap();
+    let detail = cluster.detail(node, assignment).unwrap();
     let launch = LaunchSpec::from_payload(&detail.launch_spec).unwrap();
     let grace_ms = 15 * 60_000;
     let prepare_timeout_ms = 120 * 60_000;
