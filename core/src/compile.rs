@@ -3,7 +3,6 @@
 //! A *shape* here is a [`TaskShape`], the resources that one task needs, and not a machine type.
 
 use crate::encoding::chained_hash;
-use crate::feature::FEATURE_LEVEL_MAX;
 use crate::job::{
     CheckpointPolicy, CompiledJob, Dependencies, GangSizing, Group, IsolationClass,
     IsolationPolicy, NodeSelector, RequestedAmount, RequiredPaths, SuccessRule, TaskArray,
@@ -13,7 +12,7 @@ use crate::launch::{self, DataSources, find_launcher};
 use crate::limits::{PATH_CHECK_PATH_BYTES_MAX, RETRY_RESET_RUNTIME_MS};
 use crate::retry::{RetryPolicy, RetryRule};
 use yard_common::Bytes;
-use yard_common::id::{FeatureLevel, PoolId, TaskRange};
+use yard_common::id::{PoolId, TaskRange};
 use yard_common::spec::gang::{self, Nodes, RanksPerNode, Resources};
 use yard_common::spec::policy::{self, ORIGINAL_NAME_ANNOTATION};
 use yard_common::spec::retry::{self as spec_retry, Budget};
@@ -39,13 +38,10 @@ pub struct CompileContext<'a> {
     /// The hash of the file that lists the job's Python packages; `None` if there is none, or the
     /// caller does not know the hash.
     pub packages_sha256: Option<[u8; 32]>,
-    /// The cluster's feature level, which determines the capabilities that a job can require of
-    /// nodes.
-    pub level: FeatureLevel,
 }
 
 impl CompileContext<'static> {
-    /// An empty context, at the highest feature level.
+    /// An empty context.
     pub const EMPTY: CompileContext<'static> = CompileContext {
         pool: None,
         wall_ms: 0,
@@ -53,7 +49,6 @@ impl CompileContext<'static> {
         sources: DataSources::NONE,
         cache_account: "",
         packages_sha256: None,
-        level: FEATURE_LEVEL_MAX,
     };
 }
 

@@ -15,7 +15,7 @@ use yard_common::gpu::GpuDevice;
 use yard_common::id::{BootId, Generation, Sequence};
 use yard_core::agent::{AssignmentId, Fence, Input, LeaseDeadlines, PersistentState, StateChange};
 use yard_core::command::capability::{
-    CHECKPOINT, FENCING, GANG_CONNECTIONS, LAUNCH, MANAGED_CHECKPOINTS, SAVE,
+    CHECKPOINT, FENCING, GANG_CONNECTIONS, MANAGED_CHECKPOINTS, SAVE, SECRETS,
 };
 use yard_core::command::{Capability, Inventory};
 use yard_core::lease::ArbiterTerms;
@@ -164,7 +164,7 @@ impl Machine {
             mig: None,
             healthy: true,
         };
-        let names = [CHECKPOINT, MANAGED_CHECKPOINTS, FENCING, GANG_CONNECTIONS, LAUNCH, SAVE];
+        let names = [CHECKPOINT, MANAGED_CHECKPOINTS, FENCING, GANG_CONNECTIONS, SAVE, SECRETS];
         let is_supported =
             |name: &&str| *name != MANAGED_CHECKPOINTS || self.supports_managed_checkpoints;
         let capabilities = names.into_iter().filter(is_supported).map(|name| Capability {

@@ -7,7 +7,7 @@ use crate::rng::Rng;
 use yard_common::Bytes;
 use yard_common::gpu::{GpuQuantity, GpuRequest};
 use yard_common::id::{JobId, PrincipalId, QueueId, TaskRange, TokenId, WorkspaceId};
-use yard_core::command::capability::{LAUNCH, SAVE};
+use yard_core::command::capability::{SAVE, SECRETS};
 use yard_core::command::{
     AccessCommand, Command, DrainSchedule, Interaction, JobAdjustment, JobCommand, JobSubmission,
     NodeCommand, TokenScope,
@@ -98,7 +98,7 @@ impl Workload {
             compiled.shape.groups[0].disk = Bytes(self.rng.log_uniform(1, 60) << 30);
         }
         self.maybe_add_dependency(&mut compiled, known_jobs);
-        let capability = if request_number.is_multiple_of(2) { SAVE } else { LAUNCH };
+        let capability = if request_number.is_multiple_of(2) { SAVE } else { SECRETS };
         compiled.shape.selector.required_capabilities =
             self.rng.chance_permille(100).then(|| vec![capability.into()]);
         if self.rng.chance_permille(60) {

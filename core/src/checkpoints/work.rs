@@ -13,7 +13,7 @@ use crate::agent::AssignmentId;
 use crate::state::{Allocation, State};
 use minicbor::{Decode, Encode};
 use yard_common::cause::ExitCause;
-use yard_common::id::{AllocationId, AttemptNumber, Incarnation, JobId, NodeId, TaskId};
+use yard_common::id::{AllocationId, Incarnation, JobId, NodeId, TaskId};
 use yard_common::image::Digest;
 
 /// Everything that one node must do for managed checkpoints.
@@ -227,31 +227,10 @@ pub struct ResumePlan {
 }
 
 impl ResumePlan {
-    /// The plan of an attempt that must wait. Agents before 0.21.0 ignore `wait_reason`, and would
-    /// start from the beginning. So the plan names a part without copies, which makes them request
-    /// the plan again for a minute.
+    /// The plan of an attempt that must wait.
     #[must_use]
-    pub fn waiting(task: TaskId, reason: String) -> ResumePlan {
-        let part = PartLocation {
-            id: PartId { task, attempt: AttemptNumber(0), number: 0, position: 0 },
-            origin: NodeId(0),
-            hash: Archive::EMPTY.hash,
-            size_bytes: 0,
-            holders: Vec::new(),
-            is_durable: false,
-            step: None,
-            is_in_bucket: false,
-            shared: Vec::new(),
-            is_shared: false,
-        };
-        let point = ResumePoint {
-            path: "".into(),
-            step: 0,
-            parts: vec![part],
-            is_snapshot: false,
-            node_count: 1,
-        };
-        ResumePlan { checkpoint: Some(point), wait_reason: Some(reason), ..ResumePlan::default() }
+    pub fn waiting(reason: String) -> ResumePlan {
+        ResumePlan { wait_reason: Some(reason), ..ResumePlan::default() }
     }
 }
 

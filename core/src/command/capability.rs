@@ -169,7 +169,7 @@ mod tests {
     fn reported_capabilities_must_be_sorted_and_within_limits() {
         let level = feature::EXPIRED_REPAIRS;
         assert_eq!(
-            check_capabilities(&[capability_named("image"), capability_named(LAUNCH)], level),
+            check_capabilities(&[capability_named("image"), capability_named(SAVE)], level),
             Ok(())
         );
         let too_many_capabilities: Vec<_> =

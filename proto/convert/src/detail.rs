@@ -87,13 +87,6 @@ impl GangLayout {
             shared_directory,
         }
     }
-
-    /// Converts a detail for an older agent, which reads the gang's nodes from the field `gang`
-    /// instead of `packed_gang`.
-    #[must_use]
-    pub fn with_unpacked_gang(&self, detail: AssignmentDetailsMessage) -> AssignmentDetailsMessage {
-        AssignmentDetailsMessage { gang: self.nodes.clone(), packed_gang: Bytes::new(), ..detail }
-    }
 }
 
 /// Builds the detail of one assignment on `node`. Returns `None` if the state has no such

@@ -25,32 +25,11 @@ const UNKNOWN_DISK_BYTES: u64 = 1 << 50;
 /// Stands for the value of a label that no machine has reported yet. It sorts after real values.
 const UNKNOWN_LABEL: &str = "~";
 
-/// Capabilities that depend only on the agent's version. Every new machine has them, since it runs
-/// the same `yard` program as the coordinators.
-const BUILT_IN_CAPABILITIES: &[&str] = &[
-    capability::LAUNCH,
-    capability::GANG_CONNECTIONS,
-    capability::FRAMEWORKS,
-    capability::PMI,
-    capability::CODE,
-    capability::PACKAGES_OPTIONS,
-    capability::MASK_SECRETS,
-    capability::INPUTS,
-    capability::JOB_INPUTS,
-    capability::SAVE,
-    capability::PATH_OUTPUTS,
-    capability::FILES,
-    capability::CHECKPOINT,
-    capability::CHECKPOINT_RESUME,
-    capability::CHECKPOINT_DIR_PER_TASK,
-    capability::MANAGED_CHECKPOINTS,
-    capability::SNAPSHOTS,
-    capability::RESUME_ARGUMENTS,
-    capability::CHECKPOINT_CHUNKS,
-    capability::RESTORE_OWN_PART,
-    capability::FENCING,
-    capability::PROBE,
-];
+/// The capabilities that every new machine has, whatever its image.
+fn built_in_capabilities<'a>() -> impl Iterator<Item = &'a str> {
+    let probed = [capability::GANG_CONNECTIONS, capability::PACKAGES_OPTIONS];
+    capability::ALWAYS_REPORTED.into_iter().chain(probed)
+}
 
 /// A machine shape that suits a job.
 #[derive(Clone, Copy, Debug)]
@@ -360,7 +339,7 @@ fn expected_inventory(
         Some(known) => {
             // The shape may have been measured before an upgrade.
             let mut names: BTreeSet<&str> = known.iter().map(|name| &**name).collect();
-            names.extend(BUILT_IN_CAPABILITIES);
+            names.extend(built_in_capabilities());
             names.into_iter().map(available_capability).collect()
         }
         None => requirements.capabilities.iter().map(|name| available_capability(name)).collect(),
@@ -468,7 +447,8 @@ fn might_not_fit(task_shape: &TaskShape, estimate: &MachineResources) -> bool {
             || group.gpus.memory_min.0 > estimate.gpu_memory.0 / 4 * 3
     };
     let is_always_available = |name: &str| {
-        BUILT_IN_CAPABILITIES.contains(&name) || capability::is_volume_reachability(name)
+        built_in_capabilities().any(|built_in| built_in == name)
+            || capability::is_volume_reachability(name)
     };
     let mut required_capabilities = task_shape.selector.required_capabilities.iter().flatten();
     task_shape.groups.iter().any(is_tight)

@@ -3,7 +3,7 @@
 use crate::support::*;
 use yard_common::PendingReason;
 use yard_common::id::*;
-use yard_core::command::capability::LAUNCH;
+use yard_core::command::capability::SECRETS;
 use yard_core::command::*;
 use yard_core::feature;
 use yard_core::job::CompiledJob;
@@ -13,21 +13,21 @@ use yard_scheduler::{
 
 const FIRST_TASK_INDEX: TaskIndex = 0;
 
-/// A job that requires the `LAUNCH` capability.
-fn job_needing_launch() -> CompiledJob {
+/// A job that requires the `SECRETS` capability.
+fn job_needing_secrets() -> CompiledJob {
     let mut compiled = single_task_job();
-    compiled.shape.selector.required_capabilities = Some(vec![LAUNCH.into()]);
+    compiled.shape.selector.required_capabilities = Some(vec![SECRETS.into()]);
     compiled
 }
 
-/// Reports the launch capability for a node: as available, or with a reason why it is not.
-fn report_launch_capability(
+/// Reports the capability for secrets for a node: as available, or with a reason why it is not.
+fn report_secrets_capability(
     cluster: &mut TestCluster,
     node: NodeId,
     unavailable_reason: Option<&str>,
 ) {
     let reported = Capability {
-        name: LAUNCH.into(),
+        name: SECRETS.into(),
         details: "".into(),
         unavailable_reason: unavailable_reason.map(Into::into),
     };
@@ -78,8 +78,8 @@ fn job_runs_on_a_capable_node_and_incapable_nodes_are_explained() {
     let mut cluster = TestCluster::new();
     let [old_agent_node, node_without_prerequisite, node_to_upgrade] =
         ["old", "no-driver", "to-upgrade"].map(|name| cluster.join_node(name, 1, &[]));
-    report_launch_capability(&mut cluster, node_without_prerequisite, Some("install a driver"));
-    let job = cluster.submit(job_needing_launch());
+    report_secrets_capability(&mut cluster, node_without_prerequisite, Some("install a driver"));
+    let job = cluster.submit(job_needing_secrets());
     assert_eq!(schedule(&mut cluster), []);
     let explanation =
         explain(&cluster.state, cluster.now_ms, &SchedulerInputs::default(), job, FIRST_TASK_INDEX)
@@ -97,7 +97,7 @@ fn job_runs_on_a_capable_node_and_incapable_nodes_are_explained() {
     );
     assert_eq!(incapable_nodes(&cluster, job), [unknown_to_agent, missing_prerequisite]);
 
-    report_launch_capability(&mut cluster, node_to_upgrade, None);
+    report_secrets_capability(&mut cluster, node_to_upgrade, None);
     let plain_jobs = [cluster.submit(single_task_job()), cluster.submit(single_task_job())];
     let mut started_jobs = schedule(&mut cluster);
     started_jobs.sort_unstable();
@@ -105,7 +105,7 @@ fn job_runs_on_a_capable_node_and_incapable_nodes_are_explained() {
     assert_eq!(started_jobs[1..].iter().map(|(job, _)| *job).collect::<Vec<_>>(), plain_jobs);
 
     // Apply rejects a placement on an incapable node, even if a leader proposes it.
-    let second_job = cluster.submit(job_needing_launch());
+    let second_job = cluster.submit(job_needing_secrets());
     let assignment =
         AssignmentChoice { node: old_agent_node, group_index: 0, gpus: whole_gpus([]) };
     let placement = Placement {
@@ -122,17 +122,17 @@ fn nodes_that_lack_a_capability_for_the_same_reason_are_grouped() {
     let mut cluster = TestCluster::new();
     let nodes = ["n1", "n2", "n3"].map(|name| cluster.join_node(name, 1, &[]));
     // The job is held, as by `yard hold`, so it stays pending even once a node could run it.
-    let job = cluster.submit(CompiledJob { starts_held: true, ..job_needing_launch() });
+    let job = cluster.submit(CompiledJob { starts_held: true, ..job_needing_secrets() });
     assert_eq!(
         incapable_nodes(&cluster, job),
         [(MissingCapabilityReason::UnknownToAgent("0.1.0".into()), nodes.to_vec(), true)]
     );
     for node in nodes {
-        report_launch_capability(&mut cluster, node, Some("install it"));
+        report_secrets_capability(&mut cluster, node, Some("install it"));
     }
     let reason = MissingCapabilityReason::MissingPrerequisite("install it".into());
     assert_eq!(incapable_nodes(&cluster, job), [(reason.clone(), nodes.to_vec(), true)]);
-    report_launch_capability(&mut cluster, nodes[2], None);
+    report_secrets_capability(&mut cluster, nodes[2], None);
     assert_eq!(incapable_nodes(&cluster, job), [(reason, nodes[..2].to_vec(), false)]);
 }
 
@@ -189,7 +189,7 @@ fn capabilities_are_rejected_below_their_feature_level() {
     let mut cluster = TestCluster::at_level(feature::USER_QUOTAS);
     let node = cluster.join_node("n1", 1, &[]);
     let request_id = cluster.next_request_id();
-    let submission = Box::new(cluster.submission(job_needing_launch()));
+    let submission = Box::new(cluster.submission(job_needing_secrets()));
     let apply_result = cluster.apply(
         cluster.admin_actor(),
         Some(request_id),
@@ -214,7 +214,7 @@ fn capabilities_of_the_job_data_level_are_rejected_below_it() {
     // `CAPABILITIES` is the last feature level before `JOB_DATA`.
     let mut cluster = TestCluster::at_level(feature::CAPABILITIES);
     for name in ["secrets", "inputs", "packages", "code", "save", "mount.nfs"] {
-        let mut compiled = job_needing_launch();
+        let mut compiled = job_needing_secrets();
         compiled.shape.selector.required_capabilities = Some(vec![name.into()]);
         let request_id = cluster.next_request_id();
         let submission = Box::new(cluster.submission(compiled));
@@ -237,7 +237,7 @@ fn python_options_and_conda_are_rejected_below_their_feature_level() {
     {
         let yaml = format!("command: a\ncode: .\npython: {python}");
         let spec = yard_common::spec::JobSpec::from_yaml(&yaml).unwrap();
-        let mut compiled = job_needing_launch();
+        let mut compiled = job_needing_secrets();
         let compiled_from_spec =
             yard_core::compile::compile(&spec, &yard_core::compile::CompileContext::EMPTY);
         compiled.shape.selector.required_capabilities =

@@ -336,7 +336,7 @@ fn accepts_one_lost_attempt_per_fault() {
 fn observe_start_needing_capability(machine_index: usize) -> MaybeViolation {
     let mut checkers = Checkers::with_truth(ground_truth_with_job(IsolationClass::Fenced));
     let job = checkers.truth.jobs.get_mut(&JobId(1)).expect("the ground truth has job 1");
-    job.compiled.shape.selector.required_capabilities = Some(vec![capability::LAUNCH.into()]);
+    job.compiled.shape.selector.required_capabilities = Some(vec![capability::SECRETS.into()]);
     checkers.truth.old_agent_machines.insert(2);
     observe_start(&mut checkers, Execution { machine_index, ..first_execution() })
 }
