@@ -2,23 +2,21 @@
 //!
 //! A *shape* here is a [`TaskShape`], the resources that one task needs, and not a machine type.
 
-use crate::command::capability;
 use crate::encoding::chained_hash;
-use crate::feature::FEATURE_LEVEL_MAX;
 use crate::job::{
     CheckpointPolicy, CompiledJob, Dependencies, GangSizing, Group, IsolationClass,
     IsolationPolicy, NodeSelector, RequestedAmount, RequiredPaths, SuccessRule, TaskArray,
     TaskShape,
 };
-use crate::launch::{self, DataSources, find_launcher, needs_shared_directory};
+use crate::launch::{self, DataSources, find_launcher};
 use crate::limits::{PATH_CHECK_PATH_BYTES_MAX, RETRY_RESET_RUNTIME_MS};
 use crate::retry::{RetryPolicy, RetryRule};
 use yard_common::Bytes;
-use yard_common::id::{FeatureLevel, PoolId, TaskRange};
+use yard_common::id::{PoolId, TaskRange};
 use yard_common::spec::gang::{self, Nodes, RanksPerNode, Resources};
 use yard_common::spec::policy::{self, ORIGINAL_NAME_ANNOTATION};
 use yard_common::spec::retry::{self as spec_retry, Budget};
-use yard_common::spec::run::{Command, Launch, MpiKind};
+use yard_common::spec::run::{Command, Launch};
 use yard_common::spec::scalar::Auto;
 use yard_common::spec::time::NotBefore;
 use yard_common::spec::{JobSpec, array::Indices};
@@ -40,13 +38,10 @@ pub struct CompileContext<'a> {
     /// The hash of the file that lists the job's Python packages; `None` if there is none, or the
     /// caller does not know the hash.
     pub packages_sha256: Option<[u8; 32]>,
-    /// The cluster's feature level, which determines the capabilities that a job can require of
-    /// nodes.
-    pub level: FeatureLevel,
 }
 
 impl CompileContext<'static> {
-    /// An empty context, at the highest feature level.
+    /// An empty context.
     pub const EMPTY: CompileContext<'static> = CompileContext {
         pool: None,
         wall_ms: 0,
@@ -54,7 +49,6 @@ impl CompileContext<'static> {
         sources: DataSources::NONE,
         cache_account: "",
         packages_sha256: None,
-        level: FEATURE_LEVEL_MAX,
     };
 }
 
@@ -314,7 +308,7 @@ fn node_selector(spec: &JobSpec, context: &CompileContext<'_>) -> NodeSelector {
         only_nodes: to_strings(&place.only_nodes),
         required_topology_level: place.within.as_ref().map(|level| level.as_str().to_string()),
         preferred_topology_level: place.prefer.as_ref().map(|level| level.as_str().to_string()),
-        required_capabilities: required_capabilities(spec, context),
+        required_capabilities: launch::required_capabilities(spec, &context.sources),
         spot: spec.spot,
     }
 }
@@ -328,50 +322,6 @@ fn success_rule(spec: &JobSpec) -> SuccessRule {
         // A job without a launcher is rejected, so this value is never used.
         None => SuccessRule::EveryRank,
     }
-}
-
-/// The capabilities that the job's nodes need, beyond what agents of every version support.
-fn required_capabilities(spec: &JobSpec, context: &CompileContext<'_>) -> Option<Vec<Box<str>>> {
-    let sources = &context.sources;
-    // The oldest agents parse the job's text instead of a launch spec. They do not know the fields
-    // below, so a job that uses any of them needs an agent that accepts launch specs.
-    let is_parsable_by_oldest_agents = spec.roles.is_empty()
-        && !has_spares_or_is_elastic(spec)
-        && spec.spot.is_none()
-        && !spec.singleton
-        && spec.any_of.is_empty();
-    let for_launch_spec: &[&str] =
-        if is_parsable_by_oldest_agents { &[] } else { &[capability::LAUNCH] };
-    // Every capability that a launcher requires implies support for launch specs, so
-    // `for_launch_spec` is needed only if the launcher requires none.
-    let for_launcher = find_launcher(spec.launch)
-        .map(|launcher| launcher.required_capabilities)
-        .filter(|names| !names.is_empty())
-        .unwrap_or(for_launch_spec);
-    let for_preflight = spec.preflight.then_some(capability::GANG_CONNECTIONS);
-    let for_mpi = match spec.launch_options.mpi {
-        Some(MpiKind::Mpich | MpiKind::Intel) => Some(capability::PMI),
-        Some(MpiKind::Openmpi) | None => None,
-    };
-    let for_shared_directory = needs_shared_directory(spec).then_some(capability::SHARED_DIRECTORY);
-    // Only agents that support fencing honor a job's own lease duration.
-    let for_lease = spec.isolation.lease.map(|_| capability::FENCING);
-    let for_execution = for_launcher
-        .iter()
-        .copied()
-        .chain(for_preflight)
-        .chain(for_mpi)
-        .chain(for_shared_directory)
-        .chain(for_lease)
-        .chain(launch::old_agents::required_capabilities(spec, context.level));
-    let for_data_fields = launch::capabilities_for_fields(spec, sources)
-        .into_iter()
-        .chain(launch::reachability_capabilities(spec, sources));
-    let mut capabilities: Vec<Box<str>> =
-        for_execution.map(Into::into).chain(for_data_fields).collect();
-    capabilities.sort_unstable();
-    capabilities.dedup();
-    (!capabilities.is_empty()).then_some(capabilities)
 }
 
 fn compile_retry_policy(retry: &spec_retry::Retry) -> RetryPolicy {
@@ -389,8 +339,7 @@ fn compile_retry_policy(retry: &spec_retry::Retry) -> RetryPolicy {
         },
         backoff_min_ms: retry.backoff.min.ms(),
         backoff_max_ms: retry.backoff.max.ms(),
-        // The job file calls this setting `retry.healthy`. Its default value is stored as `None`,
-        // which every feature level accepts.
+        // The job file calls this setting `retry.healthy`. Its default value is stored as `None`.
         reset_runtime_ms: Some(retry.healthy.ms())
             .filter(|healthy_ms| *healthy_ms != RETRY_RESET_RUNTIME_MS),
         rules: retry.on.rules().iter().map(compile_rule).collect(),
@@ -510,20 +459,6 @@ mod tests {
         assert_eq!(paths_of(""), "/share/a /x");
         assert_eq!(paths_of(r#","use_workdir":true"#), "/x");
         assert_eq!(paths_of(r#","use_workdir":true,"home":true"#), "/share/a /x");
-        // Jobs in images have required paths only from the feature level `RESTORE_AND_ACCESS` on.
-        // `RESULTS` is a lower level.
-        assert!(
-            job_with_image("")
-                .restricted_to_level(crate::feature::RESTORE_AND_ACCESS)
-                .required_paths
-                .is_some()
-        );
-        assert!(
-            job_with_image("")
-                .restricted_to_level(crate::feature::RESULTS)
-                .required_paths
-                .is_none()
-        );
     }
 
     #[test]
