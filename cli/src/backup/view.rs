@@ -126,15 +126,12 @@ mod tests {
 
     #[test]
     fn data_that_the_bucket_keeps_is_no_reason_for_a_warning() {
-        let describe = |cause: &str| {
+        let describe = |kind| {
             let mut report = Report { format: Some(1), ..Report::default() };
-            report.omitted.add(DataKind::Other, cause, []);
+            report.omitted.add(kind, "in the bucket", []);
             omission_warnings(&report).concat()
         };
-        // These are the causes that version 0.21.0 has stored.
-        let kept = "their data is in the bucket s3://b, which keeps it for this backup";
-        assert_eq!(describe(kept), format!("note: stored files: {kept}"));
-        let unprotected = "their data is in the bucket, and is not protected from deletion";
-        assert!(describe(unprotected).starts_with("warning: not in the backup: "));
+        assert_eq!(describe(DataKind::KeptInBucket), "note: stored files: in the bucket");
+        assert!(describe(DataKind::Other).starts_with("warning: not in the backup: "));
     }
 }

@@ -1,33 +1,17 @@
 //! Advice about managed checkpoints: the checks at submission, and the warnings of `yard why`.
 
-use crate::api::shared::refusal::Refusal;
-use yard_common::id::{FeatureLevel, JobId};
+use yard_common::id::JobId;
 use yard_common::limits::CHECKPOINT_NOTE_PREFIX;
 use yard_common::spec::JobSpec;
 use yard_common::spec::policy::Checkpoint;
 use yard_common::spec::run::Launch;
 use yard_core::checkpoints::DurableStorage;
-use yard_core::feature;
 use yard_core::state::{Job, State};
 use yard_present::view::checkpoint_status;
 use yard_proto::v1;
 
 /// The role of TensorFlow's parameter servers.
 const PARAMETER_SERVER_ROLE: &str = "ps";
-
-/// Refuses managed checkpoints unless the feature level shows that all coordinators support them.
-pub(super) fn check_feature_level(spec: &JobSpec, level: FeatureLevel) -> Result<(), Refusal> {
-    if !is_managed(spec) || level >= feature::MANAGED_STORAGE {
-        return Ok(());
-    }
-    let problem = format!(
-        "checkpoints without checkpoint.dir need feature level {}, but the cluster is at level \
-         {level}; upgrade all coordinators, then run `yard cluster raise-level`, or set \
-         checkpoint.dir to storage that all nodes share",
-        feature::MANAGED_STORAGE
-    );
-    Err(Refusal::invalid("checkpoint", &problem))
-}
 
 /// Warns if a multi-node job has managed checkpoints, but probably needs a shared directory. Some
 /// launchers are typically used with a checkpoint library that reads the files of other nodes while
@@ -174,17 +158,6 @@ mod tests {
         let in_bucket = |quota_bytes| quota_warning(&status, (DurableStorage::Bucket, quota_bytes));
         assert!(in_bucket(128 << 30).unwrap().ends_with("raise bucket.size_mib"));
         assert_eq!(in_bucket(256 << 30), None);
-    }
-
-    #[test]
-    fn only_managed_checkpoints_need_the_feature_level() {
-        let previous_level = FeatureLevel(feature::MANAGED_STORAGE.0 - 1);
-        let check =
-            |checkpoint, level| check_feature_level(&parse(checkpoint, "command: t"), level);
-        let refusal = tonic::Status::from(check(MANAGED, previous_level).unwrap_err());
-        assert!(refusal.message().contains("`yard cluster raise-level`"), "{refusal}");
-        assert!(check(MANAGED, feature::MANAGED_STORAGE).is_ok());
-        assert!(check(SHARED, previous_level).is_ok());
     }
 
     #[test]
