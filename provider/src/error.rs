@@ -1,10 +1,29 @@
-//! Constructors of the errors that drivers return.
+//! The errors that drivers return, and their constructors.
 
 use std::io;
 use std::path::Path;
 pub use yard_core::provision::ProviderError;
 use yard_core::provision::ProviderFailureKind;
 pub use yard_service::format_error_chain;
+
+/// The error of a call to a cloud's API, for callers that handle certain error codes.
+pub(crate) struct CloudError {
+    /// The cloud's error code; empty if the cloud has reported none.
+    pub(crate) code: String,
+    pub(crate) error: ProviderError,
+}
+
+impl From<ProviderError> for CloudError {
+    fn from(error: ProviderError) -> CloudError {
+        CloudError { code: String::new(), error }
+    }
+}
+
+impl From<CloudError> for ProviderError {
+    fn from(CloudError { error, .. }: CloudError) -> ProviderError {
+        error
+    }
+}
 
 /// An error that a retry cannot fix: an operator must correct the settings or the request.
 pub fn invalid_request_error(message: impl Into<Box<str>>) -> ProviderError {

@@ -1,7 +1,7 @@
 //! `yard pool check` on AWS. It makes only read calls and dry runs.
 
 use super::request::{self, Form};
-use super::response::{CapacityReservation, Image, InstanceType, Subnet, error_code};
+use super::response::{CapacityReservation, Image, InstanceType, Subnet};
 use super::{AwsDriver, PostRequest, volumes};
 use crate::check::{CheckReport, Quota};
 use crate::cloud::JsonExt;
@@ -80,12 +80,14 @@ impl AwsDriver {
         report: &mut CheckReport,
     ) -> Option<CapacityReservation> {
         match self.fetch_reservation(vm).await {
-            Err(error) if error_code(&error) == "UnauthorizedOperation" => {
+            Err(error) if error.code == "UnauthorizedOperation" => {
                 let fix = "grant ec2:DescribeCapacityReservations";
                 report.add_warning("reservation", format!("not checked: {fix}"));
                 None
             }
-            result => report.value_or_add_failure("reservation", result).flatten(),
+            result => {
+                report.value_or_add_failure("reservation", result.map_err(Into::into)).flatten()
+            }
         }
     }
 
@@ -133,7 +135,7 @@ impl AwsDriver {
         form.0.remove("ClientToken");
         match self.call("RunInstances", form).await {
             // EC2 reports a successful dry run as the error `DryRunOperation`.
-            Err(error) if error_code(&error) != "DryRunOperation" => Err(error),
+            Err(error) if error.code != "DryRunOperation" => Err(error.into()),
             _ => {
                 Ok("may launch instances; only `yard provider test` can verify termination".into())
             }
@@ -169,7 +171,7 @@ impl AwsDriver {
             ("Filter.1.Name", "instance-type"),
             ("Filter.1.Value.1", shape),
         ]);
-        let result = self.call("DescribeInstanceTypeOfferings", form).await;
+        let result = self.call("DescribeInstanceTypeOfferings", form).await.map_err(Into::into);
         let Some(offerings) = report.value_or_add_failure("shape", result) else { return };
         let offerings = &offerings.instance_type_offering_set.item;
         if offerings.iter().all(|offering| offering.location != *zone) {

@@ -28,13 +28,11 @@ use crate::cloud::{self, CLUSTER_TAG, MACHINE_TAG, PAGES_MAX};
 use crate::driver::{
     Architecture, Driver, DriverContext, DriverSettings, ListedVm, NewVm, VmKey, VmState,
 };
-use crate::error::{invalid_request_error, transient_error};
+use crate::error::{CloudError, invalid_request_error, transient_error};
 use credentials::CredentialSource;
 use reqsign_aws_v4::{Credential, RequestSigner};
 use request::Form;
-use response::{
-    CapacityReservation, Image, Instance, InstanceType, ResponseBody, Subnet, error_code,
-};
+use response::{CapacityReservation, Image, Instance, InstanceType, ResponseBody, Subnet};
 use settings::Settings;
 use std::sync::Arc;
 use yard_autoscaler::reconcile;
@@ -147,7 +145,7 @@ impl AwsDriver {
         credential: &Credential,
         action: &'static str,
         form: Form,
-    ) -> Result<ResponseBody, ProviderError> {
+    ) -> Result<ResponseBody, CloudError> {
         let fixed_parameters = format!("Action={action}&Version=2016-11-15");
         let form_start_index = 0;
         let body = url::form_urlencoded::Serializer::for_suffix(fixed_parameters, form_start_index)
@@ -165,10 +163,10 @@ impl AwsDriver {
     }
 
     /// Calls an EC2 action. After an authentication error, retries once with new credentials.
-    async fn call(&self, action: &'static str, form: Form) -> Result<ResponseBody, ProviderError> {
+    async fn call(&self, action: &'static str, form: Form) -> Result<ResponseBody, CloudError> {
         match self.call_with_credential(&self.credentials().await?, action, form.clone()).await {
             // The keys may have been rotated.
-            Err(error) if matches!(error_code(&error), "AuthFailure" | "RequestExpired") => {
+            Err(error) if matches!(&*error.code, "AuthFailure" | "RequestExpired") => {
                 self.credential_cache.clear().await;
                 self.call_with_credential(&self.credentials().await?, action, form).await
             }
@@ -304,7 +302,8 @@ impl Driver for AwsDriver {
         if !self.find_instances(&vm.key).await?.is_empty() {
             return Ok(());
         }
-        let reservation = cloud::reservation_if_readable(self.fetch_reservation(vm).await)?;
+        let reservation = self.fetch_reservation(vm).await.map_err(ProviderError::from);
+        let reservation = cloud::reservation_if_readable(reservation)?;
         let reservation = reservation.as_ref();
         reservation.map_or(Ok(()), CapacityReservation::require_active)?;
         let (subnet, instance_type) = tokio::try_join!(
@@ -322,8 +321,8 @@ impl Driver for AwsDriver {
         )?;
         match self.call("RunInstances", form).await {
             // An earlier call with the same client token, but other settings, created the VM.
-            Err(error) if error_code(&error).starts_with("Idempotent") => Ok(()),
-            result => result.map(drop),
+            Err(error) if error.code.starts_with("Idempotent") => Ok(()),
+            result => result.map(drop).map_err(ProviderError::from),
         }
     }
 
@@ -362,8 +361,8 @@ impl Driver for AwsDriver {
             "RebootInstances",
             Form::from_pairs(&[("InstanceId.1", &self.find_instance_id(key).await?)]),
         )
-        .await
-        .map(drop)
+        .await?;
+        Ok(())
     }
 
     async fn boot_log(&self, key: &VmKey) -> Result<String, ProviderError> {
@@ -376,7 +375,7 @@ impl Driver for AwsDriver {
         };
         let mut base64_output = match get_console_output("true").await {
             // Only Nitro instances support `Latest=true`.
-            Err(error) if error_code(&error) == "UnsupportedOperation" => {
+            Err(error) if error.code == "UnsupportedOperation" => {
                 get_console_output("false").await?.output
             }
             result => result?.output,

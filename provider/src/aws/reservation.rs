@@ -5,7 +5,7 @@ use super::request::Form;
 use super::response::{CapacityReservation, Subnet};
 use crate::check::{CheckReport, ReservedVms};
 use crate::driver::NewVm;
-use crate::error::{invalid_request_error, no_capacity_error};
+use crate::error::{CloudError, invalid_request_error, no_capacity_error};
 use yard_core::provision::{PoolCheck, ProviderError, ProviderFailureKind};
 
 /// The ID in the setting `reservation`, which may be written as an ARN. `None` for the ARN of a
@@ -22,7 +22,7 @@ impl AwsDriver {
     pub(super) async fn fetch_reservation(
         &self,
         vm: &NewVm,
-    ) -> Result<Option<CapacityReservation>, ProviderError> {
+    ) -> Result<Option<CapacityReservation>, CloudError> {
         let setting = self.settings.vm_settings.for_pool(&vm.pool).common.reservation(vm);
         let Some(id) = setting.and_then(reservation_id) else { return Ok(None) };
         let form = Form::from_pairs(&[("CapacityReservationId.1", id)]);

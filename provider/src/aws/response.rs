@@ -4,6 +4,7 @@ use crate::cloud;
 use crate::cloud::http::Response;
 use crate::cloud::image::Hardware;
 use crate::driver::{Architecture, VmState};
+use crate::error::CloudError;
 use serde::Deserialize;
 use yard_common::Bytes;
 use yard_core::provision::{MachineResources, ProviderError, ProviderFailureKind};
@@ -113,8 +114,8 @@ struct ErrorElement {
 
 /// Parses the response to the EC2 API call that `action` names, or returns the error that the
 /// response reports.
-pub(super) fn parse(action: &str, response: &Response) -> Result<ResponseBody, ProviderError> {
-    let unexpected_error = || response.unexpected_error(action);
+pub(super) fn parse(action: &str, response: &Response) -> Result<ResponseBody, CloudError> {
+    let unexpected_error = || CloudError::from(response.unexpected_error(action));
     // Check the name of the root element: since all fields are optional, any other page, such as a
     // proxy's, would parse as an empty list of instances.
     if response.status.is_success() && response.body.contains(&format!("<{action}Response")) {
@@ -125,7 +126,9 @@ pub(super) fn parse(action: &str, response: &Response) -> Result<ResponseBody, P
     let mut nested_elements = std::iter::successors(Some(&root), |element| element.errors.first());
     let reported_error =
         nested_elements.find(|element| !element.code.is_empty()).ok_or_else(unexpected_error)?;
-    Err(classify_error(&reported_error.code, &reported_error.message, response.error_kind()))
+    let error =
+        classify_error(&reported_error.code, &reported_error.message, response.error_kind());
+    Err(CloudError { code: reported_error.code.clone(), error })
 }
 
 /// Classifies an EC2 error code. Unknown codes get `default_kind`.
@@ -176,11 +179,6 @@ fn account_problem(code: &str, message: &str) -> Option<&'static str> {
         ),
         _ => None,
     }
-}
-
-/// The EC2 error code of an error from [`parse`], whose message is `CODE: TEXT`.
-pub(super) fn error_code(error: &ProviderError) -> &str {
-    error.message.split(':').next().unwrap_or_default()
 }
 
 impl Instance {

@@ -267,8 +267,8 @@ impl Driver for AzureDriver {
             &size,
         )?;
         let url = self.vm_url(&vm.key.name, &[]);
-        match self.api.call("creating a VM", Method::PUT, url, Some(&body)).await {
-            Ok(_) => Ok(()),
+        match self.api.create("creating a VM", url, &body).await {
+            Ok(()) => Ok(()),
             Err(error) => Err(self.explain_create_error(error, vm, &size).await),
         }
     }

@@ -5,6 +5,7 @@ use super::AzureDriver;
 use crate::check::CheckReport;
 use crate::cloud::JsonExt;
 use crate::driver::NewVm;
+use crate::error::CloudError;
 use serde_json::Value;
 use yard_core::provision::{CapacityType, ProviderError, ProviderFailureKind};
 
@@ -47,11 +48,11 @@ impl AzureDriver {
     /// is Azure's description of the VM's size.
     pub(super) async fn explain_create_error(
         &self,
-        error: ProviderError,
+        CloudError { code, error }: CloudError,
         vm: &NewVm,
         size: &Value,
     ) -> ProviderError {
-        if !error.message.starts_with("SkuNotAvailable:") {
+        if code != "SkuNotAvailable" {
             return error;
         }
         let explained = |kind, cause: String| ProviderError {

@@ -3,6 +3,7 @@
 use super::JsonExt;
 use super::cache::Cache;
 use super::http::{HttpClient, Response};
+use crate::error::CloudError;
 use reqwest::{Method, RequestBuilder, StatusCode, Url};
 use serde_json::Value;
 use std::time::Duration;
@@ -81,8 +82,7 @@ impl RestClient {
         }
     }
 
-    /// Sends a request, and returns its JSON response or the classified error. A `PUT` only creates
-    /// a resource, and never updates an existing one.
+    /// Sends a request, and returns its JSON response or the classified error.
     pub(crate) async fn call(
         &self,
         operation: &'static str,
@@ -93,6 +93,22 @@ impl RestClient {
         let requires_response_body = method == Method::GET;
         let response = self.send(operation, method, url, body).await?;
         self.parse_response(operation, &response, requires_response_body)
+    }
+
+    /// Creates a resource with a `PUT`, which never updates an existing one.
+    pub(crate) async fn create(
+        &self,
+        operation: &'static str,
+        url: Url,
+        body: &Value,
+    ) -> Result<(), CloudError> {
+        let response = self.send(operation, Method::PUT, url, Some(body)).await?;
+        let requires_response_body = false;
+        let result = self.parse_response(operation, &response, requires_response_body);
+        result.map(drop).map_err(|error| CloudError {
+            code: response.json()["error"]["code"].str_or_empty().into(),
+            error,
+        })
     }
 
     pub(crate) async fn get(

@@ -175,8 +175,7 @@ def download(urls: Any, sha256: str, is_cluster: bool) -> None:
     raise Retry("cannot download the yard program")
 
 
-def check_program() -> str:
-    """Returns its version line."""
+def check_program() -> None:
     machine = platform.machine()
     fix = f"set [first_boot.programs.{machine}] in the provider's configuration"
     with PROGRAM.open("rb") as ours, open(sys.executable, "rb") as native:
@@ -185,14 +184,14 @@ def check_program() -> str:
         if head.startswith(b"\x7fELF") and head[18:] != native.read(20)[18:]:
             raise Fatal(f"the yard program is not built for this VM's {machine} CPU; {fix}")
     try:
-        return run(str(PROGRAM), "--version")
+        run(str(PROGRAM), "--version")
     except (Retry, OSError) as error:
         libc = " ".join(platform.libc_ver()).strip() or "no glibc"
         problem = f"the yard program does not run on this image, which has {libc}: {error}"
         raise Fatal(f"{problem}; use a newer image, or {fix}") from None
 
 
-def configure(settings: Any, address: str, version: str) -> None:
+def configure(settings: Any, address: str) -> None:
     image = CONFIG.with_name("agent.toml.image")
     if CONFIG.exists() and not read(CONFIG).startswith(MARK):
         CONFIG.replace(image)
@@ -203,14 +202,10 @@ def configure(settings: Any, address: str, version: str) -> None:
         "address": address,
         "create_accounts": settings["create_accounts"],
         "reboot_command": ["systemctl", "reboot"],
+        "power_off_command": POWER_OFF_COMMAND,
     }
     if settings["cloud"]:
         keys["cloud"] = settings["cloud"]
-    # An older agent would refuse the key. The coordinators may be older than the provider.
-    if re.match(r"yard 0\.(\d|10)\.", version):
-        say(f"warning: {version} does not power off a VM that has lost its cluster")
-    else:
-        keys["power_off_command"] = POWER_OFF_COMMAND
     unset = [key for key in keys if not find_key(key, rest)]
     write(CONFIG, MARK + "".join(f"{key} = {json.dumps(keys[key])}\n" for key in unset) + rest)
 
@@ -231,7 +226,8 @@ def join(settings: Any) -> None:
     other = settings["programs"].get(platform.machine())
     urls = [other["url"]] if other else [f"https://{at}{settings['path']}" for at in servers]
     retry(lambda: download(urls, (other or settings)["sha256"], not other))
-    configure(settings, address, check_program())
+    check_program()
+    configure(settings, address)
     if (UNITS / "yard-agent.service").exists():
         # After a reboot right after the join, the agent holds the lock that a join needs.
         retry(lambda: run("systemctl", "stop", "yard-agent"))

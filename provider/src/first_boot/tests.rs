@@ -227,14 +227,3 @@ fn a_vm_that_has_joined_leaves_the_power_off_to_its_agent() {
     assert!(console.contains("retrying"), "{console}");
     assert_eq!((code, vm.read("calls")), (Some(0), String::new()), "{console}");
 }
-
-#[yard_test::needs("python3")]
-#[test]
-fn an_older_agent_gets_no_setting_that_it_would_refuse() {
-    let old_program = b"#!/bin/sh\necho yard 0.10.0\n";
-    let vm = FakeVm::new(old_program, &[old_program]);
-    let (code, console) = vm.boot();
-    assert_eq!(code, Some(0), "{console}");
-    assert!(console.contains("warning: yard 0.10.0 does not power off"), "{console}");
-    assert!(!vm.read("etc/yard/agent.toml").contains("power_off"));
-}
